@@ -48,6 +48,7 @@ pub use cluster::{Cluster, ReplicationLag};
 pub use erasure::ErasureMaintenance;
 pub use error::DeliveryFailure;
 pub use fragments::{ErasureOptions, new_data_id};
+pub use recovery::KEYS_PER_PAGE;
 pub use replica::{PgBlocker, PgState, PgStatus, ReplicaStatus};
 pub use reshard::ReshardTask;
 pub use router::{Gateway, GatewayOptions, Levels, PinGuard, QuotaShard, RingStats, Router, RouterMessage};

@@ -54,8 +54,7 @@ impl BodyLocation {
 pub(crate) struct BodyOwnerRow<'a> {
     pub(crate) node: NodeId,
     pub(crate) pg: PgId,
-    /// The record that wrote the row. In a backfill: the last record that the source had applied
-    /// when the backfill began.
+    /// The record that wrote the row. In a backfill: its base, which the source has applied.
     pub(crate) seq: PgSeq,
     pub(crate) key: &'a [u8],
 }

@@ -7,6 +7,11 @@
 //! record that the source had applied when it listed the first page. Log replication resumes after
 //! the base, and replaying a change that was already copied is harmless.
 //!
+//! The source keeps only its recent records, and a backfill of a busy PG outlasts them. It would
+//! then have to start again, without end. The backfill therefore *follows the log*: between pages
+//! and batches, it applies the source's new records to the keys that it has listed so far, and
+//! advances the base. The remaining keys are listed later, so they reflect those records anyway.
+//!
 //! A deletion cannot be undone, so a third replica is asked first if one is up.
 //!
 //! The replica is durably marked incomplete before its first row changes. After a crash it
@@ -16,21 +21,26 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     ops::{Bound, ControlFlow},
     rc::Rc,
+    time::Duration,
 };
 
-use stria_base::{ByteThrottle, PgId};
+use stria_base::{ByteThrottle, Hlc, PgId};
 use stria_env::Env;
 use stria_placement::is_up_and_in_sync;
-use stria_store::{Change, NewBody, StoreError};
+use stria_store::{Change, NewBody, ReplicatedRecord, StoreError};
 
-use super::{BACKFILLS_MAX, KEYS_PER_PAGE, row_fingerprint};
+use super::{
+    BACKFILLS_MAX, KEYS_PER_PAGE, row_fingerprint,
+    source::{ROW_BATCH_BYTES, inline_bytes},
+};
 use crate::{
     backend::{Backend, BodyBackend, BodyOwnerRow},
     error::ReplicationError,
-    peering::{DamagedLog, Epoch, NodeId, PgSeq, epoch_of},
+    peering::{DamagedLog, Epoch, EpochHistory, NodeId, PgSeq, epoch_of},
     replication::Applier,
-    rpc::{FetchRows, KeyPage, ListKeys, RemoteBody, RemoteRow},
+    rpc::{FetchLog, FetchRows, KeyPage, ListKeys, RemoteBody, RemoteRow},
     shard::Shard,
+    timeouts::Clock,
 };
 
 /// Rows and their bodies are written in batches of about this many bytes.
@@ -38,6 +48,10 @@ const BATCH_BYTES: u64 = 16 << 20;
 /// The backfill throttle counts each row as at least this many bytes, because even a tiny row costs
 /// the sending node a disk read.
 const ROW_BYTES_MIN: u64 = 16 << 10;
+/// A backfill follows the log at this interval while it copies a page, or is throttled.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
+/// A key above all rows. The page after it has only the source's position in the log.
+const END_KEY: [u8; 16] = [u8::MAX; 16];
 
 /// The parameters of one backfill.
 #[derive(Clone, Copy)]
@@ -45,9 +59,35 @@ struct BackfillRun {
     pg: PgId,
     epoch: Epoch,
     source: NodeId,
-    /// The last record that `source` had applied when the backfill began. Log replication resumes
-    /// after it.
+    /// The record up to which the listed rows reflect all changes, once they are copied. Log
+    /// replication resumes after it.
     base: PgSeq,
+    /// Newer rows are not throttled, or the backfill might never reach the end of ascending keys.
+    begun: Hlc,
+}
+
+/// The position of a backfill in the keys and in the log of its source.
+struct BackfillProgress {
+    run: BackfillRun,
+    /// The source's history up to the base.
+    history: EpochHistory,
+    /// The last key of the pages that have been compared, or `None` after the last page.
+    listed_until: Option<Box<[u8]>>,
+    /// The listed keys whose rows have yet to be copied.
+    missing: BTreeSet<Box<[u8]>>,
+    followed_at: Duration,
+}
+
+/// Returns the row that a change with the timestamp `hlc` leaves, or `None` for a deletion.
+fn row_after(change: Change, hlc: Hlc) -> Option<RemoteRow> {
+    let Change::Put { key, meta, body } = change else { return None };
+    let body = match body {
+        NewBody::None => RemoteBody::None,
+        NewBody::Inline { id, bytes } => RemoteBody::Inline(id, bytes),
+        NewBody::Extents(body) => RemoteBody::Extents(body),
+        NewBody::Coded { body, .. } => RemoteBody::Coded(body),
+    };
+    Some(RemoteRow { key, hlc, meta, body })
 }
 
 /// Performs the backfills of one core.
@@ -67,10 +107,9 @@ impl<E: Env> Backfiller<E> {
     /// Backfills `pg` from `source`. The caller must have started a recovery task on the replica.
     pub(super) async fn run(&self, pg: PgId, source: NodeId) -> Result<(), ReplicationError> {
         let (store, epoch) = (self.shard.store(), self.shard.replica(pg).epoch());
-        let mut run = BackfillRun { pg, epoch, source, base: 0 };
+        let mut run = BackfillRun { pg, epoch, source, base: 0, begun: store.next_hlc() };
         let first_page = self.list_keys(run, None).await?;
-        let history = first_page.history.clone();
-        run.base = history.last();
+        run.base = first_page.history.last();
         if DamagedLog::of(&self.shard.replica(pg).peering).is_some_and(|log| !log.is_repaired_by(run.base)) {
             return Err(ReplicationError::SourceBehind);
         }
@@ -85,11 +124,11 @@ impl<E: Env> Backfiller<E> {
         self.shard.replica_mut(pg).peering.mark_incomplete();
         let copied = self.copy_all(run, first_page).await;
         let writes = match &copied {
-            Ok(()) => {
+            Ok(history) => {
                 store.finish_repair(pg);
                 self.shard.repairs.update(|stats| stats.damaged_pgs_repaired += u64::from(needs_repair));
-                self.shard.log.borrow_mut().reset(pg, run.base);
-                self.shard.replica_mut(pg).peering.on_backfill_done(history)
+                self.shard.log.borrow_mut().reset(pg, history.last());
+                self.shard.replica_mut(pg).peering.on_backfill_done(history.clone())
             }
             Err(_) if needs_repair => Vec::new(),
             Err(_) if !store.is_incomplete(pg) => self.shard.replica_mut(pg).peering.on_backfill_cancelled(),
@@ -97,19 +136,33 @@ impl<E: Env> Backfiller<E> {
         };
         self.applier.resume(pg);
         self.applier.apply(pg, writes);
-        copied
+        copied.map(drop)
     }
 
-    async fn copy_all(&self, run: BackfillRun, mut page: KeyPage) -> Result<(), ReplicationError> {
+    /// Returns the source's history up to the final base.
+    async fn copy_all(&self, run: BackfillRun, mut page: KeyPage) -> Result<EpochHistory, ReplicationError> {
         self.shard.store().set_incomplete(run.pg, None).await?;
+        let mut progress = BackfillProgress {
+            run,
+            history: page.history.clone(),
+            listed_until: None,
+            missing: BTreeSet::new(),
+            followed_at: self.shard.env.now(),
+        };
         let mut after: Option<Box<[u8]>> = None;
         // If space runs out, stop copying but keep comparing pages: that deletes obsolete rows,
         // which frees space for the next attempt.
         let mut space = Ok(());
         loop {
-            let differing = self.compare_page(run, after.as_deref(), &page).await?;
+            progress.missing = self.compare_page(progress.run, after.as_deref(), &page).await?;
+            after = page.keys.last().filter(|_| page.has_more).map(|(key, _)| key.clone());
+            progress.listed_until.clone_from(&after);
             if space.is_ok() {
-                match self.copy_keys(run, differing).await {
+                let copying = async {
+                    self.follow_log(&mut progress, &page.history).await?;
+                    self.copy_missing(&mut progress).await
+                };
+                match copying.await {
                     Err(error) if error.is_full() => space = Err(error),
                     copied => copied?,
                 }
@@ -117,11 +170,73 @@ impl<E: Env> Backfiller<E> {
             if !page.has_more {
                 break;
             }
-            after = page.keys.last().map(|(key, _)| key.clone());
             page = self.list_keys(run, after.clone()).await?;
         }
         space?;
-        Ok(self.shard.store().set_incomplete(run.pg, Some(run.base)).await?)
+        self.shard.store().set_incomplete(run.pg, Some(progress.run.base)).await?;
+        Ok(progress.history)
+    }
+
+    /// Advances the base towards the end of `visible`, the history that the source's rows reflect.
+    /// If the source no longer has the records, the base stays, and another backfill follows.
+    async fn follow_log(
+        &self,
+        progress: &mut BackfillProgress,
+        visible: &EpochHistory,
+    ) -> Result<(), ReplicationError> {
+        let BackfillRun { pg, epoch, source, .. } = progress.run;
+        progress.followed_at = self.shard.env.now();
+        // Only the records of one epoch are numbered consecutively, and roll nothing back.
+        while epoch_of(progress.run.base) == epoch && progress.run.base < visible.last() {
+            let after = progress.run.base;
+            let fetched = self.shard.call(source, pg, FetchLog { pg, epoch, after }).await;
+            let Some(log) = fetched.ok().filter(|log| !log.records.is_empty()) else { break };
+            let mut changed = BTreeMap::new();
+            for (seq, record) in (after + 1..=visible.last()).zip(&log.records) {
+                let record = ReplicatedRecord::decode(record).filter(|record| record.pg_seq == seq);
+                let record = record.ok_or(ReplicationError::MalformedRecord)?;
+                for change in record.changes {
+                    changed.insert(Box::<[u8]>::from(change.key()), row_after(change, record.hlc));
+                }
+                progress.run.base = seq;
+            }
+            progress.history.clone_from(visible);
+            progress.history.truncate(progress.run.base);
+            changed.retain(|key, _| progress.listed_until.as_ref().is_none_or(|end| key <= end));
+            progress.missing.retain(|key| !changed.contains_key(key));
+            self.check_epoch(progress.run)?;
+            let deleted = changed.iter().filter(|(_, row)| row.is_none()).map(|(key, _)| key.clone());
+            self.delete_keys(progress.run, deleted).await?;
+            let mut rows = Vec::from_iter(changed.into_values().flatten());
+            while !rows.is_empty() {
+                let len = self.batch_len(pg, &rows)?;
+                self.write_rows(progress.run, rows.drain(..len)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for `pause`, and follows the log whenever that is due.
+    async fn follow_log_for(
+        &self,
+        progress: &mut BackfillProgress,
+        pause: Duration,
+    ) -> Result<(), ReplicationError> {
+        let env = &self.shard.env;
+        let end = env.now() + pause;
+        loop {
+            if env.now() >= progress.followed_at + FOLLOW_INTERVAL
+                && let Ok(page) = self.list_keys(progress.run, Some(END_KEY.into())).await
+            {
+                self.follow_log(progress, &page.history).await?;
+            }
+            let Some(left) = end.checked_sub(env.now()).filter(|left| !left.is_zero()) else { return Ok(()) };
+            env.sleep_for(left.min(FOLLOW_INTERVAL)).await;
+        }
+    }
+
+    fn check_epoch(&self, run: BackfillRun) -> Result<(), ReplicationError> {
+        if self.shard.is_current(run.pg, run.epoch) { Ok(()) } else { Err(ReplicationError::EpochChanged) }
     }
 
     async fn list_keys(
@@ -135,7 +250,7 @@ impl<E: Env> Backfiller<E> {
             peering.is_complete().then(|| peering.history().last())
         };
         let page = self.shard.call(source, pg, ListKeys { pg, epoch, after, last_seq }).await?;
-        if self.shard.is_current(pg, epoch) { Ok(page) } else { Err(ReplicationError::EpochChanged) }
+        self.check_epoch(run).map(|()| page)
     }
 
     /// Deletes the local rows that are within the key range of `page` but not listed in it. Returns
@@ -166,12 +281,22 @@ impl<E: Env> Backfiller<E> {
         if !local.is_empty() {
             self.spare_confirmed_rows(run, after, page, &mut local).await;
         }
+        self.delete_keys(run, local.into_keys()).await?;
+        Ok(differing)
+    }
+
+    async fn delete_keys(
+        &self,
+        run: BackfillRun,
+        keys: impl IntoIterator<Item = Box<[u8]>>,
+    ) -> Result<(), StoreError> {
+        let store = self.shard.store();
         let hlc = store.next_hlc();
-        let mut deletions = local.into_keys().map(|key| (Change::Delete { key }, hlc)).peekable();
+        let mut deletions = keys.into_iter().map(|key| (Change::Delete { key }, hlc)).peekable();
         while deletions.peek().is_some() {
             store.backfill_rows(run.pg, run.base, deletions.by_ref().take(KEYS_PER_PAGE).collect()).await?;
         }
-        Ok(differing)
+        Ok(())
     }
 
     /// Removes the rows from `obsolete` that a third replica has too, although it has applied all
@@ -211,37 +336,40 @@ impl<E: Env> Backfiller<E> {
         }
     }
 
-    /// Fetches the rows of `keys` from `run.source` and writes them to the local store.
-    async fn copy_keys(
-        &self,
-        run: BackfillRun,
-        mut keys: BTreeSet<Box<[u8]>>,
-    ) -> Result<(), ReplicationError> {
-        let BackfillRun { pg, epoch, source, .. } = run;
-        while !keys.is_empty() {
-            let fetched =
-                self.shard.call(source, pg, FetchRows { pg, keys: keys.iter().cloned().collect() }).await?;
+    /// Fetches the missing rows from the source and writes them to the local store.
+    async fn copy_missing(&self, progress: &mut BackfillProgress) -> Result<(), ReplicationError> {
+        let BackfillRun { pg, source, begun, .. } = progress.run;
+        while !progress.missing.is_empty() {
+            let keys = progress.missing.iter().cloned().collect();
+            let fetched = self.shard.call(source, pg, FetchRows { pg, keys }).await?;
             fetched.as_of.ok_or(ReplicationError::UncommittedRows)?;
             let mut rows = fetched.rows;
             let Some(last_key) = rows.last().map(|row| row.key.clone()) else { break };
             while !rows.is_empty() {
-                if !self.shard.is_current(pg, epoch) {
-                    return Err(ReplicationError::EpochChanged);
-                }
-                let mut bytes = 0;
-                let fills_batch = |row: &RemoteRow| {
-                    bytes += row.bytes().max(ROW_BYTES_MIN);
-                    bytes >= BATCH_BYTES
-                };
-                let len = rows.iter().position(fills_batch).map_or(rows.len(), |at| at + 1);
-                let len = self.rows_within_space(pg, &rows[..len])?;
-                let bytes = rows[..len].iter().map(|row| row.bytes().max(ROW_BYTES_MIN)).sum();
-                self.write_rows(run, rows.drain(..len)).await?;
-                self.throttle(pg, bytes).await;
+                let len = self.batch_len(pg, &rows)?;
+                let older = rows[..len].iter().filter(|row| row.hlc < begun);
+                let bytes = older.map(|row| row.bytes().max(ROW_BYTES_MIN)).sum();
+                self.write_rows(progress.run, rows.drain(..len)).await?;
+                self.follow_log_for(progress, self.throttle(pg, bytes)).await?;
+                // The log has superseded the others.
+                rows.retain(|row| progress.missing.contains(&row.key));
             }
-            keys.retain(|key| *key > last_key);
+            progress.missing.retain(|key| *key > last_key);
         }
         Ok(())
+    }
+
+    /// Returns how many of `rows` make the next batch, which must fit into one WAL frame.
+    fn batch_len(&self, pg: PgId, rows: &[RemoteRow]) -> Result<usize, StoreError> {
+        let mut bytes = 0;
+        let mut record_bytes = 0;
+        let fills_batch = |row: &RemoteRow| {
+            bytes += row.bytes().max(ROW_BYTES_MIN);
+            record_bytes += inline_bytes(row);
+            bytes >= BATCH_BYTES || record_bytes >= ROW_BATCH_BYTES
+        };
+        let len = rows.iter().position(fills_batch).map_or(rows.len(), |at| at + 1);
+        self.rows_within_space(pg, &rows[..len])
     }
 
     /// Returns how many of `rows` to write next: all, or only the first if space is short.
@@ -266,6 +394,7 @@ impl<E: Env> Backfiller<E> {
         run: BackfillRun,
         rows: impl Iterator<Item = RemoteRow>,
     ) -> Result<(), ReplicationError> {
+        self.check_epoch(run)?;
         let (mut changes, mut allocated) = (Vec::new(), Vec::new());
         let written: Result<(), ReplicationError> = async {
             for RemoteRow { key, hlc, meta, body } in rows {
@@ -296,16 +425,16 @@ impl<E: Env> Backfiller<E> {
         written
     }
 
-    /// Throttles a learner's backfill to the rebalance rate. A replica of the acting set is not
-    /// throttled, because its PG is degraded until it finishes. Neither is the second replica of a
-    /// PG that should have two, because until then one more failure loses data.
-    async fn throttle(&self, pg: PgId, bytes: u64) {
-        let env = &self.shard.env;
+    /// Returns the pause that keeps a learner's backfill at the rebalance rate. A replica of the
+    /// acting set is not throttled, because its PG is degraded until it finishes. Neither is the
+    /// second replica of a PG that should have two, because until then one more failure loses data.
+    fn throttle(&self, pg: PgId, bytes: u64) -> Duration {
         let mapping = self.shard.replica(pg).mapping().clone();
         let is_urgent = mapping.acting.len() == 1 && stria_placement::min_replicas(&self.shard.map()) == 2;
-        if mapping.learners.contains(&self.shard.node()) && !is_urgent {
-            self.throttle.set_rate(self.shard.rebalance_rate());
-            env.sleep(self.throttle.pause_ns(env.mono_ns(), bytes)).await;
+        if bytes == 0 || is_urgent || !mapping.learners.contains(&self.shard.node()) {
+            return Duration::ZERO;
         }
+        self.throttle.set_rate(self.shard.rebalance_rate());
+        Duration::from_nanos(self.throttle.pause_ns(self.shard.env.mono_ns(), bytes))
     }
 }

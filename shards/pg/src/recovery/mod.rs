@@ -51,7 +51,7 @@ const BACKFILLS_MAX: usize = 4;
 const URGENT_BACKFILLS_MAX: usize = 16;
 /// Number of keys that are compared or deleted at a time. A record that deletes this many keys fits
 /// into one WAL frame.
-pub(crate) const KEYS_PER_PAGE: usize = 1_000;
+pub const KEYS_PER_PAGE: usize = 1_000;
 
 /// Returns a hash that identifies the version of a row. The timestamp alone is not enough: two
 /// successive primaries may have given the same timestamp to different writes, one of which was

@@ -17,19 +17,25 @@ use std::{
 use stria_base::PgId;
 use stria_env::Env;
 
-use super::{KEYS_PER_PAGE, row_fingerprint};
+use super::row_fingerprint;
 use crate::{
     backend::replicated::read_row_for_peer,
     error::PgError,
     peering::{Epoch, EpochHistory, NodeId, PgSeq, Role, epoch_of, seq_of},
     replica::BackfillRequest,
-    rpc::{FetchLog, FetchRows, FetchedLog, FetchedRows, KeyPage, ListKeys, Origin, RemoteBody},
+    rpc::{FetchLog, FetchRows, FetchedLog, FetchedRows, KeyPage, ListKeys, Origin, RemoteBody, RemoteRow},
     shard::Shard,
     timeouts::{self, Clock},
 };
 
 /// No more rows are added to a response once it has this many bytes.
-const ROW_BATCH_BYTES: usize = 512 << 10;
+pub(super) const ROW_BATCH_BYTES: usize = 512 << 10;
+
+/// Returns the bytes of a row's key, metadata and inline body.
+pub(super) fn inline_bytes(row: &RemoteRow) -> usize {
+    let body_bytes = if let RemoteBody::Inline(_, body) = &row.body { body.len() } else { 0 };
+    row.key.len() + row.meta.len() + body_bytes
+}
 
 /// Serves records, keys and rows of one core's PGs to recovering replicas.
 pub(crate) struct RecoverySource<E: Env> {
@@ -74,7 +80,7 @@ impl<E: Env> RecoverySource<E> {
         let start = request.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let (mut keys, mut has_more) = (Vec::new(), false);
         let scan = self.shard.store().scan_rows(pg, start, |key, row| {
-            if keys.len() == KEYS_PER_PAGE {
+            if keys.len() == self.shard.options.backfill_page_keys {
                 has_more = true;
                 return ControlFlow::Break(());
             }
@@ -105,8 +111,7 @@ impl<E: Env> RecoverySource<E> {
         let (mut rows, mut bytes) = (Vec::new(), 0);
         for key in keys {
             if let Some(row) = read_row_for_peer(self.shard.store(), pg, key).await? {
-                bytes += row.key.len() + row.meta.len();
-                bytes += if let RemoteBody::Inline(_, body) = &row.body { body.len() } else { 0 };
+                bytes += inline_bytes(&row);
                 rows.push(row);
             }
             if bytes >= ROW_BATCH_BYTES || (!rows.is_empty() && env.now() >= deadline) {

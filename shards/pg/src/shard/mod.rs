@@ -56,6 +56,9 @@ pub struct ClusterOptions {
     pub log_bytes_max: usize,
     /// Rate at which the core backfills PGs as a learner, in bytes per second. Must be positive.
     pub backfill_bytes_per_s: u64,
+    /// The number of keys in a page that this core lists for a backfill. Must be positive, and at
+    /// most [`crate::KEYS_PER_PAGE`]. The simulator lowers it, because its PGs have few rows.
+    pub backfill_page_keys: usize,
     /// Replication lag from which writes at the level `replicated` wait for their commit.
     pub async_lag_max: Duration,
 }

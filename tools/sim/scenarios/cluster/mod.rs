@@ -1,5 +1,6 @@
 //! Directed tests of a simulated cluster.
 
+mod backfill_tests;
 mod consistency_tests;
 mod correlated_tests;
 mod data_link_tests;

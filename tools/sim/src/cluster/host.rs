@@ -257,6 +257,8 @@ impl SimCluster {
             frames_at_start: 0,
             log_bytes_max: self.log_bytes_max.get(),
             backfill_bytes_per_s: 4 << 20,
+            // The clusters with the shortest log backfill most often.
+            backfill_page_keys: if self.log_bytes_max.get() < 64 << 10 { 4 } else { stria_pg::KEYS_PER_PAGE },
             async_lag_max: Duration::from_secs(1),
         };
         let (map, process) = (self.map.borrow().clone(), process.clone());
