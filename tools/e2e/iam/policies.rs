@@ -198,17 +198,16 @@ fn parts_and_completions_satisfy_conditions_through_their_upload() {
         ("x-amz-server-side-encryption", "AES256", "s3:x-amz-server-side-encryption", "AES256"),
         ("x-amz-storage-class", "STANDARD_IA", "s3:x-amz-storage-class", "STANDARD_IA"),
         ("x-amz-storage-class", "STANDARD", "s3:x-amz-storage-class", "STANDARD"),
-        ("x-amz-acl", "private", "s3:x-amz-acl", "private"),
         ("x-amz-tagging", "team=a", "s3:RequestObjectTag/team", "a"),
         ("x-amz-acl", "bucket-owner-full-control", "s3:x-amz-acl", "bucket-owner-full-control"),
+        ("x-amz-acl", "private", "s3:x-amz-acl", "private"),
     ] {
+        if sent == "private" {
+            send(owner(delete("/bkt?ownershipControls"))).expect(204);
+        }
         for (effect, test, account) in
             [("Deny", "StringNotEquals", 111_122_223_333_u64), ("Allow", "StringEquals", 444_455_556_666)]
         {
-            // Without ACLs, another account cannot keep an object to itself.
-            if (effect, sent) == ("Allow", "private") {
-                continue;
-            }
             let caller = if effect == "Deny" { owner } else { guest };
             let condition = format!(r#", "Condition": {{"{test}": {{"{key}": "{value}"}}}}"#);
             send(owner(policy(effect, &format!(r#"{{"AWS": "{account}"}}"#), "s3:PutObject", &condition)))
