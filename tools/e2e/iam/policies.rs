@@ -210,7 +210,7 @@ fn parts_and_completions_satisfy_conditions_through_their_upload() {
         {
             let caller = if effect == "Deny" { owner } else { guest };
             let condition = format!(r#", "Condition": {{"{test}": {{"{key}": "{value}"}}}}"#);
-            send(owner(policy(effect, &format!(r#"{{"AWS": "{account}"}}"#), "s3:PutObject", &condition)))
+            send(owner(policy(effect, &format!(r#"{{"AWS": "{account}"}}"#), "s3:PutObject*", &condition)))
                 .expect(204);
             send(caller(post("/bkt/k?uploads", ""))).expect(403);
             // The plain upload has the default ACL and storage class too.
