@@ -65,6 +65,7 @@ pub use start::inspect::{
 };
 pub use start::open::{ExtentsInUse, format_volume, probe_volume};
 pub use start::rebuild::{RebuildReport, rebuild};
+pub use start::recent_records::LoggedRecord;
 pub use start::recover::IndexBudget;
 pub use start::replay::{LogReplay, replay, replay_logs, replay_whole_log, replay_within};
 pub use start::report::{ReplayReport, Replayed, VolumeReplay};

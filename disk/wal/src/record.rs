@@ -146,6 +146,8 @@ pub struct Record<'a> {
     /// In an epoch record, the sequence number of the last earlier record that is kept. Otherwise
     /// 0.
     pub kept: u64,
+    /// The whole encoded record.
+    pub bytes: &'a [u8],
     count: u32,
     changes: &'a [u8],
     changes_at: usize,
@@ -216,6 +218,7 @@ fn decode_record(payload: &[u8], at: usize) -> Option<(Record<'_>, usize)> {
         pg_seq,
         hlc: Hlc(u64_at(head, 32)),
         kept: u64_at(head, 16),
+        bytes: whole,
         count: u32_at(head, 12),
         changes: &whole[RECORD_HEADER_BYTES..],
         changes_at: at + RECORD_HEADER_BYTES,

@@ -220,10 +220,10 @@ pub async fn begin<E: Env>(
         if is_alone && store.pgs().any(|pg| store.is_incomplete(pg)) {
             store.start()?;
             accept_incomplete_pgs(store).await;
-            router.join(Cluster::start(router.engine(), transport, me, map));
+            router.join(Cluster::start(router.engine(), transport, me, map).await);
             return Ok(report);
         }
-        router.join(Cluster::start(router.engine(), transport, me, map));
+        router.join(Cluster::start(router.engine(), transport, me, map).await);
     }
     store.start()?;
     Ok(report)

@@ -146,6 +146,17 @@ impl<'a, E: Env> SegmentReader<'a, E> {
         Ok(decode_frame(self.data(), self.seed(), self.segment_id.generation).map(|frame| frame.header))
     }
 
+    /// Advances to the next valid frame and returns its header, or `None` at the segment's end.
+    pub(crate) async fn next_valid_frame(&mut self) -> Result<Option<FrameHeader>, StoreError> {
+        while self.have(FRAME_ALIGN).await? {
+            if let Some(header) = self.frame().await? {
+                return Ok(Some(header));
+            }
+            self.advance(FRAME_ALIGN);
+        }
+        Ok(None)
+    }
+
     pub(crate) fn advance(&mut self, bytes: u64) {
         self.start += bytes as usize;
         self.at += bytes;

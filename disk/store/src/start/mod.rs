@@ -9,6 +9,7 @@ mod load;
 pub(crate) mod log_reader;
 pub(crate) mod open;
 pub(crate) mod rebuild;
+pub(crate) mod recent_records;
 pub(crate) mod recover;
 pub(crate) mod replay;
 pub(crate) mod report;

@@ -188,15 +188,15 @@ pub struct Cluster<E: Env>(pub(crate) Rc<DataPlane<E>>);
 impl<E: Env> Cluster<E> {
     /// Starts to replicate the PGs of `engine` as `map` places them, and serves the requests
     /// that `transport` delivers. Call it before the engine's store is started.
-    #[must_use]
-    pub fn start(
+    pub async fn start(
         engine: &Engine<E>,
         transport: Transport<E>,
         options: ClusterOptions,
         map: Arc<ClusterMap>,
     ) -> Self {
         let (env, store) = (engine.env(), engine.store());
-        let plane = Rc::new(DataPlane::new(Rc::new(Shard::new(engine, transport.clone(), options))));
+        let shard = Shard::recover(engine, transport.clone(), options).await;
+        let plane = Rc::new(DataPlane::new(Rc::new(shard)));
         store.enable_replication(Rc::new(StoreListener(Rc::downgrade(&plane.applier))));
         engine.set_layout_observer(Rc::downgrade(&plane.layouts) as _);
         transport.attach(ShardAddress { node: options.node, shard: env.core() }, plane.clone());

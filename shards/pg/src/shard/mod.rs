@@ -31,7 +31,7 @@ pub(crate) use self::{
 };
 use crate::{
     error::PgError,
-    peering::{Epoch, EpochHistory, NodeId, PeeringState},
+    peering::{Epoch, NodeId, PeeringState},
     replica::PgReplica,
     rpc::{Origin, Transport},
     timeouts::Clock,
@@ -109,12 +109,14 @@ impl<E: Env> Deref for Shard<E> {
 impl<E: Env> Shard<E> {
     /// Creates the replicas from the engine's store. The map is empty until
     /// [`ClusterView::set_map`].
-    pub(crate) fn new(engine: &Engine<E>, transport: Transport<E>, options: ClusterOptions) -> Self {
+    pub(crate) async fn recover(
+        engine: &Engine<E>,
+        transport: Transport<E>,
+        options: ClusterOptions,
+    ) -> Self {
         let (env, store) = (engine.env().clone(), engine.store());
-        let mut log = PgLog::new(options.log_bytes_max);
-        let replicas = store.object_pgs().map(|pg| {
-            log.reset(pg, store.last_record(pg));
-            let history = EpochHistory::ending_with(store.acknowledged(pg));
+        let (log, histories) = PgLog::recover(store, options.log_bytes_max).await;
+        let replicas = histories.into_iter().map(|(pg, history)| {
             let mut peering = PeeringState::start(options.node, options.incarnation, 0, history);
             if store.is_incomplete(pg) {
                 peering.mark_incomplete();
@@ -128,8 +130,7 @@ impl<E: Env> Shard<E> {
             }
             (pg, RefCell::new(replica))
         });
-        let mut replicas: Vec<_> = replicas.collect();
-        replicas.sort_by_key(|(pg, _)| *pg);
+        let replicas: Vec<_> = replicas.collect();
         let view = Rc::new(ClusterView::new(env.clone(), transport, Origin::Node(options.node)));
         let transfer_bytes = options.log_bytes_max.max(TRANSFER_BYTES_MIN) as u64;
         Self {
@@ -171,7 +172,7 @@ impl<E: Env> Shard<E> {
     /// back later, the replica needs a backfill. None of its writes may be pending.
     pub(crate) fn expose_uncommitted_rows(&self, pg: PgId) {
         let last = self.replica_mut(pg).mark_uncommitted_rows_visible();
-        self.log.borrow_mut().commit(pg, last);
+        self.log.borrow_mut().expose(pg, last);
         self.store().advance(pg, last);
     }
 

@@ -3,18 +3,27 @@
 //! All PGs share one memory limit, and the oldest committed records are trimmed first. Uncommitted
 //! records are never trimmed: their changes are not in the rows yet, so a backfill, which copies
 //! rows, could not deliver them to a replica.
+//!
+//! A crash leaves the replicas of a busy PG a few records apart. The log is therefore read back
+//! from the end of the WAL at startup. Otherwise the PG would wait for a backfill.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 use stria_base::PgId;
+use stria_env::Env;
+use stria_store::{Change, LoggedRecord, NewBody, PgState, ReplicatedRecord, Store};
 
-use crate::peering::PgSeq;
+use crate::peering::{EpochHistory, PgSeq};
 
 /// Memory charged per record in addition to its length, for bookkeeping and buffer slack.
 const RECORD_OVERHEAD_BYTES: usize = 512;
 /// [`PgLog::records_after`] stops adding records to a batch at this size.
 const BATCH_BYTES: usize = 512 << 10;
+/// Startup reads this many bytes of WAL per byte of the memory limit, because the WAL also holds
+/// padding and relocated rows.
+const WAL_READ_FACTOR: usize = 8;
+const WAL_READ_BYTES_MAX: usize = 32 << 20;
 
 /// The retained suffix of one PG's log.
 #[derive(Default)]
@@ -42,6 +51,58 @@ fn charged_bytes(buffers: &[Bytes]) -> usize {
 impl PgLog {
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self { pgs: BTreeMap::new(), arrival_order: VecDeque::new(), bytes: 0, bytes_max }
+    }
+
+    /// Reads the recent records back from the WAL. Also returns the history of each PG of `store`.
+    pub(crate) async fn recover<E: Env>(
+        store: &Store<E>,
+        bytes_max: usize,
+    ) -> (Self, BTreeMap<PgId, EpochHistory>) {
+        let mut log = Self::new(bytes_max);
+        let mut histories = BTreeMap::from_iter(store.object_pgs().map(|pg| (pg, EpochHistory::default())));
+        let wal_bytes = bytes_max.saturating_mul(WAL_READ_FACTOR).min(WAL_READ_BYTES_MAX);
+        let reading = store.read_recent_records(wal_bytes as u64, |record| {
+            if let Some(history) = histories.get_mut(&record.pg) {
+                log.replay(record, history);
+            }
+        });
+        if let Err(error) = reading.await {
+            tracing::warn!(%error, "failed to read the end of the WAL; replicas may need a backfill");
+        }
+        for (&pg, history) in &mut histories {
+            let is_intact = !store.is_incomplete(pg) && store.pg_state(pg) != PgState::NeedsRepair;
+            if is_intact && history.last() == store.last_record(pg) {
+                // Crash recovery has made all rows visible, whether or not they are committed.
+                log.trim_replaced_bodies(pg, 0);
+            } else {
+                log.reset(pg, store.last_record(pg));
+                *history = EpochHistory::ending_with(store.acknowledged(pg));
+            }
+        }
+        (log, histories)
+    }
+
+    /// Appends a record of the WAL. After a gap or a backfill, the log starts anew.
+    fn replay(&mut self, record: LoggedRecord<'_>, history: &mut EpochHistory) {
+        let LoggedRecord { pg, pg_seq, previous, bytes } = record;
+        let Some(previous) = previous else {
+            *history = EpochHistory::ending_with(pg_seq);
+            return self.reset(pg, pg_seq);
+        };
+        // Compaction repeats old epoch records.
+        if pg_seq <= history.last() {
+            return;
+        }
+        if history.contains(previous) {
+            self.truncate(pg, previous);
+            history.truncate(previous);
+        } else {
+            self.reset(pg, previous);
+            *history = EpochHistory::ending_with(previous);
+        }
+        history.push(pg_seq);
+        self.commit(pg, pg_seq);
+        self.push(pg, pg_seq, &[Bytes::copy_from_slice(bytes)]);
     }
 
     /// Returns the memory charged for all records, in bytes.
@@ -75,6 +136,38 @@ impl PgLog {
         self.trim();
     }
 
+    /// Like [`Self::commit`], for records whose rows become visible before they are committed.
+    pub(crate) fn expose(&mut self, pg: PgId, last: PgSeq) {
+        let committed = self.pgs.entry(pg).or_default().committed;
+        if committed < last {
+            self.trim_replaced_bodies(pg, committed);
+        }
+        self.commit(pg, last);
+    }
+
+    /// Trims the log through the last record whose large body a record after `committed` replaces.
+    ///
+    /// That body is freed, so a replica would store a deletion in its place. The object would be
+    /// lost if the later record were then rolled back.
+    fn trim_replaced_bodies(&mut self, pg: PgId, committed: PgSeq) {
+        let log = self.pgs.entry(pg).or_default();
+        let mut replaced_keys = BTreeSet::<Box<[u8]>>::new();
+        let last_replaced = log.records.iter().rposition(|(seq, buffers)| {
+            let Some(record) = ReplicatedRecord::decode(&concatenate(buffers)) else { return true };
+            let is_replaced = record.changes.iter().any(|change| {
+                matches!(change, Change::Put { key, body: NewBody::Extents(_), .. } if replaced_keys.contains(key))
+            });
+            if *seq > committed {
+                replaced_keys.extend(record.changes.iter().map(|change| change.key().into()));
+            }
+            is_replaced
+        });
+        let Some(at) = last_replaced else { return };
+        log.trimmed = log.records[at].0;
+        self.bytes -= log.records.drain(..=at).map(|(_, buffers)| charged_bytes(&buffers)).sum::<usize>();
+        self.arrival_order.retain(|(of, seq)| *of != pg || *seq > log.trimmed);
+    }
+
     /// Whether the primary may create another record of `pg`. Once memory use exceeds twice the
     /// limit, a PG must wait until its uncommitted records are committed, because they cannot be
     /// trimmed before that.
@@ -100,9 +193,11 @@ impl PgLog {
     pub(crate) fn truncate(&mut self, pg: PgId, kept: PgSeq) {
         let Some(log) = self.pgs.get_mut(&pg) else { return };
         let len = log.records.partition_point(|(seq, _)| *seq <= kept);
-        self.bytes -= log.records.drain(len..).map(|(_, buffers)| charged_bytes(&buffers)).sum::<usize>();
         log.trimmed = log.trimmed.min(kept);
-        self.arrival_order.retain(|(of, seq)| *of != pg || *seq <= kept);
+        if len < log.records.len() {
+            self.bytes -= log.records.drain(len..).map(|(_, buffers)| charged_bytes(&buffers)).sum::<usize>();
+            self.arrival_order.retain(|(of, seq)| *of != pg || *seq <= kept);
+        }
     }
 
     /// Returns the memory charged for the retained records in `(after, last]`, in bytes.
@@ -142,6 +237,7 @@ fn concatenate(buffers: &[Bytes]) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::peering::seq_of;
 
     const PG: PgId = PgId(3);
 
@@ -162,6 +258,23 @@ mod tests {
         assert_eq!(seqs_after(&log, 6), Some(vec![1 << 40]));
         log.reset(PG, 1 << 41);
         assert_eq!((log.bytes, log.arrival_order.len(), seqs_after(&log, 1 << 40)), (0, 0, None));
+    }
+
+    #[test]
+    fn replay_keeps_only_an_unbroken_suffix() {
+        let (mut log, mut history) = (PgLog::new(1 << 20), EpochHistory::default());
+        let mut replay = |pg_seq, previous| {
+            log.replay(LoggedRecord { pg: PG, pg_seq, previous, bytes: &[] }, &mut history);
+            let trimmed = log.pgs[&PG].trimmed;
+            (trimmed, seqs_after(&log, trimmed).expect("retained"))
+        };
+        let (first, second) = (seq_of(1, 0), seq_of(2, 0));
+        replay(first, Some(0));
+        replay(first + 1, Some(first));
+        assert_eq!(replay(second, Some(first)), (0, vec![first, second]), "a rollback");
+        assert_eq!(replay(first, Some(0)), (0, vec![first, second]), "a repeated epoch record");
+        assert_eq!(replay(second + 2, Some(second + 1)), (second + 1, vec![second + 2]), "a gap");
+        assert_eq!(replay(second + 2, None), (second + 2, vec![]), "a backfill mark");
     }
 
     #[test]

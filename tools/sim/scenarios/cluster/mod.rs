@@ -10,6 +10,7 @@ mod host_tests;
 mod idle_tests;
 mod peering_tests;
 mod repair_tests;
+mod restart_tests;
 mod space_tests;
 mod stop_tests;
 mod tests;

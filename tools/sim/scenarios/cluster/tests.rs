@@ -262,9 +262,11 @@ fn slow_backfill_spares_the_last_complete_replica() {
         assert!(nodes.wait_until_clean(10).await, "the cluster becomes clean");
         nodes.cut_links(1, true, true);
         let router = nodes.routers(1)[0].clone();
-        router.env().clone().spawn(async move { drop(put(&router, key(60), 61, 100).await) });
+        router.env().clone().spawn(async move { drop(put(&router, key(60), 61, 2_000).await) });
         nodes.world.sleep_until(nodes.world.now_ns() + SECOND_NS / 2).await;
         (1..=3).for_each(|node| nodes.kill(node, true));
+        // The recovered log cannot hold the last record.
+        nodes.log_bytes_max.set(2_000);
         nodes.cut_links(1, false, true);
         for node in 1..=3 {
             nodes.start(node).await;

@@ -49,9 +49,12 @@ pub(crate) use self::{
 use super::{BodyBackend, BodyLocation, BodyOwnerRow};
 use crate::{
     error::{PgError, ReplicationError, RpcError},
-    peering::NodeId,
+    peering::{NodeId, epoch_of},
     replica::ConsecutiveFailures,
-    rpc::{AbortBody, Attachment, FetchRows, PullBody, ReadBlocks, ReadBody, ReadDestination, RemoteBody},
+    rpc::{
+        AbortBody, Attachment, FetchLog, FetchRows, PullBody, ReadBlocks, ReadBody, ReadDestination,
+        RemoteBody,
+    },
     shard::{Shard, TransferBudget},
     timeouts::{self, Clock},
 };
@@ -168,6 +171,9 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
             return Ok(Some(new_extent_body(staged)));
         }
         let fetched = self.fetch(row, body).await;
+        if matches!(fetched, Ok(None)) {
+            self.check_replacement_is_committed(row).await?;
+        }
         let is_lost = fetched.as_ref().is_err_and(ReplicationError::is_corrupt)
             && self.unreadable.borrow_mut().entry(row.pg).or_default().count_failure_at(row.seq)
                 >= READ_ATTEMPTS_MAX;
@@ -430,6 +436,19 @@ impl<E: Env> ReplicatedBackend<E> {
                 }
                 _ => return Ok(None),
             }
+        }
+    }
+
+    /// Fails if the record that has replaced `row` on its node may still be rolled back. That node
+    /// may expose uncommitted rows until the PG is active, and then trims the replaced record.
+    async fn check_replacement_is_committed(&self, row: BodyOwnerRow<'_>) -> Result<(), RpcError> {
+        let BodyOwnerRow { node, pg, seq, .. } = row;
+        let epoch = self.shard.replica(pg).epoch();
+        let is_active = epoch_of(self.shard.replica(pg).peering.committed()) == epoch;
+        // The request also fails if that node is in a newer epoch.
+        match self.shard.call(node, pg, FetchLog { pg, epoch, after: seq - 1 }).await {
+            Err(RpcError::Rejected(PgError::LogTrimmed)) if is_active => Ok(()),
+            fetched => fetched.map(drop),
         }
     }
 

@@ -105,7 +105,7 @@ fn activation_admits_the_next_backfill_as_soon_as_one_has_finished() {
         let (primary, acting) = (nodes.primary(PG), nodes.acting(PG));
         assert_eq!(acting.len(), 5);
         // The first writes occupy the hung drives, so only the primary stores the last ones. After
-        // the power cut it has no log to send.
+        // the power cut its log is too short to send them.
         let replicas = || acting.iter().filter(|node| **node != primary);
         replicas().for_each(|node| nodes.set_hung(*node, true));
         for version in 1..=20 {
@@ -114,6 +114,7 @@ fn activation_admits_the_next_backfill_as_soon_as_one_has_finished() {
             sleep(&nodes, SECOND_NS / 50).await;
         }
         nodes.kill(1, true);
+        nodes.log_bytes_max.set(2_000);
         replicas().for_each(|node| nodes.set_hung(*node, false));
         for node in 1..=6 {
             nodes.start(node).await;
