@@ -61,7 +61,7 @@ stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
   services [--only PART] [--kills N]
                       check that no event or replica is lost. PART: kills (of three nodes), minio, sites, or a
                       broker that is restarted: amqp, aws, jetstream, kafka, mqtt, nats, postgres, redis
-  restart             fill a log with 1 GiB, kill, time the replay
+  restart             fill a log with 200 MiB, kill, time the replay
   index [--objects N] [--before PATH]
                       fill with objects of 1 KiB, time restarts from the log and from runs
   scale --objects N [--object-bytes B] [--memory SIZE] [--index-memory SIZE]

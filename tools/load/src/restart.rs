@@ -10,8 +10,8 @@ use crate::{
     server::{Server, Setup, fill, launch},
 };
 
-/// Bytes of log that are written before the kill.
-const LOG_BYTES: u64 = 1 << 30;
+/// Bytes of log that are written before the kill. At 256 MiB, a checkpoint shortens the replay.
+const LOG_BYTES: u64 = 200 << 20;
 /// Size of the objects in bytes: the largest that is stored in the log.
 const OBJECT_BYTES: u64 = 32 << 10;
 /// How much log the server must replay in a second at least.
@@ -44,6 +44,9 @@ pub fn run(options: &Options) -> io::Result<bool> {
         );
         speeds.push(speed);
         server.kill()?;
+        if banner.log_bytes < LOG_BYTES as f64 {
+            return Err(io::Error::other("a checkpoint has shortened the replay"));
+        }
     }
     speeds.sort_by(f64::total_cmp);
     let median = speeds[speeds.len() / 2];

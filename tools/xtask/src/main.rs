@@ -83,7 +83,7 @@ A real server under load (all take --binary PATH):
                      [--from BINARY] [--nodes N]
   services           Check that no event or replica is lost: with nodes killed, brokers restarted, MinIO
                      as the destination, and three partitioned sites [--only PART] [--kills N]
-  restart            Time the replay of 1 GiB of WAL (use a release build)
+  restart            Time the replay of 200 MiB of WAL (use a release build)
   index              Time the start of a store with 1,000,000 objects [--objects N]
   churn              Overwrite and delete at 80% full for 30 minutes [--seconds N] [--rate OPS]
   soak               Verify two hours of mixed load on six drives through faults, and plot the resources

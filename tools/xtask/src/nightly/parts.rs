@@ -460,7 +460,7 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
-        name: "start, 1 GiB of log",
+        name: "start, 200 MiB of log",
         seconds: 120,
         work: Work::Alone(|_| load_test("restart", &[])),
         ..SERVER
