@@ -51,6 +51,8 @@ pub struct TierStatus {
 pub struct TierList {
     /// The tiers.
     pub tiers: Vec<TierStatus>,
+    /// Problems with the bucket of the tier that the request has set.
+    pub warnings: Vec<String>,
 }
 
 /// The effect of a tiering pass.

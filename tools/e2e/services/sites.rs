@@ -79,8 +79,13 @@ fn versions_tags_and_deletes_travel_in_both_directions() {
     wait_for("the event of the delete marker", || (deletions() == 1).then_some(()));
     west.ok(delete(&format!("/docs/k?versionId={first}")));
     converge(&east, &west, 2);
-    // A resync must not bring the deleted version back.
+    // A resync sends both versions again, and must not bring the deleted one back.
+    wait_for("the first scan", || (east.json("site list")["sites"][1]["scans"] == 0).then_some(()));
+    east.drain();
+    let sent = || metric(&east.setup, "stria_outbox_done_total", "west");
+    let sent_before = sent();
     east.run("site resync");
+    wait_for("the resent versions", || (sent() >= sent_before + 2).then_some(()));
     east.drain();
     converge(&east, &west, 2);
 }
@@ -140,7 +145,9 @@ fn bucket_modes_decide_where_requests_are_served() {
     let served_by = |request| west.ok(request).must("x-stria-served-by").to_owned();
     assert_eq!(served_by(put("/docs/k", "")), "west");
     assert_eq!(served_by(put("/docs/lock", "").with("if-none-match", "*")), "east");
-    west.send(put("/docs/lock", "").with("if-none-match", "*")).expect(412);
+    let refusal = west.send(put("/docs/lock", "").with("if-none-match", "*")).expect(412);
+    assert_eq!(refusal.element("RequestId").as_deref(), Some(refusal.must("x-amz-request-id")));
+    assert_eq!(refusal.element("HostId").as_deref(), Some(refusal.must("x-amz-id-2")));
     for level in ["strong", "STRONG"] {
         assert_eq!(served_by(get("/docs/lock").with("x-stria-consistency", level)), "east");
     }
@@ -187,6 +194,14 @@ fn the_home_site_sees_how_a_proxied_request_was_signed() {
     let part = || put(&format!("/docs/k?partNumber=1&uploadId={id}"), "part");
     west.ok(part());
     part().presigned().send_anonymously_to(west.ports.s3).expect_error(403, "AccessDenied");
+
+    // A second signature in the headers of a form does not hide the one in its fields.
+    let fields = form::Form::signed("docs", "k", "").file("text").bytes();
+    let content_type = format!("multipart/form-data; boundary={}", form::BOUNDARY);
+    let signed_twice = post("/docs", fields).with("content-type", &content_type);
+    west.ok(signed_twice.clone());
+    west.ok(put("/docs?policy", deny.replace("REST-QUERY-STRING", "POST")));
+    west.send(signed_twice).expect_error(403, "AccessDenied");
 }
 
 #[test]

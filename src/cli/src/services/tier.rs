@@ -60,13 +60,12 @@ pub fn run(verb: TierVerb, services: &mut Services) -> Result<Report, IamError> 
         TierVerb::Add { class, remote, bucket, prefix, gzip } => {
             let shown = format!(
                 "Objects of class {class} now move to bucket {bucket}. To move them at once: stria tier run LOCAL_BUCKET\n\
-                 hint: never let a lifecycle rule of {bucket} expire or archive objects; the server's log \
-                 warns if it cannot read those rules, or if the bucket has versioning"
+                 hint: never let a lifecycle rule of {bucket} expire or archive objects"
             );
-            Report::new(
-                shown,
-                services.call::<SetTier>(&[&class], &TierSettings { remote, bucket, prefix, gzip })?,
-            )
+            let tiers =
+                services.call::<SetTier>(&[&class], &TierSettings { remote, bucket, prefix, gzip })?;
+            tiers.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+            Report::new(shown, tiers)
         }
         TierVerb::List => {
             let tiers = services.call::<ListTiers>(&[], &())?;
@@ -95,7 +94,7 @@ pub fn run(verb: TierVerb, services: &mut Services) -> Result<Report, IamError> 
     })
 }
 
-fn status(TierList { tiers }: &TierList) -> String {
+fn status(TierList { tiers, .. }: &TierList) -> String {
     let mut shown =
         table!("tiers", tiers; class, remote, bucket, state, segments, objects, live_bytes, stored_bytes);
     if let missing @ 1.. = tiers.iter().map(|tier| tier.missing_segments).sum::<u64>() {

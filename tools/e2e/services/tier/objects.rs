@@ -392,12 +392,13 @@ fn only_the_operator_manages_tiers_and_their_remotes() {
 fn a_bucket_whose_lifecycle_rules_endanger_segments_is_refused_as_a_tier() {
     let (store, _, tier) = start(&[], &[]);
     tier.ok(enable_versioning("cold"));
+    let add = "tier add GLACIER_IR --remote far --bucket cold --prefix ours";
     let add_under = |prefix: &str, action: &str| {
         let filter = format!("<Filter><Prefix>{prefix}</Prefix></Filter>");
         let rule = format!("<Rule><ID>old</ID><Status>Enabled</Status>{filter}{action}</Rule>");
         let xml = format!("<LifecycleConfiguration>{rule}</LifecycleConfiguration>");
         tier.ok(document("/cold?lifecycle", &xml));
-        store.try_run(ROOT, "tier add GLACIER_IR --remote far --bucket cold --prefix ours")
+        store.try_run(ROOT, add)
     };
     let expire = "<Expiration><Days>30</Days></Expiration>";
     let archive = "<Transition><Days>30</Days><StorageClass>GLACIER</StorageClass></Transition>";
@@ -409,11 +410,14 @@ fn a_bucket_whose_lifecycle_rules_endanger_segments_is_refused_as_a_tier() {
         "<NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration>";
     add_under("", noncurrent).expect("segments in use are current");
     add_under("theirs/", expire).expect("the rule covers other keys");
+    let stderr = store.command(ROOT, add).output().expect("it runs").stderr;
+    assert!(String::from_utf8_lossy(&stderr).contains("warning: bucket cold has versioning"));
 
     // Credentials that may only use objects still suffice.
     let key = stria_test_client::iam::user(&|request| tier.send(request), "mover", r#"["s3:*Object"]"#);
     store.run(&format!("remote add far s3+{} --user {} --secret {}", tier.url(), key.0, key.1));
     add_under("theirs/", expire).expect("the settings need not be readable");
+    assert!(store.json(add)["warnings"].to_string().contains("cannot check the lifecycle"));
 }
 
 #[test]

@@ -103,6 +103,9 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
 
 /// Verifies the document. The request's other checksums describe the object.
 fn check_content_md5(head: &Head, xml: &[u8]) -> Result<(), S3Error> {
+    if !head.contains("content-md5") {
+        return Ok(());
+    }
     let mut hasher = BodyHasher::new(RequestChecksums::only_md5(head)?, None, Algorithm::Md5);
     hasher.update(xml);
     hasher.finish(&|_| None).map(drop)

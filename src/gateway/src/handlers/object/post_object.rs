@@ -119,6 +119,8 @@ pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
         head: &head,
         route: &route,
         tags: tags.as_ref(),
+        // Another site can only have seen a signature in the headers, which is not the form's.
+        proxied_signature: None,
         ..*request
     };
     let bucket = request.bucket()?;

@@ -197,6 +197,21 @@ pub(super) async fn send(
     response.map_err(unavailable)
 }
 
+/// Replaces the ids in another site's error document with those of this site's response headers.
+fn with_own_ids(request: &Request<'_>, document: &[u8]) -> Bytes {
+    let mut text = String::from_utf8_lossy(document).into_owned();
+    for (tag, id) in
+        [("<RequestId>", request.to.request_id), ("<HostId>", request.state.shared.host_id.as_str())]
+    {
+        if let Some(start) = text.find(tag).map(|at| at + tag.len())
+            && let Some(length) = text[start..].find('<')
+        {
+            text.replace_range(start..start + length, id);
+        }
+    }
+    text.into()
+}
+
 /// Sends another site's response to the client.
 pub(super) async fn relay(
     request: &Request<'_>,
@@ -217,6 +232,11 @@ pub(super) async fn relay(
     }
     if to.is_head || length == Some(0) {
         return Ok(to.object(status, length.unwrap_or(0), ReplyBody::None, fields));
+    }
+    if status >= 400 {
+        let document = Remotes(request.state).run(source.collect(XML_BYTES_MAX)).await;
+        let document = document.map_err(|_| ErrorCode::ServiceUnavailable)?;
+        return Ok(to.bytes(status, None, with_own_ids(request, &document), fields));
     }
     let (sender, mut chunks) = mpsc::channel(QUEUED_CHUNKS);
     let _reader = request.state.shared.services.thread.spawn(async move {

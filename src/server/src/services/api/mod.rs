@@ -176,7 +176,7 @@ async fn run(
             GetBucketPlacement => sites::placement(request, bucket()),
             PlaceBucket(settings) => sites::place(request, bucket(), settings),
             ListTiers => tiers::status(request.state),
-            SetTier(settings) => tiers::with(request, path, async |it| tiers::set(request, it, settings).await),
+            SetTier(settings) => tiers::set(request, path, settings),
             RemoveTier => tiers::with(request, path, async |it| tiers::remove(request, it).await),
             TakeOverTier => tiers::with(request, path, async |it| tiers::take_over(request, it).await),
             RedeemCode(grant) => logins::redeem_code(request, grant),

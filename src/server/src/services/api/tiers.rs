@@ -67,9 +67,10 @@ async fn change(request: &Request<'_>, class: StorageClass, change: TierChange) 
 
 pub(super) async fn set(
     request: &Request<'_>,
-    class: StorageClass,
+    path: &PathParameters<'_>,
     settings: TierSettings,
-) -> Result<(), Failure> {
+) -> Result<TierList, Failure> {
+    let class = parse_class(path.get("class"))?;
     let (state, remote) = (request.state, remotes::find(request, &settings.remote)?);
     let invalid = |message: String| Err(S3Error::new(ErrorCode::InvalidArgument, message).into());
     let prefix = settings.prefix.unwrap_or_default().trim_matches('/').to_owned();
@@ -103,10 +104,11 @@ pub(super) async fn set(
         ));
     }
     let client = TierClient::new(state, tier.clone().into()).await.map_err(unavailable)?;
-    check_bucket_settings(&client).await?;
+    let warnings = check_bucket_settings(&client).await?;
     if let Some(old) = existing.as_ref().filter(|old| old.has_location_of(&tier)) {
         let updated = Tier { gzip_level, closed_by: None, ..Tier::clone(old) };
-        return Ok(change(request, class, TierChange::Set(updated)).await?);
+        change(request, class, TierChange::Set(updated)).await?;
+        return Ok(TierList { warnings, ..status(state).await? });
     }
     if client.read_marker(class.name()).await.map_err(unavailable)?.is_some() {
         return invalid(format!(
@@ -117,7 +119,8 @@ pub(super) async fn set(
     if existing.is_some() {
         remove(request, class).await?;
     }
-    claim(request, class, &client).await
+    claim(request, class, &client).await?;
+    Ok(TierList { warnings, ..status(state).await? })
 }
 
 fn random_id(state: &CoreState) -> String {
@@ -174,13 +177,14 @@ async fn probe(state: &CoreState, tier: &Tier) -> Result<(), RemoteError> {
 
 /// Refuses a bucket whose lifecycle rules would delete or archive segments.
 ///
-/// Versioning only wastes space, and a bucket of linked sites always has it, so it is only logged.
-/// So is a setting that cannot be read, because a tier needs no permission for that.
-async fn check_bucket_settings(client: &TierClient<'_>) -> Result<(), S3Error> {
+/// Versioning only wastes space, and a bucket of linked sites always has it, so it only yields a
+/// warning. So does a setting that cannot be read, because a tier needs no permission for that.
+async fn check_bucket_settings(client: &TierClient<'_>) -> Result<Vec<String>, S3Error> {
     let bucket = client.tier.bucket.as_str();
-    let read = async |setting: &str| {
+    let mut warnings = Vec::new();
+    let mut read = async |setting: &str| {
         read_setting(client, setting).await.unwrap_or_else(|error| {
-            tracing::warn!(bucket, setting, %error, "cannot check a setting of a tier's bucket");
+            warnings.push(format!("cannot check the {setting} configuration of bucket {bucket}: {error}"));
             Element::default()
         })
     };
@@ -195,9 +199,9 @@ async fn check_bucket_settings(client: &TierClient<'_>) -> Result<(), S3Error> {
         return Err(S3Error::new(ErrorCode::InvalidArgument, message));
     }
     if read("versioning").await.text_of("Status") == Some("Enabled") {
-        tracing::warn!(bucket, "a tier's bucket has versioning, so deleted segments keep their space");
+        warnings.push(format!("bucket {bucket} has versioning, so deleted segments keep their space"));
     }
-    Ok(())
+    Ok(warnings)
 }
 
 /// Reads a setting of a tier's bucket. It is empty if it is not set or the store lacks the feature.
@@ -286,7 +290,7 @@ pub(super) async fn status(state: &CoreState) -> Result<TierList, Failure> {
             stored_bytes: usage.stored_bytes,
         }
     });
-    Ok(TierList { tiers: tiers.collect() })
+    Ok(TierList { tiers: tiers.collect(), warnings: Vec::new() })
 }
 
 /// Applies the lifecycle rules of a bucket, and then waits for a tiering pass over it.
