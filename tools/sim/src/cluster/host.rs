@@ -56,6 +56,18 @@ pub(super) struct SimHost {
     /// Number of processes that have been started.
     starts: Cell<u64>,
     process: RefCell<Option<Rc<Process>>>,
+    /// The transports of all processes, including those that were killed.
+    transports: RefCell<Vec<Transport<SimEnv>>>,
+}
+
+/// A transport and its shards reference each other, and would keep the drives of every seed in
+/// memory.
+impl Drop for SimHost {
+    fn drop(&mut self) {
+        for transport in self.transports.take() {
+            self.nodes.clone().for_each(|node| transport.detach(NodeId(node)));
+        }
+    }
 }
 
 /// One run of a host's server.
@@ -88,7 +100,13 @@ impl SimHost {
         let host = |layout: &HostLayout| {
             let nodes = last + 1..=last + layout.drives;
             last += layout.drives;
-            Self { nodes, cores: layout.cores, starts: Cell::new(0), process: RefCell::default() }
+            Self {
+                nodes,
+                cores: layout.cores,
+                starts: Cell::new(0),
+                process: RefCell::default(),
+                transports: RefCell::default(),
+            }
         };
         layouts.iter().map(host).collect()
     }
@@ -211,6 +229,7 @@ impl SimCluster {
             let net = self.network.join(&env, address(host.id()));
             let options = TransportOptions { process: id, attachment_bytes_max: memory_bytes };
             let transport = Transport::start(env.clone(), net, port, options);
+            host.transports.borrow_mut().push(transport.clone());
             let gateway = host.has_several_drives().then(|| {
                 let cache = Rc::new(RefCell::new(BodyCache::new(0)));
                 let options =
