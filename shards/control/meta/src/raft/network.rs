@@ -2,10 +2,15 @@
 //!
 //! A request without a response may still have been executed. Only [`TransportError::NotSent`]
 //! guarantees that it was not.
+//!
+//! openraft abandons an `AppendEntries` after one heartbeat interval, and sends it again. Entries
+//! that take longer to transfer would never be replicated. A large request therefore stays in
+//! flight, and its repetition only confirms the outcome, without the entries.
 
-use std::{future::Future, time::Duration};
+use std::{future::Future, pin::Pin, time::Duration};
 
 use openraft::{
+    LogId,
     error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Unreachable},
     network::{RPCOption, RaftNetwork, RaftNetworkFactory},
     raft::{
@@ -16,9 +21,18 @@ use openraft::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use stria_placement::NodeId;
 use stria_supervisor::TransportError;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::timeout};
 
 use super::{LocalNodes, Proposal, RaftTypes, election::VoteRequests};
+
+/// An encoded `AppendEntries` of this size outlives openraft's timeout.
+const LARGE_APPEND_BYTES: usize = 32 << 10;
+const LARGE_APPEND_TIMEOUT: Duration = Duration::from_secs(10);
+
+type AppendResponse = AppendEntriesResponse<NodeId>;
+type AppendResult = Result<AppendResponse, RPCError<NodeId, (), RaftError<NodeId>>>;
+/// The response of a node's Raft instance, or the reason why there is none.
+type CallResult<A, E> = Result<Result<A, E>, TransportError>;
 
 /// Delivers requests to other nodes, which pass them to
 /// [`RaftNode::handle_request`](crate::RaftNode::handle_request).
@@ -92,7 +106,18 @@ pub(super) async fn call<T: Transport, A: DeserializeOwned>(
     node: NodeId,
     request: &RaftRequest,
 ) -> Result<A, TransportError> {
-    let request = serde_json::to_vec(request).expect("requests encode as JSON");
+    call_encoded(transport, node, encode(request)).await
+}
+
+fn encode(request: &RaftRequest) -> Vec<u8> {
+    serde_json::to_vec(request).expect("requests encode as JSON")
+}
+
+async fn call_encoded<T: Transport, A: DeserializeOwned>(
+    transport: &T,
+    node: NodeId,
+    request: Vec<u8>,
+) -> Result<A, TransportError> {
     let response = transport.call(node, request).await?;
     // A response that cannot be decoded, such as an empty one, says nothing about the outcome.
     serde_json::from_slice(&response).map_err(|_| TransportError::NoResponse)
@@ -109,13 +134,35 @@ pub(super) struct RaftClient<T> {
     transport: T,
     node: NodeId,
     votes: watch::Sender<VoteRequests>,
+    in_flight: Option<LargeAppend>,
+    /// The outcome of a large append that openraft has abandoned, until a repetition confirms it.
+    late: Option<LateResponse>,
+}
+
+/// A large `AppendEntries` that awaits its response.
+struct LargeAppend {
+    last: LogId<NodeId>,
+    response: Pin<Box<dyn Future<Output = AppendResult>>>,
+}
+
+/// Whether a node has accepted the entries up to `last`.
+#[derive(Clone, Copy)]
+struct LateResponse {
+    last: LogId<NodeId>,
+    is_success: bool,
 }
 
 impl<T: Transport + Sync> RaftNetworkFactory<RaftTypes> for RaftClientFactory<T> {
     type Network = RaftClient<T>;
 
     async fn new_client(&mut self, node: NodeId, (): &()) -> RaftClient<T> {
-        RaftClient { transport: self.transport.clone(), node, votes: self.votes.clone() }
+        RaftClient {
+            transport: self.transport.clone(),
+            node,
+            votes: self.votes.clone(),
+            in_flight: None,
+            late: None,
+        }
     }
 }
 
@@ -126,22 +173,66 @@ impl<T: Transport> RaftClient<T> {
         A: DeserializeOwned,
         E: std::error::Error + DeserializeOwned,
     {
-        match call::<_, Result<A, E>>(&self.transport, self.node, &request).await {
-            Ok(response) => {
-                response.map_err(|error| RPCError::RemoteError(RemoteError::new(self.node, error)))
-            }
-            Err(error) => Err(RPCError::Unreachable(Unreachable::new(&error))),
-        }
+        into_rpc_result(self.node, call(&self.transport, self.node, &request).await)
+    }
+
+    /// Sends entries. If they are large, the request survives the cancellation of this future.
+    async fn append(&mut self, request: AppendEntriesRequest<RaftTypes>) -> AppendResult {
+        let last = request.entries.last().map(|entry| entry.log_id);
+        let encoded = encode(&RaftRequest::AppendEntries(request));
+        let (transport, node) = (self.transport.clone(), self.node);
+        let Some(last) = last.filter(|_| encoded.len() >= LARGE_APPEND_BYTES) else {
+            return into_rpc_result(node, call_encoded(&transport, node, encoded).await);
+        };
+        let response = Box::pin(async move {
+            let response = timeout(LARGE_APPEND_TIMEOUT, call_encoded(&transport, node, encoded)).await;
+            into_rpc_result(node, response.unwrap_or(Err(TransportError::NoResponse)))
+        });
+        let response = self.in_flight.insert(LargeAppend { last, response }).response.as_mut().await;
+        self.in_flight = None;
+        response
+    }
+}
+
+fn into_rpc_result<A, E: std::error::Error>(
+    node: NodeId,
+    result: CallResult<A, E>,
+) -> Result<A, RPCError<NodeId, (), E>> {
+    match result {
+        Ok(response) => response.map_err(|error| RPCError::RemoteError(RemoteError::new(node, error))),
+        Err(error) => Err(RPCError::Unreachable(Unreachable::new(&error))),
     }
 }
 
 impl<T: Transport + Sync> RaftNetwork<RaftTypes> for RaftClient<T> {
     async fn append_entries(
         &mut self,
-        request: AppendEntriesRequest<RaftTypes>,
+        mut request: AppendEntriesRequest<RaftTypes>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<NodeId>, RPCError<NodeId, (), RaftError<NodeId>>> {
-        self.call(RaftRequest::AppendEntries(request)).await
+    ) -> AppendResult {
+        if let Some(LargeAppend { last, response }) = &mut self.in_flight {
+            let response = response.await.ok();
+            self.late = response.map(|it| LateResponse { last: *last, is_success: it.is_success() });
+            self.in_flight = None;
+        }
+        let Some(late) = self.late.filter(|_| !request.entries.is_empty()) else {
+            return self.append(request).await;
+        };
+        if late.is_success {
+            let Some(at) = request.entries.iter().position(|entry| entry.log_id == late.last) else {
+                self.late = None;
+                return self.append(request).await;
+            };
+            request.entries.drain(..=at);
+            request.prev_log_id = Some(late.last);
+        } else {
+            request.entries.clear();
+        }
+        let response = self.append(request).await?;
+        self.late = None;
+        // Only the expected outcome of the shortened request is also that of the whole one.
+        let is_expected = response.is_success() == late.is_success;
+        into_rpc_result(self.node, is_expected.then_some(Ok(response)).ok_or(TransportError::NoResponse))
     }
 
     async fn install_snapshot(

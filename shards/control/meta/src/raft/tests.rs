@@ -38,6 +38,8 @@ struct Net {
     proposals_to_lose: u32,
     /// Whether `AppendEntries` requests without entries get lost.
     loses_heartbeats: bool,
+    /// The time that an `AppendEntries` request of more than 40,000 bytes takes to arrive.
+    large_append_delay: Duration,
     /// The nodes that share a host. Each has its store in a metadata process.
     local: BTreeSet<NodeId>,
     tuning: RaftTuning,
@@ -75,6 +77,10 @@ impl Transport for TestTransport {
         let is_heartbeat = || matches!(serde_json::from_slice(&request), Ok(RaftRequest::AppendEntries(append)) if append.entries.is_empty());
         if self.net.borrow().loses_heartbeats && is_heartbeat() {
             return Err(TransportError::NoResponse);
+        }
+        if request.len() > 40_000 && request.starts_with(b"{\"AppendEntries\"") {
+            let delay = self.net.borrow().large_append_delay;
+            sleep(delay).await;
         }
         let response = self.reach(node).ok_or(TransportError::NotSent)?.handle_request(request).await;
         let is_lost = self.net.borrow().without_responses == Some(self.from);
@@ -210,6 +216,18 @@ async fn an_acknowledged_command_is_visible_on_every_node() {
     cluster.node(3).published().send_replace(0);
     let early = timeout(Duration::from_millis(500), cluster.create(1, "late")).await;
     assert!(early.is_err());
+}
+
+#[tokio::test]
+async fn an_entry_whose_transfer_outlasts_the_heartbeat_interval_is_replicated() {
+    let large_append_delay = Duration::from_millis(2 * RaftTuning::default().heartbeat_ms);
+    let cluster = Cluster::form_in(Net { large_append_delay, ..Net::default() }, &NODES).await;
+    let (address, store) = ("a".repeat(50_000), "3".to_owned());
+    let node = Node { address, cores: 1, store, incarnation: 2, is_up: true, ..Node::default() };
+    let register = Command::Cluster(MapChange::RegisterNode(NodeId(3), node));
+    cluster.node(1).propose(register).await.expect("the large entry is committed");
+    let state = cluster.create(2, "after").await.expect("later entries are committed");
+    cluster.wait_for_state(&state).await;
 }
 
 #[tokio::test]
