@@ -215,24 +215,23 @@ impl<T: Transport + Sync> RaftNetwork<RaftTypes> for RaftClient<T> {
             self.late = response.map(|it| LateResponse { last: *last, is_success: it.is_success() });
             self.in_flight = None;
         }
-        let Some(late) = self.late.filter(|_| !request.entries.is_empty()) else {
-            return self.append(request).await;
-        };
+        let is_repeated = |late: &LateResponse| request.entries.iter().any(|entry| entry.log_id == late.last);
+        let Some(late) = self.late.filter(is_repeated) else { return self.append(request).await };
+        request.entries.clear();
         if late.is_success {
-            let Some(at) = request.entries.iter().position(|entry| entry.log_id == late.last) else {
-                self.late = None;
-                return self.append(request).await;
-            };
-            request.entries.drain(..=at);
             request.prev_log_id = Some(late.last);
-        } else {
-            request.entries.clear();
         }
+        let accepted = request.prev_log_id;
         let response = self.append(request).await?;
         self.late = None;
-        // Only the expected outcome of the shortened request is also that of the whole one.
-        let is_expected = response.is_success() == late.is_success;
-        into_rpc_result(self.node, is_expected.then_some(Ok(response)).ok_or(TransportError::NoResponse))
+        match response {
+            AppendResponse::Success => Ok(AppendResponse::PartialSuccess(accepted)),
+            // The node has lost the entries. That says nothing about those before them.
+            AppendResponse::Conflict if late.is_success => {
+                into_rpc_result(self.node, Err(TransportError::NoResponse))
+            }
+            response => Ok(response),
+        }
     }
 
     async fn install_snapshot(
