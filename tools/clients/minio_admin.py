@@ -118,6 +118,8 @@ def access_keys(root):
     check("a key that the server chose", reads(made["accessKey"], made["secretKey"]), b"text")
     refused("a name that others may want", lambda: ann.add_service_account(access_key="backup", secret_key=SECRET), "AccessDenied")
     ann.add_service_account(access_key=LISTS, secret_key=SECRET, policy=allowing("s3:ListBucket"))
+    refused("a key cannot exceed its user", lambda: client(LISTS, SECRET).bucket_exists(BUCKET), "AccessDenied")
+    root.attach_policy(["readwrite"], user="ann")
     check("a key with a policy lists", client(LISTS, SECRET).bucket_exists(BUCKET), True)
     refused("a key with a policy does not read", lambda: reads(LISTS, SECRET), "AccessDenied")
     refused("nor does it make others", lambda: admin(LISTS, SECRET).add_service_account(name="x"), "AccessDenied")
