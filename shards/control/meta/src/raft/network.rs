@@ -194,6 +194,7 @@ impl<T: Transport> RaftClient<T> {
     }
 }
 
+#[expect(clippy::result_large_err, reason = "openraft defines the error")]
 fn into_rpc_result<A, E: std::error::Error>(
     node: NodeId,
     result: CallResult<A, E>,
