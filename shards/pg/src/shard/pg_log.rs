@@ -82,7 +82,7 @@ impl PgLog {
         (log, histories)
     }
 
-    /// Appends a record of the WAL. After a gap or a backfill, the log starts anew.
+    /// Appends a record of the WAL. After a gap or a backfill, the log restarts.
     fn replay(&mut self, record: LoggedRecord<'_>, history: &mut EpochHistory) {
         let LoggedRecord { pg, pg_seq, previous, bytes } = record;
         let Some(previous) = previous else {
