@@ -4,7 +4,7 @@
 //! unchanged files, so Cargo rebuilds only what a mutant touches.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
     process::Command,
@@ -18,14 +18,19 @@ pub fn folder(name: &str) -> PathBuf {
 }
 
 /// Makes `copy` hold the files that git tracks, as they are in the working tree, and no others.
-pub fn refresh(copy: &Path) -> Option<()> {
+/// The files in `overrides`, whose paths are relative, get that text instead.
+pub fn refresh(copy: &Path, overrides: &BTreeMap<PathBuf, String>) -> Option<()> {
     let tracked = output(&mut command("git", &["ls-files"]))?;
     let tracked: BTreeSet<PathBuf> =
         tracked.lines().filter(|file| top().join(file).is_file()).map(|file| copy.join(file)).collect();
     fs::create_dir_all(copy).ok()?;
     remove_others(copy, &tracked)?;
     for to in &tracked {
-        let bytes = fs::read(top().join(to.strip_prefix(copy).ok()?)).ok()?;
+        let file = to.strip_prefix(copy).ok()?;
+        let bytes = match overrides.get(file) {
+            Some(text) => text.clone().into_bytes(),
+            None => fs::read(top().join(file)).ok()?,
+        };
         if !fs::read(to).is_ok_and(|old| old == bytes) {
             fs::create_dir_all(to.parent()?).ok()?;
             fs::write(to, bytes).ok()?;

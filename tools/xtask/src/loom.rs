@@ -5,6 +5,7 @@
 //! one fail.
 
 use std::{
+    collections::BTreeMap,
     path::Path,
     process::{Command, ExitCode, Stdio},
 };
@@ -30,7 +31,7 @@ pub fn hold() -> bool {
 
 fn catches_mutants(only: &[String]) -> Option<bool> {
     let copy = copies::folder("loom");
-    copies::refresh(&copy)?;
+    copies::refresh(&copy, &BTreeMap::new())?;
     let mut patches = copies::patches(&top().join("tools/mutants/loom"));
     patches.retain(|patch| only.is_empty() || only.contains(&copies::name(patch)));
     let mut all_seen = !patches.is_empty();
@@ -44,7 +45,7 @@ fn catches_mutants(only: &[String]) -> Option<bool> {
             Err(why) => println!("mutant {name}: {why}"),
         }
         all_seen &= matches!(seen, Ok(Some(_)));
-        copies::refresh(&copy)?;
+        copies::refresh(&copy, &BTreeMap::new())?;
     }
     Some(all_seen)
 }

@@ -15,6 +15,7 @@ mod coverage;
 mod docs;
 mod load;
 mod loom;
+mod mutant_schemata;
 mod mutate_sim;
 mod nightly;
 mod outcome;

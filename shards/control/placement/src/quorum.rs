@@ -5,7 +5,7 @@
 /// This is a majority, so any two write quorums intersect. A primary needs read leases from the
 /// same number of replicas, itself included.
 #[must_use]
-pub const fn write(replicas: usize) -> usize {
+pub fn write(replicas: usize) -> usize {
     replicas / 2 + 1
 }
 
@@ -14,7 +14,7 @@ pub const fn write(replicas: usize) -> usize {
 /// This is the smallest number that intersects every write quorum, so one of the fenced replicas
 /// has each committed record.
 #[must_use]
-pub const fn peering(replicas: usize) -> usize {
+pub fn peering(replicas: usize) -> usize {
     replicas + 1 - write(replicas)
 }
 

@@ -4,10 +4,11 @@
 
 use std::{path::Path, process::Stdio};
 
-use crate::copies;
+use crate::{copies, mutant_schemata};
 
+const SIMULATOR_FOLDER: &str = "tools/mutants/sim";
 /// The folders with patches.
-const FOLDERS: [&str; 2] = ["tools/mutants/sim", "tools/mutants/loom"];
+const FOLDERS: [&str; 2] = [SIMULATOR_FOLDER, "tools/mutants/loom"];
 
 /// Complaints about patches that do not apply to the files below `root`.
 pub fn patches(root: &Path) -> Vec<String> {
@@ -24,6 +25,9 @@ pub fn patches(root: &Path) -> Vec<String> {
                 complaints.push(format!("{folder}/{}.patch: does not apply", copies::name(&patch)));
             }
         }
+    }
+    if complaints.is_empty() {
+        complaints.extend(mutant_schemata::merge(root, &copies::patches(&root.join(SIMULATOR_FOLDER))).err());
     }
     complaints
 }
