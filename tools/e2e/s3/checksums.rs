@@ -212,7 +212,7 @@ fn unsigned_payload_is_not_aws_chunked() {
 }
 
 #[test]
-fn streaming_payload_needs_its_decoded_length() {
+fn decoded_length_of_a_streaming_payload_is_signed() {
     let target = bucket("no-decoded-length") + "/key";
     let (head, framed) = put(&target, "x").payload(Payload::Chunks).parts();
     let head = String::from_utf8(head)

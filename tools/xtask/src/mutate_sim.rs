@@ -22,7 +22,7 @@ use crate::{
 /// Number of seeds within which the simulator must catch a mutant.
 const SEEDS_MAX: u32 = 600;
 /// Number of seeds of a workload of several nodes that run before its scenarios.
-const SEEDS_FIRST: u32 = 30;
+const SEEDS_FIRST: u32 = 100;
 /// Number of seeds that run at the same time.
 const JOBS: &str = "2";
 /// The name of the copy, and of its target directory.
@@ -100,15 +100,14 @@ pub fn patches() -> Vec<PathBuf> {
 }
 
 /// Tests mutants one at a time. Passes each verdict to `report`, which returns whether to continue.
-/// Returns no verdicts if the mutants do not build, or if an exhaustive check fails without them.
+/// Returns no verdicts if the mutants do not build.
 pub fn test_mutants(patches: &[PathBuf], check: Check, report: &dyn Fn(&Verdict) -> bool) -> Vec<Verdict> {
     let mut verdicts = Vec::new();
-    if !build() || !matches!(check, Check::Seeds) && !passes(UNMUTATED.check(check)) {
+    if !build() {
         return verdicts;
     }
     for name in patches.iter().map(|patch| copies::name(patch)) {
-        // A failure proves nothing unless the same check passes on the unchanged code.
-        let caught = Mutant(&name).check(check).filter(|caught| passes(UNMUTATED.again(&caught.at)));
+        let caught = Mutant(&name).check(check).filter(passes_without_mutant);
         let verdict = Verdict { name, caught };
         let should_continue = report(&verdict);
         verdicts.push(verdict);
@@ -124,12 +123,26 @@ fn build() -> bool {
     let merged = mutant_schemata::merge(&top(), &patches()).inspect_err(|error| eprintln!("{error}"));
     let targets = ["--bin", "stria-sim", "--test", "scenarios", "--test", "model"];
     merged.is_ok_and(|merged| copies::refresh(&copies::folder(FOLDER), &merged).is_some())
-        && succeeds(UNMUTATED.cargo("build").args(targets))
+        && succeeds(cargo_in_copy("build").args(targets))
 }
 
-/// Reports a failure of the unchanged code. Returns whether there is none.
-fn passes(failure: Option<Caught>) -> bool {
-    failure.inspect(|Caught { at, seen, .. }| eprintln!("failure without a mutant, {at}: {seen}")).is_none()
+fn cargo_in_copy(subcommand: &str) -> Command {
+    let mut cargo = cargo(&[subcommand, "--quiet"]);
+    cargo.args(["stria-sim", "stria-scenarios", "stria-pg"].map(|name| format!("--package={name}")));
+    cargo.env("RUSTFLAGS", "-Awarnings").env("CARGO_TARGET_DIR", target().join(FOLDER));
+    cargo.env("CARGO_INCREMENTAL", "0").current_dir(copies::folder(FOLDER));
+    cargo
+}
+
+/// Whether the check that caught a mutant passes on the unchanged code. Otherwise the catch would
+/// prove nothing.
+fn passes_without_mutant(caught: &Caught) -> bool {
+    let run = UNMUTATED.command(&Probe::parse(&caught.at)).output();
+    let passes = run.is_ok_and(|run| run.status.success());
+    if !passes {
+        eprintln!("{} fails without the mutant too", caught.at);
+    }
+    passes
 }
 
 fn print_table(verdicts: &[Verdict]) {
@@ -176,124 +189,124 @@ impl Check {
     }
 }
 
+/// One run of the simulator or of its tests.
+enum Probe<'a> {
+    Seeds {
+        workload: &'a str,
+        seeds: Range<u32>,
+    },
+    /// The scenarios whose names contain this text. Some bugs need a case that only one in
+    /// thousands of seeds has.
+    Scenarios(&'a str),
+    /// The tests of the PG protocol's model checker whose names contain this text. Some bugs need
+    /// an order of messages that few seeds produce.
+    Protocol(&'a str),
+    /// All states that a power cut can leave after short sequences of operations.
+    CrashStates,
+    /// Every single fault.
+    Faults,
+}
+
+impl<'a> Probe<'a> {
+    /// Returns the probe that repeats the failure which [`Caught::at`] describes.
+    fn parse(at: &'a str) -> Self {
+        let (kind, rest) = at.split_once(' ').unwrap_or_default();
+        match (kind, rest.parse()) {
+            ("test", _) => Self::Scenarios(rest),
+            ("protocol", _) => Self::Protocol(rest),
+            ("crash", _) => Self::CrashStates,
+            (workload, Ok(seed)) => Self::Seeds { workload, seeds: seed..seed + 1 },
+            _ => Self::Faults,
+        }
+    }
+
+    /// Finds the first failure in the output of this probe.
+    fn failure(&self, text: &str) -> Option<Caught> {
+        let after = |prefix| text.lines().find_map(|line| Some(line.split_once(prefix)?.1));
+        let (at, seeds) = match self {
+            Self::Scenarios(_) => return failed_test("test", text),
+            Self::Protocol(_) => return failed_test("protocol", text),
+            Self::Seeds { workload, .. } => {
+                let seed: u64 = after("--seeds ")?.split("..").next()?.parse().ok()?;
+                (format!("{workload} {seed}"), Some(seed))
+            }
+            Self::CrashStates => (format!("crash state {}", after("state ")?), None),
+            Self::Faults => (format!("fault {}", after("--faults: ")?), None),
+        };
+        let seen = text.lines().skip_while(|line| !line.starts_with("violation")).nth(1)?;
+        Some(Caught { at, seeds, seen: fit(seen) })
+    }
+}
+
 /// Runs checks with the mutant of this name enabled.
 #[derive(Clone, Copy)]
 struct Mutant<'a>(&'a str);
 
 impl Mutant<'_> {
-    fn simulator(self) -> Command {
-        let mut simulator = Command::new(target().join(FOLDER).join("debug/stria-sim"));
-        simulator.env(mutant_schemata::VARIABLE, self.0);
-        simulator
-    }
-
-    fn cargo(self, subcommand: &str) -> Command {
-        let mut cargo = cargo(&[subcommand, "--quiet"]);
-        cargo.args(["stria-sim", "stria-scenarios", "stria-pg"].map(|name| format!("--package={name}")));
-        cargo.env("RUSTFLAGS", "-Awarnings").env("CARGO_TARGET_DIR", target().join(FOLDER));
-        cargo.env(mutant_schemata::VARIABLE, self.0).current_dir(copies::folder(FOLDER));
-        cargo
+    fn command(self, probe: &Probe) -> Command {
+        let mut command = match probe {
+            Probe::Scenarios(_) | Probe::Protocol(_) => cargo_in_copy("test"),
+            _ => Command::new(target().join(FOLDER).join("debug/stria-sim")),
+        };
+        match probe {
+            Probe::Seeds { workload, seeds } => {
+                command.args(["--workload", workload, "--seeds", &format!("{seeds:?}"), "--jobs", JOBS])
+            }
+            // The scenarios that run seeds take minutes.
+            Probe::Scenarios(filter) => command.args(["--test", "scenarios", "--", filter]).args([
+                "--skip=tests::invariants_hold_over_a_few_seeds",
+                "--skip=tests::a_seed_is_one_trace",
+            ]),
+            Probe::Protocol(filter) => command.args(["--test", "model", "--", filter]),
+            Probe::CrashStates => command.args(["--crash-states", "short"]),
+            Probe::Faults => command.arg("--faults"),
+        };
+        command.env(mutant_schemata::VARIABLE, self.0);
+        command
     }
 
     /// Returns the first failure, if any.
     fn check(self, check: Check) -> Option<Caught> {
-        match check {
-            Check::Seeds => known().get(self.0).and_then(|at| self.again(at)).or_else(|| self.search()),
-            Check::CrashStates => enumerate(self),
-            Check::Faults => inject_faults(self),
-        }
+        let known = known().remove(self.0);
+        let probes = match check {
+            Check::Seeds => {
+                known.as_deref().map(Probe::parse).into_iter().chain(self.search_order()).collect()
+            }
+            Check::CrashStates => vec![Probe::CrashStates],
+            Check::Faults => vec![Probe::Faults],
+        };
+        probes.iter().find_map(|probe| {
+            let run = self.command(probe).output().ok().filter(|run| !run.status.success())?;
+            probe.failure(&String::from_utf8_lossy(&run.stdout))
+        })
     }
 
-    /// Looks for a seed or test that fails. Mutants whose names start with that of a workload of
-    /// several nodes run it, and all others the single-node workloads.
-    fn search(self) -> Option<Caught> {
-        let seeds = |workload| simulate(self, workload, 0..SEEDS_MAX);
+    /// Returns the probes for a new mutant, cheap ones first. Mutants whose names start with that
+    /// of a workload of several nodes run it, and all others the single-node workloads.
+    fn search_order(self) -> [Probe<'static>; 4] {
         let workloads = ["cluster", "erasure", "hosts", "outbox", "services", "sites"];
         match workloads.into_iter().find(|workload| self.0.starts_with(workload)) {
-            Some(workload) => simulate(self, workload, 0..SEEDS_FIRST)
-                .or_else(|| self.tests(Some(workload)))
-                .or_else(|| self.protocol(None))
-                .or_else(|| simulate(self, workload, SEEDS_FIRST..SEEDS_MAX)),
-            None => seeds("store")
-                .or_else(|| seeds("engine"))
-                .or_else(|| self.tests(None))
-                // A bug that needs two power cuts at the right moments is seldom met by seeds.
-                .or_else(|| enumerate(self)),
+            Some(workload) => [
+                Probe::Seeds { workload, seeds: 0..SEEDS_FIRST },
+                Probe::Protocol(""),
+                Probe::Scenarios(""),
+                Probe::Seeds { workload, seeds: SEEDS_FIRST..SEEDS_MAX },
+            ],
+            None => [
+                Probe::Seeds { workload: "store", seeds: 0..SEEDS_MAX },
+                Probe::Seeds { workload: "engine", seeds: 0..SEEDS_MAX },
+                Probe::Scenarios(""),
+                Probe::CrashStates,
+            ],
         }
-    }
-
-    /// Reruns the seed or test that caught a mutant before.
-    fn again(self, at: &str) -> Option<Caught> {
-        let (what, which) = at.split_once(' ')?;
-        match (what, which.parse()) {
-            ("test", _) => self.tests(Some(which)),
-            ("protocol", _) => self.protocol(Some(which)),
-            ("crash", _) => enumerate(self),
-            (workload, Ok(seed)) => simulate(self, workload, seed..seed + 1),
-            _ => None,
-        }
-    }
-
-    /// Runs the scenarios, or some of them, because some bugs need a case that only one in
-    /// thousands of seeds has. Those that run seeds take minutes, and are left out.
-    fn tests(self, only: Option<&str>) -> Option<Caught> {
-        let seeds = ["tests::invariants_hold_over_a_few_seeds", "tests::a_seed_is_one_trace"];
-        let skipped = seeds.into_iter().flat_map(|name| ["--skip", name]);
-        failed_test("test", self.cargo("test").args(["--test", "scenarios", "--"]).args(skipped).args(only))
-    }
-
-    /// Runs the model checker of the PG protocol, or one of its tests. Some mutants need an order
-    /// of messages that few seeds produce.
-    fn protocol(self, only: Option<&str>) -> Option<Caught> {
-        failed_test("protocol", self.cargo("test").args(["--test", "model"]).args(only))
     }
 }
 
-/// Runs tests. Returns the first one that fails, by its name behind `kind`.
-fn failed_test(kind: &str, cargo: &mut Command) -> Option<Caught> {
-    let run = cargo.output().ok()?;
-    let text = String::from_utf8_lossy(&run.stdout);
+/// Finds the first failed test in the output of tests, and names it behind `kind`.
+fn failed_test(kind: &str, text: &str) -> Option<Caught> {
     let mut lines = text.lines().skip_while(|line| !line.starts_with("thread '"));
     let name = lines.next()?.split('\'').nth(1)?;
     Some(Caught { at: format!("{kind} {name}"), seeds: None, seen: fit(lines.next()?) })
-}
-
-/// Runs these seeds of one workload, and returns the first failure.
-fn simulate(mutant: Mutant, workload: &str, seeds: Range<u32>) -> Option<Caught> {
-    let seeds = format!("{}..{}", seeds.start, seeds.end);
-    let text =
-        complaint(mutant.simulator().args(["--workload", workload, "--seeds", &seeds, "--jobs", JOBS]))?;
-    let repeat = text.lines().find_map(|line| line.split_once("--seeds "))?.1;
-    let seed = repeat.split("..").next()?;
-    Some(Caught { at: format!("{workload} {seed}"), seeds: Some(seed.parse().ok()?), seen: seen(&text)? })
-}
-
-/// Checks all states that a power cut can leave after short sequences of operations, and returns
-/// the first failure.
-fn enumerate(mutant: Mutant) -> Option<Caught> {
-    let text = complaint(mutant.simulator().args(["--crash-states", "short"]))?;
-    let (number, sequence) =
-        text.lines().find_map(|line| line.split_once("state ").map(|(_, rest)| rest))?.split_once(": ")?;
-    Some(Caught { at: format!("crash state {number}: {sequence}"), seeds: None, seen: seen(&text)? })
-}
-
-/// Injects every single fault, and returns the first failure.
-fn inject_faults(mutant: Mutant) -> Option<Caught> {
-    let text = complaint(mutant.simulator().arg("--faults"))?;
-    let cell = text.lines().find_map(|line| line.split_once("--faults: "))?.1;
-    Some(Caught { at: cell.to_owned(), seeds: None, seen: seen(&text)? })
-}
-
-/// Returns the simulator's output if it failed.
-fn complaint(run: &mut Command) -> Option<String> {
-    let run = run.output().ok()?;
-    (run.status.code() == Some(1)).then(|| String::from_utf8_lossy(&run.stdout).into_owned())
-}
-
-/// Extracts the failure message for a table cell.
-fn seen(text: &str) -> Option<String> {
-    let seen = text.lines().skip_while(|line| !line.starts_with("violation")).nth(1)?;
-    Some(fit(seen))
 }
 
 /// The text, changed and shortened so that it fits a cell of a table.

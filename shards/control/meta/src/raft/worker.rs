@@ -30,8 +30,9 @@ use crate::{Command, ControlError, MetaStore, MetaStoreError, Snapshot};
 
 /// Timeout for sending one snapshot chunk, and for installing the snapshot after the last one.
 const SNAPSHOT_CHUNK_TIMEOUT_MS: u64 = 10_000;
-/// Size of a snapshot chunk. Its JSON encoding is up to four times as large.
-const SNAPSHOT_CHUNK_BYTES: u64 = if cfg!(test) { 256 } else { 512 << 10 };
+/// Size of a snapshot chunk. Its JSON encoding is up to four times as large, and thus no larger
+/// than a message with log entries.
+const SNAPSHOT_CHUNK_BYTES: u64 = if cfg!(test) { 256 } else { 256 << 10 };
 /// Entries between log compactions. A follower more than [`ENTRIES_KEPT`] behind gets a snapshot.
 const ENTRIES_UNTIL_SNAPSHOT: u64 = if cfg!(test) { 40 } else { 1_000 };
 const ENTRIES_KEPT: u64 = if cfg!(test) { 5 } else { 200 };
