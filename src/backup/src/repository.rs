@@ -160,6 +160,8 @@ fn check_format(id: &str, found: u64) -> Result<(), BackupError> {
     Err(BackupError::Invalid(format!("backup {id} has format {found}, which {advice}")))
 }
 
+const NO_BACKUP: &str = "the repository has no backup\nhint: check its path, or run `stria backup add`";
+
 /// The result of [`Repository::prune`].
 #[derive(Debug, Serialize)]
 pub struct Pruned {
@@ -197,9 +199,7 @@ impl Repository {
                 Some(id) => {
                     format!("the repository has no backup {id}\nhint: `stria backup list` shows the ids")
                 }
-                None => {
-                    "the repository has no backup\nhint: check its path, or run `stria backup add`".into()
-                }
+                None => NO_BACKUP.into(),
             })
         })?)
     }
@@ -263,10 +263,13 @@ impl Repository {
     /// because their backup may still be running or be resumed.
     ///
     /// # Errors
-    /// If a remaining backup is unreadable, in which case nothing is deleted.
+    /// If the repository is empty or a remaining backup is unreadable. Nothing is deleted then.
     pub fn prune(&self, keep: usize, counts_incomplete: bool) -> Result<Pruned, BackupError> {
         let mut backups = self.ids()?;
         let existing = self.packs()?;
+        if backups.is_empty() && existing.is_empty() {
+            return Err(BackupError::Invalid(NO_BACKUP.into()));
+        }
         let mut unused = existing.clone();
         let (mut complete, mut incomplete, mut newest_ms) = (0, Vec::new(), 0);
         while let Some(id) = backups.pop_if(|_| complete < keep.max(1)) {

@@ -155,7 +155,7 @@ fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
     let is_node_leaving = status.count_nodes(|node| node.state == NodeRole::Leaving && node.pgs > 0) > 0;
     if status.pgs_unavailable > 0 && status.count_nodes(|node| !node.is_up) > 0 {
         warn(
-            "some PGs accept no writes, and may serve no reads; their objects are missing from the totals above",
+            "some PGs accept no writes, and may serve no reads; their objects may be missing from the totals above",
             "if this persists, start the nodes that are down; `stria cluster recover` says what their loss would cost",
         );
     } else if status.pgs_unavailable > 0 {
@@ -388,7 +388,7 @@ mod tests {
             storage: 3 replicas, spread over nodes
             warning: these drives are full; new objects are rejected with 507: node 1 (h1:/srv)
             hint: free space on their file systems, delete objects and their versions, or run `stria drive add`
-            warning: some PGs accept no writes, and may serve no reads; their objects are missing from the totals above
+            warning: some PGs accept no writes, and may serve no reads; their objects may be missing from the totals above
             hint: if this persists, start the nodes that are down; `stria cluster recover` says what their loss would cost
             affected PGs: 1, 2, 7, 8, 13, 14, 19, 20, 25, 26, 31, 32, 37, 38, 43, 44, ... (see --json)
             nodes

@@ -81,6 +81,7 @@ pub(super) fn run(target: &Target) -> Outcome {
     problems.extend(drives.iter().filter_map(drive_problem));
     problems.extend(cluster.iter().flat_map(|cluster| node_problems(cluster, &drives)));
     problems.extend(cluster.iter().flat_map(cluster::problems));
+    problems.extend(cluster.as_ref().and_then(erasure_problem));
     problems.extend(jobs.iter().filter_map(job_problem));
     if problems.is_empty() && health.status != "ok" {
         problems.push(Problem::new(format!("the server is {}", health.status), "its log shows the reason"));
@@ -200,7 +201,7 @@ fn job_problem(job: &JobSummary) -> Option<Problem> {
         return Some(Problem::new(error, remedy));
     }
     if job.name == TIER_SEGMENTS_JOB {
-        let remedy = "the log names them; put them back, or use `stria restore --bucket`";
+        let remedy = "the log names them; put them back, or use `stria restore --bucket NAME --overwrite`";
         return Some(Problem::new(format!("{error}, and objects in them are unreadable"), remedy));
     }
     if job.name == FAILED_ENTRIES_JOB {
@@ -230,6 +231,9 @@ fn drive_problem(drive: &DriveStatus) -> Option<Problem> {
             format!("repair it, or mount an empty one and run `stria drive replace {path}`")
         }
         DriveState::Empty => format!("mount it, or run `stria drive replace {path}` to rebuild it"),
+        DriveState::Missing if drive.path.is_none() => {
+            format!("unless another drive is replacing it, run `stria drive remove --node {node}`")
+        }
         DriveState::Missing => {
             format!("name it with --drive again, or run `stria drive remove --node {node}`")
         }
@@ -253,6 +257,19 @@ fn node_problems(cluster: &ClusterStatus, drives: &[DriveStatus]) -> Vec<Problem
             .then(|| Problem::new(format!("{name} is much slower than its peers"), remedy))
     };
     cluster.nodes.iter().filter_map(problem).collect()
+}
+
+/// Returns the problem of coded objects that have no redundancy left, or that cannot be repaired.
+fn erasure_problem(cluster: &ClusterStatus) -> Option<Problem> {
+    let erasure = &cluster.erasure;
+    let problem = match erasure.bytes_by_margin.get("0") {
+        Some(&bytes @ 1..) => format!("{} of erasure-coded objects have no redundancy", print_size(bytes)),
+        _ if erasure.unplaced_bytes > 0 && erasure.degraded_bytes > 0 => {
+            format!("no drive can take {} of missing fragments", print_size(erasure.unplaced_bytes))
+        }
+        _ => return None,
+    };
+    Some(Problem::new(problem, "replace or add drives; `stria cluster status` shows the repair"))
 }
 
 /// Returns the problem of a host that cannot reach nodes which are up.
@@ -335,6 +352,17 @@ mod tests {
         assert_eq!(health("ok", true), "ok");
         assert_eq!(health("ok", false), "degraded");
         assert_eq!(health("read-only", false), "read-only");
+    }
+
+    #[test]
+    fn objects_without_redundancy_are_a_problem_although_all_drives_are_up() {
+        let problem = |bytes_by_margin| {
+            let stats = stria_placement::ErasureStats { bytes_by_margin, ..Default::default() };
+            erasure_problem(&ClusterStatus { erasure: (&stats).into(), ..ClusterStatus::default() })
+        };
+        assert!(problem([0, 0, 1024, 0, 0, 0]).is_none());
+        let found = problem([0, 1024, 0, 0, 0, 0]).expect("a problem");
+        assert_eq!(found.problem, "1 KiB of erasure-coded objects have no redundancy");
     }
 
     #[test]

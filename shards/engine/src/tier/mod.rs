@@ -12,8 +12,8 @@
 //! that it gets none. If a scan that began after that finds none either, the segment is condemned,
 //! deleted from the tier and forgotten. Safety thus rests on two complete scans and on no clock.
 //!
-//! A restore gives a row a local body again, beside its pointer. Dropping that copy is always safe,
-//! because reads fall back to the pointer. Everything here runs on the PG's owner core.
+//! A restore gives a row a local body again, beside its pointer. Reads fall back to the pointer
+//! when that copy is dropped. Everything here runs on the PG's owner core.
 
 mod bodies;
 mod passes;

@@ -137,10 +137,8 @@ impl RepositoryVerb {
                     keeps_tier_pointers: tier_pointers,
                     transfer: transfer.options()?,
                 };
-                Ok(report(
-                    Work::Backup,
-                    &stria_backup::create(&endpoint(&server.target()?)?, &repository, options)?,
-                ))
+                let created = stria_backup::create(&endpoint(&server.target()?)?, &repository, options);
+                Ok(report(Work::Backup, &created.map_err(advise_on_outage)?))
             }
             Self::List(location) => {
                 let table = list(&location.open()?)?;
@@ -227,6 +225,15 @@ fn advise(error: BackupError) -> BackupError {
     }
 }
 
+fn advise_on_outage(error: BackupError) -> BackupError {
+    match &error {
+        BackupError::Request(request) if request.is("ServiceUnavailable") => BackupError::Invalid(format!(
+            "{error}\nhint: a backup needs every placement group; check `stria cluster status`"
+        )),
+        _ => error,
+    }
+}
+
 fn endpoint(target: &Target) -> Result<Endpoint, String> {
     target.s3(CONNECTIONS_MAX).map(Endpoint)
 }
@@ -263,6 +270,9 @@ impl TransferArgs {
 }
 
 fn list(repository: &Repository) -> Result<Table, BackupError> {
+    if let Storage::Directory(path) = &repository.0 {
+        std::fs::metadata(path).map_err(|error| BackupError::File(path.clone(), error))?;
+    }
     let mut table = Table::new(
         "backups",
         &["id", "objects", "bytes", "written_bytes", "unreadable", "tier_pointers", "pg_count"],

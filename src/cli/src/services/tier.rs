@@ -100,7 +100,7 @@ fn status(TierList { tiers, .. }: &TierList) -> String {
     if let missing @ 1.. = tiers.iter().map(|tier| tier.missing_segments).sum::<u64>() {
         shown += &format!(
             "warning: {missing} segments are MISSING or corrupt, and objects in them are unreadable\n\
-             hint: the log names them; put them back, or use `stria restore --bucket`"
+             hint: the log names them; put them back, or use `stria restore --bucket NAME --overwrite`"
         );
     }
     shown

@@ -174,13 +174,26 @@ pub struct TierReader {
     pointer: Arc<TierPointer>,
     /// The frames that were fetched ahead, with their indexes.
     fetched: VecDeque<(usize, Bytes)>,
+    uses_cache: bool,
 }
 
 impl TierReader {
     /// Starts reading a body of `bucket`.
     #[must_use]
     pub fn new(state: &Rc<CoreState>, bucket: BucketId, pointer: &TierPointer) -> Self {
-        Self { state: state.clone(), bucket, pointer: Arc::new(pointer.clone()), fetched: VecDeque::new() }
+        Self {
+            state: state.clone(),
+            bucket,
+            pointer: Arc::new(pointer.clone()),
+            fetched: VecDeque::new(),
+            uses_cache: true,
+        }
+    }
+
+    /// Bypasses the body cache, so that a successful read proves that the tier has the bytes.
+    #[must_use]
+    pub fn without_cache(self) -> Self {
+        Self { uses_cache: false, ..self }
     }
 
     /// The location of the body.
@@ -198,7 +211,9 @@ impl TierReader {
         let (index, cache) = (frames.start, &self.state.cache);
         let id = self.cache_id(index);
         self.fetched.retain(|(of, _)| *of >= index);
-        if let Some(content) = cache.borrow_mut().get(id) {
+        if self.uses_cache
+            && let Some(content) = cache.borrow_mut().get(id)
+        {
             return Ok(content);
         }
         if self.fetched.front().is_none_or(|(of, _)| *of != index) {
@@ -207,7 +222,7 @@ impl TierReader {
         }
         let (_, content) = self.fetched.pop_front().ok_or(EngineError::UnreadableRow)?;
         let mut cache = cache.borrow_mut();
-        if cache.admits_page(id, content.len(), content.len()) {
+        if self.uses_cache && cache.admits_page(id, content.len(), content.len()) {
             cache.put(id, content.clone());
         }
         Ok(content)

@@ -132,7 +132,8 @@ impl OpenVersion {
             }
             FoundBody::Tiered => {
                 let pointer = meta.pointer().ok_or(EngineError::UnreadableRow)?;
-                (StoredBody::Tiered(TierReader::new(&self.state, locator.bucket, pointer)), pointer.bytes)
+                let reader = TierReader::new(&self.state, locator.bucket, pointer).without_cache();
+                (StoredBody::Tiered(reader), pointer.bytes)
             }
         };
         if length != stored_bytes(&meta) {

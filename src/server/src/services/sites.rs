@@ -198,7 +198,11 @@ impl Job for SiteRowExpiry {
                     let (begun_ns, bucket) = (state.env.mono_ns(), bucket.bucket_id());
                     let expire =
                         ExpireSiteRows { bucket, pg, cursor, conflicts_before_ms, tombstones_before_ms };
-                    next = state.gateway.call(pg, expire).await?;
+                    next = match state.gateway.call(pg, expire).await {
+                        // The PG's next primary does the rest.
+                        Err(stria_engine::EngineError::WrongShard) => None,
+                        result => result?,
+                    };
                     state.env.sleep(self.budget().pause_ns(state.env.mono_ns() - begun_ns)).await;
                 }
             }

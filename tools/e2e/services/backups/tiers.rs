@@ -65,6 +65,24 @@ fn a_backup_of_pointers_reports_the_segments_that_its_tier_has_lost() {
 }
 
 #[test]
+fn a_restore_replaces_a_cached_object_whose_segment_is_lost() {
+    let (store, tier) = with_tier("STANDARD_IA");
+    let (port, repository) = (store.ports.s3, repository_of(&store));
+    expect_message(0, &format!("backup list {repository}"), 1, "cannot access");
+    expect_message(0, &format!("backup prune {repository} --keep 1 --yes"), 1, "has no backup");
+    store.ok(put("/docs", ""));
+    store.ok(cold(put("/docs/k", body(5_000, 1))));
+    store.run("tier run docs");
+    // Each backup reads the object, so that it is soon in the cache of every core.
+    (0..8).for_each(|_| drop(run(port, &format!("backup create {repository} --full"))));
+    let keys = elements(&tier.ok(get("/cold")).text(), "Key");
+    tier.ok(delete(&format!("/cold/{}", keys.iter().find(|key| key.ends_with(".seg")).unwrap())));
+    assert!(store.try_run(ROOT, "tier run docs").is_err());
+    run(port, &format!("restore {repository} --bucket docs --overwrite"));
+    store.run("tier run docs --verify");
+}
+
+#[test]
 fn tiered_objects_keep_their_pointers_and_the_tier_is_left_alone() {
     let (store, _tier) = with_tier("STANDARD_IA");
     store.create_versioned("docs");

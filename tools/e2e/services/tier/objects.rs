@@ -224,6 +224,27 @@ fn a_pass_finds_a_lost_segment_before_any_read_does() {
 }
 
 #[test]
+fn a_local_copy_is_uploaded_again_if_its_segment_is_lost() {
+    let (store, port, tier) = start(&["--lifecycle-day-seconds", "2"], &["GLACIER"]);
+    store.ok(in_class("GLACIER", put("/hot/k", body(50_000, 1))));
+    port.run_pass("hot");
+    wait_for("freed space", || (local_bytes(&store) == 0).then_some(()));
+    let restore_for = |days| {
+        store.ok(restore("/hot/k", days));
+        wait_for("the restore", || (store.send(get("/hot/k")).status == 200).then_some(()));
+    };
+    restore_for(1000);
+    for key in Port(tier.ports.s3).cold_keys().iter().filter(|key| key.ends_with(".seg")) {
+        tier.ok(delete(&format!("/cold/{key}")));
+    }
+    store.ok(restore("/hot/k", 1));
+    wait_for("the eviction", || (local_bytes(&store) == 0).then_some(()));
+    restore_for(1000);
+    port.expect_content("/hot/k", &body(50_000, 1));
+    assert_eq!(port.tiered("missing_segments"), 0);
+}
+
+#[test]
 fn a_corrupt_segment_is_found_by_verification_and_reported_until_it_is_replaced() {
     let (store, port, tier) = start(&[], &["GLACIER_IR"]);
     store.ok(in_class("GLACIER_IR", put("/hot/k", body(50_000, 1))));

@@ -1,12 +1,15 @@
 //! Gives the [garbage collector](stria_services::garbage) the tiers and the metadata of the store.
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 use stria_base::PgId;
 use stria_engine::{
     EngineError,
     object::StorageClass,
-    tier::{Segment, SegmentKey},
+    tier::{ListSegments, Segment, SegmentId, SegmentKey},
 };
 use stria_gateway::context::{CoreState, tier::TierClient};
 use stria_meta::Bucket;
@@ -28,6 +31,22 @@ pub(super) struct BucketTiers<'a> {
 }
 
 impl BucketTiers<'_> {
+    /// Returns the row of a segment to which this PG points. After a resharding, that row may be in
+    /// any PG from which this one has taken keys.
+    pub(super) async fn find_segment(&self, key: SegmentKey) -> Result<Option<Segment>, EngineError> {
+        let all = Vec::from_iter(self.bucket.iter().flat_map(|bucket| self.state.pgs_of(bucket)));
+        let index = all.iter().position(|pg| *pg == self.pg).unwrap_or_default();
+        let earlier_counts = (1..=all.len()).filter(|count| all.len().is_multiple_of(*count));
+        let after = SegmentKey { id: SegmentId(key.id.0.saturating_sub(1)), ..key };
+        for pg in BTreeSet::from_iter(earlier_counts.map(|count| all[index % count])) {
+            let next = self.state.gateway.call(pg, ListSegments { pg, after, limit: 1 }).await?;
+            if let Some((_, row)) = next.into_iter().find(|(found, _)| *found == key) {
+                return Ok(Some(row));
+            }
+        }
+        Ok(None)
+    }
+
     fn report_loss(&self, marked: &MarkedSegment, fault: &str) {
         self.state.shared.services.missing_segments.fetch_add(1, Relaxed);
         tracing::error!(

@@ -1,5 +1,6 @@
 //! One pass over the rows of a bucket in a PG: moves bodies to their tiers, rewrites sparse
-//! segments, drops expired restores, scrubs segments and collects garbage.
+//! segments, drops expired restores, scrubs segments and collects garbage. The local copy of a body
+//! whose segment is lost is uploaded again before it is dropped.
 //!
 //! The pass reads the local rows, which may be outdated. Every change is a compare-and-set.
 
@@ -14,14 +15,18 @@ use stria_base::{BucketId, BucketState, PgId, Throttle};
 use stria_bucket::lifecycle::DAY_MS;
 use stria_engine::{
     EngineError,
+    calls::ObjectLocator,
     codec::RowHead,
     keys,
     object::{StorageClass, VersionSelector},
     rewrite::RowLocator,
-    tier::{BodyMove, BodyRow, MoveBody, PassOutcome, Restore, SegmentId},
+    tier::{BodyMove, BodyRow, MoveBody, PassOutcome, Restore, SegmentId, SegmentKey, SegmentState},
 };
 use stria_env::{Env, sync::Permit};
-use stria_gateway::context::{CoreState, ShardState};
+use stria_gateway::{
+    conn::version_id::print_version,
+    context::{CoreState, ShardState},
+};
 use stria_meta::Bucket;
 use stria_services::{
     BucketScan,
@@ -37,6 +42,9 @@ use super::{
     writable_tier,
 };
 use crate::services::bodies::OpenVersion;
+
+/// The number of objects in lost segments that one pass names in the log.
+const LOGGED_LOSSES_MAX: usize = 100;
 
 pub(super) struct TierPass<'a> {
     state: &'a Rc<ShardState>,
@@ -55,6 +63,9 @@ pub(super) struct TierPass<'a> {
     scrubbed: BTreeSet<SegmentId>,
     /// The segments that are less than half live.
     sparse: BTreeSet<SegmentId>,
+    /// Whether each segment that the pass has met is missing or corrupt.
+    is_lost: BTreeMap<SegmentId, bool>,
+    logged_losses: usize,
     /// The segment that is being written to each tier.
     writers: BTreeMap<StorageClass, SegmentWriter<'a>>,
     /// Held from the first body that the pass reads until it ends.
@@ -86,6 +97,8 @@ impl<'a> TierPass<'a> {
             verifies_all: false,
             scrubbed: BTreeSet::new(),
             sparse,
+            is_lost: BTreeMap::new(),
+            logged_losses: 0,
             writers,
             writer_permit,
             outcome,
@@ -224,6 +237,7 @@ impl<'a> TierPass<'a> {
         if marked.is_lost() {
             self.record(Err(TierError::MissingSegment(marked.row.class, marked.key.id)));
         }
+        self.is_lost.insert(marked.key.id, marked.is_lost());
         self.sparse.extend(marked.is_sparse().then_some(marked.key.id));
         if !self.has_failed(marked.row.class) {
             let swept = collector.sweep(marked, self.state.now_ms()).await;
@@ -282,14 +296,12 @@ impl<'a> TierPass<'a> {
             }
         }
         for (index, body) in parts.iter().enumerate().chain([(0, &version)]) {
-            let has_leftovers =
-                body.meta.tier.as_ref().is_some_and(|it| it.restore.is_some() || body.local.is_some());
-            if has_leftovers && !is_restored {
-                state
-                    .gateway
-                    .call(self.pg, MoveBody { row: self.locate(body), change: BodyMove::Evict })
-                    .await?;
-                self.has_evicted = true;
+            if self.has_lost_segment(body).await? {
+                if body.local.is_none() {
+                    self.log_loss(bucket, &locator, &version);
+                }
+            } else if !is_restored {
+                self.evict(body).await?;
             }
             let Some((expected, target)) = body.identity().zip(self.target_of(body, class, is_restored))
             else {
@@ -334,6 +346,41 @@ impl<'a> TierPass<'a> {
         Ok(())
     }
 
+    /// Drops the local copy of a tiered body and its expired restore, if it has them.
+    async fn evict(&mut self, body: &BodyRow) -> Result<(), EngineError> {
+        if body.meta.tier.as_ref().is_some_and(|it| it.restore.is_some() || body.local.is_some()) {
+            let eviction = MoveBody { row: self.locate(body), change: BodyMove::Evict };
+            self.state.gateway.call(self.pg, eviction).await?;
+            self.has_evicted = true;
+        }
+        Ok(())
+    }
+
+    async fn has_lost_segment(&mut self, body: &BodyRow) -> Result<bool, EngineError> {
+        let Some(pointer) = body.meta.pointer() else { return Ok(false) };
+        Ok(match self.is_lost.entry(pointer.segment) {
+            Entry::Occupied(entry) => *entry.get(),
+            Entry::Vacant(entry) => {
+                let tiers = BucketTiers { state: self.state, pg: self.pg, bucket: self.bucket.clone() };
+                let row =
+                    tiers.find_segment(SegmentKey { bucket: self.bucket_id, id: pointer.segment }).await?;
+                *entry.insert(row.is_some_and(|row| row.state == SegmentState::Missing))
+            }
+        })
+    }
+
+    fn log_loss(&mut self, bucket: &Bucket, locator: &ObjectLocator, version: &BodyRow) {
+        if self.logged_losses < LOGGED_LOSSES_MAX {
+            self.logged_losses += 1;
+            tracing::error!(
+                bucket = %bucket.name,
+                key = ?String::from_utf8_lossy(&locator.key),
+                version = version.meta.version.map(print_version),
+                "an object has data in a missing or corrupt segment of a cold tier"
+            );
+        }
+    }
+
     /// Marks the tier from which `body` was being read as failed, if it has caused `error`.
     fn note_source(&self, body: &BodyRow, error: &TierError) {
         if matches!(error, TierError::Engine(EngineError::TierUnavailable)) {
@@ -346,7 +393,8 @@ impl<'a> TierPass<'a> {
         let target = match (body.meta.pointer(), self.state.tier(class)) {
             (None, _) if is_restored => return None,
             (Some(pointer), tier) if pointer.class == class || tier.is_none() => {
-                self.sparse.contains(&pointer.segment).then_some(pointer.class)?
+                let has_last_copy = body.local.is_some() && self.is_lost.get(&pointer.segment) == Some(&true);
+                (has_last_copy || self.sparse.contains(&pointer.segment)).then_some(pointer.class)?
             }
             _ => class,
         };
