@@ -105,6 +105,8 @@ refuses "a removed group" "does not exist" a group info root writers
 echo '{"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "s3:ListBucket", "Resource": "arn:aws:s3:::*"}]}' >"$dir/mca.json"
 does "accesskey create" a accesskey create root ann --access-key ann-lists --secret-key secret-of-key --policy "$dir/mca.json" --name lists
 alias_of lists ann-lists secret-of-key || fail "an access key cannot sign: $(cat "$dir/mca.out")"
+refuses "a key cannot exceed its user" "denied" m ls "lists/$bucket"
+does "policy attach" a policy attach root readwrite --user ann
 does "a key with a policy lists" m ls "lists/$bucket"
 refuses "a key with a policy does not read" "denied\|permission" m cat "lists/$bucket/key"
 says "accesskey list" ann-lists a accesskey list root ann

@@ -122,7 +122,6 @@ const CLIENTS: &[Client] = &[
     Client::proxy("nginx"),
     Client::proxy("haproxy"),
     Client::proxy("caddy"),
-    Client::own("warp", Program::None("the Go module proxy refuses the module")),
 ];
 
 /// The outcome of one client's test.

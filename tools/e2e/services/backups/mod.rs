@@ -521,6 +521,12 @@ fn versions_that_were_replicated_during_a_backup_do_not_stay_pending() {
 }
 
 #[test]
+fn a_repository_that_does_not_exist_is_neither_listed_nor_pruned() {
+    expect_message(0, "backup list /nonexistent/stria", 1, "cannot access");
+    expect_message(0, "backup prune /nonexistent/stria --keep 1 --yes", 1, "has no backup");
+}
+
+#[test]
 fn the_listing_of_a_repository_is_retried_and_follows_an_escaped_token() {
     for refusals in [0, 2] {
         let (sender, lines) = std::sync::mpsc::channel();

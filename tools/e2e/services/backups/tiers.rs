@@ -68,8 +68,6 @@ fn a_backup_of_pointers_reports_the_segments_that_its_tier_has_lost() {
 fn a_restore_replaces_a_cached_object_whose_segment_is_lost() {
     let (store, tier) = with_tier("STANDARD_IA");
     let (port, repository) = (store.ports.s3, repository_of(&store));
-    expect_message(0, &format!("backup list {repository}"), 1, "cannot access");
-    expect_message(0, &format!("backup prune {repository} --keep 1 --yes"), 1, "has no backup");
     store.ok(put("/docs", ""));
     store.ok(cold(put("/docs/k", body(5_000, 1))));
     store.run("tier run docs");

@@ -27,8 +27,6 @@ pub enum Program {
     Node,
     /// The program in `tools/clients/java`.
     Java,
-    /// The client cannot be installed, for this reason.
-    None(&'static str),
 }
 
 /// A Python environment: the packages of one requirements file.
@@ -96,7 +94,6 @@ impl Places {
             Program::Go(name) => self.go(name)?,
             Program::Node => self.node("tools/clients/js/client.mjs")?,
             Program::Java => self.java()?,
-            Program::None(why) => return Err(why),
         };
         started
             .env("STRIA_CLIENTS_TOOLS", self.tools())

@@ -1,6 +1,7 @@
 //! Scenario tests in which a primary is cut off from its replicas.
 
-use stria_sim::cluster::Reachability;
+use stria_sim::cluster::{Reachability, clients::PGS};
+use stria_store::local_pg_of;
 
 use super::*;
 
@@ -70,5 +71,32 @@ fn an_evacuation_is_reported_only_once_all_replicas_have_its_records() {
         );
         nodes.start(replica).await;
         wait_until_repaired(&nodes).await;
+    });
+}
+
+#[test]
+fn a_stalled_probe_does_not_postpone_the_survey_that_finds_a_lost_fragment() {
+    on_nodes(4, async |nodes| {
+        let (_, current) = put_coded(&nodes).await;
+        sleep(&nodes, 5 * SECOND_NS).await;
+        let holder = outsiders(&nodes)[0];
+        let lost = current.fragments().find(|fragment| fragment.node == holder).expect("all hold one").id;
+        nodes.corrupted_node.set(Some(holder));
+        let local_pg = local_pg_of(lost, PGS);
+        let store = nodes.node(holder).store_of(local_pg).clone();
+        let key = keys::reserved(keys::kind::FRAGMENT, lost);
+        let deletion = store.commit(local_pg, vec![Change::Delete { key }]);
+        deletion.expect("the drive works").wait().await.expect("the drive works");
+
+        let (from, to) = (address(nodes.primary(PG)), address(holder));
+        nodes.network.cut(from, to);
+        audit(&nodes);
+        // After a longer cut the holder would be marked down, which starts a survey anyway.
+        sleep(&nodes, 2 * SECOND_NS).await;
+        nodes.network.reset(to, false);
+        assert_eq!(fragment_count(&nodes).await, 3);
+        nodes.network.heal(from, to);
+        sleep(&nodes, 20 * SECOND_NS).await;
+        assert_eq!(fragment_count(&nodes).await, 4);
     });
 }
