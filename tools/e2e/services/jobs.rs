@@ -118,7 +118,9 @@ fn redis() -> (u16, mpsc::Receiver<String>) {
 
 #[test]
 fn a_crash_of_a_brokers_client_leaves_the_server_running() {
-    let (store, (port, lines)) = (Store::start(&[]), redis());
+    // With several hosts, the client could run on any of them.
+    let store = Store::start_in(stria_test_client::server::Topology::Drive, &[]);
+    let (port, lines) = redis();
     store.ok(put("/docs", ""));
     store.run(&format!("remote add broker redis://127.0.0.1:{port}/0?stream=events"));
     store.ok(notification("docs", &[("broker", ALL_WRITES)]));

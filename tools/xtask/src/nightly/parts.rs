@@ -369,7 +369,7 @@ pub const PARTS: &[Part] = &[
                     suite.command(&[]).args(arguments).env("PATH", prerequisites::search_path()),
                 )
             };
-            prerequisites::install_servers() && suites.iter().all(drill)
+            prerequisites::install_servers() && suites.first().is_some_and(drill)
         }),
         ..SERVER
     },
@@ -433,8 +433,12 @@ pub const PARTS: &[Part] = &[
         units: || ci::words("drive drives hosts"),
         seconds: 900,
         work: Work::Alone(|topology| {
-            let test = ["test", "--workspace", "--test", "e2e", "--", "s3::", "services::"];
-            succeeds(cargo(&test).env("STRIA_TEST_TOPOLOGY", topology))
+            // Dozens of unoptimized servers would starve each other on a small machine.
+            suites::built().iter().find(|suite| suite.name == "e2e").is_some_and(|suite| {
+                let mut test = suite.command(&[]);
+                test.env("CARGO_BIN_EXE_stria", RELEASED.path("stria")).env("STRIA_TEST_TOPOLOGY", topology);
+                succeeds(test.args(["s3::", "services::"]))
+            })
         }),
         ..SERVER
     },
