@@ -6,7 +6,7 @@ use std::{path::Path, time::Duration};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use stria_test_client::{
     iam::{document, statement},
-    server::{self, Server, topology},
+    server::{self, Server, Topology, topology},
     tls::{FIXTURES, connect},
     *,
 };
@@ -26,12 +26,16 @@ fn flags(folder: &Path) -> [String; 4] {
 
 /// A server with the first certificate, and the folder that holds it and the data.
 fn start() -> (TempDir, Server) {
+    start_in(topology())
+}
+
+fn start_in(topology: Topology) -> (TempDir, Server) {
     let folder = tempfile::tempdir().expect("a directory");
     install(folder.path(), "first");
     let flags = flags(folder.path());
     let mut flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     flags.extend(["--ssec-over-http", "false"]);
-    let server = Server::start_in(topology(), &folder.path().join("data"), &flags);
+    let server = Server::start_in(topology, &folder.path().join("data"), &flags);
     (folder, server)
 }
 
@@ -74,7 +78,8 @@ fn responses_are_the_same_under_tls() {
 
 #[test]
 fn encrypted_copies_for_stalled_readers_count_against_the_budget() {
-    let (_folder, server) = start();
+    // With several drives, the budget is too large for these readers to exhaust it.
+    let (_folder, server) = start_in(Topology::Drive);
     ask(&mut connect(server.ports.s3), &put("/hot", "")).expect(200);
     ask(&mut connect(server.ports.s3), &put("/hot/k", body(1 << 20, 1))).expect(200);
     // Once every core has cached the body, its readers hold no I/O buffer.

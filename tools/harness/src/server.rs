@@ -63,7 +63,9 @@ impl Server {
     }
 
     pub(crate) fn enable_erasure_coding(&mut self) -> io::Result<()> {
-        self.setup.run(&["cluster", "set", "ec-threshold", "128K"])?;
+        // The S3 port may have a certificate that the command does not trust.
+        let admin = format!("--admin-listen={}", self.setup.admin);
+        self.setup.run(&["cluster", "set", "ec-threshold", "128K", &admin])?;
         let has_profile = |page: String| page.contains(r#""erasure_profile":""#);
         let admin = self.setup.admin;
         self.hosts[0]
