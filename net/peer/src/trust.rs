@@ -1,7 +1,7 @@
 //! Decides which other hosts this one trusts.
 //!
 //! A TLS certificate proves only the cluster secret, which a removed host still knows. Therefore
-//! each node also signs the certificate of its process with its own key ([`NodeProof`]). A process
+//! each node also signs the certificate of its process with its own key (`NodeProof`). A process
 //! is trusted while one of its nodes is
 //!
 //! - in the cluster map with that key, and not removed; or

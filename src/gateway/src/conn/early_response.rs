@@ -1,7 +1,7 @@
 //! Keeps the connection of a slow copy or completion alive, as S3 does.
 //!
 //! The status 200 and the XML declaration are sent early, and then spaces. The handler returns its
-//! result or error as usual, and [`finish`] sends that document as the rest of the body. An
+//! result or error as usual, and `finish` sends that document as the rest of the body. An
 //! HTTP/1.0 client waits instead, because it could not tell a broken response from a complete one.
 //! Runs on the accepting core.
 

@@ -93,7 +93,7 @@ pub fn fetch_keys(url: &str, reachable: Reachable) -> Result<(JwkSet, usize), St
 /// OpenID Connect Core 1.0, section 3.1.3.
 ///
 /// # Errors
-/// As [`fetch_keys`].
+/// A message for the server log, which clients must not see.
 pub fn redeem_code(oidc: &OidcConfig, grant: &AuthorizationGrant) -> Result<String, String> {
     let agent = agent_for(&oidc.issuer, Reachable::Anywhere);
     let url = discover(&agent, &oidc.issuer)?.token_endpoint.ok_or("the provider has no token endpoint")?;
