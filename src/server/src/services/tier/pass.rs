@@ -295,9 +295,11 @@ impl<'a> TierPass<'a> {
                 parts.extend(page);
             }
         }
+        let mut has_logged_loss = false;
         for (index, body) in parts.iter().enumerate().chain([(0, &version)]) {
             if self.has_lost_segment(body).await? {
-                if body.local.is_none() {
+                if body.local.is_none() && !has_logged_loss {
+                    has_logged_loss = true;
                     self.log_loss(bucket, &locator, &version);
                 }
             } else if !is_restored {
