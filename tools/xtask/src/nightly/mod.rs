@@ -29,8 +29,7 @@ use crate::{
     suites,
 };
 
-/// Number of mutants per turn. Each turn first builds and tests the unchanged code, which would be
-/// too costly for a single mutant.
+/// Number of mutants per turn. Each turn first brings the build with all mutants up to date.
 const MUTANTS_PER_TURN: usize = 8;
 /// How many lines of the output of each unit of work are kept in the results.
 const OUTPUT_LINES: usize = 12;
@@ -306,7 +305,7 @@ impl Run {
         let (_, results, fault) = progress.into_inner().expect("no thread panics while it holds the lock");
         match fault {
             Some(message) => Err(message),
-            None if results.is_empty() => Err(format!("{}: the unbroken tree does not pass", part.name)),
+            None if results.is_empty() => Err(format!("{}: the mutants do not build", part.name)),
             None => Ok(results),
         }
     }
