@@ -24,11 +24,7 @@
 //! All of this only decides when to start an election or to send a heartbeat, which Raft allows at
 //! any time. Safety does not depend on it.
 
-use std::{
-    cell::Cell,
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{cell::Cell, collections::BTreeMap, rc::Rc, time::Duration};
 
 use openraft::{Raft, RaftMetrics, ServerState};
 use stria_placement::NodeId;
@@ -37,6 +33,7 @@ use tokio::{sync::watch, time::Instant};
 use super::{
     RaftTuning, RaftTypes, Transport,
     local::{LocalNode, LocalNodes, LocalRole},
+    pre_vote::{PreVote, is_quorum},
     runtime::{self, LOCAL_RPC_TIMEOUT},
 };
 
@@ -96,6 +93,7 @@ pub(super) struct Elections<T> {
     step: Cell<ElectionStep>,
     /// Shared with the [`RaftClientFactory`](super::network::RaftClientFactory).
     pub votes: watch::Sender<VoteRequests>,
+    pub pre_vote: Rc<PreVote>,
 }
 
 /// One node's view of the Raft group on its host.
@@ -140,13 +138,11 @@ impl HostView<'_> {
 
     /// Whether the running voters for which `counts` holds are a quorum.
     fn has_quorum_of(&self, counts: impl Fn(NodeId, LocalRole) -> bool) -> bool {
-        let votes = |id: &&NodeId| {
+        is_quorum(self.metrics.membership_config.membership(), |id| {
             self.reachable
-                .get(id)
-                .is_some_and(|node| node.role != LocalRole::Abstaining && counts(**id, node.role))
-        };
-        let is_majority = |voters: &BTreeSet<NodeId>| 2 * voters.iter().filter(votes).count() > voters.len();
-        self.metrics.membership_config.membership().get_joint_config().iter().all(is_majority)
+                .get(&id)
+                .is_some_and(|node| node.role != LocalRole::Abstaining && counts(id, node.role))
+        })
     }
 
     /// Whether the viewer follows a candidate that has won. Its entries can overtake its new role.
@@ -191,7 +187,9 @@ impl<T: Transport> Elections<T> {
         let (id, incarnation) = proposer;
         let nodes = local.clone();
         runtime::observe_writes(move || nodes.answer_probe(id, incarnation));
-        Self { raft, transport, local, id, incarnation, tuning, step: Cell::new(ElectionStep::Idle), votes }
+        let pre_vote = PreVote::start(raft.clone(), transport.clone(), tuning);
+        let step = Cell::new(ElectionStep::Idle);
+        Self { raft, transport, local, id, incarnation, tuning, step, votes, pre_vote }
     }
 
     fn view<R>(&self, read: impl FnOnce(&HostView<'_>) -> R) -> R {
@@ -327,9 +325,10 @@ impl<T: Transport> Elections<T> {
     }
 
     fn set_timers(&self, view: &HostView<'_>, eligibility: Eligibility) {
-        self.raft.runtime_config().elect(!view.is_one_host && eligibility != Eligibility::Recovering);
-        // A leader that is no longer a voter steps down in a tick.
         let is_leader = view.metrics.state == ServerState::Leader;
+        let may_campaign = view.is_voter() && !is_leader && eligibility != Eligibility::Recovering;
+        self.pre_vote.enable(may_campaign && !view.is_one_host);
+        // A leader that is no longer a voter steps down in a tick.
         let has_work = is_leader && (!view.is_voter() || view.is_any_member_behind());
         runtime::use_local_timeouts(view.is_one_host);
         runtime::pause_tick(view.is_one_host && !has_work);

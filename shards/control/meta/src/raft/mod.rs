@@ -11,6 +11,7 @@ mod local;
 mod log;
 mod network;
 mod node;
+mod pre_vote;
 mod recovery;
 mod reset;
 mod runtime;

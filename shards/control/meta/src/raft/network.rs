@@ -86,6 +86,8 @@ pub(super) enum RaftRequest {
     Recover,
     /// Asks a voter to start an election, because the leader is shutting down.
     Campaign,
+    /// Asks a voter whether it is without a leader too; see `pre_vote`.
+    PreVote,
 }
 
 /// The result of forwarding a proposal to the presumed leader.

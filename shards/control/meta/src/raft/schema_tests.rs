@@ -19,6 +19,7 @@ use super::{
     Entry,
     dedup::ProposalDedup,
     network::{ProposeResponse, RaftRequest},
+    pre_vote::PreVoteResponse,
     state_machine::AppliedPosition,
 };
 use crate::{
@@ -63,6 +64,7 @@ fn records_and_messages_keep_their_schema() {
         .with::<Result<AppendEntriesResponse<NodeId>, RaftError<NodeId>>>("response to AppendEntries")
         .with::<Result<VoteResponse<NodeId>, RaftError<NodeId>>>("response to Vote")
         .with::<Result<InstallSnapshotResponse<NodeId>, SnapshotError>>("response to InstallSnapshot")
+        .with::<PreVoteResponse>("response to PreVote")
         .with::<ProposeResponse>("response to Propose")
         .with::<Option<LogId<NodeId>>>("response to Recover");
     expect_file!["schema.txt"].assert_eq(&schema.to_string());

@@ -34,6 +34,8 @@ struct Net {
     partitioned: Option<NodeId>,
     /// The node whose requests arrive, but get no responses.
     without_responses: Option<NodeId>,
+    /// The node at which no `AppendEntries` arrives, as behind a congested link.
+    without_appends: Option<NodeId>,
     /// How many of the next forwarded proposals get lost, as in a restart of the leader.
     proposals_to_lose: u32,
     /// Whether `AppendEntries` requests without entries get lost.
@@ -78,7 +80,11 @@ impl Transport for TestTransport {
         if self.net.borrow().loses_heartbeats && is_heartbeat() {
             return Err(TransportError::NoResponse);
         }
-        if request.len() > 40_000 && request.starts_with(b"{\"AppendEntries\"") {
+        let is_append = request.starts_with(b"{\"AppendEntries\"");
+        if is_append && self.net.borrow().without_appends == Some(node) {
+            return Err(TransportError::NoResponse);
+        }
+        if is_append && request.len() > 40_000 {
             let delay = self.net.borrow().large_append_delay;
             sleep(delay).await;
         }
@@ -228,6 +234,36 @@ async fn an_entry_whose_transfer_outlasts_the_heartbeat_interval_is_replicated()
     cluster.node(1).propose(register).await.expect("the large entry is committed");
     let state = cluster.create(2, "after").await.expect("later entries are committed");
     cluster.wait_for_state(&state).await;
+}
+
+#[tokio::test]
+async fn a_follower_that_misses_heartbeats_does_not_depose_the_leader() {
+    // With the longest timeout, a loaded machine does not silence the leader for all followers.
+    let tuning = RaftTuning { election_ms: 1_500, ..RaftTuning::default() };
+    let cluster = Cluster::form_in(Net { tuning, ..Net::default() }, &NODES).await;
+    let follower = cluster.leader(&NODES).await % 3 + 1;
+    let vote = async || forgotten_vote::state_of(&cluster.node(follower)).await.vote;
+    let before = vote().await;
+    cluster.net.send_modify(|net| net.without_appends = Some(NodeId(follower)));
+    sleep(Duration::from_millis(5 * tuning.election_ms)).await;
+    cluster.net.send_modify(|net| net.without_appends = None);
+    cluster.create(follower, "after").await.expect("the follower is back");
+    assert_eq!(vote().await, before);
+}
+
+#[tokio::test]
+async fn a_restarted_leader_of_a_minority_does_not_prevent_an_election() {
+    let mut nodes = [1, 2, 3, 4, 5];
+    let mut cluster = Cluster::form_in(Net::default(), &nodes).await;
+    let leader = cluster.leader(&nodes).await;
+    nodes.sort_by_key(|id| *id == leader);
+    let [first, second, unreached, ..] = nodes;
+    [first, second, leader].into_iter().for_each(|id| cluster.stop(id));
+    cluster.net.send_modify(|net| net.without_appends = Some(NodeId(unreached)));
+    cluster.start(leader);
+    let vote = async || forgotten_vote::state_of(&cluster.node(leader)).await.vote;
+    let before = vote().await;
+    eventually(async || (vote().await > before).then_some(())).await;
 }
 
 #[tokio::test]

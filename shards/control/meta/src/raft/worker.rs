@@ -93,11 +93,6 @@ pub(super) struct RaftWorker<T> {
     tuning: RaftTuning,
 }
 
-/// A command that changes nothing.
-fn no_op() -> Command {
-    Command::Cluster(MapChange::SetMappings(Vec::new()))
-}
-
 impl<T: Transport + Sync> RaftWorker<T> {
     pub async fn start(
         store: MetaStore,
@@ -534,7 +529,8 @@ impl<T: Transport + Sync> RaftWorker<T> {
         let proposal = Proposal {
             proposer: self.proposer,
             sequence: self.machine.register_proposal().0,
-            command: no_op(),
+            // This changes nothing.
+            command: Command::Cluster(MapChange::SetMappings(Vec::new())),
         };
         let barrier = self.raft.client_write(proposal).await.ok()?.log_id;
         // The write also succeeds if a later leader has committed it.
@@ -564,7 +560,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
     async fn handle_request(&self, request: &[u8]) -> Option<Vec<u8>> {
         let encoded = match serde_json::from_slice(request).ok()? {
             RaftRequest::AppendEntries(request) if self.recovery.may_follow(&request.vote) => {
-                serde_json::to_vec(&self.raft.append_entries(request).await)
+                serde_json::to_vec(&self.elections.pre_vote.append_entries(request).await)
             }
             RaftRequest::InstallSnapshot(request) if self.recovery.may_follow(&request.vote) => {
                 serde_json::to_vec(&self.raft.install_snapshot(request).await)
@@ -573,6 +569,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
             RaftRequest::AwaitEpoch(_) if !self.recovery.is_done() => serde_json::to_vec(&false),
             RaftRequest::AppendEntries(_) | RaftRequest::InstallSnapshot(_) => return None,
             _ if !self.recovery.is_done() => return None,
+            RaftRequest::PreVote => serde_json::to_vec(&self.elections.pre_vote.response()),
             RaftRequest::Vote(request) => serde_json::to_vec(&self.raft.vote(request).await),
             RaftRequest::Propose(_) if self.raft.current_leader().await != Some(self.proposer.0) => {
                 serde_json::to_vec(&ProposeResponse::NotLeader)

@@ -26,7 +26,7 @@ async fn request_vote(
 }
 
 /// Returns the node's vote and the end of its log, with a request that it refuses.
-async fn state_of(node: &RaftNode) -> VoteResponse<NodeId> {
+pub(super) async fn state_of(node: &RaftNode) -> VoteResponse<NodeId> {
     request_vote(node, Vote::new(0, NodeId(0)), None).await
 }
 
