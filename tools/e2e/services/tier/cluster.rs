@@ -42,3 +42,47 @@ fn segments_outlive_a_resharding_and_a_lost_drive() {
     (1..6).for_each(|key| drop(server.send(&delete(&target(key))).expect(204)));
     wait_for("an empty tier", || Port(tier.ports.s3).cold_keys().is_empty().then_some(()));
 }
+
+#[test]
+fn local_copies_outlast_an_unreachable_tier_and_replace_its_lost_segments() {
+    let server = DriveServer::start(5, &["--pg-count=8", "--bucket-pgs=1", "--lifecycle-day-seconds=2"]);
+    let (port, mut tier) = (Port(server.ports.s3), Store::start(&[]));
+    tier.ok(put("/cold", ""));
+    server.send(&put("/hot", "").with("x-amz-bucket-object-lock-enabled", "true")).expect(200);
+    port.set_tier(Port(tier.ports.s3), &["GLACIER"]);
+    let (targets, content) = (["/hot/a", "/hot/b", "/hot/c", "/hot/d"], body(MIB, 1));
+    for target in targets {
+        let create = in_class("GLACIER", post(&format!("{target}?uploads"), ""))
+            .with("x-amz-server-side-encryption", "AES256")
+            .with("x-amz-object-lock-legal-hold", "ON");
+        let id = port.ok(create).element("UploadId").expect("an upload id");
+        let part = port.ok(put(&format!("{target}?partNumber=1&uploadId={id}"), content.clone()));
+        port.ok(multipart::complete(target, &id, &[(1, part.must("etag"))]));
+    }
+    let restore_for = |days, status| {
+        targets.iter().for_each(|target| drop(server.send(&restore(target, days))));
+        let has_status = |target: &&str| server.send(&get(target)).status == status;
+        wait_for("the restores", || targets.iter().all(has_status).then_some(()));
+    };
+    port.run_pass("hot");
+    server.run(&["bucket", "reshard", "hot", "--pgs=8"]).expect("resharded");
+    restore_for(1000, 200);
+    server.destroy(&[1]);
+
+    // No scrub sees the loss, because the tier is first paused and then unreachable.
+    server.run(&["remote", "pause", "far"]).expect("paused");
+    for key in Port(tier.ports.s3).cold_keys().iter().filter(|key| key.ends_with(".seg")) {
+        tier.ok(delete(&format!("/cold/{key}")));
+    }
+    tier.kill();
+    restore_for(1, 403);
+    server.run(&["tier", "run", "hot"]).expect_err("the tier is unreachable");
+    tier.restart();
+    server.run(&["tier", "run", "hot"]).expect_err("the segments are lost");
+
+    server.run(&["remote", "resume", "far"]).expect("resumed");
+    wait_for("a complete pass", || server.run(&["tier", "run", "hot", "--verify"]).ok());
+    wait_for("evictions", || (server::metric(&server.setup, "stria_bucket_bytes", "") == 0).then_some(()));
+    restore_for(1000, 200);
+    targets.iter().for_each(|target| port.expect_content(target, &content));
+}

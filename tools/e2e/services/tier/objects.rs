@@ -125,6 +125,7 @@ fn archived_object_is_readable_only_while_it_is_restored() {
     port.expect_content("/hot/k", &content);
     assert_eq!(listed("list-type=2", "RestoreExpiryDate").len(), 1);
 
+    tier.restart();
     store.send(restore("/hot/k", 1)).expect(200);
     let events = [(); 4].map(|()| hook.next().summary().replace("ObjectRestore:", ""));
     assert_eq!(events, ["Post k", "Completed k", "Post k", "Delete k"]);

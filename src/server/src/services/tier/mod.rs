@@ -33,7 +33,7 @@ use stria_placement::Fullness;
 use stria_remote::RemoteError;
 use stria_services::scrub::ScrubRotation;
 
-use self::pass::TierPass;
+use self::pass::{FailedTiers, TierPass};
 
 const POLL_INTERVAL_NS: u64 = 250_000_000;
 /// The default of `--tier-grace`, in lifecycle days.
@@ -190,7 +190,7 @@ impl TierJob {
         &self,
         pg: PgId,
         buckets: &BucketsById,
-        failed_tiers: &RefCell<BTreeSet<StorageClass>>,
+        failed_tiers: &RefCell<FailedTiers>,
     ) -> Result<(), JobError> {
         let (day_ms, now_ms) = (self.state.shared.services.day_ms, self.state.now_ms());
         let interval_ms = day_ms.min(grace_ms(&self.state));
@@ -215,7 +215,7 @@ impl TierJob {
             error = error.or(pass.run().await.error);
             self.has_no_copies.update(|has_none| has_none && !pass.has_evicted);
         }
-        if error.is_some() || !failed_tiers.borrow().is_empty() {
+        if error.is_some() || !failed_tiers.borrow().all.is_empty() {
             self.schedule
                 .0
                 .borrow_mut()

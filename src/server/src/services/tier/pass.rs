@@ -1,6 +1,6 @@
 //! One pass over the rows of a bucket in a PG: moves bodies to their tiers, rewrites sparse
 //! segments, drops expired restores, scrubs segments and collects garbage. The local copy of a body
-//! whose segment is lost is uploaded again before it is dropped.
+//! is dropped only after the tier has shown its segment, and is uploaded again if that is lost.
 //!
 //! The pass reads the local rows, which may be outdated. Every change is a compare-and-set.
 
@@ -25,7 +25,7 @@ use stria_engine::{
 use stria_env::{Env, sync::Permit};
 use stria_gateway::{
     conn::version_id::print_version,
-    context::{CoreState, ShardState},
+    context::{CoreState, ShardState, tier::TierClient},
 };
 use stria_meta::Bucket;
 use stria_services::{
@@ -46,6 +46,15 @@ use crate::services::bodies::OpenVersion;
 /// The number of objects in lost segments that one pass names in the log.
 const LOGGED_LOSSES_MAX: usize = 100;
 
+/// The tiers that have failed in a round of passes. Each further request could take a timeout.
+#[derive(Default)]
+pub(super) struct FailedTiers {
+    /// These get only the probes that precede evictions, because they may still serve reads.
+    pub(super) all: BTreeSet<StorageClass>,
+    /// These have failed such a probe, and get no request at all.
+    unreadable: BTreeSet<StorageClass>,
+}
+
 pub(super) struct TierPass<'a> {
     state: &'a Rc<ShardState>,
     pg: PgId,
@@ -53,8 +62,7 @@ pub(super) struct TierPass<'a> {
     /// `None` if the bucket was deleted, or this node does not know it.
     bucket: Option<Arc<Bucket>>,
     throttle: Throttle,
-    /// The tiers that have failed. They get no further request, each of which could take a timeout.
-    failed_tiers: &'a RefCell<BTreeSet<StorageClass>>,
+    failed_tiers: &'a RefCell<FailedTiers>,
     /// Chooses the segments whose bytes are verified.
     rotation: &'a ScrubRotation,
     /// Whether the other segments are verified too, including those that the pass writes.
@@ -63,8 +71,11 @@ pub(super) struct TierPass<'a> {
     scrubbed: BTreeSet<SegmentId>,
     /// The segments that are less than half live.
     sparse: BTreeSet<SegmentId>,
-    /// Whether each segment that the pass has met is missing or corrupt.
-    is_lost: BTreeMap<SegmentId, bool>,
+    /// Whether each segment that the pass has met is missing or corrupt; `None` if its row could
+    /// not be read.
+    is_lost: BTreeMap<SegmentId, Option<bool>>,
+    /// The length up to which a tier has shown each segment to this pass.
+    confirmed_bytes: BTreeMap<SegmentId, u64>,
     logged_losses: usize,
     /// The segment that is being written to each tier.
     writers: BTreeMap<StorageClass, SegmentWriter<'a>>,
@@ -81,7 +92,7 @@ impl<'a> TierPass<'a> {
         (pg, bucket_id): (PgId, BucketId),
         buckets: &BucketsById,
         throttle: Throttle,
-        failed_tiers: &'a RefCell<BTreeSet<StorageClass>>,
+        failed_tiers: &'a RefCell<FailedTiers>,
         rotation: &'a ScrubRotation,
     ) -> Self {
         let bucket = buckets.get(&bucket_id).cloned();
@@ -98,6 +109,7 @@ impl<'a> TierPass<'a> {
             scrubbed: BTreeSet::new(),
             sparse,
             is_lost: BTreeMap::new(),
+            confirmed_bytes: BTreeMap::new(),
             logged_losses: 0,
             writers,
             writer_permit,
@@ -147,7 +159,7 @@ impl<'a> TierPass<'a> {
             )) => {}
             Err(error) => {
                 if let TierError::Remote(class, _) = &error {
-                    self.failed_tiers.borrow_mut().insert(*class);
+                    self.failed_tiers.borrow_mut().all.insert(*class);
                     self.writers.remove(class);
                 }
                 self.outcome.error.get_or_insert_with(|| error.to_string());
@@ -180,6 +192,7 @@ impl<'a> TierPass<'a> {
             if scrubs && !self.has_failed(class) && self.scrubbed.insert(marked.key.id) {
                 let scrubbed = collector.scrub(&mut marked).await;
                 exists = matches!(scrubbed, Ok(true));
+                self.confirmed_bytes.extend(exists.then_some((marked.key.id, marked.row.stored_bytes)));
                 self.record(scrubbed.map(drop));
             }
             if self.verifies_all && tiers.is_paused(class) {
@@ -201,7 +214,7 @@ impl<'a> TierPass<'a> {
     }
 
     fn has_failed(&self, class: StorageClass) -> bool {
-        self.failed_tiers.borrow().contains(&class)
+        self.failed_tiers.borrow().all.contains(&class)
     }
 
     /// Verifies the live bytes of `segments` by their checksums.
@@ -237,7 +250,7 @@ impl<'a> TierPass<'a> {
         if marked.is_lost() {
             self.record(Err(TierError::MissingSegment(marked.row.class, marked.key.id)));
         }
-        self.is_lost.insert(marked.key.id, marked.is_lost());
+        self.is_lost.insert(marked.key.id, Some(marked.is_lost()));
         self.sparse.extend(marked.is_sparse().then_some(marked.key.id));
         if !self.has_failed(marked.row.class) {
             let swept = collector.sweep(marked, self.state.now_ms()).await;
@@ -297,12 +310,12 @@ impl<'a> TierPass<'a> {
         }
         let mut has_logged_loss = false;
         for (index, body) in parts.iter().enumerate().chain([(0, &version)]) {
-            if self.has_lost_segment(body).await? {
-                if body.local.is_none() && !has_logged_loss {
-                    has_logged_loss = true;
-                    self.log_loss(bucket, &locator, &version);
-                }
-            } else if !is_restored {
+            let is_lost = self.has_lost_segment(body).await?;
+            if is_lost && body.local.is_none() && !has_logged_loss {
+                has_logged_loss = true;
+                self.log_loss(bucket, &locator, &version);
+            }
+            if !is_restored && !self.may_be_last_copy(body, is_lost).await {
                 self.evict(body).await?;
             }
             let Some((expected, target)) = body.identity().zip(self.target_of(body, class, is_restored))
@@ -358,17 +371,51 @@ impl<'a> TierPass<'a> {
         Ok(())
     }
 
+    /// Whether `body` has a local copy, and a segment that its tier does not show now. The scrub
+    /// leaves out paused tiers, and the segments of other PGs.
+    async fn may_be_last_copy(&mut self, body: &BodyRow, is_lost: bool) -> bool {
+        let Some(pointer) = body.meta.pointer().filter(|it| it.bytes > 0 && body.local.is_some()) else {
+            return false;
+        };
+        let (class, key) = (pointer.class, SegmentKey { bucket: self.bucket_id, id: pointer.segment });
+        let end = pointer.range_of(0..pointer.frames.len()).end;
+        if !is_lost && self.confirmed_bytes.get(&key.id) >= Some(&end) {
+            return false;
+        }
+        if is_lost || self.failed_tiers.borrow().unreadable.contains(&class) {
+            return true;
+        }
+        let probing = async { TierClient::of_class(self.state, class).await?.has_segment(key, end).await };
+        let error = match probing.await {
+            Ok(true) => {
+                self.confirmed_bytes.insert(key.id, end);
+                return false;
+            }
+            Ok(false) => {
+                self.is_lost.insert(key.id, Some(true));
+                TierError::MissingSegment(class, key.id)
+            }
+            Err(error) => {
+                self.failed_tiers.borrow_mut().unreadable.insert(class);
+                TierError::Remote(class, error)
+            }
+        };
+        self.record(Err(error));
+        true
+    }
+
     async fn has_lost_segment(&mut self, body: &BodyRow) -> Result<bool, EngineError> {
         let Some(pointer) = body.meta.pointer() else { return Ok(false) };
-        Ok(match self.is_lost.entry(pointer.segment) {
-            Entry::Occupied(entry) => *entry.get(),
+        match self.is_lost.entry(pointer.segment) {
+            Entry::Occupied(entry) => entry.get().ok_or(EngineError::Unreachable),
             Entry::Vacant(entry) => {
+                let is_lost = entry.insert(None);
                 let tiers = BucketTiers { state: self.state, pg: self.pg, bucket: self.bucket.clone() };
                 let row =
                     tiers.find_segment(SegmentKey { bucket: self.bucket_id, id: pointer.segment }).await?;
-                *entry.insert(row.is_some_and(|row| row.state == SegmentState::Missing))
+                Ok(*is_lost.insert(row.is_some_and(|row| row.state == SegmentState::Missing)))
             }
-        })
+        }
     }
 
     fn log_loss(&mut self, bucket: &Bucket, locator: &ObjectLocator, version: &BodyRow) {
@@ -386,7 +433,7 @@ impl<'a> TierPass<'a> {
     /// Marks the tier from which `body` was being read as failed, if it has caused `error`.
     fn note_source(&self, body: &BodyRow, error: &TierError) {
         if matches!(error, TierError::Engine(EngineError::TierUnavailable)) {
-            self.failed_tiers.borrow_mut().extend(source_tier(body));
+            self.failed_tiers.borrow_mut().all.extend(source_tier(body));
         }
     }
 
@@ -395,7 +442,8 @@ impl<'a> TierPass<'a> {
         let target = match (body.meta.pointer(), self.state.tier(class)) {
             (None, _) if is_restored => return None,
             (Some(pointer), tier) if pointer.class == class || tier.is_none() => {
-                let has_last_copy = body.local.is_some() && self.is_lost.get(&pointer.segment) == Some(&true);
+                let has_last_copy =
+                    body.local.is_some() && self.is_lost.get(&pointer.segment) == Some(&Some(true));
                 (has_last_copy || self.sparse.contains(&pointer.segment)).then_some(pointer.class)?
             }
             _ => class,
