@@ -388,10 +388,11 @@ pub const PARTS: &[Part] = &[
     Part {
         name: "authorization against reference models",
         packages: &["stria-bucket", "stria-accounts"],
-        seconds: 1_800,
-        work: Work::Alone(|_| {
+        units: || ci::words("stria-bucket stria-accounts"),
+        seconds: 1_500,
+        work: Work::Alone(|package| {
             let mut suites = suites::built();
-            suites.retain(|suite| ["stria-bucket", "stria-accounts"].contains(&&*suite.package));
+            suites.retain(|suite| suite.package == package);
             let counts = [("STRIA_DECIDE_CASES", "10000000"), ("STRIA_IDENTITY_SEQUENCES", "1000000")];
             suites::pass(&suites, &[], &counts)
         }),
