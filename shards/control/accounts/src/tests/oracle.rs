@@ -1,7 +1,7 @@
 //! Random sequences of changes to an account, after each of which every caller may do exactly what
 //! a slow, literal model says.
 //!
-//! The environment variable `STRIA_IDENTITY_SEQUENCES` sets their number: `cargo xtask gates` asks
+//! The environment variable `STRIA_IDENTITY_SEQUENCES` sets their number: the nightly tier asks
 //! for a million.
 
 use std::collections::{BTreeMap, BTreeSet};
