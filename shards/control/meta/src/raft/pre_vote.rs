@@ -2,7 +2,8 @@
 //!
 //! A voter that misses the leader's heartbeats raises its term, and its next response deposes the
 //! leader. One voter behind a slow or flapping link would do so again and again. openraft's timed
-//! elections are therefore enabled only while a quorum of voters reports that it has no leader.
+//! elections are therefore enabled only while a quorum of voters reports that it has no leader,
+//! or the leader reports that it has no quorum. Logs are compared only in the vote itself.
 //!
 //! A voter starts to ask after one election timeout of silence. openraft waits three times as long,
 //! so the pre-vote does not delay a failover. Safety does not depend on it.
@@ -30,7 +31,7 @@ use super::{
 /// A voter's response to [`RaftRequest::PreVote`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum PreVoteResponse {
-    /// The voter has heard from a leader lately, or leads a quorum.
+    /// The voter has received a heartbeat within the election timeout, or leads a quorum.
     HasLeader,
     Leaderless,
     /// The voter leads, but no quorum responds to it. This alone permits a campaign: openraft's
@@ -70,7 +71,7 @@ impl PreVote {
         }
     }
 
-    /// Passes `request` to Raft. It ends the silence, unless its sender has been deposed.
+    /// Passes `request` to Raft. It counts as a heartbeat, unless its term is stale.
     pub async fn append_entries(
         &self,
         request: AppendEntriesRequest<RaftTypes>,

@@ -1,6 +1,6 @@
 //! One pass over the rows of a bucket in a PG: moves bodies to their tiers, rewrites sparse
 //! segments, drops expired restores, scrubs segments and collects garbage. The local copy of a body
-//! is dropped only after the tier has shown its segment, and is uploaded again if that is lost.
+//! is dropped only after a probe has found its segment, and is uploaded again if that is lost.
 //!
 //! The pass reads the local rows, which may be outdated. Every change is a compare-and-set.
 
@@ -74,7 +74,7 @@ pub(super) struct TierPass<'a> {
     /// Whether each segment that the pass has met is missing or corrupt; `None` if its row could
     /// not be read.
     is_lost: BTreeMap<SegmentId, Option<bool>>,
-    /// The length up to which a tier has shown each segment to this pass.
+    /// The length of each segment that a probe of this pass has confirmed.
     confirmed_bytes: BTreeMap<SegmentId, u64>,
     logged_losses: usize,
     /// The segment that is being written to each tier.
@@ -371,7 +371,7 @@ impl<'a> TierPass<'a> {
         Ok(())
     }
 
-    /// Whether `body` has a local copy, and a segment that its tier does not show now. The scrub
+    /// Whether `body` has a local copy, and a segment that is lost or fails a probe. The scrub
     /// leaves out paused tiers, and the segments of other PGs.
     async fn may_be_last_copy(&mut self, body: &BodyRow, is_lost: bool) -> bool {
         let Some(pointer) = body.meta.pointer().filter(|it| it.bytes > 0 && body.local.is_some()) else {
