@@ -13,7 +13,8 @@ use crate::NodeStats;
 /// A summary of how far the cluster is from full redundancy.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RedundancySummary {
-    /// Number of replicas that are down, out of sync, incomplete or corrupt.
+    /// Number of replicas that are down, out of sync, incomplete or corrupt. This is a lower bound
+    /// while a node is out of sync, because heartbeats do not say whose replicas lag.
     pub missing_replicas: u64,
     /// Number of replicas with known corruption. They are included in `missing_replicas`.
     pub corrupt_replicas: u64,
@@ -38,6 +39,11 @@ impl RedundancySummary {
         let up = stats.iter().filter(|(id, _)| map.count_up_nodes(&[**id]) == 1).map(|(_, stats)| stats);
         let corrupt = up.clone().map(|stats| stats.corrupt_replicas);
         let lagging: u64 = up.clone().map(|stats| stats.lagging_replicas).sum();
+        // Primaries may also report the replicas of an out-of-sync node, which the shortfalls include.
+        let is_out_of_sync = |id: &&NodeId| map.is_participating(**id) && !map.sync.is_in_sync(**id);
+        let out_of_sync = map.pgs.iter().map(|mapping| mapping.acting.iter().filter(is_out_of_sync).count());
+        let counted = out_of_sync.zip(shortfalls.clone()).map(|(count, missing)| missing.min(count as u64));
+        let lagging = lagging.saturating_sub(counted.sum());
         // A replica that is being backfilled is usually also counted as missing from its acting set
         // or as lagging, so take the maximum instead of the sum.
         let backfilling: u64 = up.map(|stats| stats.pgs_backfilling).sum();

@@ -154,7 +154,7 @@ mod tests {
     use stria_placement::{DomainLevel, Location, MapChange, Node, NodeState, initial_mappings};
 
     use super::*;
-    use crate::settled_voters;
+    use crate::{redundancy::RedundancySummary, settled_voters};
 
     /// Each letter is the host of one node. A capital is a witness.
     fn cluster(hosts: &str) -> ClusterMap {
@@ -220,6 +220,20 @@ mod tests {
             let map = cluster(hosts).apply(&slow).expect("known");
             assert_eq!(tolerated(&map, &healthy(&map)), expected, "{hosts}");
         }
+    }
+
+    #[test]
+    fn a_lagging_replica_of_a_slow_node_is_missing_only_once() {
+        let missing = |map: &ClusterMap, lagging_replicas| {
+            let mut stats = healthy(map);
+            stats.insert(NodeId(1), NodeStats { lagging_replicas, ..NodeStats::default() });
+            RedundancySummary::of(map, &stats).missing_replicas
+        };
+        let map = cluster("abc");
+        assert_eq!(missing(&map, 11), 11);
+        let slow = MapChange::SetSlow { node: NodeId(2), incarnation: 0, is_slow: true };
+        let map = map.apply(&slow).expect("known");
+        assert_eq!([0, 11, 300].map(|lagging| missing(&map, lagging)), [256, 256, 300]);
     }
 
     #[test]
