@@ -229,8 +229,16 @@ impl<'r> Worker<'r> {
                 (true, _) => self.check(nth)?,
                 // A worker that stores more than its share deletes an object, so that the store
                 // stays as full as it is.
-                (false, false) if self.live_bytes > self.run.share_bytes || self.random.below(4) == 0 => {
+                (false, false) if self.live_bytes > self.run.share_bytes => {
                     self.delete(nth)?;
+                }
+                // Overwrites alone would not replace the bytes of the deleted objects.
+                (false, false) if self.random.below(4) == 0 => {
+                    let gone = self.objects.iter().position(|(_, bytes)| *bytes == 0);
+                    if gone.is_none() {
+                        self.objects.push((0, 0));
+                    }
+                    self.put(gone.unwrap_or(self.objects.len() - 1))?;
                 }
                 _ => {
                     self.put(nth)?;
