@@ -438,3 +438,25 @@ fn trusted_proxy_supplies_the_client_address() {
         [&b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c"[..], &[192, 0, 2, 7, 127, 0, 0, 1, 0, 5, 0, 9]].concat();
     assert_eq!(ask([127, 0, 0, 3], &second, "6.6.6.6"), 200);
 }
+
+#[test]
+fn rejected_connections_of_a_proxy_do_not_pile_up() {
+    let (_folder, server) = start(&["--trusted-proxies", "127.0.0.1"]);
+    let request = b"PUT /hub/k HTTP/1.1\r\nhost: x\r\ncontent-length: 9000000\r\n\r\n";
+    // The server discards the body of a rejected request for a limited time. The oldest connection
+    // would thus be closed first, unless the server gives up on others early.
+    wait_for("a connection that is closed before an older one", || {
+        let mut older = stalled_readers(&server, 1, request);
+        sleep(Duration::from_secs(1));
+        let mut newer = stalled_readers(&server, 400, request);
+        let is_open = |stream: &mut TcpStream| stream.write_all(b"x").is_ok();
+        let closed = wait_for("a closed connection", || {
+            older.retain_mut(is_open);
+            newer.iter_mut().map(is_open).collect::<Vec<_>>().iter().position(|is_open| !is_open)
+        });
+        let mut status = [0; 12];
+        newer[closed].read_exact(&mut status).expect("the response precedes the reset");
+        assert_eq!(&status, b"HTTP/1.1 403");
+        (!older.is_empty()).then_some(())
+    });
+}

@@ -22,6 +22,10 @@ const LINGER_BYTES_MAX: u64 = 64 << 20;
 /// Pause between two reads of a lingering connection, in nanoseconds. It is multiplied by the
 /// number of other lingering connections, so that discarding bytes does not crowd out useful work.
 const LINGER_PAUSE_NS: u64 = NS_PER_MS;
+/// With this many other lingering connections on the core, a proxy's connection is closed after one
+/// pause. A proxy reads the response at once and opens a new connection for each retry, so thousands
+/// would pile up, and their unread bytes would exhaust the kernel's socket memory.
+const LINGER_PROXIED_MAX: u64 = 128;
 
 const EMPTY_LINE: &[u8] = b"\r\n";
 
@@ -262,6 +266,9 @@ impl Input {
         let deadline_ns = self.core.now_ns() + LINGER_MS_MAX * NS_PER_MS;
         let mut left = LINGER_BYTES_MAX;
         let lingering = self.shares.lingering.clone();
+        // Exclude the references of `FairShare` and of this connection.
+        let count_others = || Rc::strong_count(&lingering).saturating_sub(2) as u64;
+        let is_excess = self.is_proxied && count_others() >= LINGER_PROXIED_MAX;
         loop {
             let here = self.data().len();
             self.consume(here);
@@ -269,13 +276,11 @@ impl Input {
             if left == 0 || self.core.now_ns() >= deadline_ns {
                 return;
             }
-            // Count the other lingering connections: exclude the references of `FairShare` and of
-            // this connection.
-            let others = Rc::strong_count(&lingering).saturating_sub(2) as u64;
+            let others = count_others();
             if others > 0 {
                 self.core.sleep(others * LINGER_PAUSE_NS).await;
             }
-            if !matches!(self.fill(LINGER_SILENCE_MS).await, Ok(true)) {
+            if is_excess || !matches!(self.fill(LINGER_SILENCE_MS).await, Ok(true)) {
                 return;
             }
         }

@@ -15,6 +15,8 @@ use std::{
 use stria_harness::{free_address, signal};
 
 const CONFIGURATION: &str = include_str!("../../../../docs/how-to/proxies/nginx.conf");
+/// The limits that the guide adds for untrusted clients.
+const SOCKET_BUFFERS: &str = "rcvbuf=128k sndbuf=128k";
 /// Connections that nginx may have: two for each client.
 const CONNECTIONS: usize = 8_192;
 
@@ -31,7 +33,7 @@ impl Proxy {
         let listen = free_address()?;
         let site = CONFIGURATION
             .replace("127.0.0.1:9000", &server.to_string())
-            .replace("listen 8000", &format!("listen {listen}"));
+            .replace("listen 8000", &format!("listen {listen} {SOCKET_BUFFERS}"));
         let folder = home.display();
         let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
             .map(|kind| format!("{kind}_temp_path {folder}/{kind};"))
