@@ -13,6 +13,9 @@ use serde_json::Value;
 
 use crate::run::{cargo, command, exit, output, succeeds, target, top};
 
+/// The share of lines that the tests of the whole workspace must execute, in percent.
+const PERCENT_MIN: f64 = 80.0;
+
 /// Tests the named packages, or all, and prints a report. `target/coverage/html` has the details.
 pub fn run(packages: &[String]) -> ExitCode {
     exit(measure(packages).unwrap_or_else(|message| {
@@ -50,14 +53,30 @@ fn measure(packages: &[String]) -> Result<bool, String> {
         report.args(arguments).arg("--instr-profile").arg(&merged);
         report.args(programs.iter().flat_map(|program| ["--object", program]));
         let ignored = format!("/registry/|/rustlib/|^/rustc/|^{}/tools/|/tests(/|\\.rs$)", top().display());
-        succeeds(report.arg("--ignore-filename-regex").arg(ignored))
+        report.arg("--ignore-filename-regex").arg(ignored);
+        report
     };
-    let is_reported = report(&["report", "--show-region-summary=false", "--show-branch-summary=false"])
-        && report(&["show", "--format=html", &format!("--output-dir={}", html.display())]);
+    let mut table = report(&["report", "--show-region-summary=false", "--show-branch-summary=false"]);
+    let mut pages = report(&["show", "--format=html", &format!("--output-dir={}", html.display())]);
+    let is_reported = succeeds(&mut table) && succeeds(&mut pages);
     if is_reported {
         println!("\nannotated sources: {}", html.join("index.html").display());
     }
+    // The report of a package includes its dependencies, which its own tests need not cover.
+    if packages.is_empty() {
+        check_total(&output(&mut report(&["export", "--summary-only"])).ok_or("cannot export the totals")?)?;
+    }
     Ok(passed && is_reported)
+}
+
+/// Compares the total in the output of `llvm-cov export` with [`PERCENT_MIN`].
+fn check_total(export: &str) -> Result<(), String> {
+    let export: Value = serde_json::from_str(export).map_err(|error| format!("llvm-cov: {error}"))?;
+    let percent = export["data"][0]["totals"]["lines"]["percent"].as_f64().ok_or("llvm-cov gave no total")?;
+    if percent < PERCENT_MIN {
+        return Err(format!("the tests execute {percent:.1}% of the lines, but need {PERCENT_MIN}%"));
+    }
+    Ok(())
 }
 
 /// Returns the program that a JSON message of Cargo announces.
