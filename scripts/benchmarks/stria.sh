@@ -26,7 +26,9 @@ stria_start_host() {
 
 # Runs jq with the arguments $@ on the cluster's status.
 stria_status() {
-    curl -fsS --noproxy '*' --max-time 10 "http://127.0.0.1:$((port + 1))/cluster/status" | jq -e "$@"
+    curl -fsS --noproxy '*' --max-time 10 --aws-sigv4 aws:amz:us-east-1:stria --user "$access_key:$secret_key" \
+        --header "x-amz-content-sha256: $(sha256sum </dev/null | cut -d ' ' -f 1)" \
+        "http://127.0.0.1:$((port + 1))/cluster/status" | jq -e "$@"
 }
 
 stria_is_healthy() {
