@@ -309,6 +309,9 @@ fn large_object_resumes_after_its_last_stored_part() {
         });
         killed.kill().and_then(|()| killed.wait()).expect("it runs until it is killed");
 
+        // The source counts the bytes of the interrupted download only when that request ends.
+        let in_flight = || metric(stores.old.setup(), "stria_requests_in_flight", "");
+        wait_for("idle source", || (in_flight() == 0).then_some(()));
         let sent_bytes = || metric(stores.old.setup(), "stria_sent_bytes_total", "");
         let before = sent_bytes();
         assert_eq!(stores.migrate(&[], 0)["buckets"][0]["copied"], 1);

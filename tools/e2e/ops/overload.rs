@@ -445,12 +445,12 @@ fn rejected_connections_of_a_proxy_do_not_pile_up() {
     let request = b"PUT /hub/k HTTP/1.1\r\nhost: x\r\ncontent-length: 9000000\r\n\r\n";
     // The server discards the body of a rejected request for a limited time. The oldest connection
     // would thus be closed first, unless the server gives up on others early.
-    wait_for("a connection that is closed before an older one", || {
+    wait_for("connection that is closed before an older one", || {
         let mut older = stalled_readers(&server, 1, request);
         sleep(Duration::from_secs(1));
         let mut newer = stalled_readers(&server, 400, request);
         let is_open = |stream: &mut TcpStream| stream.write_all(b"x").is_ok();
-        let closed = wait_for("a closed connection", || {
+        let closed = wait_for("closed connection", || {
             older.retain_mut(is_open);
             newer.iter_mut().map(is_open).collect::<Vec<_>>().iter().position(|is_open| !is_open)
         });
