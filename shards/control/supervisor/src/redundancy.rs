@@ -39,7 +39,7 @@ impl RedundancySummary {
         let up = stats.iter().filter(|(id, _)| map.count_up_nodes(&[**id]) == 1).map(|(_, stats)| stats);
         let corrupt = up.clone().map(|stats| stats.corrupt_replicas);
         let lagging: u64 = up.clone().map(|stats| stats.lagging_replicas).sum();
-        // Primaries may also report the replicas of an out-of-sync node, which the shortfalls include.
+        // Primaries may also report an out-of-sync node's replicas, which the shortfalls include.
         let is_out_of_sync = |id: &&NodeId| map.is_participating(**id) && !map.sync.is_in_sync(**id);
         let out_of_sync = map.pgs.iter().map(|mapping| mapping.acting.iter().filter(is_out_of_sync).count());
         let counted = out_of_sync.zip(shortfalls.clone()).map(|(count, missing)| missing.min(count as u64));
