@@ -23,8 +23,8 @@ const LINGER_BYTES_MAX: u64 = 64 << 20;
 /// number of other lingering connections, so that discarding bytes does not crowd out useful work.
 const LINGER_PAUSE_NS: u64 = NS_PER_MS;
 /// With this many other lingering connections on the core, a proxy's connection is closed after one
-/// pause. A proxy reads the response at once and opens a new connection for each retry, so thousands
-/// would pile up, and their unread bytes would exhaust the kernel's socket memory.
+/// pause. A proxy reads the response at once and opens a new connection for each retry, so
+/// thousands would pile up, and their unread bytes would exhaust the kernel's socket memory.
 const LINGER_PROXIED_MAX: u64 = 128;
 
 const EMPTY_LINE: &[u8] = b"\r\n";
@@ -198,8 +198,13 @@ impl Input {
     /// does not send it.
     async fn drop_unread(&mut self) -> bool {
         while self.unread_bytes > 0 {
-            if !matches!(self.fill(LINGER_SILENCE_MS).await, Ok(true)) {
-                return false;
+            // A proxy may already have sent another client's request behind these bytes, so they
+            // must not wait in the queue of the rejected client.
+            if self.data().is_empty() {
+                match self.receive_head(LINGER_SILENCE_MS).await {
+                    Ok(received) if !received.is_empty() => self.current = Some(received),
+                    _ => return false,
+                }
             }
             let take = self.data().len().min(usize::try_from(self.unread_bytes).unwrap_or(usize::MAX));
             self.consume(take);
