@@ -244,8 +244,8 @@ impl Input {
         std::future::pending().await
     }
 
-    /// Receives more bytes of a head. On a proxied connection this skips the fair-share scheduler,
-    /// because the client is unknown until the head is parsed.
+    /// Receives more bytes of a head, or of the unread body before it. On a proxied connection this
+    /// skips the fair-share scheduler, because the client is unknown until the head is parsed.
     async fn receive_head(&mut self, timeout_ms: u64) -> io::Result<RecvBuf> {
         if !self.is_proxied {
             self.step().await;
