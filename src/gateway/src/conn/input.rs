@@ -201,9 +201,9 @@ impl Input {
             // A proxy may already have sent another client's request behind these bytes, so they
             // must not wait in the queue of the rejected client.
             if self.data().is_empty() {
-                match self.receive_head(LINGER_SILENCE_MS).await {
-                    Ok(received) if !received.is_empty() => self.current = Some(received),
-                    _ => return false,
+                let received = self.receive_head(LINGER_SILENCE_MS).await;
+                if !self.keep(received) {
+                    return false;
                 }
             }
             let take = self.data().len().min(usize::try_from(self.unread_bytes).unwrap_or(usize::MAX));
@@ -226,18 +226,22 @@ impl Input {
         // thousand busy connections would fill every event loop iteration.
         self.step().await;
         let received = self.receive(timeout_ms).await?;
-        let more = !received.is_empty();
-        self.current = more.then_some(received);
-        Ok(more)
+        Ok(self.keep(Ok(received)))
+    }
+
+    /// Makes received bytes available as [`Input::data`]. False if the stream has ended or failed.
+    fn keep(&mut self, received: io::Result<RecvBuf>) -> bool {
+        self.current = received.ok().filter(|received| !received.is_empty());
+        self.current.is_some()
     }
 
     /// Returns when the client has closed its side of the connection. Never returns if the client
     /// has sent more bytes, which are kept for the next request.
     pub async fn closed(&mut self) {
         if self.data().is_empty() {
-            match self.wire.recv().await {
-                Ok(received) if !received.is_empty() => self.current = Some(received),
-                _ => return,
+            let received = self.wire.recv().await;
+            if !self.keep(received) {
+                return;
             }
         }
         self.release_recv_buffer();
@@ -330,9 +334,9 @@ impl Input {
             // The client may stay idle for `idle_ms` milliseconds until a head begins, also after
             // an empty line.
             if self.data().is_empty() {
-                match self.receive_head(idle_ms).await {
-                    Ok(received) if !received.is_empty() => self.current = Some(received),
-                    _ => return Err(HeadReadError::Closed),
+                let received = self.receive_head(idle_ms).await;
+                if !self.keep(received) {
+                    return Err(HeadReadError::Closed);
                 }
                 self.head_begun_ns = self.core.now_ns();
             }
@@ -397,7 +401,7 @@ mod tests {
     use super::*;
 
     /// Regression test: behind a proxy, a request was throttled on behalf of the previous request's
-    /// client.
+    /// client, both for its own head and for the rest of a rejected body before it.
     #[test]
     fn a_head_behind_a_proxy_waits_for_no_turn_of_another_client() {
         const HOUR_NS: u64 = 3_600_000 * NS_PER_MS;
@@ -414,12 +418,17 @@ mod tests {
             assert!(!shares.may_proceed(&core, &busy.holder), "it is throttled for as long as it worked");
 
             let listener = core.listen(([127, 0, 0, 1], 0).into()).expect("a free port");
-            let mut stream = core.connect(listener.local_addr().expect("bound")).await.expect("connected");
-            stream.put_back(RecvBuf::owned(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n".to_vec()));
-            let mut input =
-                Input::new(core.clone(), Wire::Plain(stream, None), shares, busy.holder.clone(), None, true);
-            let head = core.timeout(1_000 * NS_PER_MS, input.head(1_000, 1_000)).await;
-            assert!(matches!(head, Ok(Ok(_))), "the head is here");
+            let address = listener.local_addr().expect("bound");
+            for unread in ["", "the rest of a body"] {
+                let mut stream = core.connect(address).await.expect("connected");
+                stream.put_back(RecvBuf::owned(format!("{unread}GET / HTTP/1.1\r\nhost: x\r\n\r\n").into()));
+                let wire = Wire::Plain(stream, None);
+                let mut input =
+                    Input::new(core.clone(), wire, shares.clone(), busy.holder.clone(), None, true);
+                input.expect_unread(unread.len() as u64);
+                let head = core.timeout(1_000 * NS_PER_MS, input.head(1_000, 1_000)).await;
+                assert!(matches!(head, Ok(Ok(_))), "the head after {unread:?} has arrived");
+            }
         })
         .expect("the core runs");
     }
