@@ -10,6 +10,7 @@
 //! | `serve` | the host, its data cores, and the life cycle of a node |
 //! | `admin` | the admin port: health, metrics and operator commands |
 //! | `services` | lifecycle, tiers, notifications, replication, sites, and their management API |
+//! | `task` | spawns the tasks of the control thread |
 
 #![expect(
     clippy::disallowed_methods,
@@ -21,5 +22,6 @@ mod drives;
 mod launch;
 mod serve;
 mod services;
+mod task;
 
 pub use launch::run;

@@ -7,7 +7,6 @@
 
 pub mod access;
 pub mod backup;
-pub mod blocking;
 pub mod cluster;
 pub mod console;
 mod core_queries;
@@ -74,6 +73,7 @@ use self::{
     transport::{AdminCertificate, OverTls},
 };
 pub use self::{cluster::ClusterHandle, running_node::RunningNode};
+use crate::task;
 
 type AdminRoute = Route<Endpoint, Access>;
 
@@ -184,7 +184,7 @@ impl PortSettings {
             return drives.root_credentials().await;
         }
         let (given, data) = (self.given_root.clone(), self.data.clone());
-        blocking::blocking(move || given.or_else(|| stria_datadir::read_credentials(&data).ok()?)).await
+        task::blocking(move || given.or_else(|| stria_datadir::read_credentials(&data).ok()?)).await
     }
 }
 
@@ -223,10 +223,10 @@ impl AdminPort {
             let socket =
                 net::UnixListener::bind_addr(&net::SocketAddr::from_abstract_name(&name)?).map_err(in_use)?;
             socket.set_nonblocking(true)?;
-            tokio::spawn(service.clone().serve_local(UnixListener::from_std(socket)?));
+            task::spawn(service.clone().serve_local(UnixListener::from_std(socket)?));
         }
         listener.set_nonblocking(true)?;
-        tokio::spawn(service.serve_remote(TcpListener::from_std(listener)?, AdminCertificate::new(config)));
+        task::spawn(service.serve_remote(TcpListener::from_std(listener)?, AdminCertificate::new(config)));
         Ok(Self { settings, state })
     }
 
@@ -238,7 +238,7 @@ impl AdminPort {
             let state = AdminState { queries, info, settings, losses: recount::Recount::new() };
             let state = Arc::new(state);
             if state.info.console.is_some() {
-                tokio::spawn(history::record(state.clone()));
+                task::spawn(history::record(state.clone()));
             }
             self.state.send_replace(Some(state));
         }
@@ -276,7 +276,7 @@ impl AdminService {
             let service = self.clone();
             let respond = move |request| service.clone().respond(request, client.clone());
             let connection = transport::serve_remote(stream, certificate.current(), respond);
-            limiter.add(address, tokio::spawn(connection).abort_handle(), exemption);
+            limiter.add(address, task::spawn(connection).abort_handle(), exemption);
         }
     }
 
@@ -295,7 +295,7 @@ impl AdminService {
             let service = self.clone();
             let respond = move |request| service.clone().respond(request, client.clone());
             let connection = transport::serve_local(stream, respond);
-            limiters[usize::from(is_local)].add(address, tokio::spawn(connection).abort_handle(), exemption);
+            limiters[usize::from(is_local)].add(address, task::spawn(connection).abort_handle(), exemption);
         }
     }
 

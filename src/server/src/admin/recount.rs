@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use tokio::{sync::watch, time::timeout};
 
+use crate::task;
+
 /// A result is fresh for this many times as long as its count took.
 const FRESH_FACTOR: u32 = 50;
 /// The longest time for which a result is fresh.
@@ -42,7 +44,7 @@ impl<T: Clone + Send + Sync + 'static> Recount<T> {
         });
         if is_due {
             let sender = self.0.clone();
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let result = count.await;
                 // A failed count has mostly waited for a PG, which may be back soon.
                 let factor = if result.is_ok() { FRESH_FACTOR } else { 1 };

@@ -27,7 +27,6 @@ use stria_meta::{Command, Consensus};
 use stria_placement::{MapChange, NodeId, NodeState};
 use tokio::{
     sync::mpsc,
-    task::spawn_local,
     time::{sleep, timeout},
 };
 
@@ -41,6 +40,7 @@ use crate::{
         period::next_period,
     },
     serve::{blocking, check_budget},
+    task,
 };
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,7 +77,7 @@ impl DriveManager {
     pub(super) async fn serve_requests(self: Rc<Self>, mut requests: mpsc::Receiver<DriveRequest>) {
         while let Some(request) = requests.recv().await {
             let this = self.clone();
-            spawn_local(async move {
+            task::spawn_local(async move {
                 match request {
                     DriveRequest::LocalStatus(reply) => drop(reply.send(this.expected_drives())),
                     DriveRequest::List(reply) => drop(reply.send(this.list().await)),
@@ -329,7 +329,8 @@ impl DriveManager {
             return refused("no drive is serving\nhint: see `stria drive list`");
         }
         self.formatting.borrow_mut().push(drive.clone());
-        let Ok(formatted) = timeout(FORMAT_WAIT, spawn_local(self.clone().format(drive, running))).await
+        let Ok(formatted) =
+            timeout(FORMAT_WAIT, task::spawn_local(self.clone().format(drive, running))).await
         else {
             return refused(format!(
                 "{spec} does not respond, and is added only if it does later\nhint: see `stria drive list`"

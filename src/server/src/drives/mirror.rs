@@ -40,6 +40,7 @@ use super::{
 use crate::{
     admin::drives::DriveChange,
     serve::{ServeError, blocking, end_process},
+    task,
 };
 
 /// The longest wait for the survivor to stop, for its reset, and for it to serve.
@@ -173,7 +174,7 @@ async fn reset_in_child(
     let reset = blocking(move || reset_voters(&process, &directory, survivor, named));
     let outcome = timeout(SURVIVOR_TIMEOUT, reset).await;
     // The survivor's next metadata process waits for the lock of this one.
-    tokio::task::spawn_local(async move { end_process(Some(&control)).await });
+    task::spawn_local(async move { end_process(Some(&control)).await });
     outcome.unwrap_or_else(|_| {
         refused(
             "the remaining drive does not respond, so the outcome is unknown\nhint: see `stria drive list`",

@@ -34,7 +34,6 @@ use stria_datadir::drives::{
 use stria_placement::NodeId;
 use tokio::{
     sync::{Mutex, mpsc},
-    task::spawn_local,
     time::sleep,
 };
 
@@ -43,6 +42,7 @@ use self::node::DriveNode;
 use crate::{
     admin::drives::DriveSender,
     serve::{Host, HostLayout, Ports, StopSignals, banner::Banner},
+    task,
 };
 
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -99,10 +99,10 @@ pub fn serve(
             formatting: RefCell::default(),
             changing: Mutex::new(()),
         });
-        spawn_local(manager.clone().serve_requests(requests));
-        spawn_local(manager.clone().reconcile());
+        task::spawn_local(manager.clone().serve_requests(requests));
+        task::spawn_local(manager.clone().reconcile());
         for drive in manager.idle.borrow().iter() {
-            spawn_local(manager.clone().await_return(drive.spec.clone()));
+            task::spawn_local(manager.clone().await_return(drive.spec.clone()));
         }
         manager.run(signals, print).await
     })

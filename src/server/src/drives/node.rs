@@ -20,16 +20,19 @@ use stria_gateway::{context::DriveName, telemetry::logs::drive_span};
 use stria_peer::Cancellation;
 use stria_placement::NodeId;
 use tokio::{
-    task::{JoinHandle, spawn_blocking, spawn_local},
+    task::{JoinHandle, spawn_blocking},
     time::{sleep, timeout},
 };
 use tracing::Instrument;
 
 use super::{DriveError, shards};
-use crate::serve::{
-    Host, Node, NodeFault, NodeOptions, ServeError, ShardReady, StartWatch, blocking,
-    cluster::{JoinError, NodeFailure, integrity},
-    panics,
+use crate::{
+    serve::{
+        Host, Node, NodeFault, NodeOptions, ServeError, ShardReady, StartWatch, blocking,
+        cluster::{JoinError, NodeFailure, integrity},
+        panics,
+    },
+    task,
 };
 
 /// A node that has run for this long resets the count of consecutive failures.
@@ -92,7 +95,7 @@ impl DriveNode {
             state: RefCell::default(),
         });
         let run = node.clone().run().instrument(drive_span(&node.drive.spec.directory));
-        node.state.borrow_mut().task = Some(spawn_local(run));
+        node.state.borrow_mut().task = Some(task::spawn_local(run));
         node
     }
 

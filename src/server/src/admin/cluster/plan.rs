@@ -22,7 +22,7 @@ use super::{
     status::{current_map, failures_tolerated},
     text_response,
 };
-use crate::admin::blocking::blocking;
+use crate::task::blocking;
 
 /// Maximum number of nodes that one plan adds.
 const ADDED_NODES_MAX: u16 = 128;

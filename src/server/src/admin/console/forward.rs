@@ -36,6 +36,7 @@ use crate::{
         transport::{BUFFER_BYTES_MAX, OverTls},
     },
     services::S3_HANDLER,
+    task,
 };
 
 /// The headers that concern only one connection, and the cookies of other applications.
@@ -115,7 +116,7 @@ async fn exchange(
         .handshake(stream)
         .await?;
     // This task ends with the response's body, or when nobody waits for that any more.
-    tokio::spawn(connection);
+    task::spawn(connection);
     *request.version_mut() = Version::HTTP_11;
     NOT_FORWARDED.into_iter().for_each(|name| drop(request.headers_mut().remove(name)));
     request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));

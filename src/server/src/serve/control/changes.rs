@@ -18,12 +18,11 @@ use stria_peer::Cancellation;
 use stria_placement::{MapChange, PgReport, SyncReport, apply_report};
 use tokio::{
     sync::{Mutex, watch},
-    task::spawn_local,
     time::timeout,
 };
 use tracing::Instrument;
 
-use crate::{admin::RunningNode, serve::cluster::ControlPlane};
+use crate::{admin::RunningNode, serve::cluster::ControlPlane, task};
 
 /// Longest time between two verifications of the stored state.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -96,7 +95,7 @@ impl MetadataWriter {
             let renew = lease.keep_renewed(&*this.consensus, on_renewed);
             this.stopped.run(async { tokio::join!(this.publish(), renew, this.scrub_periodically()) }).await;
         };
-        spawn_local(maintain.in_current_span());
+        task::spawn_local(maintain.in_current_span());
         writer
     }
 

@@ -23,7 +23,7 @@ use tokio::{
 pub(super) use self::changes::{MetadataWriter, SnapshotPublisher};
 use self::{logins::Logins, pg_reports::PendingReports};
 use super::Host;
-use crate::admin::locks::execute_for_core;
+use crate::{admin::locks::execute_for_core, task};
 
 /// Maximum number of metadata changes in flight. At this limit, the control thread stops reading
 /// requests from the cores.
@@ -35,7 +35,7 @@ static BLOCKING_TASK_LOCK: Semaphore = Semaphore::const_new(1);
 /// Serves the cores' requests until the process ends.
 pub(super) async fn serve_requests(host: Rc<Host>, mut requests: mpsc::Receiver<ControlRequest>) {
     let (logins, mut in_flight) = (Logins::new(&host.config.logins), JoinSet::new());
-    tokio::task::spawn_local(logins.clone().keep_in_sync(host.clone()));
+    task::spawn_local(logins.clone().keep_in_sync(host.clone()));
     let reports = PendingReports::default();
     let mut proposing = std::pin::pin!(reports.run(async |batch, sync| {
         if let Some(writer) = host.writer() {
@@ -73,41 +73,41 @@ fn dispatch(
         ControlRequest::ReportSync(report) => reports.add_sync_report(report),
         ControlRequest::Verify { provider, reachable, token, reply } => {
             let verifier = logins.verifier.clone();
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let _ = reply.send(Ok(verifier.verify(&provider, reachable, &token).await));
             });
         }
         ControlRequest::CheckPassword { name, password, reply } => {
             let logins = logins.clone();
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let Some(directory) = &logins.directory else { return };
                 let _ = reply.send(Ok(directory.find(&name, Some(&password)).await));
             });
         }
         ControlRequest::FindEntry(query, reply) => {
             let logins = logins.clone();
-            tokio::spawn(async move { drop(reply.send(Ok(logins.find_entry(&query).await))) });
+            task::spawn(async move { drop(reply.send(Ok(logins.find_entry(&query).await))) });
         }
         ControlRequest::RedeemCode { grant, reply } => {
             let logins = logins.clone();
-            tokio::spawn(async move { logins.redeem(grant).await.map(|token| reply.send(Ok(token))) });
+            task::spawn(async move { logins.redeem(grant).await.map(|token| reply.send(Ok(token))) });
         }
         ControlRequest::RunBlocking(work) => {
-            tokio::spawn(async {
+            task::spawn(async {
                 let _permit = BLOCKING_TASK_LOCK.acquire().await;
                 // If the task panics, the requester sees its reply channel close.
                 let _ = tokio::task::spawn_blocking(work).await;
             });
         }
-        ControlRequest::SelectWorker(request) => drop(tokio::spawn(request.supervise())),
+        ControlRequest::SelectWorker(request) => drop(task::spawn(request.supervise())),
         ControlRequest::Lock { request, reply } => {
             let Some(writer) = host.writer() else { return };
             let cluster = writer.node.cluster.clone();
-            tokio::spawn(async move { drop(reply.send(execute_for_core(&request, cluster.as_ref()).await)) });
+            task::spawn(async move { drop(reply.send(execute_for_core(&request, cluster.as_ref()).await)) });
         }
         ControlRequest::ServerStats(reply) => {
             let cores = host.cores().handle.clone();
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let (reports, buckets) = (cores.reports().await, cores.buckets().await);
                 let uptime_s = process::uptime_s().unwrap_or_default();
                 let _ = reply.send(Ok(ServerStats { cores: reports, buckets, uptime_s }));

@@ -37,13 +37,16 @@ use stria_s3::RouteConfig;
 use tokio::sync::mpsc;
 
 use super::Host;
-use crate::serve::{
-    ServeError,
-    control::SnapshotPublisher,
-    data_core::{self, CoreNetwork, CoreStart},
-    node::StoreIdentity,
-    numa,
-    shard::ShardPlan,
+use crate::{
+    serve::{
+        ServeError,
+        control::SnapshotPublisher,
+        data_core::{self, CoreNetwork, CoreStart},
+        node::StoreIdentity,
+        numa,
+        shard::ShardPlan,
+    },
+    task,
 };
 
 /// Maximum number of tasks from the control thread that wait at a core.
@@ -114,7 +117,7 @@ impl DataCores {
         }
         let handle = Cores::new(inboxes);
         if let Some(files) = certificate {
-            tokio::spawn(reload_certificate(files, handle.clone()));
+            task::spawn(reload_certificate(files, handle.clone()));
         }
         let publisher = Rc::new(SnapshotPublisher::new(handle.clone(), plan.snapshot.epoch));
         Self {

@@ -36,10 +36,7 @@ use stria_meta::Snapshot;
 use stria_peer::{NodePort, PortOptions, block_on_and_shut_down};
 use stria_placement::{NodeId, NodeState, quorum};
 use stria_runtime::inbox;
-use tokio::{
-    sync::{Mutex, mpsc, watch},
-    task::spawn_local,
-};
+use tokio::sync::{Mutex, mpsc, watch};
 
 use self::cores::{CoreInputs, DataCores};
 use super::{
@@ -52,8 +49,9 @@ use super::{
     ports::bind,
     shard::ShardPlan,
 };
-use crate::admin::{
-    self, AdminPort, ClusterHandle, RunningNode, ServerInfo, drives::DriveSender, history::History,
+use crate::{
+    admin::{self, AdminPort, ClusterHandle, RunningNode, ServerInfo, drives::DriveSender, history::History},
+    task,
 };
 
 /// Maximum number of connections of other hosts that wait for a core.
@@ -264,7 +262,7 @@ impl Host {
         };
         let host = Rc::new(host);
         if id.is_some() {
-            spawn_local(Self::watch_quorums(Rc::downgrade(&host)));
+            task::spawn_local(Self::watch_quorums(Rc::downgrade(&host)));
         }
         Ok((host, signals))
     }
@@ -456,7 +454,7 @@ impl Host {
     async fn listen(self: &Rc<Self>) -> Result<SocketAddr, ServeError> {
         let (cores, address) = (self.cores(), self.config.listen);
         if let Some(requests) = cores.requests.take() {
-            spawn_local(control::serve_requests(self.clone(), requests));
+            task::spawn_local(control::serve_requests(self.clone(), requests));
         }
         let mut bound = Vec::new();
         for (core, outcome) in

@@ -45,8 +45,8 @@ use super::{
     memory::ShardShares,
     shard::{self, ShardEvent, ShardPlan, ShardReady},
 };
-pub use crate::admin::blocking::blocking;
 use crate::admin::{RunningNode, volume_watch::WatchedFile};
+pub use crate::task::blocking;
 
 /// The longest time for which the host tries to tell the cluster that a node has stopped. Without
 /// that, the usual timeouts cause the failover.
