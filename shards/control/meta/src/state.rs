@@ -542,6 +542,26 @@ fn id_after(bucket: BucketId) -> Result<u64, MetaError> {
     bucket.0.checked_add(1).ok_or(MetaError::Invalid("no bucket id is left"))
 }
 
+// These functions are not generic, so that the large codec is generated only in this crate.
+impl Command {
+    /// Encodes the command as a JSON value.
+    ///
+    /// # Errors
+    /// If a number is too large for a JSON value.
+    pub fn to_json(&self) -> serde_json::Result<serde_json::Value> {
+        serde_json::to_value(self)
+    }
+
+    /// Decodes the result of [`Self::to_json`].
+    ///
+    /// # Errors
+    /// If `value` is not a command.
+    pub fn from_json(value: &serde_json::Value) -> serde_json::Result<Self> {
+        // Going through text reuses the decoder of the Raft log.
+        serde_json::from_slice(&serde_json::to_vec(value)?)
+    }
+}
+
 #[cfg(test)]
 impl Command {
     /// Returns a `CreateBucket` command with arbitrary values for the remaining fields.

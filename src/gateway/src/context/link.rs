@@ -125,7 +125,7 @@ impl SiteLink<'_> {
     #[must_use]
     pub fn import_command(self, key: &TransportKey, mut command: Value) -> Option<Command> {
         reseal_keys(&mut command, &|id, sealed| self.import_secret(key, id, sealed));
-        serde_json::from_value(command).ok()
+        Command::from_json(&command).ok()
     }
 
     /// The transport key of this site's requests to `site`.
@@ -211,8 +211,7 @@ impl SiteLink<'_> {
         let created_ms = bucket_of(&mut command).and_then(|(name, _)| Some(self.0.bucket(name)?.created_ms));
         let exchange = async {
             let key = self.transport_key(primary).await?;
-            let mut encoded =
-                serde_json::to_value(&command).map_err(|_| local_error("the command is too large"))?;
+            let mut encoded = command.to_json().map_err(|_| local_error("the command is too large"))?;
             reseal_keys(&mut encoded, &|id, sealed| self.export_secret(&key, id, sealed));
             let message = ForwardedCommand { command: encoded, created_ms };
             let result: ForwardResult = self.call(primary, "command", &message).await?;
