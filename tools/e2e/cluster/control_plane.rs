@@ -225,7 +225,19 @@ fn a_repeated_change_is_acknowledged_only_when_it_holds_on_every_node() {
 #[test]
 fn large_changes_do_not_fill_the_raft_log() {
     let nodes = Nodes::new();
-    let servers = nodes.start_three();
+    let flags = nodes.flags(1);
+    let flags = Vec::from_iter(flags.iter().map(String::as_str).chain(["--bootstrap=true"]));
+    expect_bounded_raft_logs(&[Server::start_with(&nodes.folder.path().join("1"), &flags)]);
+}
+
+#[test]
+#[ignore = "nightly: replicates 64 MiB through unoptimized Raft"]
+fn large_changes_do_not_fill_the_raft_logs_of_followers() {
+    let nodes = Nodes::new();
+    expect_bounded_raft_logs(&nodes.start_three());
+}
+
+fn expect_bounded_raft_logs(servers: &[Server]) {
     put("/photos", "").send_to(servers[0].ports.s3).expect(200);
     let rule = |nth| {
         let prefix = format!("{nth}{}", "p".repeat(700));
@@ -240,7 +252,7 @@ fn large_changes_do_not_fill_the_raft_log() {
     for _ in 0..80 {
         available(&put("/photos?lifecycle", rules.as_str()), &servers[0]).expect(200);
     }
-    for server in &servers {
+    for server in servers {
         let mib = fs::metadata(server.data().join("meta/data.mdb")).expect("it exists").len() >> 20;
         assert!(mib < 40, "{mib} MiB after 64 MiB of changes");
     }

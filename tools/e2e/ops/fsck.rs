@@ -2,7 +2,6 @@
 //! directory without a store.
 
 use std::{
-    fs,
     io::{Read, Write},
     net::TcpStream,
     path::Path,
@@ -10,6 +9,7 @@ use std::{
 
 use stria_test_client::{
     server::{Server, stria_command},
+    volumes::{flip_at, places},
     *,
 };
 
@@ -22,16 +22,8 @@ fn fsck(data: &Path) -> (bool, String) {
 
 /// Flips one bit of the first copy of `bytes` in any volume.
 fn flip(data: &Path, bytes: &[u8]) {
-    for entry in fs::read_dir(data.join("volumes")).expect("volumes") {
-        let path = entry.expect("an entry").path();
-        let mut content = fs::read(&path).expect("a volume");
-        if let Some(at) = content.windows(bytes.len()).position(|window| window == bytes) {
-            content[at + bytes.len() / 2] ^= 4;
-            fs::write(&path, content).expect("written back");
-            return;
-        }
-    }
-    panic!("the body is in no volume");
+    let (volume, at) = &places(data, bytes)[0];
+    flip_at(volume, at + bytes.len() as u64 / 2);
 }
 
 #[test]

@@ -71,8 +71,9 @@ impl Stores {
     fn assert_same(&self, target: &str, names: &[&str]) {
         let [old, new] =
             [&self.old, &self.new].map(|server| get(target).send_to(server.ports.s3).expect(200));
+        let xml = |it: &Response| if it.body.starts_with(b"<") { it.text() } else { String::new() };
         for name in names {
-            let values = |it: &Response| (it.header(name).map(str::to_owned), elements(&it.text(), name));
+            let values = |it: &Response| (it.header(name).map(str::to_owned), elements(&xml(it), name));
             assert_ne!(values(&old), (None, Vec::new()), "{name} of {target}");
             assert_eq!(values(&old), values(&new), "{name} of {target}");
         }

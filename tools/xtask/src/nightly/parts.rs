@@ -287,6 +287,15 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
+        name: "Raft logs of followers under large changes",
+        folders: &["tools/e2e/cluster"],
+        seconds: 300,
+        work: Work::Alone(|_| {
+            succeeds(&mut cargo(&["test", "--workspace", "--test", "e2e", "--", "--ignored", "raft_logs"]))
+        }),
+        ..SERVER
+    },
+    Part {
         name: "cluster with a slow replica",
         seconds: 150,
         work: Work::Alone(|_| load_test("cluster", &["--slow"])),
