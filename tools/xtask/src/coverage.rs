@@ -98,3 +98,16 @@ fn llvm_tool(name: &str) -> Result<PathBuf, String> {
             "{name} is missing\nhint: run `rustup component add llvm-tools`, or install llvm-{major}"
         ))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_low_or_missing_total_fails() {
+        let export = |percent| format!(r#"{{"data":[{{"totals":{{"lines":{{"percent":{percent}}}}}}}]}}"#);
+        assert_eq!(check_total(&export("80")), Ok(()));
+        assert!(check_total(&export("79.9")).is_err_and(|error| error.contains("79.9%")));
+        assert!(check_total(&export("null")).is_err());
+    }
+}
