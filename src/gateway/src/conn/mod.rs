@@ -142,13 +142,16 @@ pub async fn serve<H: Handler>(
     let direct_peer = || stream.peer_addr().ok().map(|peer| peer.ip().to_canonical());
     let mut peer = forwarded.map(|client| client.address).or_else(direct_peer);
     let slot = state.shares.enter(peer, stream.abort_handle(), runtime.now_ns());
-    let is_proxy = peer.is_some_and(|peer| state.shared.proxies.trust(peer));
-    if is_proxy && forwarded.is_none() {
+    let is_trusted = |peer| state.shared.proxies.trust(peer);
+    if forwarded.is_none() && peer.is_some_and(is_trusted) {
         match Box::pin(read_proxy_header(&state, &mut stream)).await {
             Ok(client) => peer = client.or(peer),
             Err(_) => return,
         }
+        state.shares.reassign(&slot.holder, peer);
     }
+    // A connection whose PROXY header names a client belongs to it alone, like a direct one.
+    let is_proxy = peer.is_some_and(is_trusted);
     let handshake = runtime.timeout(HEAD_TIMEOUT_MS * 1_000_000, Wire::accept(stream, settings, forwarded));
     let Ok(Ok(wire)) = handshake.await else {
         state.counters.handshakes_failed.set(state.counters.handshakes_failed.get() + 1);
