@@ -131,9 +131,12 @@ impl FairShare {
         self.may_wait(holder, WorkClass::Change)
     }
 
-    /// Whether the client has other requests of this kind queued.
-    pub fn has_waiting(&self, holder: &ConnBudget, kind: WorkClass) -> bool {
-        holder.client.borrow().1.waiting[kind as usize].get() > 0
+    /// The pause after a request of this kind, as a multiple of its duration. It is zero if the
+    /// client has no others queued. With a full queue, it leaves the client less than one request
+    /// in progress on average.
+    pub fn pause_factor(&self, holder: &ConnBudget, kind: WorkClass) -> u32 {
+        let waiting = holder.client.borrow().1.waiting[kind as usize].get();
+        (waiting * IN_FLIGHT_MAX).div_ceil(WAITING_MAX)
     }
 
     fn may_wait(&self, holder: &ConnBudget, kind: WorkClass) -> bool {
@@ -190,5 +193,16 @@ mod tests {
             in_flight.pop();
             assert!(waits.await.is_some());
         });
+    }
+
+    #[test]
+    fn the_pause_grows_with_the_queue() {
+        let shares = shares();
+        let slot = enter(&shares, "192.0.2.1", 0);
+        let factor = |waiting| {
+            slot.holder.client.borrow().1.waiting[WorkClass::Change as usize].set(waiting);
+            shares.pause_factor(&slot.holder, WorkClass::Change)
+        };
+        assert_eq!([WAITING_MAX, 9, 8, 1, 0].map(factor), [IN_FLIGHT_MAX, 2, 1, 1, 0]);
     }
 }

@@ -343,10 +343,11 @@ impl CoreState {
         }
         let begun_ns = self.env.mono_ns();
         let done = work.await?;
-        // If the client has more requests queued, pause for as long as this one took, to leave the
-        // control thread and the drive to others.
-        if self.shares.has_waiting(client, kind) {
-            self.env.sleep(self.env.mono_ns().saturating_sub(begun_ns).min(PAUSE_NS_MAX)).await;
+        // If the client has more requests queued, leave the control thread and the drive to others.
+        let elapsed_ns = self.env.mono_ns().saturating_sub(begun_ns);
+        let pause_ns = elapsed_ns * u64::from(self.shares.pause_factor(client, kind));
+        if pause_ns > 0 {
+            self.env.sleep(pause_ns.min(PAUSE_NS_MAX)).await;
         }
         Ok(done)
     }

@@ -58,10 +58,12 @@ pub async fn bucket_config(
 }
 
 async fn put(request: &Request<'_>, body: &mut Body<'_>, kind: &'static Kind) -> Result<Reply, Failure> {
-    if !request.state.shares.may_change(request.to.holder) {
-        return Err(ErrorCode::SlowDown.into());
-    }
+    let admit =
+        || request.state.shares.may_change(request.to.holder).then_some(()).ok_or(ErrorCode::SlowDown);
+    admit()?;
     let xml = read_document(request, body).await?;
+    // Many requests may have been admitted for one free place in the queue. Only one is parsed.
+    admit()?;
     let bucket = request.bucket()?;
     let id = id(request, kind)?;
     let document = kind.parse(&xml, id.as_deref())?;
