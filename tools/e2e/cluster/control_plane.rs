@@ -225,9 +225,11 @@ fn a_repeated_change_is_acknowledged_only_when_it_holds_on_every_node() {
 #[test]
 fn large_changes_do_not_fill_the_raft_log() {
     let nodes = Nodes::new();
+    let data = nodes.folder.path().join("1");
+    Server::start_with(&data, &["--pg-count=64"]).stop();
     let flags = nodes.flags(1);
     let flags = Vec::from_iter(flags.iter().map(String::as_str).chain(["--bootstrap=true"]));
-    expect_bounded_raft_logs(&[Server::start_with(&nodes.folder.path().join("1"), &flags)]);
+    expect_bounded_raft_logs(&[Server::start_with(&data, &flags)]);
 }
 
 #[test]
