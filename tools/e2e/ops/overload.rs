@@ -441,11 +441,13 @@ fn trusted_proxy_supplies_the_client_address() {
 
 /// Whether the server closes one of 400 rejected connections before an older one. It discards the
 /// body of a rejected request for a limited time, so this means that it has given up early.
-fn closes_rejected_connections_early(server: &Server, proxy_header: &str) -> bool {
+fn closes_rejected_connections_early(proxy_header: &str) -> bool {
+    // Each attempt needs its own server, because the connections of the last one still linger.
+    let (_folder, server) = start(&["--trusted-proxies", "127.0.0.1"]);
     let request = format!("{proxy_header}PUT /hub/k HTTP/1.1\r\nhost: x\r\ncontent-length: 9000000\r\n\r\n");
-    let mut older = stalled_readers(server, 1, request.as_bytes());
+    let mut older = stalled_readers(&server, 1, request.as_bytes());
     sleep(Duration::from_secs(1));
-    let mut newer = stalled_readers(server, 400, request.as_bytes());
+    let mut newer = stalled_readers(&server, 400, request.as_bytes());
     let is_open = |stream: &mut TcpStream| stream.write_all(b"x").is_ok();
     let closed = wait_for("a closed connection", || {
         older.retain_mut(is_open);
@@ -459,13 +461,11 @@ fn closes_rejected_connections_early(server: &Server, proxy_header: &str) -> boo
 
 #[test]
 fn rejected_connections_of_a_proxy_do_not_pile_up() {
-    let (_folder, server) = start(&["--trusted-proxies", "127.0.0.1"]);
-    wait_for("an early close", || closes_rejected_connections_early(&server, "").then_some(()));
+    wait_for("an early close", || closes_rejected_connections_early("").then_some(()));
 }
 
 #[test]
 fn clients_behind_a_tcp_proxy_have_time_to_read_a_rejection() {
-    let (_folder, server) = start(&["--trusted-proxies", "127.0.0.1"]);
     let header = "PROXY TCP4 192.0.2.7 127.0.0.1 5 9\r\n";
-    wait_for("no early close", || (!closes_rejected_connections_early(&server, header)).then_some(()));
+    wait_for("no early close", || (!closes_rejected_connections_early(header)).then_some(()));
 }
