@@ -461,11 +461,11 @@ fn closes_rejected_connections_early(proxy_header: &str) -> bool {
 
 #[test]
 fn rejected_connections_of_a_proxy_do_not_pile_up() {
-    wait_for("an early close", || closes_rejected_connections_early("").then_some(()));
+    wait_for("early close", || closes_rejected_connections_early("").then_some(()));
 }
 
 #[test]
 fn clients_behind_a_tcp_proxy_have_time_to_read_a_rejection() {
     let header = "PROXY TCP4 192.0.2.7 127.0.0.1 5 9\r\n";
-    wait_for("no early close", || (!closes_rejected_connections_early(header)).then_some(()));
+    wait_for("close in order of age", || (!closes_rejected_connections_early(header)).then_some(()));
 }
