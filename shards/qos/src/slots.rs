@@ -132,8 +132,8 @@ impl FairShare {
     }
 
     /// The pause after a request of this kind, as a multiple of its duration. It is zero if the
-    /// client has no others queued. With a full queue, it leaves the client less than one request
-    /// in progress on average.
+    /// client has no others queued on this core, and grows with the queue up to the number of
+    /// requests that it may have in flight.
     pub fn pause_factor(&self, holder: &ConnBudget, kind: WorkClass) -> u32 {
         let waiting = holder.client.borrow().1.waiting[kind as usize].get();
         (waiting * IN_FLIGHT_MAX).div_ceil(WAITING_MAX)
