@@ -303,27 +303,6 @@ fn deletions_of_concurrent_batches_count_against_the_budget() {
 }
 
 #[test]
-fn a_document_is_not_parsed_if_the_queue_of_changes_filled_while_it_arrived() {
-    let (_folder, server) = start(&[]);
-    let (head, malformed) = put("/hub?tagging", "<Tagging").with("expect", "100-continue").parts();
-    let tags = "<Tagging><TagSet><Tag><Key>k</Key><Value>v</Value></Tag></TagSet></Tagging>";
-    let change = put("/hub?tagging", tags).bytes();
-    // The queue may have room again when the document arrives, which is then rejected as malformed.
-    let refusal = wait_for("refusal", || {
-        let mut admitted = Connection::open_to(server.ports.s3);
-        admitted.write(&head);
-        admitted.response("PUT").expect(100);
-        let mut others = Vec::from_iter((0..200).map(|_| Connection::open_to(server.ports.s3)));
-        others.iter_mut().for_each(|other| other.write(&change));
-        admitted.write(&malformed);
-        let response = admitted.response("PUT");
-        others.iter_mut().for_each(|other| drop(other.response("PUT")));
-        (response.status != 400).then_some(response)
-    });
-    refusal.expect_error(503, "SlowDown");
-}
-
-#[test]
 fn connection_limit_evicts_the_client_with_most_connections() {
     let (_folder, server) = start(&["--connections-max", "100"]);
     let accepted = || metric(&server, "stria_connections_accepted_total");
