@@ -150,6 +150,8 @@ fn generated_credentials_are_persistent_and_private() {
     start.env_remove("STRIA_ROOT_ACCESS_KEY").env_remove("STRIA_ROOT_SECRET_KEY");
     let mut server = stria_harness::Process::spawn(&mut start, None).expect("the server");
     server.wait_for_port(setup.listen).expect("it listens");
+    // The port is bound before the store is open, so only a response shows that the start is over.
+    get("/").send_to(setup.listen.port()).expect(403);
     drop(server);
     let file = folder.path().join("credentials.json");
     let mode = std::fs::metadata(&file).expect("kept").permissions().mode();
