@@ -145,18 +145,18 @@ fn start_fails_on_invalid_options() {
 fn generated_credentials_are_persistent_and_private() {
     use std::os::unix::fs::PermissionsExt;
     let folder = tempfile::tempdir().expect("a directory");
-    let setup = setup(folder.path());
-    let mut start = setup.command();
-    start.env_remove("STRIA_ROOT_ACCESS_KEY").env_remove("STRIA_ROOT_SECRET_KEY");
-    let mut server = stria_harness::Process::spawn(&mut start, None).expect("the server");
-    server.wait_for_port(setup.listen).expect("it listens");
-    // The port is bound before the store is open, so only a response shows that the start is over.
-    get("/").send_to(setup.listen.port()).expect(403);
-    drop(server);
+    let mut setup = setup(folder.path());
+    let without_keys = ["env", "-u", "STRIA_ROOT_ACCESS_KEY", "-u", "STRIA_ROOT_SECRET_KEY"];
+    setup.through = without_keys.map(String::from).into();
+    drop(Server::launch(&setup));
     let file = folder.path().join("credentials.json");
     let mode = std::fs::metadata(&file).expect("kept").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    assert!(std::fs::read_to_string(&file).expect("text").len() > 40);
+    let credentials = std::fs::read_to_string(&file).expect("text");
+    assert!(credentials.len() > 40);
+
+    let _restarted = Server::launch(&setup);
+    assert_eq!(std::fs::read_to_string(&file).expect("text"), credentials);
 }
 
 #[test]
