@@ -10,8 +10,9 @@ use std::{
 
 use stria_s3::checksum::{Algorithm, Hasher};
 use stria_test_client::{
+    faults::FlushGate,
     iam::{Key, do_all, iam, key_in},
-    server::{Server, admin},
+    server::{Server, admin, setup},
     *,
 };
 use tempfile::TempDir;
@@ -300,6 +301,32 @@ fn deletions_of_concurrent_batches_count_against_the_budget() {
     }
     let grown = (server.running.status_kib("VmHWM") >> 10).saturating_sub(before);
     assert!(grown < 64, "{grown} MiB for 20,000 deletions with a budget of 256");
+}
+
+#[test]
+fn a_document_is_not_parsed_if_the_queue_of_changes_filled_while_it_arrived() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let mut setup = setup(&folder.path().join("data")).with_flags(&["--cores=1"]);
+    let flushes = FlushGate::install(&mut setup, folder.path());
+    let server = Server::launch(&setup);
+    let port = server.ports.s3;
+    put("/hub", "").send_to(port).expect(200);
+    let malformed = put("/hub?tagging", "<Tagging");
+    let (head, document) = malformed.clone().with("expect", "100-continue").parts();
+    let mut admitted = Connection::open_to(port);
+    admitted.write(&head);
+    admitted.response("PUT").expect(100);
+
+    // No change can be committed, so the queue stays full.
+    flushes.close();
+    let tags = "<Tagging><TagSet><Tag><Key>k</Key><Value>v</Value></Tag></TagSet></Tagging>";
+    let _queued = stalled_readers(&server, 50, &put("/hub?tagging", tags).bytes());
+    wait_for("full queue", || (malformed.send_to(port).status == 503).then_some(()));
+    admitted.write(&document);
+    admitted.response("PUT").expect_error(503, "SlowDown");
+
+    flushes.open();
+    wait_for("room in the queue", || (malformed.send_to(port).status == 400).then_some(()));
 }
 
 #[test]
