@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use stria_accounts::TemporaryKey;
-use stria_base::BucketId;
+use stria_base::{BucketId, Secret};
 use stria_config::Config;
 use stria_datadir::{DataDir, DataDirError, RootKeyFile};
 use stria_engine::EngineError;
@@ -109,6 +109,14 @@ impl Keyring {
         let nodes = &snapshot.cluster.nodes;
         self.roots.retire(|id| snapshot.services.old_keys.state(id.0) == Some(OldKeyState::Retired));
         self.roots.activate(|id| nodes_without_root_key(nodes, &id.to_string()).next().is_none());
+    }
+
+    /// Returns the id of the root key that derives from `cluster_secret`, if that key is present
+    /// and not retired.
+    pub fn derived_key_in_use(&self, cluster_secret: &Secret, snapshot: &Snapshot) -> Option<String> {
+        let line = stria_peer::secret::derive_root_encryption_key(cluster_secret);
+        let id = RootKeys::parse(&line).expect("a derived key is valid").current()?.to_string();
+        (self.ids().contains(&id) && !is_retired(&id, snapshot)).then_some(id)
     }
 
     /// The ids of the present root keys.

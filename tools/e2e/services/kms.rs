@@ -1,6 +1,7 @@
 //! Encryption contexts, rewrapping, and external keys in a real Vault and in moto's AWS KMS.
 
 use std::{
+    fs,
     sync::atomic::{AtomicBool, Ordering::SeqCst},
     thread,
 };
@@ -9,6 +10,7 @@ use serde_json::Value;
 use stria_api::{client::AdminClient, routes::admin::ListJobs, server::REWRAP_JOB};
 use stria_http::base64;
 use stria_test_client::{
+    drives::DriveServer,
     external::ExternalServer,
     nodes::{Nodes, node},
     server::{metric, read_root_keys, signal, write_root_keys},
@@ -489,4 +491,35 @@ fn replica_that_missed_a_rewrap_serves_every_object_after_the_retirement() {
         let response = wait_for("the failover", || read().filter(|response| response.status != 503));
         response.expect(200).expect_body(&content(number));
     }
+}
+
+#[test]
+fn a_start_warns_until_the_drives_reveal_no_root_key() {
+    let restart_and_count_warnings = |server: &mut DriveServer| {
+        server.stop();
+        server.restart();
+        ["still has a file of root keys", "can be derived"].map(|text| server.log().matches(text).count())
+    };
+    let mut server = DriveServer::start(2, &["--pg-count=8"]);
+    server.send(&put("/docs", "")).expect(200);
+    server.send(&put("/docs/k", "secret").with("x-amz-server-side-encryption", "AES256")).expect(200);
+    assert_eq!(restart_and_count_warnings(&mut server), [0, 0], "the keys are meant to be on the drives");
+    let listed: Value =
+        serde_json::from_str(&server.run(&["kms", "list", "--json"]).expect("keys")).expect("JSON");
+    let derived = listed["keys"][0]["versions"][0]["id"].as_str().expect("the first root key");
+
+    let elsewhere = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(&elsewhere, read_root_keys(&server.setup) + &"5a".repeat(32)).expect("written");
+    server.setup.flags.push(format!("--encryption-keys={}", elsewhere.path().display()));
+    assert_eq!(restart_and_count_warnings(&mut server), [2, 2]);
+    for drive in server.setup.drives() {
+        fs::remove_file(drive.join("encryption.keys")).expect("each drive has a copy");
+    }
+    assert_eq!(restart_and_count_warnings(&mut server), [0, 2]);
+
+    for command in ["kms rotate --root", "kms rewrap", &format!("kms retire root {derived} --yes")] {
+        wait_for(command, || server.run(&Vec::from_iter(command.split(' '))).ok());
+    }
+    assert_eq!(restart_and_count_warnings(&mut server), [0, 0]);
+    server.send(&get("/docs/k")).expect(200).expect_body(b"secret");
 }

@@ -10,7 +10,7 @@ use std::{
 use stria_base::Credentials;
 use stria_config::{ClusterConfig, Config, machine};
 use stria_datadir::{
-    DataDir, DataDirError, DeviceReader, StoreRecord,
+    DataDir, DataDirError, DeviceReader, SECRET_FILE, StoreRecord,
     drives::NODE_ID_STRIDE,
     layout::fence_previous_writer,
     volumes::{OpenError, VolumePath},
@@ -128,7 +128,9 @@ pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode,
         control_plane::populate(&config, &consensus, &operator, record.pg_count, cancellation)
     })?);
     warn_of_open_secrets(&config, directory.path());
-    let lost_keys = keyring.note(&mut record.encryption_keys, &consensus.snapshots().borrow());
+    let snapshot = consensus.snapshots().borrow().clone();
+    warn_of_keys_on_drive(&config, directory.path(), &keyring, &snapshot);
+    let lost_keys = keyring.note(&mut record.encryption_keys, &snapshot);
     record_core_count_change(&config, &directory, &mut record, &volumes)?;
     directory.begin_serving(host.admin)?;
     let identity = StoreIdentity {
@@ -266,6 +268,29 @@ fn warn_of_open_secrets(config: &Config, data: &Path) {
     let secret = config.cluster.as_ref().and_then(|cluster| cluster.secret_file.clone());
     for path in [data.join("credentials.json"), keys].into_iter().chain(secret) {
         checks::warn_if_accessible(&path);
+    }
+}
+
+/// Warns if the operator supplies the root keys from elsewhere, but the data directory still
+/// reveals one.
+fn warn_of_keys_on_drive(config: &Config, data: &Path, keyring: &Keyring, snapshot: &Snapshot) {
+    const GUIDE: &str = "docs/how-to/encryption.md#keep-the-root-keys-off-the-drives";
+    let file = data.join("encryption.keys");
+    let are_elsewhere = match &config.encryption_keys {
+        Some(given) => given.canonicalize().ok() != file.canonicalize().ok(),
+        None => config.kms_secret_key.is_some(),
+    };
+    if !are_elsewhere {
+        return;
+    }
+    if file.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() > 0) {
+        tracing::warn!(file = %file.display(), "the drive still has a file of root keys; see {GUIDE}");
+    }
+    if let Some(cluster) = &config.cluster
+        && data.join(SECRET_FILE).exists()
+        && let Some(key) = keyring.derived_key_in_use(cluster.secret(), snapshot)
+    {
+        tracing::warn!(key, "a root key can be derived from the cluster secret on the drive; see {GUIDE}");
     }
 }
 
