@@ -4,13 +4,13 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use stria_api::routes::admin::GetUsage;
+use stria_api::routes::admin::{GetClusterStatus, GetUsage};
 
 use crate::{
     admin::{self, escape, escape_flag},
     erasure,
     flags::OnAdmin,
-    output::{Outcome, Report},
+    output::{Outcome, Report, show_on_stderr},
     reshard,
     services::bucket::BucketService,
     table::Table,
@@ -91,7 +91,8 @@ impl ErasureArgs {
 
 fn list(target: &Target) -> Outcome {
     let mut table = Table::new("buckets", &["name", "objects", "bytes", "quota objects", "quota bytes"]);
-    for it in target.admin()?.call::<GetUsage>(&[])?.buckets {
+    let admin = target.admin()?;
+    for it in admin.call::<GetUsage>(&[])?.buckets {
         table.push(vec![
             json!(it.name),
             json!(it.objects),
@@ -100,5 +101,12 @@ fn list(target: &Target) -> Outcome {
             json!(it.quota.bytes),
         ]);
     }
-    Ok(Report::table(&table))
+    // A server with one directory has no cluster status.
+    let is_partial = admin.call::<GetClusterStatus>(&[]).is_ok_and(|status| status.pgs_unavailable > 0);
+    if is_partial {
+        show_on_stderr(format_args!(
+            "warning: some PGs are unavailable, so these totals may be too low\nhint: run `stria status`"
+        ));
+    }
+    Ok(Report::table(&table).with_problem(is_partial))
 }

@@ -119,7 +119,7 @@ fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
     if status.is_read_only {
         warn(
             "no Raft quorum, so this host is read-only; a restart stops its reads too",
-            "bring back the drives or hosts that are down; if they are lost, see `stria cluster recover`",
+            "bring back the drives or hosts that are down; if they are lost, see `stria cluster recover`, or `stria drive replace` for a mirror",
         );
     } else if status.leader.is_none() {
         warn(

@@ -14,6 +14,7 @@ use stria_api::{
     },
 };
 use stria_base::units::print_size;
+use stria_bench::report::format::plural;
 
 use crate::{
     cluster,
@@ -142,7 +143,11 @@ fn render(status: &StoreStatus, cluster: Option<&ClusterStatus>) -> String {
     if let (Some(buckets), Some(objects), Some(stored), Some(usable)) =
         (status.buckets, status.objects, status.stored_bytes, status.usable_bytes)
     {
-        text += &format!("data: {objects} objects in {buckets} buckets, {}\n", print_size(stored));
+        let objects = plural(objects, "object");
+        let buckets = plural(buckets as u64, "bucket");
+        let is_partial = cluster.is_some_and(|cluster| cluster.pgs_unavailable > 0);
+        let remark = if is_partial { " (may be too low while PGs are unavailable)" } else { "" };
+        text += &format!("data: {objects} in {buckets}, {}{remark}\n", print_size(stored));
         text += &format!("space: {} usable\n", print_size(usable));
     }
     if !status.running_jobs.is_empty() {

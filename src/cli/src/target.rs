@@ -421,7 +421,7 @@ impl Target {
             _ if self.drives.is_some() => Ok(self.admin_listen),
             None | Some(Ok(_)) if self.given.contains("data") && !self.given.contains("admin-listen") => {
                 Err(format!(
-                    "no server is running on {}\nhint: start it, set --data to the directory of a running server, or set --admin-listen",
+                    "no server is running on {}\nhint: start it, set --data to the directory of a running server (one whose drive works), or set --admin-listen",
                     self.data.display()
                 ))
             }

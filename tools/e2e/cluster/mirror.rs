@@ -47,6 +47,11 @@ fn either_drive_of_a_running_mirror_is_replaced_with_one_command() {
         assert_eq!(server.drives_down(), [server.path(lost)]);
         put("/kept/refused", "").send_to(server.ports.s3).expect(503);
         expect_objects(&server);
+        server.wait_for_status("unavailable PGs", |status| status.pgs_unavailable > 0);
+        for command in [&["bucket", "list"][..], &["status"]] {
+            let totals = server.run(command).expect_err("it reports a problem");
+            assert!(totals.contains("may be too low"), "{totals}");
+        }
         let refusal = change(&server, "remove", survivor).expect_err("it is the last drive");
         assert!(refusal.contains("no other drive works"), "{refusal}");
 
