@@ -34,7 +34,7 @@ use stria_env::{
 };
 use stria_runtime::AbortHandle;
 
-use slots::QueueEntry;
+use slots::Queue;
 pub use slots::WorkClass;
 
 mod scheduler;
@@ -113,11 +113,10 @@ struct Client {
     held_bytes: [Cell<u64>; POOLS],
     holders: RefCell<Vec<Rc<ConnBudget>>>,
     /// Connections that wait for their next step, in FIFO order.
-    queue: RefCell<VecDeque<QueueEntry>>,
-    /// The client's requests in flight on the control thread, indexed by [`WorkClass`].
-    in_flight: [Cell<u32>; 2],
-    /// The client's requests that wait to be sent to the control thread, indexed by [`WorkClass`].
-    waiting: [Cell<u32>; 2],
+    queue: Queue,
+    /// The client's requests to the control thread, indexed by [`WorkClass`]. Those at the front
+    /// are in flight.
+    requests: [Queue; 2],
     /// The event loop iteration of the client's last step, the time of its first step in that
     /// iteration in nanoseconds, and its number of steps in it.
     turn: Cell<(u64, u64, u32)>,

@@ -6,7 +6,10 @@
 
 use stria_runtime::Core;
 
-use crate::{Client, ConnBudget, FairShare, slots::QueuePosition};
+use crate::{
+    Client, ConnBudget, FairShare,
+    slots::{QueueKind, QueuePosition},
+};
 
 /// A client's time slice per turn while other clients are active, in nanoseconds. It covers about
 /// ten small requests, which keeps both the scheduling overhead and the added latency low.
@@ -48,8 +51,8 @@ impl FairShare {
         let client = holder.client.borrow().1.clone();
         // A client's connections run in FIFO order. Otherwise a busy connection would starve the
         // others.
-        let place = QueuePosition::last(client);
-        place.first().await;
+        let place = QueuePosition::last(client, QueueKind::Steps);
+        place.reach_front().await;
         while !self.may_step(&place.client, core.turns(), core.now_ns()) {
             match place.client.throttled_until_ns.get().saturating_sub(core.now_ns()) {
                 0 => core.yield_now().await,
@@ -115,10 +118,10 @@ mod tests {
         assert!(!may(&first, 5, ACTIVE_NS) && !may(&first, 6, ACTIVE_NS + 5 * TURN_NS - 1), "it rests");
         assert!(may(&first, 7, ACTIVE_NS + 5 * TURN_NS), "as long as it worked");
         let client = first.holder.client.borrow().1.clone();
-        let [one, two, three] = [(); 3].map(|()| QueuePosition::last(client.clone()));
+        let [one, two, three] = [(); 3].map(|()| QueuePosition::last(client.clone(), QueueKind::Steps));
         drop(two);
         let mut context = Context::from_waker(Waker::noop());
-        let mut waits = pin!(three.first());
+        let mut waits = pin!(three.reach_front());
         assert!(one.nth() == 0 && waits.as_mut().poll(&mut context).is_pending());
         drop(one);
         assert!(waits.as_mut().poll(&mut context).is_ready(), "connections of one client go in their order");

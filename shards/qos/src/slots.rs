@@ -1,18 +1,22 @@
-//! Per-client concurrency limits: the FIFO queue of a client's connections, and the count of its
-//! requests to the control thread.
+//! Per-client concurrency limits: the FIFO queues of a client's connections, and of its requests to
+//! the control thread.
 //!
-//! Queue positions and counts are released on drop, so a cancelled request leaks neither.
+//! Queue positions are released on drop, so a cancelled request leaks none.
 
 use std::{
-    cell::Cell,
+    cell::RefCell,
+    collections::VecDeque,
     future::poll_fn,
     rc::Rc,
     task::{Poll, Waker},
 };
 
-use stria_env::Env;
+use stria_env::{
+    Env,
+    sync::{Either, race},
+};
 
-use crate::{Client, ConnBudget, EVICTION_INTERVAL_NS, FairShare, Pool, WAIT_NS_MAX};
+use crate::{Client, ConnBudget, FairShare, Pool, WAIT_NS_MAX};
 
 /// A client that holds fewer bytes of [`Pool::Retained`] may start a request even if others have
 /// filled the pool. It is enough for about eight requests.
@@ -35,43 +39,76 @@ pub enum WorkClass {
     Work,
 }
 
-/// A connection's position in its client's queue. Dropping it leaves the queue.
-pub struct QueuePosition {
-    pub(super) client: Rc<Client>,
-    number: u64,
-}
+/// One of a client's FIFO queues.
+pub(super) type Queue = RefCell<VecDeque<QueueEntry>>;
 
 /// An entry in a client's queue.
 pub(super) struct QueueEntry {
     number: u64,
-    /// Wakes the connection when it reaches the front; `None` before the first poll.
+    /// Wakes the task when it reaches the front; `None` before the first poll.
     waker: Option<Waker>,
 }
 
-impl QueuePosition {
-    /// Puts a connection at the end of its client's queue.
-    pub(super) fn last(client: Rc<Client>) -> Self {
-        let number = client.queue.borrow().back().map_or(0, |last| last.number + 1);
-        client.queue.borrow_mut().push_back(QueueEntry { number, waker: None });
-        Self { client, number }
+/// Selects one of a client's queues.
+#[derive(Clone, Copy)]
+pub(super) enum QueueKind {
+    /// The connections that wait for their next step.
+    Steps,
+    /// The requests to the control thread.
+    Requests(WorkClass),
+}
+
+impl QueueKind {
+    fn of(self, client: &Client) -> &Queue {
+        match self {
+            Self::Steps => &client.queue,
+            Self::Requests(class) => &client.requests[class as usize],
+        }
     }
 
-    /// Waits until this connection is at the front of the queue. It sleeps meanwhile, because a
+    /// The number of entries at the front of the queue that may run.
+    fn concurrency(self) -> usize {
+        match self {
+            Self::Steps => 1,
+            Self::Requests(_) => IN_FLIGHT_MAX as usize,
+        }
+    }
+}
+
+/// A position in one of a client's queues. Dropping it leaves the queue.
+pub struct QueuePosition {
+    pub(super) client: Rc<Client>,
+    kind: QueueKind,
+    number: u64,
+}
+
+impl QueuePosition {
+    /// Takes the position at the end of a queue.
+    pub(super) fn last(client: Rc<Client>, kind: QueueKind) -> Self {
+        let queue = kind.of(&client);
+        let number = queue.borrow().back().map_or(0, |last| last.number + 1);
+        queue.borrow_mut().push_back(QueueEntry { number, waker: None });
+        Self { client, kind, number }
+    }
+
+    /// Waits until this position is among those that may run. It sleeps meanwhile, because a
     /// thousand polling connections would use up most of each turn.
-    pub(super) async fn first(&self) {
-        poll_fn(|context| match self.nth() {
-            0 => Poll::Ready(()),
-            nth => {
-                self.client.queue.borrow_mut()[nth].waker = Some(context.waker().clone());
-                Poll::Pending
+    pub(super) async fn reach_front(&self) {
+        poll_fn(|context| {
+            let nth = self.nth();
+            if nth < self.kind.concurrency() {
+                return Poll::Ready(());
             }
+            self.kind.of(&self.client).borrow_mut()[nth].waker = Some(context.waker().clone());
+            Poll::Pending
         })
         .await;
     }
 
-    /// Returns the number of connections ahead of this one.
+    /// Returns the number of entries ahead of this one.
     pub(super) fn nth(&self) -> usize {
-        let found = self.client.queue.borrow().binary_search_by_key(&self.number, |place| place.number);
+        let queue = self.kind.of(&self.client).borrow();
+        let found = queue.binary_search_by_key(&self.number, |place| place.number);
         found.expect("the entry stays queued until it is dropped")
     }
 }
@@ -79,37 +116,19 @@ impl QueuePosition {
 impl Drop for QueuePosition {
     fn drop(&mut self) {
         let nth = self.nth();
-        let mut queue = self.client.queue.borrow_mut();
+        let mut queue = self.kind.of(&self.client).borrow_mut();
         queue.remove(nth);
-        if nth == 0 {
-            queue.front_mut().and_then(|next| next.waker.take()).iter().for_each(Waker::wake_by_ref);
+        if nth < self.kind.concurrency() {
+            let next = queue.get_mut(self.kind.concurrency() - 1);
+            next.and_then(|next| next.waker.take()).iter().for_each(Waker::wake_by_ref);
         }
     }
 }
 
-/// Keeps one of a client's counters incremented until it is dropped.
-pub struct Counted {
-    client: Rc<Client>,
-    counts: Counts,
-    kind: WorkClass,
-}
-
-/// Selects the counters that a [`Counted`] changes.
-type Counts = fn(&Client) -> &[Cell<u32>; 2];
-
-impl Counted {
-    pub(super) fn one(client: &Rc<Client>, counts: Counts, kind: WorkClass) -> Self {
-        let count = &counts(client)[kind as usize];
-        count.set(count.get() + 1);
-        Self { client: client.clone(), counts, kind }
-    }
-}
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        let count = &(self.counts)(&self.client)[self.kind as usize];
-        count.set(count.get() - 1);
-    }
+/// Returns the number of the client's requests of this kind that are queued but not in flight.
+fn waiting(holder: &ConnBudget, kind: WorkClass) -> u32 {
+    let queued = holder.client.borrow().1.requests[kind as usize].borrow().len();
+    (queued as u32).saturating_sub(IN_FLIGHT_MAX)
 }
 
 impl FairShare {
@@ -135,32 +154,25 @@ impl FairShare {
     /// client has no others queued on this core, and grows with the queue up to the number of
     /// requests that it may have in flight.
     pub fn pause_factor(&self, holder: &ConnBudget, kind: WorkClass) -> u32 {
-        let waiting = holder.client.borrow().1.waiting[kind as usize].get();
-        (waiting * IN_FLIGHT_MAX).div_ceil(WAITING_MAX)
+        (waiting(holder, kind) * IN_FLIGHT_MAX).div_ceil(WAITING_MAX)
     }
 
     fn may_wait(&self, holder: &ConnBudget, kind: WorkClass) -> bool {
-        let may = holder.client.borrow().1.waiting[kind as usize].get() < WAITING_MAX;
+        let may = waiting(holder, kind) < WAITING_MAX;
         holder.is_refused.set(!may);
         may
     }
 
     /// Waits until the client may send another request of this kind to the control thread. Returns
     /// `None` after 30 seconds, or if the client has too many requests queued.
-    pub async fn turn(&self, env: &impl Env, holder: &ConnBudget, kind: WorkClass) -> Option<Counted> {
+    pub async fn turn(&self, env: &impl Env, holder: &ConnBudget, kind: WorkClass) -> Option<QueuePosition> {
         if !self.may_wait(holder, kind) {
             return None;
         }
         let client = holder.client.borrow().1.clone();
-        let _waits = Counted::one(&client, |client| &client.waiting, kind);
-        let give_up_ns = env.mono_ns() + WAIT_NS_MAX;
-        while client.in_flight[kind as usize].get() >= IN_FLIGHT_MAX {
-            if env.mono_ns() >= give_up_ns {
-                return None;
-            }
-            env.sleep(EVICTION_INTERVAL_NS).await;
-        }
-        Some(Counted::one(&client, |client| &client.in_flight, kind))
+        let position = QueuePosition::last(client, QueueKind::Requests(kind));
+        let outcome = race(position.reach_front(), env.sleep(WAIT_NS_MAX)).await;
+        matches!(outcome, Either::First(())).then_some(position)
     }
 }
 
@@ -191,16 +203,35 @@ mod tests {
             let mut others = pin!(turn(&other.holder));
             assert!(others.as_mut().poll(&mut context).is_ready(), "another client has turns of its own");
             in_flight.pop();
+            let mut later = pin!(turn(&busy.holder));
+            assert!(later.as_mut().poll(&mut context).is_pending(), "a new request overtakes none");
             assert!(waits.await.is_some());
+            assert!(later.await.is_some());
         });
+    }
+
+    #[test]
+    fn a_finished_request_wakes_only_the_first_that_waits() {
+        let (client, kind) = (Rc::<Client>::default(), QueueKind::Requests(WorkClass::Work));
+        let enqueue = || QueuePosition::last(client.clone(), kind);
+        let mut in_flight = Vec::from_iter((0..IN_FLIGHT_MAX).map(|_| enqueue()));
+        let queued = [enqueue(), enqueue()];
+        for position in &queued {
+            assert!(pin!(position.reach_front()).poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        }
+        in_flight.remove(1);
+        let is_woken = |position: &QueuePosition| kind.of(&client).borrow()[position.nth()].waker.is_none();
+        assert_eq!(queued.each_ref().map(is_woken), [true, false]);
     }
 
     #[test]
     fn the_pause_grows_with_the_queue() {
         let shares = shares();
         let slot = enter(&shares, "192.0.2.1", 0);
-        let factor = |waiting| {
-            slot.holder.client.borrow().1.waiting[WorkClass::Change as usize].set(waiting);
+        let factor = |waiting: u32| {
+            let client = slot.holder.client.borrow().1.clone();
+            let enqueue = |_| QueuePosition::last(client.clone(), QueueKind::Requests(WorkClass::Change));
+            let _queued = Vec::from_iter((0..IN_FLIGHT_MAX + waiting).map(enqueue));
             shares.pause_factor(&slot.holder, WorkClass::Change)
         };
         assert_eq!([WAITING_MAX, 9, 8, 1, 0].map(factor), [IN_FLIGHT_MAX, 2, 1, 1, 0]);
