@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The number of conflicts that a [`ConflictList`] has at most.
+pub const CONFLICTS_MAX: usize = 1000;
+
 /// The settings of a site that is added.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

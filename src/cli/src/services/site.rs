@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use stria_api::{
     routes::services::*,
-    sites::{BucketPlacementSettings, MeshStatus, SiteSettings},
+    sites::{BucketPlacementSettings, CONFLICTS_MAX, MeshStatus, SiteSettings},
 };
 
 use super::Services;
@@ -11,7 +11,7 @@ use crate::{
     flags::{Confirmation, read_file},
     iam::IamError,
     other_store::{RemoteKey, http_url},
-    output::Report,
+    output::{Report, show_on_stderr},
 };
 
 #[derive(Subcommand)]
@@ -33,7 +33,7 @@ pub enum SiteVerb {
         #[arg(long, value_name = "SITE", requires = "mode")]
         home: Option<String>,
     },
-    /// List the concurrent writes of the last 30 days
+    /// List the newest 1,000 concurrent writes of the last 30 days
     Conflicts {
         /// Name of the bucket
         bucket: String,
@@ -113,6 +113,11 @@ pub fn run(verb: SiteVerb, services: &mut Services) -> Result<Report, IamError> 
         }
         SiteVerb::Conflicts { bucket } => {
             let list = services.call::<ListConflicts>(&[&bucket], &())?;
+            if list.conflicts.len() >= CONFLICTS_MAX {
+                show_on_stderr(format_args!(
+                    "warning: only the newest {CONFLICTS_MAX} conflicts are listed\nhint: the versions of older ones remain; see `aws s3api list-object-versions`"
+                ));
+            }
             let shown = table!("conflicts", &list.conflicts; time, key, winner.site, winner.version_id, loser.site, loser.version_id);
             return Ok(Report::new(shown, &list));
         }

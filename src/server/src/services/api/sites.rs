@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use stria_api::{
     routes::Done,
     sites::{
-        BucketPlacement, BucketPlacementSettings, Conflict, ConflictList, ConflictingVersion, MeshStatus,
-        SiteSettings, SiteStatus,
+        BucketPlacement, BucketPlacementSettings, CONFLICTS_MAX, Conflict, ConflictList, ConflictingVersion,
+        MeshStatus, SiteSettings, SiteStatus,
     },
 };
 use stria_base::SiteName;
@@ -38,9 +38,6 @@ use stria_remote::{Client, HttpRequest, RemoteConfig, RequestBody};
 use stria_s3::{ErrorCode, S3Error};
 
 use super::{SETTINGS_BYTES_MAX, is_forced, link::backlog, read_json, site_removal};
-
-/// The number of conflicts that one response lists, newest first.
-const CONFLICTS_MAX: usize = 1000;
 
 /// A store's description of itself to the primary that is about to add it.
 #[derive(Serialize, Deserialize)]
