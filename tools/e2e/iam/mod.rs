@@ -11,6 +11,7 @@ pub mod oidc;
 pub mod policies;
 pub mod policy_budget;
 pub mod quotas;
+pub mod revocation;
 pub mod roles;
 pub mod routes;
 pub mod user_commands;

@@ -152,6 +152,16 @@ impl Settings {
         self.policy.as_ref().is_some_and(|policy| policy.dialect() == stria_iam::Dialect::Minio)
     }
 
+    /// Returns whether `other` agrees in all settings on which authorization depends.
+    #[must_use]
+    pub fn grants_same_access(&self, other: &Self) -> bool {
+        self.ownership == other.ownership
+            && self.public_access == other.public_access
+            && self.requester_pays == other.requester_pays
+            && self.acl == other.acl
+            && self.policy == other.policy
+    }
+
     /// The first conflict that a change from `self` to `next` would bring. A conflict that `self`
     /// already has does not count, so that it cannot block an unrelated change.
     #[must_use]

@@ -106,7 +106,8 @@ impl<'a> Request<'a> {
 
     /// Returns the caller, for reauthorization when a queued change starts.
     pub fn caller(&self) -> Caller<'_> {
-        Caller { holder: self.to.holder, head: self.head, signer: self.signer.map(Admitted::identity) }
+        let signer = self.signer.map(Admitted::identity);
+        Caller { holder: self.to.holder, head: self.head, signer, request: Some(self) }
     }
 
     /// The identity that signed the request.

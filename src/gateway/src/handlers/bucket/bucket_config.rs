@@ -9,7 +9,12 @@ use stria_bucket::settings::Conflict;
 use stria_meta::{Bucket, Command, ControlError, MetaError};
 use stria_s3::{
     ErrorCode, S3Error,
-    config::{Action, Kind, tags, tree::Element},
+    config::{
+        Action, Kind,
+        settings::{ACL, POLICY},
+        tags,
+        tree::Element,
+    },
 };
 
 use super::{default_config, destinations};
@@ -165,7 +170,15 @@ pub async fn set(
     config: String,
     value: Option<String>,
 ) -> Result<(), S3Error> {
-    set_if_unchanged(request, bucket, config, value, None).await
+    let is_root = request.principal().is_some_and(|it| it.is_operator || it.is_root && request.owns(bucket));
+    // A change that is already on its way to the log must not undo the revocation of its caller.
+    // After a concurrent change, the client retries and is authorized again.
+    let expected =
+        (!is_root && [POLICY, ACL].contains(&config.as_str())).then(|| bucket.config_hash(&config));
+    match set_if_unchanged(request, bucket, config, value, expected).await {
+        Err(error) if error.code == ErrorCode::OperationAborted => Err(ErrorCode::SlowDown.into()),
+        outcome => outcome,
+    }
 }
 
 /// Like [`set`], but fails with `OperationAborted` unless the configuration still has the

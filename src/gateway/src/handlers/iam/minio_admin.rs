@@ -183,7 +183,7 @@ impl AdminRequest<'_> {
             }
             return Ok(reply);
         };
-        let caller = Caller { holder: self.to.holder, head: self.head, signer: Some(&signer) };
+        let caller = Caller { holder: self.to.holder, head: self.head, signer: Some(&signer), request: None };
         match self.state.change_meta(caller, command).await? {
             Ok(()) => Ok(reply),
             Err(MetaError::Account(refusal)) => Err(ApiError::from(refusal).into()),

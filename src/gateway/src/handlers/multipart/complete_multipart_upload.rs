@@ -39,7 +39,7 @@ use crate::{
             object_meta::{
                 checksum_type, parse_etag, stored_checksum, wire_algorithm, wire_checksum, write_condition,
             },
-            store_body::read_xml,
+            store_body::read_and_reauthorize,
         },
         quota_reservation::QuotaReservation,
     },
@@ -57,7 +57,7 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
     let Request { state, head, route, .. } = request;
     let bucket = request.bucket()?;
     let upload = request.upload(bucket, &upload_id(route.query)?).await?;
-    let xml = read_xml(request, body, CompleteMultipartUpload::BODY_BYTES_MAX).await?;
+    let xml = read_and_reauthorize(request, body, CompleteMultipartUpload::BODY_BYTES_MAX).await?;
     check_content_md5(head, &xml)?;
     let wanted = CompleteMultipartUpload::parse(route, head, &xml)?;
     let condition = write_condition(&wanted.conditions);

@@ -18,7 +18,7 @@ use stria_s3::{
 
 use super::{
     delete_object::{Deletion, condition},
-    store_body::read_xml,
+    store_body::read_and_reauthorize,
 };
 use crate::{
     auth::{Target, check_deletes, request::Request},
@@ -51,7 +51,7 @@ const ENTRY_XML_BYTES_MIN: u64 = "<Object><Key>k</Key></Object>".len() as u64;
 /// frames of the log, so a thousand deletions cost a few flushes unless memory is scarce.
 pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     body.reserve_working_memory(working_bytes);
-    let xml = read_xml(request, body, DeleteObjects::BODY_BYTES_MAX).await?;
+    let xml = read_and_reauthorize(request, body, DeleteObjects::BODY_BYTES_MAX).await?;
     let has_trailer = request.payload.has_trailer();
     let wanted = DeleteObjects::parse(request.head, &xml, has_trailer, &|name| body.trailer(name))?;
     drop(xml);

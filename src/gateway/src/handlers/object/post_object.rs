@@ -93,8 +93,10 @@ pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let (form, file, first) = read_fields(request, body).await?;
     let key = key_of(&form)?;
     check_key(Some(&key))?;
-    // The fields may have been slow to arrive, so use the current identities in case the key was
-    // revoked.
+    // The fields may have been slow to arrive, and the key or its access may have been revoked.
+    if !auth::is_still_allowed_by_bucket(request) {
+        return Err(ErrorCode::SlowDown.into());
+    }
     let identities = request.state.identities_with(form.get("x-amz-security-token"));
     let signer = auth::authenticate_form(request.state, &identities, &form)?;
     let signer = auth::admission::admit(request.state, signer, Some(request.to), Some(body)).await?;

@@ -468,27 +468,27 @@ impl<'a> Sink<'a> {
     }
 }
 
-/// Reads an XML request body, and verifies it against the signed SHA-256.
+/// Reads a whole request body, and verifies it against the signed SHA-256.
 ///
 /// # Errors
 /// `MaxMessageLengthExceeded` above `bytes_max`, `XAmzContentSHA256Mismatch`, or body errors.
 /// `SlowDown` if the caller's permissions changed while the body arrived, so that the client
 /// retries and is authorized again.
-pub async fn read_xml(
+pub async fn read_and_reauthorize(
     request: &Request<'_>,
     body: &mut Body<'_>,
     bytes_max: usize,
 ) -> Result<Vec<u8>, Failure> {
-    let xml = body.read_all(bytes_max, ErrorCode::MaxMessageLengthExceeded).await?;
+    let bytes = body.read_all(bytes_max, ErrorCode::MaxMessageLengthExceeded).await?;
     if !request.state.is_still_authorized(request.caller()) {
         return Err(ErrorCode::SlowDown.into());
     }
-    check_signed(request.payload, &xml)?;
-    Ok(xml)
+    check_signed(request.payload, &bytes)?;
+    Ok(bytes)
 }
 
 /// Checks a whole body against the SHA-256 that was signed, if one was.
-pub fn check_signed(payload: PayloadMode, body: &[u8]) -> Result<(), Failure> {
+fn check_signed(payload: PayloadMode, body: &[u8]) -> Result<(), Failure> {
     let Some(signed) = payload_sha256(payload) else { return Ok(()) };
     let found = stria_s3::checksum::Hasher::of(stria_s3::checksum::Algorithm::Sha256, body);
     if found.digest.as_bytes() == signed { Ok(()) } else { Err(ErrorCode::XAmzContentSHA256Mismatch.into()) }
@@ -534,7 +534,7 @@ pub async fn read_form(body: &mut Body<'_>) -> Result<Vec<u8>, Failure> {
 /// Content-MD5, a checksum as header or trailer, the payload's SHA-256.
 ///
 /// # Errors
-/// `BadDigest`, or as [`read_xml`].
+/// `BadDigest`, or as [`read_and_reauthorize`].
 pub async fn read_document(request: &Request<'_>, body: &mut Body<'_>) -> Result<Vec<u8>, Failure> {
     read_checked(request, body, stria_base::limits::XML_BYTES_MAX).await
 }
@@ -548,7 +548,7 @@ pub async fn read_checked(
     body: &mut Body<'_>,
     bytes_max: usize,
 ) -> Result<Vec<u8>, Failure> {
-    let xml = read_xml(request, body, bytes_max).await?;
+    let xml = read_and_reauthorize(request, body, bytes_max).await?;
     let checksums = RequestChecksums::parse(request.head, request.payload.has_trailer())?;
     let mut hasher = BodyHasher::new(checksums, None, Algorithm::Crc32);
     hasher.update(&xml);

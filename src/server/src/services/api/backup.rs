@@ -24,7 +24,7 @@ use stria_gateway::{
         kms::Kms,
         tier::{READ_AHEAD_FRAMES, TierClient, TierReader, offload},
     },
-    handlers::object::store_body::check_signed,
+    handlers::object::store_body::read_and_reauthorize,
 };
 use stria_host::env::PinGuard;
 use stria_meta::{
@@ -177,8 +177,7 @@ pub(super) async fn read_messages(
     request: &Request<'_>,
     body: &mut Body<'_>,
 ) -> Result<Vec<Message>, Failure> {
-    let bytes = body.read_all(REQUEST_BYTES_MAX, ErrorCode::MaxMessageLengthExceeded).await?;
-    check_signed(request.payload, &bytes)?;
+    let bytes = read_and_reauthorize(request, body, REQUEST_BYTES_MAX).await?;
     let (mut rest, mut messages) = (&bytes[..], Vec::new());
     while !rest.is_empty() {
         let Ok(Frame::Message(message)) = Frame::read(&mut rest) else { return Err(malformed()) };

@@ -36,7 +36,7 @@ use stria_gateway::{
         reply::{Reply, ReplyTo},
     },
     context::CoreState,
-    handlers::{iam::logins, ledger, object::store_body::check_signed},
+    handlers::{iam::logins, ledger, object::store_body::read_and_reauthorize},
 };
 use stria_http::{
     Head, Query,
@@ -235,8 +235,7 @@ async fn read_json<T: DeserializeOwned>(
     body: &mut Body<'_>,
     bytes_max: usize,
 ) -> Result<T, Failure> {
-    let text = body.read_all(bytes_max, ErrorCode::MaxMessageLengthExceeded).await?;
-    check_signed(request.payload, &text)?;
+    let text = read_and_reauthorize(request, body, bytes_max).await?;
     let invalid =
         |error| S3Error::new(ErrorCode::InvalidArgument, format!("The request body is invalid: {error}."));
     Ok(serde_json::from_slice(&text).map_err(invalid)?)

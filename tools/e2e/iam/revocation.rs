@@ -1,0 +1,92 @@
+//! A request that began before a revocation can neither use the revoked access nor restore it.
+
+use serde_json::json;
+use stria_s3::checksum::{Algorithm, Hasher};
+use stria_test_client::{
+    faults::FlushGate,
+    form::{BOUNDARY, Form},
+    iam::{Key, document},
+    server::metric,
+    store::Store,
+    *,
+};
+
+/// Returns a request that sets a policy about all callers and actions.
+fn put_policy(effect: &str) -> Request {
+    let resources = ["arn:aws:s3:::docs", "arn:aws:s3:::docs/*"];
+    let statement = json!({"Effect": effect, "Principal": "*", "Action": "s3:*", "Resource": resources});
+    put("/docs?policy", document(json!([statement]))).with("x-amz-confirm-remove-self-bucket-access", "true")
+}
+
+/// Creates a bucket with an object, and a user who has access only through the bucket's policy.
+fn share_bucket(store: &Store) -> Key {
+    store.ok(put("/docs", ""));
+    store.ok(delete("/docs?publicAccessBlock"));
+    store.ok(put("/docs/k", "text"));
+    store.ok(put_policy("Allow"));
+    store.new_key("user add ann --can read:other")
+}
+
+/// Sends the head of `request`, and waits until it is authorized. The result sends the body.
+fn begin(store: &Store, request: Request) -> impl FnOnce() -> Response {
+    let method = request.method;
+    let (head, body) = request.with("expect", "100-continue").parts();
+    let mut connection = Connection::open_to(store.ports.s3);
+    connection.write(&head);
+    connection.response(method).expect(100);
+    move || {
+        connection.write(&body);
+        connection.response(method)
+    }
+}
+
+#[test]
+fn delayed_documents_are_refused_after_a_revocation_by_the_bucket_policy() {
+    let store = Store::start(&[]);
+    let ann = share_bucket(&store);
+    let list = "<Delete><Object><Key>k</Key></Object></Delete>";
+    let digest = Hasher::of(Algorithm::Md5, list.as_bytes()).to_base64();
+    let versioning = put(
+        "/docs?versioning",
+        "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>",
+    );
+    let form_type = format!("multipart/form-data; boundary={BOUNDARY}");
+    let requests = [
+        put_policy("Allow").by(ann.0, ann.1),
+        versioning.clone().by(ann.0, ann.1),
+        post("/docs?delete", list).with("content-md5", &digest).by(ann.0, ann.1),
+        put("/docs/k?tagging", "<Tagging><TagSet/></Tagging>").by(ann.0, ann.1),
+        post("/docs", Form::unsigned("k").file("other").bytes()).with("content-type", &form_type),
+    ];
+    let revoked = requests.map(|request| begin(&store, request));
+    let still_allowed = begin(&store, versioning);
+    store.ok(delete("/docs?policy"));
+    for finish in revoked {
+        finish().expect_error(503, "SlowDown");
+    }
+    still_allowed().expect(200);
+    store.send(get("/docs/k").by(ann.0, ann.1)).expect_error(403, "AccessDenied");
+    store.ok(get("/docs/k")).expect_body(b"text");
+}
+
+#[test]
+fn a_policy_in_flight_does_not_undo_the_revocation_of_its_author() {
+    let mut store = Store::new(stria_harness::Topology::Drive, &[]);
+    let flushes = FlushGate::install(&mut store.setup, store.folder.path());
+    store.restart();
+    let ann = share_bucket(&store);
+    let changes = || metric(&store.setup, "stria_bucket_changes_total", "");
+    flushes.close();
+    let [mut revocation, mut reversal] =
+        [put_policy("Deny"), put_policy("Allow").by(ann.0, ann.1)].map(|request| {
+            let before = changes();
+            let mut connection = Connection::open_to(store.ports.s3);
+            connection.write(&request.bytes());
+            wait_for("change in flight", || (changes() > before).then_some(()));
+            connection
+        });
+    flushes.open();
+    revocation.response("PUT").expect(204);
+    reversal.response("PUT").expect_error(503, "SlowDown");
+    store.send(get("/docs/k").by(ann.0, ann.1)).expect_error(403, "AccessDenied");
+}
