@@ -1,11 +1,11 @@
-//! A request that began before a revocation can neither use the revoked access nor restore it.
+//! Requests that began before their caller lost its key, or its access to a bucket.
 
 use serde_json::json;
 use stria_s3::checksum::{Algorithm, Hasher};
 use stria_test_client::{
     faults::FlushGate,
     form::{BOUNDARY, Form},
-    iam::{Key, document},
+    iam::{Key, document, iam, user},
     server::metric,
     store::Store,
     *,
@@ -27,21 +27,8 @@ fn share_bucket(store: &Store) -> Key {
     store.new_key("user add ann --can read:other")
 }
 
-/// Sends the head of `request`, and waits until it is authorized. The result sends the body.
-fn begin(store: &Store, request: Request) -> impl FnOnce() -> Response {
-    let method = request.method;
-    let (head, body) = request.with("expect", "100-continue").parts();
-    let mut connection = Connection::open_to(store.ports.s3);
-    connection.write(&head);
-    connection.response(method).expect(100);
-    move || {
-        connection.write(&body);
-        connection.response(method)
-    }
-}
-
 #[test]
-fn delayed_documents_are_refused_after_a_revocation_by_the_bucket_policy() {
+fn delayed_documents_are_refused_after_a_revocation() {
     let store = Store::start(&[]);
     let ann = share_bucket(&store);
     let list = "<Delete><Object><Key>k</Key></Object></Delete>";
@@ -50,21 +37,28 @@ fn delayed_documents_are_refused_after_a_revocation_by_the_bucket_policy() {
         "/docs?versioning",
         "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>",
     );
+    let deletion = post("/docs?delete", list).with("content-md5", &digest);
     let form_type = format!("multipart/form-data; boundary={BOUNDARY}");
     let requests = [
         put_policy("Allow").by(ann.0, ann.1),
         versioning.clone().by(ann.0, ann.1),
-        post("/docs?delete", list).with("content-md5", &digest).by(ann.0, ann.1),
+        deletion.clone().by(ann.0, ann.1),
         put("/docs/k?tagging", "<Tagging><TagSet/></Tagging>").by(ann.0, ann.1),
-        post("/docs", Form::unsigned("k").file("other").bytes()).with("content-type", &form_type),
+        post("/docs", Form::unsigned("k").file("other").bytes())
+            .with("content-type", &form_type)
+            .by(ann.0, ann.1),
     ];
-    let revoked = requests.map(|request| begin(&store, request));
-    let still_allowed = begin(&store, versioning);
+    let revoked = requests.map(|request| request.begin_at(store.ports.s3));
+    let bob = user(&|request| store.ok(request), "bob", "s3:*");
+    let still_allowed = versioning.by(bob.0, bob.1).begin_at(store.ports.s3);
     store.ok(delete("/docs?policy"));
     for finish in revoked {
         finish().expect_error(503, "SlowDown");
     }
     still_allowed().expect(200);
+    let without_key = deletion.by(bob.0, bob.1).begin_at(store.ports.s3);
+    store.ok(iam(&format!("Action=DeleteAccessKey&UserName=bob&AccessKeyId={}", bob.0)));
+    without_key().expect_error(503, "SlowDown");
     store.send(get("/docs/k").by(ann.0, ann.1)).expect_error(403, "AccessDenied");
     store.ok(get("/docs/k")).expect_body(b"text");
 }

@@ -7,7 +7,6 @@ use std::{
     time::Duration,
 };
 
-use stria_s3::checksum::{Algorithm, Hasher};
 use stria_test_client::{
     iam::{Key, allowing, do_all, iam},
     server::Server,
@@ -130,43 +129,10 @@ fn key_revoked_during_a_form_upload_stores_nothing() {
         ],
     );
     let ann = Key::of(port, "ann");
-    let (head, form) = iam("Action=CreateUser&UserName=eve").by(ann.0, ann.1).parts();
-    let mut connection = Connection::open_to(port);
-    connection.write(&[&head[..], &form[..10]].concat());
-    ann.send(port, iam("Action=GetCallerIdentity")).expect(200);
+    let finish = iam("Action=CreateUser&UserName=eve").by(ann.0, ann.1).begin_at(port);
     do_all(port, &[&format!("Action=DeleteAccessKey&UserName=ann&AccessKeyId={}", ann.0)]);
-    connection.write(&form[10..]);
-    connection.response("POST").expect_error(403, "InvalidClientTokenId");
+    finish().expect_error(403, "InvalidClientTokenId");
     iam("Action=GetUser&UserName=eve").send_to(port).expect_error(404, "NoSuchEntity");
-}
-
-/// The same for lists of keys to delete, and whatever else has a document.
-#[test]
-fn key_revoked_during_a_batch_delete_deletes_nothing() {
-    let folder = tempfile::tempdir().expect("a directory");
-    let server = Server::start(folder.path());
-    let port = server.ports.s3;
-    put("/docs", "").send_to(port).expect(200);
-    put("/docs/k", "text").send_to(port).expect(200);
-    let policy = "arn:aws:iam::aws:policy/readwrite";
-    do_all(
-        port,
-        &[
-            "Action=CreateUser&UserName=ann",
-            &format!("Action=AttachUserPolicy&UserName=ann&PolicyArn={policy}"),
-        ],
-    );
-    let ann = Key::of(port, "ann");
-    let list = "<Delete><Object><Key>k</Key></Object></Delete>";
-    let digest = Hasher::of(Algorithm::Md5, list.as_bytes()).to_base64();
-    let (head, list) = post("/docs?delete", list).with("content-md5", &digest).by(ann.0, ann.1).parts();
-    let mut connection = Connection::open_to(port);
-    connection.write(&[&head[..], &list[..10]].concat());
-    ann.send(port, get("/docs/k")).expect(200);
-    do_all(port, &[&format!("Action=DeleteAccessKey&UserName=ann&AccessKeyId={}", ann.0)]);
-    connection.write(&list[10..]);
-    connection.response("POST").expect_error(503, "SlowDown");
-    get("/docs/k").send_to(port).expect(200);
 }
 
 /// Changes from one client are queued. Those still queued when the signer's key is revoked are not

@@ -312,18 +312,14 @@ fn a_document_is_not_parsed_if_the_queue_of_changes_filled_while_it_arrived() {
     let port = server.ports.s3;
     put("/hub", "").send_to(port).expect(200);
     let malformed = put("/hub?tagging", "<Tagging");
-    let (head, document) = malformed.clone().with("expect", "100-continue").parts();
-    let mut admitted = Connection::open_to(port);
-    admitted.write(&head);
-    admitted.response("PUT").expect(100);
+    let finish = malformed.clone().begin_at(port);
 
     // No change can be committed, so the queue stays full.
     flushes.close();
     let tags = "<Tagging><TagSet><Tag><Key>k</Key><Value>v</Value></Tag></TagSet></Tagging>";
     let _queued = stalled_readers(&server, 50, &put("/hub?tagging", tags).bytes());
     wait_for("full queue", || (malformed.send_to(port).status == 503).then_some(()));
-    admitted.write(&document);
-    admitted.response("PUT").expect_error(503, "SlowDown");
+    finish().expect_error(503, "SlowDown");
 
     flushes.open();
     wait_for("room in the queue", || (malformed.send_to(port).status == 400).then_some(()));

@@ -307,6 +307,20 @@ impl Request {
         connection.write(&self.bytes());
         connection.response(self.method)
     }
+
+    /// Sends the head, and waits until the server has authorized it and asks for the body. The
+    /// returned function sends the body.
+    pub fn begin_at(self, port: u16) -> impl FnOnce() -> Response {
+        let method = self.method;
+        let (head, body) = self.unsigned("expect", "100-continue").parts();
+        let mut connection = Connection::open_to(port);
+        connection.write(&head);
+        connection.response(method).expect(100);
+        move || {
+            connection.write(&body);
+            connection.response(method)
+        }
+    }
 }
 
 fn start_line(request: &Request) -> Vec<u8> {

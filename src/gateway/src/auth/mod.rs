@@ -18,8 +18,6 @@ pub mod required_access;
 pub mod services;
 mod upload;
 
-use std::sync::Arc;
-
 pub use authenticate::{authenticate, authenticate_api_call, authenticate_form, authenticate_query_api};
 use stria_base::consistency::ReadConsistency;
 use stria_bucket::{
@@ -38,7 +36,7 @@ use stria_iam::{
     Action::{
         self, CreateBucket, GetBucketLocation, ListAllMyBuckets, ListBucket, PutObject, PutObjectTagging,
     },
-    Budget, Dialect, Key, Verdict,
+    Dialect, Key, Verdict,
 };
 use stria_identity::Identities;
 use stria_meta::Bucket;
@@ -223,32 +221,6 @@ pub fn authorize(request: &Request<'_>) -> Result<(), S3Error> {
         check(request, bucket, required_access::COMPARE, &Target::of(request))?;
     }
     check_owner_and_payer(request, bucket, "x-amz-expected-bucket-owner")
-}
-
-/// Returns whether a request may continue with its snapshot of the bucket, after it has waited for
-/// its body or in a queue.
-///
-/// If the bucket's access settings have changed, only a request that [`authorize`] decides alone
-/// can continue. The handlers of the others would check keys, tags or objects against the snapshot.
-pub(crate) fn is_still_allowed_by_bucket(request: &Request<'_>) -> bool {
-    let Some(seen) = request.named_bucket else { return true };
-    // Handlers address a bucket by its id, so they fail by themselves if it was deleted.
-    let Some(current) = request.state.bucket(&seen.name).filter(|it| it.id == seen.id) else { return true };
-    if Arc::ptr_eq(seen, &current) || seen.settings.grants_same_access(&current.settings) {
-        return true;
-    }
-    match request.route.op() {
-        Op::DeleteObjects
-        | Op::WriteBatch
-        | Op::PostObject
-        | Op::CreateBucket
-        | Op::PutBucketTagging
-        | Op::TagResource
-        | Op::UntagResource => false,
-        op if op.row().scope != Scope::Bucket => false,
-        _ => authorize(&Request { named_bucket: Some(&current), budget: &Budget::default(), ..*request })
-            .is_ok(),
-    }
 }
 
 /// Authorizes reading the events of a bucket. They show its keys, so the caller must also be

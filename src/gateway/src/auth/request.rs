@@ -19,13 +19,13 @@ use stria_http::{
 use stria_iam::{Budget, Principal};
 use stria_identity::Identities;
 use stria_meta::Bucket;
-use stria_s3::{ErrorCode, Op, Route, S3Error, config::tags::TagSet};
+use stria_s3::{ErrorCode, Op, Route, S3Error, Scope, config::tags::TagSet};
 use stria_sigv4::PayloadMode;
 
 use super::{admission::Admitted, conditions::SignatureKeys};
 use crate::{
     conn::{ConnectionInput, failure::Failure, reply::ReplyTo, version_id::parse_version},
-    context::{Caller, CoreState},
+    context::{BucketAccess, Caller, CoreState},
 };
 
 /// A request as its handler sees it.
@@ -110,6 +110,19 @@ impl<'a> Request<'a> {
         Caller { holder: self.to.holder, head: self.head, signer, request: Some(self) }
     }
 
+    /// Checks that the caller has kept its access during a wait whose length it controls.
+    ///
+    /// # Errors
+    /// `SlowDown`, so that the client retries and is authorized again.
+    pub fn check_not_revoked(&self) -> Result<(), S3Error> {
+        let expires_ms = self.signer.and_then(|signer| signer.expires_ms);
+        let has_expired = expires_ms.is_some_and(|end| end <= self.state.now_ms());
+        if has_expired || !self.state.is_still_authorized(self.caller()) {
+            return Err(ErrorCode::SlowDown.into());
+        }
+        Ok(())
+    }
+
     /// The identity that signed the request.
     ///
     /// # Errors
@@ -127,6 +140,12 @@ impl<'a> Request<'a> {
     /// Whether the signer is the operator or belongs to the account that owns the bucket.
     pub fn owns(&self, bucket: &Bucket) -> bool {
         stria_bucket::authorize::owns(self.principal(), &bucket.owner)
+    }
+
+    /// Whether the signer is the operator or the root user of the bucket's account. Their access
+    /// cannot be revoked, because they may always change the bucket's policy.
+    pub fn is_root_of(&self, bucket: &Bucket) -> bool {
+        self.principal().is_some_and(|it| it.is_operator || it.is_root && self.owns(bucket))
     }
 
     /// Canonical id of the owner of an object that this request writes.
@@ -204,6 +223,25 @@ impl<'a> Request<'a> {
             true => format!("{}://{host}/{path}", self.scheme()),
             false => format!("{}://{host}/{}/{path}", self.scheme(), self.route.bucket()),
         }
+    }
+}
+
+impl BucketAccess for Request<'_> {
+    fn is_still_allowed(&self) -> bool {
+        let Some(seen) = self.named_bucket.filter(|bucket| !self.is_root_of(bucket)) else { return true };
+        // Handlers address a bucket by its id, so they fail by themselves if it was deleted.
+        let Some(current) = self.state.bucket(&seen.name).filter(|it| it.id == seen.id) else { return true };
+        if Arc::ptr_eq(seen, &current) || seen.settings.grants_same_access(&current.settings) {
+            return true;
+        }
+        // These handlers would go on to check keys, tags or objects against the old snapshot.
+        let op = self.route.op();
+        let has_later_checks = op.row().scope != Scope::Bucket
+            || matches!(op, Op::DeleteObjects | Op::WriteBatch | Op::PostObject)
+            || matches!(op, Op::CreateBucket | Op::PutBucketTagging | Op::TagResource | Op::UntagResource);
+        let budget = &Budget::default();
+        !has_later_checks
+            && super::authorize(&Request { named_bucket: Some(&current), budget, ..*self }).is_ok()
     }
 }
 

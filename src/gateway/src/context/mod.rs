@@ -64,7 +64,6 @@ use tokio::sync::oneshot;
 pub use self::shard::ShardState;
 pub use crate::telemetry::DriveName;
 use crate::{
-    auth::{is_still_allowed_by_bucket, request::Request},
     context::{
         control::{ControlRequest, ControlSender},
         lease::MetadataLease,
@@ -87,7 +86,14 @@ pub struct Caller<'a> {
     /// The identity that signed the request; `None` for an anonymous request.
     pub signer: Option<&'a Identity>,
     /// The request, if a bucket's policy or ACL may have authorized it.
-    pub request: Option<&'a Request<'a>>,
+    pub request: Option<&'a dyn BucketAccess>,
+}
+
+/// A request that was authorized against a snapshot of its bucket.
+pub trait BucketAccess {
+    /// Returns whether the request may continue with that snapshot, after it has waited for its
+    /// body or in a queue.
+    fn is_still_allowed(&self) -> bool;
 }
 
 /// State that all cores share. Only a few counters in it change while the server runs.
@@ -437,15 +443,12 @@ impl CoreState {
     }
 
     /// Whether the caller's key and permissions are unchanged since the request was authorized,
-    /// the key has not expired, and the request's bucket still allows it.
+    /// and the request's bucket still allows it.
     pub fn is_still_authorized(&self, caller: Caller<'_>) -> bool {
-        if !caller.request.is_none_or(is_still_allowed_by_bucket) {
+        if !caller.request.is_none_or(BucketAccess::is_still_allowed) {
             return false;
         }
         let Some(signer) = caller.signer else { return true };
-        if signer.expires_ms.is_some_and(|end| end <= self.now_ms()) {
-            return false;
-        }
         let identities = self.identities_with(token_of(caller.head).as_deref());
         let now = identities.by_access_key(&signer.principal.access_key);
         now.is_some_and(|now| std::ptr::eq(now, signer) || now == signer)

@@ -170,11 +170,10 @@ pub async fn set(
     config: String,
     value: Option<String>,
 ) -> Result<(), S3Error> {
-    let is_root = request.principal().is_some_and(|it| it.is_operator || it.is_root && request.owns(bucket));
     // A change that is already on its way to the log must not undo the revocation of its caller.
     // After a concurrent change, the client retries and is authorized again.
-    let expected =
-        (!is_root && [POLICY, ACL].contains(&config.as_str())).then(|| bucket.config_hash(&config));
+    let grants_access = [POLICY, ACL, "publicAccessBlock", "ownershipControls"].contains(&config.as_str());
+    let expected = (grants_access && !request.is_root_of(bucket)).then(|| bucket.config_hash(&config));
     match set_if_unchanged(request, bucket, config, value, expected).await {
         Err(error) if error.code == ErrorCode::OperationAborted => Err(ErrorCode::SlowDown.into()),
         outcome => outcome,

@@ -94,9 +94,7 @@ pub async fn post_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let key = key_of(&form)?;
     check_key(Some(&key))?;
     // The fields may have been slow to arrive, and the key or its access may have been revoked.
-    if !auth::is_still_allowed_by_bucket(request) {
-        return Err(ErrorCode::SlowDown.into());
-    }
+    request.check_not_revoked()?;
     let identities = request.state.identities_with(form.get("x-amz-security-token"));
     let signer = auth::authenticate_form(request.state, &identities, &form)?;
     let signer = auth::admission::admit(request.state, signer, Some(request.to), Some(body)).await?;

@@ -480,9 +480,7 @@ pub async fn read_and_reauthorize(
     bytes_max: usize,
 ) -> Result<Vec<u8>, Failure> {
     let bytes = body.read_all(bytes_max, ErrorCode::MaxMessageLengthExceeded).await?;
-    if !request.state.is_still_authorized(request.caller()) {
-        return Err(ErrorCode::SlowDown.into());
-    }
+    request.check_not_revoked()?;
     check_signed(request.payload, &bytes)?;
     Ok(bytes)
 }

@@ -97,7 +97,11 @@ pub(super) async fn put(
     let mut _memory = reserve(0).await?;
     let receiver =
         Receiver { state, bucket, locator: request.locator_of(bucket, key), origin, sender: sender.as_ref() };
-    match read_manifest(request, body, length).await? {
+    let manifest = read_manifest(request, body, length).await?;
+    if sender.is_some() {
+        request.check_not_revoked()?;
+    }
+    match manifest {
         Manifest::Tombstone(..) if origin == Origin::Rule => return Err(ErrorCode::AccessDenied.into()),
         Manifest::Tombstone(version, tombstone) => {
             let locator = receiver.locator;
