@@ -37,6 +37,8 @@ pub enum Key {
     LegalHold,
     /// The region that a request to create a bucket names.
     LocationConstraint,
+    /// The optional fields of a new inventory configuration.
+    InventoryFields,
     /// The TLS version of the client's connection, such as `1.3`.
     TlsVersion,
     /// Whether MFA was used: false for temporary credentials, absent for permanent ones.
@@ -132,7 +134,7 @@ static KEYS: &[(&str, Key)] = &[
     ("s3:dataaccesspointarn", Key::Never("s3:dataaccesspointarn")),
     ("s3:accesspointnetworkorigin", Key::Never("s3:accesspointnetworkorigin")),
     ("s3:accessgrantsinstancearn", Key::Never("s3:accessgrantsinstancearn")),
-    ("s3:inventoryaccessibleoptionalfields", Key::Never("s3:inventoryaccessibleoptionalfields")),
+    ("s3:inventoryaccessibleoptionalfields", Key::InventoryFields),
     ("s3:destinationregion", Key::Never("s3:destinationregion")),
     ("s3:isreplicationpauserequest", Key::Never("s3:isreplicationpauserequest")),
     ("s3:accessgrantscope", Key::Never("s3:accessgrantscope")),
@@ -312,7 +314,9 @@ impl Key {
     /// Returns whether the key's value may come with the request body or from the copied object.
     pub(crate) fn is_of_body(&self) -> bool {
         match self {
-            Self::RequestTag(_) | Self::RequestTagKeys | Self::LocationConstraint => true,
+            Self::RequestTag(_) | Self::RequestTagKeys | Self::LocationConstraint | Self::InventoryFields => {
+                true
+            }
             Self::LockMode | Self::LockRetainUntil | Self::LockRemainingDays | Self::LegalHold => true,
             Self::Other(name) => **name == *Self::TAG_KEYS || name.starts_with(Self::REQUEST_TAG_PREFIX),
             _ => false,

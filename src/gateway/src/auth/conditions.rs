@@ -247,7 +247,11 @@ impl Context for ConditionContext<'_> {
     }
 
     fn values(&self, key: &Key) -> Vec<Cow<'_, str>> {
-        if let Some((_, value)) = self.target.values.into_iter().flatten().find(|(known, _)| known == key) {
+        let mut given = self.target.values.into_iter().flatten().filter(|(known, _)| known == key);
+        if *key == Key::InventoryFields {
+            return given.map(|(_, value)| (*value).into()).collect();
+        }
+        if let Some((_, value)) = given.next() {
             return vec![(*value).into()];
         }
         if let Some(values) = self.request.proxied_signature.and_then(|signature| signature.values(key)) {

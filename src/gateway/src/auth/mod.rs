@@ -113,14 +113,17 @@ fn explained(
     explain(request.principal(), &bucket.view(), &ask, list.as_ref().map(Option::as_ref))
 }
 
-/// Returns whether `want` depends on tags, a lock or a key that have not been read yet, from the
+/// Returns whether `want` depends on values, such as tags, that have not been read yet from the
 /// request body, the copy source or the upload. The request is authorized again once they are.
 fn awaits_body(request: &Request<'_>, want: RequiredAccess, target: &Target<'_>) -> bool {
     let gives_tags = || want.actions.iter().any(|action| [PutObject, PutObjectTagging].contains(action));
     match request.route.op() {
         Op::PutObjectTagging | Op::CopyObject => request.tags.is_none() && gives_tags(),
         Op::PutBucketTagging | Op::TagResource | Op::UntagResource => request.tags.is_none(),
-        op @ (Op::PutObjectRetention | Op::PutObjectLegalHold | Op::UpdateObjectEncryption) => {
+        op @ (Op::PutObjectRetention
+        | Op::PutObjectLegalHold
+        | Op::UpdateObjectEncryption
+        | Op::PutBucketInventoryConfiguration) => {
             target.values.is_none() && want.actions == required_access::of(op).actions
         }
         op if upload::continues_upload(op) => target.values.is_none() && want.actions == [PutObject],

@@ -234,10 +234,13 @@ impl BucketAccess for Request<'_> {
         if Arc::ptr_eq(seen, &current) || seen.settings.grants_same_access(&current.settings) {
             return true;
         }
-        // These handlers would go on to check keys, tags or objects against the old snapshot.
+        // These handlers would go on to check their body or objects against the old snapshot.
         let op = self.route.op();
         let has_later_checks = op.row().scope != Scope::Bucket
-            || matches!(op, Op::DeleteObjects | Op::WriteBatch | Op::PostObject)
+            || matches!(
+                op,
+                Op::DeleteObjects | Op::WriteBatch | Op::PostObject | Op::PutBucketInventoryConfiguration
+            )
             || matches!(op, Op::CreateBucket | Op::PutBucketTagging | Op::TagResource | Op::UntagResource);
         let budget = &Budget::default();
         !has_later_checks

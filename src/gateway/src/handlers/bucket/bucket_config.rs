@@ -107,6 +107,12 @@ fn check_here(
             let request = &Request { tags: Some(&tags), ..*request };
             auth::check(request, bucket, auth::required_access::of(request.route.op()), &auth::Target::BUCKET)
         }
+        "inventory" => {
+            let fields = document.all("OptionalFields").flat_map(|list| list.all("Field"));
+            let values = Vec::from_iter(fields.map(|field| (stria_iam::Key::InventoryFields, &*field.text)));
+            let target = auth::Target { values: Some(&values), ..auth::Target::BUCKET };
+            auth::check(request, bucket, auth::required_access::of(request.route.op()), &target)
+        }
         "accelerate" if bucket.name.contains('.') => {
             let message =
                 "S3 Transfer Acceleration is not supported for buckets with periods (.) in their names";
