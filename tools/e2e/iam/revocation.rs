@@ -49,7 +49,7 @@ fn delayed_documents_are_refused_after_a_revocation() {
             .by(ann.0, ann.1),
     ];
     let revoked = requests.map(|request| request.begin_at(store.ports.s3));
-    let bob = user(&|request| store.ok(request), "bob", "s3:*");
+    let bob = user(&|request| store.ok(request), "bob", r#"["s3:*"]"#);
     let still_allowed = versioning.by(bob.0, bob.1).begin_at(store.ports.s3);
     store.ok(delete("/docs?policy"));
     for finish in revoked {
