@@ -154,6 +154,8 @@ impl RaftNode {
     }
 
     /// Hands leadership to another voter if this node leads. Takes a few seconds at most.
+    ///
+    /// The transfer can fail, and this node can win the next election. Callers therefore repeat it.
     pub async fn transfer_leadership(&self) {
         self.call(WorkerRequest::TransferLeadership).await;
     }
