@@ -30,7 +30,8 @@ OBJECT_ACTIONS = """GetObject GetObject GetObjectVersion PutObject DeleteObject 
     PutObjectTagging DeleteObjectTagging AbortMultipartUpload * Get* Put* Delete*""".split()
 BUCKET_ACTIONS = "ListBucket ListBucket ListBucketVersions ListBucketMultipartUploads GetBucketLocation List*".split()
 TAGS = b"<Tagging><TagSet><Tag><Key>a</Key><Value>b</Value></Tag></TagSet></Tagging>"
-NGINX = """daemon off; master_process off; pid nginx.pid; events {}
+# Under root, the nginx of conda-forge would otherwise look up the group `nobody`, which Debian lacks.
+NGINX = """user root; daemon off; master_process off; pid nginx.pid; events {}
 http { access_log off; client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .;
   scgi_temp_path .; server { listen %s; location / { proxy_set_header Host $http_host; proxy_pass http://%s; } } }"""
 
