@@ -20,8 +20,7 @@ fn a_resharded_bucket_keeps_its_objects_versions_and_uploads() {
     let content = |key: usize| body(SIZES[key % 4], key as u64);
     server.send(&put("/grown", "")).expect(200);
     (0..KEYS).for_each(|key| drop(server.send(&put(&format!("/grown/{key}"), content(key))).expect(200)));
-    let versioning = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
-    server.send(&put("/grown?versioning", versioning)).expect(200);
+    server.send(&store::enable_versioning("grown")).expect(200);
     for key in 0..KEYS / 2 {
         server.send(&put(&format!("/grown/{key}"), "newer")).expect(200);
         server.send(&delete(&format!("/grown/{key}"))).expect(204);

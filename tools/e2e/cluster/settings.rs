@@ -114,10 +114,7 @@ fn pages_are_full_when_entries_are_not_spread_evenly() {
     let server = Server::start_on_cores(folder.path(), "2");
     let send = |request: Request| request.send_to(server.ports.s3).expect(200).text();
     send(put("/skewed", ""));
-    send(put(
-        "/skewed?versioning",
-        "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>",
-    ));
+    send(store::enable_versioning("skewed"));
     (0..100).for_each(|_| drop(send(put("/skewed/key", ""))));
     assert_eq!(send(get("/skewed?versions&max-keys=99")).matches("<Version>").count(), 99);
 }

@@ -134,8 +134,7 @@ fn writes_accept_acl_headers() {
     get("/bkt/up").send_anonymously_to(port).expect(200).expect_body(b"part");
 
     // Each version has an access control list of its own.
-    let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
-    alice(put("/bkt?versioning", enabled)).send_to(port).expect(200);
+    alice(store::enable_versioning("bkt")).send_to(port).expect(200);
     let version = |acl: &str| {
         let written = alice(put("/bkt/v", "x").with("x-amz-acl", acl)).send_to(port).expect(200);
         written.must("x-amz-version-id").to_owned()
@@ -219,8 +218,7 @@ fn delete_marker_belongs_to_its_creator() {
     let server = classic(folder.path());
     let port = server.ports.s3;
     alice(put("/bkt", "").with("x-amz-acl", "public-read-write")).send_to(port).expect(200);
-    let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
-    alice(put("/bkt?versioning", enabled)).send_to(port).expect(200);
+    alice(store::enable_versioning("bkt")).send_to(port).expect(200);
     bob(delete("/bkt/a")).send_to(port).expect(204);
     alice(delete("/bkt/b")).send_to(port).expect(204);
     let listed = "<Delete><Object><Key>c</Key></Object></Delete>";

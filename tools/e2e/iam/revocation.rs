@@ -1,15 +1,17 @@
 //! Requests that began before their caller lost its key, or its access to a bucket.
 
 use serde_json::json;
-use stria_s3::checksum::{Algorithm, Hasher};
 use stria_test_client::{
-    faults::FlushGate,
+    drives::DriveServer,
+    faults::{FlushGate, ShiftedClock},
     form::{BOUNDARY, Form},
-    iam::{Key, document, iam, user},
+    iam::{Key, document, iam, key_in, user},
     server::metric,
     store::Store,
     *,
 };
+
+use crate::services::replica_access::{import, present};
 
 /// Returns a request that sets a policy about all callers and actions.
 fn put_policy(effect: &str) -> Request {
@@ -31,13 +33,8 @@ fn share_bucket(store: &Store) -> Key {
 fn delayed_documents_are_refused_after_a_revocation() {
     let store = Store::start(&[]);
     let ann = share_bucket(&store);
-    let list = "<Delete><Object><Key>k</Key></Object></Delete>";
-    let digest = Hasher::of(Algorithm::Md5, list.as_bytes()).to_base64();
-    let versioning = put(
-        "/docs?versioning",
-        "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>",
-    );
-    let deletion = post("/docs?delete", list).with("content-md5", &digest);
+    let versioning = store::enable_versioning("docs");
+    let deletion = store::delete_keys("docs", &["k"]);
     let form_type = format!("multipart/form-data; boundary={BOUNDARY}");
     let requests = [
         put_policy("Allow").by(ann.0, ann.1),
@@ -83,4 +80,29 @@ fn a_policy_in_flight_does_not_undo_the_revocation_of_its_author() {
     revocation.response("PUT").expect(204);
     reversal.response("PUT").expect_error(503, "SlowDown");
     store.send(get("/docs/k").by(ann.0, ann.1)).expect_error(403, "AccessDenied");
+}
+
+#[test]
+fn delayed_service_requests_need_a_valid_key_while_a_drive_is_dead() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let clock = ShiftedClock::new(folder.path());
+    let mut server = DriveServer::new(4, &["--pg-count=8"]);
+    server.setup.through = clock.wrapper().into();
+    server.restart();
+    let send = |request| server.send(&request);
+    send(put("/docs", "").with("x-amz-bucket-object-lock-enabled", "true")).expect(200);
+    server.destroy(&[0]);
+    let [deleted, valid] = ["ann", "bob"].map(|name| user(&send, name, r#"["*", "stria:ImportObject"]"#));
+    send(put("/docs/k", "")).expect(200);
+    let brief = key_in(&send(iam("Action=CreateAccessKey&UserName=bob&DurationSeconds=300")));
+    let begin = |key: Key| {
+        let requests = [put("/-/v1/remotes/hook", "malformed"), import(present(), &json!({}))];
+        requests.map(|request| request.by(key.0, key.1).begin_at(server.ports.s3))
+    };
+    let delayed = [brief, deleted, valid].map(begin);
+    clock.set(301);
+    send(iam(&format!("Action=DeleteAccessKey&UserName=ann&AccessKeyId={}", deleted.0))).expect(200);
+    wait_for("expiry", || (send(get("/").by(brief.0, brief.1)).status != 200).then_some(()));
+    let statuses = delayed.map(|requests| requests.map(|finish| finish().status));
+    assert_eq!(statuses, [[503, 503], [503, 503], [400, 200]]);
 }

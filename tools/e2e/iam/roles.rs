@@ -6,7 +6,7 @@ use std::{
 };
 
 use stria_test_client::{
-    iam::{Key, account, allowing, do_all, iam, trusting},
+    iam::{Key, account, allowing, do_all, iam, key_in, trusting},
     oidc::WebRole,
     server::Server,
     *,
@@ -92,8 +92,7 @@ fn session_has_the_permissions_of_its_user() {
     iam("Action=GetSessionToken").by_session(&session).send_to(port).expect_error(403, "AccessDenied");
     // A key that ends or goes takes its sessions along.
     let made = iam("Action=CreateAccessKey&UserName=ann&DurationSeconds=600").send_to(port).expect(200);
-    let part = |name| &*made.element(name).expect("the response has it").leak();
-    let (short, end) = (Key(part("AccessKeyId"), part("SecretAccessKey")), made.element("ExpirationDate"));
+    let (short, end) = (key_in(&made), made.element("ExpirationDate"));
     let made = short.send(port, iam("Action=GetSessionToken&DurationSeconds=900")).expect(200);
     assert_eq!(made.element("Expiration"), end);
     let its_session = TemporaryKey::of(&made);
@@ -107,9 +106,7 @@ fn session_has_the_permissions_of_its_user() {
     // On a busy machine, a key may expire before it has begun a session.
     let brief = wait_for("a brief session", || {
         let made = iam("Action=CreateAccessKey&UserName=ann&DurationSeconds=3").send_to(port).expect(200);
-        let part = |name| &*made.element(name).expect("the response has it").leak();
-        let made =
-            Key(part("AccessKeyId"), part("SecretAccessKey")).send(port, iam("Action=GetSessionToken"));
+        let made = key_in(&made).send(port, iam("Action=GetSessionToken"));
         (made.status == 200).then(|| TemporaryKey::of(&made))
     });
     let read = || get("/docs/k").by_session(&brief).send_to(port);
@@ -124,8 +121,7 @@ fn cross_account_access_needs_both_accounts_to_allow_it() {
     put("/first", "").send_to(port).expect(200);
     put("/first/k", "text").send_to(port).expect(200);
     let made = iam("Action=CreateAccount&AccountName=second").send_to(port).expect(200);
-    let part = |name| &*made.element(name).expect("the response has it").leak();
-    let (second, root) = (part("Id"), Key(part("AccessKeyId"), part("SecretAccessKey")));
+    let (second, root) = (made.element("Id").expect("an id"), key_in(&made));
     root.send(port, get("/first/k")).expect_error(403, "AccessDenied");
     root.send(port, put("/second", "")).expect(200);
     assert!(!root.send(port, get("/")).expect(200).text().contains("<Name>first</Name>"));
@@ -136,8 +132,7 @@ fn cross_account_access_needs_both_accounts_to_allow_it() {
     root.send(port, iam("Action=CreateUser&UserName=eve")).expect(200);
     root.send(port, iam("Action=ListAccounts")).expect_error(403, "AccessDenied");
     let made = root.send(port, iam("Action=CreateAccessKey&UserName=eve")).expect(200);
-    let part = |name| &*made.element(name).expect("the response has it").leak();
-    let eve = Key(part("AccessKeyId"), part("SecretAccessKey"));
+    let eve = key_in(&made);
     let policy = format!(
         r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Principal":{{"AWS":"arn:aws:iam::{second}:root"}},"Action":"s3:GetObject","Resource":"arn:aws:s3:::first/*"}}]}}"#
     );

@@ -114,8 +114,7 @@ fn bucket_usage_is_current_after_changes_and_restarts() {
     put("/plain/3", body(100_000, 1)).send_to(port).expect(200);
     delete("/plain/4").send_to(port).expect(204);
     assert_eq!(used(&server, "plain"), (19, 18_000 + 100_000));
-    let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
-    put("/versions?versioning", enabled).send_to(port).expect(200);
+    store::enable_versioning("versions").send_to(port).expect(200);
     put("/versions/a", body(500, 1)).send_to(port).expect(200);
     put("/versions/a", body(700, 1)).send_to(port).expect(200);
     put("/versions/b", body(50, 1)).send_to(port).expect(200);

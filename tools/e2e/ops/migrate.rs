@@ -84,10 +84,7 @@ impl Stores {
 fn killed_migration_resumes_without_duplicates() {
     let stores = Stores::start(&["docs"]);
     stores.write(put("/docs/k0", "from before versioning"));
-    stores.write(put(
-        "/docs?versioning",
-        "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>",
-    ));
+    stores.write(enable_versioning("docs"));
     for nth in 0..60 {
         let path = format!("/docs/k{}", nth % 9);
         stores.write(if nth % 7 == 6 { delete(&path) } else { put(&path, body(2_000, nth)) });
@@ -410,11 +407,7 @@ fn buckets_of_other_accounts_are_left_alone_and_missing_users_are_reported() {
 #[test]
 fn import_is_checked_before_it_is_visible() {
     let bucket = bucket("imports");
-    put(
-        &format!("{bucket}?versioning"),
-        "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>",
-    )
-    .expect(200);
+    enable_versioning(&bucket[1..]).expect(200);
     let import = |version: &ImportedVersion| {
         let manifest = format!("{{\"import\":{}}}", serde_json::to_string(version).expect("JSON"));
         let checksum = Hasher::of(Algorithm::Crc64Nvme, b"text");

@@ -287,8 +287,7 @@ fn requests_that_wait_for_memory_count_against_the_budget() {
 #[test]
 fn deletions_of_concurrent_batches_count_against_the_budget() {
     let (_folder, server) = start(&[]);
-    let versioning = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
-    put("/hub?versioning", versioning).send_to(server.ports.s3).expect(200);
+    store::enable_versioning("hub").send_to(server.ports.s3).expect(200);
     let entries: String = (0..1000).map(|key| format!("<Object><Key>{key}</Key></Object>")).collect();
     let batch = format!("<Delete><Quiet>true</Quiet>{entries}</Delete>");
     let digest = Hasher::of(Algorithm::Md5, batch.as_bytes()).to_base64();

@@ -358,8 +358,7 @@ fn versions_survive_a_kill() {
     for (name, bytes) in [("small", 100), ("large", 400_000)] {
         put(&format!("/kept/{name}"), body(bytes, 1)).send_to(port).expect(200);
     }
-    let document = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
-    put("/kept?versioning", document).send_to(port).expect(200);
+    store::enable_versioning("kept").send_to(port).expect(200);
     let mut ids = Vec::new();
     for (name, bytes) in [("small", 100), ("large", 400_000)] {
         let response = put(&format!("/kept/{name}"), body(bytes, 2)).send_to(port).expect(200);

@@ -111,8 +111,13 @@ impl ShiftedClock {
         file.write_all_at(&seconds.to_ne_bytes(), 0).expect("written");
     }
 
-    pub fn start(&self, nodes: &Nodes, id: usize) -> Server {
+    /// Returns the command that runs its arguments with this clock.
+    pub fn wrapper(&self) -> [String; 3] {
         let library = format!("LD_PRELOAD={}", self.library.display());
-        nodes.start_through(&["env", &library, &format!("CLOCK_SHIFT_FILE={}", self.shift.display())], id)
+        ["env".to_owned(), library, format!("CLOCK_SHIFT_FILE={}", self.shift.display())]
+    }
+
+    pub fn start(&self, nodes: &Nodes, id: usize) -> Server {
+        nodes.start_through(&self.wrapper().each_ref().map(String::as_str), id)
     }
 }
