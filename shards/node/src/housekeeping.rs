@@ -7,11 +7,13 @@ use std::collections::BTreeMap;
 use stria_base::{Throttle, VolumeId};
 use stria_engine::calls::Release;
 use stria_env::Env;
-use stria_jobs::{Job, JobError, Priority, Schedule};
 use stria_pg::Router;
 use stria_store::{Store, StoreError};
 
-use crate::maintenance::POLL_INTERVAL_NS;
+use crate::{
+    jobs::{Job, JobError, Priority, Schedule},
+    maintenance::POLL_INTERVAL_NS,
+};
 
 /// Shortest time between two warnings that the index is full, in nanoseconds.
 const FULL_INDEX_WARNING_NS: u64 = 60_000_000_000;

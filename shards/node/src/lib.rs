@@ -6,6 +6,7 @@
 
 mod fence;
 mod housekeeping;
+pub mod jobs;
 mod maintenance;
 mod scrub;
 mod start;

@@ -14,7 +14,6 @@ use stria_engine::{
     calls::{GetMigrationPhase, Relocate},
 };
 use stria_env::Env;
-use stria_jobs::{Job, JobError, Priority, Schedule, Scheduler};
 use stria_pg::Router;
 use stria_store::{LogSegment, ScrubConfig, Store, StoreError};
 
@@ -22,6 +21,8 @@ use crate::{
     housekeeping::HousekeepingJob,
     scrub::{self, Pass},
 };
+
+use crate::jobs::{Job, JobError, Priority, Schedule, Scheduler};
 
 /// Interval at which reclaim jobs check for work, in nanoseconds.
 pub(crate) const POLL_INTERVAL_NS: u64 = 250_000_000;

@@ -10,10 +10,12 @@ use stria_base::{PgId, Throttle};
 use stria_engine::keys::{RESERVED_BUCKET, kind};
 use stria_engine::{EngineError, calls::GetReferencedSpace};
 use stria_env::Env;
-use stria_jobs::{Job, JobError, Priority, Schedule};
 use stria_store::{Corruption, CorruptionKind, PgState, ScrubConfig, Store, StoreError};
 
-use crate::maintenance::Maintenance;
+use crate::{
+    jobs::{Job, JobError, Priority, Schedule},
+    maintenance::Maintenance,
+};
 
 /// Interval at which scrub jobs check for work, in nanoseconds.
 const POLL_INTERVAL_NS: u64 = 1_000_000_000;

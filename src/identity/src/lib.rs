@@ -6,9 +6,10 @@
 //! such a change before it is acknowledged.
 //!
 //! Invariant: only [`keyring::Keyring::load`] and [`owner_ids::keep`], which run at startup, touch
-//! a file. Nothing else blocks, so data cores may call it.
+//! a file, and only [`login`] uses the network. Nothing else blocks, so data cores may call it.
 
 pub mod keyring;
+pub mod login;
 pub mod owner_ids;
 pub mod sessions;
 pub mod site_key;

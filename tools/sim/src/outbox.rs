@@ -21,8 +21,8 @@ use stria_engine::{
     replica::VersionState,
 };
 use stria_env::Env;
-use stria_outbox::{Courier, Delivery, DeliveryError, DeliveryErrorKind, Readiness, Runner};
 use stria_pg::Router;
+use stria_services::outbox::{Courier, Delivery, DeliveryError, DeliveryErrorKind, Readiness, Runner};
 
 use crate::world::{SimEnv, World};
 

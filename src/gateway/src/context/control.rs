@@ -10,7 +10,7 @@ use stria_accounts::{
 use stria_base::PgId;
 use stria_http::Method;
 use stria_iam_api::Claims;
-use stria_login::{
+use stria_identity::login::{
     ldap::DirectoryError,
     oidc::{Reachable, TokenError},
 };

@@ -20,12 +20,12 @@ use stria_gateway::{
 };
 use stria_iam::kms_key_name;
 use stria_identity::keyring::Keyring;
-use stria_jobs::{JobState, JobStatus, Progress};
 use stria_meta::{
     Snapshot,
     services::{OldKeyState, ledgers},
 };
 use stria_node::Pass;
+use stria_node::jobs::{JobState, JobStatus, Progress};
 use stria_placement::NodeName;
 use tokio::{
     sync::oneshot,

@@ -13,9 +13,9 @@ use stria_gateway::{
     conn::failure::Failure,
     context::{ShardState, remotes::BufferedResponse},
 };
-use stria_outbox::{Courier, Delivery, DeliveryError, DeliveryErrorKind, Readiness};
 use stria_remote::{RemoteError, RemoteErrorKind};
 use stria_s3::ErrorCode;
+use stria_services::outbox::{Courier, Delivery, DeliveryError, DeliveryErrorKind, Readiness};
 
 use super::{bodies::parts_memory_bytes, notify, replica, tier};
 

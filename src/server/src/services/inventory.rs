@@ -27,8 +27,8 @@ use stria_gateway::{
         wire_class,
     },
 };
-use stria_jobs::{Job, JobError, Priority, Schedule};
 use stria_meta::Bucket;
+use stria_node::jobs::{Job, JobError, Priority, Schedule};
 use stria_s3::{ErrorCode, S3Error};
 use stria_select::{Cell, ColumnType, ParquetWriter};
 use stria_sse::{KeyEnvelope, Method};

@@ -17,8 +17,8 @@ use stria_gateway::{
     context::{CoreState, ShardState},
     telemetry::logs::ObjectAccess,
 };
-use stria_jobs::{Job, JobError, Priority, Progress, Schedule};
 use stria_meta::{Bucket, Snapshot};
+use stria_node::jobs::{Job, JobError, Priority, Progress, Schedule};
 use stria_peer::clock;
 use stria_services::{
     BucketScan,

@@ -28,7 +28,7 @@ use stria_gateway::{
     handlers::S3Handler,
 };
 use stria_meta::{Bucket, Snapshot};
-use stria_outbox::Runner;
+use stria_services::outbox::Runner;
 
 pub(crate) use self::tier::tier_usage;
 

@@ -7,8 +7,8 @@ use stria_gateway::{
     context::{CoreState, remotes::Remotes},
     handlers::events::{RecordContext, event_id},
 };
-use stria_outbox::Delivery;
 use stria_remote::{Message, RemoteError, RemoteErrorKind};
+use stria_services::outbox::Delivery;
 
 use super::courier::JobError;
 

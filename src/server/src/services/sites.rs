@@ -7,8 +7,8 @@ use stria_base::{SiteName, Throttle};
 use stria_engine::replica::ExpireSiteRows;
 use stria_env::Env;
 use stria_gateway::context::{CoreState, ShardState, link::SiteLink, peer_health::PeerStatus};
-use stria_jobs::{Job, JobError, Priority, Schedule};
 use stria_meta::services::SitePosition;
+use stria_node::jobs::{Job, JobError, Priority, Schedule};
 
 /// The longest time for which a site holds a poll, and the pause after a failed one.
 pub(super) const POLL_NS: u64 = 1_000_000_000;

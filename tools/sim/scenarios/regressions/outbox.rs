@@ -22,7 +22,7 @@ use stria_engine::{
     outbox::{MaintainQueue, OutboxConfig, QueueAction, Task},
     precondition::WriteCondition,
 };
-use stria_outbox::{DeliveryErrorKind, Readiness};
+use stria_services::outbox::{DeliveryErrorKind, Readiness};
 use stria_sim::{
     node::{self, Machine},
     outbox::{SimReceiver, notification_target, rules_of, versions},
@@ -323,7 +323,9 @@ fn a_job_fails_only_if_others_succeed_and_can_be_retried() {
 }
 
 /// Keys below 400 are rejected. Two jobs of each key follow one another.
-fn subject_with_rejected_head(failure: fn(&stria_outbox::Delivery) -> Option<DeliveryErrorKind>) -> Subject {
+fn subject_with_rejected_head(
+    failure: fn(&stria_services::outbox::Delivery) -> Option<DeliveryErrorKind>,
+) -> Subject {
     let subject = Subject::new(20, notifying(&[1]), 10_000);
     subject.receiver.failure.set(failure);
     for key in 0..420 {
@@ -335,7 +337,7 @@ fn subject_with_rejected_head(failure: fn(&stria_outbox::Delivery) -> Option<Del
     subject
 }
 
-fn is_below_400(delivery: &stria_outbox::Delivery) -> bool {
+fn is_below_400(delivery: &stria_services::outbox::Delivery) -> bool {
     delivery.job.key() < Some(&locator(400).key)
 }
 
@@ -471,7 +473,7 @@ fn a_change_for_one_destination_leaves_no_other_pending() {
         Subject::new(20, replicating(vec![Destination::RemoteBucket(1, "other".into()), site]), 100);
     for key in 0..8 {
         subject.put_all(key..key + 1);
-        let is_sent = |(_, it): &(u64, stria_outbox::Delivery)| matches!((&it.job.destination, &it.job.task), (Destination::RemoteBucket(..), Task::Replicate(task)) if task.key == locator(key).key);
+        let is_sent = |(_, it): &(u64, stria_services::outbox::Delivery)| matches!((&it.job.destination, &it.job.task), (Destination::RemoteBucket(..), Task::Replicate(task)) if task.key == locator(key).key);
         assert!(subject.machine.world.run_until(|| subject.receiver.received.borrow().iter().any(is_sent)));
         let change = MetadataChange::Acl { authorized_acl: Box::default(), acl: b"owner"[..].into() };
         subject

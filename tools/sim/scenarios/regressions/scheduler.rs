@@ -4,7 +4,7 @@ use std::{cell::RefCell, rc::Rc};
 
 use stria_base::Throttle;
 use stria_env::Env;
-use stria_jobs::{DEFERRAL_NS_MAX, Job, JobError, JobState, Priority, Schedule, Scheduler};
+use stria_node::jobs::{DEFERRAL_NS_MAX, Job, JobError, JobState, Priority, Schedule, Scheduler};
 use stria_sim::world::{SimEnv, World};
 
 const SECOND_NS: u64 = 1_000_000_000;

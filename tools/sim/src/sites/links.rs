@@ -18,7 +18,7 @@ use stria_env::{
     Env,
     sync::{Receiver, oneshot},
 };
-use stria_outbox::{Courier, Delivery, DeliveryError, DeliveryErrorKind, Readiness};
+use stria_services::outbox::{Courier, Delivery, DeliveryError, DeliveryErrorKind, Readiness};
 use stria_store::NewBody;
 
 use super::{MS_NS, Mesh, SECOND_NS, SITES, locator, name};

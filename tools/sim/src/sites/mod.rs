@@ -21,8 +21,8 @@ use stria_base::{BucketId, BucketStates, MIB, PgId, SiteName, Versioning};
 use stria_bucket::outbox::{BucketRules, Destination, ReplicationTarget, ScanGenerations};
 use stria_engine::{Engine, calls::ObjectLocator, outbox::OutboxConfig};
 use stria_env::sync::join_all;
-use stria_outbox::Runner;
 use stria_pg::Router;
+use stria_services::outbox::Runner;
 use stria_store::{FlushMethod, StoreConfig, SyncPolicy};
 
 use self::{links::SiteCourier, oracle::History};

@@ -10,7 +10,7 @@ use stria_config::logins::{LoginConfig, OidcConfig};
 use stria_datadir::random_text;
 use stria_iam::{Principal, WebIdentity};
 use stria_iam_api::{ApiError, Code, UserLogin, identity_of};
-use stria_login::{ldap::DirectoryError, oidc::Reachable};
+use stria_identity::login::{ldap::DirectoryError, oidc::Reachable};
 use stria_meta::Command;
 use stria_qos::WorkClass;
 use stria_s3::{ErrorCode, S3Error};

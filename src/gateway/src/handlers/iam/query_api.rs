@@ -14,8 +14,8 @@ use stria_iam_api::{
     ApiError, Buckets, Claims, Code, KnownBucket, Response, UserLogin, WebIdentityLogin, is_web_identity,
     plan, write_error, write_response,
 };
+use stria_identity::login::oidc::{Reachable, TokenError};
 use stria_identity::sessions::token_of;
-use stria_login::oidc::{Reachable, TokenError};
 use stria_meta::{Command, MetaError, Snapshot};
 use stria_qos::WorkClass;
 use stria_s3::{ErrorCode, config::settings::POLICY};

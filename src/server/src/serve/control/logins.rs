@@ -9,7 +9,7 @@ use stria_accounts::{
 use stria_api::server::AuthorizationGrant;
 use stria_config::logins::LoginConfig;
 use stria_iam::LDAP_PROVIDER;
-use stria_login::{
+use stria_identity::login::{
     ldap::{Directory, DirectoryError},
     oidc::{Verifier, redeem_code},
 };

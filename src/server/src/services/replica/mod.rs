@@ -34,9 +34,9 @@ use stria_gateway::{
     handlers::remotes::not_granted,
 };
 use stria_meta::Bucket;
-use stria_outbox::Delivery;
 use stria_remote::{HttpRequest, RequestBody};
 use stria_s3::S3Error;
+use stria_services::outbox::Delivery;
 use tokio::sync::mpsc;
 
 use self::stria::StriaDestination;

@@ -14,9 +14,9 @@ use stria_gateway::{
     },
 };
 use stria_identity::transport::TransportKey;
-use stria_outbox::DeliveryErrorKind;
 use stria_remote::{HttpRequest, RemoteError};
 use stria_s3::checksum::{Algorithm, Hasher};
+use stria_services::outbox::DeliveryErrorKind;
 
 use super::{
     BodySender, RESPONSE_BYTES_MAX, Transfer,

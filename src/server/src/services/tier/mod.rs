@@ -27,8 +27,8 @@ use stria_engine::{
 };
 use stria_env::Env;
 use stria_gateway::context::{CoreState, ShardState};
-use stria_jobs::{Job, JobError, Priority, Progress, Schedule};
 use stria_meta::{Bucket, services::Tier};
+use stria_node::jobs::{Job, JobError, Priority, Progress, Schedule};
 use stria_placement::Fullness;
 use stria_remote::RemoteError;
 use stria_services::scrub::ScrubRotation;

@@ -10,8 +10,8 @@ use stria_engine::{
     tier::{BodyMove, MoveBody, Restore},
 };
 use stria_gateway::conn::failure::Failure;
-use stria_outbox::Delivery;
 use stria_s3::ErrorCode;
+use stria_services::outbox::Delivery;
 
 use super::{COPIES_PERCENT_MAX, is_below};
 use crate::services::{

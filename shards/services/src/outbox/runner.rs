@@ -22,7 +22,7 @@ use stria_env::{
 };
 use stria_pg::Router;
 
-use crate::{Courier, Readiness, worker::Worker};
+use crate::outbox::{Courier, Readiness, worker::Worker};
 
 /// The time between two surveys of all PGs, which find the work that no commit has announced.
 pub(crate) const SURVEY_INTERVAL_NS: u64 = 1_000_000_000;

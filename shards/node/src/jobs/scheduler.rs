@@ -10,7 +10,7 @@ use stria_env::{
     sync::{Notify, Permit, Semaphore, race},
 };
 
-use crate::{Job, JobError, JobState, JobStatus, Priority, Progress};
+use crate::jobs::{Job, JobError, JobState, JobStatus, Priority, Progress};
 
 /// Longest time for which reclaim jobs delay the start of a background job, in nanoseconds.
 pub const DEFERRAL_NS_MAX: u64 = 1_000_000_000;
