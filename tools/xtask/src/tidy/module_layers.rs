@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::Source;
+use super::{Source, sources::source_folder};
 
-/// Maximum number of files directly in the `src/` of a layered crate of the program.
+/// Maximum number of Rust files directly in the folder of a layered crate of the program.
 const TOP_LEVEL_FILES_MAX: usize = 3;
 
 /// Checks all crates that have layers, by the output of `cargo metadata` and the files of the
@@ -25,10 +25,10 @@ pub fn check(metadata: &str, top: &str, tree: &[Source]) -> Vec<String> {
         let manifest = package["manifest_path"].as_str().unwrap_or_default();
         let folder = manifest.trim_start_matches(top).trim_start_matches('/').trim_end_matches("Cargo.toml");
         if folder.starts_with("src/") && !layers.is_empty() {
-            complaints.extend(check_layout(&format!("{folder}src/"), &layers, tree));
+            complaints.extend(check_layout(folder, &layers, tree));
         }
         for (nth, layer) in layers.iter().enumerate() {
-            let inside = format!("{folder}src/{layer}/");
+            let inside = format!("{}{layer}/", source_folder(folder));
             let files: Vec<&Source> = tree.iter().filter(|file| file.path.starts_with(&inside)).collect();
             if files.is_empty() {
                 complaints.push(format!("{manifest}: the layer {layer} has no files"));
@@ -83,7 +83,7 @@ fn check_layout(sources: &str, layers: &[&str], tree: &[Source]) -> Vec<String> 
     let mut complaints: Vec<String> = unlisted
         .map(|folder| format!("{sources}{folder}: not listed in module-layers in Cargo.toml"))
         .collect();
-    let top_level = paths().filter(|path| !path.contains('/')).count();
+    let top_level = paths().filter(|path| path.ends_with(".rs") && !path.contains('/')).count();
     if top_level > TOP_LEVEL_FILES_MAX {
         complaints
             .push(format!("{sources}: {top_level} top-level files, but the limit is {TOP_LEVEL_FILES_MAX}"));

@@ -16,11 +16,16 @@ const CLUSTER_CODE: [&str; 6] = [
     "shards/control/supervisor/",
     "shards/control/meta/",
     "net/peer/",
-    "src/server/src/serve/cluster/",
+    "src/server/serve/cluster/",
 ];
 
 fn rust(tree: &[Source]) -> impl Iterator<Item = &Source> {
     tree.iter().filter(|file| file.path.ends_with(".rs"))
+}
+
+/// Returns the folder with the sources of the package in `folder`. Both end with a slash.
+pub fn source_folder(folder: &str) -> String {
+    if folder.starts_with("src/") { folder.to_owned() } else { format!("{folder}src/") }
 }
 
 /// Checks that every Rust file begins with a comment that says what the file is.
@@ -56,7 +61,7 @@ pub fn disabled_tests(tree: &[Source]) -> Vec<String> {
         let Some(folder) = manifest.path.strip_suffix("Cargo.toml") else { continue };
         let after_header = manifest.text.lines().skip_while(|line| *line != "[lib]").skip(1);
         let settings: Vec<&str> = after_header.take_while(|line| !line.starts_with('[')).collect();
-        let sources = format!("{folder}src/");
+        let sources = source_folder(folder);
         for file in rust(tree).filter(|file| file.path.starts_with(&sources)) {
             let has_unit_test = file.text.lines().any(|line| line.trim() == "#[test]");
             let kinds = [("test = false", has_unit_test), ("doctest = false", has_doctest(&file.text))];

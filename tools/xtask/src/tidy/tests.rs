@@ -70,8 +70,8 @@ fn a_function_of_that_name_elsewhere_does_not_make_the_data_path_true() {
         texts::data_path(&tree).is_empty()
     };
     assert!(!found("`Engine::put()`", "src/a.rs", "impl Store {\n    fn put(&self) {}\n}"));
-    assert!(found("`auth::admit()`", "src/gateway/src/handlers/auth/mod.rs", "fn admit() {}"));
-    assert!(!found("`auth::admit()`", "src/gateway/src/handlers/form.rs", "fn admit() {}"));
+    assert!(found("`auth::admit()`", "src/gateway/handlers/auth/mod.rs", "fn admit() {}"));
+    assert!(!found("`auth::admit()`", "src/gateway/handlers/form.rs", "fn admit() {}"));
     assert!(found("`stria_s3::route()`", "net/s3/src/route.rs", "fn route() {}"));
     assert!(found("`put()` in `src/put.rs`", "src/put.rs", "fn put() {}"));
     assert!(!found("`put()` in `src/put.rs`", "src/get.rs", "fn put() {}"));
@@ -207,16 +207,13 @@ fn broken_links_and_anchors_are_reported() {
 fn a_crate_of_the_program_rejects_unlisted_folders_and_many_top_level_files() {
     let metadata = r#"{"packages": [{"manifest_path": "/top/src/a/Cargo.toml", "metadata": {"module-layers": ["low"]}}]}"#;
     let found = |paths: &[&str]| {
-        let tree: Vec<_> = ["src/low/a.rs"]
-            .iter()
-            .chain(paths)
-            .flat_map(|path| file(&format!("src/a/{path}"), ""))
-            .collect();
+        let tree: Vec<_> =
+            ["low/a.rs"].iter().chain(paths).flat_map(|path| file(&format!("src/a/{path}"), "")).collect();
         module_layers::check(metadata, "/top", &tree).len()
     };
-    assert_eq!(found(&["src/a.rs", "src/b.rs", "src/c.rs"]), 0);
-    assert_eq!(found(&["src/a.rs", "src/b.rs", "src/c.rs", "src/d.rs"]), 1);
-    assert_eq!(found(&["src/other/a.rs", "src/other/b.rs"]), 1);
+    assert_eq!(found(&["a.rs", "b.rs", "c.rs"]), 0);
+    assert_eq!(found(&["a.rs", "b.rs", "c.rs", "d.rs"]), 1);
+    assert_eq!(found(&["other/a.rs", "other/b.rs"]), 1);
 }
 
 #[test]

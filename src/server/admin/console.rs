@@ -48,7 +48,7 @@ macro_rules! embed {
 
 #[cfg(not(debug_assertions))]
 macro_rules! embed {
-    ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("../../../console/", $name)))),*] };
+    ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("../../console/", $name)))),*] };
 }
 
 /// The name and content of each file. A development build has the path instead of the content, so
