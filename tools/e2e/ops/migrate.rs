@@ -1,5 +1,5 @@
 //! `stria migrate` between two servers, and the options that ease a switch from MinIO.
-//! `tools/load/migration.py` and `migration_access.py` migrate from a real MinIO.
+//! `tools/faults/migration.py` and `migration_access.py` migrate from a real MinIO.
 
 use std::process::{Command, Stdio};
 

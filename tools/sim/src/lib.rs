@@ -15,7 +15,7 @@
 
 pub mod cluster;
 pub mod engine;
-#[path = "../../load/src/cluster/linearizable.rs"]
+#[path = "../../faults/src/cluster/linearizable.rs"]
 mod linearizable;
 pub mod node;
 pub mod oplog;

@@ -15,7 +15,7 @@ use std::{
 };
 
 use crate::{
-    check, clients, conformance, docs, load,
+    check, clients, conformance, docs, faults,
     outcome::{Outcome, describe_skips},
     prerequisites,
     run::{
@@ -110,10 +110,10 @@ const STEPS: &[Step] = &[
         let arguments = ["--workload", "services", "--seeds", "0..30", "--jobs", "2"];
         succeeds(&mut simulator::start(TESTED, &arguments))
     }),
-    step("kills", 40, || has_no_failure(&mut load::start(TESTED, "crash", &["--kills", "20"]))),
-    step("cluster crashes", 70, || has_no_failure(&mut load::start(TESTED, "cluster", &["--kills", "3"]))),
+    step("kills", 40, || has_no_failure(&mut faults::start(TESTED, "crash", &["--kills", "20"]))),
+    step("cluster crashes", 70, || has_no_failure(&mut faults::start(TESTED, "cluster", &["--kills", "3"]))),
     after_install("cluster partitions", 60, || {
-        has_no_failure(&mut load::start(TESTED, "cluster", &["--cuts", "2"]))
+        has_no_failure(&mut faults::start(TESTED, "cluster", &["--cuts", "2"]))
     }),
     computing("crash states", 150, || {
         succeeds(&mut simulator::start(TESTED, &["--crash-states", "ci", "--jobs", "2"]))
@@ -127,9 +127,9 @@ const STEPS: &[Step] = &[
         ))
     }),
     step(S3_TESTS, 0, ceph_suite),
-    after_install("disk faults", 60, || has_no_failure(&mut load::start(TESTED, "fault-disk", &[]))),
-    step("raw devices", 20, || has_no_failure(&mut load::start(TESTED, "devices", &[]))),
-    step("overload", 60, || has_no_failure(&mut load::start(TESTED, "overload", &["--quick"]))),
+    after_install("disk faults", 60, || has_no_failure(&mut faults::start(TESTED, "fault-disk", &[]))),
+    step("raw devices", 20, || has_no_failure(&mut faults::start(TESTED, "devices", &[]))),
+    step("overload", 60, || has_no_failure(&mut faults::start(TESTED, "overload", &["--quick"]))),
     step("configuration page", 1, config_page),
     Step { after: &[INSTALL], ..computing("book", 10, docs::book) },
     after_install("tutorials", 50, || docs::tutorials(&["--binary".into(), TESTED.path("stria")])),

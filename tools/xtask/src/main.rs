@@ -13,7 +13,7 @@ mod conformance;
 mod copies;
 mod coverage;
 mod docs;
-mod load;
+mod faults;
 mod loom;
 mod mutant_schemata;
 mod mutate_sim;
@@ -135,7 +135,7 @@ fn dispatch() -> ExitCode {
         "conformance" => conformance::run(rest),
         "crash" | "restart" | "index" | "overload" | "limits" | "container" | "devices" | "churn"
         | "fault-disk" | "nvme" | "upgrade" | "drives" | "drive-faults" | "large-host" | "erasure"
-        | "fault-matrix" | "soak" | "services" => load::run(command, rest),
+        | "fault-matrix" | "soak" | "services" => faults::run(command, rest),
         "help" | "--help" | "-h" => {
             print!("{HELP}");
             ExitCode::SUCCESS

@@ -138,7 +138,7 @@ fn clean_up() {
     let spaces = output(&mut command("ip", &["netns", "list"])).unwrap_or_default();
     for name in spaces.lines().filter_map(|line| line.split(' ').next()) {
         // The name has the number of the process that made it.
-        let process = name.strip_prefix("stria-load-").and_then(|rest| rest.split('-').next());
+        let process = name.strip_prefix("stria-faults-").and_then(|rest| rest.split('-').next());
         if process.is_some_and(|process| !Path::new("/proc").join(process).exists()) {
             output(&mut command("ip", &["netns", "delete", name]));
         }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    ci, clients, conformance, copies, load, loom, mutate_sim, prerequisites,
+    ci, clients, conformance, copies, faults, loom, mutate_sim, prerequisites,
     run::{Profile, Programs, cargo, command, has_no_failure, output, succeeds, target, top},
     simulator, suites,
 };
@@ -24,7 +24,7 @@ const KILLS: u64 = 5_000;
 /// Number of units of work that kill nodes of a cluster, and of those that cut its network.
 const CLUSTERS: u64 = 40;
 const CRASH_PARTS: u64 = 20;
-/// The rows of `stria-load fault-matrix`.
+/// The rows of `stria-faults fault-matrix`.
 const MATRIX_FAULTS: [&str; 9] =
     ["dead", "power", "slow", "flips", "rollback", "one-full", "all-full", "footprint", "hung"];
 /// Number of mutations of each seed of the fuzz corpora; 2,000 in CI.
@@ -65,7 +65,7 @@ const SIMULATOR: Part = Part {
     work: Work::SimMutants,
     sums: &["writes acknowledged", "crashes"],
 };
-const SERVER: Part = Part { packages: &["stria", "stria-load"], units: once, sums: &[], ..SIMULATOR };
+const SERVER: Part = Part { packages: &["stria", "stria-faults"], units: once, sums: &[], ..SIMULATOR };
 
 /// All parts, which get their turns in this order.
 pub const PARTS: &[Part] = &[
@@ -173,7 +173,7 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "events, replication and sites",
-        folders: &["tools/load/servers.py"],
+        folders: &["tools/faults/servers.py"],
         units: || ci::words("kills minio sites amqp aws jetstream kafka mqtt nats postgres redis"),
         seconds: 400,
         work: Work::Alone(|part| load_test("services", &["--only", part, "--kills", "30"])),
@@ -211,10 +211,10 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "migration from MinIO through five interruptions",
-        folders: &["tools/load/migration.py"],
+        folders: &["tools/faults/migration.py"],
         seconds: 600,
         work: Work::Alone(|_| {
-            let mut script = command("python3", &["tools/load/migration.py", &RELEASED.path("stria")]);
+            let mut script = command("python3", &["tools/faults/migration.py", &RELEASED.path("stria")]);
             succeeds(script.arg(target().join("tools")))
         }),
         sums: &["versions compare equal"],
@@ -222,10 +222,11 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "access decisions after a migration from MinIO",
-        folders: &["tools/load/migration_access.py", "src/migrate"],
+        folders: &["tools/faults/migration_access.py", "src/migrate"],
         seconds: 300,
         work: Work::Alone(|_| {
-            let mut script = command("python3", &["tools/load/migration_access.py", &RELEASED.path("stria")]);
+            let mut script =
+                command("python3", &["tools/faults/migration_access.py", &RELEASED.path("stria")]);
             succeeds(script.arg(target().join("tools")))
         }),
         sums: &["decisions compare equal"],
@@ -541,7 +542,7 @@ fn simulate(workload: &str, seeds: &str) -> bool {
 }
 
 fn load_test(command: &str, arguments: &[&str]) -> bool {
-    has_no_failure(&mut load::start(RELEASED, command, arguments))
+    has_no_failure(&mut faults::start(RELEASED, command, arguments))
 }
 
 /// Benchmarks the release build side by side with the last one that passed, and makes it the new

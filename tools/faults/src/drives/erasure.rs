@@ -1,4 +1,4 @@
-//! `stria-load erasure`: a server with twelve drives and the profile 8+4.
+//! `stria-faults erasure`: a server with twelve drives and the profile 8+4.
 //!
 //! It measures the space of large objects, changes their profile under load, destroys two drives
 //! and then two more, recovers, and rebuilds on new drives. A run passes only if every object is

@@ -1,4 +1,4 @@
-//! `stria-load soak`: hours of verified mixed load on a server with six drives, through faults.
+//! `stria-faults soak`: hours of verified mixed load on a server with six drives, through faults.
 //!
 //! A run fills the store, keeps it in a steady state, and audits it (see [`Phase`]). The main
 //! thread injects the faults. Each worker, the large object, the lifecycle checks and the monitor

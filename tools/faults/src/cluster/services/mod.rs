@@ -1,7 +1,7 @@
 //! `services` checks that acknowledged writes reach their remotes, whatever fails on the way.
 //!
 //! Invariant: a part passes only if every acknowledged write has arrived. Remotes are real servers,
-//! which `tools/load/servers.py` starts.
+//! which `tools/faults/servers.py` starts.
 
 mod api;
 mod external;

@@ -1,4 +1,4 @@
-//! `stria-load fault-matrix`: each fault on each layout of drives, under load, on a new server.
+//! `stria-faults fault-matrix`: each fault on each layout of drives, under load, on a new server.
 //!
 //! Invariant: a cell passes only if the server has kept the promise of its status, and every
 //! acknowledged object is intact. The results are appended to a file, and a repeated run skips the

@@ -69,7 +69,7 @@ impl Drop for Container {
 pub fn run(options: &Options) -> io::Result<bool> {
     let home = options.data.join(format!("container-{}", options.seed));
     fs::create_dir_all(&home)?;
-    let container = Container::new(&format!("stria-load-{}", options.seed))?;
+    let container = Container::new(&format!("stria-faults-{}", options.seed))?;
     let mut setup = Setup::new(&options.binary, &home.join("data"))?;
     setup.through = container.through();
     let (mut server, _) = launch(&setup, 2, &home.join("server.log"))?;

@@ -1,7 +1,7 @@
 //! Fills a stopped store with small objects, many times as fast as clients could, to measure a
 //! store of a given size. Keys and bodies are those that `stria bench --reuse --prefix ""` expects.
 //!
-//! `cargo run --release -p stria-load --example fill -- BUCKET OBJECTS BYTES --data DIR --cores N
+//! `cargo run --release -p stria-faults --example fill -- BUCKET OBJECTS BYTES --data DIR --cores N
 //! [other options of serve]` OBJECTS is the number of objects, or `FROM..TO` to add only those from
 //! number FROM up to TO to a store that has the earlier ones.
 //!

@@ -1,4 +1,4 @@
-"""Runs a third-party server for `stria-load services`.
+"""Runs a third-party server for `stria-faults services`.
 
     python3 servers.py KIND DIRECTORY CACHE
 
@@ -28,7 +28,7 @@ from pathlib import Path
 
 FIXTURES = Path(__file__).resolve().parent.parent / "e2e/fixtures/tls"
 USER, PASSWORD = "stria", "secretsecret"
-# stria-load signs its requests to MinIO with the key of tools/harness.
+# stria-faults signs its requests to MinIO with the key of tools/harness.
 S3_KEY, S3_SECRET = "e2e-root", "e2e-secret-of-the-test-server"
 KAFKA, MOTO, MINIO = "4.1.1", "5.2.1", "2025.01.20.14.49.07"
 OUTAGE_SECONDS = 3

@@ -1,4 +1,4 @@
-//! `stria-load drives`: a server with four drives, under load. The metadata of one hangs, and
+//! `stria-faults drives`: a server with four drives, under load. The metadata of one hangs, and
 //! then each drive in turn is destroyed and replaced.
 //!
 //! Invariant: a run passes only if the port kept serving, redundancy returned after each

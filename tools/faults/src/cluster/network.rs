@@ -55,7 +55,7 @@ impl Network {
 
     fn new(nodes: u8) -> io::Result<Self> {
         // The process id in the name shows whether a leftover namespace is still in use.
-        let names = (0..=nodes).map(|nth| format!("stria-load-{}-{nth}", std::process::id())).collect();
+        let names = (0..=nodes).map(|nth| format!("stria-faults-{}-{nth}", std::process::id())).collect();
         // Made first, so that a failure in between leaves nothing behind.
         let network = Self { names };
         for name in &network.names {

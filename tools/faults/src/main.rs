@@ -36,7 +36,7 @@ use std::{
 };
 
 const HELP: &str = "\
-stria-load COMMAND [--binary PATH] [--data DIR] [--seed S]
+stria-faults COMMAND [--binary PATH] [--data DIR] [--seed S]
 
   crash [--kills N]   kill under load, restart, audit every acknowledged operation; with --nodes N as `cluster`
   cluster [--nodes N] [--kills N | --cuts N | --slow | --grow [--objects N] [--rebalance-rate SIZE]] [--small]

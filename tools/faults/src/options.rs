@@ -102,7 +102,7 @@ impl Options {
             seconds: 1800,
             rate: 100,
             seed,
-            data: std::env::temp_dir().join("stria-load"),
+            data: std::env::temp_dir().join("stria-faults"),
             attack: None,
             only: None,
             is_quick: words.iter().any(|word| word == "--quick"),

@@ -1,14 +1,14 @@
 //! `cargo xtask crash`, `restart`, `index`, `limits`, `churn`, `devices` and `fault-disk`: tests of
-//! the whole server from outside, by `tools/load`.
+//! the whole server from outside, by `tools/faults`.
 //!
-//! Invariant: a command passes only when `stria-load` passes, with the server that was given or
+//! Invariant: a command passes only when `stria-faults` passes, with the server that was given or
 //! with the one built beside it.
 
 use std::process::{Command, ExitCode};
 
 use crate::run::{Profile, Programs, exit, has_no_failure, target};
 
-/// Builds all programs without optimisation, and runs `stria-load COMMAND`.
+/// Builds all programs without optimisation, and runs `stria-faults COMMAND`.
 pub fn run(command: &str, arguments: &[String]) -> ExitCode {
     exit(Programs::build(Profile::Dev).is_some_and(|programs| {
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
@@ -16,16 +16,16 @@ pub fn run(command: &str, arguments: &[String]) -> ExitCode {
     }))
 }
 
-/// The command that starts `stria-load COMMAND` of a build, with the server of that build unless
+/// The command that starts `stria-faults COMMAND` of a build, with the server of that build unless
 /// the arguments name another.
 pub fn start(programs: Programs, command: &str, arguments: &[&str]) -> Command {
-    let mut load = Command::new(programs.path("stria-load"));
-    load.arg(command).args(arguments);
+    let mut faults = Command::new(programs.path("stria-faults"));
+    faults.arg(command).args(arguments);
     if !arguments.contains(&"--binary") {
-        load.arg("--binary").arg(programs.path("stria"));
+        faults.arg("--binary").arg(programs.path("stria"));
     }
     if !arguments.contains(&"--data") {
-        load.arg("--data").arg(target().join("load"));
+        faults.arg("--data").arg(target().join("faults"));
     }
-    load
+    faults
 }

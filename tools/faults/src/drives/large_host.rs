@@ -1,4 +1,4 @@
-//! `stria-load large-host`: a server with 64 cores and 24 drives starts, serves and stops under a
+//! `stria-faults large-host`: a server with 64 cores and 24 drives starts, serves and stops under a
 //! limit of 8,192 descriptors. The cores are not pinned, so any machine can run it.
 
 use std::{fs, io};
