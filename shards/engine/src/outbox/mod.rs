@@ -3,7 +3,7 @@
 //! A change that owes a notification or a replica adds one *job* row per destination to the record
 //! that makes the change. A job therefore exists if and only if its change is committed, and it is
 //! replicated, failed over and recovered like any other row. The PG's primary runs committed jobs
-//! (see `stria-outbox`) and then deletes them, so delivery is at least once.
+//! (see `stria_services::outbox`) and then deletes them, so delivery is at least once.
 //!
 //! The jobs of one bucket and destination form a *queue*, ordered by the sequence numbers of their
 //! records. The rows lie outside the bucket's key range and outlive the bucket.

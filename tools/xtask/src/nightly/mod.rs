@@ -121,7 +121,7 @@ pub fn run_here(arguments: &[String]) -> ExitCode {
 /// Removes the stores, mounts, loop devices and network namespaces that killed runs have left
 /// behind.
 fn clean_up() {
-    let left = target().join("load").display().to_string();
+    let left = target().join("faults").display().to_string();
     let mounts = fs::read_to_string("/proc/mounts").unwrap_or_default();
     let mounted =
         mounts.lines().filter_map(|line| line.split(' ').nth(1)).filter(|path| path.starts_with(&left));
