@@ -406,11 +406,9 @@ impl<E: Env> Backup<'_, E> {
     }
 
     pub(crate) async fn restore_rows(self, call: RestoreRows) -> Result<(), EngineError> {
-        let unused: Vec<_> = call.rows.iter().flat_map(|row| row.body.extents()).cloned().collect();
+        let extents: Vec<_> = call.rows.iter().flat_map(|row| row.body.extents()).cloned().collect();
         let restored = Box::pin(self.commit_restored_rows(call)).await;
-        if restored.is_err() && !self.engine.0.store.is_failed() {
-            self.engine.0.store.release(unused);
-        }
+        self.engine.0.store.release_if_rejected(&restored, extents);
         restored
     }
 

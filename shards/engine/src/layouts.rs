@@ -212,11 +212,9 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn replace_body(&self, call: ReplaceBody) -> Result<(), EngineError> {
-        let unused = call.body.extents().to_vec();
+        let extents = call.body.extents().to_vec();
         let replaced = self.replace_body_of_row(call).await;
-        if replaced.is_err() && !self.0.store.is_failed() {
-            self.0.store.release(unused);
-        }
+        self.0.store.release_if_rejected(&replaced, extents);
         replaced
     }
 

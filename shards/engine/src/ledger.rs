@@ -231,13 +231,11 @@ impl<E: Env> Ledgers<'_, E> {
     }
 
     pub(crate) async fn append_entry(self, mut call: AppendEntry) -> Result<Written, EngineError> {
-        let (ledger, unused) = (call.ledger, call.put.body.extents().to_vec());
+        let (ledger, extents) = (call.ledger, call.put.body.extents().to_vec());
         let reservation = self.engine.begin_reserved_write(call.put.reservation.take());
         // Boxed, so that the future of every other call does not grow.
         let written = Box::pin(self.append_reserved(call, &reservation)).await;
-        if written.is_err() && !self.engine.0.store.is_failed() {
-            self.engine.0.store.release(unused);
-        }
+        self.engine.0.store.release_if_rejected(&written, extents);
         let written = written?;
         self.flush_ledger(ledger).await?;
         Ok(written)

@@ -62,11 +62,9 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn put_part(&self, call: PutPart) -> Result<Written, EngineError> {
-        let unused = call.body.extents().to_vec();
+        let extents = call.body.extents().to_vec();
         let written = self.put_part_reserved(call).await;
-        if written.is_err() && !self.0.store.is_failed() {
-            self.0.store.release(unused);
-        }
+        self.0.store.release_if_rejected(&written, extents);
         written
     }
 

@@ -166,7 +166,7 @@ impl<E: Env> Engine<E> {
 
     pub(crate) async fn import_row(&self, call: ImportRow) -> Result<(), EngineError> {
         let ImportRow { locator, attempt, row: key, meta, body } = call;
-        let unused = body.extents().to_vec();
+        let extents = body.extents().to_vec();
         let imported = async {
             self.admit_row(locator.bucket)?;
             let _layout_held = self.hold_layout_of(locator.pg, &body).await?;
@@ -178,9 +178,7 @@ impl<E: Env> Engine<E> {
             Ok(())
         };
         let imported = imported.await;
-        if imported.is_err() && !self.0.store.is_failed() {
-            self.0.store.release(unused);
-        }
+        self.0.store.release_if_rejected(&imported, extents);
         imported
     }
 }

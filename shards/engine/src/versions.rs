@@ -340,11 +340,9 @@ impl<E: Env> Engine<E> {
         let PutVersion { locator, meta, body, condition, mode, reservation } = call;
         let mode = self.versioning(locator.bucket, mode);
         let reservation = self.begin_reserved_write(reservation);
-        let unused = body.extents().to_vec();
+        let extents = body.extents().to_vec();
         let written = self.put_version_reserved(&locator, meta, body, (condition, mode), &reservation).await;
-        if written.is_err() && !self.0.store.is_failed() {
-            self.0.store.release(unused);
-        }
+        self.0.store.release_if_rejected(&written, extents);
         written
     }
 

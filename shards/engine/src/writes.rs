@@ -111,11 +111,9 @@ impl<E: Env> Engine<E> {
             .await;
         }
         let reservation = self.begin_reserved_write(reservation);
-        let unused = body.extents().to_vec();
+        let extents = body.extents().to_vec();
         let written = self.put_reserved(&locator, meta, body, condition, &reservation, on_durable).await;
-        if written.is_err() && !self.0.store.is_failed() {
-            self.0.store.release(unused);
-        }
+        self.0.store.release_if_rejected(&written, extents);
         written
     }
 

@@ -97,12 +97,6 @@ impl ReplicationError {
     pub(crate) fn is_corrupt(&self) -> bool {
         matches!(self, Self::Store(StoreError::Corrupt { .. }) | Self::UnreadableSource(_))
     }
-
-    /// Whether writing to the WAL failed. The outcome of the write is then unknown: its record may
-    /// be on disk and reappear after a restart.
-    pub(crate) fn is_wal_failure(&self) -> bool {
-        matches!(self, Self::Store(StoreError::Failed))
-    }
 }
 
 impl From<RpcError> for ReplicationError {

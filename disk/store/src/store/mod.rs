@@ -452,6 +452,24 @@ impl<E: Env> Store<E> {
         }
     }
 
+    /// Frees the `extents` of a write's new bodies if `outcome` proves that no row will ever
+    /// reference them. Call this once the write has ended.
+    ///
+    /// | Outcome | The write's record | The extents |
+    /// |---|---|---|
+    /// | Success | Is in the log | Belong to its rows |
+    /// | An error, and the log works | Was never sequenced, or is durably rolled back | Are freed |
+    /// | An error, and the log has failed | May be on the drive | Stay allocated |
+    ///
+    /// In the last case the next startup decides, because it computes the free space from the rows
+    /// that it finds. `outcome` must not include any step after the commit: an error of that step
+    /// would free the body of a committed row.
+    pub fn release_if_rejected<T, Error>(&self, outcome: &Result<T, Error>, extents: Vec<Extent>) {
+        if outcome.is_err() && !self.is_failed() {
+            self.release(extents);
+        }
+    }
+
     /// Takes the extents that no row references any more on volumes of other cores. They are to be
     /// released there.
     #[must_use]

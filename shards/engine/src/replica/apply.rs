@@ -134,11 +134,9 @@ impl<E: Env> Replication<'_, E> {
 
     pub(crate) async fn put_replica(self, mut call: PutReplica) -> Result<(), EngineError> {
         let reservation = self.engine.begin_reserved_write(call.reservation.take());
-        let unused = call.body.extents().to_vec();
+        let extents = call.body.extents().to_vec();
         let written = self.put_replica_reserved(call, &reservation).await;
-        if written.is_err() && !self.engine.0.store.is_failed() {
-            self.engine.0.store.release(unused);
-        }
+        self.engine.0.store.release_if_rejected(&written, extents);
         written
     }
 

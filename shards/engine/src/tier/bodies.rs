@@ -156,7 +156,7 @@ impl<E: Env> Tiering<'_, E> {
         expected: BodyIdentity,
         body: NewBody,
     ) -> Result<(), EngineError> {
-        let unused = body.extents().to_vec();
+        let extents = body.extents().to_vec();
         let fetching = async {
             let _layout_held = self.engine.hold_layout_of(row.pg, &body).await?;
             let edit = |meta: &mut ObjectMeta, local: Option<DataId>| match (meta.pointer(), local) {
@@ -168,9 +168,7 @@ impl<E: Env> Tiering<'_, E> {
             self.engine.rewrite_row(row, edit).await
         };
         let fetched = fetching.await;
-        if fetched.is_err() && !self.engine.0.store.is_failed() {
-            self.engine.0.store.release(unused);
-        }
+        self.engine.0.store.release_if_rejected(&fetched, extents);
         fetched
     }
 

@@ -159,9 +159,7 @@ impl<E: Env> FragmentHolder<E> {
             store.commit(pg, vec![put])?.wait().await.map(drop)
         };
         let committed = committed.await;
-        if committed.is_err() && !store.is_failed() {
-            store.release(extents);
-        }
+        store.release_if_rejected(&committed, extents);
         Ok(committed?)
     }
 

@@ -419,9 +419,7 @@ impl<E: Env> Backfiller<E> {
             Ok(self.shard.store().backfill_rows(run.pg, run.base, changes).await?)
         }
         .await;
-        if written.as_ref().is_err_and(|error| !error.is_wal_failure()) {
-            self.shard.store().release(allocated);
-        }
+        self.shard.store().release_if_rejected(&written, allocated);
         written
     }
 

@@ -294,9 +294,7 @@ impl<E: Env> Applier<E> {
             Ok(store.append_replicated(pg, record).await?)
         }
         .await;
-        if written.as_ref().is_err_and(|error| !error.is_wal_failure()) {
-            store.release(allocated);
-        }
+        store.release_if_rejected(&written, allocated);
         written
     }
 

@@ -224,11 +224,7 @@ impl Boot {
             Ok(_held) => self.commit(core, key.0, vec![put], vec![(key, Some(value))]).await,
             Err(error) => Err(error),
         };
-        // If the log itself has failed, the row may be there after a restart, so its space stays in
-        // use until then.
-        if done.is_err() && !self.store(core).is_failed() {
-            self.store(core).release(space);
-        }
+        self.store(core).release_if_rejected(&done, space);
         done
     }
 
