@@ -51,8 +51,9 @@ pub(crate) struct PendingRow {
 }
 
 impl PendingRow {
-    /// Whether `change` is this pending change. The sequence number does not settle that: a repair
-    /// keeps it, and may follow a record in which compaction has rewritten the same row.
+    /// Whether `change` is this pending change. Compaction and repair both rewrite a row under its
+    /// old sequence number, so two changes in flight may have the same number. Their extents tell
+    /// them apart.
     pub(crate) fn is(&self, change: &PendingChange) -> bool {
         self.seq == change.seq
             && match (self.row.as_ref().map(|row| &row.body), change.row.as_ref().map(|row| &row.body)) {

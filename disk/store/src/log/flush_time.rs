@@ -74,7 +74,9 @@ impl FlushTime {
         self.peak_ns = average(self.peak_ns, took_ns).max(took_ns);
     }
 
-    /// Ends a frame whose time says nothing about the latency of writes, unless it hangs.
+    /// Records the end of a frame, but leaves its duration out of the average. This is for markers
+    /// and for the first frame after a start, which are not typical of client writes. While such a
+    /// frame is in flight, its age still counts, so that a hung drive is noticed.
     pub(crate) fn end_unmeasured(&mut self) {
         self.begun_ns = None;
     }

@@ -22,7 +22,8 @@ struct Pinned {
     /// Extents of the body that are no longer referenced. They are freed when the last reader
     /// finishes.
     dropped: Vec<Extent>,
-    /// The body as the last row that has given up some of these extents described it.
+    /// The location and checksums of the body, saved when its row was replaced or deleted. Readers
+    /// can no longer find them in the index.
     retained: Option<Arc<ExtentBody>>,
 }
 

@@ -208,8 +208,9 @@ impl<E: Env> Store<E> {
 
     /// Refuses a primary's record that adds rows once half of the reserve is in use.
     ///
-    /// A primary learns late that a replica is full, and ignores that of a bypassed one. If its
-    /// records took the whole reserve, a log without garbage could never store another deletion.
+    /// A primary keeps sending records until it learns that this replica is out of space, and even
+    /// afterwards if the replica is bypassed. If those records took the whole reserve, and
+    /// compaction found nothing to free, the log could never store another deletion.
     pub(crate) fn check_replicated_space(&self, changes: &[Change]) -> Result<(), StoreError> {
         let volume = &self.0.own_volumes[0];
         let kept = volume.reserved_segments() / 2;

@@ -308,10 +308,14 @@ fn plan_with_targets(
     changes
 }
 
-/// Returns the next epoch of a PG whose write quorum needs a full replica that is behind, because
-/// others are down. That replica cannot catch up, so the PG could not even commit the deletions
-/// that would give it the space. The PG continues with the other replicas, and backfills the rest.
-/// If only one remains, it [refuses new data](crate::refuses_single_copy) meanwhile.
+/// Returns a mapping with a smaller acting set, if the PG cannot commit because a replica is out of
+/// space.
+///
+/// Suppose that the acting set is A, B and C. B is down, and C is both behind and out of space.
+/// Every write now needs C, but C has no room to catch up. The PG cannot even commit the deletions
+/// that would make room. The next epoch therefore has only the usable replicas, here A, and the
+/// others are backfilled later. With one replica, the PG
+/// [refuses new data](crate::refuses_single_copy) meanwhile.
 fn without_full_replicas(map: &ClusterMap, mapping: &PgMapping) -> Option<PgMapping> {
     // A node that fills up while another is down is not bypassed.
     let is_behind = |id: &NodeId| !map.sync.is_in_sync(*id) || mapping.is_stalled && *id != mapping.primary;

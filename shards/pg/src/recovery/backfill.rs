@@ -299,9 +299,12 @@ impl<E: Env> Backfiller<E> {
         Ok(())
     }
 
-    /// Removes the rows from `obsolete` that a third replica has too, although it has applied all
-    /// records that the source's `page` reflects. The source's index has then lost them, and
-    /// anti-entropy can repair it only while a majority has them.
+    /// Asks a third replica about the `obsolete` rows, which the source's `page` lacks, and takes
+    /// those that must not be deleted out of `obsolete`.
+    ///
+    /// If the third replica is at least as far in the log as the source and still has a row, then
+    /// no client has deleted that row: the source has lost it. The local copy stays, because
+    /// anti-entropy can restore a row only while a majority has it.
     async fn spare_confirmed_rows(
         &self,
         run: BackfillRun,

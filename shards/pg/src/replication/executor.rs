@@ -183,7 +183,8 @@ impl<E: Env> CallExecutor<E> {
     /// Executes a write whose large body, if it has one, is on the local drives. Then waits until
     /// every node that is in sync has it.
     async fn execute_write(&self, pgs: &[PgId], mut call: Call) -> Result<Reply, DeliveryFailure> {
-        // The first has a weaker level. The second is covered by the wait of the layout's commit.
+        // Two calls need not wait. `PutObjectEarly` has asked for a weaker consistency level.
+        // `OpenLayout` is followed by the commit of its layout, which waits for both records.
         let is_exempt = matches!(call, Call::PutObjectEarly(_) | Call::OpenLayout(_));
         let mut absent = Vec::new();
         if let Some((body, sealed)) = call.sealed_fragments() {
