@@ -62,6 +62,7 @@ impl<E: Env> Engine<E> {
         if self.versioning(first.bucket, Versioning::Off) != Versioning::Off {
             return Err(EngineError::ConcurrentUpdate);
         }
+        self.assert_unversioned(first.bucket);
         let mut replaced = Vec::new();
         for (index, (entry, row)) in entries.iter().zip(&rows).enumerate() {
             let mut newest = self.newest(first.pg, row)?;

@@ -289,6 +289,14 @@ impl<E: Env> Engine<E> {
         requested.safer(self.0.bucket_states.borrow().versioning(bucket))
     }
 
+    /// Asserts that `bucket` has no versioning, for a write that will replace or delete an object
+    /// without keeping it. No await may separate this from [`Engine::versioning`], because a client
+    /// may enable versioning at any time.
+    pub(crate) fn assert_unversioned(&self, bucket: BucketId) {
+        let mode = self.0.bucket_states.borrow().versioning(bucket);
+        assert_eq!(mode, Versioning::Off, "a write to bucket {} keeps no version", bucket.0);
+    }
+
     /// Waits for the writes in flight to a bucket that accepts no new ones.
     ///
     /// # Panics

@@ -64,6 +64,11 @@ impl<E: Env> Expiration<'_, E> {
             if !self.has_state(&locator, current.as_ref(), version, state).await? {
                 return Ok(false);
             }
+            assert!(
+                state == VersionState::Noncurrent
+                    || current.as_ref().is_none_or(|row| row.id() <= version.id),
+                "an object that is newer than the listed {version:?} expires"
+            );
             let is_gone = match state {
                 VersionState::Current if mode == Versioning::Off => {
                     self.remove_plain(&locator, current.as_ref()).await?

@@ -22,8 +22,8 @@ use crate::{
 pub trait LayoutObserver {
     /// Whether new fragments may be placed on `node`.
     fn accepts_fragments(&self, node: u16) -> bool;
-    /// Whether the process that writes `pending` is still running. The open of one that is not may
-    /// arrive after the primary has cancelled its other writes.
+    /// Whether the process that writes `pending` is still running. The primary cancels the writes
+    /// of a dead process, and must refuse a delayed `OpenLayout` that arrives after that.
     fn is_writer_alive(&self, pending: &PendingSet) -> bool;
     /// Whether a fragment that has just become durable on `node` counts.
     fn keeps_fragments(&self, node: u16) -> bool;
@@ -178,6 +178,8 @@ impl<E: Env> Engine<E> {
         new: Option<Layout>,
     ) -> Result<(), EngineError> {
         let observer = self.layout_observer()?;
+        let has_current = |layout: &Option<Layout>| layout.as_ref().is_some_and(|it| it.current.is_some());
+        assert!(has_current(&new) || !has_current(&old), "only a retired body loses its current fragments");
         self.0.store.commit(pg, vec![layout_change(body, new.as_ref())])?.wait().await?;
         let is_released =
             |fragment: &Fragment| !new.iter().flat_map(Layout::fragments).any(|kept| kept == *fragment);

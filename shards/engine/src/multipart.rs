@@ -144,6 +144,7 @@ impl<E: Env> Engine<E> {
         if mode != Versioning::Off {
             return self.complete_version(&locator, id, parts, meta, (condition, mode), &reservation).await;
         }
+        self.assert_unversioned(locator.bucket);
         let checked = self.check_picked(&locator, id, &parts).await;
         let gone = unpicked_keys(&locator, id, &checked);
         let _parts_held = self.0.store.resolve(locator.pg, &gone).await?;

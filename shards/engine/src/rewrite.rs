@@ -105,6 +105,8 @@ impl<E: Env> Engine<E> {
         }
         let mut meta = row.meta.clone();
         let edit = edit(&mut meta, local_body_id(&row.body))?;
+        let drops_body = matches!(edit.body, Some(NewBody::None));
+        assert!(!drops_body || meta.pointer().is_some(), "a body that is in no tier is dropped");
         let encoded = codec::encode(&meta);
         let mut changes =
             vec![Change::Put { key: at.row.clone(), meta: encoded.clone(), body: edit.body.unwrap_or(body) }];

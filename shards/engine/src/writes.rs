@@ -110,6 +110,7 @@ impl<E: Env> Engine<E> {
             }))
             .await;
         }
+        self.assert_unversioned(locator.bucket);
         let reservation = self.begin_reserved_write(reservation);
         let extents = body.extents().to_vec();
         let written = self.put_reserved(&locator, meta, body, condition, &reservation, on_durable).await;
@@ -195,6 +196,7 @@ impl<E: Env> Engine<E> {
             let call = DeleteVersion { locator, condition, version, mode, bypass: false, owner };
             return Box::pin(self.delete_version(call)).await;
         }
+        self.assert_unversioned(locator.bucket);
         let _in_flight = self.begin_write(&locator)?;
         let row_key = keys::object(locator.bucket, &locator.key);
         let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;
@@ -367,7 +369,10 @@ impl<E: Env> Engine<E> {
             }
             let part = self.row_from(pg, &keys::part(bucket, keys::UploadId(0), 0)).await?;
             if !exists(bucket) || part.is_some_and(|row| keys::part_of(bucket, &row).is_some()) {
+                let state = self.bucket_state(bucket);
+                let earlier = dead.len();
                 self.garbage_of(pg, next_epoch, bucket, exists(bucket), &mut dead).await?;
+                assert_may_sweep(bucket, state, &dead[earlier..]);
             }
             (last_bucket, from) = (Some(bucket), bucket.0.checked_add(1));
         }
@@ -428,6 +433,15 @@ impl<E: Env> Engine<E> {
         }
         Ok(())
     }
+}
+
+/// Asserts that a sweep takes only part rows from a bucket that has no tombstone.
+fn assert_may_sweep(bucket: BucketId, state: BucketState, rows: &[Box<[u8]>]) {
+    assert!(
+        state == BucketState::Gone || rows.iter().all(|row| keys::part_of(bucket, row).is_some()),
+        "a sweep takes more than parts from bucket {}, which is {state:?}",
+        bucket.0
+    );
 }
 
 /// The part table of an object row, without decoding rows that cannot have one.

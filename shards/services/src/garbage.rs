@@ -237,6 +237,10 @@ impl<E: Env, T: Tiers> GarbageCollector<'_, E, T> {
             return Ok(false);
         }
         assert_eq!(live.stored_bytes, 0, "no row points to a condemned segment");
+        assert!(
+            matches!(row.state, SegmentState::Unreferenced { .. } | SegmentState::Condemned),
+            "a segment is deleted although it could get pointers during the scan"
+        );
         self.tiers.delete_segment(&marked).await?;
         update(next, None).await?;
         Ok(true)

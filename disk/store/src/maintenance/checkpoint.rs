@@ -194,6 +194,9 @@ impl<E: Env> Store<E> {
             replay_memory: state.replay_memory.get(),
             at_ns: self.0.env.mono_ns(),
         };
+        if moves {
+            self.assert_replays_uncommitted(begin.position);
+        }
         state.wanted.set(false);
         state.wanted_for_memory.set(false);
         if !self.has_changes(&begin) {
@@ -242,6 +245,18 @@ impl<E: Env> Store<E> {
         let Some(open_segment) = log.open_segment else { return self.0.checkpoints.ends[0] };
         let (next_seq, prev_hash) = (log.next_seq, log.prev_hash);
         Some(Position { generation: open_segment.generation, offset: open_segment.end, next_seq, prev_hash })
+    }
+
+    /// Asserts that a replay from `position` finds every uncommitted record. Runs hold only
+    /// committed rows, so the log has the only copy of such a record on this drive.
+    fn assert_replays_uncommitted(&self, position: Option<Position>) {
+        let first_replayed = position.map_or(0, |position| position.next_seq);
+        for pg in self.0.pgs.iter().flatten() {
+            assert!(
+                pg.borrow().written.front().is_none_or(|record| record.frame >= first_replayed),
+                "a replay from frame {first_replayed} would skip an uncommitted record"
+            );
+        }
     }
 
     fn has_changes(&self, begin: &CheckpointPlan) -> bool {

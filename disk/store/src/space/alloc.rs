@@ -123,6 +123,12 @@ impl Allocator {
         self.insert(start, bytes);
     }
 
+    /// Whether no part of a range is free.
+    pub fn is_allocated(&self, start: u64, bytes: u64) -> bool {
+        let last_free = self.by_start.range(..start + bytes).next_back();
+        last_free.is_none_or(|(from, free_bytes)| from + free_bytes <= start)
+    }
+
     /// Allocates exactly this range. Returns false, and allocates nothing, if any part of it is in
     /// use.
     pub fn take_exact(&mut self, start: u64, bytes: u64) -> bool {

@@ -532,7 +532,12 @@ impl<E: Env> Volume<E> {
     /// # Panics
     /// When replay would begin in the segment or before it.
     pub(crate) async fn free_log(&self, segment: u32, generation: u64, end: u32) -> Result<bool, StoreError> {
-        assert!(self.is_below_position(generation, end), "segment {segment} is replayed at the next start");
+        // This avoids `is_below_position`, by which compaction has chosen the segment.
+        let replay_start = self.info().position.map(|position| (position.generation, position.offset));
+        assert!(
+            Some((generation, u64::from(end))) <= replay_start && !self.needs_full_replay.get(),
+            "segment {segment} is replayed at the next start"
+        );
         let _writer = self.map_writer.take(1).await;
         if self.has_backup_hold() {
             return Ok(false);

@@ -115,6 +115,15 @@ fn accept(chain: &mut Option<Chain>, header: &FrameHeader, volume: &mut VolumeRe
     is_next
 }
 
+/// Asserts that nothing proves the frame `seq` to have been durable, before the log is cut there.
+/// `behind` has the valid frames that follow it in its segment.
+fn assert_may_be_torn(seq: u64, is_sealed: bool, behind: &[(u64, FrameHeader)]) {
+    assert!(!is_sealed, "frame {seq} is discarded from a sealed segment");
+    for (_, later) in behind.iter().filter(|(_, header)| header.seq > seq) {
+        assert!(later.durable_upto < seq, "frame {seq} is discarded, but {} proves it durable", later.seq);
+    }
+}
+
 impl<'a, E: Env> LogReader<'a, E> {
     async fn read_all(
         mut self,
@@ -238,6 +247,7 @@ impl<'a, E: Env> LogReader<'a, E> {
             if !is_proven && !window.unreadable {
                 self.report.torn += u64::from(window.tail_was_written);
                 volume.is_torn |= window.tail_was_written;
+                assert_may_be_torn(volume.next_seq, is_sealed, &behind);
                 return Ok(SegmentEnd { bytes: bad.at, is_corrupt: false });
             }
             let kept_end = self.apply_frames_after_gap(first, behind, volume).await?;

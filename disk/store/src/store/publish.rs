@@ -243,6 +243,7 @@ impl<E: Env> Store<E> {
             Some((.., Some(BodyRef::Extents(body)))) => released_extents(body, change.row.as_ref(), moved),
             _ => Vec::new(),
         };
+        self.assert_allocated(&released_extents);
         pg.rows = pg.rows + u64::from(change.row.is_some()) - u64::from(old.is_some());
         for key_usage in [&mut *self.0.key_usage.borrow_mut(), &mut pg.usage] {
             // Adding first keeps a group whose only row is overwritten.
@@ -265,6 +266,20 @@ impl<E: Env> Store<E> {
             self.0.dropped.borrow_mut().push_back((frame, body.id, released_extents));
         }
         pg.release_if_unused(&change.key);
+    }
+
+    /// Asserts that nothing has freed the `extents` of a row that was visible until now. Contested
+    /// extents are exempt, because after corruption a stale row may reference any space.
+    fn assert_allocated(&self, extents: &[Extent]) {
+        for extent in extents {
+            if let Some(volume) = self.0.own_volumes.iter().find(|volume| volume.id == extent.volume) {
+                assert!(
+                    volume.alloc.borrow().is_allocated(extent.offset, u64::from(extent.bytes))
+                        || volume.contested.borrow().overlaps(extent),
+                    "{extent:?} was freed while a visible row referenced it"
+                );
+            }
+        }
     }
 
     /// Tells a running space check that a row references these extents now, so that the check

@@ -462,9 +462,12 @@ impl Account {
             self.entity(Kind::User, user).ok_or_else(|| missing("user", user))?;
         }
         // Drop expired keys, or they would count towards the limit forever.
-        self.keys.retain(|_, known| {
-            known.user != key.user || known.expires_ms.is_none_or(|end_ms| end_ms > key.created_ms)
+        let expired = self.keys.extract_if(.., |_, known| {
+            known.user == key.user && known.expires_ms.is_some_and(|end_ms| end_ms <= key.created_ms)
         });
+        for (id, dropped) in expired {
+            assert!(dropped.expires_ms.unwrap_or(u64::MAX) <= key.created_ms, "valid key {id} is dropped");
+        }
         if self.keys.values().filter(|known| known.user == key.user).count() >= KEYS_MAX {
             return Err(limit("AccessKeysPerUser", KEYS_MAX));
         }

@@ -59,11 +59,17 @@ pub fn compare_digests(
             }
         }
     }
-    DigestComparison {
+    let comparison = DigestComparison {
         is_outvoted: by_digest.values().any(|nodes| 2 * nodes.intersection(voters).count() > voters.len()),
         differing: by_digest.into_values().flatten().collect(),
         agreeing,
-    }
+    };
+    let undisputed = voters.difference(&comparison.differing).count();
+    assert!(
+        !comparison.is_outvoted || 2 * undisputed < voters.len(),
+        "a drive discards its metadata although no majority of the voters differs"
+    );
+    comparison
 }
 
 #[cfg(test)]

@@ -147,6 +147,13 @@ impl<'a> ObjectChange<'a> {
         Some(ObjectEvent { name, key, version, content, time_ms, hlc, details, cause })
     }
 
+    /// Asserts that no client or lifecycle rule removes a version under a legal hold. Retention
+    /// cannot be asserted here, because the clock may have gone back since it was checked.
+    fn assert_respects_hold(&self) {
+        let is_removal = matches!(self.kind, ChangeKind::Removed(_));
+        assert!(!is_removal || self.meta.lock.hold != Some(true), "a version under a legal hold is removed");
+    }
+
     /// Whether the change may be refused because a queue is full.
     fn may_block(&self) -> bool {
         let is_deletion = matches!(self.kind, ChangeKind::Removed(_) | ChangeKind::ReplicaRemoved(_));
@@ -256,6 +263,7 @@ impl<E: Env> Engine<E> {
     ) -> Result<ChangeCommit<'_>, EngineError> {
         let outbox = &self.0.outbox;
         for change in described {
+            change.assert_respects_hold();
             if matches!(change.kind, ChangeKind::Created | ChangeKind::ReplicaCreated) {
                 self.rewrapping().check_key_fence(&change.meta.seal)?;
             }

@@ -93,6 +93,16 @@ fn id_of(meta: &ObjectMeta) -> Result<VersionId, EngineError> {
     meta.version.map(|version| version.id).ok_or(EngineError::NotVersioned)
 }
 
+/// Asserts that another site's deletion overrides neither a compliance period nor a legal hold that
+/// its author had not seen. `now_ms` must be the time at which the deletion was accepted.
+fn assert_unprotected(meta: &ObjectMeta, tombstone: &Tombstone, now_ms: u64) {
+    let mut lock = meta.lock;
+    if stamps_of(meta).hold <= tombstone.seen.hold {
+        lock.hold = None;
+    }
+    assert!(!lock.prevents_removal(now_ms, true), "another site deletes a version with {lock:?}");
+}
+
 impl<E: Env> Replication<'_, E> {
     /// Checks a change whose highest stamp is `newest`, and orders later events after it.
     fn admit_replica(self, locator: &ObjectLocator, newest: Stamp) -> Result<(), EngineError> {
@@ -279,6 +289,7 @@ impl<E: Env> Replication<'_, E> {
                 meta.replication.get_or_insert_default().stamps.existence = stamp;
             }
             let (kind, changes) = if verdict == DeletionVerdict::Remove {
+                assert_unprotected(&row.meta, tombstone, now_ms);
                 let mut changes = vec![Change::Delete { key: version_key.clone() }, put_tombstone.clone()];
                 if self.engine.newest_version(locator, None).await?.is_some_and(|(newest, _)| newest == *id) {
                     self.engine.promote(locator, *id, current.is_some(), &mut changes).await?;

@@ -43,6 +43,7 @@ pub fn merge_registers(local: &mut ObjectMeta, incoming: &ObjectMeta) -> Merged 
     if retention_rank(incoming.lock.retention, theirs.retention)
         > retention_rank(local.lock.retention, before.retention)
     {
+        assert_keeps_compliance(local, incoming);
         (local.lock.retention, stamps.retention) = (incoming.lock.retention, theirs.retention);
     }
     let is_changed = stamps != before;
@@ -53,6 +54,16 @@ pub fn merge_registers(local: &mut ObjectMeta, incoming: &ObjectMeta) -> Merged 
         is_changed,
         is_for_peers: is_changed && theirs.existence != before.existence && stamps != theirs,
     }
+}
+
+/// Asserts that the retention of `incoming` does not cut a compliance period of `local` short.
+fn assert_keeps_compliance(local: &ObjectMeta, incoming: &ObjectMeta) {
+    let changed_ms = stamps_of(incoming).retention.hlc().wall_ms();
+    assert!(
+        local.lock.allows_retention(incoming.lock.retention, changed_ms, true),
+        "a merge shortens the compliance period of {:?}",
+        local.lock
+    );
 }
 
 /// Whether `tombstone` deletes a version that arrives with these stamps.

@@ -42,6 +42,7 @@ pub(crate) async fn check_fragments<E: Env>(
     }
     let seq = shard.store().published_seq(pg);
     let others = confirming_replicas(shard, in_sync, pg).ok_or(PgError::Busy)?;
+    assert_asks_enough(shard, in_sync, pg, &others);
     let requests = others
         .iter()
         .map(|node| shard.call(*node, pg, CheckLayouts { pg, epoch, seq, fragments: unused.clone() }));
@@ -70,6 +71,17 @@ fn confirming_replicas<E: Env>(
     });
     others.truncate(awaited.max(quorum::write(acting.len()) - 1));
     others.iter().all(|node| shard.is_reachable(*node)).then_some(others)
+}
+
+/// Asserts that the primary and `others` are a majority of the acting set, and include every
+/// replica for which writes wait.
+fn assert_asks_enough<E: Env>(shard: &Shard<E>, in_sync: &InSyncTracker<E>, pg: PgId, others: &[NodeId]) {
+    let replica = shard.replica(pg);
+    let acting = &replica.mapping().acting;
+    assert!(2 * (others.len() + 1) > acting.len(), "a minority of {acting:?} confirms a deletion");
+    for node in acting.iter().filter(|node| **node != shard.node() && !others.contains(node)) {
+        assert!(!in_sync.is_awaited(pg, *node), "drive {node} is in sync, but is not asked about a deletion");
+    }
 }
 
 /// On a replica: handles [`CheckLayouts`].

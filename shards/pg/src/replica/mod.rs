@@ -323,6 +323,7 @@ impl PgReplica {
     pub(crate) fn take_new_commit_point(&mut self) -> Option<PgSeq> {
         let visible = self.peering.visible();
         (visible > self.published).then(|| {
+            assert!(visible <= self.peering.committed(), "uncommitted record {visible:#x} becomes visible");
             self.published = visible;
             visible
         })

@@ -11,6 +11,7 @@ mod discard;
 mod early_reads;
 mod expiration;
 mod index_shares;
+mod irreversible;
 mod null_version;
 mod outbox;
 mod paging;

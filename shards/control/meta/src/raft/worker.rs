@@ -550,6 +550,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
         };
         self.recovery.set_barrier(barrier);
         if self.raft.wait(None).applied_index_at_least(Some(barrier.index), "recovery").await.is_ok() {
+            assert!(self.machine.applied().index >= barrier.index, "a drive votes before it has recovered");
             self.recovery.finish(&self.log).await;
             self.publish_status();
             tracing::info!(index = barrier.index, "recovered the metadata from the other nodes");

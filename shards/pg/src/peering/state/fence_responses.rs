@@ -2,7 +2,7 @@
 
 use stria_placement::quorum;
 
-use super::{DamagedLog, EpochHistory, NodeId, PeeringState, Role};
+use super::{DamagedLog, EpochHistory, NodeId, PeeringState, PgSeq, Role};
 
 /// The contents of one `Fenced` message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -90,6 +90,18 @@ impl<'a> FenceResponses<'a> {
         let complete = logs.filter(|(.., is_complete)| *is_complete);
         let (node, history, _) = complete.max_by_key(|(_, history, _)| history.last())?;
         (history.last() >= longest).then_some((node, history))
+    }
+
+    /// Asserts that no committed record follows `kept`, before all that follow it are rolled back.
+    /// At least half of the last acting set has replied, so one reply is from each majority.
+    pub(super) fn assert_keeps_committed(self, kept: PgSeq) {
+        let state = self.0;
+        let last_acting = &state.mapping.last_acting;
+        let replies = state.responses.len() + usize::from(last_acting.contains(&state.node));
+        assert!(2 * replies >= last_acting.len(), "peering ends with {replies} replies of {last_acting:?}");
+        for history in state.responses.iter().map(|response| &response.history).chain([&state.history]) {
+            assert!(history.last() <= kept, "peering keeps {kept:#x}, but a log has {:#x}", history.last());
+        }
     }
 
     /// Whether the local replica counts as having replied to its own `Fence`.

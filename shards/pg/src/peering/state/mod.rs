@@ -553,6 +553,7 @@ impl PeeringState {
             && self.history.last_common(authoritative) == authoritative.last()
         {
             let kept = authoritative.last();
+            self.fence_responses().assert_keeps_committed(kept);
             self.history.truncate(kept);
             self.flushed = self.flushed.min(kept);
             self.history.push(seq_of(epoch, 0));
@@ -570,6 +571,7 @@ impl PeeringState {
         if self.role.is_replicating() {
             let quorum_seq = self.progress().quorum_seq();
             if epoch_of(quorum_seq) == epoch && is_recorded {
+                self.progress().assert_may_commit(quorum_seq);
                 self.committed = self.committed.max(quorum_seq);
             }
         }

@@ -69,6 +69,14 @@ impl ReplicaProgress<'_> {
         matched[quorum::write(acting.len()) - 1]
     }
 
+    /// Asserts that the next primary will find the record `seq`. That primary asks the last acting
+    /// set, so a majority of that set must have the record.
+    pub(super) fn assert_may_commit(self, seq: PgSeq) {
+        let last_acting = &self.0.mapping.last_acting;
+        let copies = last_acting.iter().filter(|node| self.matched(**node) >= seq).count();
+        assert!(2 * copies > last_acting.len(), "{seq:#x} commits with {copies} copies on {last_acting:?}");
+    }
+
     pub(super) fn quorum_has_epoch_record(self) -> bool {
         epoch_of(self.quorum_seq()) == self.0.mapping.epoch
     }
