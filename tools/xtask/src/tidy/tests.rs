@@ -55,6 +55,25 @@ fn leftovers_and_machine_paths_are_named() {
 }
 
 #[test]
+fn an_irreversible_action_names_a_real_assertion_and_mutant() {
+    let complaints = |cells: &str| {
+        let page = format!("| Action | Evidence | Assertion | Mutant |\n|---|\n| Freeing | None | {cells} |");
+        let code = "fn keep() {\n    debug_assert!(a);\n}\nfn free() {\n    assert!(a);\n}\n";
+        let mut tree = file("docs/internals/storage-engine.md", &page);
+        tree.extend(file("disk/a.rs", code));
+        tree.extend(file("tools/mutants/sim/early.patch", ""));
+        texts::irreversible_actions(&tree).len()
+    };
+    assert_eq!(complaints("`free()` | `early`"), 0);
+    assert_eq!(complaints("None: a library decides |"), 0);
+    for cells in ["`keep()` | `early`", "`gone()` | `early`", "`free()` | `late`", "`free()` |", "| `early`"]
+    {
+        assert_eq!(complaints(cells), 1, "{cells}");
+    }
+    assert_eq!(texts::irreversible_actions(&[]).len(), 1);
+}
+
+#[test]
 fn a_renamed_function_makes_the_data_path_false() {
     let mut tree = file("docs/internals/data-path.md", "first `Engine::put_object()`");
     assert_eq!(texts::data_path(&tree).len(), 1);

@@ -13,12 +13,7 @@ fn text<'a>(tree: &'a [Source], path: &str) -> Option<&'a str> {
 /// `module::name()` in that module or crate, and "`name()` in `file`" in that file.
 pub fn data_path(tree: &[Source]) -> Vec<String> {
     const PAGE: &str = "docs/internals/data-path.md";
-    const PRODUCT: [&str; 4] = ["src/", "shards/", "net/", "disk/"];
     let Some(page) = text(tree, PAGE) else { return vec![format!("{PAGE} is missing")] };
-    let product: Vec<&Source> = tree
-        .iter()
-        .filter(|file| file.path.ends_with(".rs") && PRODUCT.iter().any(|top| file.path.starts_with(top)))
-        .collect();
     let mut complaints = Vec::new();
     let mut named = 0;
     for (number, line) in page.lines().enumerate() {
@@ -29,7 +24,7 @@ pub fn data_path(tree: &[Source]) -> Vec<String> {
             let file = pieces.get(at + 2).filter(|_| pieces[at + 1] == " in ");
             let file = file.filter(|name| name.ends_with(".rs"));
             let (place, name) = path.rsplit_once("::").unwrap_or(("", path));
-            let exists = product.iter().any(|source| {
+            let exists = product(tree).any(|source| {
                 file.is_none_or(|file| source.path == **file) && is_in(source, place) && defines(source, name)
             });
             if !exists {
@@ -41,6 +36,57 @@ pub fn data_path(tree: &[Source]) -> Vec<String> {
         complaints.push(format!("{PAGE} names no function"));
     }
     complaints
+}
+
+/// Checks the table of irreversible actions in docs/internals/storage-engine.md. Each row names
+/// functions that contain an assertion, and mutants that exist. A row without an assertion must say
+/// "None: " and give the reason.
+pub fn irreversible_actions(tree: &[Source]) -> Vec<String> {
+    const PAGE: &str = "docs/internals/storage-engine.md";
+    const HEADER: &str = "| Action | Evidence | Assertion | Mutant |";
+    let lines = text(tree, PAGE).unwrap_or_default().lines().skip_while(|line| *line != HEADER);
+    let rows: Vec<&str> = lines.skip(2).take_while(|line| line.starts_with('|')).collect();
+    if rows.is_empty() {
+        return vec![format!("{PAGE} has no table of irreversible actions")];
+    }
+    let mut complaints = Vec::new();
+    for row in rows {
+        let cell = |index| row.split('|').nth(index).unwrap_or_default().trim();
+        let quoted = |index| cell(index).split('`').skip(1).step_by(2);
+        let functions: Vec<&str> = quoted(3).filter_map(|name| name.strip_suffix("()")).collect();
+        if (functions.is_empty() || quoted(4).next().is_none()) && !cell(3).starts_with("None: ") {
+            complaints.push(format!("{PAGE}: '{}' needs an assertion and a mutant", cell(1)));
+        }
+        for path in functions {
+            let (place, name) = path.rsplit_once("::").unwrap_or(("", path));
+            if !product(tree).any(|source| is_in(source, place) && asserts_in(source, name)) {
+                complaints.push(format!("{PAGE}: no function `{path}` with an assertion"));
+            }
+        }
+        for mutant in quoted(4) {
+            if text(tree, &format!("tools/mutants/sim/{mutant}.patch")).is_none() {
+                complaints.push(format!("{PAGE}: no mutant `{mutant}`"));
+            }
+        }
+    }
+    complaints
+}
+
+/// Whether a file has a function `name` with an assertion that release builds keep.
+fn asserts_in(source: &Source, name: &str) -> bool {
+    let heads = [format!("fn {name}("), format!("fn {name}<")];
+    let mut lines = source.text.lines().skip_while(|line| !heads.iter().any(|head| line.contains(head)));
+    let Some(head) = lines.next() else { return false };
+    let end = head.replace(head.trim_start(), "}");
+    let mut body = lines.take_while(|line| *line != end).map(str::trim_start);
+    body.any(|line| ["assert!", "assert_eq!", "assert_ne!"].iter().any(|call| line.starts_with(call)))
+}
+
+/// The Rust files of the product.
+fn product(tree: &[Source]) -> impl Iterator<Item = &Source> {
+    const FOLDERS: [&str; 4] = ["src/", "shards/", "net/", "disk/"];
+    tree.iter()
+        .filter(|file| file.path.ends_with(".rs") && FOLDERS.iter().any(|top| file.path.starts_with(top)))
 }
 
 fn defines(source: &Source, name: &str) -> bool {
