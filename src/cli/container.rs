@@ -29,8 +29,8 @@ pub(super) fn give_up_root(config: Option<&Config>) {
     let uid = variable(VARIABLE).and_then(|uid| uid.parse::<u32>().ok());
     let Some(uid) = uid.filter(|uid| *uid != 0 && rustix::process::geteuid().is_root()) else { return };
     if let Some(config) = config {
-        match &config.drives {
-            Some(drives) => drives.drives.iter().for_each(|drive| hand_over(&drive.directory, uid)),
+        match config.drives.given() {
+            Some(drives) => drives.iter().for_each(|drive| hand_over(&drive.directory, uid)),
             None => hand_over(&config.data, uid),
         }
     }

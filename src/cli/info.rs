@@ -74,7 +74,7 @@ fn describe(config: &Target, line: &mut impl FnMut(&str, String)) -> Result<Valu
 /// server's configuration file, and still be applied to one drive.
 pub fn named_drives(config: &Target) -> Option<&[DriveSpec]> {
     let selects_store = config.given.contains("data") && stria_datadir::has_store(&config.data);
-    config.drives.as_ref().filter(|_| !selects_store).map(|options| &options.drives[..])
+    config.drives.given().filter(|_| !selects_store)
 }
 
 /// Describes the server that runs on `drives`, or else each of them.

@@ -84,8 +84,8 @@ fn stored_names(stopped: &BTreeMap<NodeId, DataDir>) -> NodeNames {
 
 /// Locks the data directories that the options name. Returns none if their server is running.
 fn stopped_nodes(config: &Target) -> Outcome<BTreeMap<NodeId, DataDir>> {
-    let directories: Vec<PathBuf> = match &config.drives {
-        Some(options) => drives::data_directories(options)?,
+    let directories: Vec<PathBuf> = match config.drives.given() {
+        Some(_) => drives::data_directories(&config.drives)?,
         None => config.given.contains("data").then(|| config.data.clone()).into_iter().collect(),
     };
     let mut nodes = BTreeMap::new();

@@ -360,7 +360,7 @@ impl Target {
     pub fn client_of(&self, address: SocketAddr) -> AdminClient {
         let name = self.admin_name.clone().filter(|_| address == self.admin_listen);
         let tls_name = self.admin_tls.then(|| name.unwrap_or_else(|| host_of(address)));
-        let drives = self.drives.iter().flat_map(|it| &it.drives).map(|drive| &drive.directory);
+        let drives = self.drives.given().into_iter().flatten().map(|drive| &drive.directory);
         let owner_of = |path: &std::path::PathBuf| Some(std::fs::metadata(path.join("lock")).ok()?.uid());
         AdminClient {
             address,
@@ -401,7 +401,7 @@ impl Target {
     fn local_admin_port(&self) -> Result<SocketAddr, String> {
         // A node that waits for its cluster has no store yet.
         let hold = |path: &Path| path.join("lock").exists().then(|| DataDir::hold(path));
-        for drive in self.drives.iter().flat_map(|it| &it.drives) {
+        for drive in self.drives.given().into_iter().flatten() {
             if let Some(Err(DataDirError::Held { pid, admin: Some(admin), .. })) = hold(&drive.directory) {
                 return self.admin_of(pid, Some(admin));
             }
@@ -418,7 +418,7 @@ impl Target {
         }
         match held {
             Some(Err(DataDirError::Held { pid, admin, .. })) => self.admin_of(pid, admin),
-            _ if self.drives.is_some() => Ok(self.admin_listen),
+            _ if self.drives.given().is_some() => Ok(self.admin_listen),
             None | Some(Ok(_)) if self.given.contains("data") && !self.given.contains("admin-listen") => {
                 Err(format!(
                     "no server is running on {}\nhint: start it, set --data to the directory of a running server (one whose drive works), or set --admin-listen",

@@ -69,7 +69,7 @@ pub struct ClusterConfig {
     pub zone: String,
     /// The node's region, rack and host.
     pub location: Location,
-    /// The node's share of the data, relative to the weights of the other nodes.
+    /// Each drive's share of the data, relative to the others; 0 to derive it from the capacity.
     pub weight: u16,
     /// Whether to bootstrap a cluster from this standalone store.
     pub bootstraps: bool,
@@ -101,7 +101,7 @@ impl ClusterConfig {
         self.secret.as_ref().expect("startup redeems the token first")
     }
 
-    /// Returns the options of the node on one of several drives. Blocks while the drive hangs.
+    /// Returns the options of the node on a drive. Blocks while the drive hangs.
     ///
     /// # Errors
     /// If the node has no cluster secret, or that in `directory` contradicts the options.

@@ -1,11 +1,11 @@
-//! The options of a server with several drives.
+//! The options that name the drives of a host.
 
 use std::path::PathBuf;
 
 use stria_datadir::drives::{DriveSpec, DrivesConfig, NODE_ID_STRIDE};
 
 use super::{
-    Sync,
+    ClusterConfig, Sync,
     resolve::{ConfigError, Reader},
 };
 
@@ -98,11 +98,33 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<DrivesConfig>
     });
     Ok(Some(DrivesConfig {
         drives,
+        is_data_directory: false,
         may_share_file_system: read.bool("allow-shared-drives")?,
         server_id: server_id.transpose()?,
         joins_other_servers: joins_other_servers(read),
         has_root_credentials: read.text("root-access-key").is_some(),
     }))
+}
+
+/// Describes the directory of `data` as the only drive of its host.
+pub(super) fn of_data_directory(
+    read: &Reader<'_>,
+    cluster: Option<&ClusterConfig>,
+) -> Result<DrivesConfig, ConfigError> {
+    let path = data_directory(read)?;
+    let directory = std::path::absolute(&path).unwrap_or(path).components().collect();
+    let device = match &paths(read, "device")?[..] {
+        [device] => Some(device.into()),
+        _ => None,
+    };
+    Ok(DrivesConfig {
+        drives: vec![DriveSpec { directory, device }],
+        is_data_directory: true,
+        may_share_file_system: read.bool("allow-shared-drives")?,
+        server_id: cluster.map(|cluster| cluster.node.0),
+        joins_other_servers: joins_other_servers(read),
+        has_root_credentials: read.text("root-access-key").is_some(),
+    })
 }
 
 /// Whether the options name other servers, through seeds or a join token.

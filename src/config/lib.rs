@@ -245,8 +245,8 @@ pub struct Config {
     pub services: ServicesConfig,
     /// The cluster options; `None` for a standalone server.
     pub cluster: Option<ClusterConfig>,
-    /// The options of a server with several drives; `None` without `drive`.
-    pub drives: Option<stria_datadir::drives::DrivesConfig>,
+    /// The drives that `drive` names, or else the directory of `data`.
+    pub drives: stria_datadir::drives::DrivesConfig,
 }
 
 impl Config {

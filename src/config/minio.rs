@@ -522,10 +522,10 @@ mod tests {
     fn the_command_line_names_one_directory_or_several_drives() {
         let image = [("STRIA_DATA", "/data")];
         let config = server(&["/export", "--console-address", ":9001"], &image).expect("resolves");
-        assert_eq!((config.data, config.drives.is_none()), (PathBuf::from("/export"), true));
+        assert_eq!((config.data, config.drives.is_data_directory), (PathBuf::from("/export"), true));
         assert_eq!(format!("{} {}", config.listen, config.admin_listen), "0.0.0.0:9000 0.0.0.0:9001");
         let config = server(&["/d{09...10}", "/e", "-S", "/certs"], &image).expect("resolves");
-        let drives = Vec::from_iter(config.drives.expect("several").drives.iter().map(ToString::to_string));
+        let drives = Vec::from_iter(config.drives.drives.iter().map(ToString::to_string));
         assert_eq!(drives, ["/d09", "/d10", "/e"]);
         assert_eq!(config.tls, Some(("/certs/public.crt".into(), "/certs/private.key".into())));
         let message = server(&["http://minio{1...4}/data"], &[]).expect_err("refused").to_string();

@@ -391,7 +391,8 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         read.size("memory")?.unwrap_or_else(|| machine::memory_budget(machine::memory_bytes()));
     let drives = drives::read(&read, sync(&read)?)?;
     let cluster = super::cluster::read(&read, sync(&read)?, drives.as_ref())?;
-    let metadata_bytes = drives.as_ref().map_or(0, |it| it.drives.len() as u64 * METADATA_PROCESS_BYTES);
+    let drives = drives.map_or_else(|| drives::of_data_directory(&read, cluster.as_ref()), Ok)?;
+    let metadata_bytes = cluster.as_ref().map_or(0, |_| drives.drives.len() as u64 * METADATA_PROCESS_BYTES);
     let process_memory_bytes = memory_bytes.saturating_sub(metadata_bytes);
     let index_bytes = default_index_bytes(process_memory_bytes, cluster.is_some());
     Ok(Config {

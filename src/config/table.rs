@@ -459,9 +459,9 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
     row(
         "weight",
         "N",
-        Kind::Count { min: 1, max: 10_000 },
-        "100",
-        "Share of the data that this node stores, relative to the other nodes; applies to clusters of more than three nodes",
+        Kind::Count { min: 0, max: 10_000 },
+        "0",
+        "Share of the data that each drive of this host stores, relative to the other drives; 0 gives one unit per 10 GiB of capacity",
     ),
     row(
         "phi-threshold",

@@ -14,10 +14,11 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-use crate::{
-    drives,
-    serve::{self, EXIT_CONFIG},
-};
+use crate::drives;
+
+/// The exit status for errors that a restart cannot fix (`EX_CONFIG` in sysexits.h). systemd
+/// does not restart on it; see cluster/stria.service.
+const EXIT_CONFIG: u8 = 78;
 
 /// Serves until a signal stops the process, and returns its exit status. Runs on the main thread.
 ///
@@ -39,13 +40,9 @@ pub fn run(config: Config) -> Result<ExitCode, String> {
         () if config.telemetry.takes_output() => complain,
         () => show,
     };
-    let served = match config.drives.clone() {
-        Some(options) => {
-            drives::serve(config, options, &mut say).map_err(|it| (it.is_permanent(), it.to_string()))
-        }
-        None => serve::serve(config, &mut say).map_err(|it| (it.is_permanent(), it.to_string())),
-    };
-    let Err((is_permanent, message)) = served else { return Ok(ExitCode::SUCCESS) };
+    let Err(error) = drives::serve(config, &mut say) else { return Ok(ExitCode::SUCCESS) };
+    let is_permanent = error.is_permanent();
+    let message = error.to_string();
     match (is_json, is_permanent) {
         (true, _) => tracing::error!("{}", message.replace('\n', "; ")),
         (false, true) => complain(&format!("error: {message}")),

@@ -6,7 +6,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `drives` | the drives of a host with several: starts, restarts, adds and removes them |
+//! | `drives` | the drives of the host: starts, restarts, adds and removes them |
 //! | `serve` | the host, its data cores, and the life cycle of a node |
 //! | `admin` | the admin port: health, metrics and operator commands |
 //! | `services` | lifecycle, tiers, notifications, replication, sites, and their management API |

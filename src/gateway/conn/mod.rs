@@ -225,12 +225,10 @@ async fn respond<H: Handler>(
         }
         Ok(_) if is_late => S3Error::new(ErrorCode::ServiceUnavailable, "The server is stopping."),
         Ok(_) => {
-            let text = match state.gateway.router() {
-                _ if state.shared.lease.is_read_only() => "This server has no quorum, and is read-only.",
-                Some(_) => "This node is partitioned from its cluster. Try another node.",
-                None => {
-                    "This server reaches too few drives for a quorum. The operator should run `stria drive list`."
-                }
+            let text = if state.shared.lease.is_read_only() {
+                "This server has no quorum, and is read-only."
+            } else {
+                "This server reaches too few drives for a quorum. Try another host. The operator should run `stria drive list`."
             };
             S3Error::new(ErrorCode::ServiceUnavailable, text)
         }

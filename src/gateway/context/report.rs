@@ -95,6 +95,7 @@ impl ShardState {
             drive: self.drive.clone(),
             pg_count: self.shared.pg_count,
             store: self.store().stats(),
+            space: self.store().space_usage(),
             is_index_full: self.router.engine().is_index_full(),
             lag: self.router.cluster().map(Cluster::lag).unwrap_or_default(),
             lag_by_node: lag_by_node.into_iter().map(|(node, records)| (node.0, records)).collect(),

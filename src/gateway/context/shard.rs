@@ -27,8 +27,8 @@ pub struct ShardState {
     pub maintenance: Rc<Maintenance<LinuxEnv>>,
     /// The shard's node; 0 on a standalone server.
     pub node: NodeId,
-    /// `None` on a host with one drive.
-    pub drive: Option<Arc<DriveName>>,
+    /// The drive's id and path.
+    pub drive: Arc<DriveName>,
     /// The number of shards among which the core's memory for services is divided.
     pub shards_per_core: u64,
     /// Whether the router has its engine.

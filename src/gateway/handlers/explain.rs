@@ -41,9 +41,6 @@ fn path(request: &Request<'_>) -> String {
         let name = |id| encoded(&NodeName::of(&map, id));
         let acting = list(mapping.acting.iter().copied().map(name));
         path += &format!(" primary_drive={} acting_drives={acting}", name(mapping.primary));
-        if node != Some(mapping.primary) {
-            return path;
-        }
     }
     let Some(router) = router else { return path };
     let owner = router.owner(pg);

@@ -55,7 +55,7 @@ pub fn add(request: &Request<'_>, reply: &mut Reply) {
     let state = request.state;
     // Changes of buckets are durable before the response, whatever `sync` says.
     let Some(keys) = written_keys(request.route.op()).filter(|_| reply.status < 300) else { return };
-    let Some(router) = state.gateway.router().filter(|router| router.cluster().is_none()) else {
+    let Some(router) = state.gateway.router() else {
         // In a cluster the write is already durable, possibly on other nodes, so there is no flush
         // to wait for.
         let durable = match reply.durability {

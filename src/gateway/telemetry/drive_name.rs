@@ -1,13 +1,13 @@
-//! The name under which reports show one of several drives.
+//! The name under which reports show a drive.
 
 use std::{fmt, path::PathBuf};
 
 use stria_placement::NodeId;
 
-/// Identifies one of several drives of a host.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// Identifies a drive of this host.
+#[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DriveName {
-    /// The drive's node.
+    /// The drive's id; 0 on a standalone host.
     pub node: NodeId,
     /// Its directory.
     pub path: PathBuf,

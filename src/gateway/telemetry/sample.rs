@@ -20,11 +20,11 @@ pub fn sample(
 ) -> Sample {
     let (cpu_s, ring_depths, io) = (process::cpu_by_thread(), ring_depths(reports), volume_io(reports));
     let volumes = volume_spaces(reports).into_iter().map(|space| {
-        let io = io.get(&(space.drive.as_deref(), space.volume)).copied().unwrap_or_default();
+        let io = io.get(&(&*space.drive, space.volume)).copied().unwrap_or_default();
         let mut latencies = Histogram::default();
         io.latencies.iter().for_each(|of_kind| latencies.add(of_kind));
         VolumeSample {
-            drive: space.drive.as_ref().map(ToString::to_string),
+            drive: Some(space.drive.to_string()),
             volume: space.volume,
             core: space.core,
             bytes: space.bytes,

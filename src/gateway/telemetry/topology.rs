@@ -19,12 +19,12 @@ pub fn topology(
     for (id, node) in map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed) {
         servers.entry(&node.address).or_default().push((*id, node));
     }
-    let running = shards(reports).find_map(|shard| Some(shard.drive.as_ref()?.node));
+    let running = shards(reports).next().map(|shard| shard.drive.node);
     let own_address = running.or(host).and_then(|id| Some(map.nodes.get(&id)?.address.as_str()));
     let own_nodes = own_address.and_then(|address| servers.remove(address)).unwrap_or_default();
-    let drives = match running {
+    let drives = match host {
         Some(_) => own_nodes.iter().map(|(id, node)| drive(*id, node, reports)).collect(),
-        None => volumes(reports),
+        None => Vec::from_iter(standalone_drive(reports)),
     };
     (drives, servers.values().map(|nodes| peer(nodes)).collect())
 }
@@ -32,7 +32,7 @@ pub fn topology(
 /// Describes a node as a drive. Its size is known only if it has shards in `reports`.
 fn drive(id: NodeId, node: &Node, reports: &[CoreReport]) -> DriveStats {
     let mut spaces = volume_spaces(reports);
-    spaces.retain(|space| space.drive.as_ref().is_some_and(|drive| drive.node == id));
+    spaces.retain(|space| space.drive.node == id);
     DriveStats {
         name: ShownName { real: node.name.drive.clone(), numbered: format!("node-{id}") },
         is_online: node.is_up,
@@ -53,21 +53,13 @@ fn peer(nodes: &[(NodeId, &Node)]) -> PeerStats {
     }
 }
 
-/// Describes the volumes of a server with one data directory as drives.
-fn volumes(reports: &[CoreReport]) -> Vec<DriveStats> {
-    let public = |name: String| ShownName { real: name.clone(), numbered: name };
-    let failed = shards(reports).filter(|shard| shard.store.absent || shard.store.failed);
-    let present = volume_spaces(reports).into_iter().map(|space| DriveStats {
-        name: public(format!("volume {}", space.volume)),
-        is_online: failed.clone().all(|shard| shard.core != space.core),
-        total_bytes: space.bytes,
-        free_bytes: space.free_bytes,
-    });
-    let missing = failed.clone().filter(|shard| shard.volumes.is_empty()).map(|shard| DriveStats {
-        name: public(format!("volume of core {}", shard.core)),
-        ..DriveStats::default()
-    });
-    present.chain(missing).collect()
+/// Describes the drive of a standalone host, which no cluster map lists.
+fn standalone_drive(reports: &[CoreReport]) -> Option<DriveStats> {
+    let name = &shards(reports).next()?.drive;
+    let mut entry = Node::default();
+    entry.name.drive = name.to_string();
+    entry.is_up = shards(reports).all(|shard| !shard.store.absent && !shard.store.failed);
+    Some(drive(name.node, &entry, reports))
 }
 
 /// Returns the number of drives whose loss large objects survive.

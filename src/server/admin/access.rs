@@ -72,7 +72,9 @@ pub(super) async fn admit(
     let mut signed = match state {
         Some(state) => state.info.root.verify(request),
         None if needs_no_signature || access == Access::Public => None,
-        None => settings.root_credentials().await.and_then(|root| RootAccess::new(root).verify(request)),
+        None => {
+            settings.drives.root_credentials().await.and_then(|root| RootAccess::new(root).verify(request))
+        }
     };
     client.is_delegated = signed.is_none();
     let is_trusted = client.is_local && needs_no_signature;

@@ -33,9 +33,8 @@ fn refused(why: BackupHoldError) -> Response {
 /// Returns the shards of the node that `?node=ID` names. A host with one drive needs no parameter.
 fn shards_of(state: &AdminState, uri: &Uri) -> Result<Shards, Box<Response>> {
     let (nodes, named) = (state.info.nodes.borrow(), parameter(uri, "node"));
-    let node = nodes
-        .iter()
-        .find(|node| node.drive.as_ref().is_none_or(|drive| Some(drive.node.to_string()) == named));
+    let node =
+        nodes.iter().find(|node| named.as_ref().is_none_or(|named| *named == node.drive.node.to_string()));
     let message = "a backup of a directory copies one running drive\nhint: pass --data with the directory of that drive";
     node.map(|node| node.shards.clone()).ok_or_else(|| Box::new(text(StatusCode::BAD_REQUEST, message)))
 }

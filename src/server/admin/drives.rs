@@ -4,13 +4,17 @@ use axum::{
     http::{StatusCode, Uri},
     response::Response,
 };
-use stria_api::{drives::DriveStatus, routes::admin::ListDrives};
-use stria_base::Credentials;
+use stria_api::{
+    drives::{DriveState, DriveStatus},
+    routes::admin::ListDrives,
+};
+use stria_base::{Credentials, space::SpaceUsage};
 use stria_datadir::drives::DriveSpec;
+use stria_gateway::telemetry::metrics::{CoreReport, shards};
 use stria_http::Query;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{PortSettings, reply, text};
+use super::{AdminState, PortSettings, reply, text};
 
 pub(super) const RECOVERY_HINT: &str = "hint: `stria cluster read-only on` serves reads meanwhile; if one drive of a mirror is lost, run `stria drive replace` or `remove`; if too many drives are lost for good, stop the server and run `stria cluster recover` with its options";
 
@@ -78,34 +82,52 @@ pub(super) fn none_running() -> Response {
     text(StatusCode::SERVICE_UNAVAILABLE, &message)
 }
 
-fn has_one_drive() -> Response {
-    text(
-        StatusCode::NOT_FOUND,
-        "this server has a single data directory\nhint: start it with --drive to use several",
-    )
-}
-
 /// Returns a decoded query parameter.
 pub(super) fn parameter(uri: &Uri, name: &str) -> Option<String> {
     let value = Query::new(uri.query()?.as_bytes()).get(name).ok()??;
     Some(String::from_utf8_lossy(&value).into_owned())
 }
 
+/// Returns the drives of a serving host, without asking any other host.
+pub(super) async fn local_status(state: &AdminState, reports: &[CoreReport]) -> Vec<DriveStatus> {
+    let mut drives = state.settings.drives.local_status().await;
+    // A standalone drive sends no heartbeats, and keeps running with whatever it has left.
+    if let (true, [drive]) = (state.settings.is_standalone, &mut drives[..]) {
+        let space = shards(reports).fold(SpaceUsage::default(), |sum, shard| sum + shard.space);
+        drive.pgs = Some(state.info.pg_count.into());
+        drive.used_bytes = Some(space.used_bytes);
+        drive.used_percent = Some(space.percent());
+        drive.available_bytes = Some(space.available_bytes);
+        let problems = [
+            ("a log has failed", shards(reports).any(|shard| shard.store.failed)),
+            ("a volume is missing", shards(reports).any(|shard| shard.store.absent)),
+            ("its metadata database is lost", state.is_metadata_lost()),
+        ];
+        if let Some((problem, _)) = problems.into_iter().find(|(_, applies)| *applies) {
+            drive.state = DriveState::Failed;
+            drive.problem = Some(problem.to_owned());
+        }
+    }
+    drives
+}
+
 /// `GET /drives`
-pub(super) async fn list(settings: &PortSettings) -> Response {
-    let Some(drives) = &settings.drives else { return has_one_drive() };
-    reply::<ListDrives>(StatusCode::OK, &drives.list().await)
+pub(super) async fn list(settings: &PortSettings, state: Option<&AdminState>) -> Response {
+    let drives = match state.filter(|_| settings.is_standalone) {
+        Some(state) => local_status(state, &state.queries.reports().await).await,
+        None => settings.drives.list().await,
+    };
+    reply::<ListDrives>(StatusCode::OK, &drives)
 }
 
 /// `POST /drives/add|remove|replace?drives=DIR[=DEVICE]&node=ID`
 pub(super) async fn change(settings: &PortSettings, change: DriveChange, uri: &Uri) -> Response {
-    let Some(drives) = &settings.drives else { return has_one_drive() };
     let parse = |spec: String| spec.parse::<DriveSpec>().ok().filter(|_| spec.starts_with('/')).ok_or(());
     let drive = parameter(uri, "drives").filter(|spec| !spec.is_empty()).map(parse).transpose();
     let (Ok(drive), Ok(node)) = (drive, parameter(uri, "node").map(|id| id.parse()).transpose()) else {
         return text(StatusCode::BAD_REQUEST, "expected ?drives=DIR[=DEVICE]&node=ID, with absolute paths");
     };
-    match drives.call(|reply| DriveRequest::Change { change, drive, node, reply }).await {
+    match settings.drives.call(|reply| DriveRequest::Change { change, drive, node, reply }).await {
         Some(Ok(message)) => text(StatusCode::ACCEPTED, &message),
         Some(Err(refusal)) => text(StatusCode::CONFLICT, &refusal),
         None => none_running(),

@@ -67,7 +67,7 @@ impl Activity {
     }
 }
 
-/// The counters of the gateways (`None`) and of each of several drives. They are kept apart because
+/// The counters of the gateways (`None`) and of each drive. They are kept apart because
 /// those of a drive begin at zero when it restarts.
 type Totals = BTreeMap<Option<NodeId>, Activity>;
 
@@ -84,7 +84,7 @@ fn totals_of(reports: &[CoreReport]) -> Totals {
             total.first_bytes.add(&count.first_bytes);
         }
         for shard in &report.shards {
-            let total = totals.entry(shard.drive.as_ref().map(|drive| drive.node)).or_default();
+            let total = totals.entry(Some(shard.drive.node)).or_default();
             for (_, io) in &shard.io {
                 total.read_bytes += io.bytes[IoKind::Read as usize];
                 total.written_bytes += io.bytes[IoKind::Write as usize];

@@ -45,7 +45,7 @@ pub(super) async fn list(state: &AdminState) -> Response {
         let asking = node.shards.run(|shard| async move {
             (shard.maintenance.scheduler().status(), shard.snapshot.borrow().clone())
         });
-        let subject = node.drive.as_ref().map(|drive| drive.path.display().to_string());
+        let subject = Some(node.drive.to_string());
         let Ok(shards) = timeout_at(Instant::now() + SHARD_TIMEOUT, asking).await else {
             jobs.push(JobSummary {
                 name: "all".into(),

@@ -163,12 +163,10 @@ struct PortSettings {
     /// Whether only health checks and local clients may use plain HTTP.
     requires_tls: bool,
     proxies: Proxies,
-    /// Reaches the manager of the drives; `None` on a host with one drive.
-    drives: Option<DriveSender>,
+    /// Reaches the manager of the drives.
+    drives: DriveSender,
     read_only: ReadOnlySwitch,
-    /// The root credentials of the options, and the data directory that has them otherwise.
-    given_root: Option<Credentials>,
-    data: std::path::PathBuf,
+    is_standalone: bool,
 }
 
 impl PortSettings {
@@ -176,15 +174,6 @@ impl PortSettings {
     fn client_of(&self, headers: &HeaderMap, peer: IpAddr) -> IpAddr {
         let lines = Vec::from_iter(headers.get_all("x-forwarded-for").iter().map(HeaderValue::as_bytes));
         self.proxies.client_in(&lines, peer)
-    }
-
-    /// Reads the root credentials, before any node serves.
-    async fn root_credentials(&self) -> Option<Credentials> {
-        if let Some(drives) = &self.drives {
-            return drives.root_credentials().await;
-        }
-        let (given, data) = (self.given_root.clone(), self.data.clone());
-        task::blocking(move || given.or_else(|| stria_datadir::read_credentials(&data).ok()?)).await
     }
 }
 
@@ -203,7 +192,7 @@ impl AdminPort {
     pub fn start(
         listener: std::net::TcpListener,
         config: &Config,
-        drives: Option<DriveSender>,
+        drives: DriveSender,
         read_only: ReadOnlySwitch,
     ) -> io::Result<Self> {
         let settings = Arc::new(PortSettings {
@@ -212,8 +201,7 @@ impl AdminPort {
             proxies: Proxies(config.trusted_proxies.clone()),
             drives,
             read_only,
-            given_root: config.given_root_credentials(),
-            data: config.data.clone(),
+            is_standalone: config.cluster.is_none(),
         });
         let (state, waits_until) = (watch::Sender::default(), tokio::time::Instant::now() + STARTUP_WAIT);
         let service = AdminService { settings: settings.clone(), state: state.subscribe(), waits_until };
@@ -379,10 +367,7 @@ async fn run(settings: &PortSettings, state: Option<&AdminState>, call: AdminCal
         (EnableStaleReads, _) => read_only::enable(&settings.read_only),
         (DisableStaleReads, _) => read_only::disable(&settings.read_only),
         // The survivor of a mirror cannot start without one of these commands.
-        (ListDrives | AddDrive | RemoveDrive | ReplaceDrive, None) if settings.drives.is_none() => {
-            still_starting(settings)
-        }
-        (ListDrives, _) => drives::list(settings).await,
+        (ListDrives, _) => drives::list(settings, state).await,
         (AddDrive, _) => drives::change(settings, DriveChange::Add, uri).await,
         (RemoveDrive, _) => drives::change(settings, DriveChange::Remove, uri).await,
         (ReplaceDrive, _) => drives::change(settings, DriveChange::Replace, uri).await,
@@ -431,7 +416,7 @@ async fn run_on_cluster(state: &AdminState, call: AdminCall<'_>) -> Response {
 }
 
 fn still_starting(settings: &PortSettings) -> Response {
-    let hint = settings.drives.as_ref().map_or("", |_| drives::RECOVERY_HINT);
+    let hint = if settings.is_standalone { "" } else { drives::RECOVERY_HINT };
     let message = format!("the server is still starting; its log shows what it is waiting for\n{hint}");
     text(StatusCode::SERVICE_UNAVAILABLE, &message)
 }

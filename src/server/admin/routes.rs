@@ -43,20 +43,17 @@ pub(super) async fn health(state: &AdminState) -> Response {
     let hung = Vec::from_iter((0..info.cores).filter(|core| reports.iter().all(|it| it.core != *core)));
     let failed = cores(|shard| shard.store.failed);
     let missing = cores(|shard| shard.store.absent);
-    let loading = cores(|shard| shard.store.is_starting && shard.drive.is_none());
+    // In a cluster, other drives serve the PGs of one that is loading its index.
+    let loading =
+        if state.settings.is_standalone { cores(|shard| shard.store.is_starting) } else { Vec::new() };
     let full = cores(|shard| shard.store.full_volumes > 0);
     let needing_repair: u64 = metrics::shards(&reports).map(|shard| shard.store.needs_repair).sum();
     let is_metadata_lost = state.is_metadata_lost();
-    let drives = match &state.settings.drives {
-        Some(drives) => Some(DriveHealth::of(drives.local_status().await)),
-        None => None,
-    };
+    let drives = DriveHealth::of(drives::local_status(state, &reports).await);
+    let has_several_drives = drives.up + drives.down.len() > 1;
     let is_drive_hung = info.nodes.borrow().iter().any(|node| node.is_hung.load(Ordering::Relaxed));
     let has_failed = !failed.is_empty() || is_metadata_lost || is_drive_hung;
-    let is_degraded = has_failed
-        || needing_repair > 0
-        || !missing.is_empty()
-        || drives.as_ref().is_some_and(|it| !it.down.is_empty());
+    let is_degraded = has_failed || needing_repair > 0 || !missing.is_empty() || !drives.down.is_empty();
     // The first matching state wins. "stopping" comes first, because load balancers rely on it.
     let outages = [
         ("stopping", info.is_stopping.load(Ordering::Relaxed)),
@@ -64,7 +61,7 @@ pub(super) async fn health(state: &AdminState) -> Response {
         ("read-only", info.lease.is_read_only()),
         ("partitioned", !info.lease.is_worth_waiting_for()),
         ("wrong clock", stria_peer::clock::is_wrong()),
-        ("failing", !hung.is_empty() || has_failed && drives.is_none()),
+        ("failing", !hung.is_empty() || has_failed && !has_several_drives),
         ("starting", !loading.is_empty()),
     ];
     let first =
@@ -100,30 +97,32 @@ pub(super) async fn health(state: &AdminState) -> Response {
         sync: info.sync.clone(),
     };
     // A restart would end the reads of a read-only host.
-    let is_healthy = outage.map_or(problem.is_none() || drives.is_some(), |outage| outage == "read-only");
+    let is_healthy = outage.map_or(problem.is_none() || has_several_drives, |outage| outage == "read-only");
     health_response(is_healthy, status, Some(details), drives)
 }
 
 /// `GET /health` before any node serves.
 pub(super) async fn health_while_starting(settings: &PortSettings) -> Response {
-    let mut health = None;
-    if let Some(drives) = &settings.drives {
-        let mut drives = drives.local_status().await;
-        drives.retain(|drive| drive.state != DriveState::Starting);
-        health = Some(DriveHealth::of(drives));
-    }
-    health_response(false, "starting", None, health)
+    let mut drives = settings.drives.local_status().await;
+    drives.retain(|drive| drive.state != DriveState::Starting);
+    health_response(false, "starting", None, DriveHealth::of(drives))
 }
 
 fn health_response(
     is_healthy: bool,
     status: &str,
     details: Option<HealthDetails>,
-    drives: Option<DriveHealth>,
+    drives: DriveHealth,
 ) -> Response {
-    let (drives_up, drives_down) = drives.map(|drives| (drives.up, drives.down)).unzip();
     let (status, version) = (status.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
-    let health = Health { status, version, pid: std::process::id(), details, drives_up, drives_down };
+    let health = Health {
+        status,
+        version,
+        pid: std::process::id(),
+        details,
+        drives_up: Some(drives.up),
+        drives_down: Some(drives.down),
+    };
     reply::<GetHealth>(if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &health)
 }
 
@@ -172,7 +171,7 @@ impl Findings {
     }
 }
 
-/// The drives of a host with several, except for those that have been removed.
+/// The drives of a host, except for those that have been removed.
 struct DriveHealth {
     up: usize,
     down: Vec<PathBuf>,
@@ -246,7 +245,7 @@ pub(super) async fn scrub_status(state: &AdminState) -> Response {
     let progress = |report: &ShardReport| {
         let scrub = &report.store.scrub;
         ShardScrub {
-            label: label_of(report.drive.as_deref()),
+            label: label_of(&report.drive),
             core: report.core,
             bytes_verified: scrub.bytes,
             bytes_of_pass: scrub.pass_bytes,
@@ -270,14 +269,13 @@ pub(super) async fn scrub_status(state: &AdminState) -> Response {
     reply::<GetScrub>(StatusCode::OK, &ScrubStatus { settings, cores, corruptions, metadata_lost })
 }
 
-fn label_of(drive: Option<&DriveName>) -> DriveLabel {
-    let (drive, node) = drive.map(|drive| (drive.path.display().to_string(), drive.node.0)).unzip();
-    DriveLabel { drive, node }
+fn label_of(drive: &DriveName) -> DriveLabel {
+    DriveLabel { drive: Some(drive.to_string()), node: Some(drive.node.0) }
 }
 
 fn known_corruption(CorruptionReport { drive, corruption }: &CorruptionReport) -> KnownCorruption {
     KnownCorruption {
-        label: label_of(drive.as_deref()),
+        label: label_of(drive),
         kind: corruption.kind.name().to_owned(),
         volume: corruption.volume.0,
         offset: corruption.offset,
@@ -293,10 +291,7 @@ fn known_corruption(CorruptionReport { drive, corruption }: &CorruptionReport) -
 pub(super) async fn top(state: &AdminState) -> Response {
     let (reports, hot_spots) = (state.queries.reports().await, state.queries.cores.hot_spots().await);
     let uptime_s = state.info.started.elapsed().as_secs_f64();
-    let drives = match &state.settings.drives {
-        Some(drives) => drives.local_status().await,
-        None => Vec::new(),
-    };
+    let drives = drives::local_status(state, &reports).await;
     reply::<GetTop>(StatusCode::OK, &sample(uptime_s, &reports, drives, hot_spots))
 }
 
@@ -304,7 +299,7 @@ pub(super) async fn top(state: &AdminState) -> Response {
 pub(super) async fn usage(state: &AdminState) -> Response {
     let (reports, buckets) = (state.queries.reports().await, state.queries.buckets().await);
     let volume = |VolumeSpace { drive, volume, bytes, free_bytes, .. }| VolumeUsage {
-        label: label_of(drive.as_deref()),
+        label: label_of(&drive),
         volume,
         bytes,
         free_bytes,
@@ -332,16 +327,14 @@ pub(super) async fn metrics(state: &AdminState) -> Response {
     let file_systems = nodes.iter().flat_map(|node| node.file_systems.iter());
     let file_systems: Vec<_> = file_systems.filter_map(|it| Some((it.path.as_path(), it.bytes()?))).collect();
     metrics::node(&mut out, info.memory_bytes, &file_systems, &info.logs);
-    if let Some(drives) = &state.settings.drives {
-        let drives = drives.local_status().await;
-        let family = out.gauge("stria_drive_up", "1 if the drive works, even if the server lacks a quorum.");
-        for drive in drives.into_iter().filter(|drive| drive.state != DriveState::Removed) {
-            let (Some(path), node) = (drive.path, drive.node.map(|node| node.to_string())) else { continue };
-            family.add(
-                &[("drive", &path.display()), ("node", &node.unwrap_or_default())],
-                drive.state.is_working(),
-            );
-        }
+    let drives = drives::local_status(state, &reports).await;
+    let family = out.gauge("stria_drive_up", "1 if the drive works, even if the server lacks a quorum.");
+    for drive in drives.into_iter().filter(|drive| drive.state != DriveState::Removed) {
+        let (Some(path), node) = (drive.path, drive.node.map(|node| node.to_string())) else { continue };
+        family.add(
+            &[("drive", &path.display()), ("node", &node.unwrap_or_default())],
+            drive.state.is_working(),
+        );
     }
     if let Some(cluster) = &state.best_node().and_then(|node| node.cluster) {
         metrics::cluster(&mut out, &cluster::cluster_status(cluster), cluster.raft.applied());
@@ -353,7 +346,7 @@ pub(super) async fn metrics(state: &AdminState) -> Response {
     out.counter("stria_metadata_repairs_total", help).add(&[], stria_meta::repairs::count());
     // Bucket usage is correct only if every core has responded and has loaded its entire index.
     if reports.len() == usize::from(info.cores)
-        && !metrics::shards(&reports).any(|shard| shard.store.is_starting && shard.drive.is_none())
+        && !metrics::shards(&reports).any(|shard| shard.store.is_starting && state.settings.is_standalone)
     {
         state.queries.buckets().await.iter().for_each(|report| metrics::buckets(&mut out, report));
     }

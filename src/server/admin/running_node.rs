@@ -16,13 +16,13 @@ const STALL_MIN: Duration = Duration::from_millis(500);
 /// A node whose shards run. It holds no file of the node's drive, so dropping it never blocks.
 #[derive(Clone)]
 pub struct RunningNode {
-    /// `None` on a host with one drive.
-    pub drive: Option<Arc<DriveName>>,
+    /// The drive's id and path.
+    pub drive: Arc<DriveName>,
     /// The node's shards.
     pub shards: Shards,
     /// `None` on a standalone server.
     pub cluster: Option<ClusterHandle>,
-    /// `None` on a host with one drive.
+    /// `None` on a standalone server.
     pub metadata_process: Option<MetadataProcessControl>,
     /// The space of the file system of each of the node's files.
     pub file_systems: Arc<[Arc<FileSystemSpace>]>,

@@ -178,9 +178,9 @@ pub async fn run(watched: Arc<Vec<WatchedFile>>, node: &RunningNode, on_checked:
         for (nth, loss) in check_all(&watched, remaining).await {
             failures[nth] = if loss.is_some() { failures[nth] + 1 } else { 0 };
             let Some(loss) = loss.filter(|_| failures[nth] == FAILURES_MAX) else { continue };
-            match &node.drive {
-                Some(drive) => {
-                    tracing::error!(%drive, file = %watched[nth].path.display(), %loss, "a file of the drive is lost")
+            match &node.cluster {
+                Some(_) => {
+                    tracing::error!(drive = %node.drive, file = %watched[nth].path.display(), %loss, "a file of the drive is lost")
                 }
                 None => watched[nth].report(&loss),
             }

@@ -100,6 +100,15 @@ impl DriveManager {
         drive: Option<DriveSpec>,
         node: Option<u16>,
     ) -> Result<String, DriveError> {
+        let Some(cluster) = &self.host.config.cluster else {
+            return refused(format!(
+                "a standalone server has exactly one drive\nhint: restart it once with `--drive {}` instead of --data; see docs/how-to/grow.md",
+                self.config.drives[0]
+            ));
+        };
+        if cluster.is_witness {
+            return refused("a witness stores no objects\nhint: change the drives of another host");
+        }
         let _changing = self.changing.lock().await;
         let is_addition = matches!(change, DriveChange::Add);
         let membership = match self.membership().await {
@@ -168,10 +177,10 @@ impl DriveManager {
     /// Returns the drives of the options, and those that only the host's latest cluster map has.
     pub(super) fn expected_drives(&self) -> Vec<DriveStatus> {
         let mut drives = self.local_drives();
-        let Some(map) = self.cluster().map(|cluster| cluster.state().cluster.clone()) else { return drives };
-        let host = NodeId(self.nodes()[0].drive.record.server_id());
+        let Some(cluster) = self.cluster() else { return drives };
+        let map = cluster.state().cluster.clone();
         // Of several nodes that were at one path, the newest comes first.
-        for (id, node) in map.nodes.iter().rev().filter(|(id, _)| id.belongs_to(host)) {
+        for (id, node) in map.nodes.iter().rev().filter(|(id, _)| cluster.connections.is_local(**id)) {
             if node.state == NodeState::Removed || drives.iter().any(|drive| drive.node == Some(id.0)) {
                 continue;
             }
@@ -193,9 +202,9 @@ impl DriveManager {
 
     /// Returns the members that belong to this server and are on none of its drives.
     fn missing_members<'a>(&self, membership: &'a Membership) -> Vec<&'a Member> {
-        let (drives, server_id) = (self.local_drives(), self.nodes()[0].drive.record.server_id());
+        let drives = self.local_drives();
         let is_missing = |member: &&Member| {
-            member.node % NODE_ID_STRIDE == server_id
+            NodeId(member.node).belongs_to(self.host.id)
                 && member.state != NodeRole::Removed
                 && drives.iter().all(|drive| drive.node != Some(member.node))
         };

@@ -1,4 +1,4 @@
-//! Errors of a server with several drives, and of its `drive` commands.
+//! Errors of a host, and of its `drive` commands.
 
 use std::path::PathBuf;
 
@@ -33,12 +33,18 @@ pub enum DriveError {
 }
 
 impl DriveError {
+    /// Whether a drive with this error stays stopped. One with damaged files is tried again, so
+    /// that it returns once they are repaired.
+    #[must_use]
+    pub fn is_rejection(&self) -> bool {
+        self.is_permanent() && !matches!(self, Self::DataDir(_) | Self::Serve(ServeError::DataDir(_)))
+    }
+
     /// Whether a restart would fail in the same way; see [`ServeError::is_permanent`].
     #[must_use]
     pub fn is_permanent(&self) -> bool {
         match self {
-            // One of several drives is tried again, so that it returns once it is repaired.
-            Self::Serve(ServeError::DataDir(_)) => false,
+            Self::DataDir(error) => error.is_permanent(),
             Self::Serve(error) => error.is_permanent(),
             other => matches!(other, Self::AllRejected | Self::Inventory(InventoryError::OtherFormat(_))),
         }

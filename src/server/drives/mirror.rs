@@ -49,12 +49,11 @@ const SURVIVOR_TIMEOUT: Duration = Duration::from_secs(15);
 impl DriveManager {
     /// Whether the cluster is a mirror of this server, and one of its drives is down or hangs.
     pub(super) fn is_broken_mirror(&self, membership: &Membership) -> bool {
-        let host = NodeId(self.nodes()[0].drive.record.server_id());
         let members = Vec::from_iter(membership.nodes.iter().filter(|it| it.state != NodeRole::Removed));
         let has_failed =
             |id| self.nodes().iter().any(|node| node.id() == id && node.condition().0 == DriveState::Failed);
         members.len() == 2
-            && members.iter().all(|member| NodeId(member.node).belongs_to(host))
+            && members.iter().all(|member| NodeId(member.node).belongs_to(self.host.id))
             && members.iter().any(|member| !member.is_up || has_failed(member.node))
     }
 

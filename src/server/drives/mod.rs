@@ -1,14 +1,15 @@
-//! `stria serve --drive`: runs one cluster node on each of several drives, in one process.
+//! The start of every host: runs one node on each drive, in one process.
 //!
 //! Each drive is a complete data directory. Logs, indexes, metadata and keys thus survive a drive
-//! through the cluster's protocols. The [`DriveManager`] stores nothing and is not on the data
-//! path:
+//! through the cluster's protocols. The directory of `--data` is a drive like any other, except
+//! that it forms no cluster by itself. The [`DriveManager`] is not on the data path:
 //!
 //! - It starts a node on each formatted drive, and restarts those that stop (`node`). A node that
 //!   keeps failing is marked out, so that its data is rebuilt at once.
 //! - It starts the node of a drive that returns after it was missing at the start (`idle`).
 //! - It lists, adds, removes and replaces drives (`commands`).
 //! - It lets one drive of a mirror continue without the other, on command (`mirror`).
+//! - It ends the host once no drive is left that could serve again.
 //!
 //! Everything runs on the control thread, except for calls that may block on a drive.
 
@@ -27,9 +28,13 @@ use std::{
 
 use stria_api::drives::DriveState;
 use stria_config::Config;
-use stria_datadir::drives::{
-    DrivesConfig,
-    inventory::{IdleDrive, Inventory, NodeDrive},
+use stria_datadir::{
+    DataDir,
+    drives::{
+        DrivesConfig,
+        inventory::{IdleDrive, Inventory, NodeDrive},
+        record::DRIVE_FILE,
+    },
 };
 use stria_placement::NodeId;
 use tokio::{
@@ -40,12 +45,15 @@ use tokio::{
 pub use self::error::DriveError;
 use self::node::DriveNode;
 use crate::{
-    admin::drives::DriveSender,
-    serve::{Host, HostLayout, Ports, StopSignals, banner::Banner},
+    admin::{drives::DriveSender, period::next_period},
+    serve::{
+        Host, HostDrives, NodeFault, Ports, ServeError, StopSignals, banner::Banner, cluster::JoinError,
+    },
     task,
 };
 
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const END_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The start fails once every node has failed this often.
 const START_ATTEMPTS: u32 = 3;
 /// Once a node serves, the banner waits this long for the others.
@@ -71,26 +79,22 @@ struct DriveManager {
 ///
 /// # Errors
 /// See [`DriveError`].
-pub fn serve(
-    mut config: Config,
-    drives: DrivesConfig,
-    print: &mut dyn FnMut(&str),
-) -> Result<(), DriveError> {
+pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), DriveError> {
+    let drives = config.drives.clone();
     let ports = Ports::bind(&config, drives.drives.len())?;
-    let has_secret = config.cluster.as_ref().is_some_and(|cluster| cluster.secret.is_some());
-    let Inventory { nodes, idle } = Inventory::prepare(&drives, has_secret)?;
+    let Inventory { nodes, idle } = prepare_drives(&config)?;
     for IdleDrive { spec, problem, .. } in &idle {
         tracing::warn!(drive = %spec, problem, "starting without this drive");
     }
     shards::ensure_cores(&mut config, drives.drives.len(), &nodes)?;
     let (first, (sender, requests)) =
         (&nodes.first().ok_or(DriveError::AllFailed)?.record, mpsc::channel(REQUESTS_MAX));
-    let layout = HostLayout::Drives {
-        id: NodeId(first.server_id()),
+    let host_drives = HostDrives {
+        host: NodeId(drives.server_id.unwrap_or(first.server_id())),
         initial_nodes: first.initial_nodes.iter().copied().map(NodeId).collect(),
         requests: DriveSender(sender),
     };
-    Host::run(config, ports, layout, async |host, signals| {
+    Host::run(config, ports, host_drives, async |host, signals| {
         let manager = Rc::new(DriveManager {
             host: host.clone(),
             config: drives,
@@ -100,12 +104,27 @@ pub fn serve(
             changing: Mutex::new(()),
         });
         task::spawn_local(manager.clone().serve_requests(requests));
-        task::spawn_local(manager.clone().reconcile());
+        if host.config.cluster.is_some() {
+            task::spawn_local(manager.clone().reconcile());
+        }
         for drive in manager.idle.borrow().iter() {
             task::spawn_local(manager.clone().await_return(drive.spec.clone()));
         }
         manager.run(signals, print).await
     })
+}
+
+/// Sorts the drives of a starting host, and formats those of a new one.
+fn prepare_drives(config: &Config) -> Result<Inventory, DriveError> {
+    if !config.drives.is_data_directory {
+        let has_secret = config.cluster.as_ref().is_some_and(|cluster| cluster.secret.is_some());
+        return Ok(Inventory::prepare(&config.drives, has_secret)?);
+    }
+    // This creates the directory, in which the host may open its logs.
+    if DataDir::hold(&config.data)?.path().join(DRIVE_FILE).exists() {
+        return Err(ServeError::from(JoinError::DriveOfServer).into());
+    }
+    Ok(Inventory::of_data_directory(&config.drives))
 }
 
 impl DriveManager {
@@ -118,10 +137,15 @@ impl DriveManager {
             self.wait_for_start().await?;
             self.host.finish_start().await;
             self.print_banner(print);
-            std::future::pending().await
+            loop {
+                next_period(END_CHECK_INTERVAL).await;
+                if let Some(outcome) = self.final_outcome() {
+                    return outcome;
+                }
+            }
         };
         tokio::select! {
-            failed = start => return failed,
+            outcome = start => return outcome,
             () = signals.recv() => {}
         }
         // Without a listener, nothing has been acknowledged.
@@ -129,12 +153,36 @@ impl DriveManager {
             let nodes = self.nodes();
             nodes.iter().for_each(|node| node.cancel_start());
             self.host.shut_down(signals, print).await?;
-            let closing = stria_env::sync::join_all(nodes.iter().map(|node| node.close()));
-            let _ = tokio::time::timeout(CLOSE_TIMEOUT, closing).await;
+            if let [only] = &nodes[..] {
+                only.close().await;
+                only.take_final_error().map_or(Ok(()), Err)?;
+            } else {
+                // A lost file has been logged, and the other drives have its data.
+                let closing = stria_env::sync::join_all(nodes.iter().map(|node| node.close()));
+                let _ = tokio::time::timeout(CLOSE_TIMEOUT, closing).await;
+            }
             self.host.end_cores().await;
             print("stopped; everything acknowledged is on disk");
         }
         Ok(())
+    }
+
+    /// Returns the outcome of the process if the cluster has removed or rejected every drive.
+    fn final_outcome(&self) -> Option<Result<(), DriveError>> {
+        let mut nodes = self.nodes();
+        nodes.retain(|node| !node.is_removed());
+        if !nodes.iter().all(|node| node.is_rejected()) {
+            return None;
+        }
+        Some(match &nodes[..] {
+            // The operator has asked for this. Only a later start is an error.
+            [] if self.host.is_ready() => {
+                tracing::info!("{}", NodeFault::Removed);
+                Ok(())
+            }
+            [only] => Err(only.take_final_error().unwrap_or(DriveError::AllRejected)),
+            _ => Err(DriveError::AllRejected),
+        })
     }
 
     /// Waits until a node serves, and the others have started, failed or taken too long.
@@ -147,9 +195,7 @@ impl DriveManager {
                 count(DriveState::Up) + count(DriveState::Unavailable),
                 nodes.iter().filter(|node| node.failures() > 0).count(),
             );
-            if nodes.iter().all(|node| node.is_rejected()) {
-                return Err(DriveError::AllRejected);
-            }
+            self.final_outcome().transpose()?;
             // A command may have stopped the last node in order to restart it.
             let is_hopeless = |node: &Rc<DriveNode>| node.is_rejected() || node.failures() >= START_ATTEMPTS;
             if up == 0 && nodes.iter().all(is_hopeless) && self.changing.try_lock().is_ok() {
@@ -167,9 +213,8 @@ impl DriveManager {
 
     fn print_banner(&self, print: &mut dyn FnMut(&str)) {
         let nodes = self.nodes();
-        let describe = |node: &Rc<DriveNode>| {
-            format!("drive       {}   node {}   {}", node.drive.spec, node.id(), node.condition().0)
-        };
+        let describe =
+            |node: &Rc<DriveNode>| format!("drive       {}   {}", node.drive.spec, node.condition().0);
         let mut remarks = Vec::new();
         if self.config.may_share_file_system {
             remarks.push("note        drives may share a file system; use this only for testing".to_owned());
@@ -183,7 +228,7 @@ impl DriveManager {
             }
         }
         let ready: Vec<_> = nodes.iter().flat_map(|node| node.take_start_reports()).collect();
-        Banner { host: &self.host, ready: &ready }.print_with(
+        Banner { host: &self.host, ready: &ready }.print(
             &Vec::from_iter(nodes.iter().map(describe)),
             &remarks,
             print,

@@ -67,8 +67,10 @@ struct NodeStatus {
     /// The reason for the last failure.
     problem: Option<String>,
     is_removed: bool,
-    /// Whether the node is not restarted, because its failure is permanent.
+    /// Whether the node is not restarted, because its failure is permanent or ends the host.
     is_rejected: bool,
+    /// The error with which the node was rejected, or failed to close.
+    final_error: Option<DriveError>,
     /// Whether the node starts although its shards have panicked repeatedly.
     ignores_panics: bool,
     metadata_pid: Option<u32>,
@@ -119,6 +121,11 @@ impl DriveNode {
         self.state.borrow().is_rejected
     }
 
+    /// Returns the error with which the node has ended.
+    pub fn take_final_error(&self) -> Option<DriveError> {
+        self.state.borrow_mut().final_error.take()
+    }
+
     /// Whether the node has left the cluster.
     pub fn is_removed(&self) -> bool {
         self.state.borrow().is_removed
@@ -144,6 +151,9 @@ impl DriveNode {
         match state.phase {
             _ if state.is_removed => (DriveState::Removed, None),
             NodePhase::Starting => (DriveState::Starting, None),
+            NodePhase::Running if is_hung && self.is_only_drive() => {
+                (DriveState::Failed, Some(NodeFault::Hung.to_string()))
+            }
             NodePhase::Running if is_hung => {
                 (DriveState::Failed, Some("it does not respond, but a quorum needs it".to_owned()))
             }
@@ -196,19 +206,41 @@ impl DriveNode {
         }
     }
 
+    fn is_only_drive(&self) -> bool {
+        self.host.drive_count.get() == 1
+    }
+
+    /// Whether the operator has removed the drive. Starting a host with nothing else is an error.
+    fn is_expected_removal(&self, error: &DriveError) -> bool {
+        matches!(error, DriveError::Serve(error) if error.is_removal())
+            && (self.host.listen_address().is_some() || !self.is_only_drive())
+    }
+
+    /// Whether the host exits with `error`, because its only drive cannot start or restart.
+    fn ends_host(&self, error: &DriveError) -> bool {
+        let is_repairable = matches!(
+            error,
+            DriveError::Serve(ServeError::Join(JoinError::Failed(NodeFailure::MetadataCorrupt(_))))
+        );
+        let may_restart = self.host.config.cluster.is_some() && (self.host.is_ready() || is_repairable);
+        self.is_only_drive() && (error.is_rejection() || !may_restart)
+    }
+
     /// Keeps the node running until it is retired or the host stops.
     async fn run(self: Rc<Self>) {
         while !self.host.is_stopping() && !self.ended.is_cancelled() {
             let Err(error) = self.run_once().await else { return };
-            if matches!(error, DriveError::Serve(ServeError::Fault(NodeFault::Removed))) {
+            if self.is_expected_removal(&error) {
                 return self.retire();
             }
             if matches!(error, DriveError::Panics(_)) {
                 self.ended.run(panics::leave_out(&self.host, NodeId(self.id()))).await;
                 self.state.borrow_mut().ignores_panics = true;
             }
-            if error.is_permanent() {
-                self.state.borrow_mut().is_rejected = true;
+            if error.is_rejection() || self.ends_host(&error) {
+                let mut state = self.state.borrow_mut();
+                state.is_rejected = true;
+                state.final_error = Some(error);
                 return;
             }
             if let DriveError::Serve(ServeError::Join(JoinError::Failed(NodeFailure::MetadataCorrupt(
@@ -247,8 +279,8 @@ impl DriveNode {
             && !self.state.borrow().is_removed
             && self.state.borrow().phase == NodePhase::Running
         {
-            // A lost file has been logged, and the other drives have its data.
-            let _ = node.close_after_shutdown().await;
+            let closed = node.close_after_shutdown(&self.host).await;
+            self.state.borrow_mut().final_error = closed.err().map(DriveError::Serve);
             return Ok(());
         }
         self.release(fault, started, node.stop(&self.host)).await
@@ -273,6 +305,10 @@ impl DriveNode {
     }
 
     async fn wait_for_hung_start(&self, watch: &StartWatch) -> ServeError {
+        // No other drive could serve instead.
+        if self.is_only_drive() {
+            return std::future::pending().await;
+        }
         let hung_starts = self.state.borrow().hung_starts;
         watch.wait_for_hang(START_HANG_TIMEOUT * (1 << hung_starts.min(8))).await;
         self.state.borrow_mut().hung_starts += 1;
@@ -281,13 +317,19 @@ impl DriveNode {
 
     async fn open(&self, watch: &Arc<StartWatch>) -> Result<Node, DriveError> {
         let path = self.drive.spec.directory.clone();
-        if !self.state.borrow().ignores_panics && blocking(move || panics::are_repeated(&path)).await {
+        let may_stay_out = !self.is_only_drive() && !self.state.borrow().ignores_panics;
+        if may_stay_out && blocking(move || panics::are_repeated(&path)).await {
             return Err(DriveError::Panics(self.drive.spec.directory.join(panics::FILE)));
         }
         let (drive, config, drives) =
             (self.drive.clone(), self.host.config.clone(), self.host.drive_count.get());
         let watch = watch.clone();
-        let options = blocking(move || node_options(&drive, config, drives, watch)).await?;
+        let is_first_start = self.failures() == 0;
+        let prepare = move || {
+            check_in_place(&drive, &config, is_first_start)?;
+            node_options(&drive, config, drives, watch)
+        };
+        let options = blocking(prepare).await?;
         if options.watch.is_aborted() {
             blocking(move || drop(options)).await;
             return Err(ServeError::from(NodeFault::Hung).into());
@@ -324,38 +366,61 @@ impl DriveNode {
         let (mut state, problem) = (self.state.borrow_mut(), error.to_string().replace('\n', "; "));
         state.failures = if started.elapsed() >= STABLE_AFTER { 1 } else { state.failures.saturating_add(1) };
         let is_new_problem = state.phase == NodePhase::Running || state.problem.as_ref() != Some(&problem);
-        if is_new_problem && !self.ended.is_cancelled() {
+        if is_new_problem && !self.ended.is_cancelled() && !self.ends_host(error) {
             tracing::warn!(node = self.id(), drive = %self.drive.spec, problem, "drive is out of service");
         }
         (state.phase, state.problem) = (NodePhase::Stopped, Some(problem));
     }
 }
 
-/// Checks that the drive is still in place, locks it, and derives its node's options from those of
-/// a host with `drives` drives. Blocks while the drive hangs.
-fn node_options(
-    drive: &NodeDrive,
-    mut config: Config,
-    drives: usize,
-    watch: Arc<StartWatch>,
-) -> Result<NodeOptions, DriveError> {
-    // A node that started on an empty mount point would create a new data directory there.
+/// Whether `drive` is the one that `--data` has created, to which `--device` and `--bootstrap` apply.
+fn is_data_directory(drive: &NodeDrive, config: &Config) -> bool {
+    config.drives.is_data_directory && drive.record.node == config.drives.server_id.unwrap_or(0)
+}
+
+/// Checks that the drive is still in place. A node that started on an empty mount point would
+/// create a new data directory there. Blocks while the drive hangs.
+fn check_in_place(drive: &NodeDrive, config: &Config, is_first_start: bool) -> Result<(), DriveError> {
+    let needs_no_record = is_data_directory(drive, config);
+    if needs_no_record && is_first_start {
+        return Ok(());
+    }
     match record::inspect(drive.spec.clone()).contents {
         DriveContents::Formatted(found) if found.record == drive.record => Ok(()),
+        DriveContents::Store(_) if needs_no_record => Ok(()),
         DriveContents::Formatted(_) => Err(DriveError::Refused("it holds another node".to_owned())),
         DriveContents::Empty => Err(DriveError::Refused("it is empty or not mounted".to_owned())),
         DriveContents::Store(_) => Err(DriveError::Refused(HAS_OWN_STORE.to_owned())),
         DriveContents::Unusable(problem) | DriveContents::OtherFormat(problem) => {
             Err(DriveError::Refused(problem))
         }
-    }?;
-    let (node, path) = (NodeId(drive.record.node), drive.spec.directory.clone());
+    }
+}
+
+/// Locks the drive, and derives its node's options from those of a host with `drives` drives.
+/// Blocks while the drive hangs.
+fn node_options(
+    drive: &NodeDrive,
+    mut config: Config,
+    drives: usize,
+    watch: Arc<StartWatch>,
+) -> Result<NodeOptions, DriveError> {
+    let path = drive.spec.directory.clone();
     let directory = DataDir::hold(&path)?;
-    let cluster = config.cluster.as_ref().expect("several drives form a cluster");
-    config.cluster = Some(cluster.for_drive(&drive.record, &path).map_err(ServeError::from)?);
-    config.devices = Vec::from_iter(drive.spec.device.clone());
+    let is_data_directory = is_data_directory(drive, &config);
+    if let Some(cluster) = &mut config.cluster {
+        let bootstraps = cluster.bootstraps;
+        *cluster = cluster.for_drive(&drive.record, &path).map_err(ServeError::from)?;
+        if is_data_directory {
+            cluster.bootstraps = bootstraps;
+        }
+    }
+    if !is_data_directory {
+        config.devices = Vec::from_iter(drive.spec.device.clone());
+    }
     config.data = path.clone();
     let store = directory.store()?;
     config.cores = shards::choose_count(&config, drives, drive, store.as_ref()).map_err(ServeError::from)?;
-    Ok(NodeOptions { config, directory, drive: Some(Arc::new(DriveName { node, path })), watch })
+    let drive = Arc::new(DriveName { node: NodeId(drive.record.node), path });
+    Ok(NodeOptions { config, directory, drive, watch })
 }

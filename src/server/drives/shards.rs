@@ -29,10 +29,16 @@ pub(super) fn choose_count(
 ) -> Result<u16, OversizedIndex> {
     let Some(record) = record else { return Ok(shards_per_drive(config.cores, drives)) };
     let volumes = record.volumes.len() as u16;
-    let wanted = match drive.spec.device {
-        // A raw device cannot get more volumes.
-        Some(_) => volumes.min(config.cores),
-        None => shards_of_existing_drive(config.cores, drives, volumes),
+    if config.cluster.is_none() {
+        // Each core's gateway acts as a shard.
+        check_shard_change(config, drives, &drive.spec.directory, record, config.cores)?;
+        return Ok(config.cores);
+    }
+    // A raw device cannot get more volumes.
+    let wanted = if record.volumes.iter().any(|volume| volume.bytes.is_some()) {
+        volumes.min(config.cores)
+    } else {
+        shards_of_existing_drive(config.cores, drives, volumes)
     };
     match check_shard_change(config, drives, &drive.spec.directory, record, wanted) {
         Ok(()) => Ok(wanted),
@@ -44,8 +50,8 @@ pub(super) fn choose_count(
     }
 }
 
-/// Raises the number of cores if one of the `nodes` cannot reduce its shards to it. A drive that
-/// does not respond in time is checked when its node starts.
+/// Raises the number of cores if one of the `nodes` cannot reduce its shards to it. A standalone
+/// server may also lower it. A drive that does not respond in time is checked when its node starts.
 ///
 /// # Errors
 /// See [`OversizedIndex::keep_cores`].
@@ -62,7 +68,7 @@ pub(super) fn ensure_cores(
         let check = move || {
             // The drive's node reports a store that cannot be read.
             let Ok((record, volumes)) = load_store(&directory) else { return };
-            if volumes.len() > usize::from(config.cores)
+            if (config.cluster.is_none() || volumes.len() > usize::from(config.cores))
                 && let Err(index) = check_shard_change(&config, drives, &directory, &record, config.cores)
             {
                 let _ = sender.send(index);
@@ -74,7 +80,9 @@ pub(super) fn ensure_cores(
     let deadline = Instant::now() + CHECK_TIMEOUT;
     let receive = || oversized.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
     match std::iter::from_fn(receive).max_by_key(|index| index.shards) {
-        Some(index) if index.shards > config.cores => index.keep_cores(config, drives),
+        Some(index) if config.cluster.is_none() || index.shards > config.cores => {
+            index.keep_cores(config, drives)
+        }
         _ => Ok(()),
     }
 }

@@ -25,17 +25,8 @@ pub struct Banner<'a> {
 }
 
 impl Banner<'_> {
-    /// Prints the banner of a host with one data directory, line by line.
-    pub fn print(&self, print: &mut dyn FnMut(&str)) {
-        self.print_with(
-            &[format!("data        {}", self.host.cores().identity.directory.display())],
-            &[],
-            print,
-        );
-    }
-
     /// Prints the banner, with these lines about the `drives` and these further `remarks`.
-    pub fn print_with(&self, drives: &[String], remarks: &[String], print: &mut dyn FnMut(&str)) {
+    pub fn print(&self, drives: &[String], remarks: &[String], print: &mut dyn FnMut(&str)) {
         let (host, config) = (self.host, &self.host.config);
         let endpoint = print_addresses(config, host.listen_address().unwrap_or(config.listen), print);
         let uring = config.io_backend != IoBackend::Epoll && host.backend_note.is_none();

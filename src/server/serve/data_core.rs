@@ -40,13 +40,10 @@ use stria_qos::FairShare;
 use stria_runtime::{Backend, Core, CoreConfig, InboxReceiver, MeshPort, SlabBuf, SlabConfig, TcpListener};
 use stria_sigv4::KeyCache;
 
-use super::{
-    memory::MemoryShares,
-    shard::{self, ShardPlan},
-};
+use super::memory::MemoryShares;
 use crate::services::{self, S3_HANDLER};
 
-/// The most threads for the file operations of a core with several drives. They start on demand,
+/// The most threads for the file operations of a core in a cluster. They start on demand,
 /// and each shard's own limit keeps a hung drive from occupying all of them.
 const FILE_THREADS_MAX: u16 = 4096;
 /// Pause after a failed `accept`, in nanoseconds. Connections that end will free descriptors.
@@ -66,12 +63,17 @@ pub(super) struct CoreStart {
     /// TLS settings of the S3 port; `None` for plain HTTP.
     pub tls: Option<Arc<ServerConfig>>,
     pub snapshot: Arc<Snapshot>,
-    /// `None` on a standalone server.
-    pub network: Option<CoreNetwork>,
-    /// The core's shard on a host with one drive, as which its gateway acts.
-    pub sole_shard: Option<(Arc<ShardPlan>, MeshPort<RouterMessage>)>,
+    pub links: CoreLinks,
     /// Ends the core.
     pub exit: Cancellation,
+}
+
+/// The way in which a core's gateway reaches the shards.
+pub(super) enum CoreLinks {
+    /// Through the transport, so that the gateway outlives any drive.
+    Cluster(CoreNetwork),
+    /// As the core's own shard, which has these rings to the others.
+    Standalone(MeshPort<RouterMessage>),
 }
 
 /// A core's ways to the other cores of its host, and to other hosts.
@@ -89,7 +91,6 @@ pub(super) struct CoreNetwork {
 /// When the reactor fails.
 pub(super) fn run(start: CoreStart) -> io::Result<()> {
     let mut shares = MemoryShares::of(start.config.process_memory_bytes, start.config.cores);
-    shares.cache -= if start.network.is_some() { shares.pg_log } else { 0 };
     let mut config = CoreConfig {
         pin_cpu: start.pin_cpu,
         backend: match start.config.io_backend {
@@ -102,7 +103,8 @@ pub(super) fn run(start: CoreStart) -> io::Result<()> {
         spin_us: start.config.spin_us,
         ..CoreConfig::new(start.core)
     };
-    if start.sole_shard.is_none() {
+    if matches!(start.links, CoreLinks::Cluster(_)) {
+        shares.cache -= shares.pg_log;
         (config.pool_threads, config.uring_workers) = (FILE_THREADS_MAX, FILE_THREADS_MAX.into());
     }
     stria_runtime::run(config, |core| live(core, start, shares))
@@ -112,16 +114,12 @@ async fn live(core: Core, start: CoreStart, shares: MemoryShares) {
     let CoreStart { shared, control, snapshot, tls, inbox, exit, .. } = start;
     let env = LinuxEnv::new(core);
     let cache = Rc::new(RefCell::new(BodyCache::new(shares.cache)));
-    let transport = start.network.map(|network| start_transport(&env, network, shares));
-    let sole_shard = start.sole_shard.map(|(plan, port)| {
-        if let Some(transport) = &transport {
-            transport.place(plan.node, (0..shared.cores).map(CoreId).collect());
+    let (gateway, transport) = match start.links {
+        CoreLinks::Cluster(network) => {
+            let transport = start_transport(&env, network, shares);
+            (host_gateway(&env, transport.clone(), cache.clone(), shares), Some(transport))
         }
-        (plan, data_plane::start_router(env.clone(), port))
-    });
-    let gateway = match &sole_shard {
-        Some((_, router)) => router.gateway(),
-        None => host_gateway(&env, transport.clone(), cache.clone(), shares),
+        CoreLinks::Standalone(port) => (data_plane::start_router(env.clone(), port).gateway(), None),
     };
     let identities = Identities::new(shared.identities.clone(), snapshot.accounts.clone());
     let state = Rc::new(CoreState {
@@ -156,9 +154,6 @@ async fn live(core: Core, start: CoreStart, shares: MemoryShares) {
         connections: Cell::new(0),
     });
     state.install_snapshot(snapshot);
-    if let Some((plan, router)) = sole_shard {
-        shard::start(&state, plan, router);
-    }
     exit.run(run_tasks(&state, inbox)).await;
     drop(state.shards.take());
 }
@@ -171,12 +166,12 @@ fn start_transport(env: &LinuxEnv, network: CoreNetwork, shares: MemoryShares) -
 
 fn host_gateway(
     env: &LinuxEnv,
-    transport: Option<Transport>,
+    transport: Transport,
     cache: Rc<RefCell<BodyCache>>,
     shares: MemoryShares,
 ) -> Gateway {
     let options = GatewayOptions { cache, transfer_bytes: shares.pg_log, erasure: ErasureOptions::default() };
-    data_plane::start_gateway(env.clone(), transport.expect("several drives form a cluster"), options)
+    data_plane::start_gateway(env.clone(), transport, options)
 }
 
 async fn run_tasks(state: &Rc<CoreState>, inbox: InboxReceiver<CoreTask>) {

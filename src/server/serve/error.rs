@@ -119,17 +119,18 @@ pub enum NodeFault {
     /// The cluster map shows the node as removed.
     #[error("{}", ExitReason::Removed)]
     Removed,
-    /// One of several drives makes no progress.
+    /// The drive makes no progress.
     #[error("it does not respond")]
     Hung,
-    /// The metadata database of one of several drives was removed or unmounted, or is corrupt.
+    /// The metadata database was removed or unmounted, or is corrupt.
     #[error("its metadata database is lost")]
     MetadataLost,
 }
 
 impl ServeError {
     /// Whether the node has learned that it was removed, from its cluster map or from its peers.
-    pub(super) fn is_removal(&self) -> bool {
+    #[must_use]
+    pub fn is_removal(&self) -> bool {
         matches!(
             self,
             Self::Fault(NodeFault::Removed)

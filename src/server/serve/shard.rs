@@ -38,7 +38,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{ServeError, cluster::ShardHandle, cluster_tasks, memory::ShardShares};
 
-/// The most operations that a shard of one of several drives has in flight with io_uring.
+/// The most operations that a shard in a cluster has in flight with io_uring.
 const URING_OPERATIONS_MAX: u64 = 64;
 /// The same limit with epoll, where each operation needs a thread.
 const EPOLL_OPERATIONS_MAX: u64 = 4;
@@ -58,8 +58,8 @@ pub(super) struct ShardPlan {
     pub config: Config,
     /// The node; 0 on a standalone server.
     pub node: NodeId,
-    /// `None` on a host with one drive.
-    pub drive: Option<Arc<DriveName>>,
+    /// The drive's id and path.
+    pub drive: Arc<DriveName>,
     pub files: StoreFiles,
     /// `None` on a standalone server.
     pub cluster: Option<ShardHandle>,
@@ -107,7 +107,7 @@ pub struct ShardReady {
     pub is_reading: bool,
 }
 
-/// Starts a shard of one of several drives. `port` says which shard of the drive it is.
+/// Starts a shard that can stop without its core. `port` says which shard of the drive it is.
 pub(super) fn start_isolated(
     core: &Rc<CoreState>,
     plan: Arc<ShardPlan>,
@@ -132,7 +132,7 @@ async fn report_stalls(env: LinuxEnv, plan: Arc<ShardPlan>) {
     }
 }
 
-/// Reports the stalls of a host's only drive. Its I/O is not tracked, so the WAL stands for it.
+/// Reports the stalls of a standalone drive. Its I/O is not tracked, so the WAL stands for it.
 async fn report_log_stalls(shard: Rc<ShardState>, plan: Arc<ShardPlan>) {
     let interval_ns = STALL_CHECK_INTERVAL.as_nanos() as u64;
     loop {
@@ -142,8 +142,13 @@ async fn report_log_stalls(shard: Rc<ShardState>, plan: Arc<ShardPlan>) {
     }
 }
 
+/// Starts the shard as which the gateway of a standalone server acts.
+pub(super) fn start_standalone(core: &Rc<CoreState>, plan: Arc<ShardPlan>) {
+    start(core, plan, core.gateway.router().expect("the server is standalone").clone());
+}
+
 /// Starts the shard of `router`.
-pub(super) fn start(core: &Rc<CoreState>, plan: Arc<ShardPlan>, router: Router) {
+fn start(core: &Rc<CoreState>, plan: Arc<ShardPlan>, router: Router) {
     let shard = Rc::new(ShardState {
         core: core.clone(),
         env: router.env().clone(),
@@ -330,8 +335,8 @@ fn scrubbing(config: &Config) -> ScrubConfig {
 pub(super) async fn seal(shard: Rc<ShardState>) -> bool {
     let sealed = shard.store().shutdown().await;
     if let Err(error) = &sealed {
-        let (core, drive) = (shard.core.env.core().0, shard.drive.as_ref().map(tracing::field::display));
-        tracing::warn!(core, drive, %error, "the log could not be sealed; the next start will replay it");
+        let core = shard.core.env.core().0;
+        tracing::warn!(core, drive = %shard.drive, %error, "the log could not be sealed; the next start will replay it");
     }
     // With `sync = always` acknowledged writes are durable even if the log was not sealed.
     sealed.is_ok() || shard.shared.is_sync_always

@@ -189,6 +189,16 @@ fn found_cluster(config: &DrivesConfig, has_secret: bool) -> Result<Option<Secre
 }
 
 impl Inventory {
+    /// Returns the directory of `--data` as the only drive. Its record exists only in memory. The
+    /// drive of a standalone host has the id 0.
+    #[must_use]
+    pub fn of_data_directory(config: &DrivesConfig) -> Self {
+        let node = config.server_id.unwrap_or(0);
+        let server = format!("{:032x}", random_uuid());
+        let record = DriveRecord { server, node, initial_nodes: vec![node], replaces: None };
+        Self { nodes: vec![NodeDrive { record, spec: config.drives[0].clone() }], idle: Vec::new() }
+    }
+
     /// Inspects the drives of a starting server, and formats them if no node has ever started on
     /// them. `has_secret` says whether the options give a cluster secret.
     pub fn prepare(config: &DrivesConfig, has_secret: bool) -> Result<Self, InventoryError> {
@@ -374,6 +384,7 @@ mod tests {
         let spec = |name: char| DriveSpec { directory: folder.join(name.to_string()), device: None };
         DrivesConfig {
             drives: names.chars().map(spec).collect(),
+            is_data_directory: false,
             may_share_file_system: true,
             server_id: None,
             joins_other_servers: false,

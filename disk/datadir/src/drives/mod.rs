@@ -1,4 +1,4 @@
-//! The drives of a server with several: their identities, and the nodes that they form.
+//! The drives of a host: their identities, and the nodes that they form.
 
 mod error;
 pub mod inventory;
@@ -43,11 +43,14 @@ impl fmt::Display for DriveSpec {
     }
 }
 
-/// The options of a server that runs one node per drive.
+/// The options that name the drives of a host.
 #[derive(Clone, Debug)]
 pub struct DrivesConfig {
     /// The drives, in the order in which they were given.
     pub drives: Vec<DriveSpec>,
+    /// Whether the only entry of `drives` is the directory of `--data`. That needs no mount of its
+    /// own, and gets a [`record::DriveRecord`] only when a second drive is added.
+    pub is_data_directory: bool,
     /// Whether several drives may be on one file system.
     pub may_share_file_system: bool,
     /// The option `node-id`, from which the ids of the nodes derive; `None` if it is not given.
@@ -56,6 +59,14 @@ pub struct DrivesConfig {
     pub joins_other_servers: bool,
     /// Whether the options give the root credentials, so that no drive needs credentials.json.
     pub has_root_credentials: bool,
+}
+
+impl DrivesConfig {
+    /// Returns the values of `--drive`; `None` with `--data`.
+    #[must_use]
+    pub fn given(&self) -> Option<&[DriveSpec]> {
+        (!self.is_data_directory).then_some(&self.drives)
+    }
 }
 
 /// Returns the data directories of the nodes that the server would start.

@@ -53,7 +53,7 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
     let is_live = head.path() == b"/minio/health/live";
     state.shared.last_health_check_ms.store(state.now_ms(), Ordering::Relaxed);
     let is_stopping = state.stopping.get() || state.shared.is_stopping.load(Ordering::Relaxed);
-    // One of several drives fails alone, and the others serve its PGs.
+    // In a cluster, a drive fails alone, and the others serve its PGs.
     let store = state.gateway.router().map(|router| router.engine().store().stats()).unwrap_or_default();
     let (status, word) = match () {
         () if is_live => (200, "ok"),

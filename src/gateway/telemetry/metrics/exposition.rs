@@ -72,14 +72,14 @@ impl Family {
         self.series.push((labels, value.into()));
     }
 
-    /// Adds a series of a drive, which is labelled with its path on a host with several.
+    /// Adds a series of a drive, which is labelled with its path.
     pub fn add_for_drive(
         &mut self,
-        drive: Option<&DriveName>,
+        drive: &DriveName,
         labels: &[(&'static str, &dyn fmt::Display)],
         value: impl Into<Value>,
     ) {
-        let drive = drive.map(|drive| ("drive", drive as &dyn fmt::Display));
+        let drive = [("drive", drive as &dyn fmt::Display)];
         self.add(&drive.into_iter().chain(labels.iter().copied()).collect::<Vec<_>>(), value);
     }
 }

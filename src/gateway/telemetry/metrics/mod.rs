@@ -208,10 +208,12 @@ pub struct CoreReport {
 pub struct ShardReport {
     /// Id of the core on which the shard runs.
     pub core: u16,
-    /// The shard's drive; `None` on a host with one drive.
-    pub drive: Option<Arc<DriveName>>,
+    /// The shard's drive.
+    pub drive: Arc<DriveName>,
     /// Counters and sizes of the shard's store.
     pub store: StoreStats,
+    /// The shard's part of the space of its drive.
+    pub space: stria_base::space::SpaceUsage,
     /// Whether writes that add rows are refused for lack of memory.
     pub is_index_full: bool,
     /// Replication lag in the shard's PGs.
@@ -238,8 +240,8 @@ pub fn shards(reports: &[CoreReport]) -> impl Iterator<Item = &ShardReport> + Cl
 /// A corruption that a shard has found.
 #[derive(Clone, Debug)]
 pub struct CorruptionReport {
-    /// The shard's drive; `None` on a host with one drive.
-    pub drive: Option<Arc<DriveName>>,
+    /// The shard's drive.
+    pub drive: Arc<DriveName>,
     /// The corruption.
     pub corruption: Corruption,
 }

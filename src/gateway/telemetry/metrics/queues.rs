@@ -23,11 +23,11 @@ pub fn ring_depths(reports: &[CoreReport]) -> Vec<u64> {
 
 /// Returns the I/O of all shards to each volume, by its drive and number.
 #[must_use]
-pub fn volume_io(reports: &[CoreReport]) -> BTreeMap<(Option<&DriveName>, u16), IoStats> {
+pub fn volume_io(reports: &[CoreReport]) -> BTreeMap<(&DriveName, u16), IoStats> {
     let mut volumes = BTreeMap::<_, IoStats>::new();
     for shard in shards(reports) {
         for (volume, stats) in &shard.io {
-            volumes.entry((shard.drive.as_deref(), *volume)).or_default().add(stats);
+            volumes.entry((&*shard.drive, *volume)).or_default().add(stats);
         }
     }
     volumes
@@ -51,7 +51,7 @@ pub fn queues(out: &mut Exposition, reports: &[CoreReport]) {
     let family =
         out.gauge("stria_volume_queue_depth", "I/O operations in flight on the volume, from all cores.");
     for ((drive, volume), stats) in &volumes {
-        family.add_for_drive(*drive, &[("volume", volume)], stats.in_flight);
+        family.add_for_drive(drive, &[("volume", volume)], stats.in_flight);
     }
     let counters: [(_, _, fn(&IoStats, usize) -> f64); 3] = [
         ("stria_volume_io_operations_total", "I/O operations finished, by kind.", |stats, kind| {
@@ -69,7 +69,7 @@ pub fn queues(out: &mut Exposition, reports: &[CoreReport]) {
         for ((drive, volume), stats) in &volumes {
             for kind in IoKind::ALL {
                 family.add_for_drive(
-                    *drive,
+                    drive,
                     &[("volume", volume), ("kind", &kind.name())],
                     value(stats, kind as usize),
                 );
@@ -79,7 +79,7 @@ pub fn queues(out: &mut Exposition, reports: &[CoreReport]) {
 }
 
 /// Adds a histogram for each drive. One for each volume would multiply the series by the shards.
-fn drive_latencies(out: &mut Exposition, volumes: &BTreeMap<(Option<&DriveName>, u16), IoStats>) {
+fn drive_latencies(out: &mut Exposition, volumes: &BTreeMap<(&DriveName, u16), IoStats>) {
     let mut drives = BTreeMap::<_, IoStats>::new();
     for ((drive, _), stats) in volumes {
         drives.entry(*drive).or_default().add(stats);

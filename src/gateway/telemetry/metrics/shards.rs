@@ -241,7 +241,7 @@ pub fn storage(out: &mut Exposition, reports: &[CoreReport]) {
     for (name, help, kind, value) in METRICS {
         let family = out.family(name, help, *kind);
         for shard in shards(reports) {
-            family.add_for_drive(shard.drive.as_deref(), &[("core", &shard.core)], value(shard));
+            family.add_for_drive(&shard.drive, &[("core", &shard.core)], value(shard));
         }
     }
     let lag = out.gauge(
@@ -250,7 +250,7 @@ pub fn storage(out: &mut Exposition, reports: &[CoreReport]) {
     );
     for shard in shards(reports) {
         for (node, records) in &shard.lag_by_node {
-            lag.add_for_drive(shard.drive.as_deref(), &[("core", &shard.core), ("node", node)], *records);
+            lag.add_for_drive(&shard.drive, &[("core", &shard.core), ("node", node)], *records);
         }
     }
     corruptions(out, reports);
@@ -266,11 +266,7 @@ fn corruptions(out: &mut Exposition, reports: &[CoreReport]) {
         let family = out.counter(name, help);
         for shard in shards(reports) {
             for (kind, count) in CorruptionKind::ALL.iter().zip(counts(&shard.store.scrub)) {
-                family.add_for_drive(
-                    shard.drive.as_deref(),
-                    &[("core", &shard.core), ("kind", &kind.name())],
-                    *count,
-                );
+                family.add_for_drive(&shard.drive, &[("core", &shard.core), ("kind", &kind.name())], *count);
             }
         }
     }
@@ -292,7 +288,7 @@ fn volumes(out: &mut Exposition, reports: &[CoreReport]) {
         let family = out.gauge(name, help);
         for space in &spaces {
             family.add_for_drive(
-                space.drive.as_deref(),
+                &space.drive,
                 &[("core", &space.core), ("volume", &space.volume)],
                 value(space),
             );

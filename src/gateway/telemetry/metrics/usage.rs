@@ -12,8 +12,8 @@ use crate::telemetry::DriveName;
 
 /// The size and free space of a volume.
 pub struct VolumeSpace {
-    /// The drive of the volume; `None` on a host with one drive.
-    pub drive: Option<Arc<DriveName>>,
+    /// The drive of the volume.
+    pub drive: Arc<DriveName>,
     /// Id of the core that owns the volume.
     pub core: u16,
     /// Number of the volume.

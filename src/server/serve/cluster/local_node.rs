@@ -129,8 +129,7 @@ impl LocalNode for ServerNode {
 #[derive(Clone)]
 pub(super) struct RaftTransport {
     pub connections: PeerConnections,
-    /// `None` on a host with one drive.
-    pub local_nodes: Option<LocalNodes>,
+    pub local_nodes: LocalNodes,
 }
 
 impl Transport for RaftTransport {
@@ -139,11 +138,11 @@ impl Transport for RaftTransport {
     }
 
     fn local_nodes(&self) -> Option<LocalNodes> {
-        self.local_nodes.clone()
+        Some(self.local_nodes.clone())
     }
 
     fn is_local(&self, node: NodeId) -> bool {
-        self.local_nodes.is_some() && self.connections.is_local(node)
+        self.connections.is_local(node)
     }
 
     fn peers(&self) -> Vec<NodeId> {

@@ -85,8 +85,8 @@ pub struct NodeResources {
     pub upgrade_hold: UpgradeHold,
     /// The host's node port.
     pub port: NodePort,
-    /// `None` on a host with one drive.
-    pub siblings: Option<Siblings>,
+    /// The state that the node shares with the others of its host.
+    pub siblings: Siblings,
     /// The number of the node's shards.
     pub shards: u16,
     /// The settings and key files to give to joining nodes.
@@ -190,7 +190,7 @@ impl ClusterNode {
         starting: StartingNode,
     ) -> Result<Self, ServeError> {
         let NodeResources { meta, upgrade_hold, port, siblings, shards, bundle, read_only, .. } = resources;
-        let local_nodes = siblings.as_ref().map(|siblings| siblings.raft.clone());
+        let local_nodes = siblings.raft;
         let identity = port.identity(config.secret()).map_err(JoinError::Attach)?;
         let (id, connections) = (record.node, port.connections(record.node));
         let (raft, raft_thread) = RaftNode::start(
@@ -219,7 +219,7 @@ impl ClusterNode {
         let local = ServerNode::new(cluster.clone(), record.clone());
         let attachment = connections.attach(local.clone(), config.secret(), bundle);
         let attachment = Arc::new(attachment.map_err(JoinError::Attach)?);
-        attachment.spawn(move || transitions::log_transitions(cluster, siblings.unwrap_or_default().logger));
+        attachment.spawn(move || transitions::log_transitions(cluster, siblings.logger));
         let (writer, upgrade_writers) = mpsc::channel();
         let upgrading = local.clone();
         let span = Span::current();

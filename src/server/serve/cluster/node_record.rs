@@ -83,19 +83,14 @@ pub fn read_or_generate_key(directory: &DataDir) -> Result<NodeKey, DataDirError
 }
 
 /// Durably records a new incarnation and returns it. Returns `None` for a standalone server.
-/// `has_siblings` says that the host has other drives, so that the node needs no seeds.
 ///
 /// # Errors
 /// If the data directory does not match the cluster options, or on an I/O error.
 pub fn start_incarnation(
     directory: &DataDir,
     member: Option<(&ClusterConfig, NodeKey)>,
-    has_siblings: bool,
 ) -> Result<Option<NodeRecord>, ServeError> {
     let stored: Option<NodeRecord> = read_node(directory.path())?;
-    if !has_siblings && directory.path().join(DRIVE_FILE).exists() {
-        return Err(JoinError::DriveOfServer.into());
-    }
     let Some((config, key)) = member else {
         return stored.map_or(Ok(None), |stored| Err(JoinError::MissingClusterOptions(stored.node).into()));
     };
@@ -109,7 +104,9 @@ pub fn start_incarnation(
     // A new node needs seeds or discovery to find its peers. A node that has served before can use
     // the addresses in its cluster map instead.
     let has_addresses = !config.seeds.is_empty() || config.search.is_some();
-    if !has_addresses && !has_siblings && (record.bootstraps_alone || directory.store()?.is_none()) {
+    // The drives of `--drive` form a cluster among themselves.
+    let needs_peers = !directory.path().join(DRIVE_FILE).exists();
+    if !has_addresses && needs_peers && (record.bootstraps_alone || directory.store()?.is_none()) {
         return Err(JoinError::NoPeerAddresses.into());
     }
     if let Some(secret) = &config.secret {

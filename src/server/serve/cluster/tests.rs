@@ -108,7 +108,7 @@ impl TestHost {
             meta: MetaStore::open(&directory, compile, no_keys)?,
             upgrade_hold: UpgradeHold::load(&directory)?,
             port: self.port.clone(),
-            siblings: Some(self.siblings.clone()),
+            siblings: self.siblings.clone(),
             shards: 1,
             bundle,
             cancellation: self.cancellation.clone(),

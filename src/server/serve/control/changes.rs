@@ -245,7 +245,7 @@ mod tests {
             placement: [CoreId(0)].into(),
         };
         let node = RunningNode {
-            drive: None,
+            drive: Arc::default(),
             shards,
             cluster: None,
             metadata_process: None,

@@ -41,7 +41,7 @@ use crate::{
     serve::{
         ServeError,
         control::SnapshotPublisher,
-        data_core::{self, CoreNetwork, CoreStart},
+        data_core::{self, CoreLinks, CoreNetwork, CoreStart},
         node::StoreIdentity,
         numa,
         shard::ShardPlan,
@@ -75,8 +75,8 @@ pub(in crate::serve) struct DataCores {
 }
 
 impl DataCores {
-    /// Starts the cores with the settings of the first node. On a host with one drive, each also
-    /// starts its shard of that node. A core that fails ends [`Host::run`].
+    /// Starts the cores with the settings of the first node. A core that fails ends
+    /// [`Host::run`].
     pub(super) fn start(
         host: &Host,
         inputs: CoreInputs,
@@ -89,14 +89,11 @@ impl DataCores {
         machine::limit_connections(&mut config, drives, drives * plan.files.volumes.len());
         let shared = Arc::new(shared(host, &config, plan, &identity, inputs.logs));
         let (config, exit) = (Arc::new(config), Cancellation::default());
-        let cpus = numa::place_cores(count, if plan.drive.is_some() { &[] } else { nearby });
+        let cpus = numa::place_cores(count, if drives > 1 { &[] } else { nearby });
         let (control, requests) = mpsc::channel(CONTROL_QUEUE);
         let (certificate, tls) = inputs.tls.unzip();
-        let mut networks = networks(host, plan, inputs.connections).into_iter();
-        let mut shard_ports =
-            plan.drive.is_none().then(|| mesh(count, ring_capacity(count))).into_iter().flatten();
         let (mut inboxes, mut threads) = (Vec::new(), Vec::new());
-        for core in (0..count).map(CoreId) {
+        for (core, links) in (0..count).map(CoreId).zip(links(host, plan, inputs.connections)) {
             let (sender, inbox) = inbox(INBOX_CAPACITY);
             inboxes.push(sender);
             let start = CoreStart {
@@ -109,8 +106,7 @@ impl DataCores {
                 control: control.clone(),
                 tls: tls.clone(),
                 snapshot: plan.snapshot.clone(),
-                network: networks.next(),
-                sole_shard: shard_ports.next().map(|port| (plan.clone(), port)),
+                links,
                 exit: exit.clone(),
             };
             threads.extend(spawn(start, &host.core_failures));
@@ -133,14 +129,21 @@ impl DataCores {
     }
 }
 
-/// Returns the network of each core; none on a standalone server.
-fn networks(host: &Host, plan: &ShardPlan, connections: Vec<InboxReceiver<OwnedFd>>) -> Vec<CoreNetwork> {
-    let Some((port, cluster)) = host.port.as_ref().zip(plan.cluster.as_ref()) else { return Vec::new() };
-    let (process, rings) =
-        (ProcessId(port.options().process_id), mesh(host.config.cores, ring_capacity(host.config.cores)));
+/// Connects the cores to each other and, in a cluster, to other hosts.
+fn links(host: &Host, plan: &ShardPlan, connections: Vec<InboxReceiver<OwnedFd>>) -> Vec<CoreLinks> {
+    let cores = host.config.cores;
+    let Some((port, cluster)) = host.port.as_ref().zip(plan.cluster.as_ref()) else {
+        return mesh(cores, ring_capacity(cores)).into_iter().map(CoreLinks::Standalone).collect();
+    };
+    let process = ProcessId(port.options().process_id);
     let network =
         |(connections, port)| CoreNetwork { identity: cluster.identity.clone(), process, connections, port };
-    connections.into_iter().zip(rings).map(network).collect()
+    connections
+        .into_iter()
+        .zip(mesh(cores, ring_capacity(cores)))
+        .map(network)
+        .map(CoreLinks::Cluster)
+        .collect()
 }
 
 fn spawn(start: CoreStart, failures: &mpsc::UnboundedSender<ServeError>) -> Option<thread::JoinHandle<()>> {
@@ -190,8 +193,8 @@ fn shared(host: &Host, config: &Config, plan: &ShardPlan, identity: &StoreIdenti
         is_sync_always: config.sync == stria_config::Sync::Always,
         host_id: format!("{:016x}", stria_datadir::random_uuid() as u64),
         cores: config.cores,
-        // Several drives accept writes as soon as they serve.
-        cores_writable: if plan.drive.is_some() {
+        // In a cluster, a write waits for the primary of its PG instead.
+        cores_writable: if plan.cluster.is_some() {
             Arc::new(config.cores.into())
         } else {
             plan.writable.clone()

@@ -115,25 +115,22 @@ impl Drop for PortRelease {
     }
 }
 
-/// The drives of a host.
-pub enum HostLayout {
-    /// The host has one data directory, and ends when its node does.
-    OneDirectory,
-    /// The host has several drives, which fail independently.
-    Drives {
-        /// The host's id.
-        id: NodeId,
-        /// The nodes with which the host was formatted.
-        initial_nodes: Vec<NodeId>,
-        /// Receives the admin port's requests about the drives.
-        requests: DriveSender,
-    },
+/// The parts of a host's identity that its drives determine, and the way to their manager.
+pub struct HostDrives {
+    /// The host's id; 0 on a standalone server.
+    pub host: NodeId,
+    /// The nodes with which the host was formatted.
+    pub initial_nodes: Vec<NodeId>,
+    /// Receives the admin port's requests about the drives.
+    pub requests: DriveSender,
 }
 
 /// The state of the process on its control thread.
 pub struct Host {
     /// The options of the process.
     pub config: Config,
+    /// The id of the host; 0 on a standalone server.
+    pub id: NodeId,
     /// When the process started.
     pub started: Instant,
     /// The number of drives among which the memory for indexes is divided.
@@ -142,8 +139,7 @@ pub struct Host {
     pub backend_note: Option<String>,
     /// `None` on a standalone server.
     pub(super) port: Option<NodePort>,
-    /// `None` on a host with one drive.
-    pub(super) siblings: Option<Siblings>,
+    pub(super) siblings: Siblings,
     pub(super) admin_address: SocketAddr,
     pub(super) read_only: ReadOnlySwitch,
     /// Held while deciding whether to stop a hung drive.
@@ -179,7 +175,7 @@ impl Host {
     pub fn run<E: From<ServeError>>(
         config: Config,
         ports: Ports,
-        layout: HostLayout,
+        drives: HostDrives,
         main: impl AsyncFnOnce(&Rc<Self>, &mut StopSignals) -> Result<(), E>,
     ) -> Result<(), E> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -187,7 +183,7 @@ impl Host {
         block_on_and_shut_down(runtime.map_err(ServeError::Reactor)?, async {
             let _ports = ports.release_on_drop().map_err(ServeError::Reactor)?;
             let (core_failures, mut failures) = mpsc::unbounded_channel();
-            let (host, mut signals) = Self::new(config, ports, layout, core_failures)?;
+            let (host, mut signals) = Self::new(config, ports, drives, core_failures)?;
             tokio::select! {
                 Some(error) = failures.recv() => Err(error.into()),
                 outcome = main(&host, &mut signals) => outcome,
@@ -198,21 +194,18 @@ impl Host {
     fn new(
         config: Config,
         ports: Ports,
-        layout: HostLayout,
+        drives: HostDrives,
         core_failures: mpsc::UnboundedSender<ServeError>,
     ) -> Result<(Rc<Self>, StopSignals), ServeError> {
-        let own_node = config.cluster.as_ref().map(|cluster| cluster.node);
-        let (id, initial_nodes, drives) = match layout {
-            HostLayout::OneDirectory => (own_node, Vec::from_iter(own_node), None),
-            HostLayout::Drives { id, initial_nodes, requests } => (Some(id), initial_nodes, Some(requests)),
-        };
+        let HostDrives { host: host_id, initial_nodes, requests } = drives;
+        let id = config.cluster.as_ref().map(|_| host_id);
         let logs = Logs::start(&config.telemetry, id.map(|id| id.0))?;
         let signals = StopSignals::install(logs.writers.clone()).map_err(ServeError::Reactor)?;
         let (senders, connections) = (0..config.cores).map(|_| inbox(CONNECTIONS_CAPACITY)).unzip();
         let start_port = |listener| {
             let cluster = config.cluster.as_ref().expect("only a cluster has a node port");
             let options = PortOptions {
-                host: id.unwrap_or(cluster.node),
+                host: host_id,
                 seeds: cluster.seeds.clone(),
                 discovery: cluster.search.as_ref().map(|search| search.method.clone()),
                 process_id: stria_datadir::random_uuid() as u64,
@@ -230,12 +223,13 @@ impl Host {
         }
         let host = Self {
             port: ports.node.map(start_port).transpose().map_err(ServeError::Reactor)?,
-            siblings: drives.as_ref().map(|_| Siblings::default()),
+            siblings: Siblings::default(),
+            id: host_id,
             admin_address: ports.admin.local_addr().unwrap_or(config.admin_listen),
-            admin: AdminPort::start(ports.admin, &config, drives, read_only.clone()).map_err(|error| {
+            admin: AdminPort::start(ports.admin, &config, requests, read_only.clone()).map_err(|error| {
                 ServeError::Bind { option: "admin-listen", address: config.admin_listen, error, holder: None }
             })?,
-            history: History::new(id.unwrap_or(NodeId(0))),
+            history: History::new(host_id),
             read_only,
             core_inputs: Cell::new(Some(CoreInputs {
                 connections,
@@ -293,7 +287,7 @@ impl Host {
             // A node that is still starting votes too.
             lacks_voters: is_only_host
                 && running_voters + self.starting_nodes() < quorum::write(voters.len())
-                && self.is_ready.load(Ordering::Relaxed),
+                && self.is_ready(),
         });
     }
 
@@ -316,6 +310,12 @@ impl Host {
         self.listening.get().copied()
     }
 
+    /// Whether the host has finished its start.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.is_ready.load(Ordering::Relaxed)
+    }
+
     /// Whether a stop signal has arrived.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
@@ -331,8 +331,7 @@ impl Host {
     /// Whether `node` is one of the host's drives, and does not run here.
     #[must_use]
     pub fn has_stopped(&self, node: NodeId) -> bool {
-        let is_own = self.port.as_ref().is_some_and(|port| node.belongs_to(port.options().host));
-        is_own && self.running.borrow().iter().all(|running| running.shards.node != node)
+        node.belongs_to(self.id) && self.running.borrow().iter().all(|running| running.shards.node != node)
     }
 
     /// Returns the way to the cluster through the most responsive node other than `node`.
@@ -386,7 +385,7 @@ impl Host {
             self.cores.get_or_init(|| DataCores::start(self, inputs, plan, identity, nearby));
         }
         let DataCores { handle, cpus, .. } = self.cores();
-        let placement: Vec<CoreId> = if plan.drive.is_some() {
+        let placement: Vec<CoreId> = if plan.config.cores < self.config.cores {
             let placed = self.placed.borrow();
             let load = |core| placed.iter().filter(|shards| shards.placement.contains(&core)).count();
             numa::place_shards(

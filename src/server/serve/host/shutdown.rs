@@ -72,7 +72,7 @@ impl Host {
             core.logs.end();
         });
         end_requests.await;
-        // A shard that has stopped belongs to one of several drives, whose writes are all durable.
+        // A shard that has stopped belongs to a cluster, whose writes are all durable.
         let is_durable = self.on_all_shards(shard::seal).await.into_iter().all(|it| it != Some(false));
         // No core may serve a request once the leases are released.
         cores.shared.lease.follow(std::iter::empty());
@@ -108,7 +108,7 @@ impl Host {
         };
         let is_elsewhere =
             |node: &stria_placement::Node| node.is_up && node.process_id.0 != port.options().process_id;
-        if self.config.drives.is_some() && !cluster.state().cluster.nodes.values().any(is_elsewhere) {
+        if !cluster.state().cluster.nodes.values().any(is_elsewhere) {
             return;
         }
         let step_down = async || {

@@ -1,6 +1,6 @@
 //! One incarnation of a node: opens its drive, starts its shards, watches it, and stops it.
 //!
-//! On a host with several drives, a node stops while the others keep serving:
+//! In a cluster, a node stops while its host keeps running:
 //!
 //! 1. **Withdraw.** The host no longer uses the node's metadata lease or its Raft instance.
 //! 2. **Fence.** Each core cancels its shard between two polls, which equals a crash.
@@ -59,8 +59,8 @@ pub struct NodeOptions {
     pub config: Config,
     /// The locked directory.
     pub directory: DataDir,
-    /// `None` on a host with one drive.
-    pub drive: Option<Arc<DriveName>>,
+    /// The drive's id and path.
+    pub drive: Arc<DriveName>,
     /// Observes the start, and can abort it.
     pub watch: Arc<StartWatch>,
 }
@@ -77,14 +77,16 @@ pub struct Node {
     plan: Arc<ShardPlan>,
     start_watch: Arc<StartWatch>,
     record: StoreRecord,
-    files: NodeFiles,
+    /// If the process ends first, the control thread must not wait for the drive to close these,
+    /// nor unlock it while the cores may still write.
+    files: ManuallyDrop<NodeFiles>,
     consensus: Rc<ControlPlane>,
     metadata_process: Option<MetadataProcessControl>,
     events: mpsc::UnboundedReceiver<ShardEvent>,
     shards: Shards,
     /// Set once the shards are ready.
     running: Option<RunningNode>,
-    /// Completes when the shards of one of several drives have no I/O in flight and no open file.
+    /// Completes when the shards have no I/O in flight and no open file; only in a cluster.
     drained: Option<Pin<Box<dyn Future<Output = ()>>>>,
 }
 
@@ -104,8 +106,11 @@ impl Node {
     pub async fn open(host: &Rc<Host>, options: NodeOptions) -> Result<Self, ServeError> {
         let (drive, watch) = (options.drive.clone(), options.watch.clone());
         let spawn = || MetadataProcess::spawn(MetadataProcess::command());
-        let spawned =
-            if drive.is_some() { Some(blocking(spawn).await.map_err(ServeError::Reactor)?) } else { None };
+        let spawned = if host.port.is_some() {
+            Some(blocking(spawn).await.map_err(ServeError::Reactor)?)
+        } else {
+            None
+        };
         let (metadata_process, control) = spawned.unzip();
         if let Some(control) = &control {
             watch.metadata_process.get_or_init(|| control.clone());
@@ -127,12 +132,7 @@ impl Node {
         }
     }
 
-    fn new(
-        host: &Rc<Host>,
-        opened: OpenedNode,
-        drive: Option<Arc<DriveName>>,
-        start_watch: Arc<StartWatch>,
-    ) -> Self {
+    fn new(host: &Rc<Host>, opened: OpenedNode, drive: Arc<DriveName>, start_watch: Arc<StartWatch>) -> Self {
         let OpenedNode { config, directory, record, volumes, nearby_cpus, identity, consensus, member } =
             opened;
         let (sender, events) = mpsc::unbounded_channel();
@@ -156,7 +156,7 @@ impl Node {
         Self {
             plan,
             record,
-            files,
+            files: ManuallyDrop::new(files),
             consensus,
             metadata_process: start_watch.metadata_process.get().cloned(),
             start_watch,
@@ -167,7 +167,7 @@ impl Node {
         }
     }
 
-    /// Returns the id of the metadata process of one of several drives.
+    /// Returns the id of the metadata process; `None` on a standalone server.
     #[must_use]
     pub fn metadata_pid(&self) -> Option<u32> {
         self.metadata_process.as_ref().map(MetadataProcessControl::pid)
@@ -176,11 +176,16 @@ impl Node {
     /// Starts the shards, and makes the node serve. Returns the reports of the shards.
     ///
     /// # Errors
-    /// If the node fails meanwhile. One of several drives must then be stopped with [`Self::stop`].
+    /// If the node fails meanwhile. It must then be stopped with [`Self::stop`].
     pub async fn start(&mut self, host: &Rc<Host>) -> Result<Vec<ShardReady>, ServeError> {
         self.start_watch.is_waiting.store(true, Ordering::Relaxed);
-        if self.plan.drive.is_some() {
+        if self.plan.cluster.is_some() {
             self.start_isolated_shards(host).await?;
+        } else {
+            for core in self.shards.placement.iter() {
+                let plan = self.plan.clone();
+                self.shards.cores.send(*core, move |core| shard::start_standalone(core, plan)).await;
+            }
         }
         let mut ready = Vec::new();
         while ready.len() < self.shards.placement.len() {
@@ -244,17 +249,16 @@ impl Node {
         next_event(&mut self.events, self.files.member.as_ref()).await
     }
 
-    /// Stops one of several drives, and returns once it may start again. That never happens if
-    /// its I/O never completes.
+    /// Stops the node, and returns once it may start again. That never happens if its I/O never
+    /// completes. The shards of a standalone server end only with the process.
     pub async fn stop(self, host: &Host) {
+        let Some(incarnation) = self.plan.cluster.as_ref().map(|cluster| cluster.incarnation) else { return };
         let node = self.plan.node;
-        // If the process ends first, the control thread must not wait for the drive to close them.
-        let files = ManuallyDrop::new(self.files);
+        let files = self.files;
         host.withdraw(&self.shards);
         files.member.iter().for_each(ClusterNode::detach);
         self.metadata_process.iter().for_each(MetadataProcessControl::kill);
         let active = self.shards.cores.run(move |core| shard::fence(core, node)).await.concat();
-        let incarnation = self.plan.cluster.as_ref().expect("several drives form a cluster").incarnation;
         let stopped = MapChange::Stopped { node, incarnation, active };
         let _ = timeout(ANNOUNCEMENT_TIMEOUT, announce(host, node, stopped)).await;
         if let Some(drained) = self.drained {
@@ -269,14 +273,15 @@ impl Node {
     ///
     /// # Errors
     /// [`ServeError::NotDurable`] if a file was lost.
-    pub async fn close_after_shutdown(self) -> Result<(), ServeError> {
-        // The cores outlive one of several drives.
+    pub async fn close_after_shutdown(self, host: &Host) -> Result<(), ServeError> {
         if let Some(drained) = self.drained {
             let node = self.plan.node;
             self.shards.cores.run(move |core| shard::fence(core, node)).await;
             drained.await;
+        } else {
+            host.end_cores().await;
         }
-        let NodeFiles { member, watched, directory } = self.files;
+        let NodeFiles { member, watched, directory } = ManuallyDrop::into_inner(self.files);
         let close = move || {
             drop(member);
             let losses = watched.iter().filter_map(|file| file.check().map(|loss| file.report(&loss)));

@@ -11,14 +11,13 @@ use stria_base::Credentials;
 use stria_config::{ClusterConfig, Config, machine};
 use stria_datadir::{
     DataDir, DataDirError, DeviceReader, SECRET_FILE, StoreRecord,
-    drives::NODE_ID_STRIDE,
     layout::fence_previous_writer,
     volumes::{OpenError, VolumePath},
 };
 use stria_identity::{StaticIdentities, keyring::Keyring};
 use stria_meta::{Consensus, MetadataProcess, Snapshot};
 use stria_peer::NodePort;
-use stria_placement::NodeName;
+use stria_placement::{NodeId, NodeName};
 
 use super::{NodeOptions, StartWatch};
 use crate::admin::cluster::UpgradeHold;
@@ -29,7 +28,7 @@ use crate::serve::{
     store_layout::store_record,
 };
 
-/// One of several drives gets one unit of placement weight for each of these.
+/// A drive gets one unit of placement weight for each of these.
 const BYTES_PER_WEIGHT: u64 = 10 << 30;
 
 /// The parts of its host that a node uses while it opens.
@@ -38,9 +37,8 @@ pub(super) struct HostAccess {
     pub port: Option<NodePort>,
     pub admin: SocketAddr,
     pub read_only: stria_gateway::context::read_only::ReadOnlySwitch,
-    /// `None` on a host with one drive.
-    pub siblings: Option<Siblings>,
-    /// The process for the metadata of one of several drives.
+    pub siblings: Siblings,
+    /// The process for the metadata; `None` on a standalone server.
     pub metadata_process: Option<MetadataProcess>,
     /// The keys of the host, if its cores are running.
     pub keyring: Option<Arc<Keyring>>,
@@ -76,9 +74,9 @@ pub(super) struct OpenedNode {
 }
 
 pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode, ServeError> {
-    let NodeOptions { mut config, mut directory, drive, watch } = options;
+    let NodeOptions { mut config, mut directory, watch, .. } = options;
     // The survivor of a mirror waits below for a command on that port.
-    drive.iter().try_for_each(|_| directory.record_admin_address(host.admin))?;
+    directory.record_admin_address(host.admin)?;
     let node = begin_as_node(&mut config, &directory, host.port.as_ref(), &watch)?;
     let (credentials, are_new) = credentials(&config, &directory)?;
     let (mut record, volumes) = store_record(&config, &directory, node.as_ref())?;
@@ -87,8 +85,8 @@ pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode,
     if node.is_some() {
         check_all_there(&volumes, config.cores)?;
     }
-    if drive.is_some() {
-        set_placement_defaults(&mut config, &volumes);
+    if let Some((cluster, port)) = config.cluster.as_mut().zip(host.port.as_ref()) {
+        set_placement_defaults(cluster, port.options().host, &volumes);
     }
     let keyring = Arc::new(Keyring::load(&config, &directory, &record.encryption_keys)?);
     let process = host.metadata_process.as_ref();
@@ -165,14 +163,13 @@ fn node_name(config: &Config) -> NodeName {
     }
 }
 
-/// Sets the defaults for the placement of one of several drives. Its server is its host, and its
-/// weight is proportional to its capacity.
-fn set_placement_defaults(config: &mut Config, volumes: &[VolumePath]) {
-    let Some(cluster) = &mut config.cluster else { return };
+/// Sets the defaults for the placement of a drive. Its failure domain is `host`, and its weight is
+/// proportional to its capacity.
+fn set_placement_defaults(cluster: &mut ClusterConfig, host: NodeId, volumes: &[VolumePath]) {
     if cluster.location.host.is_empty() {
-        cluster.location.host = format!("server-{}", cluster.node.0 % NODE_ID_STRIDE);
+        cluster.location.host = format!("server-{host}");
     }
-    if config.given.contains("weight") {
+    if cluster.weight > 0 {
         return;
     }
     let of_file_system = || {
@@ -195,7 +192,7 @@ fn begin_as_node(
     watch: &StartWatch,
 ) -> Result<Option<NodeRecord>, ServeError> {
     let (Some(cluster), Some(port)) = (&mut config.cluster, port) else {
-        return cluster::node_record::start_incarnation(directory, None, false);
+        return cluster::node_record::start_incarnation(directory, None);
     };
     let mut key = cluster::node_record::read_or_generate_key(directory)?;
     let mut redeemed = None;
@@ -204,11 +201,7 @@ fn begin_as_node(
             watch.waiting(|cancellation| cluster::join::redeem_token(cluster, &key, port, cancellation))?;
     }
     key.invitation = cluster.token.as_ref().map(|token| token.invite(cluster.node, &key)).or(key.invitation);
-    let node = cluster::node_record::start_incarnation(
-        directory,
-        Some((cluster, key.clone())),
-        config.drives.is_some(),
-    )?;
+    let node = cluster::node_record::start_incarnation(directory, Some((cluster, key.clone())))?;
     let (secret, mut bundle) = redeemed.unzip();
     if let Some(secret) = secret.filter(|_| cluster.secret.is_none()) {
         directory.write_cluster_secret(&secret)?;

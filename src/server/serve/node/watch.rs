@@ -35,7 +35,7 @@ impl Node {
     }
 }
 
-/// Returns when one of several drives has lost its metadata, or hangs and is not needed. The only
+/// Returns when a drive of a cluster has lost its metadata, or hangs and is not needed. The only
 /// drive of a host is just reported as hung. Adds the time that passes to `silence`, which each
 /// completed check of the drive's files resets.
 async fn monitor_drive(
@@ -44,14 +44,14 @@ async fn monitor_drive(
     silence: &Cell<Duration>,
     is_hung: impl Fn() -> bool,
 ) -> NodeFault {
-    let drive = running.drive.as_ref().map(tracing::field::display);
+    let can_stop = running.cluster.is_some();
     // The number of consecutive checks at which the drive was hung. One may be due to a pause of
     // the whole process.
     let mut hung_checks = 0;
     loop {
         next_period(CHECK_INTERVAL).await;
         silence.update(|silence| silence + CHECK_INTERVAL);
-        if drive.is_some() && running.is_database_lost.load(Ordering::Relaxed) {
+        if can_stop && running.is_database_lost.load(Ordering::Relaxed) {
             return NodeFault::MetadataLost;
         }
         hung_checks = if is_hung() { hung_checks + 1 } else { 0 };
@@ -61,16 +61,13 @@ async fn monitor_drive(
         }
         // Two drives may each be dispensable only while the other runs.
         let _one_at_a_time = host.stopping_drive.lock().await;
-        if drive.is_some()
-            && (host.is_stopping() || host.is_dispensable(running.shards.node).await)
-            && is_hung()
-        {
+        if can_stop && (host.is_stopping() || host.is_dispensable(running.shards.node).await) && is_hung() {
             host.withdraw(&running.shards);
             return NodeFault::Hung;
         }
         if hung_checks == CHECKS_BEFORE_WARNING {
-            let reason = if drive.is_some() { "a quorum needs it" } else { "there is no other" };
-            tracing::warn!(drive, "drive does not respond, but {reason}; waiting for it");
+            let reason = if host.drive_count.get() > 1 { "a quorum needs it" } else { "there is no other" };
+            tracing::warn!(drive = %running.drive, "drive does not respond, but {reason}; waiting for it");
         }
     }
 }
