@@ -371,6 +371,18 @@ fn default_index_bytes(memory_bytes: u64, is_in_cluster: bool) -> u64 {
 /// The private memory of the metadata process of one drive, in bytes.
 const METADATA_PROCESS_BYTES: u64 = 5 << 20;
 
+impl Config {
+    /// Takes the memory of the metadata processes of this many `drives` out of the budget.
+    pub fn reserve_memory_for_drives(&mut self, drives: usize) {
+        let processes = if self.cluster.is_some() { drives as u64 } else { 0 };
+        self.process_memory_bytes = self.memory_bytes.saturating_sub(processes * METADATA_PROCESS_BYTES);
+        if !self.given.contains("index-memory") {
+            self.index_bytes = default_index_bytes(self.process_memory_bytes, self.cluster.is_some());
+        }
+        self.index_bytes = self.index_bytes.min(self.process_memory_bytes / 2);
+    }
+}
+
 const LOG_LEVELS: [LogLevel; 5] =
     [LogLevel::Error, LogLevel::Warn, LogLevel::Info, LogLevel::Debug, LogLevel::Trace];
 
@@ -392,10 +404,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
     let drives = drives::read(&read, sync(&read)?)?;
     let cluster = super::cluster::read(&read, sync(&read)?, drives.as_ref())?;
     let drives = drives.map_or_else(|| drives::of_data_directory(&read, cluster.as_ref()), Ok)?;
-    let metadata_bytes = cluster.as_ref().map_or(0, |_| drives.drives.len() as u64 * METADATA_PROCESS_BYTES);
-    let process_memory_bytes = memory_bytes.saturating_sub(metadata_bytes);
-    let index_bytes = default_index_bytes(process_memory_bytes, cluster.is_some());
-    Ok(Config {
+    let mut config = Config {
         given: values.keys().copied().collect(),
         notes: Vec::new(),
         file_with_secrets: None,
@@ -409,8 +418,8 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         are_cores_automatic: read.count("cores")? == 0,
         pin: read.bool("pin")?,
         memory_bytes,
-        index_bytes: read.size("index-memory")?.unwrap_or(index_bytes).min(process_memory_bytes / 2),
-        process_memory_bytes,
+        index_bytes: read.size("index-memory")?.unwrap_or(memory_bytes),
+        process_memory_bytes: memory_bytes,
         sync: sync(&read)?,
         io_backend: [IoBackend::Auto, IoBackend::Uring, IoBackend::Epoll]
             [read.choice("io-backend")?.unwrap_or(0)],
@@ -456,7 +465,9 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         services: super::services::read(&read)?,
         cluster,
         drives,
-    })
+    };
+    config.reserve_memory_for_drives(config.drives.drives.len());
+    Ok(config)
 }
 
 fn cores(read: &Reader<'_>) -> Result<u16, ConfigError> {

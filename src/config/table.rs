@@ -40,7 +40,7 @@ const SERVER_OPTIONS: &[OptionRow] = &[
         "DIR[=DEVICE]",
         Kind::Paths,
         "",
-        "Store data redundantly on several drives instead of in --data; repeat for each drive, at least twice, or give a range such as /mnt/d{1...4}. DIR is the drive's mount point, and one may be a former --data directory. With DEVICE, the objects are on that raw device",
+        "Store data on these drives instead of in --data; repeat for each drive, or give a range such as /mnt/d{1...4}. Two or more are redundant, and `stria drive add` adds one without a restart. DIR is the drive's mount point, and one may be a former --data directory. With DEVICE, the objects are on that raw device",
     ),
     row(
         "allow-shared-drives",

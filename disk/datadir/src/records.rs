@@ -26,7 +26,8 @@ use stria_placement::NodeId;
 use stria_store::VOLUME_HEADER_BYTES;
 
 use crate::{
-    DataDirError, INCOMPLETE, META, NODE_FILE, VOLUMES, create_private_dir, drives::record::DRIVE_FILE,
+    DataDirError, INCOMPLETE, META, NODE_FILE, VOLUMES, create_private_dir,
+    drives::{list::LIST_FILE, record::DRIVE_FILE},
     failed, if_exists, replace_file, upgrade,
 };
 
@@ -40,11 +41,13 @@ const DEVICES_MARKER: &str = "on-devices";
 pub const STORE_FORMAT: u32 = 10;
 const NODE_FORMAT: u32 = 6;
 const DRIVE_FORMAT: u32 = 2;
+const DRIVE_LIST_FORMAT: u32 = 1;
 
 const STORE: RecordFile = RecordFile { name: STORE_FILE, format: STORE_FORMAT };
 const STORE_COPY: RecordFile = RecordFile { name: STORE_COPY_FILE, format: STORE_FORMAT };
 pub(crate) const NODE: RecordFile = RecordFile { name: NODE_FILE, format: NODE_FORMAT };
 pub(crate) const DRIVE: RecordFile = RecordFile { name: DRIVE_FILE, format: DRIVE_FORMAT };
+pub(crate) const DRIVE_LIST: RecordFile = RecordFile { name: LIST_FILE, format: DRIVE_LIST_FORMAT };
 
 /// The content of store.json.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use stria_api::{
     drives::{DriveState, DriveStatus},
     routes::admin::ListDrives,
 };
-use stria_base::{Credentials, space::SpaceUsage};
+use stria_base::{Credentials, SpaceUsage};
 use stria_datadir::drives::DriveSpec;
 use stria_gateway::telemetry::metrics::{CoreReport, shards};
 use stria_http::Query;

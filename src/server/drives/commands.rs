@@ -19,7 +19,7 @@ use stria_datadir::{
     drives::{
         DriveSpec, InventoryError, NODE_ID_STRIDE,
         inventory::{self, NodeDrive},
-        record::DriveRecord,
+        record::{DriveRecord, inspect_all},
     },
     read_credentials,
 };
@@ -321,6 +321,9 @@ impl DriveManager {
         membership: &Membership,
         replaces: Option<u16>,
     ) -> Result<String, DriveError> {
+        if self.host.id.0 >= NODE_ID_STRIDE {
+            return Err(InventoryError::NodeIdTooHigh(self.host.id.0).into());
+        }
         let formatting = self.formatting.borrow().clone();
         if formatting.iter().any(|drive| drive.spec.directory == spec.directory) {
             return refused(format!("{spec} is still being formatted\nhint: check the drive"));
@@ -355,21 +358,32 @@ impl DriveManager {
         };
         // Until then, the health check counts the drive as down.
         let _ = timeout(START_WAIT, started).await;
-        let mut message = format!("{spec} is now node {id}; follow its progress with `stria cluster status`");
-        if !self.config.drives.contains(&spec) {
-            message += &format!(
-                "\nadd `--drive {spec}` to the server's options, or it will be missing after a restart"
-            );
-        }
-        Ok(message)
+        Ok(format!("added {spec}; follow its progress with `stria cluster status`"))
+    }
+
+    /// Checks, lists and then formats a new drive.
+    async fn write_records(
+        self: &Rc<Self>,
+        drive: NodeDrive,
+        running: Vec<DriveSpec>,
+    ) -> Result<(), DriveError> {
+        let config = self.config.clone();
+        let to_check = drive.clone();
+        let others = running.clone();
+        blocking(move || {
+            inventory::check_addable(&config, &to_check.record.server, &to_check.spec, &inspect_all(&others))
+        })
+        .await?;
+        self.remember(&drive).await?;
+        let config = self.config.clone();
+        Ok(blocking(move || inventory::add_node(&config, &drive, &running)).await?)
     }
 
     /// Formats `drive` beside the `running` ones and starts its node, however long that takes.
     async fn format(self: Rc<Self>, drive: NodeDrive, running: Vec<DriveSpec>) -> Result<(), DriveError> {
         let spec = drive.spec.clone();
         let DriveRecord { node: id, replaces, .. } = drive.record;
-        let (config, to_format) = (self.config.clone(), drive.clone());
-        let formatted = blocking(move || inventory::add_node(&config, &to_format, &running)).await;
+        let formatted = self.write_records(drive.clone(), running).await;
         self.formatting.borrow_mut().retain(|other| other.record.node != id);
         formatted.inspect_err(|error| tracing::info!(drive = %spec, %error, "did not format a drive"))?;
         self.idle.borrow_mut().retain(|idle| idle.spec.directory != spec.directory);
@@ -461,6 +475,7 @@ impl DriveManager {
                     node.retire();
                 }
             }
+            self.reconcile_list(&map);
             self.update_drive_count().await;
         }
     }

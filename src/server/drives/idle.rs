@@ -60,6 +60,7 @@ impl DriveManager {
         tracing::info!(node = drive.record.node, drive = %spec, "a missing drive has returned");
         self.idle.borrow_mut().retain(|idle| idle.spec != *spec);
         self.nodes.borrow_mut().push(DriveNode::start(drive, &self.host));
+        self.update_entries();
     }
 
     fn set_problem(&self, spec: &DriveSpec, problem: String) {

@@ -7,7 +7,7 @@
 //! - It starts a node on each formatted drive, and restarts those that stop (`node`). A node that
 //!   keeps failing is marked out, so that its data is rebuilt at once.
 //! - It starts the node of a drive that returns after it was missing at the start (`idle`).
-//! - It lists, adds, removes and replaces drives (`commands`).
+//! - It lists, adds, removes and replaces drives (`commands`), and remembers them (`remembered`).
 //! - It lets one drive of a mirror continue without the other, on command (`mirror`).
 //! - It ends the host once no drive is left that could serve again.
 //!
@@ -18,6 +18,7 @@ mod error;
 mod idle;
 mod mirror;
 mod node;
+mod remembered;
 mod shards;
 
 use std::{
@@ -33,6 +34,7 @@ use stria_datadir::{
     drives::{
         DrivesConfig,
         inventory::{IdleDrive, Inventory, NodeDrive},
+        list::{FoundDrives, ListedDrive},
         record::DRIVE_FILE,
     },
 };
@@ -71,6 +73,8 @@ struct DriveManager {
     idle: RefCell<Vec<IdleDrive>>,
     /// The new drives whose formatting has not ended. Their node ids are taken.
     formatting: RefCell<Vec<NodeDrive>>,
+    /// All drives of the host, in the order of their ids; empty unless a command has added one.
+    listed: RefCell<Vec<ListedDrive>>,
     /// Held during a change of the drives.
     changing: Mutex<()>,
 }
@@ -81,12 +85,15 @@ struct DriveManager {
 /// See [`DriveError`].
 pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), DriveError> {
     let drives = config.drives.clone();
-    let ports = Ports::bind(&config, drives.drives.len())?;
-    let Inventory { nodes, idle } = prepare_drives(&config)?;
+    let found = config.cluster.as_ref().map(|_| FoundDrives::find(&drives)).unwrap_or_default();
+    let count = found.drives.len().max(1);
+    config.reserve_memory_for_drives(count);
+    let ports = Ports::bind(&config, count)?;
+    let Inventory { nodes, idle } = prepare_drives(&config, &found)?;
     for IdleDrive { spec, problem, .. } in &idle {
         tracing::warn!(drive = %spec, problem, "starting without this drive");
     }
-    shards::ensure_cores(&mut config, drives.drives.len(), &nodes)?;
+    shards::ensure_cores(&mut config, count, &nodes)?;
     let (first, (sender, requests)) =
         (&nodes.first().ok_or(DriveError::AllFailed)?.record, mpsc::channel(REQUESTS_MAX));
     let host_drives = HostDrives {
@@ -101,8 +108,10 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Driv
             nodes: RefCell::new(nodes.into_iter().map(|drive| DriveNode::start(drive, host)).collect()),
             idle: RefCell::new(idle),
             formatting: RefCell::default(),
+            listed: RefCell::new(found.listed),
             changing: Mutex::new(()),
         });
+        manager.update_entries();
         task::spawn_local(manager.clone().serve_requests(requests));
         if host.config.cluster.is_some() {
             task::spawn_local(manager.clone().reconcile());
@@ -115,10 +124,10 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Driv
 }
 
 /// Sorts the drives of a starting host, and formats those of a new one.
-fn prepare_drives(config: &Config) -> Result<Inventory, DriveError> {
-    if !config.drives.is_data_directory {
+fn prepare_drives(config: &Config, found: &FoundDrives) -> Result<Inventory, DriveError> {
+    if !config.drives.is_data_directory || !found.listed.is_empty() {
         let has_secret = config.cluster.as_ref().is_some_and(|cluster| cluster.secret.is_some());
-        return Ok(Inventory::prepare(&config.drives, has_secret)?);
+        return Ok(Inventory::prepare(&config.drives, found.drives.clone(), has_secret)?);
     }
     // This creates the directory, in which the host may open its logs.
     if DataDir::hold(&config.data)?.path().join(DRIVE_FILE).exists() {

@@ -13,6 +13,7 @@ use stria_datadir::{
     DataDir,
     drives::{
         inventory::{HAS_OWN_STORE, NodeDrive},
+        list::ListedDrive,
         record::{self, DriveContents},
     },
 };
@@ -20,6 +21,7 @@ use stria_gateway::{context::DriveName, telemetry::logs::drive_span};
 use stria_peer::Cancellation;
 use stria_placement::NodeId;
 use tokio::{
+    sync::Mutex,
     task::{JoinHandle, spawn_blocking},
     time::{sleep, timeout},
 };
@@ -51,6 +53,8 @@ const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
 /// A formatted drive of the host.
 pub struct DriveNode {
     pub drive: NodeDrive,
+    /// The list of the host's drives that this process has last written to the drive.
+    pub stored_list: Mutex<Vec<ListedDrive>>,
     host: Rc<Host>,
     /// Ends the node permanently: it was removed, or the host has shut down.
     ended: Cancellation,
@@ -92,6 +96,7 @@ impl DriveNode {
     pub fn start(drive: NodeDrive, host: &Rc<Host>) -> Rc<Self> {
         let node = Rc::new(Self {
             drive,
+            stored_list: Mutex::default(),
             host: host.clone(),
             ended: Cancellation::default(),
             state: RefCell::default(),
@@ -108,6 +113,11 @@ impl DriveNode {
     /// Returns the number of consecutive attempts to run the node that have failed.
     pub fn failures(&self) -> u32 {
         self.state.borrow().failures
+    }
+
+    /// Whether the node has started and has not stopped since.
+    pub fn is_running(&self) -> bool {
+        self.state.borrow().phase == NodePhase::Running && !self.ended.is_cancelled()
     }
 
     /// Whether the node should be marked out. One that is starting may be about to rejoin.

@@ -1,6 +1,7 @@
 //! A store grows from one data directory to several drives and hosts, while a client uses it.
 
 use std::{
+    fs,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -9,9 +10,10 @@ use std::{
     time::Duration,
 };
 
-use stria_api::cluster::ClusterStatus;
+use stria_api::{cluster::ClusterStatus, drives::DriveState};
 use stria_test_client::{
     drives::DriveServer,
+    nodes::Nodes,
     server::{Setup, Topology, refused},
     *,
 };
@@ -128,4 +130,89 @@ fn growth_to_two_drives_four_drives_and_three_hosts_loses_nothing() {
     others[1].send(&get(ENCRYPTED)).expect(200).expect_body(b"secret");
     server.stop();
     assert!(refused(&with_data).contains("pass it with --drive"));
+}
+
+fn change_drive(server: &DriveServer, verb: &str, nth: usize) {
+    server.run(&["drive", verb, &server.path(nth).display().to_string()]).expect("accepted");
+}
+
+#[test]
+fn one_drive_grows_to_four_without_a_restart_and_the_host_remembers_them() {
+    let mut server = DriveServer::start(1, &["--pg-count=8"]);
+    let port = server.ports.s3;
+    send(port, &put("/kept", "")).expect(200);
+    let load = Arc::new(Load::default());
+    let client = thread::spawn({
+        let load = load.clone();
+        move || load.run(port)
+    });
+    for nth in 1..4 {
+        load.wait_for_writes();
+        change_drive(&server, "add", nth);
+    }
+    server.wait_for_status("four drives", |status| is_settled(status, 4) && status.voters.len() == 3);
+    load.is_over.store(true, Ordering::Relaxed);
+    client.join().expect("the client has read what it wrote");
+
+    // The options still name only the first drive.
+    server.stop();
+    server.restart();
+    server.wait_for_status("remembered drives", |status| is_settled(status, 4));
+
+    server.stop();
+    fs::remove_dir_all(server.path(0)).expect("removed");
+    server.restart();
+    assert_eq!(server.drives_down(), [server.path(0)]);
+    (0..load.acknowledged.load(Ordering::Relaxed)).for_each(|key| expect_object(port, key));
+}
+
+#[test]
+fn a_removed_drive_is_forgotten() {
+    let mut server = DriveServer::start(3, &["--pg-count=8"]);
+    change_drive(&server, "add", 3);
+    server.wait_for_status("four drives", |status| is_settled(status, 4));
+    change_drive(&server, "remove", 3);
+    server.wait_for_drive(3, DriveState::Removed);
+    server.stop();
+    fs::remove_dir_all(server.path(3)).expect("unplugged");
+    server.restart();
+    wait_for("no drive that is down", || server.drives_down().is_empty().then_some(()));
+}
+
+#[test]
+fn a_standalone_server_lists_its_drive_and_explains_how_to_add_one() {
+    let mut server = DriveServer::new(1, &[]);
+    server.setup = Setup { topology: Topology::Drive, data: server.path(0), ..server.setup.clone() };
+    server.restart();
+    let listed = server.run(&["drive", "list", "--json"]).expect("listed");
+    let listed: Vec<stria_api::drives::DriveStatus> = serde_json::from_str(&listed).expect("JSON");
+    let [drive] = &listed[..] else { panic!("{listed:?}") };
+    assert_eq!((drive.path.as_ref(), drive.state), (Some(&server.setup.data), DriveState::Up));
+    assert!(drive.available_bytes > Some(0), "{drive:?}");
+    let refusal = server.run(&["drive", "add", "/mnt/other"]).expect_err("refused");
+    assert!(refusal.contains(&format!("--drive {}", server.setup.data.display())), "{refusal}");
+}
+
+#[test]
+fn a_member_with_a_data_directory_gets_a_second_drive_and_keeps_its_options() {
+    let hosts = Nodes::new();
+    let start = |id: usize| {
+        let flags = hosts.flags(id);
+        let flags = flags.iter().map(String::as_str).chain(["--allow-shared-drives=true"]);
+        server::Server::start_with(&hosts.folder.path().join(id.to_string()), &Vec::from_iter(flags))
+    };
+    let [first, second, _third] = hosts.start_three_with(start);
+    let added = hosts.folder.path().join("added");
+    let (status, message) = nodes::ask(&first, "POST", &format!("/drives/add?drives={}", added.display()));
+    assert_eq!(status, 202, "{message}");
+    let wait_for_start = |incarnation: u64| {
+        wait_for("the added drive", || {
+            let drive = nodes::node(257, &second);
+            (drive["is_up"] == true && drive["incarnation"].as_u64() >= Some(incarnation)).then_some(())
+        });
+    };
+    wait_for_start(1);
+    drop(first);
+    let _first = start(1);
+    wait_for_start(2);
 }

@@ -7,11 +7,6 @@ use crate::{DataDirError, devices::DeviceError};
 /// The drives do not belong together, or cannot be formatted.
 #[derive(Debug, thiserror::Error)]
 pub enum InventoryError {
-    /// A new server has too few drives.
-    #[error(
-        "a single drive has no redundancy\nhint: pass --drive at least twice, or use --data for one drive"
-    )]
-    TooFew,
     /// Two drives each hold the store of a server with `--data`.
     #[error(
         "{} and {} both hold a store, and stores cannot be merged\nhint: list one of them with empty drives, and copy the other with `stria migrate`", .0.display(), .1.display()

@@ -25,8 +25,6 @@ use crate::{
     random_uuid, read_file,
 };
 
-/// The smallest number of drives whose data survives the loss of one.
-const DRIVES_MIN: usize = 2;
 /// The problem of a store without a drive's record among the drives of an existing server.
 pub const HAS_OWN_STORE: &str = "it holds the store of a server with --data, or it has lost drive.json; in that case, erase the directory first, and then run `stria drive replace`";
 
@@ -179,13 +177,9 @@ fn write_records(nodes: &[NodeDrive], secret: Option<&Secret>) -> Result<(), Inv
     Ok(nodes.iter().try_for_each(write)?)
 }
 
-/// Checks that a server which forms a cluster of its own has enough drives. Returns a random
-/// secret for that cluster, unless the options have one.
-fn found_cluster(config: &DrivesConfig, has_secret: bool) -> Result<Option<Secret>, InventoryError> {
-    if config.drives.len() < DRIVES_MIN {
-        return Err(InventoryError::TooFew);
-    }
-    Ok((!has_secret).then(|| Secret(format!("{:032x}{:032x}", random_uuid(), random_uuid()))))
+/// Returns a random secret for a cluster that a server founds, unless the options have one.
+fn new_secret(has_secret: bool) -> Option<Secret> {
+    (!has_secret).then(|| Secret(format!("{:032x}{:032x}", random_uuid(), random_uuid())))
 }
 
 impl Inventory {
@@ -199,10 +193,13 @@ impl Inventory {
         Self { nodes: vec![NodeDrive { record, spec: config.drives[0].clone() }], idle: Vec::new() }
     }
 
-    /// Inspects the drives of a starting server, and formats them if no node has ever started on
+    /// Sorts the `drives` of a starting server, and formats them if no node has ever started on
     /// them. `has_secret` says whether the options give a cluster secret.
-    pub fn prepare(config: &DrivesConfig, has_secret: bool) -> Result<Self, InventoryError> {
-        let drives = inspect_all(&config.drives);
+    pub fn prepare(
+        config: &DrivesConfig,
+        drives: Vec<InspectedDrive>,
+        has_secret: bool,
+    ) -> Result<Self, InventoryError> {
         let formatted = || drives.iter().filter_map(InspectedDrive::formatted);
         let store_of = |drive: &InspectedDrive| match drive.contents {
             DriveContents::Store(node) => Some(node),
@@ -228,12 +225,12 @@ impl Inventory {
 
     /// Formats the drives of a new server. Unless it joins other servers, its nodes form a cluster
     /// of their own.
-    fn format(
+    pub fn format(
         config: &DrivesConfig,
         drives: &[InspectedDrive],
         has_secret: bool,
     ) -> Result<Self, InventoryError> {
-        let secret = if config.joins_other_servers { None } else { found_cluster(config, has_secret)? };
+        let secret = if config.joins_other_servers { None } else { new_secret(has_secret) };
         check_formattable(config, drives)?;
         let nodes = number_drives(config.server_id.unwrap_or(1), drives.iter(), drives.len())?;
         write_records(&nodes, secret.as_ref())?;
@@ -255,7 +252,7 @@ impl Inventory {
         let directory = DataDir::hold(&path)?;
         let (server_id, secret) = match node {
             None if config.joins_other_servers => return Err(InventoryError::StoreCannotJoin(path)),
-            None => (config.server_id.unwrap_or(1), found_cluster(config, has_secret)?),
+            None => (config.server_id.unwrap_or(1), new_secret(has_secret)),
             Some(NodeId(id @ NODE_ID_STRIDE..)) => return Err(InventoryError::NodeIdTooHigh(id)),
             Some(NodeId(id)) if config.server_id.is_some_and(|given| given != id) => {
                 return Err(InventoryError::WrongServerId(id));
@@ -375,12 +372,12 @@ fn check_one_server(config: &DrivesConfig, drives: &[InspectedDrive]) -> Result<
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::path::Path;
 
     use super::*;
 
-    fn config(folder: &Path, names: &str) -> DrivesConfig {
+    pub fn config(folder: &Path, names: &str) -> DrivesConfig {
         let spec = |name: char| DriveSpec { directory: folder.join(name.to_string()), device: None };
         DrivesConfig {
             drives: names.chars().map(spec).collect(),
@@ -392,8 +389,8 @@ mod tests {
         }
     }
 
-    fn format(config: &DrivesConfig) -> Result<Inventory, InventoryError> {
-        Inventory::prepare(config, false)
+    pub fn format(config: &DrivesConfig) -> Result<Inventory, InventoryError> {
+        Inventory::prepare(config, inspect_all(&config.drives), false)
     }
 
     fn read(config: &DrivesConfig) -> Result<Inventory, InventoryError> {
@@ -408,7 +405,6 @@ mod tests {
     fn impossible_sets_of_drives_are_refused_before_anything_is_written() {
         let folder = tempfile::tempdir().expect("a folder");
         let of = |names| config(folder.path(), names);
-        assert!(matches!(format(&of("a")), Err(InventoryError::TooFew)));
         assert!(matches!(format(&of("abca")), Err(InventoryError::Duplicate(_))));
         let strict = DrivesConfig { may_share_file_system: false, ..of("abc") };
         assert!(matches!(format(&strict), Err(InventoryError::SharedFileSystem(..))));
@@ -447,7 +443,7 @@ mod tests {
         DataDir::hold(directory).and_then(|directory| directory.write_store(&record)).expect("written");
     }
 
-    fn create_node(directory: &Path, id: u16) {
+    pub fn create_node(directory: &Path, id: u16) {
         let record = serde_json::json!({ "node": id });
         DataDir::hold(directory).and_then(|directory| directory.write_node(&record)).expect("written");
     }

@@ -2,6 +2,7 @@
 
 mod error;
 pub mod inventory;
+pub mod list;
 pub mod record;
 mod shared_files;
 
@@ -10,10 +11,12 @@ use std::{fmt, path::PathBuf, str::FromStr};
 pub use self::error::InventoryError;
 pub use stria_placement::NODE_ID_STRIDE;
 
+use serde::{Deserialize, Serialize};
+
 use self::inventory::Inventory;
 
 /// One value of the option `drive`: `DIR` or `DIR=DEVICE`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriveSpec {
     /// The absolute path of the drive's data directory.
     pub directory: PathBuf,
@@ -74,6 +77,6 @@ impl DrivesConfig {
 /// # Errors
 /// If the drives do not belong together.
 pub fn data_directories(drives: &DrivesConfig) -> Result<Vec<PathBuf>, InventoryError> {
-    let inventory = Inventory::read(drives, record::inspect_all(&drives.drives))?;
+    let inventory = Inventory::read(drives, list::FoundDrives::find(drives).drives)?;
     Ok(inventory.nodes.iter().map(|node| node.spec.directory.clone()).collect())
 }

@@ -17,7 +17,10 @@ use stria_placement::NodeId;
 
 use crate::{
     DataDir, DataDirError, MINIO_DIRECTORY, PLACEHOLDERS, SECRET_FILE, check_directory,
-    drives::{DriveSpec, NODE_ID_STRIDE},
+    drives::{
+        DriveSpec, NODE_ID_STRIDE,
+        list::{self, ListedDrive},
+    },
     failed, if_exists, read_node_id, records,
 };
 
@@ -86,6 +89,8 @@ pub struct FormattedDrive {
     pub has_store: bool,
     /// The ids of the root keys that the drive's store has used.
     pub used_key_ids: Vec<String>,
+    /// The drives that this one remembers; `None` if it has no valid list.
+    pub listed: Option<Vec<ListedDrive>>,
     /// The contents of each of [`SHARED_FILES`] that exists.
     pub shared_files: [Option<Vec<u8>>; SHARED_FILES.len()],
 }
@@ -180,6 +185,7 @@ fn read_contents(directory: &Path) -> Result<DriveContents, DataDirError> {
         if_exists(fs::read(&path)).map_err(failed("read", &path))
     });
     Ok(DriveContents::Formatted(FormattedDrive {
+        listed: list::read(directory, &record),
         record,
         has_started: has_store || node.is_some(),
         has_store,

@@ -213,7 +213,7 @@ pub struct ShardReport {
     /// Counters and sizes of the shard's store.
     pub store: StoreStats,
     /// The shard's part of the space of its drive.
-    pub space: stria_base::space::SpaceUsage,
+    pub space: stria_base::SpaceUsage,
     /// Whether writes that add rows are refused for lack of memory.
     pub is_index_full: bool,
     /// Replication lag in the shard's PGs.

@@ -1,0 +1,238 @@
+//! `host-drives.json`, by which a host remembers the drives that commands have added.
+//!
+//! Every drive has a copy of the list, so any one leads to the others. A host to which no drive was
+//! added has none. The list only says where to look: `drive.json` decides what a directory holds,
+//! and the cluster map whether that is still a member. A start therefore takes the union of all
+//! copies, and an outdated one does no harm.
+//!
+//! If every drive that the options name has been lost, the host looks new, and would format an
+//! empty store. It first searches the neighboring directories and the mounted file systems for a
+//! list that names one of those drives.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    sync::mpsc,
+    thread,
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+use stria_placement::NodeId;
+
+use super::{
+    DriveSpec, DrivesConfig,
+    inventory::NodeDrive,
+    record::{DriveContents, DriveRecord, InspectedDrive, inspect_all},
+};
+use crate::{DataDirError, failed, read_node_id, records};
+
+/// The name of the list in a drive's directory.
+pub const LIST_FILE: &str = "host-drives.json";
+/// The search for a list gives up after this time, because some file system hangs.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The search looks at this many neighbors of a directory at most.
+const NEIGHBORS_MAX: usize = 4096;
+
+/// One drive of a host. The names are part of the on-disk format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedDrive {
+    /// The id of the drive.
+    pub id: u16,
+    /// Its directory and device.
+    pub spec: DriveSpec,
+    /// Whether a command has added the drive, so that it starts although no option names it.
+    pub is_added: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct DriveList {
+    /// The same as [`DriveRecord::server`].
+    server: String,
+    drives: Vec<ListedDrive>,
+}
+
+/// Reads the list of the drive `owner` in `directory`. A damaged one counts as absent, because the
+/// other drives have copies.
+pub(super) fn read(directory: &Path, owner: &DriveRecord) -> Option<Vec<ListedDrive>> {
+    let list: DriveList = records::DRIVE_LIST.read(directory).ok()??;
+    // A copy of a drive must not start the drives of its original.
+    let here = directory.canonicalize().ok()?;
+    let is_here = |drive: &ListedDrive| drive.spec.directory.canonicalize().is_ok_and(|path| path == here);
+    let is_in_place = list.drives.iter().any(|drive| drive.id == owner.node && is_here(drive));
+    (list.server == owner.server && is_in_place).then_some(list.drives)
+}
+
+/// Durably replaces the list on `drive`, which this process is running. The directory of `--data`
+/// then gets its record, if it has none. Blocks while the drive hangs.
+///
+/// # Errors
+/// If the drive cannot be written, or is no longer mounted.
+pub fn write(drive: &NodeDrive, drives: Vec<ListedDrive>) -> Result<(), DataDirError> {
+    let directory = &drive.spec.directory;
+    if read_node_id(directory)? != Some(NodeId(drive.record.node)) {
+        return Err(failed("find the drive at", directory)(std::io::ErrorKind::NotFound.into()));
+    }
+    records::DRIVE_LIST.write(directory, &DriveList { server: drive.record.server.clone(), drives })?;
+    if records::DRIVE.read::<DriveRecord>(directory)?.is_none() {
+        records::DRIVE.write(directory, &drive.record)?;
+    }
+    Ok(())
+}
+
+/// The drives with which a host starts.
+#[derive(Default)]
+pub struct FoundDrives {
+    /// The drives that the options name, followed by the remembered ones.
+    pub drives: Vec<InspectedDrive>,
+    /// The union of the lists, in the order of the ids. It is empty if no drive was ever added.
+    pub listed: Vec<ListedDrive>,
+}
+
+impl FoundDrives {
+    /// Inspects the drives of `config` and those that they remember, without writing to them.
+    #[must_use]
+    pub fn find(config: &DrivesConfig) -> Self {
+        let mut drives = inspect_all(&config.drives);
+        let is_lost = |drive: &InspectedDrive| {
+            matches!(drive.contents, DriveContents::Empty | DriveContents::Unusable(_))
+        };
+        if drives.iter().all(is_lost) {
+            drives.extend(inspect_all(search(config.drives.clone()).as_slice()));
+        }
+        let mut found = Self { drives, listed: Vec::new() };
+        // A remembered drive may know of later ones, which were added while the first was down.
+        while found.inspect_listed() {}
+        found
+    }
+
+    fn records(&self) -> impl Iterator<Item = &DriveRecord> {
+        self.drives.iter().filter_map(|drive| Some(&drive.formatted()?.record))
+    }
+
+    /// Inspects the added drives that have not been found yet. Returns whether there were any.
+    fn inspect_listed(&mut self) -> bool {
+        let lists = self.drives.iter().filter_map(|drive| drive.formatted()?.listed.as_ref());
+        let by_id = BTreeMap::from_iter(lists.flatten().map(|drive| (drive.id, drive.clone())));
+        self.listed = by_id.into_values().collect();
+
+        let ids = BTreeSet::from_iter(self.records().map(|record| record.node));
+        let mut paths = BTreeSet::from_iter(self.drives.iter().map(|drive| drive.spec.directory.clone()));
+        // Of several drives that were at one path, the newest comes first.
+        let absent = self.listed.iter().rev().filter(|drive| drive.is_added && !ids.contains(&drive.id));
+        let specs =
+            absent.map(|drive| drive.spec.clone()).filter(|spec| paths.insert(spec.directory.clone()));
+        let specs = Vec::from_iter(specs);
+        for mut drive in inspect_all(&specs) {
+            // No option could omit this drive, so it must not keep the host from starting.
+            if let Some(ours) = drive.formatted().map(|drive| &drive.record)
+                && self.records().any(|other| other.node == ours.node || other.server != ours.server)
+            {
+                let problem = "it is a copy of another drive, or belongs to another host";
+                drive.contents = DriveContents::Unusable(problem.to_owned());
+            }
+            self.drives.push(drive);
+        }
+        !specs.is_empty()
+    }
+}
+
+/// Returns an added drive whose list names one of the `lost` drives.
+fn search(lost: Vec<DriveSpec>) -> Option<DriveSpec> {
+    let (sender, receiver) = mpsc::channel();
+    let run = move || {
+        let is_lost = |path: &Path| lost.iter().any(|spec| spec.directory == path);
+        let user = rustix::process::geteuid().as_raw();
+        let found = search_paths(&lost).into_iter().filter(|path| !is_lost(path)).find_map(|path| {
+            // Another user must not be able to plant a store.
+            fs::symlink_metadata(path.join(LIST_FILE)).ok().filter(|file| file.uid() == user)?;
+            let record: DriveRecord = records::DRIVE.read(&path).ok()??;
+            let listed = read(&path, &record)?;
+            listed.iter().find(|drive| is_lost(&drive.spec.directory))?;
+            listed.into_iter().find(|drive| drive.id == record.node && drive.is_added)
+        });
+        let _ = sender.send(found);
+    };
+    thread::Builder::new().name("inspect".into()).spawn(run).ok()?;
+    Some(receiver.recv_timeout(SEARCH_TIMEOUT).ok()??.spec)
+}
+
+/// Returns the neighbors of the `lost` drives, the mount points of block devices, and the
+/// directories in these that are named like the first lost drive.
+fn search_paths(lost: &[DriveSpec]) -> Vec<PathBuf> {
+    let parents = BTreeSet::from_iter(lost.iter().filter_map(|spec| spec.directory.parent()));
+    let entries =
+        parents.into_iter().flat_map(fs::read_dir).flat_map(|all| all.take(NEIGHBORS_MAX).flatten());
+    let mut paths = Vec::from_iter(entries.map(|entry| entry.path()));
+    let name = lost.first().and_then(|spec| spec.directory.file_name());
+    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    for mount in mounts.lines().filter_map(|line| line.strip_prefix("/dev/")?.split(' ').nth(1)) {
+        let mount = PathBuf::from(mount.replace(r"\040", " "));
+        paths.extend(name.map(|name| mount.join(name)));
+        paths.push(mount);
+    }
+    paths
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::drives::inventory::tests::{config, create_node, format};
+
+    /// Creates a host with the drive `a`, to which `b` and then `c` were added. `a` has missed `c`.
+    fn grown_host() -> tempfile::TempDir {
+        let folder = tempfile::tempdir().expect("a folder");
+        let drives = format(&config(folder.path(), "abc")).expect("formatted").nodes;
+        let entry = |drive: &NodeDrive| ListedDrive {
+            id: drive.record.node,
+            spec: drive.spec.clone(),
+            is_added: drive.record.node > 1,
+        };
+        for (drive, known) in drives.iter().zip([2, 3, 3]) {
+            create_node(&drive.spec.directory, drive.record.node);
+            write(drive, drives[..known].iter().map(entry).collect()).expect("written");
+        }
+        folder
+    }
+
+    fn found_ids(folder: &Path, names: &str) -> BTreeSet<u16> {
+        FoundDrives::find(&config(folder, names)).records().map(|record| record.node).collect()
+    }
+
+    #[test]
+    fn an_outdated_list_leads_to_all_added_drives() {
+        assert_eq!(found_ids(grown_host().path(), "a"), [1, 257, 513].into());
+    }
+
+    #[test]
+    fn added_drives_are_found_without_the_named_one_but_not_by_a_new_host() {
+        let folder = grown_host();
+        fs::remove_dir_all(folder.path().join("a")).expect("removed");
+        assert_eq!(found_ids(folder.path(), "a"), [257, 513].into());
+        assert_eq!(found_ids(folder.path(), "n"), [].into());
+    }
+
+    #[test]
+    fn a_drive_at_another_path_starts_no_other_drive() {
+        let folder = grown_host();
+        fs::rename(folder.path().join("a"), folder.path().join("x")).expect("moved");
+        assert_eq!(found_ids(folder.path(), "x"), [1].into());
+    }
+
+    #[test]
+    fn a_foreign_drive_at_a_remembered_path_is_left_out() {
+        let folder = grown_host();
+        fs::remove_dir_all(folder.path().join("c")).expect("removed");
+        format(&config(folder.path(), "xyc")).expect("formatted");
+        assert_eq!(found_ids(folder.path(), "a"), [1, 257].into());
+    }
+
+    #[test]
+    fn the_list_keeps_its_stored_names() {
+        let json = r#"{"server":"ab","drives":[{"id":257,"spec":{"directory":"/d","device":"/dev/x"},"is_added":true}]}"#;
+        let list: DriveList = serde_json::from_str(json).expect("decodes");
+        assert_eq!(serde_json::to_string(&list).expect("encodes"), json);
+    }
+}
