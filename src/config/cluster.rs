@@ -222,7 +222,7 @@ fn check_standalone(read: &Reader<'_>) -> Result<(), ConfigError> {
         )),
         None => Ok(()),
         Some(given) => {
-            let wanted = "a node id needs a cluster: set --seeds to the addresses of all nodes, or pass a join token with --cluster-token";
+            let wanted = "a node id needs a cluster: set --seeds to the addresses of all nodes, or pass a join token with --cluster-token; if the data directory has failed and the host has other drives, pass it with --drive";
             Reader::wrong("node-id", given, wanted.to_owned())
         }
     }

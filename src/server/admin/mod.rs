@@ -47,7 +47,7 @@ use stria_api::{
     },
     server::{JobSummary, ScrubSettings},
 };
-use stria_base::{Credentials, Secret};
+use stria_base::Secret;
 use stria_config::Config;
 use stria_gateway::{
     context::{

@@ -58,6 +58,7 @@ pub(super) async fn health(state: &AdminState) -> Response {
     let outages = [
         ("stopping", info.is_stopping.load(Ordering::Relaxed)),
         ("starting", !info.is_ready.load(Ordering::Relaxed)),
+        ("failing", !state.settings.is_standalone && drives.up == 0),
         ("read-only", info.lease.is_read_only()),
         ("partitioned", !info.lease.is_worth_waiting_for()),
         ("wrong clock", stria_peer::clock::is_wrong()),

@@ -174,13 +174,20 @@ impl DriveManager {
         drives
     }
 
+    /// Whether the drive `id` belongs to this host. Hosts with only `--data` may have any ids, also
+    /// such as 1 and 257.
+    fn owns(&self, id: NodeId) -> bool {
+        let has_one_id = self.config.is_data_directory && self.listed.borrow().is_empty();
+        if has_one_id { id == self.host.id } else { id.belongs_to(self.host.id) }
+    }
+
     /// Returns the drives of the options, and those that only the host's latest cluster map has.
     pub(super) fn expected_drives(&self) -> Vec<DriveStatus> {
         let mut drives = self.local_drives();
         let Some(cluster) = self.cluster() else { return drives };
         let map = cluster.state().cluster.clone();
         // Of several nodes that were at one path, the newest comes first.
-        for (id, node) in map.nodes.iter().rev().filter(|(id, _)| cluster.connections.is_local(**id)) {
+        for (id, node) in map.nodes.iter().rev().filter(|(id, _)| self.owns(**id)) {
             if node.state == NodeState::Removed || drives.iter().any(|drive| drive.node == Some(id.0)) {
                 continue;
             }
@@ -204,7 +211,7 @@ impl DriveManager {
     fn missing_members<'a>(&self, membership: &'a Membership) -> Vec<&'a Member> {
         let drives = self.local_drives();
         let is_missing = |member: &&Member| {
-            NodeId(member.node).belongs_to(self.host.id)
+            self.owns(NodeId(member.node))
                 && member.state != NodeRole::Removed
                 && drives.iter().all(|drive| drive.node != Some(member.node))
         };

@@ -85,8 +85,8 @@ struct DriveManager {
 /// See [`DriveError`].
 pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), DriveError> {
     let drives = config.drives.clone();
-    let found = config.cluster.as_ref().map(|_| FoundDrives::find(&drives)).unwrap_or_default();
-    let count = found.drives.len().max(1);
+    let found = FoundDrives::find(&drives);
+    let count = found.drives.len();
     config.reserve_memory_for_drives(count);
     let ports = Ports::bind(&config, count)?;
     let Inventory { nodes, idle } = prepare_drives(&config, &found)?;
@@ -125,12 +125,15 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Driv
 
 /// Sorts the drives of a starting host, and formats those of a new one.
 fn prepare_drives(config: &Config, found: &FoundDrives) -> Result<Inventory, DriveError> {
-    if !config.drives.is_data_directory || !found.listed.is_empty() {
-        let has_secret = config.cluster.as_ref().is_some_and(|cluster| cluster.secret.is_some());
-        return Ok(Inventory::prepare(&config.drives, found.drives.clone(), has_secret)?);
+    let has_added_drives = !found.listed.is_empty();
+    if let Some(cluster) = &config.cluster
+        && (has_added_drives || !config.drives.is_data_directory)
+    {
+        found.check_complete()?;
+        return Ok(Inventory::prepare(&config.drives, found.drives.clone(), cluster.secret.is_some())?);
     }
-    // This creates the directory, in which the host may open its logs.
-    if DataDir::hold(&config.data)?.path().join(DRIVE_FILE).exists() {
+    // `hold` creates the directory, in which the host may open its logs.
+    if has_added_drives || DataDir::hold(&config.data)?.path().join(DRIVE_FILE).exists() {
         return Err(ServeError::from(JoinError::DriveOfServer).into());
     }
     Ok(Inventory::of_data_directory(&config.drives))

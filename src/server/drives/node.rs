@@ -10,7 +10,7 @@ use std::{
 use stria_api::drives::DriveState;
 use stria_config::Config;
 use stria_datadir::{
-    DataDir,
+    DataDir, SECRET_FILE,
     drives::{
         inventory::{HAS_OWN_STORE, NodeDrive},
         list::ListedDrive,
@@ -247,7 +247,8 @@ impl DriveNode {
                 self.ended.run(panics::leave_out(&self.host, NodeId(self.id()))).await;
                 self.state.borrow_mut().ignores_panics = true;
             }
-            if error.is_rejection() || self.ends_host(&error) {
+            if error.is_rejection() || self.ends_host(&error) || self.is_only_drive() && self.keeps_failing()
+            {
                 let mut state = self.state.borrow_mut();
                 state.is_rejected = true;
                 state.final_error = Some(error);
@@ -419,6 +420,11 @@ fn node_options(
     let directory = DataDir::hold(&path)?;
     let is_data_directory = is_data_directory(drive, &config);
     if let Some(cluster) = &mut config.cluster {
+        // Each drive has its own copy of a secret that no option gives.
+        if config.drives.is_data_directory && cluster.secret_file == Some(config.data.join(SECRET_FILE)) {
+            cluster.secret = None;
+            cluster.secret_file = None;
+        }
         let bootstraps = cluster.bootstraps;
         *cluster = cluster.for_drive(&drive.record, &path).map_err(ServeError::from)?;
         if is_data_directory {

@@ -67,13 +67,15 @@ impl DriveManager {
     pub(super) fn reconcile_list(self: &Rc<Self>, map: &ClusterMap) {
         let nodes = self.nodes();
         let is_gone = |drive: &mut ListedDrive| match map.nodes.get(&NodeId(drive.id)) {
+            // The next start finds the other drives by this entry.
+            _ if self.is_in_options(&drive.spec.directory) => false,
             Some(member) => member.state == NodeState::Removed,
             None => self.formatting.borrow().is_empty() && nodes.iter().all(|node| node.id() != drive.id),
         };
         let gone = Vec::from_iter(self.listed.borrow_mut().extract_if(.., is_gone));
         let listed = self.listed.borrow();
         for path in gone.iter().map(|drive| &drive.spec.directory) {
-            if !self.is_in_options(path) && listed.iter().all(|drive| drive.spec.directory != *path) {
+            if listed.iter().all(|drive| drive.spec.directory != *path) {
                 self.idle.borrow_mut().retain(|idle| idle.spec.directory != *path);
             }
         }

@@ -179,6 +179,23 @@ fn a_removed_drive_is_forgotten() {
     wait_for("no drive that is down", || server.drives_down().is_empty().then_some(()));
 }
 
+/// Without an entry for the removed drive, the host would take it for a new one and format it.
+#[test]
+fn a_host_finds_its_store_after_the_only_named_drive_was_removed_and_erased() {
+    let mut server = DriveServer::start(1, &["--pg-count=8"]);
+    server.send(&put("/kept", "")).expect(200);
+    (1..4).for_each(|nth| change_drive(&server, "add", nth));
+    server.wait_for_status("four drives", |status| is_settled(status, 4));
+    change_drive(&server, "remove", 0);
+    wait_for("the mark", || server.path(0).join("removed").exists().then_some(()));
+    // An addition stores the list on every drive.
+    change_drive(&server, "add", 4);
+    server.stop();
+    fs::remove_dir_all(server.path(0)).expect("erased");
+    server.restart();
+    server.send(&get("/kept")).expect(200);
+}
+
 #[test]
 fn a_standalone_server_lists_its_drive_and_explains_how_to_add_one() {
     let mut server = DriveServer::new(1, &[]);

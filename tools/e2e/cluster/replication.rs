@@ -129,7 +129,7 @@ fn graceful_shutdown_hands_over_and_partitioned_node_reports_it() {
     assert_eq!(health().status, 503);
     // A partitioned node may have missed changes, such as the revocation of an access key.
     let refused = get("/").send_to(one.ports.s3).expect(503).text();
-    assert!(refused.contains("partitioned from its cluster"), "{refused}");
+    assert!(refused.contains("too few drives for a quorum"), "{refused}");
     three.signal("CONT");
     wait_for("the end of the cut", || (health().status == 200).then_some(()));
     assert_eq!(get("/bucket/key").send_to(one.ports.s3).expect(200).text(), "some bytes");

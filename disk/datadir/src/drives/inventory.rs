@@ -15,7 +15,7 @@ use stria_base::Secret;
 use stria_placement::NodeId;
 
 use super::{
-    InventoryError,
+    InventoryError, list,
     record::{DriveContents, DriveRecord, FormattedDrive, InspectedDrive, inspect_all},
     shared_files::outvote_damaged_files,
 };
@@ -136,7 +136,8 @@ pub fn check_addable(
     Err(InventoryError::NotEmpty { path: spec.directory.clone(), problem })
 }
 
-/// Formats an empty drive as a new node beside the `running` drives, with their cluster secret.
+/// Formats an empty drive as a new node beside the `running` drives, with their cluster secret
+/// and their list of drives.
 pub fn add_node(
     config: &DrivesConfig,
     node: &NodeDrive,
@@ -146,7 +147,13 @@ pub fn add_node(
     check_addable(config, &node.record.server, &node.spec, &running)?;
     let [secret, ..] = outvote_damaged_files(&mut running)?;
     let secret = secret.map(|bytes| Secret(String::from_utf8_lossy(&bytes).into_owned()));
-    Ok(node.record.write(&DataDir::hold(&node.spec.directory)?, secret.as_ref())?)
+    let directory = DataDir::hold(&node.spec.directory)?;
+    // This may be the only drive that the options name, so it must never lack the list.
+    let listed = list::union(&running);
+    if !listed.is_empty() {
+        list::replace(node, listed)?;
+    }
+    Ok(node.record.write(&directory, secret.as_ref())?)
 }
 
 /// Numbers the `drives` of a new server, of which the first `initial` ones are its initial nodes.

@@ -7,14 +7,14 @@
 //!
 //! If every drive that the options name has been lost, the host looks new, and would format an
 //! empty store. It first searches the neighboring directories and the mounted file systems for a
-//! list that names one of those drives.
+//! list that names one of those drives. So does a host whose named drives have no usable list.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    sync::mpsc,
+    sync::mpsc::{self, RecvTimeoutError},
     thread,
     time::Duration,
 };
@@ -23,16 +23,16 @@ use serde::{Deserialize, Serialize};
 use stria_placement::NodeId;
 
 use super::{
-    DriveSpec, DrivesConfig,
+    DriveSpec, DrivesConfig, InventoryError,
     inventory::NodeDrive,
-    record::{DriveContents, DriveRecord, InspectedDrive, inspect_all},
+    record::{DriveContents, DriveRecord, InspectedDrive, REMOVED_FILE, inspect_all},
 };
 use crate::{DataDirError, failed, read_node_id, records};
 
 /// The name of the list in a drive's directory.
 pub const LIST_FILE: &str = "host-drives.json";
-/// The search for a list gives up after this time, because some file system hangs.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The search for a list gives up if one directory does not respond for this long.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The search looks at this many neighbors of a directory at most.
 const NEIGHBORS_MAX: usize = 4096;
 
@@ -75,37 +75,57 @@ pub fn write(drive: &NodeDrive, drives: Vec<ListedDrive>) -> Result<(), DataDirE
     if read_node_id(directory)? != Some(NodeId(drive.record.node)) {
         return Err(failed("find the drive at", directory)(std::io::ErrorKind::NotFound.into()));
     }
-    records::DRIVE_LIST.write(directory, &DriveList { server: drive.record.server.clone(), drives })?;
+    replace(drive, drives)?;
     if records::DRIVE.read::<DriveRecord>(directory)?.is_none() {
         records::DRIVE.write(directory, &drive.record)?;
     }
     Ok(())
 }
 
+pub(super) fn replace(drive: &NodeDrive, drives: Vec<ListedDrive>) -> Result<(), DataDirError> {
+    records::DRIVE_LIST
+        .write(&drive.spec.directory, &DriveList { server: drive.record.server.clone(), drives })
+}
+
+/// Returns the union of the lists of `drives`, in the order of the ids.
+pub(super) fn union(drives: &[InspectedDrive]) -> Vec<ListedDrive> {
+    let lists = drives.iter().filter_map(|drive| drive.formatted()?.listed.as_ref());
+    BTreeMap::from_iter(lists.flatten().map(|drive| (drive.id, drive.clone()))).into_values().collect()
+}
+
 /// The drives with which a host starts.
-#[derive(Default)]
 pub struct FoundDrives {
     /// The drives that the options name, followed by the remembered ones.
     pub drives: Vec<InspectedDrive>,
     /// The union of the lists, in the order of the ids. It is empty if no drive was ever added.
     pub listed: Vec<ListedDrive>,
+    /// The directory at which the search for a list has hung.
+    unresponsive: Option<PathBuf>,
 }
 
 impl FoundDrives {
     /// Inspects the drives of `config` and those that they remember, without writing to them.
     #[must_use]
     pub fn find(config: &DrivesConfig) -> Self {
-        let mut drives = inspect_all(&config.drives);
-        let is_lost = |drive: &InspectedDrive| {
-            matches!(drive.contents, DriveContents::Empty | DriveContents::Unusable(_))
-        };
-        if drives.iter().all(is_lost) {
-            drives.extend(inspect_all(search(config.drives.clone()).as_slice()));
+        let mut found = Self { drives: inspect_all(&config.drives), listed: Vec::new(), unresponsive: None };
+        if !found.drives.iter().any(|drive| drive.knows_added_drives) {
+            match search(config.drives.clone()) {
+                Ok(added) => found.inspect_added(added.as_slice()),
+                Err(path) => found.unresponsive = Some(path),
+            }
         }
-        let mut found = Self { drives, listed: Vec::new() };
         // A remembered drive may know of later ones, which were added while the first was down.
         while found.inspect_listed() {}
         found
+    }
+
+    /// Checks that a host without any formatted drive is really new.
+    ///
+    /// # Errors
+    /// If the search for added drives has not reached every directory.
+    pub fn check_complete(&self) -> Result<(), InventoryError> {
+        let path = self.unresponsive.clone().filter(|_| self.records().next().is_none());
+        path.map_or(Ok(()), |path| Err(InventoryError::SearchTimedOut(path)))
     }
 
     fn records(&self) -> impl Iterator<Item = &DriveRecord> {
@@ -114,10 +134,7 @@ impl FoundDrives {
 
     /// Inspects the added drives that have not been found yet. Returns whether there were any.
     fn inspect_listed(&mut self) -> bool {
-        let lists = self.drives.iter().filter_map(|drive| drive.formatted()?.listed.as_ref());
-        let by_id = BTreeMap::from_iter(lists.flatten().map(|drive| (drive.id, drive.clone())));
-        self.listed = by_id.into_values().collect();
-
+        self.listed = union(&self.drives);
         let ids = BTreeSet::from_iter(self.records().map(|record| record.node));
         let mut paths = BTreeSet::from_iter(self.drives.iter().map(|drive| drive.spec.directory.clone()));
         // Of several drives that were at one path, the newest comes first.
@@ -125,7 +142,12 @@ impl FoundDrives {
         let specs =
             absent.map(|drive| drive.spec.clone()).filter(|spec| paths.insert(spec.directory.clone()));
         let specs = Vec::from_iter(specs);
-        for mut drive in inspect_all(&specs) {
+        self.inspect_added(&specs);
+        !specs.is_empty()
+    }
+
+    fn inspect_added(&mut self, specs: &[DriveSpec]) {
+        for mut drive in inspect_all(specs) {
             // No option could omit this drive, so it must not keep the host from starting.
             if let Some(ours) = drive.formatted().map(|drive| &drive.record)
                 && self.records().any(|other| other.node == ours.node || other.server != ours.server)
@@ -135,28 +157,35 @@ impl FoundDrives {
             }
             self.drives.push(drive);
         }
-        !specs.is_empty()
     }
 }
 
-/// Returns an added drive whose list names one of the `lost` drives.
-fn search(lost: Vec<DriveSpec>) -> Option<DriveSpec> {
-    let (sender, receiver) = mpsc::channel();
+/// Returns an added drive whose list names one of the `lost` drives. The error is a directory that
+/// does not respond.
+fn search(lost: Vec<DriveSpec>) -> Result<Option<DriveSpec>, PathBuf> {
+    let mut current = lost[0].directory.clone();
+    let (sender, visited) = mpsc::channel();
     let run = move || {
         let is_lost = |path: &Path| lost.iter().any(|spec| spec.directory == path);
         let user = rustix::process::geteuid().as_raw();
-        let found = search_paths(&lost).into_iter().filter(|path| !is_lost(path)).find_map(|path| {
+        search_paths(&lost).into_iter().filter(|path| !is_lost(path)).find_map(|path| {
+            sender.send(path.clone()).ok()?;
             // Another user must not be able to plant a store.
             fs::symlink_metadata(path.join(LIST_FILE)).ok().filter(|file| file.uid() == user)?;
             let record: DriveRecord = records::DRIVE.read(&path).ok()??;
-            let listed = read(&path, &record)?;
+            let listed = read(&path, &record).filter(|_| !path.join(REMOVED_FILE).exists())?;
             listed.iter().find(|drive| is_lost(&drive.spec.directory))?;
-            listed.into_iter().find(|drive| drive.id == record.node && drive.is_added)
-        });
-        let _ = sender.send(found);
+            Some(listed.into_iter().find(|drive| drive.id == record.node && drive.is_added)?.spec)
+        })
     };
-    thread::Builder::new().name("inspect".into()).spawn(run).ok()?;
-    Some(receiver.recv_timeout(SEARCH_TIMEOUT).ok()??.spec)
+    let Ok(thread) = thread::Builder::new().name("inspect".into()).spawn(run) else { return Err(current) };
+    loop {
+        match visited.recv_timeout(SEARCH_TIMEOUT) {
+            Ok(path) => current = path,
+            Err(RecvTimeoutError::Timeout) => return Err(current),
+            Err(RecvTimeoutError::Disconnected) => return thread.join().or(Err(current)),
+        }
+    }
 }
 
 /// Returns the neighbors of the `lost` drives, the mount points of block devices, and the
@@ -212,6 +241,15 @@ mod tests {
         fs::remove_dir_all(folder.path().join("a")).expect("removed");
         assert_eq!(found_ids(folder.path(), "a"), [257, 513].into());
         assert_eq!(found_ids(folder.path(), "n"), [].into());
+    }
+
+    #[test]
+    fn damaged_records_of_the_named_drive_hide_no_added_drive() {
+        let folder = grown_host();
+        fs::write(folder.path().join("a").join(LIST_FILE), "{}").expect("written");
+        assert_eq!(found_ids(folder.path(), "a"), [1, 257, 513].into());
+        fs::remove_file(folder.path().join("a/drive.json")).expect("removed");
+        assert_eq!(found_ids(folder.path(), "a"), [257, 513].into());
     }
 
     #[test]

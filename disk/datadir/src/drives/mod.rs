@@ -70,6 +70,13 @@ impl DrivesConfig {
     pub fn given(&self) -> Option<&[DriveSpec]> {
         (!self.is_data_directory).then_some(&self.drives)
     }
+
+    /// Returns the drives of the options, and those that were added to their host. Reads all of
+    /// them, and waits a limited time for one that hangs.
+    #[must_use]
+    pub fn with_added(&self) -> Vec<DriveSpec> {
+        list::FoundDrives::find(self).drives.into_iter().map(|drive| drive.spec).collect()
+    }
 }
 
 /// Returns the data directories of the nodes that the server would start.

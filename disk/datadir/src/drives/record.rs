@@ -19,7 +19,7 @@ use crate::{
     DataDir, DataDirError, MINIO_DIRECTORY, PLACEHOLDERS, SECRET_FILE, check_directory,
     drives::{
         DriveSpec, NODE_ID_STRIDE,
-        list::{self, ListedDrive},
+        list::{self, LIST_FILE, ListedDrive},
     },
     failed, if_exists, read_node_id, records,
 };
@@ -31,7 +31,15 @@ pub const REMOVED_FILE: &str = "removed";
 /// Files that all nodes of a server have in common, so that a damaged copy can be outvoted.
 pub const SHARED_FILES: [&str; 3] = [SECRET_FILE, "credentials.json", "encryption.keys"];
 /// Entries that an interrupted formatting leaves behind.
-const LEFTOVERS: [&str; 5] = ["lock", "reserve", SECRET_FILE, "cluster.secret.new", "drive.json.new"];
+const LEFTOVERS: [&str; 7] = [
+    "lock",
+    "reserve",
+    LIST_FILE,
+    "host-drives.json.new",
+    SECRET_FILE,
+    "cluster.secret.new",
+    "drive.json.new",
+];
 /// A drive that takes longer to inspect counts as failed.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -120,6 +128,8 @@ pub struct InspectedDrive {
     pub file_system: Option<u64>,
     /// The contents of its directory.
     pub contents: DriveContents,
+    /// Whether the drive tells which drives were added to its host, even if there are none.
+    pub knows_added_drives: bool,
 }
 
 impl InspectedDrive {
@@ -151,7 +161,7 @@ pub fn inspect_all(drives: &[DriveSpec]) -> Vec<InspectedDrive> {
     let collect = |(receiver, spec): (mpsc::Receiver<InspectedDrive>, &DriveSpec)| {
         receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).unwrap_or_else(|_| {
             let contents = DriveContents::Unusable("the drive does not respond".to_owned());
-            InspectedDrive { spec: spec.clone(), file_system: None, contents }
+            InspectedDrive { spec: spec.clone(), file_system: None, contents, knows_added_drives: false }
         })
     };
     receivers.into_iter().zip(drives).map(collect).collect()
@@ -167,7 +177,14 @@ pub fn inspect(spec: DriveSpec) -> InspectedDrive {
         }
         Err(error) => DriveContents::Unusable(error.to_string().replace('\n', "; ")),
     };
-    InspectedDrive { spec, file_system: existing.map(|found| found.dev()), contents }
+    let has = |name| spec.directory.join(name).exists();
+    let knows_added_drives = match &contents {
+        DriveContents::Empty | DriveContents::Unusable(_) => false,
+        // The list of a removed drive is no longer updated.
+        DriveContents::Formatted(drive) if drive.listed.is_some() => !has(REMOVED_FILE),
+        _ => !has(LIST_FILE),
+    };
+    InspectedDrive { spec, file_system: existing.map(|found| found.dev()), contents, knows_added_drives }
 }
 
 fn read_contents(directory: &Path) -> Result<DriveContents, DataDirError> {

@@ -101,6 +101,7 @@ mod tests {
     fn drive(name: &str, used: &str, present: &str) -> InspectedDrive {
         let used = RootKeys::parse(&key_file(used)).expect("keys");
         let formatted = FormattedDrive {
+            listed: None,
             record: DriveRecord { server: String::new(), node: 1, initial_nodes: vec![1], replaces: None },
             has_started: true,
             has_store: true,
@@ -108,7 +109,12 @@ mod tests {
             shared_files: [None, None, Some(key_file(present).into_bytes())],
         };
         let spec = DriveSpec { directory: name.into(), device: None };
-        InspectedDrive { spec, file_system: None, contents: DriveContents::Formatted(formatted) }
+        InspectedDrive {
+            spec,
+            file_system: None,
+            knows_added_drives: true,
+            contents: DriveContents::Formatted(formatted),
+        }
     }
 
     fn usable_after_vote(drives: &mut [InspectedDrive]) -> Vec<String> {
