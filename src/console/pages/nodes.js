@@ -4,7 +4,6 @@ import { admin, unless } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { confirmDialog } from "../lib/form.js";
 import { bytes, capitalize, count, duration, number, percent, time } from "../lib/format.js";
-import { sampleMetrics } from "../lib/metrics.js";
 import {
   badge,
   button,
@@ -136,28 +135,13 @@ function drivesCard(drives) {
   );
 }
 
-function volumesCard(sample) {
-  const volumes = sample.series("stria_volume_bytes").map(({ labels }) => labels.volume);
-  const sum = (family) => (volume) => sample.sum(family, (labels) => labels.volume === volume);
-  const [size, free] = [sum("stria_volume_bytes"), sum("stria_volume_free_bytes")];
-  const used = (volume) => gauge(`Space used on volume ${volume}`, 1 - free(volume) / size(volume), { warns: true });
-  const ifKnown = (cell) => (volume) => size(volume) > 0 && cell(volume);
-  const columns = [
-    ["Volume", (volume) => `Volume ${volume}`],
-    ["Used", ifKnown(used)],
-    ["Free", ifKnown((volume) => bytes(free(volume))), "number"],
-    ["Size", ifKnown((volume) => bytes(size(volume))), "number optional"],
-  ];
-  return card({ title: "Volumes of this server" }, table(columns, volumes));
-}
-
 /**
- * Combines the progress of the shards of each of several drives.
+ * Combines the progress of the shards of each drive.
  * @param {Schemas["ScrubStatus"]["cores"]} shards
  */
 function scrubRows(shards) {
   const sorted = shards.toSorted((a, b) => a.node - b.node || a.core - b.core);
-  const groups = Map.groupBy(sorted, ({ drive, core }) => drive ?? `Core ${core}`);
+  const groups = Map.groupBy(sorted, ({ drive }) => drive);
   return Array.from(groups, ([name, group]) => {
     const isActive = (shard) => shard.deep_begun_ms > shard.deep_done_ms;
     const sum = (of) => group.reduce((total, shard) => total + of(shard), 0);
@@ -181,7 +165,7 @@ function scrubCard(scrub, reload) {
     await reload();
   };
   const columns = [
-    scrub.cores[0]?.drive ? ["Drive", ({ name }) => h("code", name)] : ["Core", ({ name }) => name],
+    ["Drive", ({ name }) => h("code", name)],
     ["Deep scrub", ({ isActive, progress }) => (isActive ? gauge("Scrub progress", progress) : muted("Idle"))],
     ["Verified", ({ verified }) => bytes(verified), "number optional"],
     ["Last completed", ({ doneMs }) => (doneMs ? time(doneMs) : "Not yet"), "number optional"],
@@ -205,11 +189,10 @@ function scrubCard(scrub, reload) {
 
 export function nodesPage({ signal }) {
   const load = async (reload) => {
-    const [cluster, drives, scrub, sample] = await Promise.all([
+    const [cluster, drives, scrub] = await Promise.all([
       unless([404], admin("GET", "/cluster/status")),
-      unless([404], admin("GET", "/drives")),
+      admin("GET", "/drives"),
       admin("GET", "/scrub"),
-      sampleMetrics(),
     ]);
     return [
       cluster
@@ -218,7 +201,7 @@ export function nodesPage({ signal }) {
             "neutral",
             "This is a standalone server, which keeps one copy of each object. Several drives or nodes add redundancy.",
           ),
-      drives ? drivesCard(drives) : volumesCard(sample),
+      drivesCard(drives),
       scrubCard(scrub, reload),
     ];
   };
