@@ -41,10 +41,8 @@ pub enum Task {
     /// Copy buckets from MinIO or any other S3 store, and verify them; from MinIO also users, keys,
     /// groups and policies
     Migrate(OnS3<migrate::MigrateArgs>),
-    /// Back up a whole store or cluster incrementally with the subcommands. Without one, copy a
-    /// running or stopped node to a directory that `stria serve --data` can start from. A backup
-    /// includes every object acknowledged before it began. Exit codes: 0 complete; 1 failed; 3
-    /// incomplete, because of read errors or because this cluster node stores only part of the data
+    /// Back up a running store or cluster incrementally. A backup includes every object that was
+    /// acknowledged before it began
     Backup(backup::BackupArgs),
     /// Restore a backup of `stria backup add` into a new store, or one bucket of it into any store.
     /// Exit codes: 0 complete; 1 failed, and may be run again; 3 objects were left out
@@ -128,6 +126,10 @@ pub enum Tool {
     Profile(profile::ProfileVerb),
     /// Show the on-disk structures of a running or stopped store (read-only)
     Inspect(inspect::InspectArgs),
+    /// Copy a stopped store, or one of its drives, to a directory that `stria serve --data` can
+    /// start from. Exit codes: 0 complete; 1 failed; 3 incomplete, because of read errors or
+    /// because the drive stores only part of a cluster's data
+    Copy(OnStore<backup::CopyArgs>),
     /// Rebuild the index of a stopped store from valid checkpoints and the log. Exit codes: 0
     /// complete; 1 failed; 3 objects may be missing
     RebuildIndex(OnStore<rebuild_index::RebuildArgs>),
@@ -187,7 +189,7 @@ impl Task {
             Self::Bucket(verb) => verb.run(),
             Self::Undo(it) => it.run_with_format(undo::run),
             Self::Migrate(it) => it.run_with_format(migrate::run),
-            Self::Backup(args) => backup::run(args),
+            Self::Backup(args) => args.run(),
             Self::Restore(it) => it.run(backup::repository::restore),
             Self::Ledger(verb) => verb.run(),
             Self::User(it) => iam::run(it, user::run),
@@ -228,6 +230,7 @@ impl Tool {
             Self::Devices(args) => devices::run(&args),
             Self::Profile(verb) => verb.run().map(|()| ExitCode::SUCCESS),
             Self::Inspect(args) => inspect::run(&args),
+            Self::Copy(it) => it.run(backup::run),
             Self::RebuildIndex(it) => it.run(rebuild_index::run),
             Self::ReplaceVolume(it) => it.run(replace_volume::run),
             Self::Completions { shell } => Ok(manual::completions(shell)),

@@ -32,8 +32,6 @@ pub struct TargetFlags<const IS_CLIENT: bool, const HAS_OPTIONS: bool>(ArgMatche
 pub type S3Flags = TargetFlags<true, false>;
 /// The flags of a command that uses the admin port.
 pub type AdminFlags = TargetFlags<true, true>;
-/// The flags of a command that works on the files of a local store.
-pub type StoreFlags = TargetFlags<false, true>;
 
 impl<const IS_CLIENT: bool, const HAS_OPTIONS: bool> TargetFlags<IS_CLIENT, HAS_OPTIONS> {
     /// # Errors
@@ -110,7 +108,7 @@ pub struct OnTarget<A: Args, const IS_CLIENT: bool, const HAS_OPTIONS: bool> {
 pub type OnS3<A> = OnTarget<A, true, false>;
 /// A command with [`AdminFlags`].
 pub type OnAdmin<A> = OnTarget<A, true, true>;
-/// A command with [`StoreFlags`].
+/// A command that works on the files of a local store.
 pub type OnStore<A> = OnTarget<A, false, true>;
 
 impl<A: Args, const IS_CLIENT: bool, const HAS_OPTIONS: bool> OnTarget<A, IS_CLIENT, HAS_OPTIONS> {

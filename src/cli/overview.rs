@@ -66,7 +66,7 @@ const GROUPS: [(&str, &[(&str, &str)]); 6] = [
             ("top", "Show live statistics"),
             ("jobs", "Show background work"),
             ("bench", "Benchmark an S3 server or a drive"),
-            ("tools", "List options and devices, profile, inspect and rebuild"),
+            ("tools", "List options and devices, profile, inspect, copy and rebuild"),
         ],
     ),
 ];

@@ -116,8 +116,8 @@ pub enum DataDirError {
         /// The path where node.json was.
         path: PathBuf,
     },
-    /// The directory is an interrupted backup.
-    #[error("{} is an incomplete backup\nhint: delete it, and run `stria backup` again", path.display())]
+    /// The directory is an interrupted copy.
+    #[error("{} is an incomplete copy\nhint: delete it, and run `stria tools copy` again", path.display())]
     Incomplete {
         /// Path of the directory.
         path: PathBuf,

@@ -18,7 +18,6 @@
     reason = "this crate runs at startup, where blocking file I/O is allowed"
 )]
 
-pub mod backup;
 pub mod devices;
 pub mod drives;
 mod error;
@@ -48,11 +47,11 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use stria_base::{Credentials, Secret};
 use stria_meta::{MetaStore, MetaStoreError};
 
-/// Name of the marker file of an incomplete backup.
+/// Name of the marker file of an incomplete copy.
 pub const INCOMPLETE: &str = "backup-is-incomplete";
 /// File of the data directory with the secret of the cluster, which a node gets for its token.
 pub const SECRET_FILE: &str = "cluster.secret";
-/// The file that makes a data directory a node of a cluster. Backups omit it, so that a restored
+/// The file that makes a data directory a node of a cluster. Copies omit it, so that a restored
 /// copy cannot impersonate the node.
 pub const NODE_FILE: &str = "node.json";
 /// Name of the directory of the metadata store.
@@ -250,7 +249,7 @@ impl DataDir {
         self.record_admin_address(admin)?;
         if is_copy {
             tracing::warn!(
-                "{} was copied while its server was running or after a crash, so objects may be unreadable; check it with `stria fsck`, and use `stria backup` for consistent copies",
+                "{} was copied while its server was running or after a crash, so objects may be unreadable; check it with `stria fsck`, and use `stria backup add` while a server runs",
                 self.path.display()
             );
         }

@@ -208,7 +208,7 @@ pub fn read_node_id(directory: &Path) -> Result<Option<NodeId>, DataDirError> {
 ///
 /// # Errors
 /// If a record has another format, the directory needs a newer protocol version, store.json is
-/// corrupt, lost or outdated, or the directory is an incomplete backup.
+/// corrupt, lost or outdated, or the directory is an incomplete copy.
 pub fn check_directory(directory: &Path) -> Result<Option<StoreRecord>, DataDirError> {
     if fs::metadata(directory).is_ok_and(|found| !found.is_dir()) {
         return Ok(None);

@@ -47,9 +47,9 @@ pub use row::{
     Allocation, BodyRef, Change, CodedBody, Extent, ExtentBody, InlineRef, LogLocation, NewBody, Row,
     block_log2,
 };
-pub use space::backup_hold::{BACKUP_HOLD_TTL_NS, BackupHoldError, VolumeImage};
 pub use space::body::{BlockRead, BodyWriter, VolumeRange, read_blocks, read_extents, read_inline, share};
 pub use space::checksums::{BlockChecksums, ChunkCrcs};
+pub use space::image::VolumeImage;
 pub use space::map::{DeviceMap, Geometry, Segment};
 pub use space::pins::MoveGuard;
 pub use space::superblock::{

@@ -19,7 +19,6 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Signed requests may wait for a Raft commit or for a lock.
 const SIGNED_TIMEOUT: Duration = Duration::from_secs(40);
 const BODY_TIMEOUT: Duration = Duration::from_secs(300);
-/// The largest responses describe the volumes for a backup, with up to 3 MiB per volume.
 const RESPONSE_BYTES_MAX: u64 = 1 << 30;
 
 /// A request to the admin port failed.

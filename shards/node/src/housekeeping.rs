@@ -1,6 +1,5 @@
-//! Small periodic tasks of one core: returning freed extents to the cores that own them, expiring
-//! backup holds, paging PGs back into memory, discarding freed space, and logging changes in the
-//! health of the store.
+//! Small periodic tasks of one core: returning freed extents to the cores that own them, paging PGs
+//! back into memory, discarding freed space, and logging changes in the health of the store.
 
 use std::collections::BTreeMap;
 
@@ -59,9 +58,6 @@ impl<E: Env> Job for HousekeepingJob<E> {
         let core = env.core().0;
         release_foreign_extents(&self.router).await;
         log_write_failures(store, core, &mut self.reported_log_state);
-        if let Some(reason) = store.expire_backup_hold() {
-            tracing::warn!(core, reason, "aborted the running backup");
-        }
         store.retry_growth().await;
         log_full_volumes(store, env.mono_ns(), &mut self.full_volumes);
         if self.router.engine().is_index_full() && env.mono_ns() >= self.next_index_warning_ns {

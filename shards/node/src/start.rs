@@ -250,7 +250,7 @@ async fn check_rollback<E: Env>(
     Ok(frames)
 }
 
-/// Marks all incomplete PGs as complete. A backup of a cluster node may contain PGs that were being
+/// Marks all incomplete PGs as complete. A copy of a cluster node may contain PGs that were being
 /// backfilled or had been removed. If it is restored as a single node or to bootstrap a cluster, no
 /// other node can supply the missing rows.
 pub async fn accept_incomplete_pgs<E: Env>(store: &Store<E>) {

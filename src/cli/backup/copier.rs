@@ -14,7 +14,7 @@ use std::{
 use stria_datadir::{DeviceReader, volumes::VolumePath};
 use stria_store::VolumeImage;
 
-use super::{BackupError, lease::Lease, of};
+use super::{BackupError, of};
 use crate::offline::Progress;
 
 /// Number of bytes that are read at once.
@@ -61,14 +61,8 @@ impl Copier {
     /// Copies a volume into the new file `to`, durably.
     ///
     /// # Errors
-    /// When the volume cannot be opened, the copy cannot be written, or the server ended the lease.
-    pub fn volume(
-        &mut self,
-        path: &VolumePath,
-        image: &VolumeImage,
-        to: &Path,
-        lease: Option<&Lease>,
-    ) -> Result<(), BackupError> {
+    /// When the volume cannot be opened, or the copy cannot be written.
+    pub fn volume(&mut self, path: &VolumePath, image: &VolumeImage, to: &Path) -> Result<(), BackupError> {
         let from = DeviceReader::open(&path.path).map_err(of(&path.path))?;
         let copy = OpenOptions::new().write(true).create_new(true).mode(0o600).open(to).map_err(of(to))?;
         copy.set_len(image.bytes).map_err(of(to))?;
@@ -88,9 +82,6 @@ impl Copier {
                 self.bytes += piece.len() as u64;
                 self.progress.step();
                 self.keep_pace();
-                if lease.is_some_and(Lease::is_lost) {
-                    return Err(BackupError::Refused(stria_store::BackupHoldError::Ended.to_string()));
-                }
             }
         }
         self.memory = memory;
@@ -145,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bad_sector_costs_a_block_and_no_backup() {
+    fn a_bad_sector_costs_only_its_block() {
         let fails = |code: i32, bad: std::ops::Range<u64>| {
             move |block: &mut [u8], at: u64| {
                 if at < bad.end && bad.start < at + block.len() as u64 {

@@ -1,12 +1,9 @@
-//! `stria backup`: copies a running or stopped store to a directory that `stria serve --data` can
-//! open.
+//! `stria tools copy`: copies a stopped store to a directory that `stria serve --data` can open.
 //!
-//! A marker file flags the copy as incomplete, and store.json is written only after everything else
-//! is durable. A copy of a running store is valid only if the backup hold lasted until the last
-//! byte was copied.
+//! The data directory stays locked throughout. A marker file flags the copy as incomplete, and
+//! store.json is written only after everything else is durable.
 
 mod copier;
-mod lease;
 pub mod repository;
 mod selection;
 
@@ -18,7 +15,6 @@ use std::{
 };
 
 use clap::Args;
-use stria_api::client::AdminError;
 use stria_base::units::print_size;
 use stria_datadir::{
     DataDir, DataDirError, INCOMPLETE, NODE_FILE, SECRET_FILE, STORE_COPY_FILE, STORE_FILE, StoreRecord,
@@ -29,12 +25,12 @@ use stria_datadir::{
     volumes::VolumePath,
 };
 use stria_engine::keys;
-use stria_store::{BackupHoldError, VolumeImage, replay};
+use stria_store::{VolumeImage, replay};
 
-use self::{copier::Copier, lease::Lease};
+use self::copier::Copier;
 use crate::{
     error::OfflineError,
-    flags::{StoreFlags, parse_rate},
+    flags::parse_rate,
     info,
     offline::{on_core, open_disks},
     output::{Format, Outcome, Report},
@@ -42,60 +38,63 @@ use crate::{
 };
 
 #[derive(Args)]
-#[command(subcommand_negates_reqs = true, args_conflicts_with_subcommands = true)]
 pub struct BackupArgs {
     #[command(subcommand)]
-    verb: Option<repository::RepositoryVerb>,
-    /// Destination directory, with a / as in ./copy; must be new or empty
-    #[arg(required = true)]
-    folder: Option<String>,
+    verb: repository::RepositoryVerb,
+    #[command(flatten)]
+    format: Format,
+}
+
+impl BackupArgs {
+    pub fn run(self) -> Outcome<ExitCode> {
+        Ok(self.format.print(self.verb.run()?))
+    }
+}
+
+#[derive(Args)]
+pub struct CopyArgs {
+    /// Destination directory; must be new or empty
+    folder: String,
     /// Maximum bytes read per second, such as 100M
     #[arg(long, value_name = "SIZE")]
     rate: Option<String>,
-    #[command(flatten)]
-    format: Format,
-    #[command(flatten)]
-    store: StoreFlags,
 }
 
-pub fn run(args: BackupArgs) -> Outcome<ExitCode> {
-    if let Some(verb) = args.verb {
-        return Ok(args.format.print(verb.run()?));
-    }
-    let (target, folder) = (args.store.target()?, args.folder.unwrap_or_default());
-    // A mistyped subcommand must not copy the store and its keys into the working directory.
-    if !folder.contains('/') {
-        let hint =
-            format!("use add, list, verify or prune; to copy the store to a directory, write ./{folder}");
-        return Err(format!("unknown subcommand '{folder}'\nhint: {hint}").into());
-    }
+pub fn run(args: CopyArgs, target: &Target) -> Outcome {
+    let folder = args.folder;
     if folder.contains("://") {
-        let problem = "is a URL, but this form of the command copies to a local directory";
+        let problem = "is a URL, but this command copies to a local directory";
         return Err(format!("'{folder}' {problem}\nhint: use `stria backup add`").into());
     }
-    let done = backup(&target, folder.as_ref(), args.rate.as_deref().map(parse_rate).transpose()?)?;
-    Ok(args.format.print(Report::lines(done.lines(), done.to_json()).with_problem(!done.is_complete())))
+    let done = copy_store(target, folder.as_ref(), args.rate.as_deref().map(parse_rate).transpose()?)?;
+    Ok(Report::lines(done.lines(), done.to_json()).with_problem(!done.is_complete()))
 }
 
-/// Files that are not copied verbatim. The lock belongs to the running server, the backup gets its
-/// own store.json, and a backup is not a cluster node.
+/// Files that are not copied verbatim. The lock belongs to the original, the copy gets its
+/// own store.json, and a copy is not a cluster node.
 const NOT_COPIED: [&str; 7] =
     ["lock", STORE_FILE, STORE_COPY_FILE, NODE_FILE, SECRET_FILE, DRIVE_FILE, REMOVED_FILE];
-/// A backup failed. Where a remedy is known, the message ends with a `hint:` line.
+
+/// A copy failed. Where a remedy is known, the message ends with a `hint:` line.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// The store cannot be read.
     #[error(transparent)]
     Store(OfflineError),
-    /// The request to the admin port failed.
-    #[error(transparent)]
-    Admin(AdminError),
-    /// The server rejected or aborted the backup; the text is the reason.
-    #[error("backup failed: {}", .0.trim_end())]
-    Refused(String),
+    /// Another process has locked the data directory.
+    #[error("{} is in use, and only a stopped store can be copied\nhint: stop the server, or use `stria backup add` while it runs", .0.display())]
+    InUse(PathBuf),
+    /// Rows reference erasure-coded bodies, whose other fragments are on other drives.
+    #[error(
+        "this drive has erasure-coded objects, but only one fragment of each\nhint: back up the whole store with `stria backup add`"
+    )]
+    CodedBodies,
+    /// The rows of a bucket are moving between placement groups.
+    #[error("a bucket is being resharded\nhint: start the server, and wait until that has ended")]
+    Resharding,
     /// The options name several drives.
     #[error(
-        "a backup to a directory copies one drive\nhint: use `stria backup add` for the whole store, or set --data to one drive"
+        "this command copies only one drive\nhint: use `stria backup add` for the whole store, or set --data to one drive"
     )]
     SeveralDrives,
     /// The destination is not empty.
@@ -108,7 +107,7 @@ pub enum BackupError {
     #[error("cannot read the header of {}\nhint: run `stria fsck` for details", .0.display())]
     NoHead(PathBuf),
     /// A file cannot be read or written.
-    #[error("backup failed: {}: {}{}", .0.display(), .1, io_hint(.1))]
+    #[error("copy failed: {}: {}{}", .0.display(), .1, io_hint(.1))]
     Io(PathBuf, #[source] io::Error),
 }
 
@@ -130,30 +129,30 @@ fn of(path: &Path) -> impl FnOnce(io::Error) -> BackupError + '_ {
     |error| BackupError::Io(path.to_owned(), error)
 }
 
-/// A finished backup.
+/// A finished copy.
 #[derive(Debug)]
 pub struct BackupReport {
-    /// Absolute path of the directory with the backup.
+    /// Absolute path of the directory with the copy.
     pub path: PathBuf,
     /// Number of bytes that were read from the volumes.
     pub bytes: u64,
     /// Of a node of a cluster: how many placement groups it stores, and how many there are; `None`
     /// without a cluster.
     pub part: Option<(usize, usize)>,
-    /// Number of bytes that the drives could not read; they are zeros in the backup.
+    /// Number of bytes that the drives could not read; they are zeros in the copy.
     pub unreadable_bytes: u64,
-    /// Whether the root keys of encryption are in the backup.
+    /// Whether the root keys of encryption are in the copy.
     pub has_keys: bool,
-    /// Whether root's credentials are in the backup; else they come from the server's options.
+    /// Whether root's credentials are in the copy; else they come from the server's options.
     pub has_credentials: bool,
-    /// Whether the store has remotes or sites, from which the backup is cut off.
+    /// Whether the store has remotes or sites, from which the copy is cut off.
     pub has_suspended_services: bool,
-    /// How long the backup took.
+    /// How long the copy took.
     pub took: Duration,
 }
 
 impl BackupReport {
-    /// The backup as JSON.
+    /// The copy as JSON.
     #[must_use]
     pub fn to_json(&self) -> serde_json::Value {
         serde_json::json!({
@@ -168,7 +167,7 @@ impl BackupReport {
         })
     }
 
-    /// Whether the backup has all objects and all their data.
+    /// Whether the copy has all objects and all their data.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.unreadable_bytes == 0 && self.part.is_none_or(|(stored, all)| stored == all)
@@ -178,7 +177,7 @@ impl BackupReport {
     #[must_use]
     pub fn lines(&self) -> Vec<String> {
         let (path, seconds) = (self.path.display(), self.took.as_secs_f64());
-        let mut lines = vec![format!("backup          {path}: {} in {seconds:.1} s", print_size(self.bytes))];
+        let mut lines = vec![format!("copy            {path}: {} in {seconds:.1} s", print_size(self.bytes))];
         if self.unreadable_bytes > 0 {
             let lost = print_size(self.unreadable_bytes);
             lines.push(format!(
@@ -187,22 +186,22 @@ impl BackupReport {
         }
         if let Some((stored, all)) = self.part.filter(|(stored, all)| stored < all) {
             lines.push(format!(
-                "WARNING         this node has current data for only {stored} of {all} PGs; the others are stale or missing in the backup"
+                "WARNING         this node has current data for only {stored} of {all} PGs; the others are stale or missing in the copy"
             ));
         }
         lines.push(match self.has_keys {
-            true => "keys            the backup contains encryption.keys; protect it like the store".to_owned(),
-            false => "WARNING         the root encryption keys (--encryption-keys) are NOT in the backup; back them up separately".to_owned(),
+            true => "keys            the copy contains encryption.keys; protect it like the store".to_owned(),
+            false => "WARNING         the root encryption keys (--encryption-keys) are NOT in the copy; back them up separately".to_owned(),
         });
         if self.has_suspended_services {
-            lines.push("services        in the backup, remotes and lifecycle rules are paused, tiers are read-only and no site is linked; see `stria remote resume`, `lifecycle resume` and `tier take-over`".to_owned());
+            lines.push("services        in the copy, remotes and lifecycle rules are paused, tiers are read-only and no site is linked; see `stria remote resume`, `lifecycle resume` and `tier take-over`".to_owned());
         }
         let root = if self.has_credentials { "" } else { " and root's credentials" };
         lines.push(format!(
             "not included    the server's options{root}; also copy the configuration file with its identities"
         ));
         lines.push(format!(
-            "to restore      serve a copy: stria backup ./NEW --data {path} && stria serve --data ./NEW"
+            "to restore      stria tools copy ./NEW --data {path} && stria serve --data ./NEW"
         ));
         lines
     }
@@ -213,7 +212,7 @@ impl BackupReport {
 ///
 /// # Errors
 /// See [`BackupError`]. What was copied until then stays, with a note that it is incomplete.
-pub fn backup(config: &Target, target: &Path, rate: Option<u64>) -> Result<BackupReport, BackupError> {
+fn copy_store(config: &Target, target: &Path, rate: Option<u64>) -> Result<BackupReport, BackupError> {
     let (begun, data) = (Instant::now(), &config.data);
     if info::named_drives(config).is_some() {
         return Err(BackupError::SeveralDrives);
@@ -224,35 +223,21 @@ pub fn backup(config: &Target, target: &Path, rate: Option<u64>) -> Result<Backu
     if inside.is_ok_and(|inside| inside) {
         return Err(BackupError::Inside(target.to_owned()));
     }
+    let directory = DataDir::hold(data).map_err(|error| match error {
+        DataDirError::Held { path, .. } => BackupError::InUse(path),
+        other => other.into(),
+    })?;
+    let (record, paths) = load_store(directory.path())?;
+    fence_previous_writer(&directory, &paths, std::thread::sleep)?;
+    crate::offline::verified_buckets(data)?;
     let target = begin(target)?;
+    let part = copy_meta(&directory.meta_path()?, &target)?;
+    let is_node = part.is_some() || data.join(NODE_FILE).exists();
+    if is_node && has_coded_bodies(&record, &paths)? {
+        return Err(BackupError::CodedBodies);
+    }
     let mut copier = Copier::new(rate);
-    let part = match DataDir::hold(data) {
-        Ok(directory) => {
-            let (record, paths) = load_store(directory.path())?;
-            fence_previous_writer(&directory, &paths, std::thread::sleep)?;
-            crate::offline::verified_buckets(data)?;
-            let part = copy_meta(&directory.meta_path()?, &target)?;
-            let is_node = part.is_some() || data.join(NODE_FILE).exists();
-            if is_node && has_coded_bodies(&record, &paths)? {
-                return Err(BackupError::Refused(BackupHoldError::CodedBodies.to_string()));
-            }
-            let images = images(&paths)?;
-            copy(data, &target, &images, &mut copier, None)?;
-            part
-        }
-        Err(DataDirError::Held { .. }) => {
-            let admin = config.admin().map_err(BackupError::Refused)?;
-            let node = read_node_id(data)?.unwrap_or_default();
-            let (lease, images) = Lease::begin(admin, node)?;
-            // Copy the metadata after taking the volume images, so that it has every bucket with
-            // rows in the images, unless the bucket has been deleted since.
-            let part = copy_meta(&stria_datadir::meta_path(data)?, &target)?;
-            copy(data, &target, &images, &mut copier, Some(&lease))?;
-            lease.end()?;
-            part
-        }
-        Err(error) => return Err(error.into()),
-    };
+    copy(data, &target, &images(&paths)?, &mut copier)?;
     // A restore that is only a test must not send events again, or write to other sites.
     let has_suspended_services = open_meta(&target.join("meta"))?.suspend_services()?;
     finish(data, &target)?;
@@ -274,7 +259,7 @@ fn copy_meta(from: &Path, target: &Path) -> Result<Option<(usize, usize)>, Backu
     let to = target.join("meta");
     open_meta(from)?.copy_to(&to)?;
     let mut copy = open_meta(&to)?;
-    // The original may sign entries that the backup lacks.
+    // The original may sign entries that the copy lacks.
     copy.freeze_ledgers()?;
     let map = copy.snapshot().cluster.clone();
     if !map.has_mappings() {
@@ -284,9 +269,7 @@ fn copy_meta(from: &Path, target: &Path) -> Result<Option<(usize, usize)>, Backu
     let only_node = map.nodes.keys().next().copied().filter(|_| map.nodes.len() == 1);
     let node = read_node_id(from.parent().unwrap_or(from))?.or(only_node).unwrap_or_default();
     if copy.snapshot().states.reshardings().next().is_some() {
-        return Err(BackupError::Refused(
-            "a bucket is being resharded\nhint: wait until that has ended".to_owned(),
-        ));
+        return Err(BackupError::Resharding);
     }
     copy.leave_cluster()?;
     let stored = map.pgs.iter().filter(|entry| entry.last_acting.contains(&node)).count();
@@ -335,13 +318,7 @@ fn images(paths: &[VolumePath]) -> Result<Vec<VolumeImage>, BackupError> {
 }
 
 /// Copies files and volumes into the directory `target`, durably.
-fn copy(
-    data: &Path,
-    target: &Path,
-    images: &[VolumeImage],
-    copier: &mut Copier,
-    lease: Option<&Lease>,
-) -> Result<(), BackupError> {
+fn copy(data: &Path, target: &Path, images: &[VolumeImage], copier: &mut Copier) -> Result<(), BackupError> {
     for entry in fs::read_dir(data).map_err(of(data))?.flatten() {
         let (name, path) = (entry.file_name(), entry.path());
         let is_wanted =
@@ -356,21 +333,21 @@ fn copy(
     copier.begin(images);
     for image in images {
         let Some(path) = paths.iter().find(|path| path.id == image.volume) else { continue };
-        copier.volume(path, image, &target.join(&volume_record(image.volume.0).path), lease)?;
+        copier.volume(path, image, &target.join(&volume_record(image.volume.0).path))?;
     }
     copier.end();
     assert_eq!(images.len(), record.volumes.len(), "every volume has an image");
     Ok(())
 }
 
-/// The entry in store.json for a volume of the backup. There every volume is a file, also when the
+/// The entry in store.json for a volume of the copy. There every volume is a file, also when the
 /// original is a device.
 fn volume_record(number: u16) -> VolumeRecord {
     VolumeRecord { path: format!("volumes/{number:04}").into(), base_bytes: 0, bytes: None }
 }
 
 /// Turns the copied files into a store that can be served: writes store.json and removes the note
-/// that the backup is incomplete.
+/// that the copy is incomplete.
 fn finish(data: &Path, target: &Path) -> Result<(), BackupError> {
     let record = stria_datadir::read_store(data)?.ok_or_else(|| DataDirError::NoStore(data.to_owned()))?;
     let volumes = (0..record.volumes.len()).map(|number| volume_record(number as u16)).collect();

@@ -3,11 +3,9 @@
 use std::{rc::Rc, sync::Arc, time::Duration};
 
 use stria_base::{CoreId, PgId};
-use stria_engine::keys::{RESERVED_BUCKET, kind};
 use stria_env::Env;
 use stria_pg::{ErasureReport, PgStatus};
 use stria_placement::NodeId;
-use stria_store::BackupHoldError;
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout, timeout_at},
@@ -20,18 +18,6 @@ use super::{
 
 /// The time limit of a query that waits for drives.
 const SLOW_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// An operation on a backup hold, which keeps the cores from reusing freed space while a backup
-/// copies their volumes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BackupHoldStep {
-    /// Stops reusing freed space.
-    Begin,
-    /// Extends the hold, which otherwise expires after a few seconds.
-    Renew,
-    /// Allows freed space to be reused again.
-    End,
-}
 
 /// The result of waiting for the write of a receipt to become durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,16 +123,6 @@ impl Shards {
         }
         Flushed::Durable
     }
-
-    /// Applies `step` to the backup hold `id` on every shard.
-    ///
-    /// # Errors
-    /// The error of the first shard on which it fails.
-    pub async fn backup_hold(&self, step: BackupHoldStep, id: u64) -> Result<(), BackupHoldError> {
-        let outcomes = self.run(move |shard| hold_for_backup(shard, step, id)).await;
-        // A stopped shard has no hold.
-        outcomes.into_iter().try_for_each(|outcome| outcome.unwrap_or(Err(BackupHoldError::Ended)))
-    }
 }
 
 async fn flush_through(shard: Rc<ShardState>, frame: u64) -> Flushed {
@@ -154,20 +130,4 @@ async fn flush_through(shard: Rc<ShardState>, frame: u64) -> Flushed {
         return Flushed::Never;
     }
     shard.store().flush_through(frame).await.map_or(Flushed::Failed, |()| Flushed::Durable)
-}
-
-async fn hold_for_backup(
-    shard: Rc<ShardState>,
-    step: BackupHoldStep,
-    id: u64,
-) -> Result<(), BackupHoldError> {
-    let store = shard.store();
-    match step {
-        BackupHoldStep::Begin if store.usage_of_prefix(RESERVED_BUCKET.0, kind::LAYOUT).rows > 0 => {
-            Err(BackupHoldError::CodedBodies)
-        }
-        BackupHoldStep::Begin => store.begin_backup_hold(id).await,
-        BackupHoldStep::Renew => store.renew_backup_hold(id),
-        BackupHoldStep::End => store.end_backup_hold(id),
-    }
 }

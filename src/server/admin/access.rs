@@ -41,7 +41,7 @@ use super::{
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(30 * 60);
 
 /// The error message for a request without an authorized signature.
-const UNSIGNED: &str = "this request is not signed with the root credentials of this node, or by a user who may make it\nhint: sign it with SigV4 for the service `stria`, and include x-amz-content-sha256; a user needs stria:ViewCluster or stria:ManageCluster, and no policy allows join tokens, backups, drive commands or recovery";
+const UNSIGNED: &str = "this request is not signed with the root credentials of this node, or by a user who may make it\nhint: sign it with SigV4 for the service `stria`, and include x-amz-content-sha256; a user needs stria:ViewCluster or stria:ManageCluster, and no policy allows join tokens, drive commands or recovery";
 const NOT_LOCAL: &str = "this command is not accepted over the network\nhint: run it on the server's machine or in its container, as the server's user or as root";
 const NOT_TLS: &str = "this port requires TLS\nhint: use https://, or pass --admin-tls true to the command";
 const REPLAYED: &str = "this signature was used before\nhint: sign each request separately";

@@ -1,12 +1,11 @@
-//! The admin port: health, metrics, profiling, scrubbing, backups, cluster management and the web
-//! console. Runs on the control thread.
+//! The admin port: health, metrics, profiling, scrubbing, cluster management and the web console.
+//! Runs on the control thread.
 //!
 //! Every request of the admin API is admitted by its row in [`stria_api::routes::admin`] before its
 //! handler runs. No handler reads a request body or changes stored objects. The console's S3
 //! requests are passed to a data core, which authorizes them.
 
 pub mod access;
-pub mod backup;
 pub mod cluster;
 pub mod console;
 mod core_queries;
@@ -50,10 +49,7 @@ use stria_api::{
 use stria_base::Secret;
 use stria_config::Config;
 use stria_gateway::{
-    context::{
-        cores::Cores, lease::MetadataLease, proxies::Proxies, read_only::ReadOnlySwitch,
-        shards::BackupHoldStep,
-    },
+    context::{cores::Cores, lease::MetadataLease, proxies::Proxies, read_only::ReadOnlySwitch},
     telemetry::logs::{AdminEntry, Writers},
 };
 use stria_node::Pass;
@@ -388,9 +384,6 @@ async fn run(settings: &PortSettings, state: Option<&AdminState>, call: AdminCal
         (RecordLatencies, Some(state)) => debug::latency(state, &call.client, uri).await.into_response(),
         (RecordCpuProfile, Some(state)) => debug::flame(state, &call.client, uri).await.into_response(),
         (WaitForWrite, Some(state)) => routes::wait(state, uri).await,
-        (BeginHold, Some(state)) => backup::begin(state, uri).await,
-        (RenewHold, Some(state)) => backup::update_hold(state, BackupHoldStep::Renew, uri).await,
-        (EndHold, Some(state)) => backup::update_hold(state, BackupHoldStep::End, uri).await,
         (_, Some(state)) => run_on_cluster(state, call).await,
     }
 }

@@ -60,7 +60,7 @@ fn coded_objects_outlive_a_drive_and_change_their_profile() {
     let status = server.wait_for_status("four bodies with 3+2", has(4 * 5, Some(2)));
     let coded_bytes = (SIZES[0] + SIZES[1] + PART_SIZES[0] + PART_SIZES[1]) as f64;
     assert!((1.66..1.68).contains(&(status.erasure.fragment_bytes as f64 / coded_bytes)), "{status:?}");
-    let backup = server.path(9).display().to_string();
+    let copy = server.path(9).display().to_string();
     assert!(
         server
             .run(&["bucket", "erasure", "coded", "--profile=8+4"])
@@ -95,7 +95,10 @@ fn coded_objects_outlive_a_drive_and_change_their_profile() {
         .position(|text| text.contains(" layouts") && !text.contains(" 0 layouts"))
         .expect("a replica");
     assert!(
-        server.run(&["backup", &backup, &data(&server, nth)]).expect_err("refused").contains("backup add")
+        server
+            .run(&["tools", "copy", &copy, &data(&server, nth)])
+            .expect_err("refused")
+            .contains("backup add")
     );
 }
 

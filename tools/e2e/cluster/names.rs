@@ -87,13 +87,13 @@ fn the_log_names_the_drive_that_an_event_is_about() {
 }
 
 #[test]
-fn one_drive_is_backed_up_and_all_are_checked() {
+fn one_drive_is_copied_and_all_are_checked() {
     let (mut server, paths) = start();
     let folder = Scratch::new().expect("a folder");
     let copy = folder.path().join("copy").display().to_string();
-    let (code, output) = run_alone(&server, &["backup", &copy, "--data", &paths[1]]);
-    assert_eq!(code, Some(0), "{output}");
     server.stop();
+    let (code, output) = run_alone(&server, &["tools", "copy", &copy, "--data", &paths[1]]);
+    assert_eq!(code, Some(0), "{output}");
     let (code, output) = run_alone(&server, &["fsck", &paths[0], &paths[2], &copy]);
     assert_eq!(code, Some(0), "{output}");
     expect_line(&output, &[&copy, "clean"]);

@@ -232,17 +232,15 @@ fn copy_of_a_node_cannot_rejoin_but_serves_standalone() {
     put("/copied", "").send_to(one.ports.s3).expect(200);
     put("/copied/before", "in the copy").send_to(two.ports.s3).expect(200);
     let folder = |name: &str| nodes.folder.path().join(name);
-    let backup = stria_command()
-        .arg("backup")
-        .args([folder("backup").as_os_str(), "--data".as_ref(), three.data().as_os_str()])
-        .output();
-    assert!(backup.expect("it runs").status.success());
     let copy = |to: &str| {
         let copied = Command::new("cp").arg("-a").args([three.data(), &folder(to)]).status();
         assert!(copied.expect("it runs").success());
     };
     copy("while-it-ran");
     three.stop();
+    let saved =
+        stria_command().args(["tools", "copy"]).arg(folder("backup")).arg("--data").arg(folder("3")).output();
+    assert!(saved.as_ref().expect("it runs").status.success(), "{saved:?}");
     let start_again = || nodes.start(3);
     let three = start_again();
     wait_for("its return", || state_of(3, &one).0.then_some(()));
@@ -284,7 +282,7 @@ fn store_cannot_switch_between_cluster_and_standalone() {
     let refusal = refused_with(&data, &[]);
     assert!(refusal.contains("node.json is missing"), "{refusal}");
     let backup = folder.path().join("backup");
-    let saved = stria_command().arg("backup").arg(&backup).arg("--data").arg(&data).output();
+    let saved = stria_command().args(["tools", "copy"]).arg(&backup).arg("--data").arg(&data).output();
     assert!(saved.expect("it runs").status.success());
     Server::start(&backup).stop();
 }

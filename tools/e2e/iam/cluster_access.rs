@@ -42,7 +42,7 @@ fn policies_delegate_status_and_commands_but_not_secrets() {
         ("POST", "/cluster/token", &[]),
         ("POST", "/cluster/join", &[]),
         ("POST", "/cluster/recover?lost=2", &[]),
-        ("POST", "/backup", &[]),
+        ("GET", "/wait", &[]),
     ] {
         for key in [viewer, admin, other, tenant, tenant_admin, forged] {
             let response = remote(key, method, path).send_to(one.ports.admin);

@@ -41,7 +41,7 @@ fn restored_backup_is_frozen_until_it_gets_a_new_key() {
     let ledger = Ledger::create(server.ports.s3, "log", &["--public"]);
     ledger.put("first", "1").expect(200);
     server.stop();
-    stria(0, &["backup", backup.to_str().unwrap(), "--data", data.to_str().unwrap()]).unwrap();
+    stria(0, &["tools", "copy", backup.to_str().unwrap(), "--data", data.to_str().unwrap()]).unwrap();
 
     let original = Server::start(&data);
     let ledger = Ledger { port: original.ports.s3, ..ledger };

@@ -97,16 +97,13 @@ fn tcp_clients_need_a_signature_for_all_but_health_and_metrics() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(&folder.path().join("data"));
     let status = |line: &str| send(server.ports.admin, &format!("{line} HTTP/1.1\r\nhost: x\r\n\r\n"));
-    assert_eq!(["GET /health", "GET /metrics", "GET /top", "POST /backup"].map(status), [200, 200, 403, 403]);
+    assert_eq!(["GET /health", "GET /metrics", "GET /top", "GET /wait"].map(status), [200, 200, 403, 403]);
 
     let (remote, requests) = proxy(server.ports.admin, "x-forwarded-for: 192.0.2.7\r\n");
     assert_eq!(command_as_root(remote, "/scrub/light"), 202);
     assert_eq!(send(remote, &requests.recv().expect("overheard")), 409, "a replay");
 
-    let backup = folder.path().join("backup");
-    for words in
-        [&["scrub", "--shallow"][..], &["top", "--json"], &["backup", backup.to_str().expect("UTF-8")]]
-    {
+    for words in [&["scrub", "--shallow"][..], &["top", "--json"]] {
         let mut command = stria_command();
         command
             .args(words)
@@ -116,7 +113,6 @@ fn tcp_clients_need_a_signature_for_all_but_health_and_metrics() {
         let unsigned = command.output().expect("it runs");
         assert!(String::from_utf8_lossy(&unsigned.stderr).contains("root"), "{words:?}: {unsigned:?}");
         assert!(!unsigned.status.success());
-        let _ = std::fs::remove_dir_all(&backup);
         command.env("STRIA_ROOT_ACCESS_KEY", ACCESS_KEY).env("STRIA_ROOT_SECRET_KEY", SECRET_KEY);
         let signed = command.output().expect("it runs");
         assert!(signed.status.success(), "{words:?}: {signed:?}");

@@ -91,7 +91,7 @@ fn a_url_is_never_taken_for_a_directory() {
     let folder = tempfile::tempdir().expect("a directory");
     let data = folder.path().join("data");
     Server::start(&data).stop();
-    for words in [&["backup", "s3://backups/x"][..], &["serve", "--data", "s3://backups/x"]] {
+    for words in [&["tools", "copy", "s3://backups/x"][..], &["serve", "--data", "s3://backups/x"]] {
         let mut command = stria_command();
         let output = must(command.current_dir(folder.path()).args(words).env("STRIA_DATA", &data).output());
         let message = String::from_utf8_lossy(&output.stderr);

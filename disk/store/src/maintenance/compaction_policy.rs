@@ -31,11 +31,11 @@ const DEAD_SHARE: u64 = 8;
 
 impl<E: Env> Store<E> {
     /// The next log segment to compact: the oldest if more than half of the log is dead or, when
-    /// space is short, the emptiest. Returns `None` if no segment is worth it, if a compaction or a
-    /// backup is running, or if a checkpoint is needed first.
+    /// space is short, the emptiest. Returns `None` if no segment is worth it, if a compaction is
+    /// running, or if a checkpoint is needed first.
     #[must_use]
     pub fn compaction_candidate(&self) -> Option<LogSegment> {
-        if self.0.is_compacting.get() || self.is_failed() || self.has_backup_hold() {
+        if self.0.is_compacting.get() || self.is_failed() {
             return None;
         }
         for volume in &self.0.own_volumes {
@@ -49,7 +49,7 @@ impl<E: Env> Store<E> {
     }
 
     /// The log segment of a volume that is worth compaction, if there is one.
-    pub(crate) fn segment_worth_compacting(&self, volume: &Volume<E>) -> Option<LogSegment> {
+    fn segment_worth_compacting(&self, volume: &Volume<E>) -> Option<LogSegment> {
         let (sealed, log_usage) = (self.sealed_log_segments(volume), self.0.log_usage.borrow());
         if let Some(corrupt) = sealed.iter().find(|segment| self.is_due_for_salvage(volume, segment)) {
             return Some(*corrupt);

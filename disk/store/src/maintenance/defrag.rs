@@ -114,7 +114,7 @@ impl<E: Env> Store<E> {
         let is_low = volume.is_low();
         let backoff =
             if is_low { &self.0.defrag_backoffs.for_log } else { &self.0.defrag_backoffs.for_release };
-        if self.is_failed() || now_ns < backoff.get().next_ns || volume.has_backup_hold() {
+        if self.is_failed() || now_ns < backoff.get().next_ns {
             return Ok(false);
         }
         let segments = if is_low {

@@ -1,9 +1,8 @@
-//! Background maintenance of a store: checkpoints, log compaction, defragmentation, discards,
-//! scrubbing and backup holds.
+//! Background maintenance of a store: checkpoints, log compaction, defragmentation, discards and
+//! scrubbing.
 //!
 //! Maintenance goes through the same log and index as client operations, and yields to them.
 
-mod backup_hold;
 pub(crate) mod checkpoint;
 pub(crate) mod compaction;
 mod compaction_policy;

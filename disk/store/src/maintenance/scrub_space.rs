@@ -115,7 +115,6 @@ impl<E: Env> Store<E> {
         }
         let mut free = Blocks::new(window.first, window.bytes);
         alloc.each_free(|start, bytes| free.add(start, bytes));
-        volume.each_held_extent(|start, bytes| free.add(start, bytes));
         let segment_bytes = volume.geometry.segment_bytes();
         for (number, segment) in volume.map().segments.iter().enumerate() {
             if *segment != Segment::Extents {

@@ -56,7 +56,6 @@ impl<E: Env> Volume<E> {
         self.volumes.disk(self.id).is_ok_and(Disk::supports_holes)
             && !self.spare.get().is_unsupported
             && !self.volumes.is_failed(self.id)
-            && !self.has_backup_hold()
     }
 
     /// Returns the number of segments that the file has allocated beyond the device map. They are

@@ -3,7 +3,6 @@
 //! This layer does not depend on the index or the log.
 
 pub(crate) mod alloc;
-pub(crate) mod backup_hold;
 pub(crate) mod blocks;
 pub(crate) mod body;
 pub(crate) mod checksums;
@@ -12,6 +11,7 @@ pub(crate) mod defrag;
 pub(crate) mod discard;
 pub(crate) mod headroom;
 pub(crate) mod holes;
+pub(crate) mod image;
 pub(crate) mod io;
 pub(crate) mod map;
 pub(crate) mod pins;

@@ -20,7 +20,6 @@ use crate::{
     row::Extent,
     space::{
         alloc::Allocator,
-        backup_hold::BackupHold,
         contested::ContestedSpace,
         defrag::DefragState,
         discard::PendingDiscards,
@@ -70,9 +69,6 @@ pub struct Volume<E: Env> {
     withdrawn: RefCell<BTreeSet<u32>>,
     /// The segments being defragmented, and their free space, which is withheld from allocation.
     pub(crate) defrag: RefCell<DefragState>,
-    /// Space freed during a running backup, which is withheld from allocation. `None` if no backup
-    /// is running.
-    pub(crate) backup_hold: RefCell<Option<BackupHold>>,
     /// Freed space that the drive has not been told about; `None` if it does not support discards.
     pub(crate) discards: Option<RefCell<PendingDiscards>>,
     /// The total size of the live runs on this volume, in bytes.
@@ -118,7 +114,6 @@ impl<E: Env> Volume<E> {
             free_count: Cell::new(None),
             withdrawn: RefCell::default(),
             defrag: RefCell::default(),
-            backup_hold: RefCell::default(),
             discards: supports_discard.then(RefCell::default),
             run_bytes: Cell::new(0),
             needs_full_replay: Cell::new(false),
@@ -393,9 +388,6 @@ impl<E: Env> Volume<E> {
 
     /// Frees extents, except contested ones and those in which a write failed.
     pub(crate) fn free(&self, extents: &[Extent]) {
-        if self.hold_for_backup(extents) {
-            return;
-        }
         let mut defrag = self.defrag.borrow_mut();
         for extent in extents.iter().filter(|extent| self.volumes.is_healthy(extent)) {
             assert_eq!(extent.volume, self.id);
@@ -525,9 +517,9 @@ impl<E: Env> Volume<E> {
         position.is_some_and(|position| position.covers(generation, end))
     }
 
-    /// Frees a log segment whose live rows have been rewritten. Returns false during a backup, or
-    /// if the segment is already gone: [`Volume::roll_log`] may have freed an empty segment, which
-    /// may then have been reused.
+    /// Frees a log segment whose live rows have been rewritten. Returns false if the segment is
+    /// already gone: [`Volume::roll_log`] may have freed an empty segment, which may then have been
+    /// reused.
     ///
     /// # Panics
     /// When replay would begin in the segment or before it.
@@ -539,9 +531,6 @@ impl<E: Env> Volume<E> {
             "segment {segment} is replayed at the next start"
         );
         let _writer = self.map_writer.take(1).await;
-        if self.has_backup_hold() {
-            return Ok(false);
-        }
         let mut next = self.map.borrow().clone();
         match next.segments[segment as usize] {
             Segment::Log { generation: found, end: Some(_) } if found == generation => {}
@@ -578,7 +567,7 @@ impl<E: Env> Volume<E> {
     }
 }
 
-pub(crate) fn seal(map: &mut DeviceMap, ends: &[(u32, u32)]) {
+fn seal(map: &mut DeviceMap, ends: &[(u32, u32)]) {
     for (segment, end_bytes) in ends {
         match &mut map.segments[*segment as usize] {
             Segment::Log { end, .. } => *end = Some(*end_bytes),

@@ -97,12 +97,6 @@ routes! {
     RecordCpuProfile: GET "/debug/flame" ? "secs" & "core" & "format", Maintain, Always, () => Opaque;
     /// Waits until the write of a receipt is durable.
     WaitForWrite: GET "/wait" ? "lsn", Local, Denials, () => String;
-    /// Stops the reuse of freed space while a node is copied.
-    BeginHold: POST "/backup" ? "node", Local, Always, () => Opaque;
-    /// Extends that hold.
-    RenewHold: POST "/backup/renew" ? "id" & "node", Local, Denials, () => String;
-    /// Ends that hold.
-    EndHold: POST "/backup/end" ? "id" & "node", Local, Always, () => String;
     /// Serves reads without a quorum.
     EnableStaleReads: POST "/read-only/on", LocalRoot, Always, () => String;
     /// Stops serving reads without a quorum.

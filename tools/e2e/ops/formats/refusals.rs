@@ -39,7 +39,7 @@ fn expect_refusals(store: &Store) {
         expect_hint(flag, &refused(&store.setup.clone().with_flags(&[flag])));
     }
     let data = store.setup.data.display();
-    let copy = format!("backup {}/copy", store.folder.path().display());
+    let copy = format!("tools copy {}/copy", store.folder.path().display());
     let commands =
         ["info", "fsck", "fsck --repair", "rebuild-index", "replace-volume 0 --accept-loss", &copy];
     let mut lines = Vec::from(commands.map(|command| format!("{command} --data={data}")));

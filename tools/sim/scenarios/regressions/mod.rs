@@ -4,7 +4,6 @@
 //! This file holds the helpers that the tests share.
 
 mod backfill;
-mod backup_hold;
 mod compaction;
 mod defrag;
 mod discard;
