@@ -7,7 +7,7 @@ use serde_json::json;
 use stria_config::Config;
 
 use crate::{
-    admin, apply, backup, bench, bucket, cluster_operations, container, devices, drive,
+    admin, apply, backup, bench, bucket, cluster_operations, container, copy, devices, drive,
     flags::{OnAdmin, OnS3, OnStore, Verbs},
     fsck,
     iam::{self, IamCommand, account, group, key, policy, quota, role, user},
@@ -129,7 +129,7 @@ pub enum Tool {
     /// Copy a stopped store, or one of its drives, to a directory that `stria serve --data` can
     /// start from. Exit codes: 0 complete; 1 failed; 3 incomplete, because of read errors or
     /// because the drive stores only part of a cluster's data
-    Copy(OnStore<backup::CopyArgs>),
+    Copy(OnStore<copy::CopyArgs>),
     /// Rebuild the index of a stopped store from valid checkpoints and the log. Exit codes: 0
     /// complete; 1 failed; 3 objects may be missing
     RebuildIndex(OnStore<rebuild_index::RebuildArgs>),
@@ -230,7 +230,7 @@ impl Tool {
             Self::Devices(args) => devices::run(&args),
             Self::Profile(verb) => verb.run().map(|()| ExitCode::SUCCESS),
             Self::Inspect(args) => inspect::run(&args),
-            Self::Copy(it) => it.run(backup::run),
+            Self::Copy(it) => it.run(copy::run),
             Self::RebuildIndex(it) => it.run(rebuild_index::run),
             Self::ReplaceVolume(it) => it.run(replace_volume::run),
             Self::Completions { shell } => Ok(manual::completions(shell)),

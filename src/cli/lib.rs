@@ -22,6 +22,7 @@ mod bucket;
 mod cluster;
 mod cluster_operations;
 mod container;
+mod copy;
 mod devices;
 mod dispatch;
 mod drive;

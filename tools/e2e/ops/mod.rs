@@ -2,7 +2,6 @@
 
 pub mod admin_access;
 pub mod audit_log;
-pub mod backup;
 pub mod bench;
 pub mod command_line;
 pub mod console;
@@ -15,6 +14,7 @@ pub mod metrics;
 pub mod migrate;
 pub mod minio_setup;
 pub mod missing_volume;
+pub mod offline_copy;
 pub mod operator;
 pub mod overload;
 pub mod paged_index;

@@ -14,7 +14,7 @@ use std::{
 use stria_datadir::{DeviceReader, volumes::VolumePath};
 use stria_store::VolumeImage;
 
-use super::{BackupError, of};
+use super::{CopyError, of};
 use crate::offline::Progress;
 
 /// Number of bytes that are read at once.
@@ -62,7 +62,7 @@ impl Copier {
     ///
     /// # Errors
     /// When the volume cannot be opened, or the copy cannot be written.
-    pub fn volume(&mut self, path: &VolumePath, image: &VolumeImage, to: &Path) -> Result<(), BackupError> {
+    pub fn volume(&mut self, path: &VolumePath, image: &VolumeImage, to: &Path) -> Result<(), CopyError> {
         let from = DeviceReader::open(&path.path).map_err(of(&path.path))?;
         let copy = OpenOptions::new().write(true).create_new(true).mode(0o600).open(to).map_err(of(to))?;
         copy.set_len(image.bytes).map_err(of(to))?;
