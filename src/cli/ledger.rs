@@ -62,14 +62,12 @@ fn status_hint(status: u16) -> &'static str {
 #[derive(Subcommand)]
 pub enum LedgerVerb {
     /// Create a ledger, and print its URL and verifier key
-    #[command(alias = "create")]
     Add(OnS3<AddArgs>),
     /// List the ledgers of the account
     List(OnS3<()>),
     /// Continue a frozen ledger under a new origin and verifier key
     Resume(OnS3<ConfirmedArgs>),
     /// Destroy a ledger with all its entries (operator only)
-    #[command(alias = "delete")]
     Remove(OnS3<ConfirmedArgs>),
     /// Replay all entries, and check that the ledger has only grown since the last audit
     Audit(AuditArgs),

@@ -11,7 +11,7 @@ use stria_migrate::{Options, Verification};
 
 use crate::{
     flags::Confirmation,
-    other_store::{MIGRATE_VARIABLES, RemoteStore},
+    other_store::RemoteStore,
     output::{Format, Outcome, Report},
     target::Target,
 };
@@ -21,12 +21,7 @@ const NOTES: &str = "Run the command again to resume it, or to copy what has cha
     Example:\n  REMOTE_ACCESS_KEY=... REMOTE_SECRET_KEY=... stria migrate --from s3+http://minio:9000";
 
 #[derive(Args)]
-#[command(
-    after_help = NOTES,
-    mut_arg("remote_access_key", |flag| flag.alias("from-access-key")),
-    mut_arg("remote_secret_key", |flag| flag.alias("from-secret-key")),
-    mut_arg("remote_region", |flag| flag.alias("from-region"))
-)]
+#[command(after_help = NOTES)]
 pub struct MigrateArgs {
     /// Buckets to copy [default: all]
     #[arg(value_name = "BUCKET")]
@@ -94,7 +89,7 @@ pub fn run(args: MigrateArgs, target: &Target, format: Format) -> Outcome {
         shows_progress: std::io::stderr().is_terminal(),
     };
     let connections = 2 * concurrency + 2;
-    let source = args.source.client(&args.from, &MIGRATE_VARIABLES, connections)?;
+    let source = args.source.client(&args.from, connections)?;
     let destination = target.s3(connections)?;
     if options.deletes {
         args.confirmation.ask(&format!(

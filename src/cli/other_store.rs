@@ -11,37 +11,7 @@ use crate::{
 };
 
 const HEADING: &str = "Remote";
-
-/// The names of the environment variables for another store.
-pub struct Variables {
-    access_key: &'static str,
-    secret_key: &'static str,
-    session_token: &'static str,
-    region: &'static str,
-}
-
-const VARIABLES: Variables = Variables {
-    access_key: "REMOTE_ACCESS_KEY",
-    secret_key: "REMOTE_SECRET_KEY",
-    session_token: "REMOTE_SESSION_TOKEN",
-    region: "REMOTE_REGION",
-};
-
-/// The former variables of `stria migrate`.
-pub const MIGRATE_VARIABLES: Variables = Variables {
-    access_key: "MIGRATE_ACCESS_KEY",
-    secret_key: "MIGRATE_SECRET_KEY",
-    session_token: "MIGRATE_SESSION_TOKEN",
-    ..VARIABLES
-};
-
-/// The former variables of `stria backup` and `stria restore`.
-pub const BACKUP_VARIABLES: Variables = Variables {
-    access_key: "BACKUP_ACCESS_KEY_ID",
-    secret_key: "BACKUP_SECRET_ACCESS_KEY",
-    session_token: "BACKUP_SESSION_TOKEN",
-    region: "BACKUP_REGION",
-};
+const SESSION_TOKEN_VARIABLE: &str = "REMOTE_SESSION_TOKEN";
 
 /// Returns the HTTP URL of a store. The prefix `s3+` may be omitted.
 pub fn http_url(url: &str) -> String {
@@ -92,18 +62,18 @@ impl RemoteKey {
 
     /// Returns the key in the flags or the variables, for a server, which takes no session token.
     pub fn for_server(&self) -> Result<KeyPair, String> {
-        if self.remote_access_key.is_none() && variable(VARIABLES.session_token).is_some() {
+        if self.remote_access_key.is_none() && variable(SESSION_TOKEN_VARIABLE).is_some() {
             let hint = "use a permanent key, and unset REMOTE_SESSION_TOKEN";
             return Err(format!("the server cannot use temporary credentials\nhint: {hint}"));
         }
-        self.resolve(&VARIABLES)
+        self.resolve()
     }
 
-    fn resolve(&self, names: &Variables) -> Result<KeyPair, String> {
+    fn resolve(&self) -> Result<KeyPair, String> {
         let given = self.of_flags()?;
         Ok(KeyPair {
-            access_key: given.access_key.or_else(|| variable(names.access_key)),
-            secret_key: given.secret_key.or_else(|| variable(names.secret_key)),
+            access_key: given.access_key.or_else(|| variable("REMOTE_ACCESS_KEY")),
+            secret_key: given.secret_key.or_else(|| variable("REMOTE_SECRET_KEY")),
         })
     }
 }
@@ -129,23 +99,17 @@ impl RemoteStore {
 
     /// Returns the region in the flag or the variable.
     pub fn region(&self) -> Option<String> {
-        self.remote_region.clone().or_else(|| variable(VARIABLES.region))
+        self.remote_region.clone().or_else(|| variable("REMOTE_REGION"))
     }
 
-    /// Returns a client that keeps up to `connections` open. The `former` variables of a command
-    /// take precedence as a set, so that two keys are never mixed.
-    pub fn client(&self, url: &str, former: &Variables, connections: usize) -> Result<S3Client, String> {
-        let has_former = [former.access_key, former.secret_key, former.session_token]
-            .iter()
-            .any(|it| variable(it).is_some());
-        let names = if has_former { former } else { &VARIABLES };
-        let region = self.remote_region.clone().or_else(|| variable(former.region)).or_else(|| self.region());
+    /// Returns a client that keeps up to `connections` open.
+    pub fn client(&self, url: &str, connections: usize) -> Result<S3Client, String> {
         Ok(S3Client {
             agent: agent(REQUEST_TIMEOUT, connections),
             endpoint: http_url(url),
-            region: region.unwrap_or_else(|| "us-east-1".to_owned()),
-            credentials: self.key.resolve(names)?.complete(url)?,
-            session_token: variable(names.session_token),
+            region: self.region().unwrap_or_else(|| "us-east-1".to_owned()),
+            credentials: self.key.resolve()?.complete(url)?,
+            session_token: variable(SESSION_TOKEN_VARIABLE),
         })
     }
 }

@@ -14,7 +14,7 @@ use crate::{
 #[derive(Args)]
 pub struct ScrubArgs {
     /// Start a shallow scrub: verify volume headers, the on-disk index and space accounting
-    #[arg(long, alias = "light")]
+    #[arg(long)]
     shallow: bool,
     /// Start a deep scrub: read and verify all data, as fast as --scrub-share allows
     #[arg(long)]

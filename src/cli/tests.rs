@@ -92,25 +92,12 @@ fn no_argument_is_taken_for_a_server_option() {
 }
 
 #[test]
-fn former_spellings_are_accepted() {
+fn alternative_spellings_are_accepted() {
     for line in [
-        "ledger create log",
-        "ledger delete log",
-        "backup create ./repository",
-        "policy put name file",
-        "policy set name file",
-        "tier set GLACIER --remote far --bucket cold",
-        "tier status",
-        "kms status",
-        "lifecycle status",
-        "site status",
-        "site add west http://west --user key --secret secret",
-        "remote add far s3+http://far --user key --secret-file file --region west",
-        "migrate --from http://old --from-access-key key --from-secret-key secret --from-region west",
         "user --json --data directory list",
         "verify --vkey key --proof file",
         "changes follow bucket",
-        "scrub --light --upkeep-share 5",
+        "scrub --shallow --maintenance-share 5",
         "cluster nodes --cores 1",
         "select-worker 1 1",
     ] {

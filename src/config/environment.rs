@@ -8,7 +8,7 @@ use std::{
 use super::{
     encryption::{NESTED_KEYS, nested_variable},
     resolve::{ConfigError, nearest},
-    table::{Kind, OPTIONS, OptionRow, env_name, former_name, variable_of},
+    table::{Kind, OPTIONS, OptionRow, env_name},
 };
 
 /// Environment variables, by name.
@@ -29,10 +29,9 @@ pub(super) fn is_credential(option: &OptionRow) -> bool {
 
 /// Returns the variables that set `option`, in their order of precedence.
 pub(super) fn variables_of(option: &OptionRow) -> impl Iterator<Item = String> {
-    let former = former_name(option).map(variable_of).unwrap_or_default();
     let nested = NESTED_KEYS.iter().find(|(_, name)| *name == option.name);
     let nested = nested.map(|(key, _)| nested_variable(key)).unwrap_or_default();
-    [env_name(option), former, nested, option.alias.to_owned()].into_iter().filter(|name| !name.is_empty())
+    [env_name(option), nested, option.alias.to_owned()].into_iter().filter(|name| !name.is_empty())
 }
 
 /// Returns the variable that names a file with the value of `variable`, if `option` has one.

@@ -10,7 +10,7 @@ use super::{
     environment, identity,
     resolve::{ConfigError, Raw, Reader, Values, nearest},
     setup::{self, Setup},
-    table::{Kind, OPTIONS, OptionRow, former_name},
+    table::{Kind, OPTIONS, OptionRow},
 };
 
 /// The content of the configuration file.
@@ -65,9 +65,7 @@ pub(super) fn read(path: PathBuf) -> Result<FileContent, ConfigError> {
             values.insert(option.name, Raw { values: vec![secret], source });
             continue;
         }
-        let Some(option) =
-            OPTIONS.iter().find(|option| option.name == name || former_name(option) == Some(&name))
-        else {
+        let Some(option) = OPTIONS.iter().find(|option| option.name == name) else {
             let remedy = remedy(&key, &value);
             return Err(ConfigError::Unknown { key, place: source, remedy });
         };

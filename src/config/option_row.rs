@@ -106,29 +106,7 @@ pub fn env_names(option: &OptionRow) -> String {
 /// Name of the environment variable that sets an option.
 #[must_use]
 pub fn env_name(option: &OptionRow) -> String {
-    variable_of(option.name)
-}
-
-/// Renamed options, as former name and current name. The former flag, environment variable and file
-/// key still work, but are not documented.
-pub const RENAMED: [(&str, &str); 5] = [
-    ("console-oidc-client", "oidc-client"),
-    ("console-oidc-issuer", "oidc-issuer"),
-    ("drain", "shutdown-timeout"),
-    ("scrub-light-period", "scrub-shallow-period"),
-    ("upkeep-share", "maintenance-share"),
-];
-
-/// Returns the former name of a renamed option.
-#[must_use]
-pub fn former_name(option: &OptionRow) -> Option<&'static str> {
-    RENAMED.iter().find(|(_, current)| *current == option.name).map(|(former, _)| *former)
-}
-
-/// Returns the environment variable for an option name.
-#[must_use]
-pub fn variable_of(name: &str) -> String {
-    format!("STRIA_{}", name.to_uppercase().replace('-', "_"))
+    format!("STRIA_{}", option.name.to_uppercase().replace('-', "_"))
 }
 
 /// Headings of `--help`: name of the first option below the heading, and text of the heading.

@@ -16,7 +16,7 @@ use super::{
     Config, FlushMethod, IoBackend, LogLevel, Sync, drives,
     environment::{self, Environment},
     file, identity, machine, minio,
-    table::{HEADINGS, Kind, OPTIONS, OptionRow, env_names, former_name},
+    table::{HEADINGS, Kind, OPTIONS, OptionRow, env_names},
     telemetry,
     values::{parse_bool, parse_duration, parse_size, print_duration},
 };
@@ -164,7 +164,6 @@ pub fn flags_command(command: Command, shown: Option<&[&str]>) -> Command {
         command.arg(
             Arg::new(option.name)
                 .long(option.name)
-                .aliases(former_name(option))
                 .value_name(option.value)
                 .action(action)
                 .help(help_line(option))

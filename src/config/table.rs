@@ -1,9 +1,7 @@
 //! The option table. Adding a row here adds the flag, the environment variable, the file key, its
 //! line of `--help` and of docs/reference/configuration.md.
 
-pub use super::option_row::{
-    HEADINGS, Kind, OptionRow, RENAMED, Scope, env_name, env_names, former_name, variable_of,
-};
+pub use super::option_row::{HEADINGS, Kind, OptionRow, Scope, env_name, env_names};
 use super::{
     encryption::ENCRYPTION_OPTIONS,
     logins::LOGIN_OPTIONS,

@@ -148,7 +148,7 @@ fn ranges_in_paths_are_expanded() {
 
 #[test]
 fn times_have_units_and_bounds() {
-    let config = from(&["--scrub-period", "36h"], &[("STRIA_SCRUB_LIGHT_PERIOD", "90")]).expect("resolves");
+    let config = from(&["--scrub-period", "36h"], &[("STRIA_SCRUB_SHALLOW_PERIOD", "90")]).expect("resolves");
     assert_eq!((config.scrub_period_s, config.scrub_shallow_period_s), (36 * 3600, 90));
     let message = from(&["--scrub-period", "0s"], &[]).expect_err("invalid").to_string();
     assert!(message.ends_with("use a duration from 1s to 365d, such as 12h"), "{message}");
@@ -380,27 +380,6 @@ fn join_token_is_replaced_by_the_stored_secret() {
     assert!(refused(&["--cluster-secret", &theirs], "").contains("delete cluster.secret"));
     assert!(refused(&[], &token(&theirs, "127.0.0.1:7001")).contains("belongs to another cluster"));
     assert!(from(&["--data", data], &[]).expect("a command beside the server").cluster.is_none());
-}
-
-#[test]
-fn former_option_names_still_work() {
-    let values =
-        |config: Config| (config.shutdown_timeout_s, config.scrub_shallow_period_s, config.maintenance_share);
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let file = directory.path().join("stria.toml");
-    std::fs::write(&file, "drain = \"7s\"\nscrub_light_period = \"1h\"\nupkeep-share = 9\n")
-        .expect("written");
-    let variables = [("STRIA_DRAIN", "7s"), ("STRIA_SCRUB_LIGHT_PERIOD", "1h"), ("STRIA_UPKEEP_SHARE", "9")];
-    for config in [
-        from(&["--drain", "7s", "--scrub-light-period", "1h", "--upkeep-share", "9"], &[]),
-        from(&[], &variables),
-        from(&["--config", file.to_str().expect("UTF-8")], &[]),
-    ] {
-        assert_eq!(values(config.expect("valid")), (7, 3_600, 9));
-    }
-    assert!(from(&[], &variables).expect("valid").notes.is_empty(), "they are not misspellings");
-    let both = from(&[], &[("STRIA_DRAIN", "7s"), ("STRIA_SHUTDOWN_TIMEOUT", "8s")]).expect("valid");
-    assert_eq!(both.shutdown_timeout_s, 8);
 }
 
 #[test]

@@ -65,7 +65,7 @@ async function populate({ s3, cli }) {
   await s3.createBucket({ Bucket, ObjectLockEnabledForBucket: true });
   for (const name of ["backups", "logs"]) await s3.createBucket({ Bucket: name });
   await cli("remote", "add", "thumbnailer", "http://127.0.0.1:9/events");
-  await cli("ledger", "create", "audit");
+  await cli("ledger", "add", "audit");
   await cli("user", "add", "ann", "--can", "read:media,write:logs/app");
   await cli("user", "add", "backup-job", "--can", "all:backups");
   await cli("group", "add", "editors", "--policy", "AmazonS3ReadOnlyAccess");

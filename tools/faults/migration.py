@@ -289,7 +289,7 @@ def main(stria, cache, objects="20000"):
         keys, new = fill(old, mc, home, int(objects)), start_stria("new")
         check_credentials(old, keys)
         command = [stria, "migrate", "--from", old.address, "--endpoint", new.address]
-        command += ["--from-access-key", OLD_ROOT[0], "--from-secret-key", OLD_ROOT[1]]
+        command += ["--remote-access-key", OLD_ROOT[0], "--remote-secret-key", OLD_ROOT[1]]
         command += ["--access-key", NEW_ROOT[0], "--secret-key", NEW_ROOT[1]]
         interrupt(command, old, new, objects)
         subprocess.run(command, check=True, timeout=1800)

@@ -120,7 +120,7 @@ def decisions(store, bucket):
 def migrate(stria, source, new, *options):
     """Returns the report of a migration, whose exit status must agree with it."""
     command = [stria, "migrate", "--json", "--from", source, "--endpoint", new.address, *options]
-    command += ["--from-access-key", OLD_ROOT[0], "--from-secret-key", OLD_ROOT[1]]
+    command += ["--remote-access-key", OLD_ROOT[0], "--remote-secret-key", OLD_ROOT[1]]
     command += ["--access-key", NEW_ROOT[0], "--secret-key", NEW_ROOT[1]]
     done = subprocess.run(command, stdout=subprocess.PIPE, timeout=600)
     report = json.loads(done.stdout)

@@ -64,7 +64,7 @@ def stria(*words):
 
 def ledger():
     with stria_server() as client:
-        stria("ledger", "create", "books", "--public")
+        stria("ledger", "add", "books", "--public")
         connection = http.client.HTTPConnection("127.0.0.1", PORT)
 
         def get(path):

@@ -56,7 +56,8 @@ start() {
 
 start east $east 8101
 start west $west 8102
-"$stria" site add west $west --user "$AWS_ACCESS_KEY_ID" --secret "$AWS_SECRET_ACCESS_KEY" --endpoint $east
+"$stria" site add west $west --endpoint $east \
+    --remote-access-key "$AWS_ACCESS_KEY_ID" --remote-secret-key "$AWS_SECRET_ACCESS_KEY"
 
 s3 --request PUT $east/demo
 s3 --request PUT --data-binary 'written in east' $east/demo/one

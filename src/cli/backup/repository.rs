@@ -15,7 +15,7 @@ use stria_sse::RootKeys;
 use super::selection::{self, SelectionArgs};
 use crate::{
     flags::{Confirmation, S3Flags, parse_rate},
-    other_store::{BACKUP_VARIABLES, RemoteStore},
+    other_store::RemoteStore,
     output::{Outcome, Report},
     table::Table,
     target::Target,
@@ -28,7 +28,6 @@ const CONNECTIONS_MAX: usize = 256;
 pub enum RepositoryVerb {
     /// Back up a running store or cluster into an encrypted repository, copying only what it lacks.
     /// Exit codes: 0 complete; 1 failed; 3 some objects were unreadable
-    #[command(alias = "create")]
     Add {
         #[command(flatten)]
         location: Location,
@@ -256,7 +255,7 @@ impl Location {
             let hint = "use a directory, or s3+https://HOST/BUCKET/PREFIX";
             return Err(format!("invalid repository '{location}'\nhint: {hint}"));
         };
-        let client = self.store.client(&format!("{scheme}://{host}"), &BACKUP_VARIABLES, CONNECTIONS_MAX)?;
+        let client = self.store.client(&format!("{scheme}://{host}"), CONNECTIONS_MAX)?;
         let prefix = parts.next().map(|prefix| format!("{prefix}/")).unwrap_or_default();
         Ok(Repository(Storage::S3 { endpoint: Box::new(client), bucket: bucket.to_owned(), prefix }))
     }

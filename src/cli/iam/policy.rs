@@ -16,7 +16,6 @@ use crate::{flags::Confirmation, output::Report, table::Table};
 #[derive(Subcommand)]
 pub enum PolicyVerb {
     /// Create a managed policy, or update it wherever it is attached
-    #[command(aliases = ["set", "put"])]
     Add {
         /// Name of the policy
         name: String,

@@ -133,7 +133,6 @@ pub enum InventoryVerb {
 #[derive(Subcommand)]
 pub enum LifecycleVerb {
     /// Show whether the rules of each bucket are active or paused
-    #[command(alias = "status")]
     List,
     /// Let paused rules expire and transition objects again, including those that are overdue
     Resume {

@@ -30,7 +30,6 @@ pub enum KmsVerb {
         revoke: Vec<String>,
     },
     /// List the keys, their versions and the rows that use them
-    #[command(alias = "status")]
     List,
     /// Activate a new version of a key for new objects
     Rotate {

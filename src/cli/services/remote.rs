@@ -72,13 +72,7 @@ pub enum RemoteVerb {
 }
 
 #[derive(Args)]
-#[command(
-    after_help = NOTES,
-    mut_arg("remote_access_key", |flag| flag.alias("user")),
-    mut_arg("remote_secret_key", |flag| flag.alias("secret")),
-    mut_arg("remote_secret_file", |flag| flag.alias("secret-file")),
-    mut_arg("remote_region", |flag| flag.alias("region"))
-)]
+#[command(after_help = NOTES)]
 pub struct AddArgs {
     /// Name of the remote
     name: String,

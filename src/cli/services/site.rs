@@ -19,7 +19,6 @@ pub enum SiteVerb {
     /// Link a store that has no buckets as a new site, with its root key, which is used only once
     Add(AddArgs),
     /// Show the state, lag and clock offset of each site
-    #[command(alias = "status")]
     List,
     /// Show or set where a bucket is written and stored
     Bucket {
@@ -61,11 +60,6 @@ pub enum SiteVerb {
 }
 
 #[derive(Args)]
-#[command(
-    mut_arg("remote_access_key", |flag| flag.alias("user")),
-    mut_arg("remote_secret_key", |flag| flag.alias("secret")),
-    mut_arg("remote_secret_file", |flag| flag.alias("secret-file"))
-)]
 pub struct AddArgs {
     /// The site's --site
     name: String,

@@ -12,7 +12,6 @@ use crate::{iam::IamError, output::Report};
 #[derive(Subcommand)]
 pub enum TierVerb {
     /// Store the objects of a storage class at an S3 endpoint, or change that tier's settings
-    #[command(alias = "set")]
     Add {
         /// A storage class, such as STANDARD_IA or GLACIER
         class: String,
@@ -30,7 +29,6 @@ pub enum TierVerb {
         gzip: Option<u32>,
     },
     /// Show the objects and bytes in each tier
-    #[command(alias = "status")]
     List,
     /// Remove a tier that no longer has any data
     Remove {

@@ -194,14 +194,14 @@ fn policy_update_applies_to_all_attached_users() {
         std::fs::write(&file, text).expect("written");
     };
     write("s3:GetObject");
-    assert!(shell.fail(&["policy", "put", "readonly", path]).contains("my-readonly"));
-    shell.run(&["policy", "put", "team", path]);
+    assert!(shell.fail(&["policy", "add", "readonly", path]).contains("my-readonly"));
+    shell.run(&["policy", "add", "team", path]);
     let ann = shell.key(&["user", "add", "ann", "--policy", "team"]);
     shell.send(ann, get("/docs/k")).expect(200);
     // A policy has five versions at most: the oldest has to go.
     for _ in 0..6 {
         write("s3:PutObject");
-        shell.run(&["policy", "put", "team", path]);
+        shell.run(&["policy", "add", "team", path]);
     }
     shell.send(ann, get("/docs/k")).expect_error(403, "AccessDenied");
     shell.send(ann, put("/docs/k", "x")).expect(200);

@@ -107,8 +107,8 @@ fn only_the_operator_deletes_a_ledger_that_has_entries() {
     let forced = delete(&format!("/{name}?x-stria-delete-ledger")).by(key.0, key.1);
     assert!(forced.send_to(port).expect(403).text().contains("Only the operator"));
     delete(&format!("/{name}")).send_to(port).expect_error(403, "LedgerImmutable");
-    assert!(stria(port, &["ledger", "delete", name]).expect_err("unconfirmed").contains("its entries (1)"));
-    stria(port, &["ledger", "delete", name, "--yes"]).expect("deleted");
+    assert!(stria(port, &["ledger", "remove", name]).expect_err("unconfirmed").contains("its entries (1)"));
+    stria(port, &["ledger", "remove", name, "--yes"]).expect("deleted");
     head(&format!("/{name}")).send_to(port).expect(404);
 }
 
@@ -156,6 +156,6 @@ fn token_is_refused_over_plain_http_from_other_machines() {
 
 #[test]
 fn creating_a_ledger_takes_json_like_the_other_service_commands() {
-    let created = stria(shared(), &["ledger", "create", "ledger-json", "--json"]).expect("created");
+    let created = stria(shared(), &["ledger", "add", "ledger-json", "--json"]).expect("created");
     assert!(serde_json::from_str::<serde_json::Value>(&created).is_ok_and(|it| it.is_object()), "{created}");
 }

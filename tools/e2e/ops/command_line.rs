@@ -74,7 +74,7 @@ fn commands_of_both_ports_reach_the_same_store() {
 #[test]
 fn the_variables_of_a_container_suffice_for_every_command() {
     let store = Store::start_in(Topology::Drives, &["--create-bucket=docs"]);
-    let backup = format!("backup create {}", store.folder.path().join("backups").display());
+    let backup = format!("backup add {}", store.folder.path().join("backups").display());
     for line in ["user add ann", "remote list", &backup, "ledger list", "tier list", "role list"] {
         let mut command = stria_command();
         command.args(line.split(' ')).envs(MINIO_ROOT).env("STRIA_DRIVE", store.setup.drive(0));
@@ -219,9 +219,4 @@ fn all_commands_name_another_store_in_the_same_way() {
     }
     assert!(succeeds(&format!("remote add far {url}"), &variables));
     store.run("remote test far");
-
-    // The former variables of a command take precedence.
-    let former = [("BACKUP_ACCESS_KEY_ID", ACCESS_KEY), ("BACKUP_SECRET_ACCESS_KEY", SECRET_KEY)];
-    let list = format!("backup list {}/far", other.url());
-    assert!(succeeds(&list, &[former[0], former[1], ("REMOTE_ACCESS_KEY", "wrong")]));
 }

@@ -35,7 +35,7 @@ impl Stores {
             .args(flags);
         command.args(["--from", &format!("127.0.0.1:{}", self.old.ports.s3)]);
         command.args(["--endpoint", &format!("127.0.0.1:{}", self.new.ports.s3)]);
-        command.env("MIGRATE_ACCESS_KEY", ACCESS_KEY).env("MIGRATE_SECRET_KEY", SECRET_KEY);
+        command.env("REMOTE_ACCESS_KEY", ACCESS_KEY).env("REMOTE_SECRET_KEY", SECRET_KEY);
         command
     }
 

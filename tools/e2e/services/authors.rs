@@ -150,7 +150,12 @@ fn a_shared_remote_opens_only_granted_buckets_to_an_account() {
     as_tenant(enable_versioning("theirs")).expect(200);
     far.create_versioned("docs");
     super::replica_access::admit_own_account(&far);
-    let add = format!("remote add far s3+{} --user {} --secret {} --shared", far.url(), ROOT.0, ROOT.1);
+    let add = format!(
+        "remote add far s3+{} --remote-access-key {} --remote-secret-key {} --shared",
+        far.url(),
+        ROOT.0,
+        ROOT.1
+    );
     for grants in ["", " --grant tenant:other", " --grant tenant:docs-*"] {
         store.run(&format!("{add}{grants}"));
         as_tenant(rule("theirs", "far::docs", "", MARKERS)).expect_error(403, "AccessDenied");

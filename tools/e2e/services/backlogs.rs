@@ -30,7 +30,12 @@ fn new_objects_overtake_delete_markers_that_the_destination_denies() {
     let policy = encoded(&iam::document(statements));
     destination
         .ok(iam(&format!("Action=PutUserPolicy&UserName=sender&PolicyName=p&PolicyDocument={policy}")));
-    source.run(&format!("remote add peer s3+{} --user {} --secret {}", destination.url(), key.0, key.1));
+    source.run(&format!(
+        "remote add peer s3+{} --remote-access-key {} --remote-secret-key {}",
+        destination.url(),
+        key.0,
+        key.1
+    ));
     let keys = Vec::from_iter((0..40).map(|key| key.to_string()));
     source.ok(delete_keys("docs", &Vec::from_iter(keys.iter().map(String::as_str))));
     wait_for("a denial", || source.run("queue list").contains("403").then_some(()));
@@ -105,7 +110,7 @@ fn a_new_site_is_unhealthy_while_existing_objects_are_being_copied() {
     // The scan ends at once, and leaves only jobs that look new.
     (0..5).for_each(|key| drop(east.ok(put(&format!("/docs/{key}"), ""))));
     east.run(&add_west(&west));
-    wait_for("a poll", || west.run("site status").contains("skewed").then_some(()));
+    wait_for("a poll", || west.run("site list").contains("skewed").then_some(()));
     assert!(west.versions("docs").is_empty());
     west.send(get("/-/health?max-lag=3600")).expect(503);
 }
@@ -130,7 +135,12 @@ fn a_replica_of_an_object_under_an_external_key_does_not_fall_back_to_a_built_in
     source.create_versioned("docs");
     destination.create_versioned("docs");
     admit_own_account(&destination);
-    source.run(&format!("remote add peer s3+{} --user {} --secret {}", destination.url(), ROOT.0, ROOT.1));
+    source.run(&format!(
+        "remote add peer s3+{} --remote-access-key {} --remote-secret-key {}",
+        destination.url(),
+        ROOT.0,
+        ROOT.1
+    ));
     source.ok(rule("docs", "peer::docs", "", MARKERS));
     source.ok(under("finance", put("/docs/k", "text")));
     source.drain();

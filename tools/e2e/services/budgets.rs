@@ -56,7 +56,12 @@ fn slow_remotes_of_one_account_do_not_stop_the_replication_of_another() {
     let as_tenant = |request: Request| store.ok(request.by(tenant.0, tenant.1));
     for nth in 0..5 {
         store
-            .try_run(tenant, &format!("remote add slow{nth} s3+http://{address} --user a --secret b"))
+            .try_run(
+                tenant,
+                &format!(
+                    "remote add slow{nth} s3+http://{address} --remote-access-key a --remote-secret-key b"
+                ),
+            )
             .unwrap();
         let bucket = &format!("slow{nth}");
         as_tenant(put(&format!("/{bucket}"), ""));
@@ -130,7 +135,7 @@ fn a_replica_fails_if_its_destination_returns_huge_etags() {
         _ => response(404, "", ""),
     });
     let store = Store::start(&[]);
-    store.run(&format!("remote add far s3+{url} --user a --secret b"));
+    store.run(&format!("remote add far s3+{url} --remote-access-key a --remote-secret-key b"));
     store.create_versioned("docs");
     store.ok(rule("docs", "far::copy", "", MARKERS));
     store.upload_in_parts(post("/docs/k?uploads", ""));

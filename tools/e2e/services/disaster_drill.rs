@@ -148,7 +148,7 @@ fn back_up_under_load(east: &Store, repository: &str) -> (Vec<Version>, usize) {
         east.run("tier run docs");
         versions.extend(written.try_iter());
         let before_backup = versions.len();
-        east.run(&format!("backup create {repository}"));
+        east.run(&format!("backup add {repository}"));
         versions.extend(written.try_iter());
         versions.extend(written.iter().take(WRITES / 3));
         is_over.store(true, SeqCst);
@@ -170,14 +170,17 @@ fn every_version_and_lock_survives_the_loss_of_a_site_and_its_tier() {
     link(&east, "west", &west);
     add_finance_key(&west, &vault);
     let (user, secret) = (ROOT.0, ROOT.1);
-    east.run(&format!("remote add cold s3+http://127.0.0.1:{} --user {user} --secret {secret}", minio.port));
-    east.run("tier set STANDARD_IA --remote cold --bucket cold");
+    east.run(&format!(
+        "remote add cold s3+http://127.0.0.1:{} --remote-access-key {user} --remote-secret-key {secret}",
+        minio.port
+    ));
+    east.run("tier add STANDARD_IA --remote cold --bucket cold");
     east.run(&format!("remote add hook {}", hook.url));
     east.ok(put("/docs", "").with("x-amz-bucket-object-lock-enabled", "true"));
     east.ok(notification("docs", &[("hook", ALL_WRITES)]));
 
     let (written, before_backup) = back_up_under_load(&east, &path("repository"));
-    assert!(east.json("tier status")["tiers"][0]["objects"].as_u64() > Some(0), "the tier is in use");
+    assert!(east.json("tier list")["tiers"][0]["objects"].as_u64() > Some(0), "the tier is in use");
     east.drain();
     let announced = BTreeSet::from_iter(hook.accepted().iter().map(|it| {
         (format!("/docs/{}", it.field("/s3/object/key")), it.field("/s3/object/versionId").to_owned())

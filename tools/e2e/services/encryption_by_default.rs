@@ -72,7 +72,7 @@ fn every_way_to_write_an_object_encrypts_it() {
         assert_eq!(store.ok(put(&format!("/docs/{key}"), "text")).header(METHOD), None);
     }
     let repository = store.folder.path().join("backup").display().to_string();
-    store.run(&format!("backup create {repository}"));
+    store.run(&format!("backup add {repository}"));
     let second = now();
     wait_for("the next second", || (now() > second + 1).then_some(()));
     set_key(&mut store, KEY);

@@ -49,12 +49,12 @@ fn an_encryption_context_is_validated_and_returned_to_its_writer() {
 fn a_key_needs_a_key_service_that_responds() {
     let store = Store::start(&[]);
     store.run("remote add hook http://127.0.0.1:1/");
-    store.run("remote add vault vault+http://127.0.0.1:1/transit --secret token");
+    store.run("remote add vault vault+http://127.0.0.1:1/transit --remote-secret-key token");
     let error = |line| store.try_run(ROOT, line).expect_err("it fails");
     assert!(error("kms add a --remote hook --key k").contains("not a key service"));
     assert!(error("kms add a --remote vault --key k").contains("Cannot use the key k"));
     assert!(error("kms rotate a").contains("no external key named a"));
-    assert_eq!(store.json("kms status")["keys"][0]["name"], "root");
+    assert_eq!(store.json("kms list")["keys"][0]["name"], "root");
 }
 
 /// Starts a Vault, and a store with the key `finance` in it.
@@ -75,7 +75,10 @@ pub(super) fn with_vault(store: Store) -> (ExternalServer, Store) {
 }
 
 pub(super) fn add_finance_key(store: &Store, vault: &ExternalServer) {
-    store.run(&format!("remote add vault vault+http://127.0.0.1:{}/transit --secret token", vault.port));
+    store.run(&format!(
+        "remote add vault vault+http://127.0.0.1:{}/transit --remote-secret-key token",
+        vault.port
+    ));
     store.run("remote test vault");
     store.run("kms add finance --remote vault --key master");
 }
@@ -89,7 +92,7 @@ fn an_account_uses_an_external_key_only_while_it_is_given_to_it() {
     send(put("/theirs", "")).expect(200);
     send(under("finance", put("/theirs/k", "text"))).expect_error(403, "AccessDenied");
     store.run("kms add finance --remote vault --key master --account tenant");
-    assert!(store.run("kms status").contains("tenant"));
+    assert!(store.run("kms list").contains("tenant"));
     send(under("finance", put("/theirs/k", "text"))).expect(200);
     store.new_key("account add other");
     let granted = store.run("kms add finance --remote vault --key master --account other");
@@ -114,7 +117,10 @@ fn an_idle_store_keeps_its_vault_token_alive() {
     store.ok(under("finance", put("/docs/k", "text")));
     // Without renewals, the first token would expire before the second.
     let (renewed, neglected) = (create("10s"), create("12s"));
-    store.run(&format!("remote add vault vault+http://127.0.0.1:{}/transit --secret {renewed}", vault.port));
+    store.run(&format!(
+        "remote add vault vault+http://127.0.0.1:{}/transit --remote-secret-key {renewed}",
+        vault.port
+    ));
     let body = format!(r#"{{"token": "{neglected}"}}"#);
     wait_for("the token's expiry", || {
         let lookup = post("/v1/auth/token/lookup", body.as_str()).with("x-vault-token", "token");
@@ -185,7 +191,10 @@ fn keys_in_aws_kms_survive_a_restart_and_end_with_their_service() {
     ];
     let created = json_of(&moto.post("/", &headers, "{}"));
     let mut store = Store::start(&["--kms-cache", "1s"]);
-    store.run(&format!("remote add aws kms+http://127.0.0.1:{} --user key --secret secret", moto.port));
+    store.run(&format!(
+        "remote add aws kms+http://127.0.0.1:{} --remote-access-key key --remote-secret-key secret",
+        moto.port
+    ));
     store.run("remote test aws");
     let unknown =
         store.try_run(ROOT, "kms add finance --remote aws --key alias/unknown").expect_err("no such key");
@@ -204,7 +213,7 @@ fn keys_in_aws_kms_survive_a_restart_and_end_with_their_service() {
 
 /// The id and the number of rows of each version of a key.
 fn versions(store: &Store, name: &str) -> Vec<(String, u64)> {
-    let status = store.json("kms status");
+    let status = store.json("kms list");
     let key =
         status["keys"].as_array().expect("a list").iter().find(|key| key["name"] == name).expect("the key");
     let describe =
@@ -222,8 +231,8 @@ fn old_root_key_can_be_removed_after_a_rewrap() {
     store.ok(put("/plain", ""));
     store.create_versioned("versioned");
     store.run("user add ann");
-    store.run("remote add hook http://127.0.0.1:1/ --secret s");
-    store.run("ledger create books");
+    store.run("remote add hook http://127.0.0.1:1/ --remote-secret-key s");
+    store.run("ledger add books");
     let ledgers: serde_json::Value = serde_json::from_str(&store.run("ledger list --json")).expect("JSON");
     assert_eq!(ledgers, serde_json::json!([{"name": "books", "entries": 0, "bytes": 0, "frozen": false}]));
     let key = store.new_key("key add --user ann");

@@ -82,11 +82,19 @@ fn each_login_to_vault_replaces_a_revoked_token() {
     };
     store.ok(put("/docs", ""));
     let url = format!("vault+http://127.0.0.1:{}/transit", vault.port);
-    store.run(&format!("remote add wrong {url} --login approle --user stria-id --secret expired"));
+    store.run(&format!(
+        "remote add wrong {url} --login approle --remote-access-key stria-id --remote-secret-key expired"
+    ));
     let error = store.try_run(ROOT, "remote test wrong").expect_err("Vault refuses it");
     assert!(error.contains("secret id has not expired"), "{error}");
     for (mount, flags) in [
-        ("approle", format!("approle --user stria-id --secret {}", secret.as_str().expect("a text"))),
+        (
+            "approle",
+            format!(
+                "approle --remote-access-key stria-id --remote-secret-key {}",
+                secret.as_str().expect("a text")
+            ),
+        ),
         ("kubernetes", format!("kubernetes --login-role stria --login-file {}", file.display())),
         ("token/create-orphan", format!("file --login-file {}", file.display())),
     ] {
@@ -121,7 +129,10 @@ fn a_remote_assumes_a_role_for_its_replicas() {
     let add = |role: &str| {
         let login =
             format!("--login assume-role --login-role arn:aws:iam::{account}:role/{role} --login-at {url}");
-        format!("remote add peer s3+{url} --user {} --secret {} {login}", key.0, key.1)
+        format!(
+            "remote add peer s3+{url} --remote-access-key {} --remote-secret-key {} {login}",
+            key.0, key.1
+        )
     };
     source.run(&add("other"));
     assert!(source.try_run(ROOT, "remote test peer").expect_err("no such role").contains("cannot log in"));

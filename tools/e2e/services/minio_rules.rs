@@ -87,7 +87,12 @@ fn the_transitions_and_lifecycle_events_of_mc_take_effect() {
 fn a_refusal_names_its_cause() {
     let (store, _minio, _aws) = start();
     store.create_versioned("source");
-    store.run(&format!("remote add other s3+{} --user {} --secret {}", store.url(), ROOT.0, ROOT.1));
+    store.run(&format!(
+        "remote add other s3+{} --remote-access-key {} --remote-secret-key {}",
+        store.url(),
+        ROOT.0,
+        ROOT.1
+    ));
     for (request, status, cause) in [
         (
             transition("<Days>1</Days><StorageClass>WARM</StorageClass>"),

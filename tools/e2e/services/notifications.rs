@@ -27,7 +27,7 @@ fn summaries(hook: &Webhook) -> Vec<String> {
 
 #[test]
 fn an_event_describes_its_write_and_is_signed() {
-    let (store, hook) = start(&[], "--secret key --header Authorization:token");
+    let (store, hook) = start(&[], "--remote-secret-key key --header Authorization:token");
     let written = store.ok(put("/docs/a%20b%2Bc/d", "hello"));
     let event = hook.next();
     for (path, expected) in [

@@ -14,7 +14,8 @@ fn remotes_are_added_tested_and_removed() {
     store.ok(put("/docs", ""));
     let rules = || notification("docs", &[("hook", ALL_WRITES)]);
     store.send(rules()).expect_error(400, "InvalidArgument");
-    let added = store.run(&format!("remote add hook {} --secret hunter2 --header Token:hunter2", hook.url));
+    let added = store
+        .run(&format!("remote add hook {} --remote-secret-key hunter2 --header Token:hunter2", hook.url));
     let listed = store.json("remote list");
     assert!(added.contains(listed["remotes"][0]["arn"].as_str().unwrap()), "{added}");
     assert!(listed["remotes"][0]["kind"] == "webhook" && !listed.to_string().contains("hunter2"), "{listed}");
@@ -120,7 +121,7 @@ fn remotes_and_queues_belong_to_their_account() {
         "queue purge docs --remote private",
         "changes enable docs",
         "replication resync docs",
-        "site status",
+        "site list",
         "site promote --force --yes",
     ] {
         assert!(store.try_run(tenant, line).is_err(), "a tenant may run `{line}`");

@@ -532,7 +532,12 @@ fn the_source_shows_what_the_destination_must_grant() {
     let Subject { store: destination, user } = Subject::start();
     destination.ok(delete("/docs?policy"));
     source.create_versioned("docs");
-    source.run(&format!("remote add peer s3+{} --user {} --secret {}", destination.url(), user.0, user.1));
+    source.run(&format!(
+        "remote add peer s3+{} --remote-access-key {} --remote-secret-key {}",
+        destination.url(),
+        user.0,
+        user.1
+    ));
     source.ok(rule("docs", "peer::docs", "", MARKERS));
     source.ok(put("/docs/k", "text"));
     wait_for_denial(&source, "must allow s3:ReplicateObject");
@@ -548,7 +553,12 @@ fn the_source_shows_that_the_destination_lacks_versioning() {
     destination.create_versioned("docs");
     admit_own_account(&destination);
     source.create_versioned("docs");
-    source.run(&format!("remote add peer s3+{} --user {} --secret {}", destination.url(), ROOT.0, ROOT.1));
+    source.run(&format!(
+        "remote add peer s3+{} --remote-access-key {} --remote-secret-key {}",
+        destination.url(),
+        ROOT.0,
+        ROOT.1
+    ));
     source.ok(rule("docs", "peer::docs", "", MARKERS));
     let suspended = "<VersioningConfiguration><Status>Suspended</Status></VersioningConfiguration>";
     destination.ok(put("/docs?versioning", suspended));
@@ -561,7 +571,10 @@ fn a_change_that_another_store_denies_does_not_block_later_versions() {
     let source = Subject::start().store;
     let destination = Subject::start();
     let Key(user, secret) = destination.user;
-    source.run(&format!("remote add peer s3+{} --user {user} --secret {secret}", destination.store.url()));
+    source.run(&format!(
+        "remote add peer s3+{} --remote-access-key {user} --remote-secret-key {secret}",
+        destination.store.url()
+    ));
     source.ok(rule("docs", "peer::docs", "", MARKERS));
     source.ok(put("/docs/k", "first"));
     source.drain();

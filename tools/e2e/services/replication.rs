@@ -28,7 +28,10 @@ pub fn rule(bucket: &str, destination: &str, prefix: &str, settings: &str) -> Re
 fn link(source: &Store, destination: &Store) {
     let url = destination.url();
     let trust = if url.starts_with("https") { format!(" --ca-file {}", authority()) } else { String::new() };
-    source.run(&format!("remote add peer s3+{url} --user {} --secret {}{trust}", ROOT.0, ROOT.1));
+    source.run(&format!(
+        "remote add peer s3+{url} --remote-access-key {} --remote-secret-key {}{trust}",
+        ROOT.0, ROOT.1
+    ));
     source.run("remote test peer");
     admit_own_account(destination);
     source.ok(rule("docs", "peer::docs", "", MARKERS));
@@ -258,7 +261,7 @@ fn replication_needs_permission_at_the_destination() {
     // The right to write objects does not include that to choose their version ids and times.
     let writer = destination.new_key("user add writer --can write:docs");
     source.run(&format!(
-        "remote add peer s3+{} --user {} --secret {}",
+        "remote add peer s3+{} --remote-access-key {} --remote-secret-key {}",
         destination.url(),
         writer.0,
         writer.1

@@ -59,7 +59,7 @@ fn the_keys_of_a_site_sign_only_in_its_name_and_only_until_its_removal() {
         Some("/-/v1/site/join") if sender.send(body).is_ok() => response(200, "", "{}"),
         _ => response(503, "", ""),
     });
-    east.run(&format!("site add west {west} --user {} --secret {}", ROOT.0, ROOT.1));
+    east.run(&format!("site add west {west} --remote-access-key {} --remote-secret-key {}", ROOT.0, ROOT.1));
     let invitation: Value = serde_json::from_slice(&invitations.try_recv().expect("it was sent")).unwrap();
     let reads_state_as = |name: &&str| {
         let sender = SiteName::parse(name).expect("a valid name");
@@ -91,7 +91,7 @@ fn a_site_that_cannot_fetch_a_newer_shared_state_is_unhealthy() {
         }
         _ => response(500, "", ""),
     });
-    east.run(&format!("site add west {west} --user {} --secret {}", ROOT.0, ROOT.1));
+    east.run(&format!("site add west {west} --remote-access-key {} --remote-secret-key {}", ROOT.0, ROOT.1));
     until(&east, get("/-/health?max-lag=4"), 200);
     version.store(1000, SeqCst);
     until(&east, get("/-/health?max-lag=4"), 503);
@@ -143,7 +143,7 @@ fn the_name_of_a_ledger_is_taken_at_every_site() {
     let (east, west) = pair(&[]);
     for (home, other, name) in [(&east, &west, "eastern"), (&west, &east, "western")] {
         let bucket = put(&format!("/{name}"), "");
-        home.run(&format!("ledger create {name}"));
+        home.run(&format!("ledger add {name}"));
         other.send(bucket.clone()).expect_error(409, "BucketAlreadyExists");
         other.send(put(&format!("/-/ledger/{name}"), "")).expect(409);
         home.run(&format!("ledger remove {name} --yes"));

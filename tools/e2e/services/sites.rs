@@ -47,7 +47,7 @@ fn a_new_site_receives_existing_buckets_objects_and_users() {
     west.run("user disable ann");
     until(&east, read.clone(), 403);
     until(&west, read, 403);
-    let status = west.run("site status");
+    let status = west.run("site list");
     assert!(status.contains("This is site west. The primary is east"), "{status}");
 }
 
@@ -245,7 +245,7 @@ fn a_read_only_site_serves_replicas_and_refuses_writes() {
 #[test]
 fn writes_from_a_clock_that_is_ahead_stay_pending() {
     let (east, west) = pair(&["--clock-offset-ms", "300000"]);
-    wait_for("the skew", || west.run("site status").contains("skewed").then_some(()));
+    wait_for("the skew", || west.run("site list").contains("skewed").then_some(()));
     // A core uses the site's clock only once it knows that the new bucket is shared.
     let refused = wait_for("a refusal", || {
         let version = west.version_of(put("/docs/k", "from the future"));
@@ -268,7 +268,7 @@ fn a_planned_failover_moves_the_home_of_buckets_without_loss() {
     east.restart();
     until(&east, head("/created-later"), 200);
     east.run("site promote");
-    assert_eq!((east.versions("docs").len(), &east.json("site status")["primary"]), (51, &"east".into()));
+    assert_eq!((east.versions("docs").len(), &east.json("site list")["primary"]), (51, &"east".into()));
 }
 
 #[test]
@@ -323,7 +323,7 @@ fn after_a_forced_failover_the_old_primary_steps_down_and_merges() {
     east.setup.log = Some(logs.path().join("east.log"));
     east.restart();
     until(&east, head("/created-later"), 200);
-    assert_eq!(east.json("site status")["primary"], "west");
+    assert_eq!(east.json("site list")["primary"], "west");
     converge(&east, &west, 2);
     east.ok(get("/unseen/k")).expect_body(b"kept");
     wait_for("the log of the discarded changes", || {
@@ -396,7 +396,7 @@ fn a_local_bucket_stays_local_before_the_first_link_and_after_the_last() {
         until(&west, get("/docs/k"), 200);
         east.drain();
         assert_eq!(west.ok(get("/payroll/k")).must("x-stria-served-by"), "east");
-        let backup = west.run(&format!("backup create {}", west.folder.path().join("backups").display()));
+        let backup = west.run(&format!("backup add {}", west.folder.path().join("backups").display()));
         assert!(backup.contains("bucket payroll, which only site east has"), "{backup}");
         east.kill();
         west.send(get("/payroll/k")).expect(503);
@@ -419,7 +419,12 @@ fn a_third_site_reaches_both_others_and_outlives_the_removal_of_one() {
 #[test]
 fn a_site_that_lacks_the_remote_of_a_rule_becomes_its_home_only_by_force() {
     let (east, west) = pair(&[]);
-    let add_remote = format!("remote add peer s3+{} --user {} --secret {}", east.url(), ROOT.0, ROOT.1);
+    let add_remote = format!(
+        "remote add peer s3+{} --remote-access-key {} --remote-secret-key {}",
+        east.url(),
+        ROOT.0,
+        ROOT.1
+    );
     east.ok(put("/copy", "").with("x-amz-bucket-object-lock-enabled", "true"));
     east.run(&add_remote);
     east.ok(rule("docs", "peer::copy", "", MARKERS));

@@ -28,7 +28,7 @@ pub struct Ledger {
 
 impl Ledger {
     pub fn create(port: u16, name: &str, flags: &[&str]) -> Self {
-        Self::described(port, &[&["ledger", "create", name], flags].concat())
+        Self::described(port, &[&["ledger", "add", name], flags].concat())
     }
 
     pub fn resume(port: u16, name: &str) -> Self {

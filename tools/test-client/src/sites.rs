@@ -18,12 +18,17 @@ pub fn site_in(topology: Topology, name: &str, flags: &[&str]) -> Store {
 }
 
 pub fn add_west(west: &Store) -> String {
-    format!("site add west {} --user {} --secret {}", west.url(), ROOT.0, ROOT.1)
+    format!("site add west {} --remote-access-key {} --remote-secret-key {}", west.url(), ROOT.0, ROOT.1)
 }
 
 /// Adds the site `new` to the sites of `primary`.
 pub fn link(primary: &Store, name: &str, new: &Store) {
-    primary.run(&format!("site add {name} {} --user {} --secret {}", new.url(), ROOT.0, ROOT.1));
+    primary.run(&format!(
+        "site add {name} {} --remote-access-key {} --remote-secret-key {}",
+        new.url(),
+        ROOT.0,
+        ROOT.1
+    ));
 }
 
 /// Starts the primary `east` and the site `west`, which share the bucket `docs`.

@@ -151,7 +151,7 @@ pub fn write_portable(store: &Store, round: &str) -> Value {
     write_plain(store, &format!("{round}-plain"));
     let held = write_locked(store, &format!("{round}-locked"));
     let user = store.new_key(&format!("user add {round}-reader --can read:{round}-plain"));
-    store.run(&format!("ledger create {round}-ledger --segment-size 2"));
+    store.run(&format!("ledger add {round}-ledger --segment-size 2"));
     for key in ["a", "b", "c"] {
         ok(store, &put(&format!("/-/ledger/{round}-ledger/{key}"), key));
     }

@@ -43,8 +43,8 @@ fn command(port: u16, key: Key, line: &str) -> Command {
         .args((!line.starts_with("ledger")).then_some("--json"))
         .env("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{port}"));
     command.env("AWS_ACCESS_KEY_ID", key.0).env("AWS_SECRET_ACCESS_KEY", key.1);
-    if std::env::var("BACKUP_ACCESS_KEY_ID").is_err() {
-        command.env("BACKUP_ACCESS_KEY_ID", ROOT.0).env("BACKUP_SECRET_ACCESS_KEY", ROOT.1);
+    if std::env::var("REMOTE_ACCESS_KEY").is_err() {
+        command.env("REMOTE_ACCESS_KEY", ROOT.0).env("REMOTE_SECRET_KEY", ROOT.1);
     }
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command
@@ -119,7 +119,7 @@ fn write_special_objects(server: &DriveServer) -> Vec<Request> {
 
 /// Creates a ledger, and an event that `hook` has yet to accept.
 fn start_services(original: &DriveServer, hook: &Webhook) {
-    run(original.ports.s3, "ledger create log --segment-size 20");
+    run(original.ports.s3, "ledger add log --segment-size 20");
     run(original.ports.s3, &format!("remote add hook {}", hook.url));
     hook.respond_with(503);
     original.send(&put("/events", "")).expect(200);
@@ -210,12 +210,12 @@ fn cluster_is_backed_up_under_load_destroyed_and_restored() {
             }
             // Erasure-coded objects must be read through a failover and from parity.
             original.destroy(&Vec::from_iter(4..drives.min(5)));
-            run(original.ports.s3, &format!("backup create {repository}"));
+            run(original.ports.s3, &format!("backup add {repository}"));
             let (size, _) = checkpoint(original);
             let proof =
                 json_of(&original.send(&get(&format!("/-/ledger/log/verify/0-0?size={size}"))).expect(200));
             let before = acknowledged();
-            let backup = run(original.ports.s3, &format!("backup create {repository} --rate 50M"));
+            let backup = run(original.ports.s3, &format!("backup add {repository} --rate 50M"));
             println!("acknowledged {before:?} before and {:?} after {backup}", acknowledged());
             (before, (size, proof))
         });
@@ -277,7 +277,7 @@ fn backups_in_a_bucket_are_incremental_and_survive_pruning() {
     for number in 0..16 {
         store.ok(put(&format!("/docs/{number}"), content(number)));
     }
-    let (create, old_versions) = (&format!("backup create {repository}"), store.versions("docs"));
+    let (create, old_versions) = (&format!("backup add {repository}"), store.versions("docs"));
     let written = |backup: &Value| backup["written_bytes"].as_u64().unwrap();
     let first = run(port, create);
     store.ok(tagging("/docs/7?tagging", "changed"));
@@ -318,7 +318,7 @@ fn damage_is_reported_and_a_failed_restore_can_be_run_again() {
     store.ok(put("/docs/fragile", body(200_000, 1)));
     store.ok(put("/docs/sound", "intact"));
     let ann = store.new_key("user add ann --can read:docs");
-    run(store.ports.s3, &format!("backup create {}", path.display()));
+    run(store.ports.s3, &format!("backup add {}", path.display()));
     // The large body takes up the middle of the largest pack.
     let (file, mut content) = files(&path, "packs").into_iter().max_by_key(|(_, it)| it.len()).unwrap();
     content[100_000] ^= 1;
@@ -348,12 +348,12 @@ fn pruning_keeps_the_last_backup_that_has_all_objects() {
     let repository = repository_of(&store);
     store.ok(put("/docs", ""));
     store.ok(put("/docs/fragile", body(500_000, 1)));
-    let complete = run(store.ports.s3, &format!("backup create {repository}"))["id"].take();
+    let complete = run(store.ports.s3, &format!("backup add {repository}"))["id"].take();
     store.stop();
     let (volume, at) = places(&store.setup.drive(0), &body(500_000, 1)[1_000..1_100]).swap_remove(0);
     flip_at(&volume, at);
     store.restart();
-    expect_message(store.ports.s3, &format!("backup create {repository} --full"), 3, "docs/fragile");
+    expect_message(store.ports.s3, &format!("backup add {repository} --full"), 3, "docs/fragile");
     expect_message(0, &format!("backup verify {repository}"), 3, "");
     expect_message(0, &format!("backup prune {repository} --keep 1 --yes"), 0, "is incomplete");
     run(0, &format!("backup verify {repository} --backup {}", complete.as_str().expect("an id")));
@@ -374,7 +374,7 @@ fn lifecycle_rules_of_a_restored_store_wait_for_the_operator() {
         store.ok(document(&format!("/{bucket}?lifecycle"), rule));
         store.ok(put(&format!("/{bucket}/k"), ""));
     }
-    run(store.ports.s3, &format!("backup create {repository}"));
+    run(store.ports.s3, &format!("backup add {repository}"));
     let keys = save_keys(&store.setup.drive(0), store.folder.path());
     let restored = Store::start(&["--pg-count=8", &keys, "--lifecycle-day-seconds=1"]);
     run(restored.ports.s3, &format!("restore {repository}"));
@@ -383,7 +383,7 @@ fn lifecycle_rules_of_a_restored_store_wait_for_the_operator() {
     wait_for("the expiry", || (restored.send(get("/resumed/k")).status == 404).then_some(()));
     restored.run("tier run kept");
     restored.ok(get("/kept/k"));
-    assert_eq!(restored.json("lifecycle status")["buckets"][0]["state"], "paused");
+    assert_eq!(restored.json("lifecycle list")["buckets"][0]["state"], "paused");
     let status = restored.setup.run(&["status"]).expect_err("it needs attention").to_string();
     assert!(status.contains("stria lifecycle resume"), "{status}");
     restored.run("lifecycle resume");
@@ -402,7 +402,7 @@ fn objects_that_become_versions_during_a_backup_are_kept() {
     keys.iter().for_each(|key| drop(store.ok(put(key, value(key)).payload(Payload::Unsigned))));
     let repository = store.folder.path().join("repository");
     let backup =
-        command(store.ports.s3, ROOT, &format!("backup create {} --rate 10M", repository.display())).spawn();
+        command(store.ports.s3, ROOT, &format!("backup add {} --rate 10M", repository.display())).spawn();
     wait_for("first pack", || repository.join("packs").exists().then_some(()));
     store.ok(enable_versioning("docs"));
     keys.iter().rev().for_each(|key| drop(store.ok(put(key, "newer"))));
@@ -419,7 +419,7 @@ fn objects_that_become_versions_during_a_backup_are_kept() {
 #[test]
 fn a_ledger_is_cut_at_one_size() {
     let store = Store::start(&["--pg-count=8"]);
-    store.run("ledger create log");
+    store.run("ledger add log");
     let append = |key: String, bytes| {
         store.ok(put(&format!("/-/ledger/log/{key}"), body(bytes, 1)).payload(Payload::Unsigned))
     };
@@ -427,7 +427,7 @@ fn a_ledger_is_cut_at_one_size() {
     let root = |store: &Store| json_of(&store.ok(get("/-/ledger/log/verify/a000")))["root"].take();
     let (expected, repository) = (root(&store), store.folder.path().join("repository"));
     let backup =
-        command(store.ports.s3, ROOT, &format!("backup create {} --rate 10M", repository.display())).spawn();
+        command(store.ports.s3, ROOT, &format!("backup add {} --rate 10M", repository.display())).spawn();
     wait_for("first pack", || repository.join("packs").exists().then_some(()));
     append("later".to_owned(), 1);
     ended(backup.unwrap().wait_with_output(), 0);
@@ -482,7 +482,7 @@ fn the_sequencer_of_a_key_rises_across_a_restore() {
     store.drain();
     let before = hook.accepted().pop().unwrap();
     let repository = store.folder.path().join("repository");
-    run(store.ports.s3, &format!("backup create {}", repository.display()));
+    run(store.ports.s3, &format!("backup add {}", repository.display()));
 
     let restored = start_with_keys_of(&store);
     run(restored.ports.s3, &format!("restore {}", repository.display()));
@@ -502,7 +502,7 @@ fn versions_that_were_replicated_during_a_backup_do_not_stay_pending() {
     }
     let repository = repository_of(&store);
     let backup =
-        command(store.ports.s3, ROOT, &format!("backup create {repository} --rate 10M")).spawn().unwrap();
+        command(store.ports.s3, ROOT, &format!("backup add {repository} --rate 10M")).spawn().unwrap();
     wait_for("first pack", || Path::new(&repository).join("packs").exists().then_some(()));
     stria_harness::signal(backup.id(), "STOP").unwrap();
     let drained = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {

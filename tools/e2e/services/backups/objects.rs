@@ -37,7 +37,7 @@ fn a_deleted_bucket_comes_back_with_its_owner_settings_and_encrypted_objects() {
         (headers.map(|header| response.header(header).map(str::to_owned)), md5_hex(&response.body))
     };
     let expected = names.map(describe);
-    run(port, &format!("backup create {repository}"));
+    run(port, &format!("backup add {repository}"));
     names.iter().for_each(|name| drop(send(delete(&format!("/docs/{name}"))).expect(204)));
     send(delete("/docs")).expect(204);
 
@@ -61,7 +61,7 @@ fn a_restore_replaces_objects_only_on_request_and_keeps_their_versions() {
     store.ok(legal_hold("/docs/a/held?legal-hold", "ON"));
     store.ok(delete("/docs/a/deleted-before"));
     store.ok(with_key(put("/docs/customer", content(5))));
-    run(port, &format!("backup create {repository}"));
+    run(port, &format!("backup add {repository}"));
     let bad = store.version_of(put("/docs/a/changed", "bad"));
     ["a/deleted", "a/held", "b/deleted"]
         .iter()
@@ -102,7 +102,7 @@ fn the_destination_applies_its_default_encryption_and_its_quota() {
     let (port, repository) = (store.ports.s3, repository_of(&store));
     ["/docs", "/sealed", "/small"].iter().for_each(|bucket| drop(store.ok(put(bucket, ""))));
     let parts = store.upload_in_parts(post("/docs/parts?uploads", ""));
-    run(port, &format!("backup create {repository}"));
+    run(port, &format!("backup add {repository}"));
     let default = "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault>\
         <SSEAlgorithm>aws:kms</SSEAlgorithm></ApplyServerSideEncryptionByDefault></Rule>\
         </ServerSideEncryptionConfiguration>";
@@ -126,7 +126,7 @@ fn an_object_with_the_same_etag_is_restored_if_it_is_unreadable_or_has_lost_its_
     store.ok(put("/docs/rotten", large.clone()));
     store.ok(put("/docs/bare", "text").with("x-amz-meta-color", "red"));
     store.ok(put("/docs/intact", "text"));
-    run(port, &format!("backup create {repository}"));
+    run(port, &format!("backup add {repository}"));
     store.ok(put("/docs/bare", "text"));
     store.stop();
     for (volume, at) in places(&store.folder.path().join("data"), &large[1000..1100]) {

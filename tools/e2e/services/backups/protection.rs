@@ -16,7 +16,7 @@ fn a_repository_reveals_nothing_and_a_changed_manifest_is_refused() {
     store.ok(put("/payroll/salaries", "a plain body"));
     let ann = store.new_key("user add annabel --can read:payroll");
     store.run("remote add hook http://127.0.0.1:1/secret-path");
-    run(port, &format!("backup create {repository}"));
+    run(port, &format!("backup add {repository}"));
     let root_keys = server::read_root_keys(&store.setup);
     let secrets = ["payroll", "salaries", "a plain body", "annabel", "secret-path", ann.0, root_keys.trim()];
     for content in ["packs", "backups"].iter().flat_map(|it| files(repository.as_ref(), it).into_values()) {
@@ -33,7 +33,7 @@ fn a_repository_reveals_nothing_and_a_changed_manifest_is_refused() {
     let keys = save_keys(&store.setup.drive(0), store.folder.path());
     expect_message(0, &format!("backup verify {repository} {keys}"), 1, "not authentic");
     expect_message(start_with_keys_of(&store).ports.s3, &format!("restore {repository}"), 1, "not authentic");
-    expect_message(port, &format!("backup create {repository}"), 0, "copying everything");
+    expect_message(port, &format!("backup add {repository}"), 0, "copying everything");
 
     fs::write(store.folder.path().join("keys"), "5a".repeat(32)).unwrap();
     expect_message(0, &format!("backup verify {repository} {keys}"), 1, "cannot be read without it");
@@ -55,7 +55,7 @@ impl RotatedStore {
         store.ok(put("/docs", ""));
         store.ok(put("/docs/k", content(7)).with("x-amz-server-side-encryption", "AES256"));
         store.run("user add ann --can read:docs");
-        let first_backup = run(store.ports.s3, &format!("backup create {repository}"));
+        let first_backup = run(store.ports.s3, &format!("backup add {repository}"));
         let old_line = server::read_root_keys(&store.setup);
         let new_line = format!("{}\n", "5a".repeat(32));
         server::write_root_keys(&store.setup, &format!("{old_line}{new_line}"));
@@ -65,7 +65,7 @@ impl RotatedStore {
     }
 
     fn back_up(&self) -> Value {
-        run(self.store.ports.s3, &format!("backup create {}", self.repository))
+        run(self.store.ports.s3, &format!("backup add {}", self.repository))
     }
 
     /// Writes a key file, and returns the flag that uses it.
@@ -143,11 +143,11 @@ fn an_interrupted_backup_and_an_interrupted_restore_are_resumed() {
         names.filter(|file| file.path().extension().is_none()).count()
     };
     let mut first =
-        command(store.ports.s3, ROOT, &format!("backup create {repository} --rate 1M")).spawn().unwrap();
+        command(store.ports.s3, ROOT, &format!("backup add {repository} --rate 1M")).spawn().unwrap();
     wait_for("a checkpoint", || (checkpoints() > 0).then_some(()));
     first.kill().unwrap();
     assert_eq!(first.wait().unwrap().code(), None, "the backup has ended before the interruption");
-    let backup = run(store.ports.s3, &format!("backup create {repository}"));
+    let backup = run(store.ports.s3, &format!("backup add {repository}"));
     assert!(written(&backup) < OBJECTS * BYTES as u64, "{backup}");
     assert_eq!(checkpoints(), 0);
     run(0, &format!("backup prune {repository} --keep 1 --yes"));

@@ -7,8 +7,13 @@ fn with_tier(class: &str) -> (Store, Store) {
     let store = Store::start(&["--pg-count=8", "--bucket-pgs=1"]);
     let tier = Store::start_in(server::Topology::Drive, &["--pg-count=8"]);
     tier.ok(put("/cold", ""));
-    store.run(&format!("remote add far s3+{} --user {} --secret {}", tier.url(), ROOT.0, ROOT.1));
-    store.run(&format!("tier set {class} --remote far --bucket cold"));
+    store.run(&format!(
+        "remote add far s3+{} --remote-access-key {} --remote-secret-key {}",
+        tier.url(),
+        ROOT.0,
+        ROOT.1
+    ));
+    store.run(&format!("tier add {class} --remote far --bucket cold"));
     (store, tier)
 }
 
@@ -19,7 +24,7 @@ fn cold(request: Request) -> Request {
 #[test]
 fn a_backup_holds_tiered_objects_and_is_restored_without_the_tier() {
     let (store, tier) = with_tier("STANDARD_IA");
-    let create = &format!("backup create {}", repository_of(&store));
+    let create = &format!("backup add {}", repository_of(&store));
     store.create_versioned("docs");
     store.ok(cold(put("/docs/early", content(7))).with("x-amz-server-side-encryption", "AES256"));
     store.run("tier run docs");
@@ -28,7 +33,7 @@ fn a_backup_holds_tiered_objects_and_is_restored_without_the_tier() {
     run(store.ports.s3, create);
     store.run("remote resume far");
     store.run("tier run docs");
-    assert_eq!(store.json("tier status")["tiers"][0]["objects"], 2);
+    assert_eq!(store.json("tier list")["tiers"][0]["objects"], 2);
     // Neither the tiered body nor the one that has moved since is read again.
     drop(tier);
     let backup = run(store.ports.s3, create);
@@ -41,7 +46,7 @@ fn a_backup_holds_tiered_objects_and_is_restored_without_the_tier() {
     assert_eq!(early.must("x-amz-storage-class"), "STANDARD_IA");
     early.expect_body(&content(7));
     restored.ok(get("/docs/parts")).expect_body(&parts);
-    assert_eq!(restored.json("tier status")["tiers"][0]["segments"], 0);
+    assert_eq!(restored.json("tier list")["tiers"][0]["segments"], 0);
 }
 
 #[test]
@@ -51,7 +56,7 @@ fn a_backup_of_pointers_reports_the_segments_that_its_tier_has_lost() {
     store.ok(put("/docs", ""));
     store.ok(cold(put("/docs/k", content(5))));
     store.run("tier run docs");
-    assert_eq!(run(port, &format!("backup create {repository} --tier-pointers"))["tier_pointers"], 1);
+    assert_eq!(run(port, &format!("backup add {repository} --tier-pointers"))["tier_pointers"], 1);
     let verify = &format!("backup verify {repository} --online");
     run(port, verify);
     expect_message(0, &format!("backup verify {repository}"), 3, "only in tiers");
@@ -72,7 +77,7 @@ fn a_restore_replaces_a_cached_object_whose_segment_is_lost() {
     store.ok(cold(put("/docs/k", body(5_000, 1))));
     store.run("tier run docs");
     // Each backup reads the object, so that it is soon in the cache of every core.
-    (0..8).for_each(|_| drop(run(port, &format!("backup create {repository} --full"))));
+    (0..8).for_each(|_| drop(run(port, &format!("backup add {repository} --full"))));
     let keys = elements(&tier.ok(get("/cold")).text(), "Key");
     tier.ok(delete(&format!("/cold/{}", keys.iter().find(|key| key.ends_with(".seg")).unwrap())));
     assert!(store.try_run(ROOT, "tier run docs").is_err());
@@ -89,14 +94,14 @@ fn tiered_objects_keep_their_pointers_and_the_tier_is_left_alone() {
     store.run("tier run docs");
     let repository = store.folder.path().join("repository");
     assert_eq!(
-        run(store.ports.s3, &format!("backup create {} --tier-pointers", repository.display()))["bytes"],
+        run(store.ports.s3, &format!("backup add {} --tier-pointers", repository.display()))["bytes"],
         0
     );
 
     let keys = save_keys(&store.setup.drive(0), store.folder.path());
     let restored = Store::start(&["--pg-count=8", &keys, "--tier-grace=1s"]);
     run(restored.ports.s3, &format!("restore {}", repository.display()));
-    assert_eq!(restored.run("tier status --json"), store.run("tier status --json").replace("open", "paused"));
+    assert_eq!(restored.run("tier list --json"), store.run("tier list --json").replace("open", "paused"));
     restored.ok(get("/docs/whole")).expect_body(&content(7));
     restored.ok(get("/docs/parts")).expect_body(&parts);
     restored.ok(delete(&format!("/docs/whole?versionId={version}")));
@@ -122,7 +127,7 @@ fn objects_that_move_to_a_tier_during_a_backup_keep_their_segments() {
     let backup = command(
         store.ports.s3,
         ROOT,
-        &format!("backup create {} --rate 10M --tier-pointers", repository.display()),
+        &format!("backup add {} --rate 10M --tier-pointers", repository.display()),
     )
     .spawn()
     .unwrap();
@@ -150,7 +155,7 @@ fn an_unfinished_restore_request_can_be_repeated_in_the_restored_store() {
     let request = || post("/docs/k?restore", "<RestoreRequest><Days>1</Days></RestoreRequest>");
     assert_eq!(store.send(request()).status, 202);
     let repository = store.folder.path().join("repository");
-    run(store.ports.s3, &format!("backup create {} --tier-pointers", repository.display()));
+    run(store.ports.s3, &format!("backup add {} --tier-pointers", repository.display()));
 
     let restored = start_with_keys_of(&store);
     expect_message(

@@ -70,7 +70,7 @@ fn transitioned_objects_read_through_and_their_segments_are_collected() {
         .for_each(|(target, content)| port.expect_content(&format!("{target}?versionId=null"), content));
     store.ok(put("/hot/copy", "").with("x-amz-copy-source", "/hot/sealed"));
     assert!(store.try_run(ROOT, "tier remove STANDARD_IA").expect_err("in use").contains("still has"));
-    assert!(store.try_run(ROOT, "tier set STANDARD_IA --remote far --bucket cold").is_err());
+    assert!(store.try_run(ROOT, "tier add STANDARD_IA --remote far --bucket cold").is_err());
     assert!(store.try_run(ROOT, "remote remove far --force --yes").is_err());
 
     // Only a small part of the segments stays live, and is rewritten.
@@ -209,7 +209,7 @@ fn a_pass_finds_a_lost_segment_before_any_read_does() {
     assert!(store.try_run(ROOT, "tier run hot").expect_err("a segment is lost").contains("lacks segment"));
     store.run("remote pause far");
     store.restart();
-    assert!(store.run("tier status").contains("1 segments are MISSING"));
+    assert!(store.run("tier list").contains("1 segments are MISSING"));
     let status =
         || String::from_utf8(store.command(ROOT, "status").output().expect("it runs").stdout).unwrap();
     let is_reported = |text: &String| {
@@ -291,7 +291,7 @@ fn replica_of_a_tiered_version_gets_its_bytes() {
 #[test]
 fn ledger_archives_its_values_and_proves_them_without_the_tier() {
     let (store, port, mut tier) = start(&["--lifecycle-day-seconds", "1"], &["GLACIER_IR"]);
-    store.run("ledger create books --archive GLACIER_IR --after 1d");
+    store.run("ledger add books --archive GLACIER_IR --after 1d");
     ["first", "second"].iter().for_each(|value| drop(store.ok(put("/-/ledger/books/k", *value))));
     let checkpoint = store.ok(get("/-/ledger/books/checkpoint")).body;
     wait_for("archival", || (port.tiered("objects") == 2).then_some(()));
@@ -301,7 +301,7 @@ fn ledger_archives_its_values_and_proves_them_without_the_tier() {
     assert!(cold.ok(get(&format!("/cold/{index}"))).text().contains(r#""books""#));
     cold.ok(head(&format!("/cold/{}", index.replace(".json", ".seg"))));
     let refusal =
-        store.try_run(ROOT, "tier set GLACIER_IR --remote far --bucket cold --gzip 10").unwrap_err();
+        store.try_run(ROOT, "tier add GLACIER_IR --remote far --bucket cold --gzip 10").unwrap_err();
     assert!(refusal.contains('9'), "{refusal}");
     tier.kill();
     store.send(get("/-/ledger/books/k")).expect(503);
@@ -315,7 +315,7 @@ fn restored_backup_reads_the_tier_and_never_changes_it() {
     store.ok(in_class("GLACIER_IR", put("/hot/k", body(50_000, 1))));
     port.run_pass("hot");
     let (repository, segments) = (store.folder.path().join("backups"), Port(tier.ports.s3).cold_keys());
-    store.run(&format!("backup create {} --tier-pointers", repository.display()));
+    store.run(&format!("backup add {} --tier-pointers", repository.display()));
     let keys = format!("--encryption-keys={}", store.setup.drive(0).join("encryption.keys").display());
     let copy = Store::start(&["--tier-grace", "1s", &keys]);
     copy.run(&format!("restore {}", repository.display()));
@@ -352,7 +352,14 @@ fn the_remote_of_a_tier_cannot_be_pointed_at_another_bucket() {
     port.run_pass("hot");
     let other = Store::start(&[]);
     other.ok(put("/cold", ""));
-    let add = |to: &Store| format!("remote add far s3+{} --user {} --secret {}", to.url(), ROOT.0, ROOT.1);
+    let add = |to: &Store| {
+        format!(
+            "remote add far s3+{} --remote-access-key {} --remote-secret-key {}",
+            to.url(),
+            ROOT.0,
+            ROOT.1
+        )
+    };
     let refusal = store.try_run(ROOT, &add(&other)).unwrap_err();
     assert!(refusal.contains("do not lead to the tier of GLACIER_IR"), "{refusal}");
     store.run(&add(&tier));
@@ -397,17 +404,17 @@ fn only_the_operator_manages_tiers_and_their_remotes() {
     let admin = store.new_key("key add --user admin");
     store.try_run(admin, "remote list").expect("it manages remotes");
     for line in [
-        "tier status",
+        "tier list",
         "tier run hot",
         "remote pause far",
-        "remote add far s3+https://example.com --user a --secret b",
+        "remote add far s3+https://example.com --remote-access-key a --remote-secret-key b",
     ] {
         assert!(store.try_run(admin, line).expect_err(line).contains("Only the operator"), "{line}");
     }
     let error = |line| store.try_run(ROOT, line).expect_err(line);
-    assert!(error("tier set STANDARD --remote far --bucket cold").contains("other than STANDARD"));
-    assert!(error("tier set glacier-ir --remote far --bucket cold").contains("Unknown storage class"));
-    assert!(error("tier set ONEZONE_IA --remote far --bucket missing").contains("NoSuchBucket"));
+    assert!(error("tier add STANDARD --remote far --bucket cold").contains("other than STANDARD"));
+    assert!(error("tier add glacier-ir --remote far --bucket cold").contains("Unknown storage class"));
+    assert!(error("tier add ONEZONE_IA --remote far --bucket missing").contains("NoSuchBucket"));
 }
 
 #[test]
@@ -437,7 +444,12 @@ fn a_bucket_whose_lifecycle_rules_endanger_segments_is_refused_as_a_tier() {
 
     // Credentials that may only use objects still suffice.
     let key = stria_test_client::iam::user(&|request| tier.send(request), "mover", r#"["s3:*Object"]"#);
-    store.run(&format!("remote add far s3+{} --user {} --secret {}", tier.url(), key.0, key.1));
+    store.run(&format!(
+        "remote add far s3+{} --remote-access-key {} --remote-secret-key {}",
+        tier.url(),
+        key.0,
+        key.1
+    ));
     add_under("theirs/", expire).expect("the settings need not be readable");
     assert!(store.json(add)["warnings"].to_string().contains("cannot check the lifecycle"));
 }
