@@ -25,7 +25,7 @@ pub fn options(args: &OptionsArgs) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let (mut text, mut rows) = (String::new(), Vec::new());
-    for option in OPTIONS {
+    for option in OPTIONS.iter().filter(|option| !option.is_hidden) {
         let (name, value, help, variable) = (option.name, option.value, option.help, env_name(option));
         let default = Some(option.default).filter(|default| !default.is_empty());
         let shown = default.map(|default| format!("  [{default}]")).unwrap_or_default();

@@ -108,6 +108,16 @@ fn alternative_spellings_are_accepted() {
 }
 
 #[test]
+fn options_for_tests_exist_but_are_not_documented() {
+    let texts = [serve().render_long_help().to_string(), stria_config::markdown()];
+    assert!(texts.iter().all(|text| text.contains("--select-workers")));
+    for name in ["clock-offset-ms", "lifecycle-day-seconds"] {
+        assert!(has_flag(&serve(), name), "{name}");
+        assert!(texts.iter().all(|text| !text.contains(name)), "{name}");
+    }
+}
+
+#[test]
 fn foreign_flags_get_a_suggestion() {
     let text = |args: &[&str]| {
         let error = command().try_get_matches_from(args).expect_err("is refused");

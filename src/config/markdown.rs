@@ -16,12 +16,11 @@ pub fn markdown() -> String {
          Every option is a flag (`--name VALUE`), an environment variable and a key of the TOML file given by\n\
          `--config FILE` (or `STRIA_CONFIG`). A flag wins over the environment, the environment over the file.\n\
          Sizes take the binary units K, M, G or T; durations take s, m, h, d or w. Options of scope *store* are fixed when the store is created; all others\n\
-         are read at each start. In the file, `_` may replace `-`, S3 options may be in an `[s3]` table (`s3.region`), and\n\
-         `[lifecycle]` `day_seconds` is `lifecycle-day-seconds`.\n\n\
+         are read at each start. In the file, `_` may replace `-`, and S3 options may be in an `[s3]` table (`s3.region`).\n\n\
          To read a secret or the root access key from a file, append `_FILE` to its variable, as in `STRIA_ROOT_SECRET_KEY_FILE`.\n\n\
          | option | environment | value | default | scope | meaning |\n|---|---|---|---|---|---|\n",
     );
-    for option in OPTIONS {
+    for option in OPTIONS.iter().filter(|option| !option.is_hidden) {
         let value = match option.kind {
             Kind::Path => "path".to_owned(),
             Kind::Paths => "paths, repeatable".to_owned(),

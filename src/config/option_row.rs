@@ -69,6 +69,8 @@ pub struct OptionRow {
     pub help: &'static str,
     /// An additional environment variable that sets the option, for compatibility; may be empty.
     pub alias: &'static str,
+    /// Whether the option exists only for tests, so that help texts and the reference omit it.
+    pub is_hidden: bool,
 }
 
 pub(super) const fn row(
@@ -78,7 +80,12 @@ pub(super) const fn row(
     default: &'static str,
     help: &'static str,
 ) -> OptionRow {
-    OptionRow { name, value, kind, default, scope: Scope::Node, help, alias: "" }
+    OptionRow { name, value, kind, default, scope: Scope::Node, help, alias: "", is_hidden: false }
+}
+
+/// Marks an option that exists only for tests.
+pub(super) const fn hidden(option: OptionRow) -> OptionRow {
+    OptionRow { is_hidden: true, ..option }
 }
 
 /// Joins tables that have `N` rows in total.

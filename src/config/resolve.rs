@@ -168,7 +168,7 @@ pub fn flags_command(command: Command, shown: Option<&[&str]>) -> Command {
                 .action(action)
                 .help(help_line(option))
                 .help_heading(heading.filter(|_| shown.is_none()))
-                .hide(shown.is_some_and(|shown| !shown.contains(&option.name))),
+                .hide(option.is_hidden || shown.is_some_and(|shown| !shown.contains(&option.name))),
         )
     })
 }

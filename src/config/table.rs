@@ -5,7 +5,7 @@ pub use super::option_row::{HEADINGS, Kind, OptionRow, Scope, env_name, env_name
 use super::{
     encryption::ENCRYPTION_OPTIONS,
     logins::LOGIN_OPTIONS,
-    option_row::{concat, row},
+    option_row::{concat, hidden, row},
 };
 
 /// Length of a real day, in seconds.
@@ -273,13 +273,13 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "true",
         "Accept presigned URLs and POST forms with signature version 2, which boto3 and AWS CLI 1 use in older regions; they rely on SHA-1 and can stay valid for years",
     ),
-    row(
+    hidden(row(
         "lifecycle-day-seconds",
         "N",
         Kind::Count { min: 1, max: DAY_SECONDS as u64 },
         "86400",
         "Length of a day for lifecycle rules, for testing; response headers still use real days",
-    ),
+    )),
     row(
         "domain",
         "NAME",
@@ -345,7 +345,13 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "false",
         "Fetch keys that this site does not have yet from other sites",
     ),
-    row("clock-offset-ms", "N", Kind::Text, "0", "Shift the clock of replicated versions, to try out skew"),
+    hidden(row(
+        "clock-offset-ms",
+        "N",
+        Kind::Text,
+        "0",
+        "Shift the clock of replicated versions, to try out skew",
+    )),
     row(
         "select-workers",
         "N",
