@@ -39,6 +39,9 @@ jobs:
           name: book
           path: target/book
 
+  advisories:
+    uses: ./.github/workflows/advisories.yml
+
   s3-tests:
     runs-on: ubuntu-latest
     timeout-minutes: 60

@@ -8,6 +8,9 @@ permissions:
   contents: read
 
 jobs:
+  advisories:
+    uses: ./.github/workflows/advisories.yml
+
   packages:
     strategy:
       matrix:
@@ -41,7 +44,7 @@ jobs:
           if-no-files-found: error
 
   publish:
-    needs: packages
+    needs: [advisories, packages]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
