@@ -52,6 +52,14 @@ jobs:
       - uses: actions/download-artifact@v4
         with:
           merge-multiple: true
+      - uses: actions/checkout@v4
+        with:
+          path: source
+          fetch-depth: 0
+          persist-credentials: false
+      - name: Take the measurements of 0.1 from the history
+        if: startsWith(github.ref_name, 'v0.1.')
+        run: source/tools/scripts/archive-results.sh
       - run: sha256sum stria* >SHA256SUMS
       - name: Create the release
         env:
