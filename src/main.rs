@@ -13,7 +13,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     let version = concat!(env!("CARGO_PKG_VERSION"), " (", env!("STRIA_BUILD"), ")");
-    BuildInfo { version, commit: env!("STRIA_COMMIT") }.install();
+    let is_development = env!("STRIA_BUILD").starts_with("development");
+    BuildInfo { version, commit: env!("STRIA_COMMIT"), is_development }.install();
     let code = stria_cli::run(stria_server::run);
     stria_nvme::spdk::detach_all();
     code

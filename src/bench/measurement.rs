@@ -149,7 +149,7 @@ pub struct Measurement {
     /// The drives and hosts of the system. Reports compare only systems with the same layout.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub layout: String,
-    /// The endpoints or the device.
+    /// The URLs of the endpoints, separated by `, `, or the device.
     pub target: String,
     /// The work that was performed.
     pub workload: Workload,
@@ -190,6 +190,11 @@ pub struct Measurement {
 }
 
 impl Measurement {
+    /// Returns the URLs of the measured servers. The benchmark of a drive has none.
+    pub fn endpoints(&self) -> impl Iterator<Item = &str> {
+        self.target.split(", ").filter(|url| url.starts_with("http://") || url.starts_with("https://"))
+    }
+
     /// The number of errors of all kinds.
     #[must_use]
     pub fn error_count(&self) -> u64 {

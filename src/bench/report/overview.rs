@@ -41,7 +41,7 @@ impl<'a> Overview<'a> {
     #[must_use]
     pub fn summary(&self) -> String {
         let first = self.layouts.first().map(|matrix| section(matrix.layout, &matrix.summary()));
-        let parts = [first, Some(self.caption()), self.cache_notes(), self.losses()];
+        let parts = [first, Some(self.caption()), self.warnings(), self.cache_notes(), self.losses()];
         parts.into_iter().flatten().collect::<Vec<_>>().join("\n")
     }
 
@@ -49,8 +49,14 @@ impl<'a> Overview<'a> {
     #[must_use]
     pub fn details(&self) -> String {
         let tables = self.layouts.iter().map(|matrix| section(matrix.layout, &matrix.details()));
-        let findings =
-            [Some(self.caption()), self.cache_notes(), self.rebuilds(), self.cpu_ratios(), self.losses()];
+        let findings = [
+            Some(self.caption()),
+            self.warnings(),
+            self.cache_notes(),
+            self.rebuilds(),
+            self.cpu_ratios(),
+            self.losses(),
+        ];
         tables.chain(findings.into_iter().flatten()).collect::<Vec<_>>().join("\n")
     }
 
@@ -69,6 +75,7 @@ impl<'a> Overview<'a> {
                 "p50_us": Metric::P50.median(&runs),
                 "p99_us": Metric::P99.median(&runs),
                 "server_cpu_us": Metric::ServerCpu.median(&runs),
+                "warnings": distinct(runs.iter().flat_map(|run| &run.warnings)),
                 "errors": runs.iter().map(|run| run.error_count()).sum::<u64>(),
             })
         });
@@ -111,6 +118,17 @@ impl<'a> Overview<'a> {
             "Medians of {repetitions} {noun} of {seconds} s, measured with {}.\n",
             tools.join(" and with ")
         )
+    }
+
+    /// Lists the warnings of each system, such as that it is a development build.
+    fn warnings(&self) -> Option<String> {
+        let all = || self.runs.iter().flat_map(|run| run.warnings.iter().map(move |text| (&run.label, text)));
+        let mut notes = String::new();
+        for (label, text) in distinct(all()) {
+            let runs = format::plural(all().filter(|it| *it == (label, text)).count() as u64, "run");
+            notes += &format!("- Warning in {runs} of {label}: {text}.\n");
+        }
+        (!notes.is_empty()).then_some(notes)
     }
 
     /// Lists the results whose drive reads contradict their condition.

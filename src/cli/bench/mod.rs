@@ -1,5 +1,6 @@
 //! `stria bench`: the flags and output of the benchmarks. The crate `stria-bench` does the work.
 
+mod builds;
 mod drive;
 mod flags;
 mod report;

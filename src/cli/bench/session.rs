@@ -18,7 +18,7 @@ use stria_bench::{
 use stria_config::BuildInfo;
 
 use super::{
-    EXIT_ERRORS, EXIT_REGRESSION, cannot_write,
+    EXIT_ERRORS, EXIT_REGRESSION, builds, cannot_write,
     flags::{self, OUTPUT, Tolerances},
 };
 use crate::output::{Format, show};
@@ -105,6 +105,7 @@ impl Session {
     /// Prints and saves the result. Returns the exit status.
     pub fn finish(self, mut measurement: Measurement) -> Result<u8, String> {
         BuildInfo::current().version.clone_into(&mut measurement.environment.version);
+        builds::add_warnings(&mut measurement);
         if let Some(label) = &self.args.label {
             measurement.label.clone_from(label);
         }

@@ -12,6 +12,7 @@ use std::{
 use bytes::Bytes;
 use stria_base::consistency::WriteConsistency;
 use stria_bucket::cors;
+use stria_config::BuildInfo;
 use stria_http::response::{self, FieldName, FieldValue};
 use stria_meta::Bucket;
 use stria_qos::{ConnBudget, MemoryReservation};
@@ -205,7 +206,7 @@ impl ReplyTo<'_> {
     pub(super) fn begin_head<'o>(&self, out: &'o mut Vec<u8>, status: u16) -> response::Head<'o> {
         let mut head = response::Head::new(out, status);
         head.date(self.state.date.borrow_mut().at(self.state.now_ms() / 1000));
-        head.constant("Server", "Stria");
+        head.constant("Server", BuildInfo::current().server_header());
         field(&mut head, "x-amz-request-id", self.request_id.as_bytes());
         field(&mut head, "x-amz-id-2", self.state.shared.host_id.as_bytes());
         if self.close {

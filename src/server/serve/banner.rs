@@ -10,7 +10,7 @@ use std::{
 };
 
 use stria_base::{Credentials, units::print_size};
-use stria_config::{Config, IoBackend, machine, table::DAY_SECONDS};
+use stria_config::{BuildInfo, Config, IoBackend, machine, table::DAY_SECONDS};
 use stria_peer::reachable_address;
 use stria_store::ReplayReport;
 
@@ -72,8 +72,11 @@ impl Banner<'_> {
         }
     }
 
-    /// Prints notes on options whose effect may surprise the operator.
+    /// Prints notes on the build, and on options whose effect may surprise the operator.
     fn notes(&self, print: &mut dyn FnMut(&str)) {
+        if BuildInfo::current().is_development {
+            print(&format!("  note        this is {}", BuildInfo::DEVELOPMENT_NOTICE));
+        }
         if self.host.config.lifecycle_day_s != DAY_SECONDS {
             let seconds = self.host.config.lifecycle_day_s;
             print(&format!(

@@ -155,6 +155,33 @@ fn results_are_saved_compared_and_reported() {
     check(report("runs fast fast --baseline old"), 1);
 }
 
+/// The tests also run against release builds, which must not have the notice.
+#[test]
+fn a_development_build_says_so_in_its_banner_and_in_benchmarks() {
+    const NOTICE: &str =
+        "is a development build, which is up to ten times slower; for a release build, pass --release";
+    let printed = |command: &mut Command| String::from_utf8(must(command.output()).stdout).expect("UTF-8");
+    let is_development = printed(stria_command().arg("--version")).contains("development");
+    let folder = tempfile::tempdir().expect("a directory");
+    let log = folder.path().join("log");
+    let server = Server::start_logged(&folder.path().join("data"), &log);
+    let banner = wait_for("the banner", || Some(read(&log)).filter(|text| text.contains("Ctrl-C stops")));
+    assert_eq!(banner.contains(NOTICE), is_development, "{banner}");
+
+    let endpoint = format!("--endpoint http://127.0.0.1:{}", server.ports.s3);
+    let mut run =
+        benchmark(&format!("put --objects 2 --once --duration 1h --save runs --html page {endpoint}"));
+    let (result, messages) = check(run.current_dir(&folder).output(), 0);
+    let report = |flags: &str| printed(command(&format!("report runs {flags}")).current_dir(&folder));
+    for text in
+        [result.to_string(), messages, read(&folder.path().join("page")), report(""), report("--json")]
+    {
+        for subject in ["the benchmark program", "the server"] {
+            assert_eq!(text.contains(&format!("{subject} {NOTICE}")), is_development, "{subject}: {text}");
+        }
+    }
+}
+
 #[test]
 fn https_needs_a_trusted_certificate_and_every_endpoint_must_respond() {
     let fixtures = concat!(env!("CARGO_MANIFEST_DIR"), "/tools/e2e/fixtures/tls");
