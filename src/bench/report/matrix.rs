@@ -77,9 +77,11 @@ impl<'a> Matrix<'a> {
         cells.filter(|(.., runs)| !runs.is_empty())
     }
 
-    /// Returns a Markdown table with the throughput and CPU time of each system side by side.
+    /// Returns a Markdown table with the throughput and CPU time of each system side by side. Its
+    /// workloads are evenly spaced from the first to the last, whatever their results are.
     #[must_use]
     pub fn summary(&self) -> String {
+        const ROWS_MAX: usize = 4;
         let has_cpu =
             |label: &str| self.runs.iter().any(|run| run.label == label && run.server_cpu_us().is_some());
         let throughput = self.labels.iter().map(|label| (*label, Metric::Throughput, "op/s"));
@@ -91,7 +93,9 @@ impl<'a> Matrix<'a> {
         let columns: Vec<_> = throughput.chain(cpu).collect();
         let header = columns.iter().map(|(label, _, unit)| format!("{label}, {unit}"));
         let mut table = Table::new(1, ["Workload".to_owned()].into_iter().chain(header));
-        for workload in &self.workloads {
+        let last = self.workloads.len().saturating_sub(1);
+        let shown = (0..ROWS_MAX).filter_map(|row| self.workloads.get(row * last / (ROWS_MAX - 1)));
+        for workload in distinct(shown) {
             let cells = columns.iter().map(|(label, metric, _)| {
                 let runs = self.repetitions(workload, label);
                 let note = if runs.iter().any(|run| run.error_count() > 0) { " (errors)" } else { "" };

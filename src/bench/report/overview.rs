@@ -36,12 +36,18 @@ impl<'a> Overview<'a> {
         }
     }
 
-    /// Returns Markdown with the systems of the first layout side by side, and the subject's losses
-    /// in all layouts.
+    /// Returns Markdown with a few workloads of the first layout, and the number of the subject's
+    /// losses in all layouts.
     #[must_use]
     pub fn summary(&self) -> String {
-        let first = self.layouts.first().map(|matrix| section(matrix.layout, &matrix.summary()));
-        let parts = [first, Some(self.caption()), self.warnings(), self.cache_notes(), self.losses()];
+        let Some(first) = self.layouts.first() else { return String::new() };
+        let parts = [
+            Some(section(first.layout, &first.summary())),
+            Some(self.caption()),
+            self.warnings(),
+            Self::cache_notes(&self.layouts[..1]),
+            self.find_losses().map(|(sentence, _)| sentence + "\n"),
+        ];
         parts.into_iter().flatten().collect::<Vec<_>>().join("\n")
     }
 
@@ -52,7 +58,7 @@ impl<'a> Overview<'a> {
         let findings = [
             Some(self.caption()),
             self.warnings(),
-            self.cache_notes(),
+            Self::cache_notes(&self.layouts),
             self.rebuilds(),
             self.cpu_ratios(),
             self.losses(),
@@ -132,9 +138,9 @@ impl<'a> Overview<'a> {
     }
 
     /// Lists the results whose drive reads contradict their condition.
-    fn cache_notes(&self) -> Option<String> {
+    fn cache_notes(layouts: &[Matrix<'_>]) -> Option<String> {
         let mut notes = String::new();
-        for matrix in &self.layouts {
+        for matrix in layouts {
             for (workload, label, runs) in matrix.cells() {
                 let Some(ratio) = drive_read_ratio(&runs) else { continue };
                 let is_contradicted = match workload.parameters.get("condition").map(String::as_str) {
@@ -193,6 +199,16 @@ impl<'a> Overview<'a> {
 
     /// Lists the workloads in which another system is better; `None` if there is no other system.
     fn losses(&self) -> Option<String> {
+        let (sentence, table) = self.find_losses()?;
+        let text = match table.has_rows() {
+            true => format!("{sentence} Its own value comes first.\n\n{}", table.markdown()),
+            false => sentence + "\n",
+        };
+        Some(section(&format!("Where {} loses", self.subject), &text))
+    }
+
+    /// Returns a sentence that counts the subject's losses, and a table of them.
+    fn find_losses(&self) -> Option<(String, Table)> {
         let subject = self.subject;
         let mut table = Table::new(2, ["Workload", "Against", "Op/s", "CPU/op", "p99"]);
         let mut compared = 0;
@@ -211,14 +227,11 @@ impl<'a> Overview<'a> {
             }
         }
         let comparisons = format::plural(compared, "comparison");
-        let text = match lost {
-            0 => format!("{subject} loses none of {comparisons} in throughput, CPU time or p99 latency.\n"),
-            _ => format!(
-                "{subject} loses {lost} of {comparisons} in at least one metric. Its own value comes first.\n\n{}",
-                table.markdown()
-            ),
+        let sentence = match lost {
+            0 => format!("{subject} loses none of {comparisons} in throughput, CPU time or p99 latency."),
+            _ => format!("{subject} loses {lost} of {comparisons} in at least one metric."),
         };
-        (compared > 0).then(|| section(&format!("Where {subject} loses"), &text))
+        (compared > 0).then_some((sentence, table))
     }
 }
 
@@ -278,7 +291,20 @@ mod tests {
         assert!(summary.starts_with("### Six\n") && !summary.contains("### One"), "{summary}");
         assert_contains(&summary, "| GET | 200 | 100 | 300 µs | 400 µs |");
         assert_contains(&summary, "A loses 1 of 2 comparisons");
-        assert_contains(&summary, "| One: GET | B | 500 vs. 600 |  |  |");
+        assert_contains(&Overview::new(&two_layouts()).details(), "| One: GET | B | 500 vs. 600 |  |  |");
+    }
+
+    #[test]
+    fn the_summary_has_four_evenly_spaced_workloads_and_all_warnings() {
+        let runs = Vec::from_iter((0..10).map(|nth| Measurement {
+            workload: Workload::new("get", format!("W{nth}")),
+            warnings: Vec::from_iter((nth == 1).then(|| "slow".to_owned())),
+            ..run("", "A", 1.0, 1.0)
+        }));
+        let summary = Overview::new(&runs).summary();
+        let shown = Vec::from_iter((0..10).filter(|nth| summary.contains(&format!("| W{nth} |"))));
+        assert_eq!(shown, [0, 3, 6, 9]);
+        assert_contains(&summary, "Warning in 1 run of A: slow.");
     }
 
     #[test]
@@ -324,7 +350,7 @@ mod tests {
             run.workload = run.workload.with_condition(condition);
             run.server_read_bytes = Some(read_bytes);
             assert_eq!(
-                Overview::new(&[run]).cache_notes().is_some(),
+                Overview::new(&[run]).summary().contains("intended cache state"),
                 is_reported,
                 "{condition} {read_bytes}"
             );
