@@ -54,6 +54,7 @@ pub fn run() -> ExitCode {
     complaints.extend(texts::features(&tree));
     complaints.extend(texts::dependencies(&tree));
     complaints.extend(texts::locked(&tree));
+    complaints.extend(texts::readme_length(&tree));
     complaints.extend(texts::links(&tree));
     complaints.extend(mutants::patches(&top()));
     complaints.extend(cargo_features::check());

@@ -13,6 +13,13 @@ fn a_file_without_a_header_is_named() {
 }
 
 #[test]
+fn a_long_readme_is_named() {
+    let longest = "a |\n".repeat(400);
+    assert!(texts::readme_length(&file("README.md", &longest)).is_empty());
+    assert_eq!(texts::readme_length(&file("README.md", &(longest + "more"))).len(), 1);
+}
+
+#[test]
 fn long_files_and_functions_are_named() {
     assert_eq!(sources::file_lengths(&file("a.rs", &"x\n".repeat(601))).len(), 1);
     let function = |lines: usize| {

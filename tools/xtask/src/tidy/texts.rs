@@ -1,4 +1,4 @@
-//! Rules on documents: what they name must exist.
+//! Rules on documents: what they name must exist, and the README must stay short.
 
 use std::collections::BTreeSet;
 
@@ -6,6 +6,16 @@ use super::Source;
 
 fn text<'a>(tree: &'a [Source], path: &str) -> Option<&'a str> {
     tree.iter().find(|file| file.path == path).map(|file| file.text.as_str())
+}
+
+/// Checks the length of the README. Words are counted as by `wc -w`, so tables and code count too.
+pub fn readme_length(tree: &[Source]) -> Vec<String> {
+    const WORDS_MAX: usize = 800;
+    let Some(page) = text(tree, "README.md") else { return vec!["README.md is missing".to_owned()] };
+    match page.split_whitespace().count() {
+        0..=WORDS_MAX => Vec::new(),
+        words => vec![format!("README.md: {words} words, more than {WORDS_MAX}; move details to docs/")],
+    }
 }
 
 /// Checks that every `name()` in back quotes in docs/internals/data-path.md is a function of the
