@@ -30,6 +30,12 @@ impl Table {
         self.rows.push(row);
     }
 
+    /// The number of rows.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.rows.len()
+    }
+
     /// Whether the table has no rows.
     #[must_use]
     pub fn is_empty(&self) -> bool {

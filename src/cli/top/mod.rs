@@ -3,6 +3,7 @@
 //! Every value is either the difference between two samples or the state at the second one.
 
 mod screen;
+mod terminal;
 mod view;
 
 use std::{io::IsTerminal, thread::sleep, time::Duration};

@@ -1,41 +1,37 @@
-//! The interactive view of `stria top`. It restores the terminal however the command ends.
+//! The interactive view of `stria top`, which fits its tables to the terminal and redraws them.
 
 use std::{io, time::Instant};
 
-use ratatui::{
-    DefaultTerminal, Frame,
-    crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers},
-    layout::{Alignment, Constraint, Layout, Rect},
-    style::Stylize,
-    text::Text,
-    widgets::{Block, Row, Table as Widget},
-};
 use stria_api::top::Sample;
 
-use super::{INTERVAL, view};
+use super::{
+    INTERVAL,
+    terminal::{ScreenSize, Terminal, bold, dim},
+    view,
+};
 use crate::table::Table;
+
+const CTRL_C: u8 = 0x03;
+const ESCAPE: u8 = 0x1b;
+/// Each table has a line for its title and one for the names of its columns.
+const HEAD_LINES: usize = 2;
+const COLUMN_GAP: &str = "  ";
+/// The length to which the name of a column is shortened before any value is.
+const NAME_WIDTH_MIN: usize = 5;
 
 /// Shows samples that `ask` gets from the server, one after the other.
 pub fn run(ask: &dyn Fn() -> Result<Sample, String>) -> Result<(), String> {
-    let first = ask()?;
-    let mut terminal =
-        ratatui::try_init().map_err(|error| format!("cannot use the terminal: {error}\nhint: use --once"))?;
-    let ended = show(&mut terminal, first, ask);
-    ratatui::restore();
-    ended
-}
-
-fn show(
-    terminal: &mut DefaultTerminal,
-    mut before: Sample,
-    ask: &dyn Fn() -> Result<Sample, String>,
-) -> Result<(), String> {
-    let failed = |error: io::Error| format!("terminal error: {error}");
-    let mut tables: Vec<Table> = Vec::new();
+    let failed = |error: io::Error| format!("cannot use the terminal: {error}\nhint: use --once");
+    let mut before = ask()?;
+    let mut terminal = Terminal::open().map_err(failed)?;
+    let mut tables = Vec::new();
     loop {
-        terminal.draw(|frame| draw(frame, &tables)).map_err(failed)?;
-        if is_over(Instant::now()).map_err(failed)? {
-            return Ok(());
+        let sampled = Instant::now();
+        while sampled.elapsed() < INTERVAL {
+            terminal.draw(|size| render(&tables, size)).map_err(failed)?;
+            if has_quit_key(&terminal.read_keys().map_err(failed)?) {
+                return Ok(());
+            }
         }
         let after = ask()?;
         tables = view(&before, &after);
@@ -43,87 +39,157 @@ fn show(
     }
 }
 
-/// Waits until the next sample is due; true when a key was pressed that ends the view.
-fn is_over(since: Instant) -> io::Result<bool> {
-    while event::poll(INTERVAL.saturating_sub(since.elapsed()))? {
-        if let Event::Key(key) = event::read()?
-            && key.kind == KeyEventKind::Press
-        {
-            let is_break = key.code == KeyCode::Char('c') && key.modifiers.contains(KeyModifiers::CONTROL);
-            if is_break || matches!(key.code, KeyCode::Char('q') | KeyCode::Esc) {
-                return Ok(true);
-            }
-        }
-    }
-    Ok(false)
+/// An escape that other bytes follow is part of another key, such as an arrow.
+fn has_quit_key(keys: &[u8]) -> bool {
+    keys.contains(&b'q') || keys.contains(&CTRL_C) || keys.ends_with(&[ESCAPE])
 }
 
-fn draw(frame: &mut Frame<'_>, tables: &[Table]) {
+/// Returns all lines of the screen.
+fn render(tables: &[Table], size: ScreenSize) -> Vec<String> {
+    let body = ScreenSize { height: size.height.saturating_sub(1), ..size };
+    let mut lines = render_tables(tables, body);
+    lines.resize(body.height, String::new());
+    lines.push(dim(&pad("q ends", size.width)));
+    lines
+}
+
+/// Returns four tables below each other, and then the hot spots side by side.
+fn render_tables(tables: &[Table], size: ScreenSize) -> Vec<String> {
     let [operations, phases, cores, volumes, keys, pgs, tenants] = tables else {
-        frame.render_widget(Text::from("waiting for the first sample..."), frame.area());
-        return;
+        return vec![pad("waiting for the first sample...", size.width)];
     };
-    // Each table needs a line for its title and one for the names of its columns.
-    let lines = |table: &Table| table.cells().len() as u16 + 2;
-    let heights = [operations, phases, cores, volumes].map(lines).into_iter();
-    let heights = heights.chain([lines(keys).max(lines(pgs)).max(lines(tenants))]);
-    let [body, help] = Layout::vertical([Constraint::Fill(1), Constraint::Length(1)]).areas(frame.area());
-    let rows = Layout::vertical(fit(heights.collect(), body.height)).split(body);
-    for (table, area) in [operations, phases, cores, volumes].into_iter().zip(rows.iter()) {
-        draw_table(frame, table, *area);
+    let bands: [&[&Table]; 5] = [&[operations], &[phases], &[cores], &[volumes], &[pgs, tenants, keys]];
+    let mut heights = bands.map(|band| HEAD_LINES + band.iter().map(|it| it.len()).max().unwrap_or(0));
+    shrink(&mut heights, size.height, |_| 0);
+    let has_room_for_gaps = heights.iter().sum::<usize>() + bands.len() <= size.height;
+    let mut lines = Vec::new();
+    for (band, height) in bands.into_iter().zip(heights) {
+        // The last table of a band gets the remaining width.
+        let mut widths = [&[18, 26][..band.len() - 1], &[size.width]].concat();
+        shrink(&mut widths, without_gaps(size.width, band.len()), |_| 0);
+        let parts =
+            band.iter().zip(widths).map(|(table, width)| render_table(table, ScreenSize { width, height }));
+        let parts = Vec::from_iter(parts);
+        for line in 0..height {
+            lines.push(Vec::from_iter(parts.iter().map(|part| part[line].as_str())).join(COLUMN_GAP));
+        }
+        lines.extend(has_room_for_gaps.then(String::new));
     }
-    let columns = Layout::horizontal([Constraint::Length(18), Constraint::Length(26), Constraint::Fill(1)]);
-    for (table, area) in [pgs, tenants, keys].into_iter().zip(columns.split(rows[4]).iter()) {
-        draw_table(frame, table, *area);
-    }
-    frame.render_widget(Text::from("q ends").dim(), help);
+    lines
 }
 
-/// Shortens the tallest of the tables until all of them fit into `lines`.
-fn fit(mut heights: Vec<u16>, lines: u16) -> Vec<u16> {
-    for _ in lines..heights.iter().sum() {
-        heights.iter_mut().max().into_iter().for_each(|tallest| *tallest -= 1);
-    }
-    heights
+/// Returns lines that fill `size` exactly. The title says if rows are left out.
+fn render_table(table: &Table, size: ScreenSize) -> Vec<String> {
+    let mut cells = table.cells();
+    cells.truncate(size.height.saturating_sub(HEAD_LINES));
+    let title = match cells.len() {
+        shown if shown < table.len() => format!("{} {shown}/{}", table.name, table.len()),
+        _ => table.name.to_owned(),
+    };
+    let widths = column_widths(table, &cells, size.width);
+    let line = |texts: &[String]| {
+        let aligned = texts.iter().zip(&widths).enumerate().map(|(column, (text, &width))| {
+            if table.is_number(column) { pad(&format!("{text:>width$}"), width) } else { pad(text, width) }
+        });
+        pad(&Vec::from_iter(aligned).join(COLUMN_GAP), size.width)
+    };
+    let names = Vec::from_iter(table.columns.iter().map(|name| (*name).to_owned()));
+    let mut lines = vec![bold(&pad(&title, size.width)), dim(&line(&names))];
+    lines.extend(cells.iter().map(|row| line(row)));
+    lines.resize(size.height, pad("", size.width));
+    lines
 }
 
-fn draw_table(frame: &mut Frame<'_>, table: &Table, area: Rect) {
-    let cells = table.cells();
-    let widths = table.widths(&cells).into_iter().map(|width| Constraint::Length(width as u16));
-    let row = |texts: Vec<String>| {
-        Row::new(texts.into_iter().enumerate().map(|(column, text)| {
-            let side = if table.is_number(column) { Alignment::Right } else { Alignment::Left };
-            Text::from(text).alignment(side)
-        }))
-    };
-    let head = row(table.columns.iter().map(|name| (*name).to_owned()).collect());
-    let widget = Widget::new(cells.into_iter().map(row), widths)
-        .column_spacing(2)
-        .header(head.dim())
-        .block(Block::new().title(table.name.bold()));
-    frame.render_widget(widget, area);
+/// Fits the columns into `width`, by shortening first their names and then texts, but no numbers.
+fn column_widths(table: &Table, cells: &[Vec<String>], width: usize) -> Vec<usize> {
+    let of_values =
+        |column: usize| cells.iter().map(|row| row[column].chars().count()).fold(NAME_WIDTH_MIN, usize::max);
+    let mut widths = table.widths(cells);
+    let available = without_gaps(width, widths.len());
+    shrink(&mut widths, available, of_values);
+    shrink(
+        &mut widths,
+        available,
+        |column| if table.is_number(column) { of_values(column) } else { NAME_WIDTH_MIN },
+    );
+    widths
+}
+
+fn without_gaps(width: usize, columns: usize) -> usize {
+    width.saturating_sub(COLUMN_GAP.len() * (columns - 1))
+}
+
+/// Shortens the largest of `lengths` until their sum fits into `total`, or each is at its minimum.
+fn shrink(lengths: &mut [usize], total: usize, minimum: impl Fn(usize) -> usize) {
+    let minima = Vec::from_iter((0..lengths.len()).map(minimum));
+    for _ in total..lengths.iter().sum() {
+        let candidates = lengths.iter_mut().zip(&minima).filter(|(length, minimum)| **length > **minimum);
+        let Some((largest, _)) = candidates.max() else { return };
+        *largest -= 1;
+    }
+}
+
+/// Pads or shortens `text` to `width` characters, and replaces those that a terminal would obey.
+fn pad(text: &str, width: usize) -> String {
+    let text = text.replace(char::is_control, "?");
+    match width.checked_sub(1) {
+        Some(kept) if text.chars().count() > width => format!("{text:.kept$}…"),
+        _ => format!("{text:width$.width$}"),
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use ratatui::{Terminal, backend::TestBackend};
     use serde_json::json;
 
     use super::*;
 
+    const NAMES: [&str; 7] =
+        ["operations", "phases", "cores", "volumes", "hottest keys", "hottest pgs", "tenants"];
+
+    fn tables(rows: usize) -> [Table; 7] {
+        NAMES.map(|name| {
+            let mut table = Table::new(name, &["name", "per_s"]);
+            (0..rows).for_each(|_| table.push(vec![json!(name.to_uppercase()), json!(7)]));
+            table
+        })
+    }
+
+    fn plain(lines: &[String]) -> String {
+        ["\x1b[0m", "\x1b[1m", "\x1b[2m"].iter().fold(lines.join("\n"), |text, style| text.replace(style, ""))
+    }
+
     #[test]
     fn all_tables_have_their_place() {
-        let names = ["operations", "phases", "cores", "volumes", "hottest keys", "hottest pgs", "tenants"];
-        let tables = names.map(|name| {
-            let mut table = Table::new(name, &["name", "per_s"]);
-            table.push(vec![json!(name.to_uppercase()), json!(7)]);
-            table
-        });
-        let mut terminal = Terminal::new(TestBackend::new(80, 24)).expect("a terminal");
-        terminal.draw(|frame| draw(frame, &tables)).expect("drawn");
-        let text = terminal.backend().to_string();
-        for name in names {
-            assert!(text.contains(name) && text.contains(&name.to_uppercase()), "{name} in\n{text}");
+        for rows in [1, 384] {
+            let text = plain(&render(&tables(rows), ScreenSize { width: 80, height: 24 }));
+            for name in NAMES {
+                assert!(text.contains(name) && text.contains(&name.to_uppercase()), "{name} in\n{text}");
+            }
+            assert_eq!(text.contains("cores 3/384"), rows == 384, "{text}");
         }
+    }
+
+    #[test]
+    fn the_text_fits_screens_of_any_size() {
+        for (width, height) in [(1, 1), (5, 7), (40, 12), (300, 100)] {
+            let text = plain(&render(&tables(10), ScreenSize { width, height }));
+            assert_eq!(text.lines().count(), height, "{text}");
+            assert!(text.lines().all(|line| line.chars().count() <= width), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_narrow_table_keeps_its_numbers() {
+        let mut table = Table::new("drives", &["drive", "full_percent", "iops"]);
+        table.push(vec![json!("/mnt/\x1bé/long/path"), json!(7), json!(123_456_789)]);
+        let text = plain(&render_table(&table, ScreenSize { width: 26, height: 3 })[1..]);
+        assert_eq!(text, "drive     full…       iops\n/mnt/?é…      7  123456789");
+    }
+
+    #[test]
+    fn q_escape_and_ctrl_c_quit_but_arrows_do_not() {
+        assert!(["q", "\x1b", "\x03"].iter().all(|keys| has_quit_key(keys.as_bytes())));
+        assert!(!["", "x", "\x1b[A"].iter().any(|keys| has_quit_key(keys.as_bytes())));
     }
 }
