@@ -10,11 +10,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use stria_api::{
     remotes::{OnFull, RemoteList, RemoteSettings},
-    routes::{
-        Call,
-        admin::{ConfirmDeclarations, GetHealth},
-        services::{ListKeys, ListRemotes, PutRemote},
-    },
+    routes::{Call, ConfirmDeclarations, GetHealth, ListKeys, ListRemotes, PutRemote},
     tiers::KeyList,
 };
 use stria_base::{Credentials, Secret};

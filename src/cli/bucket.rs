@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use stria_api::routes::admin::{GetClusterStatus, GetUsage};
+use stria_api::routes::{GetClusterStatus, GetUsage};
 
 use crate::{
     admin::{self, escape, escape_flag},

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use stria_api::{
     client::AdminClient,
     drives::DriveStatus,
-    routes::admin::{GetHealth, GetScrub, GetUsage, ListDrives},
+    routes::{GetHealth, GetScrub, GetUsage, ListDrives},
     server::{Health, ScrubStatus, ShardScrub, Usage},
 };
 use stria_base::units::print_size;

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use serde_json::json;
-use stria_api::{routes::admin::ListJobs, server::JobSummary};
+use stria_api::{routes::ListJobs, server::JobSummary};
 use stria_base::units::print_size;
 
 use crate::{

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use stria_api::routes::admin::GetScrub;
+use stria_api::routes::GetScrub;
 
 use crate::{
     info,

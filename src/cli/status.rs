@@ -6,7 +6,7 @@ use serde::Serialize;
 use stria_api::{
     cluster::ClusterStatus,
     drives::{DriveState, DriveStatus},
-    routes::admin::{GetClusterStatus, GetHealth, GetUsage, ListDrives, ListJobs},
+    routes::{GetClusterStatus, GetHealth, GetUsage, ListDrives, ListJobs},
     server::{
         CREDENTIALS_JOB, DIRECTORY_JOB, FAILED_ENTRIES_JOB, Health, HealthDetails, JobSummary,
         LEDGER_APPENDS_JOB, LIFECYCLE_RULES_JOB, REMOTE_JOB, REWRAP_JOB, TIER_OWNERSHIP_JOB,

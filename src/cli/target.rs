@@ -27,10 +27,7 @@ use clap::ArgMatches;
 use stria_api::{
     client::AdminClient,
     drives::{DriveState, DriveStatus},
-    routes::{
-        Call,
-        admin::{GetHealth, ListDrives, WaitForWrite},
-    },
+    routes::{Call, GetHealth, ListDrives, WaitForWrite},
 };
 use stria_base::{Credentials, Secret};
 use stria_client::{

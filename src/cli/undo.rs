@@ -19,10 +19,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use stria_api::{
-    routes::{
-        Call,
-        services::{PlanUndo, RevertObject},
-    },
+    routes::{Call, PlanUndo, RevertObject},
     tiers::{Reversion, UndoPlan, UndoStep},
 };
 use stria_base::date::{parse_http, parse_iso};

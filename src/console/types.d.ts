@@ -6,7 +6,7 @@ type Schemas = import("./openapi.js").components["schemas"];
 
 type Method = "GET" | "PUT" | "POST" | "DELETE";
 
-/** The paths of the management APIs that take `M`. */
+/** The paths of the management API that take `M`. */
 type PathOf<M extends Method> = {
   [P in keyof Paths]: Paths[P][Lowercase<M>] extends { responses: unknown } ? P : never;
 }[keyof Paths];

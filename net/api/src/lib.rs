@@ -1,5 +1,4 @@
-//! The management APIs of both ports: their [`routes`], the types of requests and responses, and a
-//! blocking client of the admin port.
+//! The management API: its [`routes`] on both ports, their messages, and a blocking [`client`].
 //!
 //! The server, the commands and the tests use these types, and docs/reference/openapi.json is
 //! generated from them.
@@ -26,7 +25,7 @@ pub mod top;
 
 pub use local_socket::{only_local_port, socket_names};
 
-/// The SigV4 service name of the admin API. It differs from S3's, so that a signed S3 request
+/// The SigV4 service name of the management API. It differs from S3's, so that a signed S3 request
 /// cannot be replayed on the admin port.
 pub const SERVICE: &str = "stria";
 

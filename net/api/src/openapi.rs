@@ -1,11 +1,9 @@
-//! Generates docs/reference/openapi.json from the route tables. The console's types derive from it.
+//! Generates docs/reference/openapi.json from the route table. The console's types derive from it.
 
-use std::fmt::Debug;
-
-use schemars::{JsonSchema, Schema, generate::SchemaSettings};
+use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
 
-use crate::routes::{Audit, Route, admin, services};
+use crate::routes::{Audit, Port, ROUTES, describe};
 
 /// The name by which operators know a node.
 #[derive(JsonSchema)]
@@ -44,13 +42,13 @@ fn parameters(path: &str, query: &[&str]) -> Vec<Value> {
     in_path.chain(query.iter().map(|name| json!({ "name": name, "in": "query", "schema": text }))).collect()
 }
 
-fn add_routes<E: Debug, A: Debug>(
-    paths: &mut Map<String, Value>,
-    (port, url): (&str, &str),
-    routes: &[Route<E, A>],
-    descriptions: Vec<(&str, [Schema; 2])>,
-) {
-    for (route, (summary, [request, response])) in routes.iter().zip(descriptions) {
+fn paths(generator: &mut SchemaGenerator) -> Map<String, Value> {
+    let mut paths = Map::new();
+    for (route, (summary, [request, response])) in ROUTES.iter().zip(describe(generator)) {
+        let (port, url) = match route.port {
+            Port::Admin => ("Admin port", "http://127.0.0.1:8080"),
+            Port::S3 => ("S3 port", "http://127.0.0.1:9000"),
+        };
         for (alias, path) in route.paths.iter().map(|path| path.replace("+}", "}")).enumerate() {
             let suffix = if alias == 0 { String::new() } else { (alias + 1).to_string() };
             let mut operation = json!({
@@ -69,6 +67,7 @@ fn add_routes<E: Debug, A: Debug>(
             item[route.method.to_lowercase()] = operation;
         }
     }
+    paths
 }
 
 /// Formats a map with one member on each line, which keeps the file short and its diffs readable.
@@ -82,22 +81,10 @@ fn the_openapi_document_is_current() {
     let settings = SchemaSettings::draft2020_12().for_serialize();
     let mut generator =
         settings.with(|it| it.definitions_path = "/components/schemas".into()).into_generator();
-    let mut paths = Map::new();
-    add_routes(
-        &mut paths,
-        ("S3 port", "http://127.0.0.1:9000"),
-        services::ROUTES,
-        services::describe(&mut generator),
-    );
-    add_routes(
-        &mut paths,
-        ("Admin port", "http://127.0.0.1:8080"),
-        admin::ROUTES,
-        admin::describe(&mut generator),
-    );
+    let paths = paths(&mut generator);
     let mut schemas = generator.take_definitions(true);
     schemas.remove("Opaque");
-    let info = json!({ "title": "The management APIs of Stria", "version": env!("CARGO_PKG_VERSION") });
+    let info = json!({ "title": "The management API of Stria", "version": env!("CARGO_PKG_VERSION") });
     let document = format!(
         "{{\"openapi\": \"3.1.0\", \"info\": {info},\n\"paths\": {{\n{}\n}},\n\"components\": {{\"schemas\": {{\n{}\n}}}}}}\n",
         lines(&paths),

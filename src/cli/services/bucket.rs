@@ -11,7 +11,7 @@ use std::{
 use clap::{Args, Subcommand};
 use stria_api::{
     remotes::{ChangeFeedSettings, QueueList},
-    routes::services::*,
+    routes::*,
 };
 use stria_client::Request;
 use stria_config::parse_duration;

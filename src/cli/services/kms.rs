@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use stria_api::{
-    routes::services::*,
+    routes::*,
     tiers::{KeyList, KeySettings, RewrapResult},
 };
 use stria_meta::services::ROOT_KEY_NAME;

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use stria_api::{
     remotes::{OnFull, RemoteSettings},
-    routes::services::*,
+    routes::*,
 };
 use stria_client::Login;
 

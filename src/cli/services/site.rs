@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use stria_api::{
-    routes::services::*,
+    routes::*,
     sites::{BucketPlacementSettings, CONFLICTS_MAX, MeshStatus, SiteSettings},
 };
 

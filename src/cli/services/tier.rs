@@ -2,7 +2,7 @@
 
 use clap::{Subcommand, value_parser};
 use stria_api::{
-    routes::services::*,
+    routes::*,
     tiers::{TierList, TierSettings},
 };
 

@@ -9,7 +9,7 @@ mod view;
 use std::{io::IsTerminal, thread::sleep, time::Duration};
 
 use clap::Args;
-use stria_api::{histogram::Histogram, routes::admin::GetTop};
+use stria_api::{histogram::Histogram, routes::GetTop};
 
 pub use self::view::view;
 use crate::{

@@ -202,7 +202,8 @@ const fillIn = (path, params) => path.replace(/{(\w+)}/g, (_, name) => encode(St
  * @type {ManagementApi}
  */
 export async function services(method, route, { json, params, ...options } = {}) {
-  return bodyOf(await send({ ...options, method, path: fillIn(route, params), body: json && JSON.stringify(json) }));
+  const body = json && JSON.stringify(json);
+  return bodyOf(await send({ ...options, method, service: "stria", path: fillIn(route, params), body }));
 }
 
 /** Calls the ledger API, and returns the response. */

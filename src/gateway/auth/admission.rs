@@ -7,10 +7,7 @@
 use std::{ops::Deref, rc::Rc};
 
 use stria_accounts::Identity;
-use stria_api::routes::{
-    Audit, PathParameters, Route,
-    services::{Access, Endpoint, MANAGE_REMOTE},
-};
+use stria_api::routes::{Access, Audit, MANAGE_REMOTE, PathParameters, Route};
 use stria_http::Query;
 use stria_s3::{ErrorCode, S3Error};
 
@@ -18,7 +15,7 @@ use super::{
     Target, authenticate_api_call, bearer,
     request::Request,
     required_access,
-    services::{PeerSite, authenticate_site, check_operator, check_remote},
+    services::{PeerSite, authenticate_site, check_operator, check_remote, signing_name},
 };
 use crate::{
     conn::{body::Body, rate_limit, reply::ReplyTo},
@@ -84,15 +81,15 @@ pub async fn admit<'a>(
     Ok(Some(Admitted(signer)))
 }
 
-/// Authenticates, records, admits and authorizes an anonymous `request` by its row of the services
-/// API. `request` names the bucket in the path, if it exists. Returns the request with its signer,
+/// Authenticates, records, admits and authorizes an anonymous `request` by its row of the route
+/// table. `request` names the bucket in the path, if it exists. Returns the request with its signer,
 /// and the site that has signed it instead.
 ///
 /// # Errors
 /// S3's authentication errors, `SlowDown`, `NoSuchBucket` or `AccessDenied`.
 pub async fn admit_route<'a>(
     request: Request<'a>,
-    (route, parameters): (&Route<Endpoint, Access>, &PathParameters<'_>),
+    (route, parameters): (&Route, &PathParameters<'_>),
     body: &mut Body<'_>,
 ) -> Result<(Request<'a>, Option<PeerSite>), S3Error> {
     let Request { state, head, to, identities, .. } = request;
@@ -107,7 +104,7 @@ pub async fn admit_route<'a>(
     let (signer, payload) = match &site {
         Some(site) => (None, site.payload),
         None => match bearer::authenticate(state, identities, head, request.peer)? {
-            None => authenticate_api_call(state, identities, head, "s3")
+            None => authenticate_api_call(state, identities, head, signing_name(head))
                 .map(|(signer, verified)| (Some(signer), verified.payload))?,
             bearer => (bearer, request.payload),
         },
@@ -115,14 +112,14 @@ pub async fn admit_route<'a>(
     let request = Request { signer: admit(state, signer, Some(to), Some(body)).await?, payload, ..request };
     match (route.access, &site) {
         (Access::Public, _) | (Access::Site | Access::Effects, Some(_)) => {}
-        (Access::Site, None) | (_, Some(_)) => return Err(ErrorCode::AccessDenied.into()),
-        (Access::Operator, None) => check_operator(&request, "do this")?,
+        (Access::Root, None) => check_operator(&request, "do this")?,
         (Access::Remote, None) => check_remote(&request, MANAGE_REMOTE, parameters.get("remote"))?,
         (Access::Bucket(op), None) => {
             super::check(&request, request.bucket()?, required_access::of(op), &Target::BUCKET)?;
         }
         // These depend on what the handler finds, or on the body.
         (Access::EachRemote(_) | Access::Effects, None) => {}
+        _ => return Err(ErrorCode::AccessDenied.into()),
     }
     Ok((request, site))
 }

@@ -6,7 +6,7 @@
 
 use std::rc::Rc;
 
-use stria_api::{SERVICE, routes::admin::MANAGE_CLUSTER};
+use stria_api::{SERVICE, routes::MANAGE_CLUSTER};
 use stria_iam::{Budget, Call, ImplicitGrant};
 use stria_identity::sessions::token_of;
 use stria_s3::{ErrorCode, S3Error};

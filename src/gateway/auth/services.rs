@@ -1,12 +1,14 @@
 //! Authentication of other sites, and authorization of remotes.
 
-pub use stria_api::routes::services::{MANAGE_REMOTE, USE_REMOTE};
+pub use stria_api::routes::{MANAGE_REMOTE, USE_REMOTE};
 use stria_base::SiteName;
-use stria_http::Head;
+use stria_http::{Head, Query};
 use stria_iam::{Call, ImplicitGrant};
 use stria_identity::transport::{TransportKey, link_access_key, site_of_access_key};
 use stria_s3::{ErrorCode, S3Error};
-use stria_sigv4::{Authenticated, PayloadMode, Secret, SecretSource, verify};
+use stria_sigv4::{
+    AuthKind, Authenticated, PayloadMode, Secret, SecretSource, VerifyOptions, parse_auth, verify,
+};
 use zeroize::Zeroizing;
 
 use super::{
@@ -34,6 +36,17 @@ impl SecretSource for LinkKey {
     }
 }
 
+/// Returns the service for which a request below `/-/v1/` must be signed. Clients that can sign
+/// only S3 requests may name `s3`, because no S3 operation has such a path.
+pub(super) fn signing_name(head: &Head) -> &'static str {
+    match parse_auth(head, Query::new(head.query())) {
+        Ok(AuthKind::Header(signed)) if signed.credential.service() == stria_api::SERVICE => {
+            stria_api::SERVICE
+        }
+        _ => "s3",
+    }
+}
+
 /// Verifies a request that claims a link key. Returns `None` if it claims another key or none.
 ///
 /// # Errors
@@ -47,7 +60,8 @@ pub fn authenticate_site(state: &CoreState, head: &Head) -> Result<Option<PeerSi
     let key = LinkKey(link_access_key(name), secret.ok_or(ErrorCode::InvalidAccessKeyId)?);
     let is_member =
         state.snapshot.borrow().services.sites.iter().any(|it| it.mesh.members.contains_key(&name));
-    match verify(&mut state.keys.borrow_mut(), &key, head, &options(state, None)) {
+    let options = VerifyOptions { service: signing_name(head), ..options(state, None) };
+    match verify(&mut state.keys.borrow_mut(), &key, head, &options) {
         Ok(Authenticated::Signed(_)) if !is_member => Err(ErrorCode::SiteRemoved.into()),
         Ok(Authenticated::Signed(verified)) if !verified.presigned => {
             Ok(Some(PeerSite { name, transport: TransportKey::of_secret(&key.1), payload: verified.payload }))

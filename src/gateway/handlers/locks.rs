@@ -5,7 +5,7 @@
 
 use std::{net::IpAddr, rc::Rc};
 
-use stria_api::{SERVICE, routes::admin::USE_LOCK};
+use stria_api::{SERVICE, routes::USE_LOCK};
 use stria_http::{Head, Query};
 use stria_iam::{Budget, Call, ImplicitGrant};
 use stria_identity::sessions::token_of;

@@ -1,4 +1,4 @@
-//! Admits the requests of the admin port by their row in [`stria_api::routes::admin`].
+//! Admits the requests of the admin port by their row in [`stria_api::routes`].
 //!
 //! A request that a proxy has forwarded is not local, even if the proxy is. The `Host` check keeps
 //! a web page that has rebound its domain from reading the public routes. Runs on the control
@@ -16,7 +16,7 @@ use axum::{
     http::{HeaderMap, HeaderValue, Request, StatusCode, header},
     response::Response,
 };
-use stria_api::routes::admin::Access;
+use stria_api::routes::{Access, Route};
 use stria_base::{Credentials, Secret};
 use stria_env::Env;
 use stria_gateway::context::{
@@ -29,7 +29,7 @@ use subtle::ConstantTimeEq;
 use tokio::sync::Mutex;
 
 use super::{
-    AdminRoute, AdminState, PortSettings,
+    AdminState, PortSettings,
     cluster::Client,
     console::FromConsole,
     signature::{head_of, signer},
@@ -52,7 +52,7 @@ const FOREIGN_HOST: &str =
 /// refusal. `state` is `None` until a node serves.
 pub(super) async fn admit(
     (settings, state): (&PortSettings, Option<&AdminState>),
-    route: &AdminRoute,
+    route: &Route,
     request: &Request<()>,
     client: &mut Client,
 ) -> Result<Option<Verified>, Response> {

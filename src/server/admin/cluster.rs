@@ -21,10 +21,7 @@ use serde_json::json;
 use stria_api::{
     cluster::{ClusterHealth, ClusterStatus, NodeStatus, ObjectPlacement},
     operations::{ClusterSettings, MaintenanceStatus},
-    routes::{
-        Call,
-        admin::{self as api, Endpoint},
-    },
+    routes::{self as api, Call, Endpoint},
 };
 use stria_base::{date::parse_basic, ids::pg_of};
 use stria_http::Query;
@@ -305,7 +302,7 @@ mod tests {
             ClusterStatus { leader: Some(2), nodes: vec![node(1), node(2)], ..ClusterStatus::default() };
         let get = |status: &ClusterStatus, route: &str| {
             let path = format!("/cluster/{route}");
-            let (route, parameters) = stria_api::routes::find(api::ROUTES, "GET", &path).ok()?;
+            let (route, parameters) = api::find(api::Port::Admin, "GET", &path).ok()?;
             let (code, _, body) = status_page(status, route.endpoint, parameters.optional("node"));
             Some((code.as_u16(), body)).filter(|_| code != StatusCode::NOT_FOUND)
         };

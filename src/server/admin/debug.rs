@@ -9,7 +9,7 @@ use axum::{
     http::{StatusCode, Uri, header},
     response::{IntoResponse, Response},
 };
-use stria_api::{PROFILE_SECONDS_MAX, latency::LatencyReport, routes::admin::RecordLatencies};
+use stria_api::{PROFILE_SECONDS_MAX, latency::LatencyReport, routes::RecordLatencies};
 use stria_config::BuildInfo;
 use stria_gateway::telemetry::{latency, latency::Latencies};
 use stria_profiler::{ProfileError, Profiler};

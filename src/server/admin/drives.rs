@@ -6,7 +6,7 @@ use axum::{
 };
 use stria_api::{
     drives::{DriveState, DriveStatus},
-    routes::admin::ListDrives,
+    routes::ListDrives,
 };
 use stria_base::{Credentials, SpaceUsage};
 use stria_datadir::drives::DriveSpec;

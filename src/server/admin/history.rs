@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use stria_api::{
     histogram::Histogram,
     history::{HistoryHost, HistoryPoint, Load, LoadHistory},
-    routes::admin::GetHistory,
+    routes::GetHistory,
 };
 use stria_gateway::telemetry::metrics::CoreReport;
 use stria_host::io_queue::IoKind;

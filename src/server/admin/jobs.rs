@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 use axum::{http::StatusCode, response::Response};
 use stria_api::{
-    routes::admin::ListJobs,
+    routes::ListJobs,
     server::{
         CREDENTIALS_JOB, DIRECTORY_JOB, FAILED_ENTRIES_JOB, JobList, JobSummary, LEDGER_APPENDS_JOB,
         LIFECYCLE_RULES_JOB, REMOTE_JOB, REWRAP_JOB, TIER_OWNERSHIP_JOB, TIER_SEGMENTS_JOB,

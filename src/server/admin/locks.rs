@@ -19,7 +19,7 @@ use hyper::{Request, StatusCode};
 use std::rc::Rc;
 use stria_api::{
     cluster::{LockRequestStatus, LockStatus},
-    routes::admin::{AcquireLock, GetLock, ListLocks},
+    routes::{AcquireLock, GetLock, ListLocks},
 };
 use stria_base::CoreId;
 use stria_env::Env;

@@ -1,7 +1,7 @@
 //! The admin port: health, metrics, profiling, scrubbing, cluster management and the web console.
 //! Runs on the control thread.
 //!
-//! Every request of the admin API is admitted by its row in [`stria_api::routes::admin`] before its
+//! Every request of the admin API is admitted by its row in [`stria_api::routes`] before its
 //! handler runs. No handler reads a request body or changes stored objects. The console's S3
 //! requests are passed to a data core, which authorizes them.
 
@@ -40,10 +40,7 @@ use axum::{
 };
 use hyper::body::Incoming;
 use stria_api::{
-    routes::{
-        self as table, Audit, Call, NoRoute, PathParameters, Route,
-        admin::{Access, Endpoint, ROUTES},
-    },
+    routes::{self as table, Access, Audit, Call, Endpoint, NoRoute, PathParameters, Port, ROUTES, Route},
     server::{JobSummary, ScrubSettings},
 };
 use stria_base::Secret;
@@ -70,8 +67,6 @@ use self::{
 };
 pub use self::{cluster::ClusterHandle, running_node::RunningNode};
 use crate::task;
-
-type AdminRoute = Route<Endpoint, Access>;
 
 /// The pause after a failed `accept`, which usually means a lack of file descriptors. The next free
 /// one is left to the S3 port.
@@ -231,7 +226,7 @@ impl AdminPort {
 
 /// An admitted request.
 struct AdminCall<'a> {
-    route: &'static AdminRoute,
+    route: &'static Route,
     path: PathParameters<'a>,
     request: &'a Request<()>,
     client: Client,
@@ -291,7 +286,7 @@ impl AdminService {
         let (head, body) = request.into_parts();
         let mut request = Request::from_parts(head, ());
         // These are the remedy for a start that does not end.
-        let is_remedy = table::find(ROUTES, request.method().as_str(), request.uri().path())
+        let is_remedy = table::find(Port::Admin, request.method().as_str(), request.uri().path())
             .is_ok_and(|(route, _)| route.access == Access::LocalRoot);
         if !is_remedy {
             drop(tokio::time::timeout_at(self.waits_until, self.state.wait_for(Option::is_some)).await);
@@ -321,7 +316,7 @@ impl AdminService {
         mut client: Client,
     ) -> Response {
         let (method, uri) = (request.method().as_str(), request.uri());
-        let (route, path) = match table::find(ROUTES, method, uri.path()) {
+        let (route, path) = match table::find(Port::Admin, method, uri.path()) {
             Ok(found) => found,
             Err(_) if state.is_none() => return still_starting(&self.settings),
             Err(mismatch) => return no_route(mismatch),
@@ -417,7 +412,8 @@ fn still_starting(settings: &PortSettings) -> Response {
 fn no_route(mismatch: NoRoute) -> Response {
     let status =
         if mismatch == NoRoute::Path { StatusCode::NOT_FOUND } else { StatusCode::METHOD_NOT_ALLOWED };
-    let available = ROUTES.iter().map(|route| format!("\n  {} {}", route.method, route.paths[0]));
+    let served = ROUTES.iter().filter(|route| route.port == Port::Admin);
+    let available = served.map(|route| format!("\n  {} {}", route.method, route.paths[0]));
     text(status, &format!("unknown route; available:{}", String::from_iter(available)))
 }
 

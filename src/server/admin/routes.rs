@@ -8,7 +8,7 @@ use axum::{
 };
 use stria_api::{
     drives::{DriveState, DriveStatus},
-    routes::admin::{GetHealth, GetScrub, GetTop, GetUsage},
+    routes::{GetHealth, GetScrub, GetTop, GetUsage},
     server::{
         BucketQuota, BucketUsage, DriveLabel, Health, HealthDetails, KnownCorruption, ScrubStatus,
         ShardScrub, Usage, VolumeUsage,

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, process::Command};
 
-use stria_api::{client, drives::DriveState, routes::admin::GetHealth};
+use stria_api::{client, drives::DriveState, routes::GetHealth};
 use stria_test_client::{
     drives::DriveServer,
     server::{metric, signal, stria_command},

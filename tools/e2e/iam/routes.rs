@@ -1,9 +1,9 @@
-//! Calls every route of both management APIs as callers that must be refused. The cases come from
-//! the route tables, so a new route has them at once.
+//! Calls every route of the management API as callers that must be refused. The cases come from
+//! the route table, so a new route has them at once.
 
 use std::collections::BTreeSet;
 
-use stria_api::routes::{Audit, Route, admin, services};
+use stria_api::routes::{Access, Audit, MANAGE_REMOTE, Port, ROUTES, Route, USE_LOCK};
 use stria_test_client::{
     iam::{Key, iam, key_in, user},
     server::Topology,
@@ -15,7 +15,7 @@ use crate::services::replica_access::{import, present};
 
 /// One path of one route, with an existing bucket and remote in its parameters.
 struct Case {
-    is_admin: bool,
+    port: Port,
     method: &'static str,
     path: String,
     audit: Audit,
@@ -24,7 +24,7 @@ struct Case {
 }
 
 impl Case {
-    fn of<E, A>(route: &Route<E, A>, is_admin: bool, actions: &[&'static str]) -> Vec<Self> {
+    fn of(route: &Route) -> Vec<Self> {
         let fill = |segment: &'static str| match segment {
             "{bucket}" => "docs",
             "{remote}" => "hook",
@@ -32,24 +32,29 @@ impl Case {
             _ => segment,
         };
         let case = |path: &&'static str| Self {
-            is_admin,
+            port: route.port,
             method: route.method,
             path: Vec::from_iter(path.split('/').map(fill)).join("/"),
             audit: route.audit,
-            actions: actions.to_vec(),
+            actions: actions_of(route.access),
         };
         route.paths.iter().map(case).collect()
     }
 
     /// Sends the request, which is anonymous without a `key`.
     fn send(&self, store: &Store, key: Option<Key>) -> Response {
-        let (mut request, ports) = (request(self.method, &self.path), store.ports);
+        self.send_on(self.port, store, key, true)
+    }
+
+    /// Sends the request to `port`, signed for the service `stria` or else for `s3`.
+    fn send_on(&self, port: Port, store: &Store, key: Option<Key>, is_for_stria: bool) -> Response {
+        let mut request = request(self.method, &self.path);
         if self.path.contains("/replica/") {
             // The permissions of a replica follow from its message.
             request = Request { path: request.path, ..import(present(), &serde_json::json!({})) };
         }
-        let (request, port) =
-            if self.is_admin { (request.for_admin(), ports.admin) } else { (request, ports.s3) };
+        let request = if is_for_stria { request.for_admin() } else { request };
+        let port = if port == Port::Admin { store.ports.admin } else { store.ports.s3 };
         match key {
             Some(key) => request.by(key.0, key.1).send_to(port),
             None => request.send_anonymously_to(port),
@@ -57,30 +62,23 @@ impl Case {
     }
 }
 
+fn actions_of(access: Access) -> Vec<&'static str> {
+    match access {
+        Access::Lock => vec![USE_LOCK],
+        Access::Remote => vec![MANAGE_REMOTE],
+        Access::EachRemote(actions) => actions.to_vec(),
+        Access::Bucket(op) => {
+            stria_gateway::auth::required_access::of(op).actions.iter().map(|it| &*it.name().leak()).collect()
+        }
+        // `services::replica_access` denies each further effect of a message.
+        Access::Effects => vec!["s3:Replicate*", "stria:ImportObject"],
+        _ => Vec::from_iter(access.cluster_action()),
+    }
+}
+
 /// Returns the cases of all routes that are not public.
 fn cases() -> Vec<Case> {
-    let of_services = services::ROUTES.iter().flat_map(|route| {
-        use services::Access::*;
-        match route.access {
-            Public => Vec::new(),
-            Operator | Site => Case::of(route, false, &[]),
-            Remote => Case::of(route, false, &[services::MANAGE_REMOTE]),
-            EachRemote(actions) => Case::of(route, false, actions),
-            Bucket(op) => {
-                let actions =
-                    stria_gateway::auth::required_access::of(op).actions.iter().map(|it| &*it.name().leak());
-                Case::of(route, false, &Vec::from_iter(actions))
-            }
-            // `services::replica_access` denies each further effect of a message.
-            Effects => Case::of(route, false, &["s3:Replicate*", "stria:ImportObject"]),
-        }
-    });
-    let of_admin = admin::ROUTES.iter().flat_map(|route| match route.access {
-        admin::Access::Public => Vec::new(),
-        admin::Access::Lock => Case::of(route, true, &[admin::USE_LOCK]),
-        access => Case::of(route, true, access.cluster_action().as_slice()),
-    });
-    of_services.chain(of_admin).collect()
+    ROUTES.iter().filter(|route| route.access != Access::Public).flat_map(Case::of).collect()
 }
 
 fn start(flags: &[&str]) -> Store {
@@ -134,6 +132,9 @@ fn every_route_refuses_callers_without_its_permission_and_logs_them() {
                 key.map(|it| it.0),
                 response.text()
             );
+            if case.port == Port::S3 {
+                assert_eq!(case.send_on(Port::S3, &store, *key, false).status, 403, "{} for s3", case.path);
+            }
         }
     }
     wait_for("a record of each refusal", || {
@@ -143,6 +144,36 @@ fn every_route_refuses_callers_without_its_permission_and_logs_them() {
         };
         cases.iter().all(is_logged).then_some(())
     });
+}
+
+#[test]
+fn no_route_is_served_on_the_other_port() {
+    let store = start(&[]);
+    for case in ROUTES.iter().flat_map(Case::of) {
+        // To the S3 port, these paths name buckets that do not exist.
+        let (port, refusal) = match case.port {
+            Port::Admin => (Port::S3, "<Error>"),
+            Port::S3 => (Port::Admin, "unknown route"),
+        };
+        for (key, is_for_stria) in [(None, false), (Some(ROOT), false), (Some(ROOT), true)] {
+            let response = case.send_on(port, &store, key, is_for_stria);
+            let is_refused = response.status >= 400 && response.text().contains(refusal);
+            assert!(is_refused, "{} {}: {}", case.method, case.path, response.text());
+        }
+    }
+}
+
+#[test]
+fn signatures_for_s3_do_not_open_the_admin_port_nor_those_for_stria_a_bucket() {
+    let store = start(&[]);
+    for case in cases().iter().filter(|case| case.port == Port::Admin) {
+        let response = case.send_on(Port::Admin, &store, Some(ROOT), false);
+        let is_refused = response.status == 403 || response.text().contains("Incorrect service");
+        assert!(is_refused, "{} {}: {}", case.method, case.path, response.text());
+    }
+    get("/docs").for_admin().send_to(store.ports.s3).expect(400);
+    get("/-/v1/tiers").for_admin().send_to(store.ports.s3).expect(200);
+    get("/-/v1/tiers").send_to(store.ports.s3).expect(200);
 }
 
 #[test]
@@ -191,7 +222,7 @@ fn every_route_that_a_user_may_call_obeys_the_rate_limit() {
     // The limit applies before the policy, so this user changes nothing when a request passes it.
     let key = user(&|request| store.send(request), "ann", r#"["sts:GetCallerIdentity"]"#);
     store.run(&format!("key limit {} --requests 1", key.0));
-    for case in cases().iter().filter(|case| !case.is_admin || !case.actions.is_empty()) {
+    for case in cases().iter().filter(|case| case.port == Port::S3 || !case.actions.is_empty()) {
         let is_limited =
             (0..20).map(|_| case.send(&store, Some(key))).any(|it| it.text().contains("its rate limit"));
         assert!(is_limited, "{} {}", case.method, case.path);

@@ -5,7 +5,7 @@ use std::{net::IpAddr, time::Duration};
 use stria_api::{
     client::AdminClient,
     history::{HistoryPoint, LoadHistory},
-    routes::admin::GetHistory,
+    routes::GetHistory,
 };
 use stria_harness::{Setup, Topology};
 use stria_test_client::{

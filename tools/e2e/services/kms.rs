@@ -7,7 +7,7 @@ use std::{
 };
 
 use serde_json::Value;
-use stria_api::{client::AdminClient, routes::admin::ListJobs, server::REWRAP_JOB};
+use stria_api::{client::AdminClient, routes::ListJobs, server::REWRAP_JOB};
 use stria_http::base64;
 use stria_test_client::{
     drives::DriveServer,

@@ -1,9 +1,8 @@
-//! The route tables of the management APIs.
+//! The route table of the management API.
 //!
-//! A row has everything that admission needs: the method, the paths, the required access and the
-//! audit class. The server finds a request's row, admits the request by it, and only then matches
-//! exhaustively on its endpoint. So a handler without a row is never reached, and a row without an
-//! access or a handler does not compile.
+//! A row has everything that admission needs: the port, the method, the paths, the required access
+//! and the audit class. The server finds a request's row, admits the request by it, and only then
+//! matches on its endpoint. So a handler without a row is never reached.
 //!
 //! Each row also defines a type of its name, which implements [`Call`] and ties the route to the
 //! types of its request and response.
@@ -11,6 +10,36 @@
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use stria_client::escape;
 use stria_http::percent::Keep;
+
+pub use self::{access::*, table::*};
+
+/// The port that serves a route.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Port {
+    /// The admin port, which the control thread serves even without a quorum. Its requests have no
+    /// bodies, and its errors are text.
+    Admin,
+    /// The S3 port, which the data cores serve. Its paths begin with `/-/v1/`, and its errors are
+    /// JSON.
+    S3,
+}
+
+impl Port {
+    /// Returns whether the distinct `endpoints` include all that this port serves.
+    #[must_use]
+    pub const fn is_covered_by(self, endpoints: &[Endpoint]) -> bool {
+        let mut missing = 0;
+        let mut index = 0;
+        while index < ROUTES.len() {
+            missing += (ROUTES[index].port as u8 == self as u8) as isize;
+            if index < endpoints.len() {
+                missing -= (ROUTES[endpoints[index] as usize].port as u8 == self as u8) as isize;
+            }
+            index += 1;
+        }
+        missing == 0
+    }
+}
 
 /// The requests of a route that the audit log records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,11 +50,13 @@ pub enum Audit {
     Denials,
 }
 
-/// One row of a route table.
+/// One row of the route table.
 #[derive(Debug)]
-pub struct Route<Endpoint, Access> {
+pub struct Route {
     /// The operation.
     pub endpoint: Endpoint,
+    /// The only port that serves it.
+    pub port: Port,
     /// The method.
     pub method: &'static str,
     /// The path, followed by its aliases. `{name}` stands for one segment, and `{name+}` for the
@@ -89,17 +120,17 @@ pub enum NoRoute {
     Method,
 }
 
-/// Returns the first of `routes` that matches a request. HEAD counts as GET.
+/// Returns the first route of `port` that matches a request. HEAD counts as GET.
 ///
 /// # Errors
 /// If none does.
-pub fn find<'a, E, A>(
-    routes: &'static [Route<E, A>],
+pub fn find<'a>(
+    port: Port,
     method: &str,
     path: &'a str,
-) -> Result<(&'static Route<E, A>, PathParameters<'a>), NoRoute> {
+) -> Result<(&'static Route, PathParameters<'a>), NoRoute> {
     let (method, mut mismatch) = (if method == "HEAD" { "GET" } else { method }, NoRoute::Path);
-    for route in routes {
+    for route in ROUTES.iter().filter(|route| route.port == port) {
         match route.paths.iter().find_map(|pattern| PathParameters::of(pattern, path)) {
             Some(parameters) if route.method == method => return Ok((route, parameters)),
             Some(_) => mismatch = NoRoute::Method,
@@ -149,30 +180,33 @@ pub enum Opaque {}
 macro_rules! routes {
     ($(
         $(#[doc = $doc:literal])+
-        $name:ident: $method:ident $($path:literal)|+ $(? $($query:literal)&+)?,
+        $name:ident: $port:ident $method:ident $($path:literal)|+ $(? $($query:literal)&+)?,
             $access:expr, $audit:ident, $request:ty => $response:ty;
     )+) => {
-        /// The operations of this API.
+        /// The operations of the management API.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Endpoint {
             $($(#[doc = $doc])+ $name,)+
         }
 
-        /// The routes of this API.
-        pub static ROUTES: &[$crate::routes::Route<Endpoint, Access>] = &[$($crate::routes::Route {
+        /// The routes of the management API.
+        pub static ROUTES: &[Route] = &[$(Route {
             endpoint: Endpoint::$name,
+            port: Port::$port,
             method: stringify!($method),
             paths: &[$($path),+],
             query: &[$($($query),+)?],
             access: $access,
-            audit: $crate::routes::Audit::$audit,
+            audit: Audit::$audit,
         }),+];
 
         $(
             $(#[doc = $doc])+
             pub struct $name;
 
-            impl $crate::routes::Call for $name {
+            const _: () = assert!($access.is_checked_on(Port::$port));
+
+            impl Call for $name {
                 type Request = $request;
                 type Response = $response;
                 const METHOD: &'static str = stringify!($method);
@@ -188,41 +222,42 @@ macro_rules! routes {
     };
 }
 
-pub mod admin;
-pub mod services;
+mod access;
+mod table;
 
 #[cfg(test)]
 mod tests {
-    use super::{admin::Endpoint, services::PutRemote, *};
+    use super::*;
 
     fn example(pattern: &str) -> String {
         Vec::from_iter(pattern.split('/').map(|part| if part.starts_with('{') { "x" } else { part }))
             .join("/")
     }
 
-    fn check_reachable<E: PartialEq + std::fmt::Debug, A>(routes: &'static [Route<E, A>]) {
-        for (route, path) in routes.iter().flat_map(|route| route.paths.iter().map(move |path| (route, path)))
-        {
-            let found = find(routes, route.method, &example(path)).map(|(found, _)| &found.endpoint);
-            assert_eq!(found, Ok(&route.endpoint), "{path}");
+    /// Both ports accept the same signatures, so a shared path would let a request be replayed.
+    #[test]
+    fn each_path_leads_to_its_own_route_on_one_port() {
+        for route in ROUTES {
+            for path in route.paths {
+                let endpoint =
+                    |port| find(port, route.method, &example(path)).map(|(found, _)| found.endpoint);
+                let other_port = if route.port == Port::S3 { Port::Admin } else { Port::S3 };
+                assert_eq!(endpoint(route.port), Ok(route.endpoint), "{path}");
+                assert_eq!(endpoint(other_port), Err(NoRoute::Path), "{path}");
+                assert_eq!(path.starts_with("/-/v1/"), route.port == Port::S3, "{path}");
+            }
         }
     }
 
     #[test]
-    fn no_route_hides_another() {
-        check_reachable(admin::ROUTES);
-        check_reachable(services::ROUTES);
-    }
-
-    #[test]
     fn paths_match_whole_segments() {
-        let endpoint = |method, path| find(admin::ROUTES, method, path).map(|(route, _)| route.endpoint);
+        let endpoint = |method, path| find(Port::Admin, method, path).map(|(route, _)| route.endpoint);
         assert_eq!(endpoint("HEAD", "/health"), Ok(Endpoint::GetHealth));
         assert_eq!(endpoint("GET", "/scrub/deep"), Err(NoRoute::Method));
         for path in ["/health/", "/healthy", "//health", "/cluster/pgs/", "/cluster/pgs/1/2", ""] {
             assert_eq!(endpoint("GET", path), Err(NoRoute::Path), "{path}");
         }
-        let (_, parameters) = find(services::ROUTES, "PUT", "/-/v1/replica/b/a//c/").expect("a route");
+        let (_, parameters) = find(Port::S3, "PUT", "/-/v1/replica/b/a//c/").expect("a route");
         assert_eq!([parameters.get("bucket"), parameters.get("key")], ["b", "a//c/"]);
         assert_eq!(PutRemote::path(&["a/b"]), "/-/v1/remotes/a%2Fb");
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
 use stria_api::erasure::{BucketErasureStatus, Damage, DamagedObject, ReencodeProgress};
-use stria_api::routes::admin;
+use stria_api::routes;
 use stria_base::BucketId;
 use stria_config::parse_size;
 use stria_engine::object::{Version, VersionId};
@@ -29,7 +29,7 @@ async fn report(cluster: &ClusterHandle) -> Result<(ErasureReport, usize), Admin
 
 /// Handles `GET /cluster/damage`.
 pub(super) async fn damage_page(cluster: &ClusterHandle) -> Result<AdminResponse, AdminResponse> {
-    Ok(json_response::<admin::GetDamage>(StatusCode::OK, &damage(cluster).await?))
+    Ok(json_response::<routes::GetDamage>(StatusCode::OK, &damage(cluster).await?))
 }
 
 /// Returns the coded objects that are unreadable now.
@@ -78,7 +78,7 @@ pub(super) async fn bucket_page(cluster: &ClusterHandle, name: &str) -> Result<A
         let remaining_bytes = report.unconverted_bytes.get(&id.0).copied().unwrap_or(0);
         status.reencode = Some(ReencodeProgress { pgs_unchecked, remaining_bytes });
     }
-    Ok(json_response::<admin::GetBucketErasure>(StatusCode::OK, &status))
+    Ok(json_response::<routes::GetBucketErasure>(StatusCode::OK, &status))
 }
 
 /// Parses `POST /cluster/buckets/NAME?profile=..&threshold=..&reencode=true` and tries it on the

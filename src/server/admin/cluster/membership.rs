@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use hyper::StatusCode;
 use stria_api::drives::{Member, Membership};
-use stria_api::routes::admin;
+use stria_api::routes;
 use stria_meta::Consensus;
 use stria_peer::clock;
 use stria_placement::{ClusterMap, NodeId, PgMapping, min_replicas};
@@ -19,7 +19,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn membership_page(cluster: &ClusterHandle) -> AdminResponse {
     match confirmed(cluster, |_| false).await {
-        Some(membership) => json_response::<admin::GetMembership>(StatusCode::OK, &membership),
+        Some(membership) => json_response::<routes::GetMembership>(StatusCode::OK, &membership),
         None => text_response(StatusCode::SERVICE_UNAVAILABLE, "the cluster has no Raft quorum"),
     }
 }

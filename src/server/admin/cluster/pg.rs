@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use hyper::StatusCode;
 use stria_api::cluster::{LogPosition, PgDetail, ReplicaDetail, ReplicaState};
-use stria_api::routes::admin;
+use stria_api::routes;
 use stria_base::PgId;
 use stria_peer::MessageKind;
 use stria_pg::{
@@ -41,7 +41,7 @@ pub(super) async fn pg_page(cluster: &ClusterHandle, id: &str) -> AdminResponse 
         });
     }
     let statuses = requests.join_all().await.into_iter().flatten().collect();
-    json_response::<admin::GetPg>(StatusCode::OK, &pg_detail(&map, pg, mapping, &statuses))
+    json_response::<routes::GetPg>(StatusCode::OK, &pg_detail(&map, pg, mapping, &statuses))
 }
 
 /// Returns the PG's acting set, its previous acting set and its learners, without duplicates.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
 use stria_api::operations::{ChangePlan, NodePlan};
-use stria_api::routes::admin;
+use stria_api::routes;
 use stria_base::space::NEAR_FULL_PERCENT;
 use stria_base::units::print_size;
 use stria_http::Query;
@@ -130,7 +130,7 @@ pub(super) async fn plan_page(
         check_space(map, &changed, stats).map(|()| predict(&changed, stats, bytes_per_s))
     };
     match compute(cluster, plan).await {
-        Ok(plan) => json_response::<admin::PlanAddNode>(StatusCode::OK, &plan),
+        Ok(plan) => json_response::<routes::PlanAddNode>(StatusCode::OK, &plan),
         Err(why) => text_response(StatusCode::CONFLICT, why),
     }
 }

@@ -11,7 +11,7 @@ use std::{
 
 use hyper::StatusCode;
 use stria_api::recovery::{PgLoss, RecoveredPg, RecoveryReport};
-use stria_api::routes::admin;
+use stria_api::routes;
 use stria_base::PgId;
 use stria_http::Query;
 use stria_meta::{
@@ -87,7 +87,7 @@ pub(super) async fn recover(
         match outcome {
             Ok(mut report) => {
                 report.damage.iter_mut().filter(|_| !shows_keys).for_each(|damage| damage.objects.clear());
-                return json_response::<admin::Recover>(StatusCode::OK, &report);
+                return json_response::<routes::Recover>(StatusCode::OK, &report);
             }
             Err(RecoverError::NoQuorum | RecoverError::Alive(_) | RecoverError::Unreachable(_))
             | Err(RecoverError::Control(ControlError::Refused(_)))

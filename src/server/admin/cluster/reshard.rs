@@ -2,7 +2,7 @@
 
 use hyper::StatusCode;
 use stria_api::operations::BucketSharding;
-use stria_api::routes::admin;
+use stria_api::routes;
 use stria_base::reshard::{ReshardChange, ReshardPhase};
 use stria_http::Query;
 use stria_meta::{Bucket, Command, Consensus};
@@ -23,7 +23,7 @@ fn describe(bucket: &Bucket) -> BucketSharding {
 /// Handles `GET /cluster/reshard/NAME`.
 pub(super) fn page(cluster: &ClusterHandle, name: &str) -> AdminResponse {
     match cluster.state().buckets.get(name) {
-        Some(bucket) => json_response::<admin::GetSharding>(StatusCode::OK, &describe(bucket)),
+        Some(bucket) => json_response::<routes::GetSharding>(StatusCode::OK, &describe(bucket)),
         None => no_such_bucket(name),
     }
 }
@@ -55,7 +55,7 @@ pub(super) async fn command(
     {
         Ok(state) => {
             tracing::info!(bucket = name, ?change, "changed the sharding of a bucket");
-            json_response::<admin::Reshard>(
+            json_response::<routes::Reshard>(
                 StatusCode::ACCEPTED,
                 &state.buckets.get(name).map(|bucket| describe(bucket)),
             )

@@ -15,7 +15,7 @@ use axum::{
 };
 use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
-use stria_api::routes::{self, services};
+use stria_api::routes::{self, Access, Port};
 use stria_gateway::{
     conn::ForwardedClient,
     context::{
@@ -90,8 +90,8 @@ pub(in crate::admin) async fn to_core(
 fn is_public(method: &Method, path: &str) -> bool {
     let decoded = decode(path.as_bytes(), Plus::Literal).unwrap_or_default();
     let decoded = String::from_utf8_lossy(&decoded);
-    let route = routes::find(services::ROUTES, method.as_str(), &decoded);
-    is_health_path(path.as_bytes()) || route.is_ok_and(|(route, _)| route.access == services::Access::Public)
+    let route = routes::find(Port::S3, method.as_str(), &decoded);
+    is_health_path(path.as_bytes()) || route.is_ok_and(|(route, _)| route.access == Access::Public)
 }
 
 async fn exchange(

@@ -1,6 +1,6 @@
 //! The management API below `/-/v1/` on the S3 port (docs/reference/services-api.md).
 //!
-//! Requests are admitted by their row in [`stria_api::routes::services`], so the handlers check
+//! Requests are admitted by their row in [`stria_api::routes`], so the handlers check
 //! only what depends on the stored state or on the body. Bodies and errors are JSON.
 
 mod backup;
@@ -22,10 +22,7 @@ use std::rc::Rc;
 
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
-use stria_api::routes::{
-    self, Call, Done, PathParameters,
-    services::{self as api, Endpoint},
-};
+use stria_api::routes::{self, Call, Done, Endpoint, PathParameters, Port};
 use stria_gateway::{
     auth::{admission::admit_route, request::Request, services::PeerSite},
     conn::{
@@ -74,7 +71,7 @@ async fn admit_and_run(request: Request<'_>, body: &mut Body<'_>) -> Result<Repl
         decode(head.path(), Plus::Literal).ok().and_then(|path| String::from_utf8(path.into_owned()).ok());
     let (method, path) = (String::from_utf8_lossy(head.method_bytes()), path.ok_or(ErrorCode::InvalidURI)?);
     let no_route = |_| S3Error::new(ErrorCode::MethodNotAllowed, "The management API has no such operation.");
-    let (route, parameters) = routes::find(api::ROUTES, &method, &path).map_err(no_route)?;
+    let (route, parameters) = routes::find(Port::S3, &method, &path).map_err(no_route)?;
     let name = parameters.optional("bucket");
     let (s3_route, bucket) = (
         Route { bucket: name.map(Into::into), ..request.route.clone() },
@@ -104,11 +101,16 @@ macro_rules! dispatch {
     ) => {
         match $endpoint {
             $(Endpoint::$typed => {
-                $(let $input: <api::$typed as Call>::Request = read_json($request, $body, SETTINGS_BYTES_MAX).await?;)?
-                respond::<<api::$typed as Call>::Response>($request, Box::pin($handler).await)
+                $(let $input: <routes::$typed as Call>::Request = read_json($request, $body, SETTINGS_BYTES_MAX).await?;)?
+                respond::<<routes::$typed as Call>::Response>($request, Box::pin($handler).await)
             })+
             $(Endpoint::$internal => respond($request, Box::pin($internal_handler).await),)+
             $(Endpoint::$streamed => Box::pin($streamed_handler).await,)+
+            other => {
+                const HANDLED: &[Endpoint] = &[$(Endpoint::$typed,)+ $(Endpoint::$internal,)+ $(Endpoint::$streamed,)+];
+                const _: () = assert!(Port::S3.is_covered_by(HANDLED), "a route has no handler");
+                unreachable!("{other:?} is a route of the admin port")
+            }
         }
     };
 }
