@@ -100,7 +100,7 @@ fn tcp_clients_need_a_signature_for_all_but_health_and_metrics() {
     assert_eq!(["GET /health", "GET /metrics", "GET /top", "GET /wait"].map(status), [200, 200, 403, 403]);
 
     let (remote, requests) = proxy(server.ports.admin, "x-forwarded-for: 192.0.2.7\r\n");
-    assert_eq!(command_as_root(remote, "/scrub/light"), 202);
+    assert_eq!(command_as_root(remote, "/scrub/shallow"), 202);
     assert_eq!(send(remote, &requests.recv().expect("overheard")), 409, "a replay");
 
     for words in [&["scrub", "--shallow"][..], &["top", "--json"]] {

@@ -28,7 +28,7 @@ routes! {
     /// Shows the progress and the findings of scrubs.
     GetScrub: Admin GET "/scrub", View, Denials, () => ScrubStatus;
     /// Starts a shallow scrub.
-    StartShallowScrub: Admin POST "/scrub/shallow" | "/scrub/light", Maintain, Always, () => String;
+    StartShallowScrub: Admin POST "/scrub/shallow", Maintain, Always, () => String;
     /// Starts a deep scrub.
     StartDeepScrub: Admin POST "/scrub/deep", Maintain, Always, () => String;
     /// Pauses the deep scrub.
