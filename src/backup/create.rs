@@ -10,7 +10,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use serde_json::Value;
+use stria_api::{
+    backup::{ExportedMetadata, StoreInfo},
+    routes::{Call, ExportMetadata, ReadObjects},
+};
 use stria_base::hash::hash64;
 use stria_client::retry::retry;
 use stria_engine::{
@@ -21,10 +24,10 @@ use stria_engine::{
 use crate::{
     BackupError, Endpoint, KeyHolder, Manifest, Outcome, Repository, Totals, TransferOptions,
     checkpoint::{self, CheckpointWriter},
-    endpoint::sized_request,
+    endpoint::sized,
     pack::{CHUNK_BYTES, Chunk, PackId, PackReader, PackSequence, PackWriter, encode},
     previous::PreviousPg,
-    protocol::{ExportedMetadata, Frame, Message, StoreInfo, unexpected_frame},
+    protocol::{Frame, Message, unexpected_frame},
     repository::{Contents, FORMAT, StoredObject, StoredRow, describe, print_time},
     tiers::{ReferencedSegments, make_local},
     transfer::{Transfer, show_on_stderr},
@@ -92,7 +95,7 @@ pub fn create(
     })?;
 
     // The metadata comes last, so that it has every bucket, key and tier that a row refers to.
-    let metadata: ExportedMetadata = server.json("GET", "backup/metadata", &Value::Null)?;
+    let metadata: ExportedMetadata = server.call::<ExportMetadata>(&[], &())?;
     check_stable(&store, &metadata.store)?;
     let mut copier = new_copier();
     let mut contents = Contents { pgs: vec![None; store.pg_count.into()], ..Contents::default() };
@@ -289,8 +292,9 @@ impl Copier<'_> {
         let (mut request, mut failures) = (Vec::new(), Vec::new());
         missing.iter().for_each(|(group, _)| Message::Row(group.rows[0].clone()).append_to(&mut request));
         let bytes = missing.iter().flat_map(|(group, _)| &group.rows).map(|row| row.body_bytes).sum();
-        let target = &format!("/-/v1/backup/objects/{pg}?pointers={}", self.keeps_tier_pointers);
-        let response = self.server.0.open(&sized_request("POST", target, bytes).body(request))?;
+        let target =
+            ReadObjects::request(&[&pg.to_string()]).query("pointers", &self.keeps_tier_pointers.to_string());
+        let response = self.server.0.open(&sized(target, bytes).body(request))?;
         let mut stream = BufReader::with_capacity(64 << 10, response.into_body().into_reader());
         for (group, object) in missing {
             match self.receive(pg, &mut stream)? {

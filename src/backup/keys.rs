@@ -3,7 +3,10 @@
 //! The sealing key is derived from a *context*, such as the rest of a manifest, so the reference
 //! opens only if that is unchanged too.
 
-use serde::{Deserialize, Serialize};
+use stria_api::{
+    backup::SealRequest,
+    routes::{OpenForBackup, SealForBackup},
+};
 use stria_sse::{KeyId, RootKeys, open_secret, seal_secret};
 
 use crate::{
@@ -13,27 +16,16 @@ use crate::{
 
 const PURPOSE: &[u8] = b"backup";
 
-/// A request to seal or open a reference.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct SealRequest {
-    /// The SHA-256 of the context.
-    context: [u8; 32],
-    /// The reference, or the sealed reference.
-    input: Vec<u8>,
+/// Returns the sealed reference, or `None` if there is no root key.
+#[must_use]
+pub fn seal_reference(request: &SealRequest, roots: &RootKeys) -> Option<Vec<u8>> {
+    seal_secret(roots, &[PURPOSE, &request.context], &request.input)
 }
 
-impl SealRequest {
-    /// Returns the sealed reference, or `None` if there is no root key.
-    #[must_use]
-    pub fn seal(&self, roots: &RootKeys) -> Option<Vec<u8>> {
-        seal_secret(roots, &[PURPOSE, &self.context], &self.input)
-    }
-
-    /// Returns the reference, unless its root key is missing or it is not authentic.
-    #[must_use]
-    pub fn open(&self, roots: &RootKeys) -> Option<Vec<u8>> {
-        open_secret(roots, &[PURPOSE, &self.context], &self.input).map(|reference| reference.to_vec())
-    }
+/// Returns the reference, unless its root key is missing or it is not authentic.
+#[must_use]
+pub fn open_reference(request: &SealRequest, roots: &RootKeys) -> Option<Vec<u8>> {
+    open_secret(roots, &[PURPOSE, &request.context], &request.input).map(|reference| reference.to_vec())
 }
 
 /// The holder of the root encryption keys.
@@ -50,8 +42,8 @@ impl KeyHolder<'_> {
     pub(crate) fn seal(self, context: &[u8], reference: &Chunk) -> Result<String, BackupError> {
         let request = SealRequest { context: sha256(context), input: encode(reference) };
         let sealed = match self {
-            Self::Server(server) => server.post("backup/seal", &request)?,
-            Self::Local(roots) => request.seal(roots),
+            Self::Server(server) => server.call::<SealForBackup>(&[], &request)?,
+            Self::Local(roots) => seal_reference(&request, roots),
         };
         let missing = || BackupError::Invalid("the store has no root encryption key".into());
         sealed.map(const_hex::encode).ok_or_else(missing)
@@ -64,8 +56,8 @@ impl KeyHolder<'_> {
         let root = KeyId(*input.first_chunk().ok_or_else(forged)?).to_string();
         let request = SealRequest { context: sha256(context), input };
         let opened = match self {
-            Self::Server(server) => server.post("backup/open", &request)?,
-            Self::Local(roots) => request.open(roots),
+            Self::Server(server) => server.call::<OpenForBackup>(&[], &request)?,
+            Self::Local(roots) => open_reference(&request, roots),
         };
         match opened {
             Some(reference) => postcard::from_bytes(&reference).map_err(|_| forged()),

@@ -3,6 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::DeserializeOwned;
+use stria_api::{
+    backup::{ENVELOPE_PAIRS_MAX, EnvelopePair},
+    routes::CompareKeys,
+};
 use stria_engine::{
     backup::{RowGroup, ScannedRow},
     codec, keys,
@@ -11,7 +15,6 @@ use stria_engine::{
 use crate::{
     BackupError, Endpoint,
     pack::{Chunk, PackId, PackReader, encode, sha256},
-    protocol::{ENVELOPE_PAIRS_MAX, EnvelopePair},
     repository::{StoredObject, StoredRow},
 };
 
@@ -95,8 +98,8 @@ impl PreviousPg {
         let rows = groups.iter().flat_map(|group| &group.rows).filter(|row| row.body_bytes > 0);
         let changed = Vec::from_iter(rows.filter_map(changed));
         for batch in changed.chunks(ENVELOPE_PAIRS_MAX) {
-            let pairs = Vec::from_iter(batch.iter().map(|(_, pair)| pair));
-            let have_same_key: Vec<bool> = server.post("backup/compare-keys", &pairs)?;
+            let pairs = Vec::from_iter(batch.iter().map(|(_, pair)| pair.clone()));
+            let have_same_key = server.call::<CompareKeys>(&[], &pairs)?;
             for ((fingerprint, pair), _) in batch.iter().zip(have_same_key).filter(|(_, is_same)| *is_same) {
                 self.bodies.entry(*fingerprint).and_modify(|known| known.envelope.clone_from(&pair.new));
             }

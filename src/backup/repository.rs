@@ -11,6 +11,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use stria_api::backup::{ExportedMetadata, StoreInfo};
 use stria_engine::{
     backup::ScannedRow,
     codec,
@@ -20,7 +21,6 @@ use stria_engine::{
 use crate::{
     BackupError, KeyHolder, Storage, checkpoint,
     pack::{Chunk, PACKS, PackId, PackReader, encode, sha256},
-    protocol::{ExportedMetadata, StoreInfo},
     tiers::ReferencedSegments,
 };
 

@@ -9,15 +9,18 @@ use std::{
     io::{self, Cursor, Read},
 };
 
-use serde_json::{Value, json};
-use stria_client::{RequestError, Response, retry::retry};
+use stria_api::{
+    backup::{OriginalOperator, StoreInfo},
+    routes::{BeginRestore, Call, FinishRestore, RestoreRows, StageMetadata},
+};
+use stria_client::{Request, RequestError, Response, retry::retry};
 use stria_engine::backup::ScanCursor;
 
 use crate::{
     BackupError, Endpoint, KeyHolder, Manifest, Outcome, Repository, Totals, TransferOptions,
-    endpoint::sized_request,
+    endpoint::sized,
     pack::{CHUNK_BYTES, Chunk, PackReader, sha256},
-    protocol::{Message, StoreInfo, append_data},
+    protocol::{Message, append_data},
     repository::StoredRow,
     transfer::{Transfer, show_on_stderr},
     verify::ObjectReader,
@@ -47,9 +50,13 @@ pub fn restore(
         KeyHolder::Server(server).check_has_keys_of(&manifest)?;
     }
     let (contents, metadata) = repository.open(&manifest, KeyHolder::Server(server))?;
-    let (store, route) = (&metadata.store, &format!("restore/{}", manifest.id));
-    let operator = json!({ "operator_account": store.operator_account, "operator_id": store.operator_id });
-    server.json::<Value>("PUT", route, &operator).map_err(|error| match error {
+    let store = &metadata.store;
+    let id = manifest.id.as_str();
+    let operator = OriginalOperator {
+        operator_account: store.operator_account.clone(),
+        operator_id: store.operator_id.clone(),
+    };
+    server.call::<BeginRestore>(&[id], &operator).map_err(|error| match error {
         BackupError::Request(RequestError::Refused { status: 400, message, .. }) => BackupError::Invalid(format!(
             "{message}\nhint: a restore never overwrites data; start the store with empty data directories"
         )),
@@ -60,7 +67,7 @@ pub fn restore(
     while !rest.is_empty() {
         let piece;
         (piece, rest) = rest.split_at(rest.floor_char_boundary(CHUNK_BYTES));
-        server.json::<Value>("PUT", &format!("{route}/metadata/{index}"), &piece.into())?;
+        server.call::<StageMetadata>(&[id, &index.to_string()], &piece.into())?;
         index += 1;
     }
     let is_resumed = target.restoring.is_some();
@@ -69,7 +76,8 @@ pub fn restore(
         let packs = PackReader::new(&repository.0);
         let mut reader = ObjectReader { packs, store, transfer, skips_damage: accepts_loss };
         for pg in pgs {
-            let (target, index) = (&format!("/-/v1/{route}/rows/{pg}"), contents.index(pg));
+            let target = &RestoreRows::request(&[id, &pg.to_string()]);
+            let index = contents.index(pg);
             let stored =
                 if is_resumed && index.is_some() { stored_bodies(server, pg)? } else { BTreeSet::new() };
             reader.walk((pg, index), |reader, objects| {
@@ -83,7 +91,7 @@ pub fn restore(
         }
         Ok(())
     })?;
-    server.json::<Value>("POST", &format!("{route}/finish"), &Value::Null)?;
+    server.call::<FinishRestore>(&[id], &())?;
     match server.store_info() {
         Ok(restored) => warn_of_old_active_key(store, &restored),
         Err(error) => show_on_stderr(&format!("warning: cannot check which root key is active: {error}")),
@@ -131,7 +139,7 @@ fn warn_of_old_active_key(original: &StoreInfo, restored: &StoreInfo) {
 }
 
 fn send_in_batches(
-    to: (&Endpoint, &str),
+    to: (&Endpoint, &Request),
     packs: &mut PackReader<'_>,
     rows: &[&StoredRow],
     transfer: &Transfer,
@@ -149,7 +157,7 @@ fn send_in_batches(
 
 /// Posts rows with their bodies once, and returns the response.
 pub(crate) fn send_rows(
-    (server, target): (&Endpoint, &str),
+    (server, target): (&Endpoint, &Request),
     packs: &mut PackReader<'_>,
     rows: &[&StoredRow],
     transfer: &Transfer,
@@ -157,7 +165,7 @@ pub(crate) fn send_rows(
     let bytes = rows.iter().map(|row| row.body_bytes()).sum();
     let mut frames =
         RowFrames { rows: Some(rows), body: &[], buffer: Cursor::default(), packs, transfer, error: None };
-    let sent = server.0.upload(&sized_request("POST", target, bytes), &mut frames).map_err(BackupError::from);
+    let sent = server.0.upload(&sized(target.clone(), bytes), &mut frames).map_err(BackupError::from);
     frames.error.map_or(sent, Err)
 }
 

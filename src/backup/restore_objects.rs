@@ -6,11 +6,15 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use stria_api::{
+    backup::{DestinationBucket, DestinationRequest, ObjectVerdict},
+    routes::{Call, PlanRestore, PrepareBucket, RestoreObject},
+};
 use stria_base::{
     BucketId,
     ids::{pg_in_bucket, pg_of},
 };
-use stria_client::retry::retry;
+use stria_client::{Request, retry::retry};
 use stria_engine::{
     codec::{self, RowHead},
     keys,
@@ -20,9 +24,9 @@ use stria_meta::{BucketRecord, services::exported_bucket};
 
 use crate::{
     BackupError, Endpoint, KeyHolder, Manifest, Outcome, Repository, Totals, TransferOptions,
-    endpoint::sized_request,
+    endpoint::sized,
     pack::PackReader,
-    protocol::{DestinationBucket, Message, ObjectVerdict, PrepareBucket},
+    protocol::Message,
     repository::{StoredObject, describe},
     restore::send_rows,
     tiers::is_pointer,
@@ -111,26 +115,28 @@ fn is_version(wanted: VersionSelector, (id, head): (Option<VersionId>, &RowHead)
 struct ObjectRestore<'a> {
     server: &'a Endpoint,
     selection: &'a Selection,
-    /// The path and the query of the requests, around the name of the route.
-    target: (String, String),
+    destination: &'a DestinationBucket,
     selected: AtomicU64,
     unchanged: AtomicU64,
     differing: AtomicU64,
 }
 
 impl ObjectRestore<'_> {
-    fn target(&self, route: &str) -> String {
-        format!("{}/{route}?{}", self.target.0, self.target.1)
+    fn request<C: Call>(&self) -> Request {
+        C::request(&[&self.selection.destination, &self.destination.id.to_string()])
+            .query("acls", &self.destination.is_original.to_string())
+            .query("overwrite", &self.selection.overwrites.to_string())
     }
 
     /// Asks for the verdicts on `objects`. The server reads each one that looks unchanged, in a
     /// request of its own, because the user may be restoring it for being unreadable.
     fn plan(&self, objects: &[StoredObject]) -> Result<Vec<ObjectVerdict>, BackupError> {
-        let (target, mut verified) = (self.target("plan"), Vec::new());
+        let target = self.request::<PlanRestore>();
+        let mut verified = Vec::new();
         for (object, verdict) in objects.iter().zip(self.ask(&target, objects, 0)?) {
             verified.extend(match verdict {
                 ObjectVerdict::Unchanged => self.ask(
-                    &format!("{target}&verify=true"),
+                    &target.clone().query("verify", "true"),
                     std::slice::from_ref(object),
                     Totals::of(object).bytes,
                 )?,
@@ -143,13 +149,13 @@ impl ObjectRestore<'_> {
     /// Sends one request for verdicts, for which the server may have to read `bytes`.
     fn ask(
         &self,
-        target: &str,
+        target: &Request,
         objects: &[StoredObject],
         bytes: u64,
     ) -> Result<Vec<ObjectVerdict>, BackupError> {
         let mut request = Vec::new();
         objects.iter().for_each(|object| Message::Row(object[0].scanned()).append_to(&mut request));
-        let request = sized_request("POST", target, bytes).body(request);
+        let request = sized(target.clone(), bytes).body(request);
         let verdicts: Vec<ObjectVerdict> = self.server.0.fetch(&request)?.parse()?;
         let is_complete = verdicts.len() == objects.len();
         is_complete
@@ -187,7 +193,8 @@ impl ObjectRestore<'_> {
         let wanted = Vec::from_iter(wanted);
         // One request per object bounds what a retry repeats.
         for object in reader.without_damaged(wanted)? {
-            let (target, rows) = (&self.target("object"), Vec::from_iter(&object));
+            let target = &self.request::<RestoreObject>();
+            let rows = Vec::from_iter(&object);
             let response =
                 retry(|| send_rows((self.server, target), &mut reader.packs, &rows, reader.transfer))?;
             match response.parse()? {
@@ -230,12 +237,11 @@ pub fn restore_objects(
         return Err(invalid(format!("no objects of bucket {name}\nhint: use a backup of site {site}")));
     }
     let (bucket, pgs) = (BucketId(record.id), selected_pgs(&record, &selection.keys, manifest.pg_count));
-    let route = format!("restore-into/{}", selection.destination);
-    let destination: DestinationBucket = server.post(&route, &PrepareBucket { original: record })?;
-    let query = format!("acls={}&overwrite={}", destination.is_original, selection.overwrites);
+    let destination =
+        server.call::<PrepareBucket>(&[&selection.destination], &DestinationRequest { original: record })?;
     let (selected, unchanged, differing) = Default::default();
-    let target = (format!("/-/v1/{route}/{}", destination.id), query);
-    let restore = ObjectRestore { server, selection, target, selected, unchanged, differing };
+    let restore =
+        ObjectRestore { server, selection, destination: &destination, selected, unchanged, differing };
     let transfer = &Transfer::new("restore", (pgs.len(), "PGs"), options);
     transfer.run(|indexes| {
         let packs = PackReader::new(&repository.0);

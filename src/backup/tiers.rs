@@ -6,6 +6,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use stria_api::{
+    backup::{SEGMENT_PROBES_MAX, SegmentProbe, StoreInfo},
+    routes::ProbeSegments,
+};
 use stria_engine::{
     backup::ScannedRow,
     codec,
@@ -14,12 +18,7 @@ use stria_engine::{
     tier::SegmentKey,
 };
 
-use crate::{
-    BackupError, Endpoint,
-    protocol::{SEGMENT_PROBES_MAX, SegmentProbe, StoreInfo},
-    repository::StoredRow,
-    transfer::Transfer,
-};
+use crate::{BackupError, Endpoint, repository::StoredRow, transfer::Transfer};
 
 /// Decodes the row of an object, version or part that has a tier state.
 fn tiered_meta(key: &[u8], meta: &[u8]) -> Option<ObjectMeta> {
@@ -89,7 +88,7 @@ impl ReferencedSegments {
                 segment: key.id.to_string(),
                 bytes: used.bytes,
             }));
-            let exist: Vec<bool> = server.post("backup/segments", &probes)?;
+            let exist = server.call::<ProbeSegments>(&[], &probes)?;
             for (((class, key), used), _) in batch.iter().zip(exist).filter(|(_, exists)| !exists) {
                 transfer.problem(&format!(
                     "lost {} objects or parts of bucket {}: the tier of {} lacks segment {}",

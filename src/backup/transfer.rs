@@ -9,9 +9,10 @@ use std::{
 };
 
 use indicatif::{ProgressBar, ProgressStyle};
+use stria_api::backup::StoreInfo;
 use stria_base::units::print_size;
 
-use crate::{BackupError, Manifest, Totals, protocol::StoreInfo};
+use crate::{BackupError, Manifest, Totals};
 
 /// The time between two lines of progress when standard error is not a terminal.
 const LINE_INTERVAL_S: u64 = 10;

@@ -1,9 +1,10 @@
 //! Walks the objects of a backup, and verifies a backup.
 
+use stria_api::backup::StoreInfo;
+
 use crate::{
     BackupError, KeyHolder, Manifest, Outcome, Repository, Totals, TransferOptions,
     pack::{Chunk, PackReader},
-    protocol::StoreInfo,
     repository::{StoredObject, describe},
     transfer::Transfer,
 };

@@ -23,7 +23,7 @@ use stria_api::{
     tiers::{Reversion, UndoPlan, UndoStep},
 };
 use stria_base::date::{parse_http, parse_iso};
-use stria_client::{REQUEST_TIMEOUT, Request, RequestError, listing::Bucket, retry::Transient};
+use stria_client::{REQUEST_TIMEOUT, RequestError, listing::Bucket, retry::Transient};
 
 use crate::{
     output::{Format, Outcome, Report, show},
@@ -189,7 +189,7 @@ impl Rollback<'_> {
 
     /// Reads the plan page by page. The workers end when `sender` is dropped.
     fn send_steps(&self, sender: SyncSender<UndoStep>) -> Result<(), RequestError> {
-        let request = Request::encoded(PlanUndo::METHOD, &PlanUndo::path(&[self.bucket.name]))
+        let request = PlanUndo::request(&[self.bucket.name])
             .query("to", &self.args.to.to_string())
             .query("prefix", &self.args.prefix);
         let mut after = None::<String>;
@@ -212,8 +212,7 @@ impl Rollback<'_> {
         let server = self.bucket.store;
         match &step.version_id {
             Some(version_id) => {
-                let path = format!("/-/v1/revert/{}/{}", self.bucket.name, step.key);
-                let mut request = Request::new(RevertObject::METHOD, &path)
+                let mut request = RevertObject::request(&[self.bucket.name, &step.key])
                     .query("versionId", version_id)
                     .query("dry-run", &self.args.dry_run.to_string());
                 request.timeout =

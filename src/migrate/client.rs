@@ -1,6 +1,9 @@
 //! The parts of the client that only a migration needs.
 
-use serde_json::Value;
+use stria_api::{
+    routes::{Call, Hello},
+    server::Greeting,
+};
 pub(crate) use stria_client::{
     Headers, REQUEST_TIMEOUT, Request, RequestError, S3Client, escape, header,
     retry::{Transient, retry},
@@ -63,17 +66,16 @@ pub(crate) fn is_down(store: &S3Client) -> bool {
 /// Finds out the product by its behavior, because proxies replace the header `Server` and may
 /// block the admin API.
 pub(crate) fn identify(store: &S3Client) -> Result<StoreIdentity, RequestError> {
-    let json = |path| match store.fetch_once(&Request::new("GET", path)) {
-        Ok(response) => response.json(),
-        Err(_) => Value::Null,
-    };
+    // The store may be any product, so these requests are signed for S3.
+    let get = |path: &str| store.fetch_once(&Request::new("GET", path));
     let missing = probe(store, &Request::new("HEAD", "/stria-migrate-probe/key"))?.headers;
-    let hello = json("/-/v1/hello");
-    if hello["product"] == "stria" {
-        return Ok(StoreIdentity { product: Product::Stria, id: hello["store"].as_str().map(str::to_owned) });
+    if let Ok(hello) = get(&Hello::path(&[])).and_then(|response| response.parse::<Greeting>())
+        && hello.is_stria()
+    {
+        return Ok(StoreIdentity { product: Product::Stria, id: hello.store });
     }
     let is_minio = header(&missing, "server").is_some_and(|name| name.starts_with("MinIO"))
         || missing.keys().any(|name| name.as_str().starts_with("x-minio-"))
-        || json("/minio/admin/v3/info").get("deploymentID").is_some();
+        || get("/minio/admin/v3/info").is_ok_and(|info| info.json().get("deploymentID").is_some());
     Ok(StoreIdentity { product: if is_minio { Product::Minio } else { Product::Other }, id: None })
 }

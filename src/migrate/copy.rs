@@ -6,6 +6,10 @@
 
 use std::io::{self, Cursor, Read};
 
+use stria_api::{
+    link::ImportProgress,
+    routes::{Call, PutReplica},
+};
 use stria_base::limits::{PART_COUNT_MAX, PUT_BYTES_MAX};
 use stria_s3::checksum::{Algorithm, Checksum, Hasher};
 
@@ -13,7 +17,7 @@ use crate::{
     MigrationError,
     bucket::BucketMigration,
     client::{Request, RequestError, Transient, header, retry, sha256_hex},
-    import::{CHECKSUM_BYTES, ImportProgress, ImportedVersion, MANIFEST_LENGTH, MANIFEST_SHA256},
+    import::{CHECKSUM_BYTES, ImportedVersion, MANIFEST_LENGTH, MANIFEST_SHA256},
     listing::{ListedVersion, NULL},
     lock,
     object::Metadata,
@@ -256,8 +260,8 @@ impl BucketMigration<'_> {
     /// Returns a message of the given kind, without a body, and its manifest.
     fn message(&self, kind: &str, key: &str, version: &ImportedVersion) -> (Request, String) {
         let manifest = format!("{{\"{kind}\":{}}}", serde_json::to_string(version).expect("it has no maps"));
-        let path = format!("/-/v1/replica/{}/{key}", self.destination.name);
-        let request = self.destination.request_for("PUT", &path);
+        let path = PutReplica::path(&[self.destination.name, ""]) + key;
+        let request = self.destination.request_for(PutReplica::METHOD, &path);
         let request = request
             .header(MANIFEST_LENGTH, manifest.len().to_string())
             .header(MANIFEST_SHA256, sha256_hex(manifest.as_bytes()));

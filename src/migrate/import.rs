@@ -6,7 +6,7 @@
 //! computes the ETag, and ignores a version whose id it has already. In a bucket without versions,
 //! the `null` version replaces the object.
 //!
-//! The manifest `{"progress": ImportedVersion}` has no bodies, and gets an [`ImportProgress`].
+//! The manifest `{"progress": ImportedVersion}` has no bodies, and gets an `ImportProgress`.
 
 use serde::{Deserialize, Serialize};
 
@@ -48,15 +48,6 @@ pub struct ImportedVersion {
     pub is_held: bool,
     /// Whether to encrypt the version even if its bucket has no default encryption.
     pub is_encrypted: bool,
-}
-
-/// The state of an import at the receiver.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub struct ImportProgress {
-    /// Whether the key's `null` version is the copy. Listings show the ids of all other copies.
-    pub is_null_version: bool,
-    /// The number of leading parts that interrupted messages have stored.
-    pub stored_parts: u16,
 }
 
 /// The retention of a version.

@@ -3,6 +3,7 @@
 //! The server, the commands and the tests use these types, and docs/reference/openapi.json is
 //! generated from them.
 
+pub mod backup;
 pub mod client;
 pub mod cluster;
 pub mod drives;
@@ -10,6 +11,7 @@ pub mod erasure;
 pub mod histogram;
 pub mod history;
 pub mod latency;
+pub mod link;
 mod local_socket;
 #[cfg(test)]
 mod openapi;
@@ -19,6 +21,7 @@ pub mod remotes;
 pub mod routes;
 pub mod server;
 pub mod sites;
+pub mod status_parts;
 pub mod summary;
 pub mod tiers;
 pub mod top;

@@ -304,3 +304,33 @@ pub struct IdToken {
     /// The ID token.
     pub id_token: String,
 }
+
+/// The identity of a host and of its store.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Greeting {
+    /// Always `stria`.
+    pub product: String,
+    /// The version of the routes below `/-/v1/`.
+    pub protocol: u32,
+    /// The random id of the process, as in its health check.
+    pub process: String,
+    /// The id that all hosts of the store report.
+    pub store: Option<String>,
+    /// The number of the admin port.
+    pub admin_port: u16,
+    /// Whether the admin port requires TLS.
+    pub admin_tls: bool,
+}
+
+impl Greeting {
+    /// The value of `product`.
+    pub const PRODUCT: &str = "stria";
+
+    /// Returns whether Stria has sent it. Another product may respond with any JSON.
+    #[must_use]
+    pub fn is_stria(&self) -> bool {
+        self.product == Self::PRODUCT
+    }
+}

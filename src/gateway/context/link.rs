@@ -3,8 +3,11 @@
 //! Requests go to `/-/v1/site/` on the other site's S3 port, signed with their link key.
 //! `stria_meta::services` describes the shared state. Secrets in it are re-encrypted at both ends.
 
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
+use stria_api::{
+    link::{EmptinessQuery, ForwardedCommand},
+    routes::{ApplyCommand, Call, CheckEmpty, FetchSharedState},
+};
 use stria_base::{MIB, SiteName};
 use stria_identity::transport::TransportKey;
 use stria_meta::{
@@ -21,33 +24,6 @@ use super::{
 
 /// The largest message between sites. The control plane accepts no larger command.
 pub const MESSAGE_BYTES_MAX: usize = 8 * MIB as usize;
-
-/// A shared command on its way to the primary site.
-#[derive(Serialize, Deserialize)]
-pub struct ForwardedCommand {
-    /// The command, with secrets under the transport key and bucket ids of the sender.
-    pub command: Value,
-    /// The creation time of the bucket that it names, which identifies it at the primary.
-    pub created_ms: Option<u64>,
-}
-
-/// The primary's response to a [`ForwardedCommand`].
-#[derive(Serialize, Deserialize)]
-pub struct ForwardResult {
-    /// Whether the command was applied rather than rejected.
-    pub is_applied: bool,
-}
-
-/// Asks another site whether a bucket is empty there.
-#[derive(Serialize, Deserialize)]
-pub struct EmptinessQuery {
-    /// The bucket's name.
-    pub bucket: String,
-    /// The state that the site must have applied before it looks.
-    pub position: SitePosition,
-    /// Whether the bucket is being deleted, so that the answer must stay true.
-    pub is_final: bool,
-}
 
 /// The bucket that a shared command changes, with its local id if the command has one.
 pub fn bucket_of(command: &mut Command) -> Option<(&str, Option<&mut stria_base::BucketId>)> {
@@ -137,19 +113,18 @@ impl SiteLink<'_> {
         Ok(TransportKey::of_secret(endpoint.config.secret.as_deref().map_or("", String::as_str)))
     }
 
-    /// Posts `message` to `/-/v1/site/ROUTE` at another site, and decodes the response.
+    /// Calls the route `C` at another site.
     ///
     /// # Errors
     /// If the site is unreachable or responds with an error.
-    pub async fn call<T: DeserializeOwned>(
+    pub async fn call<C: Call>(
         self,
         site: SiteName,
-        route: &str,
-        message: &impl Serialize,
-    ) -> Result<T, RemoteError> {
+        message: &C::Request,
+    ) -> Result<C::Response, RemoteError> {
         let endpoint = Remotes(self.0).site(site, Lane::Control).await?;
         let body = RequestBody::Bytes(serde_json::to_vec(message).expect("messages have text keys").into());
-        let request = HttpRequest { body, ..HttpRequest::new("POST", format!("/-/v1/site/{route}")) };
+        let request = HttpRequest { body, ..HttpRequest::new(C::METHOD, C::path(&[])) };
         let response = Remotes(self.0).fetch(&endpoint, request, MESSAGE_BYTES_MAX).await?;
         match response.status {
             200 => {
@@ -193,7 +168,7 @@ impl SiteLink<'_> {
     /// # Errors
     /// If the site is unreachable, or the state cannot be committed.
     pub async fn sync_with(self, site: SiteName) -> Result<(), RemoteError> {
-        let Some(state) = self.call(site, "state", &self.position()).await? else { return Ok(()) };
+        let Some(state) = self.call::<FetchSharedState>(site, &self.position()).await? else { return Ok(()) };
         let state = self.import_state(&self.transport_key(site).await?, state);
         match self.0.propose_locally(SiteChange::Sync(state).into()).await {
             Ok(Ok(_)) => Ok(()),
@@ -214,7 +189,7 @@ impl SiteLink<'_> {
             let mut encoded = command.to_json().map_err(|_| local_error("the command is too large"))?;
             reseal_keys(&mut encoded, &|id, sealed| self.export_secret(&key, id, sealed));
             let message = ForwardedCommand { command: encoded, created_ms };
-            let result: ForwardResult = self.call(primary, "command", &message).await?;
+            let result = self.call::<ApplyCommand>(primary, &message).await?;
             self.sync_with(primary).await.map(|()| result)
         };
         let result = exchange.await.map_err(|error| site_unavailable(primary, &error))?;
@@ -236,11 +211,7 @@ impl SiteLink<'_> {
     pub async fn is_empty_at_peers(self, bucket: &str, is_final: bool) -> Result<bool, S3Error> {
         let query = EmptinessQuery { bucket: bucket.to_owned(), position: self.position(), is_final };
         for (site, _) in self.0.peer_statuses() {
-            if !self
-                .call::<bool>(site, "empty", &query)
-                .await
-                .map_err(|error| site_unavailable(site, &error))?
-            {
+            if !self.call::<CheckEmpty>(site, &query).await.map_err(|error| site_unavailable(site, &error))? {
                 return Ok(false);
             }
         }

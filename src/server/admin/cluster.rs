@@ -17,9 +17,8 @@ mod upgrade;
 use std::convert::identity;
 
 use hyper::StatusCode;
-use serde_json::json;
 use stria_api::{
-    cluster::{ClusterHealth, ClusterStatus, NodeStatus, ObjectPlacement},
+    cluster::{ClusterHealth, ClusterStatus, ObjectPlacement},
     operations::{ClusterSettings, MaintenanceStatus},
     routes::{self as api, Call, Endpoint},
 };
@@ -228,7 +227,6 @@ fn status_page(status: &ClusterStatus, endpoint: Endpoint, node: Option<&str>) -
             StatusCode::OK,
             |is_healthy| if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE },
         );
-    let fields = |value| json_response::<api::GetClusterMetrics>(ok, &value);
     match endpoint {
         GetClusterStatus => json_response::<api::GetClusterStatus>(ok, status),
         ListNodes => json_response::<api::ListNodes>(ok, &status.nodes),
@@ -247,46 +245,18 @@ fn status_page(status: &ClusterStatus, endpoint: Endpoint, node: Option<&str>) -
             ok,
             &MaintenanceStatus { is_enabled: status.is_rebalance_paused },
         ),
-        GetRebalance => fields(rebalance_page(status)),
-        GetClusterMetrics => {
-            fields(json!({ "replication": replication_page(status), "storage": storage_page(status) }))
-        }
-        GetReplicationMetrics => fields(replication_page(status)),
-        GetStorageMetrics => fields(storage_page(status)),
+        GetRebalance => json_response::<api::GetRebalance>(ok, &status.into()),
+        GetClusterMetrics => json_response::<api::GetClusterMetrics>(ok, &status.into()),
+        GetReplicationMetrics => json_response::<api::GetReplicationMetrics>(ok, &status.into()),
+        GetStorageMetrics => json_response::<api::GetStorageMetrics>(ok, &status.into()),
         other => unreachable!("{other:?} is no page of the cluster"),
     }
 }
 
-/// Builds a JSON object from the named fields of a struct, so that the compiler checks the names.
-macro_rules! select_fields {
-    ($source:expr => $($field:ident),+) => {
-        json!({ $(stringify!($field): $source.$field),+ })
-    };
-}
-
-fn rebalance_page(status: &ClusterStatus) -> serde_json::Value {
-    let mut page = select_fields!(status => is_rebalance_paused, pgs_moving, replicas_missing);
-    let of_node = |node: &NodeStatus| select_fields!(node => node, primary_pgs, pgs, pgs_backfilling);
-    page["nodes"] = status.nodes.iter().map(of_node).collect();
-    page
-}
-
-fn replication_page(status: &ClusterStatus) -> serde_json::Value {
-    let mut page = select_fields!(status => min_replicas, replicas_missing, replicas_corrupt, pgs, pgs_degraded, pgs_unavailable);
-    let of_node =
-        |node: &NodeStatus| select_fields!(node => node, is_up, primary_pgs, pgs_backfilling, lag_records);
-    page["nodes"] = status.nodes.iter().map(of_node).collect();
-    page
-}
-
-fn storage_page(status: &ClusterStatus) -> serde_json::Value {
-    let of_node = |node: &NodeStatus| select_fields!(node => node, pgs, used_bytes, used_percent, is_full, is_slow, flush_ms);
-    let used_bytes: u64 = status.nodes.iter().filter_map(|node| node.used_bytes).sum();
-    json!({ "used_bytes": used_bytes, "usable_bytes": status.usable_bytes, "nodes": status.nodes.iter().map(of_node).collect::<Vec<_>>() })
-}
-
 #[cfg(test)]
 mod tests {
+    use stria_api::cluster::NodeStatus;
+
     use super::*;
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 
-use serde::{Deserialize, Serialize};
+use stria_api::{link::PollResponse, routes::PollSite};
 use stria_base::{SiteName, Throttle};
 use stria_engine::replica::ExpireSiteRows;
 use stria_env::Env;
@@ -14,22 +14,6 @@ use stria_node::jobs::{Job, JobError, Priority, Schedule};
 pub(super) const POLL_NS: u64 = 1_000_000_000;
 /// The number of days for which tombstones and conflicts are kept.
 const RETENTION_DAYS: u64 = 30;
-
-/// A site's response to a poll. It is sent once the site has a newer state than the caller, or
-/// after [`POLL_NS`].
-#[derive(Serialize, Deserialize)]
-pub(super) struct PollResponse {
-    /// The position of the site's shared state.
-    pub(super) position: SitePosition,
-    /// Its clock, in milliseconds since 1970.
-    pub(super) time_ms: u64,
-    /// The time for which it has held the poll.
-    pub(super) held_us: u64,
-    /// The age of the oldest change that it has yet to send to the caller.
-    pub(super) behind_ms: u64,
-    /// Whether it owes the caller versions of unknown age, because of scans, gaps or failed jobs.
-    pub(super) is_incomplete: bool,
-}
 
 /// Decides from repeated looks at a site's backlog when it has no versions of unknown age left.
 ///
@@ -116,7 +100,7 @@ async fn poll_peer(state: &CoreState, site: SiteName) {
         let polling = async {
             // The first poll has no position, so it returns at once and the site shows as up.
             let (sent_ns, position) = (state.env.mono_ns(), Some(link.position()).filter(|_| !is_first));
-            let response: PollResponse = link.call(site, "poll", &position).await?;
+            let response = link.call::<PollSite>(site, &position).await?;
             let rtt_us = ((state.env.mono_ns() - sent_ns) / 1000).saturating_sub(response.held_us);
             let clock_offset_ms = (response.time_ms + rtt_us / 2000) as i64 - state.site_clock_ms() as i64;
             let status = PeerStatus {

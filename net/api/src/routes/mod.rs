@@ -7,8 +7,10 @@
 //! Each row also defines a type of its name, which implements [`Call`] and ties the route to the
 //! types of its request and response.
 
+use std::any::TypeId;
+
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use stria_client::escape;
+use stria_client::{Request, escape};
 use stria_http::percent::Keep;
 
 pub use self::{access::*, table::*};
@@ -140,10 +142,10 @@ pub fn find<'a>(
     Err(mismatch)
 }
 
-/// A route with the types of its messages. `()` is no body, and `String` is plain text.
+/// A route with the types of its messages. `()` is no body, and a `String` response is plain text.
 pub trait Call {
     /// The body of a request.
-    type Request: Serialize + DeserializeOwned;
+    type Request: Serialize + DeserializeOwned + 'static;
     /// The body of a successful response.
     type Response: Serialize + DeserializeOwned;
     /// The method.
@@ -158,30 +160,78 @@ pub trait Call {
     #[must_use]
     fn path(values: &[&str]) -> String {
         let pattern = Self::PATHS.iter().find(|path| path.matches('{').count() == values.len());
-        let mut values = values.iter().map(|value| escape(value, Keep::Unreserved));
-        let fill = |segment: &str| {
-            segment.starts_with('{').then(|| values.next()).flatten().unwrap_or(segment.into())
+        let mut values = values.iter();
+        let fill = |segment: &str| match segment.starts_with('{').then(|| values.next()).flatten() {
+            Some(value) if segment.ends_with("+}") => escape(value, Keep::Slash),
+            Some(value) => escape(value, Keep::Unreserved),
+            None => segment.to_owned(),
         };
         Vec::from_iter(pattern.expect("a value for each parameter").split('/').map(fill)).join("/")
     }
+
+    /// Returns the JSON of a request, or `None` if the route takes no body.
+    #[must_use]
+    fn encode(body: &Self::Request) -> Option<Vec<u8>> {
+        let has_body = TypeId::of::<Self::Request>() != TypeId::of::<()>();
+        has_body.then(|| serde_json::to_vec(body).expect("messages have text keys"))
+    }
+
+    /// Returns a request without a body for the [path](Self::path) with these `values`.
+    fn request(values: &[&str]) -> Request {
+        let mut request = Request::encoded(Self::METHOD, &Self::path(values));
+        request.service = crate::SERVICE;
+        request
+    }
+
+    /// Like [`Self::request`], with the route's message.
+    fn request_with(values: &[&str], body: &Self::Request) -> Request {
+        match Self::encode(body) {
+            Some(body) => Self::request(values).header("content-type", "application/json").body(body),
+            None => Self::request(values),
+        }
+    }
 }
 
-/// A response without content.
+/// A message without content.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Done {}
 
-/// A body that is internal to a release, or is not JSON.
+/// The body of an error on the S3 port.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ErrorBody {
+    /// The S3 error code.
+    pub code: String,
+    /// The explanation.
+    pub message: String,
+}
+
+/// A byte stream, which is not JSON.
 #[derive(Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum Opaque {}
+
+/// Returns the schemas of a row's messages.
+#[cfg(test)]
+macro_rules! schemas {
+    ($generator:ident, $request:ty, $response:ty) => {
+        [$generator.subschema_for::<$request>(), $generator.subschema_for::<$response>()]
+    };
+    ($generator:ident, $request:ty, $response:ty, internal) => {
+        [stringify!($request), stringify!($response)].map(|name| match name {
+            "()" => $generator.subschema_for::<()>(),
+            "Opaque" => $generator.subschema_for::<Opaque>(),
+            _ => schemars::json_schema!({ "title": name, "x-internal": true }),
+        })
+    };
+}
 
 /// Defines `Endpoint`, `ROUTES`, and a [`Call`] for each row.
 macro_rules! routes {
     ($(
         $(#[doc = $doc:literal])+
         $name:ident: $port:ident $method:ident $($path:literal)|+ $(? $($query:literal)&+)?,
-            $access:expr, $audit:ident, $request:ty => $response:ty;
+            $access:expr, $audit:ident, $request:ty => $response:ty $(, $internal:ident)?;
     )+) => {
         /// The operations of the management API.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -217,7 +267,7 @@ macro_rules! routes {
         /// Returns the description and the schemas of each route.
         #[cfg(test)]
         pub(crate) fn describe(generator: &mut schemars::SchemaGenerator) -> Vec<(&'static str, [schemars::Schema; 2])> {
-            vec![$((concat!($($doc),+), [generator.subschema_for::<$request>(), generator.subschema_for::<$response>()])),+]
+            vec![$((concat!($($doc),+), schemas!(generator, $request, $response $(, $internal)?))),+]
         }
     };
 }

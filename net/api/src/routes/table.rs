@@ -1,15 +1,16 @@
 //! The routes of the management API.
 //!
 //! The columns are the name, the port, the method, the paths with their query parameters, the
-//! access, the audit class, and the types of the request and the response.
+//! access, the audit class, and the types of the request and the response. Only Stria's own
+//! programs exchange the messages of an `internal` row, so the OpenAPI document just names them.
 
-use serde_json::Value;
+use stria_meta::services::{SharedState, SitePosition};
 use stria_s3::Op;
 
 use super::{Access::*, Audit, Call, Done, MANAGE_REMOTE, Opaque, Port, Route, USE_REMOTE};
 use crate::{
-    cluster::*, drives::*, erasure::*, history::*, latency::*, operations::*, recovery::*, remotes::*,
-    server::*, sites::*, tiers::*, top::*,
+    backup::*, cluster::*, drives::*, erasure::*, history::*, latency::*, link::*, operations::*,
+    recovery::*, remotes::*, server::*, sites::*, status_parts::*, tiers::*, top::*,
 };
 
 routes! {
@@ -71,7 +72,8 @@ routes! {
     /// Lists the nodes.
     ListNodes: Admin GET "/cluster/nodes" | "/cluster/members", View, Denials, () => Vec<NodeStatus>;
     /// Shows one node.
-    GetNode: Admin GET "/cluster/nodes/{node}" | "/cluster/metrics/nodes/{node}", View, Denials, () => NodeStatus;
+    GetNode: Admin GET "/cluster/nodes/{node}" | "/cluster/metrics/nodes/{node}",
+        View, Denials, () => NodeStatus;
     /// Shows the Raft leader. The status is 503 if there is none.
     GetLeader: Admin GET "/cluster/leader", View, Denials, () => Option<NodeStatus>;
     /// Lists all nodes with the quorums that need them.
@@ -80,13 +82,13 @@ routes! {
     GetMaintenance: Admin GET "/cluster/maintenance" | "/cluster/maintenance/status",
         View, Denials, () => MaintenanceStatus;
     /// Returns the fields of the status about rebalancing.
-    GetRebalance: Admin GET "/cluster/rebalance/status", View, Denials, () => Value;
+    GetRebalance: Admin GET "/cluster/rebalance/status", View, Denials, () => RebalanceStatus;
     /// Returns the fields of the status about replicas and space.
-    GetClusterMetrics: Admin GET "/cluster/metrics", View, Denials, () => Value;
+    GetClusterMetrics: Admin GET "/cluster/metrics", View, Denials, () => ClusterMetrics;
     /// Returns those about replicas.
-    GetReplicationMetrics: Admin GET "/cluster/metrics/replication", View, Denials, () => Value;
+    GetReplicationMetrics: Admin GET "/cluster/metrics/replication", View, Denials, () => ReplicationMetrics;
     /// Returns those about space.
-    GetStorageMetrics: Admin GET "/cluster/metrics/storage", View, Denials, () => Value;
+    GetStorageMetrics: Admin GET "/cluster/metrics/storage", View, Denials, () => StorageMetrics;
     /// Shows a placement group and its replicas.
     GetPg: Admin GET "/cluster/pgs/{pg}", View, Denials, () => PgDetail;
     /// Shows where a key is stored.
@@ -162,7 +164,7 @@ routes! {
     ReleaseLock: Admin DELETE "/cluster/locks/{lock}/{ticket}" ? "account", Lock, Always, () => String;
 
     /// Identifies the product.
-    Hello: S3 GET "/-/v1/hello", Public, Denials, () => Opaque;
+    Hello: S3 GET "/-/v1/hello", Public, Denials, () => Greeting;
     /// Redeems an authorization code for the console, with the secret of `--oidc-client`.
     RedeemCode: S3 POST "/-/v1/oidc/token", Public, Denials, AuthorizationGrant => IdToken;
 
@@ -263,54 +265,58 @@ routes! {
     // A caller can skip the start of a backup, so every route that returns bodies or secrets is
     // audited by itself. Rows have neither, and every backup scans every PG.
     /// Describes the store to a backup or restore.
-    DescribeStore: S3 GET "/-/v1/backup", Root, Always, () => Opaque;
+    DescribeStore: S3 GET "/-/v1/backup", Root, Always, () => StoreInfo, internal;
     /// Returns all buckets and accounts.
-    ExportMetadata: S3 GET "/-/v1/backup/metadata", Root, Always, () => Opaque;
+    ExportMetadata: S3 GET "/-/v1/backup/metadata", Root, Always, () => ExportedMetadata, internal;
     /// Returns a page of rows.
     ScanRows: S3 POST "/-/v1/backup/rows/{pg}", Root, Denials, Opaque => Opaque;
     /// Streams the stored bytes of objects.
-    ReadObjects: S3 POST "/-/v1/backup/objects/{pg}", Root, Always, Opaque => Opaque;
+    ReadObjects: S3 POST "/-/v1/backup/objects/{pg}" ? "pointers", Root, Always, Opaque => Opaque;
     /// Encrypts the key of a backup with the root keys.
-    SealForBackup: S3 POST "/-/v1/backup/seal", Root, Always, Opaque => Opaque;
+    SealForBackup: S3 POST "/-/v1/backup/seal", Root, Always, SealRequest => Option<Vec<u8>>, internal;
     /// Decrypts the key of a backup.
-    OpenForBackup: S3 POST "/-/v1/backup/open", Root, Always, Opaque => Opaque;
+    OpenForBackup: S3 POST "/-/v1/backup/open", Root, Always, SealRequest => Option<Vec<u8>>, internal;
     /// Says which rewrapped bodies have kept their data keys.
-    CompareKeys: S3 POST "/-/v1/backup/compare-keys", Root, Denials, Opaque => Opaque;
+    CompareKeys: S3 POST "/-/v1/backup/compare-keys", Root, Denials, Vec<EnvelopePair> => Vec<bool>, internal;
     /// Says which segments the tiers still have.
-    ProbeSegments: S3 POST "/-/v1/backup/segments", Root, Denials, Opaque => Opaque;
+    ProbeSegments: S3 POST "/-/v1/backup/segments", Root, Denials, Vec<SegmentProbe> => Vec<bool>, internal;
     /// Begins to fill an unused store.
-    BeginRestore: S3 PUT "/-/v1/restore/{backup}", Root, Always, Opaque => Done;
+    BeginRestore: S3 PUT "/-/v1/restore/{backup}", Root, Always, OriginalOperator => Done, internal;
     /// Stores a piece of the metadata.
-    StageMetadata: S3 PUT "/-/v1/restore/{backup}/metadata/{index}", Root, Always, Opaque => Done;
+    StageMetadata: S3 PUT "/-/v1/restore/{backup}/metadata/{index}", Root, Always, String => Done, internal;
     /// Stores rows with their bodies.
     RestoreRows: S3 POST "/-/v1/restore/{backup}/rows/{pg}", Root, Always, Opaque => Done;
     /// Installs the metadata.
     FinishRestore: S3 POST "/-/v1/restore/{backup}/finish", Root, Always, () => Done;
     /// Finds or creates the bucket for restored objects.
-    PrepareBucket: S3 POST "/-/v1/restore-into/{bucket}", Root, Always, Opaque => Opaque;
+    PrepareBucket: S3 POST "/-/v1/restore-into/{bucket}",
+        Root, Always, DestinationRequest => DestinationBucket, internal;
     /// Says which objects of a backup the bucket lacks.
-    PlanRestore: S3 POST "/-/v1/restore-into/{bucket}/{id}/plan", Root, Always, Opaque => Opaque;
+    PlanRestore: S3 POST "/-/v1/restore-into/{bucket}/{id}/plan" ? "verify",
+        Root, Always, Opaque => Vec<ObjectVerdict>, internal;
     /// Stores one object of a backup.
-    RestoreObject: S3 POST "/-/v1/restore-into/{bucket}/{id}/object", Root, Always, Opaque => Opaque;
+    RestoreObject: S3 POST "/-/v1/restore-into/{bucket}/{id}/object" ? "acls" & "overwrite",
+        Root, Always, Opaque => ObjectVerdict, internal;
 
     /// Receives a version from a replication rule, a site or a migration.
-    PutReplica: S3 PUT "/-/v1/replica/{bucket}/{key+}", Effects, Denials, Opaque => Opaque;
+    PutReplica: S3 PUT "/-/v1/replica/{bucket}/{key+}", Effects, Denials, Opaque => ReplicaReceipt, internal;
     /// Describes this store to the primary that is about to add it.
-    DescribeCandidate: S3 GET "/-/v1/site/candidate", Root, Denials, () => Opaque;
+    DescribeCandidate: S3 GET "/-/v1/site/candidate", Root, Denials, () => Candidate, internal;
     /// Accepts the invitation of that primary.
-    JoinMesh: S3 POST "/-/v1/site/join", Root, Always, Opaque => Done;
+    JoinMesh: S3 POST "/-/v1/site/join", Root, Always, Invitation => Done, internal;
     /// Waits for a change of the shared state.
-    PollSite: S3 POST "/-/v1/site/poll", Site, Denials, Opaque => Opaque;
+    PollSite: S3 POST "/-/v1/site/poll", Site, Denials, Option<SitePosition> => PollResponse, internal;
     /// Returns the shared state if it is newer.
-    FetchSharedState: S3 POST "/-/v1/site/state", Site, Denials, Opaque => Opaque;
+    FetchSharedState: S3 POST "/-/v1/site/state",
+        Site, Denials, SitePosition => Option<SharedState>, internal;
     /// Applies a change that another site has authorized.
-    ApplyCommand: S3 POST "/-/v1/site/command", Site, Always, Opaque => Opaque;
+    ApplyCommand: S3 POST "/-/v1/site/command", Site, Always, ForwardedCommand => ForwardResult, internal;
     /// Says whether a bucket is empty here.
-    CheckEmpty: S3 POST "/-/v1/site/empty", Site, Denials, Opaque => Opaque;
+    CheckEmpty: S3 POST "/-/v1/site/empty", Site, Denials, EmptinessQuery => bool, internal;
     /// Makes the caller the primary, once it has all versions.
-    HandOver: S3 POST "/-/v1/site/handover", Site, Always, Opaque => Opaque;
+    HandOver: S3 POST "/-/v1/site/handover", Site, Always, Done => bool, internal;
     /// Sends the remaining versions of a site that is leaving.
-    DrainSite: S3 POST "/-/v1/site/drain", Site, Always, Opaque => Opaque;
+    DrainSite: S3 POST "/-/v1/site/drain", Site, Always, SitePosition => StrandedData, internal;
     /// Lists the remotes that a bucket's rules would lack here.
-    FindMissingRemotes: S3 POST "/-/v1/site/missing-remotes", Site, Denials, Opaque => Opaque;
+    FindMissingRemotes: S3 POST "/-/v1/site/missing-remotes", Site, Denials, String => Vec<String>, internal;
 }

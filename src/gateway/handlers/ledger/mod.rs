@@ -14,6 +14,7 @@ use std::{borrow::Cow, rc::Rc};
 
 use serde_json::{Value, json};
 use stria_accounts::Identity;
+use stria_api::routes::ErrorBody;
 use stria_base::ids::pg_in_bucket;
 use stria_engine::ledger::{GetLedgerHead, LedgerLocator};
 use stria_http::{Head, Query};
@@ -160,7 +161,8 @@ pub fn error_reply(to: &ReplyTo<'_>, error: &S3Error) -> Reply {
     if error.code == ErrorCode::NotModified {
         return to.empty(304, |_| {});
     }
-    let text = format!("{}\n", json!({"code": error.code.name(), "message": error.message()}));
+    let body = ErrorBody { code: error.code.name().to_owned(), message: error.message().to_owned() };
+    let text = serde_json::to_string(&body).expect("it has only text") + "\n";
     to.bytes(error.status(), Some("application/json"), text.into(), |out| {
         error.headers.iter().for_each(|line| field(out, line.name, &line.value));
     })

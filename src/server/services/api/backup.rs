@@ -2,10 +2,10 @@
 //!
 //! They keep no state between requests, so a backup survives restarts and failovers.
 
-use stria_backup::protocol::{
-    BucketInfo, EnvelopePair, ExportedMetadata, Frame, Message, SEGMENT_PROBES_MAX, SealRequest,
-    SegmentProbe, StoreInfo, append_data,
+use stria_api::backup::{
+    BucketInfo, EnvelopePair, ExportedMetadata, SEGMENT_PROBES_MAX, SealRequest, SegmentProbe, StoreInfo,
 };
+use stria_backup::protocol::{Frame, Message, append_data, open_reference, seal_reference};
 use stria_base::{BucketId, PgId};
 use stria_engine::{
     EngineError,
@@ -36,11 +36,11 @@ use stria_qos::{MemoryReservation, Pool};
 use stria_s3::{ErrorCode, S3Error};
 use stria_sse::{KeyEnvelope, Method as Encryption};
 
-use super::{SETTINGS_BYTES_MAX, read_json, tiers::unavailable};
+use super::tiers::unavailable;
 use crate::services::rewrap::count_secrets;
 
 /// The largest request, which names the objects of one page.
-const REQUEST_BYTES_MAX: usize = 2 << 20;
+pub(super) const REQUEST_BYTES_MAX: usize = 2 << 20;
 /// The number of objects that are looked up at the same time.
 const CONCURRENT_LOOKUPS: usize = 16;
 /// Frames are collected up to this size before they are sent.
@@ -99,23 +99,27 @@ pub(super) async fn scan_rows(
 pub(super) async fn seal(
     request: &Request<'_>,
     encrypts: bool,
-    body: &mut Body<'_>,
+    asked: SealRequest,
 ) -> Result<Option<Vec<u8>>, Failure> {
-    let asked: SealRequest = read_json(request, body, SETTINGS_BYTES_MAX).await?;
     let roots = &request.state.shared.keyring.roots;
-    Ok(if encrypts { asked.seal(roots) } else { asked.open(roots) })
+    Ok(if encrypts { seal_reference(&asked, roots) } else { open_reference(&asked, roots) })
 }
 
-pub(super) async fn compare_keys(request: &Request<'_>, body: &mut Body<'_>) -> Result<Vec<bool>, Failure> {
+pub(super) async fn compare_keys(
+    request: &Request<'_>,
+    pairs: Vec<EnvelopePair>,
+) -> Result<Vec<bool>, Failure> {
     let mut verdicts = Vec::new();
-    for pair in read_json::<Vec<EnvelopePair>>(request, body, REQUEST_BYTES_MAX).await? {
+    for pair in pairs {
         verdicts.push(have_same_key(request.state, &pair).await);
     }
     Ok(verdicts)
 }
 
-pub(super) async fn probe_segments(request: &Request<'_>, body: &mut Body<'_>) -> Result<Vec<bool>, Failure> {
-    let probes: Vec<SegmentProbe> = read_json(request, body, SETTINGS_BYTES_MAX).await?;
+pub(super) async fn probe_segments(
+    request: &Request<'_>,
+    probes: Vec<SegmentProbe>,
+) -> Result<Vec<bool>, Failure> {
     if probes.len() > SEGMENT_PROBES_MAX {
         return Err(ErrorCode::MaxMessageLengthExceeded.into());
     }

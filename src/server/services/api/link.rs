@@ -1,17 +1,15 @@
 //! The routes below `site/` that other sites call with their link key (see `context::link`).
 
+use stria_api::link::{EmptinessQuery, ForwardResult, ForwardedCommand, PollResponse};
 use stria_bucket::outbox::Destination;
 use stria_engine::outbox::QueueStats;
 use stria_env::Env;
 use stria_gateway::{
     auth::{request::Request, services::PeerSite},
-    conn::{body::Body, failure::Failure},
+    conn::failure::Failure,
     context::{
         CoreState,
-        link::{
-            EmptinessQuery, ForwardResult, ForwardedCommand, MESSAGE_BYTES_MAX, SiteLink, bucket_of,
-            site_unavailable,
-        },
+        link::{SiteLink, bucket_of, site_unavailable},
     },
     handlers::{bucket::delete_bucket::is_empty, remotes::refusal},
 };
@@ -21,8 +19,8 @@ use stria_meta::{
 };
 use stria_s3::{ErrorCode, S3Error};
 
-use super::{SETTINGS_BYTES_MAX, read_json, sites::missing_remotes};
-use crate::services::sites::{CatchUp, POLL_NS, PollResponse};
+use super::sites::missing_remotes;
+use crate::services::sites::{CatchUp, POLL_NS};
 
 /// The time for which a site tries to drain its queues before a handover or its removal.
 pub(super) const DRAIN_MS_MAX: u64 = 25_000;
@@ -30,20 +28,18 @@ pub(super) const DRAIN_MS_MAX: u64 = 25_000;
 pub(super) async fn shared_state(
     request: &Request<'_>,
     site: &PeerSite,
-    body: &mut Body<'_>,
+    known: SitePosition,
 ) -> Result<Option<SharedState>, Failure> {
-    let (link, known) =
-        (SiteLink(request.state), read_json::<SitePosition>(request, body, SETTINGS_BYTES_MAX).await?);
+    let link = SiteLink(request.state);
     Ok((link.position() > known).then(|| link.export_state(&site.transport)).flatten())
 }
 
 pub(super) async fn check_empty(
     request: &Request<'_>,
     site: &PeerSite,
-    body: &mut Body<'_>,
+    query: EmptinessQuery,
 ) -> Result<bool, Failure> {
     let (state, link) = (request.state, SiteLink(request.state));
-    let query: EmptinessQuery = read_json(request, body, SETTINGS_BYTES_MAX).await?;
     if link.position() < query.position {
         link.sync_with(site.name).await.map_err(|error| site_unavailable(site.name, &error))?;
     }
@@ -58,9 +54,9 @@ pub(super) async fn check_empty(
 pub(super) async fn find_missing_remotes(
     request: &Request<'_>,
     site: &PeerSite,
-    body: &mut Body<'_>,
+    bucket: String,
 ) -> Result<Vec<String>, Failure> {
-    let (state, bucket) = (request.state, read_json::<String>(request, body, SETTINGS_BYTES_MAX).await?);
+    let state = request.state;
     SiteLink(state).sync_with(site.name).await.map_err(|error| site_unavailable(site.name, &error))?;
     Ok(state.bucket(&bucket).map(|it| missing_remotes(state, &it)).unwrap_or_default())
 }
@@ -80,10 +76,9 @@ fn is_incomplete(backlog: &QueueStats) -> bool {
 pub(super) async fn poll(
     request: &Request<'_>,
     site: &PeerSite,
-    body: &mut Body<'_>,
+    known: Option<SitePosition>,
 ) -> Result<PollResponse, Failure> {
-    let (state, known) =
-        (request.state, read_json::<Option<SitePosition>>(request, body, SETTINGS_BYTES_MAX).await?);
+    let state = request.state;
     let (link, begun_ns) = (SiteLink(state), state.env.mono_ns());
     while known >= Some(link.position()) && state.env.mono_ns() < begun_ns + POLL_NS && !state.stopping.get()
     {
@@ -104,10 +99,9 @@ pub(super) async fn poll(
 pub(super) async fn apply_command(
     request: &Request<'_>,
     site: &PeerSite,
-    body: &mut Body<'_>,
+    forwarded: ForwardedCommand,
 ) -> Result<ForwardResult, Failure> {
-    let (state, forwarded) =
-        (request.state, read_json::<ForwardedCommand>(request, body, MESSAGE_BYTES_MAX).await?);
+    let state = request.state;
     let command = SiteLink(state).import_command(&site.transport, forwarded.command);
     let mut command =
         command.ok_or(S3Error::new(ErrorCode::InvalidRequest, "The command is unknown to this release."))?;
@@ -159,12 +153,7 @@ async fn commit(state: &CoreState, change: SiteChange) -> Result<(), S3Error> {
 
 /// Makes `site` the primary once it has every version that was written here before now. Writes to
 /// this site as a home pause meanwhile. Returns false if the queues did not drain in time.
-pub(super) async fn hand_over(
-    request: &Request<'_>,
-    site: &PeerSite,
-    body: &mut Body<'_>,
-) -> Result<bool, Failure> {
-    read_json::<serde::de::IgnoredAny>(request, body, SETTINGS_BYTES_MAX).await?;
+pub(super) async fn hand_over(request: &Request<'_>, site: &PeerSite) -> Result<bool, Failure> {
     let state = request.state;
     let until_ms = state.now_ms() + DRAIN_MS_MAX;
     commit(state, SiteChange::SetHandover(Some(Handover { to: site.name, until_ms: until_ms + 5_000 })))

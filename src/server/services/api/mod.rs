@@ -21,8 +21,10 @@ mod undo;
 use std::rc::Rc;
 
 use serde::{Serialize, de::DeserializeOwned};
-use serde_json::json;
-use stria_api::routes::{self, Call, Done, Endpoint, PathParameters, Port};
+use stria_api::{
+    routes::{self, Call, Done, Endpoint, PathParameters, Port},
+    server::Greeting,
+};
 use stria_gateway::{
     auth::{admission::admit_route, request::Request, services::PeerSite},
     conn::{
@@ -32,7 +34,7 @@ use stria_gateway::{
         failure::Failure,
         reply::{Reply, ReplyTo},
     },
-    context::CoreState,
+    context::{CoreState, link::MESSAGE_BYTES_MAX},
     handlers::{iam::logins, ledger, object::store_body::read_and_reauthorize},
 };
 use stria_http::{
@@ -90,24 +92,25 @@ async fn admit_and_run(request: Request<'_>, body: &mut Body<'_>) -> Result<Repl
     run(&request, (route.endpoint, &parameters), site, body).await
 }
 
-/// Matches on an endpoint. A `typed` handler gets the request of its route and must return its
-/// response. An `internal` one reads its own body, and a `streamed` one also builds its reply.
+/// Matches on an endpoint. A `typed` handler gets the request of its route, which may have its own
+/// size limit, and must return its response. A `streamed` one builds its reply.
 macro_rules! dispatch {
     (
         $endpoint:ident, $request:ident, $body:ident;
-        typed { $($typed:ident $(($input:ident))? => $handler:expr,)+ }
-        internal { $($internal:ident => $internal_handler:expr,)+ }
+        typed { $($typed:ident $(($input:ident $(, $bytes_max:expr)?))? => $handler:expr,)+ }
         streamed { $($streamed:ident => $streamed_handler:expr,)+ }
     ) => {
         match $endpoint {
             $(Endpoint::$typed => {
-                $(let $input: <routes::$typed as Call>::Request = read_json($request, $body, SETTINGS_BYTES_MAX).await?;)?
+                $(
+                    let bytes_max = SETTINGS_BYTES_MAX $(.max($bytes_max))?;
+                    let $input: <routes::$typed as Call>::Request = read_json($request, $body, bytes_max).await?;
+                )?
                 respond::<<routes::$typed as Call>::Response>($request, Box::pin($handler).await)
             })+
-            $(Endpoint::$internal => respond($request, Box::pin($internal_handler).await),)+
             $(Endpoint::$streamed => Box::pin($streamed_handler).await,)+
             other => {
-                const HANDLED: &[Endpoint] = &[$(Endpoint::$typed,)+ $(Endpoint::$internal,)+ $(Endpoint::$streamed,)+];
+                const HANDLED: &[Endpoint] = &[$(Endpoint::$typed,)+ $(Endpoint::$streamed,)+];
                 const _: () = assert!(Port::S3.is_covered_by(HANDLED), "a route has no handler");
                 unreachable!("{other:?} is a route of the admin port")
             }
@@ -116,7 +119,7 @@ macro_rules! dispatch {
 }
 
 /// Identifies the process and its store, and tells commands where its admin port is.
-fn hello(request: &Request<'_>) -> serde_json::Value {
+fn hello(request: &Request<'_>) -> Greeting {
     let shared = &request.state.shared;
     let (port, tls) = shared.admin_port;
     let snapshot = request.state.snapshot.borrow();
@@ -125,14 +128,14 @@ fn hello(request: &Request<'_>) -> serde_json::Value {
     let first_node = snapshot.cluster.nodes.values().next();
     let store =
         stria_base::hash::hash64(0, first_node.map_or(&shared.host_id, |node| &node.store).as_bytes());
-    json!({
-        "product": "stria",
-        "protocol": 1,
-        "process": shared.host_id,
-        "store": format!("{store:016x}"),
-        "admin_port": port,
-        "admin_tls": tls,
-    })
+    Greeting {
+        product: Greeting::PRODUCT.to_owned(),
+        protocol: 1,
+        process: shared.host_id.to_string(),
+        store: Some(format!("{store:016x}")),
+        admin_port: port,
+        admin_tls: tls,
+    }
 }
 
 fn respond<T: Serialize>(request: &Request<'_>, outcome: Result<T, Failure>) -> Result<Reply, Failure> {
@@ -191,31 +194,31 @@ async fn run(
             Rewrap => kms::rewrap_all(request),
             RemoveKey => kms::remove(request, path.get("name")),
             RetireKey => kms::retire(request, path.get("name"), path.get("id")),
-            BeginRestore => restore::begin(request, path.get("backup"), body),
-            StageMetadata => restore::stage(request, path.get("backup"), path.get("index"), body),
+            BeginRestore(operator) => restore::begin(request, path.get("backup"), operator),
+            StageMetadata(piece, restore::PIECE_BYTES_MAX) =>
+                restore::stage(request, path.get("backup"), path.get("index"), piece),
             RestoreRows => restore::receive_rows(request, path.get("backup"), path.get("pg"), body),
             FinishRestore => restore::finish(request, path.get("backup")),
-            JoinMesh => sites::join(request, body),
-        }
-        internal {
+            JoinMesh(invitation, MESSAGE_BYTES_MAX) => sites::join(request, invitation),
             Hello => async { Ok(hello(request)) },
             DescribeStore => backup::describe(request),
-            SealForBackup => backup::seal(request, true, body),
-            OpenForBackup => backup::seal(request, false, body),
-            CompareKeys => backup::compare_keys(request, body),
-            ProbeSegments => backup::probe_segments(request, body),
-            PrepareBucket => restore_into::prepare(request, bucket(), body),
+            SealForBackup(asked) => backup::seal(request, true, asked),
+            OpenForBackup(asked) => backup::seal(request, false, asked),
+            CompareKeys(pairs, backup::REQUEST_BYTES_MAX) => backup::compare_keys(request, pairs),
+            ProbeSegments(probes) => backup::probe_segments(request, probes),
+            PrepareBucket(asked, restore_into::RECORD_BYTES_MAX) =>
+                restore_into::prepare(request, bucket(), asked),
             PlanRestore => restore_into::plan(request, (bucket(), path.get("id")), body),
             RestoreObject => restore_into::receive_object(request, (bucket(), path.get("id")), body),
             PutReplica => replica::put(request, (bucket(), path.get("key")), site, body),
             DescribeCandidate => async { Ok(sites::candidate(request)) },
-            PollSite => link::poll(request, peer(), body),
-            FetchSharedState => link::shared_state(request, peer(), body),
-            ApplyCommand => link::apply_command(request, peer(), body),
-            CheckEmpty => link::check_empty(request, peer(), body),
-            HandOver => link::hand_over(request, peer(), body),
-            DrainSite => site_removal::drain(request, peer().name, body),
-            FindMissingRemotes => link::find_missing_remotes(request, peer(), body),
+            PollSite(known) => link::poll(request, peer(), known),
+            FetchSharedState(known) => link::shared_state(request, peer(), known),
+            ApplyCommand(command, MESSAGE_BYTES_MAX) => link::apply_command(request, peer(), command),
+            CheckEmpty(query) => link::check_empty(request, peer(), query),
+            HandOver(_empty) => link::hand_over(request, peer()),
+            DrainSite(position) => site_removal::drain(request, peer().name, position),
+            FindMissingRemotes(name) => link::find_missing_remotes(request, peer(), name),
         }
         streamed {
             ExportMetadata => backup::export_metadata(request),

@@ -1,7 +1,7 @@
 //! `PUT replica/BUCKET/KEY`: receives a version from a replication rule, a site or a migration.
 
 use bytes::Bytes;
-use serde_json::{Value, json};
+use stria_api::link::ReplicaReceipt;
 use stria_engine::replica::DeleteReplica;
 use stria_gateway::{
     auth::{self, replica::Sender, request::Request, services::PeerSite},
@@ -77,7 +77,7 @@ pub(super) async fn put(
     (bucket, key): (&str, &str),
     site: Option<PeerSite>,
     body: &mut Body<'_>,
-) -> Result<Value, Failure> {
+) -> Result<ReplicaReceipt, Failure> {
     let (state, bucket) = (request.state, &*request.bucket_named(bucket)?);
     let sender = site.is_none().then(|| Sender::of_request(request, bucket, key)).transpose()?;
     sender.iter().try_for_each(Sender::check_could_send)?;
@@ -127,7 +127,7 @@ pub(super) async fn put(
             let receiver = Receiver { origin, ..receiver };
             if matches!(manifest, Manifest::Progress(_)) {
                 sender.iter().try_for_each(Sender::check_could_import)?;
-                return Ok(json!(import::progress(&receiver, imported).await?));
+                return Ok(ReplicaReceipt { progress: Some(import::progress(&receiver, imported).await?) });
             }
             import::store(&receiver, imported, request.head, MessageFeed::new(body)).await?;
         }
@@ -140,7 +140,7 @@ pub(super) async fn put(
             }
         }
     }
-    Ok(json!({}))
+    Ok(ReplicaReceipt::default())
 }
 
 /// Checks that `bucket` accepts replicas from `site`, or else from a replication rule. Returns

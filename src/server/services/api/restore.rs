@@ -4,8 +4,7 @@
 //! they can never replace what a client has written.
 
 use bytes::{Bytes, BytesMut};
-use serde::Deserialize;
-use stria_api::routes::Done;
+use stria_api::{backup::OriginalOperator, routes::Done};
 use stria_backup::protocol::{Frame, HEADER_BYTES, Message, REQUEST_FRAME_BYTES_MAX};
 use stria_base::{PgId, limits::INLINE_BYTES_MAX};
 use stria_engine::{
@@ -23,31 +22,26 @@ use stria_s3::{ErrorCode, S3Error};
 use stria_store::NewBody;
 
 use super::{
-    SETTINGS_BYTES_MAX,
     backup::{malformed, parse_pg, reserve_memory},
-    commit, read_json,
+    commit,
 };
 use crate::services::bodies::{BodyFeed, stored_bytes, write_body};
 
 /// The largest piece of the metadata, as a JSON string.
-const PIECE_BYTES_MAX: usize = 3 << 20;
+pub(super) const PIECE_BYTES_MAX: usize = 3 << 20;
 /// Small rows are committed together, up to this number or size.
 const BATCH_ROWS: usize = 128;
 const BATCH_BYTES: usize = 192 << 10;
 /// A bound on the size of any body, which keeps the arithmetic on it from overflowing.
 const BODY_BYTES_MAX: u64 = 1 << 43;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct OriginalOperator {
-    operator_account: String,
-    operator_id: String,
-}
-
-pub(super) async fn begin(request: &Request<'_>, backup: &str, body: &mut Body<'_>) -> Result<Done, Failure> {
+pub(super) async fn begin(
+    request: &Request<'_>,
+    backup: &str,
+    operator: OriginalOperator,
+) -> Result<Done, Failure> {
     remotes::check_name("backup", backup)?;
-    let OriginalOperator { operator_account, operator_id } =
-        read_json(request, body, SETTINGS_BYTES_MAX).await?;
+    let OriginalOperator { operator_account, operator_id } = operator;
     let restore = Restore { backup: backup.to_owned(), operator_account, operator_id, staged: None };
     commit(request, RestoreChange::Begin(restore)).await
 }
@@ -56,11 +50,11 @@ pub(super) async fn stage(
     request: &Request<'_>,
     backup: &str,
     index: &str,
-    body: &mut Body<'_>,
+    piece: String,
 ) -> Result<Done, Failure> {
     check_running(request, backup)?;
     let index = index.parse().map_err(|_| ErrorCode::InvalidURI)?;
-    commit(request, RestoreChange::Stage(index, read_json(request, body, PIECE_BYTES_MAX).await?)).await
+    commit(request, RestoreChange::Stage(index, piece)).await
 }
 
 pub(super) async fn finish(request: &Request<'_>, backup: &str) -> Result<Done, Failure> {

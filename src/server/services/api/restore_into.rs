@@ -7,7 +7,8 @@
 use std::{collections::BTreeMap, rc::Rc, sync::Arc};
 
 use bytes::Bytes;
-use stria_backup::protocol::{DestinationBucket, Frame, Message, ObjectVerdict, PrepareBucket};
+use stria_api::backup::{DestinationBucket, DestinationRequest, ObjectVerdict};
+use stria_backup::protocol::{Frame, Message};
 use stria_base::BucketId;
 use stria_engine::{
     EngineError,
@@ -36,7 +37,6 @@ use stria_sse::{KeyEnvelope, Method as Encryption};
 
 use super::{
     backup::{is_set, malformed, read_messages, reserve_memory},
-    read_json,
     restore::FrameReader,
 };
 use crate::services::{
@@ -47,7 +47,7 @@ use crate::services::{
 };
 
 /// The largest record of a bucket, with all its configurations.
-const RECORD_BYTES_MAX: usize = 8 << 20;
+pub(super) const RECORD_BYTES_MAX: usize = 8 << 20;
 /// The configurations that delete objects or send data elsewhere. The operator sets them again.
 const ACTIVE_CONFIGS: [&str; 5] = ["inventory", "lifecycle", "logging", "notification", "replication"];
 
@@ -88,9 +88,9 @@ fn destination(request: &Request<'_>, name: &str, id: &str) -> Result<Arc<Bucket
 pub(super) async fn prepare(
     request: &Request<'_>,
     name: &str,
-    body: &mut Body<'_>,
+    asked: DestinationRequest,
 ) -> Result<DestinationBucket, Failure> {
-    let PrepareBucket { original } = read_json(request, body, RECORD_BYTES_MAX).await?;
+    let original = asked.original;
     let operator = &*request.identities.operator().principal.canonical_id;
     let (is_created, mut omitted_configs) = (request.state.bucket(name).is_none(), Vec::new());
     if is_created {

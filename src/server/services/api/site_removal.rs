@@ -4,42 +4,30 @@
 //! versions to the site that runs the command, and reports what stays behind. Unless that is
 //! nothing, the removal needs `force`. The site learns of its removal from its next poll.
 
-use serde::{Deserialize, Serialize};
+use stria_api::{link::StrandedData, routes::DrainSite};
 use stria_base::SiteName;
 use stria_env::Env;
 use stria_gateway::{
     auth::request::Request,
-    conn::{body::Body, failure::Failure},
+    conn::failure::Failure,
     context::link::{SiteLink, site_unavailable},
     handlers::{bucket::delete_bucket::is_empty, remotes::change},
 };
 use stria_meta::services::{SiteChange, SitePosition};
 
 use super::{
-    SETTINGS_BYTES_MAX, is_forced,
+    is_forced,
     link::{DRAIN_MS_MAX, backlog},
-    read_json,
     sites::conflict,
 };
 use crate::services::sites::POLL_NS;
 
-/// The data that only a leaving site has.
-#[derive(Serialize, Deserialize)]
-pub(super) struct StrandedData {
-    /// The jobs, scans and gaps that it could not finish in time.
-    unsent: u64,
-    /// The buckets that have objects there and are not replicated.
-    buckets: Vec<String>,
-}
-
-impl StrandedData {
-    /// Returns `None` if nothing would be stranded.
-    fn describe(&self, site: SiteName) -> Option<String> {
-        let unsent = (self.unsent > 0).then(|| format!("Site {site} has {} unsent changes.", self.unsent));
-        let buckets = (!self.buckets.is_empty())
-            .then(|| format!("Only site {site} has the objects of {}.", self.buckets.join(", ")));
-        unsent.into_iter().chain(buckets).reduce(|first, second| format!("{first} {second}"))
-    }
+/// Returns `None` if nothing would be stranded.
+fn describe(data: &StrandedData, site: SiteName) -> Option<String> {
+    let unsent = (data.unsent > 0).then(|| format!("Site {site} has {} unsent changes.", data.unsent));
+    let buckets = (!data.buckets.is_empty())
+        .then(|| format!("Only site {site} has the objects of {}.", data.buckets.join(", ")));
+    unsent.into_iter().chain(buckets).reduce(|first, second| format!("{first} {second}"))
 }
 
 /// Removes the site `name`. Returns a description of the data that a forced removal has stranded.
@@ -49,8 +37,8 @@ pub(super) async fn remove(request: &Request<'_>, name: SiteName) -> Result<Opti
         return Err(conflict("A site cannot remove itself. Run the command at a site that stays."));
     }
     change(request, SiteChange::SetLeaving(name, true)).await?;
-    let stranded = match link.call::<StrandedData>(name, "drain", &link.position()).await {
-        Ok(stranded) => stranded.describe(name),
+    let stranded = match link.call::<DrainSite>(name, &link.position()).await {
+        Ok(stranded) => describe(&stranded, name),
         Err(error) => Some(format!(
             "{} Its unsent writes and its local buckets are unknown.",
             site_unavailable(name, &error).message()
@@ -65,15 +53,13 @@ pub(super) async fn remove(request: &Request<'_>, name: SiteName) -> Result<Opti
     Ok(stranded)
 }
 
-/// On the leaving site: sends all versions to `peer`, whose state at the position in the body has
-/// the mark.
+/// On the leaving site: sends all versions to `peer`, whose state at `position` has the mark.
 pub(super) async fn drain(
     request: &Request<'_>,
     peer: SiteName,
-    body: &mut Body<'_>,
+    position: SitePosition,
 ) -> Result<StrandedData, Failure> {
-    let (state, position) =
-        (request.state, read_json::<SitePosition>(request, body, SETTINGS_BYTES_MAX).await?);
+    let state = request.state;
     let link = SiteLink(state);
     if link.position() < position {
         link.sync_with(peer).await.map_err(|error| site_unavailable(peer, &error))?;

@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::{Value, json};
+use serde_json::json;
 use stria_api::{
-    routes::Done,
+    link::{Candidate, Invitation},
+    routes::{Call, DescribeCandidate, Done, ErrorBody, FindMissingRemotes, HandOver, JoinMesh},
     sites::{
         BucketPlacement, BucketPlacementSettings, CONFLICTS_MAX, Conflict, ConflictList, ConflictingVersion,
         MeshStatus, SiteSettings, SiteStatus,
@@ -18,10 +18,10 @@ use stria_engine::{
 };
 use stria_gateway::{
     auth::request::Request,
-    conn::{body::Body, failure::Failure, version_id::print_version},
+    conn::{failure::Failure, version_id::print_version},
     context::{
         CoreState,
-        link::{MESSAGE_BYTES_MAX, SiteLink, site_unavailable},
+        link::{SiteLink, site_unavailable},
         remotes::{self, Remotes},
     },
     handlers::{bucket::delete_bucket::is_empty_everywhere, events::iso_time, remotes::change},
@@ -32,32 +32,12 @@ use stria_identity::{
 };
 use stria_meta::{
     Bucket,
-    services::{SharedState, Site, SiteChange, SiteMesh, SiteMode, SitePlacement, SitePosition, Sites},
+    services::{Site, SiteChange, SiteMesh, SiteMode, SitePlacement, SitePosition, Sites},
 };
 use stria_remote::{Client, HttpRequest, RemoteConfig, RequestBody};
 use stria_s3::{ErrorCode, S3Error};
 
-use super::{SETTINGS_BYTES_MAX, is_forced, link::backlog, read_json, site_removal};
-
-/// A store's description of itself to the primary that is about to add it.
-#[derive(Serialize, Deserialize)]
-pub(super) struct Candidate {
-    /// Its name, if it has been given one.
-    name: Option<SiteName>,
-    /// The first account of its mesh, or else its own.
-    account: String,
-    /// The reason why it cannot join a mesh, if there is one.
-    obstacle: Option<String>,
-}
-
-/// The primary's invitation to the site that it adds. Secrets are under the transport key.
-#[derive(Serialize, Deserialize)]
-struct Invitation {
-    name: SiteName,
-    state: SharedState,
-    /// The private key of a new member, which the primary does not keep.
-    sealed_key: Option<String>,
-}
+use super::{SETTINGS_BYTES_MAX, is_forced, link::backlog, site_removal};
 
 pub(super) fn conflict(message: impl Into<std::borrow::Cow<'static, str>>) -> Failure {
     S3Error::new(ErrorCode::SiteConflict, message).into()
@@ -105,8 +85,7 @@ pub(super) async fn resync(request: &Request<'_>) -> Result<MeshStatus, Failure>
     status(request.state).await
 }
 
-pub(super) async fn join(request: &Request<'_>, body: &mut Body<'_>) -> Result<Done, Failure> {
-    let invitation = read_json(request, body, MESSAGE_BYTES_MAX).await?;
+pub(super) async fn join(request: &Request<'_>, invitation: Invitation) -> Result<Done, Failure> {
     let Invitation { name, state: shared, sealed_key } = invitation;
     let transport = TransportKey::of_secret(&request.signer()?.secret_key);
     let reseal = |sealed: String| {
@@ -175,24 +154,26 @@ pub(super) fn candidate(request: &Request<'_>) -> Candidate {
 }
 
 /// Calls the joining site with its root credentials. Its operator may see its error messages.
-async fn call_joining<T: DeserializeOwned>(
+async fn call_joining<C: Call>(
     state: &CoreState,
     config: &RemoteConfig,
-    request: HttpRequest,
-) -> Result<T, Failure> {
+    message: &C::Request,
+) -> Result<C::Response, Failure> {
+    let body = C::encode(message).map_or(RequestBody::Empty, |body| RequestBody::Bytes(body.into()));
+    let request = HttpRequest { body, ..HttpRequest::new(C::METHOD, C::path(&[])) };
     let config = config.clone();
     let calling = async move { remotes::fetch(&Client::new(config)?, request, SETTINGS_BYTES_MAX).await };
     let response = Remotes(state)
         .run(calling)
         .await
         .map_err(|error| conflict(format!("Cannot reach the joining site: {error}.")))?;
-    let document: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-    match (response.status, document["message"].as_str()) {
-        (200, _) => {
-            serde_json::from_value(document).map_err(|_| conflict("The URL does not lead to a Stria server."))
+    match (response.status, serde_json::from_slice(&response.body)) {
+        (200, _) => serde_json::from_slice(&response.body)
+            .map_err(|_| conflict("The URL does not lead to a Stria server.")),
+        (_, Ok(ErrorBody { message, .. })) => {
+            Err(conflict(format!("The joining site has refused: {message}")))
         }
-        (_, Some(message)) => Err(conflict(format!("The joining site has refused: {message}"))),
-        (_, None) => {
+        (_, Err(_)) => {
             Err(conflict(format!("The URL does not lead to a Stria server: {}.", response.describe())))
         }
     }
@@ -245,8 +226,7 @@ async fn link(request: &Request<'_>, name: SiteName, settings: SiteSettings) -> 
     let (transport, member) =
         (TransportKey::of_secret(&secret), sites.as_ref().and_then(|it| it.mesh.members.get(&name)));
     let config = remotes::site_config(url.trim_end_matches('/'), ca_pem.clone(), user, secret.into());
-    let joining: Candidate =
-        call_joining(state, &config, HttpRequest::new("GET", "/-/v1/site/candidate")).await?;
+    let joining = call_joining::<DescribeCandidate>(state, &config, &()).await?;
     let is_in_mesh = joining.account == candidate(request).account;
     match joining {
         _ if name == state.site_name() => return Err(conflict(format!("This site is named {name} itself."))),
@@ -272,13 +252,8 @@ async fn link(request: &Request<'_>, name: SiteName, settings: SiteSettings) -> 
         state: SiteLink(state).export_state(&transport).ok_or(ErrorCode::InternalError)?,
         sealed_key: member.is_none().then(|| transport.seal(SITE_KEY_NAME, &key)),
     };
-    let message = serde_json::to_vec(&invitation).expect("a state has text keys");
-    let join = HttpRequest {
-        body: RequestBody::Bytes(message.into()),
-        ..HttpRequest::new("POST", "/-/v1/site/join")
-    };
     // If this fails, the site shows as down. Repeating the command completes it.
-    call_joining::<Value>(state, &config, join).await.map(drop)
+    call_joining::<JoinMesh>(state, &config, &invitation).await.map(drop)
 }
 
 async fn become_primary(request: &Request<'_>) -> Result<(), Failure> {
@@ -306,7 +281,7 @@ async fn become_primary(request: &Request<'_>) -> Result<(), Failure> {
         );
         S3Error::new(ErrorCode::ServiceUnavailable, message)
     };
-    if !link.call::<bool>(primary, "handover", &json!({})).await.map_err(unavailable)? {
+    if !link.call::<HandOver>(primary, &Done {}).await.map_err(unavailable)? {
         return Err(conflict(format!(
             "Site {primary} could not send all its versions here in time. Check its queues and try again."
         )));
@@ -353,7 +328,7 @@ pub(super) async fn place(
             None => return Err(ErrorCode::NoSuchSite.into()),
             Some(_) if new.home == local => missing_remotes(state, &bucket),
             Some(_) => {
-                let calling = SiteLink(state).call(new.home, "missing-remotes", &bucket.name);
+                let calling = SiteLink(state).call::<FindMissingRemotes>(new.home, &bucket.name);
                 calling.await.map_err(|error| site_unavailable(new.home, &error))?
             }
         };
@@ -405,10 +380,9 @@ pub(super) async fn conflicts(request: &Request<'_>) -> Result<ConflictList, Fai
 
 #[cfg(test)]
 mod tests {
-    use stria_gateway::context::link::{EmptinessQuery, ForwardResult, ForwardedCommand};
+    use stria_api::link::*;
 
-    use super::{Candidate, Invitation, site_removal::StrandedData};
-    use crate::services::{replica::message::Manifest, sites::PollResponse};
+    use crate::services::replica::message::Manifest;
 
     /// The schema of a forwarded command is that of the Raft log.
     #[test]

@@ -4,6 +4,7 @@
 //! its ETag. It counts as written here, so replication rules forward it.
 
 use bytes::Bytes;
+use stria_api::link::ImportProgress;
 use stria_base::limits::PART_COUNT_MAX;
 use stria_engine::{
     EngineError,
@@ -20,7 +21,7 @@ use stria_gateway::{
 use stria_http::Head;
 use stria_md5lanes::Md5;
 use stria_meta::Bucket;
-use stria_migrate::import::{ImportProgress, ImportedVersion};
+use stria_migrate::import::ImportedVersion;
 use stria_s3::{
     ErrorCode, S3Error,
     checksum::{Algorithm, Checksum, ChecksumType, Hasher, combine_full_object},

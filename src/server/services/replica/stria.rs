@@ -3,6 +3,10 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
+use stria_api::{
+    routes::{Call, ErrorBody, Hello, PutReplica},
+    server::Greeting,
+};
 use stria_base::BucketId;
 use stria_engine::{EngineError, object::ObjectMeta, outbox::JobResult, replica::VersionState};
 use stria_gateway::{
@@ -44,14 +48,15 @@ pub(super) async fn is_stria(state: &CoreState, endpoint: &Arc<Endpoint>) -> Res
     if let Some(is_stria) = endpoint.is_stria(state.now_ms() - HELLO_VALID_MS) {
         return Ok(is_stria);
     }
-    let response =
-        Remotes(state).fetch(endpoint, HttpRequest::new("GET", "/-/v1/hello"), RESPONSE_BYTES_MAX).await?;
+    let response = Remotes(state)
+        .fetch(endpoint, HttpRequest::new(Hello::METHOD, Hello::path(&[])), RESPONSE_BYTES_MAX)
+        .await?;
     // A proxy answers like this while the server behind it is down.
     if matches!(response.status, 429 | 500 | 502..) {
         return Err(local_error(&response.describe()));
     }
-    let hello = serde_json::from_slice::<serde_json::Value>(&response.body).unwrap_or_default();
-    let is_stria = response.status == 200 && hello["product"] == "stria";
+    let hello = serde_json::from_slice::<Greeting>(&response.body).unwrap_or_default();
+    let is_stria = response.status == 200 && hello.is_stria();
     endpoint.hello.store(state.now_ms() << 1 | u64::from(is_stria), Ordering::Relaxed);
     Ok(is_stria)
 }
@@ -149,8 +154,8 @@ async fn put_remote(
 ) -> Result<bool, JobError> {
     let manifest = Bytes::from(serde_json::to_vec(manifest).expect("a manifest has no maps"));
     let mut request = HttpRequest::new(
-        "PUT",
-        format!("/-/v1/replica/{bucket}/{}", String::from_utf8_lossy(&transfer.task.key)),
+        PutReplica::METHOD,
+        PutReplica::path(&[bucket, ""]) + &*String::from_utf8_lossy(&transfer.task.key),
     );
     let headers = [
         (MANIFEST_LENGTH, manifest.len().to_string()),
@@ -181,8 +186,9 @@ async fn put_remote(
 /// Describes a refusal with the start of its message, which says what the destination must change.
 fn describe_refusal(response: &BufferedResponse) -> String {
     const MESSAGE_BYTES_MAX: usize = 300;
-    let error = serde_json::from_slice::<serde_json::Value>(&response.body).unwrap_or_default();
-    let Some(message) = error["message"].as_str() else { return response.describe() };
+    let Ok(ErrorBody { message, .. }) = serde_json::from_slice(&response.body) else {
+        return response.describe();
+    };
     let printable = message.chars().filter(|letter| matches!(letter, ' '..='~'));
     format!("{}: {}", response.describe(), String::from_iter(printable.take(MESSAGE_BYTES_MAX)))
 }
