@@ -5,10 +5,9 @@
 //! same declarations again changes nothing. Each setting is a step of its own, so that a wrong one
 //! does not hold back another that takes access away.
 
-use std::time::Duration;
-
 use serde_json::{Value, json};
 use stria_api::{
+    client::{ApiClient, Signing},
     remotes::{OnFull, RemoteList, RemoteSettings},
     routes::{Call, ConfirmDeclarations, GetHealth, ListKeys, ListRemotes, PutRemote},
     tiers::KeyList,
@@ -29,7 +28,7 @@ use crate::{
         policy,
     },
     output::{Format, Outcome, Report},
-    target::{S3Endpoint, Signing, Target},
+    target::Target,
 };
 
 /// The errors that an outage causes, or another host that applies the same declarations.
@@ -54,7 +53,7 @@ pub(super) fn run(target: &Target, format: Format) -> Outcome {
     if setup.is_empty() {
         return Err("nothing is declared\nhint: set --config to a file with tables such as [[bucket]]".into());
     }
-    let client = Client::of_target(target)?;
+    let client = Client { api: target.client(1)?, account: None };
     let mut failures = apply(&setup, &client);
     failures.extend(check_names(&setup, &client));
     if !format.json {
@@ -64,7 +63,7 @@ pub(super) fn run(target: &Target, format: Format) -> Outcome {
         confirm(target);
     }
     let verdict = if failures.is_empty() { "matches" } else { "does not match" };
-    let text = format!("The server at {} {verdict} the declarations.", client.server.endpoint);
+    let text = format!("The server at {} {verdict} the declarations.", client.api.server.endpoint);
     Ok(Report::new(text, json!({ "failures": failures })).with_problem(!failures.is_empty()))
 }
 
@@ -74,7 +73,7 @@ fn confirm(target: &Target) {
     let Ok(admin) = target.admin() else { return };
     let details = admin.call::<GetHealth>(&[]).ok().and_then(|health| health.details);
     if details.is_some_and(|details| details.declarations_failed > 0) {
-        drop(admin.request(ConfirmDeclarations::METHOD, &ConfirmDeclarations::path(&[])));
+        drop(admin.call::<ConfirmDeclarations>(&[]));
     }
 }
 
@@ -82,14 +81,15 @@ fn confirm(target: &Target) {
 /// missing remote or key for just as long as it is missing.
 pub(super) fn at_start(config: &Config, url: &str, credentials: Credentials) -> Vec<SetupFailure> {
     let signing = Signing { credentials, session_token: None, source: "the server's options" };
-    let mut client = Client::of(signing, S3Endpoint { url: url.to_owned(), is_local: true }, 1);
-    client.server.region.clone_from(&config.region);
-    apply(&config.setup, &client)
+    let mut api = ApiClient::of_s3_port(url.to_owned(), true, 1).signed_by(signing);
+    api.server.region.clone_from(&config.region);
+    apply(&config.setup, &Client { api, account: None })
 }
 
 fn failure(kind: &str, name: &str, error: &IamError) -> SetupFailure {
-    let is_transient =
-        matches!(error, IamError::Unreachable { .. }) || TRANSIENT.iter().any(|code| error.is(code));
+    let is_unreachable =
+        matches!(error, IamError::Api(it) if matches!(*it.cause, RequestError::Connection { .. }));
+    let is_transient = is_unreachable || TRANSIENT.iter().any(|code| error.is(code));
     SetupFailure { subject: format!("{kind} {name}"), error: error.to_string(), is_transient }
 }
 
@@ -140,10 +140,13 @@ fn check_names(setup: &Setup, client: &Client) -> Vec<SetupFailure> {
 }
 
 /// Returns the response of the route `C`, and asks the server unless it is `known`.
-fn listing<'a, C: Call>(client: &Client, known: &'a mut Option<C::Response>) -> Result<&'a C::Response> {
+fn listing<'a, C: Call<Request = ()>>(
+    client: &Client,
+    known: &'a mut Option<C::Response>,
+) -> Result<&'a C::Response> {
     match known {
         Some(list) => Ok(list),
-        None => Ok(known.insert(client.json(Request::encoded(C::METHOD, &C::path(&[])))?)),
+        None => Ok(known.insert(client.api.call::<C>(&[])?)),
     }
 }
 
@@ -174,7 +177,7 @@ fn own_account<'a>(client: &Client, known: &'a mut Option<String>) -> Result<&'a
 }
 
 fn send(client: &Client, request: Request) -> Result {
-    client.send(request, Duration::ZERO).map(drop)
+    Ok(client.api.send(&request).map(drop)?)
 }
 
 /// Turns the error with this code into `None`.
@@ -184,7 +187,7 @@ fn unless<T>(code: &str, outcome: Result<T>) -> Result<Option<T>> {
 
 /// Calls MinIO's admin API, which alone lets a client choose a secret.
 fn call_admin(client: &Client, (method, call): (&'static str, &str), key: &str, body: &Value) -> Result {
-    let sealed = stria_madmin::seal(&client.server.credentials.secret_key.0, body.to_string().as_bytes());
+    let sealed = stria_madmin::seal(&client.api.server.credentials.secret_key.0, body.to_string().as_bytes());
     send(
         client,
         Request::new(method, &format!("/minio/admin/v3/{call}")).query("accessKey", key).body(sealed),
@@ -210,11 +213,9 @@ fn key_state(client: &Client, user: &str, key: &str, secret: &Secret) -> Result<
         Some(_) => {}
     }
     let holder = S3Client {
-        agent: client.server.agent.clone(),
-        endpoint: client.server.endpoint.clone(),
-        region: client.server.region.clone(),
         credentials: Credentials { access_key: key.to_owned(), secret_key: secret.clone() },
         session_token: None,
+        ..client.api.server.clone()
     };
     let mut request = Request::new("POST", "/")
         .header("content-type", "application/x-www-form-urlencoded")
@@ -223,7 +224,7 @@ fn key_state(client: &Client, user: &str, key: &str, secret: &Secret) -> Result<
     match holder.fetch(&request) {
         Ok(_) => Ok(KeyState::Settled),
         Err(RequestError::Refused { status: 403, .. }) => Ok(KeyState::Unconfirmed),
-        Err(error) => Err(client.explain(error)),
+        Err(error) => Err(client.api.explain(error).into()),
     }
 }
 
@@ -305,8 +306,7 @@ fn apply_remote(client: &Client, remote: &DeclaredRemote) -> Result {
         on_full: if remote.block_when_full { OnFull::Block } else { OnFull::Drop },
         ..RemoteSettings::default()
     };
-    let request = Request::encoded(PutRemote::METHOD, &PutRemote::path(&[&remote.name]));
-    send(client, request.header("content-type", "application/json").body(json!(settings).to_string()))
+    send(client, PutRemote::request_with(&[&remote.name], &settings))
 }
 
 fn escape(text: &str) -> String {
@@ -399,10 +399,11 @@ fn settings(bucket: &DeclaredBucket) -> Vec<(&'static str, Option<String>)> {
 /// Creates the bucket if it is missing. Returns the outcome of each of its settings.
 fn apply_bucket(client: &Client, owner: &str, bucket: &DeclaredBucket) -> Result<Vec<Result>> {
     let path = &format!("/{}", bucket.name);
-    let owned = Bucket { store: &client.server, name: &bucket.name, is_versioned: false, owner: Some(owner) };
+    let owned =
+        Bucket { store: &client.api.server, name: &bucket.name, is_versioned: false, owner: Some(owner) };
     let request = |method, resource| owned.request(method, resource);
-    let current = |resource| client.server.fetch_optional(&request("GET", resource)).ok().flatten();
-    if client.server.fetch(&owned.request_for("HEAD", path)).is_err() {
+    let current = |resource| client.api.server.fetch_optional(&request("GET", resource)).ok().flatten();
+    if client.api.server.fetch(&owned.request_for("HEAD", path)).is_err() {
         unless("BucketAlreadyOwnedByYou", send(client, Request::new("PUT", path)))?;
     }
     let mut outcomes = Vec::new();

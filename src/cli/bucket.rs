@@ -4,11 +4,10 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use stria_api::routes::{GetClusterStatus, GetUsage};
+use stria_api::routes::{GetBucketErasure, GetClusterStatus, GetUsage, SetBucketErasure};
 
 use crate::{
-    admin::{self, escape, escape_flag},
-    erasure,
+    admin, erasure,
     flags::OnAdmin,
     output::{Outcome, Report, show_on_stderr},
     reshard,
@@ -57,17 +56,8 @@ impl BucketVerb {
     pub fn run(self) -> Outcome<ExitCode> {
         match self {
             Self::List(it) => it.run(|(), target| list(target)),
-            Self::Erasure(it) => it.run(|args, target| {
-                let route = args.apply(target, false)?;
-                admin::rendered(&admin::read_page(target, &route)?, erasure::render_bucket)
-            }),
-            Self::Reencode(it) => it.run(|args, target| {
-                let route = args.setting.apply(target, true)?;
-                if !args.no_wait {
-                    erasure::wait_for_reencode(|| admin::read_json(target, &route))?;
-                }
-                admin::rendered(&admin::read_page(target, &route)?, erasure::render_bucket)
-            }),
+            Self::Erasure(it) => it.run(|args, target| args.run(target, false, false)),
+            Self::Reencode(it) => it.run(|args, target| args.setting.run(target, true, !args.no_wait)),
             Self::Reshard(it) => it.run(reshard::run),
             Self::Service(service) => service.run(),
         }
@@ -75,17 +65,20 @@ impl BucketVerb {
 }
 
 impl ErasureArgs {
-    /// Sends the change, if there is one. Returns the admin route of the bucket.
-    fn apply(self, target: &Target, reencodes: bool) -> Outcome<String> {
-        let route = format!("/cluster/buckets/{}", escape(&self.bucket));
-        let (profile, threshold) = (escape_flag(self.profile), escape_flag(self.threshold));
+    /// Sends the change, if there is one, and reports the state of the bucket.
+    fn run(self, target: &Target, reencodes: bool, waits: bool) -> Outcome {
+        let profile = self.profile.unwrap_or_default();
+        let threshold = self.threshold.unwrap_or_default();
         if reencodes || !profile.is_empty() || !threshold.is_empty() {
-            admin::change(
-                target,
-                &format!("{route}?profile={profile}&threshold={threshold}&reencode={reencodes}"),
-            )?;
+            let query =
+                [("profile", &*profile), ("threshold", &*threshold), ("reencode", &*reencodes.to_string())];
+            admin::call::<SetBucketErasure>(target, &[&self.bucket], &query)?;
         }
-        Ok(route)
+        let read = || admin::call::<GetBucketErasure>(target, &[&self.bucket], &[]);
+        if waits {
+            erasure::wait_for_reencode(read)?;
+        }
+        Ok(admin::rendered(&read()?, erasure::render_bucket))
     }
 }
 

@@ -6,15 +6,14 @@ use std::{fmt::Write, time::Duration};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use stria_api::{
-    cluster::{ClusterStatus, LockStatus},
-    erasure::Damage,
     operations::{ChangePlan, ClusterSettings, FailuresTolerated, UpgradePhase, UpgradeStatus},
+    routes::*,
 };
 use stria_base::units::print_size;
 use stria_placement::NodeNames;
 
 use crate::{
-    admin::{change, escape, escape_flag, read_json, read_page, rendered, send, verbatim},
+    admin::{call, command, parameter, rendered},
     cluster::{self, name_cell},
     erasure,
     output::Outcome,
@@ -131,8 +130,8 @@ pub struct NodeArg {
 }
 
 impl NodeArg {
-    fn route(self, target: &Target) -> Outcome<String> {
-        Ok(format!("/cluster/nodes/{}", node_ids(target, &[self.node])?))
+    fn command<C: Call<Request = (), Response = String>>(self, target: &Target) -> Outcome {
+        command::<C>(target, &[&node_ids(target, &[self.node])?], &[])
     }
 }
 
@@ -144,75 +143,67 @@ pub struct SettingArgs {
     value: String,
 }
 
-impl SettingArgs {
-    /// Returns the route below `/cluster/` or `/cluster/plan/`.
-    fn route(&self) -> String {
-        format!("settings/{}?value={}", self.setting, escape(&self.value))
-    }
-}
-
 pub fn run(verb: ClusterVerb, target: &Target) -> Outcome {
-    match verb {
-        ClusterVerb::Status => rendered(&read_page(target, "/cluster/status")?, cluster::render_status),
-        ClusterVerb::Token => rendered(&send(target, "POST", "/cluster/token")?, cluster::render_token),
+    Ok(match verb {
+        ClusterVerb::Status => rendered(&call::<GetClusterStatus>(target, &[], &[])?, cluster::render_status),
+        ClusterVerb::Token => rendered(&call::<CreateToken>(target, &[], &[])?, cluster::render_token),
         ClusterVerb::Pg { id } => {
-            rendered(&read_page(target, &format!("/cluster/pgs/{id}"))?, cluster::render_pg)
+            rendered(&call::<GetPg>(target, &[&id.to_string()], &[])?, cluster::render_pg)
         }
         ClusterVerb::Damage => {
-            let page = send(target, "GET", "/cluster/damage")?;
-            let damage: Damage = serde_json::from_str(&page)?;
-            let report = rendered(&page, erasure::render_damage)?;
-            Ok(report
+            let damage = call::<GetDamage>(target, &[], &[])?;
+            rendered(&damage, erasure::render_damage)
                 .with_status(u8::from(damage.pgs_unchecked > 0))
-                .with_problem(damage.unreadable_bodies > 0))
+                .with_problem(damage.unreadable_bodies > 0)
         }
-        ClusterVerb::Recover(args) => recover::run(args, target),
-        ClusterVerb::ReadOnly { mode } => change(target, &format!("/read-only/{mode}")),
-        ClusterVerb::Drain(node) => change(target, &(node.route(target)? + "/drain")),
-        ClusterVerb::Activate(node) => change(target, &(node.route(target)? + "/activate")),
-        ClusterVerb::RemoveNode(node) => send(target, "DELETE", &node.route(target)?).map(verbatim),
-        ClusterVerb::Set(setting) => change(target, &format!("/cluster/{}", setting.route())),
-        ClusterVerb::OkToStop { stopped } => {
-            read_page(target, &format!("/cluster/ok-to-stop?target={}", escape(&stopped))).map(verbatim)
+        ClusterVerb::Recover(args) => recover::run(args, target)?,
+        ClusterVerb::ReadOnly { mode } if mode == "on" => command::<EnableStaleReads>(target, &[], &[])?,
+        ClusterVerb::ReadOnly { .. } => command::<DisableStaleReads>(target, &[], &[])?,
+        ClusterVerb::Drain(node) => node.command::<DrainNode>(target)?,
+        ClusterVerb::Activate(node) => node.command::<ActivateNode>(target)?,
+        ClusterVerb::RemoveNode(node) => node.command::<RemoveNode>(target)?,
+        ClusterVerb::Set(args) => {
+            command::<ChangeSetting>(target, &[&args.setting], &[("value", &args.value)])?
         }
-        ClusterVerb::Plan(verb) => plan(verb, target),
+        ClusterVerb::OkToStop { stopped } => command::<CheckOkToStop>(target, &[], &[("target", &stopped)])?,
+        ClusterVerb::Plan(verb) => rendered(&plan(verb, target)?, render_plan),
         ClusterVerb::Upgrade(UpgradeVerb::Status) => {
-            rendered(&read_page(target, "/cluster/upgrade")?, render_upgrade)
+            rendered(&call::<GetUpgrade>(target, &[], &[])?, render_upgrade)
         }
-        ClusterVerb::Upgrade(UpgradeVerb::Hold) => change(target, "/cluster/upgrade/hold"),
-        ClusterVerb::Upgrade(UpgradeVerb::Finalize) => change(target, "/cluster/upgrade/finalize"),
-        ClusterVerb::Locks => {
-            let render = |locks: &Vec<LockStatus>| cluster::render_locks(locks);
-            rendered(&send(target, "GET", "/cluster/locks")?, render)
+        ClusterVerb::Upgrade(UpgradeVerb::Hold) => command::<HoldUpgrade>(target, &[], &[])?,
+        ClusterVerb::Upgrade(UpgradeVerb::Finalize) => command::<FinalizeUpgrade>(target, &[], &[])?,
+        ClusterVerb::Locks => rendered(&call::<ListLocks>(target, &[], &[])?, |it| cluster::render_locks(it)),
+        ClusterVerb::Pause => command::<PauseRebalance>(target, &[], &[])?,
+        ClusterVerb::Resume => command::<ResumeRebalance>(target, &[], &[])?,
+    })
+}
+
+fn plan(verb: PlanVerb, target: &Target) -> Outcome<ChangePlan> {
+    match verb {
+        PlanVerb::AddNode { new_location, count, node_weight } => {
+            let query = [
+                ("count", &*parameter(count)),
+                ("location", &*parameter(new_location)),
+                ("weight", &*parameter(node_weight)),
+            ];
+            call::<PlanAddNode>(target, &[], &query)
         }
-        ClusterVerb::Pause => change(target, "/cluster/maintenance/enable"),
-        ClusterVerb::Resume => change(target, "/cluster/maintenance/disable"),
+        PlanVerb::RemoveNode { leaving } => {
+            call::<PlanRemoveNode>(target, &[], &[("node", &node_ids(target, &leaving)?)])
+        }
+        PlanVerb::Set(args) => call::<PlanSetting>(target, &[&args.setting], &[("value", &args.value)]),
     }
 }
 
-fn plan(verb: PlanVerb, target: &Target) -> Outcome {
-    let route = match verb {
-        PlanVerb::AddNode { new_location, count, node_weight } => format!(
-            "add-node?count={}&location={}&weight={}",
-            escape_flag(count),
-            escape_flag(new_location),
-            escape_flag(node_weight)
-        ),
-        PlanVerb::RemoveNode { leaving } => format!("remove-node?node={}", node_ids(target, &leaving)?),
-        PlanVerb::Set(setting) => setting.route(),
-    };
-    rendered(&read_page(target, &format!("/cluster/plan/{route}"))?, render_plan)
-}
-
-/// Returns the ids of the named nodes, separated by encoded commas.
+/// Returns the ids of the named nodes, separated by commas.
 fn node_ids(target: &Target, given: &[String]) -> Outcome<String> {
     // A user may be allowed to run a command, but not to read the status.
     let names = match given.iter().all(|text| text.parse::<u16>().is_ok()) {
         true => NodeNames::default(),
-        false => read_json::<ClusterStatus>(target, "/cluster/status")?.names(),
+        false => call::<GetClusterStatus>(target, &[], &[])?.names(),
     };
     let ids = given.iter().map(|text| names.find(text).map(|id| id.to_string()));
-    Ok(ids.collect::<Result<Vec<_>, _>>()?.join("%2C"))
+    Ok(ids.collect::<Result<Vec<_>, _>>()?.join(","))
 }
 
 /// Renders the settings and the fault tolerance, one line each. `drives` store data.

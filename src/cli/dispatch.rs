@@ -4,10 +4,11 @@ use std::process::ExitCode;
 
 use clap::{FromArgMatches, Subcommand};
 use serde_json::json;
+use stria_api::routes::{Call, GetHealth};
 use stria_config::Config;
 
 use crate::{
-    admin, apply, backup, bench, bucket, cluster_operations, container, copy, devices, drive,
+    apply, backup, bench, bucket, cluster_operations, container, copy, devices, drive,
     flags::{OnAdmin, OnS3, OnStore, Verbs},
     fsck,
     iam::{self, IamCommand, account, group, key, policy, quota, role, user},
@@ -183,7 +184,7 @@ impl Task {
     fn run(self) -> Outcome<ExitCode> {
         match self {
             Self::Status(it) => it.run(|(), target| status::run(target)),
-            Self::Health(it) => it.run(|(), target| admin::read_page(target, "/health").map(admin::verbatim)),
+            Self::Health(it) => it.run(|(), target| health(target)),
             Self::Credentials(it) => it.run(|(), target| credentials(target)),
             Self::Apply(it) => it.run_with_format(|(), target, format| apply::run(target, format)),
             Self::Bucket(verb) => verb.run(),
@@ -236,6 +237,14 @@ impl Tool {
             Self::Completions { shell } => Ok(manual::completions(shell)),
             Self::Manual { dir } => manual::write_pages(&dir),
         }
+    }
+}
+
+fn health(target: &Target) -> Outcome {
+    let response = target.admin()?.send(&GetHealth::request(&[]))?;
+    match response.status {
+        200 => Ok(Report::new(response.text(), response.json())),
+        _ => Err(response.text().trim_end().into()),
     }
 }
 

@@ -2,7 +2,10 @@
 
 use clap::Subcommand;
 use serde_json::json;
-use stria_api::drives::{DriveState, DriveStatus};
+use stria_api::{
+    drives::{DriveState, DriveStatus},
+    routes::{AddDrive, Call, ListDrives, RemoveDrive, ReplaceDrive},
+};
 use stria_datadir::drives::DriveSpec;
 
 use crate::{
@@ -44,25 +47,30 @@ pub enum DriveVerb {
 
 pub fn run(verb: DriveVerb, target: &Target) -> Outcome {
     let drives = list(target)?;
-    let (route, spec, node) = match verb {
-        DriveVerb::List => return Ok(Report::new(render(&drives), &drives)),
-        DriveVerb::Add { spec } => ("add", Some(spec), None),
-        DriveVerb::Remove { spec, node } => ("remove", spec, node),
-        DriveVerb::Replace { spec, node } => ("replace", Some(spec), node),
-    };
-    let spec = admin::escape_flag(spec.map(|text| text.parse::<DriveSpec>()).transpose()?);
-    let node = node.map(|node| format!("&node={node}")).unwrap_or_default();
-    admin::change(target, &format!("/drives/{route}?drives={spec}{node}"))
+    match verb {
+        DriveVerb::List => Ok(Report::new(render(&drives), &drives)),
+        DriveVerb::Add { spec } => change::<AddDrive>(target, Some(spec), None),
+        DriveVerb::Remove { spec, node } => change::<RemoveDrive>(target, spec, node),
+        DriveVerb::Replace { spec, node } => change::<ReplaceDrive>(target, Some(spec), node),
+    }
+}
+
+fn change<C: Call<Request = (), Response = String>>(
+    target: &Target,
+    spec: Option<String>,
+    node: Option<u16>,
+) -> Outcome {
+    let spec = admin::parameter(spec.map(|text| text.parse::<DriveSpec>()).transpose()?);
+    admin::command::<C>(target, &[], &[("drives", &spec), ("node", &admin::parameter(node))])
 }
 
 fn list(target: &Target) -> Outcome<Vec<DriveStatus>> {
-    match target.admin()?.request("GET", "/drives")? {
-        (200, body) => Ok(serde_json::from_str(&body)?),
-        (404, _) => {
+    match target.admin()?.call::<ListDrives>(&[]) {
+        Err(error) if error.status() == Some(404) => {
             Err("this server was not started with --drive\nhint: to give it more drives, restart it with --drive DIR for its data directory and for each new drive; see docs/how-to/grow.md"
                 .into())
         }
-        (_, reason) => Err(reason.trim_end().into()),
+        drives => Ok(drives?),
     }
 }
 

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, fmt::Write, net::SocketAddr};
 
 use serde_json::{Value, json};
 use stria_api::{
-    client::AdminClient,
+    client::ApiClient,
     drives::DriveStatus,
     routes::{GetHealth, GetScrub, GetUsage, ListDrives},
     server::{Health, ScrubStatus, ShardScrub, Usage},
@@ -227,19 +227,19 @@ fn describe_server(config: &Target, line: &mut impl FnMut(&str, String)) -> Valu
 
 fn describe_admin_port(
     config: &Target,
-    admin: Result<AdminClient, String>,
+    admin: Result<ApiClient, String>,
     line: &mut impl FnMut(&str, String),
 ) -> Value {
     let admin = match admin {
         Ok(admin) => admin,
         Err(error) => return unknown_state(error, line),
     };
-    line("admin port", admin.address.to_string());
+    line("admin port", admin.admin_address().to_string());
     let (health, scrub) = match (admin.call::<GetHealth>(&[]), admin.call::<GetScrub>(&[])) {
         (Ok(health), Ok(scrub)) => (health, scrub),
         (Err(error), _) | (_, Err(error)) => return unknown_state(error.to_string(), line),
     };
-    let mut server = json!({"admin_port": admin.address, "health": health, "scrub": scrub});
+    let mut server = json!({"admin_port": admin.admin_address(), "health": health, "scrub": scrub});
     line("state", health.status.clone());
     causes(&health).into_iter().for_each(|cause| line("  because", cause));
     let details = health.details.unwrap_or_default();

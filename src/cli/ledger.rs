@@ -12,6 +12,7 @@ use std::{
 use aws_lc_rs::digest::{Context, SHA256};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use stria_api::client::ApiClient;
 use stria_client::Request;
 use stria_config::{parse_duration, parse_size};
 use stria_tlog::{
@@ -20,9 +21,7 @@ use stria_tlog::{
 };
 
 use crate::{
-    admin::escape,
     flags::{Confirmation, OnS3, invalid_value},
-    iam::client::Client,
     output::{Format, Outcome, Report},
     table::Table,
     target::{self, Target},
@@ -140,7 +139,7 @@ impl LedgerVerb {
     pub fn run(self) -> Outcome<ExitCode> {
         match self {
             Self::Add(it) => it.run(add),
-            Self::List(it) => it.run(|(), target| list(&Client::of_target(target)?)),
+            Self::List(it) => it.run(|(), target| list(&target.client(1)?)),
             Self::Resume(it) => it.run(resume),
             Self::Remove(it) => it.run(remove),
             Self::Audit(args) => Ok(args.format.print(audit(&args)?)),
@@ -158,8 +157,8 @@ fn route(name: &str) -> Outcome<String> {
 }
 
 /// Reports the URL and the verifier key that a request returns. Their text is JSON too.
-fn describe(client: &Client, request: Request) -> Outcome {
-    let description: Value = client.json(request)?;
+fn describe(client: &ApiClient, request: &Request) -> Outcome {
+    let description: Value = client.send(request)?.parse()?;
     Ok(Report::new(format!("{description:#}"), &description))
 }
 
@@ -171,46 +170,45 @@ fn add(args: AddArgs, target: &Target) -> Outcome {
             parse_size(text).ok_or_else(|| invalid_value("segment-size", text, "a size such as 64M"))?;
         path += &format!("&segment-size={bytes}");
     }
-    if let Some(class) = &args.archive {
-        path += &format!("&archive={}", escape(class));
-    }
     if let Some(text) = &args.after {
         let seconds =
             parse_duration(text).ok_or_else(|| invalid_value("after", text, "a time such as 30d"))?;
         path += &format!("&after={seconds}");
     }
-    describe(&Client::of_target(target)?, Request::encoded("PUT", &path))
+    describe(&target.client(1)?, &Request::encoded("PUT", &path).query_if("archive", args.archive.as_deref()))
 }
 
 fn resume(ConfirmedArgs { name, confirmation }: ConfirmedArgs, target: &Target) -> Outcome {
-    let (client, route) = (Client::of_target(target)?, route(&name)?);
+    let (client, route) = (target.client(1)?, route(&name)?);
     confirmation.ask(&format!(
         "The present key of {name} will sign nothing more, and its verifiers need the new one"
     ))?;
-    describe(&client, Request::encoded("POST", &format!("{route}?resume")))
+    describe(&client, &Request::encoded("POST", &format!("{route}?resume")))
 }
 
 fn remove(ConfirmedArgs { name, confirmation }: ConfirmedArgs, target: &Target) -> Outcome {
-    let client = Client::of_target(target)?;
-    let metrics: Value = client.json(Request::encoded("GET", &format!("{}/metrics", route(&name)?)))?;
+    let client = target.client(1)?;
+    let metrics: Value =
+        client.send(&Request::encoded("GET", &format!("{}/metrics", route(&name)?)))?.parse()?;
     let size = &metrics["size"];
     confirmation.ask(&format!("This destroys {name} with all its entries ({size}), and cannot be undone"))?;
-    client.send(Request::encoded("DELETE", &format!("/{name}?x-stria-delete-ledger")), Duration::ZERO)?;
+    client.send(&Request::encoded("DELETE", &format!("/{name}?x-stria-delete-ledger")))?;
     Ok(Report::new(format!("Removed ledger {name}."), json!({ "removed": name })))
 }
 
 /// No API lists ledgers, so each bucket is asked whether it is one.
-fn list(client: &Client) -> Outcome {
+fn list(client: &ApiClient) -> Outcome {
     let mut table = Table::new("ledgers", &["name", "entries", "bytes", "frozen"]);
-    let buckets = client.send(Request::new("GET", "/"), Duration::ZERO)?.xml();
+    let buckets = client.send(&Request::new("GET", "/"))?.xml();
     let buckets = buckets.map_err(|error| format!("cannot read the list of buckets: {error}"))?;
     for name in buckets.all("Buckets").flat_map(|it| it.all("Bucket")).filter_map(|it| it.text_of("Name")) {
-        match client.json::<Value>(Request::encoded("GET", &format!("/-/ledger/{name}/metrics"))) {
-            Ok(metrics) => {
+        match client.send(&Request::encoded("GET", &format!("/-/ledger/{name}/metrics"))) {
+            Ok(response) => {
+                let metrics: Value = response.parse()?;
                 let values = ["size", "bytes", "frozen"].map(|field| metrics[field].clone());
                 table.push([name.into()].into_iter().chain(values).collect());
             }
-            Err(error) if error.is("NoSuchBucket") => {}
+            Err(error) if error.cause.is("NoSuchBucket") => {}
             Err(error) => return Err(error.into()),
         }
     }

@@ -9,9 +9,15 @@ use std::{
 };
 
 use clap::{Args, Subcommand, value_parser};
-use stria_api::PROFILE_SECONDS_MAX;
+use stria_api::{
+    PROFILE_SECONDS_MAX,
+    routes::{Call, RecordCpuProfile, RecordLatencies},
+};
 
 use crate::{flags::AdminFlags, output::Outcome};
+
+/// The time that the server may need after a recording to encode its result.
+const ENCODING_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[derive(Subcommand)]
 pub enum ProfileVerb {
@@ -75,11 +81,11 @@ impl ProfileVerb {
         let on_terminal = |name: String| io::stdout().is_terminal().then(|| PathBuf::from(name));
         match self {
             Self::Cpu { recording, format, output } => {
-                let body = recording.record("flame", &format)?;
+                let body = recording.record::<RecordCpuProfile>(&format)?;
                 write(&body, output.or_else(|| on_terminal(format!("stria-cpu.{format}"))))
             }
             Self::Latency { recording, format, json, output } => {
-                write(&recording.record("latency", if json { "json" } else { &format })?, output)
+                write(&recording.record::<RecordLatencies>(if json { "json" } else { &format })?, output)
             }
             Self::Diff { before, after, output } => {
                 let read = |path: &Path| fs::read_to_string(path).map_err(file_error("read", path));
@@ -91,14 +97,15 @@ impl ProfileVerb {
 }
 
 impl Recording {
-    fn record(self, route: &str, format: &str) -> Outcome<Vec<u8>> {
+    fn record<C: Call>(self, format: &str) -> Outcome<Vec<u8>> {
         let Self { secs, core, server } = self;
-        let client = server.target()?.admin()?;
+        let mut client = server.target()?.admin()?;
         if io::stderr().is_terminal() {
             eprintln!("recording for {secs} s");
         }
-        let path = format!("/debug/{route}?core={core}&format={format}&secs={secs}");
-        Ok(client.download("GET", &path, Duration::from_secs(secs))?)
+        client.timeout += Duration::from_secs(secs) + ENCODING_TIMEOUT;
+        let request = C::request(&[]).query("core", &core).query("format", format);
+        Ok(client.send(&request.query("secs", &secs.to_string()))?.body)
     }
 }
 

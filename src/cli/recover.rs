@@ -11,8 +11,8 @@ use std::{
 
 use clap::Args;
 use stria_api::{
-    cluster::ClusterStatus,
     recovery::{PgLoss, RecoveredPg, RecoveryReport},
+    routes::{GetClusterStatus, PlanRecovery, Recover, ResumeRecovery},
 };
 use stria_base::{Secret, date::format_iso_ms};
 use stria_datadir::{
@@ -52,19 +52,24 @@ pub struct RecoverArgs {
 
 pub fn run(args: RecoverArgs, config: &Target) -> Outcome {
     if args.resume {
-        return admin::change(config, "/cluster/recover/resume");
+        return admin::command::<ResumeRecovery>(config, &[], &[]);
     }
-    let request = |method, path: &str| admin::send(config, method, path);
     let (commits, stopped) = (args.accept_loss, stopped_nodes(config)?);
     let names = match stopped.is_empty() {
-        true => serde_json::from_str::<ClusterStatus>(&request("GET", "/cluster/status")?)?.names(),
+        true => admin::call::<GetClusterStatus>(config, &[], &[])?.names(),
         false => stored_names(&stopped),
     };
     let find_all = |given: Vec<String>| given.iter().map(|text| names.find(text)).collect::<Result<_, _>>();
     let lost: Option<Vec<NodeId>> = args.lost.map(find_all).transpose()?;
     let report = if stopped.is_empty() {
-        let path = format!("/cluster/recover?lost={}", join(lost.iter().flatten(), "%2C"));
-        serde_json::from_str(&request(if commits { "POST" } else { "GET" }, &path)?)?
+        // Only the response to a signed request names the lost objects.
+        let mut admin = config.admin()?.signed_by(config.credentials()?);
+        admin.always_signs = true;
+        let query = [("lost", &*join(lost.iter().flatten(), ","))];
+        match commits {
+            true => admin.call_with::<Recover>(&[], &query, &())?,
+            false => admin.call_with::<PlanRecovery>(&[], &query, &())?,
+        }
     } else {
         reset_voters(config, &stopped, lost, commits)?
     };

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use clap::Args;
-use stria_api::operations::BucketSharding;
+use stria_api::{
+    operations::BucketSharding,
+    routes::{GetSharding, Reshard},
+};
 use stria_base::reshard::ReshardPhase;
 
 use crate::{admin, offline::Progress, output::Outcome, target::Target};
@@ -29,17 +32,15 @@ pub struct ReshardArgs {
 }
 
 pub fn run(args: ReshardArgs, target: &Target) -> Outcome {
-    let route = format!("/cluster/reshard/{}", admin::escape(&args.bucket));
+    let read = || admin::call::<GetSharding>(target, &[&args.bucket], &[]);
     if !args.status {
-        admin::change(
-            target,
-            &format!("{route}?pgs={}&cancel={}", admin::escape_flag(args.pgs), args.cancel),
-        )?;
+        let query = [("pgs", &*admin::parameter(args.pgs)), ("cancel", &*args.cancel.to_string())];
+        admin::call::<Reshard>(target, &[&args.bucket], &query)?;
         if !args.no_wait {
-            wait(|| admin::read_json(target, &route))?;
+            wait(read)?;
         }
     }
-    admin::rendered(&admin::read_page(target, &route)?, render)
+    Ok(admin::rendered(&read()?, render))
 }
 
 /// Polls the state of a bucket with `read` until its resharding has ended, and shows the progress.

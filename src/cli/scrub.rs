@@ -1,9 +1,7 @@
 //! `stria scrub`: starts or pauses a scrub of a running server, or shows its progress.
 
-use std::time::Duration;
-
 use clap::Args;
-use stria_api::routes::GetScrub;
+use stria_api::routes::{GetScrub, PauseScrub, ResumeScrub, StartDeepScrub, StartShallowScrub};
 
 use crate::{
     info,
@@ -29,13 +27,17 @@ pub struct ScrubArgs {
 
 pub fn run(ScrubArgs { shallow, deep, pause, resume }: ScrubArgs, target: &Target) -> Outcome {
     let admin = target.admin()?;
-    for pass in [shallow.then_some("shallow"), deep.then_some("deep")].into_iter().flatten() {
-        let text = admin.download("POST", &format!("/scrub/{pass}"), Duration::ZERO)?;
-        eprintln!("{pass} scrub {}", String::from_utf8_lossy(&text).trim_end());
+    if shallow {
+        eprintln!("shallow scrub {}", admin.call::<StartShallowScrub>(&[])?.trim_end());
     }
-    if let Some(verb) = pause.then_some("pause").or(resume.then_some("resume")) {
-        let text = admin.download("POST", &format!("/scrub/{verb}"), Duration::ZERO)?;
-        eprintln!("deep scrub {}", String::from_utf8_lossy(&text).trim_end());
+    if deep {
+        eprintln!("deep scrub {}", admin.call::<StartDeepScrub>(&[])?.trim_end());
+    }
+    if pause {
+        eprintln!("deep scrub {}", admin.call::<PauseScrub>(&[])?.trim_end());
+    }
+    if resume {
+        eprintln!("deep scrub {}", admin.call::<ResumeScrub>(&[])?.trim_end());
     }
     let status = admin.call::<GetScrub>(&[])?;
     let is_corrupt = status.metadata_lost || status.corruptions.iter().any(|found| !found.repaired);

@@ -25,15 +25,13 @@ use std::{
 
 use clap::ArgMatches;
 use stria_api::{
-    client::AdminClient,
+    client::{ApiClient, Signing},
     drives::{DriveState, DriveStatus},
-    routes::{Call, GetHealth, ListDrives, WaitForWrite},
+    routes::{Call, GetHealth, Hello, ListDrives, WaitForWrite},
+    server::HealthDetails,
 };
 use stria_base::{Credentials, Secret};
-use stria_client::{
-    REQUEST_TIMEOUT, Request, S3Client,
-    agent::{agent, local_agent},
-};
+use stria_client::S3Client;
 use stria_config::Config;
 use stria_datadir::{DataDir, DataDirError, read_credentials};
 
@@ -48,32 +46,12 @@ const LOCATORS: [(&str, &str); 4] = [
 ];
 const ROOT_OPTIONS_HINT: &str = "if the server gets its root credentials from options such as MINIO_ROOT_USER, set those here too, or use their values as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
 
-/// Credentials, and where they came from.
-pub(super) struct Signing {
-    pub credentials: Credentials,
-    pub session_token: Option<String>,
-    pub source: &'static str,
-}
-
 /// The S3 port of a server.
 pub(super) struct S3Endpoint {
     /// The URL, without a slash at its end.
     pub url: String,
     /// Whether a trusted process on this machine holds the port.
     pub is_local: bool,
-}
-
-impl Signing {
-    /// Returns a client of `endpoint` that keeps up to `connections` open.
-    pub fn into_client(self, endpoint: S3Endpoint, connections: usize) -> S3Client {
-        S3Client {
-            agent: if endpoint.is_local { local_agent } else { agent }(REQUEST_TIMEOUT, connections),
-            endpoint: endpoint.url,
-            region: "us-east-1".to_owned(),
-            credentials: self.credentials,
-            session_token: self.session_token,
-        }
-    }
 }
 
 /// The server of a command. It dereferences to the options that the command shares with it.
@@ -91,7 +69,7 @@ pub(super) struct Target {
     /// Whether flags give credentials, or the `AWS_` variables do for a server with a URL. Without
     /// one, the variables may be meant for other tools.
     has_explicit_credentials: bool,
-    admin: OnceCell<Result<AdminClient, String>>,
+    admin: OnceCell<Result<ApiClient, String>>,
 }
 
 impl Deref for Target {
@@ -157,7 +135,7 @@ impl Target {
     ///
     /// # Errors
     /// If the selected store has no server, or another server has its admin port.
-    pub fn admin(&self) -> Result<AdminClient, String> {
+    pub fn admin(&self) -> Result<ApiClient, String> {
         self.with_credentials(self.unsigned_admin()?)
     }
 
@@ -165,14 +143,13 @@ impl Target {
     ///
     /// # Errors
     /// If explicit credentials are incomplete.
-    pub fn with_credentials(&self, admin: AdminClient) -> Result<AdminClient, String> {
+    pub fn with_credentials(&self, admin: ApiClient) -> Result<ApiClient, String> {
         match self.credentials() {
-            Ok(signing) => Ok(AdminClient {
-                credentials: Some(signing.credentials),
-                session_token: signing.session_token,
-                always_signs: self.has_explicit_credentials,
-                ..admin
-            }),
+            Ok(signing) => {
+                let mut admin = admin.signed_by(signing);
+                admin.always_signs = self.has_explicit_credentials;
+                Ok(admin)
+            }
             Err(error) if self.has_explicit_credentials => Err(error),
             Err(_) => Ok(admin),
         }
@@ -182,8 +159,15 @@ impl Target {
     ///
     /// # Errors
     /// If there are no credentials, or the selected store has no server.
+    pub fn client(&self, connections: usize) -> Result<ApiClient, String> {
+        let signing = self.credentials()?;
+        let S3Endpoint { url, is_local } = self.endpoint()?;
+        Ok(ApiClient::of_s3_port(url, is_local, connections).signed_by(signing))
+    }
+
+    /// Like [`Self::client`], for a command that transfers objects and repeats requests itself.
     pub fn s3(&self, connections: usize) -> Result<S3Client, String> {
-        Ok(self.credentials()?.into_client(self.endpoint()?, connections))
+        Ok(self.client(connections)?.server)
     }
 
     /// Returns the S3 port.
@@ -203,16 +187,15 @@ impl Target {
             Err(error) => return Err(error),
         };
         // The default admin port may belong to another server than a given S3 port.
-        let is_guess = admin.address == self.admin_listen && !self.given.contains("admin-listen");
-        let health = admin.call::<GetHealth>(&[]).ok().and_then(|health| health.details);
-        let Some(url) = health.map(|details| details.s3) else { return Ok(configured) };
+        let is_guess = admin.admin_address() == self.admin_listen && !self.given.contains("admin-listen");
+        let Some(url) = details(&admin).map(|details| details.s3) else { return Ok(configured) };
         if is_guess && self.given.contains("listen") && !url.ends_with(&format!(":{}", self.listen.port())) {
             return Ok(configured);
         }
         if admin.is_local() {
             return Ok(S3Endpoint { url, is_local: true });
         }
-        let host = self.admin_name.clone().unwrap_or_else(|| host_of(admin.address));
+        let host = self.admin_name.clone().unwrap_or_else(|| host_of(admin.admin_address()));
         Ok(S3Endpoint { url: url.replace("127.0.0.1", &host).replace("[::1]", &host), is_local: false })
     }
 
@@ -267,9 +250,11 @@ impl Target {
 
     /// Returns whether a trusted process on this machine serves S3 at `url`.
     fn is_local_server(&self, url: &str) -> bool {
-        let admin = self.unsigned_admin().ok().filter(AdminClient::is_local);
-        let details = admin.and_then(|admin| admin.call::<GetHealth>(&[]).ok()?.details);
-        details.is_some_and(|details| details.s3 == url.replace("//localhost:", "//127.0.0.1:"))
+        let admin = self.unsigned_admin().ok().filter(ApiClient::is_local);
+        admin
+            .as_ref()
+            .and_then(details)
+            .is_some_and(|details| details.s3 == url.replace("//localhost:", "//127.0.0.1:"))
     }
 
     /// Returns the root credentials from the options, the data directory or a drive.
@@ -316,7 +301,7 @@ impl Target {
     /// Returns whether a local server runs with other root credentials than `kept`, as it does if
     /// options override the file of an earlier start.
     fn is_refused_as_root(&self, kept: &Credentials) -> bool {
-        let Some(admin) = self.unsigned_admin().ok().filter(AdminClient::is_local) else { return false };
+        let Some(admin) = self.unsigned_admin().ok().filter(ApiClient::is_local) else { return false };
         // This route accepts no other signature than root's, and does nothing without a receipt.
         let response = admin.request_signed(WaitForWrite::METHOD, &WaitForWrite::path(&[]), kept);
         // A machine with a wrong clock makes no valid signature at all.
@@ -326,11 +311,11 @@ impl Target {
 
     /// Returns the drives of the server; none if it is not local or has no `--drive`.
     pub fn served_drives(&self) -> Vec<DriveStatus> {
-        let admin = self.unsigned_admin().ok().filter(AdminClient::is_local);
+        let admin = self.unsigned_admin().ok().filter(ApiClient::is_local);
         admin.and_then(|admin| admin.call::<ListDrives>(&[]).ok()).unwrap_or_default()
     }
 
-    fn unsigned_admin(&self) -> Result<AdminClient, String> {
+    fn unsigned_admin(&self) -> Result<ApiClient, String> {
         let local = || self.local_admin_port().map(|address| self.client_of(address));
         let Some((url, source)) = self.url.as_ref().filter(|_| !self.has_admin_flag) else {
             return self.admin.get_or_init(local).clone();
@@ -342,7 +327,7 @@ impl Target {
         // A server that waits for its cluster cannot tell its ports yet.
         let starting = || {
             let is_starting =
-                |admin: &AdminClient| admin.call::<GetHealth>(&[]).is_ok_and(|it| it.status == "starting");
+                |admin: &ApiClient| admin.call::<GetHealth>(&[]).is_ok_and(|it| it.status == "starting");
             local().ok().filter(|_| url.contains("//127.") || url.contains("//localhost")).filter(is_starting)
         };
         let find = || match (is_own, self.given.contains("listen")) {
@@ -354,43 +339,37 @@ impl Target {
     }
 
     /// Returns a client of the admin port at `address`, without credentials.
-    pub fn client_of(&self, address: SocketAddr) -> AdminClient {
+    pub fn client_of(&self, address: SocketAddr) -> ApiClient {
         let name = self.admin_name.clone().filter(|_| address == self.admin_listen);
         let tls_name = self.admin_tls.then(|| name.unwrap_or_else(|| host_of(address)));
-        let drives = self.drives.given().into_iter().flatten().map(|drive| &drive.directory);
+        ApiClient::of_admin_port(address, tls_name.as_deref(), self.owner())
+    }
+
+    /// Returns the id of the user that owns the store's files.
+    fn owner(&self) -> Option<u32> {
+        let drives = self.drives.iter().flat_map(|it| &it.drives).map(|drive| &drive.directory);
         let owner_of = |path: &std::path::PathBuf| Some(std::fs::metadata(path.join("lock")).ok()?.uid());
-        AdminClient {
-            address,
-            tls_name,
-            credentials: None,
-            session_token: None,
-            always_signs: false,
-            owner: [&self.data].into_iter().chain(drives).find_map(owner_of),
-        }
+        [&self.data].into_iter().chain(drives).find_map(owner_of)
     }
 
     /// Finds the admin port of the process that serves S3 at `url`.
-    fn admin_beside(&self, url: &str) -> Result<AdminClient, String> {
-        let empty = Credentials { access_key: String::new(), secret_key: Secret(String::new()) };
-        let signing = Signing { credentials: empty, session_token: None, source: "" };
-        let server = signing.into_client(S3Endpoint { url: url.to_owned(), is_local: false }, 1);
-        let mut request = Request::new("GET", "/-/v1/hello").anonymous();
-        request.timeout = HELLO_TIMEOUT;
-        let hello = server.fetch_once(&request).map_err(|error| error.to_string())?.json();
-        let port = hello["admin_port"].as_u64().ok_or("it is no Stria server of this release")? as u16;
+    fn admin_beside(&self, url: &str) -> Result<ApiClient, String> {
+        let mut server = ApiClient::of_s3_port(url.to_owned(), false, 1);
+        server.timeout = HELLO_TIMEOUT;
+        let hello = server.call::<Hello>(&[]).map_err(|error| error.cause.to_string())?;
+        if !hello.is_stria() {
+            return Err("it is no Stria server".to_owned());
+        }
+        let port = hello.admin_port;
         let host = stria_config::console::host_name(url.split("://").last().unwrap_or_default());
         let addresses = format!("{host}:{port}").to_socket_addrs().into_iter().flatten();
         // The admin port often listens only on the loopback address, and a port mapping may give
         // its number to another server.
-        let clients = addresses.chain([(Ipv4Addr::LOCALHOST, port).into()]).map(|address| AdminClient {
-            tls_name: (hello["admin_tls"] == true).then(|| host.to_owned()),
-            ..self.client_of(address)
-        });
-        let is_same = |client: &AdminClient| {
-            let details = client.call::<GetHealth>(&[]).ok().and_then(|health| health.details);
-            details.is_some_and(|details| hello["process"] == details.process)
-        };
-        clients.into_iter().find(is_same).ok_or_else(|| format!("its port {port} is not reachable from here"))
+        addresses
+            .chain([(Ipv4Addr::LOCALHOST, port).into()])
+            .map(|address| ApiClient::of_admin_port(address, hello.admin_tls.then_some(host), self.owner()))
+            .find(|admin| details(admin).is_some_and(|details| details.process == hello.process))
+            .ok_or_else(|| format!("its port {port} is not reachable from here"))
     }
 
     /// Returns the admin address of the server that has locked a drive or the data directory, so
@@ -435,7 +414,7 @@ impl Target {
         let is_given = self.given.contains("admin-listen");
         let noted = noted.filter(|_| !self.has_admin_flag);
         let address = noted.unwrap_or(self.admin_listen);
-        let health = AdminClient::unsigned(address).call::<GetHealth>(&[]).ok();
+        let health = ApiClient::unsigned(address).call::<GetHealth>(&[]).ok();
         match (health.map(|health| health.pid), pid) {
             (Some(found), Some(pid)) if found == pid => Ok(address),
             // A server at the default address may belong to another store.
@@ -452,6 +431,11 @@ impl Target {
             _ => Ok(address),
         }
     }
+}
+
+/// Returns the health of a server that responds and has started.
+fn details(admin: &ApiClient) -> Option<HealthDetails> {
+    admin.call::<GetHealth>(&[]).ok()?.details
 }
 
 /// Returns the address as the host of a URL.

@@ -1,256 +1,272 @@
-//! A blocking client of the admin port, used by commands such as `stria scrub` and `stria info`.
+//! The blocking client with which commands call either port of a Stria server.
 //!
-//! Each request uses its own connection, and every step of it has a timeout. A server on this
-//! machine is reached through its Unix socket.
+//! The admin port of a server on this machine is reached through its Unix socket. Reads are
+//! repeated briefly after a temporary failure. Other requests are sent once, because a command such
+//! as the rotation of a key must not run twice.
 
 use std::{
     net::SocketAddr,
     time::{Duration, SystemTime},
 };
 
-use stria_base::Credentials;
-use stria_client::agent;
-use stria_sigv4::sign::{Request, Signer};
-use ureq::{Agent, unversioned::resolver::DefaultResolver};
+use stria_base::{Credentials, Secret};
+use stria_client::{
+    REQUEST_TIMEOUT, Request, RequestError, Response, S3Client,
+    agent::{Agent, agent, direct_agent, local_agent, unix_agent},
+    error_fields, header,
+    retry::retry_for,
+};
 
-use crate::{SERVICE, local_socket::LocalSocket, routes::Call};
+pub use crate::error::ApiError;
+use crate::{
+    SERVICE, local_socket,
+    routes::{self, Access, Call, Port},
+};
 
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// Signed requests may wait for a Raft commit or for a lock.
-const SIGNED_TIMEOUT: Duration = Duration::from_secs(40);
-const BODY_TIMEOUT: Duration = Duration::from_secs(300);
+const S3_TIMEOUT: Duration = Duration::from_secs(30);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// A signed request to the admin port may also wait this long for a Raft commit or for a lock.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The sum of the pauses between the attempts of a read. A person is waiting for it.
+const READ_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 const RESPONSE_BYTES_MAX: u64 = 1 << 30;
 
-/// A request to the admin port failed.
-#[derive(Debug, thiserror::Error)]
-pub enum AdminError {
-    /// No HTTP response arrived.
-    #[error("cannot reach a server at {address}: {error}\nhint: {}", connection_hint(error))]
-    Unreachable {
-        /// The address of the admin port.
-        address: SocketAddr,
-        /// The cause.
-        #[source]
-        error: std::io::Error,
-    },
-    /// The response has an error status.
-    #[error("the server at {address} {}", explain(*status))]
-    Refused {
-        /// The address of the admin port.
-        address: SocketAddr,
-        /// The HTTP status.
-        status: u16,
-    },
-    /// The server has explained why it did not execute the request; the text is its message.
-    #[error("{0}")]
-    Rejected(String),
-}
-
-fn connection_hint(error: &std::io::Error) -> &'static str {
-    match stria_client::is_about_certificate(error) {
-        true => stria_client::CERTIFICATE_HINT,
-        false => "start the server, or set --admin-listen to its admin port",
-    }
-}
-
-fn explain(status: u16) -> String {
-    match status {
-        403 => "requires root's signature, or that of a user with stria:ViewCluster or stria:ManageCluster\nhint: on its machine, pass --data; or check --root-access-key and --root-secret-key, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into(),
-        426 => "requires TLS\nhint: pass --admin-tls true, and the name in its certificate as --admin-listen".into(),
-        503 => "is still starting\nhint: its log shows what it is waiting for".into(),
-        _ => format!("returned HTTP status {status}\nhint: check that this is the admin port of a Stria server of the same release"),
-    }
-}
-
-/// A client of one admin port.
-#[derive(Clone)]
-pub struct AdminClient {
-    /// The address of the port.
-    pub address: SocketAddr,
-    /// The host name for which its certificate must be valid; `None` for plain HTTP.
-    pub tls_name: Option<String>,
-    /// The credentials with which requests are signed if the server demands that.
-    pub credentials: Option<Credentials>,
-    /// The token that accompanies every signature, if the credentials are temporary.
+/// Credentials, and where they came from.
+pub struct Signing {
+    /// The access key and its secret.
+    pub credentials: Credentials,
+    /// The token of temporary credentials.
     pub session_token: Option<String>,
-    /// Whether it signs every request, so that the credentials decide even for a local client.
-    pub always_signs: bool,
-    /// The id of the user that owns the server's data, if it is known.
-    pub owner: Option<u32>,
+    /// The flag, variable or file, for error messages.
+    pub source: &'static str,
 }
 
-impl AdminClient {
-    /// Returns a client without credentials or TLS.
+/// A client of one port.
+#[derive(Clone)]
+pub struct ApiClient {
+    /// The port's URL and connections, and the credentials.
+    pub server: S3Client,
+    /// The longest wait for a response.
+    pub timeout: Duration,
+    /// Whether the credentials decide even where a local client would need none.
+    pub always_signs: bool,
+    /// The origin of the credentials; `None` if there are none.
+    origin: Option<&'static str>,
+    /// The address of the port, if it is an admin port.
+    admin_address: Option<SocketAddr>,
+    /// The id of the user that owns the server's data, if it is known.
+    owner: Option<u32>,
+}
+
+impl ApiClient {
+    fn new(agent: Agent, endpoint: String, timeout: Duration) -> Self {
+        let credentials = Credentials { access_key: String::new(), secret_key: Secret(String::new()) };
+        let server =
+            S3Client { agent, endpoint, region: "us-east-1".to_owned(), credentials, session_token: None };
+        Self { server, timeout, always_signs: false, origin: None, admin_address: None, owner: None }
+    }
+
+    /// Returns a client of the S3 port at `url` that keeps up to `connections` open. `is_local`
+    /// says that a trusted process on this machine holds the port, whatever its certificate.
     #[must_use]
-    pub fn unsigned(address: SocketAddr) -> Self {
+    pub fn of_s3_port(url: String, is_local: bool, connections: usize) -> Self {
+        let connect = if is_local { local_agent } else { agent };
+        Self::new(connect(REQUEST_TIMEOUT, connections), url, S3_TIMEOUT)
+    }
+
+    /// Returns a client of an admin port. It uses TLS if it has the name in the certificate.
+    /// `owner` is the user of the server's data, whose socket the superuser may trust.
+    #[must_use]
+    pub fn of_admin_port(address: SocketAddr, tls_name: Option<&str>, owner: Option<u32>) -> Self {
+        let url = match tls_name {
+            Some(name) => format!("https://{name}:{}", address.port()),
+            None => format!("http://{address}"),
+        };
         Self {
-            address,
-            tls_name: None,
-            credentials: None,
-            session_token: None,
-            always_signs: false,
-            owner: None,
+            admin_address: Some(address),
+            owner,
+            ..Self::new(direct_agent(tls_name.is_some()), url, ADMIN_TIMEOUT)
         }
     }
 
-    /// Returns whether the server runs on this machine, and each side trusts the other.
+    /// Returns a client of an admin port, without credentials or TLS.
     #[must_use]
-    pub fn is_local(&self) -> bool {
-        LocalSocket::connect(self.address, self.owner).is_some()
+    pub fn unsigned(address: SocketAddr) -> Self {
+        Self::of_admin_port(address, None, None)
     }
 
-    /// Calls a route that responds with JSON, with these `values` of its path's parameters. A
-    /// health check has such a response also when it fails.
+    /// Gives the client credentials.
+    #[must_use]
+    pub fn signed_by(mut self, signing: Signing) -> Self {
+        self.server.credentials = signing.credentials;
+        self.server.session_token = signing.session_token;
+        Self { origin: Some(signing.source), ..self }
+    }
+
+    /// Returns the address of the admin port.
+    ///
+    /// # Panics
+    /// If this is a client of the S3 port.
+    #[must_use]
+    pub fn admin_address(&self) -> SocketAddr {
+        self.admin_address.expect("it is a client of the admin port")
+    }
+
+    /// Returns whether this is an admin port on this machine, and each side trusts the other.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        self.admin_address.and_then(|address| local_socket::connect(address, self.owner)).is_some()
+    }
+
+    /// Calls a route with these `values` of its path's parameters.
     ///
     /// # Errors
-    /// If the server is unreachable or returns another error.
-    pub fn call<C: Call>(&self, values: &[&str]) -> Result<C::Response, AdminError> {
-        let (status, body) = self.request(C::METHOD, &C::path(values))?;
-        serde_json::from_str(&body).map_err(|_| match status {
-            400 | 409 | 500 => AdminError::Rejected(body.trim_end().to_owned()),
-            _ => AdminError::Refused { address: self.address, status },
+    /// If the server is unreachable or returns an error.
+    pub fn call<C: Call<Request = ()>>(&self, values: &[&str]) -> Result<C::Response, ApiError> {
+        self.call_with::<C>(values, &[], &())
+    }
+
+    /// Like [`Self::call`], with a query and a message. Empty query parameters are left out.
+    ///
+    /// # Errors
+    /// If the server is unreachable or returns an error.
+    pub fn call_with<C: Call>(
+        &self,
+        values: &[&str],
+        query: &[(&str, &str)],
+        body: &C::Request,
+    ) -> Result<C::Response, ApiError> {
+        let given = query.iter().filter(|(_, value)| !value.is_empty());
+        let request = given.fold(C::request_with(values, body), |it, (name, value)| it.query(name, value));
+        self.send(&request)?.parse().map_err(|error| self.explain(error))
+    }
+
+    /// Sends any request. The report of a failed health check counts as a response.
+    ///
+    /// # Errors
+    /// If the server is unreachable or returns an error.
+    pub fn send(&self, request: &Request) -> Result<Response, ApiError> {
+        let timeout = if request.method == "GET" { READ_RETRY_TIMEOUT } else { Duration::ZERO };
+        retry_for(timeout, || {
+            let response = self.exchange(request.clone())?;
+            let content_type = header(&response.headers, "content-type").unwrap_or_default();
+            let is_admin = self.admin_address.is_some();
+            let status = response.status;
+            let [code, message] = match status {
+                200..300 => return Ok(response),
+                503 if is_admin && content_type == "application/json" => return Ok(response),
+                _ if is_admin && content_type.starts_with("text/plain") => {
+                    [String::new(), response.text().trim_end().to_owned()]
+                }
+                _ => error_fields(&response.body),
+            };
+            let endpoint = self.server.endpoint.clone();
+            Err(self.explain(RequestError::Refused { endpoint, status, code, message }))
         })
     }
 
-    /// Sends a request and returns the status and body of the response, whatever the status.
+    /// Sends a request for the percent-encoded `target` once, and returns the status and the body.
     ///
     /// # Errors
-    /// [`AdminError::Unreachable`].
-    pub fn request(&self, method: &str, path: &str) -> Result<(u16, String), AdminError> {
-        self.exchange(method, path, Duration::ZERO).map(as_text)
+    /// If no response arrives.
+    pub fn request(&self, method: &str, target: &str) -> Result<(u16, String), ApiError> {
+        self.exchange(untyped(method, target)).map(|response| (response.status, response.text()))
     }
 
-    /// Like [`Self::request`], but signs with `credentials` at once.
+    /// Like [`Self::request`], signed with `credentials`.
     ///
     /// # Errors
-    /// [`AdminError::Unreachable`].
-    ///
-    /// # Panics
-    /// If `path` contains invalid percent escapes.
+    /// If no response arrives.
     pub fn request_signed(
         &self,
         method: &str,
-        path: &str,
+        target: &str,
         credentials: &Credentials,
-    ) -> Result<(u16, String), AdminError> {
-        self.send(method, path, Some(credentials), SIGNED_TIMEOUT).map(as_text)
+    ) -> Result<(u16, String), ApiError> {
+        let signing = Signing { credentials: credentials.clone(), session_token: None, source: "the caller" };
+        Self { always_signs: true, ..self.clone() }.signed_by(signing).request(method, target)
     }
 
-    /// Sends a request on which the server works for `duration`, and returns the body of a
-    /// successful response.
-    ///
-    /// # Errors
-    /// If the server is unreachable or returns an error status.
-    pub fn download(&self, method: &str, path: &str, duration: Duration) -> Result<Vec<u8>, AdminError> {
-        // The server needs more time after a recording to encode its result.
-        match self.exchange(method, path, duration + SIGNED_TIMEOUT)? {
-            (200..300, body) => Ok(body),
-            (400 | 409 | 422 | 500, body) => {
-                Err(AdminError::Rejected(String::from_utf8_lossy(&body).trim_end().to_owned()))
+    /// Adds the remedy to an error of [`Self::server`].
+    #[must_use]
+    pub fn explain(&self, cause: RequestError) -> ApiError {
+        let port = if self.admin_address.is_some() { Port::Admin } else { Port::S3 };
+        ApiError { cause: Box::new(cause), port, origin: self.origin }
+    }
+
+    fn exchange(&self, mut request: Request) -> Result<Response, ApiError> {
+        let mut server = self.server.clone();
+        request.timeout = self.timeout;
+        request.response_bytes_max = RESPONSE_BYTES_MAX;
+        request.is_anonymous |= self.origin.is_none();
+        if let Some(address) = self.admin_address {
+            let socket = local_socket::connect(address, self.owner);
+            request = for_admin_port(request, socket.is_some() && !self.always_signs);
+            if let Some(socket) = socket {
+                server.agent = unix_agent(socket);
+                server.endpoint = format!("http://{address}");
             }
-            (status, _) => Err(AdminError::Refused { address: self.address, status }),
         }
-    }
-
-    /// Sends a request, and again with a signature if that is missing. Waits `extra` longer than
-    /// usual for the response.
-    fn exchange(&self, method: &str, path: &str, extra: Duration) -> Result<(u16, Vec<u8>), AdminError> {
-        if self.always_signs {
-            return self.send(method, path, self.credentials.as_ref(), TIMEOUT + extra);
-        }
-        let response = self.send(method, path, None, TIMEOUT + extra)?;
-        match (&self.credentials, response.0) {
-            (Some(credentials), 401 | 403) => {
-                self.send(method, path, Some(credentials), SIGNED_TIMEOUT + extra)
-            }
-            _ => Ok(response),
-        }
-    }
-
-    /// Returns a client for one request, and the scheme and authority of its URL.
-    fn connect(&self, timeout: Duration) -> (Agent, &'static str, String) {
-        let socket = LocalSocket::connect(self.address, self.owner);
-        let (config, scheme, authority) = match self.tls_name.as_ref().filter(|_| socket.is_none()) {
-            Some(name) => (agent::config(timeout), "https", format!("{name}:{}", self.address.port())),
-            None => (Agent::config_builder(), "http", self.address.to_string()),
-        };
-        let config = config
-            .proxy(None)
-            .max_redirects(0)
-            .http_status_as_error(false)
-            .timeout_global(None)
-            .timeout_connect(Some(TIMEOUT))
-            .timeout_send_request(Some(timeout))
-            .timeout_recv_response(Some(timeout))
-            .timeout_recv_body(Some(BODY_TIMEOUT))
-            .build();
-        match socket {
-            Some(socket) => {
-                (Agent::with_parts(config, socket, DefaultResolver::default()), scheme, authority)
-            }
-            None => (config.new_agent(), scheme, authority),
-        }
-    }
-
-    fn send(
-        &self,
-        method: &str,
-        path: &str,
-        credentials: Option<&Credentials>,
-        timeout: Duration,
-    ) -> Result<(u16, Vec<u8>), AdminError> {
-        let (agent, scheme, authority) = self.connect(timeout);
-        let request =
-            ureq::http::Request::builder().method(method).uri(format!("{scheme}://{authority}{path}"));
-        let token = self.session_token.as_deref();
-        let headers = credentials.map(|credentials| sign(method, path, authority, credentials, token));
-        let request =
-            headers.into_iter().flatten().fold(request, |request, (name, value)| request.header(name, value));
-        let request = request.header("connection", "close");
-        let exchange = || -> Result<_, ureq::Error> {
-            // An explicit empty body is sent with `Content-Length: 0` instead of chunked encoding.
-            let mut response = match method {
-                "POST" | "PUT" => agent.run(request.body("")?)?,
-                _ => agent.run(request.body(())?)?,
-            };
-            let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec()?;
-            Ok((response.status().as_u16(), body))
-        };
-        exchange().map_err(|error| AdminError::Unreachable { address: self.address, error: error.into_io() })
+        let response = server.exchange(&request).and_then(|response| server.collect(&request, response));
+        response.map_err(|error| self.explain(error))
     }
 }
 
-/// Sends an unsigned request and returns the body of a successful response.
-///
-/// # Errors
-/// If the server is unreachable or returns an error status.
-pub fn call(address: SocketAddr, method: &str, path: &str) -> Result<String, AdminError> {
-    match AdminClient::unsigned(address).request(method, path)? {
-        (200..300, body) => Ok(body),
-        (status, _) => Err(AdminError::Refused { address, status }),
+/// Leaves out the signature if the route needs none, from anyone or from a client that `is_local`.
+fn for_admin_port(mut request: Request, is_local: bool) -> Request {
+    let access = routes::find(Port::Admin, request.method, &request.path).map(|(route, _)| route.access);
+    request.closes_connection = true;
+    if request.is_anonymous
+        || access.is_ok_and(|it| it == Access::Public || is_local && it.admits_local_clients())
+    {
+        return request.anonymous();
     }
-}
-
-fn as_text((status, body): (u16, Vec<u8>)) -> (u16, String) {
-    (status, String::from_utf8_lossy(&body).into_owned())
-}
-
-/// Returns the headers of a signed request.
-fn sign(
-    method: &str,
-    target: &str,
-    host: String,
-    credentials: &Credentials,
-    session_token: Option<&str>,
-) -> Vec<(String, String)> {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    request.service = SERVICE;
+    request.timeout += COMMIT_TIMEOUT;
     // The server accepts each signature once. Without a nonce, two equal requests in the same
     // second would have the same signature.
-    let headers = vec![("host".to_owned(), host), ("x-stria-nonce".to_owned(), now.as_nanos().to_string())];
-    let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let mut request = Request { method, path, query, headers };
-    let (access_key, secret) = (&*credentials.access_key, &*credentials.secret_key.0);
-    let signer = Signer { access_key, secret, region: "us-east-1", service: SERVICE, session_token };
-    signer.sign(&mut request, "UNSIGNED-PAYLOAD", now.as_secs()).expect("the path has no escapes");
-    request.headers
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    request.header("x-stria-nonce", now.as_nanos().to_string())
+}
+
+/// Returns a request with one of the methods that routes have.
+fn untyped(method: &str, target: &str) -> Request {
+    let route = routes::ROUTES.iter().find(|route| route.method == method);
+    Request::encoded(route.expect("it is GET, PUT, POST or DELETE").method, target)
+}
+
+/// Sends an unsigned request to an admin port, and returns the body as [`ApiClient::send`] does.
+///
+/// # Errors
+/// If the server is unreachable or returns an error.
+pub fn call(address: SocketAddr, method: &str, target: &str) -> Result<String, ApiError> {
+    ApiClient::unsigned(address).send(&untyped(method, target)).map(|response| response.text())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::{BufRead, BufReader, Write},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "the fake server needs a thread")]
+    fn reads_are_repeated_and_commands_are_not() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = ApiClient::of_s3_port(format!("http://{}", listener.local_addr().unwrap()), true, 0);
+        std::thread::spawn(move || {
+            for status in [503, 503, 200] {
+                let (mut stream, _) = listener.accept().unwrap();
+                BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty).unwrap();
+                write!(stream, "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: 0\r\n\r\n")
+                    .unwrap();
+            }
+        });
+        let send = |method| client.send(&Request::new(method, "/")).map(drop).map_err(|error| error.status());
+        assert_eq!(send("POST"), Err(Some(503)));
+        assert_eq!(send("GET"), Ok(()));
+    }
 }

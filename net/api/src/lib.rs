@@ -8,6 +8,7 @@ pub mod client;
 pub mod cluster;
 pub mod drives;
 pub mod erasure;
+mod error;
 pub mod histogram;
 pub mod history;
 pub mod latency;

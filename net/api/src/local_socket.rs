@@ -5,7 +5,6 @@
 //! server learns the client's user from `SO_PEERCRED`.
 
 use std::{
-    io::{Read, Write},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     os::{
         linux::net::SocketAddrExt,
@@ -14,10 +13,6 @@ use std::{
 };
 
 use rustix::{net::sockopt::socket_peercred, process::geteuid};
-use ureq::{
-    Error,
-    unversioned::transport::{Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport},
-};
 
 /// Returns the names of the sockets of an admin port that listens on `address`. A port on all
 /// addresses has those of the loopback addresses.
@@ -40,63 +35,13 @@ pub fn only_local_port() -> Option<SocketAddr> {
     addresses.first().copied().filter(|first| addresses.iter().all(|other| other.port() == first.port()))
 }
 
-/// A connection to the socket of an admin port.
-#[derive(Debug)]
-pub(crate) struct LocalSocket(UnixStream);
-
-impl LocalSocket {
-    /// Returns `None` unless a server on this machine listens on `address`, and each side trusts
-    /// the other. Any user can create such a socket, so it must be the caller's own, or the caller
-    /// must be the superuser and expect it of `owner`.
-    pub fn connect(address: SocketAddr, owner: Option<u32>) -> Option<Self> {
-        UdpSocket::bind((address.ip(), 0)).ok()?;
-        let name = net::SocketAddr::from_abstract_name(&socket_names(address)[0]).ok()?;
-        let stream = UnixStream::connect_addr(&name).ok()?;
-        let (server, caller) = (socket_peercred(&stream).ok()?.uid, geteuid());
-        (server == caller || caller.is_root() && owner == Some(server.as_raw())).then_some(Self(stream))
-    }
-}
-
-impl Connector for LocalSocket {
-    type Out = LocalTransport;
-
-    fn connect(&self, details: &ConnectionDetails, _: Option<()>) -> Result<Option<LocalTransport>, Error> {
-        let buffers =
-            LazyBuffers::new(details.config.input_buffer_size(), details.config.output_buffer_size());
-        Ok(Some(LocalTransport { stream: self.0.try_clone()?, buffers }))
-    }
-}
-
-/// Carries one request over a [`LocalSocket`].
-#[derive(Debug)]
-pub(crate) struct LocalTransport {
-    stream: UnixStream,
-    buffers: LazyBuffers,
-}
-
-fn to_error(error: std::io::Error, timeout: NextTimeout) -> Error {
-    if error.kind() == std::io::ErrorKind::WouldBlock { Error::Timeout(timeout.reason) } else { error.into() }
-}
-
-impl Transport for LocalTransport {
-    fn buffers(&mut self) -> &mut dyn Buffers {
-        &mut self.buffers
-    }
-
-    fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
-        self.stream.set_write_timeout(timeout.not_zero().map(|limit| *limit))?;
-        self.stream.write_all(&self.buffers.output()[..amount]).map_err(|error| to_error(error, timeout))
-    }
-
-    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
-        self.stream.set_read_timeout(timeout.not_zero().map(|limit| *limit))?;
-        let bytes =
-            self.stream.read(self.buffers.input_append_buf()).map_err(|error| to_error(error, timeout))?;
-        self.buffers.input_appended(bytes);
-        Ok(bytes > 0)
-    }
-
-    fn is_open(&mut self) -> bool {
-        false
-    }
+/// Returns `None` unless a server on this machine listens on `address`, and each side trusts
+/// the other. Any user can create such a socket, so it must be the caller's own, or the caller
+/// must be the superuser and expect it of `owner`.
+pub(crate) fn connect(address: SocketAddr, owner: Option<u32>) -> Option<UnixStream> {
+    UdpSocket::bind((address.ip(), 0)).ok()?;
+    let name = net::SocketAddr::from_abstract_name(&socket_names(address)[0]).ok()?;
+    let stream = UnixStream::connect_addr(&name).ok()?;
+    let (server, caller) = (socket_peercred(&stream).ok()?.uid, geteuid());
+    (server == caller || caller.is_root() && owner == Some(server.as_raw())).then_some(stream)
 }

@@ -2,13 +2,14 @@
 
 use std::{
     collections::BTreeMap,
+    os::unix::net::UnixStream,
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
 use rustls::crypto::aws_lc_rs;
+pub use ureq::Agent;
 use ureq::{
-    Agent,
     config::{Config, ConfigBuilder},
     http::Uri,
     tls::{Certificate, RootCerts, TlsConfig},
@@ -18,6 +19,8 @@ use ureq::{
         transport::{DefaultConnector, NextTimeout},
     },
 };
+
+use crate::{REQUEST_TIMEOUT, unix::LocalSocket};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for which the addresses of a host are reused.
@@ -37,12 +40,27 @@ pub fn local_agent(timeout: Duration, connections: usize) -> Agent {
     let tls = TlsConfig::builder()
         .disable_verification(true)
         .unversioned_rustls_crypto_provider(Arc::new(aws_lc_rs::default_provider()));
-    let config = Agent::config_builder()
+    pooled(plain_config().timeout_global(Some(timeout)).tls_config(tls.build()), connections)
+}
+
+/// Returns a client that uses no proxy. It loads the trust store only if it `needs_tls`.
+#[must_use]
+pub fn direct_agent(needs_tls: bool) -> Agent {
+    pooled(if needs_tls { config(REQUEST_TIMEOUT).proxy(None) } else { plain_config() }, 0)
+}
+
+/// Returns a client that sends one request over `stream`.
+#[must_use]
+pub fn unix_agent(stream: UnixStream) -> Agent {
+    Agent::with_parts(plain_config().build(), LocalSocket(stream), DefaultResolver::default())
+}
+
+fn plain_config() -> ConfigBuilder<AgentScope> {
+    Agent::config_builder()
         .proxy(None)
         .max_redirects(0)
-        .timeout_global(Some(timeout))
-        .http_status_as_error(false);
-    pooled(config.tls_config(tls.build()), connections)
+        .timeout_connect(Some(CONNECT_TIMEOUT))
+        .http_status_as_error(false)
 }
 
 fn pooled(config: ConfigBuilder<AgentScope>, connections: usize) -> Agent {

@@ -56,6 +56,14 @@ impl Transient for RequestError {
 }
 
 impl RequestError {
+    /// Whether a server has accepted the connection, and has closed it too early.
+    #[must_use]
+    pub fn is_interrupted(&self) -> bool {
+        use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        let Self::Connection { error: ureq::Error::Io(error), .. } = self else { return false };
+        matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
+    }
+
     /// Whether the server lacks the resource, or the whole feature.
     #[must_use]
     pub fn is_absent(&self) -> bool {

@@ -14,6 +14,7 @@ mod login;
 mod request;
 pub mod retry;
 mod s3;
+mod unix;
 
 pub use self::{
     error::{CERTIFICATE_HINT, RequestError, error_fields, is_about_certificate, xml_text},

@@ -29,8 +29,10 @@ pub fn sha256_hex(bytes: &[u8]) -> String {
 #[derive(Clone)]
 #[must_use]
 pub struct Request {
-    pub(crate) method: &'static str,
-    pub(crate) path: String,
+    /// The method.
+    pub method: &'static str,
+    /// The path, percent-encoded.
+    pub path: String,
     pub(crate) query: String,
     pub(crate) body: Vec<u8>,
     /// The headers, which are all signed.
@@ -39,6 +41,8 @@ pub struct Request {
     pub service: &'static str,
     /// Whether it is sent without a signature.
     pub is_anonymous: bool,
+    /// Whether the server should close the connection after its response.
+    pub closes_connection: bool,
     /// The time for the request and its whole response.
     pub timeout: Duration,
     /// The largest response that is read into memory; 16 MiB by default.
@@ -62,6 +66,7 @@ impl Request {
             headers: Vec::new(),
             service: "s3",
             is_anonymous: false,
+            closes_connection: false,
             timeout: REQUEST_TIMEOUT,
             response_bytes_max: 16 << 20,
         }

@@ -12,6 +12,7 @@ use ureq::{Agent, AsSendBody, Body, SendBody, http};
 use crate::{Request, RequestError, error_fields, retry::retry, sha256_hex};
 
 /// An S3 endpoint, and the credentials for it. Buckets are addressed by path.
+#[derive(Clone)]
 pub struct S3Client {
     /// The HTTP client, from [`crate::agent::agent`].
     pub agent: Agent,
@@ -25,8 +26,10 @@ pub struct S3Client {
     pub session_token: Option<String>,
 }
 
-/// A successful response that has arrived completely.
+/// A response that has arrived completely.
 pub struct Response {
+    /// The HTTP status.
+    pub status: u16,
     /// The headers.
     pub headers: http::HeaderMap,
     /// The body.
@@ -54,13 +57,24 @@ impl Response {
         serde_json::from_slice(&self.body).unwrap_or_default()
     }
 
-    /// Parses the body of a management route.
+    /// Returns the body as text.
+    #[must_use]
+    pub fn text(&self) -> String {
+        String::from_utf8_lossy(&self.body).into_owned()
+    }
+
+    /// Parses the JSON of a management route. Plain text counts as a string.
     ///
     /// # Errors
     /// If it is not a `T`.
     pub fn parse<T: DeserializeOwned>(&self) -> Result<T, RequestError> {
-        let unexpected = "the endpoint does not respond like the S3 port of a Stria server of this release";
-        serde_json::from_slice(&self.body).map_err(|_| RequestError::Unexpected(unexpected))
+        let is_text = header(&self.headers, "content-type").is_some_and(|it| it.starts_with("text/plain"));
+        let parsed = match is_text {
+            true => serde_json::from_value(self.text().into()),
+            false => serde_json::from_slice(&self.body),
+        };
+        let unexpected = "the endpoint does not respond like a Stria server of this release";
+        parsed.map_err(|_| RequestError::Unexpected(unexpected))
     }
 }
 
@@ -146,6 +160,8 @@ impl S3Client {
                 .sign_headers(RequestLine { method, path, query }, &mut headers, hash, unix_s)
                 .expect("the target is percent-encoded");
         }
+        // Proxies replace this header, so it is not signed.
+        headers.extend(request.closes_connection.then(|| ("connection".to_owned(), "close".into())));
         let url = format!("{}{path}{}{query}", self.endpoint, if query.is_empty() { "" } else { "?" });
         let built = http::Request::builder().method(*method).uri(url);
         let built =
@@ -156,10 +172,22 @@ impl S3Client {
         self.agent.run(built).map_err(|error| self.connection_error(error))
     }
 
-    fn collect(&self, request: &Request, response: http::Response<Body>) -> Result<Response, RequestError> {
+    /// Reads the body of a response to `request`.
+    ///
+    /// # Errors
+    /// If it breaks off or is too long.
+    pub fn collect(
+        &self,
+        request: &Request,
+        response: http::Response<Body>,
+    ) -> Result<Response, RequestError> {
         let (head, body) = response.into_parts();
         let body = body.into_with_config().limit(request.response_bytes_max).read_to_vec();
-        Ok(Response { headers: head.headers, body: body.map_err(|error| self.connection_error(error))? })
+        Ok(Response {
+            status: head.status.as_u16(),
+            headers: head.headers,
+            body: body.map_err(|error| self.connection_error(error))?,
+        })
     }
 
     /// Turns an error response to `request` into an error.

@@ -47,7 +47,7 @@ pub fn run<V: Subcommand>(
     work: fn(V, &Client) -> Result<Report, IamError>,
 ) -> Outcome<ExitCode> {
     command.run(|args, target| {
-        let mut client = Client::of_target(target)?;
+        let mut client = Client { api: target.client(1)?, account: None };
         if let Some(wanted) = &args.in_account {
             client.account = Some(account::find(&client, wanted)?.0);
         }
@@ -62,6 +62,6 @@ fn key_lines(client: &Client, key: &Value) -> Vec<String> {
         "The secret is shown only once. To use the key:".to_owned(),
         format!("  export AWS_ACCESS_KEY_ID={id}"),
         format!("  export AWS_SECRET_ACCESS_KEY={secret}"),
-        format!("  export AWS_ENDPOINT_URL={}", client.server.endpoint),
+        format!("  export AWS_ENDPOINT_URL={}", client.api.server.endpoint),
     ]
 }

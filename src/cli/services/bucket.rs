@@ -9,11 +9,8 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use stria_api::{
-    remotes::{ChangeFeedSettings, QueueList},
-    routes::*,
-};
-use stria_client::Request;
+use stria_api::{remotes::ChangeFeedSettings, routes::*};
+use stria_client::{Request, retry::retry_for};
 use stria_config::parse_duration;
 
 use super::{ServiceCommand, Services};
@@ -27,6 +24,7 @@ use crate::{
 const POLL_SECONDS: u64 = 20;
 /// The time for which `changes follow` waits for a server that has gone away.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
+const PAGE_BYTES_MAX: u64 = 64 << 20;
 
 #[derive(Subcommand)]
 pub enum QueueVerb {
@@ -194,8 +192,7 @@ pub fn queue(verb: QueueVerb, services: &mut Services) -> Result<Report, IamErro
 }
 
 fn list_queues(services: &Services, bucket: Option<&str>) -> Result<Report, IamError> {
-    let list: QueueList =
-        services.0.json(Services::request::<ListQueues>(&[], &()).query_if("bucket", bucket))?;
+    let list = services.0.call_with::<ListQueues>(&[], &[("bucket", bucket.unwrap_or_default())], &())?;
     let mut shown = table!("queues", &list.queues; bucket, kind, remote, pending, failed, oldest_seconds, gaps, last_error);
     if let Some(queue) = list.queues.iter().find(|queue| queue.failed > 0) {
         shown +=
@@ -236,8 +233,12 @@ fn follow(services: &Services, args: &FollowArgs) -> Result<(), IamError> {
     let mut wait = 0;
     loop {
         let request = Request::new("GET", &format!("/{bucket}")).query("changes", "").query("from", &from);
-        let request = request.query("prefix", prefix).query("wait", &wait.to_string());
-        let page = services.0.send(request, if wait > 0 { FOLLOW_TIMEOUT } else { Duration::ZERO })?.json();
+        let mut request = request.query("prefix", prefix).query("wait", &wait.to_string());
+        request.timeout = services.0.timeout;
+        request.response_bytes_max = PAGE_BYTES_MAX;
+        let patience = if wait > 0 { FOLLOW_TIMEOUT } else { Duration::ZERO };
+        let page = retry_for(patience, || services.0.server.fetch_once(&request));
+        let page = page.map_err(|error| services.0.explain(error))?.json();
         let (changes, cursor) =
             (page["changes"].as_array().map_or(&[][..], Vec::as_slice), text(&page, "cursor"));
         match changes.iter().try_for_each(|change| writeln!(io::stdout(), "{change}")) {

@@ -28,12 +28,11 @@ use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::{Value, json};
-use stria_api::routes::Call;
-use stria_client::Request;
+use stria_api::{client::ApiClient, routes::Call};
 
 use crate::{
     flags::{OnS3, Verbs},
-    iam::{IamError, client::Client},
+    iam::IamError,
     output::{Outcome, Report},
 };
 
@@ -65,7 +64,7 @@ pub fn run<V: Subcommand>(
     work: fn(V, &mut Services) -> Result<Report, IamError>,
 ) -> Outcome<ExitCode> {
     command.run(|args, target| {
-        work(args.verb, &mut Services(Client::of_target(target)?)).map_err(|error| {
+        work(args.verb, &mut Services(target.client(1)?)).map_err(|error| {
             match HINTS.iter().find(|(code, _)| error.is(code)) {
                 Some((_, hint)) if !error.to_string().contains("hint:") => {
                     format!("{error}\nhint: {hint}").into()
@@ -76,21 +75,12 @@ pub fn run<V: Subcommand>(
     })
 }
 
-/// A client of the management routes.
-pub struct Services(Client);
+/// Calls the routes of the S3 port for a command.
+pub struct Services(ApiClient);
 
 impl Services {
-    /// Returns the request for the route `C`, whose path the `values` fill.
-    fn request<C: Call>(values: &[&str], body: &C::Request) -> Request {
-        let request = Request::encoded(C::METHOD, &C::path(values));
-        match json!(body) {
-            Value::Null => request,
-            body => request.header("content-type", "application/json").body(body.to_string()),
-        }
-    }
-
     fn call<C: Call>(&self, values: &[&str], body: &C::Request) -> Result<C::Response, IamError> {
-        self.0.json(Self::request::<C>(values, body))
+        Ok(self.0.call_with::<C>(values, &[], body)?)
     }
 
     /// Calls a route that may take long.
@@ -115,7 +105,7 @@ impl Services {
         values: &[&str],
     ) -> Result<C::Response, IamError> {
         self.0.timeout = LONG_TIMEOUT;
-        self.0.json(Self::request::<C>(values, &()).query_if(flag, is_set.then_some("true")))
+        Ok(self.0.call_with::<C>(values, is_set.then_some((flag, "true")).as_slice(), &())?)
     }
 }
 

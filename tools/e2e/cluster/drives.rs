@@ -371,7 +371,7 @@ fn a_drive_that_is_not_mounted_is_reported_once() {
 fn no_pg_is_available_while_no_drive_runs() {
     let server = DriveServer::start(3, &["--pg-count=8"]);
     server.destroy(&[0, 1, 2]);
-    let admin = client::AdminClient::unsigned(server.admin());
+    let admin = client::ApiClient::unsigned(server.admin());
     wait_for("the count", || {
         admin.call::<GetHealth>(&[]).ok()?.details.filter(|details| details.pgs_unavailable == 8)
     });

@@ -100,7 +100,7 @@ fn locks_are_authorized_by_policy_and_allow_many_waiters() {
         let key = Credentials { access_key: ann.0.into(), secret_key: Secret(ann.1.into()) };
         let (address, path) =
             (([127, 0, 0, 1], one.ports.admin).into(), format!("/cluster/locks/{name}?owner=a"));
-        client::AdminClient::unsigned(address).request_signed("POST", &path, &key).expect("an answer").0
+        client::ApiClient::unsigned(address).request_signed("POST", &path, &key).expect("an answer").0
     };
     assert_eq!(claim("ann.job"), 403);
     let policy = allowing(r#"["stria:UseLock"]"#, r#"["arn:stria:stria:::lock/ann.*"]"#);

@@ -113,7 +113,7 @@ fn objects_with_too_few_fragments_are_listed_and_deleted_ones_free_their_space()
     assert!(wait_for("survey", || server.run(&["cluster", "damage"]).ok()).contains("no unreadable"));
     for (method, route) in [("GET", "/cluster/damage"), ("POST", "/cluster/buckets/coded?profile=off")] {
         assert_eq!(
-            client::AdminClient::unsigned(server.admin()).request(method, route).expect("a response").0,
+            client::ApiClient::unsigned(server.admin()).request(method, route).expect("a response").0,
             403,
             "unsigned"
         );

@@ -71,8 +71,7 @@ fn a_new_node_joins_with_a_token_alone_and_needs_none_afterwards() {
     put("/joined", "").send_to(one.ports.s3).expect(200);
     put("/joined/before", "written before").send_to(two.ports.s3).expect(200);
     let address = ([127, 0, 0, 1], one.ports.admin).into();
-    let unsigned =
-        client::AdminClient::unsigned(address).request("POST", "/cluster/token").expect("an answer");
+    let unsigned = client::ApiClient::unsigned(address).request("POST", "/cluster/token").expect("an answer");
     assert!(unsigned.0 == 403 && unsigned.1.contains("root credentials"), "{unsigned:?}");
     let made: serde_json::Value = serde_json::from_str(&cluster(&one, &["token", "--json"])).expect("JSON");
     let token = made["token"].as_str().expect("a token");

@@ -27,7 +27,7 @@ fn send(port: u16, request: &str) -> u16 {
 
 fn command_as_root(port: u16, path: &str) -> u16 {
     let root = Credentials { access_key: ACCESS_KEY.into(), secret_key: Secret(SECRET_KEY.into()) };
-    client::AdminClient::unsigned(([127, 0, 0, 1], port).into())
+    client::ApiClient::unsigned(([127, 0, 0, 1], port).into())
         .request_signed("POST", path, &root)
         .expect("a response")
         .0

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use stria_api::{
-    client::AdminClient,
+    client::ApiClient,
     history::{HistoryPoint, LoadHistory},
     routes::GetHistory,
 };
@@ -239,7 +239,7 @@ fn a_transfer_survives_the_stalled_requests_of_another_client_of_its_proxy() {
 fn history_with(host: &Setup, what: &str, condition: impl Fn(&LoadHistory) -> bool) -> LoadHistory {
     wait_for(what, || {
         std::thread::sleep(Duration::from_millis(300));
-        AdminClient::unsigned(host.admin).call::<GetHistory>(&[]).ok().filter(&condition)
+        ApiClient::unsigned(host.admin).call::<GetHistory>(&[]).ok().filter(&condition)
     })
 }
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use serde_json::Value;
-use stria_api::{client::AdminClient, routes::ListJobs, server::REWRAP_JOB};
+use stria_api::{client::ApiClient, routes::ListJobs, server::REWRAP_JOB};
 use stria_http::base64;
 use stria_test_client::{
     drives::DriveServer,
@@ -346,7 +346,7 @@ fn an_interrupted_removal_is_reported_and_a_refused_one_lifts_its_fence() {
     let (_vault, mut store) = store_with_vault();
     // Each bucket makes the scans longer.
     (0..60).for_each(|nth| drop(store.ok(put(&format!("/docs-{nth}"), ""))));
-    let admin = AdminClient::unsigned(store.setup.admin);
+    let admin = ApiClient::unsigned(store.setup.admin);
     let is_fenced =
         || admin.call::<ListJobs>(&[]).is_ok_and(|list| list.jobs.iter().any(|job| job.name == REWRAP_JOB));
     // The removal may finish before the server is killed.

@@ -114,7 +114,7 @@ impl DriveServer {
     /// Returns the drives that `/health` reports as down, whatever its status is.
     pub fn drives_down(&self) -> Vec<PathBuf> {
         let (_, health) =
-            client::AdminClient::unsigned(self.admin()).request("GET", "/health").expect("a response");
+            client::ApiClient::unsigned(self.admin()).request("GET", "/health").expect("a response");
         let mut health: serde_json::Value = serde_json::from_str(&health).expect("JSON");
         serde_json::from_value(health["drives_down"].take()).expect("a list of paths")
     }

@@ -78,6 +78,6 @@ pub fn ask(node: &Server, method: &str, path: &str) -> (u16, serde_json::Value) 
     let root = Credentials { access_key: ACCESS_KEY.into(), secret_key: Secret(SECRET_KEY.into()) };
     let address = ([127, 0, 0, 1], node.ports.admin).into();
     let (status, text) =
-        client::AdminClient::unsigned(address).request_signed(method, path, &root).expect("an answer");
+        client::ApiClient::unsigned(address).request_signed(method, path, &root).expect("an answer");
     (status, serde_json::from_str(&text).unwrap_or_else(|_| text.into()))
 }

@@ -45,12 +45,6 @@ routes! {
     RecordCpuProfile: Admin GET "/debug/flame" ? "secs" & "core" & "format", Maintain, Always, () => Opaque;
     /// Waits until the write of a receipt is durable.
     WaitForWrite: Admin GET "/wait" ? "lsn", Local, Denials, () => String;
-    /// Stops the reuse of freed space while a node is copied.
-    BeginHold: Admin POST "/backup" ? "node", Local, Always, () => Opaque;
-    /// Extends that hold.
-    RenewHold: Admin POST "/backup/renew" ? "id" & "node", Local, Denials, () => String;
-    /// Ends that hold.
-    EndHold: Admin POST "/backup/end" ? "id" & "node", Local, Always, () => String;
     /// Serves reads without a quorum.
     EnableStaleReads: Admin POST "/read-only/on", LocalRoot, Always, () => String;
     /// Stops serving reads without a quorum.
