@@ -217,7 +217,7 @@ fn describe_running_server(
 ) -> Value {
     let served = holder.0.map_or_else(|| "by another process".to_owned(), |pid| format!("by process {pid}"));
     line("served", served);
-    let admin = config.admin_of(holder.0, holder.1).map(|address| config.client_of(address));
+    let admin = config.admin_of(holder.0, holder.1);
     describe_admin_port(config, admin.and_then(|admin| config.with_credentials(admin)), line)
 }
 

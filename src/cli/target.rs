@@ -1,13 +1,13 @@
 //! Finds the server and the credentials, in the same way for every command.
 //!
-//! The server is the first of:
+//! Flags take precedence over variables. The server is the first of:
 //!
-//! 1. that of `--endpoint`;
-//! 2. that of `--data`, `--drive` or `--admin-listen`, or of `--config` if the file locates one;
-//! 3. that of `AWS_ENDPOINT_URL`;
-//! 4. that of the server's own variables;
-//! 5. with `--config`, the only one on this machine;
-//! 6. that of the default options.
+//! 1. that of a URL, from `--endpoint` or `AWS_ENDPOINT_URL`;
+//! 2. that of the options of `stria serve`: the process that has locked a drive or the data
+//!    directory, or else the one at `admin-listen`.
+//!
+//! A configuration file or `STRIA_DATA` may lead to no store, because the server got its drives
+//! from its command line. It then stands for the only server on this machine.
 //!
 //! Each port of a server tells where the other one is. The credentials are those of `--access-key`,
 //! or the root credentials of a store that a flag selects, or the `AWS_` variables, or else the
@@ -64,8 +64,8 @@ pub(super) struct Target {
     /// Whether a flag names the files of a store, or its root credentials.
     is_store_named: bool,
     has_admin_flag: bool,
-    /// Whether `--config` is given, and no option locates a server.
-    has_unlocated_config: bool,
+    /// Whether the only server on this machine is meant, unless the options lead to a store.
+    may_search: bool,
     /// Whether flags give credentials, or the `AWS_` variables do for a server with a URL. Without
     /// one, the variables may be meant for other tools.
     has_explicit_credentials: bool,
@@ -105,6 +105,9 @@ impl Target {
         let exported = variable(ENDPOINT_VARIABLE).filter(|_| !is_store_named && !has_admin_flag);
         let url =
             flag("endpoint").map(|url| (url, "--endpoint")).or(exported.map(|url| (url, ENDPOINT_VARIABLE)));
+        // The container image sets STRIA_DATA, which `stria server DIR` leaves unused.
+        let has_directory = config.given.contains("data") && config.data.is_dir();
+        let may_search = !is_store_named && !has_admin_flag && (has_directory || has_unlocated_config);
         let has_key_flag =
             ["access-key", "secret-key", "root-access-key"].iter().any(|it| flag(it).is_some());
         let has_explicit_credentials =
@@ -115,7 +118,7 @@ impl Target {
             key_flags: ["access-key", "secret-key"].map(flag),
             is_store_named,
             has_admin_flag,
-            has_unlocated_config,
+            may_search,
             has_explicit_credentials,
             admin: OnceCell::new(),
         }
@@ -316,30 +319,27 @@ impl Target {
     }
 
     fn unsigned_admin(&self) -> Result<ApiClient, String> {
-        let local = || self.local_admin_port().map(|address| self.client_of(address));
-        let Some((url, source)) = self.url.as_ref().filter(|_| !self.has_admin_flag) else {
-            return self.admin.get_or_init(local).clone();
-        };
-        // The admin port also responds while the S3 port does not, as during a start.
-        let is_own = url.split("://").last() == normalize_url(&self.listen.to_string()).split("://").last();
-        let hint = "hint: pass --admin-listen or --data";
-        let explain = |why| format!("cannot find the admin port of {url}, from {source}: {why}\n{hint}");
-        // A server that waits for its cluster cannot tell its ports yet.
-        let starting = || {
-            let is_starting =
-                |admin: &ApiClient| admin.call::<GetHealth>(&[]).is_ok_and(|it| it.status == "starting");
-            local().ok().filter(|_| url.contains("//127.") || url.contains("//localhost")).filter(is_starting)
-        };
-        let find = || match (is_own, self.given.contains("listen")) {
-            (true, true) => local(),
-            (true, false) => self.admin_beside(url).or_else(|_| local()),
-            (false, _) => self.admin_beside(url).or_else(|why| starting().ok_or_else(|| explain(why))),
+        let find = || match self.url.as_ref().filter(|_| !self.has_admin_flag) {
+            None => self.local_admin(),
+            Some((url, source)) => self.admin_beside(url).or_else(|why| {
+                let hint = "hint: pass --admin-listen or --data";
+                let error = format!("cannot find the admin port of {url}, from {source}: {why}\n{hint}");
+                self.local_admin().ok().filter(|admin| self.stands_in_for(admin, url)).ok_or(error)
+            }),
         };
         self.admin.get_or_init(find).clone()
     }
 
+    /// Returns whether `url`, which does not respond, means the server of the options. A server
+    /// that waits for its cluster has only its admin port, and cannot tell the other one yet.
+    fn stands_in_for(&self, admin: &ApiClient, url: &str) -> bool {
+        let is_own = url.split("://").last() == normalize_url(&self.listen.to_string()).split("://").last();
+        let is_loopback = url.contains("//127.") || url.contains("//localhost");
+        is_own || is_loopback && admin.call::<GetHealth>(&[]).is_ok_and(|it| it.status == "starting")
+    }
+
     /// Returns a client of the admin port at `address`, without credentials.
-    pub fn client_of(&self, address: SocketAddr) -> ApiClient {
+    fn client_of(&self, address: SocketAddr) -> ApiClient {
         let name = self.admin_name.clone().filter(|_| address == self.admin_listen);
         let tls_name = self.admin_tls.then(|| name.unwrap_or_else(|| host_of(address)));
         ApiClient::of_admin_port(address, tls_name.as_deref(), self.owner())
@@ -347,7 +347,7 @@ impl Target {
 
     /// Returns the id of the user that owns the store's files.
     fn owner(&self) -> Option<u32> {
-        let drives = self.drives.iter().flat_map(|it| &it.drives).map(|drive| &drive.directory);
+        let drives = self.drives.given().into_iter().flatten().map(|drive| &drive.directory);
         let owner_of = |path: &std::path::PathBuf| Some(std::fs::metadata(path.join("lock")).ok()?.uid());
         [&self.data].into_iter().chain(drives).find_map(owner_of)
     }
@@ -372,9 +372,9 @@ impl Target {
             .ok_or_else(|| format!("its port {port} is not reachable from here"))
     }
 
-    /// Returns the admin address of the server that has locked a drive or the data directory, so
-    /// that no command reaches the wrong store. Without one, returns the option `admin-listen`.
-    fn local_admin_port(&self) -> Result<SocketAddr, String> {
+    /// Returns the admin port of the server that has locked a drive or the data directory, so that
+    /// no command reaches the wrong store. Without one, returns that of the option `admin-listen`.
+    fn local_admin(&self) -> Result<ApiClient, String> {
         // A node that waits for its cluster has no store yet.
         let hold = |path: &Path| path.join("lock").exists().then(|| DataDir::hold(path));
         for drive in self.drives.given().into_iter().flatten() {
@@ -382,41 +382,39 @@ impl Target {
                 return self.admin_of(pid, Some(admin));
             }
         }
+        // Any user of the machine can create a socket with such a name.
+        let search = || stria_api::only_local_port().map(|it| self.client_of(it)).filter(ApiClient::is_local);
         let held = hold(&self.data);
-        // The container image sets STRIA_DATA, which `stria server DIR` leaves unused.
-        let is_unused = self.given.contains("data") && self.data.is_dir();
-        let may_search =
-            !self.is_store_named && !self.has_admin_flag && (is_unused || self.has_unlocated_config);
-        let only = (held.is_none() && may_search).then(stria_api::only_local_port).flatten();
-        // Any user of the machine can create such a socket.
-        if let Some(address) = only.filter(|address| self.client_of(*address).is_local()) {
-            return Ok(address);
+        if held.is_none()
+            && self.may_search
+            && let Some(only) = search()
+        {
+            return Ok(only);
         }
+        let has_only_data =
+            self.given.contains("data") && self.drives.given().is_none() && !self.given.contains("admin-listen");
         match held {
             Some(Err(DataDirError::Held { pid, admin, .. })) => self.admin_of(pid, admin),
-            _ if self.drives.given().is_some() => Ok(self.admin_listen),
-            None | Some(Ok(_)) if self.given.contains("data") && !self.given.contains("admin-listen") => {
-                Err(format!(
-                    "no server is running on {}\nhint: start it, set --data to the directory of a running server (one whose drive works), or set --admin-listen",
-                    self.data.display()
-                ))
-            }
-            _ => Ok(self.admin_listen),
+            None | Some(Ok(_)) if has_only_data => Err(format!(
+                "no server is running on {}\nhint: start it, set --data to the directory of a running server (one whose drive works), or set --admin-listen",
+                self.data.display()
+            )),
+            _ => Ok(self.client_of(self.admin_listen)),
         }
     }
 
-    /// Returns the admin address of the process `pid`, which has `noted` it in a lock file. The
+    /// Returns the admin port of the process `pid`, which has `noted` it in a lock file. The
     /// flag `--admin-listen` takes precedence.
     ///
     /// # Errors
     /// If a different server responds at that address.
-    pub fn admin_of(&self, pid: Option<u32>, noted: Option<SocketAddr>) -> Result<SocketAddr, String> {
+    pub fn admin_of(&self, pid: Option<u32>, noted: Option<SocketAddr>) -> Result<ApiClient, String> {
         let is_given = self.given.contains("admin-listen");
         let noted = noted.filter(|_| !self.has_admin_flag);
         let address = noted.unwrap_or(self.admin_listen);
         let health = ApiClient::unsigned(address).call::<GetHealth>(&[]).ok();
         match (health.map(|health| health.pid), pid) {
-            (Some(found), Some(pid)) if found == pid => Ok(address),
+            (Some(found), Some(pid)) if found == pid => Ok(self.client_of(address)),
             // A server at the default address may belong to another store.
             (_, pid) if noted.is_none() && !is_given => {
                 let (data, pid) =
@@ -428,7 +426,7 @@ impl Target {
             (Some(found), Some(pid)) => Err(format!(
                 "{address} is the admin port of another server (process {found})\nhint: omit --admin-listen to reach process {pid}"
             )),
-            _ => Ok(address),
+            _ => Ok(self.client_of(address)),
         }
     }
 }
