@@ -1,4 +1,4 @@
-//! `stria devices`: lists drives, their health, and the back ends that can use them.
+//! `stria tools devices`: lists drives, their health, and the back ends that can use them.
 //!
 //! The command only reads. It attaches an SPDK controller only if that is named as an argument,
 //! because attaching resets the controller.
@@ -114,7 +114,10 @@ impl DriveReport {
         Self {
             name: pci.address(),
             numa_node: pci.numa_node(),
-            health_error: Some(format!("run `stria devices {}` while no server uses it", backend.device)),
+            health_error: Some(format!(
+                "run `stria tools devices {}` while no server uses it",
+                backend.device
+            )),
             backends: vec![backend],
             ..Self::default()
         }
@@ -130,7 +133,7 @@ impl DriveReport {
         }
         let block = BlockDevice::of(path).ok_or_else(|| {
             format!(
-                "{} is not a drive\nhint: run `stria devices` without arguments to list them",
+                "{} is not a drive\nhint: run `stria tools devices` without arguments to list them",
                 path.display()
             )
         })?;

@@ -95,21 +95,8 @@ pub enum Task {
     /// Commands for setting up, diagnosing and repairing a store
     #[command(subcommand)]
     Tools(Tool),
-    #[command(flatten)]
-    Unlisted(Unlisted),
-}
-
-/// The commands that `stria --help` omits. Most are listed under a parent, and work without it.
-#[derive(Subcommand)]
-pub enum Unlisted {
-    #[command(flatten)]
-    Tool(Tool),
-    #[command(flatten)]
-    BucketService(services::bucket::BucketService),
-    #[command(about = ledger::VERIFY_ABOUT)]
-    Verify(ledger::VerifyArgs),
     /// Run one S3 Select query for the server, whose socket is the standard input
-    #[command(name = stria_config::WORKER_COMMAND)]
+    #[command(name = stria_config::WORKER_COMMAND, hide = true)]
     SelectWorker(select_worker::WorkerArgs),
 }
 
@@ -212,10 +199,8 @@ impl Task {
             Self::Top(it) => it.run_with_format(top::run),
             Self::Jobs(it) => it.run(jobs::run),
             Self::Bench(benchmark) => Ok(benchmark.run()),
-            Self::Tools(tool) | Self::Unlisted(Unlisted::Tool(tool)) => tool.run(),
-            Self::Unlisted(Unlisted::BucketService(service)) => service.run(),
-            Self::Unlisted(Unlisted::Verify(args)) => ledger::verify(args),
-            Self::Unlisted(Unlisted::SelectWorker(args)) => {
+            Self::Tools(tool) => tool.run(),
+            Self::SelectWorker(args) => {
                 select_worker::run(&args)?;
                 Ok(ExitCode::SUCCESS)
             }

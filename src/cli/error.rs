@@ -31,11 +31,11 @@ pub enum OfflineError {
     NotFound(String),
     /// No bucket has the name that was given.
     #[error(
-        "no bucket {0}\nhint: `stria info` lists the buckets of a data directory; a single volume does not contain bucket names"
+        "no bucket {0}\nhint: `stria tools info` lists the buckets of a data directory; a single volume does not contain bucket names"
     )]
     NoBucket(String),
     /// The store has no volume with the number that was given.
-    #[error("the store has no volume {number}\nhint: `stria info` lists the volumes")]
+    #[error("the store has no volume {number}\nhint: `stria tools info` lists the volumes")]
     NoVolume {
         /// Number of the volume.
         number: u16,

@@ -333,8 +333,9 @@ fn check_head(volume: u16, head: &VolumeHead, findings: &mut Findings) -> bool {
         if head.good(copy.kind) > 0 { findings.repairable.push(line) } else { findings.add(line) }
     }
     if head.info.as_ref().is_some_and(|info| info.manifest.is_some()) && head.manifest.is_none() {
-        findings
-            .add(format!("volume {volume}: the manifest is lost; recreate it with `stria rebuild-index`"));
+        findings.add(format!(
+            "volume {volume}: the manifest is lost; recreate it with `stria tools rebuild-index`"
+        ));
     }
     if head.lacks_agreement {
         findings.repairable.push(format!(

@@ -1,5 +1,5 @@
-//! `stria info`: shows the effective options, the contents of the data directory, and the state of
-//! the store.
+//! `stria tools info`: shows the effective options, the contents of the data directory, and the
+//! state of the store.
 //!
 //! The command only reads. While a server is running, it queries the admin port instead of reading
 //! the volumes. Each function adds lines of text, and returns the same facts as JSON.

@@ -1,4 +1,4 @@
-//! `stria inspect`: shows the on-disk structures of a store.
+//! `stria tools inspect`: shows the on-disk structures of a store.
 //!
 //! It never writes. If a server is running, it warns that the output may be stale. Runs on a single
 //! core.
@@ -56,7 +56,7 @@ pub fn run(args: &InspectArgs) -> Outcome<ExitCode> {
     Ok(args.format.print(report))
 }
 
-/// The structure that `stria inspect` shows.
+/// The structure that `stria tools inspect` shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Structure {
     /// The state of the superblock, device map and manifest copies, and the superblock's fields.

@@ -1,4 +1,4 @@
-//! `stria ledger` and `stria verify`.
+//! `stria ledger`: manages ledgers, and checks their proofs.
 //!
 //! `verify` and `ledger audit` trust only the verifier key that they are given, not the server.
 
@@ -27,7 +27,6 @@ use crate::{
     target::{self, Target},
 };
 
-pub const VERIFY_ABOUT: &str = "Verify a ledger's proof of inclusion offline. Exit codes: 0 valid; 1 invalid";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A verification or an audit failed.
@@ -70,7 +69,7 @@ pub enum LedgerVerb {
     Remove(OnS3<ConfirmedArgs>),
     /// Replay all entries, and check that the ledger has only grown since the last audit
     Audit(AuditArgs),
-    #[command(about = VERIFY_ABOUT)]
+    /// Verify a ledger's proof of inclusion offline. Exit codes: 0 valid; 1 invalid
     Verify(VerifyArgs),
 }
 
@@ -219,11 +218,11 @@ fn in_file(path: &str) -> impl Fn(io::Error) -> LedgerCommandError + '_ {
     |error| LedgerCommandError::File(path.to_owned(), error)
 }
 
-/// Runs `stria verify`, and prints what the proof shows.
+/// Runs `stria ledger verify`, and prints what the proof shows.
 ///
 /// # Errors
 /// If the proof is invalid, or is for another value.
-pub fn verify(args: VerifyArgs) -> Outcome<ExitCode> {
+fn verify(args: VerifyArgs) -> Outcome<ExitCode> {
     let key = VerifierKey::parse(&args.vkey)?;
     let proof = InclusionProof::parse(&fs::read(&args.proof).map_err(in_file(&args.proof))?)?;
     let checkpoint = proof.verify(&key)?;

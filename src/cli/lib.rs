@@ -80,14 +80,11 @@ const FOREIGN_FLAGS: [(&str, &str); 8] = [
 
 /// Parses the command line. On an error, prints a suggestion and exits.
 fn matches() -> ArgMatches {
-    command().try_get_matches().unwrap_or_else(|error| {
-        let name = std::env::args().nth(1).unwrap_or_default();
-        advise(error, &name).exit()
-    })
+    command().try_get_matches().unwrap_or_else(|error| advise(error, std::env::args().skip(1)).exit())
 }
 
-/// Adds a suggestion to an unknown-argument error of the subcommand `name`.
-fn advise(mut error: clap::Error, name: &str) -> clap::Error {
+/// Adds a suggestion to an unknown-argument error of the command line `words`.
+fn advise(mut error: clap::Error, words: impl Iterator<Item = String>) -> clap::Error {
     let (ErrorKind::UnknownArgument, Some(ContextValue::String(given))) =
         (error.kind(), error.get(ContextKind::InvalidArg))
     else {
@@ -97,7 +94,9 @@ fn advise(mut error: clap::Error, name: &str) -> clap::Error {
     // An argument without an option is probably the path of the data directory.
     let takes_options =
         |it: &Command| !it.has_subcommands() && it.get_arguments().any(|flag| flag.get_id() == "listen");
-    let is_path = !given.starts_with('-') && command().find_subcommand(name).is_some_and(takes_options);
+    let root = command();
+    let called = words.fold(&root, |parent, word| parent.find_subcommand(word).unwrap_or(parent));
+    let is_path = !given.starts_with('-') && takes_options(called);
     if let Some(meant) = known.or_else(|| is_path.then(|| format!("--data {given}"))) {
         error.insert(ContextKind::SuggestedArg, ContextValue::String(meant));
         // Remove clap's usage line, which would show the most similarly spelled flag instead of our

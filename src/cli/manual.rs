@@ -1,5 +1,5 @@
-//! `stria completions`, `manual` and `options`, which generate their output from the definitions of
-//! the commands and the options.
+//! `stria tools completions`, `manual` and `options`, which generate their output from the
+//! definitions of the commands and the options.
 
 use std::{io::Write, path::Path, process::ExitCode};
 

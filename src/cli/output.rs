@@ -76,7 +76,7 @@ impl Format {
     }
 }
 
-/// Prints a paragraph. Ignores a closed standard output, as in `stria info | head`.
+/// Prints a paragraph. Ignores a closed standard output, as in `stria tools info | head`.
 pub fn show(text: &str) {
     let _ = writeln!(std::io::stdout(), "{}", text.trim_end());
 }

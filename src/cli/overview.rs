@@ -1,10 +1,8 @@
 //! The help of `stria` itself: one line per command, grouped by task.
 //!
-//! Commands that few people need are listed under a parent. They also work without it.
+//! Commands that few people need are listed under a parent.
 
-use clap::{Command, Subcommand};
-
-use crate::dispatch::Unlisted;
+use clap::Command;
 
 /// The headings, with the commands under them and their summaries.
 const GROUPS: [(&str, &[(&str, &str)]); 6] = [
@@ -71,10 +69,8 @@ const GROUPS: [(&str, &[(&str, &str)]); 6] = [
     ),
 ];
 
-/// Hides the unlisted commands of `root`, and gives it the grouped help.
+/// Gives `root` the grouped help.
 pub(super) fn arrange(root: Command) -> Command {
-    let root =
-        root.mut_subcommands(|it| if Unlisted::has_subcommand(it.get_name()) { it.hide(true) } else { it });
     let mut help = "{about}\n\n{usage-heading} {usage}\n\n".to_owned();
     for (heading, commands) in GROUPS {
         help += &format!("{heading}:\n");

@@ -1,5 +1,5 @@
-//! `stria profile`: records a CPU profile or latency histograms of a running server, and compares
-//! CPU profiles.
+//! `stria tools profile`: records a CPU profile or latency histograms of a running server, and
+//! compares CPU profiles.
 
 use std::{
     fs,
@@ -48,7 +48,7 @@ pub enum ProfileVerb {
     },
     /// Draw a differential flame graph of two CPU profiles
     Diff {
-        /// The baseline, from `stria profile cpu --format folded`
+        /// The baseline, from `stria tools profile cpu --format folded`
         before: PathBuf,
         /// The profile to compare with it
         after: PathBuf,

@@ -1,4 +1,4 @@
-//! `stria rebuild-index`: rebuilds the index from valid runs and the log.
+//! `stria tools rebuild-index`: rebuilds the index from valid runs and the log.
 //!
 //! It locks the data directory. The old index stays valid until the new checkpoint is complete, so
 //! a crash changes nothing. Runs on a single core.

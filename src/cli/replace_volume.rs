@@ -1,4 +1,4 @@
-//! `stria replace-volume`: replaces a permanently lost volume with an empty one.
+//! `stria tools replace-volume`: replaces a permanently lost volume with an empty one.
 //!
 //! A readable volume is never replaced, and nothing is written until the operator has accepted the
 //! reported loss. The new volume gets a new path, so that the old drive cannot be mistaken for it

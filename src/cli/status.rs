@@ -177,7 +177,7 @@ fn pause_problem(job: &JobSummary, jobs: &[JobSummary]) -> Option<Problem> {
         }
         LIFECYCLE_RULES_JOB => Problem::new(
             format!("the lifecycle rules of {} buckets are paused", job.remaining.unwrap_or_default()),
-            unless_copy("`stria lifecycle resume`"),
+            unless_copy("`stria bucket lifecycle resume`"),
         ),
         TIER_OWNERSHIP_JOB => Problem::new(
             format!("the tier of {subject} is read-only, because it belongs to the original of this store"),
@@ -300,7 +300,7 @@ fn server_problems(health: &Health, is_cluster: bool) -> Vec<Problem> {
         (
             is_alone && !it.cores_with_missing_volume.is_empty(),
             "a volume is missing",
-            "put it back, or see `stria replace-volume`",
+            "put it back, or see `stria tools replace-volume`",
         ),
         (
             is_alone && !it.cores_with_full_volume.is_empty(),

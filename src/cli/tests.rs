@@ -95,8 +95,8 @@ fn no_argument_is_taken_for_a_server_option() {
 fn alternative_spellings_are_accepted() {
     for line in [
         "user --json --data directory list",
-        "verify --vkey key --proof file",
-        "changes follow bucket",
+        "ledger verify --vkey key --proof file",
+        "bucket changes follow bucket",
         "scrub --shallow --maintenance-share 5",
         "cluster nodes --cores 1",
         "select-worker 1 1",
@@ -121,12 +121,12 @@ fn options_for_tests_exist_but_are_not_documented() {
 fn foreign_flags_get_a_suggestion() {
     let text = |args: &[&str]| {
         let error = command().try_get_matches_from(args).expect_err("is refused");
-        advise(error, args[1]).to_string()
+        advise(error, args[1..].iter().map(ToString::to_string)).to_string()
     };
     for (args, wanted) in [
         (&["stria", "serve", "--port", "9000"][..], "'--listen 127.0.0.1:9000'"),
         (&["stria", "serve", "--port"], "'--listen 127.0.0.1:9000'"),
-        (&["stria", "info", "/srv/stria"], "'--data /srv/stria'"),
+        (&["stria", "tools", "info", "/srv/stria"], "'--data /srv/stria'"),
         (&["stria", "serve", "--lisen", "x"], "'--listen'"),
     ] {
         let text = text(args);

@@ -103,7 +103,7 @@ fn remedy(key: &str, value: &toml::Value) -> String {
     let last = key.rsplit('.').next().unwrap_or_default();
     match nearest(&option_name(last)) {
         Some(option) => format!("write '{}' at the top of the file, above all tables", option.name),
-        None => "`stria options` lists all options".to_owned(),
+        None => "`stria tools options` lists all options".to_owned(),
     }
 }
 

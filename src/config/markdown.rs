@@ -12,7 +12,7 @@ use super::{
 pub fn markdown() -> String {
     let mut page = String::from(
         "# Configuration\n\n\
-         Generated from `src/config/table.rs` by `stria options --markdown`; do not edit.\n\n\
+         Generated from `src/config/table.rs` by `stria tools options --markdown`; do not edit.\n\n\
          Every option is a flag (`--name VALUE`), an environment variable and a key of the TOML file given by\n\
          `--config FILE` (or `STRIA_CONFIG`). A flag wins over the environment, the environment over the file.\n\
          Sizes take the binary units K, M, G or T; durations take s, m, h, d or w. Options of scope *store* are fixed when the store is created; all others\n\

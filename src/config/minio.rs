@@ -107,7 +107,7 @@ pub(super) const UNSUPPORTED: &[Unsupported] = &[
     refused("MINIO_STORAGE_CLASS_STANDARD", &["ec:0"], "use `stria cluster set erasure`"),
     refused("MINIO_CONFIG_ENV_FILE", &[], "put that file's variables into the environment"),
     ignored("MINIO_NOTIFY_", "declare a [[remote]], or use `stria remote add`"),
-    ignored("MINIO_IDENTITY_", "`stria options` lists the options that begin with oidc and ldap"),
+    ignored("MINIO_IDENTITY_", "`stria tools options` lists the options that begin with oidc and ldap"),
     ignored("MINIO_OPTS", "pass the options on the command line"),
     ignored("MINIO_UPDATE", "Stria never updates itself"),
 ];
@@ -181,7 +181,7 @@ pub(super) fn read(
         fill(values, "cors-origins", "*", "the default of `stria server`");
     }
     for (name, group) in unsupported(env) {
-        let remedy = group.map_or("`stria options` lists all options", |group| group.remedy);
+        let remedy = group.map_or("`stria tools options` lists all options", |group| group.remedy);
         notes.push(format!("{name} has no effect: {remedy}"));
     }
     Ok(notes)
@@ -437,7 +437,7 @@ mod tests {
             from(&[], &env).expect("resolves").notes,
             [
                 "MINIO_NOTIFY_WEBHOOK_AUTH_TOKEN has no effect: declare a [[remote]], or use `stria remote add`",
-                "MINIO_SCANNER_SPEED has no effect: `stria options` lists all options",
+                "MINIO_SCANNER_SPEED has no effect: `stria tools options` lists all options",
             ]
         );
         check_protection(&environment(&env)).expect("nothing asks for protection");

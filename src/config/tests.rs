@@ -126,7 +126,7 @@ fn inconsistent_options_are_rejected() {
     std::fs::write(&file, "cores = 1\npin = \n").expect("writes");
     assert!(message(&flags).contains("line 2"), "{}", message(&flags));
     std::fs::write(&file, "zebra = 1\n").expect("writes");
-    assert!(message(&flags).contains("`stria options`"));
+    assert!(message(&flags).contains("`stria tools options`"));
 }
 
 #[test]

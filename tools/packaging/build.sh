@@ -100,12 +100,12 @@ install_binary() {
 install_all() {
     install_binary "$1"
     install -D -m 644 -t "$1/share/doc/stria/examples" tools/packaging/examples/*
-    run_binary manual "$1/share/man/man1"
+    run_binary tools manual "$1/share/man/man1"
     gzip -9n "$1"/share/man/man1/*.1
     mkdir -p "$1"/share/{bash-completion/completions,fish/vendor_completions.d,"zsh/$2"}
-    run_binary completions bash >"$1/share/bash-completion/completions/stria"
-    run_binary completions fish >"$1/share/fish/vendor_completions.d/stria.fish"
-    run_binary completions zsh >"$1/share/zsh/$2/_stria"
+    run_binary tools completions bash >"$1/share/bash-completion/completions/stria"
+    run_binary tools completions fish >"$1/share/fish/vendor_completions.d/stria.fish"
+    run_binary tools completions zsh >"$1/share/zsh/$2/_stria"
 }
 
 build_binary() {

@@ -55,7 +55,7 @@ test_binary() {
         --pin false --memory 256M >/dev/null &
     eventually "$work/bin/stria" health --data "$work/data"
     while "$work/bin/stria" health --data "$work/data" >/dev/null 2>&1; do :; done &
-    "$work/bin/stria" profile cpu --data "$work/data" --secs 5 --output "$work/cpu.svg"
+    "$work/bin/stria" tools profile cpu --data "$work/data" --secs 5 --output "$work/cpu.svg"
     grep -q 'stria_server::' "$work/cpu.svg"
 }
 

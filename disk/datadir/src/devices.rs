@@ -241,7 +241,7 @@ fn open_exclusively(path: &Path) -> Result<File, DeviceError> {
 fn access_hint(error: &io::Error) -> &'static str {
     match error.get_ref().is_some_and(|inner| inner.is::<NvmeError>()) {
         true => "",
-        false => "\nhint: use a device that this user can read and write; `stria devices` lists them",
+        false => "\nhint: use a device that this user can read and write; `stria tools devices` lists them",
     }
 }
 

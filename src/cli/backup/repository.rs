@@ -307,7 +307,7 @@ fn render(work: Work, outcome: &Transferred) -> String {
         Work::Restore => format!(
             "restored        {id}: {size}\n\
              services        lifecycle rules and remotes are paused, ledgers are frozen, and tiers are read-only\n\
-             to resume       `stria lifecycle resume`, `stria remote resume`, `stria ledger resume`, {}\n",
+             to resume       `stria bucket lifecycle resume`, `stria remote resume`, `stria ledger resume`, {}\n",
             if manifest.tier_pointers > 0 {
                 "`stria tier take-over`"
             } else {

@@ -209,7 +209,7 @@ fn changes(verb: ChangesVerb, services: &mut Services) -> Result<Report, IamErro
             let seconds = seconds.ok_or_else(|| invalid_value("keep", &keep, "a time such as 24h or 7d"))?;
             let settings = ChangeFeedSettings { keep_seconds: Some(seconds) };
             let shown = format!(
-                "Changes of {bucket} are kept for {keep}. To read them: stria changes follow {bucket}"
+                "Changes of {bucket} are kept for {keep}. To read them: stria bucket changes follow {bucket}"
             );
             Ok(Report::new(shown, services.call::<EnableChanges>(&[&bucket], &settings)?))
         }

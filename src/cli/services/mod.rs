@@ -48,7 +48,7 @@ const HINTS: [(&str, &str); 8] = [
          unused segments go after --tier-grace",
     ),
     ("AddressNotAllowed", "the operator can allow a private network with `stria serve --egress-allow CIDR`"),
-    ("ChangesNotEnabled", "start recording with `stria changes enable BUCKET`"),
+    ("ChangesNotEnabled", "start recording with `stria bucket changes enable BUCKET`"),
     ("CursorExpired", "changes were missed; list the bucket, then follow it with --from now"),
     ("NoSuchConfiguration", "`aws s3api list-bucket-inventory-configurations` shows the ids"),
     ("NoSuchRemote", "`stria remote list` shows the remotes"),

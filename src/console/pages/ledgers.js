@@ -95,7 +95,7 @@ async function verify(name, { key, index, vkey }) {
       : notice(
           "warning",
           h("strong", "Partly verified. "),
-          `${included}. Checking the signature needs HTTPS and a current browser, or stria verify.`,
+          `${included}. Checking the signature needs HTTPS and a current browser, or stria ledger verify.`,
         ),
     facts([
       ["Operation", leaf.operation],

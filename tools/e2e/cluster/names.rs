@@ -34,7 +34,7 @@ fn commands_and_metrics_name_every_drive() {
     let metrics = client::call(server.admin(), "GET", "/metrics").expect("a page");
     let explained = server.send(&get("/named/key").with("x-stria-explain", "1")).expect(200);
     let (status, pg, scrub) = (run(&["cluster", "status"]), run(&["cluster", "pg", "0"]), run(&["scrub"]));
-    let (_, info) = run_alone(&server, &["info", "--data", &paths[0]]);
+    let (_, info) = run_alone(&server, &["tools", "info", "--data", &paths[0]]);
     let top: Value = serde_json::from_str(&run(&["top", "--json"])).expect("JSON");
     for (nth, path) in paths.iter().enumerate() {
         let node = 1 + 256 * nth;
@@ -105,6 +105,6 @@ fn one_drive_is_copied_and_all_are_checked() {
     for (path, result) in paths.iter().zip(["NOT CHECKED", "clean", "clean"]) {
         expect_line(&output, &[path, result]);
     }
-    let (_, info) = run_alone(&server, &["info", &drives[0], &drives[1], &drives[2]]);
+    let (_, info) = run_alone(&server, &["tools", "info", &drives[0], &drives[1], &drives[2]]);
     assert_eq!((info.matches("not mounted").count(), info.matches("8 PGs").count()), (1, 2), "{info}");
 }

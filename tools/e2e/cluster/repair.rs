@@ -106,7 +106,8 @@ fn accept_loss_as_standalone(data: &Path, away: &Path) {
     std::fs::rename(data.join("node.json"), away.join("node.json")).expect("renamed");
     assert!(!accept().0, "a node without node.json is not standalone");
     let mut replace = stria_command();
-    let replaced = replace.args(["replace-volume", "0", "--data"]).arg(data).output().expect("it runs");
+    let replaced =
+        replace.args(["tools", "replace-volume", "0", "--data"]).arg(data).output().expect("it runs");
     assert!(String::from_utf8_lossy(&replaced.stderr).contains("node.json is missing"), "{replaced:?}");
 
     let meta = data.join("meta");

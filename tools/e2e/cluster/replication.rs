@@ -89,8 +89,10 @@ fn any_two_of_three_nodes_keep_serving() {
     }
     // The node must not rejoin without the data that it acknowledged.
     assert!(refused_with(three.data(), &nodes.flags(3)).contains("volumes/0000"));
-    let replaced =
-        stria_command().args(["replace-volume", "0", "--accept-loss", "--data"]).arg(three.data()).output();
+    let replaced = stria_command()
+        .args(["tools", "replace-volume", "0", "--accept-loss", "--data"])
+        .arg(three.data())
+        .output();
     let output = String::from_utf8(replaced.expect("it runs").stderr).expect("text");
     assert!(output.contains("must not rejoin without data that it has acknowledged"), "{output}");
 

@@ -131,7 +131,7 @@ fn deletion_is_an_entry_that_keeps_the_history() {
 #[test]
 fn entries_cause_events_that_name_their_request() {
     let ledger = Ledger::create(shared(), "ledger-events", &[]);
-    stria_test_client::ledger::stria(shared(), &["changes", "enable", "ledger-events"]).unwrap();
+    stria_test_client::ledger::stria(shared(), &["bucket", "changes", "enable", "ledger-events"]).unwrap();
     ledger.put("k", "v").expect(200);
     put("/ledger-events/copy", "").with("x-amz-copy-source", "/ledger-events/k").expect(200);
     let changes = get("/ledger-events?changes&from=oldest").expect(200).text();

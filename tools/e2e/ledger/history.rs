@@ -58,7 +58,7 @@ fn restored_backup_is_frozen_until_it_gets_a_new_key() {
     assert!(ledger.audit(&state).unwrap_err().contains("no valid signature"));
     restored.stop();
 
-    stria(0, &["rebuild-index", "--data", data.to_str().unwrap()]).unwrap();
+    stria(0, &["tools", "rebuild-index", "--data", data.to_str().unwrap()]).unwrap();
     let repaired = Server::start(&data);
     expect_frozen(&Ledger { port: repaired.ports.s3, ..ledger });
 }

@@ -155,9 +155,14 @@ fn commands_of_running_and_stopped_stores_print_json() {
     store.ok(put("/docs/key", "text"));
     let data = store.setup.data.display().to_string();
     assert_eq!(store.json("health")["status"], "ok");
-    assert_eq!(store.json("info")["server"]["usage"]["buckets"][0]["objects"], 1);
+    assert_eq!(store.json("tools info")["server"]["usage"]["buckets"][0]["objects"], 1);
     assert!(
-        store.json("options").as_array().expect("a list").iter().any(|it| it["variable"] == "STRIA_DATA")
+        store
+            .json("tools options")
+            .as_array()
+            .expect("a list")
+            .iter()
+            .any(|it| it["variable"] == "STRIA_DATA")
     );
     let root = format!("--root-access-key {ACCESS_KEY} --root-secret-key {SECRET_KEY}");
     assert_eq!(store.json(&format!("credentials {root}"))["secret_key"], SECRET_KEY);
@@ -166,10 +171,10 @@ fn commands_of_running_and_stopped_stores_print_json() {
 
     store.stop();
     let offline = |line: &str| store.json(&format!("{line} --data {data}"));
-    assert_eq!(offline("info")["drives"][0]["store"]["buckets"][0], "docs");
+    assert_eq!(offline("tools info")["drives"][0]["store"]["buckets"][0], "docs");
     assert_eq!(offline("fsck")["drives"][0]["objects"], 1);
-    assert_eq!(offline("rebuild-index --dry-run")["is_dry_run"], true);
-    assert_eq!(offline("replace-volume 0")["is_readable"], true);
+    assert_eq!(offline("tools rebuild-index --dry-run")["is_dry_run"], true);
+    assert_eq!(offline("tools replace-volume 0")["is_readable"], true);
 
     let drives = Store::start_in(Topology::Drives, &[]);
     assert!(drives.json("cluster pause")["message"].as_str().is_some_and(|it| it.contains("paused")));
@@ -180,13 +185,13 @@ fn nothing_is_destroyed_without_confirmation() {
     let store = Store::start(&["--create-bucket=docs"]);
     let repository = store.folder.path().join("backups").display().to_string();
     store.run(&format!("backup add {repository}"));
-    store.run("changes enable docs");
+    store.run("bucket changes enable docs");
     store.run("user add ann --can read:docs");
     let prune = format!("backup prune {repository} --keep 1");
-    for line in [&prune, "changes disable docs", "policy detach can --user ann"] {
+    for line in [&prune, "bucket changes disable docs", "policy detach can --user ann"] {
         assert!(store.try_run(ROOT, line).expect_err(line).contains("pass --yes"), "{line}");
     }
-    store.run("changes follow docs --once");
+    store.run("bucket changes follow docs --once");
     store.run("policy show can --user ann");
     store.run("policy detach can --user ann --yes");
 }

@@ -1,5 +1,5 @@
-//! `--device`, `stria devices` and `stria bench drive`, as far as they work without an NVMe drive.
-//! `cargo xtask nvme` tests the back ends themselves.
+//! `--device`, `stria tools devices` and `stria bench drive`, as far as they work without an NVMe
+//! drive. `cargo xtask nvme` tests the back ends themselves.
 
 use serde_json::Value;
 use stria_test_client::server::{refused_with, stria_command};
@@ -32,12 +32,12 @@ fn unusable_nvme_devices_are_refused_with_one_hint() {
 
 #[test]
 fn devices_lists_a_back_end_for_every_drive() {
-    let (code, output, errors) = stria(&["devices", "--json"]);
+    let (code, output, errors) = stria(&["tools", "devices", "--json"]);
     assert_eq!(code, 0, "{errors}");
     for drive in serde_json::from_str::<Vec<Value>>(&output).expect("JSON") {
         assert!(drive["backends"][0]["device"].is_string(), "{drive}");
     }
-    let (code, _, errors) = stria(&["devices", "/no/such/drive"]);
+    let (code, _, errors) = stria(&["tools", "devices", "/no/such/drive"]);
     assert!(code == 1 && errors.contains("is not a drive"), "{errors}");
 }
 

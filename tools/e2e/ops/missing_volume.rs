@@ -191,11 +191,15 @@ fn new_volumes_get_no_data_before_the_store_record_lists_them() {
     Server::start(folder.path()).stop();
 }
 
-/// Runs `stria replace-volume 1`. Returns its exit code and what it printed.
+/// Runs `stria tools replace-volume 1`. Returns its exit code and what it printed.
 fn replace(data: &Path, flags: &[&str]) -> (i32, String) {
     let mut command = stria_command();
-    let out =
-        command.args(["replace-volume", "1", "--data"]).arg(data).args(flags).output().expect("it runs");
+    let out = command
+        .args(["tools", "replace-volume", "1", "--data"])
+        .arg(data)
+        .args(flags)
+        .output()
+        .expect("it runs");
     let output = String::from_utf8_lossy(&out.stdout).into_owned() + &String::from_utf8_lossy(&out.stderr);
     (out.status.code().expect("an exit code"), output)
 }

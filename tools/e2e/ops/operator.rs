@@ -186,7 +186,7 @@ fn commands_find_the_server_of_their_data_directory() {
     let server = Server::start(folder.path());
     let data = folder.path().to_str().expect("UTF-8");
     // Regression: the options of the command were shown as those of the server.
-    let (_, output) = stria(&["info", "--data", data, "--cores", "1"]);
+    let (_, output) = stria(&["tools", "info", "--data", data, "--cores", "1"]);
     let port = format!("127.0.0.1:{}", server.ports.admin);
     assert!(output.contains(&port) && output.contains("state           ok"), "{output}");
     assert!(output.contains("cores           2\n"), "{output}");
@@ -224,15 +224,15 @@ fn inspect_shows_parts_and_reports_missing_objects() {
     complete("/looked/at", &id, &[(1, &etags[0]), (2, &etags[1])]).send_to(port).expect(200);
     server.stop();
     let data = folder.path().to_str().expect("UTF-8");
-    let (code, output) = stria(&["inspect", data, "key", "looked/at"]);
+    let (code, output) = stria(&["tools", "inspect", data, "key", "looked/at"]);
     assert!(code == 0 && output.contains("in its parts") && !output.contains("no body"), "{output}");
     assert!(output.contains("part 1 of upload") && output.contains("part 2 of upload"), "{output}");
-    let (code, output) = stria(&["inspect", data, "key", "looked/for"]);
+    let (code, output) = stria(&["tools", "inspect", data, "key", "looked/for"]);
     assert!(code == 1 && output.contains("has no object for of bucket looked"), "{output}");
     let text = folder.path().join("text");
     fs::write(&text, vec![b'x'; 5 << 20]).expect("written");
     for nothing in [text.to_str().expect("UTF-8"), "/nowhere"] {
-        let (code, output) = stria(&["inspect", nothing]);
+        let (code, output) = stria(&["tools", "inspect", nothing]);
         assert!(code == 1 && output.contains("is not a store"), "{output}");
     }
 }
@@ -276,7 +276,7 @@ fn restarts_use_no_space() {
             put(&format!("/tiny/{life}-{nth}"), body(100, nth)).send_to(server.ports.s3).expect(200);
         }
         server.stop();
-        let (code, output) = stria(&["inspect", data, "map", "--json"]);
+        let (code, output) = stria(&["tools", "inspect", data, "map", "--json"]);
         assert!(code == 0 && output.matches("\"use\": \"log\"").count() == 2, "one for each core: {output}");
     }
 }

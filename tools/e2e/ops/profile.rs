@@ -1,4 +1,4 @@
-//! Profiling a running server: `/debug/latency`, `/debug/flame` and `stria profile`.
+//! Profiling a running server: `/debug/latency`, `/debug/flame` and `stria tools profile`.
 
 use std::{
     fs,
@@ -32,7 +32,7 @@ fn rows(response: Response) -> Vec<LatencyRow> {
 }
 
 fn profile(args: &[&str]) -> Output {
-    stria_command().arg("profile").args(args).output().expect("it runs")
+    stria_command().args(["tools", "profile"]).args(args).output().expect("it runs")
 }
 
 /// Runs `observe` while a client writes and verifies objects through new connections.

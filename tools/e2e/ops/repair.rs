@@ -1,5 +1,5 @@
 //! Repair of a stopped store with corrupt superblocks, runs, manifests or log frames, and
-//! `stria inspect`, which shows what is in a store.
+//! `stria tools inspect`, which shows what is in a store.
 
 use std::{path::Path, process::Stdio};
 
@@ -19,7 +19,7 @@ fn stria(data: &Path, args: &[&str]) -> (i32, String) {
 
 fn inspect(path: &Path, what: &[&str]) -> (serde_json::Value, String) {
     let mut command = stria_command();
-    let out = command.arg("inspect").arg(path).args(what).arg("--json").output().expect("runs");
+    let out = command.args(["tools", "inspect"]).arg(path).args(what).arg("--json").output().expect("runs");
     let errors = String::from_utf8_lossy(&out.stderr).into_owned();
     assert!(out.status.success(), "{errors}");
     (serde_json::from_slice(&out.stdout).expect("JSON"), errors)
@@ -116,7 +116,7 @@ fn a_run_of_several_steps_is_rebuilt() {
     }
     let (code, output) = stria(folder.path(), &["fsck", "--repair"]);
     assert!(code == 0 && output.contains("rebuilt the index"), "{code} {output}");
-    let (code, output) = stria(folder.path(), &["rebuild-index", "--from-log"]);
+    let (code, output) = stria(folder.path(), &["tools", "rebuild-index", "--from-log"]);
     assert!(code == 0, "{code} {output}");
     let (code, output) = stria(folder.path(), &["fsck"]);
     assert!(code == 0 && output.contains(&format!("{OBJECTS} objects")), "{code} {output}");
@@ -130,11 +130,11 @@ fn an_index_without_manifests_is_rebuilt() {
     }
     let (code, output) = stria(folder.path(), &["fsck"]);
     assert!(code == 3 && output.contains("rebuild-index"), "{code} {output}");
-    let (code, output) = stria(folder.path(), &["rebuild-index", "--dry-run"]);
+    let (code, output) = stria(folder.path(), &["tools", "rebuild-index", "--dry-run"]);
     assert!(code == 0 && output.contains("nothing was written"), "{code} {output}");
     let (code, output) = stria(folder.path(), &["fsck"]);
     assert!(code == 3, "a dry run repairs nothing: {output}");
-    let (code, output) = stria(folder.path(), &["rebuild-index"]);
+    let (code, output) = stria(folder.path(), &["tools", "rebuild-index"]);
     assert!(code == 0 && output.contains(&format!("{KEYS} rows")), "{code} {output}");
     let (code, output) = stria(folder.path(), &["fsck"]);
     assert!(code == 0 && output.contains(&format!("{KEYS} objects")), "{code} {output}");
@@ -142,7 +142,7 @@ fn an_index_without_manifests_is_rebuilt() {
     check(server.ports.s3, "rebuilt");
     server.stop();
     // Rebuilt from the log alone, without trusting any run, the index is the same.
-    let (code, output) = stria(folder.path(), &["rebuild-index", "--from-log"]);
+    let (code, output) = stria(folder.path(), &["tools", "rebuild-index", "--from-log"]);
     assert!(code == 0 && output.contains("kept            0"), "{code} {output}");
     let server = Server::start(folder.path());
     check(server.ports.s3, "rebuilt");
@@ -166,7 +166,7 @@ fn lost_frame_is_reported_and_its_loss_can_be_accepted() {
     assert!(!refused.is_empty() && refused.iter().all(|response| response.text().contains("needs repair")));
     get("/health").send_to(server.ports.admin).expect(503);
     server.stop();
-    let (code, output) = stria(folder.path(), &["info"]);
+    let (code, output) = stria(folder.path(), &["tools", "info"]);
     assert!(code == 0 && output.contains("READ-ONLY"), "{code} {output}");
     let (code, output) = stria(folder.path(), &["fsck", "--repair"]);
     assert!(code == 3 && output.contains("--accept-loss"), "nothing is accepted unasked: {output}");
@@ -242,7 +242,7 @@ fn repaired_store_needs_all_volumes_until_migration_ends() {
     // (`settled_cores`).
     Server::start(folder.path()).stop();
     assert!(record().contains("settled_cores"), "{}", record());
-    let (code, output) = stria(folder.path(), &["rebuild-index", "--from-log"]);
+    let (code, output) = stria(folder.path(), &["tools", "rebuild-index", "--from-log"]);
     assert!(code == 0 && !record().contains("settled_cores"), "{output}");
     let server = Server::start(folder.path());
     check(server.ports.s3, "settled");

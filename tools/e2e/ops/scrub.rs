@@ -61,7 +61,7 @@ fn corrupt_bodies_are_reported_and_never_served() {
     get("/scrubbed/sound").send_to(port).expect(200).expect_body(&body(70_000, 70_000));
     let admin = format!("127.0.0.1:{}", server.ports.admin);
     let data = folder.path().to_str().expect("UTF-8");
-    let output = stria(&["info", "--data", data, "--admin-listen", &admin]);
+    let output = stria(&["tools", "info", "--data", data, "--admin-listen", &admin]);
     assert!(output.contains("object data is corrupt") && output.contains("placement group"), "{output}");
     let scrub_status =
         || stria_command().args(["scrub", "--data", data]).output().expect("runs").status.code();

@@ -64,8 +64,13 @@ fn a_watcher_sees_matching_events_and_pings() {
 fn the_feed_resumes_after_a_kill_without_gaps_or_duplicates() {
     let mut store = Store::start(&[]);
     store.ok(put("/docs", ""));
-    assert!(store.try_run(ROOT, "changes follow docs").unwrap_err().contains("stria changes enable"));
-    store.run("changes enable docs --keep 1h");
+    assert!(
+        store
+            .try_run(ROOT, "bucket changes follow docs")
+            .unwrap_err()
+            .contains("stria bucket changes enable")
+    );
+    store.run("bucket changes enable docs --keep 1h");
     let write = |store: &Store, request: fn(&str) -> Request, name: &str| {
         (0..30).for_each(|key| drop(store.ok(request(&format!("/docs/{key:02}")))));
         Vec::from_iter((0..30).map(|key| format!("{name} {key:02}")))
@@ -84,7 +89,7 @@ fn the_feed_resumes_after_a_kill_without_gaps_or_duplicates() {
     );
     assert_eq!(of_key, ["ObjectCreated:Put 07", "ObjectRemoved:Delete 07"]);
     store.send(get("/docs?changes&from=nonsense")).expect(400);
-    store.run("changes disable docs --yes");
+    store.run("bucket changes disable docs --yes");
     store.send(get("/docs?changes&from=oldest")).expect(409);
 }
 
@@ -92,9 +97,10 @@ fn the_feed_resumes_after_a_kill_without_gaps_or_duplicates() {
 fn follow_filters_by_prefix_and_continues_from_its_cursor_file() {
     let store = Store::start(&[]);
     store.ok(put("/docs", ""));
-    store.run("changes enable docs");
+    store.run("bucket changes enable docs");
     let file = store.folder.path().join("cursor");
-    let line = format!("changes follow docs --from oldest --prefix in/ --cursor-file {}", file.display());
+    let line =
+        format!("bucket changes follow docs --from oldest --prefix in/ --cursor-file {}", file.display());
     for key in ["in/a", "out/a"] {
         store.ok(put(&format!("/docs/{key}"), ""));
     }
@@ -111,7 +117,7 @@ fn follow_filters_by_prefix_and_continues_from_its_cursor_file() {
 fn a_cursor_behind_dropped_changes_expires() {
     let store = Store::start(&["--outbox-limit", "100"]);
     store.ok(put("/docs", ""));
-    store.run("changes enable docs");
+    store.run("bucket changes enable docs");
     let (_, cursor) = read_feed(&store, "now");
     (0..300).for_each(|_| drop(store.ok(put("/docs/k", ""))));
     let expired = wait_for("an expired cursor", || {
@@ -126,7 +132,7 @@ fn a_cursor_behind_dropped_changes_expires() {
 fn events_are_shown_only_for_a_prefix_that_the_caller_may_list() {
     let store = Store::start(&[]);
     store.ok(put("/docs", ""));
-    store.run("changes enable docs");
+    store.run("bucket changes enable docs");
     let ann = store.new_key("user add ann");
     let mut denial = statement("Deny", "s3:ListBucket*", "*");
     denial["Condition"] = json!({ "StringNotLike": { "s3:prefix": "ann/*" } });

@@ -77,7 +77,7 @@ fn a_batch_delete_reports_missing_keys_to_rules_but_not_to_the_feed() {
     let (store, hook) = start(&[], "");
     store.ok(put("/plain", ""));
     store.ok(notification("plain", &[("hook", ALL_WRITES)]));
-    store.run("changes enable plain");
+    store.run("bucket changes enable plain");
     store.ok(delete("/plain/single"));
     store.ok(delete_keys("plain", &["missing"]));
     assert_eq!(hook.next().summary(), "ObjectRemoved:Delete missing");
@@ -242,7 +242,7 @@ fn reads_are_reported_to_rules_but_not_to_the_feed() {
     let version = store.version_of(put("/docs/k", "hello"));
     hook.next();
     store.ok(notification("docs", &[("hook", "<Event>s3:ObjectAccessed:*</Event>")]));
-    store.run("changes enable docs");
+    store.run("bucket changes enable docs");
     store.send(get("/docs/missing")).expect(404);
     store.send(get("/docs/k").with("if-match", "\"other\"")).expect(412);
     let read = store.ok(get("/docs/k"));

@@ -119,8 +119,8 @@ fn remotes_and_queues_belong_to_their_account() {
         "remote add mine https://example.com --shared",
         "queue failed docs --remote private",
         "queue purge docs --remote private",
-        "changes enable docs",
-        "replication resync docs",
+        "bucket changes enable docs",
+        "bucket replication resync docs",
         "site list",
         "site promote --force --yes",
     ] {

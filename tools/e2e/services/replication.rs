@@ -85,7 +85,7 @@ fn a_rule_copies_matching_versions_to_a_local_bucket() {
     store.ok(delete("/docs/in/a"));
     store.drain();
     assert_eq!(store.versions("copy"), copied);
-    store.run("replication resync docs");
+    store.run("bucket replication resync docs");
     store.drain();
     store.ok(head("/copy/in/earlier"));
 }
@@ -314,7 +314,7 @@ fn the_rule_with_the_highest_priority_can_leave_out_kms_objects_and_delete_marke
         store.ok(put(&format!("/docs/{key}"), "x").with("x-amz-server-side-encryption", method));
     }
     store.ok(delete("/docs/some/s3"));
-    store.run("replication resync docs");
+    store.run("bucket replication resync docs");
     store.drain();
     assert_eq!(elements(&store.ok(get("/copy?list-type=2")).text(), "Key"), ["kms", "some/s3"]);
     assert_eq!(store.ok(head("/docs/some/kms")).header("x-amz-replication-status"), None);

@@ -129,11 +129,11 @@ fn an_inventory_is_written_only_to_a_bucket_of_its_account() {
         store.ok(document("/docs?inventory&id=all", &xml));
     };
     configure("999999999999");
-    let error = store.try_run(ROOT, "inventory run docs all").unwrap_err();
+    let error = store.try_run(ROOT, "bucket inventory run docs all").unwrap_err();
     assert!(error.contains("AccountId"), "{error}");
     assert!(store.ok(get("/reports?list-type=2")).element("Key").is_none());
     configure(&store.account());
-    store.run("inventory run docs all");
+    store.run("bucket inventory run docs all");
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn an_inventory_is_not_written_under_a_key_that_does_not_exist() {
         let xml = String::from_utf8(inventory("docs", "reports", "CSV").body).unwrap();
         let encryption = format!("</Format><Encryption><SSE-KMS><KeyId>{key}</KeyId></SSE-KMS></Encryption>");
         store.ok(document("/docs?inventory&id=all", &xml.replace("</Format>", &encryption)));
-        store.try_run(ROOT, "inventory run docs all")
+        store.try_run(ROOT, "bucket inventory run docs all")
     };
     let error = run_under("absent").unwrap_err();
     assert!(error.contains("no key absent"), "{error}");
@@ -188,7 +188,7 @@ fn an_inventory_equals_the_listing() {
     store.ok(delete("/docs/7"));
     store.send(inventory("docs", "reports", "ORC")).expect(501);
     store.ok(inventory("docs", "reports", "CSV"));
-    let run = store.json("inventory run docs all");
+    let run = store.json("bucket inventory run docs all");
     let path = format!("/reports/{}", run["manifest"].as_str().unwrap());
     let manifest = store.ok(get(&path));
     assert_eq!(store.ok(get(&path.replace(".json", ".checksum"))).text().trim(), md5_hex(&manifest.body));
@@ -213,7 +213,7 @@ fn an_inventory_equals_the_listing() {
     assert_eq!((reported, run["objects"].as_u64()), (listed, Some(61)));
 
     store.ok(inventory("docs", "reports", "Parquet"));
-    let run = store.json("inventory run docs all");
+    let run = store.json("bucket inventory run docs all");
     let manifest = json_of(&store.ok(get(&format!("/reports/{}", run["manifest"].as_str().unwrap()))));
     assert_eq!(manifest["fileFormat"], "Parquet");
     let rows = manifest["files"].as_array().unwrap().iter().map(|file| {

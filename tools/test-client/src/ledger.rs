@@ -59,7 +59,7 @@ impl Ledger {
         )
     }
 
-    /// Runs `stria verify` on the proof at `verify/{target}`, which ends in `?` or `&`.
+    /// Runs `stria ledger verify` on the proof at `verify/{target}`, which ends in `?` or `&`.
     pub fn verify(&self, target: &str, value: &[u8]) -> Result<String, String> {
         let folder = tempfile::tempdir().expect("a directory");
         let proof = self.get(&format!("verify/{target}format=tlog-proof")).expect(200).body;
@@ -67,6 +67,6 @@ impl Ledger {
             std::fs::write(folder.path().join(name), content).expect("written");
             format!("--{name}={}", folder.path().join(name).display())
         });
-        stria(self.port, &["verify", "--vkey", &self.vkey, &proof, &value])
+        stria(self.port, &["ledger", "verify", "--vkey", &self.vkey, &proof, &value])
     }
 }

@@ -201,12 +201,12 @@ fn seccomp() -> bool {
 
 /// Checks that docs/reference/configuration.md is what the server prints about its options.
 fn config_page() -> bool {
-    let printed = output(&mut command(&TESTED.path("stria"), &["options", "--markdown"]));
+    let printed = output(&mut command(&TESTED.path("stria"), &["tools", "options", "--markdown"]));
     let kept = fs::read_to_string(top().join("docs/reference/configuration.md")).ok();
     let same = printed.is_some() && printed == kept;
     if !same {
         println!(
-            "docs/reference/configuration.md differs from the output of `stria options --markdown`; regenerate it"
+            "docs/reference/configuration.md differs from the output of `stria tools options --markdown`; regenerate it"
         );
     }
     same

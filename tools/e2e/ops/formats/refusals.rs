@@ -40,10 +40,16 @@ fn expect_refusals(store: &Store) {
     }
     let data = store.setup.data.display();
     let copy = format!("tools copy {}/copy", store.folder.path().display());
-    let commands =
-        ["info", "fsck", "fsck --repair", "rebuild-index", "replace-volume 0 --accept-loss", &copy];
+    let commands = [
+        "tools info",
+        "fsck",
+        "fsck --repair",
+        "tools rebuild-index",
+        "tools replace-volume 0 --accept-loss",
+        &copy,
+    ];
     let mut lines = Vec::from(commands.map(|command| format!("{command} --data={data}")));
-    lines.extend([format!("inspect {data}"), format!("inspect {data}/volumes/0001")]);
+    lines.extend([format!("tools inspect {data}"), format!("tools inspect {data}/volumes/0001")]);
     for line in lines {
         let words = Vec::from_iter(line.split(' '));
         expect_hint(&line, &store.setup.run(&words).expect_err(&line).to_string());

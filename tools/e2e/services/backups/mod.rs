@@ -379,14 +379,14 @@ fn lifecycle_rules_of_a_restored_store_wait_for_the_operator() {
     let restored = Store::start(&["--pg-count=8", &keys, "--lifecycle-day-seconds=1"]);
     run(restored.ports.s3, &format!("restore {repository}"));
     restored.ok(document("/kept?lifecycle", rule));
-    restored.run("lifecycle resume resumed");
+    restored.run("bucket lifecycle resume resumed");
     wait_for("the expiry", || (restored.send(get("/resumed/k")).status == 404).then_some(()));
     restored.run("tier run kept");
     restored.ok(get("/kept/k"));
-    assert_eq!(restored.json("lifecycle list")["buckets"][0]["state"], "paused");
+    assert_eq!(restored.json("bucket lifecycle list")["buckets"][0]["state"], "paused");
     let status = restored.setup.run(&["status"]).expect_err("it needs attention").to_string();
-    assert!(status.contains("stria lifecycle resume"), "{status}");
-    restored.run("lifecycle resume");
+    assert!(status.contains("stria bucket lifecycle resume"), "{status}");
+    restored.run("bucket lifecycle resume");
     wait_for("the expiry", || (restored.send(get("/kept/k")).status == 404).then_some(()));
 }
 

@@ -282,7 +282,7 @@ fn replica_of_a_tiered_version_gets_its_bytes() {
     let rule = "<Rule><Status>Enabled</Status><Prefix></Prefix><Destination><Bucket>arn:aws:s3:::copy</Bucket>\
         <StorageClass>STANDARD</StorageClass></Destination></Rule>";
     store.ok(document("/hot?replication", &format!("<ReplicationConfiguration><Role>arn:aws:iam::111122223333:role/r</Role>{rule}</ReplicationConfiguration>")));
-    store.run("replication resync hot");
+    store.run("bucket replication resync hot");
     store.drain();
     tier.kill();
     port.expect_content("/copy/k", &content);

@@ -150,20 +150,23 @@ impl Rig {
         audit(&mut self.subjects)
     }
 
-    /// Runs `stria devices` and `stria bench drive` on the empty drives.
+    /// Runs `stria tools devices` and `stria bench drive` on the empty drives.
     fn commands(&mut self) -> io::Result<()> {
-        let listing = self.guest.run("stria devices")?;
+        let listing = self.guest.run("stria tools devices")?;
         for expected in
             ["QEMU NVMe Ctrl", "--device /dev/ng1n1  (polled)", "4096-byte blocks", "health       ok"]
         {
-            ensure(listing.contains(expected), format!("`stria devices` lacks {expected:?}:\n{listing}"))?;
+            ensure(
+                listing.contains(expected),
+                format!("`stria tools devices` lacks {expected:?}:\n{listing}"),
+            )?;
         }
         for Backend { device, .. } in &BACKENDS[..self.subjects.len()] {
-            self.guest.run(&format!("stria devices {device} | grep 'contents  *empty'"))?;
+            self.guest.run(&format!("stria tools devices {device} | grep 'contents  *empty'"))?;
             self.guest
                 .run(&format!("stria bench drive {device} --pattern randwrite --duration 1 --warmup 0 2> /tmp/errors || ! cat /tmp/errors"))?;
         }
-        passed(&self.subjects, "stria devices, stria bench drive");
+        passed(&self.subjects, "stria tools devices, stria bench drive");
         Ok(())
     }
 
