@@ -1,39 +1,28 @@
-//! Runs the client of each broker in a process of its own.
+//! Runs the client of each broker in a [child process](crate::child) of its own.
 //!
-//! The libraries parse whatever a broker sends. A panic or a huge allocation in one then ends only
-//! that process: its messages fail, and the next one starts another. The process is this program
-//! with the argument [`BROKER_COMMAND`]. It reads lines of JSON from the socket that is its
-//! standard input, first the settings and then messages, and exits when the server closes that
-//! socket.
+//! If that process crashes, its messages fail, and the next one starts another. It has the argument
+//! [`BROKER_COMMAND`], and reads first the settings and then messages.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    os::{
-        fd::{AsFd, OwnedFd},
-        unix::{net, process::CommandExt},
-    },
-    process::{Child, Command, Stdio},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, process::Stdio, sync::Arc, time::Duration};
 
-use rustix::process::{DumpableBehavior, Resource, Rlimit, set_dumpable_behavior, setrlimit};
 use serde::{Deserialize, Serialize};
 use tokio::{
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
-    net::{UnixStream, unix::OwnedWriteHalf},
+    io::{AsyncBufReadExt, BufReader},
+    net::UnixStream,
     sync::{Mutex, mpsc},
     time::timeout,
 };
 
 use super::{Acknowledge, BrokerClient, Publisher, PublisherTask};
-use crate::{Egress, Message, RemoteConfig, RemoteError, client::REQUESTS_MAX, config::Endpoint};
+use crate::{
+    Egress, Message, RemoteConfig, RemoteError,
+    child::{self, ChildProcess, write_line},
+    client::REQUESTS_MAX,
+    config::Endpoint,
+};
 
 /// The hidden subcommand that must call [`serve_parent`].
 pub const BROKER_COMMAND: &str = "broker-client";
-/// The limit on the memory that a process maps for data.
-const MEMORY_BYTES_MAX: u64 = 2 << 30;
 /// A process that takes longer for a message has exceeded all its own timeouts, and is replaced.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -45,12 +34,6 @@ struct BrokerSettings {
     secret: Option<String>,
     tls: bool,
     ca_pem: Option<String>,
-}
-
-async fn write_line(writer: &mut OwnedWriteHalf, value: &impl Serialize) -> io::Result<()> {
-    let mut line = serde_json::to_vec(value)?;
-    line.push(b'\n');
-    writer.write_all(&line).await
 }
 
 /// The server's side of one broker's process.
@@ -88,32 +71,15 @@ impl BrokerProcess {
     }
 
     fn start(&self) -> io::Result<PublisherTask> {
-        let (own, other) = net::UnixStream::pair()?;
-        own.set_nonblocking(true)?;
-        let mut command = Command::new("/proc/self/exe");
-        // A terminal's interrupt must not end the process while the server is draining.
-        command
-            .arg0("stria")
-            .arg(BROKER_COMMAND)
-            .stdin(OwnedFd::from(other))
-            .stdout(Stdio::null())
-            .process_group(0);
-        let (socket, child) = (UnixStream::from_std(own)?, command.spawn()?);
+        let (process, socket) = ChildProcess::spawn(BROKER_COMMAND, Stdio::inherit())?;
         let RemoteConfig { url, user, secret, tls, ca_pem, .. } = self.config.clone();
         let settings = BrokerSettings { url, user, secret: secret.as_deref().cloned(), tls, ca_pem };
         let (sender, messages) = mpsc::channel(REQUESTS_MAX);
         tokio::spawn(async move {
             let _ = relay(socket, &settings, messages).await;
-            tokio::task::spawn_blocking(move || reap(child));
+            drop(process);
         });
         Ok(PublisherTask(sender))
-    }
-}
-
-fn reap(mut child: Child) {
-    let _ = child.kill();
-    if let Ok(status) = child.wait() {
-        tracing::debug!(%status, "the client of a broker has ended");
     }
 }
 
@@ -152,19 +118,7 @@ async fn relay(
 /// # Errors
 /// If the standard input is not that server's socket.
 pub fn serve_parent() -> io::Result<()> {
-    // A core dump would contain the broker's password.
-    set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
-    // This fails only if the inherited limit is lower.
-    let _ = setrlimit(
-        Resource::Data,
-        Rlimit { current: Some(MEMORY_BYTES_MAX), maximum: Some(MEMORY_BYTES_MAX) },
-    );
-    let socket = net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    socket.set_nonblocking(true)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let served = runtime.block_on(async { publish_all(UnixStream::from_std(socket)?).await });
-    runtime.shutdown_background();
-    served
+    child::serve(publish_all)
 }
 
 async fn publish_all(socket: UnixStream) -> io::Result<()> {
