@@ -156,6 +156,10 @@ fn try_run(serve: fn(Config) -> Result<ExitCode, String>) -> Outcome<ExitCode> {
         stria_remote::serve_parent()?;
         return Ok(ExitCode::SUCCESS);
     }
+    if std::env::args_os().nth(1).is_some_and(|name| name == stria_identity::login::ldap::SUBCOMMAND) {
+        stria_identity::login::ldap::serve_parent()?;
+        return Ok(ExitCode::SUCCESS);
+    }
     let matches = crate::matches();
     if let Some(("serve" | "server" | "minio", flags)) = matches.subcommand() {
         let mut config = stria_config::load_server(flags.subcommand().map_or(flags, |(_, flags)| flags))?;

@@ -45,10 +45,9 @@ impl ChildProcess {
         Ok((Self(Some(command.spawn()?)), socket))
     }
 
-    /// Returns the id of the process, or `None` if it has exited.
-    pub fn running_pid(&mut self) -> Option<u32> {
-        let child = self.0.as_mut()?;
-        matches!(child.try_wait(), Ok(None)).then(|| child.id())
+    /// Whether the process has not exited.
+    pub fn is_running(&mut self) -> bool {
+        self.0.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)))
     }
 }
 

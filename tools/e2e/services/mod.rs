@@ -7,6 +7,7 @@ mod backups;
 mod budgets;
 mod changes;
 mod directory;
+mod directory_faults;
 mod disaster_drill;
 mod encryption_by_default;
 mod jobs;

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use crate::{
     external::External,
     record::{Entity, Kind},
@@ -14,7 +16,7 @@ use crate::{
 const GROUP_PATH: &str = "/ldap/";
 
 /// An entry to look for in the directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DirectoryQuery {
     /// The user with this DN or login name.
     User(String),
@@ -23,7 +25,7 @@ pub enum DirectoryQuery {
 }
 
 /// An entry that the directory has.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DirectoryEntry {
     /// A user who could sign in.
     User(External),

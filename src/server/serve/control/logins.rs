@@ -87,13 +87,14 @@ async fn sync(host: &Host, directory: &Directory, lifetime: Duration) -> Result<
             let update = match check(directory, user, lifetime).await {
                 Ok(Some(update)) => update,
                 Ok(None) => continue,
+                Err(error @ DirectoryError::Unreachable(_)) => return Err(error),
                 // One user's entry must not keep the others from being checked.
-                Err(error) if error.is_refusal() => {
+                Err(error) => {
                     tracing::warn!(user = user.name, %error, "failed to check a user of the directory");
+                    host.directory_error.send_replace(Some(error.to_string()));
                     outcome = Err(error);
                     continue;
                 }
-                Err(error) => return Err(error),
             };
             let (is_gone, change) = (update.is_gone, Change::SetExternal(user.id.clone(), Box::new(update)));
             let command = stria_accounts::Command { account: account.record.id.clone(), change };

@@ -1,16 +1,17 @@
-//! Finds users and their groups in an LDAP directory, and checks passwords with a bind.
+//! The exchanges with the directory. Runs only in a child process, because the library may panic.
 //!
-//! Each call has its own connection, so a directory that restarts needs no recovery. Runs on the
-//! control thread. Sources: RFC 4513 (authentication) and RFC 4515 (filters).
+//! Each exchange has its own connection, so a directory that restarts needs no recovery. Sources:
+//! RFC 4513 (authentication) and RFC 4515 (filters).
 
 use std::{
+    cell::Cell,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
 };
 
 use ldap3::{Ldap, LdapConnAsync, LdapConnSettings, Scope, SearchEntry, ldap_escape};
 use rustls::{ClientConfig, RootCertStore, crypto::aws_lc_rs};
+use serde::{Deserialize, Serialize};
 use stria_accounts::{
     External,
     directory::{DirectoryEntry, DirectoryQuery, normalize},
@@ -18,12 +19,11 @@ use stria_accounts::{
 use stria_base::Secret;
 use stria_config::logins::LdapConfig;
 use stria_iam::{LDAP_PROVIDER, WebIdentity};
-use tokio::sync::Semaphore;
 
-/// The time for a whole login or check.
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// The most logins at a time. Anonymous callers must not flood the directory.
-const LOGINS_MAX: usize = 16;
+use super::{DirectoryError, DirectoryResponse, TIMEOUT};
+
+/// The longest text of an error. The directory chooses a part of it, and the server logs it.
+const ERROR_CHARS_MAX: usize = 500;
 /// The attributes that identify an entry for its lifetime, in OpenLDAP and in Active Directory.
 const UNIQUE_IDS: [&str; 2] = ["entryUUID", "objectGUID"];
 /// The result code of a wrong password.
@@ -31,79 +31,78 @@ const INVALID_CREDENTIALS: u32 = 49;
 /// The result codes of a DN that names no entry: `noSuchObject` and `invalidDNSyntax`.
 const NO_ENTRY: [u32; 2] = [32, 34];
 
-/// The directory has given no verdict.
-#[derive(Debug, thiserror::Error)]
-pub enum DirectoryError {
-    /// A request failed.
-    #[error(transparent)]
-    Ldap(#[from] ldap3::LdapError),
-    /// It did not respond in time.
-    #[error("the directory did not respond within {TIMEOUT:?}")]
-    Timeout,
-    /// Several entries match one login name.
-    #[error("--ldap-user-filter matches several entries")]
-    Ambiguous,
-    /// Too many logins are in progress.
-    #[error("too many logins are in progress")]
-    Busy,
-}
-
-impl DirectoryError {
-    /// Returns whether the directory has responded, so that other requests may succeed.
-    #[must_use]
-    pub fn is_refusal(&self) -> bool {
-        matches!(self, Self::Ldap(ldap3::LdapError::LdapResult { .. }))
+impl From<ldap3::LdapError> for DirectoryError {
+    fn from(error: ldap3::LdapError) -> Self {
+        let text = error.to_string();
+        Self::Failed(text.chars().filter(|letter| !letter.is_control()).take(ERROR_CHARS_MAX).collect())
     }
 }
 
-/// A client of the directory.
-pub struct Directory {
-    config: LdapConfig,
-    tls: Arc<ClientConfig>,
-    logins: Semaphore,
+/// The part of [`LdapConfig`] that a child needs.
+#[derive(Serialize, Deserialize)]
+pub(super) struct DirectorySettings {
+    url: String,
+    uses_starttls: bool,
+    searcher: Option<(String, String)>,
+    user_bases: Vec<String>,
+    user_filter: String,
+    group_bases: Vec<String>,
+    group_filter: String,
 }
 
-impl Directory {
+impl From<LdapConfig> for DirectorySettings {
+    fn from(config: LdapConfig) -> Self {
+        Self {
+            url: config.url,
+            uses_starttls: config.uses_starttls,
+            searcher: config.searcher.map(|(dn, password)| (dn, password.0)),
+            user_bases: config.user_bases,
+            user_filter: config.user_filter,
+            group_bases: config.group_bases,
+            group_filter: config.group_filter,
+        }
+    }
+}
+
+/// A call of [`Directory`](super::Directory), as the server sends it to a child.
+#[derive(Serialize, Deserialize)]
+pub(super) enum DirectoryRequest {
+    User { name: String, password: Option<String> },
+    Entry(DirectoryQuery),
+}
+
+pub(super) struct DirectoryClient {
+    config: DirectorySettings,
+    tls: Arc<ClientConfig>,
+}
+
+impl DirectoryClient {
     /// Reads the system's trusted certificates, which blocks.
-    ///
-    /// # Panics
-    /// If the TLS library has no protocol versions.
-    #[must_use]
-    pub fn new(config: LdapConfig) -> Self {
+    pub fn new(config: DirectorySettings) -> Self {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         let tls = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
             .expect("the provider supports them");
         let tls = Arc::new(tls.with_root_certificates(roots).with_no_client_auth());
-        Self { config, tls, logins: Semaphore::new(LOGINS_MAX) }
+        Self { config, tls }
     }
 
-    /// Returns the user with this login name, if there is one and `password` is its password or
-    /// `None`. Its `confirmed_ms` is 0.
-    ///
-    /// # Errors
-    /// See [`DirectoryError`].
-    pub async fn find(
-        &self,
-        name: &str,
-        password: Option<&Secret>,
-    ) -> Result<Option<External>, DirectoryError> {
-        // A bind without a password is anonymous, and succeeds for any name.
-        if password.is_some_and(|password| password.0.is_empty()) {
-            return Ok(None);
+    pub async fn execute(&self, request: DirectoryRequest) -> DirectoryResponse {
+        match request {
+            DirectoryRequest::User { name, password } => {
+                Ok(self.find(&name, password.map(Secret).as_ref()).await?.map(DirectoryEntry::User))
+            }
+            DirectoryRequest::Entry(query) => self.find_entry(&query).await,
         }
-        let _permit =
-            password.map(|_| self.logins.try_acquire()).transpose().map_err(|_| DirectoryError::Busy)?;
+    }
+
+    async fn find(&self, name: &str, password: Option<&Secret>) -> Result<Option<External>, DirectoryError> {
         let name = name.trim().to_lowercase();
         self.connected(|mut ldap| async move { self.search_and_bind(&mut ldap, &name, password).await }).await
     }
 
-    /// Returns the entry that `query` names, if a login could lead to it.
-    ///
-    /// # Errors
-    /// See [`DirectoryError`].
-    pub async fn find_entry(&self, query: &DirectoryQuery) -> Result<Option<DirectoryEntry>, DirectoryError> {
+    async fn find_entry(&self, query: &DirectoryQuery) -> DirectoryResponse {
         match query {
             DirectoryQuery::User(name) if !name.contains('=') => {
                 Ok(self.find(name, None).await?.map(DirectoryEntry::User))
@@ -142,14 +141,16 @@ impl Directory {
     where
         F: Future<Output = Result<T, DirectoryError>>,
     {
+        let is_connected = &Cell::new(false);
         let exchange = async {
             let settings =
                 LdapConnSettings::new().set_starttls(self.config.uses_starttls).set_config(self.tls.clone());
             let (connection, mut ldap) = LdapConnAsync::with_settings(settings, &self.config.url).await?;
             let bind_and_work = async move {
                 if let Some((dn, password)) = &self.config.searcher {
-                    ldap.simple_bind(dn, &password.0).await?.success()?;
+                    ldap.simple_bind(dn, password).await?.success()?;
                 }
+                is_connected.set(true);
                 work(ldap).await
             };
             tokio::select! {
@@ -157,7 +158,10 @@ impl Directory {
                 ended = connection.drive() => Err(ended.err().unwrap_or(ldap3::LdapError::EndOfStream).into()),
             }
         };
-        tokio::time::timeout(TIMEOUT, exchange).await.unwrap_or(Err(DirectoryError::Timeout))
+        match tokio::time::timeout(TIMEOUT, exchange).await.unwrap_or(Err(DirectoryError::Timeout)) {
+            Err(error) if !is_connected.get() => Err(DirectoryError::Unreachable(error.to_string())),
+            outcome => outcome,
+        }
     }
 
     async fn search_and_bind(
