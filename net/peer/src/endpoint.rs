@@ -30,7 +30,6 @@ use crate::{
     node_tables::NodeTableCache,
     port::{AttachedNodes, Host, HostCredentials, TaskSpawner},
     reachability::ReachabilityCache,
-    secret,
     trust::{Distrust, PeerProcess, PeerProcesses},
 };
 
@@ -74,7 +73,7 @@ pub(crate) async fn run(
     drop(attached.wait_for(|_| host.credentials.get().is_some()).await);
     let credentials = host.credentials.get().expect("the wait has ended").clone();
     let endpoint = Rc::new(Endpoint {
-        processes: PeerProcesses::new(secret::ids(&credentials.secret), credentials.identity.trusted.clone()),
+        processes: PeerProcesses::new(&credentials.secret, credentials.identity.trusted.clone()),
         member: RefCell::default(),
         credentials,
         initial_nodes: Arc::new(host.options.initial_nodes.iter().copied().collect()),

@@ -26,7 +26,7 @@ use tokio::{io::AsyncWriteExt, net::TcpStream, task::JoinSet, time::timeout};
 use tokio_rustls::{TlsAcceptor, client::TlsStream};
 
 use crate::{
-    CONTROL_CHANNEL, JOIN_CHANNEL, clock,
+    CONTROL_CHANNEL, JOIN_CHANNEL,
     connections::connect,
     endpoint::Endpoint,
     error::PeerError,
@@ -214,7 +214,7 @@ pub(crate) async fn serve_token(stream: TcpStream, endpoint: &Endpoint) -> io::R
     let (session, map) = (CertificateId::of_session(stream.get_ref().1)?, member.local.cluster_map());
     let invitation =
         proof.invitation.as_ref().filter(|_| proof.is_valid_for(session)).ok_or(TokenError::Invalid);
-    let response = match invitation.and_then(|it| it.check(map.nodes.values(), clock::now_ms() / 1_000)) {
+    let response = match invitation.and_then(|it| endpoint.processes.check_invitation(it, &map)) {
         Ok(()) => {
             tracing::info!(node = %proof.node, %client, "accepted a join token; sending the cluster secret");
             TokenResponse::Accepted {

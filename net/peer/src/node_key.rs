@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 use crate::{
     identity::KEY_BYTES,
     secret::derive_key,
-    token::TokenError,
+    token::{REMAINING_S_MAX, TokenError},
     trust::{CertificateId, is_member_with},
 };
 
@@ -81,9 +81,13 @@ impl NodeKey {
         NodeProof { node, key: self.public(), signature, invitation: self.invitation.clone() }
     }
 
-    /// Derives the key of the join token that this node issues to expire at `until_s`.
-    pub(crate) fn token_seed(&self, until_s: u64) -> Zeroizing<[u8; KEY_BYTES]> {
-        derive_key(&Secret(self.seed.clone()), &[&b"token until "[..], &until_s.to_le_bytes()].concat())
+    /// Derives the seed of the join token that this node issues under the CA `authority`, to expire
+    /// at `until_s`.
+    pub(crate) fn token_seed(&self, authority: &[u8; KEY_BYTES], until_s: u64) -> Zeroizing<[u8; KEY_BYTES]> {
+        derive_key(
+            &Secret(self.seed.clone()),
+            &[&b"token until "[..], &until_s.to_le_bytes(), authority].concat(),
+        )
     }
 }
 
@@ -115,22 +119,32 @@ impl Invitation {
         }
     }
 
-    /// Whether the chain is intact, and ends at `node` with the public key `key`.
+    /// Whether the token's key has invited `node` with the public key `key`. A member keeps
+    /// presenting its invitation after the secret has changed, so the token is checked separately.
     pub(crate) fn is_signed_for(&self, node: NodeId, key: &str) -> bool {
-        is_signature(&self.issuer, &token_message(self.until_s, &self.token), &self.issuer_signature)
-            && is_signature(&self.token, &invitation_message(node, key), &self.token_signature)
+        is_signature(&self.token, &invitation_message(node, key), &self.token_signature)
     }
 
-    /// Checks that the issuer is a member among `nodes`, and that the token lasts beyond `now_s`.
+    /// Checks that a member among `nodes` has issued the token under a current secret, and that the
+    /// token is valid at `now_s`. `authorities` are the public keys of the CAs of those secrets.
     pub(crate) fn check<'a>(
         &self,
         mut nodes: impl Iterator<Item = &'a Node>,
+        authorities: &[[u8; KEY_BYTES]],
         now_s: u64,
     ) -> Result<(), TokenError> {
-        if !nodes.any(|node| is_member_with(node, &self.issuer)) {
+        let is_issued_under = |authority| {
+            let message = token_message(authority, self.until_s, &self.token);
+            is_signature(&self.issuer, &message, &self.issuer_signature)
+        };
+        if !nodes.any(|node| is_member_with(node, &self.issuer)) || !authorities.iter().any(is_issued_under) {
             return Err(TokenError::Invalid);
         }
-        if now_s < self.until_s { Ok(()) } else { Err(TokenError::Expired) }
+        match self.until_s.saturating_sub(now_s) {
+            0 => Err(TokenError::Expired),
+            1..=REMAINING_S_MAX => Ok(()),
+            _ => Err(TokenError::Invalid),
+        }
     }
 }
 
@@ -145,8 +159,8 @@ pub(crate) struct NodeProof {
 }
 
 impl NodeProof {
-    /// Whether all signatures are valid for the process that has `certificate`. That does not say
-    /// whether their keys belong to the cluster.
+    /// Whether the signatures of the node and of its token are valid for the process that has
+    /// `certificate`. That does not say whether their keys belong to the cluster.
     pub fn is_valid_for(&self, certificate: CertificateId) -> bool {
         is_signature(&self.key, &proof_message(self.node, certificate), &self.signature)
             && self
@@ -163,8 +177,8 @@ fn is_signature(key: &str, message: &[u8], signature: &str) -> bool {
     })
 }
 
-pub(crate) fn token_message(until_s: u64, key: &str) -> Vec<u8> {
-    [&b"stria token "[..], &until_s.to_le_bytes(), key.as_bytes()].concat()
+pub(crate) fn token_message(authority: &[u8; KEY_BYTES], until_s: u64, key: &str) -> Vec<u8> {
+    [&b"stria token "[..], authority, &until_s.to_le_bytes(), key.as_bytes()].concat()
 }
 
 fn proof_message(node: NodeId, certificate: CertificateId) -> Vec<u8> {

@@ -459,7 +459,8 @@ async fn a_new_node_takes_no_keys_from_a_host_that_has_only_the_secret() {
     let port = start_host(3, &[]);
     let removed = Drive::attach(&port, 3);
     removed.node.record(1, NodeState::Active);
-    let token = JoinToken::new(&secret(), &key_of(1), u64::MAX, Vec::new(), &[key_of(2).public()]);
+    let until_s = crate::clock::now_ms() / 1_000 + 600;
+    let token = JoinToken::new(&secret(), &key_of(1), until_s, Vec::new(), &[key_of(2).public()]);
     let refusal =
         redeem_token(&token, &[port.local_address().to_string()], NodeId(4), &NodeKey::random()).await;
     assert!(refusal.is_err_and(|error| error.to_string().contains("none of the members")));

@@ -6,7 +6,7 @@
 //! 0   CRC32C of the following bytes u32
 //! 4   expiry time in seconds since the Unix epoch u64
 //! 12  public key of the node that issued it
-//! 44  that node's signature of the expiry time and of the token's public key
+//! 44  that node's signature of the CA's key, the expiry time and the token's public key
 //! 108 seed of the token's own private key
 //! 140 public key of the cluster's certificate authority (CA)
 //! 172 number of members u8, and the first 16 bytes of the public key of each
@@ -17,6 +17,9 @@
 //! them. The token's key never leaves the new node: it signs that node's key, which makes an
 //! [`Invitation`]. A removed host still has the CA, so the new node believes only a server that has
 //! the key of one of the listed members.
+//!
+//! A server verifies the signature with the CAs of its own secrets, so a change of the secret also
+//! revokes a token, whichever CA its bearer writes into it.
 
 use std::fmt;
 
@@ -34,6 +37,9 @@ use crate::{
 
 /// How long a token is valid, in seconds.
 pub const LIFETIME_S: u64 = 3_600;
+/// A token that expires later than this many seconds from now is rejected. Its lifetime starts at
+/// the date of a signed request, which may be 15 minutes ahead.
+pub(crate) const REMAINING_S_MAX: u64 = LIFETIME_S + 900;
 /// Maximum number of node addresses in a token. The new node needs to reach only one of them.
 pub const NODES_MAX: usize = 5;
 /// The prefix of every token, including the format version.
@@ -68,8 +74,9 @@ pub enum TokenError {
     /// The token's expiry time has passed.
     #[error("it has expired")]
     Expired,
-    /// The token was not issued by a member, or has been modified.
-    #[error("it was modified, or the node that issued it is no member")]
+    /// The token was not issued by a member under a current secret, has been modified, or expires
+    /// too late.
+    #[error("it was modified, it lasts too long, the cluster secret has changed, or its issuer is no member")]
     Invalid,
 }
 
@@ -84,22 +91,33 @@ impl JoinToken {
         nodes: Vec<String>,
         members: &[String],
     ) -> Self {
-        let seed = issuer.token_seed(until_s);
-        let signature = issuer.sign(&token_message(until_s, &Self::key_of(&seed).public()));
-        let prefix = |key: &String| base64::decode(key.as_bytes())?.first_chunk().copied();
-        let members = members.iter().take(NODES_MAX).filter_map(prefix).collect();
         let authority = identity::authority_key(secret);
-        Self { until_s, issuer: issuer.public_bytes(), signature, seed, members, authority, nodes }
+        let prefix = |key: &String| base64::decode(key.as_bytes())?.first_chunk().copied();
+        let mut token = Self {
+            until_s,
+            issuer: issuer.public_bytes(),
+            signature: [0; SIGNATURE_BYTES],
+            seed: issuer.token_seed(&authority, until_s),
+            members: members.iter().take(NODES_MAX).filter_map(prefix).collect(),
+            authority,
+            nodes,
+        };
+        token.signature = issuer.sign(&token_message(&authority, until_s, &token.key().public()));
+        token
     }
 
-    fn key_of(seed: &[u8; KEY_BYTES]) -> NodeKey {
-        NodeKey::from_seed(const_hex::encode(seed))
+    /// Derives the token's key. The fields that only the new node reads are inputs, so that the
+    /// issuer's signature of the key covers them too.
+    fn key(&self) -> NodeKey {
+        let nodes = self.nodes.join(",");
+        let fields = [&self.seed[..], &self.authority, self.members.as_flattened(), nodes.as_bytes()];
+        NodeKey::from_seed(fields.map(const_hex::encode).join(" "))
     }
 
     /// Returns the invitation for `node`, which has `key`.
     #[must_use]
     pub fn invite(&self, node: NodeId, key: &NodeKey) -> Invitation {
-        Invitation::new(&Self::key_of(&self.seed), self.until_s, (&self.issuer, &self.signature), (node, key))
+        Invitation::new(&self.key(), self.until_s, (&self.issuer, &self.signature), (node, key))
     }
 
     /// Whether the node with the public key `key` was a member when the token was issued.
@@ -227,13 +245,39 @@ mod tests {
         let (token, new) = (token(), NodeKey::random());
         let invitation = token.invite(NodeId(4), &new);
         let check = |state, now_s| {
-            invitation.check([node("other", NodeState::Active), node("issuer", state)].iter(), now_s)
+            invitation.check(
+                [node("other", NodeState::Active), node("issuer", state)].iter(),
+                &[token.authority],
+                now_s,
+            )
         };
         assert_eq!(check(NodeState::Active, NOW_S + LIFETIME_S - 1), Ok(()));
         assert_eq!(check(NodeState::Active, NOW_S + LIFETIME_S), Err(TokenError::Expired));
         assert_eq!(check(NodeState::Removed, NOW_S), Err(TokenError::Invalid));
         assert!(invitation.is_signed_for(NodeId(4), &new.public()));
         let longer = JoinToken { until_s: NOW_S + 2 * LIFETIME_S, ..token };
-        assert!(!longer.invite(NodeId(4), &new).is_signed_for(NodeId(4), &new.public()));
+        let members = [node("issuer", NodeState::Active)];
+        let checked =
+            longer.invite(NodeId(4), &new).check(members.iter(), &[longer.authority], NOW_S + LIFETIME_S);
+        assert_eq!(checked, Err(TokenError::Invalid));
+    }
+
+    #[test]
+    fn a_token_holds_only_unchanged_and_while_its_secret_is_current() {
+        let [old, new] = ["ours", "next"].map(|text| identity::authority_key(&secret(text)));
+        let members = [node("issuer", NodeState::Active)];
+        let holds = |token: JoinToken, authorities: &[[u8; KEY_BYTES]]| {
+            token.invite(NodeId(4), &NodeKey::random()).check(members.iter(), authorities, NOW_S).is_ok()
+        };
+        assert!(holds(token(), &[new, old]));
+        assert!(!holds(token(), &[new]));
+        for edited in [
+            JoinToken { authority: new, ..token() },
+            JoinToken { members: Vec::new(), ..token() },
+            JoinToken { nodes: Vec::new(), ..token() },
+            JoinToken { seed: [1; KEY_BYTES].into(), ..token() },
+        ] {
+            assert!(!holds(edited, &[new, old]));
+        }
     }
 }

@@ -5,7 +5,7 @@
 //! is trusted while one of its nodes is
 //!
 //! - in the cluster map with that key, and not removed; or
-//! - not in the map yet, and either invited by a member's join token that has not expired, or in
+//! - not in the map yet, and either invited by a member's join token that is still valid, or in
 //!   the map of a member or of the Raft leader, which may be newer than this host's; or
 //! - not in the map yet, and no removed node has had one of this host's secrets.
 //!
@@ -23,7 +23,8 @@ use std::{
 use aws_lc_rs::digest::{SHA256, digest};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
-use stria_placement::{Node, NodeId, NodeState};
+use stria_base::Secret;
+use stria_placement::{ClusterMap, Node, NodeId, NodeState};
 use stria_supervisor::reachable_peers;
 use tokio::sync::watch;
 
@@ -31,7 +32,10 @@ use crate::{
     attached::AttachedNode,
     clock::{self, mono_now},
     error::PeerError,
+    identity::{KEY_BYTES, authority_key},
     node_key::{Invitation, NodeProof},
+    secret,
+    token::TokenError,
 };
 
 /// The SHA-256 of a host's certificate, which is new at every start.
@@ -145,13 +149,21 @@ impl PeerProcess {
 pub(crate) struct PeerProcesses {
     /// The ids of this host's secrets.
     secrets: Vec<u32>,
+    /// The public keys of the CAs of those secrets.
+    authorities: Vec<[u8; KEY_BYTES]>,
     trusted: TrustedHosts,
     processes: RefCell<BTreeMap<CertificateId, Rc<PeerProcess>>>,
 }
 
 impl PeerProcesses {
-    pub fn new(secrets: Vec<u32>, trusted: TrustedHosts) -> Self {
-        Self { secrets, trusted, processes: RefCell::default() }
+    pub fn new(secret: &Secret, trusted: TrustedHosts) -> Self {
+        let authorities = secret::each(secret).map(|secret| authority_key(&secret)).collect();
+        Self { secrets: secret::ids(secret), authorities, trusted, processes: RefCell::default() }
+    }
+
+    /// Checks that the token behind `invitation` admits new nodes to the cluster of `map` now.
+    pub fn check_invitation(&self, invitation: &Invitation, map: &ClusterMap) -> Result<(), TokenError> {
+        invitation.check(map.nodes.values(), &self.authorities, clock::now_ms() / 1_000)
     }
 
     /// Returns the process of `host` that has `certificate`. A new one replaces those of that host
@@ -196,7 +208,7 @@ impl PeerProcesses {
         let knows_secret = |node: &Node| {
             node.state == NodeState::Removed && node.keys.secrets.iter().any(|id| self.secrets.contains(id))
         };
-        let is_current = |it: &Invitation| it.check(map.nodes.values(), clock::now_ms() / 1_000).is_ok();
+        let is_current = |it: &Invitation| self.check_invitation(it, &map).is_ok();
         let is_invited = proof.invitation.as_ref().is_some_and(is_current);
         let is_in_newer_map = || {
             let is_member = |id| map.nodes.get(&id).is_some_and(|node| node.state != NodeState::Removed);

@@ -128,6 +128,7 @@ fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
     let over = refused(&token(&secret, now_s() - 1).to_text());
     assert!(over.contains("it has expired") && over.contains("stria cluster token"), "{over}");
     assert!(refused(&prolonged(&good.to_text())).contains("it was modified"));
+    assert!(refused(&token(&secret, now_s() + 7_200).to_text()).contains("it lasts too long"));
     let forged = JoinToken::new(&secret, &NodeKey::random(), now_s() + 600, good.nodes.clone(), &[]);
     assert!(refused(&forged.to_text()).contains("is no member"), "the secret alone issues no token");
     let foreign = token(&Secret("the secret of some other cluster".replace(' ', "-")), now_s() + 600);

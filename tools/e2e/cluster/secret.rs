@@ -2,7 +2,9 @@
 
 use std::{fs, thread};
 
+use stria_base::Secret;
 use stria_meta::services::ROOT_KEY_NAME;
+use stria_peer::{identity::authority_key, token::JoinToken};
 use stria_test_client::{
     iam::iam,
     nodes::{Nodes, SECRET, cluster, node},
@@ -38,6 +40,26 @@ fn a_new_secret_invalidates_session_tokens() {
     let after = start_three_with(&nodes, OTHER_SECRET);
     get("/").send_to(after[0].ports.s3).expect(200);
     assert!([400, 403].contains(&get("/").by_session(&token).send_to(after[0].ports.s3).status));
+}
+
+/// Only the new host compared the CA in its token, so its bearer could insert the new one, which is
+/// public, and obtain the new secret.
+#[test]
+fn a_new_secret_revokes_join_tokens() {
+    let nodes = Nodes::new();
+    let issue = |server: &Server| {
+        JoinToken::parse(cluster(server, &["token"]).lines().next().expect("a line")).expect("a token")
+    };
+    let data = nodes.folder.path().join("4");
+    let flags = |token: &JoinToken| {
+        [&nodes.flags(4)[..2], &[format!("--cluster-token={}", *token.to_text())]].concat()
+    };
+    let mut old = issue(&nodes.start_three()[0]);
+    let after = start_three_with(&nodes, OTHER_SECRET);
+    old.authority = authority_key(&Secret(OTHER_SECRET.into()));
+    assert!(refused_with(&data, &flags(&old)).contains("the cluster rejected the join token"));
+    assert!(!data.join("cluster.secret").exists());
+    Server::launch(&setup(&data).with_flags(&flags(&issue(&after[0]))));
 }
 
 #[test]
