@@ -154,7 +154,7 @@ fn check_stable(before: &StoreInfo, after: &StoreInfo) -> Result<(), BackupError
     Ok(())
 }
 
-/// Returns the start time and the reusable contents of the newest readable backup, if there is one.
+/// Returns the start time and the reusable contents of the newest authentic backup, if any.
 fn previous_backup(
     repository: &Repository,
     (store, keys): (&StoreInfo, KeyHolder<'_>),
@@ -168,14 +168,16 @@ fn previous_backup(
                 "the repository has backups of another store\nhint: {hint}"
             )));
         }
-        if is_full {
-            return Ok((manifest.started_ms, Contents::default()));
-        }
         let contents = repository.contents(&manifest, keys);
         if let Err(BackupError::Forged(_) | BackupError::MissingKey(_)) = &contents {
             show_on_stderr(&format!(
-                "warning: backup {id} cannot be authenticated with the store's keys; copying everything"
+                "warning: backup {id} cannot be authenticated with the store's keys; copying everything that no older backup has"
             ));
+            // Its date must not decide the id of the new backup, by which pruning orders it.
+            continue;
+        }
+        if is_full {
+            return Ok((manifest.started_ms, Contents::default()));
         }
         return Ok((manifest.started_ms, BackupError::unless_unusable(contents)?.unwrap_or_default()));
     }

@@ -77,8 +77,8 @@ pub struct Manifest {
     pub unreadable: u64,
     /// The number of objects and parts of which the backup has only the pointer into a tier.
     pub tier_pointers: u64,
-    /// The set of all other packs that the backup needs. Its key is public, so that pruning needs
-    /// no root key.
+    /// The set of all other packs that the backup needs. Its key is public, so that verifying
+    /// checksums needs no root key.
     pub(crate) packs: Chunk,
     /// The sealed reference to the [`Contents`].
     pub(crate) contents: String,
@@ -161,6 +161,10 @@ fn check_format(id: &str, found: u64) -> Result<(), BackupError> {
 }
 
 const NO_BACKUP: &str = "the repository has no backup\nhint: check its path, or run `stria backup add`";
+const NO_AUTHENTIC_BACKUP: &str = "these root keys authenticate no backup of the repository\n\
+    hint: use the store that was backed up, or pass its keys with --encryption-keys";
+const SEVERAL_STORES: &str = "the repository has backups of several stores\n\
+    hint: each file in backups/ names its store; remove those of the others";
 
 /// The result of [`Repository::prune`].
 #[derive(Debug, Serialize)]
@@ -171,6 +175,9 @@ pub struct Pruned {
     pub packs: usize,
     /// The ids of the remaining backups that did not count, because they lack objects or packs.
     pub incomplete: Vec<String>,
+    /// The ids of the remaining backups that did not count, because they are forged or need another
+    /// root key.
+    pub unauthenticated: Vec<String>,
 }
 
 /// The backups of one store.
@@ -262,31 +269,65 @@ impl Repository {
     /// `counts_incomplete` is set, lacks no object. Packs that are newer than all backups stay,
     /// because their backup may still be running or be resumed.
     ///
+    /// Anyone who can add a file can write a manifest, so a backup counts only if `keys`
+    /// authenticate it. One that does not count keeps its packs, because it may only need another
+    /// key. Without `keys`, every manifest is trusted.
+    ///
     /// # Errors
-    /// If the repository is empty or a remaining backup is unreadable. Nothing is deleted then.
-    pub fn prune(&self, keep: usize, counts_incomplete: bool) -> Result<Pruned, BackupError> {
+    /// If the repository has no authentic backup or has those of several stores, or a remaining
+    /// backup is unreadable. Nothing is deleted then.
+    pub fn prune(
+        &self,
+        keep: usize,
+        counts_incomplete: bool,
+        keys: Option<KeyHolder<'_>>,
+    ) -> Result<Pruned, BackupError> {
         let mut backups = self.ids()?;
         let existing = self.packs()?;
         if backups.is_empty() && existing.is_empty() {
             return Err(BackupError::Invalid(NO_BACKUP.into()));
         }
         let mut unused = existing.clone();
-        let (mut complete, mut incomplete, mut newest_ms) = (0, Vec::new(), 0);
+        let mut complete = 0;
+        let mut incomplete = Vec::new();
+        let mut unauthenticated = Vec::new();
+        let mut newest_ms = 0;
+        let mut stores = BTreeSet::new();
         while let Some(id) = backups.pop_if(|_| complete < keep.max(1)) {
             let manifest = self.manifest(&id)?;
             let needed = self.packs_of(&manifest)?;
             unused.retain(|pack| !needed.contains(pack));
+            let is_readable = match keys.map(|keys| self.contents(&manifest, keys)).transpose() {
+                Ok(_) => true,
+                Err(BackupError::Damaged(_)) => false,
+                Err(BackupError::Forged(_) | BackupError::MissingKey(_)) => {
+                    unauthenticated.push(id);
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
             newest_ms = manifest.started_ms.max(newest_ms);
-            if needed.is_subset(&existing) && (manifest.unreadable == 0 || counts_incomplete) {
+            stores.insert(manifest.store);
+            if is_readable && needed.is_subset(&existing) && (manifest.unreadable == 0 || counts_incomplete) {
                 complete += 1;
             } else {
                 incomplete.push(id);
             }
         }
+        if stores.is_empty() && !unauthenticated.is_empty() {
+            return Err(BackupError::Invalid(NO_AUTHENTIC_BACKUP.into()));
+        }
+        // Stores may share their root keys, so a backup of another one can be authentic.
+        for id in &backups {
+            stores.extend(BackupError::unless_unusable(self.manifest(id))?.map(|manifest| manifest.store));
+        }
+        if stores.len() > 1 {
+            return Err(BackupError::Invalid(SEVERAL_STORES.into()));
+        }
         unused.retain(|pack| pack.started_ms <= newest_ms);
         backups.iter().try_for_each(|id| self.0.delete(&format!("{BACKUPS}/{id}")))?;
         checkpoint::delete_up_to(&self.0, newest_ms)?;
         unused.iter().try_for_each(|pack| self.0.delete(&pack.file()))?;
-        Ok(Pruned { backups, packs: unused.len(), incomplete })
+        Ok(Pruned { backups, packs: unused.len(), incomplete, unauthenticated })
     }
 }

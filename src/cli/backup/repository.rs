@@ -48,18 +48,29 @@ pub enum RepositoryVerb {
     /// intact; 1 failed; 3 objects are damaged or missing
     Verify(VerifyArgs),
     /// Delete old backups, and the data that only they need
-    Prune {
-        #[command(flatten)]
-        location: Location,
-        /// Keep this many complete backups, and all newer ones
-        #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
-        keep: u32,
-        /// Also count backups that lack unreadable objects
-        #[arg(long)]
-        accept_loss: bool,
-        #[command(flatten)]
-        confirmation: Confirmation,
-    },
+    Prune(PruneArgs),
+}
+
+#[derive(Args)]
+pub struct PruneArgs {
+    #[command(flatten)]
+    location: Location,
+    /// Keep this many complete backups, and all newer ones
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
+    keep: u32,
+    /// Also count backups that lack unreadable objects
+    #[arg(long)]
+    accept_loss: bool,
+    /// Authenticate the backups with these root keys [default: through the running store]
+    #[arg(long, value_name = "FILE")]
+    encryption_keys: Option<String>,
+    /// Use no keys; anyone who can add a file to the repository can then have all backups deleted
+    #[arg(long, conflicts_with = "encryption_keys")]
+    unauthenticated: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
+    server: S3Flags,
 }
 
 #[derive(Args)]
@@ -147,21 +158,44 @@ impl RepositoryVerb {
                 let is_authenticated = args.online || args.encryption_keys.is_some();
                 Ok(report(Work::Verification { is_authenticated }, &verify(args)?))
             }
-            Self::Prune { location, keep, accept_loss, confirmation } => {
-                let repository = location.open()?;
-                confirmation
-                    .ask(&format!("This deletes the backups that precede the last {keep} complete ones"))?;
-                let pruned = repository.prune(keep as usize, accept_loss)?;
-                for id in &pruned.incomplete {
-                    eprintln!("warning: backup {id} is incomplete, and does not count towards --keep");
-                }
-                Ok(Report::new(
-                    format!("deleted {} backups and {} packs", pruned.backups.len(), pruned.packs),
-                    &pruned,
-                ))
-            }
+            Self::Prune(args) => prune(&args),
         }
     }
+}
+
+fn prune(args: &PruneArgs) -> Outcome {
+    const HINT: &str = "hint: pruning authenticates the backups through the running store; \
+        without it, pass --encryption-keys";
+    let repository = args.location.open()?;
+    let keep = args.keep as usize;
+    args.confirmation.ask(&format!("This deletes the backups that precede the last {keep} complete ones"))?;
+    let pruned = if let Some(path) = &args.encryption_keys {
+        repository.prune(keep, args.accept_loss, Some(KeyHolder::Local(&read_root_keys(path)?)))?
+    } else if args.unauthenticated {
+        repository.prune(keep, args.accept_loss, None)?
+    } else {
+        let server = endpoint(&args.server.target()?).map_err(|error| format!("{error}\n{HINT}"))?;
+        match repository.prune(keep, args.accept_loss, Some(KeyHolder::Server(&server))) {
+            Err(error @ BackupError::Request(_)) => return Err(format!("{error}\n{HINT}").into()),
+            pruned => pruned?,
+        }
+    };
+    for id in &pruned.incomplete {
+        eprintln!("warning: backup {id} is incomplete, and does not count towards --keep");
+    }
+    for id in &pruned.unauthenticated {
+        eprintln!(
+            "warning: backup {id} is not authentic or needs another root key, and does not count towards --keep\n\
+             hint: `stria backup verify --online --backup {id}` says which; delete backups/{id} if it is forged"
+        );
+    }
+    Ok(Report::new(format!("deleted {} backups and {} packs", pruned.backups.len(), pruned.packs), &pruned))
+}
+
+fn read_root_keys(path: &str) -> Outcome<RootKeys> {
+    let text = std::fs::read_to_string(path).map_err(|error| BackupError::File(path.into(), error))?;
+    Ok(RootKeys::parse(&text)
+        .map_err(|line| format!("line {line} of {path} is not a key of 64 hex digits"))?)
 }
 
 pub fn restore(args: RestoreArgs, target: &Target) -> Outcome {
@@ -209,9 +243,7 @@ fn verify(args: VerifyArgs) -> Outcome<Transferred> {
     let Some(path) = &args.encryption_keys else {
         return Ok(stria_backup::verify_checksums(repository, manifest, options)?);
     };
-    let text = std::fs::read_to_string(path).map_err(|error| BackupError::File(path.into(), error))?;
-    let roots = RootKeys::parse(&text)
-        .map_err(|line| format!("line {line} of {path} is not a key of 64 hex digits"))?;
+    let roots = read_root_keys(path)?;
     Ok(stria_backup::verify(repository, manifest, KeyHolder::Local(&roots), options)?)
 }
 

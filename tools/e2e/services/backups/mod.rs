@@ -289,10 +289,15 @@ fn backups_in_a_bucket_are_incremental_and_survive_pruning() {
     run(older.ports.s3, &format!("restore {repository} --backup {}", first["id"].as_str().unwrap()));
     assert_eq!(older.versions("docs"), old_versions);
     expect_message(older.ports.s3, &format!("restore {repository}"), 1, "never overwrites");
-    assert_eq!(run(0, &format!("backup prune {repository} --keep 1 --yes"))["backups"][0], first["id"]);
+    assert_eq!(
+        run(store.ports.s3, &format!("backup prune {repository} --keep 1 --yes"))["backups"][0],
+        first["id"]
+    );
     assert_eq!(run(0, &format!("backup verify {repository}"))["objects"], 17);
     assert!(written(&run(port, &format!("{create} --full"))) > 2 << 20);
-    assert!(run(0, &format!("backup prune {repository} --keep 1 --yes"))["packs"].as_u64() > Some(0));
+    assert!(
+        run(store.ports.s3, &format!("backup prune {repository} --keep 1 --yes"))["packs"].as_u64() > Some(0)
+    );
     assert_eq!(run(0, &format!("backup list {repository}"))["backups"].as_array().unwrap().len(), 1);
 
     // The new operator has another key, and still owns the buckets.
@@ -355,10 +360,10 @@ fn pruning_keeps_the_last_backup_that_has_all_objects() {
     store.restart();
     expect_message(store.ports.s3, &format!("backup add {repository} --full"), 3, "docs/fragile");
     expect_message(0, &format!("backup verify {repository}"), 3, "");
-    expect_message(0, &format!("backup prune {repository} --keep 1 --yes"), 0, "is incomplete");
+    expect_message(store.ports.s3, &format!("backup prune {repository} --keep 1 --yes"), 0, "is incomplete");
     run(0, &format!("backup verify {repository} --backup {}", complete.as_str().expect("an id")));
     assert_eq!(
-        run(0, &format!("backup prune {repository} --keep 1 --yes --accept-loss"))["backups"][0],
+        run(store.ports.s3, &format!("backup prune {repository} --keep 1 --yes --accept-loss"))["backups"][0],
         complete
     );
 }

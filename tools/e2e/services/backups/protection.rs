@@ -39,6 +39,47 @@ fn a_repository_reveals_nothing_and_a_changed_manifest_is_refused() {
     expect_message(0, &format!("backup verify {repository} {keys}"), 1, "cannot be read without it");
 }
 
+/// A copy of a manifest with a later date counted as the newest backup, and all real ones went.
+#[test]
+fn pruning_counts_no_forged_or_foreign_backup() {
+    const FORGED_IDS: [&str; 2] = ["20990102T000000.000Z", "20990101T000000.000Z"];
+    let store = Store::start(&["--pg-count=8", "--create-bucket=docs"]);
+    let port = store.ports.s3;
+    let repository = repository_of(&store);
+    store.ok(put("/docs/k", "text"));
+    let add = format!("backup add {repository} --full");
+    let [first, second] = [(); 2].map(|()| run(port, &add)["id"].take());
+    let (_, oldest) = files(repository.as_ref(), "backups").pop_first().unwrap();
+    let mut manifest: Value = serde_json::from_slice(&oldest[64..]).unwrap();
+    manifest["started_ms"] = 4_070_908_800_000_u64.into();
+    for id in FORGED_IDS {
+        manifest["id"] = id.into();
+        let text = manifest.to_string();
+        let checksum = hex(Hasher::of(Algorithm::Sha256, text.as_bytes()).digest.as_bytes());
+        fs::write(format!("{repository}/backups/{id}"), checksum + &text).unwrap();
+        // The second forgery names an unknown root key.
+        manifest["contents"] = "00".repeat(80).into();
+    }
+    let prune = format!("backup prune {repository} --keep 1 --yes");
+    let pruned = run(port, &prune);
+    assert_eq!(pruned["backups"], Value::from([first]));
+    assert_eq!(pruned["unauthenticated"], Value::from(FORGED_IDS));
+    run(port, &format!("backup verify {repository} --online --backup {}", second.as_str().unwrap()));
+
+    assert!(run(port, &add)["id"].as_str() < Some(FORGED_IDS[1]));
+    expect_message(0, &prune, 1, "pass --encryption-keys");
+    let keys = save_keys(&store.setup.drive(0), store.folder.path());
+    assert_eq!(run(0, &format!("{prune} {keys}"))["backups"], Value::from([second]));
+
+    let other = start_with_keys_of(&store);
+    let foreign = repository_of(&other);
+    run(other.ports.s3, &format!("backup add {foreign}"));
+    assert!(Command::new("cp").args(["-aT", &foreign, &repository]).status().unwrap().success());
+    expect_message(port, &prune, 1, "several stores");
+    fs::write(store.folder.path().join("keys"), "5a".repeat(32)).unwrap();
+    expect_message(0, &format!("{prune} {keys}"), 1, "authenticate no backup");
+}
+
 /// A store that has had one encrypted object, a user, a backup, and then a new root key.
 struct RotatedStore {
     store: Store,
@@ -150,7 +191,7 @@ fn an_interrupted_backup_and_an_interrupted_restore_are_resumed() {
     let backup = run(store.ports.s3, &format!("backup add {repository}"));
     assert!(written(&backup) < OBJECTS * BYTES as u64, "{backup}");
     assert_eq!(checkpoints(), 0);
-    run(0, &format!("backup prune {repository} --keep 1 --yes"));
+    run(0, &format!("backup prune {repository} --keep 1 --yes --unauthenticated"));
 
     let (restored, packs) = (start_with_keys_of(&store), files(repository.as_ref(), "packs"));
     let restore = &format!("restore {repository}");
