@@ -320,11 +320,19 @@ impl PartTable {
 pub struct VersionId(pub u128);
 
 impl VersionId {
+    /// The counter in the timestamp of an id from [`Self::of_plain`].
+    const PLAIN_COUNTER: u16 = u16::MAX;
+
     /// The id by which an object written before versioning was enabled is ordered among its key's
     /// versions.
+    ///
+    /// The object ranks last in the millisecond `modified_ms`. The timestamp of its row cannot
+    /// decide the order, because rewrapping, tiering, conversion, resharding, tagging and restores
+    /// all write the row again. That timestamp only tells the states of the row apart, so that a
+    /// lifecycle rule does not act on an object that has changed since it was listed.
     #[must_use]
-    pub fn of_plain(hlc: Hlc) -> Self {
-        Self(u128::from(hlc.0) << 64)
+    pub fn of_plain(modified_ms: u64, row_hlc: Hlc) -> Self {
+        Self(u128::from(Hlc::new(modified_ms, Self::PLAIN_COUNTER).0) << 64 | u128::from(row_hlc.0 << 1))
     }
 
     /// The id of a version in a replicated bucket: the timestamp, the site's name and a spare bit.
@@ -343,6 +351,9 @@ impl VersionId {
     /// The site that wrote the version (its home region), if [`Self::at_site`] made the id.
     #[must_use]
     pub fn site(self) -> SiteName {
+        if self.hlc().counter() == Self::PLAIN_COUNTER {
+            return SiteName::default();
+        }
         SiteName::from_code(self.0 as u64 >> 1)
     }
 }

@@ -156,8 +156,9 @@ impl<E: Env> Engine<E> {
         let row_key = keys::object(bucket, &entry.key);
         let _held = self.0.store.resolve(pg, &[&row_key]).await?;
         let plain = self.0.store.row(pg, &row_key, |row| {
-            let row = row.filter(|row| decode_head(row.meta).is_some_and(|head| !head.is_versioned));
-            row.map(|row| VersionId::of_plain(row.hlc))
+            let row = row?;
+            let head = decode_head(row.meta).filter(|head| !head.is_versioned)?;
+            Some(VersionId::of_plain(head.modified_ms, row.hlc))
         });
         Ok(newest == Some(*id) && plain.is_none_or(|plain| plain < *id))
     }
@@ -207,7 +208,7 @@ impl<'a> Found<'a> {
     fn add(&mut self, row_key: &[u8], hlc: Hlc, meta: &[u8]) -> ControlFlow<()> {
         let (query, rows) = (self.query, self.rows);
         let Some(head) = decode_head(meta) else { return ControlFlow::Continue(()) };
-        let Some((key, id)) = rows.read(row_key, hlc) else { return ControlFlow::Break(()) };
+        let Some((key, id)) = rows.read(row_key, &head, hlc) else { return ControlFlow::Break(()) };
         let is_beyond = rows.until.as_ref().is_some_and(|until| key > *until);
         if is_beyond || !key.starts_with(&query.prefix) {
             return ControlFlow::Break(());
@@ -272,10 +273,10 @@ impl Rows {
         }
     }
 
-    fn read(&self, row_key: &[u8], hlc: Hlc) -> Option<(Box<[u8]>, VersionId)> {
+    fn read(&self, row_key: &[u8], head: &RowHead, hlc: Hlc) -> Option<(Box<[u8]>, VersionId)> {
         if self.is_plain {
             let key = keys::object_key(self.bucket, row_key)?;
-            return Some((key.into(), VersionId::of_plain(hlc)));
+            return Some((key.into(), VersionId::of_plain(head.modified_ms, hlc)));
         }
         let (key, id) = keys::version_of(self.bucket, row_key)?;
         Some((key.into(), id))

@@ -52,7 +52,7 @@ impl StableRow {
     /// Id of the version that the row is; for a row from before versioning, the id that orders it
     /// among versions.
     pub(crate) fn id(&self) -> VersionId {
-        self.meta.version.map_or(VersionId::of_plain(self.hlc), |version| version.id)
+        self.meta.version.map_or(VersionId::of_plain(self.meta.modified_ms, self.hlc), |version| version.id)
     }
 }
 

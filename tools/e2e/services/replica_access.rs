@@ -1,7 +1,7 @@
 //! The authorization of replicas and imports, with messages that no honest sender would build.
 
 use serde_json::{Value, json};
-use stria_base::Hlc;
+use stria_base::{Hlc, SiteName};
 use stria_bucket::TagSet;
 use stria_engine::{
     codec,
@@ -152,7 +152,7 @@ fn new_replica(meta: &ObjectMeta) -> Request {
 pub fn present() -> VersionId {
     let since_1970 = std::time::UNIX_EPOCH.elapsed().expect("the clock is set");
     VersionId(
-        VersionId::of_plain(Hlc::new(since_1970.as_millis() as u64 + 1, 0)).0
+        VersionId::at_site(Hlc::new(since_1970.as_millis() as u64 + 1, 0), SiteName::default()).0
             + since_1970.as_nanos() % 1_000_000,
     )
 }

@@ -59,6 +59,41 @@ fn assert_same(source: &Store, destination: &Store, request: Request) {
     assert!(original.body == replica.body, "the bodies of {}?{} differ", request.path, request.query);
 }
 
+/// An object from before versioning was ordered by the timestamp of its row, which every rewrite
+/// raises. It then hid a newer replica that arrived late.
+#[test]
+fn rewriting_an_object_from_before_versioning_keeps_its_place_among_replicas() {
+    let source = Store::start(&[]);
+    let mut destination = Store::start_in(Topology::Drives, &["--pg-count=8", "--bucket-pgs=1"]);
+    source.create_versioned("docs");
+    destination.ok(put("/docs", ""));
+    let keys = ["rewrapped", "tagged", "1", "2", "3", "4"].map(|key| format!("/docs/{key}"));
+    destination.ok(put(&keys[0], "old").with("x-amz-server-side-encryption", "AES256"));
+    for key in &keys[1..] {
+        destination.ok(put(key, "old"));
+    }
+    destination.ok(enable_versioning("docs"));
+    link(&source, &destination);
+    source.run("remote pause peer");
+    for key in &keys {
+        source.ok(put(key, "new"));
+    }
+
+    let root_keys = server::read_root_keys(&destination.setup);
+    server::write_root_keys(&destination.setup, &format!("{root_keys}\n{}\n", "5a".repeat(32)));
+    destination.restart();
+    wait_for("the rewrap", || destination.try_run(ROOT, "kms rewrap").ok());
+    destination.ok(tagging("/docs/tagged?tagging", "changed"));
+    must(destination.setup.run(&["bucket", "reshard", "docs"]));
+
+    source.run("remote resume peer");
+    source.drain();
+    assert_eq!(keys.each_ref().map(|key| destination.ok(get(key)).text()), ["new"; 6]);
+    for key in &keys {
+        destination.ok(get(&format!("{key}?versionId=null"))).expect_body(b"old");
+    }
+}
+
 #[test]
 fn a_rule_copies_matching_versions_to_a_local_bucket() {
     let store = Store::start(&[]);

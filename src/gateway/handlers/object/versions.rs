@@ -168,7 +168,7 @@ async fn null_of(request: &Request<'_>, bucket: &Bucket, key: &str) -> Result<Ve
         Lookup { locator: request.locator_of(bucket, key), version: VersionSelector::Null, body: false };
     match request.state.call(lookup.locator.pg, lookup).await {
         Ok(found) => {
-            let plain = VersionId::of_plain(found.hlc);
+            let plain = VersionId::of_plain(found.meta.modified_ms, found.hlc);
             Ok(found.meta.version.map_or(plain, |version| version.id))
         }
         Err(EngineError::IsDeleteMarker { version, .. }) => Ok(version.id),
