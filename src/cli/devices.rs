@@ -212,7 +212,7 @@ fn first_line(error: &impl ToString) -> String {
 fn contents(path: &Path) -> Option<String> {
     Some(match check_empty(path) {
         Ok(_) => "empty".to_owned(),
-        Err(DeviceError::InUse { .. }) => "in use by the kernel (mounted, swap, RAID or LVM)".to_owned(),
+        Err(DeviceError::InUse { .. }) => "in use (mounted, swap, RAID, LVM or a running server)".to_owned(),
         Err(DeviceError::HasSignature { what, .. }) => what.to_owned(),
         Err(DeviceError::OtherStore { .. }) => "a Stria volume".to_owned(),
         Err(_) => return None,

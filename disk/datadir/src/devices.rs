@@ -97,7 +97,7 @@ pub enum DeviceError {
         path: PathBuf,
     },
     /// A file system on the device is mounted, or the kernel uses the device otherwise.
-    #[error("{} is in use: it is mounted, swap, part of a RAID or volume group, or being benchmarked\nhint: release it (`lsblk` shows its users), or use another device", path.display())]
+    #[error("{} is in use: it is mounted, swap, part of a RAID or volume group, or held by a server or benchmark\nhint: release it (`lsblk` shows its users), or use another device", path.display())]
     InUse {
         /// Path of the device.
         path: PathBuf,
@@ -257,6 +257,12 @@ fn erase_command(path: &Path, command: impl Fn(&dyn Display) -> String) -> Strin
 enum Contents {
     Volume,
     Foreign(&'static str),
+}
+
+/// Whether a device begins with a volume of any store.
+pub(crate) fn has_volume(path: &Path) -> bool {
+    let contents = DeviceReader::open(path).and_then(|device| identify(&device, ZFS_RING.end));
+    matches!(contents, Ok(Some(Contents::Volume)))
 }
 
 /// Identifies the contents of a device of `bytes` bytes; `None` if it has no known signature.

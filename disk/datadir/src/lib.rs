@@ -18,6 +18,7 @@
     reason = "this crate runs at startup, where blocking file I/O is allowed"
 )]
 
+mod claims;
 pub mod devices;
 pub mod drives;
 mod error;
@@ -90,6 +91,8 @@ pub fn meta_path(data: &Path) -> Result<PathBuf, DataDirError> {
 /// A data directory whose lock this process holds until it is dropped.
 pub struct DataDir {
     path: PathBuf,
+    /// The claimed block devices. They are released before the lock.
+    claims: Vec<File>,
     lock: File,
     /// The identity of the lock file at the time a server last wrote to this directory; `None` if
     /// that server shut down cleanly.
@@ -198,9 +201,18 @@ impl DataDir {
         // An earlier server may have left the identity of its lock file in the text: in the line
         // after the process id, or alone.
         let unclean_lock_id = text.lines().find(|line| line.contains('-')).map(str::to_owned);
-        let directory = Self { path, lock, unclean_lock_id, this };
+        let directory = Self { path, claims: Vec::new(), lock, unclean_lock_id, this };
         directory.record_holder()?;
         Ok(directory)
+    }
+
+    /// Holds the block devices of `volumes` exclusively for as long as the directory. Call it once.
+    ///
+    /// # Errors
+    /// If the kernel or another process holds one of them.
+    pub fn claim_devices(&mut self, volumes: &[volumes::VolumePath]) -> Result<(), devices::DeviceError> {
+        self.claims = claims::claim(volumes)?;
+        Ok(())
     }
 
     fn record_holder(&self) -> Result<(), DataDirError> {

@@ -1,8 +1,13 @@
 //! `--device`, `stria tools devices` and `stria bench drive`, as far as they work without an NVMe
 //! drive. `cargo xtask nvme` tests the back ends themselves.
 
+use std::{fs::File, io::ErrorKind, os::unix::fs::OpenOptionsExt, process::Command};
+
 use serde_json::Value;
-use stria_test_client::server::{refused_with, stria_command};
+use stria_test_client::{
+    get, must, put,
+    server::{Server, refused_with, stria_command},
+};
 
 /// Runs `stria`, and returns its exit code, standard output and standard error.
 fn stria(args: &[&str]) -> (i32, String, String) {
@@ -62,4 +67,31 @@ fn bench_drive_uses_a_temporary_file_and_never_an_existing_one() {
     let (code, _, errors) = bench(&file, "write");
     assert!(code == 2 && errors.contains("is not a device"), "{errors}");
     assert_eq!(std::fs::read(&file).expect("readable"), b"kept");
+}
+
+/// A server claimed a device only while it checked that it was empty, so `mkfs` formatted it.
+#[test]
+#[ignore = "needs loop devices (root)"]
+fn a_server_holds_its_device_exclusively() {
+    let folder = must(tempfile::tempdir());
+    let image = folder.path().join("image");
+    must(must(File::create(&image)).set_len(1 << 30));
+    let attached = must(Command::new("losetup").args(["--find", "--show"]).arg(&image).output());
+    let device = str::from_utf8(&attached.stdout).unwrap().trim();
+    // The kernel postpones the detachment until this file is closed.
+    let _attachment = must(File::open(device));
+    assert!(must(Command::new("losetup").args(["--detach", device]).status()).success());
+    let claim = || File::options().read(true).custom_flags(libc::O_EXCL).open(device);
+
+    let data = folder.path().join("data");
+    let server = Server::start_with(&data, &["--device", device, "--create-bucket=docs"]);
+    put("/docs/k", "text").send_to(server.ports.s3).expect(200);
+    assert_eq!(claim().unwrap_err().kind(), ErrorKind::ResourceBusy);
+    drop(server);
+    let server = Server::start(&data);
+    assert_eq!(claim().unwrap_err().kind(), ErrorKind::ResourceBusy);
+    get("/docs/k").send_to(server.ports.s3).expect_body(b"text");
+    server.stop();
+    let _claim = must(claim());
+    assert!(refused_with(&data, &[]).contains("is in use"));
 }

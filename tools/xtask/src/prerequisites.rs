@@ -30,6 +30,7 @@ sys.exit(libc.syscall(425, 8, memory) < 0 or libc.mlock(memory, ctypes.c_size_t(
 const PROBES: &[(&str, &str)] = &[
     ("needs a mount namespace (root)", "unshare --mount true"),
     ("needs root and python3", r#"[ "$(id -u)" = 0 ] && /usr/bin/python3 --version"#),
+    ("needs loop devices (root)", r#"[ -w "$(losetup --find)" ]"#),
     ("needs python3 and ptrace", PTRACE),
     ("needs io_uring and 64 MiB of locked memory", URING),
     (

@@ -94,6 +94,7 @@ pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode,
     let (mut identities, meta) = control_plane::open(&mut config, &directory, &credentials, &keyring, store)?;
     keyring.check_not_replaced(&record.encryption_keys, &meta.snapshot())?;
     fence_previous_writer(&directory, &volumes, |delay| watch.waiting(|_| std::thread::sleep(delay)))?;
+    directory.claim_devices(&volumes)?;
     let key_ids = usable_key_ids(&keyring, host.keyring.as_deref(), &meta.snapshot());
     let bundle = cluster::join::read_bundle(&directory, record.pg_count, key_ids, &credentials)?;
     let (consensus, member) = match node.zip(host.port) {
