@@ -19,6 +19,7 @@ mod read_only;
 pub mod repair;
 pub mod replication;
 pub mod reshard;
+mod rollback;
 pub mod secret;
 pub mod settings;
 pub mod srv;

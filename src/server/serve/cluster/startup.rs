@@ -21,7 +21,7 @@ use stria_supervisor::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{JoinError, NodeFailure, local_node::ServerNode};
+use super::{JoinError, local_node::ServerNode};
 use crate::admin::cluster::ClusterHandle;
 
 /// Time between two checks of a condition that the node is waiting for.
@@ -52,17 +52,21 @@ struct StoredMetadata {
     applied: RaftPosition,
 }
 
-/// Checks the node's data directory against what its peers have recorded about it.
-fn check_peers(
+/// Checks the node's data directory against what its peers have recorded about it. Never
+/// returns if the metadata was rolled back: Raft makes the node fail once a leader can replace it.
+async fn check_peers(
     starting: &StartingNode,
     cluster: &ClusterHandle,
     stored: Option<StoredMetadata>,
+    poller: &mut Poller,
 ) -> Result<(), JoinError> {
     let table = cluster.connections.table();
     starting.check_identity(&table)?;
     if stored.is_some_and(|stored| starting.is_rolled_back(&table, stored.generation, stored.applied)) {
-        let reason = "it is older than the cluster has recorded, so the drive was rolled back";
-        return Err(JoinError::Failed(NodeFailure::MetadataCorrupt(reason.to_owned())));
+        cluster.raft.report_rollback().await;
+        loop {
+            poller.wait(log_pending_recovery).await;
+        }
     }
     Ok(())
 }
@@ -77,7 +81,7 @@ pub(super) async fn join(starting: &StartingNode, local: &ServerNode) -> Result<
     });
     become_raft_member(starting, local, stored, &mut poller).await?;
     while cluster.raft_status().is_recovering {
-        poller.wait(|| tracing::warn!("waiting to recover the metadata: the other nodes must elect a Raft leader, which needs a majority of all voters without this one; if this is the only node, see docs/how-to/recover-from-failures.md")).await;
+        poller.wait(log_pending_recovery).await;
     }
     register(starting, cluster, stored, &mut poller).await?;
     while !clock::is_known() {
@@ -140,7 +144,7 @@ async fn become_raft_member(
     ) {
         poller.wait(|| log_missing_quorum(starting, cluster)).await;
     }
-    check_peers(starting, cluster, stored)?;
+    check_peers(starting, cluster, stored, poller).await?;
     while !cluster.raft_status().has_cluster() {
         let table = cluster.connections.table();
         let step = starting.next_step(&table, mono_now())?;
@@ -187,7 +191,7 @@ async fn register(
     };
     loop {
         // A peer may have started only now.
-        check_peers(starting, cluster, stored)?;
+        check_peers(starting, cluster, stored, poller).await?;
         let table = cluster.connections.table();
         // An attempt that timed out may have committed. Another would mark an initial node down.
         if cluster.state().cluster.nodes.get(&starting.id).is_some_and(is_this_start) {
@@ -211,6 +215,12 @@ async fn register(
         }
         poller.wait(|| log_missing_quorum(starting, cluster)).await;
     }
+}
+
+fn log_pending_recovery() {
+    tracing::warn!(
+        "waiting to recover the metadata: the other nodes must elect a Raft leader, which needs a majority of all voters without this one; if this is the only node, see docs/how-to/recover-from-failures.md"
+    );
 }
 
 fn log_missing_quorum(starting: &StartingNode, cluster: &ClusterHandle) {

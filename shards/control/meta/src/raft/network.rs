@@ -7,7 +7,7 @@
 //! that take longer to transfer would never be replicated. A large request therefore stays in
 //! flight, and its repetition only confirms the outcome, without the entries.
 
-use std::{future::Future, pin::Pin, time::Duration};
+use std::{future::Future, pin::Pin, rc::Rc, time::Duration};
 
 use openraft::{
     LogId,
@@ -23,7 +23,7 @@ use stria_placement::NodeId;
 use stria_supervisor::TransportError;
 use tokio::{sync::watch, time::timeout};
 
-use super::{LocalNodes, Proposal, RaftTypes, election::VoteRequests};
+use super::{LocalNodes, Proposal, RaftTypes, election::VoteRequests, recovery::MetadataRecovery};
 
 /// An encoded `AppendEntries` of this size outlives openraft's timeout.
 const LARGE_APPEND_BYTES: usize = 32 << 10;
@@ -129,6 +129,7 @@ async fn call_encoded<T: Transport, A: DeserializeOwned>(
 pub(super) struct RaftClientFactory<T> {
     pub transport: T,
     pub votes: watch::Sender<VoteRequests>,
+    pub recovery: Rc<MetadataRecovery>,
 }
 
 /// openraft's client for one other node.
@@ -136,6 +137,8 @@ pub(super) struct RaftClient<T> {
     transport: T,
     node: NodeId,
     votes: watch::Sender<VoteRequests>,
+    /// A rolled-back store sends nothing, although openraft resumes the leadership that it records.
+    recovery: Rc<MetadataRecovery>,
     in_flight: Option<LargeAppend>,
     /// The outcome of a large append that openraft has abandoned, until a repetition confirms it.
     late: Option<LateResponse>,
@@ -162,6 +165,7 @@ impl<T: Transport + Sync> RaftNetworkFactory<RaftTypes> for RaftClientFactory<T>
             transport: self.transport.clone(),
             node,
             votes: self.votes.clone(),
+            recovery: self.recovery.clone(),
             in_flight: None,
             late: None,
         }
@@ -175,11 +179,17 @@ impl<T: Transport> RaftClient<T> {
         A: DeserializeOwned,
         E: std::error::Error + DeserializeOwned,
     {
+        if self.recovery.is_rolled_back() {
+            return into_rpc_result(self.node, Err(TransportError::NotSent));
+        }
         into_rpc_result(self.node, call(&self.transport, self.node, &request).await)
     }
 
     /// Sends entries. If they are large, the request survives the cancellation of this future.
     async fn append(&mut self, request: AppendEntriesRequest<RaftTypes>) -> AppendResult {
+        if self.recovery.is_rolled_back() {
+            return into_rpc_result(self.node, Err(TransportError::NotSent));
+        }
         let last = request.entries.last().map(|entry| entry.log_id);
         let encoded = encode(&RaftRequest::AppendEntries(request));
         let (transport, node) = (self.transport.clone(), self.node);

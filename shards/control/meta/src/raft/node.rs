@@ -27,6 +27,7 @@ pub(super) enum WorkerRequest {
     Propose(Command, oneshot::Sender<Result<Arc<Snapshot>, ControlError>>),
     HandleRpc(Vec<u8>, oneshot::Sender<Vec<u8>>),
     Bootstrap(BTreeSet<NodeId>),
+    ReportRollback(oneshot::Sender<()>),
     ChangeMembership(MembershipChange),
     ConfirmState(oneshot::Sender<Option<Arc<Snapshot>>>),
     Scrub(oneshot::Sender<Result<(), MetaStoreError>>),
@@ -132,6 +133,12 @@ impl RaftNode {
     pub fn prepare_recovery(store: &MetaStore) -> Result<(), MetaStoreError> {
         crate::repairs::record();
         MetadataRecovery::begin(store)
+    }
+
+    /// Durably withdraws this node from Raft, because its store is older than the cluster has
+    /// recorded. The status reports the store as corrupt only once a leader can replace it.
+    pub async fn report_rollback(&self) {
+        self.call(WorkerRequest::ReportRollback).await;
     }
 
     /// Sends a request to the worker and waits for the response. Returns `None` if there is none.

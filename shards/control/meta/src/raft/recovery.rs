@@ -21,6 +21,12 @@
 //!   barrier, and has no entry of a later leader, whose voters would have rejected the barrier.
 //!
 //! A durable flag makes a node that restarts during recovery begin again at step 1.
+//!
+//! A store that was *rolled back* has forgotten votes and entries too, but is intact. If a majority
+//! was rolled back, no leader can replace it. Its node therefore keeps it, takes no part in Raft,
+//! and performs only step 1. Once a barrier proves that the others have a quorum, the node reports
+//! the store as corrupt, and recovers as above. A second durable flag records the rollback, because
+//! the peer that has revealed it may be absent at the next start.
 
 use std::cell::Cell;
 
@@ -34,10 +40,12 @@ use crate::{
 };
 
 const RECOVERING_KEY: &str = "recovering";
+const ROLLED_BACK_KEY: &str = "rolled_back";
 
 /// The current step of a node's metadata recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RecoveryStep {
+    RolledBack,
     AwaitingBarrier,
     CatchingUp(LogId<NodeId>),
     Done,
@@ -54,8 +62,24 @@ impl MetadataRecovery {
 
     /// Reads whether the node is recovering.
     pub fn load(log: &RaftLog) -> Result<Self, MetaStoreError> {
+        if log.record(ROLLED_BACK_KEY)?.unwrap_or(false) {
+            return Ok(Self(Cell::new(RecoveryStep::RolledBack)));
+        }
         let is_recovering = log.record(RECOVERING_KEY)?.unwrap_or(false);
         Ok(Self(Cell::new(if is_recovering { RecoveryStep::AwaitingBarrier } else { RecoveryStep::Done })))
+    }
+
+    /// Excludes the store from Raft, at once and after a restart.
+    pub async fn mark_rolled_back(&self, log: &RaftLog) {
+        self.0.set(RecoveryStep::RolledBack);
+        if let Err(error) = log.write(&[log::put(ROLLED_BACK_KEY, &true)]).await {
+            tracing::warn!(%error, "failed to record that the metadata was rolled back");
+        }
+    }
+
+    /// Whether the store is only kept until a leader can replace it.
+    pub fn is_rolled_back(&self) -> bool {
+        self.0.get() == RecoveryStep::RolledBack
     }
 
     /// Whether the node may vote and campaign.
@@ -66,7 +90,7 @@ impl MetadataRecovery {
     /// Whether the node may accept entries or a snapshot from the leader with this vote.
     pub fn may_follow(&self, leader: &Vote<NodeId>) -> bool {
         match self.0.get() {
-            RecoveryStep::AwaitingBarrier => false,
+            RecoveryStep::RolledBack | RecoveryStep::AwaitingBarrier => false,
             RecoveryStep::CatchingUp(barrier) => leader.leader_id >= barrier.leader_id,
             RecoveryStep::Done => true,
         }

@@ -81,7 +81,7 @@ pub(super) struct RaftWorker<T> {
     raft: Raft<RaftTypes>,
     log: RaftLog,
     machine: StateMachine,
-    recovery: MetadataRecovery,
+    recovery: Rc<MetadataRecovery>,
     elections: Elections<T>,
     transport: T,
     /// This node's id and the incarnation of its process.
@@ -103,13 +103,17 @@ impl<T: Transport + Sync> RaftWorker<T> {
         tuning: RaftTuning,
     ) -> Result<Rc<Self>, MetaStoreError> {
         let log = RaftLog::new(store.database().clone());
-        let recovery = MetadataRecovery::load(&log)?;
+        let recovery = Rc::new(MetadataRecovery::load(&log)?);
         let machine = StateMachine::new(store, proposer, snapshots, digests)?;
         // `Elections` enables timed elections when this node may take part in them.
         let config = Config { enable_elect: false, ..config(tuning) };
         let config = Arc::new(config.validate().map_err(|error| MetaStoreError::Raft(error.to_string()))?);
         let votes = watch::Sender::default();
-        let clients = RaftClientFactory { transport: transport.clone(), votes: votes.clone() };
+        let clients = RaftClientFactory {
+            transport: transport.clone(),
+            votes: votes.clone(),
+            recovery: recovery.clone(),
+        };
         let raft = Raft::new(proposer.0, config, clients, log.clone(), machine.clone()).await;
         let raft = raft.map_err(|error| MetaStoreError::Raft(error.to_string()))?;
         // Raft's metrics lack the stored membership until its task serves requests. A failure shows
@@ -219,6 +223,7 @@ impl<T: Transport + Sync> RaftWorker<T> {
             is_joint: members.get_joint_config().len() > 1,
             leader: metrics
                 .current_leader
+                .filter(|_| !self.recovery.is_rolled_back())
                 .filter(|leader| *leader != self.proposer.0 || self.elections.has_quorum()),
             is_recovering: !self.recovery.is_done(),
             is_disk_full: !self.log.database.has_space(),
@@ -239,6 +244,12 @@ impl<T: Transport + Sync> RaftWorker<T> {
                 if let Some(text) = self.handle_request(&request).await {
                     let _ = response.send(text);
                 }
+            }
+            WorkerRequest::ReportRollback(done) => {
+                self.recovery.mark_rolled_back(&self.log).await;
+                self.publish_status();
+                let _ = done.send(());
+                self.recover().await;
             }
             WorkerRequest::ConfirmState(state) => drop(state.send(self.confirmed_state().await)),
             WorkerRequest::Scrub(done) => drop(done.send(self.scrub())),
@@ -540,6 +551,11 @@ impl<T: Transport + Sync> RaftWorker<T> {
 
     /// Recovers this node's state from the leader; see `recovery`.
     async fn recover(self: Rc<Self>) {
+        if self.recovery.is_rolled_back() {
+            tracing::warn!(
+                "the metadata was rolled back; keeping it, without voting, until a leader can replace it"
+            );
+        }
         let barrier: LogId<NodeId> = 'barrier: loop {
             for node in self.transport.peers() {
                 if let Some(Some(barrier)) = self.call(node, &RaftRequest::Recover).await {
@@ -548,6 +564,11 @@ impl<T: Transport + Sync> RaftWorker<T> {
             }
             sleep(Duration::from_millis(self.tuning.heartbeat_ms)).await;
         };
+        if self.recovery.is_rolled_back() {
+            let reason = "it is older than the cluster has recorded, so the drive was rolled back";
+            self.status.send_modify(|status| status.failure = Some(RaftFailure::Corrupt(reason.to_owned())));
+            return;
+        }
         self.recovery.set_barrier(barrier);
         if self.raft.wait(None).applied_index_at_least(Some(barrier.index), "recovery").await.is_ok() {
             assert!(self.machine.applied().index >= barrier.index, "a drive votes before it has recovered");
