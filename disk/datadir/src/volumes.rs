@@ -79,6 +79,9 @@ pub enum OpenError {
     /// The core's reactor (its event loop) failed.
     #[error("the event loop failed: {}{}", .0, resource_hint(.0))]
     Reactor(#[source] std::io::Error),
+    /// The volumes have epochs or buckets that the cluster does not know; the text names one.
+    #[error("the metadata is older than the volumes: {0}")]
+    OutdatedMetadata(String),
     /// Another core failed, and reports the reason itself.
     #[error("another core could not open its volumes")]
     OtherCore,
@@ -91,7 +94,7 @@ impl OpenError {
         match self {
             Self::Volume { error, .. } => stria_store::is_drive_failure(error),
             Self::Store(error) => error.is_drive_fault(),
-            Self::Port(..) | Self::Reactor(_) | Self::OtherCore => false,
+            Self::Port(..) | Self::Reactor(_) | Self::OutdatedMetadata(_) | Self::OtherCore => false,
         }
     }
 

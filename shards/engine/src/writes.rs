@@ -303,19 +303,16 @@ impl<E: Env> Engine<E> {
     }
 
     /// Removes the leftovers of interrupted deletions: rows of buckets with a tombstone, and part
-    /// rows that belong to no upload or object. Call this once, before the first request. Returns
-    /// the highest id of a bucket that had rows.
+    /// rows that belong to no upload or object. Call this once, before the first request.
     ///
     /// # Errors
     /// When the log fails or a run cannot be read.
-    pub async fn sweep(&self) -> Result<Option<BucketId>, StoreError> {
-        let mut highest = None;
+    pub async fn sweep(&self) -> Result<(), StoreError> {
         for pg in self.0.store.primary_pgs() {
-            let (dead, last_bucket) = self.garbage(pg).await?;
+            let dead = self.garbage(pg).await?;
             self.drop_rows(pg, &dead, &|| true).await?;
-            highest = highest.max(last_bucket);
         }
-        Ok(highest)
+        Ok(())
     }
 
     /// Like [`Engine::sweep`], but for one PG that is not yet serving requests. It stops once
@@ -324,7 +321,7 @@ impl<E: Env> Engine<E> {
     /// # Errors
     /// As [`Engine::sweep`].
     pub async fn sweep_pg(&self, pg: PgId, is_wanted: impl Fn() -> bool) -> Result<(), StoreError> {
-        let (dead, _) = self.garbage(pg).await?;
+        let dead = self.garbage(pg).await?;
         self.drop_rows(pg, &dead, &is_wanted).await
     }
 
@@ -352,12 +349,11 @@ impl<E: Env> Engine<E> {
         Ok(())
     }
 
-    /// The keys of rows to drop in a PG, and the last bucket with rows there. Rows are dropped if
-    /// their bucket has a tombstone, or if they are parts without an owner. A bucket without parts
-    /// costs two seeks.
-    async fn garbage(&self, pg: PgId) -> Result<(Vec<Box<[u8]>>, Option<BucketId>), StoreError> {
+    /// The keys of rows to drop in a PG. Rows are dropped if their bucket has a tombstone, or if
+    /// they are parts without an owner. A bucket without parts costs two seeks.
+    async fn garbage(&self, pg: PgId) -> Result<Vec<Box<[u8]>>, StoreError> {
         let exists = |bucket| self.bucket_state(bucket) != BucketState::Gone;
-        let (mut dead, mut last_bucket) = (Vec::new(), None);
+        let mut dead = Vec::new();
         // Read it once: in a later epoch, parts that look orphaned to this scan may have an owner.
         let next_epoch = self.0.store.next_epoch(pg);
         let mut from = Some(0u64);
@@ -374,9 +370,9 @@ impl<E: Env> Engine<E> {
                 self.garbage_of(pg, next_epoch, bucket, exists(bucket), &mut dead).await?;
                 assert_may_sweep(bucket, state, &dead[earlier..]);
             }
-            (last_bucket, from) = (Some(bucket), bucket.0.checked_add(1));
+            from = bucket.0.checked_add(1);
         }
-        Ok((dead, last_bucket))
+        Ok(dead)
     }
 
     /// The least row key of a PG that is not below `from`; `None` when there is none.

@@ -207,6 +207,11 @@ impl DriveManager {
                 count(DriveState::Up) + count(DriveState::Unavailable),
                 nodes.iter().filter(|node| node.failures() > 0).count(),
             );
+            // The other drives have the same metadata, and might wait forever for a quorum.
+            let outdated = nodes.iter().find(|node| node.has_outdated_metadata());
+            if let Some(error) = outdated.and_then(|node| node.take_final_error()) {
+                return Err(error);
+            }
             self.final_outcome().transpose()?;
             // A command may have stopped the last node in order to restart it.
             let is_hopeless = |node: &Rc<DriveNode>| node.is_rejected() || node.failures() >= START_ATTEMPTS;

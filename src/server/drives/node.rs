@@ -131,6 +131,12 @@ impl DriveNode {
         self.state.borrow().is_rejected
     }
 
+    /// Whether the node was rejected because its volumes are newer than the cluster's metadata.
+    pub fn has_outdated_metadata(&self) -> bool {
+        let error = &self.state.borrow().final_error;
+        matches!(error, Some(DriveError::Serve(ServeError::Join(JoinError::OutdatedMetadata(_)))))
+    }
+
     /// Returns the error with which the node has ended.
     pub fn take_final_error(&self) -> Option<DriveError> {
         self.state.borrow_mut().final_error.take()

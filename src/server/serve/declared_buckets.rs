@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use stria_base::BucketId;
 use stria_config::{BucketFeature, Config, public_policy};
 use stria_gateway::{context::services::automatic_bucket_pgs, handlers::object::object_lock};
 use stria_meta::{CLOSED_CONFIGS, Command, Consensus, ControlError, MetaError};
@@ -35,6 +36,17 @@ fn settings_of(bucket: &str, features: &[BucketFeature]) -> Vec<(&'static str, S
     settings
 }
 
+/// Returns the command that must precede the first new bucket of an existing store.
+///
+/// The volumes have not been compared with the metadata yet. If that is an old copy, they may have
+/// objects under its next ids. The gap is random, because an earlier start from the same copy may
+/// have left one too.
+fn skip_possibly_used_ids(next_bucket_id: u64) -> Command {
+    const GAP_MIN: u64 = 1 << 13;
+    let gap = GAP_MIN + stria_datadir::random_uuid() as u64 % GAP_MIN;
+    Command::SkipBucketIds { last: BucketId(next_bucket_id.saturating_add(gap)) }
+}
+
 /// Creates the missing buckets for the canonical id `owner`, in a store with `pg_count` PGs.
 pub(super) fn create(
     config: &Config,
@@ -45,6 +57,7 @@ pub(super) fn create(
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().build().map_err(ServeError::Reactor)?;
     let mut attempts = 0;
+    let mut needs_gap = stria_datadir::has_store(&config.data);
     let of_tables = config.setup.bucket.iter().map(|bucket| (bucket.name.clone(), bucket.features()));
     for (name, features) in &Vec::from_iter(of_tables.chain(config.declared_buckets.clone())) {
         // A table is applied in full once the server runs.
@@ -80,7 +93,14 @@ pub(super) fn create(
             now_ms: clock::now_ms(),
         };
         loop {
-            match runtime.block_on(consensus.propose(command.clone())) {
+            let create = async {
+                if needs_gap {
+                    consensus.propose(skip_possibly_used_ids(snapshot.next_bucket_id)).await?;
+                    needs_gap = false;
+                }
+                consensus.propose(command.clone()).await
+            };
+            match runtime.block_on(create) {
                 Ok(_) => tracing::info!(bucket = %name, "created a declared bucket"),
                 // Another node was faster.
                 Err(ControlError::Refused(MetaError::BucketExists { .. })) => {}

@@ -17,6 +17,7 @@ mod host;
 mod memory;
 mod node;
 mod numa;
+mod outdated_metadata;
 pub(crate) mod panics;
 mod ports;
 mod shard;

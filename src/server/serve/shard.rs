@@ -36,7 +36,7 @@ use stria_runtime::{ActiveBackend, MeshPort};
 use stria_store::{ReplayReport, ScrubConfig};
 use tokio::sync::{mpsc, oneshot};
 
-use super::{ServeError, cluster::ShardHandle, cluster_tasks, memory::ShardShares};
+use super::{ServeError, cluster::ShardHandle, cluster_tasks, memory::ShardShares, outdated_metadata};
 
 /// The most operations that a shard in a cluster has in flight with io_uring.
 const URING_OPERATIONS_MAX: u64 = 64;
@@ -239,12 +239,15 @@ async fn wait_until_volumes_are_listed(shard: &ShardState, plan: &ShardPlan) {
 /// deletion was interrupted.
 async fn begin_writes(shard: &ShardState, plan: &ShardPlan) -> Result<ReplayReport, OpenError> {
     let engine = shard.router.engine();
-    let report = data_plane::begin(&shard.router, cluster_join(shard, plan)).await;
+    let map = outdated_metadata::check(shard, plan).await?;
+    let joining = cluster_join(shard, plan).map(|joining| ClusterJoin { map, ..joining });
+    let report = data_plane::begin(&shard.router, joining).await;
     let report = report.map_err(|error| OpenError::of(error, &plan.files.volumes))?;
     if plan.cluster.is_none() {
         stria_node::accept_incomplete_pgs(engine.store()).await;
     }
-    if let Some(last) = engine.sweep().await?.filter(|last| last.0 >= plan.snapshot.next_bucket_id) {
+    engine.sweep().await?;
+    if let Some(last) = outdated_metadata::last_unknown_bucket(shard, &plan.snapshot).await {
         tracing::warn!(
             bucket_id = last.0,
             "the volumes have objects of a bucket that is newer than the metadata; keeping them"

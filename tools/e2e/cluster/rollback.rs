@@ -4,8 +4,9 @@ use std::{fs, path::Path, process::Command};
 
 use stria_placement::NodeId;
 use stria_test_client::{
+    drives::DriveServer,
     nodes::Nodes,
-    server::{Server, setup},
+    server::{Server, Topology, refused, setup},
     *,
 };
 
@@ -64,4 +65,103 @@ fn rolled_back_metadata_is_kept_until_a_leader_can_replace_it() {
         (head("/later").send_to(first.setup().listen.port()).status == 200).then_some(())
     });
     assert!(path("1/meta/data.mdb.corrupt").exists());
+}
+
+fn write_private_object(server: &DriveServer) {
+    server.send(&put("/private", "")).expect(200);
+    server.send(&put("/private/k", "secret")).expect(200);
+}
+
+fn expect_refusal(server: &DriveServer) -> String {
+    let log = refused(&server.setup);
+    assert!(log.contains("error: the cluster's metadata is older than the volumes"), "{log}");
+    assert!(!log.contains("panicked"), "{log}");
+    log
+}
+
+/// The restored cluster repeated epochs, and panicked. It also repeated bucket ids, and exposed
+/// objects.
+#[test]
+fn directories_that_are_older_than_their_volumes_are_refused_until_the_newest_return() {
+    let copies = must(tempfile::tempdir());
+    let mut server = DriveServer::start(4, &["--pg-count=8"]);
+    for name in ["oldest", "old"] {
+        server.stop();
+        copy_without_volumes(&server.setup.data, &copies.path().join(name));
+        server.restart();
+    }
+    write_private_object(&server);
+    server.stop();
+    copy_without_volumes(&server.setup.data, &copies.path().join("newest"));
+    for name in ["oldest", "old"] {
+        copy_without_volumes(&copies.path().join(name), &server.setup.data);
+        for _ in 0..3 {
+            expect_refusal(&server);
+        }
+    }
+    copy_without_volumes(&copies.path().join("newest"), &server.setup.data);
+    server.restart();
+    server.send(&get("/private/k")).expect_body(b"secret");
+}
+
+#[test]
+fn a_forgotten_bucket_is_refused_although_no_epoch_has_changed() {
+    let copies = must(tempfile::tempdir());
+    let mut server = DriveServer::start(2, &["--pg-count=8"]);
+    let copy = |nth: usize| copies.path().join(nth.to_string());
+    let mut pids = server.running().child_pids();
+    pids.insert(0, server.running().pid());
+    pids.iter().for_each(|pid| server::signal(*pid, "STOP"));
+    (0..2).for_each(|nth| copy_without_volumes(&server.path(nth).join("meta"), &copy(nth)));
+    pids.iter().for_each(|pid| server::signal(*pid, "CONT"));
+    write_private_object(&server);
+    server.stop();
+    (0..2).for_each(|nth| copy_without_volumes(&copy(nth), &server.path(nth).join("meta")));
+    let log = expect_refusal(&server);
+    assert!(log.contains("unknown bucket"), "{log}");
+}
+
+/// Declared buckets are created before the volumes are read, and took the ids of forgotten ones.
+#[test]
+fn a_declared_bucket_shows_no_objects_of_a_forgotten_one() {
+    let copy = must(tempfile::tempdir());
+    let mut server = DriveServer::new(1, &[]);
+    server.setup.topology = Topology::Drive;
+    server.restart();
+    server.stop();
+    copy_without_volumes(&server.setup.data, copy.path());
+    server.restart();
+    write_private_object(&server);
+    server.stop();
+    copy_without_volumes(copy.path(), &server.setup.data);
+    server.setup = server.setup.clone().with_flags(&["--create-bucket=public"]);
+    server.restart();
+    server.send(&get("/public/k")).expect_error(404, "NoSuchKey");
+}
+
+/// This is the documented remedy for the corrupt metadata of a cluster with one drive.
+#[test]
+fn a_sole_drive_bootstraps_again_from_older_metadata() {
+    let copy = must(tempfile::tempdir());
+    let mut server = DriveServer::new(1, &["--pg-count=8"]);
+    server.setup.topology = Topology::Drive;
+    server.restart();
+    server.send(&put("/kept", "")).expect(200);
+    server.stop();
+    copy_without_volumes(&server.setup.data, copy.path());
+    let flags = Nodes::new().flags(1);
+    server.setup = server.setup.clone().with_flags(&flags[..4]).with_flags(&["--bootstrap=true"]);
+    server.restart();
+    write_private_object(&server);
+    server.stop();
+    server.restart();
+    server.send(&put("/kept/k", "text")).expect(200);
+    server.stop();
+
+    copy_without_volumes(copy.path(), &server.setup.data);
+    must(fs::remove_file(server.setup.data.join("node.json")));
+    server.restart();
+    server.send(&get("/kept/k")).expect_body(b"text");
+    server.send(&put("/public", "")).expect(200);
+    server.send(&get("/public/k")).expect_error(404, "NoSuchKey");
 }

@@ -54,6 +54,11 @@ pub enum JoinError {
         "this data directory is a copy of node {0}, taken while it was running or after a crash, and may lack acknowledged writes; start the original, or start a replacement with a new node id and an empty data directory, then run `stria cluster remove-node {0}`"
     )]
     CopiedDataDirectory(NodeId),
+    /// The volumes have epochs or buckets that the cluster does not know; the text names one.
+    #[error(
+        "the cluster's metadata is older than the volumes: {0}\nhint: put the newest directories of all drives back, or run `stria restore` on a new store; do not erase the volumes. See \"Metadata that is older than the volumes\" in docs/how-to/recover-from-failures.md"
+    )]
+    OutdatedMetadata(String),
     /// The data directory belongs to another node id than `--node-id`.
     #[error(
         "this data directory belongs to node {0}; pass --node-id {0} or use another --data directory. If the cluster rejected that id at the first start, empty the directory"

@@ -65,6 +65,8 @@ pub struct ShardHandle {
     pub incarnation: u64,
     /// The table in which the core publishes its statistics for heartbeats.
     pub stats: LocalStats,
+    /// The Raft instance, if this start turns a standalone store into a cluster.
+    pub bootstrapping_raft: Option<RaftNode>,
 }
 
 /// The state that the nodes of one host share. Clones refer to the same state.
@@ -200,7 +202,12 @@ impl ClusterNode {
             config.raft,
         )?;
         let stats = LocalStats::new(shards);
-        let shard_handle = ShardHandle { identity, incarnation: record.incarnation, stats: stats.clone() };
+        let shard_handle = ShardHandle {
+            identity,
+            incarnation: record.incarnation,
+            stats: stats.clone(),
+            bootstrapping_raft: record.bootstraps_alone.then(|| raft.clone()),
+        };
         let cluster = ClusterHandle {
             node: id,
             secret: config.secret().clone(),

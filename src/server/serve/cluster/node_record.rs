@@ -12,7 +12,7 @@ use stria_peer::{node_key::NodeKey, secret};
 use stria_placement::NodeId;
 
 use super::{JoinError, join::DerivedKeyIds};
-use crate::serve::ServeError;
+use crate::serve::{ServeError, outdated_metadata};
 
 /// Maximum number of boot ids that are kept for consecutive starts that never registered.
 const BOOT_IDS_MAX: usize = 1_000;
@@ -100,6 +100,7 @@ pub fn start_incarnation(
         Some(stored) => NodeRecord { incarnation: stored.incarnation + 1, ..stored },
         None => NodeRecord::first(directory, config)?,
     };
+    outdated_metadata::check_not_refused(directory.path(), &record)?;
     record.key = key;
     // A new node needs seeds or discovery to find its peers. A node that has served before can use
     // the addresses in its cluster map instead.

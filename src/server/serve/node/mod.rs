@@ -43,6 +43,7 @@ use super::{
     Host, ServeError,
     cluster::{ClusterNode, ControlPlane, JoinError},
     memory::ShardShares,
+    outdated_metadata,
     shard::{self, ShardEvent, ShardPlan, ShardReady},
 };
 use crate::admin::{RunningNode, volume_watch::WatchedFile};
@@ -246,7 +247,13 @@ impl Node {
 
     /// Waits until a shard is ready, the new volumes are formatted (`None`), or the node fails.
     async fn next_event(&mut self) -> Result<Option<ShardReady>, ServeError> {
-        next_event(&mut self.events, self.files.member.as_ref()).await
+        let member = self.files.member.as_ref();
+        match next_event(&mut self.events, member).await {
+            Err(error) => {
+                Err(outdated_metadata::record_refusal(error, self.files.directory.path(), member).await)
+            }
+            event => event,
+        }
     }
 
     /// Stops the node, and returns once it may start again. That never happens if its I/O never

@@ -551,6 +551,8 @@ impl PeeringState {
         if let Some((_, authoritative)) = self.fence_responses().authoritative_log()
             && self.is_complete
             && self.history.last_common(authoritative) == authoritative.last()
+            // A log has this epoch already only if the map was rolled back. The PG then stays down.
+            && epoch_of(authoritative.last()) < epoch
         {
             let kept = authoritative.last();
             self.fence_responses().assert_keeps_committed(kept);
