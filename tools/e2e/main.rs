@@ -1,8 +1,8 @@
 //! End-to-end tests: the built binary, raw HTTP/1.1 over TCP, one case per documented rule.
 //!
-//! Invariant: the tests link no code of the server, and know of it only what it sends. The signer
-//! and the hashes come from Stria's own crates, which have tests with the examples of the AWS
-//! documentation.
+//! The server always runs as a process of its own. The tests link crates of the product to sign
+//! requests, to decode responses, and to inspect or damage stored data. `tools/conformance` is the
+//! suite that shares no code with the server.
 
 #![expect(
     clippy::disallowed_methods,

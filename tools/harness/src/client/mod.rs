@@ -3,7 +3,6 @@
 //!
 //! Invariant: a response is complete or the test fails, and no read outlasts its timeout.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a tool is no data core")]
 #![allow(missing_docs, clippy::pedantic, reason = "test support, which reports a fault by panicking")]
 #![allow(clippy::new_without_default, reason = "these constructors reserve ports and directories")]
 
@@ -39,11 +38,11 @@ use std::{
 };
 
 use rustls::ClientConnection;
-use stria_harness::{ACCESS_KEY, SECRET_KEY};
 use stria_s3::checksum::{Algorithm, Hasher};
 use stria_sigv4::sign::{Request as Signable, Seed, Signer, StreamEncoder};
 
 pub use self::shared::{OpenToShared, SendToShared, bucket, still_serves};
+use crate::{ACCESS_KEY, SECRET_KEY};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// Size of the chunks of `aws-chunked` bodies.

@@ -2,9 +2,8 @@
 
 use std::{path::Path, process::Command};
 
-use stria_harness::{Process, free_address};
-
 use crate::{ACCESS_KEY, Request, Response, SECRET_KEY, must, post, put, wait_for};
+use crate::{Process, free_address};
 
 /// A server that is killed on drop.
 pub struct ExternalServer {

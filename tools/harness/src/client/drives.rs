@@ -7,10 +7,9 @@ use stria_api::{
     cluster::ClusterStatus,
     drives::{DriveState, DriveStatus},
 };
-use stria_harness::{Scratch, Server};
 
 use crate::{
-    Connection, Request, Response,
+    Connection, Request, Response, Scratch, Server,
     server::{self, Ports, Setup, Topology, must},
     wait_for,
 };
@@ -135,7 +134,7 @@ impl DriveServer {
             fs::create_dir(self.path(*nth)).expect("created");
         }
         // The server may have noticed the loss and ended the process already.
-        pids.iter().for_each(|pid| drop(stria_harness::signal(*pid, "KILL")));
+        pids.iter().for_each(|pid| drop(crate::signal(*pid, "KILL")));
         drives.iter().for_each(|nth| drop(self.wait_for_drive(*nth, DriveState::Failed)));
     }
 }

@@ -4,8 +4,8 @@ use std::thread;
 
 use stria_api::client;
 use stria_base::{Credentials, Secret};
-pub use stria_harness::CLUSTER_SECRET as SECRET;
 
+pub use crate::CLUSTER_SECRET as SECRET;
 use crate::server::{ACCESS_KEY, Ports, SECRET_KEY, Server, admin, stria_command};
 
 /// The data directories of up to four nodes, and the ports of their links.
@@ -52,7 +52,7 @@ impl Nodes {
     /// knows.
     pub fn flags(&self, id: usize) -> [String; 5] {
         let peers = self.links.map(|port| ([127, 0, 0, 1], port).into());
-        let [name, listen, seeds, secret] = stria_harness::cluster_flags(id, &peers[..id.max(3)], SECRET);
+        let [name, listen, seeds, secret] = crate::cluster_flags(id, &peers[..id.max(3)], SECRET);
         [name, listen, seeds, secret, "--pg-count=64".to_owned()]
     }
 }

@@ -9,11 +9,8 @@ use std::{
     sync::OnceLock,
 };
 
-pub use stria_harness::{ACCESS_KEY, SECRET_KEY, Setup, Topology};
-use stria_harness::{Scratch, free_address};
-
-pub use crate::must;
-use crate::{Response, get};
+pub use crate::{ACCESS_KEY, SECRET_KEY, Setup, Topology, must};
+use crate::{Response, Scratch, free_address, get};
 
 /// Domain below which the server takes the bucket from the host name (virtual-host style).
 pub const DOMAIN: &str = "s3.test";
@@ -33,7 +30,7 @@ fn binary() -> PathBuf {
 
 /// Returns a command of the tested binary that cannot reach a developer's own store.
 pub fn stria_command() -> Command {
-    stria_harness::isolated_command(&binary())
+    crate::isolated_command(&binary())
 }
 
 /// Returns the topology that `STRIA_TEST_TOPOLOGY` selects; one drive by default.
@@ -95,7 +92,7 @@ pub fn shared() -> u16 {
 /// A server of one test, killed when dropped. It has one drive unless it is given a topology.
 pub struct Server {
     pub ports: Ports,
-    pub running: stria_harness::Server,
+    pub running: crate::Server,
 }
 
 impl Server {
@@ -208,7 +205,7 @@ pub fn write_root_keys(setup: &Setup, text: &str) {
 
 /// Sends a signal such as `TERM`.
 pub fn signal(pid: u32, name: &str) {
-    must(stria_harness::signal(pid, name));
+    must(crate::signal(pid, name));
 }
 
 /// Fails the test unless this user may create a mount namespace.
