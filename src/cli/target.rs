@@ -391,8 +391,9 @@ impl Target {
         {
             return Ok(only);
         }
-        let has_only_data =
-            self.given.contains("data") && self.drives.given().is_none() && !self.given.contains("admin-listen");
+        let has_only_data = self.given.contains("data")
+            && self.drives.given().is_none()
+            && !self.given.contains("admin-listen");
         match held {
             Some(Err(DataDirError::Held { pid, admin, .. })) => self.admin_of(pid, admin),
             None | Some(Ok(_)) if has_only_data => Err(format!(

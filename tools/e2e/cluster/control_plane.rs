@@ -3,7 +3,7 @@
 
 use std::{fs, os::unix::fs::FileExt, path::Path, thread};
 
-use stria_test_client::{
+use stria_harness::{
     faults::ShiftedClock,
     iam::iam,
     nodes::{Nodes, ask, cluster, node},
@@ -354,7 +354,7 @@ fn a_wrong_clock_on_one_node_expires_nothing_and_releases_no_lock() {
 #[test]
 #[ignore = "needs a mount namespace (root)"]
 fn a_full_file_system_gives_507_and_stops_no_node() {
-    stria_test_client::server::require_mount_namespace();
+    stria_harness::server::require_mount_namespace();
     let nodes = Nodes::new();
     let meta = nodes.folder.path().join("3/meta");
     fs::create_dir_all(&meta).and_then(|()| fs::write(meta.with_file_name("lock"), "")).expect("created");

@@ -1,7 +1,7 @@
 //! Diagnosing a cluster: `stria cluster pg` and the log of node transitions.
 
 use stria_api::cluster::{ObjectPlacement, PgDetail};
-use stria_test_client::{
+use stria_harness::{
     nodes::{Nodes, cluster},
     server::{Server, admin},
     *,

@@ -1,7 +1,7 @@
 //! `stria cluster recover`, after nodes were lost together with a quorum.
 
 use stria_api::{client, cluster::ObjectPlacement};
-use stria_test_client::{
+use stria_harness::{
     drives::DriveServer,
     nodes::{Nodes, cluster, node},
     server::{refused_with, stria_command},

@@ -3,7 +3,7 @@
 
 use std::{path::Path, thread, time::Duration};
 
-use stria_test_client::{
+use stria_harness::{
     discovery::{FakeDns, flags},
     nodes::node,
     relay::relay,

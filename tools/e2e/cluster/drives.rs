@@ -3,7 +3,7 @@
 use std::{fs, path::Path, process::Command};
 
 use stria_api::{client, drives::DriveState, routes::GetHealth};
-use stria_test_client::{
+use stria_harness::{
     drives::DriveServer,
     server::{metric, signal, stria_command},
     *,

@@ -9,7 +9,7 @@ use std::{
 
 use stria_api::client;
 use stria_base::{Credentials, Secret};
-use stria_test_client::{
+use stria_harness::{
     faults::HungCore,
     iam::{Key, allowing, do_all},
     nodes::{Nodes, ask, cluster, node},
@@ -30,7 +30,7 @@ fn resumed_node_does_not_use_stale_metadata() {
     ann.send(three.ports.s3, head("/docs")).expect(200);
     three.signal("STOP");
     let deletion =
-        stria_test_client::iam::iam(&format!("Action=DeleteAccessKey&UserName=ann&AccessKeyId={}", ann.0));
+        stria_harness::iam::iam(&format!("Action=DeleteAccessKey&UserName=ann&AccessKeyId={}", ann.0));
     wait_for("the deletion", || [200, 404].contains(&deletion.send_to(port).status).then_some(()));
     connections.iter_mut().for_each(|connection| connection.write(&head("/docs").by(ann.0, ann.1).bytes()));
     three.signal("CONT");
@@ -160,7 +160,7 @@ fn lifecycle_rules_run_again_in_a_pg_whose_primary_has_changed() {
     write();
     let rule = "<Rule><Status>Enabled</Status><Filter/><Expiration><Date>2020-01-01T00:00:00Z</Date></Expiration></Rule>";
     let rules = format!("<LifecycleConfiguration>{rule}</LifecycleConfiguration>");
-    send(stria_test_client::store::document("/docs?lifecycle", &rules)).expect(200);
+    send(stria_harness::store::document("/docs?lifecycle", &rules)).expect(200);
     wait_for("the first pass", || listed().filter(|count| *count == 0));
     write();
     three.signal("KILL");

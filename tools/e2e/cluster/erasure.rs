@@ -4,7 +4,7 @@ use stria_api::{
     client,
     cluster::{ClusterStatus, ObjectPlacement},
 };
-use stria_test_client::{drives::DriveServer, *};
+use stria_harness::{drives::DriveServer, *};
 
 const MIB: usize = 1 << 20;
 /// The objects' sizes: at the threshold, with a partial last stripe, and below the threshold.

@@ -11,7 +11,7 @@ use std::{
 };
 
 use stria_api::{cluster::ClusterStatus, drives::DriveState};
-use stria_test_client::{
+use stria_harness::{
     drives::DriveServer,
     nodes::Nodes,
     server::{Setup, Topology, refused},

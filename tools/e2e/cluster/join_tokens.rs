@@ -11,6 +11,11 @@ use std::{
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use stria_api::client;
 use stria_base::{CoreId, Secret, checksum::crc32c};
+use stria_harness::{
+    nodes::{Nodes, SECRET, cluster, node},
+    server::{Server, refused_with},
+    *,
+};
 use stria_http::base64;
 use stria_peer::{
     JOIN_CHANNEL, MessageKind,
@@ -19,11 +24,6 @@ use stria_peer::{
     token::JoinToken,
 };
 use stria_rpc::frame::{Head, preamble};
-use stria_test_client::{
-    nodes::{Nodes, SECRET, cluster, node},
-    server::{Server, refused_with},
-    *,
-};
 
 fn now_s() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().expect("after 1970").as_secs()

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_test_client::{
+use stria_harness::{
     iam::{Key, do_all, iam},
     nodes::Nodes,
     *,

@@ -4,7 +4,7 @@ use std::fs;
 
 use stria_api::{client, drives::DriveState};
 use stria_harness::Server;
-use stria_test_client::{
+use stria_harness::{
     drives::DriveServer,
     server::{must, stria_command},
     *,

@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::Value;
 use stria_api::{client, cluster::NodeRole, drives::DriveState};
 use stria_harness::{Scratch, isolated_command};
-use stria_test_client::{drives::DriveServer, server::signal, *};
+use stria_harness::{drives::DriveServer, server::signal, *};
 
 /// Starts a server on the host `alpha`, and returns it with the paths of its drives.
 fn start() -> (DriveServer, [String; 3]) {

@@ -10,14 +10,14 @@ use std::{
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use stria_base::{CoreId, Secret};
 use stria_env::net::Frame;
+use stria_harness::{
+    nodes::{Nodes, SECRET},
+    *,
+};
 use stria_peer::MessageKind;
 use stria_peer::identity::{Identity, any_node_server_name, authority_key, join_client_config};
 use stria_placement::{NodeId, VERSION_MIN};
 use stria_rpc::frame::{Head, preamble};
-use stria_test_client::{
-    nodes::{Nodes, SECRET},
-    *,
-};
 
 /// Sends `clear` and then, under TLS if there are settings, `hidden`. Returns whether the server
 /// responds.

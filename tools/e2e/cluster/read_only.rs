@@ -3,7 +3,7 @@
 use std::fs;
 
 use stria_api::drives::DriveState;
-use stria_test_client::{drives::DriveServer, server::signal, *};
+use stria_harness::{drives::DriveServer, server::signal, *};
 
 use super::drives::{expect_objects, start_with_objects, wait_for_redundancy, write_objects};
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use stria_test_client::{
+use stria_harness::{
     drives::DriveServer,
     nodes::{Nodes, ask},
     server::{Server, Setup, Topology, admin, stria_command},

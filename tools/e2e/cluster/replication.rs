@@ -2,7 +2,7 @@
 
 use std::{process::Command, thread};
 
-use stria_test_client::{
+use stria_harness::{
     multipart::complete,
     nodes::{Nodes, ask, cluster, node},
     server::{Server, refused_with, stria_command},

@@ -1,6 +1,6 @@
 //! `stria bucket reshard`.
 
-use stria_test_client::{drives::DriveServer, *};
+use stria_harness::{drives::DriveServer, *};
 
 const SIZES: [usize; 4] = [0, 100, 40_000, 1_100_000];
 const KEYS: usize = 24;

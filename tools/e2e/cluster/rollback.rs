@@ -2,13 +2,13 @@
 
 use std::{fs, path::Path, process::Command};
 
-use stria_placement::NodeId;
-use stria_test_client::{
+use stria_harness::{
     drives::DriveServer,
     nodes::Nodes,
     server::{Server, Topology, refused, setup},
     *,
 };
+use stria_placement::NodeId;
 
 /// Copies a directory over another, without the volumes, as if those were raw devices.
 fn copy_without_volumes(from: &Path, to: &Path) {

@@ -3,14 +3,14 @@
 use std::{fs, thread};
 
 use stria_base::Secret;
-use stria_meta::services::ROOT_KEY_NAME;
-use stria_peer::{identity::authority_key, token::JoinToken};
-use stria_test_client::{
+use stria_harness::{
     iam::iam,
     nodes::{Nodes, SECRET, cluster, node},
     server::{Server, Setup, admin, refused_with, setup},
     *,
 };
+use stria_meta::services::ROOT_KEY_NAME;
+use stria_peer::{identity::authority_key, token::JoinToken};
 
 const OTHER_SECRET: &str = "Zk3vQ8pLr1Xw9TnB5cYh2JdGm7sUa0EiOq4fNx6RbWo=";
 const WEAK_SECRET: &str = "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";

@@ -2,7 +2,7 @@
 //! and predict its fault tolerance.
 
 use serde_json::json;
-use stria_test_client::{
+use stria_harness::{
     nodes::{Nodes, ask, cluster, node},
     server::{Server, admin},
     *,

@@ -6,7 +6,7 @@ use std::{
     thread,
 };
 
-use stria_test_client::{
+use stria_harness::{
     nodes::{Nodes, SECRET, node},
     server::Server,
 };

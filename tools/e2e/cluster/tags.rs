@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use stria_test_client::{
+use stria_harness::{
     drives::DriveServer,
     iam::{account, iam},
     *,

@@ -1,7 +1,7 @@
 //! The harness's topologies are what the tests that run in them assume.
 
 use stria_api::cluster::ClusterStatus;
-use stria_test_client::{
+use stria_harness::{
     server::{Server, Topology, admin},
     *,
 };

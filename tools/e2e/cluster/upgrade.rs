@@ -10,11 +10,11 @@ use std::{
 
 use stria_api::operations::{UpgradePhase, UpgradeStatus};
 use stria_harness::{Server, free_address};
-use stria_placement::{TEST_NEXT_RELEASE, VERSION_MIN};
-use stria_test_client::{
+use stria_harness::{
     server::{Ports, Setup, Topology, admin, must, refused, setup_in},
     *,
 };
+use stria_placement::{TEST_NEXT_RELEASE, VERSION_MIN};
 
 /// A command that is accepted only once the version of the next release is active.
 const GATED: &[&str] = &["set", "rebalance-rate", "512K"];

@@ -1,7 +1,7 @@
 //! Regression tests for access control bypasses. In most of them, the value that was authorized was
 //! not the value that was used.
 
-use stria_test_client::{
+use stria_harness::{
     form::{BOUNDARY, Form},
     server::Server,
     *,

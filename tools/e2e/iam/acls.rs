@@ -1,7 +1,7 @@
 //! Access control lists, the public access block, and what unsigned requests may do.
 
+use stria_harness::{server::Server, *};
 use stria_s3::checksum::{Algorithm, Hasher};
-use stria_test_client::{server::Server, *};
 
 pub const FILE: &str = r#"
 [[identity]]
@@ -312,5 +312,5 @@ fn new_buckets_are_private_by_default() {
     let owned = get("/owned?ownershipControls").expect(200);
     assert_eq!(owned.element("ObjectOwnership").as_deref(), Some("BucketOwnerPreferred"));
     put("/mine", "").with("x-amz-object-ownership", "Mine").expect_error(400, "InvalidArgument");
-    get(&bucket).send_anonymously_to(stria_test_client::server::shared()).expect_error(403, "AccessDenied");
+    get(&bucket).send_anonymously_to(stria_harness::server::shared()).expect_error(403, "AccessDenied");
 }

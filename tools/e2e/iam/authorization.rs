@@ -1,7 +1,7 @@
 //! One authorization path for all APIs, and policies that keep MinIO's semantics.
 
 use serde_json::{Value, json};
-use stria_test_client::{
+use stria_harness::{
     iam::{Key, create_ann, do_all, document, encoded, iam, statement},
     minio_admin::{call, sealed},
     nodes::Nodes,

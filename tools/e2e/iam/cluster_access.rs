@@ -1,6 +1,6 @@
 //! Policies that delegate the admin port to users of the operator's account.
 
-use stria_test_client::{
+use stria_harness::{
     drives::DriveServer,
     iam::{Key, iam, key_in, user},
     nodes::{Nodes, ask},

@@ -1,6 +1,6 @@
 //! Several accounts in one namespace of buckets.
 
-use stria_test_client::{
+use stria_harness::{
     server::{Server, refused_with},
     *,
 };

@@ -11,12 +11,12 @@ mod lists;
 
 use std::path::Path;
 
-use stria_s3::ops::{OPERATIONS, Operation, Scope, State};
-use stria_test_client::{
+use stria_harness::{
     requester::{BUCKET, KEYS, Requester, SigningMode, request_of, summary},
     server::Server,
     *,
 };
+use stria_s3::ops::{OPERATIONS, Operation, Scope, State};
 
 /// Operations that are not tested here, because S3's permissions do not apply to them: the
 /// preflight requests of browsers, and requests to IAM, STS and SNS. The writes of a batch are

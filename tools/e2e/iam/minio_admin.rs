@@ -2,7 +2,7 @@
 //! program itself.
 
 use serde_json::{Value, json};
-use stria_test_client::{
+use stria_harness::{
     iam::iam,
     minio_admin::{call, opened, sealed},
     server::{SECRET_KEY, Server},
@@ -105,7 +105,7 @@ fn errors_have_the_format_that_mc_expects() {
     set(0);
     put("/docs/large", vec![b'x'; 1_001]).send_to(port).expect(200);
     // In virtual-host style such a path is a key.
-    let host = format!("docs.{}", stria_test_client::server::DOMAIN);
+    let host = format!("docs.{}", stria_harness::server::DOMAIN);
     get("/minio/admin/v3/info").with("host", &host).send_to(port).expect_error(404, "NoSuchKey");
 }
 
@@ -114,7 +114,7 @@ fn a_stolen_access_key_creates_no_further_key() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let send = |request: Request| request.send_to(server.ports.s3);
-    let key = stria_test_client::iam::user(&send, "ann", r#"["s3:*"]"#);
+    let key = stria_harness::iam::user(&send, "ann", r#"["s3:*"]"#);
     refused(
         send(sealed("PUT", "add-service-account", key.1, &json!({})).by(key.0, key.1)),
         403,

@@ -3,7 +3,7 @@
 use std::{net::TcpListener, thread, time::Duration};
 
 use serde_json::{Value, json};
-use stria_test_client::{
+use stria_harness::{
     iam::{Key, do_all, escaped, iam, trusting},
     oidc::{Login, sign_in, start_provider},
     server::Server,
@@ -149,7 +149,7 @@ fn a_token_without_a_role_yields_a_user_whose_keys_follow_its_claims() {
     let (folder, url) = (tempfile::tempdir().expect("a directory"), start_provider("realm"));
     let flags = ["--oidc-issuer", &url, "--oidc-client=app", "--oidc-policy-claim=realm_access.roles"];
     let flags = [&flags[..], &["--create-bucket=docs", "--login-lifetime=1h"]].concat();
-    let server = Server::start_in(stria_test_client::server::topology(), folder.path(), &flags);
+    let server = Server::start_in(stria_harness::server::topology(), folder.path(), &flags);
     let port = server.ports.s3;
     let login = Login { port, url, role_arn: String::new() };
     let sign_in = |subject: &str, role: &str| {
@@ -203,7 +203,7 @@ fn an_older_token_restores_no_permission() {
 #[test]
 fn keys_and_sessions_work_only_while_the_options_admit_their_login() {
     let url = start_provider("realm");
-    let mut store = Store::new(stria_test_client::server::topology(), &["--create-bucket=docs"]);
+    let mut store = Store::new(stria_harness::server::topology(), &["--create-bucket=docs"]);
     let plain = store.setup.clone();
     let configured = plain.clone().with_flags(&["--oidc-issuer", &url, "--oidc-client=app"]);
     store.setup = configured.clone();

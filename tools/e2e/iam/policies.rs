@@ -1,7 +1,7 @@
 //! Bucket policies: principals, persistence across restarts, and protection of owners against
 //! locking themselves out.
 
-use stria_test_client::{Request, delete, elements, get, post, put, server::Server};
+use stria_harness::{Request, delete, elements, get, post, put, server::Server};
 
 /// An account with a root user and a member, and a user of another account.
 const FILE: &str = r#"

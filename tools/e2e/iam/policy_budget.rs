@@ -2,13 +2,13 @@
 //! and a request within its evaluation budget.
 
 use serde_json::{Value, json};
-use stria_s3::checksum::{Algorithm, Hasher};
-use stria_test_client::{
+use stria_harness::{
     iam::{create_ann, do_all, document, encoded, iam, statement},
     minio_admin::call,
     server::Server,
     *,
 };
+use stria_s3::checksum::{Algorithm, Hasher};
 
 use crate::iam::authorization::start;
 

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_test_client::{
+use stria_harness::{
     form::Form,
     iam::{Key, do_all, iam},
     server::{Server, admin},

@@ -1,7 +1,7 @@
 //! Requests that began before their caller lost its key, or its access to a bucket.
 
 use serde_json::json;
-use stria_test_client::{
+use stria_harness::{
     drives::DriveServer,
     faults::{FlushGate, ShiftedClock},
     form::{BOUNDARY, Form},

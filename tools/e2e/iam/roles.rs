@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_test_client::{
+use stria_harness::{
     iam::{Key, account, allowing, do_all, iam, key_in, trusting},
     oidc::WebRole,
     server::Server,

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use stria_api::routes::{Access, Audit, MANAGE_REMOTE, Port, ROUTES, Route, USE_LOCK};
-use stria_test_client::{
+use stria_harness::{
     iam::{Key, iam, key_in, user},
     server::Topology,
     store::{ROOT, Store},

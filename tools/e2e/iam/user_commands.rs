@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_test_client::{
+use stria_harness::{
     server::{ACCESS_KEY, SECRET_KEY, Server, stria_command},
     *,
 };

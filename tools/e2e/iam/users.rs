@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use stria_test_client::{
+use stria_harness::{
     iam::{Key, allowing, do_all, iam},
     server::Server,
     *,
@@ -180,7 +180,7 @@ fn read_all(folder: &Path) -> Vec<u8> {
 
 #[test]
 fn a_denial_of_a_misspelled_action_is_refused() {
-    let port = stria_test_client::server::shared();
+    let port = stria_harness::server::shared();
     iam("Action=CreateUser&UserName=misspelled").send_to(port).expect(200);
     let deny = |action: &str| {
         let policy = format!(r#"{{"Statement":{{"Effect":"Deny","Action":"{action}","Resource":"*"}}}}"#);

@@ -1,7 +1,7 @@
 //! The ledger API, and S3 operations on a ledger.
 
 use serde_json::json;
-use stria_test_client::{form::Form, ledger::Ledger, server::shared, *};
+use stria_harness::{form::Form, ledger::Ledger, server::shared, *};
 
 use super::{expect_code, json};
 
@@ -131,7 +131,7 @@ fn deletion_is_an_entry_that_keeps_the_history() {
 #[test]
 fn entries_cause_events_that_name_their_request() {
     let ledger = Ledger::create(shared(), "ledger-events", &[]);
-    stria_test_client::ledger::stria(shared(), &["bucket", "changes", "enable", "ledger-events"]).unwrap();
+    stria_harness::ledger::stria(shared(), &["bucket", "changes", "enable", "ledger-events"]).unwrap();
     ledger.put("k", "v").expect(200);
     put("/ledger-events/copy", "").with("x-amz-copy-source", "/ledger-events/k").expect(200);
     let changes = get("/ledger-events?changes&from=oldest").expect(200).text();

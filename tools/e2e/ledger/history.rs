@@ -7,7 +7,7 @@ use std::{
     sync::atomic::{AtomicBool, AtomicU16, Ordering::Relaxed},
 };
 
-use stria_test_client::{
+use stria_harness::{
     ledger::{Ledger, stria},
     nodes::Nodes,
     server::{Server, admin},

@@ -5,7 +5,7 @@ mod history;
 mod tokens;
 
 use serde_json::Value;
-use stria_test_client::*;
+use stria_harness::*;
 
 #[track_caller]
 fn json(response: Response) -> Value {

@@ -1,7 +1,7 @@
 //! Bearer tokens, and who may use which routes of a ledger.
 
 use serde_json::Value;
-use stria_test_client::{
+use stria_harness::{
     ledger::{Ledger, stria},
     server::{Server, shared},
     *,
@@ -80,9 +80,9 @@ fn a_denial_closes_a_public_ledger_and_resuming_has_its_own_action() {
     let (port, name) = (shared(), "ledger-denied");
     let ledger = Ledger::create(port, name, &["--public"]);
     let (_, token) = token_for(port, "ledger-owner", &format!("all:{name}"));
-    let policy = stria_test_client::iam::allowing(r#""s3:*""#, r#""*""#);
+    let policy = stria_harness::iam::allowing(r#""s3:*""#, r#""*""#);
     let attach = format!("Action=PutUserPolicy&UserName=ledger-owner&PolicyName=s3&PolicyDocument={policy}");
-    stria_test_client::iam::do_all(port, &[&attach]);
+    stria_harness::iam::do_all(port, &[&attach]);
     let resume = post(&format!("{}?resume", ledger.path), "").with("x-api-key", &token);
     assert!(unsigned(port, resume).expect(403).text().contains("stria:ResumeLedger"));
 
@@ -99,11 +99,8 @@ fn only_the_operator_deletes_a_ledger_that_has_entries() {
     let (port, name) = (shared(), "ledger-deleted");
     Ledger::create(port, name, &[]);
     put(&format!("/{name}/k"), body(200_000, 1)).send_to(port).expect(200);
-    let key = stria_test_client::iam::user(
-        &|request: Request| request.send_to(port),
-        "ledger-deleter",
-        r#"["s3:*"]"#,
-    );
+    let key =
+        stria_harness::iam::user(&|request: Request| request.send_to(port), "ledger-deleter", r#"["s3:*"]"#);
     let forced = delete(&format!("/{name}?x-stria-delete-ledger")).by(key.0, key.1);
     assert!(forced.send_to(port).expect(403).text().contains("Only the operator"));
     delete(&format!("/{name}")).send_to(port).expect_error(403, "LedgerImmutable");

@@ -10,7 +10,7 @@ use std::{
 
 use stria_api::client;
 use stria_base::{Credentials, Secret};
-use stria_test_client::{
+use stria_harness::{
     iam::{document, encoded, iam, statement},
     nodes::Nodes,
     relay::proxy,

@@ -9,14 +9,14 @@ use std::{
 
 use serde_json::Value;
 use stria_engine::{lock::Lock, object::VersionId, replica::Stamps};
-use stria_s3::checksum::{Algorithm, Hasher};
-use stria_test_client::{
+use stria_harness::{
     iam::iam,
     nodes::{Nodes, cluster},
     server::Server,
     store::Store,
     *,
 };
+use stria_s3::checksum::{Algorithm, Hasher};
 
 use crate::{
     ops::request_log::{lines, read},

@@ -6,7 +6,7 @@ use std::{
 };
 
 use serde_json::Value;
-use stria_test_client::{
+use stria_harness::{
     server::{self, ACCESS_KEY, SECRET_KEY, Server, stria_command},
     *,
 };

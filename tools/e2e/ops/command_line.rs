@@ -2,7 +2,7 @@
 //! conventions.
 
 use serde_json::Value;
-use stria_test_client::{
+use stria_harness::{
     server::{ACCESS_KEY, SECRET_KEY, Topology, metric, stria_command},
     store::{ROOT, Store},
     tls::FIXTURES,

@@ -8,7 +8,7 @@ use stria_api::{
     routes::GetHistory,
 };
 use stria_harness::{Setup, Topology};
-use stria_test_client::{
+use stria_harness::{
     server::{Server, metric, must, setup_in},
     tls, *,
 };

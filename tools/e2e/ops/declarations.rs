@@ -3,7 +3,7 @@
 use std::fs;
 
 use serde_json::json;
-use stria_test_client::{
+use stria_harness::{
     server::{Topology, refused, topology},
     store::{ROOT, Store},
     tls::FIXTURES,

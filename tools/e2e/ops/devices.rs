@@ -4,7 +4,7 @@
 use std::{fs::File, io::ErrorKind, os::unix::fs::OpenOptionsExt, process::Command};
 
 use serde_json::Value;
-use stria_test_client::{
+use stria_harness::{
     get, must, put,
     server::{Server, refused_with, stria_command},
 };

@@ -7,7 +7,7 @@ use std::{
     path::Path,
 };
 
-use stria_test_client::{
+use stria_harness::{
     server::{Server, stria_command},
     volumes::{flip_at, places},
     *,

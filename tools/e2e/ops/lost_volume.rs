@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_test_client::{
+use stria_harness::{
     server::{Ports, Server},
     *,
 };
@@ -21,7 +21,7 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 fn wait_for(ports: Ports, words: &str) {
     let begun = Instant::now();
     loop {
-        let response = stria_test_client::server::admin(ports, "/health");
+        let response = stria_harness::server::admin(ports, "/health");
         let health = String::from_utf8_lossy(&response.body).into_owned();
         if health.contains(words) {
             drop(response.expect(503));

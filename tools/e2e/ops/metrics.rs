@@ -3,11 +3,11 @@
 
 use std::{thread::sleep, time::Duration};
 
-use stria_host::phases::Phase;
-use stria_test_client::{
+use stria_harness::{
     server::{Ports, Server, admin},
     *,
 };
+use stria_host::phases::Phase;
 
 /// The sum of all series whose line begins with `start`, a metric's name and perhaps some of its
 /// labels.

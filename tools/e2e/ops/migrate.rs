@@ -4,13 +4,13 @@
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
-use stria_migrate::import::{ImportedVersion, MANIFEST_LENGTH, MANIFEST_SHA256};
-use stria_s3::checksum::{Algorithm, Hasher};
-use stria_test_client::{
+use stria_harness::{
     server::{ACCESS_KEY, SECRET_KEY, Server, Topology, metric, stria_command},
     store::{ROOT, Store, enable_versioning},
     *,
 };
+use stria_migrate::import::{ImportedVersion, MANIFEST_LENGTH, MANIFEST_SHA256};
+use stria_s3::checksum::{Algorithm, Hasher};
 
 const HOLD: &str = "<LegalHold><Status>ON</Status></LegalHold>";
 

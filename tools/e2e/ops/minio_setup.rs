@@ -7,7 +7,7 @@ use std::{
 
 use serde_json::json;
 use stria_harness::Process;
-use stria_test_client::{
+use stria_harness::{
     server::{
         ACCESS_KEY, Ports, SECRET_KEY, Server, Topology, must, refused, setup, setup_in, stria_command,
         topology,

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, process::Command, thread, time::Duration};
 
-use stria_test_client::{
+use stria_harness::{
     server::{Server, Setup, refused, setup, stria_command},
     *,
 };
@@ -70,7 +70,7 @@ fn missing_volume_affects_only_its_own_keys() {
     // Objects of the bucket may be on the missing volume, so the server cannot know whether the
     // bucket is empty.
     delete("/half-empty").send_to(port).expect(503);
-    let health = stria_test_client::server::admin(server.ports, "/health").expect(503);
+    let health = stria_harness::server::admin(server.ports, "/health").expect(503);
     let health = String::from_utf8_lossy(&health.body).into_owned();
     assert!(health.contains("\"cores_with_missing_volume\":[1]"), "{health}");
     server.stop();

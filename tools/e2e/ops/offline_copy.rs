@@ -7,7 +7,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use stria_test_client::{
+use stria_harness::{
     server::{Server, refused, setup, stria_command},
     *,
 };
@@ -74,9 +74,8 @@ fn only_a_stopped_store_is_copied_and_its_copy_is_sparse_and_writable() {
     let (code, output) = run(&mut stria(&["fsck"], &copy));
     assert_eq!(code, 0, "{output}");
     let has_holes = || {
-        let volumes = stria_test_client::volumes::volumes(&copy)
-            .into_iter()
-            .map(|path| path.metadata().expect("a volume"));
+        let volumes =
+            stria_harness::volumes::volumes(&copy).into_iter().map(|path| path.metadata().expect("a volume"));
         volumes.filter(|volume| volume.blocks() * 512 < volume.len()).count() > 0
     };
     assert!(has_holes(), "free space is not copied");

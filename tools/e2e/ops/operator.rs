@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_test_client::{
+use stria_harness::{
     server::{Server, admin, refused_with, stria_command},
     *,
 };
@@ -118,13 +118,13 @@ fn copies_in_flight(server: &Server, count: usize, served_min: usize) -> (Vec<(S
         (target, connection)
     };
     let copies = (0..count).map(copy).collect();
-    stria_test_client::wait_for("copies", || (in_flight(server) >= served_min).then_some(()));
+    stria_harness::wait_for("copies", || (in_flight(server) >= served_min).then_some(()));
     (copies, id)
 }
 
 #[test]
 fn shutdown_waits_for_copies() {
-    use stria_test_client::multipart::complete;
+    use stria_harness::multipart::complete;
     let folder = tempfile::tempdir().expect("a directory");
     let mut server = Server::start(folder.path());
     let data = body(COPIED_BYTES, 1);
@@ -173,11 +173,11 @@ fn closing_the_terminal_shuts_down_gracefully() {
     server.signal("KILL");
     server.wait();
     let is_stopping = || admin(server.ports, "/health").text().contains("\"status\":\"stopping\"");
-    stria_test_client::wait_for("stop", || is_stopping().then_some(()));
+    stria_harness::wait_for("stop", || is_stopping().then_some(()));
     slow.write(&rest);
     slow.response("PUT").expect(200);
     let has_ended = || TcpStream::connect(("127.0.0.1", server.ports.admin)).is_err();
-    stria_test_client::wait_for("end", || has_ended().then_some(()));
+    stria_harness::wait_for("end", || has_ended().then_some(()));
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn commands_find_the_server_of_their_data_directory() {
 
 #[test]
 fn inspect_shows_parts_and_reports_missing_objects() {
-    use stria_test_client::multipart::{PART_BYTES, complete};
+    use stria_harness::multipart::{PART_BYTES, complete};
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     let port = server.ports.s3;

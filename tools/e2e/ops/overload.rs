@@ -8,13 +8,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_s3::checksum::{Algorithm, Hasher};
-use stria_test_client::{
+use stria_harness::{
     faults::FlushGate,
     iam::{Key, do_all, iam, key_in},
     server::{Server, admin, setup},
     *,
 };
+use stria_s3::checksum::{Algorithm, Hasher};
 use tempfile::TempDir;
 
 /// A test fails when a well-behaved client waits longer than this for a response.

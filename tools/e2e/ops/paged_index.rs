@@ -3,7 +3,7 @@
 
 use std::{fs, path::Path};
 
-use stria_test_client::{
+use stria_harness::{
     drives::DriveServer,
     server::{Server, refused, setup},
     *,

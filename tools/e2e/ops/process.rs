@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use stria_test_client::{
+use stria_harness::{
     server::{Server, refused, setup},
     *,
 };
@@ -61,7 +61,7 @@ fn acknowledged_writes_survive_a_kill() {
         put(&format!("/kept/multi?partNumber=1&uploadId={id}"), body(100_000, 9)).send_to(port).expect(200);
     drop(server);
     let server = Server::start(folder.path());
-    let complete = stria_test_client::multipart::complete("/kept/multi", &id, &[(1, part.must("etag"))]);
+    let complete = stria_harness::multipart::complete("/kept/multi", &id, &[(1, part.must("etag"))]);
     complete.send_to(server.ports.s3).expect(200);
     get("/kept/multi").send_to(server.ports.s3).expect(200).expect_body(&body(100_000, 9));
 }

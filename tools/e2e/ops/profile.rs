@@ -9,7 +9,7 @@ use std::{
 
 use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
 use stria_api::latency::LatencyRow;
-use stria_test_client::{
+use stria_harness::{
     relay::proxy,
     server::{ACCESS_KEY, Ports, SECRET_KEY, Server, stria_command},
     *,

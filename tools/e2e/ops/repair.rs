@@ -3,7 +3,7 @@
 
 use std::{path::Path, process::Stdio};
 
-use stria_test_client::{
+use stria_harness::{
     server::{Server, stria_command},
     volumes::{flip_at, places, volumes},
     *,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use serde_json::Value;
-use stria_test_client::{
+use stria_harness::{
     server::{Server, admin, refused_with},
     *,
 };
@@ -55,7 +55,7 @@ fn each_request_logs_one_line() {
     assert_eq!(text(1, "id"), response.must("x-amz-request-id"));
     assert_eq!(
         (text(1, "access_key"), text(1, "name")),
-        (stria_test_client::server::ACCESS_KEY.to_owned(), "root".to_owned())
+        (stria_harness::server::ACCESS_KEY.to_owned(), "root".to_owned())
     );
     assert_eq!((text(1, "client"), number(1, "status")), ("127.0.0.1".to_owned(), 200));
     assert_eq!(number(1, "received_bytes"), sent.bytes().len() as u64);

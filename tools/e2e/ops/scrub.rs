@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use stria_test_client::{
+use stria_harness::{
     server::{Server, stria_command},
     volumes::{flip_at, places, volumes},
     *,

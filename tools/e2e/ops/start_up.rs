@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
-use stria_test_client::{
+use stria_harness::{
     body, get, put,
     server::{Server, Setup, Topology, refused, setup, setup_in},
     tls::FIXTURES,

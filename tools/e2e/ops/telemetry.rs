@@ -4,7 +4,7 @@
 use std::fs;
 
 use serde_json::Value;
-use stria_test_client::{
+use stria_harness::{
     server::{self, Server, admin},
     webhook::Webhook,
     *,

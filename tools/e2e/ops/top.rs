@@ -6,7 +6,7 @@ use std::{
 };
 
 use serde_json::Value;
-use stria_test_client::{
+use stria_harness::{
     server::{Server, stria_command},
     *,
 };

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, process::Stdio, thread};
 
 use serde_json::{Value, json};
-use stria_test_client::{
+use stria_harness::{
     server::Topology,
     store::{ROOT, Store, tagging},
     *,
@@ -40,7 +40,7 @@ fn counts(report: &Value) -> [u64; 3] {
 fn undo_restores_content_and_metadata_and_can_be_undone() {
     let store = Store::start(&["--create-bucket=docs"]);
     store.ok(put("/docs/a/from-before-versioning", "old"));
-    store.ok(stria_test_client::store::enable_versioning("docs"));
+    store.ok(stria_harness::store::enable_versioning("docs"));
     for key in ["a/deleted", "a/kept", "a/relabeled", "a/was-deleted", "b/outside"] {
         store.ok(put(&format!("/docs/{key}"), "old")
             .with("x-amz-meta-a", "old")

@@ -3,7 +3,7 @@
 
 use std::thread;
 
-use stria_test_client::*;
+use stria_harness::*;
 
 /// Sends bytes and closes the sending direction. Returns the status of the response, or `None` when
 /// the server closed the connection without one.
@@ -240,7 +240,7 @@ fn server_survives_client_disconnects() {
     put(&target, data.clone()).payload(Payload::Unsigned).expect(200);
     // Abandoned requests use up their client's share of memory until the server notices, and that
     // client's next request gets SlowDown. They must not come from the address of all other tests.
-    let connect = || Connection::open_from([127, 0, 0, 77].into(), stria_test_client::server::shared());
+    let connect = || Connection::open_from([127, 0, 0, 77].into(), stria_harness::server::shared());
     let leavers: Vec<_> = (0..8)
         .map(|i| {
             let target = target.clone();

@@ -1,7 +1,7 @@
 //! Atomic batches of puts and deletes.
 
 use serde_json::{Value, json};
-use stria_test_client::{
+use stria_harness::{
     iam::{Key, do_all},
     server::{Server, topology},
     *,

@@ -1,7 +1,7 @@
 //! Bucket configurations are stored, returned, deleted and rejected as in S3, and responses carry
 //! the headers of the bucket's CORS rules.
 
-use stria_test_client::*;
+use stria_harness::*;
 
 fn xml(root: &str, content: &str) -> String {
     format!("<{root} xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">{content}</{root}>")

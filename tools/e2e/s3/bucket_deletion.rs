@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use stria_test_client::{
+use stria_harness::{
     server::{Server, Topology, topology},
     *,
 };

@@ -2,8 +2,8 @@
 //! protected: an object with the right checksum is stored, one with a wrong checksum is not (B-05
 //! and B-06 in docs/reference/features.md).
 
+use stria_harness::*;
 use stria_s3::checksum::{Algorithm, Hasher};
-use stria_test_client::*;
 
 /// Sizes in bytes: bodies of up to 32 KiB are stored in the log, larger ones in extents; the
 /// largest are sent in several chunks.
@@ -146,7 +146,7 @@ fn payload_must_match_its_signature() {
 
 #[test]
 fn multipart_objects_have_checksums() {
-    use stria_test_client::multipart::{PART_BYTES, complete};
+    use stria_harness::multipart::{PART_BYTES, complete};
     let bucket = bucket("multi-sums");
     let data = body(PART_BYTES + 1000, 6);
     for (algorithm, kind) in [

@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use stria_test_client::*;
+use stria_harness::*;
 
 #[test]
 fn reads_honour_preconditions() {

@@ -1,6 +1,6 @@
 //! CopyObject: bytes, metadata, directives, conditions of the source.
 
-use stria_test_client::*;
+use stria_harness::*;
 
 fn copy(from: &str, to: &str) -> Request {
     put(to, "").with("x-amz-copy-source", from)

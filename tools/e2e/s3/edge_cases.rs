@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_test_client::{
+use stria_harness::{
     faults::HungCore,
     server::{self, Server, Setup, Topology, admin, setup_in, topology},
     *,

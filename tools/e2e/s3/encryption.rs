@@ -1,7 +1,7 @@
 //! Encryption at rest: with every method, objects come back as they were written and cannot be read
 //! on the drive; keys that clients provide (SSE-C) are demanded wherever they are needed.
 
-use stria_test_client::{
+use stria_harness::{
     server::{Server, admin, read_root_keys, refused, setup_in, topology, write_root_keys},
     *,
 };

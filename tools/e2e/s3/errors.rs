@@ -1,7 +1,7 @@
 //! Errors have the codes, the statuses and the XML that clients rely on (B-01 to B-03 in
 //! docs/reference/features.md).
 
-use stria_test_client::*;
+use stria_harness::*;
 
 #[test]
 fn errors_have_the_s3_xml_format() {
@@ -115,7 +115,7 @@ fn unsupported_operations_are_rejected() {
 fn malformed_xml_is_rejected() {
     let bucket = bucket("bad-xml");
     let target = format!("{bucket}/key");
-    let id = stria_test_client::multipart::create(&target);
+    let id = stria_harness::multipart::create(&target);
     let deep = format!("{}x{}", "<a>".repeat(100), "</a>".repeat(100));
     let entities = "<!DOCTYPE a [<!ENTITY b \"c\">]><CompleteMultipartUpload>&b;</CompleteMultipartUpload>";
     post(&format!("{target}?uploadId={id}"), "").expect_error(400, "InvalidRequest");

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use stria_test_client::{
+use stria_harness::{
     server::{Server, metric, topology},
     *,
 };

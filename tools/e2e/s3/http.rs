@@ -1,7 +1,7 @@
 //! HTTP/1.1 as clients speak it: keep-alive, pipelining, 100-continue, early responses, virtual
 //! hosts (B-09 and B-10 in docs/reference/features.md).
 
-use stria_test_client::{server::DOMAIN, *};
+use stria_harness::{server::DOMAIN, *};
 
 #[test]
 fn a_connection_carries_many_requests() {
@@ -120,7 +120,7 @@ fn a_slow_reader_gets_everything() {
     let (target, data) = (bucket("slow-reader") + "/key", body(8 << 20, 1));
     put(&target, data.clone()).payload(Payload::Unsigned).expect(200);
     // The readers hold buffers, so they must not count as the same client as the other tests.
-    let connect = |_| Connection::open_from([127, 0, 0, 78].into(), stria_test_client::server::shared());
+    let connect = |_| Connection::open_from([127, 0, 0, 78].into(), stria_harness::server::shared());
     let mut connections: Vec<Connection> = (0..8).map(connect).collect();
     connections.iter_mut().for_each(|connection| connection.write(&get(&target).bytes()));
     connections.iter().for_each(Connection::wait_for_response);
@@ -181,7 +181,7 @@ fn many_concurrent_connections_are_served() {
 fn health_checks_need_no_authentication() {
     for path in ["/-/health", "/minio/health/live", "/minio/health/ready"] {
         for method in ["GET", "HEAD"] {
-            let response = request(method, path).send_anonymously_to(stria_test_client::server::shared());
+            let response = request(method, path).send_anonymously_to(stria_harness::server::shared());
             assert_eq!(response.status, 200, "{method} {path}");
         }
     }

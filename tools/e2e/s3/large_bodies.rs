@@ -1,10 +1,10 @@
 //! Bodies of several pages: the cache, read-ahead, and aws-chunked uploads.
 
-use stria_s3::checksum::Algorithm;
-use stria_test_client::{
+use stria_harness::{
     server::{Server, metric, topology},
     *,
 };
+use stria_s3::checksum::Algorithm;
 
 const MIB: usize = 1 << 20;
 

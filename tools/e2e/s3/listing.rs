@@ -1,7 +1,7 @@
 //! Listing: byte order, exact pages, prefixes and delimiters, and that a listing shows every write
 //! before it (B-11 in docs/reference/features.md).
 
-use stria_test_client::*;
+use stria_harness::*;
 
 fn fill(bucket: &str, keys: &[&str]) {
     let mut connection = Connection::open();

@@ -1,7 +1,7 @@
 //! MinIO's extensions of the S3 API: each either works or is refused with a reason.
 
 use serde_json::Value;
-use stria_test_client::{
+use stria_harness::{
     iam::{Key, allowing, do_all},
     nodes::Nodes,
     server::{Server, Topology, shared, topology},

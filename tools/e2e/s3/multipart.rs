@@ -1,11 +1,11 @@
 //! Multipart uploads: parts come in any order, their numbers and sizes have the limits of S3, and
 //! CompleteMultipartUpload makes the whole object at once or nothing.
 
-use stria_s3::checksum::{Algorithm, Hasher};
-use stria_test_client::{
+use stria_harness::{
     multipart::{PART_BYTES, complete, create, part},
     *,
 };
+use stria_s3::checksum::{Algorithm, Hasher};
 
 #[test]
 fn parts_can_be_uploaded_in_any_order() {

@@ -1,7 +1,7 @@
 //! Objects come back as they were written, whatever their size, key and metadata (B-07, B-08, B-10
 //! and B-13 in docs/reference/features.md).
 
-use stria_test_client::*;
+use stria_harness::*;
 
 /// Sizes in bytes around the limits inside the server: 32 KiB, up to which a body is stored in the
 /// log, 64 KiB, the block that has one checksum, and 256 KiB, the piece in which a body is

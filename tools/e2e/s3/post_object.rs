@@ -1,6 +1,6 @@
 //! POST Object: browser forms, their policies, their responses.
 
-use stria_test_client::{
+use stria_harness::{
     form::{BOUNDARY, Form, send},
     *,
 };

@@ -1,12 +1,12 @@
 //! Presigned URLs allow what was signed, for as long as was signed, and nothing else (B-04 in
 //! docs/reference/features.md).
 
-use stria_s3::checksum::{Algorithm, Hasher, base64_encode};
-use stria_sigv4::sign::Request as Signable;
-use stria_test_client::{
+use stria_harness::{
     server::{ACCESS_KEY, SECRET_KEY},
     *,
 };
+use stria_s3::checksum::{Algorithm, Hasher, base64_encode};
+use stria_sigv4::sign::Request as Signable;
 
 fn presign(method: &'static str, target: &str, expires_s: u64, unix_s: u64) -> String {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));

@@ -1,6 +1,6 @@
 //! Ranges of GET and HEAD: exact bytes, 206 and 416 as RFC 9110 and S3 have them.
 
-use stria_test_client::*;
+use stria_harness::*;
 
 /// Sizes in bytes: the first body is stored in the log, the others in extents, the last one in
 /// several pieces.

@@ -1,6 +1,6 @@
 //! Durability receipts in write responses, and waiting on the admin port until a write is durable.
 
-use stria_test_client::{
+use stria_harness::{
     server::{Server, Topology, topology},
     *,
 };

@@ -2,14 +2,14 @@
 
 use std::{fs, io::Read};
 
-use stria_select::{Cell, ColumnType, ParquetWriter};
-use stria_test_client::{
+use stria_harness::{
     multipart,
     select::{messages, outcome, select, select_with},
     server::{Server, Topology, topology},
     store::Store,
     *,
 };
+use stria_select::{Cell, ColumnType, ParquetWriter};
 
 use super::encryption;
 

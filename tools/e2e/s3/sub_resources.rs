@@ -1,6 +1,6 @@
 //! Tags, attributes and access control lists of objects.
 
-use stria_test_client::*;
+use stria_harness::*;
 
 fn tagging(pairs: &[(&str, &str)]) -> String {
     let tags: String = pairs

@@ -4,7 +4,7 @@
 use std::{path::Path, time::Duration};
 
 use rustls::pki_types::{CertificateDer, pem::PemObject};
-use stria_test_client::{
+use stria_harness::{
     iam::{document, statement},
     server::{self, Server, Topology, topology},
     tls::{FIXTURES, connect},

@@ -1,11 +1,11 @@
 //! Versioning: every write makes a version; delete markers, null versions, reads and deletions of a
 //! version by its id, listings.
 
-use stria_s3::checksum::{Algorithm, Hasher};
-use stria_test_client::{
+use stria_harness::{
     server::{Server, topology},
     *,
 };
+use stria_s3::checksum::{Algorithm, Hasher};
 
 fn set(bucket: &str, status: &str) {
     let document = format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>");

@@ -1,6 +1,6 @@
 //! Websites of buckets: pages, redirects, errors as HTML, seen as a browser sees them.
 
-use stria_test_client::{
+use stria_harness::{
     server::{self, WEBSITE_DOMAIN},
     *,
 };

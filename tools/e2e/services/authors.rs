@@ -1,7 +1,7 @@
 //! Background work has the permissions of the author of its configuration, for each object.
 
 use serde_json::{Value, json};
-use stria_test_client::{
+use stria_harness::{
     iam::{Key, iam},
     oidc,
     server::metric,

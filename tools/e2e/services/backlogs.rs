@@ -3,7 +3,7 @@
 use std::{thread, time::Duration};
 
 use serde_json::json;
-use stria_test_client::{
+use stria_harness::{
     iam::{encoded, iam, statement},
     sites::{add_west, pair, site, until},
     store::{ROOT, Store, delete_keys, document},

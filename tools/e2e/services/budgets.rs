@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use stria_test_client::{
+use stria_harness::{
     scripted::{response, serve},
     server::{Server, Topology},
     store::{Store, delete_keys, enable_versioning},

@@ -7,7 +7,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use stria_test_client::{
+use stria_harness::{
     iam::{document, encoded, iam, statement},
     store::{ROOT, Store, json_of},
     *,

@@ -3,7 +3,7 @@
 use std::{fs, process::Command};
 
 use serde_json::{Value, json};
-use stria_test_client::{
+use stria_harness::{
     external::ExternalServer,
     iam::iam,
     store::{ROOT, Store},

@@ -8,7 +8,7 @@ use std::{
     thread,
 };
 
-use stria_test_client::{iam::iam, store::Store, *};
+use stria_harness::{iam::iam, store::Store, *};
 
 const BIND_REQUEST: u8 = 0x60;
 const BIND_RESPONSE: u8 = 0x61;

@@ -11,7 +11,7 @@ use std::{
     thread,
 };
 
-use stria_test_client::{
+use stria_harness::{
     external::ExternalServer,
     server::Topology,
     sites::{link, site_in},

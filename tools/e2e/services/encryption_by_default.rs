@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use stria_test_client::{
+use stria_harness::{
     server::{Topology, refused},
     sites::{pair, until},
     store::Store,
@@ -117,7 +117,7 @@ fn a_site_encrypts_what_its_peer_keeps_in_plain_text() {
     for (path, body) in [("/docs/k", &b"text"[..]), ("/docs/parts", &whole)] {
         assert_eq!(west.ok(get(path)).expect_body(body).header(METHOD), Some("AES256"), "{path}");
     }
-    east.ok(stria_test_client::store::tagging("/docs/k?tagging", "new"));
+    east.ok(stria_harness::store::tagging("/docs/k?tagging", "new"));
     east.drain();
     assert!(west.ok(get("/docs/k?tagging")).text().contains("new"));
     assert_eq!(east.versions("docs"), west.versions("docs"));

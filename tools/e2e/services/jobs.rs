@@ -7,7 +7,7 @@ use std::{
     thread,
 };
 
-use stria_test_client::{
+use stria_harness::{
     server::{Topology, signal},
     store::Store,
     webhook::{ALL_WRITES, Webhook, notification},
@@ -46,13 +46,10 @@ fn a_failing_queue_shows_as_a_job_and_its_entries_can_be_skipped() {
         ["docs to hook", "failing", "100 entries left", "503"].iter().all(|it| line.contains(it))
     };
     wait_for("the error", || store.run(&jobs).lines().any(is_failing).then_some(()));
-    let status = store.command(stria_test_client::store::ROOT, "status").output().expect("it runs").stdout;
+    let status = store.command(stria_harness::store::ROOT, "status").output().expect("it runs").stdout;
     assert!(String::from_utf8_lossy(&status).contains("stria queue failed docs --remote hook"));
     assert!(
-        store
-            .try_run(stria_test_client::store::ROOT, "queue list unknown")
-            .unwrap_err()
-            .contains("not exist")
+        store.try_run(stria_harness::store::ROOT, "queue list unknown").unwrap_err().contains("not exist")
     );
     let all = store.run(&format!("{jobs} --all"));
     for name in ["deep-scrub", "lifecycle", "tiering", "backfill", "erasure-repair"] {
@@ -64,7 +61,7 @@ fn a_failing_queue_shows_as_a_job_and_its_entries_can_be_skipped() {
     assert_eq!([store.queued("pending"), store.queued("failed")], [0, 100]);
     assert!(
         store
-            .try_run(stria_test_client::store::ROOT, "queue purge docs --remote hook")
+            .try_run(stria_harness::store::ROOT, "queue purge docs --remote hook")
             .unwrap_err()
             .contains("(100)")
     );
@@ -119,7 +116,7 @@ fn redis() -> (u16, mpsc::Receiver<String>) {
 #[test]
 fn a_crash_of_a_brokers_client_leaves_the_server_running() {
     // With several hosts, the client could run on any of them.
-    let store = Store::start_in(stria_test_client::server::Topology::Drive, &[]);
+    let store = Store::start_in(stria_harness::server::Topology::Drive, &[]);
     let (port, lines) = redis();
     store.ok(put("/docs", ""));
     store.run(&format!("remote add broker redis://127.0.0.1:{port}/0?stream=events"));
@@ -130,8 +127,7 @@ fn a_crash_of_a_brokers_client_leaves_the_server_running() {
         store.drain();
     };
     deliver("before-the-crash");
-    let server =
-        stria_test_client::store::json_of(&get("/health").send_to(store.ports.admin))["pid"].to_string();
+    let server = stria_harness::store::json_of(&get("/health").send_to(store.ports.admin))["pid"].to_string();
     let threads = std::fs::read_dir(format!("/proc/{server}/task")).expect("it runs").flatten();
     let children =
         String::from_iter(threads.filter_map(|it| std::fs::read_to_string(it.path().join("children")).ok()));

@@ -8,8 +8,7 @@ use std::{
 
 use serde_json::Value;
 use stria_api::{client::ApiClient, routes::ListJobs, server::REWRAP_JOB};
-use stria_http::base64;
-use stria_test_client::{
+use stria_harness::{
     drives::DriveServer,
     external::ExternalServer,
     nodes::{Nodes, node},
@@ -17,6 +16,7 @@ use stria_test_client::{
     store::{ROOT, Store, document, json_of},
     *,
 };
+use stria_http::base64;
 
 const CONTEXT: &str = "x-amz-server-side-encryption-context";
 const KEY_ID: &str = "x-amz-server-side-encryption-aws-kms-key-id";
@@ -255,7 +255,7 @@ fn old_root_key_can_be_removed_after_a_rewrap() {
     assert_eq!(*rows, 14, "4 versions, 4 parts, 2 uploads and 4 secrets");
     store.run("kms rotate --root");
     let listed = store.ok(get(&format!("/plain/early?uploadId={early}"))).element("ETag").expect("an ETag");
-    store.ok(stria_test_client::multipart::complete("/plain/early", &early, &[(1, &listed)]));
+    store.ok(stria_harness::multipart::complete("/plain/early", &early, &[(1, &listed)]));
     assert!(error(&store, &format!("kms retire root {old} --yes")).contains("rewrap"));
     assert_eq!(store.json("kms rewrap")["rows"], 10);
     assert_eq!(versions(&store, "root"), [(old.clone(), 0), (new.clone(), 14)]);
@@ -275,7 +275,7 @@ fn old_root_key_can_be_removed_after_a_rewrap() {
 
     write_root_keys(&store.setup, &new_line);
     store.restart();
-    store.ok(stria_test_client::multipart::complete("/plain/open", &upload, &[(1, &etag)]));
+    store.ok(stria_harness::multipart::complete("/plain/open", &upload, &[(1, &etag)]));
     for (target, data) in
         objects.into_iter().chain([("/versioned/parts", parts), ("/plain/open", "part".into())])
     {

@@ -8,7 +8,7 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
-use stria_test_client::{
+use stria_harness::{
     external::ExternalServer,
     iam::{allowing, iam},
     store::{ROOT, Store, json_of},
@@ -65,7 +65,7 @@ fn each_login_to_vault_replaces_a_revoked_token() {
     }
     call(&vault, "auth/approle/role/stria", json!({"token_policies": "transit", "role_id": "stria-id"}));
     let secret = call(&vault, "auth/approle/role/stria/secret-id", json!({}))["data"]["secret_id"].take();
-    let certificate = std::fs::read_to_string(stria_test_client::store::authority()).expect("a certificate");
+    let certificate = std::fs::read_to_string(stria_harness::store::authority()).expect("a certificate");
     call(
         &vault,
         "auth/kubernetes/config",

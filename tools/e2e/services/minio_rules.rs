@@ -1,7 +1,7 @@
 //! Notification, lifecycle and replication rules as MinIO's users write them.
 
 use serde_json::{Value, json};
-use stria_test_client::{
+use stria_harness::{
     store::{ROOT, Store, document},
     webhook::Webhook,
     *,

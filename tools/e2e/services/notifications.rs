@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use aws_lc_rs::hmac;
-use stria_test_client::{
+use stria_harness::{
     nodes::Nodes,
     server::metric,
     store::{Store, delete_keys, json_of, tagging},
@@ -116,7 +116,7 @@ fn a_rule_has_the_semantics_of_the_system_that_its_arn_names() {
     let configure = |suffix: &str| {
         let rules = rule("arn:aws:sqs:us-east-1:000000000000:hook", "prefix", "day%3D1/")
             + &rule("arn:minio:sqs::minio:webhook", "suffix", suffix);
-        stria_test_client::store::document(
+        stria_harness::store::document(
             "/plain?notification",
             &format!("<NotificationConfiguration>{rules}</NotificationConfiguration>"),
         )
@@ -127,7 +127,7 @@ fn a_rule_has_the_semantics_of_the_system_that_its_arn_names() {
     store.ok(put("/plain/day=1/a.csv", ""));
     store.ok(put("/plain/other", ""));
     let expiry = "<Rule><Filter/><Status>Enabled</Status><Expiration><Days>1</Days></Expiration></Rule>";
-    store.ok(stria_test_client::store::document(
+    store.ok(stria_harness::store::document(
         "/plain?lifecycle",
         &format!("<LifecycleConfiguration>{expiry}</LifecycleConfiguration>"),
     ));

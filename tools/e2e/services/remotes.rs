@@ -1,7 +1,7 @@
 //! The registry of remotes: its commands, its permissions, and the rules against SSRF.
 
 use serde_json::json;
-use stria_test_client::{
+use stria_harness::{
     server::Topology,
     store::{ROOT, Store, json_of},
     webhook::{ALL_WRITES, Webhook, notification},

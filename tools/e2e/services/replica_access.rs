@@ -9,14 +9,14 @@ use stria_engine::{
     object::{ObjectMeta, Version, VersionId},
     replica::{ReplicationMeta, Stamps},
 };
-use stria_http::base64;
-use stria_migrate::import::{MANIFEST_LENGTH, MANIFEST_SHA256};
-use stria_s3::checksum::{Algorithm, Hasher};
-use stria_test_client::{
+use stria_harness::{
     iam::{Key, iam},
     store::{ROOT, Store, document, legal_hold, tagging},
     *,
 };
+use stria_http::base64;
+use stria_migrate::import::{MANIFEST_LENGTH, MANIFEST_SHA256};
+use stria_s3::checksum::{Algorithm, Hasher};
 
 use super::replication::{MARKERS, rule};
 

@@ -1,6 +1,6 @@
 //! Bucket replication within one store and to a second Stria.
 
-use stria_test_client::{
+use stria_harness::{
     server::Topology,
     store::{ROOT, Store, authority, document, enable_versioning, legal_hold, tagging},
     *,

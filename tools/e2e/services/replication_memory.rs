@@ -1,11 +1,11 @@
 //! The memory of replication under rules with large values and many destinations.
 
-use stria_s3::checksum::{Algorithm, Hasher};
-use stria_test_client::{
+use stria_harness::{
     server::Server,
     store::{document, enable_versioning},
     *,
 };
+use stria_s3::checksum::{Algorithm, Hasher};
 
 use super::replication::MARKERS;
 

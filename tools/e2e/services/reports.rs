@@ -1,6 +1,6 @@
 //! Server access logs and inventory reports.
 
-use stria_test_client::{
+use stria_harness::{
     select::{outcome, select},
     store::{ROOT, Store, delete_keys, document, json_of},
     *,

@@ -14,16 +14,16 @@ use std::{
 
 use serde_json::{Value, json};
 use stria_base::SiteName;
-use stria_identity::{
-    site_key::{SITE_KEY_NAME, SiteKey},
-    transport::{TransportKey, link_access_key},
-};
-use stria_test_client::{
+use stria_harness::{
     form::{BOUNDARY, Form},
     scripted::{response, serve},
     sites::{pair, set_mode, site, until},
     store::ROOT,
     *,
+};
+use stria_identity::{
+    site_key::{SITE_KEY_NAME, SiteKey},
+    transport::{TransportKey, link_access_key},
 };
 
 fn texts(value: &Value) -> Vec<&str> {

@@ -2,8 +2,7 @@
 
 use std::fs;
 
-use stria_s3::checksum::Algorithm;
-use stria_test_client::{
+use stria_harness::{
     iam::iam,
     server::{Topology, metric},
     sites::{add_west, link, pair, set_mode, site, site_in, until},
@@ -11,6 +10,7 @@ use stria_test_client::{
     webhook::{ALL_WRITES, Webhook, notification},
     *,
 };
+use stria_s3::checksum::Algorithm;
 
 use super::{
     kms::under,

@@ -3,11 +3,11 @@
 //!
 //! Invariant: operations that [`allows`] does not name are allowed to the owner only.
 
-use stria_s3::ops::{OPERATIONS, Operation, Scope, State};
-use stria_test_client::{
+use stria_harness::{
     requester::{BUCKET, KEYS, Requester, SigningMode, request_of},
     *,
 };
+use stria_s3::ops::{OPERATIONS, Operation, Scope, State};
 
 use super::ASK_NOTHING;
 use crate::iam::acls;

@@ -5,13 +5,13 @@
 //! server has chosen.
 
 use serde_json::{Value, json};
-use stria_s3::checksum::{Algorithm, Hasher};
-use stria_test_client::{
+use stria_harness::{
     multipart::{PART_BYTES, complete},
     store::{Store, document, json_of, legal_hold, tagging},
     webhook::{ALL_WRITES, notification},
     *,
 };
+use stria_s3::checksum::{Algorithm, Hasher};
 
 use crate::s3::encryption::with_key;
 

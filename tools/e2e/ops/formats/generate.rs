@@ -10,7 +10,7 @@ use std::{
 
 use serde_json::{Value, json};
 use stria_api::{client, cluster::ClusterStatus};
-use stria_test_client::{server::Topology, store::Store, *};
+use stria_harness::{server::Topology, store::Store, *};
 
 use super::{
     BACKUP, CHECKSUMS, DRIVES, FACTS, FIXTURES, STANDALONE, checksum_line,

@@ -10,8 +10,8 @@ mod refusals;
 use std::{fs, path::Path, process::Command};
 
 use serde_json::Value;
+use stria_harness::{server::Topology, store::Store, webhook::Webhook, *};
 use stria_s3::checksum::{Algorithm, Hasher};
-use stria_test_client::{server::Topology, store::Store, webhook::Webhook, *};
 
 use self::contents::{ROUNDS, send};
 

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, process::Command};
 
-use stria_test_client::{
+use stria_harness::{
     server::{Topology, refused},
     store::{ROOT, Store},
     *,

@@ -15,7 +15,7 @@ use std::{
 };
 
 use serde_json::Value;
-use stria_test_client::{
+use stria_harness::{
     drives::DriveServer,
     iam::Key,
     multipart::{PART_BYTES, complete},
@@ -476,13 +476,10 @@ fn only_the_operator_may_call_the_routes_and_bad_frames_are_refused() {
 /// The sequencer was the number of a PG's record, which starts again in a restored store.
 #[test]
 fn the_sequencer_of_a_key_rises_across_a_restore() {
-    let (store, hook) = (Store::start(&["--pg-count=8"]), stria_test_client::webhook::Webhook::start());
+    let (store, hook) = (Store::start(&["--pg-count=8"]), stria_harness::webhook::Webhook::start());
     store.run(&format!("remote add hook {}", hook.url));
     store.ok(put("/docs", ""));
-    store.ok(stria_test_client::webhook::notification(
-        "docs",
-        &[("hook", stria_test_client::webhook::ALL_WRITES)],
-    ));
+    store.ok(stria_harness::webhook::notification("docs", &[("hook", stria_harness::webhook::ALL_WRITES)]));
     (0..20).for_each(|_| drop(store.ok(put("/docs/k", ""))));
     store.drain();
     let before = hook.accepted().pop().unwrap();

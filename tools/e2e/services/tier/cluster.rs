@@ -1,6 +1,6 @@
 //! Tiers of a cluster, whose bodies are erasure coded and whose rows move between PGs.
 
-use stria_test_client::{
+use stria_harness::{
     drives::DriveServer,
     store::Store,
     tier::{Port, in_class, restore},

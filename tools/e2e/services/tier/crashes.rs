@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use stria_test_client::{
+use stria_harness::{
     external::ExternalServer,
     store::Store,
     tier::{Port, in_class, restore},

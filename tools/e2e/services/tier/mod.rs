@@ -5,7 +5,7 @@ mod crashes;
 mod objects;
 mod slow_copies;
 
-use stria_test_client::*;
+use stria_harness::*;
 
 const MIB: usize = 1 << 20;
 

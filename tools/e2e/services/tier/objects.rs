@@ -1,6 +1,6 @@
 //! The behavior of tiered and archived objects on one server, with a second one as the tier.
 
-use stria_test_client::{
+use stria_harness::{
     server::{self, Server, require_mount_namespace},
     store::{ROOT, Store, document, enable_versioning, tagging},
     tier::{Port, in_class, restore},
@@ -24,7 +24,7 @@ fn start(flags: &[&str], classes: &[&str]) -> (Store, Port, Store) {
 /// The local bytes of all buckets, as quotas count them. Each host reports them.
 fn local_bytes(store: &Store) -> u64 {
     let hosts = store.setup.hosts().len() as u64;
-    stria_test_client::server::metric(&store.setup, "stria_bucket_bytes", "").div_ceil(hosts)
+    stria_harness::server::metric(&store.setup, "stria_bucket_bytes", "").div_ceil(hosts)
 }
 
 #[test]
@@ -443,7 +443,7 @@ fn a_bucket_whose_lifecycle_rules_endanger_segments_is_refused_as_a_tier() {
     assert!(String::from_utf8_lossy(&stderr).contains("warning: bucket cold has versioning"));
 
     // Credentials that may only use objects still suffice.
-    let key = stria_test_client::iam::user(&|request| tier.send(request), "mover", r#"["s3:*Object"]"#);
+    let key = stria_harness::iam::user(&|request| tier.send(request), "mover", r#"["s3:*Object"]"#);
     store.run(&format!(
         "remote add far s3+{} --remote-access-key {} --remote-secret-key {}",
         tier.url(),

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use stria_test_client::{
+use stria_harness::{
     faults::FlushGate,
     multipart::complete,
     server::Topology,
