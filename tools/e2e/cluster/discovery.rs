@@ -6,7 +6,7 @@ use std::{path::Path, thread, time::Duration};
 use stria_harness::{
     discovery::{FakeDns, flags},
     nodes::node,
-    relay::relay,
+    relay::Relay,
     server::{Ports, Server, setup},
     *,
 };
@@ -58,7 +58,8 @@ fn nodes_find_each_other_by_dns() {
 fn relay_address_from_dns_stays_out_of_the_cluster_map() {
     let names = FakeDns::new();
     for id in 1..=3 {
-        relay((&format!("127.0.0.1{id}"), names.port), (format!("127.0.0.{id}"), names.port));
+        let address = |host: u8| ([127, 0, 0, host], names.port).into();
+        must(Relay::default().open_at(address(10 + id), address(id)));
     }
     names.show("dns", &[11, 12, 13]);
     let nodes = names.start([1, 2, 3].map(|id| (id, id, "dns")), || names.show("dns", &[1, 2, 3]));

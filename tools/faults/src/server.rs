@@ -16,7 +16,7 @@ pub use stria_harness::{Server, Setup};
 use crate::client::{Client, bench_target};
 
 /// Large stores and slow disks take long to start and stop.
-const TIMEOUT: Duration = Duration::from_secs(3_600);
+pub const TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// The server's start-up banner, parsed.
 #[derive(Clone, Debug, Default)]
@@ -45,12 +45,8 @@ pub fn launch(setup: &Setup, cores: u16, log: &Path) -> io::Result<(Server, Bann
     let output = server.log();
     let replay = output.lines().find_map(|line| line.trim().strip_prefix("recovered"));
     let (log_bytes, replay_ms) = replay.map(recovered).unwrap_or_default();
-    Ok((server, Banner { log_bytes, replay_ms, ready, warnings: warnings(&output) }))
-}
-
-/// Returns the banner's warnings in the output of a server.
-pub fn warnings(output: &str) -> Vec<String> {
-    output.lines().filter(|line| line.contains("WARNING")).map(|line| line.trim().to_owned()).collect()
+    let warnings = server.warnings();
+    Ok((server, Banner { log_bytes, replay_ms, ready, warnings }))
 }
 
 /// Writes objects of one size with the load generator.

@@ -14,8 +14,10 @@
 mod cleanup;
 #[cfg(feature = "client")]
 mod client;
+pub mod linearizable;
 mod ports;
 mod process;
+pub mod relay;
 mod running;
 mod setup;
 pub mod skip;

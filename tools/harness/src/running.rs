@@ -91,6 +91,15 @@ impl Server {
         self.hosts.iter().filter_map(|host| status_field(host.pid(), name)).sum()
     }
 
+    /// Returns the warnings in the hosts' banners.
+    pub fn warnings(&self) -> Vec<String> {
+        self.log()
+            .lines()
+            .filter(|line| line.contains("WARNING"))
+            .map(|line| line.trim().to_owned())
+            .collect()
+    }
+
     /// Returns everything that the hosts have printed since their start.
     pub fn log(&self) -> String {
         self.hosts.iter().map(Process::log).collect()

@@ -15,8 +15,6 @@
 
 pub mod cluster;
 pub mod engine;
-#[path = "../../faults/src/cluster/linearizable.rs"]
-mod linearizable;
 pub mod node;
 pub mod oplog;
 pub mod outbox;

@@ -5,10 +5,9 @@
 
 use std::{fmt::Write as _, io, path::Path};
 
-use super::{
-    clients::{History, KeyContent},
-    linearizable::{Call, Operation, check},
-};
+use stria_harness::linearizable::{Call, Operation, check};
+
+use super::clients::{History, KeyContent};
 use crate::journal::describe;
 
 /// Why no order explains the history of a key.

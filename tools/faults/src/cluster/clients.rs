@@ -18,8 +18,8 @@ use std::{
 };
 
 use stria_bench::Random;
+use stria_harness::linearizable::{Call, Operation};
 
-use super::linearizable::{Call, Operation};
 use crate::{
     client::{Client, Response},
     journal::Content,

@@ -5,10 +5,11 @@
 
 use std::{io, path::Path};
 
+use stria_harness::cluster::NodeAddress;
+
 use super::{
-    harness::Report,
+    harness::{Report, new_cluster},
     latency,
-    nodes::{NodeAddress, Nodes},
     rounds::{ROUNDS, cpu_us, form_with_one_primary, median, round, start_alone},
 };
 use crate::{options::Options, server::Server};
@@ -33,7 +34,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
 /// Writes through the node that is the primary of all PGs, alternating with a standalone server.
 fn in_cluster(options: &Options, home: &Path, report: &mut Report) -> io::Result<()> {
     let places = NodeAddress::on_loopback(3)?;
-    let mut nodes = form_with_one_primary(Nodes::new(options, home, places)?, report)?;
+    let mut nodes = form_with_one_primary(new_cluster(options, home, places)?, report)?;
     let (alone, at) = start_alone(&options.binary, &home.join("alone"))?;
     let servers: Vec<&Server> = nodes.servers().collect();
     for connections in CONNECTIONS {

@@ -14,11 +14,11 @@ use std::{
 };
 
 use stria_bench::Random;
+use stria_harness::cluster::{Cluster, NodeAddress};
 
 use super::{
     clients::Record,
-    harness::{Report, end, under_load, waits},
-    nodes::{NodeAddress, Nodes},
+    harness::{Report, end, new_cluster, under_load, waits},
 };
 use crate::{
     client::Client,
@@ -49,14 +49,14 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let home = options.data.join(format!("cluster-grows-{}", options.seed));
     std::fs::create_dir_all(&home)?;
     let places = NodeAddress::on_loopback(4)?;
-    let mut nodes = Nodes::new(options, &home, places)?;
+    let mut nodes = new_cluster(options, &home, places)?;
     let (record, mut report, count) = (Record::new(options), Report::default(), options.objects);
     report.line(&format!("cluster: seed {}, {count} objects, {}", options.seed, options.binary.display()));
     fill(&nodes.alone(0), &home, count, &mut report)?;
     nodes.found_by_first();
     nodes.start(0)?;
     nodes.wait(0)?;
-    let mut phase = |nodes: &mut Nodes, what: &str, work: &dyn Fn(&mut Nodes) -> io::Result<()>| {
+    let mut phase = |nodes: &mut Cluster, what: &str, work: &dyn Fn(&mut Cluster) -> io::Result<()>| {
         let (before, begun) = (record.history().writes.len(), Instant::now());
         let mut took = Duration::ZERO;
         under_load(nodes, &record, options.seed, |nodes| {
@@ -181,7 +181,7 @@ fn compare(endpoints: &[SocketAddr], count: u64, at: &str, report: &mut Report) 
 
 /// Waits until a cluster of `count` nodes has reported for a while that all replicas are complete
 /// and the PGs are balanced.
-fn complete(nodes: &mut Nodes, count: usize) -> io::Result<()> {
+fn complete(nodes: &mut Cluster, count: usize) -> io::Result<()> {
     let (begun, mut since) = (Instant::now(), Instant::now());
     loop {
         let status = nodes.status(0).unwrap_or_default();

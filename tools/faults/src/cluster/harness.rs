@@ -15,16 +15,18 @@ use std::{
 };
 
 use stria_bench::LatencyHistogram;
+use stria_harness::cluster::{Cluster, NodeAddress};
 
 use super::{
     checker::check_all_keys,
     clients::{CLIENTS, Caller, Record, Wait},
-    nodes::Nodes,
 };
 use crate::{
     client::Client,
     faults::ensure,
     limits::{BUDGET, BUDGET_KIB},
+    options::Options,
+    server::{Setup, TIMEOUT},
     worker::{BUCKET, Findings, audit_list},
 };
 
@@ -56,7 +58,7 @@ impl Report {
 ///
 /// # Errors
 /// When a node does not start, or the bucket cannot be made.
-pub fn form(nodes: &mut Nodes, report: &mut Report) -> io::Result<()> {
+pub fn form(nodes: &mut Cluster, report: &mut Report) -> io::Result<()> {
     let took = nodes.form()?;
     report.line(&format!("formed        {:.1} s after the first start", took.as_secs_f64()));
     let made = Client::new(nodes.endpoints()[0]).request("PUT", &format!("/{BUCKET}"), b"")?;
@@ -68,10 +70,10 @@ pub fn form(nodes: &mut Nodes, report: &mut Report) -> io::Result<()> {
 /// # Errors
 /// Those of `work`.
 pub fn under_load(
-    nodes: &mut Nodes,
+    nodes: &mut Cluster,
     record: &Record,
     seed: u64,
-    work: impl FnOnce(&mut Nodes) -> io::Result<()>,
+    work: impl FnOnce(&mut Cluster) -> io::Result<()>,
 ) -> io::Result<()> {
     let (stop, endpoints) = (AtomicBool::new(false), nodes.live_nodes());
     thread::scope(|scope| {
@@ -102,7 +104,7 @@ pub fn waits(waits: &[Wait]) -> String {
 ///
 /// # Errors
 /// When a file cannot be written.
-pub fn end(nodes: &mut Nodes, record: &Record, home: &Path, report: &mut Report) -> io::Result<bool> {
+pub fn end(nodes: &mut Cluster, record: &Record, home: &Path, report: &mut Report) -> io::Result<bool> {
     let settled = record.now();
     let found = read_all(&nodes.live_nodes(), record);
     nodes.keep_pages(home);
@@ -178,4 +180,11 @@ fn read_once(node: SocketAddr, keys: &[String], record: &Record) -> Findings {
         findings.wrong.push(format!("{node} does not list: {error}"));
     }
     findings
+}
+
+/// Prepares the cluster that the options describe, with its data and logs in `home`.
+pub fn new_cluster(options: &Options, home: &Path, places: Vec<NodeAddress>) -> io::Result<Cluster> {
+    let setup = Setup::new(&options.binary, home)?.with_flags(&["--memory", BUDGET]);
+    let flags = Vec::from_iter(options.rebalance_rate.iter().map(|rate| format!("--rebalance-rate={rate}")));
+    Ok(Cluster::new(Setup { timeout: TIMEOUT, ..setup }, &flags, places))
 }

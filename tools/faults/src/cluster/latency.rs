@@ -13,12 +13,11 @@ use std::{
 };
 
 use stria_bench::LatencyHistogram;
+use stria_harness::{cluster::Cluster, relay::Relay};
 
 use super::{
-    harness::Report,
+    harness::{Report, new_cluster},
     network::{CLIENTS, Network},
-    nodes::Nodes,
-    relay::Relay,
     rounds::{BODY_BYTES, ROUND, ROUNDS, cpu_us, form_with_one_primary, median, round, start_alone},
 };
 use crate::{faults::ensure, options::Options, server::Server};
@@ -32,7 +31,7 @@ const MANY_CONNECTIONS: usize = 256;
 pub fn measure(options: &Options, home: &Path, report: &mut Report) -> io::Result<()> {
     let (Some(network), relay) = (Network::unless_refused(3), Relay::default()) else { return Ok(()) };
     network.lead_through(&relay)?;
-    let mut nodes = form_with_one_primary(Nodes::new(options, home, network.places())?, report)?;
+    let mut nodes = form_with_one_primary(new_cluster(options, home, network.places())?, report)?;
     let (alone, at) = start_alone(&options.binary, &home.join("alone"))?;
     let echo = relay.open(CLIENTS, start_echo()?)?;
     let mut round_trips = 0.0;
@@ -58,7 +57,7 @@ pub fn measure(options: &Options, home: &Path, report: &mut Report) -> io::Resul
 
 /// Reports a replica's cost per write under high concurrency. With network delay, writes are
 /// batched, so few wake-ups and flushes remain in that number.
-fn report_batching(nodes: &Nodes, report: &mut Report) -> io::Result<()> {
+fn report_batching(nodes: &Cluster, report: &mut Report) -> io::Result<()> {
     let backups: Vec<&Server> = nodes.servers().skip(1).collect();
     let rounds = (0..ROUNDS).map(|_| round(nodes.endpoints()[0], MANY_CONNECTIONS, &backups));
     let rounds: Vec<_> = rounds.collect::<io::Result<_>>()?;

@@ -10,11 +10,8 @@ mod cost;
 mod growth;
 mod harness;
 mod latency;
-mod linearizable;
 mod network;
-mod nodes;
 mod outages;
-mod relay;
 mod rounds;
 pub mod services;
 mod slow;
@@ -28,12 +25,12 @@ use std::{
 };
 
 use stria_bench::Random;
+use stria_harness::cluster::{Cluster, NodeAddress};
 
 use self::{
     clients::Record,
-    harness::{Report, end, form, under_load, waits},
+    harness::{Report, end, form, new_cluster, under_load, waits},
     network::Network,
-    nodes::{NodeAddress, Nodes},
 };
 use crate::options::Options;
 
@@ -70,7 +67,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
         None => NodeAddress::on_loopback(count)?,
     };
     std::fs::create_dir_all(&home)?;
-    let mut nodes = Nodes::new(options, &home, places)?;
+    let mut nodes = new_cluster(options, &home, places)?;
     let is_good = run_outages(options, plan, &mut nodes, network.as_ref(), &home)?;
     if is_good {
         std::fs::remove_dir_all(&home)?;
@@ -84,7 +81,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
 fn run_outages(
     options: &Options,
     (wanted, kind): (u64, &str),
-    nodes: &mut Nodes,
+    nodes: &mut Cluster,
     network: Option<&Network>,
     home: &Path,
 ) -> io::Result<bool> {

@@ -18,9 +18,8 @@ use std::{
 };
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use stria_harness::skip;
 
-use super::{nodes::NodeAddress, relay::Relay};
+use stria_harness::{cluster::NodeAddress, relay::Relay, skip};
 
 /// The address of the clients.
 pub const CLIENTS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);

@@ -8,11 +8,9 @@ use std::{
 };
 
 use stria_bench::Random;
+use stria_harness::cluster::Cluster;
 
-use super::{
-    network::{Network, Way},
-    nodes::Nodes,
-};
+use super::network::{Network, Way};
 use crate::{client::Client, worker::BUCKET};
 
 /// Maximum time for which a node stays down, and for which a partition lasts.
@@ -47,7 +45,7 @@ fn name(nth: usize, leader: Option<usize>) -> String {
 ///
 /// # Errors
 /// When a node had ended by itself, or does not come back.
-pub fn kill(nodes: &mut Nodes, random: &mut Random) -> io::Result<Outage> {
+pub fn kill(nodes: &mut Cluster, random: &mut Random) -> io::Result<Outage> {
     let count = match random.below(12) {
         0 => nodes.count(),
         1 | 2 => 2,
@@ -82,9 +80,9 @@ pub fn kill(nodes: &mut Nodes, random: &mut Random) -> io::Result<Outage> {
 
 /// Reads keys repeatedly and independently while the node `dead` is down, but only keys with
 /// another primary. Reports how many never waited for a failover, and their maximum latency.
-fn watch_reads(nodes: &Nodes, dead: usize, time: Duration) -> String {
+fn watch_reads(nodes: &Cluster, dead: usize, time: Duration) -> String {
     let (begun, at) = (Instant::now(), nodes.live_nodes()[0]);
-    let of_others = |key: &usize| nodes.primary_of(&format!("k{key}")) != Some(dead);
+    let of_others = |key: &usize| nodes.primary_of(BUCKET, &format!("k{key}")) != Some(dead);
     let keys: Vec<usize> = (0..WATCHED_KEYS).filter(of_others).collect();
     let longest_wait = |key: usize| {
         let (mut client, mut longest) = (Client::new(at).within(FAILOVER_MIN), Duration::ZERO);
@@ -116,7 +114,7 @@ fn watch_reads(nodes: &Nodes, dead: usize, time: Duration) -> String {
 ///
 /// # Errors
 /// When the rules of the network are refused.
-pub fn cut(nodes: &Nodes, network: &Network, random: &mut Random) -> io::Result<Outage> {
+pub fn cut(nodes: &Cluster, network: &Network, random: &mut Random) -> io::Result<Outage> {
     let (leader, count) = (nodes.leader(), nodes.count());
     // Every other partition isolates the leader, which affects the cluster most.
     let one = leader.filter(|_| random.below(2) == 0).unwrap_or(random.below(count as u64) as usize);

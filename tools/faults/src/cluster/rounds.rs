@@ -8,11 +8,9 @@ use stria_bench::{
     Measurement,
     s3::{Operation, S3Workload},
 };
+use stria_harness::cluster::Cluster;
 
-use super::{
-    harness::{Report, form},
-    nodes::Nodes,
-};
+use super::harness::{Report, form};
 use crate::server::{Server, Setup, fill, launch, measure};
 
 /// Size of the objects, in bytes.
@@ -26,7 +24,7 @@ pub const ROUND: Duration = Duration::from_secs(1);
 
 /// Forms a cluster of three nodes with one data core each, of which the first is the primary of all
 /// placement groups.
-pub fn form_with_one_primary(nodes: Nodes, report: &mut Report) -> io::Result<Nodes> {
+pub fn form_with_one_primary(nodes: Cluster, report: &mut Report) -> io::Result<Cluster> {
     let mut nodes = nodes.with_cores(1);
     form(&mut nodes, report)?;
     (2..=3).try_for_each(|node| nodes.order("drain", node))?;

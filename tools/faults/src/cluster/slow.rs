@@ -8,10 +8,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use stria_harness::cluster::NodeAddress;
+
 use super::{
     clients::Record,
-    harness::{Report, end, form, under_load, waits},
-    nodes::{NodeAddress, Nodes},
+    harness::{Report, end, form, new_cluster, under_load, waits},
 };
 use crate::{
     fault_disk::{Fault, On, Rule},
@@ -33,7 +34,7 @@ const PHASE: Duration = Duration::from_secs(30);
 pub fn run(options: &Options) -> io::Result<bool> {
     on_fault_disk(options, "a slow replica", |home, disk| {
         let places = NodeAddress::on_loopback(options.nodes.max(3))?;
-        let mut nodes = Nodes::new(options, home, places)?;
+        let mut nodes = new_cluster(options, home, places)?;
         nodes.move_first(home.join("data"));
         let (record, mut report) = (Record::new(options), Report::default());
         report.line(&format!("cluster: seed {}, node 1 slow, {}", options.seed, options.binary.display()));

@@ -12,12 +12,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use stria_harness::cluster::{Cluster, NodeAddress};
 use stria_placement::TEST_NEXT_RELEASE;
 
 use super::{
     clients::Record,
-    harness::{Report, end, form, under_load},
-    nodes::{NodeAddress, Nodes},
+    harness::{Report, end, form, new_cluster, under_load},
 };
 use crate::{client::Client, faults::ensure, options::Options};
 
@@ -39,7 +39,7 @@ struct Release<'a> {
 }
 
 impl Release<'_> {
-    fn start_on(self, nodes: &mut Nodes, nth: usize) -> io::Result<()> {
+    fn start_on(self, nodes: &mut Cluster, nth: usize) -> io::Result<()> {
         let (name, value) = TEST_NEXT_RELEASE;
         nodes.set_env(nth, name, self.acts_as_next.then_some(value));
         nodes.restart_with(nth, self.binary)
@@ -56,7 +56,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let home = options.data.join(format!("upgrade-{}", options.seed));
     std::fs::create_dir_all(&home)?;
     let places = NodeAddress::on_loopback(options.nodes.max(3))?;
-    let mut nodes = Nodes::new(&Options { binary: old.binary.into(), ..options.clone() }, &home, places)?;
+    let mut nodes = new_cluster(&Options { binary: old.binary.into(), ..options.clone() }, &home, places)?;
     let (mut report, record) = (Report::default(), Record::new(options));
     form(&mut nodes, &mut report)?;
     restart(&mut nodes, 0, new)?;
@@ -103,7 +103,7 @@ fn wait_until(what: &str, mut holds: impl FnMut() -> bool) -> io::Result<()> {
 }
 
 /// Waits until every node reports that all nodes are up and all replicas are complete.
-fn wait_until_healthy(nodes: &Nodes) -> io::Result<()> {
+fn wait_until_healthy(nodes: &Cluster) -> io::Result<()> {
     let is_healthy = |nth| {
         nodes.status(nth).is_ok_and(|status| {
             status.is_available()
@@ -116,7 +116,7 @@ fn wait_until_healthy(nodes: &Nodes) -> io::Result<()> {
 }
 
 /// Restarts one node with `release`, and changes the metadata through it while releases are mixed.
-fn restart(nodes: &mut Nodes, nth: usize, release: Release<'_>) -> io::Result<()> {
+fn restart(nodes: &mut Cluster, nth: usize, release: Release<'_>) -> io::Result<()> {
     release.start_on(nodes, nth)?;
     wait_until_healthy(nodes)?;
     let bucket = format!("/made-by-{nth}-{}", nodes.status(nth)?.nodes[nth].incarnation);
@@ -129,7 +129,7 @@ fn restart(nodes: &mut Nodes, nth: usize, release: Release<'_>) -> io::Result<()
     Ok(())
 }
 
-fn expect_refusal(nodes: &Nodes, words: &[&str], reason: &str) -> io::Result<()> {
+fn expect_refusal(nodes: &Cluster, words: &[&str], reason: &str) -> io::Result<()> {
     let outcome = nodes.command(0, words);
     ensure(outcome.as_ref().is_err_and(|error| error.to_string().contains(reason)), || {
         format!("{words:?}: {outcome:?}")
@@ -138,7 +138,7 @@ fn expect_refusal(nodes: &Nodes, words: &[&str], reason: &str) -> io::Result<()>
 
 /// Upgrades the nodes after the first, which has been upgraded, rolls all back and upgrades them.
 fn upgrade_and_roll_back(
-    nodes: &mut Nodes,
+    nodes: &mut Cluster,
     old: Release<'_>,
     new: Release<'_>,
     report: &mut Report,
@@ -151,12 +151,12 @@ fn upgrade_and_roll_back(
     Ok(())
 }
 
-fn wait_for_upgrade_status(nodes: &Nodes, text: &str) -> io::Result<()> {
+fn wait_for_upgrade_status(nodes: &Cluster, text: &str) -> io::Result<()> {
     let shows = |nth| nodes.command(nth, &["upgrade", "status"]).is_ok_and(|status| status.contains(text));
     wait_until(text, || (0..nodes.count()).all(shows))
 }
 
-fn finalize(nodes: &Nodes, report: &mut Report) -> io::Result<()> {
+fn finalize(nodes: &Cluster, report: &mut Report) -> io::Result<()> {
     let begun = Instant::now();
     nodes.command(0, &["upgrade", "finalize"])?;
     wait_for_upgrade_status(nodes, IS_COMPLETE)?;
@@ -174,7 +174,7 @@ fn finalize(nodes: &Nodes, report: &mut Report) -> io::Result<()> {
 }
 
 /// Checks that the previous release refuses a stopped node's data directory.
-fn check_refused(nodes: &mut Nodes, nth: usize, old: Release<'_>, home: &Path) -> io::Result<()> {
+fn check_refused(nodes: &mut Cluster, nth: usize, old: Release<'_>, home: &Path) -> io::Result<()> {
     let started = old.start_on(nodes, nth);
     let log = std::fs::read_to_string(home.join(format!("node-{}.log", nth + 1)))?;
     let is_refused = started.is_err() && log.contains("use the newer release");

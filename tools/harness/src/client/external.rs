@@ -2,8 +2,7 @@
 
 use std::{path::Path, process::Command};
 
-use crate::{ACCESS_KEY, Request, Response, SECRET_KEY, must, post, put, wait_for};
-use crate::{Process, free_address};
+use crate::{ACCESS_KEY, Process, Request, Response, SECRET_KEY, free_address, must, post, put, wait_for};
 
 /// A server that is killed on drop.
 pub struct ExternalServer {

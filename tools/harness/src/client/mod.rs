@@ -6,6 +6,7 @@
 #![allow(missing_docs, clippy::pedantic, reason = "test support, which reports a fault by panicking")]
 #![allow(clippy::new_without_default, reason = "these constructors reserve ports and directories")]
 
+pub mod cluster;
 pub mod discovery;
 pub mod drives;
 pub mod external;
@@ -17,7 +18,6 @@ pub mod minio_admin;
 pub mod multipart;
 pub mod nodes;
 pub mod oidc;
-pub mod relay;
 pub mod requester;
 pub mod scripted;
 pub mod select;

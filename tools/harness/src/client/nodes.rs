@@ -2,9 +2,6 @@
 
 use std::thread;
 
-use stria_api::client;
-use stria_base::{Credentials, Secret};
-
 pub use crate::CLUSTER_SECRET as SECRET;
 use crate::server::{ACCESS_KEY, Ports, SECRET_KEY, Server, admin, stria_command};
 
@@ -75,9 +72,6 @@ pub fn cluster(of: &Server, words: &[&str]) -> String {
 
 /// Sends a request to a node's admin port as root. Returns the status and the JSON body.
 pub fn ask(node: &Server, method: &str, path: &str) -> (u16, serde_json::Value) {
-    let root = Credentials { access_key: ACCESS_KEY.into(), secret_key: Secret(SECRET_KEY.into()) };
-    let address = ([127, 0, 0, 1], node.ports.admin).into();
-    let (status, text) =
-        client::ApiClient::unsigned(address).request_signed(method, path, &root).expect("an answer");
+    let (status, text) = crate::cluster::ask(node.setup(), method, path).expect("a response");
     (status, serde_json::from_str(&text).unwrap_or_else(|_| text.into()))
 }

@@ -22,14 +22,12 @@ use stria_env::{
     Env,
     sync::{Either, Notify, race},
 };
+use stria_harness::linearizable::{Call, Operation, check};
 use stria_pg::{BodySink, BodySource, FragmentsRequired, Gateway, Router};
 use stria_store::NewBody;
 
 use super::SimCluster;
-use crate::{
-    linearizable::{Call, Operation, check},
-    world::{Rng, SimEnv},
-};
+use crate::world::{Rng, SimEnv};
 
 /// Number of PGs, and of the keys that are spread evenly over them.
 pub const PGS: u16 = 6;

@@ -12,8 +12,8 @@ use serde_json::Value;
 
 use super::{
     api::{Api, Version},
+    event::Event,
     eventually, pause, standalone, start,
-    webhook::Event,
     writers::{Writer, ensure_arrived, under_load},
 };
 use crate::{client::elements, faults::ensure, options::Options, worker::BUCKET};

@@ -4,28 +4,27 @@ use std::{collections::BTreeMap, io, path::Path};
 
 use serde_json::json;
 use stria_bench::Random;
+use stria_harness::{cluster::NodeAddress, webhook::Webhook};
 
 use super::{
     api::{Api, Version, ensure_identical},
+    event::Event,
     eventually, pause, standalone, start,
-    webhook::{Event, Webhook},
     writers::{Write, Writer, ensure_arrived, under_load},
 };
 use crate::{
     client::{ACCESS_KEY, SECRET_KEY},
-    cluster::{
-        nodes::{NodeAddress, Nodes},
-        outages,
-    },
+    cluster::{harness::new_cluster, outages},
     faults::ensure,
     options::Options,
     worker::BUCKET,
 };
 
 pub fn run(options: &Options, home: &Path) -> io::Result<String> {
-    let mut nodes = Nodes::new(options, home, NodeAddress::on_loopback(3)?)?;
+    let mut nodes = new_cluster(options, home, NodeAddress::on_loopback(3)?)?;
     nodes.form()?;
-    let (webhook, second) = (Webhook::start()?, standalone(options, home, "destination")?);
+    let webhook = Webhook::start();
+    let second = standalone(options, home, "destination")?;
     let _second_server = start(&second)?;
     let (mut source, mut destination) = (Api::new(nodes.endpoints()[0]), Api::new(second.listen));
     source.create_versioned_bucket(BUCKET)?;
@@ -48,7 +47,11 @@ pub fn run(options: &Options, home: &Path) -> io::Result<String> {
     })?;
     source.drain()?;
 
-    let (versions, events) = (eventually(|| source.versions(BUCKET))?, webhook.events());
+    let versions = eventually(|| source.versions(BUCKET))?;
+    let mut events = Vec::new();
+    for delivery in webhook.accepted() {
+        events.push(Event::of(&serde_json::from_slice(&delivery.body)?));
+    }
     let stored = versions.iter().map(|version| (&version.key, &version.id));
     ensure_arrived(&writes, |write| (&write.key, &write.version_id), stored, "at the source")?;
     let duplicates = check_events(&writes, &versions, &events)?;

@@ -4,10 +4,10 @@
 //! which `tools/faults/servers.py` starts.
 
 mod api;
+mod event;
 mod external;
 mod kills;
 mod sites;
-mod webhook;
 mod writers;
 
 use std::{

@@ -3,6 +3,7 @@
 use std::{io, net::Ipv4Addr, path::Path};
 
 use serde_json::{Value, json};
+use stria_harness::relay::Relay;
 
 use super::{
     api::{Api, ensure_identical},
@@ -11,7 +12,6 @@ use super::{
 };
 use crate::{
     client::{ACCESS_KEY, SECRET_KEY},
-    cluster::relay::Relay,
     faults::ensure,
     options::Options,
     server::{Server, Setup},

@@ -1,6 +1,6 @@
 //! The nodes of a cluster under test: formed together, killed and started again one by one.
 //!
-//! Invariant: a node that ends by itself, or does not serve within [`START_MAX`] after its start,
+//! Invariant: a node that ends by itself, or does not serve within two minutes after its start,
 //! is an error. One thread.
 
 use std::{
@@ -12,17 +12,13 @@ use std::{
 };
 
 use serde::de::DeserializeOwned;
-use stria_api::cluster::{ClusterStatus, ObjectPlacement};
-use stria_harness::{CLUSTER_SECRET, cluster_flags, free_address};
-
-use crate::{
-    client::Client,
-    faults::ensure,
-    limits::BUDGET,
-    options::Options,
-    server::{Server, Setup, spawn, warnings},
-    worker::BUCKET,
+use stria_api::{
+    client::{self, ApiClient},
+    cluster::{ClusterStatus, ObjectPlacement},
 };
+use stria_base::{Credentials, Secret};
+
+use crate::{CLUSTER_SECRET, Server, Setup, cluster_flags, free_address};
 
 /// Default number of data cores per node.
 const CORES: u16 = 2;
@@ -66,27 +62,29 @@ struct Node {
 }
 
 /// The nodes of a cluster; node `n` has the number `n + 1`.
-pub struct Nodes {
+pub struct Cluster {
     nodes: Vec<Node>,
+    base_flags: Vec<String>,
     cores: u16,
     /// The most memory that any node has taken, as the kernel counts it, KiB.
     peak_kib: u64,
 }
 
-impl Nodes {
-    /// Prepares nodes at these addresses, with their data and logs in `home`.
-    pub fn new(options: &Options, home: &Path, places: Vec<NodeAddress>) -> io::Result<Self> {
+impl Cluster {
+    /// Prepares hosts at these addresses. Each is set up like `base`, and also gets `member_flags`
+    /// while it is in the cluster. Their data and logs are in the data directory of `base`.
+    pub fn new(base: Setup, member_flags: &[String], places: Vec<NodeAddress>) -> Self {
         let peers: Vec<SocketAddr> = places.iter().map(|place| place.links).collect();
         let mut nodes = Vec::new();
         for (NodeAddress { listen, admin, through, .. }, id) in places.into_iter().zip(1..) {
-            let data = home.join(format!("node-{id}"));
-            let mut setup = Setup { listen, admin, through, ..Setup::new(&options.binary, &data)? }
-                .with_flags(&["--memory", BUDGET])
-                .with_flags(&cluster_flags(id, &peers, CLUSTER_SECRET));
-            setup.flags.extend(options.rebalance_rate.iter().map(|rate| format!("--rebalance-rate={rate}")));
-            nodes.push(Node { setup, log: data.with_extension("log"), server: None });
+            let data = base.data.join(format!("node-{id}"));
+            let log = data.with_extension("log");
+            let setup = Setup { listen, admin, through, data, ..base.clone() }
+                .with_flags(&cluster_flags(id, &peers, CLUSTER_SECRET))
+                .with_flags(member_flags);
+            nodes.push(Node { setup, log, server: None });
         }
-        Ok(Self { nodes, cores: CORES, peak_kib: 0 })
+        Self { nodes, base_flags: base.flags, cores: CORES, peak_kib: 0 }
     }
 
     /// Sets the number of data cores per node.
@@ -162,8 +160,7 @@ impl Nodes {
     /// How a node would be started as a server on its own.
     #[must_use]
     pub fn alone(&self, nth: usize) -> Setup {
-        let flags = ["--memory", BUDGET].map(str::to_owned).to_vec();
-        Setup { flags, ..self.nodes[nth].setup.clone() }
+        Setup { flags: self.base_flags.clone(), ..self.nodes[nth].setup.clone() }
     }
 
     /// Makes the first node bootstrap the cluster from its existing store.
@@ -190,9 +187,8 @@ impl Nodes {
     /// # Errors
     /// When the node does not respond.
     pub fn status(&self, nth: usize) -> io::Result<ClusterStatus> {
-        let response =
-            Client::of_admin(self.nodes[nth].setup.admin).request("GET", "/cluster/status", b"")?;
-        Ok(serde_json::from_slice(&response.body)?)
+        let (_, body) = ask(&self.nodes[nth].setup, "GET", "/cluster/status")?;
+        Ok(serde_json::from_str(&body)?)
     }
 
     /// Waits until the given number of nodes are not the primary of any PG.
@@ -223,25 +219,25 @@ impl Nodes {
     pub fn start(&mut self, nth: usize) -> io::Result<()> {
         let node = &mut self.nodes[nth];
         assert!(node.server.is_none(), "node {} runs", nth + 1);
-        node.server = Some(spawn(&node.setup, self.cores, &node.log)?);
+        let setup = Setup { cores: Some(self.cores), log: Some(node.log.clone()), ..node.setup.clone() };
+        node.server = Some(Server::spawn(&setup)?);
         Ok(())
     }
 
     /// Waits until a node serves that was started.
     ///
     /// # Errors
-    /// When it ends instead, warns of lost data or takes longer than [`START_MAX`].
+    /// When it ends instead, warns of lost data or takes longer than two minutes.
     pub fn wait(&mut self, nth: usize) -> io::Result<()> {
         let (begun, node) = (Instant::now(), &mut self.nodes[nth]);
         let server = node.server.as_mut().expect("started");
-        let mut client = Client::new(node.setup.listen);
-        while !client.request("GET", "/-/health", b"").is_ok_and(|response| response.is_success()) {
+        while client::call(node.setup.listen, "GET", "/-/health").is_err() {
             ensure(server.is_alive(), || format!("node {} ended at its start", nth + 1))?;
             ensure(begun.elapsed() < START_MAX, || format!("node {} does not serve", nth + 1))?;
             thread::sleep(POLL);
         }
         server.wait_for_banner()?;
-        let warnings = warnings(&server.log());
+        let warnings = server.warnings();
         ensure(warnings.is_empty(), || format!("node {}: {warnings:?}", nth + 1))
     }
 
@@ -288,9 +284,8 @@ impl Nodes {
             for (path, name) in
                 [("/cluster/status", "status"), ("/metrics", "metrics"), ("/health", "health")]
             {
-                let response = Client::of_admin(node.setup.admin).request("GET", path, b"");
                 let page =
-                    response.map_or_else(|error| error.to_string().into_bytes(), |response| response.body);
+                    ask(&node.setup, "GET", path).map_or_else(|error| error.to_string(), |(_, body)| body);
                 let _ = std::fs::write(home.join(format!("node-{id}-{name}.txt")), page);
             }
         }
@@ -302,10 +297,10 @@ impl Nodes {
         self.find_node("/cluster/status", |status: ClusterStatus| status.leader)
     }
 
-    /// Returns the primary of a key of [`BUCKET`], as reported by the first node that responds.
+    /// Returns the primary of a key, as reported by the first node that responds.
     #[must_use]
-    pub fn primary_of(&self, key: &str) -> Option<usize> {
-        let page = format!("/cluster/placement?bucket={BUCKET}&key={key}");
+    pub fn primary_of(&self, bucket: &str, key: &str) -> Option<usize> {
+        let page = format!("/cluster/placement?bucket={bucket}&key={key}");
         self.find_node(&page, |placement: ObjectPlacement| Some(placement.primary))
     }
 
@@ -313,10 +308,19 @@ impl Nodes {
     /// node's index.
     fn find_node<T: DeserializeOwned>(&self, page: &str, select: fn(T) -> Option<u16>) -> Option<usize> {
         let alive = self.nodes.iter().filter(|node| node.server.is_some());
-        let get = |node: &Node| Client::of_admin(node.setup.admin).request("GET", page, b"").ok();
-        let id = alive
-            .filter_map(get)
-            .find_map(|response| select(serde_json::from_slice(&response.body).ok()?))?;
+        let get = |node: &Node| ask(&node.setup, "GET", page).ok();
+        let id = alive.filter_map(get).find_map(|(_, body)| select(serde_json::from_str(&body).ok()?))?;
         usize::from(id).checked_sub(1)
     }
+}
+
+/// Sends a request to a host's admin port as root. Returns the status and the body.
+pub(crate) fn ask(host: &Setup, method: &str, path: &str) -> io::Result<(u16, String)> {
+    let root =
+        Credentials { access_key: host.access_key.clone(), secret_key: Secret(host.secret_key.clone()) };
+    ApiClient::unsigned(host.admin).request_signed(method, path, &root).map_err(io::Error::other)
+}
+
+fn ensure(holds: bool, problem: impl FnOnce() -> String) -> io::Result<()> {
+    if holds { Ok(()) } else { Err(io::Error::other(problem())) }
 }

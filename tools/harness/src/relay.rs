@@ -1,10 +1,10 @@
-//! A TCP relay that adds network delay between nodes, or partitions them.
+//! A TCP relay that adds network delay between nodes, or partitions them, and an HTTP proxy.
 //!
 //! Invariant: bytes keep their order, and the delay does not limit how many are in flight. Each
 //! connection has four threads; listeners last as long as the process.
 
 use std::{
-    io::{self, Read, Write},
+    io::{self, BufRead, BufReader, Read, Write},
     net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream},
     sync::{
         Arc,
@@ -41,7 +41,16 @@ impl Relay {
     /// # Errors
     /// When no port is free.
     pub fn open(&self, ip: Ipv4Addr, to: SocketAddr) -> io::Result<SocketAddr> {
-        let (listener, relay) = (TcpListener::bind((ip, 0))?, self.clone());
+        self.open_at((ip, 0).into(), to)
+    }
+
+    /// Like [`Self::open`], but listens at `address`.
+    ///
+    /// # Errors
+    /// When the address is in use.
+    pub fn open_at(&self, address: SocketAddr, to: SocketAddr) -> io::Result<SocketAddr> {
+        let listener = TcpListener::bind(address)?;
+        let relay = self.clone();
         let address = listener.local_addr()?;
         thread::spawn(move || {
             for near in listener.incoming().flatten() {
@@ -79,4 +88,22 @@ impl Relay {
         });
         Ok(())
     }
+}
+
+/// Forwards up to 32 requests to `port` and adds `header` to each. Returns the proxy's port, and
+/// the requests as it received them.
+pub fn proxy(port: u16, header: &'static str) -> (u16, mpsc::Receiver<String>) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let (own_port, (overheard, requests)) = (listener.local_addr().expect("bound").port(), mpsc::channel());
+    thread::spawn(move || {
+        for mut client in listener.incoming().flatten().take(32) {
+            let lines = BufReader::new(&client).lines().map_while(Result::ok);
+            let head: String = lines.take_while(|line| !line.is_empty()).map(|line| line + "\r\n").collect();
+            let _ = overheard.send(format!("{head}\r\n"));
+            let mut server = TcpStream::connect(("127.0.0.1", port)).expect("the server listens");
+            write!(server, "{head}{header}\r\n").expect("sent");
+            let _ = io::copy(&mut server, &mut client);
+        }
+    });
+    (own_port, requests)
 }
