@@ -44,7 +44,6 @@ pub fn run() -> ExitCode {
     let tree = tree();
     let mut complaints = Vec::new();
     complaints.extend(sources::headers(&tree));
-    complaints.extend(sources::crate_sizes(&tree));
     complaints.extend(sources::disabled_tests(&tree));
     complaints.extend(sources::comments(&tree));
     complaints.extend(sources::type_sizes(&tree));
@@ -66,7 +65,9 @@ pub fn run() -> ExitCode {
         None => complaints.push("cargo metadata failed".to_owned()),
     }
     // A hard limit would reward code that is compressed to fit.
-    for warning in [sources::file_lengths(&tree), sources::function_lengths(&tree)].concat() {
+    for warning in
+        [sources::crate_sizes(&tree), sources::file_lengths(&tree), sources::function_lengths(&tree)].concat()
+    {
         println!("warning: {warning}");
     }
     for complaint in &complaints {
