@@ -28,6 +28,9 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/prerequisites
+      - name: Run every turn of the costly suites at night
+        if: github.event_name == 'schedule'
+        run: echo STRIA_CI_TURN=all >>"$GITHUB_ENV"
       - run: .ci/run
       - uses: actions/upload-artifact@v4
         if: failure()

@@ -17,4 +17,4 @@ curl --silent --show-error --fail --retry 60 --retry-delay 1 --retry-all-errors 
     --header 'x-amz-content-sha256: UNSIGNED-PAYLOAD' "http://$address/backups"
 
 BACKUP_TEST_REPOSITORY=s3+http://$address/backups/stria BACKUP_TEST_DRIVES=5 BACKUP_TEST_ROUNDS=200 \
-    cargo test --workspace --test e2e -- --nocapture cluster_is_backed_up_under_load
+    cargo test --test e2e -- --include-ignored --nocapture cluster_is_backed_up_under_load

@@ -5,4 +5,4 @@ cd "$(dirname "$0")/../.."
 
 tools/scripts/install-test-servers.sh
 PATH=$(realpath "${CARGO_TARGET_DIR:-target}/tools/bin"):$PATH
-cargo test --workspace --test e2e -- --include-ignored services::kms services::tier
+cargo test --test e2e -- --include-ignored services::kms services::tier

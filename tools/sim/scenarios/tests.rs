@@ -1,5 +1,4 @@
-//! Simulates a few seeds whenever the tests run, and checks that the same seed always gives the
-//! same events.
+//! Simulates a few seeds, and checks that the same seed always gives the same events.
 
 use stria_sim::{
     seeds::{Workload, run_many, run_one},
@@ -7,6 +6,7 @@ use stria_sim::{
 };
 
 #[test]
+#[ignore = "slow: many seeds"]
 fn invariants_hold_over_a_few_seeds() {
     // A seed of the erasure workload costs as much as twenty others, and CI runs some separately.
     for workload in [Workload::Store, Workload::Engine, Workload::Cluster] {
@@ -31,6 +31,7 @@ fn every_crash_state_of_a_single_operation_recovers() {
 }
 
 #[test]
+#[ignore = "slow: many seeds"]
 fn a_seed_is_one_trace() {
     for workload in Workload::ALL {
         let is_costly =

@@ -1,7 +1,7 @@
 //! `cargo xtask check`: the quick checks for development. They take a few minutes with a warm
 //! build.
 //!
-//! It runs the tests of every package that differs from `main`, committed or not, and of all
+//! It runs the quick tests of every package that differs from `main`, committed or not, and of all
 //! packages that depend on those. Clippy and the build cover the whole workspace.
 
 use std::{
@@ -32,14 +32,14 @@ pub fn run() -> ExitCode {
         Vec::from_iter(&changed).into_iter().cloned().collect::<Vec<_>>().join(", ")
     };
     println!("packages that differ from main, and their dependents: {named}");
-    let simulates = changed.contains("stria-sim");
+    let simulates = changed.contains("stria-scenarios");
     exit(
         step("format", || succeeds(&mut cargo(&["fmt", "--all", "--check"])))
             && step("tidy", || tidy::run() == ExitCode::SUCCESS)
             && step("clippy", || succeeds(&mut clippy()))
             && step("build", suites::build)
             && step("tests", || tests(&changed))
-            && (!simulates || step("simulator", seeds)),
+            && (!simulates || step("simulator", simulate)),
     )
 }
 
@@ -48,9 +48,13 @@ pub fn clippy() -> Command {
     cargo(&["clippy", "--workspace", "--all-targets", "--quiet", "--", "-D", "warnings"])
 }
 
-fn seeds() -> bool {
-    let programs = Programs::built(Profile::Dev);
-    succeeds(&mut simulator::start(programs, &["--seeds", SEEDS, "--jobs", "2"]))
+fn simulate() -> bool {
+    let programs = Programs::built(Profile::Simulator);
+    let passes = |name| suites::pass_selected(&suites::named(name), &[], &[], |tests| tests.quick);
+    suites::build_simulator()
+        && passes("scenarios")
+        && passes("model")
+        && succeeds(&mut simulator::start(programs, &["--seeds", SEEDS, "--jobs", "2"]))
 }
 
 fn step(name: &str, run: impl FnOnce() -> bool) -> bool {
@@ -63,7 +67,7 @@ fn step(name: &str, run: impl FnOnce() -> bool) -> bool {
 fn tests(changed: &BTreeSet<String>) -> bool {
     let mut suites = suites::built();
     suites.retain(|suite| changed.contains(&suite.package));
-    suites.is_empty() || suites::pass(&suites, &[], &[])
+    suites.is_empty() || suites::pass_selected(&suites, &[], &[], |tests| tests.quick)
 }
 
 /// Files that differ from the point where this branch left `main`, and new ones.

@@ -1,8 +1,9 @@
-//! `cargo xtask ci`: everything that a change must pass. There is one build. Two steps run at a
-//! time, because most of them wait for servers, and a third that only computes uses the idle time.
+//! `cargo xtask ci`: everything that a change must pass. Two steps run at a time, because most of
+//! them wait for servers, and a third that only computes uses the idle time. Costly suites run only
+//! the cases of one [turn](crate::rotation).
 //!
 //! A failed step does not stop the steps that do not depend on it. Each step has a budget of CPU
-//! seconds, which other load on the machine hardly affects; together the budgets fit 30 minutes on
+//! seconds, which other load on the machine hardly affects; together the budgets fit 40 minutes on
 //! two cores. A step over its budget is marked in the output but does not fail. A step that skips
 //! a check fails, unless `.ci/allowed-skips` lists the check.
 
@@ -18,10 +19,13 @@ use crate::{
     check, clients, conformance, docs, faults,
     outcome::{Outcome, describe_skips},
     prerequisites,
+    rotation::{self, Turn},
     run::{
         Profile, Programs, cargo, command, exit, has_no_failure, output, own_program, succeeds, target, top,
     },
-    s3_tests, simulator, suites, tidy,
+    s3_tests, simulator,
+    suites::{self, Suite, Tests},
+    tidy,
 };
 
 /// The priority of each step that runs at the same time.
@@ -37,7 +41,11 @@ const CPU_LINE: &str = "processor seconds: ";
 const BUILD: &str = "build";
 const INSTALL: &str = "installation";
 const S3_TESTS: &str = "ceph/s3-tests";
-const TESTS: &str = "workspace tests";
+const TESTS: &str = "quick tests";
+const SIMULATOR_BUILD: &str = "build of the simulator";
+
+/// The steps that take turns, unless they are named on the command line.
+const ROTATING: [&str; 4] = ["cluster crashes", "cluster partitions", "disk faults", "overload"];
 
 /// The conformance areas that run on several drives. Most cases of the others only change accounts
 /// and buckets, which takes minutes with unoptimized Raft. The nightly tier runs all areas.
@@ -53,7 +61,7 @@ enum Priority {
 
 struct Step {
     name: &'static str,
-    /// The steps that have to end before this one begins. If the build fails, this step fails too.
+    /// The steps that have to end before this one begins. If a build fails, this step fails too.
     after: &'static [&'static str],
     priority: Priority,
     cpu_s_max: u64,
@@ -66,6 +74,10 @@ const fn step(name: &'static str, cpu_s_max: u64, run: fn() -> bool) -> Step {
 
 const fn computing(name: &'static str, cpu_s_max: u64, run: fn() -> bool) -> Step {
     Step { priority: Priority::Idle, ..step(name, cpu_s_max, run) }
+}
+
+const fn simulated(name: &'static str, cpu_s_max: u64, run: fn() -> bool) -> Step {
+    Step { after: &[BUILD, SIMULATOR_BUILD], ..computing(name, cpu_s_max, run) }
 }
 
 const fn after_install(name: &'static str, cpu_s_max: u64, run: fn() -> bool) -> Step {
@@ -82,49 +94,45 @@ const STEPS: &[Step] = &[
     first(INSTALL, 60, install),
     first("format", 10, || succeeds(&mut cargo(&["fmt", "--all", "--check"]))),
     first("tidy", 10, || tidy::run() == ExitCode::SUCCESS),
-    computing("clippy", 340, || succeeds(&mut check::clippy())),
-    step(TESTS, 600, || succeeds(&mut cargo(&["test", "--workspace", "--no-fail-fast", "--quiet"]))),
+    // It mostly uses one core, so it must not be left for the end.
+    step(SIMULATOR_BUILD, 600, suites::build_simulator),
+    // Clippy waits for both builds, because it would hold Cargo's lock at idle priority.
+    simulated("clippy", 340, || succeeds(&mut check::clippy())),
+    step(TESTS, 600, || quick_tests(|suite| !suite.is_of_tool())),
+    step("slow tests", 250, || {
+        suites::pass_selected(&suites::built(), &[], &[], |tests| turn().share(tests.slow))
+    }),
+    step("tests of the tools", 40, || quick_tests(Suite::is_of_tool)),
     after_install("tests with prerequisites", 45, || prerequisites::pass(&suites::built(), &[], &[])),
-    step("end-to-end tests of S3, epoll", 60, epoll),
+    step("end-to-end tests of S3, epoll", 20, epoll),
     step("io_uring refused by seccomp", 20, seccomp),
-    computing("simulator", 180, || {
-        succeeds(&mut simulator::start(TESTED, &["--seeds", "0..2000", "--jobs", "2"]))
+    simulated("simulator, scenarios", 250, || {
+        let select = |tests: Tests| [tests.quick, turn().share(tests.slow)].concat();
+        suites::pass_selected(&suites::named("scenarios"), &[], &[], select)
     }),
-    computing("simulator, cluster", 160, || {
-        let arguments = ["--workload", "cluster", "--seeds", "0..300", "--jobs", "2"];
-        succeeds(&mut simulator::start(TESTED, &arguments))
+    simulated("model checker", 100, || {
+        suites::pass(&suites::named("model"), &[], &[("STRIA_PROTOCOL_STATES", "100000")])
     }),
-    computing("simulator, erasure coding", 40, || {
-        let arguments = ["--workload", "erasure", "--seeds", "0..32", "--jobs", "2"];
-        succeeds(&mut simulator::start(TESTED, &arguments))
-    }),
-    computing("simulator, hosts with several drives", 40, || {
-        let arguments = ["--workload", "hosts", "--seeds", "0..48", "--jobs", "2"];
-        succeeds(&mut simulator::start(TESTED, &arguments))
-    }),
-    computing("simulator, outbox", 20, || {
-        let arguments = ["--workload", "outbox", "--seeds", "0..32", "--jobs", "2"];
-        succeeds(&mut simulator::start(TESTED, &arguments))
-    }),
-    computing("simulator, services", 20, || {
-        let arguments = ["--workload", "services", "--seeds", "0..30", "--jobs", "2"];
-        succeeds(&mut simulator::start(TESTED, &arguments))
-    }),
+    simulated("simulator, store and engine", 50, || simulate("store", 2_000) & simulate("engine", 2_000)),
+    simulated("simulator, cluster", 50, || simulate("cluster", 300)),
+    simulated("simulator, erasure coding", 15, || simulate("erasure", 32)),
+    simulated("simulator, hosts with several drives", 15, || simulate("hosts", 48)),
+    simulated("simulator, outbox", 10, || simulate("outbox", 32)),
+    simulated("simulator, services", 10, || simulate("services", 30)),
     step("kills", 40, || has_no_failure(&mut faults::start(TESTED, "crash", &["--kills", "20"]))),
     step("cluster crashes", 70, || has_no_failure(&mut faults::start(TESTED, "cluster", &["--kills", "3"]))),
     after_install("cluster partitions", 60, || {
         has_no_failure(&mut faults::start(TESTED, "cluster", &["--cuts", "2"]))
     }),
-    computing("crash states", 150, || {
-        succeeds(&mut simulator::start(TESTED, &["--crash-states", "ci", "--jobs", "2"]))
+    simulated("crash states", 50, || {
+        let arguments = ["--crash-states", "ci", "--jobs", "2", "--part", &turn().part()];
+        succeeds(&mut simulator::start(SIMULATOR, &arguments))
     }),
-    computing("single faults", 10, || simulator::faults_match(TESTED, false)),
+    simulated("single faults", 10, || simulator::faults_match(SIMULATOR, false)),
     step("conformance", 50, || has_no_failure(&mut conformance::start(TESTED, &[]))),
-    step("conformance, several drives", 100, || {
-        has_no_failure(&mut conformance::start(
-            TESTED,
-            &["--topology", "drives", "--filter", DATA_PATH_AREAS],
-        ))
+    step("conformance, several drives", 40, || {
+        let areas = turn().share(DATA_PATH_AREAS.split(',')).join(",");
+        has_no_failure(&mut conformance::start(TESTED, &["--topology", "drives", "--filter", &areas]))
     }),
     step(S3_TESTS, 0, ceph_suite),
     after_install("disk faults", 60, || has_no_failure(&mut faults::start(TESTED, "fault-disk", &[]))),
@@ -145,6 +153,24 @@ const STEPS: &[Step] = &[
 
 /// The built programs that the steps run.
 const TESTED: Programs = Programs::built(Profile::Dev);
+const SIMULATOR: Programs = Programs::built(Profile::Simulator);
+
+/// Returns the turn of the step that this process runs.
+fn turn() -> Turn {
+    Turn::selected().expect("the parent process has set a valid turn")
+}
+
+fn quick_tests(is_selected: fn(&Suite) -> bool) -> bool {
+    let mut suites = suites::built();
+    suites.retain(is_selected);
+    suites::pass_selected(&suites, &[], &[], |tests| tests.quick)
+}
+
+/// Simulates this turn's share of the seeds below `total`.
+fn simulate(workload: &str, total: usize) -> bool {
+    let seeds = format!("{:?}", turn().seeds(total));
+    succeeds(&mut simulator::start(SIMULATOR, &["--workload", workload, "--seeds", &seeds, "--jobs", "2"]))
+}
 
 /// Splits a text into the arguments of a command of this tool.
 pub fn words(text: &str) -> Vec<String> {
@@ -182,9 +208,8 @@ fn ceph_suite() -> bool {
 
 /// Runs the end-to-end tests of the S3 API with epoll. The nightly tier runs the others.
 fn epoll() -> bool {
-    suites::built().iter().find(|suite| suite.name == "e2e").is_some_and(|suite| {
-        succeeds(suite.command(&[]).args(["--quiet", "s3::"]).env("STRIA_TEST_IO_BACKEND", "epoll"))
-    })
+    let select = |tests: Tests| turn().share(tests.all().into_iter().filter(|name| name.starts_with("s3::")));
+    suites::pass_selected(&suites::named("e2e"), &[], &[("STRIA_TEST_IO_BACKEND", "epoll")], select)
 }
 
 /// Checks that the runtime and the server use epoll by themselves where io_uring is refused, as
@@ -223,7 +248,11 @@ enum State {
 /// Runs all steps, or those whose name contains one of the arguments and the steps that these need.
 pub fn run(arguments: &[String]) -> ExitCode {
     let begun = Instant::now();
-    let chosen = match chosen(arguments) {
+    let Ok(turn) = Turn::selected().inspect_err(|error| eprintln!("error: {error}")) else {
+        return ExitCode::from(2);
+    };
+    println!("costly suites run the cases of {}={turn}", rotation::VARIABLE);
+    let chosen = match chosen(arguments, turn) {
         Ok(chosen) => chosen,
         Err(word) => {
             let names: Vec<&str> = STEPS.iter().map(|step| step.name).collect();
@@ -236,7 +265,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
     std::thread::scope(|scope| {
         for priority in WORKERS {
             let (chosen, states, changed) = (&chosen, &states, &changed);
-            scope.spawn(move || work(priority, chosen, states, changed));
+            scope.spawn(move || work(priority, turn, chosen, states, changed));
         }
     });
     let states = states.into_inner().expect("no step panics");
@@ -252,6 +281,7 @@ pub fn run(arguments: &[String]) -> ExitCode {
         let text = fs::read(&log).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         relevant_lines(&text).iter().for_each(|line| println!("{line}"));
+        println!("repeat with: {}={turn} cargo xtask ci '{}'", rotation::VARIABLE, step.name);
     }
     let count = |outcome| states.iter().filter(|state| **state == State::Ended(outcome)).count();
     println!(
@@ -274,14 +304,17 @@ fn relevant_lines(output: &str) -> Vec<&str> {
 }
 
 /// Selects the steps to run. The error is an argument that matches no step.
-fn chosen(arguments: &[String]) -> Result<Vec<&'static Step>, &str> {
+fn chosen(arguments: &[String], turn: Turn) -> Result<Vec<&'static Step>, &str> {
     let only: Vec<&str> =
         arguments.iter().map(String::as_str).filter(|word| *word != "--after-tests").collect();
     if let Some(unknown) = only.iter().find(|word| !STEPS.iter().any(|step| step.name.contains(**word))) {
         return Err(unknown);
     }
     let have_tests_run = only.len() < arguments.len();
-    let is_named = |step: &Step| only.is_empty() || only.iter().any(|word| step.name.contains(word));
+    let is_due =
+        |step: &Step| ROTATING.iter().position(|name| *name == step.name).is_none_or(|nth| turn.has(nth));
+    let is_named =
+        |step: &Step| (only.is_empty() && is_due(step)) || only.iter().any(|word| step.name.contains(word));
     let is_needed =
         |step: &Step| STEPS.iter().any(|other| is_named(other) && other.after.contains(&step.name));
     let steps = STEPS.iter().filter(|step| is_named(step) || is_needed(step));
@@ -308,7 +341,7 @@ fn next(priority: Priority, steps: &[&Step], states: &[State]) -> Result<Option<
     }
 }
 
-fn work(priority: Priority, steps: &[&Step], states: &Mutex<Vec<State>>, changed: &Condvar) {
+fn work(priority: Priority, turn: Turn, steps: &[&Step], states: &Mutex<Vec<State>>, changed: &Condvar) {
     let lock = || states.lock().expect("no step panics");
     loop {
         let mut states = changed
@@ -317,14 +350,15 @@ fn work(priority: Priority, steps: &[&Step], states: &Mutex<Vec<State>>, changed
         let Ok(Some(nth)) = next(priority, steps, &states) else { return };
         states[nth] = State::Running;
         let step = steps[nth];
-        let lacks_build =
-            step.after.contains(&BUILD) && outcome_of(BUILD, steps, &states) == Some(Outcome::Failed);
+        let lacks_build = [BUILD, SIMULATOR_BUILD].iter().any(|build| {
+            step.after.contains(build) && outcome_of(build, steps, &states) == Some(Outcome::Failed)
+        });
         drop(states);
         let outcome = if lacks_build {
             let _ = fs::write(log(step), "not run, because the build failed\n");
             Outcome::Failed
         } else {
-            run_step(step)
+            run_step(step, turn)
         };
         lock()[nth] = State::Ended(outcome);
         changed.notify_all();
@@ -337,9 +371,9 @@ fn log(step: &Step) -> PathBuf {
 
 /// Runs one step as a process of its own, so that everything it prints is kept, and prints how long
 /// it took.
-fn run_step(step: &Step) -> Outcome {
+fn run_step(step: &Step, turn: Turn) -> Outcome {
     let (begun, log) = (Instant::now(), log(step));
-    let status = run_logged(step, &log);
+    let status = run_logged(step, turn, &log);
     let text = fs::read(&log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let cpu_s: u64 =
@@ -354,7 +388,7 @@ fn run_step(step: &Step) -> Outcome {
 }
 
 /// Returns the exit status of the step's process.
-fn run_logged(step: &Step, log: &Path) -> Option<i32> {
+fn run_logged(step: &Step, turn: Turn, log: &Path) -> Option<i32> {
     let kept = fs::create_dir_all(log.parent().expect("a file in a folder")).and_then(|()| File::create(log));
     let Ok(file) = kept else {
         println!("cannot write {}", log.display());
@@ -364,7 +398,7 @@ fn run_logged(step: &Step, log: &Path) -> Option<i32> {
     let mut process = Command::new("nice");
     process.args(["-n", if step.priority == Priority::Idle { "19" } else { "0" }]).arg(own_program());
     process.args(["ci-step", step.name]).stdin(Stdio::null()).stdout(file).stderr(copy);
-    process.status().ok()?.code()
+    process.env(rotation::VARIABLE, turn.to_string()).status().ok()?.code()
 }
 
 /// Runs the step of this name in this process.
@@ -391,8 +425,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_fit_thirty_minutes_of_two_cores() {
-        assert!(STEPS.iter().map(|step| step.cpu_s_max).sum::<u64>() <= 2 * 30 * 60);
+    fn limits_fit_forty_minutes_of_two_cores() {
+        assert!(STEPS.iter().map(|step| step.cpu_s_max).sum::<u64>() <= 2 * 40 * 60);
     }
 
     #[test]
@@ -417,12 +451,26 @@ mod tests {
     }
 
     #[test]
+    fn a_rotating_step_runs_in_its_turn_or_when_named() {
+        let rotating = |arguments: &str| {
+            let steps = chosen(&words(arguments), Turn::parse("2").expect("a turn")).expect("steps");
+            Vec::from_iter(steps.iter().map(|step| step.name).filter(|name| ROTATING.contains(name)))
+        };
+        assert_eq!(rotating(""), ["cluster partitions"]);
+        assert_eq!(rotating("overload"), ["overload"]);
+    }
+
+    #[test]
     fn a_chosen_step_brings_what_it_needs() {
         let names = |word: &str| {
-            chosen(&[word.to_owned()]).expect("a step").iter().map(|step| step.name).collect::<Vec<_>>()
+            chosen(&[word.to_owned()], Turn::ALL)
+                .expect("a step")
+                .iter()
+                .map(|step| step.name)
+                .collect::<Vec<_>>()
         };
         assert_eq!(names("console"), [BUILD, INSTALL, "console"]);
         assert_eq!(names("--after-tests").len(), STEPS.len() - 1);
-        assert!(chosen(&words("console misspelled")).is_err());
+        assert!(chosen(&words("console misspelled"), Turn::ALL).is_err());
     }
 }

@@ -11,40 +11,50 @@ use std::{
 
 use serde_json::Value;
 
-use crate::run::{cargo, command, exit, output, succeeds, target, top};
+use crate::{
+    run::{OPTIMIZED_DATA_CORE, cargo, command, exit, output, succeeds, target, top},
+    suites,
+};
 
-/// The share of lines that the tests of the whole workspace must execute, in percent.
-const PERCENT_MIN: f64 = 80.0;
+/// The share of lines that plain `cargo test` must execute, in percent.
+const QUICK_PERCENT_MIN: f64 = 75.0;
+/// The same for the quick and slow tests of the whole workspace.
+const ALL_PERCENT_MIN: f64 = 80.0;
 
-/// Tests the named packages, or all, and prints a report. `target/coverage/html` has the details.
-pub fn run(packages: &[String]) -> ExitCode {
-    exit(measure(packages).unwrap_or_else(|message| {
+/// Tests the named packages or the product, and prints a report. `--all` adds the slow tests and
+/// the tools. `target/coverage/html` has the details.
+pub fn run(arguments: &[String]) -> ExitCode {
+    let packages = Vec::from_iter(arguments.iter().filter(|word| *word != "--all").cloned());
+    let runs_all = packages.len() < arguments.len();
+    exit(measure(&packages, runs_all).unwrap_or_else(|message| {
         eprintln!("coverage: {message}");
         false
     }))
 }
 
-fn measure(packages: &[String]) -> Result<bool, String> {
+fn measure(packages: &[String], runs_all: bool) -> Result<bool, String> {
     let (profdata, cov) = (llvm_tool("llvm-profdata")?, llvm_tool("llvm-cov")?);
     let folder = target().join("coverage");
     let (counters, merged, html) =
         (folder.join("counters"), folder.join("all.profdata"), folder.join("html"));
-    let test = |arguments: &[&str]| {
-        let mut test = cargo(&["test", "--tests"]);
-        test.args(packages.iter().flat_map(|name| ["--package", name]));
-        test.args(packages.is_empty().then_some("--workspace")).args(arguments);
-        test.env("CARGO_TARGET_DIR", &folder).env("CARGO_INCREMENTAL", "0");
-        test.env("RUSTFLAGS", "-C instrument-coverage -C llvm-args=-runtime-counter-relocation");
-        // Processes of one program merge their counters into four files.
-        test.env("LLVM_PROFILE_FILE", counters.join("%c%4m.profraw")).stderr(Stdio::inherit());
-        test
-    };
-    let built = output(&mut test(&["--no-run", "--message-format=json"])).ok_or("the tests do not build")?;
+    // Processes of one program merge their counters into four files.
+    let counter_files = counters.join("%c%4m.profraw").display().to_string();
+    let mut test = cargo(&["test", "--tests", "--no-run", "--message-format=json"]);
+    test.args(packages.iter().flat_map(|name| ["--package", name]));
+    if runs_all {
+        test.args(packages.is_empty().then_some("--workspace")).args(OPTIMIZED_DATA_CORE);
+    }
+    test.env("CARGO_TARGET_DIR", &folder).env("CARGO_INCREMENTAL", "0");
+    test.env("RUSTFLAGS", "-C instrument-coverage -C llvm-args=-runtime-counter-relocation");
+    test.env("LLVM_PROFILE_FILE", &counter_files).stderr(Stdio::inherit());
+    let built = output(&mut test).ok_or("the tests do not build")?;
     let programs: Vec<String> = built.lines().filter_map(executable).collect();
     for old in [&counters, &html] {
         let _ = fs::remove_dir_all(old);
     }
-    let passed = succeeds(&mut test(&["--no-fail-fast", "--quiet"]));
+    let suites = Vec::from_iter(built.lines().filter_map(suites::parse));
+    let select = |tests: suites::Tests| if runs_all { tests.all() } else { tests.quick };
+    let passed = suites::pass_selected(&suites, &[], &[("LLVM_PROFILE_FILE", &counter_files)], select);
     if !succeeds(Command::new(profdata).args(["merge", "--sparse"]).arg(&counters).arg("-o").arg(&merged)) {
         return Err("cannot merge the counters".into());
     }
@@ -64,17 +74,18 @@ fn measure(packages: &[String]) -> Result<bool, String> {
     }
     // The report of a package includes its dependencies, which its own tests need not cover.
     if packages.is_empty() {
-        check_total(&output(&mut report(&["export", "--summary-only"])).ok_or("cannot export the totals")?)?;
+        let export = output(&mut report(&["export", "--summary-only"])).ok_or("cannot export the totals")?;
+        check_total(&export, if runs_all { ALL_PERCENT_MIN } else { QUICK_PERCENT_MIN })?;
     }
     Ok(passed && is_reported)
 }
 
-/// Compares the total in the output of `llvm-cov export` with [`PERCENT_MIN`].
-fn check_total(export: &str) -> Result<(), String> {
+/// Compares the total in the output of `llvm-cov export` with `percent_min`.
+fn check_total(export: &str, percent_min: f64) -> Result<(), String> {
     let export: Value = serde_json::from_str(export).map_err(|error| format!("llvm-cov: {error}"))?;
     let percent = export["data"][0]["totals"]["lines"]["percent"].as_f64().ok_or("llvm-cov gave no total")?;
-    if percent < PERCENT_MIN {
-        return Err(format!("the tests execute {percent:.1}% of the lines, but need {PERCENT_MIN}%"));
+    if percent < percent_min {
+        return Err(format!("the tests execute {percent:.1}% of the lines, but need {percent_min}%"));
     }
     Ok(())
 }
@@ -106,8 +117,8 @@ mod tests {
     #[test]
     fn a_low_or_missing_total_fails() {
         let export = |percent| format!(r#"{{"data":[{{"totals":{{"lines":{{"percent":{percent}}}}}}}]}}"#);
-        assert_eq!(check_total(&export("80")), Ok(()));
-        assert!(check_total(&export("79.9")).is_err_and(|error| error.contains("79.9%")));
-        assert!(check_total(&export("null")).is_err());
+        assert_eq!(check_total(&export("80"), 80.0), Ok(()));
+        assert!(check_total(&export("79.9"), 80.0).is_err_and(|error| error.contains("79.9%")));
+        assert!(check_total(&export("null"), 80.0).is_err());
     }
 }

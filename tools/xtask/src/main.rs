@@ -21,6 +21,7 @@ mod nightly;
 mod outcome;
 mod packages;
 mod prerequisites;
+mod rotation;
 mod run;
 mod s3_tests;
 mod simulator;
@@ -35,7 +36,8 @@ Usage: cargo xtask COMMAND
 Tiers:
   check              Run tidy, lints, the tests of changed packages, and 200 simulator seeds
   ci [NAME]          Run everything that a change must pass, or the named steps. Needs root, and
-                     installs what is missing. [--after-tests] leaves out `cargo test --workspace`
+                     installs what is missing. [--after-tests] leaves out `cargo test`.
+                     Costly suites rotate by commit; STRIA_CI_TURN=1..4|all selects their cases
   nightly --hours N  Run the long tests, resuming the last run; results go to target/nightly
 
 Packages, which go to target/package:
@@ -51,9 +53,13 @@ Documentation:
                      (needs root)
 
 Coverage:
-  coverage [CRATE]   Report the lines that the tests of all crates, or of the named ones, execute
+  coverage [CRATE]   Report the lines that `cargo test` executes, or the tests of the named crates.
+                     [--all] adds the slow tests and those of the simulator and the other tools
 
 Simulator and model checkers:
+  sim                Simulate seeds [--workload NAME] [--seeds A..B] [--ops N] [--jobs N] [--log]
+  scenarios [NAME]   Run the directed tests on simulated machines
+  model [NAME]       Run the model checker of the PG protocol
   crash-states       Check every state that a power cut can leave [--full] [--jobs N]
   faults             Inject one fault of each kind into each on-disk structure [--write]
   loom [NAME]        Check every interleaving of the cross-core queues, and their mutants
@@ -119,6 +125,8 @@ fn dispatch() -> ExitCode {
         "nightly-here" => nightly::run_here(rest),
         "nightly-unit" => nightly::run_unit(rest),
         "mutate-sim" => mutate_sim::run(rest),
+        "sim" => simulator::run(rest),
+        "scenarios" | "model" => simulator::test(command, rest),
         "faults" => simulator::faults(rest),
         "crash-states" => simulator::crash_states(rest),
         "loom" => loom::run(rest),

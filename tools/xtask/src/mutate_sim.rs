@@ -16,7 +16,7 @@ use std::{
 
 use crate::{
     copies, mutant_schemata,
-    run::{cargo, exit, succeeds, target, top},
+    run::{OPTIMIZED_DATA_CORE, cargo, exit, succeeds, target, top},
 };
 
 /// Number of seeds within which the simulator must catch a mutant.
@@ -128,7 +128,7 @@ fn build() -> bool {
 
 fn cargo_in_copy(subcommand: &str) -> Command {
     let mut cargo = cargo(&[subcommand, "--quiet"]);
-    cargo.args(["stria-sim", "stria-scenarios", "stria-pg"].map(|name| format!("--package={name}")));
+    cargo.args(["--package=stria-sim", "--package=stria-scenarios"]).args(OPTIMIZED_DATA_CORE);
     cargo.env("RUSTFLAGS", "-Awarnings").env("CARGO_TARGET_DIR", target().join(FOLDER));
     cargo.env("CARGO_INCREMENTAL", "0").current_dir(copies::folder(FOLDER));
     cargo
@@ -254,6 +254,7 @@ impl Mutant<'_> {
             }
             // The scenarios that run seeds take minutes.
             Probe::Scenarios(filter) => command.args(["--test", "scenarios", "--", filter]).args([
+                "--include-ignored",
                 "--skip=tests::invariants_hold_over_a_few_seeds",
                 "--skip=tests::a_seed_is_one_trace",
             ]),

@@ -2,8 +2,8 @@
 //!
 //! Such a test is marked `#[ignore = "needs ..."]`, so `cargo test` reports it as ignored, and it
 //! fails when it is run without its prerequisite. This module reads the reasons from the test
-//! programs, probes the machine, and runs the tests that it can. A test that belongs to the nightly
-//! tier has a reason that starts with "nightly:". Any other reason without a probe is an error.
+//! programs, probes the machine, and runs the tests that it can. A reason that names no
+//! [tier](crate::suites::Tests) and has no probe is an error.
 
 use std::process::Command;
 
@@ -69,13 +69,13 @@ pub fn pass(suites: &[Suite], under: &[String], environment: &[(&str, &str)]) ->
     let path = search_path();
     let mut passed = true;
     for suite in suites {
-        let Some(report) = report_of_ignored(suite) else {
+        let Some(tests) = suite.tests() else {
             println!("cannot list the ignored tests of {} {}", suite.package, suite.name);
             passed = false;
             continue;
         };
         let mut runnable = Vec::new();
-        for (test, reason) in with_prerequisites(&report) {
+        for (test, reason) in &tests.with_prerequisite {
             match PROBES.iter().find(|(known, _)| *known == reason) {
                 Some((_, probe))
                     if output(Command::new("sh").args(["-c", probe]).env("PATH", &path)).is_some() =>
@@ -96,35 +96,4 @@ pub fn pass(suites: &[Suite], under: &[String], environment: &[(&str, &str)]) ->
         }
     }
     passed
-}
-
-/// Returns the output of a test program that selects only its ignored tests, without running them.
-/// Unlike `--list`, this output has the reasons.
-fn report_of_ignored(suite: &Suite) -> Option<String> {
-    let list = output(suite.command(&[]).args(["--list", "--ignored"]))?;
-    let names: Vec<&str> = list.lines().filter_map(|line| line.strip_suffix(": test")).collect();
-    if names.is_empty() {
-        return Some(String::new());
-    }
-    output(suite.command(&[]).args(["--color=never", "--exact"]).args(names))
-}
-
-/// Returns the name and the reason of each test in `report` that is ignored, except those of the
-/// nightly tier and those that are only run by hand.
-fn with_prerequisites(report: &str) -> impl Iterator<Item = (&str, &str)> {
-    let ignored = report.lines().filter_map(|line| line.strip_prefix("test ")?.split_once(" ... ignored"));
-    let ignored = ignored.map(|(test, reason)| (test, reason.trim_start_matches(", ")));
-    ignored.filter(|(_, reason)| !reason.starts_with("nightly:") && !reason.starts_with("manual:"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::with_prerequisites;
-
-    #[test]
-    fn only_nightly_tests_are_left_out() {
-        let report =
-            "test a::b ... ignored, needs root\ntest c ... ignored, nightly: slow\ntest d ... ignored\n";
-        assert_eq!(with_prerequisites(report).collect::<Vec<_>>(), [("a::b", "needs root"), ("d", "")]);
-    }
 }

@@ -1,6 +1,6 @@
 //! Starts programs in the top folder of the checkout, and builds those of the workspace.
 //!
-//! Invariant: the whole workspace is built, never one package of it: Cargo unifies features over
+//! Invariant: builds select the workspace, never one package of it: Cargo unifies features over
 //! the packages that a command selects, and would build dependencies again for each selection.
 
 use std::{
@@ -72,10 +72,34 @@ pub fn exit(passed: bool) -> ExitCode {
 /// How programs are built.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Profile {
-    /// Without optimisation, as for tests.
+    /// Without optimisation, as for tests. It leaves out the simulator.
     Dev,
+    /// Like `Dev`, but only the simulator, and with [`OPTIMIZED_DATA_CORE`].
+    Simulator,
     /// Optimised, as users get them.
     Release,
+}
+
+/// Cargo's options that optimize the code in which the simulator and the model checker spend their
+/// time. Unlike a profile of its own, they reuse the libraries of the development build. Cargo
+/// keeps both variants of these crates.
+pub const OPTIMIZED_DATA_CORE: [&str; 3] = [
+    "--config=profile.dev.package.stria-engine.opt-level=2",
+    "--config=profile.dev.package.stria-pg.opt-level=2",
+    "--config=profile.dev.package.stria-store.opt-level=2",
+];
+
+impl Profile {
+    /// Returns a command such as `cargo build` with this profile. The caller names the targets.
+    pub fn cargo(self, subcommand: &str) -> Command {
+        let mut command = cargo(&[subcommand, "--workspace", "--quiet"]);
+        match self {
+            Self::Dev => command.args(["--exclude=stria-sim", "--exclude=stria-scenarios"]),
+            Self::Simulator => command.args(OPTIMIZED_DATA_CORE),
+            Self::Release => command.arg("--release"),
+        };
+        command
+    }
 }
 
 /// The programs that a build with this profile has made.
@@ -90,17 +114,14 @@ impl Programs {
 
     /// Builds all programs. `None` when one does not build.
     pub fn build(profile: Profile) -> Option<Self> {
-        let mut build = cargo(&["build", "--workspace", "--bins", "--quiet"]);
-        if profile == Profile::Release {
-            build.arg("--release");
-        }
-        succeeds(&mut build).then_some(Self(profile))
+        let targets = if profile == Profile::Simulator { "--bin=stria-sim" } else { "--bins" };
+        succeeds(profile.cargo("build").arg(targets)).then_some(Self(profile))
     }
 
     /// The path of a program.
     pub fn path(self, name: &str) -> String {
         let folder = match self.0 {
-            Profile::Dev => "debug",
+            Profile::Dev | Profile::Simulator => "debug",
             Profile::Release => "release",
         };
         target().join(folder).join(name).display().to_string()

@@ -1,4 +1,4 @@
-//! `cargo xtask crash-states` and `faults`: the checks of `stria-sim` that do not simulate seeds.
+//! `cargo xtask sim`, `scenarios`, `model`, `crash-states` and `faults`: the optimized simulator.
 //!
 //! Invariant: exits with 0 only when the simulator was built and passed.
 
@@ -22,10 +22,22 @@ pub fn start(programs: Programs, arguments: &[&str]) -> Command {
     simulator
 }
 
-/// Tries as many states that power cuts can leave as CI does, or with `--full` many more.
+/// Builds the simulator, and runs it with these arguments.
+pub fn run(arguments: &[String]) -> ExitCode {
+    let programs = Programs::build(Profile::Simulator);
+    exit(programs.is_some_and(|programs| succeeds(start(programs, &[]).args(arguments))))
+}
+
+/// Builds the test program `scenarios` or `model`, and runs it with its slow tests.
+pub fn test(name: &str, arguments: &[String]) -> ExitCode {
+    let mut test = Profile::Simulator.cargo("test");
+    exit(succeeds(test.args(["--test", name, "--", "--include-ignored"]).args(arguments)))
+}
+
+/// Tries as many states that power cuts can leave as all turns of CI do, or with `--full` more.
 pub fn crash_states(arguments: &[String]) -> ExitCode {
     let is_full = arguments.iter().any(|word| word == "--full");
-    let (size, profile) = if is_full { ("full", Profile::Release) } else { ("ci", Profile::Dev) };
+    let (size, profile) = if is_full { ("full", Profile::Release) } else { ("ci", Profile::Simulator) };
     let mut all = vec!["--crash-states", size];
     all.extend(arguments.iter().map(String::as_str).filter(|word| *word != "--full"));
     exit(Programs::build(profile).is_some_and(|programs| succeeds(&mut start(programs, &all))))
@@ -35,7 +47,7 @@ pub fn crash_states(arguments: &[String]) -> ExitCode {
 /// page; with `--write`, writes it there instead.
 pub fn faults(arguments: &[String]) -> ExitCode {
     let is_written = arguments.iter().any(|word| word == "--write");
-    exit(Programs::build(Profile::Dev).is_some_and(|programs| faults_match(programs, is_written)))
+    exit(Programs::build(Profile::Simulator).is_some_and(|programs| faults_match(programs, is_written)))
 }
 
 /// Like [`faults`], with programs that were built before.

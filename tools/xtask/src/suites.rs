@@ -1,10 +1,12 @@
-//! The test programs of the workspace, built by one command and then run without Cargo.
+//! The test programs of the workspace, which are built once and then run without Cargo.
+//!
+//! The reason in a test's `#[ignore]` attribute names its tier; see [`Tests`].
 //!
 //! Invariant: test programs are started directly, so they never wait for Cargo's lock while
 //! something else is compiled. Each runs in the folder in which `cargo test` would run it.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -12,7 +14,7 @@ use std::{
 
 use serde_json::Value;
 
-use crate::run::{cargo, output, succeeds, target};
+use crate::run::{Profile, output, succeeds, target, top};
 
 /// A test program.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,27 +42,105 @@ impl Suite {
         command.current_dir(&self.folder).env("CARGO_MANIFEST_DIR", &self.folder);
         command
     }
+
+    /// Whether it tests a tool. Plain `cargo test` runs all other suites.
+    pub fn is_of_tool(&self) -> bool {
+        self.folder.starts_with(top().join("tools"))
+    }
+
+    /// Asks the program for its tests.
+    pub fn tests(&self) -> Option<Tests> {
+        // An instrumented program would leave its counters in the checkout.
+        let ask = |arguments: &[&str]| {
+            output(self.command(&[]).args(arguments).env("LLVM_PROFILE_FILE", "/dev/null"))
+        };
+        let ignored = ask(&["--list", "--ignored"])?;
+        // Only a run prints the reasons. This one selects only ignored tests, so it runs nothing.
+        let mut arguments = vec!["--color=never", "--exact", "no such test"];
+        arguments.extend(listed(&ignored));
+        Some(Tests::parse(&ask(&["--list"])?, &ask(&arguments)?))
+    }
 }
 
-/// Builds all programs, tests and examples without optimisation. Returns whether all of them build.
-/// After `cargo test --workspace`, only the programs in `tools/` are left to build.
+/// The names of a program's tests, by tier. Tests that are ignored as "nightly: ..." or as
+/// "manual: ..." are left out, because a part of the nightly tier or a person runs them by name.
+#[derive(Debug, Default)]
+pub struct Tests {
+    /// The tests that are not ignored.
+    pub quick: Vec<String>,
+    /// The tests that are ignored as "slow: ...".
+    pub slow: Vec<String>,
+    /// The other ignored tests, each with its reason.
+    pub with_prerequisite: Vec<(String, String)>,
+}
+
+impl Tests {
+    fn parse(list: &str, report: &str) -> Self {
+        let ignored =
+            report.lines().filter_map(|line| line.strip_prefix("test ")?.split_once(" ... ignored"));
+        let reasons = BTreeMap::from_iter(ignored);
+        let mut tests = Self::default();
+        for name in listed(list) {
+            match reasons.get(name).map(|reason| reason.trim_start_matches(", ")) {
+                None => tests.quick.push(name.to_owned()),
+                Some(reason) if reason.starts_with("slow:") => tests.slow.push(name.to_owned()),
+                Some(reason) if reason.starts_with("nightly:") || reason.starts_with("manual:") => {}
+                Some(reason) => tests.with_prerequisite.push((name.to_owned(), reason.to_owned())),
+            }
+        }
+        tests
+    }
+
+    /// Returns the quick and the slow tests.
+    pub fn all(self) -> Vec<String> {
+        [self.quick, self.slow].concat()
+    }
+}
+
+/// Returns the names in the output of `--list`.
+fn listed(list: &str) -> impl Iterator<Item = &str> {
+    list.lines().filter_map(|line| line.strip_suffix(": test"))
+}
+
+/// Builds all programs, tests and examples except the simulator's. Returns whether they build.
+/// After `cargo test`, only those in `tools/` are left to build.
 pub fn build() -> bool {
-    let mut build = cargo(&["build", "--workspace", "--bins", "--tests", "--examples", "--quiet"]);
+    build_targets(Profile::Dev, &["--bins", "--tests", "--examples"])
+}
+
+/// Builds the simulator, its scenarios and the model checker.
+pub fn build_simulator() -> bool {
+    build_targets(Profile::Simulator, &["--bin=stria-sim", "--test=scenarios", "--test=model"])
+}
+
+fn build_targets(profile: Profile, targets: &[&str]) -> bool {
+    let mut build = profile.cargo("build");
+    build.args(targets);
     build.arg("--message-format=json-render-diagnostics").stderr(Stdio::inherit());
     output(&mut build).is_some_and(|messages| {
         let tests: String =
             messages.lines().filter(|line| parse(line).is_some()).flat_map(|line| [line, "\n"]).collect();
-        fs::write(list(), tests).is_ok()
+        fs::write(list(profile), tests).is_ok()
     })
 }
 
 /// The test programs that [`build`] made last.
 pub fn built() -> Vec<Suite> {
-    fs::read_to_string(list()).unwrap_or_default().lines().filter_map(parse).collect()
+    read_list(Profile::Dev)
 }
 
-fn list() -> PathBuf {
-    target().join("debug/test-programs.jsonl")
+/// The test programs with this name that [`build`] or [`build_simulator`] made last.
+pub fn named(name: &str) -> Vec<Suite> {
+    let all = [Profile::Dev, Profile::Simulator].into_iter().flat_map(read_list);
+    all.filter(|suite| suite.name == name).collect()
+}
+
+fn read_list(profile: Profile) -> Vec<Suite> {
+    fs::read_to_string(list(profile)).unwrap_or_default().lines().filter_map(parse).collect()
+}
+
+fn list(profile: Profile) -> PathBuf {
+    target().join(format!("debug/test-programs-{profile:?}.jsonl"))
 }
 
 /// Path of the program that starts another one so that io_uring is refused to it.
@@ -69,7 +149,7 @@ pub fn without_uring() -> String {
 }
 
 /// Reads a message of Cargo: the test program that it reports, if it is about one.
-fn parse(line: &str) -> Option<Suite> {
+pub fn parse(line: &str) -> Option<Suite> {
     let message: Value = serde_json::from_str(line).ok()?;
     message["profile"]["test"].as_bool().filter(|is_test| *is_test)?;
     let program = message["executable"].as_str()?.into();
@@ -82,26 +162,60 @@ fn parse(line: &str) -> Option<Suite> {
     Some(Suite { package, name: message["target"]["name"].as_str()?.to_owned(), program, folder })
 }
 
-/// Runs test programs one after the other, also after one has failed. If `under` is not empty, it
-/// is a command that starts them. Returns whether there was at least one, and all passed.
+/// Runs the quick and slow tests of one program after the other, also after one has failed. If
+/// `under` is not empty, it is a command that starts them. Returns whether there was at least one
+/// test, and all passed.
 pub fn pass(suites: &[Suite], under: &[String], environment: &[(&str, &str)]) -> bool {
+    pass_selected(suites, under, environment, Tests::all)
+}
+
+/// Like [`pass`], for the tests that `select` returns.
+pub fn pass_selected(
+    suites: &[Suite],
+    under: &[String],
+    environment: &[(&str, &str)],
+    select: impl Fn(Tests) -> Vec<String>,
+) -> bool {
     let mut failed = BTreeSet::new();
+    let mut has_run = false;
     for suite in suites {
-        println!("== {} {}", suite.package, suite.name);
-        if !succeeds(suite.command(under).arg("--quiet").envs(environment.iter().copied())) {
-            failed.insert(format!("{} {}", suite.package, suite.name));
+        let title = format!("{} {}", suite.package, suite.name);
+        let Some(names) = suite.tests().map(&select) else {
+            failed.insert(format!("{title}, which cannot list its tests"));
+            continue;
+        };
+        if names.is_empty() {
+            continue;
+        }
+        has_run = true;
+        println!("== {title}");
+        let mut tests = suite.command(under);
+        tests.args(["--quiet", "--include-ignored", "--exact"]).args(names);
+        if !succeeds(tests.envs(environment.iter().copied())) {
+            failed.insert(title);
         }
     }
     failed.iter().for_each(|name| println!("FAILED: {name}"));
-    if suites.is_empty() {
-        println!("no test program of that kind was built");
+    if !has_run {
+        println!("no test of that kind was built");
     }
-    failed.is_empty() && !suites.is_empty()
+    failed.is_empty() && has_run
 }
 
 #[cfg(test)]
 mod tests {
-    use super::parse;
+    use super::*;
+
+    #[test]
+    fn the_reason_for_ignoring_a_test_selects_its_tier() {
+        let list = "a: test\nb: test\nc: test\nd: test\ne: test\n\n5 tests, 0 benchmarks\n";
+        let report = "test b ... ignored, needs root\ntest c ... ignored, nightly: long\n\
+            test d ... ignored\ntest e ... ignored, slow: many cases\n";
+        let tests = Tests::parse(list, report);
+        assert_eq!(tests.quick, ["a"]);
+        assert_eq!(tests.slow, ["e"]);
+        assert_eq!(tests.with_prerequisite, [("b".into(), "needs root".into()), ("d".into(), String::new())]);
+    }
 
     #[test]
     fn a_test_program_knows_its_package() {

@@ -106,7 +106,7 @@ pub fn run_here(arguments: &[String]) -> ExitCode {
     let Ok(hours) = hours.parse::<f64>() else { return ExitCode::from(2) };
     let until = Instant::now() + Duration::from_secs_f64(hours * 3600.0);
     clean_up();
-    if !suites::build() || Programs::build(Profile::Release).is_none() {
+    if !suites::build() || !suites::build_simulator() || Programs::build(Profile::Release).is_none() {
         return ExitCode::FAILURE;
     }
     match run_all(until, results.into()) {

@@ -108,6 +108,20 @@ pub const PARTS: &[Part] = &[
         ..SIMULATOR
     },
     Part {
+        name: "simulator scenarios",
+        packages: &["stria-scenarios"],
+        seconds: 300,
+        work: Work::Alone(|_| suites::pass(&suites::named("scenarios"), &[], &[])),
+        ..SERVER
+    },
+    Part {
+        name: "unit and end-to-end tests, with the slow ones",
+        folders: &["tools"],
+        seconds: 1_200,
+        work: Work::Alone(|_| suites::pass(&suites::built(), &[], &[])),
+        ..SERVER
+    },
+    Part {
         name: "parity against ISA-L",
         packages: &["stria-erasure"],
         work: Work::Alone(|_| {
@@ -281,8 +295,15 @@ pub const PARTS: &[Part] = &[
         folders: &["tools/e2e/ledger"],
         seconds: 600,
         work: Work::Alone(|_| {
-            let test =
-                ["test", "--workspace", "--test", "e2e", "--", "--nocapture", "checkpoints_stay_consistent"];
+            let test = [
+                "test",
+                "--test",
+                "e2e",
+                "--",
+                "--include-ignored",
+                "--nocapture",
+                "checkpoints_stay_consistent",
+            ];
             succeeds(cargo(&test).env("STRIA_LEDGER_KILLS", "30"))
         }),
         ..SERVER
@@ -292,7 +313,7 @@ pub const PARTS: &[Part] = &[
         folders: &["tools/e2e/cluster"],
         seconds: 300,
         work: Work::Alone(|_| {
-            succeeds(&mut cargo(&["test", "--workspace", "--test", "e2e", "--", "--ignored", "raft_logs"]))
+            succeeds(&mut cargo(&["test", "--test", "e2e", "--", "--ignored", "raft_logs"]))
         }),
         ..SERVER
     },
@@ -356,8 +377,7 @@ pub const PARTS: &[Part] = &[
         folders: &["tools/e2e"],
         seconds: 900,
         work: Work::Alone(|_| {
-            let mut suites = suites::built();
-            suites.retain(|suite| suite.name == "e2e");
+            let suites = suites::named("e2e");
             let (under, auto) = ([suites::without_uring()], [("STRIA_TEST_IO_BACKEND", "auto")]);
             prerequisites::install_servers()
                 & suites::pass(&suites, &under, &auto)
@@ -371,8 +391,7 @@ pub const PARTS: &[Part] = &[
         folders: &["tools/e2e"],
         seconds: 600,
         work: Work::Alone(|_| {
-            let mut suites = suites::built();
-            suites.retain(|suite| suite.name == "e2e");
+            let suites = suites::named("e2e");
             let drill = |suite: &suites::Suite| {
                 let arguments = ["--ignored", "services::disaster_drill", "ops::undo"];
                 crate::run::succeeds(
@@ -410,12 +429,10 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "model check of the PG protocol",
-        packages: &["stria-pg"],
+        packages: &["stria-sim"],
         seconds: 600,
         work: Work::Alone(|_| {
-            let mut suites = suites::built();
-            suites.retain(|suite| suite.package == "stria-pg");
-            suites::pass(&suites, &[], &[("STRIA_PROTOCOL_STATES", "1000000")])
+            suites::pass(&suites::named("model"), &[], &[("STRIA_PROTOCOL_STATES", "1000000")])
         }),
         ..SERVER
     },
@@ -445,10 +462,11 @@ pub const PARTS: &[Part] = &[
         seconds: 900,
         work: Work::Alone(|topology| {
             // Dozens of unoptimized servers would starve each other on a small machine.
-            suites::built().iter().find(|suite| suite.name == "e2e").is_some_and(|suite| {
-                let mut test = suite.command(&[]);
-                test.env("CARGO_BIN_EXE_stria", RELEASED.path("stria")).env("STRIA_TEST_TOPOLOGY", topology);
-                succeeds(test.args(["s3::", "services::"]))
+            let binary = RELEASED.path("stria");
+            let environment = [("CARGO_BIN_EXE_stria", binary.as_str()), ("STRIA_TEST_TOPOLOGY", topology)];
+            let follows_topology = |name: &String| name.starts_with("s3::") || name.starts_with("services::");
+            suites::pass_selected(&suites::named("e2e"), &[], &environment, |tests| {
+                tests.all().into_iter().filter(follows_topology).collect()
             })
         }),
         ..SERVER

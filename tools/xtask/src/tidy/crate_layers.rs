@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+/// The lowest layer of the tools. Plain `cargo test` must test every crate below it.
+const TOOLS_LAYER: u64 = 95;
+
 /// Checks the output of `cargo metadata`.
 pub fn check(metadata: &str) -> Vec<String> {
     let Ok(metadata) = serde_json::from_str::<Value>(metadata) else {
@@ -22,6 +25,12 @@ pub fn check(metadata: &str) -> Vec<String> {
             complaints.push(format!("{name}: Cargo.toml has no [package.metadata] layer"));
             continue;
         };
+        let default_members = metadata["workspace_default_members"].as_array();
+        if default_members.is_some_and(|members| members.contains(&package["id"]) != (layer < TOOLS_LAYER)) {
+            complaints.push(format!(
+                "{name}: default-members must list exactly the crates below layer {TOOLS_LAYER}"
+            ));
+        }
         for dependency in package["dependencies"].as_array().into_iter().flatten() {
             let (on, kind) = (dependency["name"].as_str().unwrap_or_default(), &dependency["kind"]);
             let Some(Some(below)) = layers.get(on) else { continue };
