@@ -29,7 +29,7 @@ fn wait_for(log: &Path, words: &str) {
         if output.contains(words) {
             return;
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "no '{words}' in: {output}");
+        assert!(begun.elapsed() < Duration::from_secs(90), "no '{words}' in: {output}");
         sleep(Duration::from_millis(20));
     }
 }

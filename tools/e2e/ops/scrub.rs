@@ -129,8 +129,9 @@ fn lost_write_is_detected_within_a_minute() {
         put(&format!("/fresh/key-{i}"), body(3_000, i)).send_to(port).expect(200);
         let (volume, at) = places(folder.path(), &body(3_000, i)[100..200]).swap_remove(0);
         flip_at(&volume, at);
-        std::thread::sleep(Duration::from_secs(15));
-        let output = get("/scrub").for_admin().send_to(server.ports.admin).expect(200).text();
+        let deadline = Instant::now() + Duration::from_secs(15);
+        let output =
+            wait_for(&server, |output| has(output, "fresh-write", false) || Instant::now() > deadline);
         if has(&output, "fresh-write", false) {
             return;
         }

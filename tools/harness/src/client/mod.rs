@@ -45,6 +45,8 @@ pub use self::shared::{OpenToShared, SendToShared, bucket, still_serves};
 use crate::{ACCESS_KEY, SECRET_KEY};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_MIN: Duration = Duration::from_millis(10);
+const POLL_MAX: Duration = Duration::from_millis(200);
 /// Size of the chunks of `aws-chunked` bodies.
 pub const CHUNK_BYTES: usize = 64 << 10;
 
@@ -70,7 +72,8 @@ pub fn wait_for<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T {
             return found;
         }
         assert!(begun.elapsed() < TIMEOUT, "no {what} after {TIMEOUT:?}");
-        std::thread::sleep(Duration::from_millis(10));
+        // Short waits end promptly, and long ones leave the CPU to the servers.
+        std::thread::sleep((begun.elapsed() / 10).clamp(POLL_MIN, POLL_MAX));
     }
 }
 
@@ -591,12 +594,13 @@ pub fn md5_hex(bytes: &[u8]) -> String {
 /// Pseudo-random bytes, always the same for the same `seed`.
 pub fn body(bytes: usize, seed: u64) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut out = Vec::with_capacity(bytes + 8);
-    while out.len() < bytes {
+    let mut out = vec![0; bytes.next_multiple_of(8)];
+    // Without optimization, appending each word would cost several calls.
+    for word in out.as_chunks_mut().0 {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
-        out.extend_from_slice(&state.to_le_bytes());
+        *word = state.to_le_bytes();
     }
     out.truncate(bytes);
     out

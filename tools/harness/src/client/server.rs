@@ -69,6 +69,10 @@ pub fn setup_in(topology: Topology, data: &Path) -> Setup {
     must(stria_runtime::raise_descriptor_limit());
     let mut setup = must(Setup::small(&binary(), data, topology));
     setup.is_temporary = true;
+    // The default of 1,024 PGs doubles the CPU time of a start. An existing store keeps its number.
+    if !data.join("store.json").exists() {
+        setup = setup.with_env("STRIA_PG_COUNT", "32");
+    }
     if let Ok(backend) = env::var("STRIA_TEST_IO_BACKEND") {
         setup = setup.with_env("STRIA_IO_BACKEND", &backend);
     }
@@ -84,7 +88,12 @@ pub fn shared() -> u16 {
     let (server, _) = SHARED.get_or_init(|| {
         let data = must(Scratch::new());
         // Each of the concurrent tests may run a query.
-        (Server::start_in(topology(), data.path(), &["--select-workers=8"]), data)
+        let mut setup = setup_in(topology(), data.path()).with_flags(&["--select-workers=8"]);
+        if setup.topology == Topology::Drive {
+            // This server starts only once, so it can test the default.
+            setup.env.remove("STRIA_PG_COUNT");
+        }
+        (Server::launch(&setup), data)
     });
     server.ports.s3
 }
