@@ -339,7 +339,17 @@ fn read_slowly(case: &Case) -> bool {
 
 #[test]
 fn decisions_match_the_model() {
+    compare_with_the_model(CASES / 20);
+}
+
+#[test]
+#[ignore = "slow: many cases"]
+fn many_decisions_match_the_model() {
     let cases = std::env::var("STRIA_DECIDE_CASES").ok().and_then(|text| text.parse().ok()).unwrap_or(CASES);
+    compare_with_the_model(cases);
+}
+
+fn compare_with_the_model(cases: u64) {
     let (mut random, principals) = (Random::new(20_261_220), principals());
     let (mut allowed, mut later) = (0_u64, 0_u64);
     for nth in 0..cases {

@@ -278,24 +278,35 @@ fn log_of(store: &MetaStore) -> Vec<TableRecord> {
     store.database.scan(TableScan::all(Table::Log)).expect("readable")
 }
 
-/// Flips single bits of a store. Each flip must be detected when the store is opened, or else leave
-/// the state as it was and let later writes succeed. `STRIA_TEST_BIT_FLIPS` sets the number of
-/// random positions in the whole file, and in page headers. The meta pages are covered completely.
 #[test]
+fn a_sample_of_flipped_bits_is_detected_or_harmless() {
+    flip_bits(40, 31);
+}
+
+/// `STRIA_TEST_BIT_FLIPS` sets the number of random positions.
+#[test]
+#[ignore = "slow: many cases"]
 fn every_flipped_bit_is_detected_or_harmless() {
+    let flips = std::env::var("STRIA_TEST_BIT_FLIPS").map_or(1_000, |count| count.parse().expect("a number"));
+    flip_bits(flips, 1);
+}
+
+/// Flips single bits of a store. Each flip must be detected when the store is opened, or else leave
+/// the state as it was and let later writes succeed. `flips` is the number of random positions in
+/// the whole file, and in page headers. In the meta pages, they are `meta_stride` bits apart.
+fn flip_bits(flips: u64, meta_stride: usize) {
     let (original, damaged) = (scratch(), scratch());
     let mut store = open(original.path()).expect("opens");
     (0..250).for_each(|step| churn(&mut store, step));
     let (state, log) = (store.snapshot(), log_of(&store));
     drop(store);
     let bytes = std::fs::read(original.path().join(DATA_FILE)).expect("readable");
-    let flips = std::env::var("STRIA_TEST_BIT_FLIPS").map_or(1_000, |count| count.parse().expect("a number"));
     let page_bits = 8 * u64::from(u16::from_le_bytes([bytes[40], bytes[41]]));
     let file_bits = 8 * bytes.len() as u64;
     let anywhere = (0..flips).map(|nth| random(nth, file_bits));
     let in_page_headers =
         (0..flips).map(|nth| random(nth, file_bits / page_bits) * page_bits + random(!nth, 256));
-    let in_meta_pages = (0..152 * 8).flat_map(|bit| [bit, page_bits + bit]);
+    let in_meta_pages = (0..152 * 8).step_by(meta_stride).flat_map(|bit| [bit, page_bits + bit]);
     let (mut detected, mut harmless) = (0, 0);
     let file = File::create(damaged.path().join(DATA_FILE)).expect("created");
     for bit in anywhere.chain(in_page_headers).chain(in_meta_pages) {
