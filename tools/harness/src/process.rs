@@ -137,6 +137,8 @@ pub fn isolated_command(binary: &Path) -> Command {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_setting)) {
         command.env_remove(name);
     }
+    // No test server has a public certificate, and decoding the system's roots is costly.
+    command.env("SSL_CERT_FILE", "/dev/null").env_remove("SSL_CERT_DIR");
     command
 }
 
