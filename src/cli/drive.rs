@@ -46,9 +46,11 @@ pub enum DriveVerb {
 }
 
 pub fn run(verb: DriveVerb, target: &Target) -> Outcome {
-    let drives = list(target)?;
     match verb {
-        DriveVerb::List => Ok(Report::new(render(&drives), &drives)),
+        DriveVerb::List => {
+            let drives = target.admin()?.call::<ListDrives>(&[])?;
+            Ok(Report::new(render(&drives), &drives))
+        }
         DriveVerb::Add { spec } => change::<AddDrive>(target, Some(spec), None),
         DriveVerb::Remove { spec, node } => change::<RemoveDrive>(target, spec, node),
         DriveVerb::Replace { spec, node } => change::<ReplaceDrive>(target, Some(spec), node),
@@ -62,16 +64,6 @@ fn change<C: Call<Request = (), Response = String>>(
 ) -> Outcome {
     let spec = admin::parameter(spec.map(|text| text.parse::<DriveSpec>()).transpose()?);
     admin::command::<C>(target, &[], &[("drives", &spec), ("node", &admin::parameter(node))])
-}
-
-fn list(target: &Target) -> Outcome<Vec<DriveStatus>> {
-    match target.admin()?.call::<ListDrives>(&[]) {
-        Err(error) if error.status() == Some(404) => {
-            Err("this server was not started with --drive\nhint: to give it more drives, restart it with --drive DIR for its data directory and for each new drive; see docs/how-to/grow.md"
-                .into())
-        }
-        drives => Ok(drives?),
-    }
 }
 
 fn render(drives: &[DriveStatus]) -> String {
@@ -92,5 +84,6 @@ fn render(drives: &[DriveStatus]) -> String {
     let is_lost = |drive: &DriveStatus| matches!(drive.state, DriveState::Failed | DriveState::Empty);
     let hint =
         "\nhint: if a drive is lost, mount an empty one in its place and run `stria drive replace DIR`";
-    table.to_text().trim_end().to_owned() + if drives.iter().any(is_lost) { hint } else { "" }
+    table.to_text().trim_end().to_owned()
+        + if drives.len() > 1 && drives.iter().any(is_lost) { hint } else { "" }
 }

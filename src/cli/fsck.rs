@@ -65,7 +65,7 @@ pub fn run(args: FsckArgs, target: &Target, format: Format) -> Outcome {
     }
     let drives = match info::named_drives(target) {
         _ if !args.directories.is_empty() => args.directories,
-        Some(of_server) => of_server.iter().map(|drive| drive.directory.clone()).collect(),
+        Some(_) => target.drives.with_added().into_iter().map(|drive| drive.directory).collect(),
         None => vec![target.data.clone()],
     };
     match &drives[..] {

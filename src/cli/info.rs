@@ -87,6 +87,7 @@ fn describe_drives(config: &Target, drives: &[DriveSpec], line: &mut impl FnMut(
     let hold = |drive: &DriveSpec| {
         stria_datadir::has_store(&drive.directory).then(|| DataDir::hold(&drive.directory))
     };
+    let drives = config.drives.with_added();
     let held: Vec<_> = drives.iter().map(hold).collect();
     for directory in &held {
         if let Some(Err(DataDirError::Held { pid, admin, .. })) = directory {
@@ -291,7 +292,7 @@ fn causes(health: &Health) -> Vec<String> {
     causes
 }
 
-/// Prints the usage of the `drives` or else the volumes, and of the buckets.
+/// Prints the usage of the `drives`, of a standalone server's volumes, and of the buckets.
 fn describe_usage(
     config: &Target,
     usage: &Usage,
@@ -308,14 +309,15 @@ fn describe_usage(
     for drive in drives {
         let path =
             drive.path.as_ref().map_or_else(|| "unknown".to_owned(), |path| path.display().to_string());
-        let node = drive.node.map(|node| format!("node {node}"));
+        let node = drive.node.filter(|node| *node > 0).map(|node| format!("node {node}"));
         let space = drive.used_percent.zip(drive.available_bytes);
         let fill_level =
             space.map(|(percent, bytes)| format!("{percent} % full, {} free", print_size(bytes)));
         let facts = [Some(drive.state.to_string()), node, fill_level, drive.problem.clone()];
         line("drive", format!("{path}: {}", Vec::from_iter(facts.into_iter().flatten()).join(", ")));
     }
-    let store = drives.is_empty().then(|| offline::open_read_only(&config.data).ok()).flatten();
+    let is_standalone = drives.iter().all(|drive| drive.node == Some(0));
+    let store = is_standalone.then(|| offline::open_read_only(&config.data).ok()).flatten();
     for path in store.map(|store| store.paths).unwrap_or_default() {
         let fill_level = fill_level(path.id.0).map(|level| format!(": {level}"));
         line(
@@ -344,13 +346,11 @@ pub fn scrub_text(scrub: &ScrubStatus) -> String {
 }
 
 fn describe_scrub(scrub: &ScrubStatus, line: &mut impl FnMut(&str, String)) {
-    // One line for each of several drives, and otherwise for each core.
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for shard in &scrub.cores {
-        let drive = shard.label.drive.as_deref();
-        groups.entry((drive, drive.is_none().then_some(shard.core))).or_default().push(shard);
+        groups.entry(shard.label.drive.as_deref()).or_default().push(shard);
     }
-    for ((drive, core), shards) in groups {
+    for (drive, shards) in groups {
         let values = |field: fn(&ShardScrub) -> u64| shards.iter().map(move |shard| field(shard));
         let found = match values(|it| it.corruptions_found).sum::<u64>() {
             0 => String::new(),
@@ -364,7 +364,7 @@ fn describe_scrub(scrub: &ScrubStatus, line: &mut impl FnMut(&str, String)) {
             ""
         };
         line(
-            &core.map_or_else(|| "scrub".to_owned(), |core| format!("  scrub core {core}")),
+            "scrub",
             format!(
                 "{}last deep {}, last shallow {}; {} verified since startup{found}{state}",
                 drive_prefix(drive),

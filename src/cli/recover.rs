@@ -91,7 +91,10 @@ fn stored_names(stopped: &BTreeMap<NodeId, DataDir>) -> NodeNames {
 fn stopped_nodes(config: &Target) -> Outcome<BTreeMap<NodeId, DataDir>> {
     let directories: Vec<PathBuf> = match config.drives.given() {
         Some(_) => drives::data_directories(&config.drives)?,
-        None => config.given.contains("data").then(|| config.data.clone()).into_iter().collect(),
+        None if config.given.contains("data") => {
+            config.drives.with_added().into_iter().map(|drive| drive.directory).collect()
+        }
+        None => Vec::new(),
     };
     let mut nodes = BTreeMap::new();
     for path in directories {

@@ -64,7 +64,7 @@ pub(super) fn run(target: &Target) -> Outcome {
     let health = admin.call::<GetHealth>(&[])?;
     let serves = health.details.is_some();
     let usage = serves.then(|| admin.call::<GetUsage>(&[])).transpose()?;
-    // A server with one directory has neither of these.
+    // A standalone server has no cluster.
     let cluster = admin.call::<GetClusterStatus>(&[]).ok();
     let drives = admin.call::<ListDrives>(&[]).unwrap_or_default();
 
@@ -232,6 +232,9 @@ fn drive_problem(drive: &DriveStatus) -> Option<Problem> {
     let path =
         drive.path.as_ref().map_or_else(|| format!("of node {node}"), |path| path.display().to_string());
     let remedy = match drive.state {
+        DriveState::Failed if drive.node == Some(0) => {
+            "a standalone server has no other copy; see docs/how-to/recover-from-failures.md".to_owned()
+        }
         DriveState::Failed => {
             format!("repair it, or mount an empty one and run `stria drive replace {path}`")
         }

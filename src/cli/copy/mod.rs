@@ -16,7 +16,10 @@ use stria_base::units::print_size;
 use stria_datadir::{
     DataDir, DataDirError, INCOMPLETE, NODE_FILE, SECRET_FILE, STORE_COPY_FILE, STORE_FILE, StoreRecord,
     VolumeRecord,
-    drives::record::{DRIVE_FILE, REMOVED_FILE},
+    drives::{
+        list::LIST_FILE,
+        record::{DRIVE_FILE, REMOVED_FILE},
+    },
     layout::{fence_previous_writer, load_store},
     open_meta, read_node_id,
     volumes::VolumePath,
@@ -55,8 +58,8 @@ pub fn run(args: CopyArgs, target: &Target) -> Outcome {
 
 /// Files that are not copied verbatim. The lock belongs to the original, the copy gets its
 /// own store.json, and a copy is not a cluster node.
-const NOT_COPIED: [&str; 7] =
-    ["lock", STORE_FILE, STORE_COPY_FILE, NODE_FILE, SECRET_FILE, DRIVE_FILE, REMOVED_FILE];
+const NOT_COPIED: [&str; 8] =
+    ["lock", STORE_FILE, STORE_COPY_FILE, NODE_FILE, SECRET_FILE, DRIVE_FILE, LIST_FILE, REMOVED_FILE];
 
 /// A copy failed. Where a remedy is known, the message ends with a `hint:` line.
 #[derive(Debug, thiserror::Error)]

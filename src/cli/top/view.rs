@@ -33,11 +33,7 @@ pub fn view(before: &Sample, after: &Sample) -> Vec<Table> {
         operations(before, after, seconds),
         phases(before, after, seconds),
         cores(before, after, seconds),
-        if after.drives.is_empty() {
-            volumes(before, after, seconds)
-        } else {
-            drives(before, after, seconds)
-        },
+        drives(before, after, seconds),
         hottest(Table::new("hottest keys", &["per_s", "key"]), &then.keys, &now.keys, seconds),
         hottest(Table::new("hottest pgs", &["per_s", "pg"]), &then.pgs, &now.pgs, seconds),
         hottest(Table::new("busiest tenants", &["per_s", "tenant"]), &then.tenants, &now.tenants, seconds),
@@ -147,28 +143,6 @@ fn cores(before: &Sample, after: &Sample, seconds: f64) -> Table {
             rounded(core.ring_full.saturating_sub(then.unwrap_or(core).ring_full) as f64 / seconds),
             json!(core.operations_in_flight),
         ]);
-    }
-    table
-}
-
-fn volumes(before: &Sample, after: &Sample, seconds: f64) -> Table {
-    let columns = &[
-        "volume",
-        "core",
-        "bytes",
-        "free_bytes",
-        "full_percent",
-        "iops",
-        "io_ms",
-        "p99_ms",
-        "queue",
-        "mean_queue",
-    ];
-    let mut table = Table::new("volumes", columns);
-    for volume in &after.volumes {
-        table.push(
-            [vec![json!(volume.volume), json!(volume.core)], load(before, &[volume], seconds)].concat(),
-        );
     }
     table
 }

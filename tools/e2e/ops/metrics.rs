@@ -157,7 +157,9 @@ fn process_and_drive_metrics_are_served_with_the_token() {
     assert!(of("process_cpu_seconds_total") > 0.0);
     assert!(of("stria_file_system_free_bytes") > 0.0);
     assert!(of("stria_file_system_bytes") >= of("stria_file_system_free_bytes"));
-    assert!(of("stria_volume_free_bytes{core=\"1\",volume=\"1\"") > 0.0);
+    let drive = server.data().display();
+    assert_eq!(of(&format!("stria_drive_up{{drive=\"{drive}\"")), 1.0);
+    assert!(of(&format!("stria_volume_free_bytes{{drive=\"{drive}\",core=\"1\",volume=\"1\"")) > 0.0);
 }
 
 #[test]
@@ -234,7 +236,10 @@ fn volume_io_is_counted_across_cores() {
     let server = Server::start(folder.path());
     let (port, object) = (server.ports.s3, body(3 << 20, 1));
     let bytes = |page: &str, kind: &str| -> f64 {
-        let series = |volume| format!("stria_volume_io_bytes_total{{volume=\"{volume}\",kind=\"{kind}\"");
+        let drive = server.data().display();
+        let series = |volume| {
+            format!("stria_volume_io_bytes_total{{drive=\"{drive}\",volume=\"{volume}\",kind=\"{kind}\"")
+        };
         (0..2).map(|volume| sum(page, &series(volume))).sum()
     };
     put("/counted", "").send_to(port).expect(200);

@@ -191,7 +191,7 @@ fn commands_find_the_server_of_their_data_directory() {
     assert!(output.contains(&port) && output.contains("state           ok"), "{output}");
     assert!(output.contains("cores           2\n"), "{output}");
     let (code, output) = stria(&["scrub", "--shallow", "--data", data]);
-    assert!(code == 0 && output.contains("scrub core 1") && !output.contains('{'), "{output}");
+    assert!(code == 0 && output.contains(": last deep ") && !output.contains('{'), "{output}");
     let (code, output) = stria(&["scrub", "--json", "--data", data]);
     assert!(code == 0 && output.contains("\"cores\": ["), "{output}");
     let other = Server::start(&folder.path().join("other"));

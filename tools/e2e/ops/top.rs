@@ -55,7 +55,7 @@ fn top_reports_the_hottest_key_and_rates() {
     for table in ["hottest_pgs", "busiest_tenants"] {
         assert!(found[table][0]["per_s"].as_f64() > Some(0.0), "{table} in {json}");
     }
-    assert!(found["cores"][0]["ring"].is_number() && found["volumes"][1]["mean_queue"].is_number(), "{json}");
+    assert!(found["cores"][0]["ring"].is_number() && found["drives"][0]["mean_queue"].is_number(), "{json}");
     assert!(found["cores"].as_array().is_some_and(|cores| cores.len() == 2), "{json}");
     assert!(text.contains("hottest keys") && text.contains("busy/hot") && text.contains("storage"), "{text}");
     let (succeeds, output) = top(&["--once", "--data", data]);
