@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use clap::Args;
 use serde_json::json;
-use stria_base::{CoreId, VolumeId, ids::pg_in_bucket};
+use stria_base::{ShardId, VolumeId, ids::pg_in_bucket};
 use stria_config::Config;
 use stria_datadir::{
     DataDirError, StoreRecord, VolumeRecord,
@@ -185,7 +185,8 @@ fn note_groups(loss: &mut Loss, record: &StoreRecord, number: u16, meta: &MetaSt
     loss.pg_count = record.pg_count;
     // A core's rows are on its first volume, which has the core's number. Further volumes hold only
     // bodies.
-    let is_lost = |pg: u16, cores: u16| number < cores && stria_base::PgId(pg).owner(cores) == CoreId(number);
+    let is_lost =
+        |pg: u16, cores: u16| number < cores && stria_base::PgId(pg).owner(cores) == ShardId(number);
     loss.pgs =
         record.settled_cores.map(|cores| (0..record.pg_count).filter(|pg| is_lost(*pg, cores)).collect());
     for (name, bucket) in meta.snapshot().buckets.iter() {

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use stria_base::CoreId;
+use stria_base::ShardId;
 use stria_supervisor::{MonoTime, NodeStats};
 
 use crate::clock::mono_now;
@@ -52,7 +52,7 @@ impl LocalStats {
 
     /// Publishes the statistics of `core`, unless another thread is reading them at this moment.
     /// Cores publish periodically, so a skipped update is soon made up for.
-    pub fn set(&self, core: CoreId, stats: NodeStats) {
+    pub fn set(&self, core: ShardId, stats: NodeStats) {
         if let Ok(mut entry) = self.0[usize::from(core.0)].try_lock() {
             *entry = Published { stats, read_at: Some(mono_now()), silence: Duration::ZERO };
         }

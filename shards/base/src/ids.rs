@@ -3,11 +3,16 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A pinned thread with its state, numbered from 0 on a node.
+/// A pinned thread with its state, numbered from 0 on a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CoreId(pub u16);
 
-/// Number of a placement group, the unit that owns rows and moves between cores: `0..pg_count` of
+/// The part of a drive that runs on one core, numbered from 0 within the drive. Only the host knows
+/// the core of each shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ShardId(pub u16);
+
+/// Number of a placement group, the unit that owns rows and moves between shards: `0..pg_count` of
 /// the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PgId(pub u16);
@@ -27,26 +32,26 @@ pub struct BucketId(pub u64);
 pub struct DataId(pub u128);
 
 impl PgId {
-    /// The core that owns this PG on a node of `cores` cores.
+    /// The shard that owns this PG on a drive of `shards` shards.
     ///
     /// # Panics
-    /// When `cores` is 0.
+    /// When `shards` is 0.
     #[must_use]
-    pub fn owner(self, cores: u16) -> CoreId {
-        assert!(cores > 0, "a node has at least one data core");
-        CoreId(self.0 % cores)
+    pub fn owner(self, shards: u16) -> ShardId {
+        assert!(shards > 0, "a drive has at least one shard");
+        ShardId(self.0 % shards)
     }
 }
 
 impl VolumeId {
-    /// The core that allocates on this volume on a node of `cores` cores.
+    /// The shard that allocates on this volume on a drive of `shards` shards.
     ///
     /// # Panics
-    /// When `cores` is 0.
+    /// When `shards` is 0.
     #[must_use]
-    pub fn owner(self, cores: u16) -> CoreId {
-        assert!(cores > 0, "a node has at least one data core");
-        CoreId(self.0 % cores)
+    pub fn owner(self, shards: u16) -> ShardId {
+        assert!(shards > 0, "a drive has at least one shard");
+        ShardId(self.0 % shards)
     }
 }
 
@@ -65,7 +70,7 @@ pub fn pg_of(bucket: BucketId, key: &[u8], pgs_in_bucket: u16, pg_count: u16) ->
 }
 
 /// The `nth` PG of a bucket, `0..pgs_in_bucket`. The PGs of a bucket have neighbouring numbers, so
-/// that they spread over all cores.
+/// that they spread over all shards.
 #[must_use]
 pub fn pg_in_bucket(bucket: BucketId, nth: u16, pg_count: u16) -> PgId {
     let first = crate::hash::hash64(0x5067_4261_7365, &bucket.0.to_le_bytes()) % u64::from(pg_count);

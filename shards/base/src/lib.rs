@@ -30,7 +30,7 @@ pub use bucket_states::{BucketState, BucketStates};
 pub use class::ErrorClass;
 pub use client::client_of;
 pub use hlc::{Hlc, HlcClock};
-pub use ids::{BucketId, CoreId, DataId, PgId, VolumeId};
+pub use ids::{BucketId, CoreId, DataId, PgId, ShardId, VolumeId};
 pub use map::{FixedMap, FixedSet};
 pub use quota::{Amount, Quotas};
 pub use random::Random;

@@ -23,7 +23,7 @@ use bytes::Bytes;
 pub use disk::{Disk, Durability, IoBuf};
 pub use net::Net;
 pub use port::Port;
-use stria_base::CoreId;
+use stria_base::ShardId;
 
 /// The environment of one core: clocks, randomness, tasks, buffers and volumes. It is cheap to
 /// clone and never leaves its core.
@@ -34,11 +34,11 @@ pub trait Env: Clone + 'static {
     type Disk: Disk<Buf = Self::Buf>;
     /// The network between nodes, as this core sees it.
     type Net: Net<Buf = Self::Buf>;
-    /// This core's end of the rings to the other cores of its node.
+    /// One endpoint of the rings between the cores of a host, or the shards of a drive.
     type Port<M: Send + 'static>: Port<M>;
 
-    /// Id of the core on which this value lives.
-    fn core(&self) -> CoreId;
+    /// The number of this environment's shard within its drive.
+    fn shard(&self) -> ShardId;
     /// The monotonic clock: nanoseconds since an arbitrary start; never goes back.
     fn mono_ns(&self) -> u64;
     /// The wall clock: milliseconds since 1970; may jump.

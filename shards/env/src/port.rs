@@ -1,21 +1,19 @@
-//! Messages between the cores of one node.
+//! Messages between the cores of a host, or the shards of a drive.
 
 use std::future::Future;
 
-use stria_base::CoreId;
-
-/// One core's end of the rings that join the cores of a node. Messages from one core to another
-/// arrive in the order in which they were sent; between different pairs of cores there is no order.
+/// One endpoint of a mesh of rings. Endpoints are numbered from 0, as the cores or shards that own
+/// them are. Messages between two endpoints arrive in order; different pairs have no common order.
 pub trait Port<M>: 'static {
-    /// Number of cores of the node.
-    fn cores(&self) -> u16;
-    /// Number of messages in the ring to the core `to`.
-    fn queued(&self, to: CoreId) -> usize;
+    /// Number of endpoints.
+    fn endpoints(&self) -> u16;
+    /// Number of messages in the ring to the endpoint `to`.
+    fn queued(&self, to: u16) -> usize;
     /// Number of attempts to send that have found a ring full.
     fn full_count(&self) -> u64;
-    /// Sends a message to a core, which may be this one; waits while the ring is full. A dropped
-    /// future has not sent it.
-    fn send(&self, to: CoreId, message: M) -> impl Future<Output = ()>;
-    /// Waits for the next message; returns it with its sender. One task of the core receives.
-    fn recv(&self) -> impl Future<Output = (CoreId, M)>;
+    /// Sends a message to any endpoint; waits while the ring is full. A dropped future
+    /// has not sent it.
+    fn send(&self, to: u16, message: M) -> impl Future<Output = ()>;
+    /// Waits for the next message; returns it with its sender. Only one task receives.
+    fn recv(&self) -> impl Future<Output = (u16, M)>;
 }

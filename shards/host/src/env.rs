@@ -3,7 +3,7 @@
 use std::{future::Future, rc::Rc};
 
 use bytes::Bytes;
-use stria_base::CoreId;
+use stria_base::{CoreId, ShardId};
 use stria_env::{Env, aligned_wake_ns};
 use stria_runtime::{Core, MeshPort, SlabBuf};
 
@@ -31,9 +31,9 @@ const POLL_GRID_NS: u64 = 250_000_000;
 pub struct LinuxEnv {
     core: Core,
     stopwatch: Stopwatch,
-    /// The number of the shard within its drive, or else that of the core.
-    id: CoreId,
-    /// Set for a shard of a host with several drives.
+    /// The number of the shard within its drive. On a standalone server it equals that of the core.
+    shard: ShardId,
+    /// Set for a shard in a cluster.
     drive: Option<Rc<DriveIo>>,
 }
 
@@ -41,19 +41,15 @@ impl LinuxEnv {
     /// Creates the environment of `core`.
     #[must_use]
     pub fn new(core: Core) -> Self {
-        Self { stopwatch: Stopwatch::new(core.clone()), id: core.id(), core, drive: None }
+        Self { stopwatch: Stopwatch::new(core.clone()), shard: ShardId(core.id().0), core, drive: None }
     }
 
     /// Creates the environment of a shard that shares this core with other drives, and that can be
     /// stopped by itself. `shard` is its number within its drive, and `drive` labels its log
     /// events.
     #[must_use]
-    pub fn for_shard(&self, shard: CoreId, drive: &str, thread: DriveThread, limits: IoLimits) -> Self {
-        Self {
-            id: shard,
-            drive: Some(DriveIo::new(self.core.clone(), drive, thread, limits)),
-            ..self.clone()
-        }
+    pub fn for_shard(&self, shard: ShardId, drive: &str, thread: DriveThread, limits: IoLimits) -> Self {
+        Self { shard, drive: Some(DriveIo::new(self.core.clone(), drive, thread, limits)), ..self.clone() }
     }
 
     /// Returns the shard's access to its drive; `None` unless [`Self::for_shard`] has made this.
@@ -80,6 +76,12 @@ impl LinuxEnv {
         }
     }
 
+    /// Returns the core on which this environment runs.
+    #[must_use]
+    pub fn core(&self) -> CoreId {
+        self.core.id()
+    }
+
     /// Returns the core's runtime, for sockets and counters, which `Env` does not provide.
     #[must_use]
     pub fn runtime(&self) -> &Core {
@@ -99,8 +101,8 @@ impl Env for LinuxEnv {
     type Net = TcpNet;
     type Port<M: Send + 'static> = MeshPort<M>;
 
-    fn core(&self) -> CoreId {
-        self.id
+    fn shard(&self) -> ShardId {
+        self.shard
     }
 
     fn mono_ns(&self) -> u64 {

@@ -55,7 +55,7 @@ impl<E: Env> Job for HousekeepingJob<E> {
 
     async fn run(&mut self) -> Result<(), JobError> {
         let (store, env) = (self.router.engine().store(), self.router.env());
-        let core = env.core().0;
+        let core = env.shard().0;
         release_foreign_extents(&self.router).await;
         log_write_failures(store, core, &mut self.reported_log_state);
         store.retry_growth().await;
@@ -82,7 +82,7 @@ impl<E: Env> Job for HousekeepingJob<E> {
 pub async fn release_foreign_extents<E: Env>(router: &Router<E>) {
     let mut by_owner = BTreeMap::<_, Vec<_>>::new();
     for extent in router.engine().store().take_foreign_frees() {
-        by_owner.entry(extent.volume.owner(router.core_count())).or_default().push(extent);
+        by_owner.entry(extent.volume.owner(router.shard_count())).or_default().push(extent);
     }
     for (owner, extents) in by_owner {
         // A stopped core recomputes its free space at the next startup.

@@ -20,4 +20,4 @@ pub use start::{
     ClusterJoin, Drives, FlushChoice, Opened, Plan, PlannedVolume, StartError, accept_incomplete_pgs, begin,
     open,
 };
-pub use stats::core_stats;
+pub use stats::shard_stats;

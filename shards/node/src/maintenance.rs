@@ -204,9 +204,9 @@ pub async fn sync_migration_phase<E: Env>(router: &Router<E>) {
         return;
     }
     let mut least = store.migration_phase();
-    for core in router.cores() {
+    for shard in router.shards() {
         // The phase of a stopped core is unknown.
-        let Ok(progress) = router.run_on(core, GetMigrationPhase).await else { return };
+        let Ok(progress) = router.run_on(shard, GetMigrationPhase).await else { return };
         least = least.min(progress);
     }
     store.set_node_migration_phase(least);
@@ -221,8 +221,8 @@ pub async fn compact_segment<E: Env>(router: &Router<E>, segment: LogSegment) ->
     let store = router.engine().store();
     store.set_compacting(true);
     let compacted = async {
-        for core in router.cores() {
-            router.run_on(core, Relocate { segment }).await??;
+        for shard in router.shards() {
+            router.run_on(shard, Relocate { segment }).await??;
         }
         Ok(store.free_log_segment(segment).await?)
     }

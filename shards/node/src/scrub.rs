@@ -127,8 +127,8 @@ async fn shallow_pass<E: Env>(maintenance: &Maintenance<E>) -> Result<(), Engine
     for window in store.space_windows() {
         store.begin_space_check(window);
         let mut named = Vec::new();
-        for core in router.cores() {
-            match router.run_on(core, GetReferencedSpace { window }).await? {
+        for shard in router.shards() {
+            match router.run_on(shard, GetReferencedSpace { window }).await? {
                 Ok(space) => named.push(space),
                 // That core cannot read all its rows, so the referenced space is unknown. Finish
                 // the pass without the space check.

@@ -137,7 +137,7 @@ pub async fn open<E: Env>(
     drives: &dyn Drives<E::Disk>,
     allow_early_reads: bool,
 ) -> Result<Opened<E>, StartError> {
-    let (env, me, cores) = (router.env(), router.env().core(), router.core_count());
+    let (env, me, cores) = (router.env(), router.env().shard(), router.shard_count());
     let mine: Vec<PlannedVolume> =
         plan.volumes.iter().filter(|volume| volume.id.owner(cores) == me).copied().collect();
     let (mut disks, mut logs, missing) = match open_own_volumes(env, plan, drives, &mine).await {
@@ -236,7 +236,7 @@ async fn check_rollback<E: Env>(
     store: &Store<E>,
     recorded: u64,
 ) -> Result<u64, StartError> {
-    let own = vec![store.durable_frames(); usize::from(router.core_count())];
+    let own = vec![store.durable_frames(); usize::from(router.shard_count())];
     let frames: u64 = router.exchange(own).await?.into_iter().sum();
     if frames < recorded {
         tracing::warn!(
@@ -341,7 +341,7 @@ async fn agree<E: Env>(
     logs: Option<&mut LogReplay<E>>,
     allow_early_reads: bool,
 ) -> Result<ShardStartState, StartError> {
-    let (env, cores) = (router.env(), router.core_count());
+    let (env, cores) = (router.env(), router.shard_count());
     let mut state = ShardStartState { rows_are_local: true, is_early: allow_early_reads };
     if let Some(logs) = logs {
         state.rows_are_local = logs.rows_are_local(cores);
@@ -355,7 +355,7 @@ async fn agree<E: Env>(
 }
 
 async fn exchange_rows<E: Env>(router: &Router<E>, pgs: Vec<PgRows>) -> Result<Vec<PgRows>, StartError> {
-    let mut parts: Vec<Vec<PgRows>> = router.cores().map(|_| Vec::new()).collect();
+    let mut parts: Vec<Vec<PgRows>> = router.shards().map(|_| Vec::new()).collect();
     for rows in pgs {
         parts[usize::from(router.owner(rows.pg).0)].push(rows);
     }
@@ -365,9 +365,9 @@ async fn exchange_rows<E: Env>(router: &Router<E>, pgs: Vec<PgRows>) -> Result<V
 async fn exchange_extents<E: Env>(router: &Router<E>, store: &Store<E>) -> Result<(), StartError> {
     let mut parts: BTreeMap<u16, Vec<(VolumeId, ExtentsInUse)>> = BTreeMap::new();
     for (volume, extents) in store.extents_in_use().await? {
-        parts.entry(volume.owner(router.core_count()).0).or_default().push((volume, extents));
+        parts.entry(volume.owner(router.shard_count()).0).or_default().push((volume, extents));
     }
-    let parts = router.cores().map(|core| parts.remove(&core.0).unwrap_or_default()).collect();
+    let parts = router.shards().map(|core| parts.remove(&core.0).unwrap_or_default()).collect();
     for (volume, extents) in router.exchange(parts).await?.into_iter().flatten() {
         store.adopt(volume, &extents)?;
     }

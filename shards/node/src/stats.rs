@@ -1,4 +1,4 @@
-//! Collects the statistics that a core contributes to its node's heartbeats.
+//! Collects the statistics that a shard contributes to its node's heartbeats.
 
 use stria_env::Env;
 use stria_pg::Cluster;
@@ -6,9 +6,9 @@ use stria_placement::DurablePosition;
 use stria_store::{SpaceLevel, Store};
 use stria_supervisor::{CallLoad, NodeStats};
 
-/// Returns the current statistics of the core that owns `store` and `cluster`.
+/// Returns the current statistics of the shard that owns `store` and `cluster`.
 #[must_use]
-pub fn core_stats<E: Env>(store: &Store<E>, cluster: &Cluster<E>) -> NodeStats {
+pub fn shard_stats<E: Env>(store: &Store<E>, cluster: &Cluster<E>) -> NodeStats {
     let (lag, space) = (cluster.lag(), store.space_usage());
     // The position of an earlier incarnation must stay recorded until it has been compared.
     let frames = if cluster.is_registered() { store.durable_frames() } else { 0 };
@@ -23,7 +23,7 @@ pub fn core_stats<E: Env>(store: &Store<E>, cluster: &Cluster<E>) -> NodeStats {
         lag_records: lag.records,
         corrupt_replicas: store.corrupt_pg_count(),
         erasure: cluster.erasure_stats(),
-        load: CallLoad::of_core(cluster.call_rates().into_iter()),
+        load: CallLoad::of_shard(cluster.call_rates().into_iter()),
         position: DurablePosition { frames, ..DurablePosition::default() },
         ..NodeStats::default()
     }

@@ -194,24 +194,25 @@ impl<M: Send> MeshPort<M> {
 }
 
 impl<M: Send + 'static> Port<M> for MeshPort<M> {
-    fn cores(&self) -> u16 {
+    fn endpoints(&self) -> u16 {
         self.to.len() as u16
     }
 
-    fn queued(&self, to: CoreId) -> usize {
-        self.depth(to)
+    fn queued(&self, to: u16) -> usize {
+        self.depth(CoreId(to))
     }
 
     fn full_count(&self) -> u64 {
         self.refused()
     }
 
-    fn send(&self, to: CoreId, message: M) -> impl Future<Output = ()> {
-        self.send_wait(to, message)
+    fn send(&self, to: u16, message: M) -> impl Future<Output = ()> {
+        self.send_wait(CoreId(to), message)
     }
 
-    fn recv(&self) -> impl Future<Output = (CoreId, M)> {
-        self.recv()
+    async fn recv(&self) -> (u16, M) {
+        let (from, message) = self.recv().await;
+        (from.0, message)
     }
 }
 

@@ -71,7 +71,7 @@ async fn count_request(state: &CoreState, key: &str, per_second: NonZeroU64) -> 
 
 /// Returns the number of tokens that this core prefetches at a time.
 fn prefetch(state: &CoreState, per_second: NonZeroU64) -> u64 {
-    (per_second.get() / (PREFETCH_DIVISOR * state.gateway.cores_sharing_limits())).max(1)
+    (per_second.get() / (PREFETCH_DIVISOR * state.gateway.shards_sharing_limits())).max(1)
 }
 
 async fn request_tokens(state: &CoreState, wanted: TokenRequest) -> TokenGrant {

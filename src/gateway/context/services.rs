@@ -193,7 +193,7 @@ impl CoreState {
         for (id, outcome) in Remotes(self).outcomes() {
             report.remotes.extend(self.destination_name(&Destination::Remote(id)).zip(Some(outcome.is_ok())));
         }
-        if stria_env::Env::core(&self.env).0 == 0 {
+        if self.env.core().0 == 0 {
             for (id, expiry_ms) in Remotes(self).token_expiries() {
                 let ttl_s = expiry_ms.saturating_sub(now_ms) / 1000;
                 report.token_ttls_s.extend(self.destination_name(&Destination::Remote(id)).zip(Some(ttl_s)));

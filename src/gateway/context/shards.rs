@@ -2,7 +2,7 @@
 
 use std::{rc::Rc, sync::Arc, time::Duration};
 
-use stria_base::{CoreId, PgId};
+use stria_base::{CoreId, PgId, ShardId};
 use stria_env::Env;
 use stria_pg::{ErasureReport, PgStatus};
 use stria_placement::NodeId;
@@ -80,7 +80,7 @@ impl Shards {
     /// Sends a query to one shard without waiting; `None` if too many of its kind are outstanding.
     fn query<T: Send + 'static, F: Future<Output = T> + 'static>(
         &self,
-        shard: CoreId,
+        shard: ShardId,
         kind: QueryKind,
         work: impl FnOnce(Rc<ShardState>) -> F + Send + 'static,
     ) -> Option<oneshot::Receiver<T>> {
@@ -100,13 +100,13 @@ impl Shards {
     pub async fn erasure_report(&self) -> Option<ErasureReport> {
         let report =
             |shard: Rc<ShardState>| async move { Some(shard.router.cluster()?.erasure_report().await) };
-        timeout(SLOW_QUERY_TIMEOUT, self.query(CoreId(0), QueryKind::PgStatus, report)?).await.ok()?.ok()?
+        timeout(SLOW_QUERY_TIMEOUT, self.query(ShardId(0), QueryKind::PgStatus, report)?).await.ok()?.ok()?
     }
 
     /// Waits until the log of each listed shard is durable through the given frame.
-    pub async fn flush_through(&self, frames: &[(CoreId, u64)]) -> Flushed {
+    pub async fn flush_through(&self, frames: &[(ShardId, u64)]) -> Flushed {
         let deadline = Instant::now() + SLOW_QUERY_TIMEOUT;
-        let flush = |(shard, frame): &(CoreId, u64)| {
+        let flush = |(shard, frame): &(ShardId, u64)| {
             let frame = *frame;
             self.query(*shard, QueryKind::Flush, move |shard| flush_through(shard, frame))
         };

@@ -8,7 +8,6 @@
 use std::{collections::BTreeSet, fmt::Display};
 
 use stria_engine::calls::FoundBody;
-use stria_env::Env;
 use stria_http::percent::{Keep, encode};
 use stria_placement::NodeName;
 
@@ -45,7 +44,7 @@ fn path(request: &Request<'_>) -> String {
     let Some(router) = router else { return path };
     let owner = router.owner(pg);
     let volumes = router.engine().volumes().disks().map(|(volume, _)| volume);
-    let volumes = volumes.filter(|volume| volume.owner(router.core_count()) == owner);
+    let volumes = volumes.filter(|volume| volume.owner(router.shard_count()) == owner);
     path + &format!(" owner_core={} owner_volumes={}", owner.0, list(volumes.map(|volume| volume.0)))
 }
 

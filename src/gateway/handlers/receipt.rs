@@ -2,12 +2,12 @@
 //! it is not.
 //!
 //! A receipt names the log frame that contains the write, or a later one. It is valid only for the
-//! process that issued it, because a restart may have lost unflushed frames. The accepting core
+//! process that issued it, because a restart may have lost unflushed frames. The accepting shard
 //! writes it; clients pass it to `GET /wait` on the admin port.
 
 use std::fmt::{self, Write as _};
 
-use stria_base::{CoreId, consistency::WriteConsistency, ids::pg_of};
+use stria_base::{ShardId, consistency::WriteConsistency, ids::pg_of};
 use stria_host::env::Router;
 use stria_s3::Op;
 
@@ -26,13 +26,13 @@ pub struct Receipt {
     pub process_id: String,
     /// Cores that may have written for the request, and for each the number of the last frame that
     /// its log had then.
-    pub frames: Vec<(CoreId, u64)>,
+    pub frames: Vec<(ShardId, u64)>,
 }
 
 impl fmt::Display for Receipt {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(&self.process_id)?;
-        self.frames.iter().try_for_each(|(core, frame)| write!(out, "-{}.{frame}", core.0))
+        self.frames.iter().try_for_each(|(shard, frame)| write!(out, "-{}.{frame}", shard.0))
     }
 }
 
@@ -42,8 +42,8 @@ impl Receipt {
     pub fn parse(text: &str) -> Option<Self> {
         let (process_id, frames) = text.split_once('-')?;
         let frame = |part: &str| {
-            let (core, frame) = part.split_once('.')?;
-            Some((CoreId(core.parse().ok()?), frame.parse().ok()?))
+            let (shard, frame) = part.split_once('.')?;
+            Some((ShardId(shard.parse().ok()?), frame.parse().ok()?))
         };
         let frames: Option<Vec<_>> = frames.split('-').map(frame).collect();
         frames.map(|frames| Self { process_id: process_id.to_owned(), frames })
@@ -65,8 +65,8 @@ pub fn add(request: &Request<'_>, reply: &mut Reply) {
         };
         return reply.add_lines(format!("{DURABLE}: {durable}\r\n").as_bytes());
     };
-    let Some(cores) = cores_written(request, router, keys) else { return };
-    let frames = cores.into_iter().map(|core| (core, router.last_written_frame(core))).collect();
+    let Some(shards) = shards_written(request, router, keys) else { return };
+    let frames = shards.into_iter().map(|shard| (shard, router.last_written_frame(shard))).collect();
     let receipt = Receipt { process_id: state.shared.host_id.clone(), frames };
     let durable = if state.shared.is_sync_always { "local" } else { "none" };
     let mut lines = String::with_capacity(96);
@@ -74,15 +74,15 @@ pub fn add(request: &Request<'_>, reply: &mut Reply) {
     reply.add_lines(lines.as_bytes());
 }
 
-/// The cores whose logs a request wrote to.
-fn cores_written(request: &Request<'_>, router: &Router, keys: WrittenKeys) -> Option<Vec<CoreId>> {
+/// The shards whose logs a request wrote to.
+fn shards_written(request: &Request<'_>, router: &Router, keys: WrittenKeys) -> Option<Vec<ShardId>> {
     match keys {
         WrittenKeys::Named => {
             let bucket = request.named_bucket?;
             let (id, key) = (bucket.bucket_id(), request.route.key().as_bytes());
             Some(vec![router.owner(pg_of(id, key, bucket.pgs, request.state.shared.pg_count))])
         }
-        WrittenKeys::InBody => Some(router.cores().collect()),
+        WrittenKeys::InBody => Some(router.shards().collect()),
     }
 }
 
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn a_token_comes_back_and_anything_else_is_none() {
         let receipt =
-            Receipt { process_id: "00ff".to_owned(), frames: vec![(CoreId(0), 7), (CoreId(12), u64::MAX)] };
+            Receipt { process_id: "00ff".to_owned(), frames: vec![(ShardId(0), 7), (ShardId(12), u64::MAX)] };
         assert_eq!(receipt.to_string(), "00ff-0.7-12.18446744073709551615");
         assert_eq!(Receipt::parse(&receipt.to_string()), Some(receipt));
         for text in ["", "00ff", "00ff-", "00ff-1", "00ff-1.", "00ff-1.2-", "00ff-70000.1", "00ff-1.-2"] {

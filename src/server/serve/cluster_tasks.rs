@@ -63,13 +63,13 @@ async fn monitor(state: Rc<ShardState>, plan: Arc<ShardPlan>) {
     let Some((cluster, handle)) = state.router.cluster().zip(plan.cluster.as_ref()) else { return };
     let fault = loop {
         if state.store().is_failed() {
-            break NodeFault::LogFailed(state.core.env.core());
+            break NodeFault::LogFailed(state.env.shard());
         }
         if cluster.is_removed() {
             break NodeFault::Removed;
         }
         state.gateway.report_decoded_bytes(cluster);
-        handle.stats.set(state.env.core(), stria_node::core_stats(state.store(), cluster));
+        handle.stats.set(state.env.shard(), stria_node::shard_stats(state.store(), cluster));
         // Clients get 503 until the node has stopped, and SDKs try only three times.
         race(state.store().next_failure(), state.env.next_poll(MONITOR_INTERVAL.as_nanos() as u64)).await;
     };

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use stria_base::CoreId;
+use stria_base::{CoreId, ShardId};
 use stria_config::tls::TlsError;
 use stria_datadir::{
     DataDirError,
@@ -47,12 +47,21 @@ pub enum ServeError {
         /// The process that listens there already; `None` when it cannot be found out.
         holder: Option<ListeningProcess>,
     },
-    /// A core cannot open its part of the store.
+    /// A shard cannot open its part of the store.
+    #[error("shard {}: {error}", shard.0)]
+    Shard {
+        /// Id of the shard.
+        shard: ShardId,
+        /// The reason why the shard cannot open its part of the store.
+        #[source]
+        error: OpenError,
+    },
+    /// A core cannot start or listen.
     #[error("core {}: {error}", core.0)]
     Core {
         /// Id of the core.
         core: CoreId,
-        /// The reason why the core cannot open its part of the store.
+        /// The reason why the core cannot start or listen.
         #[source]
         error: OpenError,
     },
@@ -113,9 +122,9 @@ pub enum ServeError {
 /// The reason why a node that was serving has to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NodeFault {
-    /// The WAL of the shard on this core cannot be written.
-    #[error("the log of core {} has failed; stopping so that the other nodes take over", .0.0)]
-    LogFailed(CoreId),
+    /// The WAL of this shard cannot be written.
+    #[error("the log of shard {} has failed; stopping so that the other nodes take over", .0.0)]
+    LogFailed(ShardId),
     /// The cluster map shows the node as removed.
     #[error("{}", ExitReason::Removed)]
     Removed,

@@ -30,7 +30,7 @@ pub fn shards_per_drive(cores: u16, drives: usize) -> u16 {
 pub(super) fn divide_among_drives(core: &CoreState, config: &Config, drives: usize) {
     let shards = core.shards.borrow().clone();
     for shard in shards.iter().filter(|shard| shard.is_open.get()) {
-        let shares = ShardShares::of(config, drives * usize::from(shard.router.core_count()));
+        let shares = ShardShares::of(config, drives * usize::from(shard.router.shard_count()));
         shard.store().set_index_bytes_max(shares.store_index_bytes());
         shard.router.engine().set_index_bytes_max(shares.index);
         if let Some(cluster) = shard.router.cluster() {

@@ -154,7 +154,7 @@ pub(super) async fn record_refusal(
     data: &Path,
     member: Option<&ClusterNode>,
 ) -> ServeError {
-    let ServeError::Core { error: OpenError::OutdatedMetadata(finding), .. } = error else { return error };
+    let ServeError::Shard { error: OpenError::OutdatedMetadata(finding), .. } = error else { return error };
     // The peers of a drive that has not registered may have the current metadata.
     if member.is_some_and(ClusterNode::is_registered) {
         let data = data.to_owned();

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use stria_base::{BucketId, PgId, VolumeId};
+use stria_base::{BucketId, PgId, ShardId, VolumeId};
 use stria_config::Config;
 use stria_datadir::volumes::{OpenError, StoreFiles};
 use stria_engine::{Engine, EngineConfig};
@@ -107,10 +107,11 @@ pub struct ShardReady {
     pub is_reading: bool,
 }
 
-/// Starts a shard that can stop without its core. `port` says which shard of the drive it is.
+/// Starts a shard that can stop without its core. `port` leads to the drive's other shards.
 pub(super) fn start_isolated(
     core: &Rc<CoreState>,
     plan: Arc<ShardPlan>,
+    shard: ShardId,
     port: MeshPort<RouterMessage>,
     thread: DriveThread,
 ) {
@@ -119,7 +120,7 @@ pub(super) fn start_isolated(
         if runtime.backend() == ActiveBackend::Epoll { EPOLL_OPERATIONS_MAX } else { URING_OPERATIONS_MAX };
     let limits = IoLimits { operations, bytes: runtime.stats().slab_budget_bytes / BUFFERS_DIVISOR };
     let drive = plan.config.data.to_string_lossy();
-    let env = core.env.for_shard(port.core(), &drive, thread, limits);
+    let env = core.env.for_shard(shard, &drive, thread, limits);
     env.spawn(report_stalls(env.clone(), plan.clone()));
     start(core, plan, data_plane::start_router(env, port));
 }
@@ -128,7 +129,7 @@ async fn report_stalls(env: LinuxEnv, plan: Arc<ShardPlan>) {
     let drive = env.drive().expect("the shard is isolated");
     loop {
         env.next_poll(STALL_CHECK_INTERVAL.as_nanos() as u64).await;
-        plan.stalls[usize::from(env.core().0)].store(drive.observe_stall(), Ordering::Relaxed);
+        plan.stalls[usize::from(env.shard().0)].store(drive.observe_stall(), Ordering::Relaxed);
     }
 }
 
@@ -138,7 +139,7 @@ async fn report_log_stalls(shard: Rc<ShardState>, plan: Arc<ShardPlan>) {
     loop {
         shard.env.next_poll(interval_ns).await;
         let checks = shard.router.engine().store().flush_ns().unwrap_or(0) / interval_ns;
-        plan.stalls[usize::from(shard.env.core().0)].store(checks as u32, Ordering::Relaxed);
+        plan.stalls[usize::from(shard.env.shard().0)].store(checks as u32, Ordering::Relaxed);
     }
 }
 
@@ -174,7 +175,7 @@ fn start(core: &Rc<CoreState>, plan: Arc<ShardPlan>, router: Router) {
                 if !matches!(error, OpenError::OtherCore) {
                     let _ = plan
                         .events
-                        .send(ShardEvent::Failed(ServeError::Core { core: shard.core.env.core(), error }));
+                        .send(ShardEvent::Failed(ServeError::Shard { shard: shard.env.shard(), error }));
                 }
             }
         }
@@ -198,7 +199,7 @@ async fn open(shard: &ShardState, plan: &ShardPlan) -> Result<(), OpenError> {
     wait_until_volumes_are_listed(shard, plan).await;
     let mut ready = ShardReady {
         report: opened.report,
-        disk_backend: opened.volumes.disk(VolumeId(shard.env.core().0)).ok().map(LinuxDisk::describe),
+        disk_backend: opened.volumes.disk(VolumeId(shard.env.shard().0)).ok().map(LinuxDisk::describe),
         rows_are_local: opened.rows_are_local,
         missing: opened.missing.map(|(_, error)| OpenError::of(error, &plan.files.volumes).to_string()),
         is_reading: false,
@@ -227,7 +228,7 @@ async fn open(shard: &ShardState, plan: &ShardPlan) -> Result<(), OpenError> {
 /// store before all have formatted their volumes.
 async fn wait_until_volumes_are_listed(shard: &ShardState, plan: &ShardPlan) {
     let are_listed = || plan.are_volumes_listed.load(Ordering::Acquire);
-    if shard.env.core().0 == 0 && !are_listed() {
+    if shard.env.shard().0 == 0 && !are_listed() {
         let _ = plan.events.send(ShardEvent::Formatted);
     }
     while !are_listed() {

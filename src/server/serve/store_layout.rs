@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use stria_base::CoreId;
+use stria_base::ShardId;
 use stria_config::Config;
 use stria_datadir::{
     DataDir, DataDirError, StoreRecord, VOLUMES, VolumeRecord, devices,
@@ -70,7 +70,7 @@ pub(super) fn store_record(
         let geometry = match volumes_kept {
             0 => geometry_for_new(&paths, &folder),
             _ => existing_geometry(&paths[..volumes_kept])
-                .map_err(|error| ServeError::Core { core: CoreId(0), error })?,
+                .map_err(|error| ServeError::Shard { shard: ShardId(0), error })?,
         };
         paths[volumes_kept..].iter_mut().for_each(|path| path.new = Some(geometry));
     }

@@ -11,7 +11,6 @@ use stria_engine::{
     EngineError,
     object::{Version, Versioning},
 };
-use stria_env::Env;
 use stria_gateway::{
     conn::version_id::print_version,
     context::{CoreState, ShardState},

@@ -127,7 +127,7 @@ fn next_of(env: &LinuxEnv, job: &Job, next: &Cell<u64>) -> Option<PutObject> {
         }
         let key = object_key("", nth);
         let pg = pg_of(job.bucket.0, key.as_bytes(), job.bucket.1, job.identity.1);
-        if pg.owner(job.config.cores) != env.core() {
+        if pg.owner(job.config.cores) != env.shard() {
             continue;
         }
         let body = Content::of(&key, job.object_bytes).collect::<Vec<_>>().concat();

@@ -6,7 +6,7 @@
 
 use std::{io, rc::Rc};
 
-use stria_base::{PgId, VolumeId};
+use stria_base::{PgId, ShardId, VolumeId};
 use stria_engine::{Engine, EngineConfig, EngineError, events::CountingSink};
 use stria_env::{
     Env, LocalBoxFuture,
@@ -123,7 +123,7 @@ impl Node {
     }
 
     /// The cores that have not failed.
-    pub fn live_cores(&self) -> impl Iterator<Item = usize> {
+    pub fn live_shards(&self) -> impl Iterator<Item = usize> {
         let failed = self.envs[0].world().failed().map(|core| usize::from(core.0));
         (0..self.stores.len()).filter(move |core| failed != Some(*core))
     }
@@ -204,9 +204,9 @@ impl Node {
 
     async fn run_compaction(&self, core: usize, segment: LogSegment) -> Result<bool, StoreError> {
         let router = &self.routers[core];
-        self.traffic.compacts(router.env().core(), true);
+        self.traffic.compacts(router.env().shard(), true);
         let cleaned = compact_segment(router, segment).await;
-        self.traffic.compacts(router.env().core(), false);
+        self.traffic.compacts(router.env().shard(), false);
         match cleaned {
             Ok(()) => Ok(true),
             Err(EngineError::Store(error)) => Err(error),
@@ -329,7 +329,7 @@ fn begin_with(machine: &Machine, config: StoreConfig, engine: EngineFactory) -> 
     };
     machine.traffic.restart(config.cores);
     let traffic = machine.traffic.clone();
-    let watch = move |from, to, message: &_| traffic.arrived(from, to, message);
+    let watch = move |from, to, message: &_| traffic.arrived(ShardId(from), ShardId(to), message);
     let mut starting = Vec::new();
     for (core, port) in (0..).zip(mesh(&machine.world, config.cores, MESSAGE_NS_MAX, watch)) {
         let (sender, receiver) = oneshot();

@@ -10,7 +10,7 @@ use std::{
     rc::Rc,
 };
 
-use stria_base::{CoreId, Hlc, HlcClock, PgId, VolumeId};
+use stria_base::{Hlc, HlcClock, PgId, ShardId, VolumeId};
 use stria_env::{Disk, Env, disk::BLOCK_BYTES, sync::Notify};
 
 use crate::{
@@ -161,7 +161,7 @@ fn check_pg_count(volumes: &[VolumeReplay], expected: u16) -> Result<(), StoreEr
 }
 
 /// The rows that replay found, by PG number; `None` for PGs of other cores.
-fn rows_by_pg(config: &StoreConfig, core: CoreId, rows: Vec<PgRows>) -> Vec<Option<PgRows>> {
+fn rows_by_pg(config: &StoreConfig, core: ShardId, rows: Vec<PgRows>) -> Vec<Option<PgRows>> {
     let mut pgs: Vec<Option<PgRows>> = (0..total_pg_count(config.pg_count))
         .map(|pg| (PgId(pg).owner(config.cores) == core).then(|| PgRows::new(PgId(pg))))
         .collect();
@@ -194,7 +194,7 @@ impl<E: Env> Store<E> {
         rows_are_local: bool,
     ) -> Result<Self, StoreError> {
         check_pg_count(&own_volumes, config.pg_count)?;
-        let core = env.core();
+        let core = env.shard();
         let has_discarded_tail = rows.iter().any(|rows| rows.has_discarded_tail);
         let replay_memory = rows.iter().map(PgRows::replay_memory).sum();
         let mut pgs = rows_by_pg(&config, core, rows);

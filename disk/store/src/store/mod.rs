@@ -153,7 +153,7 @@ impl<E: Env> Store<E> {
             .pgs
             .get(usize::from(pg.0))
             .and_then(Option::as_ref)
-            .unwrap_or_else(|| panic!("PG {} is not owned by core {}", pg.0, self.0.env.core().0))
+            .unwrap_or_else(|| panic!("PG {} is not owned by shard {}", pg.0, self.0.env.shard().0))
     }
 
     /// The numbers of this core's PGs, in order. Local PGs that were never written are left out.

@@ -30,7 +30,7 @@ pub struct CallLoad {
 
 impl CallLoad {
     /// Summarizes the calls per second of each PG of one core.
-    pub fn of_core(pgs: impl Iterator<Item = (u16, u64)>) -> Self {
+    pub fn of_shard(pgs: impl Iterator<Item = (u16, u64)>) -> Self {
         let mut load = Self::default();
         for pg in pgs {
             load.total += pg.1;
@@ -120,8 +120,8 @@ mod tests {
     fn decide(map: &ClusterMap, loads: &[u64]) -> Option<(u64, MapChange)> {
         let pgs = (0..).zip(&map.pgs).filter(|(_, mapping)| mapping.primary == NodeId(1)).map(|(pg, _)| pg);
         let loads = [
-            CallLoad::of_core(pgs.zip(loads.iter().copied())),
-            CallLoad::of_core([(0, 300)].into_iter()),
+            CallLoad::of_shard(pgs.zip(loads.iter().copied())),
+            CallLoad::of_shard([(0, 300)].into_iter()),
             CallLoad::default(),
         ];
         let stats =

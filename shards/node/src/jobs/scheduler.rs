@@ -1,4 +1,4 @@
-//! Runs each job of a core in its own task. The crate documentation explains the scheduling rules.
+//! Runs each job of a shard in its own task. The crate documentation explains the scheduling rules.
 
 use std::{
     cell::{Cell, RefCell},
@@ -21,7 +21,7 @@ struct JobSlot {
     wake: Notify,
 }
 
-/// Schedules the background jobs of one core.
+/// Schedules the background jobs of one shard.
 pub struct Scheduler<E: Env> {
     env: E,
     jobs: RefCell<Vec<Rc<JobSlot>>>,
@@ -153,10 +153,10 @@ impl<E: Env> Scheduler<E> {
             && last_error != status.last_error
             && !self.is_stopped.get()
         {
-            let core = self.env.core().0;
-            tracing::warn!(core, job = status.name, %error, "background job failed; retrying");
+            let shard = self.env.shard().0;
+            tracing::warn!(shard, job = status.name, %error, "background job failed; retrying");
         }
-        tracing::trace!(core = self.env.core().0, job = status.name, "background job has run");
+        tracing::trace!(shard = self.env.shard().0, job = status.name, "background job has run");
         status.state = JobState::Idle;
         status.progress = None;
         status.runs += 1;

@@ -235,7 +235,7 @@ impl<E: Env> ReplicaSelector<E> {
         let (router, pg, block_log2) = (router.clone(), self.pg, self.primary_copy.block_log2);
         let find = FindCopy { pg, rows: self.keys.clone(), id: self.primary_copy.id };
         let finding = async move {
-            let body = router.call_core(router.owner(pg), find).await.ok()??;
+            let body = router.call_shard(router.owner(pg), find).await.ok()??;
             let pin = PinGuard::local(&router, pg, Pin::Data(body.id));
             // See `copy_on` for the block size.
             (body.block_log2 <= block_log2).then_some(SelectedCopy { body, _pin: Some(pin) })

@@ -56,7 +56,7 @@ impl<E: Env> LocalWrite<E> {
         }
         while self.writer.remaining_bytes() < buffer.len() as u64 {
             let bytes = self.writer.next_allocation_bytes();
-            let allocation = self.router.call_core(self.router.owner(pg), Allocate { bytes }).await?;
+            let allocation = self.router.call_shard(self.router.owner(pg), Allocate { bytes }).await?;
             self.writer.add_extents(allocation.extents);
         }
         Ok(self.writer.push(buffer).await?)

@@ -199,7 +199,7 @@ impl<E: Env> Cluster<E> {
         let plane = Rc::new(DataPlane::new(Rc::new(shard)));
         store.enable_replication(Rc::new(StoreListener(Rc::downgrade(&plane.applier))));
         engine.set_layout_observer(Rc::downgrade(&plane.layouts) as _);
-        transport.attach(ShardAddress { node: options.node, shard: env.core() }, plane.clone());
+        transport.attach(ShardAddress { node: options.node, shard: env.shard() }, plane.clone());
         env.spawn(plane.leases.clone().run());
         env.spawn(plane.in_sync.clone().run());
         env.spawn(plane.recovery.clone().run());

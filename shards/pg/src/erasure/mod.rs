@@ -278,7 +278,7 @@ impl<E: Env> Cluster<E> {
     pub async fn erasure_report(&self) -> ErasureReport {
         let shard = &self.0.shard;
         let requests = shard
-            .live_cores()
+            .live_shards()
             .into_iter()
             .map(|(node, core)| shard.call(node, PgId(core.0), GetErasureReport));
         let mut report = ErasureReport::default();

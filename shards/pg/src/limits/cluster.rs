@@ -19,7 +19,7 @@ use std::{
     sync::Arc,
 };
 
-use stria_base::{Amount, BucketId, CoreId, PgId, hash::hash64};
+use stria_base::{Amount, BucketId, PgId, ShardId, hash::hash64};
 use stria_engine::{
     BucketUsage, Operation, divide_quota,
     quota::{FreezeAllotment, QuotaShortage, SetAllotment},
@@ -65,8 +65,8 @@ impl<E: Env> ClusterLimits<E> {
 
     async fn redistribute(&self, request: QuotaRequest) -> Option<QuotaOutcome> {
         let (shard, QuotaShortage { quota, limit, needed }) = (&self.shard, request.shortage);
-        let cores = shard.live_cores();
-        let requester = cores.iter().position(|core| *core == (request.node, request.core))?;
+        let cores = shard.live_shards();
+        let requester = cores.iter().position(|core| *core == (request.node, request.shard))?;
         self.highest_round.update(|round| round + 1);
         let ballot = Ballot { round: self.highest_round.get(), node: shard.node() };
         let freezes = cores.iter().map(async |(node, core)| {
@@ -142,7 +142,7 @@ pub(crate) async fn request_share<E: Env>(
     is_eligible: impl Fn(NodeId) -> bool,
 ) -> Option<LimitResponse> {
     let name = request.name().as_bytes();
-    let nodes = view.live_cores().into_iter().map(|(node, _)| node).filter(|node| is_eligible(*node));
+    let nodes = view.live_shards().into_iter().map(|(node, _)| node).filter(|node| is_eligible(*node));
     let node = nodes.max_by_key(|node| hash64(node.0.into(), name))?;
     // Any PG id selects a shard, whatever the number of shards of that node.
     let shard = PgId(hash64(0, name) as u16);
@@ -155,7 +155,7 @@ pub(crate) async fn cluster_usage<E: Env>(
     view: &ClusterView<E>,
     buckets: Vec<BucketId>,
 ) -> Option<Vec<BucketUsage>> {
-    let usage = usage_on(view, &view.live_cores(), buckets).await?.into_iter();
+    let usage = usage_on(view, &view.live_shards(), buckets).await?.into_iter();
     Some(
         usage
             .map(|(bucket, sum)| BucketUsage { bucket, objects: sum.objects, body_bytes: sum.bytes })
@@ -165,7 +165,7 @@ pub(crate) async fn cluster_usage<E: Env>(
 
 async fn usage_on<E: Env>(
     view: &ClusterView<E>,
-    cores: &[(NodeId, CoreId)],
+    cores: &[(NodeId, ShardId)],
     buckets: Vec<BucketId>,
 ) -> Option<BTreeMap<BucketId, Amount>> {
     let requests = cores.iter().map(|(node, core)| {

@@ -11,7 +11,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use stria_base::{Amount, CoreId};
+use stria_base::{Amount, ShardId};
 use stria_engine::quota::QuotaShortage;
 use stria_env::sync::Semaphore;
 
@@ -23,7 +23,7 @@ pub struct QuotaRequest {
     /// The node of the requesting shard; 0 on a standalone server.
     pub node: stria_placement::NodeId,
     /// The requesting shard.
-    pub core: CoreId,
+    pub shard: ShardId,
 }
 
 /// The outcome of a [`QuotaRequest`].

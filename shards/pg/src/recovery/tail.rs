@@ -68,7 +68,7 @@ impl<E: Env> DiscardedTailRecovery<E> {
     /// After a discarded WAL tail: asks the primaries where their logs end, and returns once every
     /// replica on this core has caught up to that point.
     async fn run(self: Rc<Self>) {
-        let (shard, core) = (&self.shard, self.shard.env.core().0);
+        let (shard, core) = (&self.shard, self.shard.env.shard().0);
         tracing::info!(
             core,
             "a corrupt WAL tail was discarded; catching up from the primaries in case it held \

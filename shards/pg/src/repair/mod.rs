@@ -46,7 +46,7 @@ pub(crate) fn mark_damaged_replicas<E: Env>(shard: &Rc<Shard<E>>, map: &ClusterM
     }
     if !damaged.is_empty() {
         tracing::warn!(
-            core = shard.env.core().0,
+            shard = shard.env.shard().0,
             pgs = damaged.len(),
             "the WAL or the index is corrupt and has lost acknowledged writes; recovering the \
              placement groups from their other replicas (check the drive)"
@@ -62,5 +62,5 @@ async fn await_repair<E: Env>(shard: Rc<Shard<E>>, mut damaged: Vec<PgId>) {
         shard.env.sleep_for(timeouts::DAMAGE_CHECK).await;
         damaged.retain(|pg| shard.needs_repair(*pg));
     }
-    tracing::info!(core = shard.env.core().0, "all damaged placement groups have been recovered");
+    tracing::info!(shard = shard.env.shard().0, "all damaged placement groups have been recovered");
 }

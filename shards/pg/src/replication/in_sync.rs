@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-use stria_base::{CoreId, DataId, PgId};
+use stria_base::{DataId, PgId, ShardId};
 use stria_engine::{decode_layout, keys};
 use stria_env::{
     Env,
@@ -303,7 +303,7 @@ impl<E: Env> InSyncTracker<E> {
             let mut confirm =
                 |pg| report.confirmations.insert(RejoinConfirmation { node, attempt: rejoin.attempt, pg });
             // A shard gets only the maps that are durable on its own drive.
-            if node == shard.node() && shard.env.core() == CoreId(0) && !rejoin.has_metadata {
+            if node == shard.node() && shard.env.shard() == ShardId(0) && !rejoin.has_metadata {
                 confirm(None);
             }
             for (pg, replica) in shard.replicas().filter(|(pg, _)| !rejoin.pgs.contains(&pg.0)) {

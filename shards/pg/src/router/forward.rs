@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use stria_base::{CoreId, PgId};
+use stria_base::{PgId, ShardId};
 use stria_engine::{
     Call, Reply,
     calls::{LayoutLocator, Release},
@@ -24,7 +24,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PrimaryLocation {
     /// A shard of the caller's own node.
-    Local(CoreId),
+    Local(ShardId),
     Remote(PeerShard),
 }
 

@@ -207,7 +207,7 @@ impl<E: Env> Gateway<E> {
             let groups = self.group_by_owner(std::mem::take(&mut remaining));
             let calls = groups.iter().map(async |pgs| match self.route() {
                 Route::Standalone(router) => {
-                    router.call_core(router.owner(pgs[0]), operation(pgs.clone())).await
+                    router.call_shard(router.owner(pgs[0]), operation(pgs.clone())).await
                 }
                 Route::Cluster(forwarder) => {
                     O::output(OutOfLine(pin!(forwarder.call(pgs, operation(pgs.clone()).into()))).await?)

@@ -1,6 +1,6 @@
 //! Delivers requests for shares of quotas and rate limits to their coordinators.
 
-use stria_base::{Amount, BucketId, CoreId, PgId, hash::hash64};
+use stria_base::{Amount, BucketId, PgId, ShardId, hash::hash64};
 use stria_engine::{
     BucketUsage, Operation,
     quota::{FreezeAllotment, GetBucketUsage, QuotaShortage, SetAllotment},
@@ -23,14 +23,14 @@ pub struct QuotaShard {
     /// The shard's node; 0 on a standalone server.
     node: NodeId,
     incarnation: u64,
-    shard: CoreId,
+    shard: ShardId,
 }
 
 impl QuotaShard {
     /// Returns the request for a larger share of a quota for this shard.
     #[must_use]
     pub fn request(self, shortage: QuotaShortage) -> LimitRequest {
-        LimitRequest::Quota(QuotaRequest { shortage, node: self.node, core: self.shard })
+        LimitRequest::Quota(QuotaRequest { shortage, node: self.node, shard: self.shard })
     }
 }
 
@@ -42,10 +42,10 @@ impl<E: Env> Gateway<E> {
 
     /// Returns the number of shards that share each limit.
     #[must_use]
-    pub fn cores_sharing_limits(&self) -> u64 {
+    pub fn shards_sharing_limits(&self) -> u64 {
         match self.shared_limits() {
-            Some(view) => view.live_cores().len().max(1) as u64,
-            None => self.router().map_or(1, |router| router.core_count().into()),
+            Some(view) => view.live_shards().len().max(1) as u64,
+            None => self.router().map_or(1, |router| router.shard_count().into()),
         }
     }
 
@@ -124,17 +124,17 @@ impl<E: Env> Gateway<E> {
             return limits::cluster_usage(view, buckets).await;
         }
         let router = self.router()?;
-        let used = join_all(router.cores().map(|core| router.run_on(core, GetBucketUsage))).await;
+        let used = join_all(router.shards().map(|shard| router.run_on(shard, GetBucketUsage))).await;
         Some(used.into_iter().flatten().flatten().collect())
     }
 }
 
 impl<E: Env> Router<E> {
-    /// Sends a request to the core of this node that coordinates the limit that it names.
+    /// Sends a request to the shard of this node that coordinates the limit that it names.
     async fn request_limit(&self, request: LimitRequest) -> Result<LimitResponse, DeliveryFailure> {
         let coordinator =
-            CoreId((hash64(0, request.name().as_bytes()) % u64::from(self.core_count())) as u16);
-        if coordinator == self.0.env.core() {
+            ShardId((hash64(0, request.name().as_bytes()) % u64::from(self.shard_count())) as u16);
+        if coordinator == self.0.env.shard() {
             return Ok(self.coordinate_limit(request).await);
         }
         self.0.mesh.request_limit(coordinator, request).await
@@ -148,20 +148,20 @@ impl<E: Env> Router<E> {
     }
 }
 
-/// Redistributes a quota among the cores of this node.
+/// Redistributes a quota among the shards of this node.
 async fn redistribute<E: Env>(
     router: &Router<E>,
-    QuotaRequest { shortage, core: requester, .. }: QuotaRequest,
+    QuotaRequest { shortage, shard: requester, .. }: QuotaRequest,
 ) -> QuotaOutcome {
     let QuotaShortage { quota, limit, needed } = shortage;
-    let level = |core| router.run_on(core, FreezeAllotment { quota: quota.clone(), limit });
-    let levels = join_all(router.cores().map(level)).await;
+    let level = |shard| router.run_on(shard, FreezeAllotment { quota: quota.clone(), limit });
+    let levels = join_all(router.shards().map(level)).await;
     let used: Option<Vec<Amount>> = levels.into_iter().map(|level| level.ok().flatten()).collect();
     let Some(used) = used else { return QuotaOutcome::Unavailable };
     let (allotments, is_enough) = stria_engine::divide_quota(limit, &used, needed, usize::from(requester.0));
     let raise =
-        |(core, allotment)| router.run_on(core, SetAllotment { quota: quota.clone(), limit, allotment });
-    join_all(router.cores().zip(allotments).map(raise)).await;
+        |(shard, allotment)| router.run_on(shard, SetAllotment { quota: quota.clone(), limit, allotment });
+    join_all(router.shards().zip(allotments).map(raise)).await;
     if is_enough {
         return QuotaOutcome::Redistributed;
     }

@@ -1,4 +1,4 @@
-//! Messages between the cores of one node, and the state needed to exchange them.
+//! Messages between the shards of one node, and the state needed to exchange them.
 
 use std::{
     any::Any,
@@ -7,7 +7,7 @@ use std::{
     pin::pin,
 };
 
-use stria_base::{CoreId, PgId};
+use stria_base::{PgId, ShardId};
 use stria_engine::{Call, Reply};
 use stria_env::{
     Env, Port,
@@ -19,14 +19,14 @@ use super::pending::{PendingReplies, UnsentRequestGuard};
 use crate::error::DeliveryFailure;
 use crate::limits::{LimitRequest, LimitResponse};
 
-/// A message from one core to another core of the same node.
+/// A message from one shard to another shard of the same node.
 #[derive(Debug)]
 pub enum RouterMessage {
     /// A call for the receiver's engine.
     Call {
         /// The request id, which the receiver copies into its reply.
         id: u32,
-        /// The PG that the receiver must own, or `None` if the call addresses the core regardless
+        /// The PG that the receiver must own, or `None` if the call addresses the shard regardless
         /// of its PGs.
         pg: Option<PgId>,
         /// The call.
@@ -53,22 +53,22 @@ pub enum RouterMessage {
     /// Sent instead of a `Reply` when a call could not be completed. Holds the call's request id
     /// and the reason.
     DeliveryFailure(u32, DeliveryFailure),
-    /// Asks the core that coordinates a quota or rate limit for a share of it. The `u32` is the
+    /// Asks the shard that coordinates a quota or rate limit for a share of it. The `u32` is the
     /// request id, which the `LimitResponse` repeats.
     LimitRequest(u32, Box<LimitRequest>),
     /// The response to a `LimitRequest`. The `u32` is the id of that request.
     LimitResponse(u32, LimitResponse),
     /// The value that the sender addresses to the receiver in [`super::Router::exchange`], in which
-    /// every core sends one value to every core.
+    /// every shard sends one value to every shard.
     ExchangePart(Box<dyn Any + Send>),
     /// The sender has stopped. It sends no more replies and expects none.
     Stopped,
 }
 
-/// The state of the rings from one core to all cores of the node.
+/// The state of the rings from one shard to all shards of the node.
 #[derive(Clone, Debug, Default)]
 pub struct RingStats {
-    /// Number of messages in the ring to each core.
+    /// Number of messages in the ring to each shard.
     pub queued: Vec<u16>,
     /// Number of attempts to send that have found a ring full.
     pub full_count: u64,
@@ -76,57 +76,57 @@ pub struct RingStats {
 
 impl RingStats {
     pub(crate) fn of<M: Send + 'static>(port: &impl Port<M>) -> Self {
-        let queued = (0..port.cores()).map(|core| port.queued(CoreId(core)) as u16).collect();
+        let queued = (0..port.endpoints()).map(|shard| port.queued(shard) as u16).collect();
         Self { queued, full_count: port.full_count() }
     }
 }
 
-/// This core's view of one core of the node, which may be itself.
+/// This shard's view of one shard of the node, which may be itself.
 #[derive(Default)]
-struct CoreState {
-    /// Number of the last WAL frame that the core has reported in a reply.
+struct SiblingState {
+    /// Number of the last WAL frame that the shard has reported in a reply.
     last_written_frame: Cell<u64>,
-    /// The values that the core has sent to this one in [`super::Router::exchange`] and that have
+    /// The values that the shard has sent to this one in [`super::Router::exchange`] and that have
     /// not been consumed yet, oldest first.
     parts: RefCell<VecDeque<Box<dyn Any + Send>>>,
     has_stopped: Cell<bool>,
 }
 
-/// Request/response messaging over the ring buffers between the cores of a node. Every request gets
-/// its reply, or fails when either core stops.
-pub(super) struct CoreMesh<E: Env> {
-    core: CoreId,
+/// Request/response messaging over the ring buffers between the shards of a node. Every request gets
+/// its reply, or fails when either shard stops.
+pub(super) struct ShardMesh<E: Env> {
+    shard: ShardId,
     port: E::Port<RouterMessage>,
-    cores: Vec<CoreState>,
+    shards: Vec<SiblingState>,
     calls: RefCell<PendingReplies<Box<(Reply, CallTimes)>>>,
     limit_requests: RefCell<PendingReplies<LimitResponse>>,
-    /// Notified when a core stops, or a value sent in [`super::Router::exchange`] arrives.
+    /// Notified when a shard stops, or a value sent in [`super::Router::exchange`] arrives.
     changed: Notify,
 }
 
-impl<E: Env> CoreMesh<E> {
-    pub(super) fn new(core: CoreId, port: E::Port<RouterMessage>) -> Self {
-        let cores = (0..port.cores()).map(|_| CoreState::default()).collect();
+impl<E: Env> ShardMesh<E> {
+    pub(super) fn new(shard: ShardId, port: E::Port<RouterMessage>) -> Self {
+        let shards = (0..port.endpoints()).map(|_| SiblingState::default()).collect();
         let (calls, limit_requests, changed) = Default::default();
-        Self { core, port, cores, calls, limit_requests, changed }
+        Self { shard, port, shards, calls, limit_requests, changed }
     }
 
-    pub(super) fn core_count(&self) -> u16 {
-        self.cores.len() as u16
+    pub(super) fn shard_count(&self) -> u16 {
+        self.shards.len() as u16
     }
 
     pub(super) fn ring_stats(&self) -> RingStats {
         RingStats::of(&self.port)
     }
 
-    pub(super) fn last_written_frame(&self, core: CoreId) -> u64 {
-        self.state(core).last_written_frame.get()
+    pub(super) fn last_written_frame(&self, shard: ShardId) -> u64 {
+        self.state(shard).last_written_frame.get()
     }
 
-    /// Allocates a request id, sends `message(id)` to core `to`, and waits for the reply.
+    /// Allocates a request id, sends `message(id)` to shard `to`, and waits for the reply.
     pub(super) async fn call(
         &self,
-        to: CoreId,
+        to: ShardId,
         message: impl FnOnce(u32) -> RouterMessage,
     ) -> Result<Reply, DeliveryFailure> {
         let (reply, times) = *wait::on(Wait::Ring, pin!(self.request(to, &self.calls, message))).await?;
@@ -136,7 +136,7 @@ impl<E: Env> CoreMesh<E> {
 
     pub(super) async fn request_limit(
         &self,
-        to: CoreId,
+        to: ShardId,
         request: LimitRequest,
     ) -> Result<LimitResponse, DeliveryFailure> {
         self.request(to, &self.limit_requests, |id| RouterMessage::LimitRequest(id, Box::new(request))).await
@@ -144,18 +144,19 @@ impl<E: Env> CoreMesh<E> {
 
     /// Sends a reply. An error is ignored, because it means that the receiver has stopped and no
     /// longer waits for the reply.
-    pub(super) async fn reply(&self, to: CoreId, message: RouterMessage) {
+    pub(super) async fn reply(&self, to: ShardId, message: RouterMessage) {
         let _ = self.send(to, message).await;
     }
 
-    /// Returns the next request from another core. All other messages are handled here.
-    pub(super) async fn next_request(&self) -> (CoreId, RouterMessage) {
+    /// Returns the next request from another shard. All other messages are handled here.
+    pub(super) async fn next_request(&self) -> (ShardId, RouterMessage) {
         loop {
             let (from, message) = self.port.recv().await;
-            // Ignore messages from a stopped core: one that waited for space in the ring buffer can
-            // arrive after the `Stopped` message. If this core has stopped itself, its requests
+            let from = ShardId(from);
+            // Ignore messages from a stopped shard: one that waited for space in the ring buffer can
+            // arrive after the `Stopped` message. If this shard has stopped itself, its requests
             // have already failed, so ignore everything except `Stopped`.
-            let is_relevant = !self.has_stopped(self.core) || matches!(message, RouterMessage::Stopped);
+            let is_relevant = !self.has_stopped(self.shard) || matches!(message, RouterMessage::Stopped);
             if !is_relevant || self.has_stopped(from) {
                 continue;
             }
@@ -180,56 +181,56 @@ impl<E: Env> CoreMesh<E> {
         }
     }
 
-    /// Sends `parts[n]` to core `n`, and returns the value that each core sent to this one. See
+    /// Sends `parts[n]` to shard `n`, and returns the value that each shard sent to this one. See
     /// [`super::Router::exchange`].
     pub(super) async fn exchange<T: Send + 'static>(&self, parts: Vec<T>) -> Result<Vec<T>, DeliveryFailure> {
-        assert_eq!(parts.len(), self.cores.len(), "one part for each core");
-        for (core, part) in (0..).map(CoreId).zip(parts) {
-            // Ignore a failure to send to a stopped core, which may have sent its own value before
+        assert_eq!(parts.len(), self.shards.len(), "one part for each shard");
+        for (shard, part) in (0..).map(ShardId).zip(parts) {
+            // Ignore a failure to send to a stopped shard, which may have sent its own value before
             // it stopped. If it did not, receiving fails below.
-            let _ = self.send(core, RouterMessage::ExchangePart(Box::new(part))).await;
+            let _ = self.send(shard, RouterMessage::ExchangePart(Box::new(part))).await;
         }
-        let mut received = Vec::with_capacity(self.cores.len());
-        for core in (0..self.core_count()).map(CoreId) {
-            let part = self.receive_all_to_all_value(core).await?;
-            received.push(*part.downcast().expect("all cores perform the same exchanges"));
+        let mut received = Vec::with_capacity(self.shards.len());
+        for shard in (0..self.shard_count()).map(ShardId) {
+            let part = self.receive_all_to_all_value(shard).await?;
+            received.push(*part.downcast().expect("all shards perform the same exchanges"));
         }
         Ok(received)
     }
 
-    /// Fails this core's pending requests and notifies the other cores that it has stopped.
+    /// Fails this shard's pending requests and notifies the other shards that it has stopped.
     pub(super) async fn stop(&self) {
-        self.on_stopped(self.core);
-        for core in (0..self.core_count()).map(CoreId) {
-            // Errors are expected: sending fails for every core that has stopped, including this
+        self.on_stopped(self.shard);
+        for shard in (0..self.shard_count()).map(ShardId) {
+            // Errors are expected: sending fails for every shard that has stopped, including this
             // one.
-            let _ = self.send(core, RouterMessage::Stopped).await;
+            let _ = self.send(shard, RouterMessage::Stopped).await;
         }
     }
 
-    fn state(&self, core: CoreId) -> &CoreState {
-        &self.cores[usize::from(core.0)]
+    fn state(&self, shard: ShardId) -> &SiblingState {
+        &self.shards[usize::from(shard.0)]
     }
 
-    fn has_stopped(&self, core: CoreId) -> bool {
-        self.state(core).has_stopped.get()
+    fn has_stopped(&self, shard: ShardId) -> bool {
+        self.state(shard).has_stopped.get()
     }
 
-    fn on_stopped(&self, core: CoreId) {
-        self.state(core).has_stopped.set(true);
-        let is_own = core == self.core;
-        self.calls.borrow_mut().fail(|target| is_own || target == core);
-        self.limit_requests.borrow_mut().fail(|target| is_own || target == core);
+    fn on_stopped(&self, shard: ShardId) {
+        self.state(shard).has_stopped.set(true);
+        let is_own = shard == self.shard;
+        self.calls.borrow_mut().fail(|target| is_own || target == shard);
+        self.limit_requests.borrow_mut().fail(|target| is_own || target == shard);
         self.changed.notify_all();
     }
 
     async fn request<T>(
         &self,
-        to: CoreId,
+        to: ShardId,
         pending: &RefCell<PendingReplies<T>>,
         message: impl FnOnce(u32) -> RouterMessage,
     ) -> Result<T, DeliveryFailure> {
-        if self.has_stopped(to) || self.has_stopped(self.core) {
+        if self.has_stopped(to) || self.has_stopped(self.shard) {
             return Err(DeliveryFailure::Unreachable);
         }
         let (sender, receiver) = oneshot();
@@ -242,8 +243,8 @@ impl<E: Env> CoreMesh<E> {
     }
 
     /// Sends a message. Fails if the receiver stops before its ring has space.
-    async fn send(&self, to: CoreId, message: RouterMessage) -> Result<(), DeliveryFailure> {
-        let mut sending = pin!(self.port.send(to, message));
+    async fn send(&self, to: ShardId, message: RouterMessage) -> Result<(), DeliveryFailure> {
+        let mut sending = pin!(self.port.send(to.0, message));
         loop {
             let changed = self.changed.notified();
             if self.has_stopped(to) {
@@ -255,13 +256,13 @@ impl<E: Env> CoreMesh<E> {
         }
     }
 
-    async fn receive_all_to_all_value(&self, from: CoreId) -> Result<Box<dyn Any + Send>, DeliveryFailure> {
+    async fn receive_all_to_all_value(&self, from: ShardId) -> Result<Box<dyn Any + Send>, DeliveryFailure> {
         loop {
             let changed = self.changed.notified();
             if let Some(part) = self.state(from).parts.borrow_mut().pop_front() {
                 return Ok(part);
             }
-            if self.has_stopped(from) || self.has_stopped(self.core) {
+            if self.has_stopped(from) || self.has_stopped(self.shard) {
                 return Err(DeliveryFailure::Unreachable);
             }
             changed.await;

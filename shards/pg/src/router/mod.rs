@@ -19,7 +19,7 @@ use std::{
     rc::Rc,
 };
 
-use stria_base::{CoreId, PgId};
+use stria_base::{PgId, ShardId};
 use stria_engine::{Call, Engine, EngineError, Operation, Reply, calls::CallKind};
 use stria_env::{
     Env, OutOfLine,
@@ -27,7 +27,7 @@ use stria_env::{
     wait::{self, CallTimes},
 };
 
-use self::mesh::CoreMesh;
+use self::mesh::ShardMesh;
 pub use self::{
     consistency::Levels,
     gateway::{Gateway, GatewayOptions},
@@ -39,29 +39,29 @@ use crate::{cluster::Cluster, error::DeliveryFailure, limits::LimitCoordinator};
 
 struct RouterState<E: Env> {
     env: E,
-    mesh: CoreMesh<E>,
-    /// Unset until the core has opened its store.
+    mesh: ShardMesh<E>,
+    /// Unset until the shard has opened its store.
     engine: OnceCell<Engine<E>>,
     engine_attached: Notify,
     /// Unset on a standalone node.
     cluster: OnceCell<Cluster<E>>,
     limits: LimitCoordinator,
-    /// Number of calls of each kind that this core has made, in the order of [`CallKind::NAMES`].
+    /// Number of calls of each kind that this shard has made, in the order of [`CallKind::NAMES`].
     call_counts: [Cell<u64>; CallKind::NAMES.len()],
 }
 
 /// One shard's engine, and its way to the other shards of its drive. It is cheap to clone and never
-/// leaves its core. The methods call a shard a core, which it is on a host with one drive.
+/// leaves its thread.
 #[derive(Clone)]
 pub struct Router<E: Env>(Rc<RouterState<E>>);
 
 impl<E: Env> Router<E> {
-    /// Connects this core to the others and starts to serve their calls. Calls that arrive before
+    /// Connects this shard to the others and starts to serve their calls. Calls that arrive before
     /// [`Router::attach`] wait for it.
     #[must_use]
     pub fn start(env: E, port: E::Port<RouterMessage>) -> Self {
         let router = Self(Rc::new(RouterState {
-            mesh: CoreMesh::new(env.core(), port),
+            mesh: ShardMesh::new(env.shard(), port),
             env,
             engine: OnceCell::new(),
             engine_attached: Notify::default(),
@@ -73,12 +73,12 @@ impl<E: Env> Router<E> {
         router
     }
 
-    /// Sets this core's engine, once its store is open.
+    /// Sets this shard's engine, once its store is open.
     ///
     /// # Panics
     /// If it is called twice.
     pub fn attach(&self, engine: Engine<E>) {
-        assert!(self.0.engine.set(engine).is_ok(), "a core opens its store once");
+        assert!(self.0.engine.set(engine).is_ok(), "a shard opens its store once");
         self.0.engine_attached.notify_all();
     }
 
@@ -87,76 +87,76 @@ impl<E: Env> Router<E> {
     /// # Panics
     /// If it is called twice.
     pub fn join(&self, cluster: Cluster<E>) {
-        assert!(self.0.cluster.set(cluster).is_ok(), "a core joins one cluster");
+        assert!(self.0.cluster.set(cluster).is_ok(), "a shard joins one cluster");
     }
 
-    /// Returns this core's engine.
+    /// Returns this shard's engine.
     ///
     /// # Panics
     /// Before [`Router::attach`].
     #[must_use]
     pub fn engine(&self) -> &Engine<E> {
-        self.0.engine.get().expect("the core has opened its store")
+        self.0.engine.get().expect("the shard has opened its store")
     }
 
-    /// Returns this core's replication state, or `None` on a standalone node.
+    /// Returns this shard's replication state, or `None` on a standalone node.
     #[must_use]
     pub fn cluster(&self) -> Option<&Cluster<E>> {
         self.0.cluster.get()
     }
 
-    /// Returns this core's environment.
+    /// Returns this shard's environment.
     #[must_use]
     pub fn env(&self) -> &E {
         &self.0.env
     }
 
-    /// Returns the ids of all data cores of the node.
-    pub fn cores(&self) -> impl Iterator<Item = CoreId> + use<E> {
-        (0..self.core_count()).map(CoreId)
+    /// Returns the ids of all shards of the node.
+    pub fn shards(&self) -> impl Iterator<Item = ShardId> + use<E> {
+        (0..self.shard_count()).map(ShardId)
     }
 
-    /// Returns the number of data cores of the node.
+    /// Returns the number of shards of the node.
     #[must_use]
-    pub fn core_count(&self) -> u16 {
-        self.0.mesh.core_count()
+    pub fn shard_count(&self) -> u16 {
+        self.0.mesh.shard_count()
     }
 
-    /// Returns how many calls of each kind this core has made, in the order of [`CallKind::NAMES`].
+    /// Returns how many calls of each kind this shard has made, in the order of [`CallKind::NAMES`].
     #[must_use]
     pub fn call_counts(&self) -> [u64; CallKind::NAMES.len()] {
         std::array::from_fn(|kind| self.0.call_counts[kind].get())
     }
 
-    /// Returns the state of the rings from this core to all cores.
+    /// Returns the state of the rings from this shard to all shards.
     #[must_use]
     pub fn ring_stats(&self) -> RingStats {
         self.0.mesh.ring_stats()
     }
 
-    /// Returns the core that owns `pg` on this node.
+    /// Returns the shard that owns `pg` on this node.
     #[must_use]
-    pub fn owner(&self, pg: PgId) -> CoreId {
-        pg.owner(self.core_count())
+    pub fn owner(&self, pg: PgId) -> ShardId {
+        pg.owner(self.shard_count())
     }
 
-    /// Whether this core owns `pg` and, in a cluster, is its serving primary.
+    /// Whether this shard owns `pg` and, in a cluster, is its serving primary.
     #[must_use]
     pub fn is_serving(&self, pg: PgId) -> bool {
-        self.owner(pg) == self.0.env.core() && self.cluster().is_none_or(|cluster| cluster.is_serving(pg))
+        self.owner(pg) == self.0.env.shard() && self.cluster().is_none_or(|cluster| cluster.is_serving(pg))
     }
 
-    /// Returns the number of the last WAL frame that `core` is known to have written. Every write
-    /// that `core` has acknowledged to this core is in that frame or an earlier one.
+    /// Returns the number of the last WAL frame that `shard` is known to have written. Every write
+    /// that `shard` has acknowledged to this shard is in that frame or an earlier one.
     #[must_use]
-    pub fn last_written_frame(&self, core: CoreId) -> u64 {
-        if core == self.0.env.core() {
+    pub fn last_written_frame(&self, shard: ShardId) -> u64 {
+        if shard == self.0.env.shard() {
             return self.engine().store().last_written_frame();
         }
-        self.0.mesh.last_written_frame(core)
+        self.0.mesh.last_written_frame(shard)
     }
 
-    /// Executes a call on the core that owns `pg`. In a cluster that core is on the PG's primary.
+    /// Executes a call on the shard that owns `pg`. In a cluster that shard is on the PG's primary.
     ///
     /// # Errors
     /// Those of the call, and `WrongShard` or `Unreachable` as in [`DeliveryFailure`].
@@ -167,81 +167,81 @@ impl<E: Env> Router<E> {
         self.gateway().call(pg, operation).await
     }
 
-    /// Executes a fallible call on a core of this node, without replication.
+    /// Executes a fallible call on a shard of this node, without replication.
     ///
     /// # Errors
-    /// Those of the call, and `Unreachable` if the core has stopped.
-    pub async fn call_core<T, O>(&self, core: CoreId, operation: O) -> Result<T, EngineError>
+    /// Those of the call, and `Unreachable` if the shard has stopped.
+    pub async fn call_shard<T, O>(&self, shard: ShardId, operation: O) -> Result<T, EngineError>
     where
         O: Operation<Output = Result<T, EngineError>>,
     {
-        self.run(core, None, operation).await?
+        self.run(shard, None, operation).await?
     }
 
-    /// Executes any call on a core of this node, without replication.
+    /// Executes any call on a shard of this node, without replication.
     ///
     /// # Errors
-    /// `Unreachable` if the core has stopped.
+    /// `Unreachable` if the shard has stopped.
     pub async fn run_on<O: Operation>(
         &self,
-        core: CoreId,
+        shard: ShardId,
         operation: O,
     ) -> Result<O::Output, DeliveryFailure> {
-        self.run(core, None, operation).await
+        self.run(shard, None, operation).await
     }
 
-    /// Sends `parts[n]` to core `n`, and returns the value that each core sent to this one, like
-    /// MPI's all-to-all. All cores must make the same sequence of calls to this method.
+    /// Sends `parts[n]` to shard `n`, and returns the value that each shard sent to this one, like
+    /// MPI's all-to-all. All shards must make the same sequence of calls to this method.
     ///
     /// # Errors
-    /// If this core has stopped, or another core stopped before it sent its value.
+    /// If this shard has stopped, or another shard stopped before it sent its value.
     ///
     /// # Panics
-    /// If `parts` does not have exactly one element per core.
+    /// If `parts` does not have exactly one element per shard.
     pub async fn exchange<T: Send + 'static>(&self, parts: Vec<T>) -> Result<Vec<T>, DeliveryFailure> {
         self.0.mesh.exchange(parts).await
     }
 
-    /// Announces that this core has stopped. All pending and future calls between it and other
-    /// cores fail with `Unreachable`.
+    /// Announces that this shard has stopped. All pending and future calls between it and other
+    /// shards fail with `Unreachable`.
     pub async fn stop(&self) {
         self.0.mesh.stop().await;
     }
 
     async fn run<O: Operation>(
         &self,
-        core: CoreId,
+        shard: ShardId,
         pg: Option<PgId>,
         operation: O,
     ) -> Result<O::Output, DeliveryFailure> {
         let count = &self.0.call_counts[O::KIND as usize];
         count.set(count.get() + 1);
-        if core == self.0.env.core() {
+        if shard == self.0.env.shard() {
             return Ok(operation.run(self.engine()).await);
         }
         let message = |id| RouterMessage::Call { id, pg, call: Box::new(operation.into()) };
-        self.0.mesh.call(core, message).await.map(O::output)
+        self.0.mesh.call(shard, message).await.map(O::output)
     }
 
-    /// Executes a replicated call on a core of this node, if that is the primary of `pgs`.
-    async fn call_primary(&self, core: CoreId, pgs: &[PgId], call: Call) -> Result<Reply, DeliveryFailure> {
-        if core == self.0.env.core() {
+    /// Executes a replicated call on a shard of this node, if that is the primary of `pgs`.
+    async fn call_primary(&self, shard: ShardId, pgs: &[PgId], call: Call) -> Result<Reply, DeliveryFailure> {
+        if shard == self.0.env.shard() {
             return self.execute_as_primary(pgs, call).await;
         }
         self.0
             .mesh
-            .call(core, |id| RouterMessage::PrimaryCall { id, pgs: pgs.to_vec(), call: Box::new(call) })
+            .call(shard, |id| RouterMessage::PrimaryCall { id, pgs: pgs.to_vec(), call: Box::new(call) })
             .await
     }
 
     async fn execute_as_primary(&self, pgs: &[PgId], call: Call) -> Result<Reply, DeliveryFailure> {
-        // `cluster` is unset while this core is still opening its store. `WrongShard` makes the
+        // `cluster` is unset while this shard is still opening its store. `WrongShard` makes the
         // caller retry.
         let cluster = self.cluster().ok_or(DeliveryFailure::WrongShard)?;
         OutOfLine(pin!(cluster.0.executor.execute(pgs, call))).await
     }
 
-    /// Serves the requests of other cores, each in its own task.
+    /// Serves the requests of other shards, each in its own task.
     async fn serve(self) {
         loop {
             let (from, request) = self.0.mesh.next_request().await;
@@ -264,8 +264,8 @@ impl<E: Env> Router<E> {
         }
     }
 
-    async fn serve_call(self, from: CoreId, id: u32, pg: Option<PgId>, call: Box<Call>) {
-        if pg.is_some_and(|pg| self.owner(pg) != self.0.env.core()) {
+    async fn serve_call(self, from: ShardId, id: u32, pg: Option<PgId>, call: Box<Call>) {
+        if pg.is_some_and(|pg| self.owner(pg) != self.0.env.shard()) {
             let failure = RouterMessage::DeliveryFailure(id, DeliveryFailure::WrongShard);
             return self.0.mesh.reply(from, failure).await;
         }

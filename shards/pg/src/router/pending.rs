@@ -1,8 +1,8 @@
-//! Matches replies from other cores to the tasks that wait for them.
+//! Matches replies from other shards to the tasks that wait for them.
 
 use std::cell::RefCell;
 
-use stria_base::CoreId;
+use stria_base::ShardId;
 use stria_env::sync::{Receiver, Sender};
 
 use crate::error::DeliveryFailure;
@@ -10,9 +10,9 @@ use crate::error::DeliveryFailure;
 type ReplySender<T> = Sender<Result<T, DeliveryFailure>>;
 
 /// The requests that await a reply, indexed by request id. An id is reused only after its reply has
-/// arrived or its target core has stopped.
+/// arrived or its target shard has stopped.
 pub(super) struct PendingReplies<T> {
-    slots: Vec<Option<(CoreId, ReplySender<T>)>>,
+    slots: Vec<Option<(ShardId, ReplySender<T>)>>,
     free: Vec<u32>,
 }
 
@@ -23,13 +23,13 @@ impl<T> Default for PendingReplies<T> {
 }
 
 impl<T> PendingReplies<T> {
-    /// Registers a request to `core` and returns its id.
-    pub(super) fn insert(&mut self, core: CoreId, sender: ReplySender<T>) -> u32 {
+    /// Registers a request to `shard` and returns its id.
+    pub(super) fn insert(&mut self, shard: ShardId, sender: ReplySender<T>) -> u32 {
         if let Some(id) = self.free.pop() {
-            self.slots[id as usize] = Some((core, sender));
+            self.slots[id as usize] = Some((shard, sender));
             return id;
         }
-        self.slots.push(Some((core, sender)));
+        self.slots.push(Some((shard, sender)));
         u32::try_from(self.slots.len() - 1).expect("calls in flight are bounded by the connections")
     }
 
@@ -39,10 +39,10 @@ impl<T> PendingReplies<T> {
         sender
     }
 
-    /// Fails the requests to the cores for which `has_stopped` is true, by dropping their senders.
-    pub(super) fn fail(&mut self, has_stopped: impl Fn(CoreId) -> bool) {
+    /// Fails the requests to the shards for which `has_stopped` is true, by dropping their senders.
+    pub(super) fn fail(&mut self, has_stopped: impl Fn(ShardId) -> bool) {
         for (id, slot) in self.slots.iter_mut().enumerate() {
-            if slot.take_if(|(core, _)| has_stopped(*core)).is_some() {
+            if slot.take_if(|(shard, _)| has_stopped(*shard)).is_some() {
                 self.free.push(id as u32);
             }
         }
@@ -58,7 +58,7 @@ pub(super) struct UnsentRequestGuard<'a, T> {
 
 impl<T> Drop for UnsentRequestGuard<'_, T> {
     fn drop(&mut self) {
-        // Free the id only if the request is still pending. If the target core has stopped, the id
+        // Free the id only if the request is still pending. If the target shard has stopped, the id
         // was already freed and may now belong to another request.
         if self.receiver.is_expected() {
             drop(self.pending.borrow_mut().remove(self.id));

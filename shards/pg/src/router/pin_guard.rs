@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use stria_base::{CoreId, PgId};
+use stria_base::{PgId, ShardId};
 use stria_engine::calls::{Found, Pin, Unpin};
 use stria_env::Env;
 
@@ -19,7 +19,7 @@ enum HeldPin<E: Env> {
     /// A pin on the shard `owner` of the reader's own node.
     Local {
         router: Router<E>,
-        owner: CoreId,
+        owner: ShardId,
         pin: Pin,
     },
     Remote(Rc<HeldPins<E>>, RemotePin),

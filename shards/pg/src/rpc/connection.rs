@@ -17,6 +17,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use stria_base::CoreId;
 use stria_env::{
     Env, IoBuf, Net,
     net::{Frame, LinkReceiver, LinkSender, Received},
@@ -182,6 +183,7 @@ impl<E: Env> ConnectionSlot<E> {
 /// One core's connections to other hosts, which are opened on first use.
 pub(super) struct Connections<E: Env> {
     env: E,
+    core: CoreId,
     net: E::Net,
     attachments: AttachmentBudget,
     slots: RefCell<BTreeMap<(HostAddress, Traffic), Rc<ConnectionSlot<E>>>>,
@@ -191,9 +193,10 @@ pub(super) struct Connections<E: Env> {
 }
 
 impl<E: Env> Connections<E> {
-    pub(super) fn new(env: E, net: E::Net, attachments: AttachmentBudget) -> Self {
+    pub(super) fn new(env: E, core: CoreId, net: E::Net, attachments: AttachmentBudget) -> Self {
         Self {
             env,
+            core,
             net,
             attachments,
             slots: RefCell::default(),
@@ -249,7 +252,7 @@ impl<E: Env> Connections<E> {
             return Some(connection);
         }
         // Between equal hosts with one drive each, the core of the same number owns the same PGs.
-        let (sender, receiver) = self.net.connect(host.socket, self.env.core()).await.ok()?;
+        let (sender, receiver) = self.net.connect(host.socket, self.core).await.ok()?;
         sender.send(Frame { kind: HELLO, flags: VERSION_MIN, ..Frame::default() }).await.ok()?;
         self.last_id.update(|id| id + 1);
         let connection = Rc::new(Connection {

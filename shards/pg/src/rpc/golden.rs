@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use bytes::Bytes;
 use expect_test::expect_file;
-use stria_base::{Amount, BucketId, DataId, Hlc, PgId, VolumeId};
+use stria_base::{Amount, BucketId, DataId, Hlc, PgId, ShardId, VolumeId};
 use stria_engine::{Call, Reply, calls::Pin, calls::Unpin};
 use stria_store::{ExtentBody, SpaceLevel, StoreError, VolumeRange};
 
@@ -70,7 +70,7 @@ fn requests(text: &mut String) {
     rpc(text, UploadBody { header, checksum: 3 }, body());
     rpc(text, AbortBody { id: ID }, ());
     rpc(text, ReadBlocks(VolumeRange { volume: VolumeId(1), offset: 4096, bytes: 3 }), ());
-    let to = ShardAddress { node: NodeId(3), shard: CoreId(4) };
+    let to = ShardAddress { node: NodeId(3), shard: ShardId(4) };
     for from in [Origin::Node(NodeId(1)), Origin::Gateway(ProcessId(2))] {
         line(text, encode(&Envelope { from, to, request: AbortBody { id: ID }.into() }));
     }
@@ -168,7 +168,7 @@ fn limit_requests_keep_their_encoding() {
     let (ballot, amount) =
         (Ballot { round: 3, node: stria_placement::NodeId(4) }, Amount { bytes: 5, objects: 6 });
     let shortage = stria_engine::quota::QuotaShortage { quota: quota.clone(), limit, needed: amount };
-    let request = LimitRequest::Quota(QuotaRequest { shortage, node: NodeId(8), core: CoreId(7) });
+    let request = LimitRequest::Quota(QuotaRequest { shortage, node: NodeId(8), shard: ShardId(7) });
     rpc(&mut text, RequestLimit(request), LimitResponse::Quota(QuotaOutcome::Exceeded(amount)));
     let tokens = TokenRequest {
         limit: "r".into(),

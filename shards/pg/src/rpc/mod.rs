@@ -30,7 +30,7 @@ use std::{any::Any, net::SocketAddr, rc::Rc};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use stria_base::{CoreId, PgId};
+use stria_base::{PgId, ShardId};
 use stria_env::sync::Sender;
 use stria_placement::{NodeId, ProcessId};
 
@@ -60,7 +60,7 @@ pub(crate) enum Origin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ShardAddress {
     pub(crate) node: NodeId,
-    pub(crate) shard: CoreId,
+    pub(crate) shard: ShardId,
 }
 
 /// The node port of a host, and the process that the cluster map expects behind it.
@@ -75,7 +75,7 @@ pub(crate) struct HostAddress {
 pub(crate) struct PeerShard {
     pub(crate) node: NodeId,
     pub(crate) host: HostAddress,
-    pub(crate) shard: CoreId,
+    pub(crate) shard: ShardId,
 }
 
 impl PeerShard {

@@ -16,7 +16,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use stria_base::CoreId;
+use stria_base::{CoreId, ShardId};
 use stria_env::{
     Env, Port,
     sync::{Sender, oneshot},
@@ -43,6 +43,8 @@ enum RingMessage<B> {
 /// The settings of one core's [`Transport`].
 #[derive(Clone, Copy, Debug)]
 pub struct TransportOptions {
+    /// The core on which the transport runs.
+    pub core: CoreId,
     /// The id of this process, as its nodes register it in the cluster map.
     pub process: ProcessId,
     /// The bytes of I/O buffers that chunks of bodies in transit may occupy, and that the core
@@ -60,6 +62,7 @@ pub(super) enum Locality {
 
 pub(super) struct TransportState<E: Env> {
     pub(super) env: E,
+    core: CoreId,
     process: ProcessId,
     pub(super) attachments: AttachmentBudget,
     pub(super) connections: Connections<E>,
@@ -85,8 +88,9 @@ impl<E: Env> Transport<E> {
     pub fn start(env: E, net: E::Net, port: E::Port<HostMessage<E::Buf>>, options: TransportOptions) -> Self {
         let attachments = AttachmentBudget::new(options.attachment_bytes_max);
         let transport = Self(Rc::new(TransportState {
-            connections: Connections::new(env.clone(), net.clone(), attachments.clone()),
+            connections: Connections::new(env.clone(), options.core, net.clone(), attachments.clone()),
             env: env.clone(),
+            core: options.core,
             process: options.process,
             attachments,
             port,
@@ -130,10 +134,7 @@ impl<E: Env> Transport<E> {
 
     /// Passes the requests and messages for a shard of this core to `service`.
     pub(crate) fn attach(&self, shard: ShardAddress, service: Rc<dyn Service<E::Buf>>) {
-        assert!(
-            self.core_of(shard) == Some(self.0.env.core()),
-            "a shard starts on the core of its placement"
-        );
+        assert!(self.core_of(shard) == Some(self.0.core), "a shard starts on the core of its placement");
         assert!(self.0.shards.borrow_mut().insert(shard, service).is_none(), "a shard runs only once");
     }
 
@@ -151,7 +152,7 @@ impl<E: Env> Transport<E> {
         let on_this_core = self.0.shards.borrow().keys().copied().find(|shard| is_eligible(shard.node));
         on_this_core.or_else(|| {
             let node = self.0.placements.borrow().keys().copied().find(|node| is_eligible(*node))?;
-            Some(ShardAddress { node, shard: CoreId(0) })
+            Some(ShardAddress { node, shard: ShardId(0) })
         })
     }
 
@@ -170,24 +171,27 @@ impl<E: Env> Transport<E> {
         attachment: Attachment<E::Buf>,
     ) -> Result<Response, RpcError> {
         let core = self.core_of(envelope.to).ok_or(RpcError::NotSent)?;
-        if core == self.0.env.core() {
+        if core == self.0.core {
             return self.call_here(envelope, attachment).await;
         }
         let (id, (sender, receiver)) = (self.0.last_id.get().wrapping_add(1), oneshot());
         self.0.last_id.set(id);
         self.0.pending.borrow_mut().insert(id, sender);
         let _pending = PendingRequest { transport: self, id };
-        self.0.port.send(core, HostMessage(RingMessage::Request(id, Box::new((envelope, attachment))))).await;
+        self.0
+            .port
+            .send(core.0, HostMessage(RingMessage::Request(id, Box::new((envelope, attachment)))))
+            .await;
         *receiver.await.expect("only the response or this future removes the entry")
     }
 
     /// Passes one-way messages to a shard of this host. `Ok` does not mean that they will arrive.
     pub(super) async fn send(&self, batch: MessageBatch) -> Result<(), RpcError> {
         let core = self.core_of(batch.to).ok_or(RpcError::NotSent)?;
-        if core == self.0.env.core() {
+        if core == self.0.core {
             return self.send_here(batch);
         }
-        self.0.port.send(core, HostMessage(RingMessage::Messages(batch))).await;
+        self.0.port.send(core.0, HostMessage(RingMessage::Messages(batch))).await;
         Ok(())
     }
 
@@ -220,7 +224,7 @@ impl<E: Env> Transport<E> {
             let (core, HostMessage(message)) = self.0.port.recv().await;
             match message {
                 RingMessage::Request(id, request) => {
-                    self.0.env.spawn(self.clone().serve_request(core, id, request));
+                    self.0.env.spawn(self.clone().serve_request(CoreId(core), id, request));
                 }
                 RingMessage::Response(id, response) => {
                     // The caller may have given up.
@@ -237,7 +241,7 @@ impl<E: Env> Transport<E> {
     async fn serve_request(self, core: CoreId, id: u32, request: Box<(Envelope, Attachment<E::Buf>)>) {
         let (envelope, attachment) = *request;
         let response = Box::new(self.call_here(envelope, attachment).await);
-        self.0.port.send(core, HostMessage(RingMessage::Response(id, response))).await;
+        self.0.port.send(core.0, HostMessage(RingMessage::Response(id, response))).await;
     }
 }
 

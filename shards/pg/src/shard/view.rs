@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use stria_base::{CoreId, PgId};
+use stria_base::{PgId, ShardId};
 use stria_env::{Env, sync::Notify};
 use stria_placement::{ClusterMap, FailureDomains, Node, NodeId, NodeState, ProcessId, shared_levels};
 
@@ -149,10 +149,10 @@ impl<E: Env> ClusterView<E> {
 
     /// Returns all cores of the nodes that may serve clients. The id of core `n` also selects it in
     /// [`Self::call`], because it owns PG `n`.
-    pub(crate) fn live_cores(&self) -> Vec<(NodeId, CoreId)> {
+    pub(crate) fn live_shards(&self) -> Vec<(NodeId, ShardId)> {
         let map = self.map();
         let live = map.nodes.iter().filter(|(id, _)| self.is_reachable(**id) && !self.is_removed(**id));
-        live.flat_map(|(id, node)| (0..node.cores).map(|core| (*id, CoreId(core)))).collect()
+        live.flat_map(|(id, node)| (0..node.cores).map(|core| (*id, ShardId(core)))).collect()
     }
 
     /// Whether `node` is up and not marked slow.

@@ -32,7 +32,7 @@ pub async fn maintain(state: Rc<ShardState>) {
             let primary = snapshot.cluster.mapping(view.locator.pg).map(|mapping| mapping.primary);
             let is_local = node.is_none_or(|node| primary == Some(node));
             if is_local
-                && state.router.owner(view.locator.pg) == state.env.core()
+                && state.router.owner(view.locator.pg) == state.env.shard()
                 && !view.ledger.is_frozen
                 && !state.stopping.get()
                 && let Err(error) = update(&state, view).await

@@ -21,6 +21,7 @@ use std::{
     time::Duration,
 };
 
+use stria_base::ShardId;
 use stria_config::Config;
 use stria_datadir::{
     DataDir, StoreRecord,
@@ -238,9 +239,10 @@ impl Node {
         let Shards { cores, node, placement } = self.shards.clone();
         cores.run(move |core| core.transport.iter().for_each(|it| it.place(node, placement.to_vec()))).await;
         let count = self.plan.config.cores;
-        for (core, port) in self.shards.placement.iter().zip(mesh(count, ring_capacity(count))) {
+        let ports = (0..count).map(ShardId).zip(mesh(count, ring_capacity(count)));
+        for (core, (id, port)) in self.shards.placement.iter().zip(ports) {
             let (plan, thread) = (self.plan.clone(), thread.clone());
-            cores.send(*core, move |core| shard::start_isolated(core, plan, port, thread)).await;
+            cores.send(*core, move |core| shard::start_isolated(core, plan, id, port, thread)).await;
         }
         Ok(())
     }

@@ -316,7 +316,7 @@ fn check_all_there(volumes: &[VolumePath], cores: u16) -> Result<(), ServeError>
     for volume in volumes.iter().filter(|volume| !volume.is_new()) {
         if let Err(error) = DeviceReader::open(&volume.path) {
             let error = OpenError::Volume { path: volume.path.clone(), error };
-            return Err(ServeError::Core { core: volume.id.owner(cores), error });
+            return Err(ServeError::Shard { shard: volume.id.owner(cores), error });
         }
     }
     Ok(())

@@ -4,7 +4,7 @@
 use std::{pin::Pin, rc::Rc};
 
 use bytes::Bytes;
-use stria_base::{BucketId, CoreId, PgId};
+use stria_base::{BucketId, PgId, ShardId};
 use stria_engine::{
     EngineError, ObjectMeta,
     calls::{GetMigrationPhase, IsEmpty, Lookup, ObjectLocator, PutObject},
@@ -40,10 +40,10 @@ fn calls_for_placement_groups_of_others_come_back() {
     let machine = machine(10);
     let (mut ports, routers) = cores(&machine.world, 1, 2);
     let (port, router, mine) = (ports.remove(0), routers[0].clone(), PgId(0));
-    assert_eq!(router.owner(mine), CoreId(0));
+    assert_eq!(router.owner(mine), ShardId(0));
     run(&machine, async move {
         let call = Box::new(GetMigrationPhase.into());
-        port.send(CoreId(1), RouterMessage::Call { id: 7, pg: Some(mine), call }).await;
+        port.send(1, RouterMessage::Call { id: 7, pg: Some(mine), call }).await;
         let (_, answer) = port.recv().await;
         assert!(
             matches!(answer, RouterMessage::DeliveryFailure(7, DeliveryFailure::WrongShard)),
@@ -70,19 +70,19 @@ fn pending_calls_fail_when_their_core_exits() {
             for _ in 0..3 {
                 port.recv().await;
             }
-            port.send(CoreId(1), RouterMessage::Stopped).await;
+            port.send(1, RouterMessage::Stopped).await;
             // A response that comes after the end is not taken: its number may belong to another
             // call by now.
-            port.send(CoreId(1), RouterMessage::DeliveryFailure(0, DeliveryFailure::WrongShard)).await;
+            port.send(1, RouterMessage::DeliveryFailure(0, DeliveryFailure::WrongShard)).await;
             loop {
                 port.recv().await;
             }
         });
         // More calls than the ring has space for: some have not been sent yet when the core ends.
-        let waiting = join_all((0..10).map(|_| router.run_on(CoreId(0), GetMigrationPhase))).await;
+        let waiting = join_all((0..10).map(|_| router.run_on(ShardId(0), GetMigrationPhase))).await;
         assert!(waiting.iter().all(|answer| *answer == Err(DeliveryFailure::Unreachable)), "{waiting:?}");
         let now_ns = router.env().mono_ns();
-        assert_eq!(router.run_on(CoreId(0), GetMigrationPhase).await, Err(DeliveryFailure::Unreachable));
+        assert_eq!(router.run_on(ShardId(0), GetMigrationPhase).await, Err(DeliveryFailure::Unreachable));
         assert_eq!(router.env().mono_ns(), now_ns, "later calls are not sent");
     });
 }
@@ -94,11 +94,11 @@ fn calls_blocked_on_a_full_ring_fail_when_their_core_exits() {
     let (port, router) = (ports.remove(0), routers[0].clone());
     run(&machine, async move {
         router.env().clone().spawn(async move {
-            port.send(CoreId(1), RouterMessage::Stopped).await;
+            port.send(1, RouterMessage::Stopped).await;
             // The core receives nothing any more.
             std::future::pending::<()>().await;
         });
-        let calls = join_all((0..10).map(|_| router.run_on(CoreId(0), GetMigrationPhase))).await;
+        let calls = join_all((0..10).map(|_| router.run_on(ShardId(0), GetMigrationPhase))).await;
         assert!(calls.iter().all(|answer| *answer == Err(DeliveryFailure::Unreachable)), "{calls:?}");
     });
 }
@@ -115,12 +115,12 @@ fn a_core_that_has_ended_gets_no_answers() {
             ending.stop().await;
         });
         assert_eq!(
-            router.run_on(CoreId(0), GetMigrationPhase).await,
+            router.run_on(ShardId(0), GetMigrationPhase).await,
             Err(DeliveryFailure::Unreachable),
             "before"
         );
         assert_eq!(
-            router.run_on(CoreId(0), GetMigrationPhase).await,
+            router.run_on(ShardId(0), GetMigrationPhase).await,
             Err(DeliveryFailure::Unreachable),
             "after"
         );
@@ -129,7 +129,7 @@ fn a_core_that_has_ended_gets_no_answers() {
 }
 
 /// Waits until a call to `core` waits for space or a response, and returns it.
-async fn begun(router: &Router<SimEnv>, core: CoreId) -> Pin<Box<dyn Future<Output = ()>>> {
+async fn begun(router: &Router<SimEnv>, core: ShardId) -> Pin<Box<dyn Future<Output = ()>>> {
     let calling = router.clone();
     let mut call: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
         let _ = calling.run_on(core, GetMigrationPhase).await;
@@ -146,15 +146,15 @@ fn a_call_that_is_dropped_before_it_is_sent_gives_its_number_back() {
     run(&machine, async move {
         let mut sent = Vec::new();
         for _ in 0..RING_MESSAGES {
-            sent.push(begun(&router, CoreId(0)).await);
+            sent.push(begun(&router, ShardId(0)).await);
         }
         for _ in 0..10 {
-            drop(begun(&router, CoreId(0)).await);
+            drop(begun(&router, ShardId(0)).await);
         }
         for _ in 0..RING_MESSAGES {
             port.recv().await;
         }
-        let _last = begun(&router, CoreId(0)).await;
+        let _last = begun(&router, ShardId(0)).await;
         let (_, RouterMessage::Call { id: number, .. }) = port.recv().await else {
             panic!("a call was sent")
         };
@@ -170,12 +170,12 @@ fn a_number_that_was_given_back_is_that_of_its_new_call() {
     run(&machine, async move {
         let mut waiting = Vec::new();
         for _ in 0..=RING_MESSAGES {
-            waiting.push(begun(&router, CoreId(1)).await);
+            waiting.push(begun(&router, ShardId(1)).await);
         }
-        ending.send(CoreId(2), RouterMessage::Stopped).await;
+        ending.send(2, RouterMessage::Stopped).await;
         router.env().sleep(1_000_000).await;
         // All numbers are free. The new calls take them before the old ones are dropped.
-        let calls = join_all((0..=RING_MESSAGES).map(|_| router.run_on(CoreId(0), GetMigrationPhase)));
+        let calls = join_all((0..=RING_MESSAGES).map(|_| router.run_on(ShardId(0), GetMigrationPhase)));
         let answering = async {
             let mut numbers = Vec::new();
             for _ in 0..=RING_MESSAGES {
@@ -186,9 +186,7 @@ fn a_number_that_was_given_back_is_that_of_its_new_call() {
             }
             waiting.clear();
             for number in numbers {
-                other
-                    .send(CoreId(2), RouterMessage::DeliveryFailure(number, DeliveryFailure::WrongShard))
-                    .await;
+                other.send(2, RouterMessage::DeliveryFailure(number, DeliveryFailure::WrongShard)).await;
             }
             std::future::pending::<()>().await;
         };
@@ -203,7 +201,7 @@ fn an_exchange_fails_on_all_cores_when_one_has_ended() {
     let (_, routers) = cores(&machine.world, 0, 3);
     run(&machine, async move {
         let exchange = |router: &Router<SimEnv>, round| {
-            let (router, me) = (router.clone(), router.env().core().0);
+            let (router, me) = (router.clone(), router.env().shard().0);
             async move { router.exchange((0..3).map(|to| (round, me, to)).collect()).await }
         };
         let first = join_all(routers.iter().map(|router| exchange(router, 1))).await;
@@ -246,7 +244,7 @@ fn a_call_waits_until_the_core_has_opened_its_store() {
             opening.env().sleep(1_000_000_000).await;
             opening.attach(engine);
         });
-        assert!(matches!(routers[0].call_core(CoreId(1), IS_EMPTY).await, Ok(true)));
+        assert!(matches!(routers[0].call_shard(ShardId(1), IS_EMPTY).await, Ok(true)));
         assert!(routers[0].env().mono_ns() >= opens_ns);
     });
 }

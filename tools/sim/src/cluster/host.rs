@@ -227,7 +227,8 @@ impl SimCluster {
         let core = |(core, port)| {
             let env = SimEnv::on(self.world.clone(), host.id(), core);
             let net = self.network.join(&env, address(host.id()));
-            let options = TransportOptions { process: id, attachment_bytes_max: memory_bytes };
+            let options =
+                TransportOptions { core: env.core(), process: id, attachment_bytes_max: memory_bytes };
             let transport = Transport::start(env.clone(), net, port, options);
             host.transports.borrow_mut().push(transport.clone());
             let gateway = host.has_several_drives().then(|| {
@@ -282,7 +283,7 @@ impl SimCluster {
         };
         let (map, process) = (self.map.borrow().clone(), process.clone());
         let joining = move |env: &SimEnv| {
-            let core = &process.cores[usize::from(placement[usize::from(env.core().0)].0)];
+            let core = &process.cores[usize::from(placement[usize::from(env.shard().0)].0)];
             ClusterJoin { transport: core.transport.clone(), me, map: map.clone() }
         };
         let machine =

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
-use stria_node::core_stats;
+use stria_node::shard_stats;
 use stria_pg::Router;
 use stria_placement::NodeId;
 use stria_supervisor::{
@@ -83,7 +83,7 @@ impl SimCluster {
             if heartbeat.is_serving {
                 self.last_heartbeat_ns[index].set(self.world.now_ns());
                 let of_core =
-                    |router: &Router<SimEnv>| Some(core_stats(router.engine().store(), router.cluster()?));
+                    |router: &Router<SimEnv>| Some(shard_stats(router.engine().store(), router.cluster()?));
                 heartbeat.stats = self
                     .routers(node)
                     .iter()

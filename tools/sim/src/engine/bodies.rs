@@ -7,7 +7,7 @@
 use std::{cell::Cell, rc::Rc};
 
 use bytes::Bytes;
-use stria_base::{BucketId, CoreId, DataId, PgId};
+use stria_base::{BucketId, DataId, PgId, ShardId};
 use stria_engine::{
     EngineError,
     calls::{FindPart, FoundBody, Lookup, ObjectLocator, Operation},
@@ -63,9 +63,9 @@ impl EngineBoot {
     /// Connects a client to a random live core. The client uses that core's router, and is killed
     /// if the core fails while the returned guard is alive.
     pub(crate) async fn connect(&self) -> (Router<SimEnv>, Visit) {
-        let live_cores: Vec<usize> = self.node.live_cores().collect();
-        let router = self.node.routers[self.rng(|rng| *rng.pick(&live_cores))].clone();
-        let visit = self.world().visit(router.env().core()).await;
+        let live_shards: Vec<usize> = self.node.live_shards().collect();
+        let router = self.node.routers[self.rng(|rng| *rng.pick(&live_shards))].clone();
+        let visit = self.world().visit(router.env().shard()).await;
         (router, visit)
     }
 
@@ -79,12 +79,12 @@ impl EngineBoot {
     }
 
     /// Runs a call on the core `core`.
-    pub(crate) async fn call_core<T, O>(&self, core: CoreId, operation: O) -> Result<T, EngineError>
+    pub(crate) async fn call_shard<T, O>(&self, core: ShardId, operation: O) -> Result<T, EngineError>
     where
         O: Operation<Output = Result<T, EngineError>>,
     {
         let (router, _connected) = self.connect().await;
-        self.await_response(router.call_core(core, operation)).await
+        self.await_response(router.call_shard(core, operation)).await
     }
 
     /// Waits for the result of a call. If a core has failed, the outcome is unknown and the client
@@ -119,7 +119,7 @@ impl EngineBoot {
 
     async fn send_body(&self, pg: PgId, body: u64, bytes: u64) -> NewBody {
         let (router, _connected) = self.connect().await;
-        let _writing = self.node.traffic.writing([router.env().core(), router.owner(pg)]);
+        let _writing = self.node.traffic.writing([router.env().shard(), router.owner(pg)]);
         // The length is unknown when a client sends its body in chunks.
         let length = self.rng(|rng| rng.chance(3, 4)).then_some(bytes);
         let mut fan = BodySink::new(&router.gateway(), pg, length);
@@ -130,7 +130,7 @@ impl EngineBoot {
     /// Begins to send a body, and gives up.
     pub(crate) async fn give_up_body(&self, pg: PgId) {
         let (router, _connected) = self.connect().await;
-        let _writing = self.node.traffic.writing([router.env().core(), router.owner(pg)]);
+        let _writing = self.node.traffic.writing([router.env().shard(), router.owner(pg)]);
         let (body, bytes) = (self.next_id(), self.rng(|rng| rng.between(5_001, 150_000)));
         let sent = self.rng(|rng| rng.between(1, bytes));
         let mut fan = BodySink::new(&router.gateway(), pg, Some(bytes));
@@ -175,7 +175,7 @@ impl EngineBoot {
     /// `pause_ns_max` nanoseconds.
     pub(crate) async fn read(&self, opened: Opened, pause_ns_max: u64) -> Object {
         let Opened { router, locator, object, body, _pin } = opened;
-        let _connected = self.world().visit(router.env().core()).await;
+        let _connected = self.world().visit(router.env().shard()).await;
         let FoundBody::Parts = body else {
             let (_, number, bytes) = object.parts[0];
             self.check_body(&router, body, (number, bytes), pause_ns_max).await;

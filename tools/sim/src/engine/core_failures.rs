@@ -57,7 +57,7 @@ pub fn fail_beside_clients(machine: &Machine, boot: &EngineBoot) {
     world.run_until(|| boot.waiting.get() > 0 || world.steps() >= limit);
     let cores = match machine.traffic.writers() {
         Some(cores) if world.rng(|rng| rng.chance(3, 4)) => cores.to_vec(),
-        _ => boot.node.routers[0].cores().collect(),
+        _ => boot.node.routers[0].shards().collect(),
     };
     let core = world.rng(|rng| *rng.pick(&cores));
     machine.traffic.failed(core);
@@ -78,7 +78,7 @@ pub fn fail_beside_clients(machine: &Machine, boot: &EngineBoot) {
 
 /// Kills all tasks of a core. The other cores are notified as for any core that exits.
 fn fail(machine: &Machine, router: &Router<SimEnv>) {
-    let (core, router) = (router.env().core(), router.clone());
+    let (core, router) = (router.env().shard(), router.clone());
     oplog::record(machine.world.now_ns(), "one core failed", [u64::from(core.0), 0, 0, 0]);
     machine.world.fail(core);
     machine.world.spawn(async move { router.stop().await });

@@ -358,13 +358,13 @@ impl EngineBoot {
         let mut out = Vec::new();
         loop {
             let mut pages = Vec::new();
-            for core in self.node.routers[0].cores() {
+            for core in self.node.routers[0].shards() {
                 let pgs = (0..self.pgs_in_bucket())
                     .map(|nth| pg_in_bucket(BUCKETS[0], nth, self.plan.pg_count))
                     .filter(|pg| pg.owner(self.node.cores()) == core)
                     .collect();
                 let call = List { bucket: BUCKETS[0], pgs, query: query.clone() };
-                let page = self.call_core(core, call).await;
+                let page = self.call_shard(core, call).await;
                 pages.push(page.unwrap_or_else(|error| panic!("listing: {error}")));
             }
             let (page, more) = list::merge(pages, query.entries_max);

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use stria_base::{CoreId, DataId, PgId};
+use stria_base::{DataId, PgId, ShardId};
 use stria_env::Env;
 use stria_store::{
     BodyRef, BodyWriter, Change, ExtentBody, NewBody, Resolved, Row, Store, StoreError, read_extents,
@@ -248,7 +248,7 @@ impl Boot {
         let store = self.store(core);
         let writer_core = self.rng(|rng| rng.below(u64::from(self.node.cores()))) as usize;
         let (env, volumes) = (&self.node.envs[writer_core], &self.node.volumes[writer_core]);
-        let _writing = self.node.traffic.writing([env.core(), CoreId(core)]);
+        let _writing = self.node.traffic.writing([env.shard(), ShardId(core)]);
         let total = u64::from(value.bytes);
         let expected = self.rng(|rng| rng.chance(3, 4)).then_some(total);
         let mut writer = BodyWriter::new(volumes.clone(), DataId(u128::from(value.body)), expected);

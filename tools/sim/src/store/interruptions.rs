@@ -9,7 +9,7 @@ use std::{
     rc::Rc,
 };
 
-use stria_base::CoreId;
+use stria_base::ShardId;
 use stria_engine::calls::{Call, Reply};
 use stria_pg::RouterMessage;
 
@@ -57,10 +57,10 @@ pub struct Traffic {
     parts: Cell<u64>,
     /// For each core that compacts a segment, how many cores have moved their rows out of it for
     /// certain.
-    moved: RefCell<BTreeMap<CoreId, u16>>,
+    moved: RefCell<BTreeMap<ShardId, u16>>,
     /// For each body that is being written, the core that writes it and the one that owns its
     /// placement group.
-    bodies: RefCell<Vec<[CoreId; 2]>>,
+    bodies: RefCell<Vec<[ShardId; 2]>>,
     /// The operations that a single-core failure has interrupted since the last crash.
     lone: Cell<Option<Interruptions>>,
 }
@@ -74,7 +74,7 @@ impl Traffic {
     }
 
     /// Records the arrival of a message.
-    pub fn arrived(&self, from: CoreId, to: CoreId, message: &RouterMessage) {
+    pub fn arrived(&self, from: ShardId, to: ShardId, message: &RouterMessage) {
         // The cores move their rows one after the other.
         let (compacts, moved) = match message {
             RouterMessage::ExchangePart(_) => return self.parts.set(self.parts.get() + 1),
@@ -88,7 +88,7 @@ impl Traffic {
     }
 
     /// Records that `core` has started or finished compacting a segment.
-    pub fn compacts(&self, core: CoreId, is_compacting: bool) {
+    pub fn compacts(&self, core: ShardId, is_compacting: bool) {
         let mut moved = self.moved.borrow_mut();
         if is_compacting {
             moved.insert(core, 0)
@@ -100,7 +100,7 @@ impl Traffic {
     /// Tracks a body write until the returned guard is dropped. `cores` are the writing core and
     /// the owner of the placement group.
     #[must_use]
-    pub fn writing(self: &Rc<Self>, cores: [CoreId; 2]) -> Writing {
+    pub fn writing(self: &Rc<Self>, cores: [ShardId; 2]) -> Writing {
         self.bodies.borrow_mut().push(cores);
         Writing(self.clone(), cores)
     }
@@ -113,7 +113,7 @@ impl Traffic {
 
     /// The cores involved in some body write in progress.
     #[must_use]
-    pub fn writers(&self) -> Option<[CoreId; 2]> {
+    pub fn writers(&self) -> Option<[ShardId; 2]> {
         self.bodies.borrow().first().copied()
     }
 
@@ -124,7 +124,7 @@ impl Traffic {
     }
 
     /// Records that one core of a running node failed.
-    pub fn failed(&self, core: CoreId) {
+    pub fn failed(&self, core: ShardId) {
         let now = self.now();
         let is_needed = self.bodies.borrow().iter().any(|cores| cores.contains(&core));
         let (lone_bodies, lone_compactions) = (u64::from(is_needed), now.moves | now.frees);
@@ -185,7 +185,7 @@ impl Traffic {
 }
 
 /// A body that is being written.
-pub struct Writing(Rc<Traffic>, [CoreId; 2]);
+pub struct Writing(Rc<Traffic>, [ShardId; 2]);
 
 impl Drop for Writing {
     fn drop(&mut self) {

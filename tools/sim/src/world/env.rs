@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use stria_base::CoreId;
+use stria_base::{CoreId, ShardId};
 use stria_env::{
     Env, IoBuf,
     disk::BLOCK_BYTES,
@@ -30,7 +30,7 @@ pub struct SimEnv {
     world: Rc<World>,
     /// The process of the core; 0 where there is only one.
     node: u16,
-    core: CoreId,
+    core: ShardId,
     clock: Clock,
     scope: TaskScope,
     /// One in this many requests for a buffer is refused; 0 for none.
@@ -163,12 +163,18 @@ impl SimEnv {
         Self {
             world,
             node,
-            core: CoreId(core),
+            core: ShardId(core),
             clock,
             scope: TaskScope::default(),
             refuse_one_in: Rc::default(),
             buffers: Arc::default(),
         }
+    }
+
+    /// The core, if this is the environment of a core and not that of a shard.
+    #[must_use]
+    pub fn core(&self) -> CoreId {
+        CoreId(self.core.0)
     }
 
     /// The simulated machine.
@@ -213,7 +219,7 @@ impl Env for SimEnv {
     type Net = SimNet;
     type Port<M: Send + 'static> = SimPort<M>;
 
-    fn core(&self) -> CoreId {
+    fn shard(&self) -> ShardId {
         self.core
     }
     fn mono_ns(&self) -> u64 {

@@ -18,7 +18,7 @@ use std::{
     task::{Context, Poll, Wake, Waker},
 };
 
-use stria_base::CoreId;
+use stria_base::ShardId;
 
 use super::{clock::Clock, env::SimBuf, rng::Rng};
 
@@ -53,7 +53,7 @@ struct Slot {
     task: Option<Task>,
     waker: Arc<TaskWaker>,
     /// The node and the core with which the task ends; `None` for a task of neither.
-    owner: Option<(u16, CoreId)>,
+    owner: Option<(u16, ShardId)>,
     scope: Option<TaskScope>,
 }
 
@@ -122,7 +122,7 @@ pub struct World {
     /// The slot of the task that runs now.
     running: Cell<usize>,
     /// The core that has failed since the node began to start.
-    failed: Cell<Option<CoreId>>,
+    failed: Cell<Option<ShardId>>,
     /// Nodes that stand still, each with its tasks that would run now.
     paused: RefCell<BTreeMap<u16, Vec<usize>>>,
     clocks: RefCell<BTreeMap<u16, Clock>>,
@@ -227,7 +227,7 @@ impl World {
     pub fn spawn_on(
         &self,
         node: u16,
-        core: CoreId,
+        core: ShardId,
         scope: &TaskScope,
         task: impl Future<Output = ()> + 'static,
     ) {
@@ -252,7 +252,7 @@ impl World {
 
     fn start(
         &self,
-        owner: Option<(u16, CoreId)>,
+        owner: Option<(u16, ShardId)>,
         scope: Option<TaskScope>,
         task: impl Future<Output = ()> + 'static,
     ) {
@@ -268,7 +268,7 @@ impl World {
 
     /// Moves the running task to a core until the returned guard is dropped. The task is killed if
     /// the core fails meanwhile, and waits forever if it has already failed.
-    pub async fn visit(self: &Rc<Self>, core: CoreId) -> Visit {
+    pub async fn visit(self: &Rc<Self>, core: ShardId) -> Visit {
         if self.failed.get() == Some(core) {
             std::future::pending::<()>().await;
         }
@@ -277,7 +277,7 @@ impl World {
         Visit { world: self.clone(), index, before }
     }
 
-    fn move_task(&self, index: usize, owner: Option<(u16, CoreId)>) -> Option<(u16, CoreId)> {
+    fn move_task(&self, index: usize, owner: Option<(u16, ShardId)>) -> Option<(u16, ShardId)> {
         // There is no slot while the whole machine ends.
         let mut tasks = self.tasks.borrow_mut();
         let slot = tasks.get_mut(index).and_then(|slot| slot.as_mut())?;
@@ -288,13 +288,13 @@ impl World {
     ///
     /// # Panics
     /// When a core has failed since the node began to start.
-    pub fn fail(&self, core: CoreId) {
+    pub fn fail(&self, core: ShardId) {
         assert_eq!(self.failed.replace(Some(core)), None, "one core fails at a time");
         self.end_tasks(|(_, of)| of == core);
     }
 
     /// Ends the tasks whose owner fits. Returns whether there were any.
-    fn end_tasks(&self, fits: impl Fn((u16, CoreId)) -> bool) -> bool {
+    fn end_tasks(&self, fits: impl Fn((u16, ShardId)) -> bool) -> bool {
         let mut ended = Vec::new();
         for (index, slot) in self.tasks.borrow_mut().iter_mut().enumerate() {
             ended.extend(slot.take_if(|slot| slot.owner.is_some_and(&fits)).map(|slot| (index, slot)));
@@ -309,7 +309,7 @@ impl World {
 
     /// The core that has failed since the node began to start.
     #[must_use]
-    pub fn failed(&self) -> Option<CoreId> {
+    pub fn failed(&self) -> Option<ShardId> {
         self.failed.get()
     }
 
@@ -476,7 +476,7 @@ impl World {
 pub struct Visit {
     world: Rc<World>,
     index: usize,
-    before: Option<(u16, CoreId)>,
+    before: Option<(u16, ShardId)>,
 }
 
 impl Drop for Visit {

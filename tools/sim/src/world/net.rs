@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use stria_base::CoreId;
 use stria_env::{
-    Env, Net,
+    Net,
     net::LinkError,
     sync::{Notified, Notify},
 };

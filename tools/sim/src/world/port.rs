@@ -9,7 +9,6 @@ use std::{
     rc::Rc,
 };
 
-use stria_base::CoreId;
 use stria_env::{
     Port,
     sync::{Notify, race},
@@ -40,11 +39,11 @@ struct Mesh<M> {
     watch: Watch<M>,
 }
 
-type Watch<M> = Box<dyn Fn(CoreId, CoreId, &M)>;
+type Watch<M> = Box<dyn Fn(u16, u16, &M)>;
 
 /// One simulated core's end of the rings.
 pub struct SimPort<M> {
-    core: CoreId,
+    core: u16,
     mesh: Rc<Mesh<M>>,
     full_count: Cell<u64>,
 }
@@ -57,7 +56,7 @@ pub fn mesh<M>(
     world: &Rc<World>,
     cores: u16,
     delay_ns_max: u64,
-    watch: impl Fn(CoreId, CoreId, &M) + 'static,
+    watch: impl Fn(u16, u16, &M) + 'static,
 ) -> Vec<SimPort<M>> {
     let count = usize::from(cores);
     let ring = |_| Ring { messages: RefCell::default(), room: Notify::default() };
@@ -69,29 +68,27 @@ pub fn mesh<M>(
         sent: (0..count).map(|_| Notify::default()).collect(),
         watch: Box::new(watch),
     });
-    (0..cores)
-        .map(|core| SimPort { core: CoreId(core), mesh: mesh.clone(), full_count: Cell::new(0) })
-        .collect()
+    (0..cores).map(|core| SimPort { core, mesh: mesh.clone(), full_count: Cell::new(0) }).collect()
 }
 
 impl<M> SimPort<M> {
-    fn ring(&self, from: CoreId, to: CoreId) -> &Ring<M> {
-        &self.mesh.rings[usize::from(from.0) * usize::from(self.mesh.cores) + usize::from(to.0)]
+    fn ring(&self, from: u16, to: u16) -> &Ring<M> {
+        &self.mesh.rings[usize::from(from) * usize::from(self.mesh.cores) + usize::from(to)]
     }
 
     /// The core whose message arrives first, and when, in nanoseconds.
-    fn next(&self) -> Option<(u64, CoreId)> {
-        let first = |from: CoreId| Some((self.ring(from, self.core).messages.borrow().front()?.0, from));
-        (0..self.mesh.cores).map(CoreId).filter_map(first).min()
+    fn next(&self) -> Option<(u64, u16)> {
+        let first = |from: u16| Some((self.ring(from, self.core).messages.borrow().front()?.0, from));
+        (0..self.mesh.cores).filter_map(first).min()
     }
 }
 
 impl<M: Send + 'static> Port<M> for SimPort<M> {
-    fn cores(&self) -> u16 {
+    fn endpoints(&self) -> u16 {
         self.mesh.cores
     }
 
-    fn queued(&self, to: CoreId) -> usize {
+    fn queued(&self, to: u16) -> usize {
         self.ring(self.core, to).messages.borrow().len()
     }
 
@@ -99,7 +96,7 @@ impl<M: Send + 'static> Port<M> for SimPort<M> {
         self.full_count.get()
     }
 
-    async fn send(&self, to: CoreId, message: M) {
+    async fn send(&self, to: u16, message: M) {
         let ring = self.ring(self.core, to);
         while ring.messages.borrow().len() >= CAPACITY {
             self.full_count.set(self.full_count.get() + 1);
@@ -109,11 +106,11 @@ impl<M: Send + 'static> Port<M> for SimPort<M> {
         let at_ns = world.now_ns() + world.rng(|rng| rng.below(most + 1));
         let before_ns = ring.messages.borrow().back().map_or(0, |(at_ns, _)| *at_ns);
         ring.messages.borrow_mut().push_back((at_ns.max(before_ns), message));
-        self.mesh.sent[usize::from(to.0)].notify_all();
+        self.mesh.sent[usize::from(to)].notify_all();
     }
 
-    async fn recv(&self) -> (CoreId, M) {
-        let sent = &self.mesh.sent[usize::from(self.core.0)];
+    async fn recv(&self) -> (u16, M) {
+        let sent = &self.mesh.sent[usize::from(self.core)];
         loop {
             let more = sent.notified();
             match self.next() {
