@@ -50,9 +50,9 @@ pub(crate) type Tag = u32;
 pub(crate) type Completion = (Tag, Result<(), Failure>);
 
 /// Carries commands to drives, and their completions back.
-pub(crate) trait Transport {
+pub(crate) trait CommandQueue {
     /// Queues a command for the device `fd`, which only io_uring needs. Unless this fails,
-    /// [`Transport::poll`] later reports exactly one completion for it.
+    /// [`CommandQueue::poll`] later reports exactly one completion for it.
     ///
     /// # Safety
     /// `buf` must contain the transfer. Its memory must not be used or freed before that
@@ -94,7 +94,7 @@ impl Request {
 }
 
 struct QueueState {
-    transport: Box<dyn Transport>,
+    transport: Box<dyn CommandQueue>,
     requests: Slab<Request>,
     commands_in_flight: u32,
     completions: Vec<Completion>,
@@ -173,7 +173,11 @@ impl Drop for Queue {
 impl Queue {
     /// Creates a queue, and the task that drives it. `interrupts` is a descriptor that is readable
     /// while there are completions; without one the queue is polled.
-    pub(crate) fn start(core: &Core, transport: Box<dyn Transport>, interrupts: Option<OwnedFd>) -> Rc<Self> {
+    pub(crate) fn start(
+        core: &Core,
+        transport: Box<dyn CommandQueue>,
+        interrupts: Option<OwnedFd>,
+    ) -> Rc<Self> {
         let state =
             QueueState { transport, requests: Slab::new(), commands_in_flight: 0, completions: Vec::new() };
         let queue = Rc::new(DrivenQueue {
@@ -185,7 +189,7 @@ impl Queue {
         Rc::new(Self(queue))
     }
 
-    /// See [`Transport::generation`].
+    /// See [`CommandQueue::generation`].
     pub(crate) fn generation(&self) -> u64 {
         self.0.state.borrow().transport.generation()
     }
@@ -289,7 +293,7 @@ mod tests {
         }
     }
 
-    impl Transport for ManualDrive {
+    impl CommandQueue for ManualDrive {
         unsafe fn submit(
             &mut self,
             tag: Tag,

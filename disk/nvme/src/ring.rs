@@ -18,7 +18,7 @@ use crate::{
     NvmeError,
     command::Failure,
     kernel,
-    queue::{Completion, Operation, Queue, Tag, Transfer, Transport},
+    queue::{CommandQueue, Completion, Operation, Queue, Tag, Transfer},
 };
 
 const SQ_ENTRIES: u32 = 256;
@@ -108,7 +108,7 @@ impl DeviceRing {
     }
 }
 
-impl Transport for DeviceRing {
+impl CommandQueue for DeviceRing {
     unsafe fn submit(
         &mut self,
         tag: Tag,

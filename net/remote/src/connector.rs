@@ -31,9 +31,9 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
 static SYSTEM_ROOTS: OnceCell<RootCertStore> = OnceCell::const_new();
 
 /// A connection with or without TLS.
-pub(crate) trait Transport: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Transport for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> ByteStream for T {}
 
 /// Connects to the first address of a remote.
 pub(crate) struct Connector {
@@ -72,10 +72,10 @@ impl Connector {
     }
 
     /// Opens a connection, with TLS if the remote uses it.
-    pub async fn connect(&self) -> Result<Box<dyn Transport>, RemoteError> {
+    pub async fn connect(&self) -> Result<Box<dyn ByteStream>, RemoteError> {
         let connect = async {
             let stream = self.connect_tcp().await?;
-            let Some(tls) = self.tls().await else { return Ok(Box::new(stream) as Box<dyn Transport>) };
+            let Some(tls) = self.tls().await else { return Ok(Box::new(stream) as Box<dyn ByteStream>) };
             let name = ServerName::try_from(self.address.name()).map_err(|error| self.failed(error))?;
             let stream = TlsConnector::from(tls).connect(name, stream).await;
             Ok(Box::new(stream.map_err(|error| self.failed(error))?))

@@ -22,7 +22,7 @@ use stria_env::{
 
 use crate::{
     frame::{Head, KIND_WINDOW_UPDATE, WINDOW_BYTES, WINDOW_UPDATE_BYTES_MIN, decode},
-    outbox::Outbox,
+    outbox::FrameQueue,
 };
 
 /// The read half of a byte stream. A pending read is cancelled only when the reader is dropped.
@@ -47,7 +47,7 @@ pub trait Writer: 'static {
 struct Connection<B> {
     /// The authenticated id of the peer node, if any.
     node: Option<u16>,
-    outbox: RefCell<Outbox>,
+    outbox: RefCell<FrameQueue>,
     /// Notified when there may be something to write.
     output_ready: Notify,
     /// Bytes that this end may still send before it needs a window update.

@@ -16,13 +16,13 @@ const COPIED_BYTES_MAX: usize = 4096;
 
 /// Encoded frames that have not been written yet.
 #[derive(Default)]
-pub(crate) struct Outbox {
+pub(crate) struct FrameQueue {
     /// Each pair holds a run of coalesced small buffers and the large buffer that follows it.
     ready: VecDeque<(Bytes, Bytes)>,
     copied: BytesMut,
 }
 
-impl Outbox {
+impl FrameQueue {
     pub(crate) fn push(&mut self, head: Head, frame: Frame) {
         self.copied.extend_from_slice(&head.encode(&frame.message));
         for piece in std::iter::once(frame.message).chain(frame.attached) {

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     command::Failure,
-    queue::{Completion, Operation, Tag, Transfer, Transport},
+    queue::{CommandQueue, Completion, Operation, Tag, Transfer},
 };
 
 /// The state that a core shares with the admin thread.
@@ -67,7 +67,7 @@ impl QueuePair {
     }
 }
 
-impl Transport for QueuePair {
+impl CommandQueue for QueuePair {
     unsafe fn submit(
         &mut self,
         tag: Tag,

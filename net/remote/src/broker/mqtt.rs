@@ -22,7 +22,7 @@ use crate::{
     Message, RemoteConfig, RemoteError,
     client::{REQUESTS_MAX, TIMEOUT},
     config::Endpoint,
-    connector::{Connector, Transport},
+    connector::{ByteStream, Connector},
 };
 
 const PING_INTERVAL: Duration = Duration::from_secs(30);
@@ -72,7 +72,7 @@ impl Destination for MqttTopic {
 }
 
 struct MqttConnection {
-    stream: Box<dyn Transport>,
+    stream: Box<dyn ByteStream>,
     received: BytesMut,
 }
 

@@ -27,7 +27,7 @@ use tokio::{
 use super::{HttpResponse, RequestBody, body::OutgoingBody};
 use crate::{
     RemoteError, RemoteErrorKind, ServiceTask,
-    connector::{Connector, Transport},
+    connector::{ByteStream, Connector},
 };
 
 /// Connections that were idle for longer are not reused, because servers and NATs drop them.
@@ -210,7 +210,7 @@ impl ResponseBody {
 ///
 /// A server that refuses an upload responds and closes the connection. The write error would
 /// otherwise hide that response. If there is none, the read fails as well.
-struct ReadAfterWriteError(Box<dyn Transport>);
+struct ReadAfterWriteError(Box<dyn ByteStream>);
 
 fn stall_on_error<T>(poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
     if matches!(poll, Poll::Ready(Err(_))) { Poll::Pending } else { poll }

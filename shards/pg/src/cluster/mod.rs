@@ -32,7 +32,9 @@ use crate::{
     recovery::{DiscardedTailRecovery, Recovery, RecoverySource, StrayRemover},
     repair::{self, AntiEntropy, BodyRepairer},
     replica::PgStatus,
-    replication::{Applier, CallExecutor, GrantedPins, InSyncTracker, LeaseRenewer, Outbox, SpaceTracker},
+    replication::{
+        Applier, CallExecutor, GrantedPins, InSyncTracker, LeaseRenewer, MessageQueues, SpaceTracker,
+    },
     rpc::{ShardAddress, Transport},
     shard::{ClusterOptions, NodeFailure, RepairStats, Shard},
     timeouts::{self, Clock},
@@ -70,7 +72,7 @@ pub(crate) struct DataPlane<E: Env> {
     /// before.
     call_rates: RefCell<(Duration, Vec<(u16, u64)>)>,
     holder: Rc<FragmentHolder<E>>,
-    outbox: Rc<Outbox<E>>,
+    outbox: Rc<MessageQueues<E>>,
     space: Rc<SpaceTracker<E>>,
     in_sync: Rc<InSyncTracker<E>>,
     leases: Rc<LeaseRenewer<E>>,
@@ -87,7 +89,7 @@ impl<E: Env> DataPlane<E> {
         let staging = Rc::new(BodyStaging::new(shard.clone()));
         let backend = Rc::new(Backend::new(shard.clone(), staging.clone()));
         let reads = Rc::new(ReplicaReads::new(shard.clone()));
-        let outbox = Rc::new(Outbox::new(shard.clone()));
+        let outbox = Rc::new(MessageQueues::new(shard.clone()));
         let pins = Rc::new(GrantedPins::new(shard.clone(), outbox.clone()));
         let space = Rc::new(SpaceTracker::new(shard.clone(), outbox.clone()));
         let leases = Rc::new(LeaseRenewer::new(shard.clone(), space.clone()));

@@ -38,7 +38,7 @@ use crate::{
     error::{PgError, RpcError},
     peering::{Epoch, EpochHistory, NodeId, PgMapping, PgSeq, epoch_of},
     replica::RecoveryTask,
-    replication::{Applier, Outbox},
+    replication::{Applier, MessageQueues},
     rpc::FetchLog,
     shard::{RetriedOperation, Shard},
     timeouts::{self, Clock},
@@ -82,7 +82,7 @@ struct QueuedBackfill {
 /// Runs log recovery and backfill for the replicas of one core.
 pub(crate) struct Recovery<E: Env> {
     shard: Rc<Shard<E>>,
-    outbox: Rc<Outbox<E>>,
+    outbox: Rc<MessageQueues<E>>,
     applier: Rc<Applier<E>>,
     backfiller: Backfiller<E>,
     queued: RefCell<BTreeMap<PgId, QueuedBackfill>>,
@@ -94,7 +94,7 @@ pub(crate) struct Recovery<E: Env> {
 impl<E: Env> Recovery<E> {
     pub(crate) fn new(
         shard: Rc<Shard<E>>,
-        outbox: Rc<Outbox<E>>,
+        outbox: Rc<MessageQueues<E>>,
         applier: Rc<Applier<E>>,
         backend: Rc<Backend<E>>,
     ) -> Self {

@@ -19,7 +19,7 @@ use stria_placement::{ClusterMap, NodeState, quorum};
 
 use crate::{
     peering::{DamagedLog, Epoch, NodeId, PgSeq},
-    replication::{Applier, Outbox},
+    replication::{Applier, MessageQueues},
     rpc::{GetLogEnds, PeerShard},
     shard::Shard,
     timeouts::{self, Clock},
@@ -29,7 +29,7 @@ use crate::{
 /// catches up the local ones, and monitors peering that waits because of any such replica.
 pub(crate) struct DiscardedTailRecovery<E: Env> {
     shard: Rc<Shard<E>>,
-    outbox: Rc<Outbox<E>>,
+    outbox: Rc<MessageQueues<E>>,
     applier: Rc<Applier<E>>,
     /// The nodes that peering waited for at the last check. A warning is logged only when a node is
     /// added.
@@ -39,7 +39,7 @@ pub(crate) struct DiscardedTailRecovery<E: Env> {
 }
 
 impl<E: Env> DiscardedTailRecovery<E> {
-    pub(crate) fn new(shard: Rc<Shard<E>>, outbox: Rc<Outbox<E>>, applier: Rc<Applier<E>>) -> Self {
+    pub(crate) fn new(shard: Rc<Shard<E>>, outbox: Rc<MessageQueues<E>>, applier: Rc<Applier<E>>) -> Self {
         Self { shard, outbox, applier, awaited: RefCell::default(), waiting_since: RefCell::default() }
     }
 

@@ -17,7 +17,7 @@ use stria_env::{Env, sync::Notify};
 use stria_store::{BodyRef, Change, Extent, ExtentBody, MoveGuard, NewBody, ReplicatedRecord, Store};
 
 use super::{
-    GrantedPins, InSyncTracker, Outbox,
+    GrantedPins, InSyncTracker, MessageQueues,
     receive_window::{DroppedAppend, ReceiveWindow},
 };
 use crate::{
@@ -38,7 +38,7 @@ const RECEIVE_WINDOW_FACTOR: usize = 4;
 /// Applies the protocol's decisions for all PGs of one core.
 pub(crate) struct Applier<E: Env> {
     shard: Rc<Shard<E>>,
-    outbox: Rc<Outbox<E>>,
+    outbox: Rc<MessageQueues<E>>,
     backend: Rc<Backend<E>>,
     pins: Rc<GrantedPins<E>>,
     in_sync: Rc<InSyncTracker<E>>,
@@ -50,7 +50,7 @@ pub(crate) struct Applier<E: Env> {
 impl<E: Env> Applier<E> {
     pub(crate) fn new(
         shard: Rc<Shard<E>>,
-        outbox: Rc<Outbox<E>>,
+        outbox: Rc<MessageQueues<E>>,
         backend: Rc<Backend<E>>,
         pins: Rc<GrantedPins<E>>,
         in_sync: Rc<InSyncTracker<E>>,

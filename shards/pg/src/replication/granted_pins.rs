@@ -20,7 +20,7 @@ use stria_engine::{
 };
 use stria_env::Env;
 
-use super::Outbox;
+use super::MessageQueues;
 use crate::{
     rpc::{PgMessage, ReleasePins},
     shard::Shard,
@@ -37,7 +37,7 @@ struct Grants {
 /// The pins that one shard holds for readers elsewhere.
 pub(crate) struct GrantedPins<E: Env> {
     shard: Rc<Shard<E>>,
-    outbox: Rc<Outbox<E>>,
+    outbox: Rc<MessageQueues<E>>,
     granted: RefCell<BTreeMap<Pin, Grants>>,
     /// The granted pins that have not been shared with the other replicas.
     unshared: RefCell<BTreeSet<(PgId, Pin)>>,
@@ -46,7 +46,7 @@ pub(crate) struct GrantedPins<E: Env> {
 }
 
 impl<E: Env> GrantedPins<E> {
-    pub(crate) fn new(shard: Rc<Shard<E>>, outbox: Rc<Outbox<E>>) -> Self {
+    pub(crate) fn new(shard: Rc<Shard<E>>, outbox: Rc<MessageQueues<E>>) -> Self {
         let (granted, unshared, standby) = Default::default();
         Self { shard, outbox, granted, unshared, standby }
     }

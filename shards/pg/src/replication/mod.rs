@@ -3,7 +3,7 @@
 //! A write on the primary takes these steps:
 //!
 //! 1. [`CallExecutor`] checks the PG's leases and runs the call on the engine.
-//! 2. The store sequences a record. [`Applier::on_sequenced`] hands it to the [`Outbox`], so the
+//! 2. The store sequences a record. [`Applier::on_sequenced`] hands it to the [`MessageQueues`], so the
 //!    record travels to the replicas while the local WAL write is still in flight.
 //! 3. Each replica's [`Applier`] appends the record to its WAL, and its outbox acknowledges it once
 //!    it is durable.
@@ -24,5 +24,5 @@ mod space;
 
 pub(crate) use self::{
     applier::Applier, executor::CallExecutor, granted_pins::GrantedPins, in_sync::InSyncTracker,
-    leases::LeaseRenewer, outbox::Outbox, space::SpaceTracker,
+    leases::LeaseRenewer, outbox::MessageQueues, space::SpaceTracker,
 };

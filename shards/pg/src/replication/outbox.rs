@@ -50,12 +50,12 @@ struct PeerQueue {
 }
 
 /// The outgoing PG messages of one core.
-pub(crate) struct Outbox<E: Env> {
+pub(crate) struct MessageQueues<E: Env> {
     shard: Rc<Shard<E>>,
     queues: RefCell<BTreeMap<PeerShard, PeerQueue>>,
 }
 
-impl<E: Env> Outbox<E> {
+impl<E: Env> MessageQueues<E> {
     pub(crate) fn new(shard: Rc<Shard<E>>) -> Self {
         Self { shard, queues: RefCell::default() }
     }

@@ -15,7 +15,7 @@ use stria_env::Env;
 use stria_placement::{Fullness, quorum, refuses_single_copy, space_of};
 use stria_store::SpaceLevel;
 
-use super::Outbox;
+use super::MessageQueues;
 use crate::{
     peering::NodeId,
     rpc::{PeerShard, PgMessage},
@@ -26,7 +26,7 @@ use crate::{
 /// The free-space levels that one core has received from its peers and sent to them.
 pub(crate) struct SpaceTracker<E: Env> {
     shard: Rc<Shard<E>>,
-    outbox: Rc<Outbox<E>>,
+    outbox: Rc<MessageQueues<E>>,
     /// The free-space level that each peer last reported.
     peer_levels: RefCell<BTreeMap<PeerShard, SpaceLevel>>,
     /// The local free-space level that was last sent to each peer.
@@ -34,7 +34,7 @@ pub(crate) struct SpaceTracker<E: Env> {
 }
 
 impl<E: Env> SpaceTracker<E> {
-    pub(crate) fn new(shard: Rc<Shard<E>>, outbox: Rc<Outbox<E>>) -> Self {
+    pub(crate) fn new(shard: Rc<Shard<E>>, outbox: Rc<MessageQueues<E>>) -> Self {
         Self { shard, outbox, peer_levels: RefCell::default(), announced: RefCell::default() }
     }
 

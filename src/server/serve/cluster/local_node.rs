@@ -8,7 +8,7 @@ use std::sync::{
 
 use stria_base::PgId;
 use stria_meta::{Command, Snapshot, raft::LocalNodes};
-use stria_meta::{Consensus, raft::Transport};
+use stria_meta::{Consensus, raft::RaftTransport};
 use stria_peer::{
     LocalNode, MessageKind, PeerConnections, PendingResponse, clock::mono_now, node_key::NodeKey,
 };
@@ -127,12 +127,12 @@ impl LocalNode for ServerNode {
 
 /// Carries Raft requests to siblings, and over the control connections.
 #[derive(Clone)]
-pub(super) struct RaftTransport {
+pub(super) struct PeerRaftTransport {
     pub connections: PeerConnections,
     pub local_nodes: LocalNodes,
 }
 
-impl Transport for RaftTransport {
+impl RaftTransport for PeerRaftTransport {
     async fn call(&self, node: NodeId, request: Vec<u8>) -> Result<Vec<u8>, TransportError> {
         self.connections.call(node, MessageKind::Raft, request).await
     }

@@ -48,7 +48,7 @@ pub use self::{
     error::{JoinError, NodeFailure},
 };
 use self::{
-    local_node::{RaftTransport, ServerNode},
+    local_node::{PeerRaftTransport, ServerNode},
     node_record::NodeRecord,
 };
 use crate::{
@@ -198,7 +198,7 @@ impl ClusterNode {
         let (raft, raft_thread) = RaftNode::start(
             meta,
             (id, record.incarnation),
-            RaftTransport { connections: connections.clone(), local_nodes },
+            PeerRaftTransport { connections: connections.clone(), local_nodes },
             config.raft,
         )?;
         let stats = LocalStats::new(shards);

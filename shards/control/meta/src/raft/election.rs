@@ -31,7 +31,7 @@ use stria_placement::NodeId;
 use tokio::{sync::watch, time::Instant};
 
 use super::{
-    RaftTuning, RaftTypes, Transport,
+    RaftTransport, RaftTuning, RaftTypes,
     local::{LocalNode, LocalNodes, LocalRole},
     pre_vote::{PreVote, is_quorum},
     runtime::{self, LOCAL_RPC_TIMEOUT},
@@ -175,7 +175,7 @@ impl HostView<'_> {
     }
 }
 
-impl<T: Transport> Elections<T> {
+impl<T: RaftTransport> Elections<T> {
     pub fn new(
         raft: Raft<RaftTypes>,
         transport: T,

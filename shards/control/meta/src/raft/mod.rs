@@ -2,7 +2,7 @@
 //!
 //! A command is acknowledged after it is durable on a quorum of voters and applied on this node. A
 //! partitioned leader acknowledges nothing. Raft runs on the "metadata" thread, which is the only
-//! user of LMDB and blocks on its syncs. The caller supplies the network as a [`Transport`].
+//! user of LMDB and blocks on its syncs. The caller supplies the network as a [`RaftTransport`].
 
 mod dedup;
 mod election;
@@ -27,7 +27,7 @@ use crate::Command;
 
 pub use lease::{LEASE, may_hold_lease};
 pub use local::LocalNodes;
-pub use network::Transport;
+pub use network::RaftTransport;
 pub use node::{RaftNode, RaftThread};
 pub use reset::RaftReset;
 use stria_supervisor::{MembershipChange, RaftFailure, RaftStatus, StateDigests, TransportError};

@@ -1,4 +1,4 @@
-//! RPCs between the Raft instances of different nodes, encoded as JSON over a [`Transport`].
+//! RPCs between the Raft instances of different nodes, encoded as JSON over a [`RaftTransport`].
 //!
 //! A request without a response may still have been executed. Only [`TransportError::NotSent`]
 //! guarantees that it was not.
@@ -36,7 +36,7 @@ type CallResult<A, E> = Result<Result<A, E>, TransportError>;
 
 /// Delivers requests to other nodes, which pass them to
 /// [`RaftNode::handle_request`](crate::RaftNode::handle_request).
-pub trait Transport: Clone + Send + 'static {
+pub trait RaftTransport: Clone + Send + 'static {
     /// Sends a request to `node` and waits for the response. Dropping the future does not cancel
     /// the request.
     ///
@@ -103,7 +103,7 @@ pub(super) enum ProposeResponse {
 }
 
 /// Sends a request and decodes the response.
-pub(super) async fn call<T: Transport, A: DeserializeOwned>(
+pub(super) async fn call<T: RaftTransport, A: DeserializeOwned>(
     transport: &T,
     node: NodeId,
     request: &RaftRequest,
@@ -115,7 +115,7 @@ fn encode(request: &RaftRequest) -> Vec<u8> {
     serde_json::to_vec(request).expect("requests encode as JSON")
 }
 
-async fn call_encoded<T: Transport, A: DeserializeOwned>(
+async fn call_encoded<T: RaftTransport, A: DeserializeOwned>(
     transport: &T,
     node: NodeId,
     request: Vec<u8>,
@@ -157,7 +157,7 @@ struct LateResponse {
     is_success: bool,
 }
 
-impl<T: Transport + Sync> RaftNetworkFactory<RaftTypes> for RaftClientFactory<T> {
+impl<T: RaftTransport + Sync> RaftNetworkFactory<RaftTypes> for RaftClientFactory<T> {
     type Network = RaftClient<T>;
 
     async fn new_client(&mut self, node: NodeId, (): &()) -> RaftClient<T> {
@@ -172,7 +172,7 @@ impl<T: Transport + Sync> RaftNetworkFactory<RaftTypes> for RaftClientFactory<T>
     }
 }
 
-impl<T: Transport> RaftClient<T> {
+impl<T: RaftTransport> RaftClient<T> {
     /// Sends a request without a timeout, because openraft applies its own.
     async fn call<A, E>(&self, request: RaftRequest) -> Result<A, RPCError<NodeId, (), E>>
     where
@@ -217,7 +217,7 @@ fn into_rpc_result<A, E: std::error::Error>(
     }
 }
 
-impl<T: Transport + Sync> RaftNetwork<RaftTypes> for RaftClient<T> {
+impl<T: RaftTransport + Sync> RaftNetwork<RaftTypes> for RaftClient<T> {
     async fn append_entries(
         &mut self,
         mut request: AppendEntriesRequest<RaftTypes>,

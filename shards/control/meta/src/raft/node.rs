@@ -12,7 +12,7 @@ use tokio::{
 use super::{
     StateDigests,
     local::{LocalNode, LocalNodes, LocalRole},
-    network::Transport,
+    network::RaftTransport,
     recovery::MetadataRecovery,
     worker::{RaftWorker, StatePublishers},
 };
@@ -74,7 +74,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// If the thread cannot be spawned or the log is unreadable.
-    pub fn start<T: Transport + Sync>(
+    pub fn start<T: RaftTransport + Sync>(
         store: MetaStore,
         proposer: (NodeId, u64),
         transport: T,
@@ -167,7 +167,7 @@ impl RaftNode {
         self.call(WorkerRequest::TransferLeadership).await;
     }
 
-    /// Handles a request that arrived from another node's [`Transport`]. Returns `None` if Raft has
+    /// Handles a request that arrived from another node's [`RaftTransport`]. Returns `None` if Raft has
     /// stopped or this node may not respond yet.
     pub async fn handle_request(&self, request: Vec<u8>) -> Option<Vec<u8>> {
         self.call(|response| WorkerRequest::HandleRpc(request, response)).await

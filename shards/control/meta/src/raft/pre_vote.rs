@@ -24,7 +24,7 @@ use tokio::{
 };
 
 use super::{
-    RaftTuning, RaftTypes, Transport,
+    RaftTransport, RaftTuning, RaftTypes,
     network::{self, RaftRequest},
 };
 
@@ -57,7 +57,7 @@ pub(super) fn is_quorum(membership: &Membership<NodeId, ()>, counts: impl Fn(Nod
 
 impl PreVote {
     /// Starts the task that asks the other voters. It is idle until [`Self::enable`].
-    pub fn start(raft: Raft<RaftTypes>, transport: impl Transport, tuning: RaftTuning) -> Rc<Self> {
+    pub fn start(raft: Raft<RaftTypes>, transport: impl RaftTransport, tuning: RaftTuning) -> Rc<Self> {
         let silent_from = Cell::new(Instant::now());
         let pre_vote = Rc::new(Self { raft, tuning, silent_from, is_enabled: watch::Sender::new(false) });
         spawn_local(pre_vote.clone().run(transport));
@@ -106,7 +106,7 @@ impl PreVote {
         Duration::from_millis(self.tuning.election_ms)
     }
 
-    async fn run(self: Rc<Self>, transport: impl Transport) {
+    async fn run(self: Rc<Self>, transport: impl RaftTransport) {
         let mut is_enabled = self.is_enabled.subscribe();
         while is_enabled.wait_for(|is_enabled| *is_enabled).await.is_ok() {
             if self.is_leaderless() {
@@ -119,7 +119,7 @@ impl PreVote {
     }
 
     /// Asks the other voters, and returns `true` as soon as they permit a campaign.
-    async fn poll(&self, transport: &impl Transport) -> bool {
+    async fn poll(&self, transport: &impl RaftTransport) -> bool {
         let metrics = self.raft.metrics().borrow().clone();
         let membership = metrics.membership_config.membership();
         let mut calls = JoinSet::new();

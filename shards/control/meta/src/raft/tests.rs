@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::{
-    LEASE, LocalNodes, MembershipChange, Proposal, RaftNode, RaftThread, RaftTuning, Transport,
+    LEASE, LocalNodes, MembershipChange, Proposal, RaftNode, RaftThread, RaftTransport, RaftTuning,
     TransportError, network::RaftRequest,
 };
 use crate::{
@@ -66,7 +66,7 @@ impl TestTransport {
     }
 }
 
-impl Transport for TestTransport {
+impl RaftTransport for TestTransport {
     async fn call(&self, node: NodeId, request: Vec<u8>) -> Result<Vec<u8>, TransportError> {
         if request.starts_with(b"{\"Propose\"") && self.net.borrow().proposals_to_lose > 0 {
             self.net.send_modify(|net| net.proposals_to_lose -= 1);

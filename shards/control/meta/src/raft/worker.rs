@@ -21,7 +21,7 @@ use super::{
     election::{Elections, Eligibility},
     lease::{LEASE_EXPIRY, propagation_wait, state_with_epoch},
     log::RaftLog,
-    network::{self, ProposeResponse, RaftClientFactory, RaftRequest, Transport},
+    network::{self, ProposeResponse, RaftClientFactory, RaftRequest, RaftTransport},
     node::WorkerRequest,
     recovery::MetadataRecovery,
     state_machine::StateMachine,
@@ -93,7 +93,7 @@ pub(super) struct RaftWorker<T> {
     tuning: RaftTuning,
 }
 
-impl<T: Transport + Sync> RaftWorker<T> {
+impl<T: RaftTransport + Sync> RaftWorker<T> {
     pub async fn start(
         store: MetaStore,
         proposer: (NodeId, u64),
