@@ -13,7 +13,7 @@ use std::{
 use stria_client::{Request, RequestError, S3Client, escape};
 use stria_http::percent::Keep;
 
-use crate::{BackupError, endpoint::sized_request};
+use crate::{BackupError, endpoint::sized};
 
 /// No file of a repository is longer.
 const FILE_BYTES_MAX: u64 = 256 << 20;
@@ -67,7 +67,9 @@ impl Storage {
             }
             Self::S3 { endpoint, bucket, prefix } => {
                 let target = &Self::target(bucket, prefix, name);
-                Ok(endpoint.fetch(&sized_request("PUT", target, bytes.len() as u64).body(bytes)).map(drop)?)
+                Ok(endpoint
+                    .fetch(&sized(Request::encoded("PUT", target), bytes.len() as u64).body(bytes))
+                    .map(drop)?)
             }
         }
     }
@@ -86,7 +88,7 @@ impl Storage {
             Self::S3 { endpoint, bucket, prefix } => {
                 let (target, bytes) = (&Self::target(bucket, prefix, name), range.end - range.start);
                 let range = format!("bytes={}-{}", range.start, range.end - 1);
-                match endpoint.fetch(&sized_request("GET", target, bytes).header("range", range)) {
+                match endpoint.fetch(&sized(Request::encoded("GET", target), bytes).header("range", range)) {
                     Err(RequestError::Refused { status: 404 | 416, .. }) => Err(damaged()),
                     response => Ok(response?.body),
                 }

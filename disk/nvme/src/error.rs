@@ -13,7 +13,9 @@ pub enum NvmeError {
     )]
     Permission(#[source] io::Error),
     /// The character device is not a namespace.
-    #[error("it is not an NVMe namespace\nhint: use a device such as /dev/ng0n1; `stria devices` lists them")]
+    #[error(
+        "it is not an NVMe namespace\nhint: use a device such as /dev/ng0n1; `stria tools devices` lists them"
+    )]
     NotANamespace,
     /// The namespace has a format that a store cannot use.
     #[error("its format is not supported: {} bytes per block with {} bytes of metadata\nhint: reformat it with 4096-byte or 512-byte blocks and no metadata (`nvme format`, which erases it)", .0.block_bytes, .0.metadata_bytes)]
@@ -42,7 +44,7 @@ pub enum NvmeError {
     #[error("SPDK was initialized for NVMe/TCP only\nhint: list PCIe and RDMA devices before TCP devices")]
     SpdkTcpOnly,
     /// No PCI device has this address.
-    #[error("no NVMe controller has this PCI address\nhint: `stria devices` lists the controllers")]
+    #[error("no NVMe controller has this PCI address\nhint: `stria tools devices` lists the controllers")]
     NoPciDevice,
     /// The PCI device is not bound to a driver for user space.
     #[error("the controller is bound to {}, not to vfio-pci\nhint: run `driverctl set-override {address} vfio-pci`; this removes its block devices", driver.as_deref().unwrap_or("no driver"))]

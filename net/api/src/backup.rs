@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use stria_base::BucketId;
+use stria_engine::object::StorageClass;
 use stria_meta::BucketRecord;
-use stria_s3::content::StorageClass;
 
 /// The largest number of [`EnvelopePair`]s in a request.
 pub const ENVELOPE_PAIRS_MAX: usize = 32;

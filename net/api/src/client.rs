@@ -169,8 +169,8 @@ impl ApiClient {
     ///
     /// # Errors
     /// If no response arrives.
-    pub fn request(&self, method: &str, target: &str) -> Result<(u16, String), ApiError> {
-        self.exchange(untyped(method, target)).map(|response| (response.status, response.text()))
+    pub fn request(&self, method: &'static str, target: &str) -> Result<(u16, String), ApiError> {
+        self.exchange(Request::encoded(method, target)).map(|response| (response.status, response.text()))
     }
 
     /// Like [`Self::request`], signed with `credentials`.
@@ -179,7 +179,7 @@ impl ApiClient {
     /// If no response arrives.
     pub fn request_signed(
         &self,
-        method: &str,
+        method: &'static str,
         target: &str,
         credentials: &Credentials,
     ) -> Result<(u16, String), ApiError> {
@@ -229,18 +229,12 @@ fn for_admin_port(mut request: Request, is_local: bool) -> Request {
     request.header("x-stria-nonce", now.as_nanos().to_string())
 }
 
-/// Returns a request with one of the methods that routes have.
-fn untyped(method: &str, target: &str) -> Request {
-    let route = routes::ROUTES.iter().find(|route| route.method == method);
-    Request::encoded(route.expect("it is GET, PUT, POST or DELETE").method, target)
-}
-
 /// Sends an unsigned request to an admin port, and returns the body as [`ApiClient::send`] does.
 ///
 /// # Errors
 /// If the server is unreachable or returns an error.
-pub fn call(address: SocketAddr, method: &str, target: &str) -> Result<String, ApiError> {
-    ApiClient::unsigned(address).send(&untyped(method, target)).map(|response| response.text())
+pub fn call(address: SocketAddr, method: &'static str, target: &str) -> Result<String, ApiError> {
+    ApiClient::unsigned(address).send(&Request::encoded(method, target)).map(|response| response.text())
 }
 
 #[cfg(test)]

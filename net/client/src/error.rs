@@ -6,13 +6,12 @@ use stria_s3::xml::{self, Path, Visitor, XmlError};
 use crate::retry::{self, Transient};
 
 /// The remedy if the certificate of a server is not accepted.
-pub const CERTIFICATE_HINT: &str =
+const CERTIFICATE_HINT: &str =
     "use the name in the server's certificate, and set SSL_CERT_FILE to the certificate of its issuer";
 
 /// Whether a connection has failed on the server's certificate. The HTTP client passes on only the
 /// text of the TLS library's error.
-#[must_use]
-pub fn is_about_certificate(error: &dyn std::error::Error) -> bool {
+fn is_about_certificate(error: &dyn std::error::Error) -> bool {
     error.to_string().contains("invalid peer certificate")
 }
 

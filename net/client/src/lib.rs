@@ -17,7 +17,7 @@ mod s3;
 mod unix;
 
 pub use self::{
-    error::{CERTIFICATE_HINT, RequestError, error_fields, is_about_certificate, xml_text},
+    error::{RequestError, error_fields, xml_text},
     login::{Login, LoginMethod},
     request::{Headers, REQUEST_TIMEOUT, Request, escape, sha256_hex},
     s3::{Response, S3Client, header},

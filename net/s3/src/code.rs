@@ -56,7 +56,7 @@ error_codes! {
     BucketNotEmpty 409 "The bucket you tried to delete is not empty"
     CSVParsingError 400 "The object is not valid CSV."
     CastFailed 400 "A value cannot be converted to the required type."
-    ChangesNotEnabled 409 "The bucket has no change feed. Enable it with `stria changes enable`."
+    ChangesNotEnabled 409 "The bucket has no change feed. Enable it with `stria bucket changes enable`."
     ClockSkew 409 "The timestamp is too far ahead of the clock of this site."
     ConditionalRequestConflict 409 "The conditional request cannot succeed due to a conflicting operation against this resource."
     CursorExpired 410 "The changes after this cursor are no longer stored."

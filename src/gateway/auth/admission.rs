@@ -82,8 +82,8 @@ pub async fn admit<'a>(
 }
 
 /// Authenticates, records, admits and authorizes an anonymous `request` by its row of the route
-/// table. `request` names the bucket in the path, if it exists. Returns the request with its signer,
-/// and the site that has signed it instead.
+/// table. `request` names the bucket in the path, if it exists. Returns the request with its
+/// signer, and the site that has signed it instead.
 ///
 /// # Errors
 /// S3's authentication errors, `SlowDown`, `NoSuchBucket` or `AccessDenied`.

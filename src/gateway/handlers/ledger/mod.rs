@@ -12,7 +12,7 @@ mod tree;
 
 use std::{borrow::Cow, rc::Rc};
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use stria_accounts::Identity;
 use stria_api::routes::ErrorBody;
 use stria_base::ids::pg_in_bucket;

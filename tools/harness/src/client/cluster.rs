@@ -315,7 +315,7 @@ impl Cluster {
 }
 
 /// Sends a request to a host's admin port as root. Returns the status and the body.
-pub(crate) fn ask(host: &Setup, method: &str, path: &str) -> io::Result<(u16, String)> {
+pub(crate) fn ask(host: &Setup, method: &'static str, path: &str) -> io::Result<(u16, String)> {
     let root =
         Credentials { access_key: host.access_key.clone(), secret_key: Secret(host.secret_key.clone()) };
     ApiClient::unsigned(host.admin).request_signed(method, path, &root).map_err(io::Error::other)

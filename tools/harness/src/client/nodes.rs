@@ -71,7 +71,7 @@ pub fn cluster(of: &Server, words: &[&str]) -> String {
 }
 
 /// Sends a request to a node's admin port as root. Returns the status and the JSON body.
-pub fn ask(node: &Server, method: &str, path: &str) -> (u16, serde_json::Value) {
+pub fn ask(node: &Server, method: &'static str, path: &str) -> (u16, serde_json::Value) {
     let (status, text) = crate::cluster::ask(node.setup(), method, path).expect("a response");
     (status, serde_json::from_str(&text).unwrap_or_else(|_| text.into()))
 }
