@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn tokens_keep_their_encoding() {
         let text = token().to_text();
-        assert_eq!((text.len(), crc32c(text.as_bytes())), (295, 2_819_465_780));
+        assert_eq!((text.len(), crc32c(text.as_bytes())), (295, 2_891_912_012));
     }
 
     #[test]

@@ -37,10 +37,11 @@ fn entry(name: &str) -> Vec<u8> {
 fn read_request(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut head = [0; 2];
     stream.read_exact(&mut head)?;
-    if head[1] == 0x81 {
-        stream.read_exact(&mut head[1..])?;
+    let mut length = [0, 0, 0, head[1]];
+    if let Some(length_bytes) = head[1].checked_sub(0x80) {
+        stream.read_exact(&mut length[4 - usize::from(length_bytes)..])?;
     }
-    let mut request = vec![0; head[1].into()];
+    let mut request = vec![0; u32::from_be_bytes(length) as usize];
     stream.read_exact(&mut request).map(|()| request)
 }
 

@@ -84,7 +84,7 @@ fn rewriting_an_object_from_before_versioning_keeps_its_place_among_replicas() {
     destination.restart();
     wait_for("the rewrap", || destination.try_run(ROOT, "kms rewrap").ok());
     destination.ok(tagging("/docs/tagged?tagging", "changed"));
-    must(destination.setup.run(&["bucket", "reshard", "docs"]));
+    must(destination.setup.run(&["bucket", "reshard", "docs", "--pgs=8"]));
 
     source.run("remote resume peer");
     source.drain();
