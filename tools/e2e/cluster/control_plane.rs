@@ -67,6 +67,7 @@ fn wait_for_leader(server: &Server) -> usize {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn a_node_with_corrupt_metadata_recovers_it_from_the_others() {
     let nodes = Nodes::new();
     let [one, two, three] = nodes.start_three();
@@ -101,6 +102,7 @@ fn a_node_with_corrupt_metadata_recovers_it_from_the_others() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn a_node_whose_state_differs_from_the_majority_recovers() {
     let nodes = Nodes::new();
     let [one, two, _three] = nodes.start_three();
@@ -177,6 +179,7 @@ fn a_standalone_server_keeps_objects_that_its_metadata_does_not_know() {
 }
 
 #[test]
+#[ignore = "slow: real timeouts"]
 fn a_paused_node_serves_no_request_with_old_settings() {
     let nodes = Nodes::new();
     let servers = nodes.start_three();
@@ -223,6 +226,7 @@ fn a_repeated_change_is_acknowledged_only_when_it_holds_on_every_node() {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn large_changes_do_not_fill_the_raft_log() {
     let nodes = Nodes::new();
     let data = nodes.folder.path().join("1");
@@ -303,6 +307,7 @@ fn put_locked_versions(server: &Server) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn a_wrong_clock_on_one_node_expires_nothing_and_releases_no_lock() {
     let nodes = Nodes::new();
     let clock = ShiftedClock::new(nodes.folder.path());
@@ -387,6 +392,7 @@ fn a_full_file_system_gives_507_and_stops_no_node() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn changes_continue_while_the_leader_restarts() {
     let nodes = Nodes::new();
     let mut servers = Vec::from(nodes.start_three());

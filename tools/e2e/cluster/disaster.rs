@@ -66,6 +66,7 @@ fn objects_with_a_surviving_replica_are_readable_after_recovery() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn survivors_follow_a_reset_of_the_voters_and_lost_nodes_cannot_return() {
     let nodes = Nodes::new();
     let [one, two, three] = nodes.start_three();

@@ -40,6 +40,7 @@ fn form_a_cluster(seeds: &str, start: impl Fn(&Path, &[&str]) -> Server + Sync) 
 }
 
 #[test]
+#[ignore = "slow: real timeouts"]
 fn nodes_find_each_other_by_broadcast() {
     form_a_cluster("broadcast:3", Server::start_with);
 }
@@ -82,6 +83,7 @@ fn readdressed_nodes_keep_discovering_after_meeting_in_pairs() {
 }
 
 #[test]
+#[ignore = "slow: real timeouts"]
 fn node_joins_after_its_wrong_secret_is_corrected() {
     let (folder, port) = (tempfile::tempdir().expect("a directory"), Ports::free().s3);
     let data = |id: usize| folder.path().join(id.to_string());

@@ -130,11 +130,13 @@ fn check_connections_survive(flags: &[&str], ec_threshold: &str) {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn connections_and_coded_downloads_survive_the_stop_of_each_drive() {
     check_connections_survive(&[], "1M");
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn connections_and_replicated_downloads_survive_the_stop_of_each_drive() {
     check_connections_survive(&[EPOLL], "1G");
 }
@@ -177,11 +179,13 @@ fn check_restarts_leak_nothing(flags: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn restarts_of_drives_leak_nothing() {
     check_restarts_leak_nothing(&[]);
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn restarts_of_drives_leak_nothing_with_epoll() {
     check_restarts_leak_nothing(&[EPOLL]);
 }
@@ -196,6 +200,7 @@ fn hang(server: &DriveServer, nth: usize) -> (u32, Connection) {
 }
 
 #[test]
+#[ignore = "slow: real timeouts"]
 fn a_hung_drive_is_restarted() {
     let server = start_with_objects(3, &[]);
     let leader = wait_for_redundancy(&server);
@@ -208,6 +213,7 @@ fn a_hung_drive_is_restarted() {
 }
 
 #[test]
+#[ignore = "slow: real timeouts"]
 fn a_hung_drive_that_a_quorum_needs_resumes() {
     let server = start_with_objects(3, &[]);
     // The node notices the removal although its files stay open.
@@ -226,6 +232,7 @@ fn a_hung_drive_that_a_quorum_needs_resumes() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn a_drive_that_has_caused_two_panics_is_left_out_until_a_quorum_needs_it() {
     let mut server = start_with_objects(3, &[]);
     server.stop();
@@ -241,6 +248,7 @@ fn a_drive_that_has_caused_two_panics_is_left_out_until_a_quorum_needs_it() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn panics_on_several_drives_exclude_none() {
     let mut server = start_with_objects(4, &[]);
     server.stop();
@@ -253,6 +261,7 @@ fn panics_on_several_drives_exclude_none() {
 }
 
 #[test]
+#[ignore = "slow: real timeouts"]
 fn shutdown_completes_although_a_drive_hangs() {
     let mut server = start_with_objects(3, &[]);
     let _hung = hang(&server, wait_for_redundancy(&server));
@@ -278,6 +287,7 @@ fn create_fifo(path: &Path) {
 }
 
 #[test]
+#[ignore = "slow: real timeouts"]
 fn a_drive_that_hangs_while_it_starts_is_left_out_until_it_responds() {
     let mut server = start_with_objects(3, &[]);
     server.stop();
@@ -296,6 +306,7 @@ fn a_drive_that_hangs_while_it_starts_is_left_out_until_it_responds() {
 }
 
 #[test]
+#[ignore = "slow: real timeouts"]
 fn a_new_drive_that_hangs_does_not_block_later_commands() {
     let server = start_with_objects(3, &[]);
     let add = |nth| server.run(&["drive", "add", &server.path(nth).display().to_string()]);

@@ -18,6 +18,7 @@ use stria_harness::{
 
 /// Requests that queued up while a node was paused reach it before the metadata changes do.
 #[test]
+#[ignore = "slow: real timeouts"]
 fn resumed_node_does_not_use_stale_metadata() {
     let nodes = Nodes::new();
     let [one, _two, three] = nodes.start_three();
@@ -42,6 +43,7 @@ fn resumed_node_does_not_use_stale_metadata() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn uploads_through_other_nodes_survive_a_graceful_shutdown() {
     let nodes = Nodes::new();
     let [one, mut two, _three] = nodes.start_three();
@@ -148,6 +150,7 @@ fn node_with_a_hung_core_is_marked_down_until_the_core_runs_again() {
 
 /// The next pass is otherwise due at midnight, and the old primary may not have finished its own.
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn lifecycle_rules_run_again_in_a_pg_whose_primary_has_changed() {
     let nodes = Nodes::new();
     let [one, _two, three] =

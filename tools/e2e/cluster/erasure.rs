@@ -103,6 +103,7 @@ fn coded_objects_outlive_a_drive_and_change_their_profile() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn objects_with_too_few_fragments_are_listed_and_deleted_ones_free_their_space() {
     let server = DriveServer::start(5, &["--pg-count=8"]);
     server.run(&["cluster", "set", "erasure", "4+1"]).expect("accepted");

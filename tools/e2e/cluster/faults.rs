@@ -34,6 +34,7 @@ fn corrupt_last_write(data: &Path, body: &str) {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn a_corrupt_last_frame_rolls_back_no_acknowledged_write() {
     let nodes = Nodes::new();
     let [one, two, three] = nodes.start_three();
@@ -68,6 +69,7 @@ fn a_corrupt_last_frame_rolls_back_no_acknowledged_write() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn five_nodes_survive_the_loss_of_the_zone_that_has_three() {
     let folder = tempfile::tempdir().expect("a directory");
     let seeds = [(); 5].map(|()| format!("127.0.0.1:{}", Ports::free().s3));

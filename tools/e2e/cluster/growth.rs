@@ -83,6 +83,7 @@ fn join(first: &DriveServer, id: u16) -> DriveServer {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn growth_to_two_drives_four_drives_and_three_hosts_loses_nothing() {
     let mut server = DriveServer::new(2, &["--pg-count=8"]);
     let (port, with_drives) = (server.ports.s3, server.setup.clone());

@@ -14,6 +14,7 @@ use stria_harness::{
 use crate::iam::quotas::{is_accepted, send_with_retries, used};
 
 #[test]
+#[ignore = "slow: load"]
 fn writers_on_all_nodes_fill_one_quota() {
     const BYTES: usize = 200_000;
     let nodes = Nodes::new();

@@ -36,6 +36,7 @@ fn change(server: &DriveServer, verb: &str, nth: usize) -> Result<String, String
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn either_drive_of_a_running_mirror_is_replaced_with_one_command() {
     let server = start_mirror();
     let status = server.run(&["cluster", "status"]).expect("a status");
@@ -66,6 +67,7 @@ fn either_drive_of_a_running_mirror_is_replaced_with_one_command() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn a_mirror_starts_on_one_drive_on_command_and_does_not_readmit_the_other() {
     let mut server = start_mirror();
     server.stop();

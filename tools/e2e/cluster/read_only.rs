@@ -53,6 +53,7 @@ fn a_running_server_serves_reads_from_two_of_four_drives() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn a_server_that_starts_without_a_quorum_serves_reads_on_command() {
     let mut server = start_with_objects(4, &[]);
     server.stop();

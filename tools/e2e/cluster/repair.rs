@@ -124,6 +124,7 @@ fn accept_loss_as_standalone(data: &Path, away: &Path) {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn a_damaged_store_is_mirrored_only_after_its_loss_is_accepted() {
     let mut server = DriveServer::new(2, &["--pg-count=8"]);
     let (data, with_drives) = (server.path(0), server.setup.clone());

@@ -116,6 +116,7 @@ fn any_two_of_three_nodes_keep_serving() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn graceful_shutdown_hands_over_and_partitioned_node_reports_it() {
     let nodes = Nodes::new();
     let [one, two, three] = nodes.start_three();
@@ -138,6 +139,7 @@ fn graceful_shutdown_hands_over_and_partitioned_node_reports_it() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn one_of_two_nodes_keeps_serving_with_a_witness() {
     let nodes = Nodes::new();
     let start = |id: usize, more: &str| {
@@ -198,6 +200,7 @@ fn a_store_with_objects_becomes_a_cluster() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn locks_survive_the_failure_of_a_holder_or_node() {
     let nodes = Nodes::new();
     let [one, two, three] = nodes.start_three();
@@ -228,6 +231,7 @@ fn locks_survive_the_failure_of_a_holder_or_node() {
 
 /// A copy that replaced its node would lack the writes that the node acknowledged after the copy.
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn copy_of_a_node_cannot_rejoin_but_serves_standalone() {
     let nodes = Nodes::new();
     let [one, two, three] = nodes.start_three();

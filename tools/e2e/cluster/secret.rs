@@ -96,6 +96,7 @@ fn weak_secret_cannot_bootstrap_but_existing_cluster_runs_and_grows() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn a_removed_node_gets_no_keys() {
     let nodes = Nodes::new();
     for id in ["1", "2", "3"] {

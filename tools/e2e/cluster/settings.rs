@@ -109,6 +109,7 @@ fn aliases_of_routes_and_commands_do_what_their_originals_do() {
 /// Each core is first asked for its share of a page. That is too little if all cores have the same
 /// common prefixes, or if one has all versions of a key.
 #[test]
+#[ignore = "slow: load"]
 fn pages_are_full_when_entries_are_not_spread_evenly() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_on_cores(folder.path(), "2");

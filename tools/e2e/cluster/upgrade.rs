@@ -118,6 +118,7 @@ fn list_files(path: &Path) -> Vec<(PathBuf, u64, SystemTime)> {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn a_cluster_is_upgraded_and_rolled_back_under_writes_until_it_is_finalized() {
     let folder = tempfile::tempdir().expect("a directory");
     let mut hosts = Hosts::start(folder.path());

@@ -103,6 +103,7 @@ fn typical_guardrail_policies_allow_a_full_batch() {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn an_account_full_of_the_largest_policies_stays_within_the_budgets() {
     let (folder, server) = start();
     let (port, ann) = (server.ports.s3, create_ann(server.ports.s3));
@@ -134,6 +135,7 @@ fn an_account_full_of_the_largest_policies_stays_within_the_budgets() {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn a_simulation_has_pages_of_bounded_size() {
     let (_folder, server) = start();
     let policy = encoded(&document(json!(vec![statement("Allow", "*", "*"); 400])));

@@ -116,6 +116,7 @@ fn do_something(port: u16, writer: u64, random: &mut Random) {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn many_writers_fill_a_quota_and_never_exceed_it() {
     const LIMIT: u64 = 24 << 20;
     let folder = tempfile::tempdir().expect("a directory");

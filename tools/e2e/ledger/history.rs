@@ -112,6 +112,7 @@ fn leaves(port: u16) -> Vec<Vec<u8>> {
 
 /// Kills the ledger's primary under load. `STRIA_LEDGER_KILLS` sets how often.
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn checkpoints_stay_consistent_across_failovers() {
     let kills = std::env::var("STRIA_LEDGER_KILLS").map_or(1, |text| text.parse().expect("a number"));
     let nodes = Nodes::new();

@@ -44,6 +44,7 @@ fn read(path: &Path) -> String {
 }
 
 #[test]
+#[ignore = "slow: many cases"]
 fn every_benchmark_runs_and_deletes_only_its_own_objects() {
     put("/bench-all", "").expect(200);
     put("/bench-all/000000000001", "mine").expect(200);

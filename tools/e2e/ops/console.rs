@@ -277,6 +277,7 @@ fn the_history_of_several_drives_covers_an_hour_and_tells_idle_from_unknown() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn the_history_includes_other_hosts_and_keeps_the_past_of_one_that_is_down() {
     const BYTES: usize = 4 << 20;
     let folder = tempfile::tempdir().expect("a directory");

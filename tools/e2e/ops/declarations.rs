@@ -58,6 +58,7 @@ fn declare(store: &mut Store, text: &str, secret: &str) {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn declarations_hold_when_the_server_is_ready_and_follow_the_file() {
     for topology in [Topology::Drives, Topology::Hosts] {
         let (hook, mut store) = (Webhook::start(), Store::new(topology, &[]));

@@ -283,6 +283,7 @@ fn outdated_copy_is_deleted_only_after_its_replacement_is_stored() {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn large_object_resumes_after_its_last_stored_part() {
     for bucket in ["big", "big:versioned:encrypted"] {
         let stores = Stores::start(&[bucket]);

@@ -123,6 +123,7 @@ fn copies_in_flight(server: &Server, count: usize, served_min: usize) -> (Vec<(S
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn shutdown_waits_for_copies() {
     use stria_harness::multipart::complete;
     let folder = tempfile::tempdir().expect("a directory");

@@ -154,6 +154,7 @@ fn copies_leave_buffers_to_others() {
 /// Regression: a request of 350 bytes made the server hold a 6 MB response until the client read
 /// it.
 #[test]
+#[ignore = "slow: load"]
 fn unread_listings_stay_within_the_budget() {
     let (_folder, server) = start(&[]);
     let mut connection = Connection::open_from(Ipv4Addr::LOCALHOST.into(), server.ports.s3);
@@ -193,6 +194,7 @@ fn slow_writers_leave_buffers_and_space_to_others() {
 /// The rate limit of an access key delays the request inside the server. Afterwards the server
 /// waits for the client again, which can then be evicted like any other.
 #[test]
+#[ignore = "slow: load"]
 fn rate_limited_writers_leave_buffers_to_others() {
     let (_folder, server) = start(&[]);
     let port = server.ports.s3;
@@ -285,6 +287,7 @@ fn requests_that_wait_for_memory_count_against_the_budget() {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn deletions_of_concurrent_batches_count_against_the_budget() {
     let (_folder, server) = start(&[]);
     store::enable_versioning("hub").send_to(server.ports.s3).expect(200);
@@ -349,6 +352,7 @@ fn connection_limit_evicts_the_client_with_most_connections() {
 }
 
 #[test]
+#[ignore = "slow: real timeouts"]
 fn body_that_slows_down_after_a_fast_start_times_out() {
     let (_folder, server) = start(&[]);
     let (head, data) = put("/hub/slow", body(1 << 20, 1)).payload(Payload::Unsigned).parts();

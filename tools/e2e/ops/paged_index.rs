@@ -94,6 +94,7 @@ fn expect_no_migration(data: &Path) {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn index_serves_more_keys_than_fit_in_memory() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_with(folder.path(), &FLAGS);
@@ -129,6 +130,7 @@ fn index_serves_more_keys_than_fit_in_memory() {
 
 /// Each of three drives has all rows, in two shards. They exceed only its share of the memory.
 #[test]
+#[ignore = "slow: load"]
 fn drives_keep_their_shards_if_the_index_exceeds_their_share_of_the_memory() {
     let target = |nth: usize| format!("/many/{}", md5_hex(&nth.to_le_bytes()).repeat(30));
     let flags = |cores: &str| ["--pg-count=8", "--index-memory=2M", cores].map(str::to_owned).to_vec();

@@ -111,6 +111,7 @@ fn phases_add_up_to_the_time_that_the_client_observes() {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn remote_operator_gets_cpu_profiles_while_requests_succeed() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(&folder.path().join("data"));

@@ -97,6 +97,7 @@ fn corrupt_runs_are_rebuilt_from_the_log() {
 
 /// A run is written in steps of 1 MiB, and the throttle is consulted only between two of them.
 #[test]
+#[ignore = "slow: load"]
 fn a_run_of_several_steps_is_rebuilt() {
     const OBJECTS: usize = 500;
     let folder = tempfile::tempdir().expect("a directory");

@@ -99,6 +99,7 @@ fn rotated_log_is_reopened() {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn stalled_log_reader_blocks_no_core() {
     let folder = tempfile::tempdir().expect("a directory");
     // Standard output is a FIFO that nobody reads, so it is full after 64 KiB.

@@ -42,6 +42,7 @@ fn drip(stream: TcpStream, uploads: &AtomicUsize) -> std::io::Result<()> {
 }
 
 #[test]
+#[ignore = "slow: real timeouts"]
 fn slow_remotes_of_one_account_do_not_stop_the_replication_of_another() {
     let store = Store::start_in(Topology::Drive, &["--egress-allow=127.0.0.0/8", "--pg-count=8"]);
     let (listener, uploads) = (TcpListener::bind("127.0.0.9:0").unwrap(), Arc::new(AtomicUsize::new(0)));
@@ -105,6 +106,7 @@ fn paused_queues_make_room_for_others_and_lose_nothing() {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn paused_queues_in_many_pgs_stay_within_the_memory_budget() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_with(folder.path(), &["--bucket-pgs=256"]);

@@ -77,6 +77,7 @@ fn a_failing_queue_shows_as_a_job_and_its_entries_can_be_skipped() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn the_status_of_every_host_reports_a_failed_entry() {
     let store = Store::start_in(Topology::Hosts, &["--pg-count=8"]);
     let hook = Webhook::start();

@@ -257,6 +257,7 @@ fn reads_are_reported_to_rules_but_not_to_the_feed() {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn readers_cannot_fill_a_queue() {
     let (store, _hook) = start(&["--outbox-limit", "1000"], "--on-full block");
     store.ok(notification("docs", &[("hook", &format!("{ALL_WRITES}<Event>s3:ObjectAccessed:*</Event>"))]));
@@ -268,6 +269,7 @@ fn readers_cannot_fill_a_queue() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn the_surviving_nodes_deliver_the_events_of_a_dead_one() {
     let (nodes, hook) = (Nodes::new(), Webhook::start());
     let [one, two, _three] = nodes.start_three();

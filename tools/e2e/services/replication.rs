@@ -189,6 +189,7 @@ fn encrypted_objects_are_readable_at_the_destination() {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn a_backlog_that_overflows_and_outlives_both_servers_ends_in_equality() {
     let (mut source, mut destination) = linked_pair(&["--outbox-limit", "100"]);
     destination.kill();

@@ -74,6 +74,7 @@ impl Subject {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn scanning_a_key_with_many_markers_stays_within_the_memory_budget() {
     let subject = Subject::start();
     (0..80).for_each(|_| subject.add_markers(std::iter::repeat_n(0, 50)));
@@ -82,6 +83,7 @@ fn scanning_a_key_with_many_markers_stays_within_the_memory_budget() {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn concurrent_bulk_deletions_stay_within_the_memory_budget() {
     let subject = &Subject::start();
     subject.put_rules();

@@ -484,6 +484,7 @@ fn an_expiry_loses_against_a_site_where_the_version_is_current() {
 }
 
 #[test]
+#[ignore = "slow: load"]
 fn an_account_that_fills_the_shared_state_stops_no_revocation_and_no_other_account() {
     let (east, west) = pair(&[]);
     let (ann, hog) = (east.new_key("user add ann --can read:docs"), east.new_key("account add hog"));

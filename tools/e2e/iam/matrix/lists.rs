@@ -92,6 +92,7 @@ fn signed(request: Request, who: Caller) -> (Request, SigningMode) {
 }
 
 #[test]
+#[ignore = "slow: many cases"]
 fn canned_acls_allow_exactly_their_operations() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = acls::classic(folder.path());

@@ -183,6 +183,7 @@ fn expect_same_ledger(restored: &DriveServer, (size, proof): (u64, Value)) {
 
 /// The nightly tier sets the number of drives, the repository and the amount of load.
 #[test]
+#[ignore = "slow: load"]
 fn cluster_is_backed_up_under_load_destroyed_and_restored() {
     let setting =
         |name: &str, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
@@ -422,6 +423,7 @@ fn objects_that_become_versions_during_a_backup_are_kept() {
 
 /// The ledger has several pages of rows, and grows while the bodies of the first are read.
 #[test]
+#[ignore = "slow: load"]
 fn a_ledger_is_cut_at_one_size() {
     let store = Store::start(&["--pg-count=8"]);
     store.run("ledger add log");

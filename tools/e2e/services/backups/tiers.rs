@@ -146,6 +146,7 @@ fn objects_that_move_to_a_tier_during_a_backup_keep_their_segments() {
 }
 
 #[test]
+#[ignore = "slow: real timeouts"]
 fn an_unfinished_restore_request_can_be_repeated_in_the_restored_store() {
     let (store, tier) = with_tier("GLACIER");
     store.create_versioned("docs");

@@ -10,6 +10,7 @@ use stria_harness::{
 use super::MIB;
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn segments_outlive_a_resharding_and_a_lost_drive() {
     let (server, tier) =
         (DriveServer::start(5, &["--pg-count=8", "--bucket-pgs=1", "--tier-grace=1s"]), Store::start(&[]));
@@ -44,6 +45,7 @@ fn segments_outlive_a_resharding_and_a_lost_drive() {
 }
 
 #[test]
+#[ignore = "slow: faults of a cluster"]
 fn local_copies_outlast_an_unreachable_tier_and_replace_its_lost_segments() {
     let server = DriveServer::start(5, &["--pg-count=8", "--bucket-pgs=1", "--lifecycle-day-seconds=2"]);
     let (port, mut tier) = (Port(server.ports.s3), Store::start(&[]));

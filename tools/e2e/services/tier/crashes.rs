@@ -70,6 +70,7 @@ fn transition_restore_and_delete(tier: Port) {
 }
 
 #[test]
+#[ignore = "slow: many cases"]
 fn crashes_at_every_step_lose_and_leak_nothing() {
     let tier = Store::start(&[]);
     tier.ok(put("/cold", ""));

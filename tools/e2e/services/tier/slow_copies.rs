@@ -120,6 +120,7 @@ fn document(connection: &mut Connection) -> String {
 }
 
 #[test]
+#[ignore = "slow: real timeouts"]
 fn slow_copies_send_their_status_early_and_their_result_later() {
     let rig = Rig::start(&[]);
     rig.store.create_versioned("versioned");
