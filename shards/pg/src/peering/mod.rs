@@ -79,7 +79,7 @@
 //! [`PeeringState`] has no I/O and no clock. Its `on_*` methods take events and return the
 //! [`WalWrite`]s to perform. Outgoing messages are a function of the current state
 //! ([`PeeringState::message_for`]) and are repeated until acknowledged, so lost, late and duplicate
-//! messages are harmless. The model checker in `tests/model` explores all orders of these events.
+//! messages are harmless. The checker in `tools/sim/model` explores all orders of these events.
 
 mod history;
 mod message;
