@@ -390,7 +390,8 @@ impl DriveNode {
     }
 }
 
-/// Whether `drive` is the one that `--data` has created, to which `--device` and `--bootstrap` apply.
+/// Whether `drive` is the one that `--data` has created, to which `--device` and `--bootstrap`
+/// apply.
 fn is_data_directory(drive: &NodeDrive, config: &Config) -> bool {
     config.drives.is_data_directory && drive.record.node == config.drives.server_id.unwrap_or(0)
 }

@@ -1,5 +1,5 @@
-//! Tests of the clients of remotes. Those against real brokers are in `tools/faults`, where they run
-//! through the server.
+//! Tests of the clients of remotes. Those against real brokers are in `tools/faults`, where they
+//! run through the server.
 
 #![expect(clippy::disallowed_methods, reason = "tests use real threads and sockets")]
 

@@ -3,8 +3,8 @@
 //! A write on the primary takes these steps:
 //!
 //! 1. [`CallExecutor`] checks the PG's leases and runs the call on the engine.
-//! 2. The store sequences a record. [`Applier::on_sequenced`] hands it to the [`MessageQueues`], so the
-//!    record travels to the replicas while the local WAL write is still in flight.
+//! 2. The store sequences a record. [`Applier::on_sequenced`] hands it to the [`MessageQueues`], so
+//!    the record travels to the replicas while the local WAL write is still in flight.
 //! 3. Each replica's [`Applier`] appends the record to its WAL, and its outbox acknowledges it once
 //!    it is durable.
 //! 4. When a quorum that includes the primary has the record, the primary's applier advances the

@@ -92,8 +92,8 @@ struct SiblingState {
     has_stopped: Cell<bool>,
 }
 
-/// Request/response messaging over the ring buffers between the shards of a node. Every request gets
-/// its reply, or fails when either shard stops.
+/// Request/response messaging over the ring buffers between the shards of a node. Every request
+/// gets its reply, or fails when either shard stops.
 pub(super) struct ShardMesh<E: Env> {
     shard: ShardId,
     port: E::Port<RouterMessage>,
@@ -153,9 +153,9 @@ impl<E: Env> ShardMesh<E> {
         loop {
             let (from, message) = self.port.recv().await;
             let from = ShardId(from);
-            // Ignore messages from a stopped shard: one that waited for space in the ring buffer can
-            // arrive after the `Stopped` message. If this shard has stopped itself, its requests
-            // have already failed, so ignore everything except `Stopped`.
+            // Ignore messages from a stopped shard: one that waited for space in the ring buffer
+            // can arrive after the `Stopped` message. If this shard has stopped itself, its
+            // requests have already failed, so ignore everything except `Stopped`.
             let is_relevant = !self.has_stopped(self.shard) || matches!(message, RouterMessage::Stopped);
             if !is_relevant || self.has_stopped(from) {
                 continue;

@@ -122,7 +122,8 @@ impl<E: Env> Router<E> {
         self.0.mesh.shard_count()
     }
 
-    /// Returns how many calls of each kind this shard has made, in the order of [`CallKind::NAMES`].
+    /// Returns how many calls of each kind this shard has made, in the order of
+    /// [`CallKind::NAMES`].
     #[must_use]
     pub fn call_counts(&self) -> [u64; CallKind::NAMES.len()] {
         std::array::from_fn(|kind| self.0.call_counts[kind].get())

@@ -8,7 +8,8 @@
 //! probably the job's: only it backs off then, and after ten such failures it is given up.
 //!
 //! A rejection shows that the destination is up, so it does not delay the first attempts of other
-//! jobs. If the whole window is rejected, later jobs overtake it (see [`crate::outbox::overtaking`]).
+//! jobs. If the whole window is rejected, later jobs overtake it (see
+//! [`crate::outbox::overtaking`]).
 //!
 //! One replication configuration can give every PG a backlog for every destination. A replication
 //! worker therefore has a small window and runs one job at a time, unless it gets memory for more.

@@ -1,4 +1,5 @@
-//! `stria-faults drive-faults`: file systems and devices of a server with six drives fail under load.
+//! `stria-faults drive-faults`: file systems and devices of a server with six drives fail under
+//! load.
 //!
 //! Invariant: a run passes only if no fault closed a connection or blocked a core, writes succeeded
 //! without the drive, the drive rejoined when it was back, and every acknowledged object is intact.

@@ -8,7 +8,8 @@ use tokio::{sync::watch, time::Instant};
 use super::{RaftStatus, lease::SharedReadIndex};
 
 /// The running Raft nodes of one host. The host creates one value, and every node's
-/// [`RaftTransport`](super::RaftTransport) returns a clone of it. Nodes enter and leave it by themselves.
+/// [`RaftTransport`](super::RaftTransport) returns a clone of it. Nodes enter and leave it by
+/// themselves.
 #[derive(Clone, Default)]
 pub struct LocalNodes {
     /// Subscribers are woken when a node starts, stops or changes its role.

@@ -167,8 +167,8 @@ impl RaftNode {
         self.call(WorkerRequest::TransferLeadership).await;
     }
 
-    /// Handles a request that arrived from another node's [`RaftTransport`]. Returns `None` if Raft has
-    /// stopped or this node may not respond yet.
+    /// Handles a request that arrived from another node's [`RaftTransport`]. Returns `None` if Raft
+    /// has stopped or this node may not respond yet.
     pub async fn handle_request(&self, request: Vec<u8>) -> Option<Vec<u8>> {
         self.call(|response| WorkerRequest::HandleRpc(request, response)).await
     }
