@@ -208,9 +208,8 @@ impl DriveManager {
                 nodes.iter().filter(|node| node.failures() > 0).count(),
             );
             // The other drives have the same metadata, and might wait forever for a quorum.
-            let outdated = nodes.iter().find(|node| node.has_outdated_metadata());
-            if let Some(error) = outdated.and_then(|node| node.take_final_error()) {
-                return Err(error);
+            if let Some(error) = nodes.iter().find_map(|node| node.outdated_metadata()) {
+                return Err(error.into());
             }
             self.final_outcome().transpose()?;
             // A command may have stopped the last node in order to restart it.

@@ -75,6 +75,8 @@ struct NodeStatus {
     is_rejected: bool,
     /// The error with which the node was rejected, or failed to close.
     final_error: Option<DriveError>,
+    /// The evidence that the cluster's metadata is older than this drive's volumes.
+    outdated_metadata: Option<String>,
     /// Whether the node starts although its shards have panicked repeatedly.
     ignores_panics: bool,
     metadata_pid: Option<u32>,
@@ -131,10 +133,10 @@ impl DriveNode {
         self.state.borrow().is_rejected
     }
 
-    /// Whether the node was rejected because its volumes are newer than the cluster's metadata.
-    pub fn has_outdated_metadata(&self) -> bool {
-        let error = &self.state.borrow().final_error;
-        matches!(error, Some(DriveError::Serve(ServeError::Join(JoinError::OutdatedMetadata(_)))))
+    /// Returns the refusal of a drive whose volumes are newer than the cluster's metadata. It is
+    /// known as soon as the failure counts, which may be long before the drive has stopped.
+    pub fn outdated_metadata(&self) -> Option<ServeError> {
+        Some(JoinError::OutdatedMetadata(self.state.borrow().outdated_metadata.clone()?).into())
     }
 
     /// Returns the error with which the node has ended.
@@ -382,6 +384,9 @@ impl DriveNode {
     fn record_failure(&self, error: &DriveError, started: Instant) {
         let (mut state, problem) = (self.state.borrow_mut(), error.to_string().replace('\n', "; "));
         state.failures = if started.elapsed() >= STABLE_AFTER { 1 } else { state.failures.saturating_add(1) };
+        if let DriveError::Serve(ServeError::Join(JoinError::OutdatedMetadata(finding))) = error {
+            state.outdated_metadata = Some(finding.clone());
+        }
         let is_new_problem = state.phase == NodePhase::Running || state.problem.as_ref() != Some(&problem);
         if is_new_problem && !self.ended.is_cancelled() && !self.ends_host(error) {
             tracing::warn!(node = self.id(), drive = %self.drive.spec, problem, "drive is out of service");
