@@ -209,6 +209,9 @@ impl DriveManager {
             );
             // The other drives have the same metadata, and might wait forever for a quorum.
             if let Some(error) = nodes.iter().find_map(|node| node.outdated_metadata()) {
+                // The process must not run its exit handlers while other threads open their drives.
+                let stopping = stria_env::sync::join_all(nodes.iter().map(|node| node.stop()));
+                let _ = tokio::time::timeout(CLOSE_TIMEOUT, stopping).await;
                 return Err(error.into());
             }
             self.final_outcome().transpose()?;
