@@ -234,7 +234,7 @@ impl BucketAccess for Request<'_> {
         if Arc::ptr_eq(seen, &current) || seen.settings.grants_same_access(&current.settings) {
             return true;
         }
-        // These handlers would go on to check their body or objects against the old snapshot.
+        // These handlers would proceed to check their body or objects against the old snapshot.
         let op = self.route.op();
         let has_later_checks = op.row().scope != Scope::Bucket
             || matches!(

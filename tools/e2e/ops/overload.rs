@@ -257,7 +257,7 @@ fn bodies_read_into_memory_count_against_the_budget() {
 
 /// Sends `request` without the end of its body on many connections, until one is refused. The first
 /// bodies fill their pool. The other requests wait, and each holds about 45 KiB, for which a budget
-/// of 256 MiB has no room.
+/// of 256 MiB has no space.
 fn wait_until_refused(server: &Server, request: Request) -> Vec<TcpStream> {
     let mut waiting = stalled_readers(server, 900, &request.with("content-md5", "x").bytes()[..16_000]);
     waiting.iter().for_each(|stream| stream.set_nonblocking(true).expect("a socket"));

@@ -199,7 +199,7 @@ impl<'a, E: Env> LogReader<'a, E> {
     }
 
     /// Reads the frames of one log segment from `first` on, up to the segment's sealed end or, in
-    /// an open segment, up to the first place without a valid frame. The log goes on at `next`.
+    /// an open segment, up to the first place without a valid frame. The log continues at `next`.
     async fn read_segment(
         &mut self,
         first: FramePlace,

@@ -142,7 +142,7 @@ enum RootKeyStage {
     Pending,
     /// The key may encrypt.
     Activated,
-    /// The key only decrypts, for good.
+    /// The key only decrypts, forever.
     Retired,
 }
 

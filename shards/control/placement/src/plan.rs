@@ -312,7 +312,7 @@ fn plan_with_targets(
 /// space.
 ///
 /// Suppose that the acting set is A, B and C. B is down, and C is both behind and out of space.
-/// Every write now needs C, but C has no room to catch up. The PG cannot even commit the deletions
+/// Every write now needs C, but C has no space to catch up. The PG cannot even commit the deletions
 /// that would make room. The next epoch therefore has only the usable replicas, here A, and the
 /// others are backfilled later. With one replica, the PG
 /// [refuses new data](crate::refuses_single_copy) meanwhile.

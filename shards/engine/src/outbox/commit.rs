@@ -281,7 +281,7 @@ impl<E: Env> Engine<E> {
 
     /// Sequences the notifications for a key that DeleteObjects has not found, as S3 sends them.
     /// Change feeds and watchers get nothing, because nothing has changed. Returns `None` if there
-    /// is nothing to send, or no room for it.
+    /// is nothing to send, or no space for it.
     pub(crate) fn commit_missing_deletion(
         &self,
         locator: &ObjectLocator,

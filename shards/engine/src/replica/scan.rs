@@ -130,7 +130,7 @@ struct PageReader<'a, E: Env> {
     bucket: BucketId,
     target: &'a ReplicationTarget,
     scope: ScanScope,
-    /// The number of versions for which the queue has room; at least 1.
+    /// The number of versions for which the queue has space; at least 1.
     tasks_max: usize,
 }
 

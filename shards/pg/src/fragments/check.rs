@@ -2,7 +2,7 @@
 //!
 //! A fragment id that has left its layout row never returns, and a fragment is sealed only after a
 //! committed row names it. A sealed fragment that the committed row does not name is therefore
-//! unused for good. Deleting is irreversible, though, so the primary does not trust its own rows
+//! unused forever. Deleting is irreversible, though, so the primary does not trust its own rows
 //! alone. A write quorum that includes every replica for which writes wait must have the primary's
 //! committed records, and must confirm from its own rows that the fragment is unused. Otherwise one
 //! lost row, or a disaster recovery from a replica that is in sync, could destroy an object. A

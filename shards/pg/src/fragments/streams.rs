@@ -47,7 +47,7 @@ impl<B: IoBuf> FragmentStream<B> {
 /// The streams of the fragments that one write produces. Sets of slots are bit masks.
 ///
 /// A stream that fails is dropped. The caller decides with `is_enough` whether the slots that
-/// remain are enough to go on.
+/// remain are enough to continue.
 pub(crate) struct FragmentStreams<E: Env> {
     client: Rc<FragmentClient<E>>,
     locator: LayoutLocator,

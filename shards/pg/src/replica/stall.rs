@@ -22,7 +22,7 @@ use crate::{
 /// Whether a primary can reach a write quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QuorumContact {
-    /// The cluster map shows why the PG cannot go on, and the planner acts on that.
+    /// The cluster map shows why the PG cannot continue, and the planner acts on that.
     NotExpected,
     Reachable,
     /// Enough replicas are up, but requests to too many of them fail.

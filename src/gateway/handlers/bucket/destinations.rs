@@ -209,7 +209,7 @@ fn check_logging(request: &Request<'_>, bucket: &Bucket, document: &Element) -> 
     check_prefix(request, &target, required_access::WRITE, field("TargetPrefix"))
 }
 
-/// Refuses a prefix that leaves no room for the rest of a report's key.
+/// Refuses a prefix that leaves no space for the rest of a report's key.
 fn check_key_prefix(prefix: &str) -> Result<(), S3Error> {
     if prefix.len() <= 512 {
         Ok(())

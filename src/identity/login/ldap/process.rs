@@ -21,7 +21,7 @@ use super::{
 
 /// The hidden subcommand that must call [`serve_parent`].
 pub const SUBCOMMAND: &str = "ldap-client";
-/// The largest result of an exchange, which has room for several thousand groups.
+/// The largest result of an exchange, which has space for several thousand groups.
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 /// A child with more resident memory than this gives up. A resource limit cannot be this tight,
 /// because it also counts the address space that the allocator merely reserves.

@@ -151,7 +151,7 @@ impl RaftTransport for PeerRaftTransport {
 
     fn is_any_peer_full(&self) -> bool {
         self.connections.with_table(|table| {
-            // The cluster goes on without a bypassed node, which catches up once it has space.
+            // The cluster continues without a bypassed node, which catches up once it has space.
             let is_bypassed =
                 |id, peer: &Peer| peer.heartbeat.nodes.get(&id).is_some_and(|it| it.space.is_bypassed);
             reachable_peers(&table.peers, mono_now())

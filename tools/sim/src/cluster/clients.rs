@@ -37,7 +37,7 @@ pub const KEYS: u64 = 12;
 pub const BUCKET: BucketId = BucketId(7);
 /// Longest client timeout, in nanoseconds. Some clients use a small fraction of it.
 const TIMEOUT_NS_MAX: u64 = 20_000_000_000;
-/// Longest time that a call may go on after the last fault has ended, in nanoseconds. It exceeds
+/// Longest time that a call may continue after the last fault has ended, in nanoseconds. It exceeds
 /// the sum of the timeouts that one call can run into.
 const CALL_NS_MAX: u64 = 120_000_000_000;
 

@@ -472,7 +472,7 @@ impl FaultInjector {
         while !(1..=self.nodes.count()).any(is_full) && fill(at, count, count + 1).await > count {
             count += 1;
         }
-        // The other drives have space, so writes go on without the full one.
+        // The other drives have space, so writes continue without the full one.
         let count = fill(at, count, count + self.world().rng(|rng| rng.below(count / 2 + 1))).await;
         let (node, fault) = (self.nodes.any(), self.world().rng(|rng| *rng.pick(&OUTAGES)));
         let other = if node == 1 { 2 } else { 1 };

@@ -45,7 +45,7 @@ const DRAIN_SECONDS: u64 = 150;
 enum Overflow {
     /// The queue never overflows. A change feed then shows which changes have committed.
     None,
-    /// The queue has room for three jobs per PG.
+    /// The queue has space for three jobs per PG.
     Rows,
     /// One node's drives are filled before the first fault.
     Volume,

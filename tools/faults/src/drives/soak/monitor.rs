@@ -1,5 +1,5 @@
 //! Samples the resources of the server and the latency of its clients, and writes them as CSV and
-//! as plots while the run goes on.
+//! as plots while the run continues.
 
 use std::{
     fs,
