@@ -17,10 +17,10 @@ use stria_gateway::telemetry::{
     logs::{CoreLogs, Entry, Target, Writer, Writers},
     metrics::{Counters, Served},
 };
-use stria_host::{env::LinuxEnv, phases::Phase};
 use stria_http::Head;
 use stria_iam::{Action, Context, Key};
 use stria_identity::{Identities, StaticIdentities};
+use stria_linux::{env::LinuxEnv, phases::Phase};
 use stria_runtime::{CoreConfig, run};
 use stria_s3::{Op, RouteConfig, checksum::Algorithm};
 use stria_sigv4::{

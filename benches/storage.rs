@@ -17,6 +17,7 @@ use bytes::Bytes;
 use criterion::{Criterion, Throughput};
 use stria_base::{BucketId, CoreId, PgId, VolumeId, ids::pg_of, random::Random};
 use stria_datadir::volumes::{StoreFiles, StoreOptions, VolumePath};
+use stria_drive::FlushChoice;
 use stria_engine::{
     Engine, EngineConfig, ObjectMeta,
     calls::{List, Lookup, ObjectLocator, Operation, PutObject},
@@ -26,8 +27,7 @@ use stria_engine::{
     precondition::WriteCondition,
 };
 use stria_env::Env;
-use stria_host::env::{LinuxEnv, Router};
-use stria_node::FlushChoice;
+use stria_linux::env::{LinuxEnv, Router};
 use stria_pg::new_data_id;
 use stria_runtime::{CoreConfig, mesh, run};
 use stria_store::{Change, FlushMethod, Geometry, NewBody, SyncPolicy};
@@ -77,7 +77,7 @@ impl Fixture {
         };
         let files = StoreFiles { identity: (1, PGS), volumes, allow_missing_volumes: false };
         let opened = files.open(&router, options).await.expect("the store opens");
-        stria_node::begin(&router, &opened.store, None).await.expect("the store starts");
+        stria_drive::begin(&router, &opened.store, None).await.expect("the store starts");
         let config = EngineConfig::new(0, usize::MAX);
         let engine = Engine::new(opened.store, opened.volumes, config, Box::new(CountingSink::default()));
         Self { env, engine, locators: Vec::new(), random: Random::new(1) }

@@ -15,7 +15,7 @@ use stria_engine::{
     keys,
     layout::{FragmentHeader, Layout},
 };
-use stria_host::env::LinuxEnv;
+use stria_linux::env::LinuxEnv;
 use stria_store::{
     BodyRef, CopyState, CorruptionKind, Extent, ExtentBody, PgState, RecoveredPg, ReplayReport, StoreError,
     VolumeHead, Volumes, read_extents, read_head, read_inline, repair_header, replay,

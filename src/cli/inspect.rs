@@ -13,9 +13,9 @@ use clap::Args;
 use serde_json::{Value, json};
 use stria_base::{BucketId, VolumeId};
 use stria_datadir::volumes::{OpenError, VolumePath};
+use stria_drive::hex;
 use stria_engine::{codec, keys};
-use stria_host::{disk::LinuxDisk, env::LinuxEnv};
-use stria_node::hex;
+use stria_linux::{disk::LinuxDisk, env::LinuxEnv};
 use stria_store::{
     BodyRef, CopyState, LogEntry, RowView, Segment, StoreError, VolumeHead, each_frame, probe_volume,
     read_head, replay,

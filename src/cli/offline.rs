@@ -21,7 +21,7 @@ use stria_datadir::{
     volumes::{OpenError, VolumePath, open_disk},
 };
 use stria_engine::keys;
-use stria_host::{disk::LinuxDisk, env::LinuxEnv};
+use stria_linux::{disk::LinuxDisk, env::LinuxEnv};
 use stria_meta::MetaStore;
 use stria_placement::NodeId;
 use stria_runtime::{CoreConfig, SlabConfig, run};

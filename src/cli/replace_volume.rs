@@ -16,7 +16,7 @@ use stria_datadir::{
     volumes::{OpenError, VolumePath, open_disk},
 };
 use stria_engine::keys;
-use stria_host::env::LinuxEnv;
+use stria_linux::env::LinuxEnv;
 use stria_meta::MetaStore;
 use stria_store::{BodyRef, VolumeIdentity, format_volume, replay};
 

@@ -1,7 +1,7 @@
 //! Translates the server's options into those of the store.
 
 use stria_datadir::volumes::StoreOptions;
-use stria_node::FlushChoice;
+use stria_drive::FlushChoice;
 use stria_store::{FlushMethod, SyncPolicy};
 
 use crate::Config;

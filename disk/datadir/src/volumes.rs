@@ -3,13 +3,13 @@
 use std::{io, path::PathBuf};
 
 use stria_base::{MIB, VolumeId};
+use stria_drive::{Drives, FlushChoice, Opened, Plan, PlannedVolume, StartError};
 use stria_env::LocalBoxFuture;
-use stria_host::{
+use stria_linux::{
     data_plane,
     disk::{DiskOptions, LinuxDisk},
     env::{LinuxEnv, Router},
 };
-use stria_node::{Drives, FlushChoice, Opened, Plan, PlannedVolume, StartError};
 use stria_nvme::NvmeError;
 use stria_store::{FlushMethod, Geometry, StoreConfig, StoreError, SyncPolicy};
 

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use stria_placement::{Node, NodeId, VERSION_MIN, version_max};
 use stria_supervisor::Heartbeat;
 
-use crate::{error::PeerError, frames::to_json, node_key::NodeProof};
+use crate::{drive_key::NodeProof, error::PeerError, frames::to_json};
 
 /// The nodes of a cluster map.
 pub(crate) type NodeTable = Arc<BTreeMap<NodeId, Node>>;

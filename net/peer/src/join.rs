@@ -28,12 +28,12 @@ use tokio_rustls::{TlsAcceptor, client::TlsStream};
 use crate::{
     CONTROL_CHANNEL, JOIN_CHANNEL,
     connections::connect,
+    drive_key::{NodeKey, NodeProof},
     endpoint::Endpoint,
     error::PeerError,
     frames::{self, Envelope, Message, MessageKind, to_json},
     heartbeats::{HeartbeatCodec, HostHeader, HostHeartbeat},
     identity::{self, Identity},
-    node_key::{NodeKey, NodeProof},
     token::{JoinToken, TokenError},
     trust::{CertificateId, Distrust},
 };

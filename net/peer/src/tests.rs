@@ -25,10 +25,10 @@ use tokio::{
 use crate::{
     AttachError, Attachment, LocalNode, MessageKind, NodePort, PeerConnections, PendingResponse, PortOptions,
     clock::mono_now,
+    drive_key::NodeKey,
     identity::Identity,
     join::{JoinBundle, fetch_bundle, fetch_heartbeats, redeem_token},
     listener::REQUESTS_MAX,
-    node_key::NodeKey,
     token::JoinToken,
     trust::Distrust,
 };

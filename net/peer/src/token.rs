@@ -30,8 +30,8 @@ use stria_placement::NodeId;
 use zeroize::Zeroizing;
 
 use crate::{
+    drive_key::{Invitation, NodeKey, SIGNATURE_BYTES, token_message},
     identity::{self, KEY_BYTES},
-    node_key::{Invitation, NodeKey, SIGNATURE_BYTES, token_message},
     secret,
 };
 

@@ -31,9 +31,9 @@ use tokio::sync::watch;
 use crate::{
     attached::AttachedNode,
     clock::{self, mono_now},
+    drive_key::{Invitation, NodeProof},
     error::PeerError,
     identity::{KEY_BYTES, authority_key},
-    node_key::{Invitation, NodeProof},
     secret,
     token::TokenError,
 };

@@ -26,6 +26,7 @@ use stria_store::{Change, NewBody, RowView};
 use stria_tlog::TILE_WIDTH;
 
 use crate::{
+    bucket_replication::merge::stamps_of,
     calls::ObjectLocator,
     codec::{self, decode_value},
     error::EngineError,
@@ -34,7 +35,6 @@ use crate::{
     ledger::LedgerHead,
     object::{PartTable, VersionId},
     reads::decode_row,
-    replica::merge::stamps_of,
     tier::Restore,
 };
 

@@ -6,13 +6,13 @@
 //! an error, because a newer release wrote them and would lose them here.
 
 use crate::{
+    bucket_replication::{Arrival, ReplicationMeta},
     keys::UploadId,
     lock::Lock,
     object::{
         ChecksumAlgorithm, ContentHeader, Etag, ObjectMeta, PartRun, PartTable, StorageClass, StoredChecksum,
         Version, VersionId,
     },
-    replica::{Arrival, ReplicationMeta},
     tier::{FRAME_BYTES, TierState},
 };
 use serde::{Deserialize, Serialize};

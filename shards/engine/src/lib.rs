@@ -7,6 +7,7 @@
 
 pub mod backup;
 pub mod batch;
+pub mod bucket_replication;
 pub mod cache;
 mod call_properties;
 pub mod calls;
@@ -33,7 +34,6 @@ pub mod precondition;
 pub mod quota;
 mod quota_account;
 mod reads;
-pub mod replica;
 pub mod reshard;
 pub mod rewrap;
 pub mod rewrite;

@@ -10,9 +10,9 @@ use stria_bucket::replication::VersionKind;
 use stria_sse::{KeyEnvelope, Method};
 
 use crate::{
+    bucket_replication::{ReplicationMeta, SenderId},
     keys::UploadId,
     lock::Lock,
-    replica::{ReplicationMeta, SenderId},
     tier::TierState,
 };
 

@@ -18,6 +18,7 @@ use stria_env::Env;
 use stria_store::{BodyRef, Change, MoveGuard, NewBody, RowView};
 
 use crate::{
+    bucket_replication::ReplicationMeta,
     calls::{DeleteVersion, Deleted, ObjectLocator, PutVersion, Written},
     codec,
     engine::Engine,
@@ -30,7 +31,6 @@ use crate::{
     precondition::WriteCondition,
     quota::ReservationGuard,
     reads::decode_row,
-    replica::ReplicationMeta,
 };
 
 /// Row keys of the keys whose versions are being changed.

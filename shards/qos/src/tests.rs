@@ -6,7 +6,7 @@ use std::{
     pin::pin,
     task::{Context, Poll, Waker},
 };
-use stria_host::env::LinuxEnv;
+use stria_linux::env::LinuxEnv;
 
 use stria_base::CoreId;
 use stria_runtime::{CoreConfig, run};

@@ -10,11 +10,11 @@
 //!
 //! Invariant: nothing is deleted on the evidence of a scan that has not run to its end.
 
+pub mod bucket_replication;
 pub mod frames;
 pub mod garbage;
 pub mod lifecycle;
 pub mod outbox;
-pub mod replica;
 pub mod rewrap;
 mod scan;
 pub mod scrub;

@@ -19,7 +19,7 @@ use stria_bench::{Interrupt, Random, Recorder, Run, Workload};
 use stria_config::machine;
 use stria_datadir::devices::{self, EmptyDevice};
 use stria_env::{Disk, Durability, disk::BLOCK_BYTES, sync::oneshot};
-use stria_host::{
+use stria_linux::{
     disk::{DiskOptions, LinuxDisk},
     env::LinuxEnv,
 };

@@ -7,7 +7,7 @@ use stria_api::{
     histogram::Histogram,
     top::{CoreSample, HotKey, OperationCount, Phases, Sample, VolumeSample},
 };
-use stria_host::phases::Phase;
+use stria_linux::phases::Phase;
 
 use crate::table::Table;
 

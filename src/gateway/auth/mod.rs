@@ -8,11 +8,11 @@ pub mod admission;
 mod authenticate;
 pub mod background;
 pub mod bearer;
+pub mod bucket_replication;
 pub mod caller;
 pub mod cluster;
 pub mod conditions;
 pub mod consistency;
-pub mod replica;
 pub mod request;
 pub mod required_access;
 pub mod services;
@@ -29,7 +29,6 @@ use stria_engine::{
     calls::{Found, Lookup},
     object::{ObjectMeta, VersionSelector},
 };
-use stria_host::{env::PinGuard, phases::Phase};
 use stria_http::Head;
 use stria_iam::{
     AccessRequest,
@@ -39,6 +38,7 @@ use stria_iam::{
     Dialect, Key, Verdict,
 };
 use stria_identity::Identities;
+use stria_linux::{env::PinGuard, phases::Phase};
 use stria_meta::Bucket;
 use stria_s3::{ErrorCode, Op, S3Error, Scope, conditions::Tags, response::Owner};
 pub use upload::{check_upload, may_repeat_completion};

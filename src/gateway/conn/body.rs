@@ -10,8 +10,8 @@ use std::{io, rc::Rc};
 
 use bytes::Bytes;
 use stria_base::limits::{BODY_BYTES_PER_SECOND_MIN, BODY_RATE_WINDOW_MS};
-use stria_host::{env::LinuxEnv, phases::Phase};
 use stria_http::{BodyFraming, Head, Method, Version, chunked};
+use stria_linux::{env::LinuxEnv, phases::Phase};
 use stria_qos::{ConnBudget, MemoryReservation, Pool};
 use stria_runtime::SlabBuf;
 use stria_s3::{ErrorCode, S3Error};

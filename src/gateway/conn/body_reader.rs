@@ -14,7 +14,7 @@ use stria_env::{
     sync::{Receiver, oneshot},
     wait::{self, Wait},
 };
-use stria_host::env::LinuxEnv;
+use stria_linux::env::LinuxEnv;
 use stria_pg::{BodySource, Pieces, PlannedRead, READ_CHUNK_BYTES};
 use stria_qos::{ConnBudget, MemoryReservation, Pool};
 use stria_runtime::CLASS_BYTES;

@@ -7,8 +7,8 @@
 
 use bytes::Bytes;
 use stria_base::consistency::WriteConsistency;
-use stria_host::phases::Phase;
 use stria_http::response;
+use stria_linux::phases::Phase;
 
 use super::{
     Next,

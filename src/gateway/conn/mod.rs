@@ -33,8 +33,8 @@ use stria_env::{
     Env,
     sync::{Either, race},
 };
-use stria_host::phases::{Phase, Timing};
 use stria_http::{Head, HeadError, Method};
+use stria_linux::phases::{Phase, Timing};
 use stria_pg::READ_CHUNK_BYTES;
 use stria_runtime::TcpStream;
 use stria_s3::{

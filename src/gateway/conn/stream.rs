@@ -12,11 +12,11 @@ use stria_engine::{
     keys,
     object::PartTable,
 };
-use stria_host::{
+use stria_identity::keyring::BodyKeys;
+use stria_linux::{
     env::{LinuxEnv, PinGuard},
     phases::Phase,
 };
-use stria_identity::keyring::BodyKeys;
 use stria_pg::{BodySource, READ_CHUNK_BYTES};
 use stria_qos::ConnBudget;
 

@@ -12,8 +12,8 @@ use std::{
 use bytes::Bytes;
 use rustls::{ServerConfig, ServerConnection};
 use stria_config::tls::version_name;
-use stria_host::net::RECORD_BYTES;
 use stria_http::response;
+use stria_linux::net::RECORD_BYTES;
 use stria_runtime::{RecvBuf, SlabBuf, TcpStream};
 
 use super::ForwardedClient;

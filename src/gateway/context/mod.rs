@@ -40,15 +40,15 @@ use stria_env::{
     Env,
     sync::{Notify, Semaphore},
 };
-use stria_host::{
-    env::{Gateway, LinuxEnv, Transport},
-    phases::Phase,
-};
 use stria_http::{Head, date::DateCache};
 use stria_identity::{
     Identities, StaticIdentities,
     keyring::Keyring,
     sessions::{Sessions, token_of},
+};
+use stria_linux::{
+    env::{Gateway, LinuxEnv, Transport},
+    phases::Phase,
 };
 use stria_md5lanes::Md5Lanes;
 use stria_meta::{

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, rc::Rc, time::Duration};
 
 use stria_env::{Env, sync::race};
-use stria_host::io_queue::IoStats;
+use stria_linux::io_queue::IoStats;
 use stria_pg::Cluster;
 use stria_placement::NodeId;
 

@@ -2,11 +2,11 @@
 
 use std::{cell::Cell, ops::Deref, rc::Rc, sync::Arc};
 
+use stria_drive::Maintenance;
 use stria_engine::{outbox::OutboxConfig, rewrap::KeyFence};
 use stria_env::Env;
-use stria_host::env::{LinuxEnv, Router};
+use stria_linux::env::{LinuxEnv, Router};
 use stria_meta::Snapshot;
-use stria_node::Maintenance;
 use stria_placement::NodeId;
 use stria_store::Store;
 

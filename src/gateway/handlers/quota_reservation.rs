@@ -14,7 +14,7 @@ use stria_engine::{
     quota::{QuotaShortage, ReleaseQuota, ReservationId, ReserveOutcome, ReserveQuota},
 };
 use stria_env::Env;
-use stria_host::phases::Phase;
+use stria_linux::phases::Phase;
 use stria_pg::{
     QuotaShard,
     limits::{LimitResponse, QuotaOutcome},

@@ -8,7 +8,7 @@
 use std::fmt::{self, Write as _};
 
 use stria_base::{ShardId, consistency::WriteConsistency, ids::pg_of};
-use stria_host::env::Router;
+use stria_linux::env::Router;
 use stria_s3::Op;
 
 use crate::{auth::request::Request, conn::reply::Reply};

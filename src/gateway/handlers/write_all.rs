@@ -4,7 +4,7 @@
 //! usual, and its response waits until every replica has the change. Runs on the accepting core.
 
 use stria_base::{PgId, consistency::WriteConsistency, ids::pg_in_bucket};
-use stria_host::phases::Phase;
+use stria_linux::phases::Phase;
 use stria_pg::Levels;
 use stria_s3::{ErrorCode, S3Error};
 

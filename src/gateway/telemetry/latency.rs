@@ -19,7 +19,7 @@ use hdrhistogram::{
     },
 };
 use stria_api::latency::LatencyRow;
-use stria_host::phases::{Phase, Timing};
+use stria_linux::phases::{Phase, Timing};
 use stria_s3::Op;
 
 /// The smallest distinguishable duration, in nanoseconds. It is about the cost of reading the

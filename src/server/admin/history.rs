@@ -22,7 +22,7 @@ use stria_api::{
     routes::GetHistory,
 };
 use stria_gateway::telemetry::metrics::CoreReport;
-use stria_host::io_queue::IoKind;
+use stria_linux::io_queue::IoKind;
 use stria_peer::{MessageKind, clock};
 use stria_placement::{NODE_ID_STRIDE, NodeId, NodeNames};
 use tokio::{

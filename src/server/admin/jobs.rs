@@ -12,6 +12,8 @@ use stria_api::{
 };
 use stria_base::{CoreId, reshard::ReshardPhase};
 use stria_bucket::DefaultEncryption;
+use stria_drive::Pass;
+use stria_drive::jobs::{JobState, JobStatus, Progress};
 use stria_engine::EngineError;
 use stria_env::Env;
 use stria_gateway::{
@@ -24,8 +26,6 @@ use stria_meta::{
     Snapshot,
     services::{OldKeyState, ledgers},
 };
-use stria_node::Pass;
-use stria_node::jobs::{JobState, JobStatus, Progress};
 use stria_placement::NodeName;
 use tokio::{
     sync::oneshot,

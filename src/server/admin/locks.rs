@@ -114,7 +114,7 @@ async fn execute(
     let Some(cluster) = cluster else {
         return text_response(
             StatusCode::NOT_FOUND,
-            "locks need a cluster, and this server is standalone: see docs/tutorial/three-node-cluster.md",
+            "locks need a cluster, and this server is standalone: see docs/tutorial/three-host-cluster.md",
         );
     };
     let mut parts = request.path.split('/').skip(1);

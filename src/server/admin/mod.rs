@@ -18,7 +18,7 @@ pub mod period;
 mod read_only;
 mod recount;
 mod routes;
-mod running_node;
+mod running_drive;
 pub mod signature;
 pub mod transport;
 pub mod volume_watch;
@@ -45,11 +45,11 @@ use stria_api::{
 };
 use stria_base::Secret;
 use stria_config::Config;
+use stria_drive::Pass;
 use stria_gateway::{
     context::{cores::Cores, lease::MetadataLease, proxies::Proxies, read_only::ReadOnlySwitch},
     telemetry::logs::{AdminEntry, Writers},
 };
-use stria_node::Pass;
 use stria_peer::limiter::ConnectionLimiter;
 use stria_sigv4::Verified;
 use tokio::{
@@ -65,7 +65,7 @@ use self::{
     drives::{DriveChange, DriveSender},
     transport::{AdminCertificate, OverTls},
 };
-pub use self::{cluster::ClusterHandle, running_node::RunningNode};
+pub use self::{cluster::ClusterHandle, running_drive::RunningNode};
 use crate::task;
 
 /// The pause after a failed `accept`, which usually means a lack of file descriptors. The next free

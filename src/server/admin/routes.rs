@@ -14,6 +14,7 @@ use stria_api::{
         ShardScrub, Usage, VolumeUsage,
     },
 };
+use stria_drive::{Pass, describe};
 use stria_gateway::{
     context::{DriveName, shards::Flushed},
     handlers::receipt::Receipt,
@@ -26,7 +27,6 @@ use stria_gateway::{
     },
 };
 use stria_meta::Bucket;
-use stria_node::{Pass, describe};
 use stria_supervisor::{node_stats, redundancy::unavailable_pgs};
 
 use super::{AdminState, PortSettings, cluster, drives, reply, text};

@@ -30,7 +30,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{DriveError, DriveManager, START_POLL_INTERVAL, node::DriveNode};
+use super::{DriveError, DriveManager, START_POLL_INTERVAL, managed::DriveNode};
 use crate::{
     admin::cluster::cluster_status,
     admin::{

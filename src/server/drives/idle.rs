@@ -9,7 +9,7 @@ use stria_datadir::drives::{
     record::{inspect, inspect_all},
 };
 
-use super::{DriveManager, node::DriveNode};
+use super::{DriveManager, managed::DriveNode};
 use crate::{admin::period::next_period, serve::blocking};
 
 /// The time between two inspections of an idle drive.

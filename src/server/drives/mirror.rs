@@ -35,7 +35,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     DriveError, DriveManager, START_POLL_INTERVAL,
     commands::{NO_QUORUM, refused},
-    node::DriveNode,
+    managed::DriveNode,
 };
 use crate::{
     admin::drives::DriveChange,

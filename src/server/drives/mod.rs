@@ -16,8 +16,8 @@
 mod commands;
 mod error;
 mod idle;
+mod managed;
 mod mirror;
-mod node;
 mod remembered;
 mod shards;
 
@@ -45,7 +45,7 @@ use tokio::{
 };
 
 pub use self::error::DriveError;
-use self::node::DriveNode;
+use self::managed::DriveNode;
 use crate::{
     admin::{drives::DriveSender, period::next_period},
     serve::{

@@ -12,7 +12,7 @@ use stria_datadir::drives::{
 use stria_placement::{ClusterMap, NodeId, NodeState};
 use tokio::time::{Instant, timeout_at};
 
-use super::{DriveError, DriveManager, commands::refused, node::DriveNode};
+use super::{DriveError, DriveManager, commands::refused, managed::DriveNode};
 use crate::{serve::blocking, task};
 
 /// The time for which an addition waits for the other drives to store the list.

@@ -14,7 +14,7 @@ use stria_config::{BuildInfo, Config, IoBackend, machine, table::DAY_SECONDS};
 use stria_peer::reachable_address;
 use stria_store::ReplayReport;
 
-use super::{Host, ShardReady, node::StoreIdentity};
+use super::{Host, ShardReady, incarnation::StoreIdentity};
 
 /// The contents of the startup banner.
 pub struct Banner<'a> {

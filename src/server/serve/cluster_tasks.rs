@@ -69,7 +69,7 @@ async fn monitor(state: Rc<ShardState>, plan: Arc<ShardPlan>) {
             break NodeFault::Removed;
         }
         state.gateway.report_decoded_bytes(cluster);
-        handle.stats.set(state.env.shard(), stria_node::shard_stats(state.store(), cluster));
+        handle.stats.set(state.env.shard(), stria_drive::shard_stats(state.store(), cluster));
         // Clients get 503 until the node has stopped, and SDKs try only three times.
         race(state.store().next_failure(), state.env.next_poll(MONITOR_INTERVAL.as_nanos() as u64)).await;
     };

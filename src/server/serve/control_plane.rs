@@ -21,7 +21,7 @@ use stria_supervisor::bootstrap::BootstrapError;
 use super::ServeError;
 use crate::serve::cluster::{
     self, ClusterNode, ControlPlane, JoinError, NodeResources, integrity,
-    node_record::{NodeRecord, revert_to_standalone},
+    member_record::{NodeRecord, revert_to_standalone},
 };
 
 /// Delay between checks for the first account, and between attempts to create it.

@@ -24,13 +24,13 @@ use stria_gateway::{
     context::{CoreState, Shared, control::ControlSender, cores::CoreTask, rate_tokens::RateTokens},
     telemetry::{logs::CoreLogs, metrics::Counters},
 };
-use stria_host::{
+use stria_http::date::DateCache;
+use stria_identity::Identities;
+use stria_linux::{
     data_plane,
     env::{Gateway, LinuxEnv, Transport},
     net::TcpNet,
 };
-use stria_http::date::DateCache;
-use stria_identity::Identities;
 use stria_md5lanes::Md5Lanes;
 use stria_meta::Snapshot;
 use stria_peer::{Cancellation, identity::Identity};

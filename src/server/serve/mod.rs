@@ -14,8 +14,8 @@ mod data_core;
 mod declared_buckets;
 mod error;
 mod host;
+mod incarnation;
 mod memory;
-mod node;
 mod numa;
 mod outdated_metadata;
 pub(crate) mod panics;
@@ -29,8 +29,8 @@ pub use self::{
     control::signals::StopSignals,
     error::{NodeFault, ServeError},
     host::{Host, HostDrives, Ports},
+    incarnation::{Node, NodeOptions, StartWatch, blocking, end_process},
     memory::shards_per_drive,
-    node::{Node, NodeOptions, StartWatch, blocking, end_process},
     shard::ShardReady,
     shard_count::{OversizedIndex, check_shard_change, shards_of_existing_drive},
 };

@@ -39,7 +39,7 @@ use stria_supervisor::disaster::pgs_without_quorum;
 
 use super::{
     ServeError,
-    cluster::{ClusterNode, JoinError, node_record::NodeRecord},
+    cluster::{ClusterNode, JoinError, member_record::NodeRecord},
     shard::ShardPlan,
 };
 use crate::task::blocking;

@@ -16,20 +16,20 @@ use std::{
 use stria_base::{BucketId, PgId, ShardId, VolumeId};
 use stria_config::Config;
 use stria_datadir::volumes::{OpenError, StoreFiles};
+use stria_drive::{ClusterJoin, Maintenance};
 use stria_engine::{Engine, EngineConfig};
 use stria_env::{
     Env,
     sync::{Either, race},
 };
 use stria_gateway::context::{CoreState, DriveName, ShardState, control::ControlRequest};
-use stria_host::{
+use stria_linux::{
     data_plane,
     disk::LinuxDisk,
     drive::{DriveThread, IoLimits},
     env::{LinuxEnv, Router},
 };
 use stria_meta::{Command, Snapshot};
-use stria_node::{ClusterJoin, Maintenance};
 use stria_pg::{ClusterOptions, RouterMessage};
 use stria_placement::NodeId;
 use stria_runtime::{ActiveBackend, MeshPort};
@@ -187,7 +187,7 @@ fn start(core: &Rc<CoreState>, plan: Arc<ShardPlan>, router: Router) {
 pub(super) fn fence(core: &CoreState, node: NodeId) -> Vec<(PgId, u32)> {
     let shard = core.shards.borrow_mut().extract_if(.., |shard| shard.node == node).next();
     let transport = core.transport.as_ref().expect("only a cluster node is fenced");
-    let active = stria_node::fence(transport, node, shard.iter().map(|shard| &shard.router));
+    let active = stria_drive::fence(transport, node, shard.iter().map(|shard| &shard.router));
     shard.inspect(|shard| shard.env.cancel_tasks());
     active
 }
@@ -245,7 +245,7 @@ async fn begin_writes(shard: &ShardState, plan: &ShardPlan) -> Result<ReplayRepo
     let report = data_plane::begin(&shard.router, joining).await;
     let report = report.map_err(|error| OpenError::of(error, &plan.files.volumes))?;
     if plan.cluster.is_none() {
-        stria_node::accept_incomplete_pgs(engine.store()).await;
+        stria_drive::accept_incomplete_pgs(engine.store()).await;
     }
     engine.sweep().await?;
     if let Some(last) = outdated_metadata::last_unknown_bucket(shard, &plan.snapshot).await {

@@ -11,7 +11,7 @@ use stria_datadir::{
 };
 use stria_store::Geometry;
 
-use crate::serve::{ServeError, cluster::node_record::NodeRecord};
+use crate::serve::{ServeError, cluster::member_record::NodeRecord};
 
 /// Chooses the segment layout of a new store from the size of its device or file system.
 fn geometry_for_new(paths: &[VolumePath], folder: &Path) -> Geometry {

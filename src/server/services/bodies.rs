@@ -25,8 +25,8 @@ use stria_gateway::{
     },
     handlers::quota_reservation::QuotaReservation,
 };
-use stria_host::env::{LinuxEnv, PinGuard};
 use stria_identity::keyring::BodyEncryption;
+use stria_linux::env::{LinuxEnv, PinGuard};
 use stria_meta::Bucket;
 use stria_pg::{BodySink, BodySource, FragmentsRequired, new_data_id};
 use stria_s3::{S3Error, xml::Writer};

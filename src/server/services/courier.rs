@@ -212,7 +212,9 @@ impl Courier for ServiceCourier {
     async fn deliver(&self, delivery: &Delivery) -> Result<JobResult, DeliveryError> {
         let result = match &delivery.job.task {
             Task::Event { .. } | Task::Gap => notify::send(&self.state, delivery).await,
-            Task::Replicate(task) | Task::Verify(task) => replica::send(self, delivery, task).await,
+            Task::Replicate(task) | Task::Verify(task) => {
+                bucket_replication::send(self, delivery, task).await
+            }
             Task::Restore { key, version } => tier::restore::run(self, delivery, key, *version).await,
         };
         match result {

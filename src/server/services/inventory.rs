@@ -10,6 +10,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use stria_base::Throttle;
 use stria_bucket::{TagSet, lifecycle, reports::Inventory};
+use stria_drive::jobs::{Job, JobError, Priority, Schedule};
 use stria_engine::{
     EngineError,
     calls::{ListVersions, Lookup},
@@ -28,7 +29,6 @@ use stria_gateway::{
     },
 };
 use stria_meta::Bucket;
-use stria_node::jobs::{Job, JobError, Priority, Schedule};
 use stria_s3::{ErrorCode, S3Error};
 use stria_select::{Cell, ColumnType, ParquetWriter};
 use stria_sse::{KeyEnvelope, Method};

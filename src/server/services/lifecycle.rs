@@ -7,6 +7,7 @@ use std::{cell::Cell, collections::BTreeMap, ops::Range, rc::Rc, sync::Arc};
 
 use stria_base::{PgId, Throttle};
 use stria_bucket::{StorageClass, lifecycle::Lifecycle};
+use stria_drive::jobs::{Job, JobError, Priority, Progress, Schedule};
 use stria_engine::{
     EngineError,
     object::{Version, Versioning},
@@ -17,7 +18,6 @@ use stria_gateway::{
     telemetry::logs::ObjectAccess,
 };
 use stria_meta::{Bucket, Snapshot};
-use stria_node::jobs::{Job, JobError, Priority, Progress, Schedule};
 use stria_peer::clock;
 use stria_services::{
     BucketScan,

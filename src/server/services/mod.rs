@@ -7,12 +7,12 @@
 mod abandoned;
 mod api;
 mod bodies;
+mod bucket_replication;
 mod courier;
 mod inventory;
 mod lifecycle;
 mod notify;
 mod object_writer;
-mod replica;
 mod reports;
 mod rewrap;
 mod sites;

@@ -6,13 +6,13 @@ use stria_base::Amount;
 use stria_bucket::DefaultEncryption;
 use stria_engine::{
     EngineError,
+    bucket_replication::{PutReplica, ReplicaUpload},
     calls::{
         AbortUpload, CompleteUpload, CreateUpload, ListParts, ListUploads, ObjectLocator, PartEntry,
         PickedPart, PutObject, PutPart, UploadLocator,
     },
     object::{ObjectMeta, Versioning},
     precondition::WriteCondition,
-    replica::{PutReplica, ReplicaUpload},
 };
 use stria_env::Env;
 use stria_gateway::{

@@ -4,11 +4,11 @@ use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 
 use stria_api::{link::PollResponse, routes::PollSite};
 use stria_base::{SiteName, Throttle};
-use stria_engine::replica::ExpireSiteRows;
+use stria_drive::jobs::{Job, JobError, Priority, Schedule};
+use stria_engine::bucket_replication::ExpireSiteRows;
 use stria_env::Env;
 use stria_gateway::context::{CoreState, ShardState, link::SiteLink, peer_health::PeerStatus};
 use stria_meta::services::SitePosition;
-use stria_node::jobs::{Job, JobError, Priority, Schedule};
 
 /// The longest time for which a site holds a poll, and the pause after a failed one.
 pub(super) const POLL_NS: u64 = 1_000_000_000;

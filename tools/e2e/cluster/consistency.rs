@@ -1,6 +1,6 @@
 //! Consistency levels, chosen by a node's options, by bucket tags and by a request header.
 
-use stria_harness::{nodes::Nodes, server::Server, *};
+use stria_harness::{hosts::Nodes, server::Server, *};
 
 use crate::cluster::repair::metric;
 
@@ -44,7 +44,7 @@ fn levels_come_from_the_node_the_bucket_and_the_request() {
     assert_eq!(durable(put("/levels/large", large.clone()).with(LEVEL, "async"), &three), "local");
     get("/levels/large").send_to(one.ports.s3).expect(200).expect_body(&large);
 
-    let placement = stria_harness::nodes::ask(&one, "GET", "/cluster/placement?bucket=levels&key=large").1;
+    let placement = stria_harness::hosts::ask(&one, "GET", "/cluster/placement?bucket=levels&key=large").1;
     let all = [one, two, three];
     let primary = placement["primary"].as_u64().expect("a node") as usize - 1;
     let replica = &all[(primary + 1) % 3];

@@ -5,8 +5,8 @@ use std::{fs, os::unix::fs::FileExt, path::Path, thread};
 
 use stria_harness::{
     faults::ShiftedClock,
+    hosts::{Nodes, ask, cluster, node},
     iam::iam,
-    nodes::{Nodes, ask, cluster, node},
     server::{Server, admin, metric, refused_with, stria_command},
     *,
 };

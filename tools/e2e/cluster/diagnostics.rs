@@ -2,7 +2,7 @@
 
 use stria_api::cluster::{ObjectPlacement, PgDetail};
 use stria_harness::{
-    nodes::{Nodes, cluster},
+    hosts::{Nodes, cluster},
     server::{Server, admin},
     *,
 };

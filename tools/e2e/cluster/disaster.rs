@@ -3,7 +3,7 @@
 use stria_api::{client, cluster::ObjectPlacement};
 use stria_harness::{
     drives::DriveServer,
-    nodes::{Nodes, cluster, node},
+    hosts::{Nodes, cluster, node},
     server::{refused_with, stria_command},
     *,
 };

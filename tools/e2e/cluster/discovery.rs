@@ -5,7 +5,7 @@ use std::{path::Path, thread, time::Duration};
 
 use stria_harness::{
     discovery::{FakeDns, flags},
-    nodes::node,
+    hosts::node,
     relay::Relay,
     server::{Ports, Server, setup},
     *,

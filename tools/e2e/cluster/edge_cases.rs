@@ -11,8 +11,8 @@ use stria_api::client;
 use stria_base::{Credentials, Secret};
 use stria_harness::{
     faults::HungCore,
+    hosts::{Nodes, ask, cluster, node},
     iam::{Key, allowing, do_all},
-    nodes::{Nodes, ask, cluster, node},
     *,
 };
 

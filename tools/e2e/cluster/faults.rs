@@ -4,7 +4,7 @@ use std::{fs::File, os::unix::fs::FileExt, path::Path, thread};
 
 use serde_json::{Value, json};
 use stria_harness::{
-    nodes::{Nodes, SECRET, cluster, node},
+    hosts::{Nodes, SECRET, cluster, node},
     server::{Ports, Server, admin},
     *,
 };

@@ -13,7 +13,7 @@ use std::{
 use stria_api::{cluster::ClusterStatus, drives::DriveState};
 use stria_harness::{
     drives::DriveServer,
-    nodes::Nodes,
+    hosts::Nodes,
     server::{Setup, Topology, refused},
     *,
 };
@@ -221,11 +221,11 @@ fn a_member_with_a_data_directory_gets_a_second_drive_and_keeps_its_options() {
     };
     let [first, second, _third] = hosts.start_three_with(start);
     let added = hosts.folder.path().join("added");
-    let (status, message) = nodes::ask(&first, "POST", &format!("/drives/add?drives={}", added.display()));
+    let (status, message) = hosts::ask(&first, "POST", &format!("/drives/add?drives={}", added.display()));
     assert_eq!(status, 202, "{message}");
     let wait_for_start = |incarnation: u64| {
         wait_for("the added drive", || {
-            let drive = nodes::node(257, &second);
+            let drive = hosts::node(257, &second);
             (drive["is_up"] == true && drive["incarnation"].as_u64() >= Some(incarnation)).then_some(())
         });
     };

@@ -12,15 +12,15 @@ use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use stria_api::client;
 use stria_base::{CoreId, Secret, checksum::crc32c};
 use stria_harness::{
-    nodes::{Nodes, SECRET, cluster, node},
+    hosts::{Nodes, SECRET, cluster, node},
     server::{Server, refused_with},
     *,
 };
 use stria_http::base64;
 use stria_peer::{
     JOIN_CHANNEL, MessageKind,
+    drive_key::NodeKey,
     identity::{any_node_server_name, join_client_config},
-    node_key::NodeKey,
     token::JoinToken,
 };
 use stria_rpc::frame::{Head, preamble};

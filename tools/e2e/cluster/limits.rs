@@ -6,8 +6,8 @@ use std::{
 };
 
 use stria_harness::{
+    hosts::Nodes,
     iam::{Key, do_all, iam},
-    nodes::Nodes,
     *,
 };
 

@@ -11,7 +11,7 @@ use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use stria_base::{CoreId, Secret};
 use stria_env::net::Frame;
 use stria_harness::{
-    nodes::{Nodes, SECRET},
+    hosts::{Nodes, SECRET},
     *,
 };
 use stria_peer::MessageKind;

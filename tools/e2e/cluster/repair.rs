@@ -4,7 +4,7 @@ use std::path::Path;
 
 use stria_harness::{
     drives::DriveServer,
-    nodes::{Nodes, ask},
+    hosts::{Nodes, ask},
     server::{Server, Setup, Topology, admin, stria_command},
     volumes::{flip_at, places},
     *,

@@ -3,8 +3,8 @@
 use std::{process::Command, thread};
 
 use stria_harness::{
+    hosts::{Nodes, ask, cluster, node},
     multipart::complete,
-    nodes::{Nodes, ask, cluster, node},
     server::{Server, refused_with, stria_command},
     *,
 };

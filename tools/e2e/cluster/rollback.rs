@@ -4,7 +4,7 @@ use std::{fs, path::Path, process::Command};
 
 use stria_harness::{
     drives::DriveServer,
-    nodes::Nodes,
+    hosts::Nodes,
     server::{Server, Topology, refused, setup},
     *,
 };

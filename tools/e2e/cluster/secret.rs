@@ -4,8 +4,8 @@ use std::{fs, thread};
 
 use stria_base::Secret;
 use stria_harness::{
+    hosts::{Nodes, SECRET, cluster, node},
     iam::iam,
-    nodes::{Nodes, SECRET, cluster, node},
     server::{Server, Setup, admin, refused_with, setup},
     *,
 };

@@ -3,7 +3,7 @@
 
 use serde_json::json;
 use stria_harness::{
-    nodes::{Nodes, ask, cluster, node},
+    hosts::{Nodes, ask, cluster, node},
     server::{Server, admin},
     *,
 };

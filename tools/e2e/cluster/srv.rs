@@ -7,7 +7,7 @@ use std::{
 };
 
 use stria_harness::{
-    nodes::{Nodes, SECRET, node},
+    hosts::{Nodes, SECRET, node},
     server::Server,
 };
 

@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 use stria_harness::{
+    hosts::Nodes,
     iam::{Key, create_ann, do_all, document, encoded, iam, statement},
     minio_admin::{call, sealed},
-    nodes::Nodes,
     server::{SECRET_KEY, Server},
     *,
 };

@@ -2,8 +2,8 @@
 
 use stria_harness::{
     drives::DriveServer,
+    hosts::{Nodes, ask},
     iam::{Key, iam, key_in, user},
-    nodes::{Nodes, ask},
     server::stria_command,
     *,
 };

@@ -8,8 +8,8 @@ use std::{
 };
 
 use stria_harness::{
+    hosts::Nodes,
     ledger::{Ledger, stria},
-    nodes::Nodes,
     server::{Server, admin},
     *,
 };

@@ -11,8 +11,8 @@ use std::{
 use stria_api::client;
 use stria_base::{Credentials, Secret};
 use stria_harness::{
+    hosts::Nodes,
     iam::{document, encoded, iam, statement},
-    nodes::Nodes,
     relay::proxy,
     server::{ACCESS_KEY, SECRET_KEY, Server, Topology, refused_with, stria_command},
     store::{ROOT, Store},

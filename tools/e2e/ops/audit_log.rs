@@ -8,10 +8,10 @@ use std::{
 };
 
 use serde_json::Value;
-use stria_engine::{lock::Lock, object::VersionId, replica::Stamps};
+use stria_engine::{bucket_replication::Stamps, lock::Lock, object::VersionId};
 use stria_harness::{
+    hosts::{Nodes, cluster},
     iam::iam,
-    nodes::{Nodes, cluster},
     server::Server,
     store::Store,
     *,

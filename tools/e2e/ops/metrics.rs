@@ -7,7 +7,7 @@ use stria_harness::{
     server::{Ports, Server, admin},
     *,
 };
-use stria_host::phases::Phase;
+use stria_linux::phases::Phase;
 
 /// The sum of all series whose line begins with `start`, a metric's name and perhaps some of its
 /// labels.

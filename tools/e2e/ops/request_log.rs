@@ -59,7 +59,7 @@ fn each_request_logs_one_line() {
     );
     assert_eq!((text(1, "client"), number(1, "status")), ("127.0.0.1".to_owned(), 200));
     assert_eq!(number(1, "received_bytes"), sent.bytes().len() as u64);
-    let phases = stria_host::phases::Phase::ALL.map(|phase| number(1, phase.field()));
+    let phases = stria_linux::phases::Phase::ALL.map(|phase| number(1, phase.field()));
     assert!(number(1, "total_us").abs_diff(phases.iter().sum()) <= 10, "{}", all[1]);
     assert_eq!((number(2, "status"), text(2, "code")), (404, "NoSuchKey".to_owned()));
     assert_eq!(

@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 use stria_harness::{
+    hosts::Nodes,
     iam::{Key, allowing, do_all},
-    nodes::Nodes,
     server::{Server, Topology, shared, topology},
     *,
 };

@@ -11,7 +11,7 @@ use stria_api::{client::ApiClient, routes::ListJobs, server::REWRAP_JOB};
 use stria_harness::{
     drives::DriveServer,
     external::ExternalServer,
-    nodes::{Nodes, node},
+    hosts::{Nodes, node},
     server::{metric, read_root_keys, signal, write_root_keys},
     store::{ROOT, Store, document, json_of},
     *,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use aws_lc_rs::hmac;
 use stria_harness::{
-    nodes::Nodes,
+    hosts::Nodes,
     server::metric,
     store::{Store, delete_keys, json_of, tagging},
     webhook::{ALL_WRITES, Delivery, SILENT, Webhook, notification},

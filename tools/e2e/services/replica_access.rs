@@ -4,10 +4,10 @@ use serde_json::{Value, json};
 use stria_base::{Hlc, SiteName};
 use stria_bucket::TagSet;
 use stria_engine::{
+    bucket_replication::{ReplicationMeta, Stamps},
     codec,
     lock::{Lock, Retention},
     object::{ObjectMeta, Version, VersionId},
-    replica::{ReplicationMeta, Stamps},
 };
 use stria_harness::{
     iam::{Key, iam},

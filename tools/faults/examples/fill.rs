@@ -26,7 +26,7 @@ use stria_engine::{
     precondition::WriteCondition,
 };
 use stria_env::Env;
-use stria_host::env::{LinuxEnv, Router};
+use stria_linux::env::{LinuxEnv, Router};
 use stria_pg::{RouterMessage, new_data_id};
 use stria_runtime::{CoreConfig, MeshPort, mesh, run};
 use stria_store::NewBody;
@@ -93,7 +93,7 @@ async fn fill(env: LinuxEnv, job: Job, port: MeshPort<RouterMessage>) {
     let index = job.config.index_bytes / u64::from(job.config.cores);
     let opened = store.open(&router, job.config.store_options(index)).await;
     let opened = opened.unwrap_or_else(|error| panic!("{error}"));
-    stria_node::begin(&router, &opened.store, None).await.unwrap_or_else(|error| panic!("{error}"));
+    stria_drive::begin(&router, &opened.store, None).await.unwrap_or_else(|error| panic!("{error}"));
     let config = EngineConfig::new(0, usize::MAX);
     let engine = Engine::new(opened.store, opened.volumes, config, Box::new(CountingSink::default()));
     let (next, left) = (Rc::new(Cell::new(job.objects.start)), Rc::new(Cell::new(WRITERS)));

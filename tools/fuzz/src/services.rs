@@ -16,8 +16,8 @@ use stria_engine::{
     tier::{SegmentId, TierPointer},
 };
 use stria_services::{
+    bucket_replication::ReceivedVersion,
     frames::{decode_frames, encode_frame},
-    replica::ReceivedVersion,
 };
 
 /// Stores the first half of the input in a frame, and lets the tier alter it by the second half.

@@ -11,9 +11,9 @@ use stria_base::FixedMap;
 use stria_pg::peering::{PgMapping, epoch_of};
 
 use crate::{
+    drive::Fault,
     interner::Interner,
     model::{Model, NONE, NodeSummary, State},
-    node::Fault,
     sets::{Branch, EMPTY, END, Set, Sets},
     step::EventId,
 };

@@ -7,12 +7,12 @@
 //! failures stop.
 
 mod closure;
+mod drive;
 mod explore;
 mod interner;
 mod liveness;
 mod model;
 mod next;
-mod node;
 mod sets;
 mod step;
 mod symbolic;
@@ -22,9 +22,9 @@ use std::{
     thread,
 };
 
+use drive::Fault;
 use explore::{Explored, explore, random_walks};
 use model::Bounds;
-use node::Fault;
 
 /// Number of states per setting that the explicit search visits. `STRIA_PROTOCOL_STATES` overrides
 /// it.

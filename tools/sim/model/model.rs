@@ -33,9 +33,9 @@ use stria_base::FixedMap;
 use stria_pg::peering::{NodeId, PgMapping, Role};
 
 use crate::{
+    drive::{Envelope, Event, Fault, Node, Recovery, SourceLog, Writes},
     interner::Interner,
     liveness,
-    node::{Envelope, Event, Fault, Node, Recovery, SourceLog, Writes},
     step::{EventId, Step, WorldChange},
 };
 

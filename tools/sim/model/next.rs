@@ -4,8 +4,8 @@
 //! with this file.
 
 use crate::{
+    drive::Fault,
     model::{Model, NONE, State, World},
-    node::Fault,
     step::{EventId, Step, WorldChange},
 };
 

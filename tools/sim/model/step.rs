@@ -1,8 +1,8 @@
 //! The steps of the model. Their values are ids interned by the [`Model`](crate::model::Model).
 
-use crate::node::{Recovery, Writes};
+use crate::drive::{Recovery, Writes};
 
-/// An [`Event`](crate::node::Event) at one node.
+/// An [`Event`](crate::drive::Event) at one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EventId {
     NewMapping(u32),

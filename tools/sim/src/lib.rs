@@ -14,8 +14,8 @@
 )]
 
 pub mod cluster;
+pub mod drive;
 pub mod engine;
-pub mod node;
 pub mod oplog;
 pub mod outbox;
 pub mod plan;

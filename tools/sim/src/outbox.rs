@@ -15,10 +15,10 @@ use stria_bucket::{
 };
 use stria_engine::{
     Engine, ObjectMeta,
+    bucket_replication::VersionState,
     calls::ObjectLocator,
     codec, keys,
     outbox::{JobOrder, JobResult, OutboxConfig, SentVersion, Task},
-    replica::VersionState,
 };
 use stria_env::Env;
 use stria_pg::Router;

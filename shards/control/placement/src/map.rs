@@ -3,19 +3,19 @@
 //! Raft stores these types as JSON. The names of fields and variants are part of the on-disk format
 //! and must not change; `golden.rs` checks them.
 
+mod drive;
 mod incarnation;
-mod node;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use stria_base::PgId;
 
+pub use self::drive::{
+    DEFAULT_WEIGHT, NODE_ID_STRIDE, Node, NodeId, NodeKeys, NodeState, ProcessId, nodes_without_root_key,
+};
 use self::incarnation::{
     node_with_incarnation, register_node, replace_node, running_node, set_liveness, stop_node,
-};
-pub use self::node::{
-    DEFAULT_WEIGHT, NODE_ID_STRIDE, Node, NodeId, NodeKeys, NodeState, ProcessId, nodes_without_root_key,
 };
 use crate::{
     ClusterGeneration, ClusterVersion, ErasureChange, ErasureState, NodeSpace, PolicyChange, PolicyError,

@@ -25,7 +25,7 @@ mod positions;
 mod raft;
 pub mod redundancy;
 mod rejoin;
-mod slow_nodes;
+mod slow_drives;
 pub mod space;
 mod supervisor;
 mod time;
@@ -39,7 +39,7 @@ pub use heartbeat::{
 pub use hot_spots::CallLoad;
 pub use peer_table::{HostTable, OwnSeedAddress, PeerTable};
 pub use raft::{MembershipChange, RaftFailure, RaftStatus, StateDigest, StateDigests, TransportError};
-pub use slow_nodes::HUNG_TIMEOUT;
+pub use slow_drives::HUNG_TIMEOUT;
 pub use supervisor::{
     BUCKET_DELETION_TIMEOUT, DownReason, ExitReason, Observations, Supervisor, SupervisorCommand,
     SupervisorConfig, SupervisorEvent,

@@ -23,7 +23,7 @@ use std::{
 use stria_placement::{ClusterMap, ErasureStats, NODE_ID_STRIDE, NodeId, ProcessId};
 
 use crate::{
-    HEARTBEAT_TIMEOUT, MonoTime, NodeStats, Peers, reachable_peers, slow_nodes::is_storage_node,
+    HEARTBEAT_TIMEOUT, MonoTime, NodeStats, Peers, reachable_peers, slow_drives::is_storage_node,
     tolerance::pg_quorums,
 };
 

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use stria_placement::{ClusterMap, MapChange, NodeId, NodeState, SyncState};
 
-use crate::{MonoTime, slow_nodes::WriteLatencies};
+use crate::{MonoTime, slow_drives::WriteLatencies};
 
 /// The delay before the second of consecutive attempts. Each further one doubles it.
 const DELAY_MIN: Duration = Duration::from_secs(1);

@@ -13,7 +13,7 @@ use stria_placement::{
     choose, must_stay_full, space_of, target_replicas,
 };
 
-use crate::{MonoTime, NodeStats, slow_nodes::is_storage_node};
+use crate::{MonoTime, NodeStats, slow_drives::is_storage_node};
 
 /// The percentage points by which usage must fall below a threshold to clear it.
 const HYSTERESIS_PERCENT: u8 = 2;

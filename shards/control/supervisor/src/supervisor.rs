@@ -50,7 +50,7 @@ use crate::{
     positions::PositionRecorder,
     reachable_peers,
     rejoin::RejoinScheduler,
-    slow_nodes::{SlowFlagChange, SlowNodeDetector, hung_nodes, is_storage_node, write_latencies},
+    slow_drives::{SlowFlagChange, SlowNodeDetector, hung_nodes, is_storage_node, write_latencies},
     space::SpaceMonitor,
     voters::{next_membership_change, next_removal},
 };

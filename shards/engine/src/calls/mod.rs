@@ -29,6 +29,9 @@ pub use self::{
 };
 use crate::{
     backup::{RestoreRows, RowsPage, ScanRows},
+    bucket_replication::{
+        Conflict, DeleteReplica, ExpireSiteRows, ListConflicts, MergeOutcome, MergeReplica, PutReplica,
+    },
     engine::{BucketUsage, Engine},
     error::EngineError,
     expire::Expire,
@@ -49,9 +52,6 @@ use crate::{
     quota::{
         FreezeAllotment, GetBucketUsage, ReleaseQuota, ReservationId, ReserveOutcome, ReserveQuota,
         SetAllotment,
-    },
-    replica::{
-        Conflict, DeleteReplica, ExpireSiteRows, ListConflicts, MergeOutcome, MergeReplica, PutReplica,
     },
     rewrap::RewrapRow,
     survey::{RowSurvey, SurveyRows},

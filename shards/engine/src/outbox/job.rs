@@ -10,10 +10,10 @@ use stria_bucket::outbox::{BucketRules, Destination, QueueId, QueueKind};
 
 use super::ObjectEvent;
 use crate::{
+    bucket_replication::{Conflict, ScanState, Tombstone},
     codec::decode_value,
     keys::{self, RESERVED_BUCKET, kind},
     object::{Version, VersionId},
-    replica::{Conflict, ScanState, Tombstone},
 };
 
 /// The replication of one version. The job sends the state that the version has when it runs,
@@ -216,7 +216,7 @@ mod tests {
     use serde::de::DeserializeOwned;
 
     use super::*;
-    use crate::{codec::encode_value, replica::ReplicationMeta};
+    use crate::{bucket_replication::ReplicationMeta, codec::encode_value};
 
     /// Checks a stored value. The fixtures follow docs/internals/format/rows.md, and never change.
     #[track_caller]

@@ -53,7 +53,7 @@ pub(crate) use self::{
     queues::JOB_BYTES,
 };
 use self::{queues::PgQueues, watch::Watches};
-use crate::{object::VersionId, replica::SCAN_STEP_BYTES};
+use crate::{bucket_replication::SCAN_STEP_BYTES, object::VersionId};
 
 /// The number of jobs that one step reads, completes or adds.
 pub const PAGE_JOBS: usize = 256;

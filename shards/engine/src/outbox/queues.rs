@@ -21,11 +21,11 @@ use super::{
     job::{job_key, parse_key, queue_prefix},
 };
 use crate::{
+    bucket_replication::ScanState,
     codec::decode_value,
     error::EngineError,
     facets::Queues,
     keys::{self, RESERVED_BUCKET, kind},
-    replica::ScanState,
 };
 
 /// The least size that a job is assumed to have on the volume, in bytes.

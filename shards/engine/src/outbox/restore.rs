@@ -16,11 +16,11 @@ use super::{
     job::{job_key, parse_key},
 };
 use crate::{
+    bucket_replication::ScanState,
     codec::{decode_value, encode_value},
     error::EngineError,
     facets::Backup,
     keys::kind,
-    replica::ScanState,
 };
 
 impl<E: Env> Backup<'_, E> {

@@ -4,10 +4,10 @@
 //! call. Otherwise it is a message to the owner and one back ([`mesh`]). In a cluster the owner is
 //! on the node that is the PG's primary, to which a [`Gateway`] forwards the call ([`forward`]).
 
+mod client;
 mod consistency;
 mod degraded;
 mod forward;
-mod gateway;
 mod limits;
 mod mesh;
 mod pending;
@@ -29,8 +29,8 @@ use stria_env::{
 
 use self::mesh::ShardMesh;
 pub use self::{
+    client::{Gateway, GatewayOptions},
     consistency::Levels,
-    gateway::{Gateway, GatewayOptions},
     limits::QuotaShard,
     mesh::{RingStats, RouterMessage},
     pin_guard::PinGuard,

@@ -49,7 +49,7 @@ pub struct ClusterOptions {
     pub incarnation: u64,
     /// Whether the node has never been part of a cluster, and so cannot have granted a lease.
     pub is_new: bool,
-    /// The flushed WAL frames of the whole node at this start. `stria_node::begin` sets it.
+    /// The flushed WAL frames of the whole node at this start. `stria_drive::begin` sets it.
     pub frames_at_start: u64,
     /// Memory for the recent records of the core's PGs, in bytes. A replica that needs older
     /// records is backfilled.

@@ -17,7 +17,7 @@ use stria_s3::{
 use crate::{
     auth::{
         self, Target,
-        replica::Sender,
+        bucket_replication::Sender,
         request::Request,
         required_access,
         services::{USE_REMOTE, check_remote},

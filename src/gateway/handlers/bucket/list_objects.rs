@@ -7,7 +7,7 @@ use stria_engine::{
     list::{ListEntry, ListQuery, merge},
     object::VersionSelector,
 };
-use stria_host::phases::Phase;
+use stria_linux::phases::Phase;
 use stria_meta::Bucket;
 use stria_s3::{
     checksum::EtagText,

@@ -7,11 +7,11 @@ use std::{borrow::Cow, rc::Rc};
 
 use stria_bucket::website::{MOVED_STATUS, Redirect, Website, WebsiteRequest};
 use stria_engine::object::ContentHeader;
-use stria_host::phases::Phase;
 use stria_http::{
     Head, Method, Query,
     percent::{Plus, decode},
 };
+use stria_linux::phases::Phase;
 use stria_s3::{
     ErrorCode, Op, Route, S3Error,
     request::GetObject,

@@ -10,10 +10,10 @@ use stria_accounts::{Identity, Quota, directory::DirectoryEntry};
 use stria_bucket::authorize::owns;
 use stria_config::BuildInfo;
 use stria_datadir::random_text;
-use stria_host::phases::Phase;
 use stria_http::{Head, Method, Query};
 use stria_iam::Budget;
 use stria_identity::{Identities, sessions::token_of};
+use stria_linux::phases::Phase;
 use stria_madmin::{
     ARCHIVE_BYTES_MAX, ApiError, BucketQuota, BucketStats, Call, Code, DecryptError, ImportCall, Needs,
     PREFIX, Plan, Response, ServerStats, open, seal,

@@ -7,9 +7,9 @@ use stria_engine::{
     calls::{Found, Lookup, ObjectLocator},
     object::ObjectMeta,
 };
-use stria_host::env::PinGuard;
 use stria_http::response;
 use stria_identity::keyring::BodyKeys;
+use stria_linux::env::PinGuard;
 use stria_meta::Bucket;
 use stria_s3::{
     ErrorCode, Op, S3Error,

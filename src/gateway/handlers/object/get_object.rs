@@ -4,8 +4,8 @@ use stria_engine::{
     calls::{FindPart, Found, FoundBody},
     object::{ObjectMeta, PartTable},
 };
-use stria_host::env::PinGuard;
 use stria_identity::keyring::BodyKeys;
+use stria_linux::env::PinGuard;
 use stria_meta::Bucket;
 use stria_s3::{
     ErrorCode, S3Error,

@@ -11,9 +11,9 @@ use stria_engine::{
     object::{ObjectMeta, Version},
     precondition::WriteCondition,
 };
-use stria_host::phases::Phase;
 use stria_http::response;
 use stria_identity::keyring::BodyEncryption;
+use stria_linux::phases::Phase;
 use stria_meta::Bucket;
 use stria_pg::Levels;
 use stria_s3::{

@@ -18,8 +18,8 @@ use std::{cell::RefCell, net::IpAddr, path::PathBuf, rc::Rc, thread::JoinHandle}
 
 use stria_config::{AuditLog, Format, Rotation, TelemetryConfig};
 use stria_env::Env;
-use stria_host::{env::LinuxEnv, phases::Phase};
 use stria_http::{Head, Method};
+use stria_linux::{env::LinuxEnv, phases::Phase};
 use stria_s3::{ErrorCode, Op, S3Error, Scope};
 
 pub use self::{
@@ -391,7 +391,7 @@ impl CoreLogs {
 
 #[cfg(test)]
 mod tests {
-    use stria_host::phases::Timing;
+    use stria_linux::phases::Timing;
     use stria_s3::ErrorCode;
 
     use super::*;

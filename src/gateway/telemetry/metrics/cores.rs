@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use stria_engine::{calls::CallKind, events::EventKind};
-use stria_host::phases::Phase;
+use stria_linux::phases::Phase;
 
 use super::{
     CoreReport, OUTCOMES, OperationCount, Phases,

@@ -7,8 +7,8 @@ mod cluster;
 mod cores;
 pub mod exposition;
 mod host;
-mod node;
 pub mod outbox;
+mod process;
 mod queues;
 mod shards;
 mod traffic;
@@ -25,7 +25,7 @@ pub use stria_api::{
     top::{OperationCount, Phases},
 };
 use stria_engine::{BucketUsage, events::EventKind};
-use stria_host::{io_queue::IoStats, phases::Timing};
+use stria_linux::{io_queue::IoStats, phases::Timing};
 use stria_meta::Snapshot;
 use stria_pg::{RepairStats, ReplicationLag, RingStats};
 use stria_placement::NodeId;
@@ -39,7 +39,7 @@ pub use self::{
     cores::cores,
     exposition::Exposition,
     host::host,
-    node::{buckets, node},
+    process::{buckets, node},
     queues::{queues, ring_depths, volume_io},
     shards::storage,
     traffic::{BucketTraffic, TrafficCounters, traffic},

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use stria_host::io_queue::{IoKind, IoStats};
+use stria_linux::io_queue::{IoKind, IoStats};
 
 use super::{CoreReport, Exposition, exposition::MetricType, shards};
 use crate::telemetry::DriveName;

@@ -12,7 +12,7 @@ use stria_gateway::context::{lease::MetadataLease, shards::Shards};
 use stria_meta::{Command, Consensus, ControlError, MetaError, RaftNode, Snapshot};
 use stria_peer::{
     LocalStats, PeerConnections,
-    node_key::NodeKey,
+    drive_key::NodeKey,
     token::{self, JoinToken},
 };
 use stria_pg::PgStatus;
@@ -227,7 +227,7 @@ impl ClusterHandle {
                 format!("draining {}; it can be stopped once it has no primary PGs", named(node))
             }
             MapChange::SetState(node, _) => format!(
-                "removing {} once its PGs have been moved; follow the progress with `stria cluster status`. Its key is then revoked, and new hosts need a join token. Its drive still has the root credentials and keys: if it leaves your control, change them (docs/how-to/manage-nodes.md)",
+                "removing {} once its PGs have been moved; follow the progress with `stria cluster status`. Its key is then revoked, and new hosts need a join token. Its drive still has the root credentials and keys: if it leaves your control, change them (docs/how-to/manage-hosts.md)",
                 named(node)
             ),
             MapChange::SetPolicy(_) => super::settings::describe(&self.state().cluster, change),

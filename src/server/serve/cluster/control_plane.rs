@@ -6,7 +6,7 @@ use stria_gateway::context::lease::MetadataLease;
 use stria_meta::{Command, Consensus, ControlError, LeaseBasis, SingleNode, Snapshot};
 use tokio::{sync::watch, time::timeout};
 
-use super::local_node::ServerNode;
+use super::local_drive::ServerNode;
 use crate::admin::cluster::ClusterHandle;
 
 /// Longest time that a graceful shutdown waits for other nodes to take over primaries.

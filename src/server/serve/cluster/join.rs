@@ -10,7 +10,7 @@ use stria_base::{Credentials, Secret, hash::hash64};
 use stria_config::ClusterConfig;
 use stria_datadir::{DataDir, DataDirError, read_credentials, read_file};
 use stria_peer::{
-    Cancellation, NodePort, block_on_and_shut_down, identity::Identity, join::JoinBundle, node_key::NodeKey,
+    Cancellation, NodePort, block_on_and_shut_down, drive_key::NodeKey, identity::Identity, join::JoinBundle,
     secret, trust::Distrust,
 };
 use stria_placement::MapError;

@@ -17,8 +17,8 @@ mod error;
 mod generation;
 pub mod integrity;
 pub mod join;
-mod local_node;
-pub mod node_record;
+mod local_drive;
+pub mod member_record;
 mod startup;
 mod supervisor;
 mod transitions;
@@ -48,8 +48,8 @@ pub use self::{
     error::{JoinError, NodeFailure},
 };
 use self::{
-    local_node::{PeerRaftTransport, ServerNode},
-    node_record::NodeRecord,
+    local_drive::{PeerRaftTransport, ServerNode},
+    member_record::NodeRecord,
 };
 use crate::{
     admin::cluster::{ClusterHandle, UpgradeHold},

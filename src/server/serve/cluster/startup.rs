@@ -21,7 +21,7 @@ use stria_supervisor::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{JoinError, local_node::ServerNode};
+use super::{JoinError, local_drive::ServerNode};
 use crate::admin::cluster::ClusterHandle;
 
 /// Time between two checks of a condition that the node is waiting for.

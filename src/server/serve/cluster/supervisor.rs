@@ -10,7 +10,7 @@ use stria_supervisor::{
 };
 use tokio::task::JoinSet;
 
-use super::local_node::ServerNode;
+use super::local_drive::ServerNode;
 
 /// Ticks the supervisor until it decides that this node must stop. Failed commands are ignored,
 /// because a later tick returns them again.

@@ -93,7 +93,7 @@ impl TestHost {
             bootstraps_alone: false,
             boot_ids: (1..=incarnation).collect(),
             derived: Default::default(),
-            key: stria_peer::node_key::NodeKey::from_seed(node.to_string()),
+            key: stria_peer::drive_key::NodeKey::from_seed(node.to_string()),
         };
         let (compile, no_keys) = (stria_s3::config::settings::compile, SecretDecryptor::new(|_| None));
         let bundle = JoinBundle {

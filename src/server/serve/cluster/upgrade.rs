@@ -9,7 +9,7 @@ use stria_placement::{MapChange, VersionChange, version_max};
 use stria_supervisor::upgrade::{Finalizer, UpgradeStep};
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::local_node::ServerNode;
+use super::local_drive::ServerNode;
 
 /// Pause after the data directory could not be written.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);

@@ -42,7 +42,7 @@ use crate::{
         ServeError,
         control::SnapshotPublisher,
         data_core::{self, CoreLinks, CoreNetwork, CoreStart},
-        node::StoreIdentity,
+        incarnation::StoreIdentity,
         numa,
         shard::ShardPlan,
     },

@@ -43,9 +43,9 @@ use super::{
     ServeError, StopSignals, checks,
     cluster::{ControlPlane, Siblings},
     control::{self, MetadataWriter},
-    data_core, memory,
-    node::StoreIdentity,
-    numa,
+    data_core,
+    incarnation::StoreIdentity,
+    memory, numa,
     ports::bind,
     shard::ShardPlan,
 };

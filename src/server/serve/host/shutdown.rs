@@ -11,7 +11,7 @@ use stria_peer::Cancellation;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Host;
-use crate::serve::{ServeError, StopSignals, node::blocking, shard};
+use crate::serve::{ServeError, StopSignals, incarnation::blocking, shard};
 
 /// A load balancer is assumed to be present if a health check arrived within this time.
 const HEALTH_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(15);

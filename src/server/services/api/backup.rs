@@ -26,7 +26,7 @@ use stria_gateway::{
     },
     handlers::object::store_body::read_and_reauthorize,
 };
-use stria_host::env::PinGuard;
+use stria_linux::env::PinGuard;
 use stria_meta::{
     Snapshot,
     services::{OldKeyState, export_for_backup},

@@ -4,12 +4,12 @@
 //! only what depends on the stored state or on the body. Bodies and errors are JSON.
 
 mod backup;
+mod bucket_replication;
 mod kms;
 mod lifecycle;
 mod link;
 mod queues;
 mod remotes;
-mod replica;
 mod restore;
 mod restore_into;
 mod revert;
@@ -210,7 +210,7 @@ async fn run(
                 restore_into::prepare(request, bucket(), asked),
             PlanRestore => restore_into::plan(request, (bucket(), path.get("id")), body),
             RestoreObject => restore_into::receive_object(request, (bucket(), path.get("id")), body),
-            PutReplica => replica::put(request, (bucket(), path.get("key")), site, body),
+            PutReplica => bucket_replication::put(request, (bucket(), path.get("key")), site, body),
             DescribeCandidate => async { Ok(sites::candidate(request)) },
             PollSite(known) => link::poll(request, peer(), known),
             FetchSharedState(known) => link::shared_state(request, peer(), known),

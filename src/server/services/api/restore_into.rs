@@ -41,8 +41,8 @@ use super::{
 };
 use crate::services::{
     bodies::{OpenVersion, default_retention, locate, stored_bytes},
+    bucket_replication::message::check_lock_support,
     object_writer::{CommitMode, ObjectWriter},
-    replica::message::check_lock_support,
     reports::check_stored_here,
 };
 

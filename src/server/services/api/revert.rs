@@ -15,7 +15,7 @@ use stria_engine::{
 use stria_gateway::{
     auth::{
         self, Target,
-        replica::{NewVersion, Sender},
+        bucket_replication::{NewVersion, Sender},
         request::{Request, requested_version},
         required_access::READ,
     },

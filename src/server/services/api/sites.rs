@@ -13,8 +13,8 @@ use stria_api::{
 };
 use stria_base::SiteName;
 use stria_engine::{
+    bucket_replication::ListConflicts,
     object::{Version, VersionId},
-    replica::ListConflicts,
 };
 use stria_gateway::{
     auth::request::Request,
@@ -382,7 +382,7 @@ pub(super) async fn conflicts(request: &Request<'_>) -> Result<ConflictList, Fai
 mod tests {
     use stria_api::link::*;
 
-    use crate::services::replica::message::Manifest;
+    use crate::services::bucket_replication::message::Manifest;
 
     /// The schema of a forwarded command is that of the Raft log.
     #[test]

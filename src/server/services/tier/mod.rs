@@ -18,6 +18,7 @@ use std::{
 
 use stria_base::{BucketId, PgId, Throttle};
 use stria_bucket::events::EventName;
+use stria_drive::jobs::{Job, JobError, Priority, Progress, Schedule};
 use stria_engine::{
     EngineError,
     object::StorageClass,
@@ -28,7 +29,6 @@ use stria_engine::{
 use stria_env::Env;
 use stria_gateway::context::{CoreState, ShardState};
 use stria_meta::{Bucket, services::Tier};
-use stria_node::jobs::{Job, JobError, Priority, Progress, Schedule};
 use stria_placement::Fullness;
 use stria_remote::RemoteError;
 use stria_services::scrub::ScrubRotation;

@@ -19,7 +19,7 @@ use stria_gateway::{
         tier::{TierClient, offload},
     },
 };
-use stria_host::env::LinuxEnv;
+use stria_linux::env::LinuxEnv;
 use stria_meta::Bucket;
 use stria_pg::new_data_id;
 use stria_remote::{HttpRequest, RemoteError, RequestBody};

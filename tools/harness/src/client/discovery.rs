@@ -3,7 +3,7 @@
 use std::{path::Path, thread, time::Duration};
 
 use crate::{
-    nodes::SECRET,
+    hosts::SECRET,
     server::{Ports, Server},
 };
 

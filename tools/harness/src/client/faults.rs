@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::{
-    nodes::Nodes,
+    hosts::Nodes,
     server::{Server, Setup},
 };
 

@@ -6,7 +6,7 @@ use stria_env::Env;
 use stria_placement::NodeState;
 use stria_sim::{
     cluster::{SimCluster, clients},
-    node::{Machine, Node},
+    drive::{Machine, Node},
     store::value::{fill_body, is_body},
 };
 use stria_store::{BodyRef, Change, NewBody, ReplicatedRecord, StoreError};
@@ -165,7 +165,7 @@ fn a_restored_node_serves_alone() {
     drop(node);
     let node = up(&machine, 1);
     let store = node.stores[0].clone();
-    run(&machine, async move { stria_node::accept_incomplete_pgs(&store).await });
+    run(&machine, async move { stria_drive::accept_incomplete_pgs(&store).await });
     put(&machine, &node, PG.0, b"next", 2).expect("it takes writes");
     assert!(!node.stores[0].is_incomplete(PG));
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use stria_base::{DataId, MIB, PgId, VolumeId};
 use stria_env::{Disk, Env};
 use stria_sim::{
-    node::{self, Machine, Node},
+    drive::{self, Machine, Node},
     store::value::{fill_body, is_body},
     world::SimDisk,
 };
@@ -70,7 +70,7 @@ fn bodies(machine: &Machine, node: &Node) -> Vec<bool> {
 fn a_corrupt_segment_is_compacted_and_its_corruption_stays_known() {
     for index_bytes_max in [0, u64::MAX] {
         let (machine, config) = (machine(100), StoreConfig { index_bytes_max, ..config(1) });
-        let up = || run(&machine, node::open(machine.clone(), config)).expect("the node starts");
+        let up = || run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
         let node = up();
         put_together(&machine, &node);
         crash_behind_checkpoint(&machine, &node);
@@ -198,7 +198,7 @@ fn a_row_revived_by_a_rollback_is_rewritten() {
 #[test]
 fn restarts_of_a_full_store_leave_space_for_deletions() {
     let machine = machine(7);
-    let up = || run(&machine, node::open(machine.clone(), config(1))).expect("the node starts");
+    let up = || run(&machine, drive::open(machine.clone(), config(1))).expect("the node starts");
     let mut node = up();
     let mut written: u16 = 0;
     while let Ok(()) = put_numbered(&machine, &node, written) {
@@ -255,7 +255,7 @@ fn commit(machine: &Machine, node: &Node, change: Change) -> Result<(), StoreErr
 fn frames_of_a_torn_tail_are_never_replayed() {
     const STALE: [&[u8]; 6] = [b"stale-0", b"stale-1", b"stale-2", b"stale-3", b"stale-4", b"stale-5"];
     let (large, config) = (machine(100), StoreConfig { sync: SyncPolicy::None, ..config(1) });
-    let up = |machine: &Machine| run(machine, node::open(machine.clone(), config)).expect("the node starts");
+    let up = |machine: &Machine| run(machine, drive::open(machine.clone(), config)).expect("the node starts");
     let flush = |machine: &Machine, node: &Node| {
         let store = node.stores[0].clone();
         run(machine, async move { store.flush().await }).expect("no faults");
@@ -328,7 +328,7 @@ fn corruption_at_the_end_of_a_sealed_segment_is_not_a_torn_write() {
 #[test]
 fn frames_from_an_earlier_use_of_a_segment_are_ignored() {
     let (machine, config) = (machine(100), StoreConfig { sync: SyncPolicy::None, ..config(1) });
-    let up = || run(&machine, node::open(machine.clone(), config)).expect("the node starts");
+    let up = || run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
     let node = up();
     put(&machine, &node, 0, b"k", 1).expect("no faults");
     let segment = place_of(&machine, &node, b"k").1;
@@ -359,7 +359,7 @@ fn maintenance_keeps_to_its_share() {
     for (segments, rests) in [(100, true), (7, false)] {
         let (machine, config) =
             (machine(segments), StoreConfig { maintenance_share_percent: 20, ..config(1) });
-        let node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
+        let node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
         for number in 0..600 {
             // The same twenty keys are overwritten again and again, so most of the log can be
             // compacted.
@@ -384,7 +384,7 @@ fn maintenance_keeps_to_its_share() {
 #[test]
 fn compaction_of_small_rows_terminates() {
     let machine = machine(100);
-    let node = run(&machine, node::open(machine.clone(), config(1))).expect("the node starts");
+    let node = run(&machine, drive::open(machine.clone(), config(1))).expect("the node starts");
     for number in 0..3_000u16 {
         let body = NewBody::Inline { id: DataId(number.into()), bytes: Bytes::from(vec![7; 50]) };
         let put = Change::Put { key: number.to_be_bytes().into(), meta: Box::default(), body };
@@ -401,7 +401,7 @@ fn compaction_of_small_rows_terminates() {
 #[test]
 fn a_log_full_of_live_rows_can_be_emptied() {
     let machine = machine(7);
-    let node = run(&machine, node::open(machine.clone(), config(1))).expect("the node starts");
+    let node = run(&machine, drive::open(machine.clone(), config(1))).expect("the node starts");
     let mut written: u16 = 0;
     let put = |number: u16| {
         let body = NewBody::Inline { id: DataId(number.into()), bytes: Bytes::from(vec![7; 3_000]) };
@@ -450,7 +450,7 @@ impl Rows<'_> {
 
     fn fill_and_empty(&self) {
         let config = StoreConfig { pg_count: Self::PGS, ..config(1) };
-        let up = || run(self.machine, node::open(self.machine.clone(), config)).expect("the node starts");
+        let up = || run(self.machine, drive::open(self.machine.clone(), config)).expect("the node starts");
         let node = up();
         let written = self.fill(&node);
         let half = written / self.together / 2 * self.together;
@@ -459,7 +459,7 @@ impl Rows<'_> {
         // The index is rebuilt from the log alone, which must still have every deletion, whether
         // compaction has moved it or not.
         let (env, disks) = (node.envs[0].clone(), vec![(VolumeId(0), self.machine.disks[0].reopened())]);
-        let rebuilt = run(self.machine, async move { rebuild(&env, node::STORE_UUID, disks, false).await });
+        let rebuilt = run(self.machine, async move { rebuild(&env, drive::STORE_UUID, disks, false).await });
         assert_eq!(rebuilt.expect("no faults").1.rows, u64::from(written - half));
         let node = up();
         self.delete(&node, written, half..written);
@@ -528,7 +528,7 @@ fn run_maintenance(machine: &Machine, node: &Node) {
 #[test]
 fn a_full_volume_of_live_rows_is_left_alone() {
     let machine = machine(7);
-    let node = run(&machine, node::open(machine.clone(), config(1))).expect("the node starts");
+    let node = run(&machine, drive::open(machine.clone(), config(1))).expect("the node starts");
     let mut written = 0;
     while let Ok(()) = put_numbered(&machine, &node, written) {
         written += 1;

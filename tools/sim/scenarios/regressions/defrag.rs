@@ -15,7 +15,7 @@ use stria_engine::{
 use stria_env::Env;
 use stria_pg::{BodySink, BodySource};
 use stria_sim::{
-    node::{Machine, Node},
+    drive::{Machine, Node},
     store::{
         space,
         value::{fill_body, is_body},

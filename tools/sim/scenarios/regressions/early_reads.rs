@@ -3,7 +3,7 @@
 
 use stria_base::{PgId, VolumeId};
 use stria_sim::{
-    node::{self, Machine, Starts},
+    drive::{self, Machine, Starts},
     world::SimEnv,
 };
 use stria_store::{Change, NewBody, Store, StoreConfig, StoreError, Volumes, replay_logs};
@@ -17,7 +17,7 @@ fn reads_during_loading_return_the_current_rows() {
     for index_bytes_max in [0, u64::MAX] {
         let machine = Machine { starts: Starts::Early, ..machine(100) };
         let config = StoreConfig { index_bytes_max, ..config(1) };
-        let mut node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
+        let mut node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
         for (key, number) in [(&b"kept"[..], 1), (b"changed", 2), (b"gone", 3)] {
             put(&machine, &node, 0, key, number).expect("no faults");
         }
@@ -33,7 +33,7 @@ fn reads_during_loading_return_the_current_rows() {
         let compacting = node.clone();
         run(&machine, async move { compacting.compact_eagerly(0, 0, None).await }).expect("no faults");
         cut(&machine);
-        node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
+        node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
         for (key, body) in
             [(&b"kept"[..], Some(1)), (b"changed", Some(4)), (b"gone", None), (b"new", Some(5))]
         {
@@ -48,14 +48,14 @@ fn reads_during_loading_return_the_current_rows() {
 fn a_row_held_since_the_start_does_not_come_back() {
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: 100_000, ..config(1) };
-    let node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
+    let node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
     put(&machine, &node, 0, b"k", 1).expect("no faults");
     stop(&machine, &node);
     let (env, disk) = (SimEnv::new(machine.world.clone(), 0), machine.disks[0].reopened());
     let disks = vec![(VolumeId(0), disk)];
     let volumes = Volumes::new(env.clone(), disks.clone(), true);
     let open = async move {
-        let mut logs = replay_logs(&env, node::STORE_UUID, disks).await?;
+        let mut logs = replay_logs(&env, drive::STORE_UUID, disks).await?;
         assert!(logs.open_runs(&env, 1).await?, "nothing is damaged");
         let replayed = logs.defer_runs();
         let store = Store::open(env, config, volumes, replayed.volumes, replayed.pgs, true).await?;

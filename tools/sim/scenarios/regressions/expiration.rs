@@ -74,7 +74,7 @@ impl Key {
     }
 }
 
-fn key(node: &stria_sim::node::Node, mode: Versioning) -> Key {
+fn key(node: &stria_sim::drive::Node, mode: Versioning) -> Key {
     let config = EngineConfig::new(0, 1 << 30);
     let sink = Box::new(CollectingSink::default());
     Key { engine: Engine::new(node.stores[0].clone(), node.volumes[0].clone(), config, sink), mode }

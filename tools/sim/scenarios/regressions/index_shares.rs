@@ -14,7 +14,7 @@ use stria_engine::{
     precondition::WriteCondition,
 };
 use stria_sim::{
-    node::Machine,
+    drive::Machine,
     outbox::{notification_target, rules_of},
     world::SimEnv,
 };

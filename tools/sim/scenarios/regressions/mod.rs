@@ -26,7 +26,7 @@ use bytes::Bytes;
 use stria_base::{DataId, MIB, PgId};
 use stria_env::Env;
 use stria_sim::{
-    node::{self, Machine, Node, Starts},
+    drive::{self, Machine, Node, Starts},
     store::value::{fill_body, is_body},
     world::{SimDisk, World},
 };
@@ -66,7 +66,7 @@ pub(crate) fn config(cores: u16) -> StoreConfig {
 }
 
 pub(crate) fn up(machine: &Machine, cores: u16) -> Node {
-    run(machine, node::open(machine.clone(), config(cores))).expect("the node starts")
+    run(machine, drive::open(machine.clone(), config(cores))).expect("the node starts")
 }
 
 pub(crate) fn run<T: 'static>(machine: &Machine, future: impl Future<Output = T> + 'static) -> T {

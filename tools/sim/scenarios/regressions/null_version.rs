@@ -14,7 +14,7 @@ use stria_engine::{
 };
 use stria_env::sync::race;
 use stria_sim::{
-    node::{Machine, Node},
+    drive::{Machine, Node},
     world::SimEnv,
 };
 use stria_store::{Change, NewBody};

@@ -24,7 +24,7 @@ use stria_engine::{
 };
 use stria_services::outbox::{DeliveryErrorKind, Readiness};
 use stria_sim::{
-    node::{self, Machine},
+    drive::{self, Machine},
     outbox::{SimReceiver, notification_target, rules_of, versions},
     world::SimEnv,
 };
@@ -73,7 +73,8 @@ impl Subject {
     }
 
     fn start(machine: Machine, config: StoreConfig, rules: BucketRules, queue_rows_max: u64) -> Self {
-        let router = run(&machine, node::open(machine.clone(), config)).expect("it starts").routers.remove(0);
+        let router =
+            run(&machine, drive::open(machine.clone(), config)).expect("it starts").routers.remove(0);
         let config = OutboxConfig { queue_rows_max, ..OutboxConfig::default() };
         let receiver = SimReceiver::new(&machine.world, rules_of(BUCKET, rules), config);
         receiver.attach(&router);

@@ -2,7 +2,7 @@
 
 use stria_base::PgId;
 use stria_env::Env;
-use stria_sim::node::{self, Machine, Node};
+use stria_sim::drive::{self, Machine, Node};
 use stria_store::{Change, NewBody, StoreConfig, StoreError};
 
 use crate::regressions::{checkpoint, config, cut, machine, run};
@@ -52,7 +52,7 @@ fn change_long_keys(machine: &Machine, node: &Node, count: u32, meta: Option<&'s
 fn a_paged_pg_is_paged_in_when_memory_is_available() {
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: 200_000, ..config(1) };
-    let node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
+    let node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
     let store = &node.stores[0];
     for first in (0..1_000).step_by(100) {
         run(&machine, change(node.clone(), first..first + 100, Some(&[7; 300]))).expect("no faults");
@@ -96,7 +96,7 @@ fn deleting_long_keys_frees_the_memory_of_their_runs() {
     const BUDGET: u64 = 60_000;
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: BUDGET, checkpoint_log_bytes: 1 << 30, ..config(1) };
-    let node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
+    let node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
     let store = &node.stores[0];
     change_long_keys(&machine, &node, 3_000, Some(&[7; 300]));
     checkpoint(&machine, &node);
@@ -116,7 +116,7 @@ fn few_changes_to_a_full_index_wait_for_their_checkpoint() {
     const BUDGET: u64 = 60_000;
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: BUDGET, checkpoint_log_bytes: 1 << 30, ..config(1) };
-    let node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
+    let node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
     let store = &node.stores[0];
     let wait = || {
         let env = node.envs[0].clone();
@@ -144,7 +144,7 @@ fn a_checkpoint_is_due_before_a_replay_would_exceed_the_budget() {
     const BUDGET: u64 = 8 << 20;
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: BUDGET, checkpoint_log_bytes: 1 << 30, ..config(1) };
-    let open = || run(&machine, node::open(machine.clone(), config)).expect("the node starts");
+    let open = || run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
     let write = |node: &Node, thousands: std::ops::Range<u32>| {
         for first in thousands.map(|thousand| thousand * 1_000) {
             run(&machine, change(node.clone(), first..first + 1_000, Some(b"a"))).expect("no faults");

@@ -5,6 +5,7 @@ use std::{pin::Pin, rc::Rc};
 
 use bytes::Bytes;
 use stria_base::{BucketId, PgId, ShardId};
+use stria_drive::sync_migration_phase;
 use stria_engine::{
     EngineError, ObjectMeta,
     calls::{GetMigrationPhase, IsEmpty, Lookup, ObjectLocator, PutObject},
@@ -15,7 +16,6 @@ use stria_env::{
     Env, Port,
     sync::{Either, join_all, race},
 };
-use stria_node::sync_migration_phase;
 use stria_pg::{DeliveryFailure, Router, RouterMessage};
 use stria_sim::world::{SimEnv, SimPort, World, mesh};
 use stria_store::{NewBody, StoreError};

@@ -3,8 +3,8 @@
 use std::{cell::RefCell, rc::Rc};
 
 use stria_base::Throttle;
+use stria_drive::jobs::{DEFERRAL_NS_MAX, Job, JobError, JobState, Priority, Schedule, Scheduler};
 use stria_env::Env;
-use stria_node::jobs::{DEFERRAL_NS_MAX, Job, JobError, JobState, Priority, Schedule, Scheduler};
 use stria_sim::world::{SimEnv, World};
 
 const SECOND_NS: u64 = 1_000_000_000;

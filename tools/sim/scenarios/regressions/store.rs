@@ -5,7 +5,7 @@ use std::rc::Rc;
 use stria_base::{MIB, PgId, VolumeId};
 use stria_env::Env;
 use stria_sim::{
-    node::{self, Machine, Starts},
+    drive::{self, Machine, Starts},
     store::value::is_body,
     world::SimDisk,
 };
@@ -17,7 +17,7 @@ use super::{body_of, checkpoint, config, cut, is_there, machine, machine_of, put
 fn a_store_does_not_open_with_another_pg_count() {
     let machine = machine(6);
     stop(&machine, &up(&machine, 1));
-    let opened = run(&machine, node::open(machine.clone(), StoreConfig { pg_count: 8, ..config(1) }));
+    let opened = run(&machine, drive::open(machine.clone(), StoreConfig { pg_count: 8, ..config(1) }));
     assert!(matches!(opened, Err(StoreError::WrongPgCount { found: 4, expected: 8, .. })));
 }
 
@@ -216,7 +216,7 @@ fn a_volume_of_another_format_is_refused_and_left_unchanged() {
     for (format, advice) in [(1, "stria migrate"), (2, "stria migrate"), (4, "a newer release")] {
         reformat(&machine, 0, format);
         let header = machine.disks[0].peek(0, 4 << 20);
-        let opened = run(&machine, node::open(machine.clone(), config(1)));
+        let opened = run(&machine, drive::open(machine.clone(), config(1)));
         let Err(error) = opened else { panic!("format {format} was opened") };
         assert!(!error.is_drive_fault() && error.to_string().contains(advice), "{error}");
         assert!(machine.disks[0].peek(0, 4 << 20) == header, "format {format} was written to");
@@ -232,7 +232,7 @@ fn a_log_leaves_a_segment_that_cannot_be_written_and_loses_nothing() {
     for method in [FlushMethod::Durable, FlushMethod::Flush] {
         let machine = machine(20);
         let config = StoreConfig { flush_method: method, ..config(1) };
-        let mut node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
+        let mut node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
         put(&machine, &node, 0, b"before", 1).expect("nothing is broken");
         machine.disks[0].break_range(4 * MIB, 2 * MIB);
         put(&machine, &node, 1, b"behind", 2).expect("the log continues in another segment");
@@ -242,7 +242,7 @@ fn a_log_leaves_a_segment_that_cannot_be_written_and_loses_nothing() {
         }
         assert_eq!(node.stores[0].stats().log_moves, 1, "{method:?}");
         cut(&machine);
-        node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
+        node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
         for (pg, key) in [(0, &b"before"[..]), (1, b"behind"), (2, b"often")] {
             assert!(is_there(&node, pg, key), "{method:?}: {key:?}");
             assert_eq!(node.stores[0].pg_state(PgId(pg)), stria_store::PgState::Active);
@@ -268,7 +268,7 @@ fn runs_are_not_hidden_by_an_older_log() {
 fn older_log_under_newer_runs(machine: &Machine) {
     let up = |cores| {
         let config = StoreConfig { index_bytes_max: 1, ..config(cores) };
-        run(machine, node::open(machine.clone(), config)).expect("the node starts")
+        run(machine, drive::open(machine.clone(), config)).expect("the node starts")
     };
     let node = up(3);
     put(machine, &node, 2, b"k", 1).expect("no faults");
@@ -312,7 +312,7 @@ fn older_log_under_newer_runs(machine: &Machine) {
 fn runs_keep_their_space_while_a_key_is_looked_up() {
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: 0, ..config(1) };
-    let node = run(&machine, node::open(machine.clone(), config)).expect("the node starts");
+    let node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
     for number in 0..6 {
         put(&machine, &node, 0, b"k", number).expect("no faults");
         checkpoint(&machine, &node);
@@ -434,7 +434,7 @@ fn a_power_cut_soon_after_a_kill_leaves_a_superblock() {
         machine.world.spawn(async move { drop(node.stores[0].checkpoint().await) });
         until_header_writes(kill_after);
         machine.disks.iter().for_each(SimDisk::process_kill);
-        let opening = node::open(machine.clone(), config(1));
+        let opening = drive::open(machine.clone(), config(1));
         machine.world.spawn(async move { drop(opening.await) });
         until_header_writes(cut_after);
         cut(&machine);

@@ -1,7 +1,7 @@
 //! A store notices and remembers that it discarded the tail of its WAL.
 
 use stria_base::{MIB, PgId};
-use stria_sim::node::{Machine, Node};
+use stria_sim::drive::{Machine, Node};
 
 use crate::regressions::{cut, machine, put, run, stop, up};
 

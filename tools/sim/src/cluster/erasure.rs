@@ -31,7 +31,7 @@ use super::{
     rows,
 };
 use crate::{
-    node::{Machine, Starts},
+    drive::{Machine, Starts},
     oplog,
     store::Outcome,
     world::{NetFaults, SimDisk, World},

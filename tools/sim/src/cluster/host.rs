@@ -2,7 +2,7 @@
 //!
 //! Each core of a process has one `Transport`. On a host with several drives it also has a gateway
 //! that is independent of them. Each drive is a node, whose shards run in task scopes on some of
-//! the cores. A drive stops alone through the shipped [`stria_node::fence`], and starts again in
+//! the cores. A drive stops alone through the shipped [`stria_drive::fence`], and starts again in
 //! the same process.
 
 use std::{
@@ -14,12 +14,12 @@ use std::{
 };
 
 use stria_base::{CoreId, PgId};
+use stria_drive::{ClusterJoin, Maintenance};
 use stria_engine::cache::BodyCache;
 use stria_env::{
     Env, LocalBoxFuture,
     sync::{Either, Notify, join_all, race},
 };
-use stria_node::{ClusterJoin, Maintenance};
 use stria_pg::{
     ClusterOptions, ErasureMaintenance, Gateway, GatewayOptions, Router, Transport, TransportOptions,
     peering::Epoch,
@@ -29,7 +29,7 @@ use stria_store::{ScrubConfig, StoreConfig};
 
 use super::{SimCluster, address};
 use crate::{
-    node::{self, Machine, Node},
+    drive::{self, Machine, Node},
     world::{SimDisk, SimEnv, mesh},
 };
 
@@ -239,7 +239,7 @@ impl SimCluster {
             });
             HostCore { env, transport, gateway }
         };
-        let ports = mesh(&self.world, host.cores, node::MESSAGE_NS_MAX, |_, _, _| {});
+        let ports = mesh(&self.world, host.cores, drive::MESSAGE_NS_MAX, |_, _, _| {});
         let cores = (0..).zip(ports).map(core).collect();
         let process = Rc::new(Process { id, cores, ended: Notify::default() });
         host.process.replace(Some(process.clone()));
@@ -289,7 +289,7 @@ impl SimCluster {
         let machine =
             Machine { node: host.id(), joining: Some(Rc::new(joining)), ..self.machines[nth].clone() };
         let config = StoreConfig { cores: shards, ..self.config };
-        let up = node::open(machine, config).await.expect("the node comes up");
+        let up = drive::open(machine, config).await.expect("the node comes up");
         up.routers.iter().for_each(|router| self.start_jobs(node, router));
         *self.up[nth].borrow_mut() = Some(up);
         self.deliver_map(node);
@@ -361,7 +361,7 @@ impl HostCore {
         let (env, transport) = (self.env.clone(), self.transport.clone());
         let fencing = self.env.run(async move {
             env.sleep(env.random() % delay_ns_max).await;
-            let active = stria_node::fence(&transport, NodeId(node), &own);
+            let active = stria_drive::fence(&transport, NodeId(node), &own);
             own.iter().for_each(|router| router.env().cancel());
             active
         });

@@ -10,7 +10,7 @@ use stria_env::sync::Notify;
 use stria_pg::peering::{PeeringState, Role, epoch_of, seq_of};
 use stria_placement::{ClusterMap, NodeId, PgMapping};
 
-use crate::node::Node;
+use crate::drive::Node;
 
 /// The protocol phase of one replica, without its position in the log.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]

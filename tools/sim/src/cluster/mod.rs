@@ -41,7 +41,7 @@ use self::{
     invariants::InvariantChecker,
 };
 use crate::{
-    node::{Machine, Node},
+    drive::{Machine, Node},
     store::Outcome,
     world::{Faults, SimDisk, SimEnv, SimNetwork, World},
 };

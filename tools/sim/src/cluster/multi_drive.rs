@@ -18,7 +18,7 @@ use super::{
     faults::FaultInjector,
 };
 use crate::{
-    node::{Machine, Starts},
+    drive::{Machine, Starts},
     oplog,
     store::Outcome,
     world::{Clock, NetFaults, SimDisk, World},

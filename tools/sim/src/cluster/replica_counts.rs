@@ -15,7 +15,7 @@ use super::{
     rows,
 };
 use crate::{
-    node::{Machine, Starts},
+    drive::{Machine, Starts},
     oplog,
     store::Outcome,
     world::{Rng, SimDisk, SimEnv, World},

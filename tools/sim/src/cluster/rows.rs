@@ -8,7 +8,7 @@ use stria_base::{Hlc, PgId};
 use stria_store::{BodyRef, Row, StoreError, read_extents};
 
 use super::{COMMIT_POINT_NS_MAX, SimCluster, erasure::sleep};
-use crate::node::Node;
+use crate::drive::Node;
 
 /// Number of comparisons of one PG that background writes may disturb.
 const ATTEMPTS_MAX: u32 = 100;

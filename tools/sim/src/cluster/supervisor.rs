@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
-use stria_node::shard_stats;
+use stria_drive::shard_stats;
 use stria_pg::Router;
 use stria_placement::NodeId;
 use stria_supervisor::{

@@ -17,7 +17,7 @@ use super::{
     rows,
 };
 use crate::{
-    node::{Machine, Starts},
+    drive::{Machine, Starts},
     oplog,
     store::Outcome,
     world::{Clock, NetFaults, Rng, SimDisk, SimEnv, World},

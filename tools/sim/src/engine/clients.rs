@@ -11,6 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use stria_base::{BucketId, ids::pg_of};
+use stria_drive::release_foreign_extents;
 use stria_engine::{
     Engine, EngineError, Etag, ObjectMeta,
     calls::{
@@ -24,11 +25,10 @@ use stria_engine::{
     precondition::WriteCondition,
 };
 use stria_env::Env;
-use stria_node::release_foreign_extents;
 
 use crate::{
+    drive::Node,
     engine::{BUCKETS, EngineModel, KEYS},
-    node::Node,
     oplog,
     plan::Plan,
     world::{Rng, SimEnv, World},

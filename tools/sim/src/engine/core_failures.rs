@@ -10,8 +10,8 @@ use stria_pg::Router;
 use stria_store::StoreConfig;
 
 use crate::{
+    drive::{self, Machine, Starting},
     engine::clients::EngineBoot,
-    node::{self, Machine, Starting},
     oplog,
     world::SimEnv,
 };
@@ -23,7 +23,7 @@ const STEPS_MAX: u64 = 1_000_000;
 /// Begins to start the node, and stops in the middle, where the whole machine may crash. Often one
 /// core has failed before.
 pub fn interrupt_start(machine: &Machine, config: StoreConfig) {
-    let starting = node::begin(machine, config);
+    let starting = drive::begin(machine, config);
     machine.traffic.run_into_start(&machine.world);
     if starting.len() > 1 && machine.world.rng(|rng| rng.chance(1, 2)) {
         fail_one_of(machine, starting);

@@ -18,6 +18,7 @@ use std::{
 };
 
 use stria_base::{BucketId, BucketState, BucketStates, ids::pg_in_bucket};
+use stria_drive::Maintenance;
 use stria_engine::{
     Engine, EngineConfig, StorageEvent,
     calls::{IsEmpty, List, Operation},
@@ -25,13 +26,12 @@ use stria_engine::{
     list,
 };
 use stria_env::Env;
-use stria_node::Maintenance;
 use stria_store::{ScrubConfig, SyncPolicy};
 
 use crate::{
+    drive::{self, Machine, Starts},
     engine::clients::{EngineBoot, Object},
     engine::versions::VersionModel,
-    node::{self, Machine, Starts},
     oplog,
     plan::{CORES_MAX, Plan},
     store::Outcome,
@@ -155,7 +155,7 @@ fn bring_up(machine: &Machine, plan: &Plan, cores: u16, model: &Rc<RefCell<Engin
     let sink = CollectingSink::default();
     let seen = sink.clone();
     let engine = move |store, volumes| Engine::new(store, volumes, config.clone(), Box::new(seen.clone()));
-    let opening = node::open_with(machine.clone(), plan.config(cores), engine);
+    let opening = drive::open_with(machine.clone(), plan.config(cores), engine);
     let node = machine.world.run(opening).expect("opening ends");
     let node = node.unwrap_or_else(|error| panic!("the node failed to start: {error}"));
     space::check(&machine.world, &node, plan);

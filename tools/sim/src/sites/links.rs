@@ -6,13 +6,13 @@ use stria_base::hlc::HLC_SKEW_MS_MAX;
 use stria_bucket::outbox::{Destination, QueueId};
 use stria_engine::{
     Engine, EngineError,
-    calls::{ObjectLocator, Operation},
-    object::VersionId,
-    outbox::{JobResult, SentVersion, Task},
-    replica::{
+    bucket_replication::{
         DeleteReplica, MergeApproval, MergeReplica, PutReplica, ReplicationStatus, VersionState,
         merge::stamps_of,
     },
+    calls::{ObjectLocator, Operation},
+    object::VersionId,
+    outbox::{JobResult, SentVersion, Task},
 };
 use stria_env::{
     Env,

@@ -27,7 +27,7 @@ use stria_store::{FlushMethod, StoreConfig, SyncPolicy};
 
 use self::{links::SiteCourier, oracle::History};
 use crate::{
-    node::{self, Machine, Starts},
+    drive::{self, Machine, Starts},
     outbox::rules_of,
     store::Outcome,
     world::{Clock, SimDisk, SimEnv, World},
@@ -94,7 +94,7 @@ impl Mesh {
                 checkpoint_log_bytes: 100_000,
                 maintenance_share_percent: 100,
             };
-            let router = node::open(machine, config).await.expect("the site starts").routers.remove(0);
+            let router = drive::open(machine, config).await.expect("the site starts").routers.remove(0);
             drop(router.engine().set_bucket_states(&Arc::new(states.clone())));
             router.engine().outbox().configure(OutboxConfig {
                 site: name(site),

@@ -2,10 +2,10 @@
 
 use stria_engine::{
     ObjectMeta,
+    bucket_replication::ListConflicts,
     calls::{Lookup, Operation},
     lock::{Lock, Retention},
     object::{VersionId, VersionSelector},
-    replica::ListConflicts,
 };
 
 use super::{BUCKET, Mesh, PG, locator};

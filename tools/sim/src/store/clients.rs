@@ -18,7 +18,7 @@ use stria_store::{
 };
 
 use crate::{
-    node::Node,
+    drive::Node,
     oplog,
     plan::Plan,
     store::model::{Key, Model},

@@ -12,7 +12,7 @@ use stria_base::PgId;
 use stria_env::Env;
 use stria_store::StoreError;
 
-use crate::{node::Node, oplog, store::model::Model, world::World};
+use crate::{drive::Node, oplog, store::model::Model, world::World};
 
 /// Repeatedly picks a random PG and delays its commits, then releases them one by one, all at once,
 /// or late. If `model` is given, some records are rolled back instead, and the model is updated.

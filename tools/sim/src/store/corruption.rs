@@ -13,7 +13,7 @@ use stria_base::{PgId, VolumeId};
 use stria_store::{BodyRef, Extent, StoreError, SyncPolicy};
 
 use crate::{
-    node::Node,
+    drive::Node,
     plan::CORES_MAX,
     store::Run,
     store::clients::Boot,

@@ -11,12 +11,12 @@ use std::{
 };
 
 use stria_base::PgId;
+use stria_drive::StartError;
 use stria_env::Env;
-use stria_node::StartError;
 use stria_pg::Router;
 use stria_store::{PgState, ReplayReport, Row, Store, StoreError};
 
-use crate::{node::Starts, world::SimEnv};
+use crate::{drive::Starts, world::SimEnv};
 
 /// The rows of each PG with their keys, which a scan and single reads must show alike; `None` for a
 /// PG that could not be read.
@@ -34,13 +34,13 @@ pub async fn begin(
 ) -> Result<ReplayReport, StartError> {
     let is_watched = starts == Starts::Early || router.env().random().is_multiple_of(2);
     if !store.has_unread() || !is_watched {
-        return stria_node::begin(router, store, None).await;
+        return stria_drive::begin(router, store, None).await;
     }
     let (env, before) = (router.env(), all_rows(store).await);
     let done: Rc<RefCell<Option<Result<ReplayReport, StartError>>>> = Rc::default();
     let (router, loading, result) = (router.clone(), store.clone(), done.clone());
     env.spawn(async move {
-        let begun = stria_node::begin(&router, &loading, None).await;
+        let begun = stria_drive::begin(&router, &loading, None).await;
         *result.borrow_mut() = Some(begun);
     });
     let (mut meanwhile, mut pause_ns) = (Vec::new(), 1_000);

@@ -27,8 +27,8 @@ use stria_env::Env;
 use stria_store::{BodyRef, MigrationPhase, Store, StoreError, SyncPolicy};
 
 use crate::{
+    drive::{self, Machine, Node, Starts},
     engine::core_failures,
-    node::{self, Machine, Node, Starts},
     oplog,
     plan::{CORES_MAX, Plan},
     store::{
@@ -148,7 +148,7 @@ impl Run {
             }
         }
         self.note("up", u64::from(cores));
-        let opened = self.world().run(node::open(self.machine.clone(), config)).expect("opening ends");
+        let opened = self.world().run(drive::open(self.machine.clone(), config)).expect("opening ends");
         match opened {
             Ok(node) => node,
             Err(error) => panic!("the node failed to start: {error}"),

@@ -9,7 +9,7 @@ use stria_base::{VolumeId, units::align_up};
 use stria_env::Env;
 use stria_store::{Corruption, CorruptionKind, Extent, StoreError, SyncPolicy};
 
-use crate::{node::Node, oplog, store::Run, store::clients::Boot, store::corruption};
+use crate::{drive::Node, oplog, store::Run, store::clients::Boot, store::corruption};
 
 /// A little more than the twelve hours after which scrubbing reports space that is in use and that
 /// no row references.

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use stria_env::Env;
 use stria_store::{StoreError, SyncPolicy};
 
-use crate::{node::Node, plan::Plan, world::World};
+use crate::{drive::Node, plan::Plan, world::World};
 
 /// Nanoseconds after which the messages that are on their way between cores have arrived.
 const ROUND_NS: u64 = 1_000_000;

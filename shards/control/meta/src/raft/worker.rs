@@ -21,8 +21,8 @@ use super::{
     election::{Elections, Eligibility},
     lease::{LEASE_EXPIRY, propagation_wait, state_with_epoch},
     log::RaftLog,
+    member::WorkerRequest,
     network::{self, ProposeResponse, RaftClientFactory, RaftRequest, RaftTransport},
-    node::WorkerRequest,
     recovery::MetadataRecovery,
     state_machine::StateMachine,
 };

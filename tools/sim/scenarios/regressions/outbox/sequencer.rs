@@ -6,10 +6,10 @@ use stria_base::{BucketStates, Hlc, Versioning};
 use stria_engine::{
     ObjectMeta,
     backup::{RestoreRows, RestoredRow, ScanCursor, ScanRows},
+    bucket_replication::PutReplica,
     calls::PutVersion,
     outbox::Task,
     precondition::WriteCondition,
-    replica::PutReplica,
 };
 use stria_store::NewBody;
 

@@ -14,7 +14,7 @@ use super::{
     states::{each_outcome, left},
 };
 use crate::{
-    node::{self, Machine, Node, Starts},
+    drive::{self, Machine, Node, Starts},
     store::clients::row_key,
     store::model::Key,
     store::value::{Value, is_body},
@@ -57,7 +57,7 @@ pub fn machine(world: &Rc<World>, disks: Vec<DiskImage>, recorder: Option<&Rc<Re
 /// When it does not start, or finds corruption.
 #[must_use]
 pub fn up(machine: &Machine, config: StoreConfig) -> Node {
-    let opened = machine.world.run(node::open(machine.clone(), config)).expect("opening ends");
+    let opened = machine.world.run(drive::open(machine.clone(), config)).expect("opening ends");
     let node = opened.unwrap_or_else(|error| panic!("the node failed to start: {error}"));
     let (rot, damaged) = (node.report.corrupt_logs, node.report.corrupt_checkpoints);
     assert!(

@@ -248,7 +248,7 @@ impl Base {
 }
 
 /// Does one operation, which may be a restart.
-fn step(driver: Driver, machine: &crate::node::Machine, config: StoreConfig, op: Op) -> Driver {
+fn step(driver: Driver, machine: &crate::drive::Machine, config: StoreConfig, op: Op) -> Driver {
     let world = &machine.world;
     match op {
         Op::Restart => {

@@ -11,7 +11,7 @@ use stria_env::Env;
 use stria_store::{BodyRef, BodyWriter, Change, Commit, ExtentBody, NewBody, StoreError};
 
 use crate::{
-    node::Node,
+    drive::Node,
     store::clients::row_key,
     store::model::Key,
     store::value::{Value, fill_body},

@@ -15,7 +15,7 @@ use stria_env::Env;
 use stria_store::{BodyWriter, Change, NewBody, StoreError};
 
 use crate::{
-    node::Node,
+    drive::Node,
     store::clients::row_key,
     store::crash::inline,
     store::model::Key,

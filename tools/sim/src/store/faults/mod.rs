@@ -17,7 +17,7 @@ use self::{
     structures::Structure,
 };
 use crate::{
-    node::{self, Machine, Node},
+    drive::{self, Machine, Node},
     oplog,
     store::crash::machine,
     store::model::Key,
@@ -121,7 +121,7 @@ pub fn table() -> String {
 }
 
 fn open(machine: &Machine) -> Result<Node, StoreError> {
-    machine.world.run(node::open(machine.clone(), config())).expect("opening ends")
+    machine.world.run(drive::open(machine.clone(), config())).expect("opening ends")
 }
 
 /// A machine whose store is at the point where faults of writes begin.

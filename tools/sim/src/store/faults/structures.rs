@@ -9,7 +9,7 @@ use stria_store::BodyRef;
 
 use super::history::{NEW_EXTENTS, NEW_INLINE, OLD_EXTENTS, OLD_INLINE};
 use crate::{
-    node::Node,
+    drive::Node,
     store::clients::row_key,
     store::model::Key,
     world::{PAGE_BYTES, SimDisk},

@@ -10,7 +10,7 @@ use stria_base::PgId;
 use stria_meta::{Command, Snapshot, raft::LocalNodes};
 use stria_meta::{Consensus, raft::RaftTransport};
 use stria_peer::{
-    LocalNode, MessageKind, PeerConnections, PendingResponse, clock::mono_now, node_key::NodeKey,
+    LocalNode, MessageKind, PeerConnections, PendingResponse, clock::mono_now, drive_key::NodeKey,
 };
 use stria_placement::{ClusterMap, NodeId};
 use stria_placement::{MapChange, Node, NodeState};
@@ -18,7 +18,7 @@ use stria_supervisor::HEARTBEAT_INTERVAL;
 use stria_supervisor::{Heartbeat, Peer, RaftStatus, TransportError, reachable_peers};
 use tokio::time::sleep;
 
-use super::node_record::NodeRecord;
+use super::member_record::NodeRecord;
 use crate::admin::cluster::ClusterHandle;
 
 /// A node's implementation of [`LocalNode`]. Clones share their state.

@@ -7,14 +7,14 @@
 use std::{io, rc::Rc};
 
 use stria_base::{PgId, ShardId, VolumeId};
+use stria_drive::{
+    ClusterJoin, Drives, FlushChoice, Plan, PlannedVolume, StartError, compact_segment,
+    release_foreign_extents, sync_migration_phase,
+};
 use stria_engine::{Engine, EngineConfig, EngineError, events::CountingSink};
 use stria_env::{
     Env, LocalBoxFuture,
     sync::{Receiver, oneshot},
-};
-use stria_node::{
-    ClusterJoin, Drives, FlushChoice, Plan, PlannedVolume, StartError, compact_segment,
-    release_foreign_extents, sync_migration_phase,
 };
 use stria_pg::Router;
 use stria_store::{Geometry, LogSegment, PgState, ReplayReport, Store, StoreConfig, StoreError, Volumes};
@@ -358,11 +358,11 @@ async fn start(
     let starts = machine.starts;
     let joining = machine.joining.clone();
     let is_early = is_early && joining.is_none();
-    let opened = stria_node::open(&router, plan, &SimDrives(machine), is_early).await?;
+    let opened = stria_drive::open(&router, plan, &SimDrives(machine), is_early).await?;
     let (store, volumes, mut report) = (opened.store, opened.volumes, opened.report);
     router.attach(engine(store.clone(), volumes.clone()));
     let begun = match joining {
-        Some(joining) => stria_node::begin(&router, &store, Some(joining(router.env()))).await?,
+        Some(joining) => stria_drive::begin(&router, &store, Some(joining(router.env()))).await?,
         None => early_reads::begin(&router, &store, starts).await?,
     };
     report.add_runs(&begun);

@@ -8,16 +8,16 @@ use stria_base::hlc::HLC_SKEW_MS_MAX;
 use stria_bucket::DefaultEncryption;
 use stria_engine::{
     EngineError,
-    calls::ObjectLocator,
-    lock::Retention,
-    object::ObjectMeta,
-    replica::{
+    bucket_replication::{
         Arrival, MergeApproval, MergeOutcome, MergeReplica, SenderId,
         merge::{merge_registers, stamps_of},
     },
+    calls::ObjectLocator,
+    lock::Retention,
+    object::ObjectMeta,
 };
 use stria_gateway::{
-    auth::replica::{NewVersion, Sender},
+    auth::bucket_replication::{NewVersion, Sender},
     conn::failure::Failure,
     context::{CoreState, kms::Kms},
 };

@@ -18,10 +18,10 @@ use stria_bucket::{
 };
 use stria_engine::{
     EngineError,
+    bucket_replication::{DestinationState, ReplicationStatus, VersionState},
     calls::{Lookup, ObjectLocator},
     object::{ObjectMeta, VersionSelector},
     outbox::{JobResult, ReplicationTask, SentVersion, Task},
-    replica::{DestinationState, ReplicationStatus, VersionState},
 };
 use stria_env::sync::Permit;
 use stria_gateway::{

@@ -19,9 +19,9 @@ use stria_bucket::{
     decide,
 };
 use stria_engine::{
+    bucket_replication::{SenderId, Stamps, merge::stamps_of},
     lock::Retention,
     object::ObjectMeta,
-    replica::{SenderId, Stamps, merge::stamps_of},
 };
 use stria_iam::{
     AccessRequest, Action, Budget, Call, Context, IMPORT_OBJECT, ImplicitGrant, Key, Principal, kms_key_name,

@@ -8,9 +8,9 @@ use stria_api::{
     server::Greeting,
 };
 use stria_base::BucketId;
-use stria_engine::{EngineError, object::ObjectMeta, outbox::JobResult, replica::VersionState};
+use stria_engine::{EngineError, bucket_replication::VersionState, object::ObjectMeta, outbox::JobResult};
 use stria_gateway::{
-    auth::replica::Sender,
+    auth::bucket_replication::Sender,
     conn::failure::Failure,
     context::{
         CoreState,

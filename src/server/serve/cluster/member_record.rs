@@ -8,7 +8,7 @@
 use serde::{Deserialize, Serialize};
 use stria_config::ClusterConfig;
 use stria_datadir::{DataDir, DataDirError, NODE_FILE, drives::record::DRIVE_FILE, read_node};
-use stria_peer::{node_key::NodeKey, secret};
+use stria_peer::{drive_key::NodeKey, secret};
 use stria_placement::NodeId;
 
 use super::{JoinError, join::DerivedKeyIds};

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use stria_base::limits::{HEAD_BYTES_MAX, USER_METADATA_BYTES_MAX};
 use stria_bucket::{DefaultEncryption, TagSet, replication::ReplicaOverrides};
 use stria_engine::{
+    bucket_replication::{ReplicationMeta, Stamps, Tombstone},
     codec,
     object::{ObjectMeta, StorageClass, VersionId},
-    replica::{ReplicationMeta, Stamps, Tombstone},
 };
 use stria_gateway::{
     conn::failure::Failure,
@@ -28,7 +28,7 @@ use stria_s3::{
     ErrorCode, S3Error,
     config::tags::{self, OBJECT_TAGS_MAX},
 };
-pub use stria_services::replica::ReceivedVersion;
+pub use stria_services::bucket_replication::ReceivedVersion;
 use stria_sse::{Kek, KeyEnvelope, Method};
 
 /// The header with the creation time of a shared bucket, which tells it from a namesake.

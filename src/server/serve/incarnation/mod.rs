@@ -28,7 +28,7 @@ use stria_datadir::{
     volumes::{StoreFiles, VolumePath},
 };
 use stria_gateway::context::{DriveName, shards::Shards};
-use stria_host::drive::DriveThread;
+use stria_linux::drive::DriveThread;
 use stria_meta::{Command, Consensus, MetadataProcess, MetadataProcessControl};
 use stria_placement::{MapChange, NodeId};
 use stria_runtime::{mesh, ring_capacity};

@@ -23,7 +23,7 @@ use super::{NodeOptions, StartWatch};
 use crate::admin::cluster::UpgradeHold;
 use crate::serve::{
     ServeError, ShardReady, checks,
-    cluster::{self, ClusterNode, ControlPlane, NodeResources, Siblings, node_record::NodeRecord},
+    cluster::{self, ClusterNode, ControlPlane, NodeResources, Siblings, member_record::NodeRecord},
     control_plane, numa,
     store_layout::store_record,
 };
@@ -112,7 +112,7 @@ pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode,
             };
             let member = watch.waiting(|_| control_plane::join(&config, &directory, &node, resources))?;
             if member.is_registered() {
-                cluster::node_record::record_joined(&directory, node)?;
+                cluster::member_record::record_joined(&directory, node)?;
             }
             (member.control_plane(), Some(member))
         }
@@ -193,16 +193,16 @@ fn begin_as_node(
     watch: &StartWatch,
 ) -> Result<Option<NodeRecord>, ServeError> {
     let (Some(cluster), Some(port)) = (&mut config.cluster, port) else {
-        return cluster::node_record::start_incarnation(directory, None);
+        return cluster::member_record::start_incarnation(directory, None);
     };
-    let mut key = cluster::node_record::read_or_generate_key(directory)?;
+    let mut key = cluster::member_record::read_or_generate_key(directory)?;
     let mut redeemed = None;
     if cluster.secret.is_none() || directory.store()?.is_none() {
         redeemed =
             watch.waiting(|cancellation| cluster::join::redeem_token(cluster, &key, port, cancellation))?;
     }
     key.invitation = cluster.token.as_ref().map(|token| token.invite(cluster.node, &key)).or(key.invitation);
-    let node = cluster::node_record::start_incarnation(directory, Some((cluster, key.clone())))?;
+    let node = cluster::member_record::start_incarnation(directory, Some((cluster, key.clone())))?;
     let (secret, mut bundle) = redeemed.unzip();
     if let Some(secret) = secret.filter(|_| cluster.secret.is_none()) {
         directory.write_cluster_secret(&secret)?;

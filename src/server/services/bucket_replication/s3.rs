@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use stria_bucket::TagSet;
 use stria_engine::{
+    bucket_replication::{SOURCE_METADATA, VersionState},
     object::{ObjectMeta, StorageClass},
     outbox::{JobResult, SentVersion},
-    replica::{SOURCE_METADATA, VersionState},
 };
 use stria_gateway::{
     conn::failure::Failure,
@@ -130,7 +130,7 @@ impl S3Destination<'_> {
         if self
             .transfer
             .progress(&newest)
-            .is_none_or(|it| it.status != stria_engine::replica::ReplicationStatus::Completed)
+            .is_none_or(|it| it.status != stria_engine::bucket_replication::ReplicationStatus::Completed)
         {
             return Ok(());
         }
@@ -167,8 +167,8 @@ impl S3Destination<'_> {
             }
             self.send_document(request, document.into()).await.map(drop)
         };
-        let stamps = stria_engine::replica::merge::stamps_of(meta);
-        let has_changed = |stamp: stria_engine::replica::Stamp| stamp.0 != 0;
+        let stamps = stria_engine::bucket_replication::merge::stamps_of(meta);
+        let has_changed = |stamp: stria_engine::bucket_replication::Stamp| stamp.0 != 0;
         if has_changed(stamps.tags) {
             put("tagging", format!("<Tagging>{}</Tagging>", stored_tagging(&TagSet::decode(&meta.tags))))
                 .await?;

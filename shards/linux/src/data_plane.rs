@@ -6,8 +6,8 @@
 
 use std::rc::Rc;
 
+use stria_drive::{ClusterJoin, Drives, Maintenance, Opened, Plan, StartError};
 use stria_env::LocalBoxFuture;
-use stria_node::{ClusterJoin, Drives, Maintenance, Opened, Plan, StartError};
 use stria_pg::{GatewayOptions, HostMessage, RouterMessage, TransportOptions};
 use stria_runtime::{MeshPort, SlabBuf};
 use stria_store::{ReplayReport, ScrubConfig};
@@ -44,7 +44,7 @@ pub fn start_gateway(env: LinuxEnv, transport: Transport, options: GatewayOption
     Gateway::for_host(env, transport, options)
 }
 
-/// Calls [`stria_node::open`].
+/// Calls [`stria_drive::open`].
 #[inline(never)]
 pub fn open<'a>(
     router: &'a Router,
@@ -52,16 +52,16 @@ pub fn open<'a>(
     drives: &'a dyn Drives<LinuxDisk>,
     allow_early_reads: bool,
 ) -> LocalBoxFuture<'a, Result<Opened<LinuxEnv>, StartError>> {
-    Box::pin(stria_node::open(router, plan, drives, allow_early_reads))
+    Box::pin(stria_drive::open(router, plan, drives, allow_early_reads))
 }
 
-/// Calls [`stria_node::begin`] with the store of the attached engine.
+/// Calls [`stria_drive::begin`] with the store of the attached engine.
 #[inline(never)]
 pub fn begin(
     router: &Router,
     joining: Option<ClusterJoin<LinuxEnv>>,
 ) -> LocalBoxFuture<'_, Result<ReplayReport, StartError>> {
-    Box::pin(stria_node::begin(router, router.engine().store(), joining))
+    Box::pin(stria_drive::begin(router, router.engine().store(), joining))
 }
 
 /// Calls [`Maintenance::start`].

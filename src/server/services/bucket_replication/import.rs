@@ -8,11 +8,11 @@ use stria_api::link::ImportProgress;
 use stria_base::limits::PART_COUNT_MAX;
 use stria_engine::{
     EngineError,
+    bucket_replication::{Arrival, ReplicationMeta, SenderId},
     calls::{Lookup, PartEntry, UploadLocator},
     lock::{Lock, Retention},
     object::{Etag, ObjectMeta, Version, VersionId, VersionSelector, Versioning},
     precondition::WriteCondition,
-    replica::{Arrival, ReplicationMeta, SenderId},
 };
 use stria_gateway::{
     conn::failure::Failure,

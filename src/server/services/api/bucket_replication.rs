@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use stria_api::link::ReplicaReceipt;
-use stria_engine::replica::DeleteReplica;
+use stria_engine::bucket_replication::DeleteReplica;
 use stria_gateway::{
-    auth::{self, replica::Sender, request::Request, services::PeerSite},
+    auth::{self, bucket_replication::Sender, request::Request, services::PeerSite},
     conn::{body::Body, failure::Failure},
 };
 use stria_identity::transport::TransportKey;
@@ -16,7 +16,7 @@ use stria_s3::{
 
 use crate::services::{
     bodies::{BodyFeed, parts_memory_bytes},
-    replica::{
+    bucket_replication::{
         import,
         message::{
             BUCKET_CREATED, CHECKSUM_BYTES, MANIFEST_BYTES_MAX, MANIFEST_LENGTH, MANIFEST_SHA256, Manifest,
