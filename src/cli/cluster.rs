@@ -4,11 +4,11 @@ use std::{collections::BTreeMap, fmt::Write};
 
 use serde_json::{Value, json};
 use stria_api::cluster::{
-    ClusterStatus, JoinTokenResponse, LockRequestStatus, LockStatus, NodeRole, NodeStatus, PgDetail,
+    ClusterStatus, DriveRole, DriveStatus, JoinTokenResponse, LockRequestStatus, LockStatus, PgDetail,
 };
 use stria_base::space::{BACKFILL_FULL_PERCENT, NEAR_FULL_PERCENT};
 use stria_base::units::print_size;
-use stria_placement::{Fullness, NodeId, REPLICATION_FACTOR, SyncState};
+use stria_placement::{DriveId, Fullness, REPLICATION_FACTOR, SyncState};
 
 use crate::status::Problem;
 use crate::{cluster_operations::render_redundancy, erasure::render_erasure, table::Table};
@@ -20,7 +20,7 @@ const LISTED_MAX: usize = 16;
 #[must_use]
 pub fn render_status(status: &ClusterStatus) -> String {
     let usable =
-        status.nodes.iter().any(|node| node.available_bytes.is_some()).then_some(status.usable_bytes);
+        status.drives.iter().any(|drive| drive.available_bytes.is_some()).then_some(status.usable_bytes);
     format!(
         "{}\n{}{}{}{}{}{}",
         summary_line(status),
@@ -31,13 +31,13 @@ pub fn render_status(status: &ClusterStatus) -> String {
             .unwrap_or_default(),
         String::from_iter(problems(status).iter().map(Problem::to_string)),
         affected(status),
-        node_table(&status.nodes)
+        drive_table(&status.drives)
     )
 }
 
 /// Renders how objects are stored, and which failures they survive.
 pub(super) fn redundancy(status: &ClusterStatus) -> String {
-    let drives = status.count_nodes(|node| !matches!(node.state, NodeRole::Witness | NodeRole::Removed));
+    let drives = status.count_drives(|drive| !matches!(drive.state, DriveRole::Witness | DriveRole::Removed));
     render_redundancy(&status.settings, drives, &status.failures_tolerated)
 }
 
@@ -47,11 +47,11 @@ pub(super) fn problems(status: &ClusterStatus) -> Vec<Problem> {
 }
 
 fn summary_line(status: &ClusterStatus) -> String {
-    let up = status.count_nodes(|node| node.is_up);
-    let describe = |id| status.node(id).map_or_else(|| format!("node {id}"), NodeStatus::describe);
+    let up = status.count_drives(|drive| drive.is_up);
+    let describe = |id| status.drive(id).map_or_else(|| format!("node {id}"), DriveStatus::describe);
     let leader = status.leader.map_or_else(|| "NO LEADER".to_owned(), |id| describe(id) + " is the leader");
-    let backfilling: u64 = status.nodes.iter().map(|node| node.pgs_backfilling).sum();
-    let mut line = format!("{up} of {} nodes are up; {leader}; {} PGs", status.nodes.len(), status.pgs);
+    let backfilling: u64 = status.drives.iter().map(|drive| drive.pgs_backfilling).sum();
+    let mut line = format!("{up} of {} nodes are up; {leader}; {} PGs", status.drives.len(), status.pgs);
     for (count, label) in [
         (status.pgs_unavailable as u64, "UNAVAILABLE"),
         (status.pgs_degraded, "degraded"),
@@ -62,7 +62,7 @@ fn summary_line(status: &ClusterStatus) -> String {
         }
     }
     match status.replicas_missing.max(backfilling) {
-        0 if up == status.nodes.len() => line.push_str("; all replicas complete"),
+        0 if up == status.drives.len() => line.push_str("; all replicas complete"),
         0 => {}
         1 => line.push_str("; 1 replica missing"),
         missing => line.push_str(&format!("; {missing} replicas missing")),
@@ -75,10 +75,10 @@ fn summary_line(status: &ClusterStatus) -> String {
 
 /// Returns a problem for each threshold that some nodes have reached.
 fn space_problems(status: &ClusterStatus) -> Vec<Problem> {
-    let problem = |node: &NodeStatus| match node.fullness {
-        _ if !node.is_up => None,
-        _ if node.is_bypassed => Some("full; writes continue without them, with less redundancy".to_owned()),
-        _ if node.is_full || node.fullness == Fullness::Full => {
+    let problem = |drive: &DriveStatus| match drive.fullness {
+        _ if !drive.is_up => None,
+        _ if drive.is_bypassed => Some("full; writes continue without them, with less redundancy".to_owned()),
+        _ if drive.is_full || drive.fullness == Fullness::Full => {
             Some("full; new objects are rejected with 507".to_owned())
         }
         Fullness::BackfillFull => {
@@ -87,21 +87,21 @@ fn space_problems(status: &ClusterStatus) -> Vec<Problem> {
         Fullness::NearFull => Some(format!("{NEAR_FULL_PERCENT} % full")),
         Fullness::Normal | Fullness::Full => None,
     };
-    let mut nodes = BTreeMap::<String, Vec<String>>::new();
-    for (node, problem) in status.nodes.iter().filter_map(|node| Some((node, problem(node)?))) {
-        nodes.entry(problem).or_default().push(node.describe());
+    let mut drives = BTreeMap::<String, Vec<String>>::new();
+    for (drive, problem) in status.drives.iter().filter_map(|drive| Some((drive, problem(drive)?))) {
+        drives.entry(problem).or_default().push(drive.describe());
     }
     let remedy =
         "free space on their file systems, delete objects and their versions, or run `stria drive add`";
     let describe =
         |(problem, names): (String, Vec<String>)| format!("these drives are {problem}: {}", names.join(", "));
-    nodes.into_iter().map(|nodes| Problem::new(describe(nodes), remedy)).collect()
+    drives.into_iter().map(|drives| Problem::new(describe(drives), remedy)).collect()
 }
 
 /// Names the nodes that lack acknowledged writes, and says how much they lack.
 fn sync_problem(status: &ClusterStatus) -> Option<Problem> {
-    let nodes = status.nodes.iter().filter(|node| node.sync != SyncState::InSync);
-    let names = Vec::from_iter(nodes.map(NodeStatus::describe)).join(", ");
+    let drives = status.drives.iter().filter(|drive| drive.sync != SyncState::InSync);
+    let names = Vec::from_iter(drives.map(DriveStatus::describe)).join(", ");
     (status.records_at_risk > 0).then(|| {
         let count = status.records_at_risk;
         Problem::new(
@@ -136,36 +136,42 @@ fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
             "check your data, then run `stria cluster recover --resume`",
         );
     }
-    for node in &status.nodes {
-        if let Some(offset) = node.clock_offset_seconds.filter(|_| node.has_wrong_clock) {
+    for drive in &status.drives {
+        if let Some(offset) = drive.clock_offset_seconds.filter(|_| drive.has_wrong_clock) {
             let direction = if offset > 0.0 { "ahead of" } else { "behind" };
             warn(
-                &format!("the clock of {} is {:.0} s {direction} the cluster", node.describe(), offset.abs()),
+                &format!(
+                    "the clock of {} is {:.0} s {direction} the cluster",
+                    drive.describe(),
+                    offset.abs()
+                ),
                 "synchronize it with NTP",
             );
         }
-        if let Some(count @ 1..) = node.corrupt_replicas {
+        if let Some(count @ 1..) = drive.corrupt_replicas {
             warn(
-                &format!("{} has {count} corrupt replicas", node.describe()),
+                &format!("{} has {count} corrupt replicas", drive.describe()),
                 "run `stria scrub` on that host",
             );
         }
     }
-    let storage_nodes = status.count_nodes(|node| matches!(node.state, NodeRole::Active | NodeRole::Drained));
-    let is_node_leaving = status.count_nodes(|node| node.state == NodeRole::Leaving && node.pgs > 0) > 0;
-    if status.pgs_unavailable > 0 && status.count_nodes(|node| !node.is_up) > 0 {
+    let storage_drives =
+        status.count_drives(|drive| matches!(drive.state, DriveRole::Active | DriveRole::Drained));
+    let is_drive_leaving =
+        status.count_drives(|drive| drive.state == DriveRole::Leaving && drive.pgs > 0) > 0;
+    if status.pgs_unavailable > 0 && status.count_drives(|drive| !drive.is_up) > 0 {
         warn(
             "some PGs accept no writes, and may serve no reads; their objects may be missing from the totals above",
             "if this persists, start the nodes that are down; `stria cluster recover` says what their loss would cost",
         );
     } else if status.pgs_unavailable > 0 {
         warn("some PGs are unavailable although all nodes are up", "`stria cluster pg ID` shows the reason");
-    } else if is_node_leaving && storage_nodes < status.min_replicas {
+    } else if is_drive_leaving && storage_drives < status.min_replicas {
         warn(
             "a node cannot finish leaving, because too few storage nodes would remain",
             "add a node with a new id to replace it",
         );
-    } else if status.nodes.len() < REPLICATION_FACTOR {
+    } else if status.drives.len() < REPLICATION_FACTOR {
         warn(
             "fewer than 3 nodes, so any failure stops the service",
             "add a drive with `stria drive add`, or a host with `stria cluster token`",
@@ -194,7 +200,7 @@ pub(super) fn name_cell(name: &str) -> Value {
 }
 
 /// Lists the drives of each host. Only the first row of a host has its name and address.
-fn node_table(nodes: &[NodeStatus]) -> String {
+fn drive_table(drives: &[DriveStatus]) -> String {
     const COLUMNS: [&str; 14] = [
         "host",
         "address",
@@ -212,32 +218,32 @@ fn node_table(nodes: &[NodeStatus]) -> String {
         "location",
     ];
     // Omit the last columns unless they tell the nodes apart.
-    let has_locations = nodes.iter().any(|node| !location_label(node).is_empty());
-    let has_weights = nodes.iter().any(|node| node.weight != nodes[0].weight);
+    let has_locations = drives.iter().any(|drive| !location_label(drive).is_empty());
+    let has_weights = drives.iter().any(|drive| drive.weight != drives[0].weight);
     let columns = COLUMNS.len() - usize::from(!has_locations) - usize::from(!has_locations && !has_weights);
     let mut table = Table::new("nodes", &COLUMNS[..columns]);
-    let mut nodes = Vec::from_iter(nodes);
-    nodes.sort_by_key(|node| (&node.name.host, &node.address, node.node));
+    let mut drives = Vec::from_iter(drives);
+    drives.sort_by_key(|drive| (&drive.name.host, &drive.address, drive.drive_id));
     for of_host in
-        nodes.chunk_by(|one, next| (&one.name.host, &one.address) == (&next.name.host, &next.address))
+        drives.chunk_by(|one, next| (&one.name.host, &one.address) == (&next.name.host, &next.address))
     {
-        for (nth, node) in of_host.iter().enumerate() {
+        for (nth, drive) in of_host.iter().enumerate() {
             let once = |text: &str| json!(if nth == 0 { text } else { "" });
             let row = [
-                once(&node.name.host),
-                once(&node.address),
-                name_cell(&node.name.drive),
-                json!(node.node),
-                json!(state_label(node)),
-                json!(node.incarnation),
-                json!(node.pgs),
-                json!(node.primary_pgs),
-                json!(node.pgs_backfilling),
-                json!(node.used_bytes),
-                json!(node.used_percent),
-                json!(node.flush_ms),
-                json!(node.weight),
-                json!(location_label(node)),
+                once(&drive.name.host),
+                once(&drive.address),
+                name_cell(&drive.name.path),
+                json!(drive.drive_id),
+                json!(state_label(drive)),
+                json!(drive.incarnation),
+                json!(drive.pgs),
+                json!(drive.primary_pgs),
+                json!(drive.pgs_backfilling),
+                json!(drive.used_bytes),
+                json!(drive.used_percent),
+                json!(drive.flush_ms),
+                json!(drive.weight),
+                json!(location_label(drive)),
             ];
             table.push(row[..columns].to_vec());
         }
@@ -245,23 +251,23 @@ fn node_table(nodes: &[NodeStatus]) -> String {
     table.to_text()
 }
 
-fn location_label(node: &NodeStatus) -> String {
-    let location = &node.location;
-    let levels = [("region", &location.region), ("zone", &node.zone), ("rack", &location.rack)];
+fn location_label(drive: &DriveStatus) -> String {
+    let location = &drive.location;
+    let levels = [("region", &location.region), ("zone", &drive.zone), ("rack", &location.rack)];
     let named = levels.iter().filter(|(_, name)| !name.is_empty());
     named.map(|(level, name)| format!("{level}={name}")).collect::<Vec<_>>().join(",")
 }
 
-fn state_label(node: &NodeStatus) -> String {
-    match (node.is_up, node.state) {
-        (true, _) if node.has_wrong_clock => "WRONG CLOCK".to_owned(),
-        (true, NodeRole::Active) if node.is_full || node.is_bypassed => "FULL".to_owned(),
-        (true, NodeRole::Active) if node.is_slow => "slow".to_owned(),
-        (true, NodeRole::Active) if node.sync == SyncState::OutOfSync => "out of sync".to_owned(),
-        (true, NodeRole::Active) if node.sync == SyncState::Rejoining => "rejoining".to_owned(),
-        (true, NodeRole::Active) => "up".to_owned(),
+fn state_label(drive: &DriveStatus) -> String {
+    match (drive.is_up, drive.state) {
+        (true, _) if drive.has_wrong_clock => "WRONG CLOCK".to_owned(),
+        (true, DriveRole::Active) if drive.is_full || drive.is_bypassed => "FULL".to_owned(),
+        (true, DriveRole::Active) if drive.is_slow => "slow".to_owned(),
+        (true, DriveRole::Active) if drive.sync == SyncState::OutOfSync => "out of sync".to_owned(),
+        (true, DriveRole::Active) if drive.sync == SyncState::Rejoining => "rejoining".to_owned(),
+        (true, DriveRole::Active) => "up".to_owned(),
         (true, state) => state.to_string(),
-        (false, NodeRole::Active) => "DOWN".to_owned(),
+        (false, DriveRole::Active) => "DOWN".to_owned(),
         (false, state) => format!("DOWN, {state}"),
     }
 }
@@ -269,15 +275,15 @@ fn state_label(node: &NodeStatus) -> String {
 /// Renders the output of `stria cluster pg`.
 #[must_use]
 pub fn render_pg(pg: &PgDetail) -> String {
-    let is_degraded = pg.replicas.iter().any(|replica| !replica.is_up && pg.acting.contains(&replica.node));
+    let is_degraded = pg.replicas.iter().any(|replica| !replica.is_up && pg.acting.contains(&replica.drive_id));
     let health = match (&pg.blocker, is_degraded) {
         (Some(_), _) => ", BLOCKED",
         (None, true) => ", degraded",
         (None, false) => "",
     };
     let describe = |id| {
-        let replica = pg.replicas.iter().find(|replica| replica.node == id);
-        replica.map(|replica| replica.name.clone()).unwrap_or_default().describe(NodeId(id))
+        let replica = pg.replicas.iter().find(|replica| replica.drive_id == id);
+        replica.map(|replica| replica.name.clone()).unwrap_or_default().describe(DriveId(id))
     };
     let mut text = format!(
         "PG {}: {}{health}; epoch {}; primary {}; acting set {:?}",
@@ -309,8 +315,8 @@ pub fn render_pg(pg: &PgDetail) -> String {
             reported.map_or(if replica.is_up { "no response" } else { "DOWN" }, |reported| &reported.state);
         table.push(vec![
             name_cell(&replica.name.host),
-            name_cell(&replica.name.drive),
-            json!(replica.node),
+            name_cell(&replica.name.path),
+            json!(replica.drive_id),
             json!(state),
             json!(reported.map(|reported| reported.epoch)),
             json!(reported.map(|reported| reported.last.to_string())),
@@ -348,41 +354,41 @@ pub fn render_locks(locks: &[LockStatus]) -> String {
 mod tests {
     use expect_test::expect;
     use stria_api::summary::summarize;
-    use stria_placement::{ClusterMap, MapChange, Node, NodeName, initial_mappings};
-    use stria_supervisor::NodeStats;
+    use stria_placement::{ClusterMap, Drive, DriveName, MapChange, initial_mappings};
+    use stria_supervisor::DriveStats;
 
     use super::*;
 
-    fn three_nodes() -> ClusterMap {
-        let node = |id| {
+    fn three_drives() -> ClusterMap {
+        let drive = |id| {
             (
-                NodeId(id),
-                Node {
+                DriveId(id),
+                Drive {
                     address: format!("10.0.0.{id}:7000"),
-                    name: NodeName { host: format!("h{id}"), drive: "/srv".into() },
+                    name: DriveName { host: format!("h{id}"), drive: "/srv".into() },
                     cores: 2,
                     incarnation: 1,
                     is_up: true,
-                    ..Node::default()
+                    ..Drive::default()
                 },
             )
         };
-        let map = ClusterMap { nodes: (1..=3).map(node).collect(), ..ClusterMap::default() };
+        let map = ClusterMap { drives: (1..=3).map(drive).collect(), ..ClusterMap::default() };
         map.apply(&MapChange::SetMappings(initial_mappings(&map, 60))).expect("accepted")
     }
 
     #[test]
-    fn the_status_shows_down_full_and_slow_nodes() {
-        let mut map = three_nodes();
-        map.nodes.get_mut(&NodeId(2)).expect("exists").is_up = false;
-        map.nodes.get_mut(&NodeId(3)).expect("exists").is_slow = true;
-        let of = |flush_us, is_full| NodeStats {
+    fn the_status_shows_down_full_and_slow_drives() {
+        let mut map = three_drives();
+        map.drives.get_mut(&DriveId(2)).expect("exists").is_up = false;
+        map.drives.get_mut(&DriveId(3)).expect("exists").is_slow = true;
+        let of = |flush_us, is_full| DriveStats {
             flush_us: Some(flush_us),
             is_full,
             used_bytes: 3 << 30,
-            ..NodeStats::default()
+            ..DriveStats::default()
         };
-        let stats = [(NodeId(1), of(812, true)), (NodeId(3), of(60_000, false))].into();
+        let stats = [(DriveId(1), of(812, true)), (DriveId(3), of(60_000, false))].into();
         expect![[r#"
             2 of 3 nodes are up; node 3 (h3:/srv) is the leader; 60 PGs, 20 UNAVAILABLE, 60 degraded; 60 replicas missing
             storage: 3 replicas, spread over nodes
@@ -396,18 +402,18 @@ mod tests {
               h1    10.0.0.1:7000  /srv      1  FULL             1   60       20            0       3 GiB  -            0.8
               h2    10.0.0.2:7000  /srv      2  DOWN             1   60       20            0           -  -              -
               h3    10.0.0.3:7000  /srv      3  slow             1   60       20            0       3 GiB  -           60.0
-        "#]].assert_eq(&render_status(&summarize(&map, &stats, Some(NodeId(3)))));
+        "#]].assert_eq(&render_status(&summarize(&map, &stats, Some(DriveId(3)))));
         assert!(render_status(&summarize(&map, &stats, None)).contains("NO LEADER"));
     }
 
     #[test]
     fn replicas_that_are_down_or_corrupt_count_as_missing() {
-        let mut map = three_nodes();
+        let mut map = three_drives();
         let status = |map: &ClusterMap, corrupt_replicas| {
             summarize(
                 map,
-                &[(NodeId(2), NodeStats { corrupt_replicas, ..NodeStats::default() })].into(),
-                Some(NodeId(1)),
+                &[(DriveId(2), DriveStats { corrupt_replicas, ..DriveStats::default() })].into(),
+                Some(DriveId(1)),
             )
         };
         let counts = |status: ClusterStatus| (status.replicas_missing, status.pgs_degraded);
@@ -418,7 +424,7 @@ mod tests {
             "{text}"
         );
         assert_eq!(counts(status(&map, 7)), (7, 7));
-        map.nodes.get_mut(&NodeId(3)).expect("exists").is_up = false;
+        map.drives.get_mut(&DriveId(3)).expect("exists").is_up = false;
         assert_eq!(counts(status(&map, 7)), (67, 60));
     }
 }

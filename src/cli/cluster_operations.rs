@@ -10,7 +10,7 @@ use stria_api::{
     routes::*,
 };
 use stria_base::units::print_size;
-use stria_placement::NodeNames;
+use stria_placement::DriveNames;
 
 use crate::{
     admin::{call, command, parameter, rendered},
@@ -58,12 +58,12 @@ pub enum ClusterVerb {
         mode: String,
     },
     /// Move primaries off a node before stopping it; undo with `activate`
-    Drain(NodeArg),
+    Drain(DriveArg),
     /// Return a drained node to service, or cancel its removal
-    Activate(NodeArg),
+    Activate(DriveArg),
     /// Remove a node permanently, after its data has been copied to other nodes; in a three-node
     /// cluster, add a fourth node first
-    RemoveNode(NodeArg),
+    RemoveNode(DriveArg),
     /// Change a storage setting of the whole cluster
     Set(SettingArgs),
     /// Check that the cluster keeps serving without a server and all its drives. Exit codes: 0 it
@@ -124,14 +124,14 @@ pub enum UpgradeVerb {
 }
 
 #[derive(Args)]
-pub struct NodeArg {
+pub struct DriveArg {
     /// HOST:PATH, a path or host that only one node has, or a node id
-    node: String,
+    drive: String,
 }
 
-impl NodeArg {
+impl DriveArg {
     fn command<C: Call<Request = (), Response = String>>(self, target: &Target) -> Outcome {
-        command::<C>(target, &[&node_ids(target, &[self.node])?], &[])
+        command::<C>(target, &[&drive_ids(target, &[self.drive])?], &[])
     }
 }
 
@@ -159,9 +159,9 @@ pub fn run(verb: ClusterVerb, target: &Target) -> Outcome {
         ClusterVerb::Recover(args) => recover::run(args, target)?,
         ClusterVerb::ReadOnly { mode } if mode == "on" => command::<EnableStaleReads>(target, &[], &[])?,
         ClusterVerb::ReadOnly { .. } => command::<DisableStaleReads>(target, &[], &[])?,
-        ClusterVerb::Drain(node) => node.command::<DrainNode>(target)?,
-        ClusterVerb::Activate(node) => node.command::<ActivateNode>(target)?,
-        ClusterVerb::RemoveNode(node) => node.command::<RemoveNode>(target)?,
+        ClusterVerb::Drain(drive) => drive.command::<DrainDrive>(target)?,
+        ClusterVerb::Activate(drive) => drive.command::<ActivateDrive>(target)?,
+        ClusterVerb::RemoveNode(drive) => drive.command::<RemoveClusterDrive>(target)?,
         ClusterVerb::Set(args) => {
             command::<ChangeSetting>(target, &[&args.setting], &[("value", &args.value)])?
         }
@@ -186,20 +186,20 @@ fn plan(verb: PlanVerb, target: &Target) -> Outcome<ChangePlan> {
                 ("location", &*parameter(new_location)),
                 ("weight", &*parameter(node_weight)),
             ];
-            call::<PlanAddNode>(target, &[], &query)
+            call::<PlanAddDrive>(target, &[], &query)
         }
         PlanVerb::RemoveNode { leaving } => {
-            call::<PlanRemoveNode>(target, &[], &[("node", &node_ids(target, &leaving)?)])
+            call::<PlanRemoveDrive>(target, &[], &[("node", &drive_ids(target, &leaving)?)])
         }
         PlanVerb::Set(args) => call::<PlanSetting>(target, &[&args.setting], &[("value", &args.value)]),
     }
 }
 
 /// Returns the ids of the named nodes, separated by commas.
-fn node_ids(target: &Target, given: &[String]) -> Outcome<String> {
+fn drive_ids(target: &Target, given: &[String]) -> Outcome<String> {
     // A user may be allowed to run a command, but not to read the status.
     let names = match given.iter().all(|text| text.parse::<u16>().is_ok()) {
-        true => NodeNames::default(),
+        true => DriveNames::default(),
         false => call::<GetClusterStatus>(target, &[], &[])?.names(),
     };
     let ids = given.iter().map(|text| names.find(text).map(|id| id.to_string()));
@@ -245,15 +245,15 @@ pub(super) fn render_redundancy(
 pub fn render_plan(plan: &ChangePlan) -> String {
     let mut table =
         Table::new("nodes", &["host", "drive", "node", "pgs now", "pgs after", "estimated bytes", "% full"]);
-    for node in &plan.nodes {
+    for drive in &plan.drives {
         table.push(vec![
-            name_cell(&node.name.host),
-            name_cell(&node.name.drive),
-            json!(node.node),
-            json!(node.pgs_before),
-            json!(node.pgs_after),
-            json!(node.bytes_after),
-            json!(node.used_percent_after),
+            name_cell(&drive.name.host),
+            name_cell(&drive.name.path),
+            json!(drive.drive_id),
+            json!(drive.pgs_before),
+            json!(drive.pgs_after),
+            json!(drive.bytes_after),
+            json!(drive.used_percent_after),
         ]);
     }
     format!(
@@ -264,7 +264,7 @@ pub fn render_plan(plan: &ChangePlan) -> String {
         humantime::format_duration(Duration::from_secs(plan.seconds_min)),
         render_redundancy(
             &plan.settings,
-            plan.nodes.iter().filter(|node| node.pgs_after > 0).count(),
+            plan.drives.iter().filter(|drive| drive.pgs_after > 0).count(),
             &plan.failures_tolerated
         ),
         table.to_text()
@@ -289,12 +289,12 @@ pub fn render_upgrade(status: &UpgradeStatus) -> String {
         }
     };
     let mut table = Table::new("nodes", &["host", "drive", "node", "newest version"]);
-    for node in &status.nodes {
+    for drive in &status.drives {
         table.push(vec![
-            name_cell(&node.name.host),
-            name_cell(&node.name.drive),
-            json!(node.node),
-            json!(node.newest_version),
+            name_cell(&drive.name.host),
+            name_cell(&drive.name.path),
+            json!(drive.drive_id),
+            json!(drive.newest_version),
         ]);
     }
     let hold = if status.is_held { "; ON HOLD" } else { "" };

@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use serde_json::json;
 use stria_api::{
-    drives::{DriveState, DriveStatus},
+    drives::{DriveCondition, LocalDriveStatus},
     routes::{AddDrive, Call, ListDrives, RemoveDrive, ReplaceDrive},
 };
 use stria_datadir::drives::DriveSpec;
@@ -32,7 +32,7 @@ pub enum DriveVerb {
         spec: Option<String>,
         /// Remove this node, whose drive is missing
         #[arg(long, value_name = "ID")]
-        node: Option<u16>,
+        drive_id: Option<u16>,
     },
     /// Format an empty drive in place of a failed one, and rebuild its data
     Replace {
@@ -41,7 +41,7 @@ pub enum DriveVerb {
         spec: String,
         /// The failed node, if the path does not identify it
         #[arg(long, value_name = "ID")]
-        node: Option<u16>,
+        drive_id: Option<u16>,
     },
 }
 
@@ -52,28 +52,30 @@ pub fn run(verb: DriveVerb, target: &Target) -> Outcome {
             Ok(Report::new(render(&drives), &drives))
         }
         DriveVerb::Add { spec } => change::<AddDrive>(target, Some(spec), None),
-        DriveVerb::Remove { spec, node } => change::<RemoveDrive>(target, spec, node),
-        DriveVerb::Replace { spec, node } => change::<ReplaceDrive>(target, Some(spec), node),
+        DriveVerb::Remove { spec, drive_id } => change::<RemoveDrive>(target, spec, drive_id),
+        DriveVerb::Replace { spec, drive_id } => change::<ReplaceDrive>(target, Some(spec), drive_id),
     }
 }
 
 fn change<C: Call<Request = (), Response = String>>(
     target: &Target,
     spec: Option<String>,
-    node: Option<u16>,
+    drive_id: Option<u16>,
 ) -> Outcome {
     let spec = admin::parameter(spec.map(|text| text.parse::<DriveSpec>()).transpose()?);
-    admin::command::<C>(target, &[], &[("drives", &spec), ("node", &admin::parameter(node))])
+    admin::command::<C>(target, &[], &[("drives", &spec), ("node", &admin::parameter(drive_id))])
 }
 
-fn render(drives: &[DriveStatus]) -> String {
+fn render(drives: &[LocalDriveStatus]) -> String {
     let mut table =
         Table::new("drives", &["path", "device", "node", "state", "pgs", "used bytes", "% full", "problem"]);
-    for DriveStatus { path, device, node, state, problem, pgs, used_bytes, used_percent, .. } in drives {
+    for LocalDriveStatus { path, device, drive_id, state, problem, pgs, used_bytes, used_percent, .. } in
+        drives
+    {
         table.push(vec![
             json!(path),
             json!(device),
-            json!(node),
+            json!(drive_id),
             json!(state),
             json!(pgs),
             json!(used_bytes),
@@ -81,7 +83,8 @@ fn render(drives: &[DriveStatus]) -> String {
             json!(problem),
         ]);
     }
-    let is_lost = |drive: &DriveStatus| matches!(drive.state, DriveState::Failed | DriveState::Empty);
+    let is_lost =
+        |drive: &LocalDriveStatus| matches!(drive.state, DriveCondition::Failed | DriveCondition::Empty);
     let hint =
         "\nhint: if a drive is lost, mount an empty one in its place and run `stria drive replace DIR`";
     table.to_text().trim_end().to_owned()

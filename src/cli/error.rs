@@ -5,7 +5,7 @@ use stria_datadir::{
     volumes::{OpenError, resource_hint},
 };
 use stria_meta::MetaStoreError;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 /// A command cannot read or repair a store. Where a remedy is known, the message ends with a
 /// `hint:` line.
@@ -44,5 +44,5 @@ pub enum OfflineError {
     #[error(
         "this data directory belongs to node {0} of a cluster, which must not rejoin without data that it has acknowledged; restore the missing data, or start a replacement with a new node id and an empty data directory, then run `stria cluster remove-node {0}`. The objects are safe on the other nodes"
     )]
-    WouldLoseAcknowledgedData(NodeId),
+    WouldLoseAcknowledgedData(DriveId),
 }

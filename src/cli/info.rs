@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, fmt::Write, net::SocketAddr};
 use serde_json::{Value, json};
 use stria_api::{
     client::ApiClient,
-    drives::DriveStatus,
+    drives::LocalDriveStatus,
     routes::{GetHealth, GetScrub, GetUsage, ListDrives},
     server::{Health, ScrubStatus, ShardScrub, Usage},
 };
@@ -80,7 +80,8 @@ pub fn named_drives(config: &Target) -> Option<&[DriveSpec]> {
 /// Describes the server that runs on `drives`, or else each of them.
 fn describe_drives(config: &Target, drives: &[DriveSpec], line: &mut impl FnMut(&str, String)) -> Value {
     // Asking the server first avoids waiting for a drive that hangs.
-    let is_given = |served: &DriveStatus| drives.iter().any(|it| served.path.as_ref() == Some(&it.directory));
+    let is_given =
+        |served: &LocalDriveStatus| drives.iter().any(|it| served.path.as_ref() == Some(&it.directory));
     if config.served_drives().iter().any(is_given) {
         return describe_server(config, line);
     }
@@ -296,7 +297,7 @@ fn causes(health: &Health) -> Vec<String> {
 fn describe_usage(
     config: &Target,
     usage: &Usage,
-    drives: &[DriveStatus],
+    drives: &[LocalDriveStatus],
     line: &mut impl FnMut(&str, String),
 ) {
     let fill_level = |id: u16| {
@@ -309,14 +310,14 @@ fn describe_usage(
     for drive in drives {
         let path =
             drive.path.as_ref().map_or_else(|| "unknown".to_owned(), |path| path.display().to_string());
-        let node = drive.node.filter(|node| *node > 0).map(|node| format!("node {node}"));
+        let id = drive.drive_id.filter(|id| *id > 0).map(|id| format!("node {id}"));
         let space = drive.used_percent.zip(drive.available_bytes);
         let fill_level =
             space.map(|(percent, bytes)| format!("{percent} % full, {} free", print_size(bytes)));
-        let facts = [Some(drive.state.to_string()), node, fill_level, drive.problem.clone()];
+        let facts = [Some(drive.state.to_string()), id, fill_level, drive.problem.clone()];
         line("drive", format!("{path}: {}", Vec::from_iter(facts.into_iter().flatten()).join(", ")));
     }
-    let is_standalone = drives.iter().all(|drive| drive.node == Some(0));
+    let is_standalone = drives.iter().all(|drive| drive.drive_id == Some(0));
     let store = is_standalone.then(|| offline::open_read_only(&config.data).ok()).flatten();
     for path in store.map(|store| store.paths).unwrap_or_default() {
         let fill_level = fill_level(path.id.0).map(|level| format!(": {level}"));

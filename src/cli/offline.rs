@@ -15,15 +15,15 @@ use std::{
 
 use stria_base::{BucketId, CoreId, PgId, VolumeId};
 use stria_datadir::{
-    DataDir, DataDirError, NODE_FILE, StoreRecord, check_directory,
+    DataDir, DataDirError, MEMBER_FILE, StoreRecord, check_directory,
     layout::{fence_previous_writer, load_store},
-    open_meta, read_node_id,
+    open_meta, read_drive_id,
     volumes::{OpenError, VolumePath, open_disk},
 };
 use stria_engine::keys;
 use stria_linux::{disk::LinuxDisk, env::LinuxEnv};
 use stria_meta::MetaStore;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_runtime::{CoreConfig, SlabConfig, run};
 use stria_store::{
     FlushMethod, MigrationPhase, PgState, Replayed, Store, StoreConfig, StoreError, SyncPolicy, Volumes,
@@ -165,13 +165,13 @@ fn buckets(meta: &Path) -> Result<BTreeMap<u64, String>, OfflineError> {
 
 /// Returns the node id of a data directory that is about to be repaired, or `None` if it has no
 /// peers. A node that has lost node.json is refused, because it is not standalone.
-fn node_to_repair(data: &Path) -> Result<Option<NodeId>, OfflineError> {
-    if let Some(node) = read_node_id(data)? {
-        return Ok(Some(node));
+fn drive_to_repair(data: &Path) -> Result<Option<DriveId>, OfflineError> {
+    if let Some(drive) = read_drive_id(data)? {
+        return Ok(Some(drive));
     }
     let state = open_meta(&stria_datadir::meta_path(data)?)?.snapshot();
-    if state.cluster.has_mappings() && state.cluster.nodes.len() > 1 {
-        return Err(DataDirError::NodeRecordLost { path: data.join(NODE_FILE) }.into());
+    if state.cluster.has_mappings() && state.cluster.drives.len() > 1 {
+        return Err(DataDirError::MemberRecordLost { path: data.join(MEMBER_FILE) }.into());
     }
     Ok(None)
 }
@@ -182,7 +182,7 @@ fn node_to_repair(data: &Path) -> Result<Option<NodeId>, OfflineError> {
 /// # Errors
 /// If the metadata store cannot be written.
 pub fn freeze_ledgers(data: &Path) -> Result<(), OfflineError> {
-    if node_to_repair(data)?.is_none() {
+    if drive_to_repair(data)?.is_none() {
         for name in open_meta(&stria_datadir::meta_path(data)?)?.freeze_ledgers()? {
             eprintln!(
                 "warning: the ledger {name} is now frozen\nhint: continue it with `stria ledger resume {name}`"
@@ -260,7 +260,7 @@ pub async fn write_index(
     }
     for _ in 0..CHECKPOINTS_MAX {
         store.checkpoint().await?;
-        store.set_node_migration_phase(store.migration_phase());
+        store.set_drive_migration_phase(store.migration_phase());
         if store.rows_are_local() && store.migration_phase() == MigrationPhase::Moved {
             break;
         }
@@ -369,15 +369,15 @@ impl Progress {
 /// # Errors
 /// If there is none, or if the cluster has a ledger, which one node cannot freeze.
 pub fn select_pgs_to_give_up(directory: &Path, wanted: &[u16]) -> Result<Vec<u16>, OfflineError> {
-    let Some(node) = node_to_repair(directory)? else { return Ok(wanted.to_vec()) };
+    let Some(drive) = drive_to_repair(directory)? else { return Ok(wanted.to_vec()) };
     let state = open_meta(&stria_datadir::meta_path(directory)?)?.snapshot();
     let is_only_replica = |pg: &u16| {
         let mapping = state.cluster.mapping(PgId(*pg));
-        mapping.is_some_and(|mapping| mapping.acting == [node] && mapping.last_acting == [node])
+        mapping.is_some_and(|mapping| mapping.acting == [drive] && mapping.last_acting == [drive])
     };
     let pgs = Vec::from_iter(wanted.iter().copied().filter(is_only_replica));
     let has_ledger = state.buckets.values().any(|bucket| bucket.services.ledger.is_some());
-    if pgs.is_empty() || has_ledger { Err(OfflineError::WouldLoseAcknowledgedData(node)) } else { Ok(pgs) }
+    if pgs.is_empty() || has_ledger { Err(OfflineError::WouldLoseAcknowledgedData(drive)) } else { Ok(pgs) }
 }
 
 /// Checks that an offline repair may discard data from this data directory.
@@ -386,5 +386,5 @@ pub fn select_pgs_to_give_up(directory: &Path, wanted: &[u16]) -> Result<Vec<u16
 /// If the directory belongs to a cluster node. Its peers would treat the missing objects as
 /// deleted.
 pub fn check_may_discard_data(directory: &Path) -> Result<(), OfflineError> {
-    node_to_repair(directory)?.map_or(Ok(()), |node| Err(OfflineError::WouldLoseAcknowledgedData(node)))
+    drive_to_repair(directory)?.map_or(Ok(()), |drive| Err(OfflineError::WouldLoseAcknowledgedData(drive)))
 }

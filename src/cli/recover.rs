@@ -16,15 +16,15 @@ use stria_api::{
 };
 use stria_base::{Secret, date::format_iso_ms};
 use stria_datadir::{
-    DataDir, DataDirError, SECRET_FILE, drives, open_meta, random_uuid, read_file, read_node_id,
+    DataDir, DataDirError, SECRET_FILE, drives, open_meta, random_uuid, read_drive_id, read_file,
 };
 use stria_meta::{
     MetaStore,
     raft::RaftReset,
-    recovery::{RecoverError, buckets_using, without_lost_nodes},
+    recovery::{RecoverError, buckets_using, without_lost_drives},
 };
 use stria_peer::{identity::Identity, join::fetch_heartbeats};
-use stria_placement::{ClusterMap, NodeId, NodeNames, NodeState};
+use stria_placement::{ClusterMap, DriveId, DriveNames, DriveState};
 use stria_supervisor::{Heartbeat, disaster::pgs_without_quorum};
 
 use crate::{
@@ -54,13 +54,13 @@ pub fn run(args: RecoverArgs, config: &Target) -> Outcome {
     if args.resume {
         return admin::command::<ResumeRecovery>(config, &[], &[]);
     }
-    let (commits, stopped) = (args.accept_loss, stopped_nodes(config)?);
+    let (commits, stopped) = (args.accept_loss, stopped_drives(config)?);
     let names = match stopped.is_empty() {
         true => admin::call::<GetClusterStatus>(config, &[], &[])?.names(),
         false => stored_names(&stopped),
     };
     let find_all = |given: Vec<String>| given.iter().map(|text| names.find(text)).collect::<Result<_, _>>();
-    let lost: Option<Vec<NodeId>> = args.lost.map(find_all).transpose()?;
+    let lost: Option<Vec<DriveId>> = args.lost.map(find_all).transpose()?;
     let report = if stopped.is_empty() {
         // Only the response to a signed request names the lost objects.
         let mut admin = config.admin()?.signed_by(config.credentials()?);
@@ -81,14 +81,14 @@ fn join(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> Stri
 }
 
 /// Returns the names in the newest cluster map that the stopped nodes can read.
-fn stored_names(stopped: &BTreeMap<NodeId, DataDir>) -> NodeNames {
+fn stored_names(stopped: &BTreeMap<DriveId, DataDir>) -> DriveNames {
     let read = |directory: &DataDir| Some(open_meta(&directory.meta_path().ok()?).ok()?.snapshot());
     let newest = stopped.values().filter_map(read).max_by_key(|snapshot| snapshot.epoch);
-    newest.map(|snapshot| NodeNames::of(&snapshot.cluster)).unwrap_or_default()
+    newest.map(|snapshot| DriveNames::of(&snapshot.cluster)).unwrap_or_default()
 }
 
 /// Locks the data directories that the options name. Returns none if their server is running.
-fn stopped_nodes(config: &Target) -> Outcome<BTreeMap<NodeId, DataDir>> {
+fn stopped_drives(config: &Target) -> Outcome<BTreeMap<DriveId, DataDir>> {
     let directories: Vec<PathBuf> = match config.drives.given() {
         Some(_) => drives::data_directories(&config.drives)?,
         None if config.given.contains("data") => {
@@ -96,15 +96,15 @@ fn stopped_nodes(config: &Target) -> Outcome<BTreeMap<NodeId, DataDir>> {
         }
         None => Vec::new(),
     };
-    let mut nodes = BTreeMap::new();
+    let mut drives = BTreeMap::new();
     for path in directories {
-        let Some(node) = read_node_id(&path)? else { continue };
+        let Some(id) = read_drive_id(&path)? else { continue };
         match DataDir::hold(&path) {
             Err(DataDirError::Held { .. }) => return Ok(BTreeMap::new()),
-            held => nodes.insert(node, held?),
+            held => drives.insert(id, held?),
         };
     }
-    Ok(nodes)
+    Ok(drives)
 }
 
 fn read_log(directory: &DataDir) -> Outcome<Option<RaftReset>> {
@@ -116,8 +116,8 @@ fn read_log(directory: &DataDir) -> Outcome<Option<RaftReset>> {
 /// Plans a reset of the voters on the stopped node with the newest log, and commits it if asked to.
 fn reset_voters(
     config: &Target,
-    stopped: &BTreeMap<NodeId, DataDir>,
-    lost: Option<Vec<NodeId>>,
+    stopped: &BTreeMap<DriveId, DataDir>,
+    lost: Option<Vec<DriveId>>,
     commits: bool,
 ) -> Outcome<RecoveryReport> {
     let mut logs = Vec::new();
@@ -130,22 +130,22 @@ fn reset_voters(
             Err(error) => eprintln!("warning: cannot read the metadata of node {id}: {error}"),
         }
     }
-    let mut able_to_vote: BTreeSet<NodeId> = logs.iter().map(|(id, _)| *id).collect();
+    let mut able_to_vote: BTreeSet<DriveId> = logs.iter().map(|(id, _)| *id).collect();
     let positions = BTreeMap::from_iter(logs.iter().map(|(id, log)| (*id, log.position())));
     let (local, newest) = logs
         .into_iter()
         .max_by_key(|(_, log)| log.position())
         .ok_or("this server has no usable metadata\nhint: run the command on another surviving server")?;
     let state = newest.state();
-    let members = state.cluster.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
-    let remote: BTreeMap<NodeId, String> = members
+    let members = state.cluster.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
+    let remote: BTreeMap<DriveId, String> = members
         .filter(|(id, _)| !stopped.contains_key(id))
-        .map(|(id, node)| (*id, node.address.clone()))
+        .map(|(id, drive)| (*id, drive.address.clone()))
         .collect();
     let running = probe(config, (local, stopped[&local].path()), remote.values().cloned().collect())?;
     let lost =
         lost.unwrap_or_else(|| remote.keys().copied().filter(|id| !running.contains_key(id)).collect());
-    let map = without_lost_nodes(&state.cluster, &lost)?;
+    let map = without_lost_drives(&state.cluster, &lost)?;
     for id in remote.keys() {
         match (running.get(id), lost.contains(id)) {
             (None, true) => {}
@@ -170,7 +170,7 @@ fn reset_voters(
         RecoveryReport { buckets, is_committed: commits, ..RecoveryReport::new(&state.cluster, &lost, pgs) };
     for (id, in_sync_ms) in &mut report.outdated_survivors {
         // A survivor without metadata, or behind its record, may have been rolled back.
-        let (id, recorded) = (NodeId(*id), state.cluster.nodes[&NodeId(*id)].position.last.applied);
+        let (id, recorded) = (DriveId(*id), state.cluster.drives[&DriveId(*id)].position.last.applied);
         if !able_to_vote.contains(&id) || positions.get(&id).is_some_and(|position| *position < recorded) {
             *in_sync_ms = None;
         }
@@ -184,9 +184,9 @@ fn reset_voters(
 /// Returns the heartbeats of the nodes that respond at `addresses`.
 fn probe(
     config: &Target,
-    (local, data): (NodeId, &Path),
+    (local, data): (DriveId, &Path),
     addresses: Vec<String>,
-) -> Outcome<BTreeMap<NodeId, Heartbeat>> {
+) -> Outcome<BTreeMap<DriveId, Heartbeat>> {
     let stored = read_file(&data.join(SECRET_FILE))?
         .map(|text| Secret(Vec::from_iter(text.split_ascii_whitespace()).join("\n")));
     let secret = stored.or_else(|| config.cluster.as_ref()?.secret.clone());
@@ -196,12 +196,12 @@ fn probe(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let heartbeats = runtime.block_on(fetch_heartbeats(addresses, &Identity::new(local, &secret)));
     runtime.shutdown_background();
-    Ok(heartbeats.into_iter().map(|heartbeat| (heartbeat.node, heartbeat)).collect())
+    Ok(heartbeats.into_iter().map(|heartbeat| (heartbeat.drive, heartbeat)).collect())
 }
 
 /// Estimates the affected PGs from the map alone, assuming that all surviving replicas are intact.
 fn estimate_losses(map: &ClusterMap) -> Vec<RecoveredPg> {
-    let survives = |id| map.nodes.get(id).is_some_and(|node| node.state != NodeState::Removed);
+    let survives = |id| map.drives.get(id).is_some_and(|drive| drive.state != DriveState::Removed);
     let estimate = pgs_without_quorum(map).map(|(pg, mapping)| {
         let has_replica = mapping.last_acting.iter().any(survives);
         RecoveredPg {
@@ -244,12 +244,12 @@ fn render_coded_losses(report: &RecoveryReport) -> String {
     text
 }
 
-fn render(report: &RecoveryReport, names: &NodeNames, is_offline: bool) -> String {
-    if report.lost_nodes.is_empty() {
+fn render(report: &RecoveryReport, names: &DriveNames, is_offline: bool) -> String {
+    if report.lost_drives.is_empty() {
         return "all nodes respond, so there is nothing to recover".to_owned();
     }
-    let mut text = format!("lost nodes: {}\n", join(&report.lost_nodes, ", "));
-    for (id, name) in names.0.iter().filter(|(id, _)| report.lost_nodes.contains(&id.0)) {
+    let mut text = format!("lost nodes: {}\n", join(&report.lost_drives, ", "));
+    for (id, name) in names.0.iter().filter(|(id, _)| report.lost_drives.contains(&id.0)) {
         let _ = writeln!(text, "  {}", name.describe(*id));
     }
     if is_offline {
@@ -277,7 +277,7 @@ fn render(report: &RecoveryReport, names: &NodeNames, is_offline: bool) -> Strin
             || "at an unknown time".to_owned(),
             |ms| format!("after {}", String::from_utf8_lossy(&format_iso_ms(ms))),
         );
-        let name = names.0.get(&NodeId(*id)).cloned().unwrap_or_default().describe(NodeId(*id));
+        let name = names.0.get(&DriveId(*id)).cloned().unwrap_or_default().describe(DriveId(*id));
         let _ = writeln!(
             text,
             "{name} may have gone out of sync {since}; if so, later writes are lost and later deletions undone"
@@ -296,7 +296,7 @@ fn render(report: &RecoveryReport, names: &NodeNames, is_offline: bool) -> Strin
         }
         (false, _) => format!(
             "nothing was changed; if these nodes are lost for good, run the command again with --lost {} --accept-loss, which cannot be undone",
-            join(&report.lost_nodes, ",")
+            join(&report.lost_drives, ",")
         ),
         (true, true) => "the voters are reset; start the server, check your data, replace the lost drives, and then run `stria cluster recover --resume`".to_owned(),
         (true, false) => "recovered; check your data, and then run `stria cluster recover --resume`".to_owned(),

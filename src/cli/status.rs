@@ -5,7 +5,7 @@ use std::fmt;
 use serde::Serialize;
 use stria_api::{
     cluster::ClusterStatus,
-    drives::{DriveState, DriveStatus},
+    drives::{DriveCondition, LocalDriveStatus},
     routes::{GetClusterStatus, GetHealth, GetUsage, ListDrives, ListJobs},
     server::{
         CREDENTIALS_JOB, DIRECTORY_JOB, FAILED_ENTRIES_JOB, Health, HealthDetails, JobSummary,
@@ -80,7 +80,7 @@ pub(super) fn run(target: &Target) -> Outcome {
     };
     problems.extend(health.details.as_ref().and_then(network_problem));
     problems.extend(drives.iter().filter_map(drive_problem));
-    problems.extend(cluster.iter().flat_map(|cluster| node_problems(cluster, &drives)));
+    problems.extend(cluster.iter().flat_map(|cluster| member_problems(cluster, &drives)));
     problems.extend(cluster.iter().flat_map(cluster::problems));
     problems.extend(cluster.as_ref().and_then(erasure_problem));
     problems.extend(jobs.iter().filter_map(job_problem));
@@ -100,8 +100,8 @@ pub(super) fn run(target: &Target) -> Outcome {
         stored_bytes: buckets.map(|all| all.iter().map(|bucket| bucket.bytes).sum()),
         drives_up: cluster
             .as_ref()
-            .map_or(health.drives_up.unwrap_or(1), |it| it.count_nodes(|node| node.is_up)),
-        drives: cluster.as_ref().map_or(drives.len().max(1), |it| it.nodes.len()),
+            .map_or(health.drives_up.unwrap_or(1), |it| it.count_drives(|drive| drive.is_up)),
+        drives: cluster.as_ref().map_or(drives.len().max(1), |it| it.drives.len()),
         running_jobs: jobs.iter().filter(|job| job.state == "running").map(describe).collect(),
         health: store_health(health.status, cluster.as_ref(), &jobs),
         version: health.version,
@@ -112,9 +112,9 @@ pub(super) fn run(target: &Target) -> Outcome {
 
 /// Returns the health of the store. That of a host covers neither other hosts' drives nor tiers.
 fn store_health(of_host: String, cluster: Option<&ClusterStatus>, jobs: &[JobSummary]) -> String {
-    let is_node_down = cluster.is_some_and(|cluster| cluster.nodes.iter().any(|node| !node.is_up));
+    let is_drive_down = cluster.is_some_and(|cluster| cluster.drives.iter().any(|drive| !drive.is_up));
     let has_lost_segments = jobs.iter().any(|job| job.name == TIER_SEGMENTS_JOB);
-    if of_host == "ok" && (is_node_down || has_lost_segments) { "degraded".to_owned() } else { of_host }
+    if of_host == "ok" && (is_drive_down || has_lost_segments) { "degraded".to_owned() } else { of_host }
 }
 
 fn describe(job: &JobSummary) -> String {
@@ -226,45 +226,46 @@ fn job_problem(job: &JobSummary) -> Option<Problem> {
     Some(Problem::new(format!("{} is failing: {error}", describe(job)), job_remedy(job)))
 }
 
-fn drive_problem(drive: &DriveStatus) -> Option<Problem> {
-    let node = drive.node.unwrap_or_default();
+fn drive_problem(drive: &LocalDriveStatus) -> Option<Problem> {
+    let id = drive.drive_id.unwrap_or_default();
     // Only a missing drive can lack a path, and it always has a node.
-    let path =
-        drive.path.as_ref().map_or_else(|| format!("of node {node}"), |path| path.display().to_string());
+    let path = drive.path.as_ref().map_or_else(|| format!("of node {id}"), |path| path.display().to_string());
     let remedy = match drive.state {
-        DriveState::Failed if drive.node == Some(0) => {
+        DriveCondition::Failed if drive.drive_id == Some(0) => {
             "a standalone server has no other copy; see docs/how-to/recover-from-failures.md".to_owned()
         }
-        DriveState::Failed => {
+        DriveCondition::Failed => {
             format!("repair it, or mount an empty one and run `stria drive replace {path}`")
         }
-        DriveState::Empty => format!("mount it, or run `stria drive replace {path}` to rebuild it"),
-        DriveState::Missing if drive.path.is_none() => {
-            format!("unless another drive is replacing it, run `stria drive remove --node {node}`")
+        DriveCondition::Empty => format!("mount it, or run `stria drive replace {path}` to rebuild it"),
+        DriveCondition::Missing if drive.path.is_none() => {
+            format!("unless another drive is replacing it, run `stria drive remove --node {id}`")
         }
-        DriveState::Missing => {
-            format!("name it with --drive again, or run `stria drive remove --node {node}`")
+        DriveCondition::Missing => {
+            format!("name it with --drive again, or run `stria drive remove --node {id}`")
         }
-        DriveState::Unavailable => "`stria drive list` shows its state".to_owned(),
-        DriveState::Starting | DriveState::Up | DriveState::Leaving | DriveState::Removed => return None,
+        DriveCondition::Unavailable => "`stria drive list` shows its state".to_owned(),
+        DriveCondition::Starting | DriveCondition::Up | DriveCondition::Leaving | DriveCondition::Removed => {
+            return None;
+        }
     };
     let reason = drive.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
     Some(Problem::new(format!("drive {path} is {}{reason}", drive.state), remedy))
 }
 
 /// Returns the nodes that are slow, and those of other hosts that are down.
-fn node_problems(cluster: &ClusterStatus, drives: &[DriveStatus]) -> Vec<Problem> {
-    let problem = |node: &stria_api::cluster::NodeStatus| {
-        let (name, id) = (node.describe(), node.node);
-        if !node.is_up && drives.iter().all(|drive| drive.node != Some(id)) {
+fn member_problems(cluster: &ClusterStatus, drives: &[LocalDriveStatus]) -> Vec<Problem> {
+    let problem = |drive: &stria_api::cluster::DriveStatus| {
+        let (name, id) = (drive.describe(), drive.drive_id);
+        if !drive.is_up && drives.iter().all(|drive| drive.drive_id != Some(id)) {
             let remedy = format!("start it; if it is lost, run `stria cluster remove-node {id}`");
             return Some(Problem::new(format!("{name} is down"), remedy));
         }
         let remedy = "check the drive, and replace it with `stria drive add` and `stria drive remove`";
-        (node.is_up && node.is_slow)
+        (drive.is_up && drive.is_slow)
             .then(|| Problem::new(format!("{name} is much slower than its peers"), remedy))
     };
-    cluster.nodes.iter().filter_map(problem).collect()
+    cluster.drives.iter().filter_map(problem).collect()
 }
 
 /// Returns the problem of coded objects that have no redundancy left, or that cannot be repaired.
@@ -282,10 +283,10 @@ fn erasure_problem(cluster: &ClusterStatus) -> Option<Problem> {
 
 /// Returns the problem of a host that cannot reach nodes which are up.
 fn network_problem(health: &HealthDetails) -> Option<Problem> {
-    let nodes = Vec::from_iter(health.nodes_unreachable.iter().map(u16::to_string));
-    let problem = format!("this host cannot reach nodes that are up: {}", nodes.join(", "));
+    let drives = Vec::from_iter(health.drives_unreachable.iter().map(u16::to_string));
+    let problem = format!("this host cannot reach nodes that are up: {}", drives.join(", "));
     let remedy = "check the network and its MTU; if the other hosts reach them, take this one out of the load balancer";
-    (!nodes.is_empty()).then(|| Problem::new(problem, remedy))
+    (!drives.is_empty()).then(|| Problem::new(problem, remedy))
 }
 
 /// Returns the problems in a health check that the state of the cluster does not show.
@@ -317,7 +318,7 @@ fn server_problems(health: &Health, is_cluster: bool) -> Vec<Problem> {
         ),
         (it.metadata_lost, "the metadata database is corrupt or gone", "the server's log names the remedy"),
         (
-            !it.nodes_with_different_metadata.is_empty(),
+            !it.drives_with_different_metadata.is_empty(),
             "the nodes have different metadata",
             "the server's log names the remedy",
         ),
@@ -347,15 +348,15 @@ fn server_problems(health: &Health, is_cluster: bool) -> Vec<Problem> {
 
 #[cfg(test)]
 mod tests {
-    use stria_api::cluster::NodeStatus;
+    use stria_api::cluster::DriveStatus;
 
     use super::*;
 
     #[test]
     fn a_store_is_degraded_while_a_drive_of_another_host_is_down() {
         let health = |of_host: &str, is_up: bool| {
-            let nodes = vec![NodeStatus { is_up, ..NodeStatus::default() }];
-            store_health(of_host.to_owned(), Some(&ClusterStatus { nodes, ..ClusterStatus::default() }), &[])
+            let drives = vec![DriveStatus { is_up, ..DriveStatus::default() }];
+            store_health(of_host.to_owned(), Some(&ClusterStatus { drives, ..ClusterStatus::default() }), &[])
         };
         assert_eq!(health("ok", true), "ok");
         assert_eq!(health("ok", false), "degraded");
@@ -392,9 +393,9 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_nodes_are_named() {
-        let problem_with = |nodes_unreachable| {
-            network_problem(&HealthDetails { nodes_unreachable, ..HealthDetails::default() })
+    fn unreachable_drives_are_named() {
+        let problem_with = |drives_unreachable| {
+            network_problem(&HealthDetails { drives_unreachable, ..HealthDetails::default() })
                 .map(|it| it.problem)
         };
         assert_eq!(problem_with(Vec::new()), None);

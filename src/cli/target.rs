@@ -26,7 +26,7 @@ use std::{
 use clap::ArgMatches;
 use stria_api::{
     client::{ApiClient, Signing},
-    drives::{DriveState, DriveStatus},
+    drives::{DriveCondition, LocalDriveStatus},
     routes::{Call, GetHealth, Hello, ListDrives, WaitForWrite},
     server::HealthDetails,
 };
@@ -269,7 +269,8 @@ impl Target {
             return Ok(given);
         }
         let kept = read_credentials(&self.data).map_err(|error| error.to_string())?;
-        let is_running = |drive: &DriveStatus| drive.pid.is_some() || drive.state == DriveState::Starting;
+        let is_running =
+            |drive: &LocalDriveStatus| drive.pid.is_some() || drive.state == DriveCondition::Starting;
         let on_drives = || {
             let mut running = self.served_drives().into_iter().filter(is_running);
             running.find_map(|drive| read_credentials(&drive.path?).ok()?)
@@ -313,7 +314,7 @@ impl Target {
     }
 
     /// Returns the drives of the server; none if it is not local or has no `--drive`.
-    pub fn served_drives(&self) -> Vec<DriveStatus> {
+    pub fn served_drives(&self) -> Vec<LocalDriveStatus> {
         let admin = self.unsigned_admin().ok().filter(ApiClient::is_local);
         admin.and_then(|admin| admin.call::<ListDrives>(&[]).ok()).unwrap_or_default()
     }

@@ -19,7 +19,7 @@ use stria_datadir::{
 };
 use stria_meta::raft::RaftTuning;
 use stria_peer::{Discovery, secret::SECRETS_MAX, token::JoinToken};
-use stria_placement::{Location, NodeId};
+use stria_placement::{DriveId, Location};
 
 use super::{
     Sync,
@@ -27,7 +27,7 @@ use super::{
 };
 
 /// The smallest cluster that tolerates a node failure.
-const NODES_MIN: usize = 3;
+const HOSTS_MIN: usize = 3;
 /// The fewest seeds of a host with `--drive`. Such hosts tolerate the failure of a drive.
 const HOSTS_WITH_DRIVES_MIN: usize = 2;
 /// Prefix of the seed `broadcast:N`, which selects discovery by broadcast.
@@ -44,7 +44,7 @@ const SECRET_BYTES_MIN: usize = 32;
 #[derive(Clone, Debug)]
 pub struct Search {
     /// The nodes with ids from 1 to this number bootstrap the cluster.
-    pub initial_nodes: u16,
+    pub initial_drives: u16,
     /// The discovery method.
     pub method: Discovery,
 }
@@ -53,7 +53,7 @@ pub struct Search {
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
     /// Id of this node.
-    pub node: NodeId,
+    pub id: DriveId,
     /// The peer addresses of the cluster's nodes, as `HOST:PORT`. Without a join token, this node
     /// must be among them. Seeds are optional once the node has joined and its data directory has
     /// the secret.
@@ -107,9 +107,8 @@ impl ClusterConfig {
     /// If the node has no cluster secret, or that in `directory` contradicts the options.
     pub fn for_drive(&self, drive: &DriveRecord, directory: &Path) -> Result<Self, ConfigError> {
         // A standalone store that has become a drive is the only initial node of its cluster.
-        let bootstraps =
-            drive.initial_nodes == [drive.node] && self.seeds.is_empty() && self.search.is_none();
-        Self { node: NodeId(drive.node), bootstraps, ..self.clone() }
+        let bootstraps = drive.initial_drives == [drive.id] && self.seeds.is_empty() && self.search.is_none();
+        Self { id: DriveId(drive.id), bootstraps, ..self.clone() }
             .with_stored_secret(directory.join(SECRET_FILE))
     }
 
@@ -148,7 +147,7 @@ pub(super) fn read(
 ) -> Result<Option<ClusterConfig>, ConfigError> {
     let token = token(read)?;
     let search = search(read)?;
-    let seeds_min = if drives.is_some() { HOSTS_WITH_DRIVES_MIN } else { NODES_MIN };
+    let seeds_min = if drives.is_some() { HOSTS_WITH_DRIVES_MIN } else { HOSTS_MIN };
     let seeds = if search.is_some() { Vec::new() } else { seeds(read, token.as_ref(), seeds_min)? };
     let kept = PathBuf::from(read.text("data").expect("it has a default").0).join(SECRET_FILE);
     let number = read.text("node-id");
@@ -170,20 +169,20 @@ pub(super) fn read(
         let why = "a join token cannot be combined with --bootstrap or with broadcast or DNS seeds\nhint: use only the token to join an existing cluster; remove it to create a new one";
         return Err(ConfigError::Cluster(why));
     }
-    let node = NodeId(match drives {
+    let id = DriveId(match drives {
         Some(drives) => drives.server_id.unwrap_or(1),
         None => read.count("node-id")? as u16,
     });
     // The initial nodes would not wait for a node with a higher id, and would bootstrap a second
     // cluster.
-    if bootstraps && search.as_ref().is_some_and(|search| node.0 > search.initial_nodes) {
+    if bootstraps && search.as_ref().is_some_and(|search| id.0 > search.initial_drives) {
         let why = "with broadcast or DNS seeds, only nodes 1 to N can bootstrap the cluster\nhint: start the server that has the objects with --node-id 1";
         return Err(ConfigError::Cluster(why));
     }
     let (secret, secret_file) = given_secret(read)?;
     let (zone, location) = location(read)?;
     let config = ClusterConfig {
-        node,
+        id,
         seeds,
         listen: listen(read, search.as_ref(), token.as_ref())?,
         search,
@@ -282,8 +281,8 @@ fn listen(
     if broadcasts && address.is_ipv6() && !address.ip().is_unspecified() {
         return Reader::wrong(NAME, given, "use an IPv4 address, because IPv6 has no broadcast".to_owned());
     }
-    let is_here = |node: &String| node.parse().is_ok_and(|node: SocketAddr| node.ip().is_loopback());
-    let is_apart = token.is_some_and(|token| !token.nodes.iter().any(is_here));
+    let is_here = |seed: &String| seed.parse().is_ok_and(|host: SocketAddr| host.ip().is_loopback());
+    let is_apart = token.is_some_and(|token| !token.drives.iter().any(is_here));
     if address.ip().is_loopback() && (is_apart || search.is_some() && given.1 == DEFAULT) {
         let wanted = "other nodes cannot reach a loopback address; use 0.0.0.0:7000 or another address of this machine";
         return Reader::wrong(NAME, given, wanted.to_owned());
@@ -311,12 +310,12 @@ fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
         return Ok(None);
     }
     match parse_search(&seeds[0]) {
-        Some(search) if seeds.len() == 1 && usize::from(search.initial_nodes) >= NODES_MIN => {
+        Some(search) if seeds.len() == 1 && usize::from(search.initial_drives) >= HOSTS_MIN => {
             Ok(Some(search))
         }
         _ => {
             let wanted = format!(
-                "use {BROADCAST}:3[:IP:PORT], {DNS}:3:NAME or {SRV}:3:NAME[@IP:PORT] as the only seed, where 3 (at least {NODES_MIN}) is the number of nodes that bootstrap the cluster; without SRV records, the port is taken from node-listen"
+                "use {BROADCAST}:3[:IP:PORT], {DNS}:3:NAME or {SRV}:3:NAME[@IP:PORT] as the only seed, where 3 (at least {HOSTS_MIN}) is the number of nodes that bootstrap the cluster; without SRV records, the port is taken from node-listen"
             );
             Reader::wrong("seeds", (seeds.join(","), source), wanted)
         }
@@ -325,22 +324,22 @@ fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
 
 /// Reads `broadcast:N[:IP:PORT]`, `dns:N:NAME` or `srv:N:NAME[@SERVER]`.
 fn parse_search(seed: &str) -> Option<Search> {
-    let (initial_nodes, method) = match seed.splitn(3, ':').collect::<Vec<_>>()[..] {
-        [BROADCAST, initial_nodes] => (initial_nodes, Discovery::Broadcast(None)),
-        [BROADCAST, initial_nodes, target] => {
+    let (initial_drives, method) = match seed.splitn(3, ':').collect::<Vec<_>>()[..] {
+        [BROADCAST, initial_drives] => (initial_drives, Discovery::Broadcast(None)),
+        [BROADCAST, initial_drives, target] => {
             let target = target.parse::<SocketAddrV4>().ok().filter(|target| target.port() != 0)?;
-            (initial_nodes, Discovery::Broadcast(Some(target)))
+            (initial_drives, Discovery::Broadcast(Some(target)))
         }
-        [DNS, initial_nodes, name] if !name.is_empty() && !name.contains(':') => {
-            (initial_nodes, Discovery::Dns(name.into()))
+        [DNS, initial_drives, name] if !name.is_empty() && !name.contains(':') => {
+            (initial_drives, Discovery::Dns(name.into()))
         }
-        [SRV, initial_nodes, name] if !name.is_empty() => match name.split_once('@') {
-            Some((name, server)) => (initial_nodes, Discovery::Srv(name.into(), Some(server.parse().ok()?))),
-            None => (initial_nodes, Discovery::Srv(name.into(), None)),
+        [SRV, initial_drives, name] if !name.is_empty() => match name.split_once('@') {
+            Some((name, server)) => (initial_drives, Discovery::Srv(name.into(), Some(server.parse().ok()?))),
+            None => (initial_drives, Discovery::Srv(name.into(), None)),
         },
         _ => return None,
     };
-    Some(Search { initial_nodes: initial_nodes.parse().ok()?, method })
+    Some(Search { initial_drives: initial_drives.parse().ok()?, method })
 }
 
 /// The seeds of the options, and those of a token. Without a token, at least `min` are needed.
@@ -356,12 +355,12 @@ fn seeds(read: &Reader<'_>, token: Option<&JoinToken>, min: usize) -> Result<Vec
         return Reader::wrong(NAME, (wrong.clone(), source), wanted);
     }
     if let Some(token) = token {
-        seeds.extend(token.nodes.iter().filter(|node| !seeds.contains(node)).cloned().collect::<Vec<_>>());
+        seeds.extend(token.drives.iter().filter(|seed| !seeds.contains(seed)).cloned().collect::<Vec<_>>());
         return Ok(seeds);
     }
     if !seeds.is_empty() && seeds.iter().collect::<BTreeSet<_>>().len() < seeds.len().max(min) {
         let wanted = format!(
-            "list {min} or more different nodes, including this one, because fewer cannot tolerate a failure; for a DNS name that resolves to all nodes, use {DNS}:{NODES_MIN}:NAME"
+            "list {min} or more different nodes, including this one, because fewer cannot tolerate a failure; for a DNS name that resolves to all nodes, use {DNS}:{HOSTS_MIN}:NAME"
         );
         return Reader::wrong(NAME, (seeds.join(","), source), wanted);
     }

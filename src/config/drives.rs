@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use stria_datadir::drives::{DriveSpec, DrivesConfig, NODE_ID_STRIDE};
+use stria_datadir::drives::{DRIVE_ID_STRIDE, DriveSpec, DrivesConfig};
 
 use super::{
     ClusterConfig, Sync,
@@ -93,7 +93,7 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<DrivesConfig>
     // Other software also sets `NODE_ID`, so it counts only for a server that joins others.
     let given = read.text("node-id").filter(|(_, source)| source != "NODE_ID" || joins_other_servers(read));
     let server_id = given.map(|given| match given.0.parse() {
-        Ok(id @ 1..NODE_ID_STRIDE) => Ok(id),
+        Ok(id @ 1..DRIVE_ID_STRIDE) => Ok(id),
         _ => Reader::wrong("node-id", given, "with --drive, use an id from 1 to 255".to_owned()),
     });
     Ok(Some(DrivesConfig {
@@ -121,7 +121,7 @@ pub(super) fn of_data_directory(
         drives: vec![DriveSpec { directory, device }],
         is_data_directory: true,
         may_share_file_system: read.bool("allow-shared-drives")?,
-        server_id: cluster.map(|cluster| cluster.node.0),
+        server_id: cluster.map(|cluster| cluster.id.0),
         joins_other_servers: joins_other_servers(read),
         has_root_credentials: read.text("root-access-key").is_some(),
     })

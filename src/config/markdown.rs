@@ -36,7 +36,7 @@ pub fn markdown() -> String {
         };
         let scope = match option.scope {
             Scope::Store => "store",
-            Scope::Node => "node",
+            Scope::Host => "node",
         };
         let default =
             if option.default.is_empty() { "–".to_owned() } else { format!("`{}`", option.default) };

@@ -48,7 +48,7 @@ pub enum Scope {
     /// The option is fixed when the store is created.
     Store,
     /// The option belongs to this node and is read at every start.
-    Node,
+    Host,
 }
 
 /// One option of the configuration.
@@ -80,7 +80,7 @@ pub(super) const fn row(
     default: &'static str,
     help: &'static str,
 ) -> OptionRow {
-    OptionRow { name, value, kind, default, scope: Scope::Node, help, alias: "", is_hidden: false }
+    OptionRow { name, value, kind, default, scope: Scope::Host, help, alias: "", is_hidden: false }
 }
 
 /// Marks an option that exists only for tests.

@@ -189,7 +189,7 @@ fn options_that_weaken_a_cluster_are_rejected() {
     let secret = ("CLUSTER_SECRET", "0123456789abcdef0123456789abcdef");
     let seeds = ("CLUSTER_SEEDS", "a:7000, b:7000,c:7000");
     let config = from(&["--node-id", "2"], &[secret, seeds]).expect("resolves").cluster.expect("is one");
-    assert_eq!((config.node.0, config.seeds), (2, vec!["a:7000".into(), "b:7000".into(), "c:7000".into()]));
+    assert_eq!((config.id.0, config.seeds), (2, vec!["a:7000".into(), "b:7000".into(), "c:7000".into()]));
     assert!(from(&[], &[("NODE_ID", "x")]).expect("another program's variable").cluster.is_none());
     let refused = |flags: &[&str], env: &[(&str, &str)]| from(flags, env).expect_err("invalid").to_string();
     for (flags, env, wanted) in [
@@ -219,12 +219,12 @@ fn options_that_weaken_a_cluster_are_rejected() {
 
 #[test]
 fn common_variables_of_clusters_are_options_or_refused() {
-    let node = [
+    let host = [
         ("NODE_ID", "2"),
         ("CLUSTER_NODES", "a:1,b:1,c:1"),
         ("CLUSTER_SECRET", "0123456789abcdef0123456789abcdef"),
     ];
-    let with = |flags: &[&str], more: &[(&str, &str)]| from(flags, &[&node, more].concat());
+    let with = |flags: &[&str], more: &[(&str, &str)]| from(flags, &[&host, more].concat());
     let ports = [
         ("STRIA_LISTEN", "0.0.0.0:9000"),
         ("NODE_API_PORT", "9001"),
@@ -323,13 +323,13 @@ fn every_log_level_is_accepted() {
 #[test]
 fn raft_and_broadcasts_are_tuned_by_flags() {
     let with = |flags: &[&str]| {
-        let node = [
+        let host = [
             ("NODE_ID", "1"),
             ("CLUSTER_SEEDS", "a:1,b:1,c:1"),
             ("CLUSTER_SECRET", "0123456789abcdef0123456789abcdef"),
             ("STRIA_NODE_LISTEN", "0.0.0.0:7000"),
         ];
-        from(flags, &node).map(|config| config.cluster.expect("is one"))
+        from(flags, &host).map(|config| config.cluster.expect("is one"))
     };
     let flags = ["--raft-heartbeat-ms=100", "--raft-election-ms=400", "--raft-batch=2"];
     let raft = with(&flags).expect("resolves").raft;
@@ -350,8 +350,8 @@ fn join_token_is_replaced_by_the_stored_secret() {
     let data = folder.path().to_str().expect("UTF-8");
     let (ours, theirs) =
         ("0123456789abcdef0123456789abcdef", "another secret of a good length.".replace(' ', "-"));
-    let token = |secret: &str, node: &str| {
-        JoinToken::new(&Secret(secret.into()), &Default::default(), 1, vec![node.into()], &[])
+    let token = |secret: &str, host: &str| {
+        JoinToken::new(&Secret(secret.into()), &Default::default(), 1, vec![host.into()], &[])
             .to_text()
             .to_string()
     };
@@ -385,12 +385,12 @@ fn join_token_is_replaced_by_the_stored_secret() {
 #[test]
 fn replication_strategy_sets_the_consistency_levels_that_are_not_given() {
     let levels = |more: &[(&str, &str)]| {
-        let node = [
+        let host = [
             ("CLUSTER_NODES", "a:1,b:1,c:1"),
             ("NODE_ID", "1"),
             ("CLUSTER_SECRET", "0123456789abcdef0123456789abcdef"),
         ];
-        let cluster = from(&[], &[&node, more].concat()).map(|config| config.cluster.expect("is one"));
+        let cluster = from(&[], &[&host, more].concat()).map(|config| config.cluster.expect("is one"));
         cluster.map(|cluster| format!("{:?} {:?}", cluster.consistency.write, cluster.consistency.read))
     };
     let chain = ("REPLICATION_STRATEGY", "chain");

@@ -19,7 +19,7 @@ use stria_meta::{
     Snapshot,
     services::{LedgerKey, OldKeyState},
 };
-use stria_placement::nodes_without_root_key;
+use stria_placement::drives_without_root_key;
 use stria_sse::{
     DataKey, Decryptor, Encryptor, Kek, KeyEnvelope, KeyId, Method, RootKeys, WrongKey, encrypted_bytes,
 };
@@ -106,9 +106,9 @@ impl Keyring {
     /// operator may have put back to read a backup, is not used, even if it was until a restore
     /// brought the record of its retirement. Until the first call, the first key is used.
     pub fn activate(&self, snapshot: &Snapshot) {
-        let nodes = &snapshot.cluster.nodes;
+        let drives = &snapshot.cluster.drives;
         self.roots.retire(|id| snapshot.services.old_keys.state(id.0) == Some(OldKeyState::Retired));
-        self.roots.activate(|id| nodes_without_root_key(nodes, &id.to_string()).next().is_none());
+        self.roots.activate(|id| drives_without_root_key(drives, &id.to_string()).next().is_none());
     }
 
     /// Returns the id of the root key that derives from `cluster_secret`, if that key is present

@@ -8,7 +8,7 @@ use std::{
 
 use stria_meta::MetaStoreError;
 
-use crate::{NODE_FILE, STORE_COPY_FILE, STORE_FILE, drives::record::DRIVE_FILE};
+use crate::{MEMBER_FILE, STORE_COPY_FILE, STORE_FILE, drives::record::DRIVE_FILE};
 
 /// The data directory cannot be used. Where a remedy is known, the message ends with a `hint:`
 /// line.
@@ -112,7 +112,7 @@ pub enum DataDirError {
     },
     /// The metadata is that of a cluster node, but node.json is missing.
     #[error("{} is missing, although the directory holds a node of a cluster\nhint: {}", path.display(), record_hint(path))]
-    NodeRecordLost {
+    MemberRecordLost {
         /// The path where node.json was.
         path: PathBuf,
     },
@@ -172,7 +172,7 @@ impl DataDirError {
                 | Self::NewerProtocol { .. }
                 | Self::StoreRecordLost { .. }
                 | Self::StoreRecordOutdated { .. }
-                | Self::NodeRecordLost { .. }
+                | Self::MemberRecordLost { .. }
         )
     }
 }
@@ -205,7 +205,7 @@ fn record_hint(path: &Path) -> String {
             path.with_file_name(STORE_COPY_FILE).display(),
             path.display()
         ),
-        Some(NODE_FILE | DRIVE_FILE) => {
+        Some(MEMBER_FILE | DRIVE_FILE) => {
             format!("{REPLACE}; if it is the only one, see docs/how-to/recover-from-failures.md")
         }
         _ => "restore it from a backup, or set --data to another directory".to_owned(),

@@ -41,7 +41,7 @@ pub use error::{DataDirError, metadata_hint};
 pub use reader::DeviceReader;
 pub use records::{
     STORE_COPY_FILE, STORE_FILE, STORE_FORMAT, StoreRecord, VolumeRecord, check_directory, has_store,
-    read_node, read_node_id, read_store, write_store,
+    read_drive_id, read_member, read_store, write_store,
 };
 pub use root_keys::RootKeyFile;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -54,7 +54,7 @@ pub const INCOMPLETE: &str = "backup-is-incomplete";
 pub const SECRET_FILE: &str = "cluster.secret";
 /// The file that makes a data directory a node of a cluster. Copies omit it, so that a restored
 /// copy cannot impersonate the node.
-pub const NODE_FILE: &str = "node.json";
+pub const MEMBER_FILE: &str = "node.json";
 /// Name of the directory of the metadata store.
 pub const META: &str = "meta";
 /// Name of the directory of the volumes that are files.
@@ -320,8 +320,8 @@ impl DataDir {
     ///
     /// # Errors
     /// When the file cannot be written.
-    pub fn write_node(&self, record: &impl Serialize) -> Result<(), DataDirError> {
-        records::NODE.write(&self.path, record)
+    pub fn write_member(&self, record: &impl Serialize) -> Result<(), DataDirError> {
+        records::MEMBER.write(&self.path, record)
     }
 
     /// Reads the root credentials from credentials.json. If the file is missing, creates it with

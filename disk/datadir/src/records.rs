@@ -22,11 +22,11 @@ use serde::{
 };
 use serde_json::Value;
 use stria_base::checksum::crc32c;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_store::VOLUME_HEADER_BYTES;
 
 use crate::{
-    DataDirError, INCOMPLETE, META, NODE_FILE, VOLUMES, create_private_dir,
+    DataDirError, INCOMPLETE, MEMBER_FILE, META, VOLUMES, create_private_dir,
     drives::{list::LIST_FILE, record::DRIVE_FILE},
     failed, if_exists, replace_file, upgrade,
 };
@@ -39,13 +39,13 @@ pub const STORE_COPY_FILE: &str = "store.json.copy";
 const DEVICES_MARKER: &str = "on-devices";
 /// The format of `store.json`.
 pub const STORE_FORMAT: u32 = 10;
-const NODE_FORMAT: u32 = 6;
+const MEMBER_FORMAT: u32 = 6;
 const DRIVE_FORMAT: u32 = 2;
 const DRIVE_LIST_FORMAT: u32 = 1;
 
 const STORE: RecordFile = RecordFile { name: STORE_FILE, format: STORE_FORMAT };
 const STORE_COPY: RecordFile = RecordFile { name: STORE_COPY_FILE, format: STORE_FORMAT };
-pub(crate) const NODE: RecordFile = RecordFile { name: NODE_FILE, format: NODE_FORMAT };
+pub(crate) const MEMBER: RecordFile = RecordFile { name: MEMBER_FILE, format: MEMBER_FORMAT };
 pub(crate) const DRIVE: RecordFile = RecordFile { name: DRIVE_FILE, format: DRIVE_FORMAT };
 pub(crate) const DRIVE_LIST: RecordFile = RecordFile { name: LIST_FILE, format: DRIVE_LIST_FORMAT };
 
@@ -187,20 +187,21 @@ pub fn has_store(directory: &Path) -> bool {
 ///
 /// # Errors
 /// If the file is unreadable or corrupt, or has another format.
-pub fn read_node<T: DeserializeOwned>(directory: &Path) -> Result<Option<T>, DataDirError> {
-    NODE.read(directory)
+pub fn read_member<T: DeserializeOwned>(directory: &Path) -> Result<Option<T>, DataDirError> {
+    MEMBER.read(directory)
 }
 
 /// Returns the node id of the data directory at `directory`, or `None` if it is standalone.
 ///
 /// # Errors
-/// As [`read_node`].
-pub fn read_node_id(directory: &Path) -> Result<Option<NodeId>, DataDirError> {
+/// As [`read_member`].
+pub fn read_drive_id(directory: &Path) -> Result<Option<DriveId>, DataDirError> {
     #[derive(Deserialize)]
-    struct NodeFile {
-        node: NodeId,
+    struct MemberFile {
+        #[serde(rename = "node")]
+        id: DriveId,
     }
-    Ok(read_node::<NodeFile>(directory)?.map(|record| record.node))
+    Ok(read_member::<MemberFile>(directory)?.map(|record| record.id))
 }
 
 /// Checks, without writing, that this release may use `directory`. Returns the content of
@@ -217,7 +218,7 @@ pub fn check_directory(directory: &Path) -> Result<Option<StoreRecord>, DataDirE
         return Err(DataDirError::Incomplete { path: directory.to_owned() });
     }
     // Other faults of node.json and drive.json stop only the commands that need these files.
-    for file in [STORE, NODE, DRIVE] {
+    for file in [STORE, MEMBER, DRIVE] {
         if let Err(error @ DataDirError::OtherFormat { .. }) = file.read::<IgnoredAny>(directory) {
             return Err(error);
         }
@@ -306,7 +307,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let mut record = store_on_device();
         record.volumes[0].path = "old".into();
-        for file in [STORE, NODE, DRIVE] {
+        for file in [STORE, MEMBER, DRIVE] {
             file.write(folder.path(), &record).expect("written");
             let path = folder.path().join(file.name);
             let text = fs::read_to_string(&path).expect("readable");
@@ -330,7 +331,7 @@ mod tests {
         let records = [
             (STORE_FILE, r#"{"format":9,"uuid":"0a","pg_count":8,"volumes":[]}"#),
             (STORE_FILE, r#"{"format":11,"crc32c":0}"#),
-            (NODE_FILE, r#"{"format":5,"node":2}"#),
+            (MEMBER_FILE, r#"{"format":5,"node":2}"#),
             (DRIVE_FILE, r#"{"drive":{"node":1},"crc32c":7}"#),
         ];
         for (name, text) in records {

@@ -55,7 +55,8 @@ pub struct Allocation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExtentBody {
     /// The node on whose volumes the extents are; 0 for this one. Not stored.
-    pub node: u16,
+    #[serde(rename = "node")]
+    pub drive: u16,
     /// The id of the body.
     pub id: DataId,
     /// The size of the body, in bytes.
@@ -139,7 +140,7 @@ impl ExtentBody {
         let (extents, crcs) = bytes[DESCRIPTION_HEADER_BYTES..].split_at(extent_count * EXTENT_BYTES);
         let (extents, crcs) = (extents.as_chunks::<EXTENT_BYTES>().0, crcs.as_chunks::<4>().0);
         let body = Self {
-            node: 0,
+            drive: 0,
             id: DataId(u128::from_le_bytes(head[..16].try_into().ok()?)),
             bytes: u64::from_le_bytes(head[16..24].try_into().ok()?),
             block_log2: u8::try_from(u32_at(24)).ok()?,
@@ -195,7 +196,7 @@ impl CodedBody {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Self { id, bytes, block_log2, crcs } = self.clone();
-        ExtentBody { node: 0, id, bytes, block_log2, extents: Vec::new(), crcs }.encode()
+        ExtentBody { drive: 0, id, bytes, block_log2, extents: Vec::new(), crcs }.encode()
     }
 
     /// Decodes the stored description; `None` when it is malformed.
@@ -358,7 +359,7 @@ mod tests {
     fn body() -> ExtentBody {
         let extent = |offset, bytes| Extent { volume: VolumeId(1), offset, bytes };
         ExtentBody {
-            node: 0,
+            drive: 0,
             id: DataId(77),
             bytes: 131_073,
             block_log2: 16,

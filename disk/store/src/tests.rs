@@ -41,7 +41,7 @@ fn line(text: &mut String, name: &str, bytes: &[u8]) {
 }
 
 fn extent_body() -> ExtentBody {
-    ExtentBody { node: 0, id: DataId(5), bytes: 5000, block_log2: 16, extents: vec![EXTENT], crcs: vec![9] }
+    ExtentBody { drive: 0, id: DataId(5), bytes: 5000, block_log2: 16, extents: vec![EXTENT], crcs: vec![9] }
 }
 
 fn coded_body() -> CodedBody {

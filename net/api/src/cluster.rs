@@ -6,7 +6,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{Fullness, Location, NodeId, NodeName, NodeNames, NodeState, SyncState};
+use stria_placement::{DriveId, DriveName, DriveNames, DriveState, Fullness, Location, SyncState};
 
 use crate::{
     erasure::ErasureStatus,
@@ -50,7 +50,7 @@ pub struct ClusterStatus {
     /// The buckets that use an unavailable PG, up to 1,000 of them.
     pub unavailable_buckets: Vec<String>,
     /// All nodes that have not been removed.
-    pub nodes: Vec<NodeStatus>,
+    pub drives: Vec<DriveStatus>,
     /// The storage settings.
     pub settings: ClusterSettings,
     /// The further failures that the cluster survives now.
@@ -70,19 +70,19 @@ pub struct ClusterStatus {
 impl ClusterStatus {
     /// Returns the node with this id.
     #[must_use]
-    pub fn node(&self, id: u16) -> Option<&NodeStatus> {
-        self.nodes.iter().find(|node| node.node == id)
+    pub fn drive(&self, id: u16) -> Option<&DriveStatus> {
+        self.drives.iter().find(|drive| drive.drive_id == id)
     }
 
     /// Returns the names of all nodes.
     #[must_use]
-    pub fn names(&self) -> NodeNames {
-        NodeNames(self.nodes.iter().map(|node| (NodeId(node.node), node.name.clone())).collect())
+    pub fn names(&self) -> DriveNames {
+        DriveNames(self.drives.iter().map(|drive| (DriveId(drive.drive_id), drive.name.clone())).collect())
     }
 
     /// Counts the nodes that match `predicate`.
-    pub fn count_nodes(&self, predicate: impl Fn(&NodeStatus) -> bool) -> usize {
-        self.nodes.iter().filter(|node| predicate(node)).count()
+    pub fn count_drives(&self, predicate: impl Fn(&DriveStatus) -> bool) -> usize {
+        self.drives.iter().filter(|drive| predicate(drive)).count()
     }
 
     /// Whether the cluster has a leader and all PGs are available.
@@ -95,17 +95,17 @@ impl ClusterStatus {
 /// The state of one node. Optional statistics are `None` while the node is unreachable.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct NodeStatus {
+pub struct DriveStatus {
     /// The node's id.
-    pub node: u16,
+    pub drive_id: u16,
     /// The host and the drive of the node.
     #[serde(flatten)]
-    #[cfg_attr(test, schemars(with = "crate::openapi::NodeName"))]
-    pub name: NodeName,
+    #[cfg_attr(test, schemars(with = "crate::openapi::DriveName"))]
+    pub name: DriveName,
     /// The address of its node port.
     pub address: String,
     /// The node's administrative state.
-    pub state: NodeRole,
+    pub state: DriveRole,
     /// Whether the node is up.
     pub is_up: bool,
     /// Whether the node has every acknowledged write that it should have.
@@ -161,7 +161,7 @@ pub struct NodeStatus {
     pub erasure: Option<ErasureStatus>,
 }
 
-impl NodeStatus {
+impl DriveStatus {
     /// Returns the reason why the node does not take its share of new writes, if there is one.
     #[must_use]
     pub fn problem(&self) -> Option<&'static str> {
@@ -177,15 +177,15 @@ impl NodeStatus {
     /// Returns the node's id and name, for messages.
     #[must_use]
     pub fn describe(&self) -> String {
-        self.name.describe(NodeId(self.node))
+        self.name.describe(DriveId(self.drive_id))
     }
 }
 
-/// A node's [`NodeState`] in the admin API, which is independent of the stored format.
+/// A node's [`DriveState`] in the admin API, which is independent of the stored format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
-pub enum NodeRole {
+pub enum DriveRole {
     /// The node stores PGs and can be a primary.
     #[default]
     Active,
@@ -201,20 +201,20 @@ pub enum NodeRole {
     Removed,
 }
 
-impl From<NodeState> for NodeRole {
-    fn from(state: NodeState) -> Self {
+impl From<DriveState> for DriveRole {
+    fn from(state: DriveState) -> Self {
         match state {
-            NodeState::Active => Self::Active,
-            NodeState::Drained => Self::Drained,
-            NodeState::Witness => Self::Witness,
-            NodeState::Out => Self::Out,
-            NodeState::Leaving => Self::Leaving,
-            NodeState::Removed => Self::Removed,
+            DriveState::Active => Self::Active,
+            DriveState::Drained => Self::Drained,
+            DriveState::Witness => Self::Witness,
+            DriveState::Out => Self::Out,
+            DriveState::Leaving => Self::Leaving,
+            DriveState::Removed => Self::Removed,
         }
     }
 }
 
-impl fmt::Display for NodeRole {
+impl fmt::Display for DriveRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
     }
@@ -229,11 +229,11 @@ pub struct ClusterHealth {
     /// Whether the cluster has a Raft leader.
     pub has_leader: bool,
     /// Number of nodes.
-    pub nodes: usize,
+    pub drives: usize,
     /// Number of nodes that are up.
-    pub nodes_up: usize,
+    pub drives_up: usize,
     /// Number of nodes that are out of space.
-    pub nodes_full: usize,
+    pub drives_full: usize,
     /// Number of PGs with too few usable replicas.
     pub pgs_degraded: u64,
     /// Number of PGs that cannot serve requests.
@@ -255,9 +255,9 @@ impl From<&ClusterStatus> for ClusterHealth {
         Self {
             status: summary.to_owned(),
             has_leader: status.leader.is_some(),
-            nodes: status.nodes.len(),
-            nodes_up: status.count_nodes(|node| node.is_up),
-            nodes_full: status.count_nodes(|node| node.is_full),
+            drives: status.drives.len(),
+            drives_up: status.count_drives(|drive| drive.is_up),
+            drives_full: status.count_drives(|drive| drive.is_full),
             pgs_degraded: status.pgs_degraded,
             pgs_unavailable: status.pgs_unavailable,
             failures_tolerated: status.failures_tolerated.clone(),
@@ -281,8 +281,8 @@ pub struct ObjectPlacement {
     /// The nodes that are being backfilled in order to join the acting set.
     pub learners: Vec<u16>,
     /// The hosts and drives of these nodes.
-    #[cfg_attr(test, schemars(with = "std::collections::BTreeMap<u16, crate::openapi::NodeName>"))]
-    pub names: NodeNames,
+    #[cfg_attr(test, schemars(with = "std::collections::BTreeMap<u16, crate::openapi::DriveName>"))]
+    pub names: DriveNames,
 }
 
 /// The state of one PG and of its replicas. Response of `GET /cluster/pgs/ID`.
@@ -316,11 +316,11 @@ pub struct PgDetail {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ReplicaDetail {
     /// The node that stores the replica.
-    pub node: u16,
+    pub drive_id: u16,
     /// The host and the drive of that node.
     #[serde(flatten)]
-    #[cfg_attr(test, schemars(with = "crate::openapi::NodeName"))]
-    pub name: NodeName,
+    #[cfg_attr(test, schemars(with = "crate::openapi::DriveName"))]
+    pub name: DriveName,
     /// Whether that node is up.
     pub is_up: bool,
     /// The replica's own view; `None` if its node did not respond.

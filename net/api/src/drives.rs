@@ -3,23 +3,23 @@
 use std::{fmt, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{NodeId, NodeName};
+use stria_placement::{DriveId, DriveName};
 
-use crate::cluster::NodeRole;
+use crate::cluster::DriveRole;
 
 /// One drive of a server. `GET /drives` returns a list of these.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct DriveStatus {
+pub struct LocalDriveStatus {
     /// The drive's directory. For a missing drive it is the last one that the cluster has recorded,
     /// or `None` if another drive is at that path now.
     pub path: Option<PathBuf>,
     /// The raw device that holds the objects, if any.
     pub device: Option<PathBuf>,
     /// The node that the drive belongs to, if that is known.
-    pub node: Option<u16>,
+    pub drive_id: Option<u16>,
     /// The drive's condition.
-    pub state: DriveState,
+    pub state: DriveCondition,
     /// The reason why the drive is not in service, or does not keep up with the others.
     pub problem: Option<String>,
     /// The id of the drive's metadata process while it runs.
@@ -38,7 +38,7 @@ pub struct DriveStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
-pub enum DriveState {
+pub enum DriveCondition {
     /// The node is starting, or waits for a quorum.
     #[default]
     Starting,
@@ -59,7 +59,7 @@ pub enum DriveState {
     Removed,
 }
 
-impl DriveState {
+impl DriveCondition {
     /// Whether the drive itself works. It may be unable to serve because others have failed.
     #[must_use]
     pub fn is_working(self) -> bool {
@@ -67,7 +67,7 @@ impl DriveState {
     }
 }
 
-impl fmt::Display for DriveState {
+impl fmt::Display for DriveCondition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
     }
@@ -81,14 +81,14 @@ pub struct Membership {
     /// Number of replicas that each PG must keep when a node is removed.
     pub min_replicas: usize,
     /// The nodes, including removed ones.
-    pub nodes: Vec<Member>,
+    pub drives: Vec<Member>,
 }
 
 impl Membership {
     /// Returns the node with this id.
     #[must_use]
-    pub fn node(&self, id: u16) -> Option<&Member> {
-        self.nodes.iter().find(|member| member.node == id)
+    pub fn drive(&self, id: u16) -> Option<&Member> {
+        self.drives.iter().find(|member| member.drive_id == id)
     }
 }
 
@@ -97,15 +97,15 @@ impl Membership {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Member {
     /// The node's id.
-    pub node: u16,
+    pub drive_id: u16,
     /// The host and the drive of the node.
     #[serde(flatten)]
-    #[cfg_attr(test, schemars(with = "crate::openapi::NodeName"))]
-    pub name: NodeName,
+    #[cfg_attr(test, schemars(with = "crate::openapi::DriveName"))]
+    pub name: DriveName,
     /// The address of its node port.
     pub address: String,
     /// The node's administrative state.
-    pub state: NodeRole,
+    pub state: DriveRole,
     /// Whether the node is up and responds to the reporting node.
     pub is_up: bool,
     /// Number of PGs of which the node holds a replica.
@@ -122,6 +122,6 @@ impl Member {
     /// Returns the form in which messages refer to the node.
     #[must_use]
     pub fn describe(&self) -> String {
-        self.name.describe(NodeId(self.node))
+        self.name.describe(DriveId(self.drive_id))
     }
 }

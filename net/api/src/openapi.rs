@@ -8,7 +8,7 @@ use crate::routes::{Audit, Port, ROUTES, describe};
 /// The name by which operators know a node.
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "it stands for the type of that name in stria-placement")]
-pub(crate) struct NodeName {
+pub(crate) struct DriveName {
     /// Its host.
     host: String,
     /// The path of its data directory.

@@ -3,7 +3,7 @@
 //! Field names are part of the public admin API.
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{ClusterMap, FailureDomains, NodeName};
+use stria_placement::{ClusterMap, DriveName, FailureDomains};
 
 /// The cluster-wide storage settings. Response of `GET /cluster/settings`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +67,7 @@ pub struct UpgradeStatus {
     /// The nodes for which the next phase waits.
     pub waiting_for: Vec<u16>,
     /// All nodes that have not been removed.
-    pub nodes: Vec<NodeVersion>,
+    pub drives: Vec<DriveVersion>,
 }
 
 /// A phase of a rolling upgrade.
@@ -88,13 +88,13 @@ pub enum UpgradePhase {
 /// The protocol version of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct NodeVersion {
+pub struct DriveVersion {
     /// The node's id.
-    pub node: u16,
+    pub drive_id: u16,
     /// The host and the drive of the node.
     #[serde(flatten)]
-    #[cfg_attr(test, schemars(with = "crate::openapi::NodeName"))]
-    pub name: NodeName,
+    #[cfg_attr(test, schemars(with = "crate::openapi::DriveName"))]
+    pub name: DriveName,
     /// The newest version that the node supports; `None` while it is unreachable.
     pub newest_version: Option<u16>,
 }
@@ -116,19 +116,19 @@ pub struct ChangePlan {
     /// The fault tolerance afterwards, with all nodes up.
     pub failures_tolerated: Vec<FailuresTolerated>,
     /// The storage nodes before and after the change.
-    pub nodes: Vec<NodePlan>,
+    pub drives: Vec<DrivePlan>,
 }
 
 /// The predicted effect of a change on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct NodePlan {
+pub struct DrivePlan {
     /// The node's id. A planned node gets an unused one.
-    pub node: u16,
+    pub drive_id: u16,
     /// The host and the drive of the node; empty for a planned one.
     #[serde(flatten)]
-    #[cfg_attr(test, schemars(with = "crate::openapi::NodeName"))]
-    pub name: NodeName,
+    #[cfg_attr(test, schemars(with = "crate::openapi::DriveName"))]
+    pub name: DriveName,
     /// Number of PGs that the node stores now.
     pub pgs_before: usize,
     /// Number of PGs that the node would store.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{ClusterMap, NodeId};
+use stria_placement::{ClusterMap, DriveId};
 
 use crate::erasure::Damage;
 
@@ -12,7 +12,7 @@ use crate::erasure::Damage;
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RecoveryReport {
     /// The nodes that are given up.
-    pub lost_nodes: Vec<u16>,
+    pub lost_drives: Vec<u16>,
     /// The PGs that have no quorum without them.
     pub pgs: Vec<RecoveredPg>,
     /// The buckets that use one of these PGs, up to 1,000 of them.
@@ -33,19 +33,19 @@ impl RecoveryReport {
     /// Describes a plan that gives up the nodes `lost`, and restarts `pgs`. `before` is the map
     /// that still has those nodes. The caller adds the buckets and the damage.
     #[must_use]
-    pub fn new(before: &ClusterMap, lost: &[NodeId], pgs: Vec<RecoveredPg>) -> Self {
+    pub fn new(before: &ClusterMap, lost: &[DriveId], pgs: Vec<RecoveredPg>) -> Self {
         let outdated = pgs.iter().filter(|pg| pg.loss == PgLoss::LatestWrites).flat_map(|pg| {
             let replicas = before.pgs[usize::from(pg.pg)].last_acting.iter().copied();
             replicas.filter(|id| !lost.contains(id) && pg.survivor.is_none_or(|survivor| survivor == id.0))
         });
-        let in_sync_ms = |id| Some(before.nodes.get(&id)?.position.in_sync_ms).filter(|ms| *ms > 0);
+        let in_sync_ms = |id| Some(before.drives.get(&id)?.position.in_sync_ms).filter(|ms| *ms > 0);
         let settings = before.erasure.buckets.values().filter_map(|bucket| bucket.erasure);
         let profiles =
             settings.filter_map(|setting| before.resolve_erasure(setting)).chain(before.erasure_profile());
         let exceeded = profiles.filter(|profile| usize::from(profile.parity) < lost.len());
         let exceeded = BTreeSet::from_iter(exceeded.map(|profile| profile.to_string()));
         Self {
-            lost_nodes: lost.iter().map(|id| id.0).collect(),
+            lost_drives: lost.iter().map(|id| id.0).collect(),
             outdated_survivors: outdated.map(|id| (id.0, in_sync_ms(id))).collect(),
             exceeded_profiles: exceeded.into_iter().collect(),
             pgs,

@@ -63,11 +63,11 @@ pub struct HealthDetails {
     /// The findings of scrubs that remain.
     pub corruptions_unrepaired: u64,
     /// The nodes that are much slower than their peers.
-    pub nodes_slow: Vec<u16>,
+    pub drives_slow: Vec<u16>,
     /// The nodes that are up, but that this host cannot reach over its data connections.
-    pub nodes_unreachable: Vec<u16>,
+    pub drives_unreachable: Vec<u16>,
     /// The nodes whose metadata differs from that of the reporting node.
-    pub nodes_with_different_metadata: Vec<u16>,
+    pub drives_with_different_metadata: Vec<u16>,
     /// The declared buckets, identities and remotes that could not be applied.
     pub declarations_failed: usize,
     /// The ids of root keys that were in use, and that the key file lacks.
@@ -99,7 +99,7 @@ pub struct DriveLabel {
     pub drive: Option<String>,
     /// Its node id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<u16>,
+    pub drive_id: Option<u16>,
 }
 
 /// The scrub progress of one shard. Times are in milliseconds since 1970, or 0 for never.

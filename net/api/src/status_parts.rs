@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{ClusterStatus, NodeStatus};
+use crate::cluster::{ClusterStatus, DriveStatus};
 
 /// Defines structs that are built from a source. A field without a value is copied from the field
 /// of the same name.
@@ -32,31 +32,31 @@ parts! {
     /// The fields of `ClusterStatus` about rebalancing.
     RebalanceStatus(status: ClusterStatus) {
         is_rebalance_paused: bool, pgs_moving: usize, replicas_missing: u64,
-        nodes: Vec<DriveRebalance> = status.nodes.iter().map(From::from).collect(),
+        drives: Vec<DriveRebalance> = status.drives.iter().map(From::from).collect(),
     }
-    /// The fields of `NodeStatus` about rebalancing.
-    DriveRebalance(drive: NodeStatus) { node: u16, primary_pgs: usize, pgs: usize, pgs_backfilling: u64 }
+    /// The fields of `DriveStatus` about rebalancing.
+    DriveRebalance(drive: DriveStatus) { drive_id: u16, primary_pgs: usize, pgs: usize, pgs_backfilling: u64 }
 
     /// The fields of `ClusterStatus` about replicas.
     ReplicationMetrics(status: ClusterStatus) {
         min_replicas: usize, replicas_missing: u64, replicas_corrupt: u64,
         pgs: usize, pgs_degraded: u64, pgs_unavailable: usize,
-        nodes: Vec<DriveReplication> = status.nodes.iter().map(From::from).collect(),
+        drives: Vec<DriveReplication> = status.drives.iter().map(From::from).collect(),
     }
-    /// The fields of `NodeStatus` about replicas.
-    DriveReplication(drive: NodeStatus) {
-        node: u16, is_up: bool, primary_pgs: usize, pgs_backfilling: u64, lag_records: Option<u64>,
+    /// The fields of `DriveStatus` about replicas.
+    DriveReplication(drive: DriveStatus) {
+        drive_id: u16, is_up: bool, primary_pgs: usize, pgs_backfilling: u64, lag_records: Option<u64>,
     }
 
     /// The fields of `ClusterStatus` about space.
     StorageMetrics(status: ClusterStatus) {
-        used_bytes: u64 = status.nodes.iter().filter_map(|drive| drive.used_bytes).sum(),
+        used_bytes: u64 = status.drives.iter().filter_map(|drive| drive.used_bytes).sum(),
         usable_bytes: u64,
-        nodes: Vec<DriveStorage> = status.nodes.iter().map(From::from).collect(),
+        drives: Vec<DriveStorage> = status.drives.iter().map(From::from).collect(),
     }
-    /// The fields of `NodeStatus` about space.
-    DriveStorage(drive: NodeStatus) {
-        node: u16, pgs: usize, used_bytes: Option<u64>, used_percent: Option<u8>,
+    /// The fields of `DriveStatus` about space.
+    DriveStorage(drive: DriveStatus) {
+        drive_id: u16, pgs: usize, used_bytes: Option<u64>, used_percent: Option<u8>,
         is_full: bool, is_slow: bool, flush_ms: Option<f64>,
     }
 

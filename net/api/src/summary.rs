@@ -4,28 +4,29 @@ use std::collections::BTreeMap;
 
 use stria_base::space::FULL_PERCENT;
 use stria_placement::{
-    ClusterMap, DEFAULT_WEIGHT, ErasureStats, Node, NodeId, NodeState, PgMapping, min_replicas, misplaced_pgs,
+    ClusterMap, DEFAULT_WEIGHT, Drive, DriveId, DriveState, ErasureStats, PgMapping, min_replicas,
+    misplaced_pgs,
 };
 use stria_supervisor::{
-    NodeStats,
+    DriveStats,
     redundancy::{RedundancySummary, unavailable_pgs},
 };
 
-use crate::cluster::{ClusterStatus, NodeStatus};
+use crate::cluster::{ClusterStatus, DriveStatus};
 
 /// Computes the parts of the status that depend only on the map and the nodes' statistics.
 #[must_use]
 pub fn summarize(
     map: &ClusterMap,
-    stats: &BTreeMap<NodeId, NodeStats>,
-    leader: Option<NodeId>,
+    stats: &BTreeMap<DriveId, DriveStats>,
+    leader: Option<DriveId>,
 ) -> ClusterStatus {
-    let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
+    let members = map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
     let are_all_in_sync = members.clone().all(|(id, _)| map.sync.is_in_sync(*id));
     let lag_records = stats.values().map(|stats| stats.lag_records).sum();
-    let nodes = members.map(|(id, node)| NodeStatus {
+    let drives = members.map(|(id, drive)| DriveStatus {
         is_leader: leader == Some(*id),
-        ..node_status(map, *id, node, stats.get(id))
+        ..drive_status(map, *id, drive, stats.get(id))
     });
     let (redundancy, unavailable_pgs) = (RedundancySummary::of(map, stats), unavailable_pgs(map));
     ClusterStatus {
@@ -48,7 +49,7 @@ pub fn summarize(
         records_at_risk: if are_all_in_sync { 0 } else { lag_records },
         replicas_corrupt: redundancy.corrupt_replicas,
         unavailable_pgs,
-        nodes: nodes.collect(),
+        drives: drives.collect(),
         settings: map.into(),
         erasure: (&ErasureStats::sum(stats.values().map(|stats| &stats.erasure))).into(),
         pgs_unevacuated: map.unevacuated_pgs(),
@@ -57,33 +58,33 @@ pub fn summarize(
     }
 }
 
-fn node_status(map: &ClusterMap, id: NodeId, node: &Node, stats: Option<&NodeStats>) -> NodeStatus {
+fn drive_status(map: &ClusterMap, id: DriveId, drive: &Drive, stats: Option<&DriveStats>) -> DriveStatus {
     let learner_pgs = count_pgs(map, |mapping| mapping.learners.contains(&id)) as u64;
-    let is_full = stats.is_some_and(|stats| stats.is_full) && node.state != NodeState::Witness;
+    let is_full = stats.is_some_and(|stats| stats.is_full) && drive.state != DriveState::Witness;
     // The fullest shard decides, and it may refuse data although pieces of its segments are free.
     let percent_min = if is_full { FULL_PERCENT } else { 0 };
-    NodeStatus {
-        node: id.0,
-        name: node.name.clone(),
-        address: node.address.clone(),
-        state: node.state.into(),
-        is_up: node.is_up,
+    DriveStatus {
+        drive_id: id.0,
+        name: drive.name.clone(),
+        address: drive.address.clone(),
+        state: drive.state.into(),
+        is_up: drive.is_up,
         sync: map.sync.state(id),
-        is_slow: node.is_slow,
+        is_slow: drive.is_slow,
         is_full,
-        fullness: node.space.fullness,
-        is_bypassed: node.space.is_bypassed,
-        weight_cut_percent: node.space.weight_cut_percent,
+        fullness: drive.space.fullness,
+        is_bypassed: drive.space.is_bypassed,
+        weight_cut_percent: drive.space.weight_cut_percent,
         used_percent: stats
             .filter(|stats| stats.space.is_some())
             .map(|stats| stats.used_percent.max(percent_min)),
         available_bytes: stats.and_then(|stats| stats.space).map(|space| space.available_bytes),
-        has_wrong_clock: node.has_wrong_clock,
-        cores: node.cores,
-        incarnation: node.incarnation,
-        zone: node.zone.clone(),
-        location: node.location.clone(),
-        weight: if node.weight == 0 { DEFAULT_WEIGHT } else { node.weight },
+        has_wrong_clock: drive.has_wrong_clock,
+        cores: drive.cores,
+        incarnation: drive.incarnation,
+        zone: drive.zone.clone(),
+        location: drive.location.clone(),
+        weight: if drive.weight == 0 { DEFAULT_WEIGHT } else { drive.weight },
         pgs: count_pgs(map, |mapping| mapping.last_acting.contains(&id)),
         primary_pgs: count_pgs(map, |mapping| mapping.epoch > 0 && mapping.primary == id),
         pgs_backfilling: stats.map_or(0, |stats| stats.pgs_backfilling).max(learner_pgs),
@@ -92,7 +93,7 @@ fn node_status(map: &ClusterMap, id: NodeId, node: &Node, stats: Option<&NodeSta
         used_bytes: stats.map(|stats| stats.used_bytes),
         flush_ms: stats.and_then(|stats| stats.flush_us).map(|micros| (micros as f64 / 100.0).round() / 10.0),
         erasure: stats.map(|stats| (&stats.erasure).into()),
-        ..NodeStatus::default()
+        ..DriveStatus::default()
     }
 }
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use stria_env::phase::Phase;
 
-use crate::{drives::DriveStatus, histogram::Histogram};
+use crate::{drives::LocalDriveStatus, histogram::Histogram};
 
 /// A snapshot of a server's counters.
 #[derive(Debug, Serialize, Deserialize)]
@@ -16,7 +16,7 @@ pub struct Sample {
     /// The size and I/O of each volume.
     pub volumes: Vec<VolumeSample>,
     /// The drives of a host with several, including those that are out of service.
-    pub drives: Vec<DriveStatus>,
+    pub drives: Vec<LocalDriveStatus>,
     /// The busiest keys, PGs and tenants.
     pub hot_spots: HotSpotReport,
     /// The upper bounds of the buckets of all histograms, in microseconds.

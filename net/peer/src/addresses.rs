@@ -9,12 +9,12 @@ use std::{
     sync::Arc,
 };
 
-use stria_placement::{Node, NodeId, NodeState};
+use stria_placement::{Drive, DriveId, DriveState};
 use stria_supervisor::HostTable;
 
 use crate::{
-    heartbeats::NodeTable,
-    port::{AttachedNodes, Host},
+    heartbeats::DriveTable,
+    port::{AttachedDrives, Host},
 };
 
 /// The addresses that the `peers` thread has learned.
@@ -23,31 +23,32 @@ pub(crate) struct AddressBook {
     /// The part that the attached nodes see.
     pub hosts: Arc<HostTable>,
     /// The advertised addresses of the nodes that have connected to this host.
-    pub inbound_peers: BTreeMap<NodeId, String>,
+    pub inbound_peers: BTreeMap<DriveId, String>,
     /// This host's own address, inferred from the local end of a connection to a cluster member.
     pub inferred_address: Option<String>,
 }
 
 impl AddressBook {
     /// Returns all addresses to which `host` should have a connection.
-    pub fn addresses_to_dial(&self, host: &Host, attached: &AttachedNodes) -> BTreeSet<String> {
-        let maps: Vec<_> = attached.values().map(|node| node.local.cluster_map()).collect();
+    pub fn addresses_to_dial(&self, host: &Host, attached: &AttachedDrives) -> BTreeSet<String> {
+        let maps: Vec<_> = attached.values().map(|drive| drive.local.cluster_map()).collect();
         // Also dial the nodes in the peers' cluster maps, because the leader may not be a seed.
-        let mut tables: BTreeMap<_, NodeTable> = BTreeMap::new();
-        for node in attached.values() {
-            node.connections.with_table(|table| {
-                let of_peers = table.peers.values().map(|peer| &peer.heartbeat.nodes);
-                tables.extend(of_peers.map(|nodes| (Arc::as_ptr(nodes), nodes.clone())));
+        let mut tables: BTreeMap<_, DriveTable> = BTreeMap::new();
+        for drive in attached.values() {
+            drive.connections.with_table(|table| {
+                let of_peers = table.peers.values().map(|peer| &peer.heartbeat.drives);
+                tables.extend(of_peers.map(|drives| (Arc::as_ptr(drives), drives.clone())));
             });
         }
         let local_address = host.local_address().to_string();
-        let is_elsewhere = |(id, node): &(&NodeId, &Node)| {
-            node.state != NodeState::Removed && !attached.contains_key(id) && node.address != local_address
+        let is_elsewhere = |(id, drive): &(&DriveId, &Drive)| {
+            drive.state != DriveState::Removed && !attached.contains_key(id) && drive.address != local_address
         };
-        let nodes = maps.iter().flat_map(|map| &map.nodes).chain(tables.values().flat_map(|table| &**table));
-        let members = nodes.filter(is_elsewhere).map(|(_, node)| &node.address);
+        let drives =
+            maps.iter().flat_map(|map| &map.drives).chain(tables.values().flat_map(|table| &**table));
+        let members = drives.filter(is_elsewhere).map(|(_, drive)| &drive.address);
         let is_removed = |id| {
-            maps.iter().any(|map| map.nodes.get(id).is_some_and(|node| node.state == NodeState::Removed))
+            maps.iter().any(|map| map.drives.get(id).is_some_and(|drive| drive.state == DriveState::Removed))
         };
         let inbound =
             self.inbound_peers.iter().filter(|(id, _)| !is_removed(*id)).map(|(_, address)| address);

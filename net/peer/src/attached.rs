@@ -13,7 +13,7 @@ use std::{
 };
 
 use stria_base::{PgId, Secret};
-use stria_placement::{ClusterMap, NodeId, NodeState};
+use stria_placement::{ClusterMap, DriveId, DriveState};
 use stria_supervisor::{
     Heartbeat, HostTable, Peer, PeerTable, RaftStatus, TransportError, disaster::admits_generation,
     reachable_peers,
@@ -24,22 +24,22 @@ use crate::{
     AttachError, Cancellation, MessageKind,
     clock::mono_now,
     connections::ConnectionHandle,
-    drive_key::{NodeKey, NodeProof},
-    drive_tables::NodeTableCache,
+    drive_key::{DriveKey, DriveProof},
+    drive_tables::DriveTableCache,
     error::PeerError,
     frames::Envelope,
     heartbeats::HostHeader,
     join::JoinBundle,
-    port::{AttachedNodes, Host},
+    port::{AttachedDrives, Host},
     trust::Distrust,
 };
 
-/// The response of a [`LocalNode`] to a request; `None` declines the request.
+/// The response of a [`LocalDrive`] to a request; `None` declines the request.
 pub type PendingResponse<'a> = Pin<Box<dyn Future<Output = Option<Vec<u8>>> + Send + 'a>>;
 
 /// The parts of a node that the port needs. The methods run on the `peers` thread and on the
 /// threads of siblings, and must not block. The futures may stay pending while a drive hangs.
-pub trait LocalNode: Send + Sync + 'static {
+pub trait LocalDrive: Send + Sync + 'static {
     /// Returns a heartbeat with the node's state: incarnation, store, Raft status and statistics.
     /// This crate fills in the identity, version, clock, connection and cluster map fields.
     fn heartbeat(&self) -> Heartbeat;
@@ -49,7 +49,7 @@ pub trait LocalNode: Send + Sync + 'static {
     fn cluster_map(&self) -> Arc<ClusterMap>;
 
     /// Returns the node's key.
-    fn key(&self) -> &NodeKey;
+    fn key(&self) -> &DriveKey;
 
     /// Returns the Raft membership and leader.
     fn raft_status(&self) -> RaftStatus;
@@ -67,7 +67,7 @@ pub trait LocalNode: Send + Sync + 'static {
 /// The way by which requests reach a peer.
 #[derive(Clone)]
 pub(crate) enum Route {
-    Sibling(Arc<AttachedNode>),
+    Sibling(Arc<AttachedDrive>),
     Remote(ConnectionHandle),
 }
 
@@ -77,16 +77,16 @@ struct PeerView {
     /// Readers take a reference, so that they do not hold the lock.
     table: Arc<PeerTable>,
     /// The routes to the peers that were admitted in the latest heartbeat of their host.
-    routes: BTreeMap<NodeId, Route>,
+    routes: BTreeMap<DriveId, Route>,
     /// The peers in `table`, by the id of their host.
-    peers_by_host: BTreeMap<NodeId, BTreeSet<NodeId>>,
+    peers_by_host: BTreeMap<DriveId, BTreeSet<DriveId>>,
 }
 
 impl PeerView {
     /// Makes a peer unreachable without waiting for the heartbeat timeout.
-    fn withdraw(&mut self, node: NodeId) {
-        self.routes.remove(&node);
-        if let Some(peer) = Arc::make_mut(&mut self.table).peers.get_mut(&node) {
+    fn withdraw(&mut self, drive: DriveId) {
+        self.routes.remove(&drive);
+        if let Some(peer) = Arc::make_mut(&mut self.table).peers.get_mut(&drive) {
             peer.is_withdrawn = true;
         }
     }
@@ -94,29 +94,34 @@ impl PeerView {
     /// Withdraws the peers whose latest heartbeat came from the process of `sender`.
     fn withdraw_process(&mut self, sender: &HostHeader) {
         let of_host = self.peers_by_host.get(&sender.id).into_iter().flatten().copied();
-        let is_of_process = |id: &NodeId| self.table.peers[id].heartbeat.process_id == sender.process_id;
-        let of_process: Vec<NodeId> = of_host.filter(is_of_process).collect();
+        let is_of_process = |id: &DriveId| self.table.peers[id].heartbeat.process_id == sender.process_id;
+        let of_process: Vec<DriveId> = of_host.filter(is_of_process).collect();
         of_process.into_iter().for_each(|id| self.withdraw(id));
     }
 
     /// Records the heartbeat of an admitted peer, and the route to it.
     fn admit(&mut self, peer: &Peer, route: &Route) {
-        let Heartbeat { node, host, .. } = *peer.heartbeat;
-        Arc::make_mut(&mut self.table).peers.insert(node, peer.clone());
-        self.routes.insert(node, route.clone());
-        self.peers_by_host.entry(host).or_default().insert(node);
+        let Heartbeat { drive, host, .. } = *peer.heartbeat;
+        Arc::make_mut(&mut self.table).peers.insert(drive, peer.clone());
+        self.routes.insert(drive, route.clone());
+        self.peers_by_host.entry(host).or_default().insert(drive);
     }
 
     /// Rejects a second process with the same node id. The peer table has one entry per id, and the
     /// heartbeat that it would lose might show that this node must not join.
-    fn check_unique(&self, node: NodeId, route: &Route, attached: &AttachedNodes) -> Result<(), PeerError> {
+    fn check_unique(
+        &self,
+        drive: DriveId,
+        route: &Route,
+        attached: &AttachedDrives,
+    ) -> Result<(), PeerError> {
         let Route::Remote(connection) = route else { return Ok(()) };
-        if attached.contains_key(&node) {
-            return Err(PeerError::SameNodeId(node));
+        if attached.contains_key(&drive) {
+            return Err(PeerError::SameDriveId(drive));
         }
-        match self.routes.get(&node) {
+        match self.routes.get(&drive) {
             Some(Route::Remote(other)) if other.is_open() && other.address != connection.address => {
-                Err(PeerError::DuplicateNodeId { node, other_address: other.address.to_string() })
+                Err(PeerError::DuplicateDriveId { drive, other_address: other.address.to_string() })
             }
             _ => Ok(()),
         }
@@ -128,14 +133,14 @@ impl PeerView {
 #[derive(Clone)]
 pub struct PeerConnections {
     host: Arc<Host>,
-    node: NodeId,
+    drive: DriveId,
     view: watch::Sender<PeerView>,
     detached: Cancellation,
 }
 
 impl PeerConnections {
-    pub(crate) fn new(host: Arc<Host>, node: NodeId) -> Self {
-        Self { host, node, view: watch::Sender::default(), detached: Cancellation::default() }
+    pub(crate) fn new(host: Arc<Host>, drive: DriveId) -> Self {
+        Self { host, drive, view: watch::Sender::default(), detached: Cancellation::default() }
     }
 
     /// Attaches the node to the port. `bundle` is what it hands to joining nodes.
@@ -147,25 +152,25 @@ impl PeerConnections {
     /// If this handle has been detached. Each incarnation needs a new one.
     pub fn attach(
         &self,
-        local: impl LocalNode,
+        local: impl LocalDrive,
         secret: &Secret,
         bundle: JoinBundle,
     ) -> Result<Attachment, AttachError> {
         assert!(!self.detached.is_cancelled(), "a handle is attached only once");
-        let (node, host) = (self.node, self.host.options.host);
-        if !node.belongs_to(host) {
-            return Err(AttachError::ForeignNode { node, host });
+        let (drive, host) = (self.drive, self.host.options.host);
+        if !drive.belongs_to(host) {
+            return Err(AttachError::ForeignDrive { drive, host });
         }
-        let proof = Arc::new(local.key().prove(node, self.host.identity(secret)?.certificate));
+        let proof = Arc::new(local.key().prove(drive, self.host.identity(secret)?.certificate));
         let attached =
-            Arc::new(AttachedNode { connections: self.clone(), local: Box::new(local), bundle, proof });
-        let is_added = self.host.attached.send_if_modified(|nodes| {
-            !nodes.contains_key(&node) && Arc::make_mut(nodes).insert(node, attached).is_none()
+            Arc::new(AttachedDrive { connections: self.clone(), local: Box::new(local), bundle, proof });
+        let is_added = self.host.attached.send_if_modified(|drives| {
+            !drives.contains_key(&drive) && Arc::make_mut(drives).insert(drive, attached).is_none()
         });
         if !is_added {
-            return Err(AttachError::AlreadyAttached(node));
+            return Err(AttachError::AlreadyAttached(drive));
         }
-        self.host.moved_nodes.send_if_modified(|moved| moved.remove(&node));
+        self.host.moved_drives.send_if_modified(|moved| moved.remove(&drive));
         Ok(Attachment(self.clone()))
     }
 
@@ -176,17 +181,17 @@ impl PeerConnections {
     /// if it declines the request or is detached, or the connection breaks.
     pub async fn call(
         &self,
-        node: NodeId,
+        drive: DriveId,
         kind: MessageKind,
         body: Vec<u8>,
     ) -> Result<Vec<u8>, TransportError> {
-        let route = self.view.borrow().routes.get(&node).cloned();
+        let route = self.view.borrow().routes.get(&drive).cloned();
         match route {
-            Some(Route::Sibling(target)) if target.has_route_to(self.node) => {
-                target.serve(self.node, kind, body).await.ok_or(TransportError::NoResponse)
+            Some(Route::Sibling(target)) if target.has_route_to(self.drive) => {
+                target.serve(self.drive, kind, body).await.ok_or(TransportError::NoResponse)
             }
             Some(Route::Remote(connection)) => {
-                connection.call(kind, Envelope { source: self.node, target: node }.seal(body)).await
+                connection.call(kind, Envelope { source: self.drive, target: drive }.seal(body)).await
             }
             Some(Route::Sibling(_)) | None => Err(TransportError::NotSent),
         }
@@ -207,8 +212,8 @@ impl PeerConnections {
     /// Whether `node` belongs to this host, whether or not it is attached. A node whose drive was
     /// moved to another process stops being local with that process's first heartbeat.
     #[must_use]
-    pub fn is_local(&self, node: NodeId) -> bool {
-        node.belongs_to(self.host.options.host) && !self.host.moved_nodes.borrow().contains(&node)
+    pub fn is_local(&self, drive: DriveId) -> bool {
+        drive.belongs_to(self.host.options.host) && !self.host.moved_drives.borrow().contains(&drive)
     }
 
     /// Returns the address at which other machines probably reach this host, before any has done
@@ -241,20 +246,20 @@ impl Attachment {
     /// Detaches the node without blocking. Its tasks end, requests from and to it fail, and its
     /// siblings see it as unreachable on return. Other hosts do so after their next heartbeat.
     pub fn detach(&self) {
-        let PeerConnections { host, node, view, detached } = &self.0;
+        let PeerConnections { host, drive, view, detached } = &self.0;
         // Set the flag first. The `peers` thread checks it under the lock of each view, and so
         // cannot restore a route that is withdrawn here.
         if !detached.cancel() {
             return;
         }
         view.send_modify(|view| {
-            let peers: Vec<NodeId> = view.routes.keys().copied().collect();
+            let peers: Vec<DriveId> = view.routes.keys().copied().collect();
             peers.into_iter().for_each(|peer| view.withdraw(peer));
         });
-        for sibling in host.nodes().values() {
-            sibling.connections.view.send_modify(|view| view.withdraw(*node));
+        for sibling in host.drives().values() {
+            sibling.connections.view.send_modify(|view| view.withdraw(*drive));
         }
-        host.attached.send_modify(|nodes| drop(Arc::make_mut(nodes).remove(node)));
+        host.attached.send_modify(|drives| drop(Arc::make_mut(drives).remove(drive)));
     }
 }
 
@@ -265,21 +270,21 @@ impl Drop for Attachment {
 }
 
 /// The port's side of an attached node.
-pub(crate) struct AttachedNode {
+pub(crate) struct AttachedDrive {
     pub connections: PeerConnections,
-    pub local: Box<dyn LocalNode>,
+    pub local: Box<dyn LocalDrive>,
     pub bundle: JoinBundle,
-    pub proof: Arc<NodeProof>,
+    pub proof: Arc<DriveProof>,
 }
 
-impl AttachedNode {
+impl AttachedDrive {
     fn is_detached(&self) -> bool {
         self.connections.detached.is_cancelled()
     }
 
     /// Whether this node admitted `node` in the latest heartbeat of its host.
-    pub fn has_route_to(&self, node: NodeId) -> bool {
-        self.connections.view.borrow().routes.contains_key(&node)
+    pub fn has_route_to(&self, drive: DriveId) -> bool {
+        self.connections.view.borrow().routes.contains_key(&drive)
     }
 
     /// Returns the number of peers that this node reaches.
@@ -288,17 +293,17 @@ impl AttachedNode {
     }
 
     /// Whether this node serves requests from the sender of `peer`.
-    pub fn admits(&self, peer: &Heartbeat, tables: &NodeTableCache) -> bool {
+    pub fn admits(&self, peer: &Heartbeat, tables: &DriveTableCache) -> bool {
         check_peer(&self.local.cluster_map(), peer, tables).is_ok()
     }
 
     /// Handles a request from the admitted node `source`. Returns `None` to decline it, and as soon
     /// as this node is detached.
-    pub async fn serve(&self, source: NodeId, kind: MessageKind, body: Vec<u8>) -> Option<Vec<u8>> {
-        let state = self.local.cluster_map().nodes.get(&source).map(|node| node.state);
+    pub async fn serve(&self, source: DriveId, kind: MessageKind, body: Vec<u8>) -> Option<Vec<u8>> {
+        let state = self.local.cluster_map().drives.get(&source).map(|drive| drive.state);
         // Ignore requests of a removed node, unless it is still the Raft leader and may have to
         // finish replicating its own removal.
-        if state == Some(NodeState::Removed) && self.local.raft_status().leader != Some(source) {
+        if state == Some(DriveState::Removed) && self.local.raft_status().leader != Some(source) {
             return None;
         }
         let response = match kind {
@@ -325,8 +330,8 @@ impl AttachedNode {
         sender: &HostHeader,
         trust: Result<(), Distrust>,
         responses: &[(Peer, Route)],
-        attached: &AttachedNodes,
-        tables: &NodeTableCache,
+        attached: &AttachedDrives,
+        tables: &DriveTableCache,
     ) {
         let (map, mut rejection) = (self.local.cluster_map(), None);
         self.warn_of_other_credentials(responses);
@@ -338,8 +343,8 @@ impl AttachedNode {
                 view.withdraw_process(sender);
             }
             for (peer, route) in responses {
-                let id = peer.heartbeat.node;
-                if matches!(route, Route::Sibling(it) if id == self.connections.node || it.is_detached()) {
+                let id = peer.heartbeat.drive;
+                if matches!(route, Route::Sibling(it) if id == self.connections.drive || it.is_detached()) {
                     continue;
                 }
                 match check_peer(&map, &peer.heartbeat, tables)
@@ -359,13 +364,13 @@ impl AttachedNode {
             };
             rejection.take_if(|error| previous == Some(error.to_string()));
         });
-        let node = self.connections.node;
+        let drive = self.connections.drive;
         match rejection {
             // This is the only sign that the two nodes serve different sets of objects.
             Some(error @ PeerError::DifferentCluster(_)) => {
-                tracing::warn!(%node, %error, "peer is not part of this cluster and serves other data; remove it from the load balancer");
+                tracing::warn!(drive_id = %drive, %error, "peer is not part of this cluster and serves other data; remove it from the load balancer");
             }
-            Some(error) => tracing::warn!(%node, %error, "rejected a peer"),
+            Some(error) => tracing::warn!(drive_id = %drive, %error, "rejected a peer"),
             None => {}
         }
     }
@@ -381,15 +386,18 @@ impl AttachedNode {
     /// time.
     fn warn_of_other_credentials(&self, responses: &[(Peer, Route)]) {
         for (peer, _) in responses {
-            let Heartbeat { node, root_credentials_hash: hash, .. } = *peer.heartbeat;
+            let Heartbeat { drive, root_credentials_hash: hash, .. } = *peer.heartbeat;
             let is_known = |table: &PeerTable| {
                 table.rejections.contains_key(&peer.heartbeat.process_id)
-                    || table.peers.get(&node).is_some_and(|last| last.heartbeat.root_credentials_hash == hash)
+                    || table
+                        .peers
+                        .get(&drive)
+                        .is_some_and(|last| last.heartbeat.root_credentials_hash == hash)
             };
             if hash.is_some_and(|hash| hash != self.bundle.root_credentials_hash)
                 && !self.connections.with_table(is_known)
             {
-                tracing::warn!(%node, "peer has different root credentials; configure the same ones on all nodes");
+                tracing::warn!(drive_id = %drive, "peer has different root credentials; configure the same ones on all nodes");
             }
         }
     }
@@ -400,15 +408,15 @@ impl AttachedNode {
 /// A matching secret is not enough. The peer may belong to a cluster that was recreated with the
 /// same secret, whose elections must not affect this one. It may also have lost its data directory,
 /// and would then vote without the entries that it acknowledged.
-fn check_peer(map: &Arc<ClusterMap>, peer: &Heartbeat, tables: &NodeTableCache) -> Result<(), PeerError> {
+fn check_peer(map: &Arc<ClusterMap>, peer: &Heartbeat, tables: &DriveTableCache) -> Result<(), PeerError> {
     if !peer.is_compatible(map.version.required) {
         return Err(PeerError::IncompatibleRelease);
     }
-    if peer.has_conflicting_store(&map.nodes) || tables.have_conflict(&tables.table_of(map), &peer.nodes) {
-        return Err(PeerError::DifferentCluster(peer.node));
+    if peer.has_conflicting_store(&map.drives) || tables.have_conflict(&tables.table_of(map), &peer.drives) {
+        return Err(PeerError::DifferentCluster(peer.drive));
     }
     if !admits_generation(map, peer) {
-        return Err(PeerError::DifferentGeneration(peer.node));
+        return Err(PeerError::DifferentGeneration(peer.drive));
     }
     Ok(())
 }

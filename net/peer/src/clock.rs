@@ -11,13 +11,13 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_supervisor::{
     MonoTime, Peers,
-    clock::{ClockOffset, TOLERANCE_MS, majority_clock, node_clocks},
+    clock::{ClockOffset, TOLERANCE_MS, drive_clocks, majority_clock},
 };
 
-use crate::port::AttachedNodes;
+use crate::port::AttachedDrives;
 
 const UNKNOWN: i64 = i64::MIN;
 /// The cluster time as a [`ClockOffset`], or [`UNKNOWN`].
@@ -73,16 +73,16 @@ pub(crate) struct ClockMonitor {
 
 impl ClockMonitor {
     /// Updates the cluster time from the heartbeats of the attached node that is best informed.
-    pub fn update(&mut self, nodes: &AttachedNodes) {
-        let informed = nodes
+    pub fn update(&mut self, drives: &AttachedDrives) {
+        let informed = drives
             .iter()
-            .max_by_key(|(_, node)| (!node.local.cluster_map().nodes.is_empty(), node.reachable_count()));
-        let Some((id, node)) = informed else { return };
-        let (voters, map) = (node.local.raft_status().voters, node.local.cluster_map());
-        let time = node.connections.with_table(|table| {
-            let clocks = node_clocks(&table.peers, *id, local_ms(), mono_now());
-            let of_running_node = || table.peers.values().find_map(|peer| peer.cluster_time);
-            majority_clock(&clocks, &voters, &map).or_else(cluster_offset).or_else(of_running_node)
+            .max_by_key(|(_, drive)| (!drive.local.cluster_map().drives.is_empty(), drive.reachable_count()));
+        let Some((id, drive)) = informed else { return };
+        let (voters, map) = (drive.local.raft_status().voters, drive.local.cluster_map());
+        let time = drive.connections.with_table(|table| {
+            let clocks = drive_clocks(&table.peers, *id, local_ms(), mono_now());
+            let of_running_drive = || table.peers.values().find_map(|peer| peer.cluster_time);
+            majority_clock(&clocks, &voters, &map).or_else(cluster_offset).or_else(of_running_drive)
         });
         let Some(time) = time else { return };
         CLUSTER_TIME.store(time.0, Relaxed);
@@ -101,9 +101,9 @@ impl ClockMonitor {
 /// Returns how far the clocks of the local node and its reachable peers are ahead of the cluster
 /// time, in milliseconds. Empty while the cluster time is unknown.
 #[must_use]
-pub fn skew_ms(local: NodeId, peers: &Peers) -> BTreeMap<NodeId, i64> {
+pub fn skew_ms(local: DriveId, peers: &Peers) -> BTreeMap<DriveId, i64> {
     let Some(cluster) = cluster_offset() else { return BTreeMap::new() };
-    node_clocks(peers, local, local_ms(), mono_now())
+    drive_clocks(peers, local, local_ms(), mono_now())
         .into_iter()
         .map(|(id, clock)| (id, clock.0 - cluster.0))
         .collect()

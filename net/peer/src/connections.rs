@@ -34,7 +34,7 @@ use crate::{
     frames::{self, BODY_BYTES_MAX, Message, MessageKind},
     heartbeats::{HeartbeatCodec, HostHeartbeat},
     identity,
-    port::AttachedNodes,
+    port::AttachedDrives,
     trust::{CertificateId, PeerProcess},
 };
 
@@ -85,13 +85,13 @@ pub(crate) struct Dialer {
 
 impl Dialer {
     /// Starts the tasks for new addresses, and stops those for addresses that are no longer known.
-    pub fn update(&mut self, endpoint: &Rc<Endpoint>, nodes: &AttachedNodes) {
+    pub fn update(&mut self, endpoint: &Rc<Endpoint>, drives: &AttachedDrives) {
         let now = mono_now();
         let is_recent = |reported_at: &MonoTime| now.duration_since(*reported_at) < DISCOVERED_ADDRESS_TTL;
         if !endpoint.addresses.borrow().hosts.discovered.values().all(is_recent) {
             endpoint.update_hosts(|hosts| hosts.discovered.retain(|_, reported_at| is_recent(reported_at)));
         }
-        let addresses = endpoint.addresses.borrow().addresses_to_dial(&endpoint.host, nodes);
+        let addresses = endpoint.addresses.borrow().addresses_to_dial(&endpoint.host, drives);
         if addresses.iter().eq(self.tasks.keys()) {
             return;
         }
@@ -138,7 +138,7 @@ async fn maintain_connection(address: String, endpoint: Rc<Endpoint>, connection
                     connection.run(&address, &endpoint, &connections).await;
                     tracing::debug!(%host, %address, "control connection lost");
                     connections.borrow_mut().remove(&certificate);
-                    endpoint.host.nodes().values().for_each(|node| node.forget_rejection(process_id));
+                    endpoint.host.drives().values().for_each(|drive| drive.forget_rejection(process_id));
                 }
                 while is_connected() {
                     sleep(HEARTBEAT_TIMEOUT).await;
@@ -165,7 +165,7 @@ pub(crate) async fn connect(
     let mut stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     stream.write_all(&preamble(channel)).await?;
-    TlsConnector::from(tls).connect(identity::any_node_server_name(), stream).await
+    TlsConnector::from(tls).connect(identity::any_peer_server_name(), stream).await
 }
 
 /// Opens a control connection and performs the handshake. Returns `None` if it leads to this
@@ -174,7 +174,7 @@ async fn dial(address: &str, endpoint: &Endpoint) -> Result<Option<OutboundConne
     let (options, sent_at) = (&endpoint.host.options, mono_now());
     let mut stream = connect(address, CONTROL_CHANNEL, endpoint.credentials.identity.client.clone()).await?;
     let dialed = stream.get_ref().0.peer_addr()?;
-    let (senders, mut codec) = (endpoint.host.nodes(), HeartbeatCodec::default());
+    let (senders, mut codec) = (endpoint.host.drives(), HeartbeatCodec::default());
     let mut request = endpoint.heartbeat(&senders);
     request.header.listener_address = Some(dialed);
     let response = frames::round_trip(&mut stream, MessageKind::Heartbeat, codec.encode(&request)).await?;
@@ -217,7 +217,7 @@ fn record_own_address(endpoint: &Endpoint, address: &str, resolved: SocketAddr) 
 /// A heartbeat that this host has sent, and its response.
 struct HeartbeatExchange {
     /// The nodes that the request listed.
-    senders: Arc<AttachedNodes>,
+    senders: Arc<AttachedDrives>,
     sent_at: MonoTime,
     response: HostHeartbeat,
 }
@@ -232,11 +232,11 @@ impl HeartbeatExchange {
         own_address: Option<&String>,
     ) {
         let (host, now, trust) = (&endpoint.host, mono_now(), endpoint.check_trust(process));
-        let (attached, mut responses) = (host.nodes(), Vec::new());
-        for heartbeat in self.response.nodes {
-            let node = heartbeat.node;
-            if trust.is_ok() && node.belongs_to(host.options.host) && !attached.contains_key(&node) {
-                host.moved_nodes.send_if_modified(|moved| moved.insert(node));
+        let (attached, mut responses) = (host.drives(), Vec::new());
+        for heartbeat in self.response.drives {
+            let drive = heartbeat.drive;
+            if trust.is_ok() && drive.belongs_to(host.options.host) && !attached.contains_key(&drive) {
+                host.moved_drives.send_if_modified(|moved| moved.insert(drive));
             }
             let inferred = &mut endpoint.addresses.borrow_mut().inferred_address;
             if heartbeat.has_cluster && inferred.is_none() {

@@ -82,7 +82,7 @@ impl Discovery {
         for _ in 0..INITIAL_PROBES {
             beacon.probe().await;
             let collect = async {
-                while let Ok(address) = beacon.next_node().await {
+                while let Ok(address) = beacon.next_drive().await {
                     found.insert(address.to_string());
                 }
             };
@@ -114,13 +114,13 @@ pub(crate) async fn run(endpoint: Rc<Endpoint>) {
 /// cluster map that is on another host.
 fn is_missing_peers(endpoint: &Endpoint) -> bool {
     let now = mono_now();
-    endpoint.host.nodes().iter().any(|(id, node)| {
-        let is_missing = node.connections.with_table(|table| {
-            let unreachable = table.unreachable(&node.local.cluster_map(), *id, now);
+    endpoint.host.drives().iter().any(|(id, drive)| {
+        let is_missing = drive.connections.with_table(|table| {
+            let unreachable = table.unreachable(&drive.local.cluster_map(), *id, now);
             reachable_peers(&table.peers, now).all(|(_, peer)| peer.is_sibling())
-                || unreachable.into_iter().any(|id| !node.connections.is_local(id))
+                || unreachable.into_iter().any(|id| !drive.connections.is_local(id))
         });
-        is_missing || !node.local.raft_status().has_cluster()
+        is_missing || !drive.local.raft_status().has_cluster()
     })
 }
 
@@ -151,7 +151,7 @@ async fn run_broadcast(beacon: &BroadcastSockets, endpoint: &Endpoint) {
                     beacon.probe().await;
                 }
             }
-            received = beacon.next_node() => match received {
+            received = beacon.next_drive() => match received {
                 Ok(address) => record_discovered(endpoint, address.to_string()),
                 Err(_) => sleep(SEARCH_INTERVAL).await,
             }
@@ -253,7 +253,7 @@ impl BroadcastSockets {
 
     /// Waits for a probe or a response, and returns the sender's node port address. Responds to
     /// probes, including this node's own.
-    async fn next_node(&self) -> io::Result<SocketAddr> {
+    async fn next_drive(&self) -> io::Result<SocketAddr> {
         loop {
             let (mut probe, mut response) = ([0; DATAGRAM_BYTES + 1], [0; DATAGRAM_BYTES + 1]);
             let (datagram, (bytes, from)) = tokio::select! {
@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_nodes_with_the_same_secret_discover_each_other() {
+    async fn only_drives_with_the_same_secret_discover_each_other() {
         let port = std::net::UdpSocket::bind("127.0.0.1:0").and_then(|free| free.local_addr());
         let port = port.expect("a free port").port();
         let beacon = |last: u8, secret: &str| {
@@ -293,18 +293,18 @@ mod tests {
         let ((one, prober), (two, responder), (_, foreign)) =
             (beacon(1, "ours"), beacon(2, "ours"), beacon(3, "theirs"));
         prober.probe().await;
-        assert_eq!(responder.next_node().await.expect("the probe"), one);
+        assert_eq!(responder.next_drive().await.expect("the probe"), one);
         let found = [
-            prober.next_node().await.expect("its own probe"),
-            prober.next_node().await.expect("the response"),
+            prober.next_drive().await.expect("its own probe"),
+            prober.next_drive().await.expect("the response"),
         ];
         assert!(found.contains(&one) && found.contains(&two), "{found:?}");
-        assert!(timeout(Duration::from_millis(50), foreign.next_node()).await.is_err());
+        assert!(timeout(Duration::from_millis(50), foreign.next_drive()).await.is_err());
         assert_eq!(responder.parse(&[&MAGIC[..], &[1, 2, 1], &[0; 32]].concat()), None);
     }
 
     #[tokio::test]
-    async fn nodes_with_different_ports_meet_at_a_common_target() {
+    async fn drives_with_different_ports_meet_at_a_common_target() {
         let free = std::net::UdpSocket::bind("127.0.0.1:0").and_then(|free| free.local_addr());
         let target = SocketAddrV4::new(Ipv4Addr::BROADCAST, free.expect("a free port").port());
         let addresses = [7001, 7002].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
@@ -312,7 +312,7 @@ mod tests {
             BroadcastSockets::new(listen, Some(target), &Secret("ours".into())).expect("sockets")
         });
         prober.probe().await;
-        let found = timeout(Duration::from_secs(60), responder.next_node()).await;
+        let found = timeout(Duration::from_secs(60), responder.next_drive()).await;
         assert_eq!(found.expect("in time").expect("the probe"), addresses[0]);
     }
 }

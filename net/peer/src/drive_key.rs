@@ -10,7 +10,7 @@ use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 use stria_base::Secret;
 use stria_http::base64;
-use stria_placement::{Node, NodeId};
+use stria_placement::{Drive, DriveId};
 use zeroize::Zeroizing;
 
 use crate::{
@@ -25,20 +25,20 @@ pub(crate) const SIGNATURE_BYTES: usize = 64;
 
 /// The private key of a node.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeKey {
+pub struct DriveKey {
     seed: String,
     /// Present if the node was started with a join token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invitation: Option<Invitation>,
 }
 
-impl fmt::Debug for NodeKey {
+impl fmt::Debug for DriveKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "NodeKey({})", self.public())
     }
 }
 
-impl NodeKey {
+impl DriveKey {
     /// Generates a key.
     ///
     /// # Panics
@@ -76,9 +76,9 @@ impl NodeKey {
     }
 
     /// States that `node`, which has this key, runs in the process that has `certificate`.
-    pub(crate) fn prove(&self, node: NodeId, certificate: CertificateId) -> NodeProof {
-        let signature = base64::encode(&self.sign(&proof_message(node, certificate)));
-        NodeProof { node, key: self.public(), signature, invitation: self.invitation.clone() }
+    pub(crate) fn prove(&self, drive: DriveId, certificate: CertificateId) -> DriveProof {
+        let signature = base64::encode(&self.sign(&proof_message(drive, certificate)));
+        DriveProof { drive, key: self.public(), signature, invitation: self.invitation.clone() }
     }
 
     /// Derives the seed of the join token that this node issues under the CA `authority`, to expire
@@ -105,31 +105,31 @@ pub struct Invitation {
 
 impl Invitation {
     pub(crate) fn new(
-        token: &NodeKey,
+        token: &DriveKey,
         until_s: u64,
         (issuer, signature): (&[u8], &[u8]),
-        (node, key): (NodeId, &NodeKey),
+        (drive, key): (DriveId, &DriveKey),
     ) -> Self {
         Self {
             until_s,
             issuer: base64::encode(issuer),
             issuer_signature: base64::encode(signature),
             token: token.public(),
-            token_signature: base64::encode(&token.sign(&invitation_message(node, &key.public()))),
+            token_signature: base64::encode(&token.sign(&invitation_message(drive, &key.public()))),
         }
     }
 
     /// Whether the token's key has invited `node` with the public key `key`. A member keeps
     /// presenting its invitation after the secret has changed, so the token is checked separately.
-    pub(crate) fn is_signed_for(&self, node: NodeId, key: &str) -> bool {
-        is_signature(&self.token, &invitation_message(node, key), &self.token_signature)
+    pub(crate) fn is_signed_for(&self, drive: DriveId, key: &str) -> bool {
+        is_signature(&self.token, &invitation_message(drive, key), &self.token_signature)
     }
 
     /// Checks that a member among `nodes` has issued the token under a current secret, and that the
     /// token is valid at `now_s`. `authorities` are the public keys of the CAs of those secrets.
     pub(crate) fn check<'a>(
         &self,
-        mut nodes: impl Iterator<Item = &'a Node>,
+        mut drives: impl Iterator<Item = &'a Drive>,
         authorities: &[[u8; KEY_BYTES]],
         now_s: u64,
     ) -> Result<(), TokenError> {
@@ -137,7 +137,9 @@ impl Invitation {
             let message = token_message(authority, self.until_s, &self.token);
             is_signature(&self.issuer, &message, &self.issuer_signature)
         };
-        if !nodes.any(|node| is_member_with(node, &self.issuer)) || !authorities.iter().any(is_issued_under) {
+        if !drives.any(|drive| is_member_with(drive, &self.issuer))
+            || !authorities.iter().any(is_issued_under)
+        {
             return Err(TokenError::Invalid);
         }
         match self.until_s.saturating_sub(now_s) {
@@ -150,23 +152,23 @@ impl Invitation {
 
 /// A node's signature on the certificate of the process in which it runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct NodeProof {
-    pub node: NodeId,
+pub(crate) struct DriveProof {
+    pub drive: DriveId,
     /// The node's public key.
     pub key: String,
     signature: String,
     pub invitation: Option<Invitation>,
 }
 
-impl NodeProof {
+impl DriveProof {
     /// Whether the signatures of the node and of its token are valid for the process that has
     /// `certificate`. That does not say whether their keys belong to the cluster.
     pub fn is_valid_for(&self, certificate: CertificateId) -> bool {
-        is_signature(&self.key, &proof_message(self.node, certificate), &self.signature)
+        is_signature(&self.key, &proof_message(self.drive, certificate), &self.signature)
             && self
                 .invitation
                 .as_ref()
-                .is_none_or(|invitation| invitation.is_signed_for(self.node, &self.key))
+                .is_none_or(|invitation| invitation.is_signed_for(self.drive, &self.key))
     }
 }
 
@@ -181,12 +183,12 @@ pub(crate) fn token_message(authority: &[u8; KEY_BYTES], until_s: u64, key: &str
     [&b"stria token "[..], authority, &until_s.to_le_bytes(), key.as_bytes()].concat()
 }
 
-fn proof_message(node: NodeId, certificate: CertificateId) -> Vec<u8> {
-    [&b"stria process "[..], &node.0.to_le_bytes(), &certificate.0].concat()
+fn proof_message(drive: DriveId, certificate: CertificateId) -> Vec<u8> {
+    [&b"stria process "[..], &drive.0.to_le_bytes(), &certificate.0].concat()
 }
 
-fn invitation_message(node: NodeId, key: &str) -> Vec<u8> {
-    [&b"stria invitation "[..], &node.0.to_le_bytes(), key.as_bytes()].concat()
+fn invitation_message(drive: DriveId, key: &str) -> Vec<u8> {
+    [&b"stria invitation "[..], &drive.0.to_le_bytes(), key.as_bytes()].concat()
 }
 
 #[cfg(test)]
@@ -194,16 +196,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proof_holds_only_for_its_process_its_node_and_its_invitation() {
-        let (member, mut key) = (NodeKey::random(), NodeKey::random());
+    fn a_proof_holds_only_for_its_process_its_drive_and_its_invitation() {
+        let (member, mut key) = (DriveKey::random(), DriveKey::random());
         let token = crate::token::JoinToken::new(&Secret("secret".into()), &member, 1, Vec::new(), &[]);
-        key.invitation = Some(token.invite(NodeId(4), &key));
+        key.invitation = Some(token.invite(DriveId(4), &key));
         let (ours, theirs) = (CertificateId([1; 32]), CertificateId([2; 32]));
-        let proof = key.prove(NodeId(4), ours);
+        let proof = key.prove(DriveId(4), ours);
         assert!(proof.is_valid_for(ours) && !proof.is_valid_for(theirs));
-        assert!(!NodeProof { key: member.public(), invitation: None, ..proof }.is_valid_for(ours));
-        assert!(!key.prove(NodeId(5), ours).is_valid_for(ours), "it was invited as node 4");
-        let thief = NodeKey { invitation: key.invitation, ..NodeKey::random() };
-        assert!(!thief.prove(NodeId(4), theirs).is_valid_for(theirs));
+        assert!(!DriveProof { key: member.public(), invitation: None, ..proof }.is_valid_for(ours));
+        assert!(!key.prove(DriveId(5), ours).is_valid_for(ours), "it was invited as node 4");
+        let thief = DriveKey { invitation: key.invitation, ..DriveKey::random() };
+        assert!(!thief.prove(DriveId(4), theirs).is_valid_for(theirs));
     }
 }

@@ -12,49 +12,49 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use stria_placement::{ClusterMap, Node, NodeId};
+use stria_placement::{ClusterMap, Drive, DriveId};
 
-use crate::heartbeats::NodeTable;
+use crate::heartbeats::DriveTable;
 
-type Nodes = BTreeMap<NodeId, Node>;
+type Drives = BTreeMap<DriveId, Drive>;
 
 /// The table of one cluster map.
 struct MapTable {
     map: Weak<ClusterMap>,
-    table: NodeTable,
+    table: DriveTable,
 }
 
 /// The result of comparing two tables.
 struct TableComparison {
-    tables: [Weak<Nodes>; 2],
+    tables: [Weak<Drives>; 2],
     has_conflict: bool,
 }
 
 /// Caches the work whose cost grows with the size of a node table.
 #[derive(Default)]
-pub(crate) struct NodeTableCache {
+pub(crate) struct DriveTableCache {
     own: RefCell<Vec<MapTable>>,
-    comparisons: RefCell<BTreeMap<[*const Nodes; 2], TableComparison>>,
+    comparisons: RefCell<BTreeMap<[*const Drives; 2], TableComparison>>,
 }
 
-impl NodeTableCache {
+impl DriveTableCache {
     /// Returns the nodes of `map`. Maps with equal nodes share one allocation.
-    pub fn table_of(&self, map: &Arc<ClusterMap>) -> NodeTable {
+    pub fn table_of(&self, map: &Arc<ClusterMap>) -> DriveTable {
         let mut own = self.own.borrow_mut();
         if let Some(known) = own.iter().find(|known| known.map.as_ptr() == Arc::as_ptr(map)) {
             return known.table.clone();
         }
         #[cfg(test)]
         crate::tests::count_scan();
-        let equal = own.iter().rev().find(|known| *known.table == map.nodes);
-        let table = equal.map_or_else(|| Arc::new(map.nodes.clone()), |known| known.table.clone());
+        let equal = own.iter().rev().find(|known| *known.table == map.drives);
+        let table = equal.map_or_else(|| Arc::new(map.drives.clone()), |known| known.table.clone());
         own.retain(|known| known.map.strong_count() > 0);
         own.push(MapTable { map: Arc::downgrade(map), table: table.clone() });
         table
     }
 
     /// Whether the tables associate some node id with different data directories.
-    pub fn have_conflict(&self, ours: &NodeTable, theirs: &NodeTable) -> bool {
+    pub fn have_conflict(&self, ours: &DriveTable, theirs: &DriveTable) -> bool {
         let mut comparisons = self.comparisons.borrow_mut();
         let addresses = [ours, theirs].map(Arc::as_ptr);
         if let Some(known) = comparisons.get(&addresses) {
@@ -63,7 +63,7 @@ impl NodeTableCache {
         #[cfg(test)]
         crate::tests::count_scan();
         let has_conflict =
-            theirs.iter().any(|(id, node)| ours.get(id).is_some_and(|known| known.store != node.store));
+            theirs.iter().any(|(id, drive)| ours.get(id).is_some_and(|known| known.store != drive.store));
         comparisons.retain(|_, known| known.tables.iter().all(|table| table.strong_count() > 0));
         let tables = [ours, theirs].map(Arc::downgrade);
         comparisons.insert(addresses, TableComparison { tables, has_conflict });
@@ -76,16 +76,16 @@ mod tests {
     use super::*;
 
     fn map(store: &str) -> Arc<ClusterMap> {
-        let node = Node { store: store.into(), ..Node::default() };
-        Arc::new(ClusterMap { nodes: [(NodeId(1), node)].into(), ..ClusterMap::default() })
+        let drive = Drive { store: store.into(), ..Drive::default() };
+        Arc::new(ClusterMap { drives: [(DriveId(1), drive)].into(), ..ClusterMap::default() })
     }
 
     /// The allocator tends to give a new table the address of the one that was just dropped.
     #[test]
     fn results_do_not_outlive_their_tables() {
-        let cache = NodeTableCache::default();
+        let cache = DriveTableCache::default();
         for (ours, theirs) in [("a", "a"), ("a", "b"), ("b", "b"), ("a", "b")].repeat(10) {
-            let (own_map, their_table) = (map(ours), Arc::new(map(theirs).nodes.clone()));
+            let (own_map, their_table) = (map(ours), Arc::new(map(theirs).drives.clone()));
             assert_eq!(cache.have_conflict(&cache.table_of(&own_map), &their_table), ours != theirs);
             assert_eq!((cache.own.borrow().len(), cache.comparisons.borrow().len()), (1, 1));
         }
@@ -93,8 +93,8 @@ mod tests {
 
     /// A new allocation would be sent to every host, although only the PG mappings have changed.
     #[test]
-    fn a_new_map_with_the_same_nodes_keeps_its_table() {
-        let cache = NodeTableCache::default();
+    fn a_new_map_with_the_same_drives_keeps_its_table() {
+        let cache = DriveTableCache::default();
         let before = cache.table_of(&map("a"));
         assert!(Arc::ptr_eq(&before, &cache.table_of(&map("a"))));
     }

@@ -9,9 +9,9 @@ use std::{
     cell::RefCell, collections::BTreeSet, net::SocketAddr, os::fd::OwnedFd, rc::Rc, sync::Arc, time::Duration,
 };
 
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_runtime::Inbox;
-use stria_supervisor::{HEARTBEAT_INTERVAL, Heartbeat, HostTable, MonoTime, NodeStats, Peer};
+use stria_supervisor::{DriveStats, HEARTBEAT_INTERVAL, Heartbeat, HostTable, MonoTime, Peer};
 use tokio::{
     net::TcpListener,
     sync::{mpsc, watch},
@@ -21,14 +21,14 @@ use tokio::{
 
 use crate::{
     addresses::AddressBook,
-    attached::{AttachedNode, Route},
+    attached::{AttachedDrive, Route},
     clock::{self, mono_now},
     connections::Dialer,
     discovery,
-    drive_tables::NodeTableCache,
+    drive_tables::DriveTableCache,
     heartbeats::{HostHeader, HostHeartbeat},
     listener,
-    port::{AttachedNodes, Host, HostCredentials, TaskSpawner},
+    port::{AttachedDrives, Host, HostCredentials, TaskSpawner},
     reachability::ReachabilityCache,
     trust::{Distrust, PeerProcess, PeerProcesses},
 };
@@ -41,7 +41,7 @@ pub const TICK_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Default)]
 pub(crate) struct HeartbeatRound {
     /// The nodes that were attached.
-    pub senders: Arc<AttachedNodes>,
+    pub senders: Arc<AttachedDrives>,
     pub request: HostHeartbeat,
 }
 
@@ -54,12 +54,12 @@ pub(crate) struct Endpoint {
     pub addresses: RefCell<AddressBook>,
     /// Changes when a round of heartbeats starts.
     pub rounds: watch::Sender<Rc<HeartbeatRound>>,
-    pub node_tables: NodeTableCache,
+    pub drive_tables: DriveTableCache,
     pub processes: PeerProcesses,
     /// The node whose cluster map decides on trust, as of the last round.
-    member: RefCell<Option<Arc<AttachedNode>>>,
+    member: RefCell<Option<Arc<AttachedDrive>>>,
     reachability: RefCell<ReachabilityCache>,
-    initial_nodes: Arc<BTreeSet<NodeId>>,
+    initial_drives: Arc<BTreeSet<DriveId>>,
 }
 
 /// Waits for the cluster secret, and then serves the port. Never returns.
@@ -76,12 +76,12 @@ pub(crate) async fn run(
         processes: PeerProcesses::new(&credentials.secret, credentials.identity.trusted.clone()),
         member: RefCell::default(),
         credentials,
-        initial_nodes: Arc::new(host.options.initial_nodes.iter().copied().collect()),
+        initial_drives: Arc::new(host.options.initial_drives.iter().copied().collect()),
         host,
         data_cores,
         addresses: RefCell::default(),
         rounds: watch::Sender::default(),
-        node_tables: NodeTableCache::default(),
+        drive_tables: DriveTableCache::default(),
         reachability: RefCell::default(),
     });
     spawn_local(listener::accept_connections(listener, endpoint.clone()));
@@ -102,19 +102,19 @@ pub(crate) async fn run(
                 false
             }
         };
-        let nodes = endpoint.host.nodes();
+        let drives = endpoint.host.drives();
         if is_round_due {
             // Aim between two ticks, so that jitter does not postpone a round.
             next_round_at = mono_now() + (HEARTBEAT_INTERVAL - TICK_INTERVAL / 2);
             endpoint.reachability.borrow_mut().start_round();
             endpoint.member.replace(endpoint.host.cluster_member());
             endpoint.processes.check_all(endpoint.member.borrow().as_deref());
-            let request = endpoint.heartbeat(&nodes);
-            endpoint.exchange_among_siblings(&nodes, &request);
-            dialer.update(&endpoint, &nodes);
-            endpoint.rounds.send_replace(Rc::new(HeartbeatRound { senders: nodes.clone(), request }));
+            let request = endpoint.heartbeat(&drives);
+            endpoint.exchange_among_siblings(&drives, &request);
+            dialer.update(&endpoint, &drives);
+            endpoint.rounds.send_replace(Rc::new(HeartbeatRound { senders: drives.clone(), request }));
         }
-        clock.update(&nodes);
+        clock.update(&drives);
     }
 }
 
@@ -126,64 +126,64 @@ impl Endpoint {
     }
 
     /// Builds the current heartbeat of `nodes`.
-    pub fn heartbeat(&self, nodes: &AttachedNodes) -> HostHeartbeat {
+    pub fn heartbeat(&self, drives: &AttachedDrives) -> HostHeartbeat {
         let options = &self.host.options;
         let header = HostHeader {
             process_id: options.process_id,
             clock_ms: Some(clock::local_ms()),
             cluster_time_ms: clock::cluster_ms(),
-            initial_nodes: self.initial_nodes.clone(),
+            initial_drives: self.initial_drives.clone(),
             uses_discovery: options.discovery.is_some(),
             advertised_address: self.addresses.borrow().hosts.own_seed.as_ref().map(|own| own.seed.clone()),
             ..HostHeader::new(options.host)
         };
-        let heartbeat_of = |(id, node): (&NodeId, &Arc<AttachedNode>)| {
-            let (state, now) = (node.local.heartbeat(), mono_now());
+        let heartbeat_of = |(id, drive): (&DriveId, &Arc<AttachedDrive>)| {
+            let (state, now) = (drive.local.heartbeat(), mono_now());
             let reachability =
-                node.connections.with_table(|table| self.reachability.borrow_mut().summary(*id, table, now));
+                drive.connections.with_table(|table| self.reachability.borrow_mut().summary(*id, table, now));
             let heartbeat = Heartbeat {
-                node: *id,
-                stats: NodeStats { round_trip_us: reachability.round_trip_us, ..state.stats },
-                reachable: reachability.nodes,
-                nodes: self.node_tables.table_of(&node.local.cluster_map()),
-                pg_count: node.bundle.pg_count,
-                key_ids: node.bundle.key_ids.clone(),
-                root_credentials_hash: Some(node.bundle.root_credentials_hash),
+                drive: *id,
+                stats: DriveStats { round_trip_us: reachability.round_trip_us, ..state.stats },
+                reachable: reachability.drives,
+                drives: self.drive_tables.table_of(&drive.local.cluster_map()),
+                pg_count: drive.bundle.pg_count,
+                key_ids: drive.bundle.key_ids.clone(),
+                root_credentials_hash: Some(drive.bundle.root_credentials_hash),
                 ..state
             };
             Arc::new(header.complete(heartbeat))
         };
-        let proofs = nodes.values().map(|node| node.proof.clone()).collect();
-        let nodes = nodes.iter().map(heartbeat_of).collect();
-        HostHeartbeat { header, nodes, proofs }
+        let proofs = drives.values().map(|drive| drive.proof.clone()).collect();
+        let drives = drives.iter().map(heartbeat_of).collect();
+        HostHeartbeat { header, drives, proofs }
     }
 
     /// Gives each attached node the heartbeats of the others.
-    fn exchange_among_siblings(&self, nodes: &AttachedNodes, heartbeat: &HostHeartbeat) {
+    fn exchange_among_siblings(&self, drives: &AttachedDrives, heartbeat: &HostHeartbeat) {
         let now = mono_now();
-        let peers = heartbeat.nodes.iter().map(|heartbeat| Peer::sibling(heartbeat.clone(), now));
-        let responses: Vec<_> = peers.zip(nodes.values().cloned().map(Route::Sibling)).collect();
-        for node in nodes.values() {
-            node.set_hosts(&self.addresses.borrow().hosts);
+        let peers = heartbeat.drives.iter().map(|heartbeat| Peer::sibling(heartbeat.clone(), now));
+        let responses: Vec<_> = peers.zip(drives.values().cloned().map(Route::Sibling)).collect();
+        for drive in drives.values() {
+            drive.set_hosts(&self.addresses.borrow().hosts);
         }
-        self.record_heartbeats(nodes, &heartbeat.header, Ok(()), &responses, nodes);
+        self.record_heartbeats(drives, &heartbeat.header, Ok(()), &responses, drives);
     }
 
     /// Records the `responses` of the process of `sender` in the peer tables of `receivers`.
     pub fn record_heartbeats(
         &self,
-        receivers: &AttachedNodes,
+        receivers: &AttachedDrives,
         sender: &HostHeader,
         trust: Result<(), Distrust>,
         responses: &[(Peer, Route)],
-        attached: &AttachedNodes,
+        attached: &AttachedDrives,
     ) {
-        for (id, node) in receivers {
-            node.record_heartbeats(sender, trust, responses, attached, &self.node_tables);
-            let responders = responses.iter().map(|(peer, _)| peer.heartbeat.node).filter(|_| trust.is_ok());
+        for (id, drive) in receivers {
+            drive.record_heartbeats(sender, trust, responses, attached, &self.drive_tables);
+            let responders = responses.iter().map(|(peer, _)| peer.heartbeat.drive).filter(|_| trust.is_ok());
             self.reachability
                 .borrow_mut()
-                .on_reached(*id, responders.filter(|peer| node.has_route_to(*peer)));
+                .on_reached(*id, responders.filter(|peer| drive.has_route_to(*peer)));
         }
     }
 
@@ -191,7 +191,7 @@ impl Endpoint {
     pub fn update_hosts(&self, update: impl FnOnce(&mut HostTable)) {
         let hosts = &mut self.addresses.borrow_mut().hosts;
         update(Arc::make_mut(hosts));
-        self.host.nodes().values().for_each(|node| node.set_hosts(hosts));
+        self.host.drives().values().for_each(|drive| drive.set_hosts(hosts));
     }
 }
 

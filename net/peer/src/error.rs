@@ -3,7 +3,7 @@
 use std::{io, net::SocketAddr};
 
 use rustls::{AlertDescription, CertificateError};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 use crate::trust::Distrust;
 
@@ -15,7 +15,7 @@ pub(crate) enum PeerError {
     #[error("invalid message: {0}")]
     InvalidMessage(#[from] serde_json::Error),
     #[error("invalid message: a heartbeat refers to a node table that was not sent")]
-    UnknownNodeTable,
+    UnknownDriveTable,
     #[error("timed out")]
     Timeout,
     #[error("connection lost")]
@@ -27,21 +27,21 @@ pub(crate) enum PeerError {
     )]
     IncompatibleRelease,
     #[error("node {0} has lost its data directory, or belongs to another cluster with the same secret")]
-    DifferentCluster(NodeId),
+    DifferentCluster(DriveId),
     #[error("node {0} was left out of a disaster recovery, or was recovered separately")]
-    DifferentGeneration(NodeId),
+    DifferentGeneration(DriveId),
     #[error("the peer also has node {0}; give each host a unique --node-id")]
-    SameNodeId(NodeId),
-    #[error("the peer and {other_address} both have node {node}; give each host a unique --node-id")]
-    DuplicateNodeId { node: NodeId, other_address: String },
+    SameDriveId(DriveId),
+    #[error("the peer and {other_address} both have node {drive}; give each host a unique --node-id")]
+    DuplicateDriveId { drive: DriveId, other_address: String },
     #[error("the connection is forwarded to {0}; behind NAT or a proxy, list the nodes in --seeds")]
     Forwarded(SocketAddr),
     #[error("the peer claims to be node {0}, but its certificate names another host")]
-    CertificateMismatch(NodeId),
+    CertificateMismatch(DriveId),
     #[error("it is none of the members that the token names")]
     NotInToken,
     #[error("the signature of node {0} is invalid")]
-    InvalidProof(NodeId),
+    InvalidProof(DriveId),
     #[error(transparent)]
     Distrust(#[from] Distrust),
 }

@@ -9,7 +9,7 @@ use std::io;
 
 use bytes::BytesMut;
 use serde::Serialize;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_rpc::frame::{HEAD_BYTES, Head, MESSAGE_BYTES_MAX, decode};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -59,9 +59,9 @@ pub(crate) struct Message {
 /// request but a heartbeat, as two u16 little-endian.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Envelope {
-    pub source: NodeId,
+    pub source: DriveId,
     /// Ignored in a request for the join bundle, to which any node of the host may respond.
-    pub target: NodeId,
+    pub target: DriveId,
 }
 
 impl Envelope {
@@ -75,7 +75,7 @@ impl Envelope {
     pub fn open(body: &mut Vec<u8>) -> Option<Self> {
         let (rest, target) = body.split_last_chunk()?;
         let (rest, source) = rest.split_last_chunk()?;
-        let [source, target] = [*source, *target].map(u16::from_le_bytes).map(NodeId);
+        let [source, target] = [*source, *target].map(u16::from_le_bytes).map(DriveId);
         body.truncate(rest.len());
         Some(Self { source, target })
     }

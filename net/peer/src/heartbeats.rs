@@ -13,26 +13,26 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{Node, NodeId, VERSION_MIN, version_max};
+use stria_placement::{Drive, DriveId, VERSION_MIN, version_max};
 use stria_supervisor::Heartbeat;
 
-use crate::{drive_key::NodeProof, error::PeerError, frames::to_json};
+use crate::{drive_key::DriveProof, error::PeerError, frames::to_json};
 
 /// The nodes of a cluster map.
-pub(crate) type NodeTable = Arc<BTreeMap<NodeId, Node>>;
+pub(crate) type DriveTable = Arc<BTreeMap<DriveId, Drive>>;
 
 /// The fields of a heartbeat that describe the host. [`Heartbeat`] documents those that it shares.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct HostHeader {
     /// The receiver checks the id against the connection's TLS certificate.
-    pub id: NodeId,
+    pub id: DriveId,
     pub process_id: u64,
     pub version_min: u16,
     pub version_max: u16,
     pub clock_ms: Option<u64>,
     pub cluster_time_ms: Option<u64>,
-    pub initial_nodes: Arc<BTreeSet<NodeId>>,
+    pub initial_drives: Arc<BTreeSet<DriveId>>,
     /// Whether the sender finds its peers by broadcast or DNS instead of a seed list.
     pub uses_discovery: bool,
     /// The address at which peers should connect to the sender, if it knows one.
@@ -44,7 +44,7 @@ pub(crate) struct HostHeader {
 
 impl HostHeader {
     /// Returns a header with only the host's id and this binary's protocol versions.
-    pub fn new(id: NodeId) -> Self {
+    pub fn new(id: DriveId) -> Self {
         Self { id, version_min: VERSION_MIN, version_max: version_max(), ..Self::default() }
     }
 
@@ -57,7 +57,7 @@ impl HostHeader {
             version_max: self.version_max,
             clock_ms: self.clock_ms,
             cluster_time_ms: self.cluster_time_ms,
-            initial_nodes: self.initial_nodes.clone(),
+            initial_drives: self.initial_drives.clone(),
             ..heartbeat
         }
     }
@@ -67,9 +67,9 @@ impl HostHeader {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HostHeartbeat {
     pub header: HostHeader,
-    pub nodes: Vec<Arc<Heartbeat>>,
+    pub drives: Vec<Arc<Heartbeat>>,
     /// The proofs of the nodes. A decoded heartbeat has only those that are new on its connection.
-    pub proofs: Vec<Arc<NodeProof>>,
+    pub proofs: Vec<Arc<DriveProof>>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -77,56 +77,56 @@ pub(crate) struct HostHeartbeat {
 struct EncodedHeartbeat {
     host: HostHeader,
     /// The union of [`Heartbeat::reachable`] of all nodes of the host.
-    reachable: Arc<BTreeSet<NodeId>>,
+    reachable: Arc<BTreeSet<DriveId>>,
     tables: Vec<EncodedTable>,
-    nodes: Vec<EncodedNode>,
+    drives: Vec<EncodedDrive>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    proofs: Vec<Arc<NodeProof>>,
+    proofs: Vec<Arc<DriveProof>>,
 }
 
 #[derive(Serialize, Deserialize)]
 enum EncodedTable {
     /// The table at this index in the previous heartbeat.
     Previous(usize),
-    New(NodeTable),
+    New(DriveTable),
 }
 
 #[derive(Serialize, Deserialize)]
-struct EncodedNode {
+struct EncodedDrive {
     state: Arc<Heartbeat>,
     /// The index of the node's table.
     table: usize,
     /// The nodes that a sibling reaches, but this node does not.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    unreachable: Vec<NodeId>,
+    unreachable: Vec<DriveId>,
 }
 
 /// Encodes and decodes the heartbeats of one connection. Each one that it encodes must be sent.
 #[derive(Default)]
 pub(crate) struct HeartbeatCodec {
-    sent_tables: Vec<NodeTable>,
-    received_tables: Vec<NodeTable>,
-    sent_proofs: BTreeMap<NodeId, Arc<NodeProof>>,
+    sent_tables: Vec<DriveTable>,
+    received_tables: Vec<DriveTable>,
+    sent_proofs: BTreeMap<DriveId, Arc<DriveProof>>,
 }
 
 impl HeartbeatCodec {
     /// Encodes a heartbeat. Tables count as equal only if they share their allocation.
     pub fn encode(&mut self, heartbeat: &HostHeartbeat) -> Vec<u8> {
-        let position = |tables: &[NodeTable], table| tables.iter().position(|it| Arc::ptr_eq(it, table));
-        let mut sets = Vec::from_iter(heartbeat.nodes.iter().map(|node| &node.reachable));
+        let position = |tables: &[DriveTable], table| tables.iter().position(|it| Arc::ptr_eq(it, table));
+        let mut sets = Vec::from_iter(heartbeat.drives.iter().map(|drive| &drive.reachable));
         sets.dedup_by(|one, other| Arc::ptr_eq(one, other));
         let reachable = Arc::new(BTreeSet::from_iter(sets.into_iter().flat_map(|set| set.iter().copied())));
-        let (mut tables, mut nodes) = (Vec::new(), Vec::new());
-        for node in &heartbeat.nodes {
-            let table = position(&tables, &node.nodes).unwrap_or_else(|| {
-                tables.push(node.nodes.clone());
+        let (mut tables, mut drives) = (Vec::new(), Vec::new());
+        for drive in &heartbeat.drives {
+            let table = position(&tables, &drive.drives).unwrap_or_else(|| {
+                tables.push(drive.drives.clone());
                 tables.len() - 1
             });
             let mut unreachable = Vec::new();
-            if node.reachable.len() < reachable.len() {
-                unreachable.extend(reachable.difference(&node.reachable));
+            if drive.reachable.len() < reachable.len() {
+                unreachable.extend(reachable.difference(&drive.reachable));
             }
-            nodes.push(EncodedNode { state: node.clone(), table, unreachable });
+            drives.push(EncodedDrive { state: drive.clone(), table, unreachable });
         }
         let encoded_tables = tables.iter().map(|table| match position(&self.sent_tables, table) {
             Some(index) => EncodedTable::Previous(index),
@@ -134,35 +134,35 @@ impl HeartbeatCodec {
         });
         let host = heartbeat.header.clone();
         let mut proofs = heartbeat.proofs.clone();
-        proofs.retain(|proof| self.sent_proofs.insert(proof.node, proof.clone()).as_ref() != Some(proof));
+        proofs.retain(|proof| self.sent_proofs.insert(proof.drive, proof.clone()).as_ref() != Some(proof));
         let encoded =
-            to_json(&EncodedHeartbeat { host, reachable, tables: encoded_tables.collect(), nodes, proofs });
+            to_json(&EncodedHeartbeat { host, reachable, tables: encoded_tables.collect(), drives, proofs });
         self.sent_tables = tables;
         encoded
     }
 
     /// Decodes a heartbeat, and checks that all its nodes belong to the host that it names.
     pub fn decode(&mut self, bytes: &[u8]) -> Result<HostHeartbeat, PeerError> {
-        let EncodedHeartbeat { host, reachable, tables, nodes, proofs } = serde_json::from_slice(bytes)?;
+        let EncodedHeartbeat { host, reachable, tables, drives, proofs } = serde_json::from_slice(bytes)?;
         let tables = tables.into_iter().map(|table| match table {
             EncodedTable::Previous(index) => self.received_tables.get(index).cloned(),
             EncodedTable::New(table) => Some(table),
         });
-        self.received_tables = tables.collect::<Option<_>>().ok_or(PeerError::UnknownNodeTable)?;
-        let decode_node = |EncodedNode { state, table, unreachable }| {
+        self.received_tables = tables.collect::<Option<_>>().ok_or(PeerError::UnknownDriveTable)?;
+        let decode_drive = |EncodedDrive { state, table, unreachable }| {
             let state = Arc::unwrap_or_clone(state);
-            if !state.node.belongs_to(host.id) {
-                return Err(PeerError::CertificateMismatch(state.node));
+            if !state.drive.belongs_to(host.id) {
+                return Err(PeerError::CertificateMismatch(state.drive));
             }
-            let nodes = self.received_tables.get(table).ok_or(PeerError::UnknownNodeTable)?.clone();
+            let drives = self.received_tables.get(table).ok_or(PeerError::UnknownDriveTable)?.clone();
             let mut reachable = reachable.clone();
             for id in &unreachable {
                 Arc::make_mut(&mut reachable).remove(id);
             }
-            Ok(Arc::new(host.complete(Heartbeat { nodes, reachable, ..state })))
+            Ok(Arc::new(host.complete(Heartbeat { drives, reachable, ..state })))
         };
-        let nodes = nodes.into_iter().map(decode_node).collect::<Result<_, _>>()?;
-        Ok(HostHeartbeat { header: host, nodes, proofs })
+        let drives = drives.into_iter().map(decode_drive).collect::<Result<_, _>>()?;
+        Ok(HostHeartbeat { header: host, drives, proofs })
     }
 }
 
@@ -170,26 +170,26 @@ impl HeartbeatCodec {
 mod tests {
     use super::*;
 
-    fn table(store: &str) -> NodeTable {
-        Arc::new([(NodeId(1), Node { store: store.into(), ..Node::default() })].into())
+    fn table(store: &str) -> DriveTable {
+        Arc::new([(DriveId(1), Drive { store: store.into(), ..Drive::default() })].into())
     }
 
     /// Builds a heartbeat of host 1 from the id, the table and the reachable peers of each node.
-    fn heartbeat(nodes: &[(u16, &NodeTable, &[u16])]) -> HostHeartbeat {
-        let header = HostHeader { process_id: 7, clock_ms: Some(8), ..HostHeader::new(NodeId(1)) };
-        let entry = |(id, table, reachable): &(u16, &NodeTable, &[u16])| {
+    fn heartbeat(drives: &[(u16, &DriveTable, &[u16])]) -> HostHeartbeat {
+        let header = HostHeader { process_id: 7, clock_ms: Some(8), ..HostHeader::new(DriveId(1)) };
+        let entry = |(id, table, reachable): &(u16, &DriveTable, &[u16])| {
             Arc::new(header.complete(Heartbeat {
-                node: NodeId(*id),
-                nodes: NodeTable::clone(table),
-                reachable: Arc::new(reachable.iter().chain([id]).copied().map(NodeId).collect()),
+                drive: DriveId(*id),
+                drives: DriveTable::clone(table),
+                reachable: Arc::new(reachable.iter().chain([id]).copied().map(DriveId).collect()),
                 ..Heartbeat::default()
             }))
         };
-        HostHeartbeat { nodes: nodes.iter().map(entry).collect(), header, proofs: Vec::new() }
+        HostHeartbeat { drives: drives.iter().map(entry).collect(), header, proofs: Vec::new() }
     }
 
     #[test]
-    fn a_node_table_is_sent_once_and_each_node_keeps_its_own() {
+    fn a_drive_table_is_sent_once_and_each_drive_keeps_its_own() {
         let (old, new) = (table("old-store"), table("new-store"));
         let (mut sender, mut receiver) = (HeartbeatCodec::default(), HeartbeatCodec::default());
         for (heartbeat, tables_sent) in [
@@ -203,17 +203,17 @@ mod tests {
             assert_eq!(receiver.decode(&bytes).expect("decodes"), heartbeat);
         }
         let bytes = sender.encode(&heartbeat(&[(1, &new, &[])]));
-        assert!(matches!(HeartbeatCodec::default().decode(&bytes), Err(PeerError::UnknownNodeTable)));
+        assert!(matches!(HeartbeatCodec::default().decode(&bytes), Err(PeerError::UnknownDriveTable)));
     }
 
     /// A copy for each drive would make decoding proportional to drives × nodes.
     #[test]
-    fn decoded_siblings_share_their_set_of_reachable_nodes() {
+    fn decoded_siblings_share_their_set_of_reachable_drives() {
         let table = table("");
         let sent = heartbeat(&[(1, &table, &[2, 257]), (257, &table, &[1, 2])]);
         let bytes = HeartbeatCodec::default().encode(&sent);
-        let nodes = HeartbeatCodec::default().decode(&bytes).expect("decodes").nodes;
-        assert!(Arc::ptr_eq(&nodes[0].reachable, &nodes[1].reachable));
+        let drives = HeartbeatCodec::default().decode(&bytes).expect("decodes").drives;
+        assert!(Arc::ptr_eq(&drives[0].reachable, &drives[1].reachable));
     }
 
     #[test]
@@ -223,9 +223,9 @@ mod tests {
     }
 
     #[test]
-    fn a_host_cannot_speak_for_the_nodes_of_another() {
+    fn a_host_cannot_speak_for_the_drives_of_another() {
         let bytes = HeartbeatCodec::default().encode(&heartbeat(&[(258, &table(""), &[])]));
         let decoded = HeartbeatCodec::default().decode(&bytes);
-        assert!(matches!(decoded, Err(PeerError::CertificateMismatch(NodeId(258)))));
+        assert!(matches!(decoded, Err(PeerError::CertificateMismatch(DriveId(258)))));
     }
 }

@@ -3,7 +3,7 @@
 //! The key of the cluster's certificate authority (CA) is derived from the secret and never stored,
 //! so each host issues its own certificate. Connections use mutual TLS: both ends must know the
 //! secret, and each learns the other's host id from its certificate. A certificate covers all nodes
-//! that [belong to](NodeId::belongs_to) its host. Anyone who has the secret can get a certificate
+//! that [belong to](DriveId::belongs_to) its host. Anyone who has the secret can get a certificate
 //! for any host, so it only opens the exchange of heartbeats. All else needs the key of a node
 //! ([`trust`](crate::trust)).
 //!
@@ -29,7 +29,7 @@ use rustls::{
     version::TLS13,
 };
 use stria_base::Secret;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
@@ -56,7 +56,7 @@ const ED25519_PKCS8_PREFIX: [u8; 16] =
 #[derive(Clone)]
 pub struct Identity {
     /// The host id in the certificate.
-    pub host: NodeId,
+    pub host: DriveId,
     /// The configuration for outbound connections.
     pub client: Arc<ClientConfig>,
     /// The configuration for inbound connections, which requires a client certificate.
@@ -73,21 +73,21 @@ pub struct Identity {
 
 /// Returns the TLS server name that only this host's certificate has.
 #[must_use]
-pub fn server_name(host: NodeId) -> ServerName<'static> {
+pub fn server_name(host: DriveId) -> ServerName<'static> {
     let name = format!("node-{host}.stria.internal");
     name.try_into().expect("letters, digits, dots and dashes make a name")
 }
 
 /// Returns the TLS server name that all nodes' certificates have, for dialing an unknown node.
 #[must_use]
-pub fn any_node_server_name() -> ServerName<'static> {
+pub fn any_peer_server_name() -> ServerName<'static> {
     ServerName::try_from("node.stria.internal").expect("a name")
 }
 
 /// Returns the id of a peer's verified certificate, if it belongs to `host`.
 pub(crate) fn certificate_of_host(
     certificates: Option<&[CertificateDer<'_>]>,
-    host: NodeId,
+    host: DriveId,
 ) -> Option<CertificateId> {
     let first = ParsedCertificate::try_from(certificates?.first()?).ok()?;
     verify_server_name(&first, &server_name(host)).ok()?;
@@ -96,10 +96,10 @@ pub(crate) fn certificate_of_host(
 
 /// Returns the host id in a peer's verified certificate chain, if it has one.
 #[must_use]
-pub fn certified_node(certificates: &[CertificateDer<'_>]) -> Option<NodeId> {
+pub fn certified_drive(certificates: &[CertificateDer<'_>]) -> Option<DriveId> {
     let certificate = ParsedCertificate::try_from(certificates.first()?).ok()?;
-    let mut nodes = (1..=u16::MAX).map(NodeId);
-    nodes.find(|node| verify_server_name(&certificate, &server_name(*node)).is_ok())
+    let mut drives = (1..=u16::MAX).map(DriveId);
+    drives.find(|drive| verify_server_name(&certificate, &server_name(*drive)).is_ok())
 }
 
 impl Identity {
@@ -108,7 +108,7 @@ impl Identity {
     /// # Panics
     /// If the kernel provides no random bytes.
     #[must_use]
-    pub fn new(host: NodeId, secret: &Secret) -> Self {
+    pub fn new(host: DriveId, secret: &Secret) -> Self {
         let authorities = Vec::from_iter(secret::each(secret).map(|secret| authority(&secret)));
         let (key, chain) = issue_certificate(host, &authorities);
         let key = || PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
@@ -181,14 +181,14 @@ impl Identity {
 /// Generates a key for `host`. Returns it with its certificate, which is followed by a certificate
 /// of the host's intermediate CA from each of `authorities`.
 fn issue_certificate(
-    host: NodeId,
+    host: DriveId,
     authorities: &[CertifiedIssuer<'static, KeyPair>],
 ) -> (KeyPair, Vec<CertificateDer<'static>>) {
     const SIGNS: &str = "a valid key signs";
     let generate = || KeyPair::generate_for(&PKCS_ED25519).expect("the kernel has random bytes");
     let (key, issuer_key) = (generate(), generate());
     let issuer = authority_params("stria host", 0);
-    let names = [server_name(host), any_node_server_name()].map(|name| name.to_str().into_owned());
+    let names = [server_name(host), any_peer_server_name()].map(|name| name.to_str().into_owned());
     let mut params = CertificateParams::new(names).expect("names of ASCII letters");
     params.distinguished_name.push(DnType::CommonName, format!("stria host {host}"));
     params.extended_key_usages =
@@ -246,8 +246,8 @@ mod tests {
 
     use super::*;
 
-    fn identity(node: u16, secret: &str) -> Identity {
-        Identity::new(NodeId(node), &Secret(secret.into()))
+    fn identity(drive: u16, secret: &str) -> Identity {
+        Identity::new(DriveId(drive), &Secret(secret.into()))
     }
 
     /// Performs a handshake in memory. Returns whether the client sees node 2 and the server sees
@@ -272,8 +272,8 @@ mod tests {
             deliver(&mut server, &mut client)?;
         }
         Ok((
-            certificate_of_host(client.peer_certificates(), NodeId(2)).is_some(),
-            certificate_of_host(server.peer_certificates(), NodeId(1)).is_some(),
+            certificate_of_host(client.peer_certificates(), DriveId(2)).is_some(),
+            certificate_of_host(server.peer_certificates(), DriveId(1)).is_some(),
         ))
     }
 
@@ -292,20 +292,20 @@ mod tests {
     }
 
     #[test]
-    fn only_nodes_with_the_same_secret_authenticate_each_other() {
+    fn only_drives_with_the_same_secret_authenticate_each_other() {
         const SECRET: &str = "0123456789abcdef0123456789abcdef";
         let (one, two) = (identity(1, SECRET), identity(2, SECRET));
-        assert_eq!(handshake(one.client.clone(), &two, server_name(NodeId(2))), Ok((true, true)));
-        assert_eq!(handshake(one.client.clone(), &two, any_node_server_name()), Ok((true, true)));
+        assert_eq!(handshake(one.client.clone(), &two, server_name(DriveId(2))), Ok((true, true)));
+        assert_eq!(handshake(one.client.clone(), &two, any_peer_server_name()), Ok((true, true)));
         let third = identity(3, SECRET);
         assert!(
-            handshake(one.client.clone(), &third, server_name(NodeId(2))).is_err(),
+            handshake(one.client.clone(), &third, server_name(DriveId(2))).is_err(),
             "node 3 is not node 2"
         );
-        assert_eq!(handshake(third.client.clone(), &two, any_node_server_name()), Ok((true, false)));
+        assert_eq!(handshake(third.client.clone(), &two, any_peer_server_name()), Ok((true, false)));
         let foreign = identity(1, "another secret of a good length.");
-        assert!(handshake(foreign.client.clone(), &two, any_node_server_name()).is_err());
-        assert!(handshake(one.client.clone(), &foreign, any_node_server_name()).is_err());
+        assert!(handshake(foreign.client.clone(), &two, any_peer_server_name()).is_err());
+        assert!(handshake(one.client.clone(), &foreign, any_peer_server_name()).is_err());
         let mut roots = RootCertStore::empty();
         roots.add(authority(&Secret(SECRET.into())).der().clone()).expect("a certificate");
         let unknown = ClientConfig::builder_with_provider(Arc::new(provider::default_provider()));
@@ -314,7 +314,7 @@ mod tests {
         let mut unknown = unknown.with_no_client_auth();
         unknown.alpn_protocols = vec![PROTOCOL.to_vec()];
         assert!(
-            handshake(Arc::new(unknown), &two, any_node_server_name()).is_err(),
+            handshake(Arc::new(unknown), &two, any_peer_server_name()).is_err(),
             "a client without certificate"
         );
     }
@@ -325,30 +325,30 @@ mod tests {
         for (ours, theirs) in secrets.iter().flat_map(|ours| secrets.map(|theirs| (*ours, theirs))) {
             let (one, two) = (identity(1, ours), identity(2, theirs));
             let expected = ours.lines().any(|secret| theirs.contains(secret));
-            let connected = handshake(one.client.clone(), &two, any_node_server_name()).is_ok();
+            let connected = handshake(one.client.clone(), &two, any_peer_server_name()).is_ok();
             let verified = two.verify_preamble(b"preamble", &one.sign_preamble(b"preamble"));
             assert_eq!((connected, verified), (expected, expected), "{ours:?} to {theirs:?}");
         }
     }
 
     #[test]
-    fn a_joining_node_verifies_its_cluster_and_can_use_only_the_join_channel() {
+    fn a_joining_drive_verifies_its_cluster_and_can_use_only_the_join_channel() {
         const SECRET: &str = "0123456789abcdef0123456789abcdef";
         let (two, foreign) = (identity(2, SECRET), identity(2, "another secret of a good length."));
         let joining = join_client_config(&authority_key(&Secret(SECRET.into())));
         assert_eq!(
-            handshake_with(joining.clone(), &two.join_server, any_node_server_name()),
+            handshake_with(joining.clone(), &two.join_server, any_peer_server_name()),
             Ok((true, false))
         );
         assert!(
-            handshake_with(joining.clone(), &foreign.join_server, any_node_server_name()).is_err(),
+            handshake_with(joining.clone(), &foreign.join_server, any_peer_server_name()).is_err(),
             "not its cluster"
         );
         let mut other = ClientConfig::clone(&joining);
         other.alpn_protocols = vec![PROTOCOL.to_vec()];
         for client in [joining, Arc::new(other)] {
             assert!(
-                handshake(client, &two, any_node_server_name()).is_err(),
+                handshake(client, &two, any_peer_server_name()).is_err(),
                 "control connections require a certificate"
             );
         }

@@ -2,7 +2,7 @@
 //!
 //! Before a new node creates its store, it needs the cluster's [`JoinBundle`]: the PG count, the
 //! root credentials and the encryption keys. It takes that of a running sibling
-//! ([`NodePort::sibling_bundle`](crate::NodePort::sibling_bundle)), or else asks another host:
+//! ([`PeerPort::sibling_bundle`](crate::PeerPort::sibling_bundle)), or else asks another host:
 //!
 //! - A node that knows the cluster secret opens an ordinary control connection to each seed and
 //!   requests the bundle ([`fetch_bundle`]). If no seed has a cluster, the node is one of the
@@ -20,7 +20,7 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use stria_base::Secret;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_supervisor::Heartbeat;
 use tokio::{io::AsyncWriteExt, net::TcpStream, task::JoinSet, time::timeout};
 use tokio_rustls::{TlsAcceptor, client::TlsStream};
@@ -28,7 +28,7 @@ use tokio_rustls::{TlsAcceptor, client::TlsStream};
 use crate::{
     CONTROL_CHANNEL, JOIN_CHANNEL,
     connections::connect,
-    drive_key::{NodeKey, NodeProof},
+    drive_key::{DriveKey, DriveProof},
     endpoint::Endpoint,
     error::PeerError,
     frames::{self, Envelope, Message, MessageKind, to_json},
@@ -76,7 +76,7 @@ pub enum RedeemError {
 /// The response to a join token.
 #[derive(Serialize, Deserialize)]
 enum TokenResponse {
-    Accepted { secret: String, bundle: JoinBundle, proofs: Vec<Arc<NodeProof>> },
+    Accepted { secret: String, bundle: JoinBundle, proofs: Vec<Arc<DriveProof>> },
     Rejected(TokenError),
 }
 
@@ -85,13 +85,13 @@ enum TokenResponse {
 async fn handshake(
     address: &str,
     identity: &Identity,
-    node: Option<(NodeId, &NodeKey)>,
+    drive: Option<(DriveId, &DriveKey)>,
 ) -> Result<(TlsStream<TcpStream>, HostHeartbeat), PeerError> {
     let mut stream = connect(address, CONTROL_CHANNEL, identity.client.clone()).await?;
     let request = HostHeartbeat {
         header: HostHeader::new(identity.host),
-        nodes: Vec::from_iter(node.map(|(node, _)| Arc::new(Heartbeat { node, ..Heartbeat::default() }))),
-        proofs: Vec::from_iter(node.map(|(node, key)| Arc::new(key.prove(node, identity.certificate)))),
+        drives: Vec::from_iter(drive.map(|(drive, _)| Arc::new(Heartbeat { drive, ..Heartbeat::default() }))),
+        proofs: Vec::from_iter(drive.map(|(drive, key)| Arc::new(key.prove(drive, identity.certificate)))),
     };
     let mut codec = HeartbeatCodec::default();
     let response = frames::round_trip(&mut stream, MessageKind::Heartbeat, codec.encode(&request)).await?;
@@ -106,15 +106,15 @@ async fn handshake(
 pub async fn fetch_bundle(
     seeds: Vec<String>,
     identity: &Identity,
-    node: NodeId,
-    key: &NodeKey,
+    drive: DriveId,
+    key: &DriveKey,
 ) -> Result<Option<JoinBundle>, Distrust> {
     let mut requests = JoinSet::new();
     for seed in seeds {
         let (identity, key) = (identity.clone(), key.clone());
         requests.spawn(async move {
-            let (mut stream, peer) = handshake(&seed, &identity, Some((node, &key))).await.ok()?;
-            let request = Envelope { source: node, target: peer.header.id }.seal(Vec::new());
+            let (mut stream, peer) = handshake(&seed, &identity, Some((drive, &key))).await.ok()?;
+            let request = Envelope { source: drive, target: peer.header.id }.seal(Vec::new());
             let response = frames::round_trip(&mut stream, MessageKind::Join, request).await.ok()?;
             serde_json::from_slice(&response).ok()
         });
@@ -144,7 +144,7 @@ pub async fn fetch_heartbeats(addresses: Vec<String>, identity: &Identity) -> Ve
     for address in addresses {
         let identity = identity.clone();
         requests.spawn(timeout(TOKEN_TIMEOUT, async move {
-            handshake(&address, &identity, None).await.map(|(_, peer)| peer.nodes)
+            handshake(&address, &identity, None).await.map(|(_, peer)| peer.drives)
         }));
     }
     let responses = requests.join_all().await.into_iter().flatten().flatten();
@@ -159,15 +159,15 @@ pub async fn fetch_heartbeats(addresses: Vec<String>, identity: &Identity) -> Ve
 pub async fn redeem_token(
     token: &JoinToken,
     seeds: &[String],
-    node: NodeId,
-    key: &NodeKey,
+    drive: DriveId,
+    key: &DriveKey,
 ) -> Result<(Secret, JoinBundle), RedeemError> {
     let (mut requests, mut key) = (JoinSet::new(), key.clone());
-    key.invitation = Some(token.invite(node, &key));
+    key.invitation = Some(token.invite(drive, &key));
     for seed in seeds {
         let (token, key, seed) = (token.clone(), key.clone(), seed.clone());
         requests.spawn(async move {
-            let response = timeout(TOKEN_TIMEOUT, send_join_token(&token, (node, &key), &seed)).await;
+            let response = timeout(TOKEN_TIMEOUT, send_join_token(&token, (drive, &key), &seed)).await;
             response.unwrap_or(Err(PeerError::Timeout)).map_err(|error| match error {
                 PeerError::DifferentSecret => {
                     format!("{seed} (the token is for another cluster, or the secret has changed)")
@@ -189,13 +189,13 @@ pub async fn redeem_token(
 
 async fn send_join_token(
     token: &JoinToken,
-    (node, key): (NodeId, &NodeKey),
+    (drive, key): (DriveId, &DriveKey),
     address: &str,
 ) -> Result<TokenResponse, PeerError> {
     let mut stream = connect(address, JOIN_CHANNEL, identity::join_client_config(&token.authority)).await?;
-    let proof = key.prove(node, CertificateId::of_session(stream.get_ref().1)?);
+    let proof = key.prove(drive, CertificateId::of_session(stream.get_ref().1)?);
     let server = CertificateId::of(stream.get_ref().1.peer_certificates()).ok_or(PeerError::NotInToken)?;
-    let is_member = |proof: &Arc<NodeProof>| token.names_member(&proof.key) && proof.is_valid_for(server);
+    let is_member = |proof: &Arc<DriveProof>| token.names_member(&proof.key) && proof.is_valid_for(server);
     match serde_json::from_slice(&frames::round_trip(&mut stream, MessageKind::Join, to_json(&proof)).await?)?
     {
         TokenResponse::Accepted { proofs, .. } if !proofs.iter().any(is_member) => Err(PeerError::NotInToken),
@@ -210,17 +210,17 @@ pub(crate) async fn serve_token(stream: TcpStream, endpoint: &Endpoint) -> io::R
     let request = frames::read(&mut stream, TOKEN_REQUEST_BYTES_MAX).await?;
     let member = endpoint.host.cluster_member().filter(|_| request.kind == MessageKind::Join);
     let member = member.ok_or(io::ErrorKind::PermissionDenied)?;
-    let proof: NodeProof = serde_json::from_slice(&request.body)?;
+    let proof: DriveProof = serde_json::from_slice(&request.body)?;
     let (session, map) = (CertificateId::of_session(stream.get_ref().1)?, member.local.cluster_map());
     let invitation =
         proof.invitation.as_ref().filter(|_| proof.is_valid_for(session)).ok_or(TokenError::Invalid);
     let response = match invitation.and_then(|it| endpoint.processes.check_invitation(it, &map)) {
         Ok(()) => {
-            tracing::info!(node = %proof.node, %client, "accepted a join token; sending the cluster secret");
+            tracing::info!(drive_id = %proof.drive, %client, "accepted a join token; sending the cluster secret");
             TokenResponse::Accepted {
                 secret: credentials.secret.0.clone(),
                 bundle: member.bundle.clone(),
-                proofs: endpoint.host.nodes().values().map(|node| node.proof.clone()).collect(),
+                proofs: endpoint.host.drives().values().map(|drive| drive.proof.clone()).collect(),
             }
         }
         Err(error) => TokenResponse::Rejected(error),
@@ -236,7 +236,7 @@ mod tests {
     #[test]
     fn join_messages_keep_their_schema() {
         let schema = stria_schema::Schema::default()
-            .with::<NodeProof>("request with a token")
+            .with::<DriveProof>("request with a token")
             .with::<TokenResponse>("response to a token")
             .with::<Result<JoinBundle, Distrust>>("response to a member");
         expect_test::expect_file!["join_schema.txt"].assert_eq(&schema.to_string());

@@ -9,9 +9,9 @@
 //! | [`CONTROL_CHANNEL`] | certificate | this crate | heartbeats, Raft, status requests |
 //! | [`JOIN_CHANNEL`] | join token | this crate | the cluster secret, for a new node |
 //!
-//! A host has one [`NodePort`], to which its nodes attach and from which they detach at any time.
+//! A host has one [`PeerPort`], to which its nodes attach and from which they detach at any time.
 //! Its `peers` thread runs the listener, discovery and one outbound control connection to each
-//! other host, and never waits for a drive. A node plugs in through the [`LocalNode`] trait, and
+//! other host, and never waits for a drive. A node plugs in through the [`LocalDrive`] trait, and
 //! reaches siblings and remote nodes alike through its [`PeerConnections`]. All certificates derive
 //! from the cluster secret ([`identity`]), and each node proves its membership with a key of its
 //! own ([`trust`]).
@@ -44,12 +44,12 @@ pub mod trust;
 use stria_base::CoreId;
 
 pub use addresses::reachable_address;
-pub use attached::{Attachment, LocalNode, PeerConnections, PendingResponse};
+pub use attached::{Attachment, LocalDrive, PeerConnections, PendingResponse};
 pub use cancellation::Cancellation;
 pub use discovery::Discovery;
 pub use endpoint::TICK_INTERVAL;
 pub use frames::MessageKind;
-pub use port::{AttachError, NodePort, PortOptions, block_on_and_shut_down};
+pub use port::{AttachError, PeerPort, PortOptions, block_on_and_shut_down};
 pub use stats::LocalStats;
 
 /// The core id with which a preamble selects a control connection.

@@ -11,7 +11,7 @@
 
 use std::{collections::BTreeMap, io, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
 
-use stria_placement::{NodeId, NodeState};
+use stria_placement::{DriveId, DriveState};
 use stria_rpc::frame::{PREAMBLE_BYTES, parse_preamble};
 use stria_supervisor::Heartbeat;
 use tokio::{
@@ -104,16 +104,17 @@ impl InboundPeer {
     /// Records the addresses of both ends, if a node of this host admits one of the peer's. This is
     /// repeated at every heartbeat, because a host that has just started may not know its address.
     fn record_addresses(&self, endpoint: &Endpoint) {
-        let (header, attached) = (&self.heartbeat.header, endpoint.host.nodes());
-        let is_admitted =
-            |peer: &&Arc<Heartbeat>| attached.values().any(|node| node.admits(peer, &endpoint.node_tables));
+        let (header, attached) = (&self.heartbeat.header, endpoint.host.drives());
+        let is_admitted = |peer: &&Arc<Heartbeat>| {
+            attached.values().any(|drive| drive.admits(peer, &endpoint.drive_tables))
+        };
         let is_own = self.process.certificate == endpoint.credentials.identity.certificate;
         if is_own || endpoint.check_trust(&self.process).is_err() {
             return;
         }
-        let Some(peer) = self.heartbeat.nodes.iter().find(is_admitted) else { return };
+        let Some(peer) = self.heartbeat.drives.iter().find(is_admitted) else { return };
         if let Some(address) = &header.advertised_address {
-            endpoint.addresses.borrow_mut().inbound_peers.insert(peer.node, address.clone());
+            endpoint.addresses.borrow_mut().inbound_peers.insert(peer.drive, address.clone());
         }
         // Keep the first address that works from elsewhere, so that all nodes register the same.
         let known = endpoint.addresses.borrow().hosts.external_address;
@@ -135,13 +136,13 @@ impl InboundPeer {
         self.process.add_proofs(&heartbeat.proofs)?;
         self.heartbeat = heartbeat;
         self.record_addresses(endpoint);
-        Ok(self.codec.encode(&endpoint.heartbeat(&endpoint.host.nodes())))
+        Ok(self.codec.encode(&endpoint.heartbeat(&endpoint.host.drives())))
     }
 
     /// Removes the envelope from a request. Returns the heartbeat of its source, and its target.
-    fn open(&self, body: &mut Vec<u8>) -> Option<(Arc<Heartbeat>, NodeId)> {
+    fn open(&self, body: &mut Vec<u8>) -> Option<(Arc<Heartbeat>, DriveId)> {
         let envelope = Envelope::open(body)?;
-        let source = self.heartbeat.nodes.iter().find(|node| node.node == envelope.source)?;
+        let source = self.heartbeat.drives.iter().find(|drive| drive.drive == envelope.source)?;
         Some((source.clone(), envelope.target))
     }
 }
@@ -164,7 +165,7 @@ async fn control_handshake(
     let uses_discovery = endpoint.host.options.discovery.is_some() || header.uses_discovery;
     let dialed =
         header.listener_address.filter(|dialed| !uses_discovery || is_direct_connection(*dialed, accepted));
-    let mut response = endpoint.heartbeat(&endpoint.host.nodes());
+    let mut response = endpoint.heartbeat(&endpoint.host.drives());
     response.header.listener_address = Some(accepted);
     frames::write(&mut stream, &Message { body: codec.encode(&response), ..request }).await?;
     let peer = InboundPeer { process, address: stream.get_ref().0.peer_addr()?, codec, heartbeat, dialed };
@@ -197,7 +198,7 @@ async fn serve_control_connection(
             {
                 let (responses, endpoint) = (responses.clone(), endpoint.clone());
                 let source =
-                    RequestSource { node: source, process: peer.process.clone(), address: peer.address };
+                    RequestSource { drive: source, process: peer.process.clone(), address: peer.address };
                 handlers.spawn_local(async move {
                     response.body =
                         handle_request(&endpoint, &source, target, kind, body).await.unwrap_or_default();
@@ -220,7 +221,7 @@ async fn serve_control_connection(
 
 /// The sender of a control request.
 struct RequestSource {
-    node: Arc<Heartbeat>,
+    drive: Arc<Heartbeat>,
     process: Rc<PeerProcess>,
     address: SocketAddr,
 }
@@ -229,7 +230,7 @@ struct RequestSource {
 async fn handle_request(
     endpoint: &Endpoint,
     source: &RequestSource,
-    target: NodeId,
+    target: DriveId,
     kind: MessageKind,
     body: Vec<u8>,
 ) -> Option<Vec<u8>> {
@@ -237,11 +238,11 @@ async fn handle_request(
         return serve_bundle(endpoint, source).await.as_ref().map(to_json);
     }
     endpoint.check_trust(&source.process).ok()?;
-    let target = endpoint.host.nodes().get(&target)?.clone();
-    if !target.admits(&source.node, &endpoint.node_tables) {
+    let target = endpoint.host.drives().get(&target)?.clone();
+    if !target.admits(&source.drive, &endpoint.drive_tables) {
         return None;
     }
-    target.serve(source.node.node, kind, body).await
+    target.serve(source.drive.drive, kind, body).await
 }
 
 /// Returns the join bundle of any node of this host that belongs to a cluster.
@@ -249,23 +250,24 @@ async fn serve_bundle(endpoint: &Endpoint, source: &RequestSource) -> Option<Res
     let host = &endpoint.host;
     let member = loop {
         // A node that is still starting may turn out to have a cluster.
-        let is_starting = host.options.initial_nodes.iter().any(|id| !host.nodes().contains_key(id));
+        let is_starting = host.options.initial_drives.iter().any(|id| !host.drives().contains_key(id));
         match host.cluster_member() {
             Some(member) => break member,
             None if is_starting => host.tick.notified().await,
             None => return None,
         }
     };
-    let (node, address) = (source.node.node, source.address);
+    let (drive, address) = (source.drive.drive, source.address);
     let is_leaving =
-        member.local.cluster_map().nodes.get(&node).is_some_and(|it| it.state == NodeState::Leaving);
-    let trust = if is_leaving { Err(Distrust::Removed(node)) } else { endpoint.check_trust(&source.process) };
+        member.local.cluster_map().drives.get(&drive).is_some_and(|it| it.state == DriveState::Leaving);
+    let trust =
+        if is_leaving { Err(Distrust::Removed(drive)) } else { endpoint.check_trust(&source.process) };
     if let Err(reason) = trust {
-        tracing::warn!(%node, %address, ?reason, "denied a request for the cluster's credentials and encryption keys");
+        tracing::warn!(drive_id = %drive, %address, ?reason, "denied a request for the cluster's credentials and encryption keys");
         return Some(Err(reason));
     }
-    member.admits(&source.node, &endpoint.node_tables).then(|| {
-        tracing::info!(%node, %address, "sending the cluster's credentials and encryption keys to a new node");
+    member.admits(&source.drive, &endpoint.drive_tables).then(|| {
+        tracing::info!(drive_id = %drive, %address, "sending the cluster's credentials and encryption keys to a new node");
         Ok(member.bundle.clone())
     })
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use stria_base::Secret;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_runtime::Inbox;
 use tokio::{
     runtime::{Builder, Runtime},
@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use crate::{
-    Cancellation, Discovery, PeerConnections, attached::AttachedNode, endpoint, identity::Identity,
+    Cancellation, Discovery, PeerConnections, attached::AttachedDrive, endpoint, identity::Identity,
     join::JoinBundle,
 };
 
@@ -27,7 +27,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct PortOptions {
     /// The host's id, which its certificate names.
-    pub host: NodeId,
+    pub host: DriveId,
     /// The addresses of hosts to connect to, as `HOST:PORT`.
     pub seeds: Vec<String>,
     /// The method for finding further hosts, if any.
@@ -37,7 +37,7 @@ pub struct PortOptions {
     /// The nodes with which this host takes part in creating a cluster, which waits for all of
     /// them. The list must not change between starts until the cluster exists. Any other node of
     /// this host only ever joins an existing cluster.
-    pub initial_nodes: Vec<NodeId>,
+    pub initial_drives: Vec<DriveId>,
 }
 
 /// The reason why a node cannot use its host's port. Each message includes the remedy.
@@ -49,16 +49,16 @@ pub enum AttachError {
     )]
     DifferentSecret,
     /// The host's certificate does not cover the node's id.
-    #[error("node {node} belongs to another host than {host}; return its drive to that host")]
-    ForeignNode {
+    #[error("node {drive} belongs to another host than {host}; return its drive to that host")]
+    ForeignDrive {
         /// The node that was to be attached.
-        node: NodeId,
+        drive: DriveId,
         /// The id of this host.
-        host: NodeId,
+        host: DriveId,
     },
     /// A node with this id is attached.
     #[error("node {0} is already running on this host; remove the copy of its drive from the options")]
-    AlreadyAttached(NodeId),
+    AlreadyAttached(DriveId),
 }
 
 /// The cluster secret, and the host's identity that derives from it.
@@ -69,7 +69,7 @@ pub(crate) struct HostCredentials {
 }
 
 /// The nodes that are attached to a port.
-pub(crate) type AttachedNodes = BTreeMap<NodeId, Arc<AttachedNode>>;
+pub(crate) type AttachedDrives = BTreeMap<DriveId, Arc<AttachedDrive>>;
 /// A function that spawns a task on the `peers` thread.
 pub(crate) type TaskSpawner = Box<dyn FnOnce() + Send>;
 
@@ -80,9 +80,9 @@ pub(crate) struct Host {
     pub listen: SocketAddr,
     pub credentials: OnceLock<HostCredentials>,
     /// Subscribers are also notified when `credentials` is set.
-    pub attached: watch::Sender<Arc<AttachedNodes>>,
+    pub attached: watch::Sender<Arc<AttachedDrives>>,
     /// The nodes with ids of this host that were last seen in another process.
-    pub moved_nodes: watch::Sender<BTreeSet<NodeId>>,
+    pub moved_drives: watch::Sender<BTreeSet<DriveId>>,
     /// Notified at every tick of the host's timer.
     pub tick: Notify,
     pub tasks: mpsc::UnboundedSender<TaskSpawner>,
@@ -90,20 +90,20 @@ pub(crate) struct Host {
 
 impl Host {
     /// Returns the nodes that are attached now.
-    pub fn nodes(&self) -> Arc<AttachedNodes> {
+    pub fn drives(&self) -> Arc<AttachedDrives> {
         self.attached.borrow().clone()
     }
 
     /// Returns an attached node that belongs to a cluster. The join bundle of any other node may
     /// still be replaced.
-    pub fn cluster_member(&self) -> Option<Arc<AttachedNode>> {
-        let nodes = self.nodes();
+    pub fn cluster_member(&self) -> Option<Arc<AttachedDrive>> {
+        let drives = self.drives();
         let members =
-            nodes.values().map(|node| (node, node.local.heartbeat())).filter(|(_, it)| it.has_cluster);
+            drives.values().map(|drive| (drive, drive.local.heartbeat())).filter(|(_, it)| it.has_cluster);
         // A stray drive of another cluster reaches none of its siblings, and a hung one lags.
         members
-            .max_by_key(|(node, heartbeat)| (node.reachable_count(), heartbeat.applied))
-            .map(|(node, _)| node.clone())
+            .max_by_key(|(drive, heartbeat)| (drive.reachable_count(), heartbeat.applied))
+            .map(|(drive, _)| drive.clone())
     }
 
     /// Returns the address at which this machine reaches the port.
@@ -131,12 +131,12 @@ impl Host {
 /// The node port of a host, to which any number of nodes attach. Clones share the port, and work on
 /// any thread. Dropping the last one closes all connections and joins the `peers` thread.
 #[derive(Clone)]
-pub struct NodePort {
+pub struct PeerPort {
     host: Arc<Host>,
     _thread: Arc<PeerThread>,
 }
 
-impl NodePort {
+impl PeerPort {
     /// Starts the `peers` thread. It accepts and opens connections once it knows the cluster
     /// secret. A data connection for `core` goes to `data_cores[core % data_cores.len()]`.
     ///
@@ -153,7 +153,7 @@ impl NodePort {
             listen: listener.local_addr()?,
             credentials: OnceLock::new(),
             attached: watch::Sender::default(),
-            moved_nodes: watch::Sender::default(),
+            moved_drives: watch::Sender::default(),
             tick: Notify::new(),
             tasks,
         });
@@ -196,8 +196,8 @@ impl NodePort {
 
     /// Creates the handle for one incarnation of `node`. It reaches no peer until it is attached.
     #[must_use]
-    pub fn connections(&self, node: NodeId) -> PeerConnections {
-        PeerConnections::new(self.host.clone(), node)
+    pub fn connections(&self, drive: DriveId) -> PeerConnections {
+        PeerConnections::new(self.host.clone(), drive)
     }
 
     /// Returns the cluster secret and the join bundle, if an attached node belongs to a cluster.

@@ -10,7 +10,7 @@ use std::{
 };
 
 use stria_base::ShardId;
-use stria_supervisor::{MonoTime, NodeStats};
+use stria_supervisor::{DriveStats, MonoTime};
 
 use crate::clock::mono_now;
 
@@ -21,7 +21,7 @@ const STALL_MIN: Duration = Duration::from_secs(1);
 /// The latest statistics of one core.
 #[derive(Default)]
 struct Published {
-    stats: NodeStats,
+    stats: DriveStats,
     /// When a reader last saw these statistics; `None` until the core has started.
     read_at: Option<MonoTime>,
     /// For how long readers have seen no newer ones.
@@ -29,12 +29,12 @@ struct Published {
 }
 
 impl Published {
-    fn read(&mut self, now: MonoTime) -> NodeStats {
+    fn read(&mut self, now: MonoTime) -> DriveStats {
         if let Some(read_at) = &mut self.read_at {
             self.silence += now.duration_since(std::mem::replace(read_at, now)).min(STALL_MIN);
         }
         let stalled_ms = (self.silence > STALL_MIN).then_some(self.silence.as_millis() as u64);
-        NodeStats { stalled_ms, ..self.stats }
+        DriveStats { stalled_ms, ..self.stats }
     }
 }
 
@@ -52,7 +52,7 @@ impl LocalStats {
 
     /// Publishes the statistics of `core`, unless another thread is reading them at this moment.
     /// Cores publish periodically, so a skipped update is soon made up for.
-    pub fn set(&self, core: ShardId, stats: NodeStats) {
+    pub fn set(&self, core: ShardId, stats: DriveStats) {
         if let Ok(mut entry) = self.0[usize::from(core.0)].try_lock() {
             *entry = Published { stats, read_at: Some(mono_now()), silence: Duration::ZERO };
         }
@@ -60,10 +60,10 @@ impl LocalStats {
 
     /// Returns the combined statistics of all cores.
     #[must_use]
-    pub fn total(&self) -> NodeStats {
+    pub fn total(&self) -> DriveStats {
         let read =
             |entry: &Mutex<Published>| entry.lock().unwrap_or_else(PoisonError::into_inner).read(mono_now());
-        self.0.iter().map(read).fold(NodeStats::default(), NodeStats::merge)
+        self.0.iter().map(read).fold(DriveStats::default(), DriveStats::merge)
     }
 }
 

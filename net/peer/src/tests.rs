@@ -12,7 +12,7 @@ use std::{
 };
 
 use stria_base::{PgId, Secret};
-use stria_placement::{ClusterMap, Node, NodeId, NodeKeys, NodeState};
+use stria_placement::{ClusterMap, Drive, DriveId, DriveKeys, DriveState};
 use stria_supervisor::{Heartbeat, RaftStatus, TransportError};
 use tokio::{
     io::copy_bidirectional,
@@ -23,9 +23,10 @@ use tokio::{
 };
 
 use crate::{
-    AttachError, Attachment, LocalNode, MessageKind, NodePort, PeerConnections, PendingResponse, PortOptions,
+    AttachError, Attachment, LocalDrive, MessageKind, PeerConnections, PeerPort, PendingResponse,
+    PortOptions,
     clock::mono_now,
-    drive_key::NodeKey,
+    drive_key::DriveKey,
     identity::Identity,
     join::{JoinBundle, fetch_bundle, fetch_heartbeats, redeem_token},
     listener::REQUESTS_MAX,
@@ -35,7 +36,7 @@ use crate::{
 
 /// Bounds every wait. A test that passes does not come near it.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// A request to which a [`FakeNode`] never responds.
+/// A request to which a [`FakeDrive`] never responds.
 const HANG: &[u8] = b"hang";
 
 thread_local! {
@@ -51,38 +52,38 @@ fn secret() -> Secret {
     Secret("0123456789abcdef0123456789abcdef".into())
 }
 
-fn key_of(id: u16) -> NodeKey {
-    NodeKey::from_seed(id.to_string())
+fn key_of(id: u16) -> DriveKey {
+    DriveKey::from_seed(id.to_string())
 }
 
 /// A node that responds to Raft requests with its id.
 #[derive(Clone)]
-struct FakeNode {
+struct FakeDrive {
     id: u16,
     store: &'static str,
-    key: NodeKey,
+    key: DriveKey,
     map: watch::Sender<Arc<ClusterMap>>,
     hung_requests: Arc<AtomicUsize>,
 }
 
-impl FakeNode {
+impl FakeDrive {
     fn new(id: u16, store: &'static str) -> Self {
         Self { id, store, key: key_of(id), map: watch::Sender::default(), hung_requests: Arc::default() }
     }
 
     /// Adds an entry for the node `id` to this node's cluster map.
-    fn record(&self, id: u16, state: NodeState) {
-        let keys = NodeKeys {
+    fn record(&self, id: u16, state: DriveState) {
+        let keys = DriveKeys {
             public: key_of(id).public(),
             secrets: crate::secret::ids(&secret()),
             roots: Vec::new(),
         };
-        let node = Node { store: "ours".into(), state, keys, ..Node::default() };
-        self.map.send_modify(|map| drop(Arc::make_mut(map).nodes.insert(NodeId(id), node)));
+        let drive = Drive { store: "ours".into(), state, keys, ..Drive::default() };
+        self.map.send_modify(|map| drop(Arc::make_mut(map).drives.insert(DriveId(id), drive)));
     }
 }
 
-impl LocalNode for FakeNode {
+impl LocalDrive for FakeDrive {
     fn heartbeat(&self) -> Heartbeat {
         Heartbeat { store: self.store.into(), has_cluster: true, ..Heartbeat::default() }
     }
@@ -91,7 +92,7 @@ impl LocalNode for FakeNode {
         self.map.borrow().clone()
     }
 
-    fn key(&self) -> &NodeKey {
+    fn key(&self) -> &DriveKey {
         &self.key
     }
 
@@ -118,24 +119,24 @@ impl LocalNode for FakeNode {
     }
 }
 
-/// An attached [`FakeNode`].
-struct Drive {
-    node: FakeNode,
+/// An attached [`FakeDrive`].
+struct TestDrive {
+    drive: FakeDrive,
     connections: PeerConnections,
     attachment: Attachment,
 }
 
-impl Drive {
-    fn try_attach(port: &NodePort, node: FakeNode, secret: &Secret) -> Result<Self, AttachError> {
-        let connections = port.connections(NodeId(node.id));
+impl TestDrive {
+    fn try_attach(port: &PeerPort, drive: FakeDrive, secret: &Secret) -> Result<Self, AttachError> {
+        let connections = port.connections(DriveId(drive.id));
         let bundle =
             JoinBundle { pg_count: 8, key_ids: Vec::new(), root_credentials_hash: 0, files: [].into() };
-        let attachment = connections.attach(node.clone(), secret, bundle)?;
-        Ok(Self { node, connections, attachment })
+        let attachment = connections.attach(drive.clone(), secret, bundle)?;
+        Ok(Self { drive, connections, attachment })
     }
 
-    fn attach(port: &NodePort, id: u16) -> Self {
-        Self::try_attach(port, FakeNode::new(id, "ours"), &secret()).expect("attaches")
+    fn attach(port: &PeerPort, id: u16) -> Self {
+        Self::try_attach(port, FakeDrive::new(id, "ours"), &secret()).expect("attaches")
     }
 
     fn reachable(&self) -> Vec<u16> {
@@ -143,7 +144,7 @@ impl Drive {
     }
 
     async fn wait_to_reach(&self, peers: &[u16]) {
-        wait_until(&format!("{} reaches {peers:?}", self.node.id), || self.reachable() == peers).await;
+        wait_until(&format!("{} reaches {peers:?}", self.drive.id), || self.reachable() == peers).await;
     }
 
     fn call(
@@ -153,7 +154,7 @@ impl Drive {
     ) -> impl Future<Output = Result<String, TransportError>> + use<> {
         let (connections, request) = (self.connections.clone(), request.to_vec());
         async move {
-            let response = timeout(WAIT_MAX, connections.call(NodeId(target), MessageKind::Raft, request));
+            let response = timeout(WAIT_MAX, connections.call(DriveId(target), MessageKind::Raft, request));
             Ok(String::from_utf8(response.await.expect("the call ends")?).expect("text"))
         }
     }
@@ -161,7 +162,7 @@ impl Drive {
     /// Waits until two more heartbeats of `peer` have been recorded. The second was thus requested
     /// after this call.
     async fn wait_for_heartbeats(&self, peer: u16) {
-        let last_seen = || self.connections.with_table(|table| table.peers[&NodeId(peer)].last_seen);
+        let last_seen = || self.connections.with_table(|table| table.peers[&DriveId(peer)].last_seen);
         for _ in 0..2 {
             let before = last_seen();
             wait_until("another heartbeat has arrived", || last_seen() > before).await;
@@ -189,20 +190,20 @@ async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     assert!(timeout(WAIT_MAX, poll).await.is_ok(), "timed out waiting until {what}");
 }
 
-fn start_host(host: u16, seeds: &[SocketAddr]) -> NodePort {
+fn start_host(host: u16, seeds: &[SocketAddr]) -> PeerPort {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let options = PortOptions {
-        host: NodeId(host),
+        host: DriveId(host),
         seeds: seeds.iter().map(SocketAddr::to_string).collect(),
         discovery: None,
         process_id: listener.local_addr().expect("bound").port().into(),
-        initial_nodes: vec![NodeId(host), NodeId(host + 256)],
+        initial_drives: vec![DriveId(host), DriveId(host + 256)],
     };
-    NodePort::start(listener, options, Vec::new()).expect("starts")
+    PeerPort::start(listener, options, Vec::new()).expect("starts")
 }
 
 /// Relays connections to `port`. Returns the relay's address, and the number of its connections.
-async fn counting_relay(port: &NodePort) -> (SocketAddr, Arc<AtomicUsize>) {
+async fn counting_relay(port: &PeerPort) -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let (address, target) = (listener.local_addr().expect("bound"), port.local_address());
     let count = Arc::new(AtomicUsize::new(0));
@@ -218,15 +219,15 @@ async fn counting_relay(port: &NodePort) -> (SocketAddr, Arc<AtomicUsize>) {
 }
 
 #[tokio::test]
-async fn all_nodes_of_two_hosts_share_one_connection_while_they_attach_and_detach() {
+async fn all_drives_of_two_hosts_share_one_connection_while_they_attach_and_detach() {
     let two = start_host(2, &[]);
     let (relay, connections) = counting_relay(&two).await;
     let one = start_host(1, &[relay]);
-    let mut targets = Vec::from([2, 258].map(|id| Drive::attach(&two, id)));
-    let first = Drive::attach(&one, 1);
+    let mut targets = Vec::from([2, 258].map(|id| TestDrive::attach(&two, id)));
+    let first = TestDrive::attach(&one, 1);
     first.wait_to_reach(&[2, 258]).await;
-    let second = Drive::attach(&one, 257);
-    targets.push(Drive::attach(&two, 514));
+    let second = TestDrive::attach(&one, 257);
+    targets.push(TestDrive::attach(&two, 514));
     second.wait_to_reach(&[1, 2, 258, 514]).await;
     first.wait_to_reach(&[2, 257, 258, 514]).await;
     for source in [&first, &second] {
@@ -234,18 +235,18 @@ async fn all_nodes_of_two_hosts_share_one_connection_while_they_attach_and_detac
             assert_eq!(source.call(target, b"").await, Ok(target.to_string()));
         }
     }
-    let status = second.connections.call(NodeId(258), MessageKind::Status, vec![7, 0]).await;
+    let status = second.connections.call(DriveId(258), MessageKind::Status, vec![7, 0]).await;
     assert_eq!(status.as_deref(), Ok(&b"258/7"[..]));
-    let samples = second.connections.call(NodeId(258), MessageKind::LoadSamples, 9_u64.to_le_bytes().into());
+    let samples = second.connections.call(DriveId(258), MessageKind::LoadSamples, 9_u64.to_le_bytes().into());
     assert_eq!(samples.await.as_deref(), Ok(&b"from 9"[..]));
 
     let in_flight = tokio::spawn(first.call(258, HANG));
-    wait_until("the request has arrived", || targets[1].node.hung_requests.load(SeqCst) == 1).await;
+    wait_until("the request has arrived", || targets[1].drive.hung_requests.load(SeqCst) == 1).await;
     drop(targets.remove(1));
     assert_eq!(in_flight.await.expect("no panic"), Err(TransportError::NoResponse));
     first.wait_to_reach(&[2, 257, 514]).await;
     assert_eq!(first.call(258, b"").await, Err(TransportError::NotSent));
-    targets.push(Drive::attach(&two, 258));
+    targets.push(TestDrive::attach(&two, 258));
     first.wait_to_reach(&[2, 257, 258, 514]).await;
     assert_eq!(first.call(258, b"").await.as_deref(), Ok("258"));
     assert_eq!(connections.load(SeqCst), 1);
@@ -254,7 +255,7 @@ async fn all_nodes_of_two_hosts_share_one_connection_while_they_attach_and_detac
 #[tokio::test]
 async fn siblings_need_no_connection_and_see_a_detach_at_once() {
     let port = start_host(1, &[]);
-    let [first, second, third] = [1, 257, 513].map(|id| Drive::attach(&port, id));
+    let [first, second, third] = [1, 257, 513].map(|id| TestDrive::attach(&port, id));
     first.wait_to_reach(&[257, 513]).await;
     second.wait_to_reach(&[1, 513]).await;
     assert_eq!(first.call(257, b"").await.as_deref(), Ok("257"));
@@ -266,36 +267,37 @@ async fn siblings_need_no_connection_and_see_a_detach_at_once() {
         std::future::pending().await
     });
     let in_flight = tokio::spawn(first.call(257, HANG));
-    wait_until("the request has arrived", || second.node.hung_requests.load(SeqCst) == 1).await;
+    wait_until("the request has arrived", || second.drive.hung_requests.load(SeqCst) == 1).await;
     second.attachment.detach();
     assert_eq!((first.reachable(), second.reachable()), (vec![513], vec![]));
     assert_eq!(first.call(257, b"").await, Err(TransportError::NotSent));
     assert_eq!(second.call(1, b"").await, Err(TransportError::NotSent));
     assert_eq!(in_flight.await.expect("no panic"), Err(TransportError::NoResponse));
     assert!(timeout(WAIT_MAX, task_ends).await.is_ok(), "the node's task has ended");
-    assert!(third.connections.is_local(NodeId(257)) && !third.connections.is_local(NodeId(2)));
+    assert!(third.connections.is_local(DriveId(257)) && !third.connections.is_local(DriveId(2)));
 
-    let _next_incarnation = Drive::attach(&port, 257);
+    let _next_incarnation = TestDrive::attach(&port, 257);
     drop(second);
     first.wait_to_reach(&[257, 513]).await;
 }
 
 #[tokio::test]
-async fn a_hung_node_delays_no_request_to_its_sibling() {
+async fn a_hung_drive_delays_no_request_to_its_sibling() {
     let two = start_host(2, &[]);
     let (relay, connections) = counting_relay(&two).await;
     let one = start_host(1, &[relay]);
-    let (hung, _healthy, caller) = (Drive::attach(&two, 2), Drive::attach(&two, 258), Drive::attach(&one, 1));
+    let (hung, _healthy, caller) =
+        (TestDrive::attach(&two, 2), TestDrive::attach(&two, 258), TestDrive::attach(&one, 1));
     caller.wait_to_reach(&[2, 258]).await;
     let mut calls: JoinSet<_> = (0..2 * REQUESTS_MAX).map(|_| caller.call(2, HANG)).collect();
     for _ in 0..REQUESTS_MAX {
         assert_eq!(calls.join_next().await.expect("a call").expect("ends"), Err(TransportError::NoResponse));
     }
     assert_eq!(caller.call(258, b"").await.as_deref(), Ok("258"));
-    let last_seen = || caller.connections.with_table(|table| table.peers[&NodeId(258)].last_seen);
+    let last_seen = || caller.connections.with_table(|table| table.peers[&DriveId(258)].last_seen);
     let before = last_seen();
     wait_until("another heartbeat has arrived", || last_seen() > before).await;
-    assert_eq!((hung.node.hung_requests.load(SeqCst), connections.load(SeqCst)), (REQUESTS_MAX, 1));
+    assert_eq!((hung.drive.hung_requests.load(SeqCst), connections.load(SeqCst)), (REQUESTS_MAX, 1));
 }
 
 #[tokio::test]
@@ -303,22 +305,22 @@ async fn a_rejected_drive_does_not_cut_off_its_siblings() {
     let one = start_host(1, &[]);
     let two = start_host(2, &[one.local_address()]);
     let [member, sibling] = [(&one, 1), (&two, 2)].map(|(port, id)| {
-        let node = FakeNode::new(id, "ours");
-        [258, 514].into_iter().for_each(|known| node.record(known, NodeState::Active));
-        node.record(770, NodeState::Removed);
-        Drive::try_attach(port, node, &secret()).expect("attaches")
+        let drive = FakeDrive::new(id, "ours");
+        [258, 514].into_iter().for_each(|known| drive.record(known, DriveState::Active));
+        drive.record(770, DriveState::Removed);
+        TestDrive::try_attach(port, drive, &secret()).expect("attaches")
     });
-    let foreign = Drive::try_attach(&two, FakeNode::new(258, "theirs"), &secret()).expect("attaches");
-    let [healthy, removed] = [514, 770].map(|id| Drive::attach(&two, id));
+    let foreign = TestDrive::try_attach(&two, FakeDrive::new(258, "theirs"), &secret()).expect("attaches");
+    let [healthy, removed] = [514, 770].map(|id| TestDrive::attach(&two, id));
     foreign.wait_to_reach(&[1, 2, 514, 770]).await;
     removed.wait_to_reach(&[1, 2, 258, 514]).await;
     healthy.wait_to_reach(&[1, 2, 258, 770]).await;
     member.wait_to_reach(&[2, 514, 770]).await;
     assert_eq!(sibling.reachable(), [1, 514, 770]);
-    for node in [&member, &sibling] {
-        let id = node.node.id;
-        assert!(node.rejections().contains("node 258 has lost its data directory"), "node {id}");
-        assert_eq!(node.call(258, b"").await, Err(TransportError::NotSent));
+    for drive in [&member, &sibling] {
+        let id = drive.drive.id;
+        assert!(drive.rejections().contains("node 258 has lost its data directory"), "node {id}");
+        assert_eq!(drive.call(258, b"").await, Err(TransportError::NotSent));
         assert!(foreign.call(id, b"").await.is_err() && removed.call(id, b"").await.is_err());
         assert_eq!(healthy.call(id, b"").await, Ok(id.to_string()));
     }
@@ -326,13 +328,13 @@ async fn a_rejected_drive_does_not_cut_off_its_siblings() {
 
 /// Comparing the tables for each pair of nodes in each heartbeat takes cubic time.
 #[tokio::test]
-async fn node_tables_are_compared_once_per_change_and_pair_of_hosts() {
+async fn drive_tables_are_compared_once_per_change_and_pair_of_hosts() {
     let one = start_host(1, &[]);
     let two = start_host(2, &[one.local_address()]);
     let attach = |port, id| {
-        let node = FakeNode::new(id, "ours");
-        node.record(9, NodeState::Out);
-        Drive::try_attach(port, node, &secret()).expect("attaches")
+        let entry = FakeDrive::new(id, "ours");
+        entry.record(9, DriveState::Out);
+        TestDrive::try_attach(port, entry, &secret()).expect("attaches")
     };
     let ours = [1, 257, 513].map(|id| attach(&one, id));
     let theirs = [2, 258, 514].map(|id| attach(&two, id));
@@ -346,7 +348,7 @@ async fn node_tables_are_compared_once_per_change_and_pair_of_hosts() {
     assert_eq!(observer.scans().await, before, "no table has changed");
 
     for drive in &ours {
-        drive.node.record(10, NodeState::Out);
+        drive.drive.record(10, DriveState::Out);
     }
     exchange().await;
     assert_eq!(observer.scans().await, before + 2, "the table arrives on the connection of each host");
@@ -356,27 +358,27 @@ async fn node_tables_are_compared_once_per_change_and_pair_of_hosts() {
 async fn heartbeats_report_new_and_lost_peers() {
     let one = start_host(1, &[]);
     let two = start_host(2, &[one.local_address()]);
-    let (reporter, observer) = (Drive::attach(&one, 1), Drive::attach(&two, 2));
+    let (reporter, observer) = (TestDrive::attach(&one, 1), TestDrive::attach(&two, 2));
     reporter.wait_to_reach(&[2]).await;
     observer.wait_to_reach(&[1]).await;
     let is_reported = || {
-        let heartbeat = observer.connections.with_table(|table| table.peers[&NodeId(1)].heartbeat.clone());
-        heartbeat.reachable.contains(&NodeId(257))
+        let heartbeat = observer.connections.with_table(|table| table.peers[&DriveId(1)].heartbeat.clone());
+        heartbeat.reachable.contains(&DriveId(257))
     };
-    let sibling = Drive::attach(&one, 257);
+    let sibling = TestDrive::attach(&one, 257);
     wait_until("the new peer is reported", is_reported).await;
     drop(sibling);
     wait_until("its loss is reported", || !is_reported()).await;
 }
 
 #[tokio::test]
-async fn admission_follows_a_change_of_either_node_table() {
+async fn admission_follows_a_change_of_either_drive_table() {
     let one = start_host(1, &[]);
     let two = start_host(2, &[one.local_address()]);
-    let (peer, observer) = (Drive::attach(&one, 1), Drive::attach(&two, 2));
-    let set_store = |drive: &Drive, store: &str| {
-        let node = Node { store: store.into(), state: NodeState::Removed, ..Node::default() };
-        drive.node.map.send_modify(|map| drop(Arc::make_mut(map).nodes.insert(NodeId(9), node)));
+    let (peer, observer) = (TestDrive::attach(&one, 1), TestDrive::attach(&two, 2));
+    let set_store = |drive: &TestDrive, store: &str| {
+        let entry = Drive { store: store.into(), state: DriveState::Removed, ..Drive::default() };
+        drive.drive.map.send_modify(|map| drop(Arc::make_mut(map).drives.insert(DriveId(9), entry)));
     };
     set_store(&observer, "old");
     observer.wait_to_reach(&[1]).await;
@@ -388,57 +390,57 @@ async fn admission_follows_a_change_of_either_node_table() {
 }
 
 #[tokio::test]
-async fn a_host_may_be_split_between_two_processes_but_a_node_may_not_run_twice() {
+async fn a_host_may_be_split_between_two_processes_but_a_drive_may_not_run_twice() {
     let (left, right) = (start_host(1, &[]), start_host(1, &[]));
     let other = start_host(2, &[left.local_address(), right.local_address()]);
     let (first, _second, observer) =
-        (Drive::attach(&left, 1), Drive::attach(&right, 257), Drive::attach(&other, 2));
+        (TestDrive::attach(&left, 1), TestDrive::attach(&right, 257), TestDrive::attach(&other, 2));
     observer.wait_to_reach(&[1, 257]).await;
     let moved = start_host(1, &[left.local_address()]);
-    let third = Drive::attach(&moved, 513);
+    let third = TestDrive::attach(&moved, 513);
     third.wait_to_reach(&[1]).await;
     first.wait_to_reach(&[2, 513]).await;
-    assert!(!first.connections.is_local(NodeId(513)) && first.connections.is_local(NodeId(769)));
+    assert!(!first.connections.is_local(DriveId(513)) && first.connections.is_local(DriveId(769)));
 
-    let _copies = [&right, &moved].map(|port| Drive::attach(port, 1));
+    let _copies = [&right, &moved].map(|port| TestDrive::attach(port, 1));
     wait_until("the copy is rejected", || observer.rejections().contains("both have node 1")).await;
     wait_until("the original is rejected", || third.rejections().contains("also has node 1")).await;
     assert_eq!(observer.call(257, b"").await.as_deref(), Ok("257"));
 }
 
 #[test]
-fn a_port_refuses_a_node_of_another_host_or_secret_and_a_second_copy() {
+fn a_port_refuses_a_drive_of_another_host_or_secret_and_a_second_copy() {
     let port = start_host(1, &[]);
-    let _first = Drive::attach(&port, 1);
-    let error = |id, secret: &Secret| Drive::try_attach(&port, FakeNode::new(id, "ours"), secret).err();
-    assert_eq!(error(1, &secret()), Some(AttachError::AlreadyAttached(NodeId(1))));
-    assert_eq!(error(2, &secret()), Some(AttachError::ForeignNode { node: NodeId(2), host: NodeId(1) }));
+    let _first = TestDrive::attach(&port, 1);
+    let error = |id, secret: &Secret| TestDrive::try_attach(&port, FakeDrive::new(id, "ours"), secret).err();
+    assert_eq!(error(1, &secret()), Some(AttachError::AlreadyAttached(DriveId(1))));
+    assert_eq!(error(2, &secret()), Some(AttachError::ForeignDrive { drive: DriveId(2), host: DriveId(1) }));
     assert_eq!(error(257, &Secret("another".into())), Some(AttachError::DifferentSecret));
 }
 
 #[tokio::test]
-async fn the_secret_obtains_the_bundle_only_until_a_node_is_removed() {
+async fn the_secret_obtains_the_bundle_only_until_a_drive_is_removed() {
     let port = start_host(1, &[]);
     assert!(port.sibling_bundle().is_none());
-    let member = Drive::attach(&port, 257);
-    member.node.record(257, NodeState::Active);
-    member.node.record(258, NodeState::Active);
+    let member = TestDrive::attach(&port, 257);
+    member.drive.record(257, DriveState::Active);
+    member.drive.record(258, DriveState::Active);
     assert_eq!(port.sibling_bundle().map(|(_, bundle)| bundle.pg_count), Some(8));
 
-    let (seeds, identity) = (vec![port.local_address().to_string()], Identity::new(NodeId(2), &secret()));
+    let (seeds, identity) = (vec![port.local_address().to_string()], Identity::new(DriveId(2), &secret()));
     let heartbeats = fetch_heartbeats(seeds.clone(), &identity).await;
-    assert_eq!(Vec::from_iter(heartbeats.iter().map(|heartbeat| heartbeat.node.0)), [257]);
-    assert_eq!(*heartbeats[0].initial_nodes, [NodeId(1), NodeId(257)].into(), "node 1 is still starting");
-    let fetch = async |id, key: &NodeKey| {
-        let identity = Identity::new(NodeId(2), &secret());
-        fetch_bundle(seeds.clone(), &identity, NodeId(id), key).await.map(|bundle| bundle.is_some())
+    assert_eq!(Vec::from_iter(heartbeats.iter().map(|heartbeat| heartbeat.drive.0)), [257]);
+    assert_eq!(*heartbeats[0].initial_drives, [DriveId(1), DriveId(257)].into(), "node 1 is still starting");
+    let fetch = async |id, key: &DriveKey| {
+        let identity = Identity::new(DriveId(2), &secret());
+        fetch_bundle(seeds.clone(), &identity, DriveId(id), key).await.map(|bundle| bundle.is_some())
     };
-    let mut new = NodeKey::random();
+    let mut new = DriveKey::random();
     assert_eq!(fetch(514, &new).await, Ok(true));
-    assert_eq!(fetch(258, &new).await, Err(Distrust::DifferentKey(NodeId(258))));
-    member.node.record(258, NodeState::Removed);
-    assert_eq!(fetch(258, &key_of(258)).await, Err(Distrust::Removed(NodeId(258))));
-    assert_eq!(fetch(514, &new).await, Err(Distrust::NeedsToken(NodeId(514))));
+    assert_eq!(fetch(258, &new).await, Err(Distrust::DifferentKey(DriveId(258))));
+    member.drive.record(258, DriveState::Removed);
+    assert_eq!(fetch(258, &key_of(258)).await, Err(Distrust::Removed(DriveId(258))));
+    assert_eq!(fetch(514, &new).await, Err(Distrust::NeedsToken(DriveId(514))));
 
     let until_s = crate::clock::now_ms() / 1_000 + 600;
     let token = |issuer, until_s| {
@@ -447,22 +449,25 @@ async fn the_secret_obtains_the_bundle_only_until_a_node_is_removed() {
     for (token, is_valid) in
         [(token(258, until_s), false), (token(257, 1), false), (token(257, until_s), true)]
     {
-        let redeemed = redeem_token(&token, &seeds, NodeId(514), &new).await;
+        let redeemed = redeem_token(&token, &seeds, DriveId(514), &new).await;
         assert_eq!(redeemed.ok().map(|(secret, _)| secret), is_valid.then(secret));
-        new.invitation = Some(token.invite(NodeId(514), &new));
-        assert_eq!(fetch(514, &new).await, is_valid.then_some(true).ok_or(Distrust::NeedsToken(NodeId(514))));
+        new.invitation = Some(token.invite(DriveId(514), &new));
+        assert_eq!(
+            fetch(514, &new).await,
+            is_valid.then_some(true).ok_or(Distrust::NeedsToken(DriveId(514)))
+        );
     }
 }
 
 #[tokio::test]
-async fn a_new_node_takes_no_keys_from_a_host_that_has_only_the_secret() {
+async fn a_new_drive_takes_no_keys_from_a_host_that_has_only_the_secret() {
     let port = start_host(3, &[]);
-    let removed = Drive::attach(&port, 3);
-    removed.node.record(1, NodeState::Active);
+    let removed = TestDrive::attach(&port, 3);
+    removed.drive.record(1, DriveState::Active);
     let until_s = crate::clock::now_ms() / 1_000 + 600;
     let token = JoinToken::new(&secret(), &key_of(1), until_s, Vec::new(), &[key_of(2).public()]);
     let refusal =
-        redeem_token(&token, &[port.local_address().to_string()], NodeId(4), &NodeKey::random()).await;
+        redeem_token(&token, &[port.local_address().to_string()], DriveId(4), &DriveKey::random()).await;
     assert!(refusal.is_err_and(|error| error.to_string().contains("none of the members")));
 }
 
@@ -470,36 +475,36 @@ async fn a_new_node_takes_no_keys_from_a_host_that_has_only_the_secret() {
 async fn a_removal_ends_the_trust_in_a_host_that_is_connected() {
     let left = start_host(1, &[]);
     let right = start_host(2, &[left.local_address()]);
-    let (one, two) = (Drive::attach(&left, 1), Drive::attach(&right, 2));
-    one.node.record(2, NodeState::Active);
+    let (one, two) = (TestDrive::attach(&left, 1), TestDrive::attach(&right, 2));
+    one.drive.record(2, DriveState::Active);
     two.wait_to_reach(&[1]).await;
     let [trusted, certificate] =
         [&left, &right].map(|port| port.identity(&secret()).expect("the same secret"));
     let grant = trusted.trusted.grant_of(certificate.certificate).expect("a member is trusted");
     assert_eq!(two.call(1, b"").await.as_deref(), Ok("1"));
 
-    one.node.record(2, NodeState::Removed);
+    one.drive.record(2, DriveState::Removed);
     wait_until("the data connections lose their grant", || !grant.is_valid()).await;
     // A new node id does not help the host either.
-    let disguised = Drive::attach(&right, 258);
+    let disguised = TestDrive::attach(&right, 258);
     disguised.wait_to_reach(&[1, 2]).await;
     assert_eq!(disguised.call(1, b"").await, Err(TransportError::NoResponse));
     assert!(trusted.trusted.grant_of(certificate.certificate).is_none());
 }
 
 #[tokio::test]
-async fn a_host_that_missed_a_join_trusts_the_new_node_on_the_word_of_a_member() {
+async fn a_host_that_missed_a_join_trusts_the_new_drive_on_the_word_of_a_member() {
     let first = start_host(1, &[]);
     let [second, third] = [2, 3].map(|id| start_host(id, &[first.local_address()]));
-    let (stale, new) = (Drive::attach(&first, 1), FakeNode::new(3, "ours"));
-    stale.node.record(2, NodeState::Active);
-    stale.node.record(9, NodeState::Removed);
+    let (stale, new) = (TestDrive::attach(&first, 1), FakeDrive::new(3, "ours"));
+    stale.drive.record(2, DriveState::Active);
+    stale.drive.record(9, DriveState::Removed);
     let (member, new) =
-        (Drive::attach(&second, 2), Drive::try_attach(&third, new, &secret()).expect("attaches"));
-    new.node.record(3, NodeState::Active);
+        (TestDrive::attach(&second, 2), TestDrive::try_attach(&third, new, &secret()).expect("attaches"));
+    new.drive.record(3, DriveState::Active);
     wait_until("it is connected", || new.reachable().contains(&1)).await;
     assert_eq!(new.call(1, b"").await, Err(TransportError::NoResponse), "its own word does not count");
-    member.node.record(3, NodeState::Active);
+    member.drive.record(3, DriveState::Active);
     stale.wait_to_reach(&[2, 3]).await;
     assert_eq!(new.call(1, b"").await.as_deref(), Ok("1"));
 }

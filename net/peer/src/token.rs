@@ -26,11 +26,11 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use stria_base::{Secret, checksum::crc32c};
 use stria_http::base64;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use zeroize::Zeroizing;
 
 use crate::{
-    drive_key::{Invitation, NodeKey, SIGNATURE_BYTES, token_message},
+    drive_key::{DriveKey, Invitation, SIGNATURE_BYTES, token_message},
     identity::{self, KEY_BYTES},
     secret,
 };
@@ -41,7 +41,7 @@ pub const LIFETIME_S: u64 = 3_600;
 /// the date of a signed request, which may be 15 minutes ahead.
 pub(crate) const REMAINING_S_MAX: u64 = LIFETIME_S + 900;
 /// Maximum number of node addresses in a token. The new node needs to reach only one of them.
-pub const NODES_MAX: usize = 5;
+pub const DRIVES_MAX: usize = 5;
 /// The prefix of every token, including the format version.
 const PREFIX: &str = "stria1-";
 const CRC_BYTES: usize = 4;
@@ -59,7 +59,7 @@ pub struct JoinToken {
     /// Public key of the cluster's certificate authority.
     pub authority: [u8; KEY_BYTES],
     /// The node port addresses of some cluster members, as `HOST:PORT`.
-    pub nodes: Vec<String>,
+    pub drives: Vec<String>,
 }
 
 impl fmt::Debug for JoinToken {
@@ -86,9 +86,9 @@ impl JoinToken {
     #[must_use]
     pub fn new(
         secret: &Secret,
-        issuer: &NodeKey,
+        issuer: &DriveKey,
         until_s: u64,
-        nodes: Vec<String>,
+        drives: Vec<String>,
         members: &[String],
     ) -> Self {
         let authority = identity::authority_key(secret);
@@ -98,9 +98,9 @@ impl JoinToken {
             issuer: issuer.public_bytes(),
             signature: [0; SIGNATURE_BYTES],
             seed: issuer.token_seed(&authority, until_s),
-            members: members.iter().take(NODES_MAX).filter_map(prefix).collect(),
+            members: members.iter().take(DRIVES_MAX).filter_map(prefix).collect(),
             authority,
-            nodes,
+            drives,
         };
         token.signature = issuer.sign(&token_message(&authority, until_s, &token.key().public()));
         token
@@ -108,16 +108,16 @@ impl JoinToken {
 
     /// Derives the token's key. The fields that only the new node reads are inputs, so that the
     /// issuer's signature of the key covers them too.
-    fn key(&self) -> NodeKey {
-        let nodes = self.nodes.join(",");
-        let fields = [&self.seed[..], &self.authority, self.members.as_flattened(), nodes.as_bytes()];
-        NodeKey::from_seed(fields.map(const_hex::encode).join(" "))
+    fn key(&self) -> DriveKey {
+        let drives = self.drives.join(",");
+        let fields = [&self.seed[..], &self.authority, self.members.as_flattened(), drives.as_bytes()];
+        DriveKey::from_seed(fields.map(const_hex::encode).join(" "))
     }
 
     /// Returns the invitation for `node`, which has `key`.
     #[must_use]
-    pub fn invite(&self, node: NodeId, key: &NodeKey) -> Invitation {
-        Invitation::new(&self.key(), self.until_s, (&self.issuer, &self.signature), (node, key))
+    pub fn invite(&self, drive: DriveId, key: &DriveKey) -> Invitation {
+        Invitation::new(&self.key(), self.until_s, (&self.issuer, &self.signature), (drive, key))
     }
 
     /// Whether the node with the public key `key` was a member when the token was issued.
@@ -129,9 +129,9 @@ impl JoinToken {
     /// Encodes the token as text that an operator can copy.
     #[must_use]
     pub fn to_text(&self) -> Zeroizing<String> {
-        let (until, nodes) = (self.until_s.to_le_bytes(), self.nodes.join(","));
+        let (until, drives) = (self.until_s.to_le_bytes(), self.drives.join(","));
         let keys = [&self.issuer[..], &self.signature, &self.seed[..], &self.authority];
-        let lists = [&[self.members.len() as u8][..], self.members.as_flattened(), nodes.as_bytes()];
+        let lists = [&[self.members.len() as u8][..], self.members.as_flattened(), drives.as_bytes()];
         let rest = Zeroizing::new([&[&until[..]][..], &keys, &lists].concat().concat());
         let bytes = Zeroizing::new([&crc32c(&rest).to_le_bytes()[..], &rest].concat());
         let text = Zeroizing::new(base64::encode(&bytes));
@@ -165,8 +165,8 @@ impl JoinToken {
         let (seed, rest) = rest.split_first_chunk()?;
         let (authority, rest) = rest.split_first_chunk()?;
         let (count, rest) = rest.split_first()?;
-        let (members, nodes) = rest.split_at_checked(usize::from(*count) * MEMBER_BYTES)?;
-        let nodes = str::from_utf8(nodes).ok()?.split(',').filter(|node| !node.is_empty());
+        let (members, drives) = rest.split_at_checked(usize::from(*count) * MEMBER_BYTES)?;
+        let drives = str::from_utf8(drives).ok()?.split(',').filter(|drive| !drive.is_empty());
         Some(Self {
             until_s: u64::from_le_bytes(*until),
             issuer: *issuer,
@@ -174,7 +174,7 @@ impl JoinToken {
             seed: Zeroizing::new(*seed),
             members: members.as_chunks().0.to_vec(),
             authority: *authority,
-            nodes: nodes.map(str::to_owned).collect(),
+            drives: drives.map(str::to_owned).collect(),
         })
     }
 
@@ -187,7 +187,7 @@ impl JoinToken {
 
 #[cfg(test)]
 mod tests {
-    use stria_placement::{Node, NodeKeys, NodeState};
+    use stria_placement::{Drive, DriveKeys, DriveState};
 
     use super::*;
 
@@ -198,19 +198,19 @@ mod tests {
     }
 
     fn token() -> JoinToken {
-        let nodes = ["10.0.0.1:7000", "10.0.0.2:7000"].map(str::to_owned).to_vec();
+        let drives = ["10.0.0.1:7000", "10.0.0.2:7000"].map(str::to_owned).to_vec();
         JoinToken::new(
             &secret("ours"),
-            &NodeKey::from_seed("issuer".into()),
+            &DriveKey::from_seed("issuer".into()),
             NOW_S + LIFETIME_S,
-            nodes,
-            &[NodeKey::from_seed("other".into()).public()],
+            drives,
+            &[DriveKey::from_seed("other".into()).public()],
         )
     }
 
-    fn node(seed: &str, state: NodeState) -> Node {
-        let keys = NodeKeys { public: NodeKey::from_seed(seed.into()).public(), ..NodeKeys::default() };
-        Node { keys, state, ..Node::default() }
+    fn drive(seed: &str, state: DriveState) -> Drive {
+        let keys = DriveKeys { public: DriveKey::from_seed(seed.into()).public(), ..DriveKeys::default() };
+        Drive { keys, state, ..Drive::default() }
     }
 
     #[test]
@@ -224,8 +224,8 @@ mod tests {
         let (token, text) = (token(), token().to_text());
         assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)), "{}", *text);
         let read = JoinToken::parse(&format!(" {}\n", *text)).expect("complete");
-        assert_eq!((read.to_text(), &read.nodes), (token.to_text(), &token.nodes));
-        let names = |seed: &str| read.names_member(&NodeKey::from_seed(seed.into()).public());
+        assert_eq!((read.to_text(), &read.drives), (token.to_text(), &token.drives));
+        let names = |seed: &str| read.names_member(&DriveKey::from_seed(seed.into()).public());
         assert!(names("issuer") && names("other") && !names("stranger"));
         assert!(read.matches_secret(&secret("ours")) && !read.matches_secret(&secret("theirs")));
         for bytes in 0..text.len() {
@@ -242,39 +242,39 @@ mod tests {
 
     #[test]
     fn an_invitation_ends_with_its_token_or_its_issuer_and_cannot_be_extended() {
-        let (token, new) = (token(), NodeKey::random());
-        let invitation = token.invite(NodeId(4), &new);
+        let (token, new) = (token(), DriveKey::random());
+        let invitation = token.invite(DriveId(4), &new);
         let check = |state, now_s| {
             invitation.check(
-                [node("other", NodeState::Active), node("issuer", state)].iter(),
+                [drive("other", DriveState::Active), drive("issuer", state)].iter(),
                 &[token.authority],
                 now_s,
             )
         };
-        assert_eq!(check(NodeState::Active, NOW_S + LIFETIME_S - 1), Ok(()));
-        assert_eq!(check(NodeState::Active, NOW_S + LIFETIME_S), Err(TokenError::Expired));
-        assert_eq!(check(NodeState::Removed, NOW_S), Err(TokenError::Invalid));
-        assert!(invitation.is_signed_for(NodeId(4), &new.public()));
+        assert_eq!(check(DriveState::Active, NOW_S + LIFETIME_S - 1), Ok(()));
+        assert_eq!(check(DriveState::Active, NOW_S + LIFETIME_S), Err(TokenError::Expired));
+        assert_eq!(check(DriveState::Removed, NOW_S), Err(TokenError::Invalid));
+        assert!(invitation.is_signed_for(DriveId(4), &new.public()));
         let longer = JoinToken { until_s: NOW_S + 2 * LIFETIME_S, ..token };
-        let members = [node("issuer", NodeState::Active)];
+        let members = [drive("issuer", DriveState::Active)];
         let checked =
-            longer.invite(NodeId(4), &new).check(members.iter(), &[longer.authority], NOW_S + LIFETIME_S);
+            longer.invite(DriveId(4), &new).check(members.iter(), &[longer.authority], NOW_S + LIFETIME_S);
         assert_eq!(checked, Err(TokenError::Invalid));
     }
 
     #[test]
     fn a_token_holds_only_unchanged_and_while_its_secret_is_current() {
         let [old, new] = ["ours", "next"].map(|text| identity::authority_key(&secret(text)));
-        let members = [node("issuer", NodeState::Active)];
+        let members = [drive("issuer", DriveState::Active)];
         let holds = |token: JoinToken, authorities: &[[u8; KEY_BYTES]]| {
-            token.invite(NodeId(4), &NodeKey::random()).check(members.iter(), authorities, NOW_S).is_ok()
+            token.invite(DriveId(4), &DriveKey::random()).check(members.iter(), authorities, NOW_S).is_ok()
         };
         assert!(holds(token(), &[new, old]));
         assert!(!holds(token(), &[new]));
         for edited in [
             JoinToken { authority: new, ..token() },
             JoinToken { members: Vec::new(), ..token() },
-            JoinToken { nodes: Vec::new(), ..token() },
+            JoinToken { drives: Vec::new(), ..token() },
             JoinToken { seed: [1; KEY_BYTES].into(), ..token() },
         ] {
             assert!(!holds(edited, &[new, old]));

@@ -1,7 +1,7 @@
 //! Decides which other hosts this one trusts.
 //!
 //! A TLS certificate proves only the cluster secret, which a removed host still knows. Therefore
-//! each node also signs the certificate of its process with its own key (`NodeProof`). A process
+//! each node also signs the certificate of its process with its own key (`DriveProof`). A process
 //! is trusted while one of its nodes is
 //!
 //! - in the cluster map with that key, and not removed; or
@@ -24,14 +24,14 @@ use aws_lc_rs::digest::{SHA256, digest};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use stria_base::Secret;
-use stria_placement::{ClusterMap, Node, NodeId, NodeState};
+use stria_placement::{ClusterMap, Drive, DriveId, DriveState};
 use stria_supervisor::reachable_peers;
 use tokio::sync::watch;
 
 use crate::{
-    attached::AttachedNode,
+    attached::AttachedDrive,
     clock::{self, mono_now},
-    drive_key::{Invitation, NodeProof},
+    drive_key::{DriveProof, Invitation},
     error::PeerError,
     identity::{KEY_BYTES, authority_key},
     secret,
@@ -61,18 +61,18 @@ impl CertificateId {
 pub enum Distrust {
     /// The process has presented no node.
     #[error("the peer runs no node")]
-    NoNode,
+    NoDrive,
     /// The node has been removed from the cluster.
     #[error("node {0} has been removed from the cluster")]
-    Removed(NodeId),
+    Removed(DriveId),
     /// The cluster map has another key for the node.
     #[error("node {0} has lost its data directory, or belongs to another cluster with the same secret")]
-    DifferentKey(NodeId),
+    DifferentKey(DriveId),
     /// The node is new, and the secret no longer admits new nodes.
     #[error(
         "node {0} needs a join token, because a removed node knows the cluster secret\nhint: start it with --cluster-token and the output of `stria cluster token`, or change the secret"
     )]
-    NeedsToken(NodeId),
+    NeedsToken(DriveId),
 }
 
 /// The permission of a host to use data connections, which ends when the host loses its trust.
@@ -121,25 +121,25 @@ impl TrustedHosts {
 /// Another process, and the nodes that have proven to run in it. Its control connections share it.
 pub(crate) struct PeerProcess {
     pub certificate: CertificateId,
-    host: NodeId,
+    host: DriveId,
     /// A node that stops keeps its entry, because its process may continue to serve clients.
-    proofs: RefCell<BTreeMap<NodeId, NodeProof>>,
+    proofs: RefCell<BTreeMap<DriveId, DriveProof>>,
     /// Present while the process was trusted at the last check.
     grant: RefCell<Option<Arc<()>>>,
 }
 
 impl PeerProcess {
     /// Verifies and records the proofs of a heartbeat.
-    pub fn add_proofs(&self, proofs: &[Arc<NodeProof>]) -> Result<(), PeerError> {
+    pub fn add_proofs(&self, proofs: &[Arc<DriveProof>]) -> Result<(), PeerError> {
         let mut known = self.proofs.borrow_mut();
         for proof in proofs {
-            if known.get(&proof.node) == Some(proof) {
+            if known.get(&proof.drive) == Some(proof) {
                 continue;
             }
-            if !proof.node.belongs_to(self.host) || !proof.is_valid_for(self.certificate) {
-                return Err(PeerError::InvalidProof(proof.node));
+            if !proof.drive.belongs_to(self.host) || !proof.is_valid_for(self.certificate) {
+                return Err(PeerError::InvalidProof(proof.drive));
             }
-            known.insert(proof.node, NodeProof::clone(proof));
+            known.insert(proof.drive, DriveProof::clone(proof));
         }
         Ok(())
     }
@@ -163,12 +163,12 @@ impl PeerProcesses {
 
     /// Checks that the token behind `invitation` admits new nodes to the cluster of `map` now.
     pub fn check_invitation(&self, invitation: &Invitation, map: &ClusterMap) -> Result<(), TokenError> {
-        invitation.check(map.nodes.values(), &self.authorities, clock::now_ms() / 1_000)
+        invitation.check(map.drives.values(), &self.authorities, clock::now_ms() / 1_000)
     }
 
     /// Returns the process of `host` that has `certificate`. A new one replaces those of that host
     /// that have no control connection.
-    pub fn get(&self, host: NodeId, certificate: CertificateId) -> Rc<PeerProcess> {
+    pub fn get(&self, host: DriveId, certificate: CertificateId) -> Rc<PeerProcess> {
         let mut processes = self.processes.borrow_mut();
         processes.retain(|id, it| *id == certificate || it.host != host || Rc::strong_count(it) > 1);
         let new = || PeerProcess { certificate, host, proofs: RefCell::default(), grant: RefCell::default() };
@@ -176,10 +176,10 @@ impl PeerProcesses {
     }
 
     /// Decides whether the cluster of `member` trusts `process`, and tells the data cores.
-    pub fn check(&self, process: &PeerProcess, member: Option<&AttachedNode>) -> Result<(), Distrust> {
-        let mut decision = member.map_or(Ok(()), |_| Err(Distrust::NoNode));
+    pub fn check(&self, process: &PeerProcess, member: Option<&AttachedDrive>) -> Result<(), Distrust> {
+        let mut decision = member.map_or(Ok(()), |_| Err(Distrust::NoDrive));
         for proof in process.proofs.borrow().values() {
-            decision = decision.or_else(|_| member.map_or(Ok(()), |member| self.check_node(proof, member)));
+            decision = decision.or_else(|_| member.map_or(Ok(()), |member| self.check_drive(proof, member)));
         }
         let mut grant = process.grant.borrow_mut();
         if grant.is_some() != decision.is_ok() {
@@ -189,42 +189,43 @@ impl PeerProcesses {
     }
 
     /// Checks all processes again, and forgets those that are neither trusted nor connected.
-    pub fn check_all(&self, member: Option<&AttachedNode>) {
+    pub fn check_all(&self, member: Option<&AttachedDrive>) {
         let mut processes = self.processes.borrow_mut();
         processes.retain(|_, process| self.check(process, member).is_ok() || Rc::strong_count(process) > 1);
     }
 
-    fn check_node(&self, proof: &NodeProof, member: &AttachedNode) -> Result<(), Distrust> {
-        let (id, map) = (proof.node, member.local.cluster_map());
+    fn check_drive(&self, proof: &DriveProof, member: &AttachedDrive) -> Result<(), Distrust> {
+        let (id, map) = (proof.drive, member.local.cluster_map());
         let leads = |id| member.local.raft_status().leader == Some(id);
-        match map.nodes.get(&id) {
-            Some(node) if is_member_with(node, &proof.key) => return Ok(()),
+        match map.drives.get(&id) {
+            Some(drive) if is_member_with(drive, &proof.key) => return Ok(()),
             // The leader may have to finish replicating its own removal.
-            Some(node) if node.keys.public == proof.key && leads(id) => return Ok(()),
-            Some(node) if node.state == NodeState::Removed => return Err(Distrust::Removed(id)),
+            Some(drive) if drive.keys.public == proof.key && leads(id) => return Ok(()),
+            Some(drive) if drive.state == DriveState::Removed => return Err(Distrust::Removed(id)),
             Some(_) => return Err(Distrust::DifferentKey(id)),
             None => {}
         }
-        let knows_secret = |node: &Node| {
-            node.state == NodeState::Removed && node.keys.secrets.iter().any(|id| self.secrets.contains(id))
+        let knows_secret = |drive: &Drive| {
+            drive.state == DriveState::Removed
+                && drive.keys.secrets.iter().any(|id| self.secrets.contains(id))
         };
         let is_current = |it: &Invitation| self.check_invitation(it, &map).is_ok();
         let is_invited = proof.invitation.as_ref().is_some_and(is_current);
         let is_in_newer_map = || {
-            let is_member = |id| map.nodes.get(&id).is_some_and(|node| node.state != NodeState::Removed);
+            let is_member = |id| map.drives.get(&id).is_some_and(|drive| drive.state != DriveState::Removed);
             member.connections.with_table(|table| {
                 reachable_peers(&table.peers, mono_now())
                     .filter(|(id, _)| is_member(*id) || leads(*id))
-                    .filter_map(|(_, peer)| peer.heartbeat.nodes.get(&id))
-                    .any(|node| is_member_with(node, &proof.key))
+                    .filter_map(|(_, peer)| peer.heartbeat.drives.get(&id))
+                    .any(|drive| is_member_with(drive, &proof.key))
             })
         };
-        let is_admitted = is_invited || !map.nodes.values().any(knows_secret) || is_in_newer_map();
+        let is_admitted = is_invited || !map.drives.values().any(knows_secret) || is_in_newer_map();
         is_admitted.then_some(()).ok_or(Distrust::NeedsToken(id))
     }
 }
 
 /// Whether `node` belongs to the cluster, and has the public key `key`.
-pub(crate) fn is_member_with(node: &Node, key: &str) -> bool {
-    node.state != NodeState::Removed && node.keys.public == key
+pub(crate) fn is_member_with(drive: &Drive, key: &str) -> bool {
+    drive.state != DriveState::Removed && drive.keys.public == key
 }

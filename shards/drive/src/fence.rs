@@ -3,7 +3,7 @@
 use stria_base::PgId;
 use stria_env::Env;
 use stria_pg::{Router, Transport, peering::Epoch};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 /// Cuts the shards that `node` has on this core off from all other shards and gateways. Returns the
 /// PGs of which they were the active primary, with their epochs.
@@ -15,10 +15,10 @@ use stria_placement::NodeId;
 #[must_use]
 pub fn fence<'a, E: Env>(
     transport: &Transport<E>,
-    node: NodeId,
+    drive: DriveId,
     shards: impl IntoIterator<Item = &'a Router<E>>,
 ) -> Vec<(PgId, Epoch)> {
-    transport.detach(node);
+    transport.detach(drive);
     // A shard that is still opening its store has not joined the cluster, and is no primary.
     shards.into_iter().filter_map(Router::cluster).flat_map(|cluster| cluster.active_pgs()).collect()
 }

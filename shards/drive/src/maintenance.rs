@@ -209,7 +209,7 @@ pub async fn sync_migration_phase<E: Env>(router: &Router<E>) {
         let Ok(progress) = router.run_on(shard, GetMigrationPhase).await else { return };
         least = least.min(progress);
     }
-    store.set_node_migration_phase(least);
+    store.set_drive_migration_phase(least);
 }
 
 /// Compacts a log segment of this core: every core rewrites its live rows, and then the segment is

@@ -209,14 +209,14 @@ pub async fn begin<E: Env>(
 ) -> Result<ReplayReport, StartError> {
     let report = store.load().await?;
     if let Some(ClusterJoin { me, map, .. }) = &mut joining {
-        let recorded = map.nodes.get(&me.node).map_or(0, |node| node.position.last.frames);
+        let recorded = map.drives.get(&me.drive).map_or(0, |drive| drive.position.last.frames);
         me.frames_at_start = check_rollback(router, store, recorded).await?;
     }
     // No core reports its new position before all have passed this exchange.
     exchange_extents(router, store).await?;
     if let Some(ClusterJoin { transport, me, map }) = joining {
-        let node = me.node;
-        let is_alone = map.nodes.keys().all(|id| *id == node);
+        let drive = me.drive;
+        let is_alone = map.drives.keys().all(|id| *id == drive);
         if is_alone && store.pgs().any(|pg| store.is_incomplete(pg)) {
             store.start()?;
             accept_incomplete_pgs(store).await;

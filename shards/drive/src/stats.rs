@@ -4,15 +4,15 @@ use stria_env::Env;
 use stria_pg::Cluster;
 use stria_placement::DurablePosition;
 use stria_store::{SpaceLevel, Store};
-use stria_supervisor::{CallLoad, NodeStats};
+use stria_supervisor::{CallLoad, DriveStats};
 
 /// Returns the current statistics of the shard that owns `store` and `cluster`.
 #[must_use]
-pub fn shard_stats<E: Env>(store: &Store<E>, cluster: &Cluster<E>) -> NodeStats {
+pub fn shard_stats<E: Env>(store: &Store<E>, cluster: &Cluster<E>) -> DriveStats {
     let (lag, space) = (cluster.lag(), store.space_usage());
     // The position of an earlier incarnation must stay recorded until it has been compared.
     let frames = if cluster.is_registered() { store.durable_frames() } else { 0 };
-    NodeStats {
+    DriveStats {
         flush_us: store.flush_ns().map(|ns| ns / 1_000),
         pgs_backfilling: lag.backfilling_pgs,
         lagging_replicas: lag.lagging_replicas,
@@ -25,6 +25,6 @@ pub fn shard_stats<E: Env>(store: &Store<E>, cluster: &Cluster<E>) -> NodeStats 
         erasure: cluster.erasure_stats(),
         load: CallLoad::of_shard(cluster.call_rates().into_iter()),
         position: DurablePosition { frames, ..DurablePosition::default() },
-        ..NodeStats::default()
+        ..DriveStats::default()
     }
 }

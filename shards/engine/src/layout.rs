@@ -17,7 +17,8 @@ const SLOTS_MAX: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Fragment {
     /// The id of the holder.
-    pub node: u16,
+    #[serde(rename = "node")]
+    pub drive: u16,
     /// A random id that is new for every attempt to write the fragment.
     pub id: DataId,
 }
@@ -63,20 +64,20 @@ impl FragmentSet {
 
     /// Whether the numbers are in range and no node holds two slots.
     pub(crate) fn is_valid(&self) -> bool {
-        let is_first_of_node = |(nth, fragment): (usize, Fragment)| {
-            fragment.node != 0 && self.fragments().take(nth).all(|other| other.node != fragment.node)
+        let is_first_of_drive = |(nth, fragment): (usize, Fragment)| {
+            fragment.drive != 0 && self.fragments().take(nth).all(|other| other.drive != fragment.drive)
         };
         (1..self.slots.len()).contains(&self.data.into())
             && self.slots.len() <= SLOTS_MAX
             && (12..=20).contains(&self.cell_log2)
-            && self.fragments().enumerate().all(is_first_of_node)
+            && self.fragments().enumerate().all(is_first_of_drive)
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
         out.extend([CODEC, self.data, self.parity(), self.cell_log2]);
         for slot in &self.slots {
-            let Fragment { node, id } = slot.unwrap_or(Fragment { node: 0, id: DataId(0) });
-            out.extend(node.to_le_bytes());
+            let Fragment { drive, id } = slot.unwrap_or(Fragment { drive: 0, id: DataId(0) });
+            out.extend(drive.to_le_bytes());
             out.extend(id.0.to_le_bytes());
         }
     }
@@ -84,8 +85,8 @@ impl FragmentSet {
     fn decode(bytes: &mut &[u8]) -> Option<Self> {
         let [CODEC, data, parity, cell_log2] = take(bytes)? else { return None };
         let slot = |_| {
-            let (node, id) = (u16::from_le_bytes(take(bytes)?), DataId(u128::from_le_bytes(take(bytes)?)));
-            Some((node != 0).then_some(Fragment { node, id }))
+            let (drive, id) = (u16::from_le_bytes(take(bytes)?), DataId(u128::from_le_bytes(take(bytes)?)));
+            Some((drive != 0).then_some(Fragment { drive, id }))
         };
         let slots = (0..data.checked_add(parity)?).map(slot).collect::<Option<_>>()?;
         Some(Self { data, cell_log2, slots }).filter(Self::is_valid)
@@ -216,7 +217,7 @@ mod tests {
     use super::*;
 
     fn set(slots: [Option<(u16, u128)>; 2]) -> FragmentSet {
-        let slots = slots.map(|slot| slot.map(|(node, id)| Fragment { node, id: DataId(id) }));
+        let slots = slots.map(|slot| slot.map(|(drive, id)| Fragment { drive, id: DataId(id) }));
         FragmentSet { data: 1, cell_log2: 18, slots: slots.into() }
     }
 
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_cannot_hold_two_slots() {
+    fn a_drive_cannot_hold_two_slots() {
         assert!(set([Some((4, 5)), Some((6, 7))]).is_valid());
         assert!(!set([Some((4, 5)), Some((4, 7))]).is_valid());
     }

@@ -21,12 +21,12 @@ use crate::{
 /// Connects the layouts of one core with the cluster, of which the engine knows nothing.
 pub trait LayoutObserver {
     /// Whether new fragments may be placed on `node`.
-    fn accepts_fragments(&self, node: u16) -> bool;
+    fn accepts_fragments(&self, drive: u16) -> bool;
     /// Whether the process that writes `pending` is still running. The primary cancels the writes
     /// of a dead process, and must refuse a delayed `OpenLayout` that arrives after that.
     fn is_writer_alive(&self, pending: &PendingSet) -> bool;
     /// Whether a fragment that has just become durable on `node` counts.
-    fn keeps_fragments(&self, node: u16) -> bool;
+    fn keeps_fragments(&self, drive: u16) -> bool;
     /// Whether the fragments of `set` are enough to acknowledge the write of a new body.
     fn is_write_quorum(&self, set: &FragmentSet) -> bool;
     /// The layout of a new body has been sequenced.
@@ -137,7 +137,7 @@ impl<E: Env> Engine<E> {
             _ => false,
         };
         let is_retired = self.0.store.newest(locator.pg, &retired, |row, _| row.is_some());
-        let is_accepted = pending.set.fragments().all(|fragment| observer.accepts_fragments(fragment.node));
+        let is_accepted = pending.set.fragments().all(|fragment| observer.accepts_fragments(fragment.drive));
         if !is_expected || is_retired || !is_accepted || !observer.is_writer_alive(&pending) {
             return Err(EngineError::LayoutChanged);
         }
@@ -245,7 +245,7 @@ fn usable_fragments(observer: &dyn LayoutObserver, pending: &FragmentSet, sealed
     let mut set = pending.masked(sealed);
     set.slots
         .iter_mut()
-        .for_each(|slot| *slot = slot.filter(|fragment| observer.keeps_fragments(fragment.node)));
+        .for_each(|slot| *slot = slot.filter(|fragment| observer.keeps_fragments(fragment.drive)));
     set
 }
 

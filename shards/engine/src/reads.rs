@@ -69,7 +69,7 @@ impl<E: Env> Engine<E> {
                 hlc,
                 body: FoundBody::None,
                 pin: None,
-                pin_node: 0,
+                pin_drive: 0,
                 pin_incarnation: 0,
             });
         }
@@ -81,7 +81,7 @@ impl<E: Env> Engine<E> {
                 hlc,
                 body: FoundBody::Parts,
                 pin: Some(pin),
-                pin_node: 0,
+                pin_drive: 0,
                 pin_incarnation: 0,
             });
         }
@@ -101,7 +101,7 @@ impl<E: Env> Engine<E> {
                 (found, Some(Pin::Data(id)))
             }
         };
-        Ok(Found { meta, hlc, body, pin, pin_node: 0, pin_incarnation: 0 })
+        Ok(Found { meta, hlc, body, pin, pin_drive: 0, pin_incarnation: 0 })
     }
 
     /// Adds the current fragments to a coded body. They stay if the caller pins the body at once.

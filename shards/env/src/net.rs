@@ -93,7 +93,7 @@ pub trait Net: Clone + 'static {
     /// closed.
     fn connect(
         &self,
-        node: SocketAddr,
+        drive: SocketAddr,
         core: CoreId,
     ) -> impl Future<Output = Result<(Self::Sender, Self::Receiver), LinkError>> + 'static;
     /// Completes with the next link that another node opened to this core. Dropping the future
@@ -120,7 +120,7 @@ pub trait LinkReceiver: 'static {
     type Buf: IoBuf;
 
     /// The authenticated id of the peer node, or `None` if the network does not authenticate peers.
-    fn node(&self) -> Option<u16>;
+    fn drive(&self) -> Option<u16>;
 
     /// The next frame. Frames that arrived before the link ended come first, then the error.
     /// Dropping the future loses no frame.

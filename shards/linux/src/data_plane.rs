@@ -14,7 +14,7 @@ use stria_store::{ReplayReport, ScrubConfig};
 
 use crate::{
     disk::LinuxDisk,
-    env::{Gateway, LinuxEnv, Router, Transport},
+    env::{LinuxEnv, PgClient, Router, Transport},
     net::TcpNet,
 };
 
@@ -37,11 +37,11 @@ pub fn start_transport(
     Transport::start(env, net, port, options)
 }
 
-/// Calls [`stria_pg::Gateway::for_host`].
+/// Calls [`stria_pg::PgClient::for_host`].
 #[inline(never)]
 #[must_use]
-pub fn start_gateway(env: LinuxEnv, transport: Transport, options: GatewayOptions) -> Gateway {
-    Gateway::for_host(env, transport, options)
+pub fn start_gateway(env: LinuxEnv, transport: Transport, options: GatewayOptions) -> PgClient {
+    PgClient::for_host(env, transport, options)
 }
 
 /// Calls [`stria_drive::open`].

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Executes calls, and reads and writes bodies, on whichever node has them.
-pub type Gateway = stria_pg::Gateway<LinuxEnv>;
+pub type PgClient = stria_pg::PgClient<LinuxEnv>;
 /// Delivers the requests of one core to the shards of all nodes.
 pub type Transport = stria_pg::Transport<LinuxEnv>;
 /// Runs calls on the engines of one drive.

@@ -20,7 +20,7 @@
 //! | `fragments` | Storing, reading and deleting the fragments of erasure-coded bodies |
 //! | [`limits`] | Quotas and rate limits that cores and nodes share |
 //! | `cluster` | [`Cluster`], which connects the components and dispatches requests |
-//! | `router` | [`Router`] and [`Gateway`], which deliver calls to the owning shard or node |
+//! | `router` | [`Router`] and [`PgClient`], which deliver calls to the owning shard or node |
 //! | `reshard` | [`ReshardTask`], which moves the keys of a bucket to other PGs |
 //! | `body` | [`BodySink`] and [`BodySource`], for the core that serves the client |
 //! | `erasure` | [`ErasureMaintenance`], which repairs, moves and converts coded bodies |
@@ -51,6 +51,6 @@ pub use fragments::{ErasureOptions, new_data_id};
 pub use recovery::KEYS_PER_PAGE;
 pub use replica::{PgBlocker, PgState, PgStatus, ReplicaStatus};
 pub use reshard::ReshardTask;
-pub use router::{Gateway, GatewayOptions, Levels, PinGuard, QuotaShard, RingStats, Router, RouterMessage};
+pub use router::{GatewayOptions, Levels, PgClient, PinGuard, QuotaShard, RingStats, Router, RouterMessage};
 pub use rpc::{ErasureReport, HostMessage, Transport, TransportOptions, UnreadableObject};
 pub use shard::{ClusterOptions, DegradedReads, RepairStats};

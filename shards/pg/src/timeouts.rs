@@ -203,7 +203,7 @@ pub(crate) const REPAIR_RATE_WINDOW: Duration = secs(30);
 /// Age at which the primary cancels an unfinished write: in general, and if it keeps a node from
 /// being removed.
 pub(crate) const PENDING_MAX: Duration = secs(86_400);
-pub(crate) const PENDING_ON_LEAVING_NODE: Duration = secs(600);
+pub(crate) const PENDING_ON_LEAVING_DRIVE: Duration = secs(600);
 /// Pause between two pages of a background scan, in which the core serves clients.
 pub(crate) const SCAN_YIELD: Duration = ms(1);
 

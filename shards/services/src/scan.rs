@@ -10,7 +10,7 @@ use stria_engine::{
     tier::SegmentId,
 };
 use stria_env::Env;
-use stria_pg::Gateway;
+use stria_pg::PgClient;
 
 /// Says whether a scan may continue. An error ends it: the process is stopping, or the metadata on
 /// which the scan rests may be stale.
@@ -18,7 +18,7 @@ pub type ScanGuard<'a> = &'a dyn Fn() -> Result<(), EngineError>;
 
 /// A scan in progress. It follows the PG's primary across failovers, so any core may run it.
 pub struct BucketScan<'a, E: Env> {
-    gateway: &'a Gateway<E>,
+    gateway: &'a PgClient<E>,
     /// The PG.
     pub pg: PgId,
     /// The bucket.
@@ -33,7 +33,7 @@ impl<'a, E: Env> BucketScan<'a, E> {
     /// Starts a scan whose pages, with the work on them, take the share of time of `throttle`.
     #[must_use]
     pub fn new(
-        gateway: &'a Gateway<E>,
+        gateway: &'a PgClient<E>,
         (pg, bucket): (PgId, BucketId),
         throttle: Throttle,
         guard: ScanGuard<'a>,

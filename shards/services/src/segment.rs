@@ -14,7 +14,7 @@ use stria_engine::{
     },
 };
 use stria_env::{Env, sync::join_all};
-use stria_pg::Gateway;
+use stria_pg::PgClient;
 
 /// The number of pointers that are committed concurrently.
 const COMMITS_MAX: usize = 64;
@@ -31,7 +31,7 @@ pub struct ArchivedBody {
 
 /// A segment that has a row, and may be uploaded. If it is dropped, the collector removes it.
 pub struct OpenSegment<'a, E: Env> {
-    gateway: &'a Gateway<E>,
+    gateway: &'a PgClient<E>,
     pg: PgId,
     /// The key of the row.
     pub key: SegmentKey,
@@ -45,7 +45,7 @@ impl<'a, E: Env> OpenSegment<'a, E> {
     /// # Errors
     /// Those of the engine.
     pub async fn open(
-        gateway: &'a Gateway<E>,
+        gateway: &'a PgClient<E>,
         pg: PgId,
         key: SegmentKey,
         class: StorageClass,

@@ -14,14 +14,14 @@ use std::{
 use clap::Args;
 use stria_base::units::print_size;
 use stria_datadir::{
-    DataDir, DataDirError, INCOMPLETE, NODE_FILE, SECRET_FILE, STORE_COPY_FILE, STORE_FILE, StoreRecord,
+    DataDir, DataDirError, INCOMPLETE, MEMBER_FILE, SECRET_FILE, STORE_COPY_FILE, STORE_FILE, StoreRecord,
     VolumeRecord,
     drives::{
         list::LIST_FILE,
         record::{DRIVE_FILE, REMOVED_FILE},
     },
     layout::{fence_previous_writer, load_store},
-    open_meta, read_node_id,
+    open_meta, read_drive_id,
     volumes::VolumePath,
 };
 use stria_engine::keys;
@@ -59,7 +59,7 @@ pub fn run(args: CopyArgs, target: &Target) -> Outcome {
 /// Files that are not copied verbatim. The lock belongs to the original, the copy gets its
 /// own store.json, and a copy is not a cluster node.
 const NOT_COPIED: [&str; 8] =
-    ["lock", STORE_FILE, STORE_COPY_FILE, NODE_FILE, SECRET_FILE, DRIVE_FILE, LIST_FILE, REMOVED_FILE];
+    ["lock", STORE_FILE, STORE_COPY_FILE, MEMBER_FILE, SECRET_FILE, DRIVE_FILE, LIST_FILE, REMOVED_FILE];
 
 /// A copy failed. Where a remedy is known, the message ends with a `hint:` line.
 #[derive(Debug, thiserror::Error)]
@@ -218,8 +218,8 @@ fn copy_store(config: &Target, target: &Path, rate: Option<u64>) -> Result<CopyR
     crate::offline::verified_buckets(data)?;
     let target = begin(target)?;
     let part = copy_meta(&directory.meta_path()?, &target)?;
-    let is_node = part.is_some() || data.join(NODE_FILE).exists();
-    if is_node && has_coded_bodies(&record, &paths)? {
+    let is_drive = part.is_some() || data.join(MEMBER_FILE).exists();
+    if is_drive && has_coded_bodies(&record, &paths)? {
         return Err(CopyError::CodedBodies);
     }
     let mut copier = Copier::new(rate);
@@ -252,13 +252,13 @@ fn copy_meta(from: &Path, target: &Path) -> Result<Option<(usize, usize)>, CopyE
         return Ok(None);
     }
     // Without node.json, no PG is known to be current, unless the cluster has only one node.
-    let only_node = map.nodes.keys().next().copied().filter(|_| map.nodes.len() == 1);
-    let node = read_node_id(from.parent().unwrap_or(from))?.or(only_node).unwrap_or_default();
+    let only_drive = map.drives.keys().next().copied().filter(|_| map.drives.len() == 1);
+    let drive = read_drive_id(from.parent().unwrap_or(from))?.or(only_drive).unwrap_or_default();
     if copy.snapshot().states.reshardings().next().is_some() {
         return Err(CopyError::Resharding);
     }
     copy.leave_cluster()?;
-    let stored = map.pgs.iter().filter(|entry| entry.last_acting.contains(&node)).count();
+    let stored = map.pgs.iter().filter(|entry| entry.last_acting.contains(&drive)).count();
     Ok(Some((stored, map.pgs.len())))
 }
 

@@ -18,7 +18,7 @@ use stria_meta::{
     raft::{LEASE, may_hold_lease},
 };
 use stria_pg::DegradedReads;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_runtime::mono_ns;
 use tokio::time::{sleep, sleep_until, timeout};
 
@@ -39,7 +39,7 @@ pub struct MetadataLease(Arc<LeaseTimes>);
 /// Monotonic times in nanoseconds.
 struct LeaseTimes {
     /// The node that holds the lease; `None` on a standalone server, whose lease never ends.
-    node: Option<NodeId>,
+    drive: Option<DriveId>,
     valid_until: AtomicU64,
     /// When a quorum last confirmed this node's state, even if the node was down and got no lease.
     confirmed_at: AtomicU64,
@@ -49,10 +49,10 @@ struct LeaseTimes {
 impl MetadataLease {
     /// An expired lease for a node of a cluster, or a permanent one for a standalone server.
     #[must_use]
-    pub fn new(node: Option<NodeId>, read_only: ReadOnlySwitch) -> Self {
+    pub fn new(drive: Option<DriveId>, read_only: ReadOnlySwitch) -> Self {
         let now_ns = mono_ns();
         Self(Arc::new(LeaseTimes {
-            node,
+            drive,
             valid_until: now_ns.into(),
             confirmed_at: now_ns.into(),
             read_only,
@@ -61,13 +61,13 @@ impl MetadataLease {
 
     /// The node that holds the lease; `None` on a standalone server.
     #[must_use]
-    pub fn node(&self) -> Option<NodeId> {
-        self.0.node
+    pub fn drive(&self) -> Option<DriveId> {
+        self.0.drive
     }
 
     fn lasts(&self, beyond: Duration) -> bool {
         // Acquire: a core that sees the new end has handled the snapshot that came before it.
-        self.0.node.is_none()
+        self.0.drive.is_none()
             || mono_ns() < self.0.valid_until.load(Ordering::Acquire) + beyond.as_nanos() as u64
     }
 
@@ -132,8 +132,8 @@ impl MetadataLease {
 
     /// Makes this lease of a host last as long as the longest of the leases of its running `nodes`.
     /// Each of them guarantees that all cores have every acknowledged change.
-    pub fn follow<'a>(&self, nodes: impl Iterator<Item = &'a Self>) {
-        let valid_until = nodes.map(|node| node.0.valid_until.load(Ordering::Acquire)).max();
+    pub fn follow<'a>(&self, drives: impl Iterator<Item = &'a Self>) {
+        let valid_until = drives.map(|drive| drive.0.valid_until.load(Ordering::Acquire)).max();
         self.0.valid_until.store(valid_until.unwrap_or(0), Ordering::Release);
     }
 
@@ -144,12 +144,12 @@ impl MetadataLease {
 
     /// Renews the lease until the node stops, and calls `on_renewed` after each renewal.
     pub async fn keep_renewed(&self, consensus: &impl Consensus, on_renewed: impl Fn()) {
-        let Some(node) = self.0.node else { return };
+        let Some(drive) = self.0.drive else { return };
         let (mut published, mut states) = (consensus.published().subscribe(), consensus.snapshots());
         let mut was_serving = true;
         loop {
             match consensus.renew_lease().await {
-                Some(LeaseBasis { state, since }) if may_hold_lease(&state.cluster, node) => {
+                Some(LeaseBasis { state, since }) if may_hold_lease(&state.cluster, drive) => {
                     let requested_ns = mono_ns() - since.elapsed().as_nanos() as u64;
                     self.0.confirmed_at.store(requested_ns, Ordering::Relaxed);
                     if published.wait_for(|epoch| *epoch >= state.epoch).await.is_err() {
@@ -161,7 +161,7 @@ impl MetadataLease {
                 }
                 Some(_) => {
                     self.0.confirmed_at.store(mono_ns(), Ordering::Relaxed);
-                    let is_up = states.wait_for(|state| may_hold_lease(&state.cluster, node));
+                    let is_up = states.wait_for(|state| may_hold_lease(&state.cluster, drive));
                     let _ = timeout(RENEW_INTERVAL, is_up).await;
                 }
                 None => sleep(RETRY_PAUSE).await,

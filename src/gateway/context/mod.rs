@@ -47,14 +47,14 @@ use stria_identity::{
     sessions::{Sessions, token_of},
 };
 use stria_linux::{
-    env::{Gateway, LinuxEnv, Transport},
+    env::{LinuxEnv, PgClient, Transport},
     phases::Phase,
 };
 use stria_md5lanes::Md5Lanes;
 use stria_meta::{
     Bucket, Command, ControlError, MetaError, MetaStoreError, Snapshot, services::ServiceError,
 };
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_qos::{ConnBudget, FairShare, WorkClass};
 use stria_runtime::SlabBuf;
 use stria_s3::{ErrorCode, RouteConfig, S3Error};
@@ -62,7 +62,7 @@ use stria_sigv4::KeyCache;
 use tokio::sync::oneshot;
 
 pub use self::shard::ShardState;
-pub use crate::telemetry::DriveName;
+pub use crate::telemetry::LocalDriveName;
 use crate::{
     context::{
         control::{ControlRequest, ControlSender},
@@ -194,7 +194,7 @@ pub struct CoreState {
     /// Clock, randomness, tasks, buffers and disks of this core.
     pub env: LinuxEnv,
     /// Executes calls, and reads and writes bodies, on whichever node has them.
-    pub gateway: Gateway,
+    pub gateway: PgClient,
     /// The core's way to the shards of all nodes; `None` on a standalone server.
     pub transport: Option<Transport>,
     /// The cache of bodies, which the gateway and the core's shards share.
@@ -271,8 +271,8 @@ impl CoreState {
     }
 
     /// Returns the shard of `node` on this core, if it is open.
-    fn shard(&self, node: NodeId) -> Option<Rc<ShardState>> {
-        self.shards.borrow().iter().find(|shard| shard.node == node && shard.is_open.get()).cloned()
+    fn shard(&self, drive: DriveId) -> Option<Rc<ShardState>> {
+        self.shards.borrow().iter().find(|shard| shard.drive_id == drive && shard.is_open.get()).cloned()
     }
 
     /// Whether a quota applies to `bucket`.
@@ -478,7 +478,7 @@ impl CoreState {
     /// Runs a call on the owner core of `pg`. A request counts the time as spent in storage.
     ///
     /// # Errors
-    /// As [`stria_pg::Gateway::call`].
+    /// As [`stria_pg::PgClient::call`].
     pub async fn call<T, O>(&self, pg: PgId, operation: O) -> Result<T, EngineError>
     where
         O: Operation<Output = Result<T, EngineError>>,

@@ -259,11 +259,11 @@ impl Remotes<'_> {
         let secrets = RemoteSecrets::open(&shared.keyring, remote);
         let RemoteSecrets { secret, headers, login } =
             secrets.ok_or_else(|| local_error("cannot decrypt the remote's secret"))?;
-        let nodes =
-            snapshot.cluster.nodes.values().filter_map(|node| node.address.parse::<SocketAddr>().ok());
+        let drives =
+            snapshot.cluster.drives.values().filter_map(|drive| drive.address.parse::<SocketAddr>().ok());
         let restricted = Egress::Restricted {
             allowed: shared.services.config.egress_allow.iter().map(|network| network.0).collect(),
-            own: nodes
+            own: drives
                 .map(|address| address.ip())
                 .chain(shared.services.own_addresses.iter().copied())
                 .collect(),

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, rc::Rc, time::Duration};
 use stria_env::{Env, sync::race};
 use stria_linux::io_queue::IoStats;
 use stria_pg::Cluster;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 use super::{CoreState, ShardState, cores::Responder};
 use crate::telemetry::{
@@ -43,10 +43,10 @@ impl CoreState {
     }
 
     /// Returns the nodes that are up, but that this core's gateway or shards cannot reach.
-    pub(crate) fn unreachable_nodes(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn unreachable_drives(&self) -> BTreeSet<DriveId> {
         let shards = self.open_shards();
-        let of_shards = shards.iter().flat_map(|shard| shard.router.gateway().unreachable_nodes());
-        of_shards.chain(self.gateway.unreachable_nodes()).collect()
+        let of_shards = shards.iter().flat_map(|shard| shard.router.gateway().unreachable_drives());
+        of_shards.chain(self.gateway.unreachable_drives()).collect()
     }
 
     /// Copies this core's counters.
@@ -79,7 +79,7 @@ impl CoreState {
             runtime: runtime.stats(),
             shards: self.open_shards().iter().map(|shard| shard.report()).collect(),
             rings: self.gateway.ring_stats(),
-            unreachable_nodes: self.unreachable_nodes(),
+            unreachable_drives: self.unreachable_drives(),
             outbox: self.report_outbox(),
             uring: !matches!(runtime.backend(), stria_runtime::ActiveBackend::Epoll),
         }
@@ -89,7 +89,7 @@ impl CoreState {
 impl ShardState {
     fn report(&self) -> ShardReport {
         let io = self.router.engine().volumes().disks().map(|(volume, disk)| (volume.0, disk.io_stats()));
-        let lag_by_node = self.router.cluster().map(Cluster::lag_by_node).unwrap_or_default();
+        let lag_by_drive = self.router.cluster().map(Cluster::lag_by_drive).unwrap_or_default();
         ShardReport {
             core: self.core.env.core().0,
             drive: self.drive.clone(),
@@ -98,7 +98,7 @@ impl ShardState {
             space: self.store().space_usage(),
             is_index_full: self.router.engine().is_index_full(),
             lag: self.router.cluster().map(Cluster::lag).unwrap_or_default(),
-            lag_by_node: lag_by_node.into_iter().map(|(node, records)| (node.0, records)).collect(),
+            lag_by_drive: lag_by_drive.into_iter().map(|(drive, records)| (drive.0, records)).collect(),
             replica_reads: self.router.cluster().map_or(0, Cluster::replica_reads),
             repairs: self.router.cluster().map(Cluster::repair_stats).unwrap_or_default(),
             volumes: self.store().volume_usage(),

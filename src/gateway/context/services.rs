@@ -17,11 +17,11 @@ use crate::telemetry::metrics::outbox::{OutboxReport, QueueLabels, QueueMetrics,
 /// The number of PGs of a new bucket unless an option sets it. `local_cores` are this node's.
 #[must_use]
 pub fn automatic_bucket_pgs(snapshot: &stria_meta::Snapshot, local_cores: u16) -> u16 {
-    let (cores, pgs_max) = match snapshot.cluster.storage_nodes().map(|(_, node)| u32::from(node.cores)).sum()
-    {
-        0 => (u32::from(local_cores), 64),
-        cores => (cores, 256),
-    };
+    let (cores, pgs_max) =
+        match snapshot.cluster.storage_drives().map(|(_, drive)| u32::from(drive.cores)).sum() {
+            0 => (u32::from(local_cores), 64),
+            cores => (cores, 256),
+        };
     (4 * cores).next_power_of_two().clamp(8, pgs_max) as u16
 }
 
@@ -42,7 +42,7 @@ impl CoreState {
             }
             self.endpoints.clear();
         }
-        if !previous.cluster.nodes.keys().eq(snapshot.cluster.nodes.keys()) {
+        if !previous.cluster.drives.keys().eq(snapshot.cluster.drives.keys()) {
             self.endpoints.clear();
         }
         if is_first || !previous.buckets.ptr_eq(&snapshot.buckets) {

@@ -7,11 +7,11 @@ use stria_engine::{outbox::OutboxConfig, rewrap::KeyFence};
 use stria_env::Env;
 use stria_linux::env::{LinuxEnv, Router};
 use stria_meta::Snapshot;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_store::Store;
 
 use super::CoreState;
-use crate::telemetry::DriveName;
+use crate::telemetry::LocalDriveName;
 
 /// One shard, and the core on which it runs, to which it dereferences.
 ///
@@ -26,9 +26,9 @@ pub struct ShardState {
     /// Runs the shard's maintenance, and accepts scrub requests.
     pub maintenance: Rc<Maintenance<LinuxEnv>>,
     /// The shard's node; 0 on a standalone server.
-    pub node: NodeId,
+    pub drive_id: DriveId,
     /// The drive's id and path.
-    pub drive: Arc<DriveName>,
+    pub drive: Arc<LocalDriveName>,
     /// The number of shards among which the core's memory for services is divided.
     pub shards_per_core: u64,
     /// Whether the router has its engine.

@@ -5,7 +5,7 @@ use std::{rc::Rc, sync::Arc, time::Duration};
 use stria_base::{CoreId, PgId, ShardId};
 use stria_env::Env;
 use stria_pg::{ErasureReport, PgStatus};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout, timeout_at},
@@ -38,7 +38,7 @@ pub struct Shards {
     /// All data cores of the host.
     pub cores: Cores,
     /// The node; 0 on a standalone server.
-    pub node: NodeId,
+    pub drive: DriveId,
     /// The core of each shard.
     pub placement: Arc<[CoreId]>,
 }
@@ -64,9 +64,9 @@ impl Shards {
     ) -> Vec<Option<T>> {
         let mut pending = Vec::new();
         for core in self.placement.iter() {
-            let ((sender, response), work, node) = (oneshot::channel(), work.clone(), self.node);
+            let ((sender, response), work, drive) = (oneshot::channel(), work.clone(), self.drive);
             self.cores
-                .send(*core, move |state| spawn_on(state.shard(node), work, |it| drop(sender.send(it))))
+                .send(*core, move |state| spawn_on(state.shard(drive), work, |it| drop(sender.send(it))))
                 .await;
             pending.push(response);
         }
@@ -84,8 +84,8 @@ impl Shards {
         kind: QueryKind,
         work: impl FnOnce(Rc<ShardState>) -> F + Send + 'static,
     ) -> Option<oneshot::Receiver<T>> {
-        let (core, node) = (*self.placement.get(usize::from(shard.0))?, self.node);
-        self.cores.query(core, kind, move |state, to| spawn_on(state.shard(node), work, |it| to.send(it)))
+        let (core, drive) = (*self.placement.get(usize::from(shard.0))?, self.drive);
+        self.cores.query(core, kind, move |state, to| spawn_on(state.shard(drive), work, |it| to.send(it)))
     }
 
     /// Returns the status of this node's replica of `pg`, or `None` if its shard does not respond.

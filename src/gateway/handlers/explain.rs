@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, fmt::Display};
 
 use stria_engine::calls::FoundBody;
 use stria_http::percent::{Keep, encode};
-use stria_placement::NodeName;
+use stria_placement::DriveName;
 
 use crate::auth::request::Request;
 
@@ -27,17 +27,17 @@ pub(super) fn begin(request: &Request<'_>) {
 #[cold]
 fn path(request: &Request<'_>) -> String {
     let (state, router) = (request.state, request.state.gateway.router());
-    let node = state.shared.lease.node();
-    let mut path = node.map(|node| format!("node={} ", node.0)).unwrap_or_default();
+    let drive = state.shared.lease.drive();
+    let mut path = drive.map(|drive| format!("node={} ", drive.0)).unwrap_or_default();
     path += &format!("core={}", state.env.core().0);
     let (Some(bucket), Some(_)) = (request.named_bucket, &request.route.key) else { return path };
     let pg = request.locator(bucket).pg;
     path += &format!(" pg={}", pg.0);
     let map = state.snapshot.borrow().cluster.clone();
-    if let Some(mapping) = map.mapping(pg).filter(|_| node.is_some()) {
+    if let Some(mapping) = map.mapping(pg).filter(|_| drive.is_some()) {
         path +=
             &format!(" primary={} acting={}", mapping.primary.0, list(mapping.acting.iter().map(|id| id.0)));
-        let name = |id| encoded(&NodeName::of(&map, id));
+        let name = |id| encoded(&DriveName::of(&map, id));
         let acting = list(mapping.acting.iter().copied().map(name));
         path += &format!(" primary_drive={} acting_drives={acting}", name(mapping.primary));
     }
@@ -57,11 +57,11 @@ pub(super) fn note_body(request: &Request<'_>, body: &FoundBody) {
 }
 
 /// Returns `HOST:PATH` in percent-encoding, which cannot end a field or the header.
-fn encoded(name: &NodeName) -> String {
+fn encoded(name: &DriveName) -> String {
     let mut text = Vec::new();
     encode(name.host.as_bytes(), Keep::Unreserved, &mut text);
     text.push(b':');
-    encode(name.drive.as_bytes(), Keep::Slash, &mut text);
+    encode(name.path.as_bytes(), Keep::Slash, &mut text);
     String::from_utf8_lossy(&text).into_owned()
 }
 

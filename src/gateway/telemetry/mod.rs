@@ -9,4 +9,4 @@ pub mod process;
 pub mod sample;
 pub mod topology;
 
-pub use self::drive_name::DriveName;
+pub use self::drive_name::LocalDriveName;

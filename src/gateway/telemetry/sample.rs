@@ -1,7 +1,7 @@
 //! Builds the sample that `/top` returns.
 
 use stria_api::{
-    drives::DriveStatus,
+    drives::LocalDriveStatus,
     top::{CoreSample, HotSpotReport, Sample, VolumeSample},
 };
 
@@ -15,7 +15,7 @@ use super::{
 pub fn sample(
     uptime_s: f64,
     reports: &[CoreReport],
-    drives: Vec<DriveStatus>,
+    drives: Vec<LocalDriveStatus>,
     hot_spots: HotSpotReport,
 ) -> Sample {
     let (cpu_s, ring_depths, io) = (process::cpu_by_thread(), ring_depths(reports), volume_io(reports));

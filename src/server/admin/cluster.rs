@@ -26,7 +26,7 @@ use stria_base::{date::parse_basic, ids::pg_of};
 use stria_http::Query;
 use stria_meta::Snapshot;
 use stria_peer::limiter::{ClientAddress, EvictionExemption};
-use stria_placement::{DELEGATED_PREFIX, MapChange, NodeId, NodeNames, NodeState};
+use stria_placement::{DELEGATED_PREFIX, DriveId, DriveNames, DriveState, MapChange};
 use stria_sigv4::Verified;
 
 use self::plan::PlannedChange;
@@ -99,15 +99,15 @@ async fn command(
     use Endpoint::*;
     let (path, signature) = (&call.path, call.client.replay_key(signed));
     let set_state = |state| {
-        let node = path.optional("node").map_or_else(|| parameter(query, "node"), str::to_owned);
-        let invalid = |_| text_response(StatusCode::BAD_REQUEST, format!("invalid node id '{node}'"));
-        node.parse().map(|id| MapChange::SetState(NodeId(id), state)).map_err(invalid)
+        let drive = path.optional("node").map_or_else(|| parameter(query, "node"), str::to_owned);
+        let invalid = |_| text_response(StatusCode::BAD_REQUEST, format!("invalid node id '{drive}'"));
+        drive.parse().map(|id| MapChange::SetState(DriveId(id), state)).map_err(invalid)
     };
     let checked = match call.route.endpoint {
-        DrainNode => set_state(NodeState::Drained),
-        ActivateNode => set_state(NodeState::Active),
-        MarkNodeOut => set_state(NodeState::Out),
-        RemoveNode | DecommissionNode => set_state(NodeState::Leaving),
+        DrainDrive => set_state(DriveState::Drained),
+        ActivateDrive => set_state(DriveState::Active),
+        MarkDriveOut => set_state(DriveState::Out),
+        RemoveClusterDrive | DecommissionDrive => set_state(DriveState::Leaving),
         PauseRebalance => Ok(MapChange::PauseRebalance(true)),
         ResumeRebalance => Ok(MapChange::PauseRebalance(false)),
         ChangeSetting => settings::check(&cluster.state().cluster, path.get("name"), query),
@@ -128,8 +128,8 @@ async fn page(cluster: &ClusterHandle, call: &AdminCall<'_>, query: Query<'_>) -
     let (path, ok) = (&call.path, StatusCode::OK);
     match call.route.endpoint {
         GetPg => pg::pg_page(cluster, path.get("pg")).await,
-        PlanAddNode => plan::plan_page(cluster, PlannedChange::AddNode, query).await,
-        PlanRemoveNode => plan::plan_page(cluster, PlannedChange::RemoveNode, query).await,
+        PlanAddDrive => plan::plan_page(cluster, PlannedChange::AddNode, query).await,
+        PlanRemoveDrive => plan::plan_page(cluster, PlannedChange::RemoveClusterDrive, query).await,
         PlanSetting => plan::plan_page(cluster, PlannedChange::Setting(path.get("name")), query).await,
         PlanRecovery => recover::recover(cluster, query, None, call.signed.is_some()).await,
         GetBucketErasure => erasure::bucket_page(cluster, path.get("bucket")).await.unwrap_or_else(identity),
@@ -154,7 +154,7 @@ async fn execute_checked(
     checked: Result<MapChange, AdminResponse>,
 ) -> AdminResponse {
     let checked = match checked {
-        Ok(change @ (MapChange::SetState(_, NodeState::Leaving) | MapChange::SetPolicy(_))) => {
+        Ok(change @ (MapChange::SetState(_, DriveState::Leaving) | MapChange::SetPolicy(_))) => {
             let fits = plan::check_fits(cluster, change.clone()).await;
             fits.map(|()| change).map_err(|why| text_response(StatusCode::CONFLICT, why))
         }
@@ -206,8 +206,8 @@ fn placement(state: &Snapshot, query: Query<'_>) -> AdminResponse {
     }
     let pg = pg_of(bucket.bucket_id(), &key, bucket.pgs, pg_count).0;
     let mapping = &state.cluster.pgs[usize::from(pg)];
-    let (acting, learners) = (node_ids(&mapping.acting), node_ids(&mapping.learners));
-    let mut names = NodeNames::of(&state.cluster);
+    let (acting, learners) = (drive_ids(&mapping.acting), drive_ids(&mapping.learners));
+    let mut names = DriveNames::of(&state.cluster);
     names.0.retain(|id, _| mapping.acting.contains(id) || mapping.learners.contains(id));
     json_response::<api::GetPlacement>(
         StatusCode::OK,
@@ -215,12 +215,12 @@ fn placement(state: &Snapshot, query: Query<'_>) -> AdminResponse {
     )
 }
 
-fn node_ids(nodes: &[NodeId]) -> Vec<u16> {
-    nodes.iter().map(|id| id.0).collect()
+fn drive_ids(drives: &[DriveId]) -> Vec<u16> {
+    drives.iter().map(|id| id.0).collect()
 }
 
 /// Returns the part of the status that `endpoint` selects. `node` is the id in the path.
-fn status_page(status: &ClusterStatus, endpoint: Endpoint, node: Option<&str>) -> AdminResponse {
+fn status_page(status: &ClusterStatus, endpoint: Endpoint, drive: Option<&str>) -> AdminResponse {
     use Endpoint::*;
     let (ok, ok_if) =
         (
@@ -229,16 +229,16 @@ fn status_page(status: &ClusterStatus, endpoint: Endpoint, node: Option<&str>) -
         );
     match endpoint {
         GetClusterStatus => json_response::<api::GetClusterStatus>(ok, status),
-        ListNodes => json_response::<api::ListNodes>(ok, &status.nodes),
-        GetNode => match node.and_then(|id| status.node(id.parse().ok()?)) {
-            Some(node) => json_response::<api::GetNode>(ok, node),
+        ListClusterDrives => json_response::<api::ListClusterDrives>(ok, &status.drives),
+        GetClusterDrive => match drive.and_then(|id| status.drive(id.parse().ok()?)) {
+            Some(drive) => json_response::<api::GetClusterDrive>(ok, drive),
             None => text_response(StatusCode::NOT_FOUND, "no such node"),
         },
         GetClusterHealth => {
             json_response::<api::GetClusterHealth>(ok_if(status.is_available()), &ClusterHealth::from(status))
         }
         GetLeader => {
-            let leader = status.nodes.iter().find(|node| node.is_leader).cloned();
+            let leader = status.drives.iter().find(|drive| drive.is_leader).cloned();
             json_response::<api::GetLeader>(ok_if(leader.is_some()), &leader)
         }
         GetMaintenance => json_response::<api::GetMaintenance>(
@@ -255,21 +255,21 @@ fn status_page(status: &ClusterStatus, endpoint: Endpoint, node: Option<&str>) -
 
 #[cfg(test)]
 mod tests {
-    use stria_api::cluster::NodeStatus;
+    use stria_api::cluster::DriveStatus;
 
     use super::*;
 
     #[test]
     fn parts_of_the_status_have_their_own_routes() {
-        let node = |node: u16| NodeStatus {
-            node,
+        let drive = |drive: u16| DriveStatus {
+            drive,
             is_up: true,
-            is_leader: node == 2,
-            used_bytes: Some(10 * u64::from(node)),
-            ..NodeStatus::default()
+            is_leader: drive == 2,
+            used_bytes: Some(10 * u64::from(drive)),
+            ..DriveStatus::default()
         };
         let mut status =
-            ClusterStatus { leader: Some(2), nodes: vec![node(1), node(2)], ..ClusterStatus::default() };
+            ClusterStatus { leader: Some(2), drives: vec![drive(1), drive(2)], ..ClusterStatus::default() };
         let get = |status: &ClusterStatus, route: &str| {
             let path = format!("/cluster/{route}");
             let (route, parameters) = api::find(api::Port::Admin, "GET", &path).ok()?;

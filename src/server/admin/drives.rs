@@ -5,7 +5,7 @@ use axum::{
     response::Response,
 };
 use stria_api::{
-    drives::{DriveState, DriveStatus},
+    drives::{DriveCondition, LocalDriveStatus},
     routes::ListDrives,
 };
 use stria_base::{Credentials, SpaceUsage};
@@ -32,9 +32,9 @@ pub enum DriveChange {
 /// A request to the manager of the drives.
 pub enum DriveRequest {
     /// Asks for the drives as the host alone knows them.
-    LocalStatus(oneshot::Sender<Vec<DriveStatus>>),
+    LocalStatus(oneshot::Sender<Vec<LocalDriveStatus>>),
     /// Asks for the drives with their state in the cluster.
-    List(oneshot::Sender<Vec<DriveStatus>>),
+    List(oneshot::Sender<Vec<LocalDriveStatus>>),
     /// Asks for the root credentials, before any node serves.
     RootCredentials(oneshot::Sender<Option<Credentials>>),
     /// Changes the drives.
@@ -44,7 +44,7 @@ pub enum DriveRequest {
         /// The drive that the operator has named.
         drive: Option<DriveSpec>,
         /// The node that the operator has named.
-        node: Option<u16>,
+        drive_id: Option<u16>,
         /// Receives a description of the outcome, or of the refusal.
         reply: oneshot::Sender<Result<String, String>>,
     },
@@ -62,7 +62,7 @@ impl DriveSender {
         response.await.ok()
     }
 
-    pub(super) async fn local_status(&self) -> Vec<DriveStatus> {
+    pub(super) async fn local_status(&self) -> Vec<LocalDriveStatus> {
         self.call(DriveRequest::LocalStatus).await.unwrap_or_default()
     }
 
@@ -70,7 +70,7 @@ impl DriveSender {
         self.call(DriveRequest::RootCredentials).await.flatten()
     }
 
-    pub(super) async fn list(&self) -> Vec<DriveStatus> {
+    pub(super) async fn list(&self) -> Vec<LocalDriveStatus> {
         self.call(DriveRequest::List).await.unwrap_or_default()
     }
 }
@@ -89,7 +89,7 @@ pub(super) fn parameter(uri: &Uri, name: &str) -> Option<String> {
 }
 
 /// Returns the drives of a serving host, without asking any other host.
-pub(super) async fn local_status(state: &AdminState, reports: &[CoreReport]) -> Vec<DriveStatus> {
+pub(super) async fn local_status(state: &AdminState, reports: &[CoreReport]) -> Vec<LocalDriveStatus> {
     let mut drives = state.settings.drives.local_status().await;
     // A standalone drive sends no heartbeats, and keeps running with whatever it has left.
     if let (true, [drive]) = (state.settings.is_standalone, &mut drives[..]) {
@@ -104,7 +104,7 @@ pub(super) async fn local_status(state: &AdminState, reports: &[CoreReport]) -> 
             ("its metadata database is lost", state.is_metadata_lost()),
         ];
         if let Some((problem, _)) = problems.into_iter().find(|(_, applies)| *applies) {
-            drive.state = DriveState::Failed;
+            drive.state = DriveCondition::Failed;
             drive.problem = Some(problem.to_owned());
         }
     }
@@ -124,10 +124,10 @@ pub(super) async fn list(settings: &PortSettings, state: Option<&AdminState>) ->
 pub(super) async fn change(settings: &PortSettings, change: DriveChange, uri: &Uri) -> Response {
     let parse = |spec: String| spec.parse::<DriveSpec>().ok().filter(|_| spec.starts_with('/')).ok_or(());
     let drive = parameter(uri, "drives").filter(|spec| !spec.is_empty()).map(parse).transpose();
-    let (Ok(drive), Ok(node)) = (drive, parameter(uri, "node").map(|id| id.parse()).transpose()) else {
+    let (Ok(drive), Ok(drive_id)) = (drive, parameter(uri, "node").map(|id| id.parse()).transpose()) else {
         return text(StatusCode::BAD_REQUEST, "expected ?drives=DIR[=DEVICE]&node=ID, with absolute paths");
     };
-    match settings.drives.call(|reply| DriveRequest::Change { change, drive, node, reply }).await {
+    match settings.drives.call(|reply| DriveRequest::Change { change, drive, drive_id, reply }).await {
         Some(Ok(message)) => text(StatusCode::ACCEPTED, &message),
         Some(Err(refusal)) => text(StatusCode::CONFLICT, &refusal),
         None => none_running(),

@@ -24,7 +24,7 @@ use stria_api::{
 use stria_gateway::telemetry::metrics::CoreReport;
 use stria_linux::io_queue::IoKind;
 use stria_peer::{MessageKind, clock};
-use stria_placement::{NODE_ID_STRIDE, NodeId, NodeNames};
+use stria_placement::{DRIVE_ID_STRIDE, DriveId, DriveNames};
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -69,7 +69,7 @@ impl Activity {
 
 /// The counters of the gateways (`None`) and of each drive. They are kept apart because
 /// those of a drive begin at zero when it restarts.
-type Totals = BTreeMap<Option<NodeId>, Activity>;
+type Totals = BTreeMap<Option<DriveId>, Activity>;
 
 fn totals_of(reports: &[CoreReport]) -> Totals {
     let mut totals = Totals::new();
@@ -84,7 +84,7 @@ fn totals_of(reports: &[CoreReport]) -> Totals {
             total.first_bytes.add(&count.first_bytes);
         }
         for shard in &report.shards {
-            let total = totals.entry(Some(shard.drive.node)).or_default();
+            let total = totals.entry(Some(shard.drive.id)).or_default();
             for (_, io) in &shard.io {
                 total.read_bytes += io.bytes[IoKind::Read as usize];
                 total.written_bytes += io.bytes[IoKind::Write as usize];
@@ -114,14 +114,14 @@ struct SharedSamples {
 /// The samples of all hosts. Clones share them, and work on any thread.
 #[derive(Clone)]
 pub struct History {
-    own_host: NodeId,
-    samples: watch::Sender<BTreeMap<NodeId, HostSamples>>,
+    own_host: DriveId,
+    samples: watch::Sender<BTreeMap<DriveId, HostSamples>>,
 }
 
 impl History {
     /// Creates the empty history of a host.
     #[must_use]
-    pub fn new(own_host: NodeId) -> Self {
+    pub fn new(own_host: DriveId) -> Self {
         Self { own_host, samples: watch::Sender::default() }
     }
 
@@ -137,7 +137,7 @@ impl History {
     }
 
     /// Adds samples of `host`, and drops all that are too old or that lie in the future.
-    fn add(&self, host: NodeId, samples: HostSamples, now_slot: u64) {
+    fn add(&self, host: DriveId, samples: HostSamples, now_slot: u64) {
         let kept = now_slot.saturating_sub(SLOTS_SHOWN + SLOTS_PENDING)..=now_slot + 1;
         self.samples.send_modify(|all| {
             all.entry(host).or_default().extend(samples.into_iter().filter(|(slot, _)| kept.contains(slot)));
@@ -149,10 +149,10 @@ impl History {
     }
 
     /// Fetches the new samples of `host` from one of its nodes.
-    async fn fetch(self, cluster: ClusterHandle, host: NodeId, node: NodeId) -> Option<()> {
+    async fn fetch(self, cluster: ClusterHandle, host: DriveId, drive: DriveId) -> Option<()> {
         let last_slot = self.samples.borrow().get(&host).and_then(|known| known.keys().next_back().copied());
         let request = last_slot.map_or(0, |slot| slot + 1).to_le_bytes().into();
-        let call = cluster.connections.call(node, MessageKind::LoadSamples, request);
+        let call = cluster.connections.call(drive, MessageKind::LoadSamples, request);
         let response = timeout(PEER_WAIT, call).await;
         let mut shared: SharedSamples = serde_json::from_slice(&response.ok()?.ok()?).ok()?;
         if shared.histogram_bounds_us != Histogram::bounds_us() {
@@ -163,18 +163,19 @@ impl History {
     }
 
     /// Returns the host that runs a node. Its id implies the host, unless the drive has been moved.
-    fn host_of(&self, cluster: &ClusterHandle, node: NodeId) -> NodeId {
-        if cluster.connections.is_local(node) {
+    fn host_of(&self, cluster: &ClusterHandle, drive: DriveId) -> DriveId {
+        if cluster.connections.is_local(drive) {
             return self.own_host;
         }
-        let seen = cluster.connections.with_table(|table| table.peers.get(&node).map(|it| it.heartbeat.host));
-        seen.unwrap_or(NodeId(node.0 % NODE_ID_STRIDE))
+        let seen =
+            cluster.connections.with_table(|table| table.peers.get(&drive).map(|it| it.heartbeat.host));
+        seen.unwrap_or(DriveId(drive.0 % DRIVE_ID_STRIDE))
     }
 
     fn points(&self, hosts: &[HistoryHost], now_slot: u64) -> Vec<HistoryPoint> {
         let all = self.samples.borrow();
         let missing_hosts = |slot: u64| {
-            let lacks = |id: &u16| all.get(&NodeId(*id)).is_none_or(|samples| !samples.contains_key(&slot));
+            let lacks = |id: &u16| all.get(&DriveId(*id)).is_none_or(|samples| !samples.contains_key(&slot));
             Vec::from_iter(hosts.iter().map(|host| host.id).filter(lacks))
         };
         let settled = now_slot.saturating_sub(SLOTS_PENDING);
@@ -235,16 +236,16 @@ pub(super) async fn record(state: Arc<AdminState>) {
 
 async fn fetch_from_peers(state: &AdminState) {
     let history = &state.info.history;
-    let cluster = || state.best_node().and_then(|node| node.cluster);
+    let cluster = || state.best_drive().and_then(|drive| drive.cluster);
     let peers_of = |cluster: ClusterHandle| {
         let reachable = cluster.connections.with_table(|table| table.reachable(clock::mono_now()));
-        let by_host = reachable.into_iter().map(|node| (history.host_of(&cluster, node), node));
+        let by_host = reachable.into_iter().map(|drive| (history.host_of(&cluster, drive), drive));
         BTreeMap::from_iter(by_host.filter(|(host, _)| *host != history.own_host))
     };
     let Some(peers) = cluster().map(peers_of).filter(|peers| !peers.is_empty()) else { return };
     sleep(PEER_WAIT).await;
     let Some(cluster) = cluster() else { return };
-    let fetches = peers.into_iter().map(|(host, node)| history.clone().fetch(cluster.clone(), host, node));
+    let fetches = peers.into_iter().map(|(host, drive)| history.clone().fetch(cluster.clone(), host, drive));
     JoinSet::from_iter(fetches).join_all().await;
 }
 
@@ -254,11 +255,11 @@ pub(super) fn get(state: &AdminState) -> Response {
     if state.info.console.is_none() {
         return text(StatusCode::NOT_FOUND, "a server with --console false keeps no history");
     }
-    let Some(node) = state.best_node() else { return drives::none_running() };
+    let Some(drive) = state.best_drive() else { return drives::none_running() };
     let mut names = BTreeMap::from([(history.own_host, String::new())]);
-    if let Some(cluster) = &node.cluster {
-        let members = NodeNames::of(&cluster.state().cluster).0.into_iter();
-        names.extend(members.map(|(node, name)| (history.host_of(cluster, node), name.host)));
+    if let Some(cluster) = &drive.cluster {
+        let members = DriveNames::of(&cluster.state().cluster).0.into_iter();
+        names.extend(members.map(|(drive, name)| (history.host_of(cluster, drive), name.host)));
     }
     let hosts = Vec::from_iter(names.into_iter().map(|(id, name)| HistoryHost { id: id.0, name }));
     let points = history.points(&hosts, clock::now_ms() / SLOT_MS);
@@ -283,9 +284,9 @@ mod tests {
     #[test]
     fn points_add_up_the_hosts_and_name_those_without_a_sample() {
         let (history, hosts) =
-            (History::new(NodeId(1)), [1, 2].map(|id| HistoryHost { id, name: "".into() }));
-        history.add(NodeId(1), samples(996..=1000, 10, SLOT_MS), 1000);
-        history.add(NodeId(2), samples([997], 40, 2 * SLOT_MS), 1000);
+            (History::new(DriveId(1)), [1, 2].map(|id| HistoryHost { id, name: "".into() }));
+        history.add(DriveId(1), samples(996..=1000, 10, SLOT_MS), 1000);
+        history.add(DriveId(2), samples([997], 40, 2 * SLOT_MS), 1000);
         let newest = |count: usize| {
             let points = history.points(&hosts, 1000);
             assert_eq!(points[points.len() - 1].time_ms - points[0].time_ms, 3_600_000);
@@ -299,16 +300,16 @@ mod tests {
             newest(4),
             [(998, vec![2], alone), (997, vec![], both), (996, vec![2], alone), (995, vec![1, 2], None)]
         );
-        history.add(NodeId(2), samples([1000], 0, SLOT_MS), 1000);
+        history.add(DriveId(2), samples([1000], 0, SLOT_MS), 1000);
         assert_eq!(newest(1), [(1000, vec![], alone)]);
     }
 
     #[test]
     fn only_the_samples_of_the_last_hour_are_kept() {
-        let history = History::new(NodeId(1));
-        history.add(NodeId(2), samples(0..5_000, 1, SLOT_MS), 1000);
-        assert_eq!(history.samples.borrow()[&NodeId(2)].len() as u64, SLOTS_SHOWN + SLOTS_PENDING + 2);
-        history.add(NodeId(1), samples([2000], 1, SLOT_MS), 2000);
-        assert_eq!(Vec::from_iter(history.samples.borrow().keys().copied()), [NodeId(1)]);
+        let history = History::new(DriveId(1));
+        history.add(DriveId(2), samples(0..5_000, 1, SLOT_MS), 1000);
+        assert_eq!(history.samples.borrow()[&DriveId(2)].len() as u64, SLOTS_SHOWN + SLOTS_PENDING + 2);
+        history.add(DriveId(1), samples([2000], 1, SLOT_MS), 2000);
+        assert_eq!(Vec::from_iter(history.samples.borrow().keys().copied()), [DriveId(1)]);
     }
 }

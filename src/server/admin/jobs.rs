@@ -26,26 +26,26 @@ use stria_meta::{
     Snapshot,
     services::{OldKeyState, ledgers},
 };
-use stria_placement::NodeName;
+use stria_placement::DriveName;
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout_at},
 };
 
-use super::{AdminState, ClusterHandle, RunningNode, cluster::cluster_status, reply};
+use super::{AdminState, ClusterHandle, RunningDrive, cluster::cluster_status, reply};
 use crate::services::tier_usage;
 
 /// The time that the shards of one drive have to respond.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn list(state: &AdminState) -> Response {
-    let (reports, nodes) = (state.queries.reports().await, state.info.nodes.borrow().clone());
+    let (reports, drives) = (state.queries.reports().await, state.info.drives.borrow().clone());
     let (mut jobs, mut snapshot) = (Vec::new(), None);
-    for node in &nodes {
-        let asking = node.shards.run(|shard| async move {
+    for drive in &drives {
+        let asking = drive.shards.run(|shard| async move {
             (shard.maintenance.scheduler().status(), shard.snapshot.borrow().clone())
         });
-        let subject = Some(node.drive.to_string());
+        let subject = Some(drive.drive.to_string());
         let Ok(shards) = timeout_at(Instant::now() + SHARD_TIMEOUT, asking).await else {
             jobs.push(JobSummary {
                 name: "all".into(),
@@ -60,9 +60,9 @@ pub(super) async fn list(state: &AdminState) -> Response {
             statuses.into_iter().for_each(|status| by_name.entry(status.name).or_default().push(status));
             snapshot = Some(of_shard);
         }
-        let scrubbed = scrub_progress(node, &reports);
+        let scrubbed = scrub_progress(drive, &reports);
         let is_scrub_paused =
-            metrics::shards(&reports).any(|shard| shard.drive == node.drive && shard.store.scrub.is_paused);
+            metrics::shards(&reports).any(|shard| shard.drive == drive.drive && shard.store.scrub.is_paused);
         for shards in by_name.values() {
             let mut job = JobSummary { subject: subject.clone(), ..summarize(shards, scrubbed) };
             if is_scrub_paused && job.name == Pass::Deep.job_name() {
@@ -81,7 +81,7 @@ pub(super) async fn list(state: &AdminState) -> Response {
     }
     let directory_error = state.info.directory_error.borrow().clone();
     jobs.extend(directory_error.map(|error| failing(DIRECTORY_JOB, None, error)));
-    if let Some(cluster) = state.best_node().and_then(|node| node.cluster) {
+    if let Some(cluster) = state.best_drive().and_then(|drive| drive.cluster) {
         jobs.extend(different_credentials(&cluster));
         jobs.extend(recovery(&cluster));
     }
@@ -159,10 +159,10 @@ fn paused_services(snapshot: &Snapshot) -> Vec<JobSummary> {
 /// Names the nodes that refuse this host's root credentials, if there are any.
 fn different_credentials(cluster: &ClusterHandle) -> Option<JobSummary> {
     let map = cluster.state().cluster.clone();
-    let nodes = cluster.nodes_with_other_credentials();
-    let names = Vec::from_iter(nodes.iter().map(|id| NodeName::of(&map, *id).describe(*id))).join(", ");
+    let drives = cluster.drives_with_other_credentials();
+    let names = Vec::from_iter(drives.iter().map(|id| DriveName::of(&map, *id).describe(*id))).join(", ");
     let error = format!("the root credentials of this host differ from those of {names}");
-    (!nodes.is_empty()).then(|| failing(CREDENTIALS_JOB, None, error))
+    (!drives.is_empty()).then(|| failing(CREDENTIALS_JOB, None, error))
 }
 
 /// Returns the settings of buckets that name a remote or a key that does not exist.
@@ -180,8 +180,8 @@ fn broken_settings(snapshot: &Snapshot, keyring: &Keyring) -> Vec<JobSummary> {
     rules.chain(defaults).collect()
 }
 
-fn scrub_progress(node: &RunningNode, reports: &[CoreReport]) -> Progress {
-    let shards = metrics::shards(reports).filter(|shard| shard.drive == node.drive);
+fn scrub_progress(drive: &RunningDrive, reports: &[CoreReport]) -> Progress {
+    let shards = metrics::shards(reports).filter(|shard| shard.drive == drive.drive);
     shards.fold(Progress { done: 0, total: 0, unit: "bytes" }, |sum, shard| Progress {
         done: sum.done + shard.store.scrub.pass_bytes,
         total: sum.total + shard.store.scrub.total_bytes,
@@ -298,7 +298,7 @@ fn unfinished_commands(snapshot: &Snapshot) -> Vec<JobSummary> {
 /// Returns the work that restores the cluster's redundancy and balance.
 fn recovery(cluster: &ClusterHandle) -> [JobSummary; 4] {
     let status = cluster_status(cluster);
-    let backfills = status.nodes.iter().map(|node| node.pgs_backfilling).sum();
+    let backfills = status.drives.iter().map(|drive| drive.pgs_backfilling).sum();
     let mut rebalance = backlog("rebalance", None, status.pgs_misplaced as u64, "PGs");
     if status.is_rebalance_paused && status.pgs_misplaced > 0 {
         rebalance.state = "waiting".to_owned();

@@ -65,7 +65,7 @@ use self::{
     drives::{DriveChange, DriveSender},
     transport::{AdminCertificate, OverTls},
 };
-pub use self::{cluster::ClusterHandle, running_drive::RunningNode};
+pub use self::{cluster::ClusterHandle, running_drive::RunningDrive};
 use crate::task;
 
 /// The pause after a failed `accept`, which usually means a lack of file descriptors. The next free
@@ -124,7 +124,7 @@ pub struct ServerInfo {
     /// The request log and the audit log.
     pub logs: Writers,
     /// The nodes that are running.
-    pub nodes: watch::Receiver<Vec<RunningNode>>,
+    pub drives: watch::Receiver<Vec<RunningDrive>>,
 }
 
 /// The state of all handlers.
@@ -138,12 +138,12 @@ struct AdminState {
 
 impl AdminState {
     fn is_metadata_lost(&self) -> bool {
-        self.info.nodes.borrow().iter().any(|node| node.is_database_lost.load(Ordering::Relaxed))
+        self.info.drives.borrow().iter().any(|drive| drive.is_database_lost.load(Ordering::Relaxed))
     }
 
     /// Returns the running node that is most likely to respond.
-    fn best_node(&self) -> Option<RunningNode> {
-        self.info.nodes.borrow().iter().max_by_key(|node| node.responsiveness()).cloned()
+    fn best_drive(&self) -> Option<RunningDrive> {
+        self.info.drives.borrow().iter().max_by_key(|drive| drive.responsiveness()).cloned()
     }
 }
 
@@ -385,20 +385,20 @@ async fn run(settings: &PortSettings, state: Option<&AdminState>, call: AdminCal
 
 /// Runs a route below `/cluster` on the most responsive node.
 async fn run_on_cluster(state: &AdminState, call: AdminCall<'_>) -> Response {
-    let Some(node) = state.best_node() else { return drives::none_running() };
+    let Some(drive) = state.best_drive() else { return drives::none_running() };
     let (status, content_type, body) = if call.route.access == Access::Lock {
         let tls_version = call.request.extensions().get::<OverTls>().map(|tls| tls.version);
         let connection = (call.client.address, tls_version);
         locks::handle(
             call.request,
-            node.cluster.as_ref(),
+            drive.cluster.as_ref(),
             &state.queries.cores,
             connection,
             &call.client.exemption,
         )
         .await
     } else {
-        cluster::handle(call, node.cluster.as_ref()).await
+        cluster::handle(call, drive.cluster.as_ref()).await
     };
     (status, [(header::CONTENT_TYPE, content_type)], body).into_response()
 }

@@ -7,7 +7,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use stria_api::{
-    drives::{DriveState, DriveStatus},
+    drives::{DriveCondition, LocalDriveStatus},
     routes::{GetHealth, GetScrub, GetTop, GetUsage},
     server::{
         BucketQuota, BucketUsage, DriveLabel, Health, HealthDetails, KnownCorruption, ScrubStatus,
@@ -16,7 +16,7 @@ use stria_api::{
 };
 use stria_drive::{Pass, describe};
 use stria_gateway::{
-    context::{DriveName, shards::Flushed},
+    context::{LocalDriveName, shards::Flushed},
     handlers::receipt::Receipt,
     telemetry::{
         metrics,
@@ -27,7 +27,7 @@ use stria_gateway::{
     },
 };
 use stria_meta::Bucket;
-use stria_supervisor::{node_stats, redundancy::unavailable_pgs};
+use stria_supervisor::{drive_stats, redundancy::unavailable_pgs};
 
 use super::{AdminState, PortSettings, cluster, drives, reply, text};
 
@@ -51,7 +51,7 @@ pub(super) async fn health(state: &AdminState) -> Response {
     let is_metadata_lost = state.is_metadata_lost();
     let drives = DriveHealth::of(drives::local_status(state, &reports).await);
     let has_several_drives = drives.up + drives.down.len() > 1;
-    let is_drive_hung = info.nodes.borrow().iter().any(|node| node.is_hung.load(Ordering::Relaxed));
+    let is_drive_hung = info.drives.borrow().iter().any(|drive| drive.is_hung.load(Ordering::Relaxed));
     let has_failed = !failed.is_empty() || is_metadata_lost || is_drive_hung;
     let is_degraded = has_failed || needing_repair > 0 || !missing.is_empty() || !drives.down.is_empty();
     // The first matching state wins. "stopping" comes first, because load balancers rely on it.
@@ -90,9 +90,9 @@ pub(super) async fn health(state: &AdminState) -> Response {
         pgs_unavailable: findings.unavailable_pgs,
         objects_unreadable: findings.unreadable_objects,
         corruptions_unrepaired: findings.corruptions,
-        nodes_slow: findings.slow_nodes,
-        nodes_unreachable: findings.unreachable_nodes,
-        nodes_with_different_metadata: findings.diverged_nodes,
+        drives_slow: findings.slow_drives,
+        drives_unreachable: findings.unreachable_drives,
+        drives_with_different_metadata: findings.diverged_drives,
         declarations_failed: findings.setup_errors,
         root_keys_missing: info.missing_root_keys.clone(),
         sync: info.sync.clone(),
@@ -105,7 +105,7 @@ pub(super) async fn health(state: &AdminState) -> Response {
 /// `GET /health` before any node serves.
 pub(super) async fn health_while_starting(settings: &PortSettings) -> Response {
     let mut drives = settings.drives.local_status().await;
-    drives.retain(|drive| drive.state != DriveState::Starting);
+    drives.retain(|drive| drive.state != DriveCondition::Starting);
     health_response(false, "starting", None, DriveHealth::of(drives))
 }
 
@@ -134,10 +134,10 @@ struct Findings {
     unavailable_pgs: usize,
     unreadable_objects: u64,
     corruptions: u64,
-    slow_nodes: Vec<u16>,
-    unreachable_nodes: Vec<u16>,
-    diverged_nodes: Vec<u16>,
-    nodes_with_other_credentials: usize,
+    slow_drives: Vec<u16>,
+    unreachable_drives: Vec<u16>,
+    diverged_drives: Vec<u16>,
+    drives_with_other_credentials: usize,
     setup_errors: usize,
 }
 
@@ -145,29 +145,29 @@ impl Findings {
     fn of(state: &AdminState, reports: &[CoreReport]) -> Self {
         let corruptions = metrics::shards(reports).map(|shard| shard.store.scrub.open).sum();
         let setup_errors = state.info.setup_errors.load(Ordering::Relaxed);
-        let Some(node) = state.best_node() else {
+        let Some(drive) = state.best_drive() else {
             let unavailable_pgs = usize::from(state.info.pg_count);
             return Self { unavailable_pgs, corruptions, setup_errors, ..Self::default() };
         };
-        let Some(cluster) = node.cluster else {
+        let Some(cluster) = drive.cluster else {
             return Self { corruptions, setup_errors, ..Self::default() };
         };
         let (map, peers) = (cluster::status::current_map(&cluster), cluster.connections.table().peers);
-        let stats = node_stats(&peers, cluster.node, cluster.stats.total(), stria_peer::clock::mono_now());
-        let slow = map.storage_nodes().filter(|(_, node)| node.is_up && node.is_slow);
-        let unreachable = reports.iter().flat_map(|report| report.unreachable_nodes.iter().copied());
+        let stats = drive_stats(&peers, cluster.drive, cluster.stats.total(), stria_peer::clock::mono_now());
+        let slow = map.storage_drives().filter(|(_, drive)| drive.is_up && drive.is_slow);
+        let unreachable = reports.iter().flat_map(|report| report.unreachable_drives.iter().copied());
         // Without a quorum, only this map shows which nodes are down.
-        let unreachable: BTreeSet<_> = unreachable.filter(|id| map.count_up_nodes(&[*id]) == 1).collect();
-        let diverged_nodes = cluster.diverged_peers.borrow().iter().map(|id| id.0).collect();
+        let unreachable: BTreeSet<_> = unreachable.filter(|id| map.count_up_drives(&[*id]) == 1).collect();
+        let diverged_drives = cluster.diverged_peers.borrow().iter().map(|id| id.0).collect();
         Self {
             unavailable_pgs: unavailable_pgs(&map).len(),
             unreadable_objects: stats.values().map(|stats| stats.erasure.unreadable_bodies).sum(),
             corruptions,
             setup_errors,
-            slow_nodes: slow.map(|(id, _)| id.0).collect(),
-            unreachable_nodes: unreachable.iter().map(|id| id.0).collect(),
-            diverged_nodes,
-            nodes_with_other_credentials: cluster.nodes_with_other_credentials().len(),
+            slow_drives: slow.map(|(id, _)| id.0).collect(),
+            unreachable_drives: unreachable.iter().map(|id| id.0).collect(),
+            diverged_drives,
+            drives_with_other_credentials: cluster.drives_with_other_credentials().len(),
         }
     }
 }
@@ -179,8 +179,8 @@ struct DriveHealth {
 }
 
 impl DriveHealth {
-    fn of(drives: Vec<DriveStatus>) -> Self {
-        let drives = drives.into_iter().filter(|drive| drive.state != DriveState::Removed);
+    fn of(drives: Vec<LocalDriveStatus>) -> Self {
+        let drives = drives.into_iter().filter(|drive| drive.state != DriveCondition::Removed);
         let (up, down): (Vec<_>, Vec<_>) = drives.partition(|drive| drive.state.is_working());
         Self { up: up.len(), down: down.into_iter().filter_map(|drive| drive.path).collect() }
     }
@@ -209,8 +209,8 @@ pub(super) async fn wait(state: &AdminState, uri: &Uri) -> Response {
             "the server has restarted since this write; read the object to see whether it survived",
         );
     }
-    let Some(node) = state.best_node() else { return drives::none_running() };
-    match node.shards.flush_through(&receipt.frames).await {
+    let Some(drive) = state.best_drive() else { return drives::none_running() };
+    match drive.shards.flush_through(&receipt.frames).await {
         Flushed::Durable => text(StatusCode::OK, "durable"),
         Flushed::Failed => {
             text(StatusCode::INTERNAL_SERVER_ERROR, "WAL failure: the write may or may not be durable")
@@ -222,19 +222,19 @@ pub(super) async fn wait(state: &AdminState, uri: &Uri) -> Response {
 
 /// `POST /scrub/shallow` and `POST /scrub/deep`
 pub(super) async fn start_scrub(state: &AdminState, pass: Pass) -> Response {
-    let nodes = state.info.nodes.borrow().clone();
-    for node in nodes {
-        node.scrub_metadata.notify_one();
-        node.shards.run(move |shard| async move { shard.maintenance.request_scrub(pass) }).await;
+    let drives = state.info.drives.borrow().clone();
+    for drive in drives {
+        drive.scrub_metadata.notify_one();
+        drive.shards.run(move |shard| async move { shard.maintenance.request_scrub(pass) }).await;
     }
     text(StatusCode::ACCEPTED, "started; `stria scrub` shows its progress")
 }
 
 /// `POST /scrub/pause` and `POST /scrub/resume`
 pub(super) async fn pause_scrub(state: &AdminState, is_paused: bool) -> Response {
-    let nodes = state.info.nodes.borrow().clone();
-    for node in nodes {
-        node.shards.run(move |shard| async move { shard.maintenance.pause_scrub(is_paused) }).await;
+    let drives = state.info.drives.borrow().clone();
+    for drive in drives {
+        drive.shards.run(move |shard| async move { shard.maintenance.pause_scrub(is_paused) }).await;
     }
     let message = if is_paused { "paused until `stria scrub --resume` or a restart" } else { "resumed" };
     tracing::info!("deep scrub {message}");
@@ -270,8 +270,8 @@ pub(super) async fn scrub_status(state: &AdminState) -> Response {
     reply::<GetScrub>(StatusCode::OK, &ScrubStatus { settings, cores, corruptions, metadata_lost })
 }
 
-fn label_of(drive: &DriveName) -> DriveLabel {
-    DriveLabel { drive: Some(drive.to_string()), node: Some(drive.node.0) }
+fn label_of(drive: &LocalDriveName) -> DriveLabel {
+    DriveLabel { drive: Some(drive.to_string()), drive_id: Some(drive.id.0) }
 }
 
 fn known_corruption(CorruptionReport { drive, corruption }: &CorruptionReport) -> KnownCorruption {
@@ -324,20 +324,18 @@ pub(super) async fn metrics(state: &AdminState) -> Response {
     metrics::traffic(&mut out, &reports);
     metrics::host(&mut out);
     metrics::outbox::write(&mut out, &reports);
-    let nodes = info.nodes.borrow().clone();
-    let file_systems = nodes.iter().flat_map(|node| node.file_systems.iter());
+    let members = info.drives.borrow().clone();
+    let file_systems = members.iter().flat_map(|drive| drive.file_systems.iter());
     let file_systems: Vec<_> = file_systems.filter_map(|it| Some((it.path.as_path(), it.bytes()?))).collect();
-    metrics::node(&mut out, info.memory_bytes, &file_systems, &info.logs);
+    metrics::process(&mut out, info.memory_bytes, &file_systems, &info.logs);
     let drives = drives::local_status(state, &reports).await;
     let family = out.gauge("stria_drive_up", "1 if the drive works, even if the server lacks a quorum.");
-    for drive in drives.into_iter().filter(|drive| drive.state != DriveState::Removed) {
-        let (Some(path), node) = (drive.path, drive.node.map(|node| node.to_string())) else { continue };
-        family.add(
-            &[("drive", &path.display()), ("node", &node.unwrap_or_default())],
-            drive.state.is_working(),
-        );
+    for drive in drives.into_iter().filter(|drive| drive.state != DriveCondition::Removed) {
+        let (Some(path), id) = (drive.path, drive.drive_id.map(|id| id.to_string())) else { continue };
+        family
+            .add(&[("drive", &path.display()), ("node", &id.unwrap_or_default())], drive.state.is_working());
     }
-    if let Some(cluster) = &state.best_node().and_then(|node| node.cluster) {
+    if let Some(cluster) = &state.best_drive().and_then(|drive| drive.cluster) {
         metrics::cluster(&mut out, &cluster::cluster_status(cluster), cluster.raft.applied());
         let help = "Nodes whose metadata differs from that of the reporting node.";
         let diverged = cluster.diverged_peers.borrow().len();

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use stria_gateway::context::{DriveName, shards::Shards};
+use stria_gateway::context::{LocalDriveName, shards::Shards};
 use stria_meta::MetadataProcessControl;
 
 use super::{ClusterHandle, volume_watch::FileSystemSpace};
@@ -15,9 +15,9 @@ const STALL_MIN: Duration = Duration::from_millis(500);
 
 /// A node whose shards run. It holds no file of the node's drive, so dropping it never blocks.
 #[derive(Clone)]
-pub struct RunningNode {
+pub struct RunningDrive {
     /// The drive's id and path.
-    pub drive: Arc<DriveName>,
+    pub drive: Arc<LocalDriveName>,
     /// The node's shards.
     pub shards: Shards,
     /// `None` on a standalone server.
@@ -34,7 +34,7 @@ pub struct RunningNode {
     pub scrub_metadata: Arc<tokio::sync::Notify>,
 }
 
-impl RunningNode {
+impl RunningDrive {
     /// Ranks the nodes of a host by how soon they are likely to commit a change. The greatest is
     /// the Raft leader, unless its drive is slow or it has no lease.
     #[must_use]
@@ -42,7 +42,7 @@ impl RunningNode {
         let is_prompt =
             self.metadata_process.as_ref().is_none_or(|process| process.stalled_for() < STALL_MIN);
         let rank = |cluster: &ClusterHandle| {
-            let is_leader = cluster.raft.status().borrow().leader == Some(cluster.node);
+            let is_leader = cluster.raft.status().borrow().leader == Some(cluster.drive);
             (cluster.lease.is_valid(), cluster.lease.has_quorum(), is_prompt, is_leader)
         };
         self.cluster.as_ref().map(rank)

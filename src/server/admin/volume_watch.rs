@@ -21,7 +21,7 @@ use std::{
 use stria_base::VolumeId;
 use stria_datadir::{DeviceReader, volumes::VolumePath};
 
-use super::{RunningNode, period::next_period};
+use super::{RunningDrive, period::next_period};
 
 /// A file is lost once this many checks in a row have failed.
 const FAILURES_MAX: u8 = 2;
@@ -169,7 +169,7 @@ impl WatchedFile {
 
 /// Checks the files of `node` periodically, and reports their loss to it. Calls `on_checked` after
 /// each round.
-pub async fn run(watched: Arc<Vec<WatchedFile>>, node: &RunningNode, on_checked: impl Fn()) -> Infallible {
+pub async fn run(watched: Arc<Vec<WatchedFile>>, drive: &RunningDrive, on_checked: impl Fn()) -> Infallible {
     // The number of consecutive checks that each file has failed, up to its loss.
     let mut failures = vec![0; watched.len()];
     loop {
@@ -178,17 +178,17 @@ pub async fn run(watched: Arc<Vec<WatchedFile>>, node: &RunningNode, on_checked:
         for (nth, loss) in check_all(&watched, remaining).await {
             failures[nth] = if loss.is_some() { failures[nth] + 1 } else { 0 };
             let Some(loss) = loss.filter(|_| failures[nth] == FAILURES_MAX) else { continue };
-            match &node.cluster {
+            match &drive.cluster {
                 Some(_) => {
-                    tracing::error!(drive = %node.drive, file = %watched[nth].path.display(), %loss, "a file of the drive is lost")
+                    tracing::error!(drive = %drive.drive, file = %watched[nth].path.display(), %loss, "a file of the drive is lost")
                 }
                 None => watched[nth].report(&loss),
             }
             match watched[nth].volume {
                 Some(volume) => {
-                    drop(node.shards.run(move |shard| async move { shard.store().lose(volume) }).await)
+                    drop(drive.shards.run(move |shard| async move { shard.store().lose(volume) }).await)
                 }
-                None => node.is_database_lost.store(true, Ordering::Relaxed),
+                None => drive.is_database_lost.store(true, Ordering::Relaxed),
             }
         }
         on_checked();

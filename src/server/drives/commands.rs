@@ -11,26 +11,26 @@ use std::{
 };
 
 use stria_api::{
-    cluster::NodeRole,
-    drives::{DriveState, DriveStatus, Member, Membership},
+    cluster::DriveRole,
+    drives::{DriveCondition, LocalDriveStatus, Member, Membership},
 };
 use stria_base::Credentials;
 use stria_datadir::{
     drives::{
-        DriveSpec, InventoryError, NODE_ID_STRIDE,
-        inventory::{self, NodeDrive},
+        DRIVE_ID_STRIDE, DriveSpec, InventoryError,
+        inventory::{self, MemberDrive},
         record::{DriveRecord, inspect_all},
     },
     read_credentials,
 };
 use stria_meta::{Command, Consensus};
-use stria_placement::{MapChange, NodeId, NodeState};
+use stria_placement::{DriveId, DriveState, MapChange};
 use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
 };
 
-use super::{DriveError, DriveManager, START_POLL_INTERVAL, managed::DriveNode};
+use super::{DriveError, DriveManager, START_POLL_INTERVAL, managed::ManagedDrive};
 use crate::{
     admin::cluster::cluster_status,
     admin::{
@@ -56,7 +56,7 @@ pub(super) fn refused<T>(message: impl Into<String>) -> Result<T, DriveError> {
 }
 
 fn stays(member: &Member) -> bool {
-    !matches!(member.state, NodeRole::Leaving | NodeRole::Removed)
+    !matches!(member.state, DriveRole::Leaving | DriveRole::Removed)
 }
 
 /// Refuses to give up a node without which some quorum is lost.
@@ -82,12 +82,10 @@ impl DriveManager {
                     DriveRequest::LocalStatus(reply) => drop(reply.send(this.expected_drives())),
                     DriveRequest::List(reply) => drop(reply.send(this.list().await)),
                     DriveRequest::RootCredentials(reply) => drop(reply.send(this.root_credentials().await)),
-                    DriveRequest::Change { change, drive, node, reply } => {
-                        drop(
-                            reply.send(
-                                this.change(change, drive, node).await.map_err(|error| error.to_string()),
-                            ),
-                        );
+                    DriveRequest::Change { change, drive, drive_id, reply } => {
+                        drop(reply.send(
+                            this.change(change, drive, drive_id).await.map_err(|error| error.to_string()),
+                        ));
                     }
                 }
             });
@@ -98,7 +96,7 @@ impl DriveManager {
         self: &Rc<Self>,
         change: DriveChange,
         drive: Option<DriveSpec>,
-        node: Option<u16>,
+        drive_id: Option<u16>,
     ) -> Result<String, DriveError> {
         let Some(cluster) = &self.host.config.cluster else {
             return refused(format!(
@@ -114,29 +112,29 @@ impl DriveManager {
         let membership = match self.membership().await {
             Ok(membership) if is_addition || !self.is_broken_mirror(&membership) => membership,
             Err(error) if is_addition => return Err(error),
-            _ => return self.change_mirror(change, drive, node).await,
+            _ => return self.change_mirror(change, drive, drive_id).await,
         };
         match (change, drive) {
-            (DriveChange::Remove, drive) => self.remove(drive.as_ref(), node, &membership).await,
+            (DriveChange::Remove, drive) => self.remove(drive.as_ref(), drive_id, &membership).await,
             (DriveChange::Add, Some(drive)) => self.add(drive, &membership).await,
-            (DriveChange::Replace, Some(drive)) => self.replace(drive, node, &membership).await,
+            (DriveChange::Replace, Some(drive)) => self.replace(drive, drive_id, &membership).await,
             (_, None) => refused("no drive is given\nhint: name its directory"),
         }
     }
 
     pub(super) fn cluster(&self) -> Option<ClusterHandle> {
-        self.host.cluster_without(NodeId::default())
+        self.host.cluster_without(DriveId::default())
     }
 
     /// Returns the current membership, which needs a Raft quorum.
     pub(super) async fn membership(&self) -> Result<Membership, DriveError> {
         let confirmed =
-            async { membership::confirmed(&self.cluster()?, |node| self.host.has_stopped(node)).await };
+            async { membership::confirmed(&self.cluster()?, |drive| self.host.has_stopped(drive)).await };
         confirmed.await.map_or_else(|| refused(NO_QUORUM), Ok)
     }
 
-    async fn set_state(&self, node: u16, state: NodeState) -> Result<(), DriveError> {
-        self.change_map(MapChange::SetState(NodeId(node), state)).await
+    async fn set_state(&self, drive: u16, state: DriveState) -> Result<(), DriveError> {
+        self.change_map(MapChange::SetState(DriveId(drive), state)).await
     }
 
     async fn change_map(&self, change: MapChange) -> Result<(), DriveError> {
@@ -148,27 +146,27 @@ impl DriveManager {
     }
 
     /// Returns the drives as the host alone knows them.
-    pub(super) fn local_drives(&self) -> Vec<DriveStatus> {
-        let status = |spec: &DriveSpec, (state, problem)| DriveStatus {
+    pub(super) fn local_drives(&self) -> Vec<LocalDriveStatus> {
+        let status = |spec: &DriveSpec, (state, problem)| LocalDriveStatus {
             path: Some(spec.directory.clone()),
             device: spec.device.clone(),
             state,
             problem,
-            ..DriveStatus::default()
+            ..LocalDriveStatus::default()
         };
-        let of_node = |node: &Rc<DriveNode>| DriveStatus {
-            node: Some(node.id()),
-            pid: node.metadata_pid(),
-            ..status(&node.drive.spec, node.condition())
+        let of_drive = |drive: &Rc<ManagedDrive>| LocalDriveStatus {
+            drive_id: Some(drive.id()),
+            pid: drive.metadata_pid(),
+            ..status(&drive.member.spec, drive.condition())
         };
         let idle = self.idle.borrow();
         let idle = idle.iter().map(|it| status(&it.spec, (it.state, Some(it.problem.clone()))));
-        let mut drives = Vec::from_iter(self.nodes().iter().map(of_node).chain(idle));
-        for NodeDrive { spec, .. } in self.formatting.borrow().iter() {
+        let mut drives = Vec::from_iter(self.drives().iter().map(of_drive).chain(idle));
+        for MemberDrive { spec, .. } in self.formatting.borrow().iter() {
             let problem = Some("it is being formatted".to_owned());
             match drives.iter_mut().find(|drive| drive.path.as_ref() == Some(&spec.directory)) {
                 Some(drive) => drive.problem = problem,
-                None => drives.push(status(spec, (DriveState::Empty, problem))),
+                None => drives.push(status(spec, (DriveCondition::Empty, problem))),
             }
         }
         drives
@@ -176,33 +174,39 @@ impl DriveManager {
 
     /// Whether the drive `id` belongs to this host. Hosts with only `--data` may have any ids, also
     /// such as 1 and 257.
-    fn owns(&self, id: NodeId) -> bool {
+    fn owns(&self, id: DriveId) -> bool {
         let has_one_id = self.config.is_data_directory && self.listed.borrow().is_empty();
         if has_one_id { id == self.host.id } else { id.belongs_to(self.host.id) }
     }
 
     /// Returns the drives of the options, and those that only the host's latest cluster map has.
-    pub(super) fn expected_drives(&self) -> Vec<DriveStatus> {
+    pub(super) fn expected_drives(&self) -> Vec<LocalDriveStatus> {
         let mut drives = self.local_drives();
         let Some(cluster) = self.cluster() else { return drives };
         let map = cluster.state().cluster.clone();
         // Of several nodes that were at one path, the newest comes first.
-        for (id, node) in map.nodes.iter().rev().filter(|(id, _)| self.owns(**id)) {
-            if node.state == NodeState::Removed || drives.iter().any(|drive| drive.node == Some(id.0)) {
+        for (id, entry) in map.drives.iter().rev().filter(|(id, _)| self.owns(**id)) {
+            if entry.state == DriveState::Removed || drives.iter().any(|drive| drive.drive_id == Some(id.0)) {
                 continue;
             }
-            let path = PathBuf::from(&node.name.drive);
+            let path = PathBuf::from(&entry.name.path);
             let (path, problem) = match drives.iter_mut().find(|drive| drive.path.as_ref() == Some(&path)) {
                 // An empty or unreadable directory cannot tell which node it has held.
-                Some(idle) if idle.node.is_none() => {
-                    idle.node = Some(id.0);
+                Some(idle) if idle.drive_id.is_none() => {
+                    idle.drive_id = Some(id.0);
                     continue;
                 }
                 Some(_) => (None, format!("it was at {}", path.display())),
                 None => (Some(path), "no --drive option names it".to_owned()),
             };
-            let (node, state) = (Some(id.0), DriveState::Missing);
-            drives.push(DriveStatus { path, node, state, problem: Some(problem), ..DriveStatus::default() });
+            let (drive_id, state) = (Some(id.0), DriveCondition::Missing);
+            drives.push(LocalDriveStatus {
+                path,
+                drive_id,
+                state,
+                problem: Some(problem),
+                ..LocalDriveStatus::default()
+            });
         }
         drives
     }
@@ -211,28 +215,28 @@ impl DriveManager {
     fn missing_members<'a>(&self, membership: &'a Membership) -> Vec<&'a Member> {
         let drives = self.local_drives();
         let is_missing = |member: &&Member| {
-            self.owns(NodeId(member.node))
-                && member.state != NodeRole::Removed
-                && drives.iter().all(|drive| drive.node != Some(member.node))
+            self.owns(DriveId(member.drive_id))
+                && member.state != DriveRole::Removed
+                && drives.iter().all(|drive| drive.drive_id != Some(member.drive_id))
         };
-        membership.nodes.iter().filter(is_missing).collect()
+        membership.drives.iter().filter(is_missing).collect()
     }
 
     /// Returns all drives, with their state in the cluster if it has a quorum.
-    async fn list(&self) -> Vec<DriveStatus> {
+    async fn list(&self) -> Vec<LocalDriveStatus> {
         let (membership, mut drives) = (self.membership().await.unwrap_or_default(), self.expected_drives());
         let status = self.cluster().map(|cluster| cluster_status(&cluster)).unwrap_or_default();
         for drive in &mut drives {
-            if let Some(node) = drive.node.and_then(|node| status.node(node)) {
-                (drive.used_percent, drive.available_bytes) = (node.used_percent, node.available_bytes);
-                let problem = node.problem().filter(|_| drive.state == DriveState::Up);
+            if let Some(entry) = drive.drive_id.and_then(|id| status.drive(id)) {
+                (drive.used_percent, drive.available_bytes) = (entry.used_percent, entry.available_bytes);
+                let problem = entry.problem().filter(|_| drive.state == DriveCondition::Up);
                 drive.problem = drive.problem.take().or(problem.map(str::to_owned));
             }
-            let Some(member) = drive.node.and_then(|node| membership.node(node)) else { continue };
+            let Some(member) = drive.drive_id.and_then(|id| membership.drive(id)) else { continue };
             (drive.pgs, drive.used_bytes) = (Some(member.pgs), member.used_bytes);
             match member.state {
-                NodeRole::Leaving => drive.state = DriveState::Leaving,
-                NodeRole::Removed => (drive.state, drive.problem) = (DriveState::Removed, None),
+                DriveRole::Leaving => drive.state = DriveCondition::Leaving,
+                DriveRole::Removed => (drive.state, drive.problem) = (DriveCondition::Removed, None),
                 _ => {}
             }
         }
@@ -240,8 +244,11 @@ impl DriveManager {
     }
 
     /// Returns the node that a directory belongs or belonged to.
-    pub(super) fn node_at(&self, spec: &DriveSpec) -> Option<u16> {
-        self.nodes().iter().find(|node| node.drive.spec.directory == spec.directory).map(|node| node.id())
+    pub(super) fn drive_at(&self, spec: &DriveSpec) -> Option<u16> {
+        self.drives()
+            .iter()
+            .find(|drive| drive.member.spec.directory == spec.directory)
+            .map(|drive| drive.id())
     }
 
     /// Whether a directory is among the server's drives, with or without a node.
@@ -254,49 +261,50 @@ impl DriveManager {
         if let Some(given) = self.host.config.given_root_credentials() {
             return Some(given);
         }
-        let working = self.nodes().into_iter().filter(|node| node.condition().0 != DriveState::Failed);
-        let paths = Vec::from_iter(working.map(|node| node.drive.spec.directory.clone()));
+        let working = self.drives().into_iter().filter(|drive| drive.condition().0 != DriveCondition::Failed);
+        let paths = Vec::from_iter(working.map(|drive| drive.member.spec.directory.clone()));
         blocking(move || paths.iter().find_map(|path| read_credentials(path).ok()?)).await
     }
 
     /// Formats an empty drive as a new node, and starts it.
     async fn add(self: &Rc<Self>, spec: DriveSpec, membership: &Membership) -> Result<String, DriveError> {
-        if let Some(node) = self.node_at(&spec).filter(|node| membership.node(*node).is_some_and(stays)) {
+        if let Some(drive) = self.drive_at(&spec).filter(|drive| membership.drive(*drive).is_some_and(stays))
+        {
             return refused(format!(
-                "this is the drive of node {node}\nhint: if it has failed and was swapped, use `stria drive replace`"
+                "this is the drive of node {drive}\nhint: if it has failed and was swapped, use `stria drive replace`"
             ));
         }
-        self.start_new_node(spec, membership, None).await
+        self.start_new_drive(spec, membership, None).await
     }
 
     /// Formats an empty drive as a new node that takes the place of a failed one.
     async fn replace(
         self: &Rc<Self>,
         spec: DriveSpec,
-        node: Option<u16>,
+        drive: Option<u16>,
         membership: &Membership,
     ) -> Result<String, DriveError> {
-        let mut candidates = Vec::from_iter(node.or_else(|| self.node_at(&spec)));
-        let is_removed = |id: &u16| membership.node(*id).is_some_and(|old| old.state == NodeRole::Removed);
+        let mut candidates = Vec::from_iter(drive.or_else(|| self.drive_at(&spec)));
+        let is_removed = |id: &u16| membership.drive(*id).is_some_and(|old| old.state == DriveRole::Removed);
         if candidates.is_empty() {
-            let is_replaced = |id| self.nodes().iter().any(|node| node.drive.record.replaces == Some(id));
+            let is_replaced = |id| self.drives().iter().any(|drive| drive.member.record.replaces == Some(id));
             let missing = self.missing_members(membership).into_iter().filter(|member| stays(member));
-            let mut missing = Vec::from_iter(missing.filter(|member| !is_replaced(member.node)));
-            let was_here = |member: &&Member| spec.directory == Path::new(&member.name.drive);
+            let mut missing = Vec::from_iter(missing.filter(|member| !is_replaced(member.drive_id)));
+            let was_here = |member: &&Member| spec.directory == Path::new(&member.name.path);
             if missing.iter().any(was_here) {
                 missing.retain(was_here);
             }
-            candidates = missing.iter().map(|member| member.node).collect();
+            candidates = missing.iter().map(|member| member.drive_id).collect();
         }
         if candidates.iter().all(is_removed) && self.is_known(&spec) {
             // The failed node was removed or given up before its drive was swapped.
-            return self.start_new_node(spec, membership, None).await;
+            return self.start_new_drive(spec, membership, None).await;
         }
         let old = match candidates[..] {
-            [node] => membership.node(node).filter(|member| member.state != NodeRole::Removed),
+            [drive] => membership.drive(drive).filter(|member| member.state != DriveRole::Removed),
             [] => None,
             _ => {
-                let names = candidates.iter().filter_map(|id| membership.node(*id)).map(Member::describe);
+                let names = candidates.iter().filter_map(|id| membership.drive(*id)).map(Member::describe);
                 let names = Vec::from_iter(names).join(" or ");
                 return refused(format!("{names} could be meant\nhint: choose one with --node"));
             }
@@ -308,7 +316,7 @@ impl DriveManager {
         };
         if old.is_up {
             // A third drive would end the mirror permanently.
-            let swap = match membership.nodes.iter().filter(|member| stays(member)).count() {
+            let swap = match membership.drives.iter().filter(|member| stays(member)).count() {
                 2 => "restart the server without it, and repeat this command",
                 _ => "use `stria drive add` and `stria drive remove`",
             };
@@ -318,31 +326,35 @@ impl DriveManager {
             ));
         }
         check_not_needed(old)?;
-        let added = self.start_new_node(spec, membership, Some(old.node)).await?;
+        let added = self.start_new_drive(spec, membership, Some(old.drive_id)).await?;
         Ok(format!("replacing {}: {added}", old.describe()))
     }
 
-    pub(super) async fn start_new_node(
+    pub(super) async fn start_new_drive(
         self: &Rc<Self>,
         spec: DriveSpec,
         membership: &Membership,
         replaces: Option<u16>,
     ) -> Result<String, DriveError> {
-        if self.host.id.0 >= NODE_ID_STRIDE {
-            return Err(InventoryError::NodeIdTooHigh(self.host.id.0).into());
+        if self.host.id.0 >= DRIVE_ID_STRIDE {
+            return Err(InventoryError::HostIdTooHigh(self.host.id.0).into());
         }
         let formatting = self.formatting.borrow().clone();
         if formatting.iter().any(|drive| drive.spec.directory == spec.directory) {
             return refused(format!("{spec} is still being formatted\nhint: check the drive"));
         }
-        let (nodes, sibling) = (self.nodes(), self.nodes()[0].drive.record.clone());
-        let ids = membership.nodes.iter().map(|member| member.node).chain(nodes.iter().map(|node| node.id()));
-        let ids = ids.chain(formatting.iter().map(|drive| drive.record.node));
-        let highest = ids.filter(|id| id % NODE_ID_STRIDE == sibling.server_id()).max().unwrap_or_default();
-        let id = highest.checked_add(NODE_ID_STRIDE).ok_or(InventoryError::NoSlotLeft)?;
-        let drive = NodeDrive { record: DriveRecord { node: id, replaces, ..sibling }, spec: spec.clone() };
-        let running = nodes.iter().filter(|node| node.condition().0 == DriveState::Up);
-        let running: Vec<DriveSpec> = running.map(|node| node.drive.spec.clone()).collect();
+        let (drives, sibling) = (self.drives(), self.drives()[0].member.record.clone());
+        let ids = membership
+            .drives
+            .iter()
+            .map(|member| member.drive_id)
+            .chain(drives.iter().map(|drive| drive.id()));
+        let ids = ids.chain(formatting.iter().map(|drive| drive.record.id));
+        let highest = ids.filter(|id| id % DRIVE_ID_STRIDE == sibling.server_id()).max().unwrap_or_default();
+        let id = highest.checked_add(DRIVE_ID_STRIDE).ok_or(InventoryError::NoSlotLeft)?;
+        let drive = MemberDrive { record: DriveRecord { id, replaces, ..sibling }, spec: spec.clone() };
+        let running = drives.iter().filter(|drive| drive.condition().0 == DriveCondition::Up);
+        let running: Vec<DriveSpec> = running.map(|drive| drive.member.spec.clone()).collect();
         check_budget(&self.host.config, running.len() + 1)?;
         if running.is_empty() {
             return refused("no drive is serving\nhint: see `stria drive list`");
@@ -357,9 +369,9 @@ impl DriveManager {
         };
         formatted.expect("a panic aborts the process")?;
         let is_starting =
-            |node: &Rc<DriveNode>| node.id() == id && node.condition().0 == DriveState::Starting;
+            |drive: &Rc<ManagedDrive>| drive.id() == id && drive.condition().0 == DriveCondition::Starting;
         let started = async {
-            while self.nodes().iter().any(is_starting) {
+            while self.drives().iter().any(is_starting) {
                 sleep(START_POLL_INTERVAL).await;
             }
         };
@@ -371,7 +383,7 @@ impl DriveManager {
     /// Checks, lists and then formats a new drive.
     async fn write_records(
         self: &Rc<Self>,
-        drive: NodeDrive,
+        drive: MemberDrive,
         running: Vec<DriveSpec>,
     ) -> Result<(), DriveError> {
         let config = self.config.clone();
@@ -383,29 +395,29 @@ impl DriveManager {
         .await?;
         self.remember(&drive).await?;
         let config = self.config.clone();
-        Ok(blocking(move || inventory::add_node(&config, &drive, &running)).await?)
+        Ok(blocking(move || inventory::add_drive(&config, &drive, &running)).await?)
     }
 
     /// Formats `drive` beside the `running` ones and starts its node, however long that takes.
-    async fn format(self: Rc<Self>, drive: NodeDrive, running: Vec<DriveSpec>) -> Result<(), DriveError> {
+    async fn format(self: Rc<Self>, drive: MemberDrive, running: Vec<DriveSpec>) -> Result<(), DriveError> {
         let spec = drive.spec.clone();
-        let DriveRecord { node: id, replaces, .. } = drive.record;
+        let DriveRecord { id, replaces, .. } = drive.record;
         let formatted = self.write_records(drive.clone(), running).await;
-        self.formatting.borrow_mut().retain(|other| other.record.node != id);
+        self.formatting.borrow_mut().retain(|other| other.record.id != id);
         formatted.inspect_err(|error| tracing::info!(drive = %spec, %error, "did not format a drive"))?;
         self.idle.borrow_mut().retain(|idle| idle.spec.directory != spec.directory);
-        let is_swapped = |old: &mut Rc<DriveNode>| old.drive.spec.directory == spec.directory;
-        self.nodes.borrow_mut().extract_if(.., is_swapped).for_each(|old| old.retire());
-        self.nodes.borrow_mut().push(DriveNode::start(drive, &self.host));
+        let is_swapped = |old: &mut Rc<ManagedDrive>| old.member.spec.directory == spec.directory;
+        self.drives.borrow_mut().extract_if(.., is_swapped).for_each(|old| old.retire());
+        self.drives.borrow_mut().push(ManagedDrive::start(drive, &self.host));
         self.update_drive_count().await;
-        tracing::info!(node = id, drive = %spec, replaces, "formatted a drive");
+        tracing::info!(drive_id = id, drive = %spec, replaces, "formatted a drive");
         Ok(())
     }
 
     /// Divides the memory again if a drive has been added or removed.
     async fn update_drive_count(&self) {
-        let nodes = self.nodes.borrow().iter().filter(|node| !node.is_removed()).count();
-        let count = (nodes + self.idle.borrow().len()).max(1);
+        let drives = self.drives.borrow().iter().filter(|drive| !drive.is_removed()).count();
+        let count = (drives + self.idle.borrow().len()).max(1);
         if self.host.drive_count.replace(count) != count {
             self.host.divide_memory().await;
         }
@@ -415,11 +427,11 @@ impl DriveManager {
     async fn remove(
         &self,
         spec: Option<&DriveSpec>,
-        node: Option<u16>,
+        drive: Option<u16>,
         membership: &Membership,
     ) -> Result<String, DriveError> {
-        let member = node.or_else(|| self.node_at(spec?)).and_then(|node| membership.node(node));
-        let member = member.filter(|member| member.state != NodeRole::Removed);
+        let member = drive.or_else(|| self.drive_at(spec?)).and_then(|drive| membership.drive(drive));
+        let member = member.filter(|member| member.state != DriveRole::Removed);
         let Some(member) = member else {
             return refused(
                 "this is not the drive of one node\nhint: see `stria drive list`; use --node for a missing drive",
@@ -427,9 +439,12 @@ impl DriveManager {
         };
         check_not_needed(member)?;
         let remains = |other: &&Member| {
-            other.node != member.node && other.is_up && stays(other) && other.state != NodeRole::Witness
+            other.drive_id != member.drive_id
+                && other.is_up
+                && stays(other)
+                && other.state != DriveRole::Witness
         };
-        let remaining = membership.nodes.iter().filter(remains).count();
+        let remaining = membership.drives.iter().filter(remains).count();
         if remaining < membership.min_replicas {
             return refused(format!(
                 "only {remaining} working nodes would remain for {} replicas\nhint: add a drive first, or use `stria drive replace`",
@@ -437,13 +452,13 @@ impl DriveManager {
             ));
         }
         if let Some(cluster) = self.cluster() {
-            plan::check_fits(&cluster, MapChange::SetState(NodeId(member.node), NodeState::Leaving))
+            plan::check_fits(&cluster, MapChange::SetState(DriveId(member.drive_id), DriveState::Leaving))
                 .await
                 .or_else(refused)?;
         }
-        self.set_state(member.node, NodeState::Leaving).await?;
+        self.set_state(member.drive_id, DriveState::Leaving).await?;
         // Only a drive that the server has opened remains in the list once its node is removed.
-        let is_present = self.nodes().iter().any(|node| node.id() == member.node);
+        let is_present = self.drives().iter().any(|drive| drive.id() == member.drive_id);
         let end = match is_present {
             true => "unplug it when `stria drive list` shows it as removed",
             false => "that is complete when `stria cluster status` no longer lists it",
@@ -458,28 +473,30 @@ impl DriveManager {
             next_period(RECONCILE_INTERVAL).await;
             let Some(cluster) = self.cluster().filter(|cluster| !cluster.is_partitioned()) else { continue };
             let map = cluster.state().cluster.clone();
-            for node in self.nodes() {
-                let Some(member) = map.nodes.get(&NodeId(node.id())) else { continue };
+            for drive in self.drives() {
+                let Some(member) = map.drives.get(&DriveId(drive.id())) else { continue };
                 let must_leave = |old: &u16| {
-                    let old = map.nodes.get(&NodeId(*old));
+                    let old = map.drives.get(&DriveId(*old));
                     old.is_some_and(|old| {
-                        !old.is_up && !matches!(old.state, NodeState::Leaving | NodeState::Removed)
+                        !old.is_up && !matches!(old.state, DriveState::Leaving | DriveState::Removed)
                     })
                 };
                 let keeps_failing =
-                    member.state == NodeState::Active && !member.is_up && node.keeps_failing();
-                let outcome = match node.drive.record.replaces.filter(|old| member.is_up && must_leave(old)) {
+                    member.state == DriveState::Active && !member.is_up && drive.keeps_failing();
+                let outcome = match drive.member.record.replaces.filter(|old| member.is_up && must_leave(old))
+                {
                     Some(old) => {
-                        self.change_map(MapChange::Replace { old: NodeId(old), new: NodeId(node.id()) }).await
+                        self.change_map(MapChange::Replace { old: DriveId(old), new: DriveId(drive.id()) })
+                            .await
                     }
-                    None if keeps_failing => self.set_state(node.id(), NodeState::Out).await,
+                    None if keeps_failing => self.set_state(drive.id(), DriveState::Out).await,
                     None => Ok(()),
                 };
                 if let Err(error) = outcome {
-                    tracing::warn!(node = node.id(), %error, "cannot update the cluster map; retrying");
+                    tracing::warn!(drive_id = drive.id(), %error, "cannot update the cluster map; retrying");
                 }
-                if member.state == NodeState::Removed {
-                    node.retire();
+                if member.state == DriveState::Removed {
+                    drive.retire();
                 }
             }
             self.reconcile_list(&map);

@@ -2,14 +2,14 @@
 
 use std::{rc::Rc, time::Duration};
 
-use stria_api::drives::DriveState;
+use stria_api::drives::DriveCondition;
 use stria_datadir::drives::{
     DriveSpec,
     inventory::{IdleDrive, Inventory},
     record::{inspect, inspect_all},
 };
 
-use super::{DriveManager, managed::DriveNode};
+use super::{DriveManager, managed::ManagedDrive};
 use crate::{admin::period::next_period, serve::blocking};
 
 /// The time between two inspections of an idle drive.
@@ -33,8 +33,8 @@ impl DriveManager {
 
     /// Starts the node of a formatted drive if it passes the checks of a start.
     async fn admit(&self, spec: &DriveSpec) {
-        let running = self.nodes().into_iter().filter(|node| node.condition().0 == DriveState::Up);
-        let mut specs = Vec::from_iter(running.map(|node| node.drive.spec.clone()));
+        let running = self.drives().into_iter().filter(|other| other.condition().0 == DriveCondition::Up);
+        let mut specs = Vec::from_iter(running.map(|other| other.member.spec.clone()));
         specs.push(spec.clone());
         let config = self.config.clone();
         let inventory = blocking(move || Inventory::read(&config, inspect_all(&specs))).await;
@@ -42,24 +42,24 @@ impl DriveManager {
         if !self.is_idle(spec) {
             return;
         }
-        let Inventory { nodes, idle } = match inventory {
+        let Inventory { members: drives, idle } = match inventory {
             Ok(inventory) => inventory,
             Err(error) => return self.set_problem(spec, error.to_string().replace('\n', "; ")),
         };
-        let Some(drive) = nodes.into_iter().find(|drive| drive.spec == *spec) else {
+        let Some(drive) = drives.into_iter().find(|drive| drive.spec == *spec) else {
             let found = idle.into_iter().find(|idle| idle.spec == *spec);
             return found.into_iter().for_each(|idle| self.set_problem(spec, idle.problem));
         };
-        let conflicts = |node: &Rc<DriveNode>| {
-            node.id() == drive.record.node || node.drive.record.server != drive.record.server
+        let conflicts = |other: &Rc<ManagedDrive>| {
+            other.id() == drive.record.id || other.member.record.server != drive.record.server
         };
-        if let Some(other) = self.nodes().into_iter().find(conflicts) {
-            let problem = format!("it is a copy of {}, or belongs to another server", other.drive.spec);
+        if let Some(other) = self.drives().into_iter().find(conflicts) {
+            let problem = format!("it is a copy of {}, or belongs to another server", other.member.spec);
             return self.set_problem(spec, problem);
         }
-        tracing::info!(node = drive.record.node, drive = %spec, "a missing drive has returned");
+        tracing::info!(drive_id = drive.record.id, drive = %spec, "a missing drive has returned");
         self.idle.borrow_mut().retain(|idle| idle.spec != *spec);
-        self.nodes.borrow_mut().push(DriveNode::start(drive, &self.host));
+        self.drives.borrow_mut().push(ManagedDrive::start(drive, &self.host));
         self.update_entries();
     }
 
@@ -67,7 +67,7 @@ impl DriveManager {
         let mut idle = self.idle.borrow_mut();
         if let Some(idle) = idle.iter_mut().find(|idle| idle.spec == *spec && idle.problem != problem) {
             tracing::warn!(drive = %spec, problem, "cannot use a drive that has returned");
-            *idle = IdleDrive { spec: spec.clone(), state: DriveState::Failed, problem };
+            *idle = IdleDrive { spec: spec.clone(), state: DriveCondition::Failed, problem };
         }
     }
 }

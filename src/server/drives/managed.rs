@@ -7,19 +7,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_api::drives::DriveState;
+use stria_api::drives::DriveCondition;
 use stria_config::Config;
 use stria_datadir::{
     DataDir, SECRET_FILE,
     drives::{
-        inventory::{HAS_OWN_STORE, NodeDrive},
+        inventory::{HAS_OWN_STORE, MemberDrive},
         list::ListedDrive,
         record::{self, DriveContents},
     },
 };
-use stria_gateway::{context::DriveName, telemetry::logs::drive_span};
+use stria_gateway::{context::LocalDriveName, telemetry::logs::drive_span};
 use stria_peer::Cancellation;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use tokio::{
     sync::Mutex,
     task::{JoinHandle, spawn_blocking},
@@ -30,8 +30,8 @@ use tracing::Instrument;
 use super::{DriveError, shards};
 use crate::{
     serve::{
-        Host, Node, NodeFault, NodeOptions, ServeError, ShardReady, StartWatch, blocking,
-        cluster::{JoinError, NodeFailure, integrity},
+        DriveFault, DriveIncarnation, DriveOptions, Host, ServeError, ShardReady, StartWatch, blocking,
+        cluster::{DriveFailure, JoinError, integrity},
         panics,
     },
     task,
@@ -51,19 +51,19 @@ const RESTART_DELAY_MIN: Duration = Duration::from_millis(500);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// A formatted drive of the host.
-pub struct DriveNode {
-    pub drive: NodeDrive,
+pub struct ManagedDrive {
+    pub member: MemberDrive,
     /// The list of the host's drives that this process has last written to the drive.
     pub stored_list: Mutex<Vec<ListedDrive>>,
     host: Rc<Host>,
     /// Ends the node permanently: it was removed, or the host has shut down.
     ended: Cancellation,
-    state: RefCell<NodeStatus>,
+    state: RefCell<RunStatus>,
 }
 
 #[derive(Default)]
-struct NodeStatus {
-    phase: NodePhase,
+struct RunStatus {
+    phase: DrivePhase,
     /// Number of consecutive attempts to run the node that have failed.
     failures: u32,
     /// Number of starts that have hung since the node last ran.
@@ -86,30 +86,30 @@ struct NodeStatus {
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum NodePhase {
+enum DrivePhase {
     #[default]
     Starting,
     Running,
     Stopped,
 }
 
-impl DriveNode {
+impl ManagedDrive {
     /// Starts the task that runs the node of `drive`.
-    pub fn start(drive: NodeDrive, host: &Rc<Host>) -> Rc<Self> {
-        let node = Rc::new(Self {
-            drive,
+    pub fn start(member: MemberDrive, host: &Rc<Host>) -> Rc<Self> {
+        let drive = Rc::new(Self {
+            member,
             stored_list: Mutex::default(),
             host: host.clone(),
             ended: Cancellation::default(),
             state: RefCell::default(),
         });
-        let run = node.clone().run().instrument(drive_span(&node.drive.spec.directory));
-        node.state.borrow_mut().task = Some(task::spawn_local(run));
-        node
+        let run = drive.clone().run().instrument(drive_span(&drive.member.spec.directory));
+        drive.state.borrow_mut().task = Some(task::spawn_local(run));
+        drive
     }
 
     pub fn id(&self) -> u16 {
-        self.drive.record.node
+        self.member.record.id
     }
 
     /// Returns the number of consecutive attempts to run the node that have failed.
@@ -119,13 +119,13 @@ impl DriveNode {
 
     /// Whether the node has started and has not stopped since.
     pub fn is_running(&self) -> bool {
-        self.state.borrow().phase == NodePhase::Running && !self.ended.is_cancelled()
+        self.state.borrow().phase == DrivePhase::Running && !self.ended.is_cancelled()
     }
 
     /// Whether the node should be marked out. One that is starting may be about to rejoin.
     pub fn keeps_failing(&self) -> bool {
         let state = self.state.borrow();
-        state.phase == NodePhase::Stopped && state.failures >= FAILURES_BEFORE_OUT
+        state.phase == DrivePhase::Stopped && state.failures >= FAILURES_BEFORE_OUT
     }
 
     /// Whether the node has failed permanently, as one does that the cluster rejects.
@@ -159,30 +159,30 @@ impl DriveNode {
     }
 
     /// Returns the state of the drive as the host alone knows it, and its problem.
-    pub fn condition(&self) -> (DriveState, Option<String>) {
+    pub fn condition(&self) -> (DriveCondition, Option<String>) {
         let state = self.state.borrow();
-        let running = self.host.running_nodes().into_iter().find(|node| node.shards.node.0 == self.id());
-        let is_hung = running.as_ref().is_some_and(|node| node.is_hung.load(Ordering::Relaxed));
-        let cluster = running.and_then(|node| node.cluster);
+        let running = self.host.running_drives().into_iter().find(|drive| drive.shards.drive.0 == self.id());
+        let is_hung = running.as_ref().is_some_and(|drive| drive.is_hung.load(Ordering::Relaxed));
+        let cluster = running.and_then(|drive| drive.cluster);
         let is_metadata_full = cluster.as_ref().is_some_and(|it| it.raft_status().is_stalled);
         let is_partitioned = cluster.is_some_and(|it| it.is_partitioned());
         match state.phase {
-            _ if state.is_removed => (DriveState::Removed, None),
-            NodePhase::Starting => (DriveState::Starting, None),
-            NodePhase::Running if is_hung && self.is_only_drive() => {
-                (DriveState::Failed, Some(NodeFault::Hung.to_string()))
+            _ if state.is_removed => (DriveCondition::Removed, None),
+            DrivePhase::Starting => (DriveCondition::Starting, None),
+            DrivePhase::Running if is_hung && self.is_only_drive() => {
+                (DriveCondition::Failed, Some(DriveFault::Hung.to_string()))
             }
-            NodePhase::Running if is_hung => {
-                (DriveState::Failed, Some("it does not respond, but a quorum needs it".to_owned()))
+            DrivePhase::Running if is_hung => {
+                (DriveCondition::Failed, Some("it does not respond, but a quorum needs it".to_owned()))
             }
-            NodePhase::Running if is_metadata_full => {
-                (DriveState::Unavailable, Some("its file system is full; free space on it".to_owned()))
+            DrivePhase::Running if is_metadata_full => {
+                (DriveCondition::Unavailable, Some("its file system is full; free space on it".to_owned()))
             }
-            NodePhase::Running if is_partitioned => {
-                (DriveState::Unavailable, Some("it works, but reaches no Raft quorum".to_owned()))
+            DrivePhase::Running if is_partitioned => {
+                (DriveCondition::Unavailable, Some("it works, but reaches no Raft quorum".to_owned()))
             }
-            NodePhase::Running => (DriveState::Up, None),
-            NodePhase::Stopped => (DriveState::Failed, state.problem.clone()),
+            DrivePhase::Running => (DriveCondition::Up, None),
+            DrivePhase::Stopped => (DriveCondition::Failed, state.problem.clone()),
         }
     }
 
@@ -191,22 +191,22 @@ impl DriveNode {
         self.ended.cancel();
         if !std::mem::replace(&mut self.state.borrow_mut().is_removed, true) {
             // The drive's own metadata may never learn of this. A dead drive cannot be marked.
-            let NodeDrive { spec, record } = self.drive.clone();
+            let MemberDrive { spec, record } = self.member.clone();
             spawn_blocking(move || record::mark_removed(spec, &record));
         }
     }
 
     /// Stops the node unless it is running, so that it does not start during a shutdown.
     pub fn cancel_start(&self) {
-        if self.state.borrow().phase != NodePhase::Running {
+        if self.state.borrow().phase != DrivePhase::Running {
             self.ended.cancel();
         }
     }
 
     /// Stops the node as after a fault, and returns once it has released its drive. It is then
-    /// started again through a new `DriveNode`.
+    /// started again through a new `ManagedDrive`.
     pub async fn stop(&self) {
-        self.state.borrow_mut().phase = NodePhase::Starting;
+        self.state.borrow_mut().phase = DrivePhase::Starting;
         self.ended.cancel();
         let task = self.state.borrow_mut().task.take();
         if let Some(task) = task {
@@ -219,7 +219,7 @@ impl DriveNode {
         self.ended.cancel();
         let task = self.state.borrow_mut().task.take();
         // Any other node has no sealed log, and its drive may hang.
-        if let Some(task) = task.filter(|_| self.state.borrow().phase == NodePhase::Running) {
+        if let Some(task) = task.filter(|_| self.state.borrow().phase == DrivePhase::Running) {
             let _ = task.await;
         }
     }
@@ -238,7 +238,7 @@ impl DriveNode {
     fn ends_host(&self, error: &DriveError) -> bool {
         let is_repairable = matches!(
             error,
-            DriveError::Serve(ServeError::Join(JoinError::Failed(NodeFailure::MetadataCorrupt(_))))
+            DriveError::Serve(ServeError::Join(JoinError::Failed(DriveFailure::MetadataCorrupt(_))))
         );
         let may_restart = self.host.config.cluster.is_some() && (self.host.is_ready() || is_repairable);
         self.is_only_drive() && (error.is_rejection() || !may_restart)
@@ -252,7 +252,7 @@ impl DriveNode {
                 return self.retire();
             }
             if matches!(error, DriveError::Panics(_)) {
-                self.ended.run(panics::leave_out(&self.host, NodeId(self.id()))).await;
+                self.ended.run(panics::leave_out(&self.host, DriveId(self.id()))).await;
                 self.state.borrow_mut().ignores_panics = true;
             }
             if error.is_rejection() || self.ends_host(&error) || self.is_only_drive() && self.keeps_failing()
@@ -262,11 +262,11 @@ impl DriveNode {
                 state.final_error = Some(error);
                 return;
             }
-            if let DriveError::Serve(ServeError::Join(JoinError::Failed(NodeFailure::MetadataCorrupt(
+            if let DriveError::Serve(ServeError::Join(JoinError::Failed(DriveFailure::MetadataCorrupt(
                 reason,
             )))) = error
             {
-                let path = self.drive.spec.directory.join(stria_datadir::META);
+                let path = self.member.spec.directory.join(stria_datadir::META);
                 // If this fails, the next start finds the same problem.
                 let _ = blocking(move || integrity::set_aside(&path, &reason)).await;
             }
@@ -280,29 +280,29 @@ impl DriveNode {
         let started = Instant::now();
         let watch = Arc::<StartWatch>::default();
         let mut opening = std::pin::pin!(self.open(&watch));
-        let mut node = tokio::select! {
+        let mut drive = tokio::select! {
             opened = &mut opening => opened.inspect_err(|error| self.record_failure(error, started))?,
             hang = self.ended.run(self.wait_for_hung_start(&watch)) => {
                 watch.abort();
                 let stop = async {
-                    if let Ok(node) = opening.await {
-                        node.stop(&self.host).await;
+                    if let Ok(drive) = opening.await {
+                        drive.stop(&self.host).await;
                     }
                 };
                 return self.release(hang.map(DriveError::Serve), started, stop).await;
             }
         };
-        self.state.borrow_mut().metadata_pid = node.metadata_pid();
-        let fault = self.ended.run(self.serve(&mut node, &watch)).await.map(DriveError::Serve);
+        self.state.borrow_mut().metadata_pid = drive.metadata_pid();
+        let fault = self.ended.run(self.serve(&mut drive, &watch)).await.map(DriveError::Serve);
         if fault.is_none()
             && !self.state.borrow().is_removed
-            && self.state.borrow().phase == NodePhase::Running
+            && self.state.borrow().phase == DrivePhase::Running
         {
-            let closed = node.close_after_shutdown(&self.host).await;
+            let closed = drive.close_after_shutdown(&self.host).await;
             self.state.borrow_mut().final_error = closed.err().map(DriveError::Serve);
             return Ok(());
         }
-        self.release(fault, started, node.stop(&self.host)).await
+        self.release(fault, started, drive.stop(&self.host)).await
     }
 
     /// Records the `fault` of an incarnation, and returns it once `stop` has released the drive.
@@ -315,7 +315,7 @@ impl DriveNode {
         fault.iter().for_each(|error| self.record_failure(error, started));
         let mut stop = std::pin::pin!(stop);
         if timeout(DRAIN_TIMEOUT, &mut stop).await.is_err() {
-            tracing::warn!(node = self.id(), drive = %self.drive.spec, "the drive's I/O has not completed; it restarts once that has");
+            tracing::warn!(drive_id = self.id(), drive = %self.member.spec, "the drive's I/O has not completed; it restarts once that has");
             self.state.borrow_mut().failures = self.failures().max(FAILURES_BEFORE_OUT);
             stop.await;
         }
@@ -331,35 +331,35 @@ impl DriveNode {
         let hung_starts = self.state.borrow().hung_starts;
         watch.wait_for_hang(START_HANG_TIMEOUT * (1 << hung_starts.min(8))).await;
         self.state.borrow_mut().hung_starts += 1;
-        NodeFault::Hung.into()
+        DriveFault::Hung.into()
     }
 
-    async fn open(&self, watch: &Arc<StartWatch>) -> Result<Node, DriveError> {
-        let path = self.drive.spec.directory.clone();
+    async fn open(&self, watch: &Arc<StartWatch>) -> Result<DriveIncarnation, DriveError> {
+        let path = self.member.spec.directory.clone();
         let may_stay_out = !self.is_only_drive() && !self.state.borrow().ignores_panics;
         if may_stay_out && blocking(move || panics::are_repeated(&path)).await {
-            return Err(DriveError::Panics(self.drive.spec.directory.join(panics::FILE)));
+            return Err(DriveError::Panics(self.member.spec.directory.join(panics::FILE)));
         }
         let (drive, config, drives) =
-            (self.drive.clone(), self.host.config.clone(), self.host.drive_count.get());
+            (self.member.clone(), self.host.config.clone(), self.host.drive_count.get());
         let watch = watch.clone();
         let is_first_start = self.failures() == 0;
         let prepare = move || {
             check_in_place(&drive, &config, is_first_start)?;
-            node_options(&drive, config, drives, watch)
+            drive_options(&drive, config, drives, watch)
         };
         let options = blocking(prepare).await?;
         if options.watch.is_aborted() {
             blocking(move || drop(options)).await;
-            return Err(ServeError::from(NodeFault::Hung).into());
+            return Err(ServeError::from(DriveFault::Hung).into());
         }
-        self.state.borrow_mut().phase = NodePhase::Starting;
-        Ok(Node::open(&self.host, options).await?)
+        self.state.borrow_mut().phase = DrivePhase::Starting;
+        Ok(DriveIncarnation::open(&self.host, options).await?)
     }
 
-    async fn serve(&self, node: &mut Node, watch: &StartWatch) -> ServeError {
+    async fn serve(&self, drive: &mut DriveIncarnation, watch: &StartWatch) -> ServeError {
         let started = tokio::select! {
-            started = node.start(&self.host) => started,
+            started = drive.start(&self.host) => started,
             hang = self.wait_for_hung_start(watch) => Err(hang),
         };
         match started {
@@ -368,15 +368,15 @@ impl DriveNode {
         }
         // The number of drives may have changed while the shards were opening.
         self.host.divide_memory().await;
-        node.wait_for_fault(&self.host).await
+        drive.wait_for_fault(&self.host).await
     }
 
     fn record_start(&self, ready: Vec<ShardReady>) {
         let mut state = self.state.borrow_mut();
-        (state.phase, state.ready) = (NodePhase::Running, ready);
+        (state.phase, state.ready) = (DrivePhase::Running, ready);
         state.hung_starts = 0;
         if state.failures > 0 {
-            tracing::info!(node = self.id(), drive = %self.drive.spec, "drive is in service again");
+            tracing::info!(drive_id = self.id(), drive = %self.member.spec, "drive is in service again");
         }
     }
 
@@ -387,23 +387,23 @@ impl DriveNode {
         if let DriveError::Serve(ServeError::Join(JoinError::OutdatedMetadata(finding))) = error {
             state.outdated_metadata = Some(finding.clone());
         }
-        let is_new_problem = state.phase == NodePhase::Running || state.problem.as_ref() != Some(&problem);
+        let is_new_problem = state.phase == DrivePhase::Running || state.problem.as_ref() != Some(&problem);
         if is_new_problem && !self.ended.is_cancelled() && !self.ends_host(error) {
-            tracing::warn!(node = self.id(), drive = %self.drive.spec, problem, "drive is out of service");
+            tracing::warn!(drive_id = self.id(), drive = %self.member.spec, problem, "drive is out of service");
         }
-        (state.phase, state.problem) = (NodePhase::Stopped, Some(problem));
+        (state.phase, state.problem) = (DrivePhase::Stopped, Some(problem));
     }
 }
 
 /// Whether `drive` is the one that `--data` has created, to which `--device` and `--bootstrap`
 /// apply.
-fn is_data_directory(drive: &NodeDrive, config: &Config) -> bool {
-    config.drives.is_data_directory && drive.record.node == config.drives.server_id.unwrap_or(0)
+fn is_data_directory(drive: &MemberDrive, config: &Config) -> bool {
+    config.drives.is_data_directory && drive.record.id == config.drives.server_id.unwrap_or(0)
 }
 
 /// Checks that the drive is still in place. A node that started on an empty mount point would
 /// create a new data directory there. Blocks while the drive hangs.
-fn check_in_place(drive: &NodeDrive, config: &Config, is_first_start: bool) -> Result<(), DriveError> {
+fn check_in_place(drive: &MemberDrive, config: &Config, is_first_start: bool) -> Result<(), DriveError> {
     let needs_no_record = is_data_directory(drive, config);
     if needs_no_record && is_first_start {
         return Ok(());
@@ -422,12 +422,12 @@ fn check_in_place(drive: &NodeDrive, config: &Config, is_first_start: bool) -> R
 
 /// Locks the drive, and derives its node's options from those of a host with `drives` drives.
 /// Blocks while the drive hangs.
-fn node_options(
-    drive: &NodeDrive,
+fn drive_options(
+    drive: &MemberDrive,
     mut config: Config,
     drives: usize,
     watch: Arc<StartWatch>,
-) -> Result<NodeOptions, DriveError> {
+) -> Result<DriveOptions, DriveError> {
     let path = drive.spec.directory.clone();
     let directory = DataDir::hold(&path)?;
     let is_data_directory = is_data_directory(drive, &config);
@@ -449,6 +449,6 @@ fn node_options(
     config.data = path.clone();
     let store = directory.store()?;
     config.cores = shards::choose_count(&config, drives, drive, store.as_ref()).map_err(ServeError::from)?;
-    let drive = Arc::new(DriveName { node: NodeId(drive.record.node), path });
-    Ok(NodeOptions { config, directory, drive, watch })
+    let drive = Arc::new(LocalDriveName { id: DriveId(drive.record.id), path });
+    Ok(DriveOptions { config, directory, drive, watch })
 }

@@ -15,8 +15,8 @@ use std::{
 };
 
 use stria_api::{
-    cluster::NodeRole,
-    drives::{DriveState, Membership},
+    cluster::DriveRole,
+    drives::{DriveCondition, Membership},
 };
 use stria_datadir::{
     DataDir,
@@ -27,7 +27,7 @@ use stria_datadir::{
     random_uuid,
 };
 use stria_meta::{MetaStore, MetadataProcess, raft::RaftReset};
-use stria_placement::{NodeId, NodeState, is_mirror};
+use stria_placement::{DriveId, DriveState, is_mirror};
 use stria_s3::config::settings::compile;
 use stria_supervisor::disaster::pgs_without_quorum;
 use tokio::time::{sleep, timeout};
@@ -35,7 +35,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     DriveError, DriveManager, START_POLL_INTERVAL,
     commands::{NO_QUORUM, refused},
-    managed::DriveNode,
+    managed::ManagedDrive,
 };
 use crate::{
     admin::drives::DriveChange,
@@ -49,12 +49,15 @@ const SURVIVOR_TIMEOUT: Duration = Duration::from_secs(15);
 impl DriveManager {
     /// Whether the cluster is a mirror of this server, and one of its drives is down or hangs.
     pub(super) fn is_broken_mirror(&self, membership: &Membership) -> bool {
-        let members = Vec::from_iter(membership.nodes.iter().filter(|it| it.state != NodeRole::Removed));
-        let has_failed =
-            |id| self.nodes().iter().any(|node| node.id() == id && node.condition().0 == DriveState::Failed);
+        let members = Vec::from_iter(membership.drives.iter().filter(|it| it.state != DriveRole::Removed));
+        let has_failed = |id| {
+            self.drives()
+                .iter()
+                .any(|drive| drive.id() == id && drive.condition().0 == DriveCondition::Failed)
+        };
         members.len() == 2
-            && members.iter().all(|member| NodeId(member.node).belongs_to(self.host.id))
-            && members.iter().any(|member| !member.is_up || has_failed(member.node))
+            && members.iter().all(|member| DriveId(member.drive_id).belongs_to(self.host.id))
+            && members.iter().any(|member| !member.is_up || has_failed(member.drive_id))
     }
 
     /// Removes or replaces the drive of a mirror that `spec` or `node` names, without a quorum.
@@ -62,12 +65,12 @@ impl DriveManager {
         self: &Rc<Self>,
         change: DriveChange,
         spec: Option<DriveSpec>,
-        node: Option<u16>,
+        drive: Option<u16>,
     ) -> Result<String, DriveError> {
         if self.cluster().is_some_and(|cluster| !is_mirror(&cluster.state().cluster)) {
             return refused(NO_QUORUM);
         }
-        let named = node.or_else(|| self.node_at(spec.as_ref()?));
+        let named = drive.or_else(|| self.drive_at(spec.as_ref()?));
         let survivor = self.survivor(named)?;
         let replacement = match (change, spec) {
             (DriveChange::Replace, Some(spec)) => Some(self.check_replacement(spec, &survivor).await?),
@@ -79,7 +82,7 @@ impl DriveManager {
             _ => return refused(NO_QUORUM),
         };
         let (lost, survivor) = self.continue_alone(&survivor, named).await?;
-        let (path, is_up) = (&survivor.drive.spec, || survivor.condition().0 == DriveState::Up);
+        let (path, is_up) = (&survivor.member.spec, || survivor.condition().0 == DriveCondition::Up);
         let serving = async {
             while !is_up() {
                 sleep(START_POLL_INTERVAL).await;
@@ -94,19 +97,20 @@ impl DriveManager {
                 "removed node {lost}, but {path} is still starting\nhint: run `stria drive add` once it is up"
             )),
             Some(spec) => {
-                let added = self.start_new_node(spec, &self.membership().await?, None).await?;
+                let added = self.start_new_drive(spec, &self.membership().await?, None).await?;
                 Ok(format!("replacing node {lost}: {added}"))
             }
         }
     }
 
     /// Returns the only working drive apart from the node `lost`.
-    fn survivor(&self, lost: Option<u16>) -> Result<Rc<DriveNode>, DriveError> {
-        let mut nodes = self.nodes();
-        nodes.retain(|node| {
-            Some(node.id()) != lost && !matches!(node.condition().0, DriveState::Failed | DriveState::Removed)
+    fn survivor(&self, lost: Option<u16>) -> Result<Rc<ManagedDrive>, DriveError> {
+        let mut drives = self.drives();
+        drives.retain(|drive| {
+            Some(drive.id()) != lost
+                && !matches!(drive.condition().0, DriveCondition::Failed | DriveCondition::Removed)
         });
-        match &nodes[..] {
+        match &drives[..] {
             [survivor] => Ok(survivor.clone()),
             [] => {
                 refused("no other drive works\nhint: name the drive that has failed; see `stria drive list`")
@@ -122,9 +126,9 @@ impl DriveManager {
     async fn check_replacement(
         &self,
         spec: DriveSpec,
-        survivor: &DriveNode,
+        survivor: &ManagedDrive,
     ) -> Result<DriveSpec, DriveError> {
-        let (config, survivor) = (self.config.clone(), survivor.drive.clone());
+        let (config, survivor) = (self.config.clone(), survivor.member.clone());
         let check = move || {
             let running = inspect_all(&[survivor.spec]);
             inventory::check_addable(&config, &survivor.record.server, &spec, &running).map(|()| spec)
@@ -136,27 +140,27 @@ impl DriveManager {
     /// given. Returns the id of that node, and the restarted survivor.
     async fn continue_alone(
         &self,
-        survivor: &Rc<DriveNode>,
+        survivor: &Rc<ManagedDrive>,
         named: Option<u16>,
-    ) -> Result<(NodeId, Rc<DriveNode>), DriveError> {
-        let (path, id) = (survivor.drive.spec.directory.clone(), NodeId(survivor.id()));
+    ) -> Result<(DriveId, Rc<ManagedDrive>), DriveError> {
+        let (path, id) = (survivor.member.spec.directory.clone(), DriveId(survivor.id()));
         let lost = match timeout(SURVIVOR_TIMEOUT, survivor.stop()).await {
-            Ok(()) => reset_in_child(path, id, named.map(NodeId)).await,
+            Ok(()) => reset_in_child(path, id, named.map(DriveId)).await,
             // The directory stays locked until the old incarnation has released it.
             Err(_) => {
                 refused(format!("{} does not respond\nhint: name the drive that has failed", path.display()))
             }
         };
-        let restarted = DriveNode::start(survivor.drive.clone(), &self.host);
-        for node in self.nodes.borrow_mut().iter_mut() {
-            if Rc::ptr_eq(node, survivor) {
-                *node = restarted.clone();
-            } else if lost.as_ref().is_ok_and(|lost| lost.0 == node.id()) {
-                node.retire();
+        let restarted = ManagedDrive::start(survivor.member.clone(), &self.host);
+        for drive in self.drives.borrow_mut().iter_mut() {
+            if Rc::ptr_eq(drive, survivor) {
+                *drive = restarted.clone();
+            } else if lost.as_ref().is_ok_and(|lost| lost.0 == drive.id()) {
+                drive.retire();
             }
         }
         let lost = lost?;
-        tracing::warn!(node = %lost, survivor = %id, "gave up a drive of the mirror; there is no redundancy");
+        tracing::warn!(drive_id = %lost, survivor = %id, "gave up a drive of the mirror; there is no redundancy");
         Ok((lost, restarted))
     }
 }
@@ -165,9 +169,9 @@ impl DriveManager {
 /// server nor block later commands.
 async fn reset_in_child(
     directory: PathBuf,
-    survivor: NodeId,
-    named: Option<NodeId>,
-) -> Result<NodeId, DriveError> {
+    survivor: DriveId,
+    named: Option<DriveId>,
+) -> Result<DriveId, DriveError> {
     let spawned = blocking(|| MetadataProcess::spawn(MetadataProcess::command())).await;
     let (process, control) = spawned.map_err(ServeError::Reactor)?;
     let reset = blocking(move || reset_voters(&process, &directory, survivor, named));
@@ -186,9 +190,9 @@ async fn reset_in_child(
 fn reset_voters(
     process: &MetadataProcess,
     directory: &Path,
-    survivor: NodeId,
-    named: Option<NodeId>,
-) -> Result<NodeId, DriveError> {
+    survivor: DriveId,
+    named: Option<DriveId>,
+) -> Result<DriveId, DriveError> {
     let directory = DataDir::hold(directory)?;
     if directory.path().join(REMOVED_FILE).exists() {
         return refused(format!(
@@ -206,13 +210,13 @@ fn reset_voters(
     };
     let Some(log) = read().map_err(ServeError::from)? else { return incomplete("the metadata".into()) };
     let map = log.state().cluster.clone();
-    let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
+    let members = map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
     let lost = match Vec::from_iter(members.map(|(id, _)| *id).filter(|id| *id != survivor))[..] {
         [lost] if is_mirror(&map) && named.is_none_or(|named| named == lost) => lost,
         [lost] if is_mirror(&map) => {
             return refused(format!(
                 "the other drive of the mirror is {}",
-                map.nodes[&lost].name.describe(lost)
+                map.drives[&lost].name.describe(lost)
             ));
         }
         _ => return refused(NO_QUORUM),
@@ -220,7 +224,7 @@ fn reset_voters(
     if !log.is_voter(survivor) {
         return incomplete("the metadata".into());
     }
-    let alone = map.without_lost_nodes(&[lost]).expect("the map has the node");
+    let alone = map.without_lost_drives(&[lost]).expect("the map has the node");
     if let pgs @ 1.. = pgs_without_quorum(&alone).count() {
         return incomplete(format!("a complete copy of {pgs} placement groups"));
     }

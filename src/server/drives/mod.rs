@@ -27,29 +27,29 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_api::drives::DriveState;
+use stria_api::drives::DriveCondition;
 use stria_config::Config;
 use stria_datadir::{
     DataDir,
     drives::{
         DrivesConfig,
-        inventory::{IdleDrive, Inventory, NodeDrive},
+        inventory::{IdleDrive, Inventory, MemberDrive},
         list::{FoundDrives, ListedDrive},
         record::DRIVE_FILE,
     },
 };
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use tokio::{
     sync::{Mutex, mpsc},
     time::sleep,
 };
 
 pub use self::error::DriveError;
-use self::managed::DriveNode;
+use self::managed::ManagedDrive;
 use crate::{
     admin::{drives::DriveSender, period::next_period},
     serve::{
-        Host, HostDrives, NodeFault, Ports, ServeError, StopSignals, banner::Banner, cluster::JoinError,
+        DriveFault, Host, HostDrives, Ports, ServeError, StopSignals, banner::Banner, cluster::JoinError,
     },
     task,
 };
@@ -69,10 +69,10 @@ const REQUESTS_MAX: usize = 64;
 struct DriveManager {
     host: Rc<Host>,
     config: DrivesConfig,
-    nodes: RefCell<Vec<Rc<DriveNode>>>,
+    drives: RefCell<Vec<Rc<ManagedDrive>>>,
     idle: RefCell<Vec<IdleDrive>>,
     /// The new drives whose formatting has not ended. Their node ids are taken.
-    formatting: RefCell<Vec<NodeDrive>>,
+    formatting: RefCell<Vec<MemberDrive>>,
     /// All drives of the host, in the order of their ids; empty unless a command has added one.
     listed: RefCell<Vec<ListedDrive>>,
     /// Held during a change of the drives.
@@ -89,23 +89,23 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Driv
     let count = found.drives.len();
     config.reserve_memory_for_drives(count);
     let ports = Ports::bind(&config, count)?;
-    let Inventory { nodes, idle } = prepare_drives(&config, &found)?;
+    let Inventory { members: members, idle } = prepare_drives(&config, &found)?;
     for IdleDrive { spec, problem, .. } in &idle {
         tracing::warn!(drive = %spec, problem, "starting without this drive");
     }
-    shards::ensure_cores(&mut config, count, &nodes)?;
+    shards::ensure_cores(&mut config, count, &members)?;
     let (first, (sender, requests)) =
-        (&nodes.first().ok_or(DriveError::AllFailed)?.record, mpsc::channel(REQUESTS_MAX));
+        (&members.first().ok_or(DriveError::AllFailed)?.record, mpsc::channel(REQUESTS_MAX));
     let host_drives = HostDrives {
-        host: NodeId(drives.server_id.unwrap_or(first.server_id())),
-        initial_nodes: first.initial_nodes.iter().copied().map(NodeId).collect(),
+        host: DriveId(drives.server_id.unwrap_or(first.server_id())),
+        initial_drives: first.initial_drives.iter().copied().map(DriveId).collect(),
         requests: DriveSender(sender),
     };
     Host::run(config, ports, host_drives, async |host, signals| {
         let manager = Rc::new(DriveManager {
             host: host.clone(),
             config: drives,
-            nodes: RefCell::new(nodes.into_iter().map(|drive| DriveNode::start(drive, host)).collect()),
+            drives: RefCell::new(members.into_iter().map(|drive| ManagedDrive::start(drive, host)).collect()),
             idle: RefCell::new(idle),
             formatting: RefCell::default(),
             listed: RefCell::new(found.listed),
@@ -140,8 +140,8 @@ fn prepare_drives(config: &Config, found: &FoundDrives) -> Result<Inventory, Dri
 }
 
 impl DriveManager {
-    fn nodes(&self) -> Vec<Rc<DriveNode>> {
-        self.nodes.borrow().clone()
+    fn drives(&self) -> Vec<Rc<ManagedDrive>> {
+        self.drives.borrow().clone()
     }
 
     async fn run(&self, signals: &mut StopSignals, print: &mut dyn FnMut(&str)) -> Result<(), DriveError> {
@@ -162,15 +162,15 @@ impl DriveManager {
         }
         // Without a listener, nothing has been acknowledged.
         if self.host.listen_address().is_some() {
-            let nodes = self.nodes();
-            nodes.iter().for_each(|node| node.cancel_start());
+            let drives = self.drives();
+            drives.iter().for_each(|drive| drive.cancel_start());
             self.host.shut_down(signals, print).await?;
-            if let [only] = &nodes[..] {
+            if let [only] = &drives[..] {
                 only.close().await;
                 only.take_final_error().map_or(Ok(()), Err)?;
             } else {
                 // A lost file has been logged, and the other drives have its data.
-                let closing = stria_env::sync::join_all(nodes.iter().map(|node| node.close()));
+                let closing = stria_env::sync::join_all(drives.iter().map(|drive| drive.close()));
                 let _ = tokio::time::timeout(CLOSE_TIMEOUT, closing).await;
             }
             self.host.end_cores().await;
@@ -181,15 +181,15 @@ impl DriveManager {
 
     /// Returns the outcome of the process if the cluster has removed or rejected every drive.
     fn final_outcome(&self) -> Option<Result<(), DriveError>> {
-        let mut nodes = self.nodes();
-        nodes.retain(|node| !node.is_removed());
-        if !nodes.iter().all(|node| node.is_rejected()) {
+        let mut drives = self.drives();
+        drives.retain(|drive| !drive.is_removed());
+        if !drives.iter().all(|drive| drive.is_rejected()) {
             return None;
         }
-        Some(match &nodes[..] {
+        Some(match &drives[..] {
             // The operator has asked for this. Only a later start is an error.
             [] if self.host.is_ready() => {
-                tracing::info!("{}", NodeFault::Removed);
+                tracing::info!("{}", DriveFault::Removed);
                 Ok(())
             }
             [only] => Err(only.take_final_error().unwrap_or(DriveError::AllRejected)),
@@ -201,27 +201,28 @@ impl DriveManager {
     async fn wait_for_start(&self) -> Result<(), DriveError> {
         let mut serving_since = None;
         loop {
-            let nodes = self.nodes();
-            let count = |state| nodes.iter().filter(|node| node.condition().0 == state).count();
+            let drives = self.drives();
+            let count = |state| drives.iter().filter(|drive| drive.condition().0 == state).count();
             let (up, failed) = (
-                count(DriveState::Up) + count(DriveState::Unavailable),
-                nodes.iter().filter(|node| node.failures() > 0).count(),
+                count(DriveCondition::Up) + count(DriveCondition::Unavailable),
+                drives.iter().filter(|drive| drive.failures() > 0).count(),
             );
             // The other drives have the same metadata, and might wait forever for a quorum.
-            if let Some(error) = nodes.iter().find_map(|node| node.outdated_metadata()) {
+            if let Some(error) = drives.iter().find_map(|drive| drive.outdated_metadata()) {
                 // The process must not run its exit handlers while other threads open their drives.
-                let stopping = stria_env::sync::join_all(nodes.iter().map(|node| node.stop()));
+                let stopping = stria_env::sync::join_all(drives.iter().map(|drive| drive.stop()));
                 let _ = tokio::time::timeout(CLOSE_TIMEOUT, stopping).await;
                 return Err(error.into());
             }
             self.final_outcome().transpose()?;
             // A command may have stopped the last node in order to restart it.
-            let is_hopeless = |node: &Rc<DriveNode>| node.is_rejected() || node.failures() >= START_ATTEMPTS;
-            if up == 0 && nodes.iter().all(is_hopeless) && self.changing.try_lock().is_ok() {
+            let is_hopeless =
+                |drive: &Rc<ManagedDrive>| drive.is_rejected() || drive.failures() >= START_ATTEMPTS;
+            if up == 0 && drives.iter().all(is_hopeless) && self.changing.try_lock().is_ok() {
                 return Err(DriveError::AllFailed);
             }
             if up > 0
-                && (up + failed >= nodes.len()
+                && (up + failed >= drives.len()
                     || serving_since.get_or_insert_with(Instant::now).elapsed() >= STRAGGLER_WAIT)
             {
                 return Ok(());
@@ -231,9 +232,9 @@ impl DriveManager {
     }
 
     fn print_banner(&self, print: &mut dyn FnMut(&str)) {
-        let nodes = self.nodes();
+        let drives = self.drives();
         let describe =
-            |node: &Rc<DriveNode>| format!("drive       {}   {}", node.drive.spec, node.condition().0);
+            |drive: &Rc<ManagedDrive>| format!("drive       {}   {}", drive.member.spec, drive.condition().0);
         let mut remarks = Vec::new();
         if self.config.may_share_file_system {
             remarks.push("note        drives may share a file system; use this only for testing".to_owned());
@@ -246,9 +247,9 @@ impl DriveManager {
                 ));
             }
         }
-        let ready: Vec<_> = nodes.iter().flat_map(|node| node.take_start_reports()).collect();
+        let ready: Vec<_> = drives.iter().flat_map(|drive| drive.take_start_reports()).collect();
         Banner { host: &self.host, ready: &ready }.print(
-            &Vec::from_iter(nodes.iter().map(describe)),
+            &Vec::from_iter(drives.iter().map(describe)),
             &remarks,
             print,
         );

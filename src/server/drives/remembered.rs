@@ -6,13 +6,13 @@
 use std::{rc::Rc, time::Duration};
 
 use stria_datadir::drives::{
-    inventory::NodeDrive,
+    inventory::MemberDrive,
     list::{self, ListedDrive},
 };
-use stria_placement::{ClusterMap, NodeId, NodeState};
+use stria_placement::{ClusterMap, DriveId, DriveState};
 use tokio::time::{Instant, timeout_at};
 
-use super::{DriveError, DriveManager, commands::refused, managed::DriveNode};
+use super::{DriveError, DriveManager, commands::refused, managed::ManagedDrive};
 use crate::{serve::blocking, task};
 
 /// The time for which an addition waits for the other drives to store the list.
@@ -24,8 +24,8 @@ impl DriveManager {
     }
 
     /// Enters `drive` into the list in memory, in place of any other with its id or path.
-    fn update_entry(&self, drive: &NodeDrive) {
-        let id = drive.record.node;
+    fn update_entry(&self, drive: &MemberDrive) {
+        let id = drive.record.id;
         let mut listed = self.listed.borrow_mut();
         let is_same =
             |other: &mut ListedDrive| other.id == id || other.spec.directory == drive.spec.directory;
@@ -38,20 +38,20 @@ impl DriveManager {
     /// Records the present paths of the drives, if the host has a list.
     pub(super) fn update_entries(&self) {
         if !self.listed.borrow().is_empty() {
-            self.nodes().iter().for_each(|node| self.update_entry(&node.drive));
+            self.drives().iter().for_each(|drive| self.update_entry(&drive.member));
         }
     }
 
     /// Durably lists a drive that is about to be formatted.
-    pub(super) async fn remember(self: &Rc<Self>, drive: &NodeDrive) -> Result<(), DriveError> {
+    pub(super) async fn remember(self: &Rc<Self>, drive: &MemberDrive) -> Result<(), DriveError> {
         let is_in_options = self.is_in_options(&drive.spec.directory);
         if is_in_options && self.listed.borrow().is_empty() {
             return Ok(());
         }
-        self.nodes().iter().for_each(|node| self.update_entry(&node.drive));
+        self.drives().iter().for_each(|drive| self.update_entry(&drive.member));
         self.update_entry(drive);
-        let running = self.nodes().into_iter().filter(|node| node.is_running());
-        let writes = Vec::from_iter(running.map(|node| task::spawn_local(self.clone().store_list(node))));
+        let running = self.drives().into_iter().filter(|drive| drive.is_running());
+        let writes = Vec::from_iter(running.map(|drive| task::spawn_local(self.clone().store_list(drive))));
         let deadline = Instant::now() + WRITE_TIMEOUT;
         let mut outcome = refused("no other drive responds\nhint: see `stria drive list`");
         for write in writes {
@@ -65,12 +65,12 @@ impl DriveManager {
     /// Forgets the drives that have left the cluster or have never joined it, and updates the
     /// outdated copies of the list in the background.
     pub(super) fn reconcile_list(self: &Rc<Self>, map: &ClusterMap) {
-        let nodes = self.nodes();
-        let is_gone = |drive: &mut ListedDrive| match map.nodes.get(&NodeId(drive.id)) {
+        let drives = self.drives();
+        let is_gone = |drive: &mut ListedDrive| match map.drives.get(&DriveId(drive.id)) {
             // The next start finds the other drives by this entry.
             _ if self.is_in_options(&drive.spec.directory) => false,
-            Some(member) => member.state == NodeState::Removed,
-            None => self.formatting.borrow().is_empty() && nodes.iter().all(|node| node.id() != drive.id),
+            Some(member) => member.state == DriveState::Removed,
+            None => self.formatting.borrow().is_empty() && drives.iter().all(|other| other.id() != drive.id),
         };
         let gone = Vec::from_iter(self.listed.borrow_mut().extract_if(.., is_gone));
         let listed = self.listed.borrow();
@@ -79,20 +79,20 @@ impl DriveManager {
                 self.idle.borrow_mut().retain(|idle| idle.spec.directory != *path);
             }
         }
-        for node in nodes.iter().filter(|node| node.is_running()) {
+        for drive in drives.iter().filter(|drive| drive.is_running()) {
             // A write that hangs keeps the lock, so it occupies only one thread.
-            if node.stored_list.try_lock().is_ok_and(|stored| *stored != *listed) {
-                task::spawn_local(self.clone().store_list(node.clone()));
+            if drive.stored_list.try_lock().is_ok_and(|stored| *stored != *listed) {
+                task::spawn_local(self.clone().store_list(drive.clone()));
             }
         }
     }
 
-    async fn store_list(self: Rc<Self>, node: Rc<DriveNode>) -> Result<(), DriveError> {
-        let mut stored = node.stored_list.lock().await;
+    async fn store_list(self: Rc<Self>, drive: Rc<ManagedDrive>) -> Result<(), DriveError> {
+        let mut stored = drive.stored_list.lock().await;
         let listed = self.listed.borrow().clone();
-        let drive = node.drive.clone();
+        let member = drive.member.clone();
         let to_write = listed.clone();
-        blocking(move || list::write(&drive, to_write)).await?;
+        blocking(move || list::write(&member, to_write)).await?;
         *stored = listed;
         Ok(())
     }

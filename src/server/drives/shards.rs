@@ -7,7 +7,7 @@ use std::{
 };
 
 use stria_config::Config;
-use stria_datadir::{StoreRecord, drives::inventory::NodeDrive, layout::load_store};
+use stria_datadir::{StoreRecord, drives::inventory::MemberDrive, layout::load_store};
 
 use crate::serve::{
     OversizedIndex, ServeError, check_shard_change, shards_of_existing_drive, shards_per_drive,
@@ -24,7 +24,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) fn choose_count(
     config: &Config,
     drives: usize,
-    drive: &NodeDrive,
+    drive: &MemberDrive,
     record: Option<&StoreRecord>,
 ) -> Result<u16, OversizedIndex> {
     let Some(record) = record else { return Ok(shards_per_drive(config.cores, drives)) };
@@ -58,10 +58,10 @@ pub(super) fn choose_count(
 pub(super) fn ensure_cores(
     config: &mut Config,
     drives: usize,
-    nodes: &[NodeDrive],
+    members: &[MemberDrive],
 ) -> Result<(), ServeError> {
     let (sender, oversized) = mpsc::channel::<OversizedIndex>();
-    for drive in nodes {
+    for drive in members {
         let directory = drive.spec.directory.clone();
         let config = config.clone();
         let sender = sender.clone();

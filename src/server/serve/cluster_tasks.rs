@@ -9,7 +9,7 @@ use stria_meta::Command;
 use stria_pg::{ErasureMaintenance, ErasureOptions, ReshardTask};
 
 use super::{
-    NodeFault,
+    DriveFault,
     shard::{ShardEvent, ShardPlan},
 };
 
@@ -63,10 +63,10 @@ async fn monitor(state: Rc<ShardState>, plan: Arc<ShardPlan>) {
     let Some((cluster, handle)) = state.router.cluster().zip(plan.cluster.as_ref()) else { return };
     let fault = loop {
         if state.store().is_failed() {
-            break NodeFault::LogFailed(state.env.shard());
+            break DriveFault::LogFailed(state.env.shard());
         }
         if cluster.is_removed() {
-            break NodeFault::Removed;
+            break DriveFault::Removed;
         }
         state.gateway.report_decoded_bytes(cluster);
         handle.stats.set(state.env.shard(), stria_drive::shard_stats(state.store(), cluster));

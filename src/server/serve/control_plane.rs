@@ -8,10 +8,10 @@ use std::{path::Path, sync::Arc, time::Duration};
 use stria_accounts::{Change, SecretDecryptor};
 use stria_base::Credentials;
 use stria_config::Config;
-use stria_datadir::{DataDir, DataDirError, NODE_FILE, StoreRecord};
+use stria_datadir::{DataDir, DataDirError, MEMBER_FILE, StoreRecord};
 use stria_identity::{StaticIdentities, keyring::Keyring, owner_ids};
 use stria_meta::{
-    Command, Consensus, ControlError, MetaStore, MetaStoreError, MetadataProcess, RaftNode, SingleNode,
+    Command, Consensus, ControlError, LocalConsensus, MetaStore, MetaStoreError, MetadataProcess, RaftMember,
     Snapshot, StoreOwner,
 };
 use stria_peer::{Cancellation, clock};
@@ -20,8 +20,8 @@ use stria_supervisor::bootstrap::BootstrapError;
 
 use super::ServeError;
 use crate::serve::cluster::{
-    self, ClusterNode, ControlPlane, JoinError, NodeResources, integrity,
-    member_record::{NodeRecord, revert_to_standalone},
+    self, ClusterMember, ControlPlane, DriveResources, JoinError, integrity,
+    member_record::{MemberRecord, revert_to_standalone},
 };
 
 /// Delay between checks for the first account, and between attempts to create it.
@@ -31,7 +31,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) struct StoreOwnership<'a> {
     pub record: &'a StoreRecord,
     /// `None` on a standalone server.
-    pub node: Option<&'a NodeRecord>,
+    pub drive: Option<&'a MemberRecord>,
     /// `None` for this process.
     pub process: Option<&'a MetadataProcess>,
 }
@@ -42,7 +42,7 @@ pub(super) fn open(
     directory: &DataDir,
     credentials: &Credentials,
     keyring: &Arc<Keyring>,
-    StoreOwnership { record: store, node, process }: StoreOwnership<'_>,
+    StoreOwnership { record: store, drive, process }: StoreOwnership<'_>,
 ) -> Result<(StaticIdentities, MetaStore), ServeError> {
     let root_id = owner_ids::keep(directory, credentials, &mut config.identities)?;
     let identities =
@@ -67,22 +67,22 @@ pub(super) fn open(
         let meta = open(&directory.meta_path()?, 0)?;
         // Without its cluster, the node would serve and change an outdated part of the data.
         if has_served && meta.snapshot().cluster.has_mappings() {
-            return Err(DataDirError::NodeRecordLost { path: directory.path().join(NODE_FILE) }.into());
+            return Err(DataDirError::MemberRecordLost { path: directory.path().join(MEMBER_FILE) }.into());
         }
         Ok(meta)
     };
-    let mut meta = match node {
+    let mut meta = match drive {
         // A standalone store that is about to bootstrap a cluster has no peer to recover from.
-        Some(node) if node.bootstraps_alone && node.incarnation == 1 => {
+        Some(drive) if drive.bootstraps_alone && drive.incarnation == 1 => {
             open_existing().inspect_err(|_| drop(revert_to_standalone(directory)))?
         }
-        Some(node) if has_served => {
+        Some(drive) if has_served => {
             let path = directory.path().join(stria_datadir::META);
-            open_or_recover(&path, || open(&path, node.last_joined()))?
+            open_or_recover(&path, || open(&path, drive.last_joined()))?
         }
         _ => open_existing()?,
     };
-    let incarnation = node.map_or(0, |node| node.incarnation);
+    let incarnation = drive.map_or(0, |drive| drive.incarnation);
     meta.set_owner(StoreOwner { uuid: store.uuid.clone(), incarnation })?;
     Ok((identities, meta))
 }
@@ -102,7 +102,7 @@ fn open_or_recover(
     };
     // A store that has served has at least its first account.
     if meta.snapshot().epoch == 0 {
-        RaftNode::prepare_recovery(&meta)?;
+        RaftMember::prepare_recovery(&meta)?;
     }
     Ok(meta)
 }
@@ -111,11 +111,11 @@ fn open_or_recover(
 pub(super) fn join(
     config: &Config,
     directory: &DataDir,
-    node: &NodeRecord,
-    resources: NodeResources,
-) -> Result<ClusterNode, ServeError> {
+    drive: &MemberRecord,
+    resources: DriveResources,
+) -> Result<ClusterMember, ServeError> {
     let joined =
-        ClusterNode::join(config.cluster.as_ref().expect("only a cluster node joins"), node, resources);
+        ClusterMember::join(config.cluster.as_ref().expect("only a cluster node joins"), drive, resources);
     if let Err(ServeError::Join(JoinError::Bootstrap(BootstrapError::ClusterExists(_)))) = &joined {
         // If this fails, the next start reports that the store belongs to a cluster.
         let _ = revert_to_standalone(directory);
@@ -126,7 +126,7 @@ pub(super) fn join(
 /// Starts the consensus of a standalone server.
 pub(super) fn start_standalone(mut meta: MetaStore) -> Result<ControlPlane, ServeError> {
     abort_interrupted_deletions(&mut meta)?;
-    Ok(ControlPlane::Single(SingleNode::start(meta).map_err(ServeError::Reactor)?))
+    Ok(ControlPlane::Single(LocalConsensus::start(meta).map_err(ServeError::Reactor)?))
 }
 
 /// Reopens buckets whose deletion was interrupted by a restart. The client got no response and can

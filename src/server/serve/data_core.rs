@@ -28,7 +28,7 @@ use stria_http::date::DateCache;
 use stria_identity::Identities;
 use stria_linux::{
     data_plane,
-    env::{Gateway, LinuxEnv, Transport},
+    env::{LinuxEnv, PgClient, Transport},
     net::TcpNet,
 };
 use stria_md5lanes::Md5Lanes;
@@ -170,7 +170,7 @@ fn host_gateway(
     transport: Transport,
     cache: Rc<RefCell<BodyCache>>,
     shares: MemoryShares,
-) -> Gateway {
+) -> PgClient {
     let options = GatewayOptions { cache, transfer_bytes: shares.pg_log, erasure: ErasureOptions::default() };
     data_plane::start_gateway(env.clone(), transport, options)
 }

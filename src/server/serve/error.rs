@@ -16,7 +16,7 @@ use stria_peer::join::RedeemError;
 use stria_supervisor::{ExitReason, bootstrap::BootstrapError};
 
 use crate::serve::{
-    cluster::{JoinError, NodeFailure},
+    cluster::{DriveFailure, JoinError},
     ports::ListeningProcess,
     shard_count::OversizedIndex,
 };
@@ -73,7 +73,7 @@ pub enum ServeError {
     Reactor(#[source] std::io::Error),
     /// A node that was serving has to stop.
     #[error(transparent)]
-    Fault(#[from] NodeFault),
+    Fault(#[from] DriveFault),
     /// The options contradict the contents of a drive.
     #[error(transparent)]
     Config(#[from] stria_config::ConfigError),
@@ -121,7 +121,7 @@ pub enum ServeError {
 
 /// The reason why a node that was serving has to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NodeFault {
+pub enum DriveFault {
     /// The WAL of this shard cannot be written.
     #[error("the log of shard {} has failed; stopping so that the other nodes take over", .0.0)]
     LogFailed(ShardId),
@@ -142,8 +142,8 @@ impl ServeError {
     pub fn is_removal(&self) -> bool {
         matches!(
             self,
-            Self::Fault(NodeFault::Removed)
-                | Self::Join(JoinError::Failed(NodeFailure::Exit(ExitReason::Removed)))
+            Self::Fault(DriveFault::Removed)
+                | Self::Join(JoinError::Failed(DriveFailure::Exit(ExitReason::Removed)))
         )
     }
 
@@ -159,9 +159,10 @@ impl ServeError {
                 JoinError::Token(RedeemError::NoResponse(_))
                     | JoinError::Cancelled
                     | JoinError::Failed(
-                        NodeFailure::MetadataCorrupt(_) | NodeFailure::Exit(ExitReason::RaftStorageFailed(_))
+                        DriveFailure::MetadataCorrupt(_)
+                            | DriveFailure::Exit(ExitReason::RaftStorageFailed(_))
                     )
-                    | JoinError::Bootstrap(BootstrapError::NewNodeKeyMismatch(_))
+                    | JoinError::Bootstrap(BootstrapError::NewDriveKeyMismatch(_))
                     | JoinError::Bootstrap(BootstrapError::PgCountMismatch { .. })
             )
         };

@@ -1,6 +1,6 @@
 //! `stria serve`: one process with a pinned thread per core, for any number of drives.
 //!
-//! A [`Host`] owns the ports and the data cores. Each drive is a [`Node`], whose shards run on some
+//! A [`Host`] owns the ports and the data cores. Each drive is a [`DriveIncarnation`], whose shards run on some
 //! of these cores. The module `drives` decides when each of them starts and stops. Everything
 //! runs on the control thread, which is the main thread, unless a module says otherwise.
 
@@ -27,9 +27,9 @@ mod store_layout;
 pub use self::{
     checks::check_budget,
     control::signals::StopSignals,
-    error::{NodeFault, ServeError},
+    error::{DriveFault, ServeError},
     host::{Host, HostDrives, Ports},
-    incarnation::{Node, NodeOptions, StartWatch, blocking, end_process},
+    incarnation::{DriveIncarnation, DriveOptions, StartWatch, blocking, end_process},
     memory::shards_per_drive,
     shard::ShardReady,
     shard_count::{OversizedIndex, check_shard_change, shards_of_existing_drive},

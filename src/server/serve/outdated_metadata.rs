@@ -28,18 +28,18 @@ use std::{
 };
 
 use stria_base::{BucketId, PgId};
-use stria_datadir::{META, read_node, volumes::OpenError};
+use stria_datadir::{META, read_member, volumes::OpenError};
 use stria_engine::keys;
 use stria_env::Env;
 use stria_gateway::context::ShardState;
-use stria_meta::{Command, Consensus, RaftNode, Snapshot};
+use stria_meta::{Command, Consensus, RaftMember, Snapshot};
 use stria_pg::peering::epoch_of;
 use stria_placement::{ClusterMap, MapChange, PgMapping};
 use stria_supervisor::disaster::pgs_without_quorum;
 
 use super::{
     ServeError,
-    cluster::{ClusterNode, JoinError, member_record::NodeRecord},
+    cluster::{ClusterMember, JoinError, member_record::MemberRecord},
     shard::ShardPlan,
 };
 use crate::task::blocking;
@@ -62,7 +62,8 @@ pub(super) async fn check(shard: &ShardState, plan: &ShardPlan) -> Result<Arc<Cl
             format!("PG {} has records of epoch {stored}, and the map is at epoch {}", pg.0, mapping.epoch);
         return Err(OpenError::OutdatedMetadata(finding));
     }
-    let has_caught_up = map.nodes.get(&plan.node).is_some_and(|node| node.incarnation == cluster.incarnation);
+    let has_caught_up =
+        map.drives.get(&plan.drive_id).is_some_and(|drive| drive.incarnation == cluster.incarnation);
     if has_caught_up && let Some(bucket) = last_unknown_bucket(shard, &plan.snapshot).await {
         return Err(OpenError::OutdatedMetadata(format!(
             "they have objects of the unknown bucket {}",
@@ -86,7 +87,7 @@ fn outdated_mappings<'m>(
         let stored = epoch_of(store.last_record(pg));
         let is_outdated = match stored.checked_sub(mapping.epoch)? {
             // This incarnation has not begun any epoch yet.
-            0 => stored > 0 && mapping.primary == shard.node && mapping.incarnation == incarnation,
+            0 => stored > 0 && mapping.primary == shard.drive_id && mapping.incarnation == incarnation,
             1 => !awaits_recovery(pg),
             _ => true,
         };
@@ -127,7 +128,7 @@ async fn first_bucket_from(shard: &ShardState, pg: PgId, from: u64) -> Option<Bu
 }
 
 /// Raises the bucket ids and the epochs beyond those in the shard's store, and returns the new map.
-async fn advance(shard: &ShardState, incarnation: u64, raft: &RaftNode) -> Arc<ClusterMap> {
+async fn advance(shard: &ShardState, incarnation: u64, raft: &RaftMember) -> Arc<ClusterMap> {
     loop {
         let state = raft.snapshots().borrow().clone();
         // The map accepts only the next epoch of a PG.
@@ -152,11 +153,11 @@ async fn advance(shard: &ShardState, incarnation: u64, raft: &RaftNode) -> Arc<C
 pub(super) async fn record_refusal(
     error: ServeError,
     data: &Path,
-    member: Option<&ClusterNode>,
+    member: Option<&ClusterMember>,
 ) -> ServeError {
     let ServeError::Shard { error: OpenError::OutdatedMetadata(finding), .. } = error else { return error };
     // The peers of a drive that has not registered may have the current metadata.
-    if member.is_some_and(ClusterNode::is_registered) {
+    if member.is_some_and(ClusterMember::is_registered) {
         let data = data.to_owned();
         let finding = finding.clone();
         if let Err(error) = blocking(move || write_refusal(&data, &finding)).await {
@@ -171,7 +172,7 @@ fn refusal_path(data: &Path) -> PathBuf {
 }
 
 fn write_refusal(data: &Path, finding: &str) -> io::Result<()> {
-    let record: Option<NodeRecord> = read_node(data).map_err(io::Error::other)?;
+    let record: Option<MemberRecord> = read_member(data).map_err(io::Error::other)?;
     let boot_id = record.and_then(|record| record.boot_ids.last().copied()).ok_or(io::ErrorKind::NotFound)?;
     let mut file = File::create(refusal_path(data))?;
     file.write_all(format!("{boot_id} {finding}").as_bytes())?;
@@ -181,7 +182,7 @@ fn write_refusal(data: &Path, finding: &str) -> io::Result<()> {
 
 /// Repeats a recorded refusal. A directory that was copied over the refused one lacks its boot id,
 /// and is compared with the volumes again.
-pub(super) fn check_not_refused(data: &Path, record: &NodeRecord) -> Result<(), JoinError> {
+pub(super) fn check_not_refused(data: &Path, record: &MemberRecord) -> Result<(), JoinError> {
     let text = fs::read_to_string(refusal_path(data)).unwrap_or_default();
     match text.split_once(' ') {
         Some((boot_id, finding)) if boot_id.parse().is_ok_and(|id| record.boot_ids.contains(&id)) => {

@@ -16,7 +16,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_runtime::TaskScope;
 
 use super::Host;
@@ -60,18 +60,18 @@ pub fn are_repeated(directory: &Path) -> bool {
 }
 
 /// Waits for as long as `node`, whose panics [are repeated](are_repeated), has to be left out.
-pub async fn leave_out(host: &Host, node: NodeId) {
-    host.panicked_nodes.borrow_mut().insert(node);
+pub async fn leave_out(host: &Host, drive: DriveId) {
+    host.panicked_drives.borrow_mut().insert(drive);
     let mut needed_checks = 0;
-    while host.panicked_nodes.borrow().len() == 1 {
+    while host.panicked_drives.borrow().len() == 1 {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let is_needed = !host.is_replaying() && !host.is_dispensable(node).await;
+        let is_needed = !host.is_replaying() && !host.is_dispensable(drive).await;
         needed_checks = if is_needed { needed_checks + 1 } else { 0 };
         if needed_checks == CHECKS_BEFORE_START {
-            return tracing::warn!(%node, "starting the drive despite its panics, because a quorum needs it");
+            return tracing::warn!(drive_id = %drive, "starting the drive despite its panics, because a quorum needs it");
         }
     }
-    tracing::warn!(%node, "starting the drive despite its panics, because another drive has them too");
+    tracing::warn!(drive_id = %drive, "starting the drive despite its panics, because another drive has them too");
 }
 
 #[cfg(test)]

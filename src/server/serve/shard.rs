@@ -22,7 +22,7 @@ use stria_env::{
     Env,
     sync::{Either, race},
 };
-use stria_gateway::context::{CoreState, DriveName, ShardState, control::ControlRequest};
+use stria_gateway::context::{CoreState, LocalDriveName, ShardState, control::ControlRequest};
 use stria_linux::{
     data_plane,
     disk::LinuxDisk,
@@ -31,7 +31,7 @@ use stria_linux::{
 };
 use stria_meta::{Command, Snapshot};
 use stria_pg::{ClusterOptions, RouterMessage};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_runtime::{ActiveBackend, MeshPort};
 use stria_store::{ReplayReport, ScrubConfig};
 use tokio::sync::{mpsc, oneshot};
@@ -57,9 +57,9 @@ pub(super) struct ShardPlan {
     /// The options of the node, in which `cores` is the number of its shards.
     pub config: Config,
     /// The node; 0 on a standalone server.
-    pub node: NodeId,
+    pub drive_id: DriveId,
     /// The drive's id and path.
-    pub drive: Arc<DriveName>,
+    pub drive: Arc<LocalDriveName>,
     pub files: StoreFiles,
     /// `None` on a standalone server.
     pub cluster: Option<ShardHandle>,
@@ -155,7 +155,7 @@ fn start(core: &Rc<CoreState>, plan: Arc<ShardPlan>, router: Router) {
         env: router.env().clone(),
         maintenance: Maintenance::new(router.clone()),
         router,
-        node: plan.node,
+        drive_id: plan.drive_id,
         drive: plan.drive.clone(),
         shards_per_core: plan.shares.per_core as u64,
         is_open: Cell::new(false),
@@ -184,10 +184,10 @@ fn start(core: &Rc<CoreState>, plan: Arc<ShardPlan>, router: Router) {
 
 /// Stops this core's shard of `node` as a crash would, within one poll. Returns the PGs of which it
 /// was the active primary, with their epochs.
-pub(super) fn fence(core: &CoreState, node: NodeId) -> Vec<(PgId, u32)> {
-    let shard = core.shards.borrow_mut().extract_if(.., |shard| shard.node == node).next();
+pub(super) fn fence(core: &CoreState, drive: DriveId) -> Vec<(PgId, u32)> {
+    let shard = core.shards.borrow_mut().extract_if(.., |shard| shard.drive_id == drive).next();
     let transport = core.transport.as_ref().expect("only a cluster node is fenced");
-    let active = stria_drive::fence(transport, node, shard.iter().map(|shard| &shard.router));
+    let active = stria_drive::fence(transport, drive, shard.iter().map(|shard| &shard.router));
     shard.inspect(|shard| shard.env.cancel_tasks());
     active
 }
@@ -278,7 +278,7 @@ async fn retry_skipping_bucket_ids(core: Rc<CoreState>, last: BucketId) {
 fn cluster_join(shard: &ShardState, plan: &ShardPlan) -> Option<ClusterJoin<LinuxEnv>> {
     let (cluster, incarnation) = (plan.config.cluster.as_ref()?, plan.cluster.as_ref()?.incarnation);
     let me = ClusterOptions {
-        node: plan.node,
+        drive: plan.drive_id,
         incarnation,
         is_new: incarnation == 1,
         frames_at_start: 0,

@@ -11,7 +11,7 @@ use stria_datadir::{
 };
 use stria_store::Geometry;
 
-use crate::serve::{ServeError, cluster::member_record::NodeRecord};
+use crate::serve::{ServeError, cluster::member_record::MemberRecord};
 
 /// Chooses the segment layout of a new store from the size of its device or file system.
 fn geometry_for_new(paths: &[VolumePath], folder: &Path) -> Geometry {
@@ -27,7 +27,7 @@ fn geometry_for_new(paths: &[VolumePath], folder: &Path) -> Geometry {
 pub(super) fn store_record(
     config: &Config,
     directory: &DataDir,
-    node: Option<&NodeRecord>,
+    drive: Option<&MemberRecord>,
 ) -> Result<(StoreRecord, Vec<VolumePath>), ServeError> {
     let kept = directory.store()?;
     let volumes_kept = kept.as_ref().map_or(0, |record| record.volumes.len());
@@ -37,8 +37,10 @@ pub(super) fn store_record(
             record
         }
         None => StoreRecord {
-            uuid: node
-                .map_or_else(|| format!("{:032x}", stria_datadir::random_uuid()), |node| node.store.clone()),
+            uuid: drive.map_or_else(
+                || format!("{:032x}", stria_datadir::random_uuid()),
+                |drive| drive.store.clone(),
+            ),
             pg_count: config.pg_count,
             volumes: devices::divide(&config.devices, config.cores)?,
             settled_cores: None,

@@ -17,7 +17,7 @@ use stria_remote::{RemoteError, RemoteErrorKind};
 use stria_s3::ErrorCode;
 use stria_services::outbox::{Courier, Delivery, DeliveryError, DeliveryErrorKind, Readiness};
 
-use super::{bodies::parts_memory_bytes, notify, replica, tier};
+use super::{bodies::parts_memory_bytes, bucket_replication, notify, tier};
 
 /// The most memory that the bodies of one object take in a transfer: a few chunks on their way.
 const TRANSFER_BYTES_MAX: u64 = MIB;

@@ -28,7 +28,7 @@ use stria_meta::{
     Snapshot,
     services::{KmsKey, OldKeyState, RewrapChange, ServiceChange, check_no_bucket_names_key},
 };
-use stria_placement::nodes_without_root_key;
+use stria_placement::drives_without_root_key;
 use stria_s3::{ErrorCode, S3Error};
 use stria_services::{BucketScan, rewrap::KeyService};
 use stria_sse::{KeyEnvelope, KeyId};
@@ -82,11 +82,11 @@ pub(super) fn check_no_root_is_pending(state: &CoreState) -> Result<(), S3Error>
     let snapshot = state.snapshot.borrow().clone();
     let is_new = |id: &KeyId| snapshot.services.old_keys.state(id.0) != Some(OldKeyState::Retired);
     let Some(id) = state.shared.keyring.roots.pending().filter(is_new).last() else { return Ok(()) };
-    let (id, nodes) = (id.to_string(), &snapshot.cluster.nodes);
-    let describe = |node| format!("{node} ({}:{})", nodes[&node].name.host, nodes[&node].name.drive);
-    let nodes = Vec::from_iter(nodes_without_root_key(nodes, &id).map(describe)).join(", ");
+    let (id, drives) = (id.to_string(), &snapshot.cluster.drives);
+    let describe = |drive| format!("{drive} ({}:{})", drives[&drive].name.host, drives[&drive].name.path);
+    let drives = Vec::from_iter(drives_without_root_key(drives, &id).map(describe)).join(", ");
     let message = format!(
-        "The root key {id} is not in use yet, because these nodes have not started with it: {nodes}. Append it to their key files and restart them, or remove them from the cluster."
+        "The root key {id} is not in use yet, because these nodes have not started with it: {drives}. Append it to their key files and restart them, or remove them from the cluster."
     );
     Err(S3Error::new(ErrorCode::InvalidRequest, message))
 }

@@ -108,14 +108,14 @@ pub struct Session<'a> {
     /// A connection to each node, in the order of `Target::addresses`.
     connections: Vec<Option<Connection>>,
     /// The node that received the last request.
-    node: usize,
+    host: usize,
 }
 
 impl<'a> Session<'a> {
     /// Nothing is sent yet.
     pub fn new(target: &'a Target) -> Self {
         let connections = target.addresses.iter().map(|_| None).collect();
-        Self { target, connections, node: 0 }
+        Self { target, connections, host: 0 }
     }
 
     fn close(&mut self) {
@@ -148,13 +148,13 @@ impl<'a> Session<'a> {
         };
         let default = [String::from("200/204")];
         let expected = if step.expected.is_empty() { &default[..] } else { &step.expected };
-        let Some(connection) = &mut self.connections[self.node] else {
+        let Some(connection) = &mut self.connections[self.host] else {
             return Outcome::Failed("no connection".into());
         };
         let outcome = check(expected, &method, &response, connection, names);
         let closes = response.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("close"));
         if closes || expected.iter().any(|demand| demand == "closed") {
-            self.connections[self.node] = None;
+            self.connections[self.host] = None;
         }
         outcome.map_or_else(
             |why| {
@@ -175,10 +175,10 @@ impl<'a> Session<'a> {
         let mut signer = self.target.signer();
         let request = Request::parse(segments, names, self.target, &mut signer)?;
         let (method, expects, ends) = (request.method.clone(), request.expects, request.ends);
-        self.node = (self.node + 1) % self.connections.len();
-        let address = &self.target.addresses[self.node];
+        self.host = (self.host + 1) % self.connections.len();
+        let address = &self.target.addresses[self.host];
         let (head, body) = request.encode(address, &signer);
-        let connection = match &mut self.connections[self.node] {
+        let connection = match &mut self.connections[self.host] {
             Some(connection) => connection,
             none => none.insert(Connection::open(address)?),
         };

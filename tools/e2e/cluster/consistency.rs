@@ -1,30 +1,30 @@
 //! Consistency levels, chosen by a node's options, by bucket tags and by a request header.
 
-use stria_harness::{hosts::Nodes, server::Server, *};
+use stria_harness::{hosts::Hosts, server::Server, *};
 
 use crate::cluster::repair::metric;
 
 const LEVEL: &str = "x-stria-consistency";
 
-fn tag_bucket(node: &Server, tags: &[(&str, &str)]) -> Response {
+fn tag_bucket(host: &Server, tags: &[(&str, &str)]) -> Response {
     let tags =
         tags.iter().map(|(key, value)| format!("<Tag><Key>stria:{key}</Key><Value>{value}</Value></Tag>"));
     let document = format!("<Tagging><TagSet>{}</TagSet></Tagging>", tags.collect::<String>());
-    put("/levels?tagging", document).send_to(node.ports.s3)
+    put("/levels?tagging", document).send_to(host.ports.s3)
 }
 
 #[test]
-fn levels_come_from_the_node_the_bucket_and_the_request() {
-    let nodes = Nodes::new();
-    let [one, two, three] = nodes.start_three_with(|id| {
-        let mut flags = nodes.flags(id).to_vec();
+fn levels_come_from_the_host_the_bucket_and_the_request() {
+    let members = Hosts::new();
+    let [one, two, three] = members.start_three_with(|id| {
+        let mut flags = members.flags(id).to_vec();
         flags.extend((id == 2).then(|| "--write-consistency=all".to_owned()));
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-        Server::start_with(&nodes.folder.path().join(id.to_string()), &flags)
+        Server::start_with(&members.folder.path().join(id.to_string()), &flags)
     });
     put("/levels", "").send_to(one.ports.s3).expect(200);
     let durable =
-        |request: Request, node: &Server| request.send_to(node.ports.s3).must("x-stria-durable").to_owned();
+        |request: Request, host: &Server| request.send_to(host.ports.s3).must("x-stria-durable").to_owned();
     let write = || put("/levels/key", "text");
     assert_eq!([durable(write(), &one), durable(write(), &two)], ["quorum", "all"]);
     assert_eq!(durable(delete("/levels/key").with(LEVEL, "ALL"), &one), "all");

@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::FileExt, path::Path, thread};
 
 use stria_harness::{
     faults::ShiftedClock,
-    hosts::{Nodes, ask, cluster, node},
+    hosts::{Hosts, ask, cluster, host},
     iam::iam,
     server::{Server, admin, metric, refused_with, stria_command},
     *,
@@ -54,7 +54,7 @@ fn start_scrub(server: &Server) {
 }
 
 fn wait_for_primaries(id: usize, asked: &Server) {
-    wait_for("primaries", || (node(id, asked)["primary_pgs"].as_u64() >= Some(10)).then_some(()));
+    wait_for("primaries", || (host(id, asked)["primary_pgs"].as_u64() >= Some(10)).then_some(()));
 }
 
 /// The id of the Raft leader, if `server` knows one.
@@ -68,9 +68,9 @@ fn wait_for_leader(server: &Server) -> usize {
 
 #[test]
 #[ignore = "slow: faults of a cluster"]
-fn a_node_with_corrupt_metadata_recovers_it_from_the_others() {
-    let nodes = Nodes::new();
-    let [one, two, three] = nodes.start_three();
+fn a_host_with_corrupt_metadata_recovers_it_from_the_others() {
+    let hosts = Hosts::new();
+    let [one, two, three] = hosts.start_three();
     for bucket in ["/photos", "/other"] {
         put(bucket, "").send_to(one.ports.s3).expect(200);
     }
@@ -80,7 +80,7 @@ fn a_node_with_corrupt_metadata_recovers_it_from_the_others() {
     corrupt_bucket_id(&data);
     let (code, output) = stria(&["fsck"], &data);
     assert!(code == Some(3) && output.contains("checksum mismatch in table buckets"), "{output}");
-    let one = nodes.start(1);
+    let one = hosts.start(1);
     wait_for_primaries(1, &two);
     expect_keys("photos", &one);
 
@@ -88,7 +88,7 @@ fn a_node_with_corrupt_metadata_recovers_it_from_the_others() {
     corrupt_bucket_id(three.data());
     start_scrub(&three);
     wait_for("restart", || {
-        (node(3, &two)["incarnation"] == 2 && node(3, &two)["is_up"] == true).then_some(())
+        (host(3, &two)["incarnation"] == 2 && host(3, &two)["is_up"] == true).then_some(())
     });
     assert!(three.data().join("meta/data.mdb.corrupt").exists());
     let repairs = |server: &Server| metric(server.setup(), "stria_metadata_repairs_total", "");
@@ -103,9 +103,9 @@ fn a_node_with_corrupt_metadata_recovers_it_from_the_others() {
 
 #[test]
 #[ignore = "slow: faults of a cluster"]
-fn a_node_whose_state_differs_from_the_majority_recovers() {
-    let nodes = Nodes::new();
-    let [one, two, _three] = nodes.start_three();
+fn a_host_whose_state_differs_from_the_majority_recovers() {
+    let hosts = Hosts::new();
+    let [one, two, _three] = hosts.start_three();
     put("/photos", "").send_to(one.ports.s3).expect(200);
     put_keys("photos", &one);
     let data = one.data().to_owned();
@@ -124,7 +124,7 @@ fn a_node_whose_state_differs_from_the_majority_recovers() {
     };
     meta.apply(&tag).expect("durable").expect("accepted");
     drop(meta);
-    let one = nodes.start(1);
+    let one = hosts.start(1);
     wait_for("recovery", || data.join("meta/data.mdb.corrupt").exists().then_some(()));
     wait_for_primaries(1, &two);
     available(&get("/photos?tagging"), &one).expect_error(404, "NoSuchTagSet");
@@ -132,20 +132,20 @@ fn a_node_whose_state_differs_from_the_majority_recovers() {
 }
 
 #[test]
-fn a_node_with_an_old_copy_of_its_metadata_or_none_recovers() {
-    let nodes = Nodes::new();
-    let [one, two, _three] = nodes.start_three();
-    let (meta, old) = (one.data().join("meta"), nodes.folder.path().join("old"));
+fn a_host_with_an_old_copy_of_its_metadata_or_none_recovers() {
+    let hosts = Hosts::new();
+    let [one, two, _three] = hosts.start_three();
+    let (meta, old) = (one.data().join("meta"), hosts.folder.path().join("old"));
     one.stop();
     fs::copy(meta.join("data.mdb"), &old).expect("copied");
-    let one = nodes.start(1);
+    let one = hosts.start(1);
     available(&put("/photos", ""), &two).expect(200);
     one.stop();
     fs::copy(&old, meta.join("data.mdb")).expect("restored");
-    nodes.start(1).stop();
+    hosts.start(1).stop();
     assert!(meta.join("data.mdb.corrupt").exists(), "the node voted with the old copy");
     fs::remove_dir_all(&meta).expect("removed");
-    available(&head("/photos"), &nodes.start(1)).expect(200);
+    available(&head("/photos"), &hosts.start(1)).expect(200);
 }
 
 #[test]
@@ -180,9 +180,9 @@ fn a_standalone_server_keeps_objects_that_its_metadata_does_not_know() {
 
 #[test]
 #[ignore = "slow: real timeouts"]
-fn a_paused_node_serves_no_request_with_old_settings() {
-    let nodes = Nodes::new();
-    let servers = nodes.start_three();
+fn a_paused_host_serves_no_request_with_old_settings() {
+    let hosts = Hosts::new();
+    let servers = hosts.start_three();
     let leader = wait_for_leader(&servers[0]);
     let (leader, paused) = (&servers[leader - 1], &servers[leader % 3]);
     for bucket in ["/guarded", "/deleted"] {
@@ -206,9 +206,9 @@ fn a_paused_node_serves_no_request_with_old_settings() {
 }
 
 #[test]
-fn a_repeated_change_is_acknowledged_only_when_it_holds_on_every_node() {
-    let nodes = Nodes::new();
-    let servers = nodes.start_three();
+fn a_repeated_change_is_acknowledged_only_when_it_holds_on_every_host() {
+    let hosts = Hosts::new();
+    let servers = hosts.start_three();
     let leader = wait_for_leader(&servers[0]);
     let (leader, paused) = (&servers[leader - 1], &servers[leader % 3]);
     let tags = "<Tagging><TagSet><Tag><Key>k</Key><Value>v</Value></Tag></TagSet></Tagging>";
@@ -228,10 +228,10 @@ fn a_repeated_change_is_acknowledged_only_when_it_holds_on_every_node() {
 #[test]
 #[ignore = "slow: load"]
 fn large_changes_do_not_fill_the_raft_log() {
-    let nodes = Nodes::new();
-    let data = nodes.folder.path().join("1");
+    let hosts = Hosts::new();
+    let data = hosts.folder.path().join("1");
     Server::start_with(&data, &["--pg-count=64"]).stop();
-    let flags = nodes.flags(1);
+    let flags = hosts.flags(1);
     let flags = Vec::from_iter(flags.iter().map(String::as_str).chain(["--bootstrap=true"]));
     expect_bounded_raft_logs(&[Server::start_with(&data, &flags)]);
 }
@@ -239,8 +239,8 @@ fn large_changes_do_not_fill_the_raft_log() {
 #[test]
 #[ignore = "nightly: replicates 64 MiB through unoptimized Raft"]
 fn large_changes_do_not_fill_the_raft_logs_of_followers() {
-    let nodes = Nodes::new();
-    expect_bounded_raft_logs(&nodes.start_three());
+    let hosts = Hosts::new();
+    expect_bounded_raft_logs(&hosts.start_three());
 }
 
 fn expect_bounded_raft_logs(servers: &[Server]) {
@@ -265,15 +265,15 @@ fn expect_bounded_raft_logs(servers: &[Server]) {
 }
 
 #[test]
-fn single_node_cluster_repairs_its_metadata_from_memory() {
-    let nodes = Nodes::new();
-    let data = nodes.folder.path().join("1");
+fn single_host_cluster_repairs_its_metadata_from_memory() {
+    let hosts = Hosts::new();
+    let data = hosts.folder.path().join("1");
     let alone = Server::start_with(&data, &["--pg-count=64"]);
     put("/photos", "").send_to(alone.ports.s3).expect(200);
     put_keys("photos", &alone);
     alone.stop();
-    let flags = [nodes.flags(1).to_vec(), vec!["--bootstrap=true".to_owned()]].concat();
-    let (flags, log) = (Vec::from_iter(flags.iter().map(String::as_str)), nodes.folder.path().join("log"));
+    let flags = [hosts.flags(1).to_vec(), vec!["--bootstrap=true".to_owned()]].concat();
+    let (flags, log) = (Vec::from_iter(flags.iter().map(String::as_str)), hosts.folder.path().join("log"));
     let server = Server::start_logged_with(&data, &log, &flags);
     corrupt_bucket_id(&data);
     start_scrub(&server);
@@ -284,9 +284,9 @@ fn single_node_cluster_repairs_its_metadata_from_memory() {
 }
 
 #[test]
-fn a_name_that_cannot_be_stored_stops_no_node() {
-    let nodes = Nodes::new();
-    let servers = nodes.start_three();
+fn a_name_that_cannot_be_stored_stops_no_host() {
+    let hosts = Hosts::new();
+    let servers = hosts.start_three();
     let path = format!("/cluster/locks/x?account={}&owner=o", "a".repeat(600));
     assert_eq!(ask(&servers[0], "POST", &path).0, 400);
     for (nth, server) in servers.iter().enumerate() {
@@ -308,11 +308,11 @@ fn put_locked_versions(server: &Server) -> Vec<String> {
 
 #[test]
 #[ignore = "slow: faults of a cluster"]
-fn a_wrong_clock_on_one_node_expires_nothing_and_releases_no_lock() {
-    let nodes = Nodes::new();
-    let clock = ShiftedClock::new(nodes.folder.path());
+fn a_wrong_clock_on_one_host_expires_nothing_and_releases_no_lock() {
+    let hosts = Hosts::new();
+    let clock = ShiftedClock::new(hosts.folder.path());
     let [one, _two, three] =
-        nodes.start_three_with(|id| if id == 3 { clock.start(&nodes, 3) } else { nodes.start(id) });
+        hosts.start_three_with(|id| if id == 3 { clock.start(&hosts, 3) } else { hosts.start(id) });
     let expiry = "<LifecycleConfiguration><Rule><Filter/><Status>Enabled</Status><Expiration><Days>30</Days></Expiration></Rule></LifecycleConfiguration>";
     let retention = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention><Mode>COMPLIANCE</Mode><Days>30</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
     for request in [
@@ -335,12 +335,12 @@ fn a_wrong_clock_on_one_node_expires_nothing_and_releases_no_lock() {
     assert_eq!(health(&three), "wrong clock\n");
     clock.set(0);
     expect_locked(&versions);
-    wait_for("right clock", || (node(3, &one)["has_wrong_clock"] == false).then_some(()));
+    wait_for("right clock", || (host(3, &one)["has_wrong_clock"] == false).then_some(()));
     wait_for_primaries(3, &one);
 
     clock.set(40 * DAY_S);
     expect_locked(&versions);
-    wait_for("other primaries", || (node(3, &one)["primary_pgs"] == 0).then_some(()));
+    wait_for("other primaries", || (host(3, &one)["primary_pgs"] == 0).then_some(()));
     assert_eq!((&*health(&one), &*health(&three)), ("ok\n", "wrong clock\n"));
     let output = cluster(&one, &["status"]);
     assert!(output.contains("WRONG CLOCK") && output.contains("the clock of node 3 ("), "{output}");
@@ -350,7 +350,7 @@ fn a_wrong_clock_on_one_node_expires_nothing_and_releases_no_lock() {
     assert!(admin(one.ports, "/metrics").text().lines().any(is_flagged));
 
     drop(three);
-    let three = clock.start(&nodes, 3);
+    let three = clock.start(&hosts, 3);
     assert_eq!(admin(three.ports, "/health").status, 503);
     expect_locked(&versions);
     expect_keys("expiring", &three);
@@ -358,15 +358,15 @@ fn a_wrong_clock_on_one_node_expires_nothing_and_releases_no_lock() {
 
 #[test]
 #[ignore = "needs a mount namespace (root)"]
-fn a_full_file_system_gives_507_and_stops_no_node() {
+fn a_full_file_system_gives_507_and_stops_no_host() {
     stria_harness::server::require_mount_namespace();
-    let nodes = Nodes::new();
-    let meta = nodes.folder.path().join("3/meta");
+    let hosts = Hosts::new();
+    let meta = hosts.folder.path().join("3/meta");
     fs::create_dir_all(&meta).and_then(|()| fs::write(meta.with_file_name("lock"), "")).expect("created");
     let mount = r#"mount -t tmpfs -o size=24m tmpfs "$0" && exec "$@""#;
     let through = ["unshare", "--mount", "sh", "-c", mount, meta.to_str().expect("UTF-8")];
     let [one, _two, three] =
-        nodes.start_three_with(|id| if id == 3 { nodes.start_through(&through, 3) } else { nodes.start(id) });
+        hosts.start_three_with(|id| if id == 3 { hosts.start_through(&through, 3) } else { hosts.start(id) });
     put("/photos", "").send_to(one.ports.s3).expect(200);
     put("/empty", "").send_to(one.ports.s3).expect(200);
     put_keys("photos", &one);
@@ -394,14 +394,14 @@ fn a_full_file_system_gives_507_and_stops_no_node() {
 #[test]
 #[ignore = "slow: faults of a cluster"]
 fn changes_continue_while_the_leader_restarts() {
-    let nodes = Nodes::new();
-    let mut servers = Vec::from(nodes.start_three());
+    let hosts = Hosts::new();
+    let mut servers = Vec::from(hosts.start_three());
     let id = wait_for_leader(&servers[0]);
     let leader = servers.remove(id - 1);
     thread::scope(|scope| {
         let restart = scope.spawn(|| {
             leader.stop();
-            (Vec::from_iter(servers.iter().map(leader_of)), nodes.start(id))
+            (Vec::from_iter(servers.iter().map(leader_of)), hosts.start(id))
         });
         for nth in (0..10_000).take_while(|_| !restart.is_finished()) {
             put(&format!("/bucket-{nth}"), "").send_to(servers[0].ports.s3).expect(200);

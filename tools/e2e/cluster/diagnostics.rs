@@ -2,17 +2,17 @@
 
 use stria_api::cluster::{ObjectPlacement, PgDetail};
 use stria_harness::{
-    hosts::{Nodes, cluster},
+    hosts::{Hosts, cluster},
     server::{Server, admin},
     *,
 };
 
 #[test]
 fn cluster_pg_shows_replica_progress_and_what_blocks_the_pg() {
-    let nodes = Nodes::new();
-    let path = |name: String| nodes.folder.path().join(name);
-    let [one, two, three] = nodes.start_three_with(|id| {
-        let flags = nodes.flags(id);
+    let hosts = Hosts::new();
+    let path = |name: String| hosts.folder.path().join(name);
+    let [one, two, three] = hosts.start_three_with(|id| {
+        let flags = hosts.flags(id);
         Server::start_logged_with(
             &path(id.to_string()),
             &path(format!("{id}.log")),

@@ -3,7 +3,7 @@
 use stria_api::{client, cluster::ObjectPlacement};
 use stria_harness::{
     drives::DriveServer,
-    hosts::{Nodes, cluster, node},
+    hosts::{Hosts, cluster, host},
     server::{refused_with, stria_command},
     *,
 };
@@ -23,7 +23,7 @@ fn objects_with_a_surviving_replica_are_readable_after_recovery() {
         server.send(&put(&format!("/kept/{key}"), body(100, key))).expect(200);
     }
     server.wait_for_status("settled replicas", |status| {
-        status.nodes.iter().all(|node| node.lag_records == Some(0))
+        status.hosts.iter().all(|host| host.lag_records == Some(0))
     });
     let expect_objects = |server: &DriveServer, survives: &dyn Fn(u64) -> bool| {
         for key in 0..KEYS {
@@ -67,15 +67,15 @@ fn objects_with_a_surviving_replica_are_readable_after_recovery() {
 
 #[test]
 #[ignore = "slow: faults of a cluster"]
-fn survivors_follow_a_reset_of_the_voters_and_lost_nodes_cannot_return() {
-    let nodes = Nodes::new();
-    let [one, two, three] = nodes.start_three();
+fn survivors_follow_a_reset_of_the_voters_and_lost_hosts_cannot_return() {
+    let hosts = Hosts::new();
+    let [one, two, three] = hosts.start_three();
     put("/kept", "").send_to(one.ports.s3).expect(200);
     put("/kept/key", "settled").send_to(one.ports.s3).expect(200);
     put("/-/ledger/log", "").send_to(one.ports.s3).expect(200);
     put("/-/ledger/log/key", "settled").send_to(one.ports.s3).expect(200);
-    let four = nodes.start(4);
-    wait_for("the fourth node", || (node(4, &one)["is_up"] == true).then_some(()));
+    let four = hosts.start(4);
+    wait_for("the fourth node", || (host(4, &one)["is_up"] == true).then_some(()));
     // A change that the fourth node has applied is in the first node's log too.
     assert!(cluster(&one, &["pause"]).contains("paused"));
     let (data, lost_data) = (one.data().to_owned(), two.data().to_owned());
@@ -85,14 +85,14 @@ fn survivors_follow_a_reset_of_the_voters_and_lost_nodes_cannot_return() {
     recover
         .args(["cluster", "recover", "--lost=2,3", "--accept-loss", "--data"])
         .arg(&data)
-        .args(nodes.flags(1));
+        .args(hosts.flags(1));
     let ended = recover.output().expect("it runs");
     assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
-    let _one = nodes.start(1);
+    let _one = hosts.start(1);
     let read = || Some(get("/kept/key").send_to(four.ports.s3)).filter(|response| response.status != 503);
     wait_for("recovery", read).expect(200).expect_body(b"settled");
     let sign = || Some(get("/-/ledger/log/checkpoint").send_to(four.ports.s3).expect(503).text());
     wait_for("a frozen ledger", || sign().filter(|error| error.contains("LedgerFrozen")));
-    let output = refused_with(&lost_data, &nodes.flags(2));
+    let output = refused_with(&lost_data, &hosts.flags(2));
     assert!(output.contains("recovered without this node") || output.contains("was removed"), "{output}");
 }

@@ -5,7 +5,7 @@ use std::{path::Path, thread, time::Duration};
 
 use stria_harness::{
     discovery::{FakeDns, flags},
-    hosts::node,
+    hosts::host,
     relay::Relay,
     server::{Ports, Server, setup},
     *,
@@ -35,20 +35,20 @@ fn form_a_cluster(seeds: &str, start: impl Fn(&Path, &[&str]) -> Server + Sync) 
     drop(four);
     three.stop();
     let three = start(3);
-    wait_for("its return", || (node(3, &one)["is_up"] == true).then_some(()));
+    wait_for("its return", || (host(3, &one)["is_up"] == true).then_some(()));
     assert_eq!(get("/discovered/all").send_to(three.ports.s3).expect(200).text(), "by all");
 }
 
 #[test]
 #[ignore = "slow: real timeouts"]
-fn nodes_find_each_other_by_broadcast() {
+fn hosts_find_each_other_by_broadcast() {
     form_a_cluster("broadcast:3", Server::start_with);
 }
 
 /// The name does not have the address of the fourth node.
 #[test]
 #[ignore = "needs a mount namespace (root)"]
-fn nodes_find_each_other_by_dns() {
+fn hosts_find_each_other_by_dns() {
     let names = FakeDns::new();
     names.show("dns", &[1, 2, 3]);
     form_a_cluster("dns:3:all", |data, flags| names.start_with("dns", data, flags));
@@ -63,28 +63,28 @@ fn relay_address_from_dns_stays_out_of_the_cluster_map() {
         must(Relay::default().open_at(address(10 + id), address(id)));
     }
     names.show("dns", &[11, 12, 13]);
-    let nodes = names.start([1, 2, 3].map(|id| (id, id, "dns")), || names.show("dns", &[1, 2, 3]));
+    let hosts = names.start([1, 2, 3].map(|id| (id, id, "dns")), || names.show("dns", &[1, 2, 3]));
     for id in 1..=3 {
-        assert_eq!(node(id, &nodes[0])["address"], format!("127.0.0.{id}:{}", names.port));
+        assert_eq!(member(id, &hosts[0])["address"], format!("127.0.0.{id}:{}", names.port));
     }
 }
 
 #[test]
 #[ignore = "needs a mount namespace (root)"]
-fn readdressed_nodes_keep_discovering_after_meeting_in_pairs() {
+fn readdressed_hosts_keep_discovering_after_meeting_in_pairs() {
     let names = FakeDns::new();
     names.show("dns", &[1, 2, 3, 4]);
     drop(names.start([1, 2, 3, 4].map(|id| (id, id, "dns")), || {}));
     names.show("left", &[11, 12]);
     names.show("right", &[13, 14]);
     let moved = [(1, 11, "left"), (2, 12, "left"), (3, 13, "right"), (4, 14, "right")];
-    let nodes = names.start(moved, || names.show("left", &[11, 12, 13, 14]));
-    put("/moved", "").send_to(nodes[3].ports.s3).expect(200);
+    let hosts = names.start(moved, || names.show("left", &[11, 12, 13, 14]));
+    put("/moved", "").send_to(hosts[3].ports.s3).expect(200);
 }
 
 #[test]
 #[ignore = "slow: real timeouts"]
-fn node_joins_after_its_wrong_secret_is_corrected() {
+fn host_joins_after_its_wrong_secret_is_corrected() {
     let (folder, port) = (tempfile::tempdir().expect("a directory"), Ports::free().s3);
     let data = |id: usize| folder.path().join(id.to_string());
     let mut wrong = flags(3, (3, port), "broadcast:3");
@@ -95,8 +95,8 @@ fn node_joins_after_its_wrong_secret_is_corrected() {
     let start = |id| {
         Server::start_with(&data(id), &flags(id, (id, port), "broadcast:3").each_ref().map(String::as_str))
     };
-    let nodes = thread::scope(|scope| {
+    let hosts = thread::scope(|scope| {
         [1, 2, 3].map(|id| scope.spawn(move || start(id))).map(|started| started.join().expect("a node"))
     });
-    put("/corrected", "").send_to(nodes[2].ports.s3).expect(200);
+    put("/corrected", "").send_to(hosts[2].ports.s3).expect(200);
 }

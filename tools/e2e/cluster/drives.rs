@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, process::Command};
 
-use stria_api::{client, drives::DriveState, routes::GetHealth};
+use stria_api::{client, drives::DriveCondition, routes::GetHealth};
 use stria_harness::{
     drives::DriveServer,
     server::{metric, signal, stria_command},
@@ -36,7 +36,7 @@ pub(super) fn write_objects(server: &DriveServer) {
 /// Waits until all drives are up and in sync, and returns the drive of the Raft leader.
 pub(super) fn wait_for_redundancy(server: &DriveServer) -> usize {
     let status = server.wait_for_status("full redundancy", |status| {
-        status.count_nodes(|node| node.is_up) == server.setup.drive_count
+        status.count_drives(|drive| drive.is_up) == server.setup.drive_count
             && status.voters.len() >= 3
             && status.leader.is_some()
             && status.pgs_degraded + status.replicas_missing + status.erasure.degraded_bytes == 0
@@ -85,9 +85,9 @@ fn a_destroyed_drive_is_replaced_while_the_server_keeps_serving() {
     refusal(&["drive", "remove", &second], "no quorum without node 257 (");
     refusal(&["drive", "add", &first], "stria drive replace");
     wait_for("replacement", || server.run(&["drive", "replace", &first]).ok());
-    assert_eq!(server.wait_for_drive(0, DriveState::Up).node, Some(769));
+    assert_eq!(server.wait_for_drive(0, DriveCondition::Up).drive, Some(769));
     server.wait_for_status("full redundancy", |status| {
-        status.node(1).is_none() && status.replicas_missing == 0
+        status.drive(1).is_none() && status.replicas_missing == 0
     });
 
     let logged = server.log().len();
@@ -117,7 +117,7 @@ fn check_connections_survive(flags: &[&str], ec_threshold: &str) {
         let (path, elsewhere) = (server.path(nth), server.path(nth).with_extension("moved"));
         fs::rename(&path, &elsewhere).expect("moved");
         signal(pid, "KILL");
-        server.wait_for_drive(nth, DriveState::Failed);
+        server.wait_for_drive(nth, DriveCondition::Failed);
         download.response("GET").expect(200).expect_body(&large);
         for key in 0..KEYS {
             let target = format!("/kept/{key}");
@@ -218,13 +218,13 @@ fn a_hung_drive_that_a_quorum_needs_resumes() {
     let server = start_with_objects(3, &[]);
     // The node notices the removal although its files stay open.
     fs::remove_dir_all(server.path(0)).expect("removed");
-    server.wait_for_drive(0, DriveState::Failed);
+    server.wait_for_drive(0, DriveCondition::Failed);
     write_objects(&server);
     assert!(!server.path(0).exists(), "a missing drive is never created");
 
     let (pid, _change) = hang(&server, 1);
     wait_for("warning", || server.log().contains("but a quorum needs it").then_some(()));
-    server.wait_for_drive(1, DriveState::Failed);
+    server.wait_for_drive(1, DriveCondition::Failed);
     signal(pid, "CONT");
     server.send(&put("/afterwards", "")).expect(200);
     expect_objects(&server);
@@ -238,12 +238,12 @@ fn a_drive_that_has_caused_two_panics_is_left_out_until_a_quorum_needs_it() {
     server.stop();
     fs::write(server.path(0).join("panics"), format!("{}\n", now()).repeat(2)).expect("written");
     server.restart();
-    let problem = server.wait_for_drive(0, DriveState::Failed).problem.expect("a reason");
+    let problem = server.wait_for_drive(0, DriveCondition::Failed).problem.expect("a reason");
     assert!(problem.contains("panic repeatedly"), "{problem}");
     expect_objects(&server);
 
     server.destroy(&[1]);
-    server.wait_for_drive(0, DriveState::Up);
+    server.wait_for_drive(0, DriveCondition::Up);
     expect_objects(&server);
 }
 
@@ -277,7 +277,7 @@ fn an_added_drive_gets_its_index_memory_from_the_others() {
     let before = budget();
     assert!(before > 0);
     server.run(&["drive", "add", &server.path(3).display().to_string()]).expect("added");
-    server.wait_for_drive(3, DriveState::Up);
+    server.wait_for_drive(3, DriveCondition::Up);
     assert_eq!(budget(), before);
 }
 
@@ -295,14 +295,14 @@ fn a_drive_that_hangs_while_it_starts_is_left_out_until_it_responds() {
     fs::rename(&file, &saved).expect("moved");
     create_fifo(&file);
     server.restart();
-    let problem = server.wait_for_drive(0, DriveState::Failed).problem;
+    let problem = server.wait_for_drive(0, DriveCondition::Failed).problem;
     assert_eq!(problem.as_deref(), Some("it does not respond"));
     expect_objects(&server);
 
     let writer = fs::File::options().write(true).open(&file).expect("the server is reading");
     fs::rename(&saved, &file).expect("moved back");
     drop(writer);
-    server.wait_for_drive(0, DriveState::Up);
+    server.wait_for_drive(0, DriveCondition::Up);
 }
 
 #[test]
@@ -318,7 +318,7 @@ fn a_new_drive_that_hangs_does_not_block_later_commands() {
     }
     add(4).expect("added");
     // The hung drive may yet store the id 769.
-    assert_eq!(server.wait_for_drive(4, DriveState::Up).node, Some(1025));
+    assert_eq!(server.wait_for_drive(4, DriveCondition::Up).drive, Some(1025));
 }
 
 /// Regression: an epoch record that arrived while the log wrote its last marker was never written,
@@ -339,7 +339,7 @@ fn a_drive_that_the_options_omit_is_reported_as_down() {
     server.restart();
     let path = server.path(2).display().to_string();
     assert!(server.log().contains(&format!("WARNING     {path} is not in use")), "{}", server.log());
-    assert_eq!(server.wait_for_drive(2, DriveState::Missing).node, Some(513));
+    assert_eq!(server.wait_for_drive(2, DriveCondition::Missing).drive, Some(513));
     assert_eq!(server.drives_down(), [server.path(2)]);
 }
 
@@ -350,7 +350,7 @@ fn a_start_with_fewer_drives_adds_no_shards() {
     server.stop();
     server.setup.drive_count = 3;
     server.restart();
-    server.wait_for_drive(0, DriveState::Up);
+    server.wait_for_drive(0, DriveCondition::Up);
     let volumes = server.path(0).join("volumes");
     assert!(volumes.join("0000").exists() && !volumes.join("0001").exists());
 }
@@ -373,7 +373,7 @@ fn a_drive_that_is_not_mounted_is_reported_once() {
     server.stop();
     fs::rename(server.path(1), server.path(1).with_extension("moved")).expect("moved");
     server.restart();
-    assert_eq!(server.wait_for_drive(1, DriveState::Empty).node, Some(257));
+    assert_eq!(server.wait_for_drive(1, DriveCondition::Empty).drive, Some(257));
     let status = server.run(&["status"]).expect_err("it needs attention");
     assert!(status.contains("mount it") && !status.contains("drive remove"), "{status}");
 }

@@ -11,7 +11,7 @@ use stria_api::client;
 use stria_base::{Credentials, Secret};
 use stria_harness::{
     faults::HungCore,
-    hosts::{Nodes, ask, cluster, node},
+    hosts::{Hosts, ask, cluster, host},
     iam::{Key, allowing, do_all},
     *,
 };
@@ -19,9 +19,9 @@ use stria_harness::{
 /// Requests that queued up while a node was paused reach it before the metadata changes do.
 #[test]
 #[ignore = "slow: real timeouts"]
-fn resumed_node_does_not_use_stale_metadata() {
-    let nodes = Nodes::new();
-    let [one, _two, three] = nodes.start_three();
+fn resumed_host_does_not_use_stale_metadata() {
+    let hosts = Hosts::new();
+    let [one, _two, three] = hosts.start_three();
     let port = one.ports.s3;
     put("/docs", "").send_to(port).expect(200);
     let attach = "Action=AttachUserPolicy&UserName=ann&PolicyArn=arn:aws:iam::aws:policy/readwrite";
@@ -44,9 +44,9 @@ fn resumed_node_does_not_use_stale_metadata() {
 
 #[test]
 #[ignore = "slow: faults of a cluster"]
-fn uploads_through_other_nodes_survive_a_graceful_shutdown() {
-    let nodes = Nodes::new();
-    let [one, mut two, _three] = nodes.start_three();
+fn uploads_through_other_hosts_survive_a_graceful_shutdown() {
+    let hosts = Hosts::new();
+    let [one, mut two, _three] = hosts.start_three();
     put("/docs", "").send_to(one.ports.s3).expect(200);
     let bytes = body(3 << 20, 1);
     let uploads = (0..12).map(|key| {
@@ -57,7 +57,7 @@ fn uploads_through_other_nodes_survive_a_graceful_shutdown() {
     });
     let uploads: Vec<Connection> = uploads.collect();
     two.signal("TERM");
-    wait_for("other primaries", || (node(2, &one)["primary_pgs"] == 0).then_some(()));
+    wait_for("other primaries", || (host(2, &one)["primary_pgs"] == 0).then_some(()));
     // By now it would have ended.
     thread::sleep(Duration::from_secs(2));
     let finish = |mut connection: Connection| {
@@ -80,13 +80,13 @@ fn status_of(port: u16, request: &[u8]) -> String {
 
 #[test]
 fn rejected_admin_command_cannot_be_replayed() {
-    let nodes = Nodes::new();
-    let [one, _two, _three] = nodes.start_three();
+    let hosts = Hosts::new();
+    let [one, _two, _three] = hosts.start_three();
     let mut order = delete("/cluster/nodes/4");
     order.signer.service = "stria";
     let overheard = order.bytes();
     assert_eq!(status_of(one.ports.admin, &overheard), "409", "there is no such node");
-    let _four = nodes.start(4);
+    let _four = hosts.start(4);
     assert_eq!(status_of(one.ports.admin, &overheard), "409");
     assert!(cluster(&one, &["remove-node", "4"]).contains("removing node 4"));
 }
@@ -94,8 +94,8 @@ fn rejected_admin_command_cannot_be_replayed() {
 #[test]
 fn locks_are_authorized_by_policy_and_allow_many_waiters() {
     const PARTIES: usize = 80;
-    let nodes = Nodes::new();
-    let [one, _two, _three] = nodes.start_three();
+    let hosts = Hosts::new();
+    let [one, _two, _three] = hosts.start_three();
     do_all(one.ports.s3, &["Action=CreateUser&UserName=ann"]);
     let ann = Key::of(one.ports.s3, "ann");
     let claim = |name: &str| {
@@ -126,22 +126,22 @@ fn locks_are_authorized_by_policy_and_allow_many_waiters() {
 
 #[test]
 #[ignore = "needs python3 and ptrace"]
-fn node_with_a_hung_core_is_marked_down_until_the_core_runs_again() {
-    let nodes = Nodes::new();
-    let servers = nodes.start_three();
+fn host_with_a_hung_core_is_marked_down_until_the_core_runs_again() {
+    let hosts = Hosts::new();
+    let servers = hosts.start_three();
     put("/docs", "").send_to(servers[0].ports.s3).expect(200);
     // The leader is the hardest case, because it must notice its own failure.
     let leader = ask(&servers[0], "GET", "/cluster/leader").1["node"].as_u64().expect("a leader") as usize;
     let other = &servers[leader % 3];
     let hung = HungCore::core(&servers[leader - 1], 1).expect("this test needs permission to use ptrace");
-    wait_for("the failover", || (node(leader, other)["primary_pgs"] == 0).then_some(()));
-    assert_eq!(node(leader, other)["is_up"], false);
+    wait_for("the failover", || (host(leader, other)["primary_pgs"] == 0).then_some(()));
+    assert_eq!(host(leader, other)["is_up"], false);
     for key in 0..32 {
         put(&format!("/docs/{key}"), "text").send_to(other.ports.s3).expect(200);
     }
     put("/more", "").send_to(other.ports.s3).expect(200);
     drop(hung);
-    wait_for("the node's return", || (node(leader, other)["is_up"] == true).then_some(()));
+    wait_for("the node's return", || (host(leader, other)["is_up"] == true).then_some(()));
     // The others see its heartbeats before it has renewed its lease with the new leader.
     let port = servers[leader - 1].ports.s3;
     wait_for("the node's lease", || (get("/-/health").send_to(port).status == 200).then_some(()));
@@ -152,9 +152,9 @@ fn node_with_a_hung_core_is_marked_down_until_the_core_runs_again() {
 #[test]
 #[ignore = "slow: faults of a cluster"]
 fn lifecycle_rules_run_again_in_a_pg_whose_primary_has_changed() {
-    let nodes = Nodes::new();
+    let hosts = Hosts::new();
     let [one, _two, three] =
-        nodes.start_three_with(|id| nodes.start_through(&["env", "STRIA_BUCKET_PGS=32"], id));
+        hosts.start_three_with(|id| hosts.start_through(&["env", "STRIA_BUCKET_PGS=32"], id));
     let send = |request: Request| request.send_to(one.ports.s3);
     let write = || (0..100).for_each(|key| drop(send(put(&format!("/docs/{key}"), "")).expect(200)));
     let listed =

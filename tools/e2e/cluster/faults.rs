@@ -4,7 +4,7 @@ use std::{fs::File, os::unix::fs::FileExt, path::Path, thread};
 
 use serde_json::{Value, json};
 use stria_harness::{
-    hosts::{Nodes, SECRET, cluster, node},
+    hosts::{Hosts, SECRET, cluster, host},
     server::{Ports, Server, admin},
     *,
 };
@@ -36,11 +36,11 @@ fn corrupt_last_write(data: &Path, body: &str) {
 #[test]
 #[ignore = "slow: faults of a cluster"]
 fn a_corrupt_last_frame_rolls_back_no_acknowledged_write() {
-    let nodes = Nodes::new();
-    let [one, two, three] = nodes.start_three();
+    let hosts = Hosts::new();
+    let [one, two, three] = hosts.start_three();
     put("/kept", "").send_to(one.ports.s3).expect(200);
     drop(three);
-    wait_for("failover", || (node(3, &one)["primary_pgs"] == 0).then_some(()));
+    wait_for("failover", || (host(3, &one)["primary_pgs"] == 0).then_some(()));
     // Until their next heartbeat, primaries also report the lost replicas as behind.
     let counts = || ["replicas_missing", "pgs_degraded"].map(|name| status(&one)[name].clone());
     wait_for("one missing replica in each PG", || (counts() == [64, 64]).then_some(()));
@@ -51,18 +51,18 @@ fn a_corrupt_last_frame_rolls_back_no_acknowledged_write() {
     drop((one, two));
     corrupt_last_write(&data, &body);
 
-    let log = nodes.folder.path().join("log");
+    let log = hosts.folder.path().join("log");
     let (one, three) = thread::scope(|scope| {
-        let three = scope.spawn(|| nodes.start(3));
-        let one = Server::start_logged_with(&data, &log, &nodes.flags(1).each_ref().map(String::as_str));
+        let three = scope.spawn(|| hosts.start(3));
+        let one = Server::start_logged_with(&data, &log, &hosts.flags(1).each_ref().map(String::as_str));
         (one, three.join().expect("a node"))
     });
-    wait_for("failover", || (node(2, &one)["primary_pgs"] == 0).then_some(()));
+    wait_for("failover", || (host(2, &one)["primary_pgs"] == 0).then_some(()));
     wait_for("blocked peering", || (status(&one)["unavailable_buckets"] == json!(["kept"])).then_some(()));
     get("/kept/key").send_to(three.ports.s3).expect(503);
     assert!(std::fs::read_to_string(&log).expect("a log").contains("discarded the tail of the WAL"));
 
-    let _two = nodes.start(2);
+    let _two = hosts.start(2);
     wait_for("repair", || cluster(&one, &["status"]).contains("all replicas complete").then_some(()));
     assert_eq!(get("/kept/key").send_to(three.ports.s3).expect(200).text(), body);
     wait_for("all PGs", || (status(&one)["pgs_unavailable"] == 0).then_some(()));
@@ -70,7 +70,7 @@ fn a_corrupt_last_frame_rolls_back_no_acknowledged_write() {
 
 #[test]
 #[ignore = "slow: faults of a cluster"]
-fn five_nodes_survive_the_loss_of_the_zone_that_has_three() {
+fn five_hosts_survive_the_loss_of_the_zone_that_has_three() {
     let folder = tempfile::tempdir().expect("a directory");
     let seeds = [(); 5].map(|()| format!("127.0.0.1:{}", Ports::free().s3));
     let start = |id: usize, zone: &str| {
@@ -86,16 +86,16 @@ fn five_nodes_survive_the_loss_of_the_zone_that_has_three() {
     };
     let [a1, a2, a3, b, c] = thread::scope(|scope| {
         let zones = [(1, "a"), (2, "a"), (3, "a"), (4, "b"), (5, "c")];
-        zones.map(|(id, zone)| scope.spawn(move || start(id, zone))).map(|node| node.join().expect("a node"))
+        zones.map(|(id, zone)| scope.spawn(move || start(id, zone))).map(|host| host.join().expect("a node"))
     });
     put("/zones", "").send_to(b.ports.s3).expect(200);
     put("/zones/before", "text").send_to(b.ports.s3).expect(200);
     wait_for("one voter in each zone", || {
-        let has_three = |node| status(node)["voters"].as_array().is_some_and(|voters| voters.len() == 3);
+        let has_three = |host| status(host)["voters"].as_array().is_some_and(|voters| voters.len() == 3);
         (has_three(&b) && has_three(&c)).then_some(())
     });
     drop((a1, a2, a3));
-    wait_for("failover", || (1..=3).all(|id| node(id, &b)["primary_pgs"] == 0).then_some(()));
+    wait_for("failover", || (1..=3).all(|id| host(id, &b)["primary_pgs"] == 0).then_some(()));
     assert_eq!(get("/zones/before").send_to(c.ports.s3).expect(200).text(), "text");
     put("/without-zone-a", "").send_to(c.ports.s3).expect(200);
     put("/without-zone-a/after", "text").send_to(b.ports.s3).expect(200);

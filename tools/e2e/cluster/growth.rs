@@ -10,10 +10,10 @@ use std::{
     time::Duration,
 };
 
-use stria_api::{cluster::ClusterStatus, drives::DriveState};
+use stria_api::{cluster::ClusterStatus, drives::DriveCondition};
 use stria_harness::{
     drives::DriveServer,
-    hosts::Nodes,
+    hosts::Hosts,
     server::{Setup, Topology, refused},
     *,
 };
@@ -70,9 +70,9 @@ impl Load {
     }
 }
 
-fn is_settled(status: &ClusterStatus, nodes: usize) -> bool {
+fn is_settled(status: &ClusterStatus, hosts: usize) -> bool {
     let pending = (status.replicas_missing, status.pgs_misplaced, status.pgs_moving);
-    status.count_nodes(|node| node.is_up) == nodes && pending == (0, 0, 0)
+    status.count_drives(|host| host.is_up) == hosts && pending == (0, 0, 0)
 }
 
 fn join(first: &DriveServer, id: u16) -> DriveServer {
@@ -173,7 +173,7 @@ fn a_removed_drive_is_forgotten() {
     change_drive(&server, "add", 3);
     server.wait_for_status("four drives", |status| is_settled(status, 4));
     change_drive(&server, "remove", 3);
-    server.wait_for_drive(3, DriveState::Removed);
+    server.wait_for_drive(3, DriveCondition::Removed);
     server.stop();
     fs::remove_dir_all(server.path(3)).expect("unplugged");
     server.restart();
@@ -203,9 +203,9 @@ fn a_standalone_server_lists_its_drive_and_explains_how_to_add_one() {
     server.setup = Setup { topology: Topology::Drive, data: server.path(0), ..server.setup.clone() };
     server.restart();
     let listed = server.run(&["drive", "list", "--json"]).expect("listed");
-    let listed: Vec<stria_api::drives::DriveStatus> = serde_json::from_str(&listed).expect("JSON");
+    let listed: Vec<stria_api::drives::LocalDriveStatus> = serde_json::from_str(&listed).expect("JSON");
     let [drive] = &listed[..] else { panic!("{listed:?}") };
-    assert_eq!((drive.path.as_ref(), drive.state), (Some(&server.setup.data), DriveState::Up));
+    assert_eq!((drive.path.as_ref(), drive.state), (Some(&server.setup.data), DriveCondition::Up));
     assert!(drive.available_bytes > Some(0), "{drive:?}");
     let refusal = server.run(&["drive", "add", "/mnt/other"]).expect_err("refused");
     assert!(refusal.contains(&format!("--drive {}", server.setup.data.display())), "{refusal}");
@@ -213,7 +213,7 @@ fn a_standalone_server_lists_its_drive_and_explains_how_to_add_one() {
 
 #[test]
 fn a_member_with_a_data_directory_gets_a_second_drive_and_keeps_its_options() {
-    let hosts = Nodes::new();
+    let hosts = Hosts::new();
     let start = |id: usize| {
         let flags = hosts.flags(id);
         let flags = flags.iter().map(String::as_str).chain(["--allow-shared-drives=true"]);
@@ -225,7 +225,7 @@ fn a_member_with_a_data_directory_gets_a_second_drive_and_keeps_its_options() {
     assert_eq!(status, 202, "{message}");
     let wait_for_start = |incarnation: u64| {
         wait_for("the added drive", || {
-            let drive = hosts::node(257, &second);
+            let drive = hosts::host(257, &second);
             (drive["is_up"] == true && drive["incarnation"].as_u64() >= Some(incarnation)).then_some(())
         });
     };

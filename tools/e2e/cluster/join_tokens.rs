@@ -12,15 +12,15 @@ use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use stria_api::client;
 use stria_base::{CoreId, Secret, checksum::crc32c};
 use stria_harness::{
-    hosts::{Nodes, SECRET, cluster, node},
+    hosts::{Hosts, SECRET, cluster, host},
     server::{Server, refused_with},
     *,
 };
 use stria_http::base64;
 use stria_peer::{
     JOIN_CHANNEL, MessageKind,
-    drive_key::NodeKey,
-    identity::{any_node_server_name, join_client_config},
+    drive_key::DriveKey,
+    identity::{any_peer_server_name, join_client_config},
     token::JoinToken,
 };
 use stria_rpc::frame::{Head, preamble};
@@ -39,7 +39,7 @@ fn response(
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connects");
     stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
     stream.write_all(&preamble(core)).expect("sends");
-    let tls = ClientConnection::new(settings.clone(), any_node_server_name()).expect("settings");
+    let tls = ClientConnection::new(settings.clone(), any_peer_server_name()).expect("settings");
     let mut link = StreamOwned::new(tls, stream);
     let head = Head { message_bytes: body.len(), attached_bytes: 0, kind: kind as u16, flags: 0, number: 0 };
     let message = [&head.encode(body), body].concat();
@@ -65,9 +65,9 @@ fn prolonged(token: &str) -> String {
 }
 
 #[test]
-fn a_new_node_joins_with_a_token_alone_and_needs_none_afterwards() {
-    let nodes = Nodes::new();
-    let [one, two, three] = nodes.start_three();
+fn a_new_host_joins_with_a_token_alone_and_needs_none_afterwards() {
+    let hosts = Hosts::new();
+    let [one, two, three] = hosts.start_three();
     put("/joined", "").send_to(one.ports.s3).expect(200);
     put("/joined/before", "written before").send_to(two.ports.s3).expect(200);
     let address = ([127, 0, 0, 1], one.ports.admin).into();
@@ -79,15 +79,15 @@ fn a_new_node_joins_with_a_token_alone_and_needs_none_afterwards() {
     let output = cluster(&two, &["token"]);
     assert!(output.contains("CLUSTER_TOKEN=stria1-") && output.contains("--node-id 4 "), "{output}");
 
-    let data = nodes.folder.path().join("4");
-    let always = ["--node-id=4".to_owned(), format!("--node-listen=127.0.0.1:{}", nodes.links[3])];
+    let data = hosts.folder.path().join("4");
+    let always = ["--node-id=4".to_owned(), format!("--node-listen=127.0.0.1:{}", hosts.links[3])];
     let first = [always.to_vec(), vec![format!("--cluster-token={token}")]].concat();
     let start =
         |flags: &[String]| Server::start_with(&data, &flags.iter().map(String::as_str).collect::<Vec<_>>());
     let four = start(&first);
     assert_eq!(get("/joined/before").send_to(four.ports.s3).expect(200).text(), "written before");
     put("/joined/after", "written at the new node").send_to(four.ports.s3).expect(200);
-    wait_for("its part", || (node(4, &one)["pgs"].as_u64() > Some(0)).then_some(()));
+    wait_for("its part", || (host(4, &one)["pgs"].as_u64() > Some(0)).then_some(()));
     let kept = data.join("cluster.secret");
     assert_eq!(std::fs::read_to_string(&kept).expect("kept"), format!("{SECRET}\n"));
     assert_eq!(std::fs::metadata(&kept).expect("kept").permissions().mode() & 0o777, 0o600);
@@ -98,7 +98,7 @@ fn a_new_node_joins_with_a_token_alone_and_needs_none_afterwards() {
     drop(one);
     let four = start(&always);
     assert_eq!(get("/joined/after").send_to(four.ports.s3).expect(200).text(), "written at the new node");
-    wait_for("its return", || (node(4, &three)["is_up"] == true).then_some(()));
+    wait_for("its return", || (host(4, &three)["is_up"] == true).then_some(()));
     four.stop();
     // A service unit may keep passing the token after the node has joined.
     let four = start(&first);
@@ -107,21 +107,21 @@ fn a_new_node_joins_with_a_token_alone_and_needs_none_afterwards() {
 
 #[test]
 fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
-    let nodes = Nodes::new();
-    let _servers = nodes.start_three();
-    let (port, secret) = (nodes.links[0], Secret(SECRET.into()));
-    let record = std::fs::read(nodes.folder.path().join("1/node.json")).expect("a node");
+    let hosts = Hosts::new();
+    let _servers = hosts.start_three();
+    let (port, secret) = (hosts.links[0], Secret(SECRET.into()));
+    let record = std::fs::read(hosts.folder.path().join("1/node.json")).expect("a node");
     let mut record: serde_json::Value = serde_json::from_slice(&record).expect("JSON");
-    let issuer: NodeKey = serde_json::from_value(record["key"].take()).expect("a key");
+    let issuer: DriveKey = serde_json::from_value(record["key"].take()).expect("a key");
     let token = |secret: &Secret, until_s| {
         JoinToken::new(secret, &issuer, until_s, vec![format!("127.0.0.1:{port}")], &[])
     };
     let good = token(&secret, now_s() + 600);
 
     let refused = |text: &str| {
-        let link = format!("--node-listen=127.0.0.1:{}", nodes.links[3]);
+        let link = format!("--node-listen=127.0.0.1:{}", hosts.links[3]);
         let flags = ["--node-id=4".to_owned(), link, format!("--cluster-token={text}")];
-        let output = refused_with(&nodes.folder.path().join("4"), &flags);
+        let output = refused_with(&hosts.folder.path().join("4"), &flags);
         assert!(!output.contains(text) && !output.contains(SECRET), "{output}");
         output
     };
@@ -129,7 +129,7 @@ fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
     assert!(over.contains("it has expired") && over.contains("stria cluster token"), "{over}");
     assert!(refused(&prolonged(&good.to_text())).contains("it was modified"));
     assert!(refused(&token(&secret, now_s() + 7_200).to_text()).contains("it lasts too long"));
-    let forged = JoinToken::new(&secret, &NodeKey::random(), now_s() + 600, good.nodes.clone(), &[]);
+    let forged = JoinToken::new(&secret, &DriveKey::random(), now_s() + 600, good.hosts.clone(), &[]);
     assert!(refused(&forged.to_text()).contains("is no member"), "the secret alone issues no token");
     let foreign = token(&Secret("the secret of some other cluster".replace(' ', "-")), now_s() + 600);
     let output = refused(&foreign.to_text());
@@ -137,13 +137,13 @@ fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
         output.contains("no node of the cluster responded") && output.contains("another cluster"),
         "{output}"
     );
-    assert!(!nodes.folder.path().join("4/node.json").exists(), "a refused start leaves no node behind");
+    assert!(!hosts.folder.path().join("4/node.json").exists(), "a refused start leaves no node behind");
 
     let join_config = join_client_config(&good.authority);
     let answered = |kind, body: &[u8]| response(port, JOIN_CHANNEL, &join_config, (kind, body));
     // The key of this proof has signed nothing, as if the proof came from another session.
-    let (key, node) = (NodeKey::random(), stria_placement::NodeId(4));
-    let proof = serde_json::json!({"node": 4, "key": key.public(), "signature": "", "invitation": good.invite(node, &key)});
+    let (key, host) = (DriveKey::random(), stria_placement::DriveId(4));
+    let proof = serde_json::json!({"node": 4, "key": key.public(), "signature": "", "invitation": good.invite(host, &key)});
     let request = proof.to_string().into_bytes();
     assert!(
         String::from_utf8_lossy(&answered(MessageKind::Join, &request))

@@ -6,7 +6,7 @@ use std::{
 };
 
 use stria_harness::{
-    hosts::Nodes,
+    hosts::Hosts,
     iam::{Key, do_all, iam},
     *,
 };
@@ -15,13 +15,13 @@ use crate::iam::quotas::{is_accepted, send_with_retries, used};
 
 #[test]
 #[ignore = "slow: load"]
-fn writers_on_all_nodes_fill_one_quota() {
+fn writers_on_all_hosts_fill_one_quota() {
     const BYTES: usize = 200_000;
-    let nodes = Nodes::new();
-    let three = nodes.start_three();
+    let hosts = Hosts::new();
+    let three = hosts.start_three();
     // With four nodes, none has all rows.
-    let fourth = nodes.start(4);
-    let ports: Vec<u16> = three.iter().chain([&fourth]).map(|node| node.ports.s3).collect();
+    let fourth = hosts.start(4);
+    let ports: Vec<u16> = three.iter().chain([&fourth]).map(|host| host.ports.s3).collect();
     let resource = "arn:aws:s3:::shared";
     put("/shared", "").send_to(ports[0]).expect(200);
     do_all(ports[0], &[&format!("Action=PutQuota&Resource={resource}&MaxBytes={}", 20 * BYTES)]);
@@ -52,10 +52,10 @@ fn writers_on_all_nodes_fill_one_quota() {
 }
 
 #[test]
-fn requests_to_all_nodes_share_one_rate() {
+fn requests_to_all_hosts_share_one_rate() {
     const RATE: u64 = 20;
-    let nodes = Nodes::new();
-    let three = nodes.start_three();
+    let hosts = Hosts::new();
+    let three = hosts.start_three();
     let port = three[0].ports.s3;
     let policy = "Action=AttachUserPolicy&UserName=ann&PolicyArn=arn:aws:iam::aws:policy/readwrite";
     do_all(port, &["Action=CreateUser&UserName=ann", policy]);
@@ -68,7 +68,7 @@ fn requests_to_all_nodes_share_one_rate() {
     let (begun, mut accepted) = (Instant::now(), 0);
     while begun.elapsed() < Duration::from_secs(2) {
         accepted +=
-            three.iter().filter(|node| ann.send(node.ports.s3, get("/")).status == 200).count() as u64;
+            three.iter().filter(|host| ann.send(host.ports.s3, get("/")).status == 200).count() as u64;
         std::thread::sleep(Duration::from_millis(5));
     }
     // One second's worth is available at once.

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use stria_api::{client, drives::DriveState};
+use stria_api::{client, drives::DriveCondition};
 use stria_harness::Server;
 use stria_harness::{
     drives::DriveServer,
@@ -43,8 +43,8 @@ fn either_drive_of_a_running_mirror_is_replaced_with_one_command() {
     assert!(status.contains("storage: 2 replicas"), "{status}");
     for (lost, survivor) in [(0, 1), (1, 0)] {
         server.destroy(&[lost]);
-        server.wait_for_drive(lost, DriveState::Failed);
-        server.wait_for_drive(survivor, DriveState::Unavailable);
+        server.wait_for_drive(lost, DriveCondition::Failed);
+        server.wait_for_drive(survivor, DriveCondition::Unavailable);
         assert_eq!(server.drives_down(), [server.path(lost)]);
         put("/kept/refused", "").send_to(server.ports.s3).expect(503);
         expect_objects(&server);
@@ -60,7 +60,7 @@ fn either_drive_of_a_running_mirror_is_replaced_with_one_command() {
         expect_objects(&server);
         server.send(&put(&format!("/made-{lost}"), "")).expect(200);
         server.wait_for_status("a new mirror", |status| {
-            status.voters.len() == 2 && status.nodes.len() == 2 && status.replicas_missing == 0
+            status.voters.len() == 2 && status.hosts.len() == 2 && status.replicas_missing == 0
         });
     }
     server.send(&head("/made-0")).expect(200);
@@ -91,7 +91,7 @@ fn a_mirror_starts_on_one_drive_on_command_and_does_not_readmit_the_other() {
 
     fs::rename(&unplugged, server.path(0)).expect("renamed");
     server.restart();
-    server.wait_for_drive(0, DriveState::Removed);
+    server.wait_for_drive(0, DriveCondition::Removed);
     server.send(&get("/kept/later")).expect(200).expect_body(b"new");
     let refusal = change(&server, "add", 0).expect_err("it is not empty");
     assert!(refusal.contains("holds the data of node 1"), "{refusal}");

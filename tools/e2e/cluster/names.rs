@@ -3,7 +3,7 @@
 use std::fs;
 
 use serde_json::Value;
-use stria_api::{client, cluster::NodeRole, drives::DriveState};
+use stria_api::{client, cluster::DriveRole, drives::DriveCondition};
 use stria_harness::{Scratch, isolated_command};
 use stria_harness::{drives::DriveServer, server::signal, *};
 
@@ -37,13 +37,13 @@ fn commands_and_metrics_name_every_drive() {
     let (_, info) = run_alone(&server, &["tools", "info", "--data", &paths[0]]);
     let top: Value = serde_json::from_str(&run(&["top", "--json"])).expect("JSON");
     for (nth, path) in paths.iter().enumerate() {
-        let node = 1 + 256 * nth;
-        expect_line(&status, &[path, &format!(" {node}  up")]);
+        let host = 1 + 256 * nth;
+        expect_line(&status, &[path, &format!(" {host}  up")]);
         expect_line(&pg, &["alpha  ", path]);
         expect_line(&scrub, &[path, "last deep"]);
-        expect_line(&info, &[&format!("{path}: up, node {node}"), "% full"]);
+        expect_line(&info, &[&format!("{path}: up, node {host}"), "% full"]);
         expect_line(explained.must("x-stria-path"), &[&format!("alpha:{path}")]);
-        let labels = format!("node=\"{node}\",host=\"alpha\",drive=\"{path}\"");
+        let labels = format!("node=\"{host}\",host=\"alpha\",drive=\"{path}\"");
         expect_line(&metrics, &[&format!("stria_cluster_node_up{{{labels}}} 1")]);
         let writes = format!("stria_drive_io_duration_seconds_count{{drive=\"{path}\",kind=\"write\"}} ");
         assert!(metrics.lines().filter_map(|line| line.strip_prefix(&writes)).any(|count| count != "0"));
@@ -53,21 +53,21 @@ fn commands_and_metrics_name_every_drive() {
 }
 
 #[test]
-fn commands_accept_a_drive_instead_of_a_node_id() {
+fn commands_accept_a_drive_instead_of_a_host_id() {
     let (server, paths) = start();
     let wait_for_state = |state| {
         server
-            .wait_for_status("the new state", |status| status.node(257).is_some_and(|it| it.state == state));
+            .wait_for_status("the new state", |status| status.host(257).is_some_and(|it| it.state == state));
     };
     let drained = server.run(&["cluster", "drain", &format!("alpha:{}", paths[1])]).expect("accepted");
     expect_line(&drained, &[&format!("draining node 257 (alpha:{})", paths[1])]);
     expect_line(&drained, &["Do NOT stop"]);
     expect_line(&drained, &["repeat the command for node 1 (", "node 513 ("]);
-    wait_for_state(NodeRole::Drained);
+    wait_for_state(DriveRole::Drained);
     let refused = server.run(&["cluster", "ok-to-stop", "1"]).expect_err("it is the only server");
     expect_line(&refused, &["node 1 (", "node 257 (", "node 513 (", "cannot be stopped"]);
     server.run(&["cluster", "activate", &paths[1]]).expect("accepted");
-    wait_for_state(NodeRole::Active);
+    wait_for_state(DriveRole::Active);
     let refusal = |name| server.run(&["cluster", "remove-node", name]).expect_err("refused");
     expect_line(&refusal("alpha"), &["could mean node 1", "or node 513"]);
     expect_line(&refusal("/nowhere"), &["no host or node is named"]);
@@ -81,7 +81,7 @@ fn the_log_names_the_drive_that_an_event_is_about() {
         let is_meant = |line: &str| line.contains(message) && line.contains(&drive);
         wait_for(message, || server.log().lines().any(is_meant).then_some(()));
     };
-    signal(server.wait_for_drive(1, DriveState::Up).pid.expect("a process"), "KILL");
+    signal(server.wait_for_drive(1, DriveCondition::Up).pid.expect("a process"), "KILL");
     wait_for_line("node is down node=257 host=alpha");
     wait_for_line("drive is in service again");
 }

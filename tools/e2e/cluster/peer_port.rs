@@ -11,12 +11,12 @@ use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use stria_base::{CoreId, Secret};
 use stria_env::net::Frame;
 use stria_harness::{
-    hosts::{Nodes, SECRET},
+    hosts::{Hosts, SECRET},
     *,
 };
 use stria_peer::MessageKind;
-use stria_peer::identity::{Identity, any_node_server_name, authority_key, join_client_config};
-use stria_placement::{NodeId, VERSION_MIN};
+use stria_peer::identity::{Identity, any_peer_server_name, authority_key, join_client_config};
+use stria_placement::{DriveId, VERSION_MIN};
 use stria_rpc::frame::{Head, preamble};
 
 /// Sends `clear` and then, under TLS if there are settings, `hidden`. Returns whether the server
@@ -26,7 +26,7 @@ fn gets_response(port: u16, clear: &[u8], tls: Option<(&Arc<ClientConfig>, &[u8]
     stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
     stream.write_all(clear).expect("sends");
     let Some((settings, hidden)) = tls else { return stream.read_exact(&mut [0]).is_ok() };
-    let tls = ClientConnection::new(settings.clone(), any_node_server_name()).expect("settings");
+    let tls = ClientConnection::new(settings.clone(), any_peer_server_name()).expect("settings");
     let mut link = StreamOwned::new(tls, stream);
     link.write_all(hidden).and_then(|()| link.flush()).and_then(|()| link.read_exact(&mut [0])).is_ok()
 }
@@ -39,10 +39,10 @@ fn frame(kind: u16, flags: u16, number: u32, message: &[u8]) -> Vec<u8> {
 
 #[test]
 fn the_secret_opens_only_heartbeats_and_only_under_the_id_of_the_certificate() {
-    let nodes = Nodes::new();
-    let _servers = nodes.start_three();
-    let (port, secret) = (nodes.links[0], Secret(SECRET.into()));
-    let two = Identity::new(NodeId(2), &secret);
+    let hosts = Hosts::new();
+    let _servers = hosts.start_three();
+    let (port, secret) = (hosts.links[0], Secret(SECRET.into()));
+    let two = Identity::new(DriveId(2), &secret);
     // Whether the control thread and a data core respond to a peer that claims this node id. The
     // proof sent before TLS is a valid one, as if captured from the network.
     let accepts = |settings: &Arc<ClientConfig>, claimed_id: u16| {
@@ -69,7 +69,7 @@ fn the_secret_opens_only_heartbeats_and_only_under_the_id_of_the_certificate() {
         settings.resumption = rustls::client::Resumption::disabled();
         Arc::new(settings)
     };
-    let foreign = Identity::new(NodeId(2), &Secret("the-secret-of-some-other-cluster!".into()));
+    let foreign = Identity::new(DriveId(2), &Secret("the-secret-of-some-other-cluster!".into()));
     assert_eq!(accepts(&with_certificate_of(&foreign.client), 2), [false; 2], "another authority");
     assert_eq!(
         accepts(&with_certificate_of(&join_client_config(&authority_key(&secret))), 2),

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use stria_api::drives::DriveState;
+use stria_api::drives::DriveCondition;
 use stria_harness::{drives::DriveServer, server::signal, *};
 
 use super::drives::{expect_objects, start_with_objects, wait_for_redundancy, write_objects};
@@ -15,7 +15,7 @@ fn unplug(server: &DriveServer) {
         fs::rename(&path, path.with_extension("moved")).expect("moved");
     }
     pids.into_iter().for_each(|pid| drop(stria_harness::signal(pid, "KILL")));
-    [0, 1].into_iter().for_each(|nth| drop(server.wait_for_drive(nth, DriveState::Failed)));
+    [0, 1].into_iter().for_each(|nth| drop(server.wait_for_drive(nth, DriveCondition::Failed)));
 }
 
 fn expect_recovery_after_return(server: &DriveServer) {

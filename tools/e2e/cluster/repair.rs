@@ -4,7 +4,7 @@ use std::path::Path;
 
 use stria_harness::{
     drives::DriveServer,
-    hosts::{Nodes, ask},
+    hosts::{Hosts, ask},
     server::{Server, Setup, Topology, admin, stria_command},
     volumes::{flip_at, places},
     *,
@@ -15,8 +15,8 @@ const OBJECTS: [(&str, usize); 4] =
     [("small", 2_000), ("large", 500_000), ("loses-its-row", 3_000), ("sound", 900)];
 
 /// Returns the sum of a metric over a node's cores.
-pub fn metric(node: &Server, name: &str) -> f64 {
-    let text = admin(node.ports, "/metrics").expect(200).text();
+pub fn metric(host: &Server, name: &str) -> f64 {
+    let text = admin(host.ports, "/metrics").expect(200).text();
     let values =
         text.lines().filter(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with('{')));
     values.map(|line| line.rsplit(' ').next().and_then(|it| it.parse::<f64>().ok()).expect("a number")).sum()
@@ -34,26 +34,26 @@ fn fsck(data: &Path, flags: &[&str]) -> (bool, String) {
 }
 
 /// Reads an object, retrying while its PG has no primary.
-fn read(node: &Server, name: &str) -> Response {
+fn read(host: &Server, name: &str) -> Response {
     let target = format!("/healed/{name}");
-    wait_for("a primary", || Some(get(&target).send_to(node.ports.s3)).filter(|it| it.status != 503))
+    wait_for("a primary", || Some(get(&target).send_to(host.ports.s3)).filter(|it| it.status != 503))
 }
 
-fn read_all(node: &Server) {
+fn read_all(host: &Server) {
     for (name, bytes) in OBJECTS {
-        read(node, name).expect(200).expect_body(&body(bytes, bytes as u64));
+        read(host, name).expect(200).expect_body(&body(bytes, bytes as u64));
     }
 }
 
 #[test]
 fn corrupt_bodies_rows_and_wal_are_repaired_from_other_replicas() {
-    let nodes = Nodes::new();
+    let hosts = Hosts::new();
     let start = |id: usize| {
-        let mut flags = nodes.flags(id);
+        let mut flags = hosts.flags(id);
         flags[4] = "--pg-count=8".to_owned();
-        Server::start_with(&nodes.folder.path().join(id.to_string()), &flags.each_ref().map(String::as_str))
+        Server::start_with(&hosts.folder.path().join(id.to_string()), &flags.each_ref().map(String::as_str))
     };
-    let [one, two, three] = nodes.start_three_with(start);
+    let [one, two, three] = hosts.start_three_with(start);
     put("/healed", "").send_to(one.ports.s3).expect(200);
     for (name, bytes) in OBJECTS {
         let put = put(&format!("/healed/{name}"), body(bytes, bytes as u64));
@@ -86,11 +86,11 @@ fn corrupt_bodies_rows_and_wal_are_repaired_from_other_replicas() {
     // that the primaries stay where they are.
     let placement = "/cluster/placement?bucket=healed&key=loses-its-row";
     let primary = ask(&one, "GET", placement).1["primary"].as_u64().expect("a node");
-    let data = nodes.folder.path().join(primary.to_string());
+    let data = hosts.folder.path().join(primary.to_string());
     stop_and_check([one, two, three]);
     corrupt(&data, b"loses-its-row");
-    accept_loss_as_standalone(&data, nodes.folder.path());
-    let all = nodes.start_three_with(start);
+    accept_loss_as_standalone(&data, hosts.folder.path());
+    let all = hosts.start_three_with(start);
     let odd = &all[primary as usize - 1];
     wait_for("the resync", || {
         assert_eq!(ask(odd, "POST", "/scrub/shallow").0, 202);
@@ -150,7 +150,7 @@ fn a_damaged_store_is_mirrored_only_after_its_loss_is_accepted() {
     let (is_clean, output) = fsck(&data, &["--repair", "--accept-loss", "all"]);
     assert!(is_clean && output.contains("is writable again"), "{output}");
     server.restart();
-    server.wait_for_status("a mirror", |status| status.nodes.len() == 2 && status.replicas_missing == 0);
+    server.wait_for_status("a mirror", |status| status.hosts.len() == 2 && status.replicas_missing == 0);
     server.send(&get("/healed/sound")).expect(200).expect_body(b"sound");
     server.send(&put("/healed/loses-its-row", "again")).expect(200);
     server.stop();
@@ -159,12 +159,12 @@ fn a_damaged_store_is_mirrored_only_after_its_loss_is_accepted() {
 }
 
 /// Stops the nodes, and checks that each has all objects and no corruption.
-fn stop_and_check(nodes: [Server; 3]) {
+fn stop_and_check(hosts: [Server; 3]) {
     std::thread::scope(|scope| {
-        for node in nodes {
+        for host in hosts {
             scope.spawn(|| {
-                let data = node.data().to_owned();
-                node.stop();
+                let data = host.data().to_owned();
+                host.stop();
                 let (is_clean, output) = fsck(&data, &[]);
                 assert!(is_clean && output.contains("4 objects"), "{output}");
             });

@@ -3,7 +3,7 @@
 use std::{process::Command, thread};
 
 use stria_harness::{
-    hosts::{Nodes, ask, cluster, node},
+    hosts::{Hosts, ask, cluster, host},
     multipart::complete,
     server::{Server, refused_with, stria_command},
     *,
@@ -11,8 +11,8 @@ use stria_harness::{
 
 /// Whether the node `id` is up, and how many PGs it is primary of, as `asked` sees it.
 fn state_of(id: usize, asked: &Server) -> (bool, u64) {
-    let node = node(id, asked);
-    (node["is_up"] == true, node["primary_pgs"].as_u64().expect("a number"))
+    let host = host(id, asked);
+    (host["is_up"] == true, host["primary_pgs"].as_u64().expect("a number"))
 }
 
 /// The primary of a key of the bucket `made-0`, as `asked` sees it.
@@ -23,32 +23,32 @@ fn primary_of(key: u32, asked: &Server) -> u64 {
 }
 
 /// Begins an upload of two parts, each through another node. Returns its id.
-fn begin_upload(target: &str, nodes: [&Server; 2]) -> String {
-    let begun = post(&format!("{target}?uploads"), "").send_to(nodes[0].ports.s3).expect(200);
+fn begin_upload(target: &str, hosts: [&Server; 2]) -> String {
+    let begun = post(&format!("{target}?uploads"), "").send_to(hosts[0].ports.s3).expect(200);
     let id = begun.element("UploadId").expect("an id");
-    for (number, node) in (1..).zip(nodes) {
+    for (number, host) in (1..).zip(hosts) {
         let part = put(&format!("{target}?partNumber={number}&uploadId={id}"), body(40_000, number));
-        part.send_to(node.ports.s3).expect(200);
+        part.send_to(host.ports.s3).expect(200);
     }
     id
 }
 
 /// Lists the parts of [`begin_upload`], and completes the upload with the second.
-fn finish_upload(target: &str, id: &str, node: &Server) {
-    let listed = get(&format!("{target}?uploadId={id}")).send_to(node.ports.s3).expect(200).text();
+fn finish_upload(target: &str, id: &str, host: &Server) {
+    let listed = get(&format!("{target}?uploadId={id}")).send_to(host.ports.s3).expect(200).text();
     assert_eq!(elements(&listed, "PartNumber"), ["1", "2"]);
     let content = body(40_000, 2);
     let etag = format!("\"{}\"", md5_hex(&content));
-    complete(target, id, &[(2, &etag)]).send_to(node.ports.s3).expect(200);
-    get(target).send_to(node.ports.s3).expect(200).expect_body(&content);
+    complete(target, id, &[(2, &etag)]).send_to(host.ports.s3).expect(200);
+    get(target).send_to(host.ports.s3).expect(200).expect_body(&content);
 }
 
 #[test]
-fn any_two_of_three_nodes_keep_serving() {
-    let nodes = Nodes::new();
-    let [one, two, three] = nodes.start_three();
-    for (nth, node) in [&one, &two, &three].into_iter().enumerate() {
-        put(&format!("/made-{nth}"), "").send_to(node.ports.s3).expect(200);
+fn any_two_of_three_hosts_keep_serving() {
+    let hosts = Hosts::new();
+    let [one, two, three] = hosts.start_three();
+    for (nth, host) in [&one, &two, &three].into_iter().enumerate() {
+        put(&format!("/made-{nth}"), "").send_to(host.ports.s3).expect(200);
         for other in [&one, &two, &three] {
             head(&format!("/made-{nth}")).send_to(other.ports.s3).expect(200);
         }
@@ -61,9 +61,9 @@ fn any_two_of_three_nodes_keep_serving() {
     let upload = begin_upload(&format!("/made-0/{of_two}"), [&one, &two]);
     two.signal("KILL");
     drop(two);
-    for node in [&one, &three] {
-        assert_eq!(get("/made-0/small").send_to(node.ports.s3).expect(200).text(), "some bytes");
-        assert_eq!(get("/made-0/large").send_to(node.ports.s3).expect(200).text(), large);
+    for host in [&one, &three] {
+        assert_eq!(get("/made-0/small").send_to(host.ports.s3).expect(200).text(), "some bytes");
+        assert_eq!(get("/made-0/large").send_to(host.ports.s3).expect(200).text(), large);
     }
     for key in 0..20 {
         put(&format!("/made-0/{key}"), "written without the second node").send_to(one.ports.s3).expect(200);
@@ -76,7 +76,7 @@ fn any_two_of_three_nodes_keep_serving() {
     let output = cluster(&one, &["status"]);
     assert!(output.contains("2 of 3 nodes are up") && output.contains("DOWN"), "{output}");
 
-    let two = nodes.start(2);
+    let two = hosts.start(2);
     wait_for("the third", || head("/without-two").send_to(two.ports.s3).status.eq(&200).then_some(()));
     wait_for("its return", || state_of(2, &one).0.then_some(()));
     assert_eq!(get("/made-0/large").send_to(two.ports.s3).expect(200).text(), large);
@@ -88,7 +88,7 @@ fn any_two_of_three_nodes_keep_serving() {
         put(&format!("/made-0/{key}"), "written without the third node").send_to(two.ports.s3).expect(200);
     }
     // The node must not rejoin without the data that it acknowledged.
-    assert!(refused_with(three.data(), &nodes.flags(3)).contains("volumes/0000"));
+    assert!(refused_with(three.data(), &hosts.flags(3)).contains("volumes/0000"));
     let replaced = stria_command()
         .args(["tools", "replace-volume", "0", "--accept-loss", "--data"])
         .arg(three.data())
@@ -101,10 +101,10 @@ fn any_two_of_three_nodes_keep_serving() {
     wait_for("the need for another", || {
         cluster(&one, &["status"]).contains("cannot finish leaving").then_some(())
     });
-    let four = nodes.start(4);
+    let four = hosts.start(4);
     put("/made-0/later", "written while the fourth node backfills").send_to(four.ports.s3).expect(200);
-    wait_for("the end of the replacement", || node(3, &one).is_null().then_some(()));
-    wait_for("node 2 to see the new replicas", || (node(4, &two)["pgs"] == 64).then_some(()));
+    wait_for("the end of the replacement", || host(3, &one).is_null().then_some(()));
+    wait_for("node 2 to see the new replicas", || (host(4, &two)["pgs"] == 64).then_some(()));
     one.signal("KILL");
     drop(one);
     for (key, text) in
@@ -117,9 +117,9 @@ fn any_two_of_three_nodes_keep_serving() {
 
 #[test]
 #[ignore = "slow: faults of a cluster"]
-fn graceful_shutdown_hands_over_and_partitioned_node_reports_it() {
-    let nodes = Nodes::new();
-    let [one, two, three] = nodes.start_three();
+fn graceful_shutdown_hands_over_and_partitioned_host_reports_it() {
+    let hosts = Hosts::new();
+    let [one, two, three] = hosts.start_three();
     put("/bucket", "").send_to(one.ports.s3).expect(200);
     assert!(matches!(state_of(2, &one), (true, 10..)));
     two.stop();
@@ -140,12 +140,12 @@ fn graceful_shutdown_hands_over_and_partitioned_node_reports_it() {
 
 #[test]
 #[ignore = "slow: faults of a cluster"]
-fn one_of_two_nodes_keeps_serving_with_a_witness() {
-    let nodes = Nodes::new();
+fn one_of_two_hosts_keeps_serving_with_a_witness() {
+    let hosts = Hosts::new();
     let start = |id: usize, more: &str| {
-        let flags = [nodes.flags(id).to_vec(), vec![more.to_owned()]].concat();
+        let flags = [hosts.flags(id).to_vec(), vec![more.to_owned()]].concat();
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-        Server::start_with(&nodes.folder.path().join(id.to_string()), &flags)
+        Server::start_with(&hosts.folder.path().join(id.to_string()), &flags)
     };
     let [one, two, witness] = thread::scope(|scope| {
         let start = &start;
@@ -156,13 +156,13 @@ fn one_of_two_nodes_keeps_serving_with_a_witness() {
     });
     put("/pair", "").send_to(witness.ports.s3).expect(200);
     put("/pair/both", "at two nodes").send_to(witness.ports.s3).expect(200);
-    assert_eq!([1, 2, 3].map(|id| node(id, &one)["pgs"].as_u64()), [Some(64), Some(64), Some(0)]);
+    assert_eq!([1, 2, 3].map(|id| host(id, &one)["pgs"].as_u64()), [Some(64), Some(64), Some(0)]);
     one.signal("KILL");
     drop(one);
     assert_eq!(get("/pair/both").send_to(two.ports.s3).expect(200).text(), "at two nodes");
     put("/pair/alone", "at one node").send_to(witness.ports.s3).expect(200);
     let one = start(1, "--witness=false");
-    wait_for("both copies", || (node(1, &two)["pgs"] == 64).then_some(()));
+    wait_for("both copies", || (host(1, &two)["pgs"] == 64).then_some(()));
     two.signal("KILL");
     drop(two);
     assert_eq!(get("/pair/alone").send_to(one.ports.s3).expect(200).text(), "at one node");
@@ -170,24 +170,24 @@ fn one_of_two_nodes_keeps_serving_with_a_witness() {
 
 #[test]
 fn a_store_with_objects_becomes_a_cluster() {
-    let nodes = Nodes::new();
-    let data = nodes.folder.path().join("1");
+    let hosts = Hosts::new();
+    let data = hosts.folder.path().join("1");
     let alone = Server::start_with(&data, &["--pg-count=32"]);
     put("/before", "").send_to(alone.ports.s3).expect(200);
     for key in 0..40 {
         put(&format!("/before/{key}"), "x".repeat(key * 3_000)).send_to(alone.ports.s3).expect(200);
     }
     alone.stop();
-    assert!(refused_with(&data, &nodes.flags(1)).contains("--bootstrap"));
-    let bootstrap = [nodes.flags(1).to_vec(), vec!["--bootstrap=true".to_owned()]].concat();
+    assert!(refused_with(&data, &hosts.flags(1)).contains("--bootstrap"));
+    let bootstrap = [hosts.flags(1).to_vec(), vec!["--bootstrap=true".to_owned()]].concat();
     let bootstrap: Vec<&str> =
         bootstrap.iter().map(String::as_str).filter(|flag| !flag.contains("pg-count")).collect();
     let one = Server::start_with(&data, &bootstrap);
     put("/before/0", "written alone").send_to(one.ports.s3).expect(200);
-    let (two, three) = (nodes.start(2), nodes.start(3));
+    let (two, three) = (hosts.start(2), hosts.start(3));
     put("/before/1", "written while others backfill").send_to(three.ports.s3).expect(200);
     put("/after", "").send_to(two.ports.s3).expect(200);
-    wait_for("all copies", || (node(2, &one)["pgs"] == 32 && node(3, &one)["pgs"] == 32).then_some(()));
+    wait_for("all copies", || (host(2, &one)["pgs"] == 32 && host(3, &one)["pgs"] == 32).then_some(()));
     one.signal("KILL");
     drop(one);
     assert_eq!(get("/before/0").send_to(two.ports.s3).expect(200).text(), "written alone");
@@ -201,9 +201,9 @@ fn a_store_with_objects_becomes_a_cluster() {
 
 #[test]
 #[ignore = "slow: faults of a cluster"]
-fn locks_survive_the_failure_of_a_holder_or_node() {
-    let nodes = Nodes::new();
-    let [one, two, three] = nodes.start_three();
+fn locks_survive_the_failure_of_a_holder_or_host() {
+    let hosts = Hosts::new();
+    let [one, two, three] = hosts.start_three();
     let (status, first) = ask(&one, "POST", "/cluster/locks/job?owner=a&lease=2");
     assert_eq!((status, &first["holds"]), (200, &true.into()));
     let (status, second) = ask(&two, "POST", "/cluster/locks/job?owner=b&lease=60");
@@ -232,12 +232,12 @@ fn locks_survive_the_failure_of_a_holder_or_node() {
 /// A copy that replaced its node would lack the writes that the node acknowledged after the copy.
 #[test]
 #[ignore = "slow: faults of a cluster"]
-fn copy_of_a_node_cannot_rejoin_but_serves_standalone() {
-    let nodes = Nodes::new();
-    let [one, two, three] = nodes.start_three();
+fn copy_of_a_host_cannot_rejoin_but_serves_standalone() {
+    let hosts = Hosts::new();
+    let [one, two, three] = hosts.start_three();
     put("/copied", "").send_to(one.ports.s3).expect(200);
     put("/copied/before", "in the copy").send_to(two.ports.s3).expect(200);
-    let folder = |name: &str| nodes.folder.path().join(name);
+    let folder = |name: &str| hosts.folder.path().join(name);
     let copy = |to: &str| {
         let copied = Command::new("cp").arg("-a").args([three.data(), &folder(to)]).status();
         assert!(copied.expect("it runs").success());
@@ -247,7 +247,7 @@ fn copy_of_a_node_cannot_rejoin_but_serves_standalone() {
     let saved =
         stria_command().args(["tools", "copy"]).arg(folder("backup")).arg("--data").arg(folder("3")).output();
     assert!(saved.as_ref().expect("it runs").status.success(), "{saved:?}");
-    let start_again = || nodes.start(3);
+    let start_again = || hosts.start(3);
     let three = start_again();
     wait_for("its return", || state_of(3, &one).0.then_some(()));
     three.stop();
@@ -255,15 +255,15 @@ fn copy_of_a_node_cannot_rejoin_but_serves_standalone() {
     let copied = Command::new("cp").arg("-a").args([&stopped, &folder("stopped")]).status();
     assert!(copied.expect("it runs").success());
     drop(start_again());
-    assert!(refused_with(&folder("while-it-ran"), &nodes.flags(3)).contains("is a copy of node 3"));
-    assert!(refused_with(&folder("stopped"), &nodes.flags(3)).contains("later restart of this node"));
+    assert!(refused_with(&folder("while-it-ran"), &hosts.flags(3)).contains("is a copy of node 3"));
+    assert!(refused_with(&folder("stopped"), &hosts.flags(3)).contains("later restart of this node"));
 
     let alone = Server::start(&folder("backup"));
     assert_eq!(get("/copied/before").send_to(alone.ports.s3).expect(200).text(), "in the copy");
     put("/copied/alone", "on its own").send_to(alone.ports.s3).expect(200);
     alone.stop();
     // It can found another cluster.
-    let others = Nodes::new();
+    let others = Hosts::new();
     let bootstrap = [others.flags(1).to_vec(), vec!["--bootstrap=true".to_owned()]].concat();
     let bootstrap: Vec<&str> = bootstrap.iter().map(String::as_str).collect();
     let alone = Server::start_with(&folder("backup"), &bootstrap);
@@ -274,15 +274,15 @@ fn copy_of_a_node_cannot_rejoin_but_serves_standalone() {
 
 #[test]
 fn store_cannot_switch_between_cluster_and_standalone() {
-    let (nodes, folder) = (Nodes::new(), tempfile::tempdir().expect("a directory"));
+    let (hosts, folder) = (Hosts::new(), tempfile::tempdir().expect("a directory"));
     let data = folder.path().join("alone");
-    let flags = nodes.flags(1);
+    let flags = hosts.flags(1);
     Server::start_with(&data, &[flags[4].as_str()]).stop();
     assert!(refused_with(&data, &flags).contains("belongs to a standalone server"));
     let bootstrap = Vec::from_iter(flags.iter().map(String::as_str).chain(["--bootstrap=true"]));
     Server::start_with(&data, &bootstrap).stop();
     assert!(refused_with(&data, &[]).contains("--seeds"));
-    assert!(refused_with(&data, &nodes.flags(2)).contains("--node-id 1"));
+    assert!(refused_with(&data, &hosts.flags(2)).contains("--node-id 1"));
 
     std::fs::remove_file(data.join("node.json")).expect("removed");
     let refusal = refused_with(&data, &[]);

@@ -4,11 +4,11 @@ use std::{fs, path::Path, process::Command};
 
 use stria_harness::{
     drives::DriveServer,
-    hosts::Nodes,
+    hosts::Hosts,
     server::{Server, Topology, refused, setup},
     *,
 };
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 /// Copies a directory over another, without the volumes, as if those were raw devices.
 fn copy_without_volumes(from: &Path, to: &Path) {
@@ -27,9 +27,9 @@ fn snapshot_metadata(server: &Server, to: &Path) {
 /// A host discarded such metadata at once, even if no quorum was left to replace it.
 #[test]
 fn rolled_back_metadata_is_kept_until_a_leader_can_replace_it() {
-    let nodes = Nodes::new();
-    let path = |name: &str| nodes.folder.path().join(name);
-    let servers = nodes.start_three();
+    let hosts = Hosts::new();
+    let path = |name: &str| hosts.folder.path().join(name);
+    let servers = hosts.start_three();
     snapshot_metadata(&servers[0], &path("old"));
     let old = stria_meta::raft::RaftReset::read(stria_datadir::open_meta(&path("old")).unwrap());
     let old_position = old.unwrap().unwrap().position();
@@ -39,13 +39,13 @@ fn rolled_back_metadata_is_kept_until_a_leader_can_replace_it() {
         std::thread::sleep(std::time::Duration::from_secs(1));
         snapshot_metadata(&servers[1], &path("peer"));
         let map = stria_datadir::open_meta(&path("peer")).ok()?.snapshot().cluster.clone();
-        (map.nodes[&NodeId(1)].position.last.applied > old_position).then_some(())
+        (map.hosts[&DriveId(1)].position.last.applied > old_position).then_some(())
     });
     drop(servers);
     copy_without_volumes(&path("old"), &path("1/meta"));
 
     let spawn = |id: usize| {
-        must(stria_harness::Server::spawn(&setup(&path(&id.to_string())).with_flags(&nodes.flags(id))))
+        must(stria_harness::Server::spawn(&setup(&path(&id.to_string())).with_flags(&hosts.flags(id))))
     };
     let start_first = || {
         let first = spawn(1);
@@ -149,7 +149,7 @@ fn a_sole_drive_bootstraps_again_from_older_metadata() {
     server.send(&put("/kept", "")).expect(200);
     server.stop();
     copy_without_volumes(&server.setup.data, copy.path());
-    let flags = Nodes::new().flags(1);
+    let flags = Hosts::new().flags(1);
     server.setup = server.setup.clone().with_flags(&flags[..4]).with_flags(&["--bootstrap=true"]);
     server.restart();
     write_private_object(&server);

@@ -4,7 +4,7 @@ use std::{fs, thread};
 
 use stria_base::Secret;
 use stria_harness::{
-    hosts::{Nodes, SECRET, cluster, node},
+    hosts::{Hosts, SECRET, cluster, host},
     iam::iam,
     server::{Server, Setup, admin, refused_with, setup},
     *,
@@ -15,29 +15,29 @@ use stria_peer::{identity::authority_key, token::JoinToken};
 const OTHER_SECRET: &str = "Zk3vQ8pLr1Xw9TnB5cYh2JdGm7sUa0EiOq4fNx6RbWo=";
 const WEAK_SECRET: &str = "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
 
-fn flags_with(nodes: &Nodes, id: usize, secret: &str) -> [String; 5] {
-    nodes.flags(id).map(|flag| flag.replace(SECRET, secret))
+fn flags_with(hosts: &Hosts, id: usize, secret: &str) -> [String; 5] {
+    hosts.flags(id).map(|flag| flag.replace(SECRET, secret))
 }
 
 /// Starts three nodes with `secret`. Each logs to the file `N.log`.
-fn start_three_with(nodes: &Nodes, secret: &str) -> [Server; 3] {
+fn start_three_with(hosts: &Hosts, secret: &str) -> [Server; 3] {
     let start = |id: usize| {
-        let (data, flags) = (nodes.folder.path().join(id.to_string()), flags_with(nodes, id, secret));
+        let (data, flags) = (hosts.folder.path().join(id.to_string()), flags_with(hosts, id, secret));
         Server::start_logged_with(&data, &data.with_extension("log"), &flags.each_ref().map(String::as_str))
     };
     thread::scope(|scope| {
-        [1, 2, 3].map(|id| scope.spawn(move || start(id))).map(|node| node.join().expect("a node"))
+        [1, 2, 3].map(|id| scope.spawn(move || start(id))).map(|host| host.join().expect("a node"))
     })
 }
 
 #[test]
 fn a_new_secret_invalidates_session_tokens() {
-    let nodes = Nodes::new();
-    let before = nodes.start_three();
+    let hosts = Hosts::new();
+    let before = hosts.start_three();
     let token = TemporaryKey::of(&iam("Action=GetSessionToken").send_to(before[0].ports.s3).expect(200));
     get("/").by_session(&token).send_to(before[1].ports.s3).expect(200);
     drop(before);
-    let after = start_three_with(&nodes, OTHER_SECRET);
+    let after = start_three_with(&hosts, OTHER_SECRET);
     get("/").send_to(after[0].ports.s3).expect(200);
     assert!([400, 403].contains(&get("/").by_session(&token).send_to(after[0].ports.s3).status));
 }
@@ -46,16 +46,16 @@ fn a_new_secret_invalidates_session_tokens() {
 /// public, and obtain the new secret.
 #[test]
 fn a_new_secret_revokes_join_tokens() {
-    let nodes = Nodes::new();
+    let hosts = Hosts::new();
     let issue = |server: &Server| {
         JoinToken::parse(cluster(server, &["token"]).lines().next().expect("a line")).expect("a token")
     };
-    let data = nodes.folder.path().join("4");
+    let data = hosts.folder.path().join("4");
     let flags = |token: &JoinToken| {
-        [&nodes.flags(4)[..2], &[format!("--cluster-token={}", *token.to_text())]].concat()
+        [&hosts.flags(4)[..2], &[format!("--cluster-token={}", *token.to_text())]].concat()
     };
-    let mut old = issue(&nodes.start_three()[0]);
-    let after = start_three_with(&nodes, OTHER_SECRET);
+    let mut old = issue(&hosts.start_three()[0]);
+    let after = start_three_with(&hosts, OTHER_SECRET);
     old.authority = authority_key(&Secret(OTHER_SECRET.into()));
     assert!(refused_with(&data, &flags(&old)).contains("the cluster rejected the join token"));
     assert!(!data.join("cluster.secret").exists());
@@ -64,9 +64,9 @@ fn a_new_secret_revokes_join_tokens() {
 
 #[test]
 fn different_root_credentials_are_reported_on_both_sides() {
-    let nodes = Nodes::new();
-    let [one, _two, three] = nodes.start_three_with(|id| {
-        let usual = setup(&nodes.folder.path().join(id.to_string())).with_flags(&nodes.flags(id));
+    let hosts = Hosts::new();
+    let [one, _two, three] = hosts.start_three_with(|id| {
+        let usual = setup(&hosts.folder.path().join(id.to_string())).with_flags(&hosts.flags(id));
         let secret_key = usual.secret_key.clone() + if id == 3 { "-other" } else { "" };
         Server::launch(&Setup { secret_key, ..usual })
     });
@@ -82,46 +82,46 @@ fn different_root_credentials_are_reported_on_both_sides() {
 
 #[test]
 fn weak_secret_cannot_bootstrap_but_existing_cluster_runs_and_grows() {
-    let nodes = Nodes::new();
-    let (weak, data) = (flags_with(&nodes, 1, WEAK_SECRET), |name: &str| nodes.folder.path().join(name));
+    let hosts = Hosts::new();
+    let (weak, data) = (flags_with(&hosts, 1, WEAK_SECRET), |name: &str| hosts.folder.path().join(name));
     assert!(refused_with(&data("1"), &weak).contains("openssl rand -hex 32"));
     Server::start(&data("alone")).stop();
     let bootstrap = [&weak[..], &["--bootstrap=true".to_owned()]].concat();
     assert!(refused_with(&data("alone"), &bootstrap).contains("openssl rand -hex 32"));
 
-    drop(nodes.start_three());
-    let _existing = start_three_with(&nodes, WEAK_SECRET);
+    drop(hosts.start_three());
+    let _existing = start_three_with(&hosts, WEAK_SECRET);
     assert!(fs::read_to_string(data("1.log")).expect("a log").contains("could be guessed offline"));
-    Server::start_with(&data("4"), &flags_with(&nodes, 4, WEAK_SECRET).each_ref().map(String::as_str));
+    Server::start_with(&data("4"), &flags_with(&hosts, 4, WEAK_SECRET).each_ref().map(String::as_str));
 }
 
 #[test]
 #[ignore = "slow: faults of a cluster"]
-fn a_removed_node_gets_no_keys() {
-    let nodes = Nodes::new();
+fn a_removed_host_gets_no_keys() {
+    let hosts = Hosts::new();
     for id in ["1", "2", "3"] {
-        let data = nodes.folder.path().join(id);
+        let data = hosts.folder.path().join(id);
         fs::create_dir(&data).expect("created");
         fs::write(data.join("credentials.json"), r#"{"access_key":"A","secret_key":"rotated"}"#)
             .expect("written");
     }
-    let [one, two, three] = nodes.start_three();
+    let [one, two, three] = hosts.start_three();
     cluster(&one, &["pause"]);
-    let mut four = nodes.start(4);
+    let mut four = hosts.start(4);
     assert!(
         fs::read_to_string(four.data().join("credentials.json")).expect("a member's").contains("rotated")
     );
     let notice = cluster(&one, &["remove-node", "4"]);
     wait_for("the removal", || {
-        [&one, &two, &three].iter().all(|asked| node(4, asked).is_null()).then_some(())
+        [&one, &two, &three].iter().all(|asked| host(4, asked).is_null()).then_some(())
     });
     assert!(four.wait().success(), "a requested removal is not an error");
     drop(four);
     // The removed host tries the id of a member, its own, and a new one.
     let flags_as =
-        |id: u16| nodes.flags(4).map(|flag| flag.replace("--node-id=4", &format!("--node-id={id}")));
+        |id: u16| hosts.flags(4).map(|flag| flag.replace("--node-id=4", &format!("--node-id={id}")));
     for (id, expected) in [(2, "data directory"), (4, "removed"), (5, "needs a join token")] {
-        let again = nodes.folder.path().join(format!("again-{id}"));
+        let again = hosts.folder.path().join(format!("again-{id}"));
         let refusal = refused_with(&again, &flags_as(id));
         assert!(!again.join("credentials.json").exists(), "node {id} has received the keys");
         assert!(refusal.contains(expected), "{refusal}");
@@ -132,18 +132,18 @@ fn a_removed_node_gets_no_keys() {
     let token = format!("--cluster-token={}", token["token"].as_str().expect("a token"));
     let flags = [&flags_as(5)[..], &[token]].concat();
     Server::start_with(
-        &nodes.folder.path().join("again-5"),
+        &hosts.folder.path().join("again-5"),
         &Vec::from_iter(flags.iter().map(String::as_str)),
     );
-    assert!(!node(5, &one).is_null());
+    assert!(!host(5, &one).is_null());
     let log = [&one, &two, &three].map(|server| server.running.log()).concat();
     assert!(log.lines().any(|line| line.contains("keys to a new node") && line.contains("node=4")), "{log}");
 }
 
 #[test]
 fn the_secret_and_the_root_key_rotate_while_the_cluster_serves() {
-    let nodes = Nodes::new();
-    let mut servers = Vec::from(nodes.start_three());
+    let hosts = Hosts::new();
+    let mut servers = Vec::from(hosts.start_three());
     let write = |server: &Server, key: &str| {
         let request = put(&format!("/vault/{key}"), key).with("x-amz-server-side-encryption", "AES256");
         wait_for("a write", || (request.send_to(server.ports.s3).status == 200).then_some(()));
@@ -155,12 +155,12 @@ fn the_secret_and_the_root_key_rotate_while_the_cluster_serves() {
     let mut restart =
         |servers: &mut Vec<Server>, id: usize, secret: &str, edit: &dyn Fn(String) -> String| {
             servers.remove(id - 1).stop();
-            let data = nodes.folder.path().join(id.to_string());
+            let data = hosts.folder.path().join(id.to_string());
             let file = data.join("encryption.keys");
             fs::write(&file, edit(fs::read_to_string(&file).expect("keys"))).expect("written");
             servers.insert(
                 id - 1,
-                Server::start_with(&data, &flags_with(&nodes, id, secret).each_ref().map(String::as_str)),
+                Server::start_with(&data, &flags_with(&hosts, id, secret).each_ref().map(String::as_str)),
             );
             keys.push(format!("object-{}", keys.len()));
             write(&servers[id - 1], keys.last().expect("pushed"));
@@ -203,9 +203,9 @@ fn the_secret_and_the_root_key_rotate_while_the_cluster_serves() {
     }
 
     servers.remove(2).stop();
-    let data = nodes.folder.path().join("3");
+    let data = hosts.folder.path().join("3");
     // One node cannot give up a key that its peers still use.
     let replaced = format!("# lost {old}\n# lost {new}\n{}", "6b".repeat(32));
     fs::write(data.join("encryption.keys"), replaced).expect("written");
-    assert!(refused_with(&data, &flags_with(&nodes, 3, OTHER_SECRET)).contains("lacks the encryption key"));
+    assert!(refused_with(&data, &flags_with(&hosts, 3, OTHER_SECRET)).contains("lacks the encryption key"));
 }

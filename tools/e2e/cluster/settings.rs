@@ -3,7 +3,7 @@
 
 use serde_json::json;
 use stria_harness::{
-    hosts::{Nodes, ask, cluster, node},
+    hosts::{Hosts, ask, cluster, host},
     server::{Server, admin},
     *,
 };
@@ -19,12 +19,12 @@ fn wait_for_output(server: &Server, words: &[&str], expected: &str) {
 
 #[test]
 fn a_new_cluster_has_the_newest_version_and_changes_its_replica_count() {
-    let nodes = Nodes::new();
-    let [one, two, three] = nodes.start_three_with(|id| {
-        let (flags, tuning) = (nodes.flags(id), "--raft-batch=2");
+    let hosts = Hosts::new();
+    let [one, two, three] = hosts.start_three_with(|id| {
+        let (flags, tuning) = (hosts.flags(id), "--raft-batch=2");
         let location = format!("--location=rack=r,host=h{id}");
         let flags: Vec<&str> = flags.iter().map(String::as_str).chain([&location, tuning]).collect();
-        Server::start_with(&nodes.folder.path().join(id.to_string()), &flags)
+        Server::start_with(&hosts.folder.path().join(id.to_string()), &flags)
     });
     expect_output(&one, &["upgrade", "status"], "nothing is left to finalize");
     expect_output(&one, &["upgrade", "hold"], "can no longer be held");
@@ -71,8 +71,8 @@ fn a_new_cluster_has_the_newest_version_and_changes_its_replica_count() {
 
 #[test]
 fn aliases_of_routes_and_commands_do_what_their_originals_do() {
-    let nodes = Nodes::new();
-    let [one, _two, _three] = nodes.start_three();
+    let hosts = Hosts::new();
+    let [one, _two, _three] = hosts.start_three();
     let accept = |path: &str| {
         let (status, text) = ask(&one, "POST", path);
         assert_eq!(status, 202, "{path}: {text}");
@@ -81,7 +81,7 @@ fn aliases_of_routes_and_commands_do_what_their_originals_do() {
         let status = || ask(&one, "GET", "/cluster/rebalance/status").1;
         wait_for("the switch", || (status()["is_rebalance_paused"] == is_paused).then_some(()));
     };
-    let wait_for_state = |state: &str| wait_for(state, || (node(3, &one)["state"] == state).then_some(()));
+    let wait_for_state = |state: &str| wait_for(state, || (host(3, &one)["state"] == state).then_some(()));
     wait_for_output(&one, &["nodes"], "3 of 3 nodes are up");
     for path in ["/cluster/nodes", "/cluster/members"] {
         assert_eq!(ask(&one, "GET", path).1.as_array().map(Vec::len), Some(3), "{path}");

@@ -7,7 +7,7 @@ use std::{
 };
 
 use stria_harness::{
-    hosts::{Nodes, SECRET, node},
+    hosts::{Hosts, SECRET, host},
     server::Server,
 };
 
@@ -31,15 +31,15 @@ fn answer(mut client: TcpStream, ports: &[u16]) -> std::io::Result<()> {
 
 #[test]
 fn pods_find_each_other_by_srv_records() {
-    let (nodes, dns) = (Nodes::new(), TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let (hosts, dns) = (Hosts::new(), TcpListener::bind("127.0.0.1:0").expect("a port"));
     let (links, seeds) =
-        (nodes.links, format!("--seeds=srv:3:stria.service.consul@{}", dns.local_addr().expect("bound")));
+        (hosts.links, format!("--seeds=srv:3:stria.service.consul@{}", dns.local_addr().expect("bound")));
     thread::spawn(move || dns.incoming().flatten().for_each(|client| drop(answer(client, &links[..3]))));
-    let [one, _two, _three] = nodes.start_three_with(|id| {
+    let [one, _two, _three] = hosts.start_three_with(|id| {
         let (name, listen) =
             (format!("--node-id=pod:stria-{}", id - 1), format!("--node-listen=127.0.0.1:{}", links[id - 1]));
         let flags = [&name, &listen, &seeds, "--cluster-secret", SECRET, "--pg-count=8"];
-        Server::start_with(&nodes.folder.path().join(id.to_string()), &flags)
+        Server::start_with(&hosts.folder.path().join(id.to_string()), &flags)
     });
-    assert_eq!(node(3, &one)["address"], format!("127.0.0.1:{}", links[2]));
+    assert_eq!(host(3, &one)["address"], format!("127.0.0.1:{}", links[2]));
 }

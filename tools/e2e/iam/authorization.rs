@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use stria_harness::{
-    hosts::Nodes,
+    hosts::Hosts,
     iam::{Key, create_ann, do_all, document, encoded, iam, statement},
     minio_admin::{call, sealed},
     server::{SECRET_KEY, Server},
@@ -97,8 +97,8 @@ fn admin_calls_are_authorized_before_decryption_and_count_against_the_rate() {
 
 #[test]
 fn locks_have_the_same_conditions_sessions_and_rates_on_both_ports() {
-    let nodes = Nodes::new();
-    let [one, _two, _three] = nodes.start_three();
+    let hosts = Hosts::new();
+    let [one, _two, _three] = hosts.start_three();
     let (port, ann) = (one.ports.s3, create_ann(one.ports.s3));
     let routes = [(one.ports.s3, "/-/locks"), (one.ports.admin, "/cluster/locks")];
     let lock = |method: &'static str, target: String| {

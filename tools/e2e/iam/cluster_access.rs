@@ -2,7 +2,7 @@
 
 use stria_harness::{
     drives::DriveServer,
-    hosts::{Nodes, ask},
+    hosts::{Hosts, ask},
     iam::{Key, iam, key_in, user},
     server::stria_command,
     *,
@@ -24,8 +24,8 @@ fn send_twice(port: u16, request: &Request) -> [u16; 2] {
 
 #[test]
 fn policies_delegate_status_and_commands_but_not_secrets() {
-    let nodes = Nodes::new();
-    let [one, _two, _three] = nodes.start_three();
+    let hosts = Hosts::new();
+    let [one, _two, _three] = hosts.start_three();
     let send = |request: Request| request.send_to(one.ports.s3);
     let viewer = user(&send, "viewer", r#"["stria:ViewCluster"]"#);
     let admin = user(&send, "admin", r#"["*"]"#);
@@ -59,7 +59,7 @@ fn policies_delegate_status_and_commands_but_not_secrets() {
         let mut command = stria_command();
         command.args(["cluster", verb, &format!("--admin-listen=127.0.0.1:{}", one.ports.admin)]);
         command.env("AWS_ACCESS_KEY_ID", key.0).env("AWS_SECRET_ACCESS_KEY", key.1);
-        command.current_dir(nodes.folder.path());
+        command.current_dir(hosts.folder.path());
         command
     };
     let run = |key: Key, verb: &str| command(key, verb).output().expect("it runs");

@@ -8,7 +8,7 @@ use std::{
 };
 
 use stria_harness::{
-    hosts::Nodes,
+    hosts::Hosts,
     ledger::{Ledger, stria},
     server::{Server, admin},
     *,
@@ -115,8 +115,8 @@ fn leaves(port: u16) -> Vec<Vec<u8>> {
 #[ignore = "slow: faults of a cluster"]
 fn checkpoints_stay_consistent_across_failovers() {
     let kills = std::env::var("STRIA_LEDGER_KILLS").map_or(1, |text| text.parse().expect("a number"));
-    let nodes = Nodes::new();
-    let mut servers = nodes.start_three().map(Some);
+    let hosts = Hosts::new();
+    let mut servers = hosts.start_three().map(Some);
     let ports = servers.each_ref().map(|server| AtomicU16::new(server.as_ref().unwrap().ports.s3));
     let key = VerifierKey::parse(&Ledger::create(ports[0].load(Relaxed), "log", &["--segment-size=50"]).vkey)
         .unwrap();
@@ -141,7 +141,7 @@ fn checkpoints_stay_consistent_across_failovers() {
             wait_for_growth(survivor);
             servers[primary] = None;
             wait_for_growth(survivor);
-            ports[primary].store(servers[primary].insert(nodes.start(primary + 1)).ports.s3, Relaxed);
+            ports[primary].store(servers[primary].insert(hosts.start(primary + 1)).ports.s3, Relaxed);
         }
         is_done.store(true, Relaxed);
         clients.into_iter().map(|client| client.join().unwrap()).unzip()

@@ -11,7 +11,7 @@ use std::{
 use stria_api::client;
 use stria_base::{Credentials, Secret};
 use stria_harness::{
-    hosts::Nodes,
+    hosts::Hosts,
     iam::{document, encoded, iam, statement},
     relay::proxy,
     server::{ACCESS_KEY, SECRET_KEY, Server, Topology, refused_with, stria_command},
@@ -121,8 +121,8 @@ fn tcp_clients_need_a_signature_for_all_but_health_and_metrics() {
 
 #[test]
 fn join_tokens_do_not_cross_the_network() {
-    let nodes = Nodes::new();
-    let [one, _two, _three] = nodes.start_three();
+    let hosts = Hosts::new();
+    let [one, _two, _three] = hosts.start_three();
     assert_eq!(command_as_root(proxy(one.ports.admin, "").0, "/cluster/token"), 403);
     assert_eq!(command_as_root(one.ports.admin, "/cluster/token"), 200);
 }

@@ -10,7 +10,7 @@ use std::{
 use serde_json::Value;
 use stria_engine::{bucket_replication::Stamps, lock::Lock, object::VersionId};
 use stria_harness::{
-    hosts::{Nodes, cluster},
+    hosts::{Hosts, cluster},
     iam::iam,
     server::Server,
     store::Store,
@@ -173,10 +173,10 @@ fn a_change_of_the_lock_of_a_replica_is_logged() {
 
 #[test]
 fn cluster_commands_and_join_tokens_are_logged() {
-    let nodes = Nodes::new();
-    let log = |id: usize| nodes.folder.path().join(format!("audit-{id}"));
-    let [one, _two, _three] = nodes.start_three_with(|id| {
-        nodes.start_through(&["env", &format!("STRIA_AUDIT_LOG={}", log(id).display())], id)
+    let hosts = Hosts::new();
+    let log = |id: usize| hosts.folder.path().join(format!("audit-{id}"));
+    let [one, _two, _three] = hosts.start_three_with(|id| {
+        hosts.start_through(&["env", &format!("STRIA_AUDIT_LOG={}", log(id).display())], id)
     });
     for (command, path) in [("pause", "/cluster/maintenance/enable"), ("token", "/cluster/token")] {
         cluster(&one, &[command]);

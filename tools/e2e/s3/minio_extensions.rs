@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use stria_harness::{
-    hosts::Nodes,
+    hosts::Hosts,
     iam::{Key, allowing, do_all},
     server::{Server, Topology, shared, topology},
     *,
@@ -107,7 +107,7 @@ fn a_listing_with_much_metadata_continues_on_further_pages() {
 }
 
 #[test]
-fn cluster_health_and_server_info_show_a_dead_node() {
+fn cluster_health_and_server_info_show_a_dead_host() {
     let status =
         |port, path: &str| get(&format!("/minio/health/cluster{path}")).send_anonymously_to(port).status;
     // Maintenance takes a whole host down.
@@ -117,8 +117,8 @@ fn cluster_health_and_server_info_show_a_dead_node() {
         [200, 200, maintenance]
     );
 
-    let nodes = Nodes::new();
-    let [one, two, three] = nodes.start_three();
+    let hosts = Hosts::new();
+    let [one, two, three] = hosts.start_three();
     let port = one.ports.s3;
     wait_for("all replicas", || (status(port, "?maintenance=true") == 200).then_some(()));
     three.signal("KILL");

@@ -11,7 +11,7 @@ use stria_api::{client::ApiClient, routes::ListJobs, server::REWRAP_JOB};
 use stria_harness::{
     drives::DriveServer,
     external::ExternalServer,
-    hosts::{Nodes, node},
+    hosts::{Hosts, host},
     server::{metric, read_root_keys, signal, write_root_keys},
     store::{ROOT, Store, document, json_of},
     *,
@@ -455,11 +455,11 @@ fn rotation_under_load_leaves_every_object_readable() {
 #[test]
 #[ignore = "needs the program vault"]
 fn replica_that_missed_a_rewrap_serves_every_object_after_the_retirement() {
-    let nodes = Nodes::new();
+    let hosts = Hosts::new();
     let (first, two, three) = thread::scope(|scope| {
-        let nodes = &nodes;
-        let [two, three] = [2, 3].map(|id| scope.spawn(move || nodes.start(id)));
-        let first = Store::start(&nodes.flags(1).each_ref().map(String::as_str));
+        let hosts = &hosts;
+        let [two, three] = [2, 3].map(|id| scope.spawn(move || hosts.start(id)));
+        let first = Store::start(&hosts.flags(1).each_ref().map(String::as_str));
         (first, two.join().expect("a node"), three.join().expect("a node"))
     });
     let (_vault, mut store) = with_vault(first);
@@ -488,9 +488,9 @@ fn replica_that_missed_a_rewrap_serves_every_object_after_the_retirement() {
         is_over.store(true, SeqCst);
         written.extend(writer.join().expect("it ends"));
     });
-    let three = nodes.start(3);
+    let three = hosts.start(3);
     wait_for("the node's recovery", || {
-        let status = node(3, &two);
+        let status = host(3, &two);
         (status["is_up"] == true && status["pgs_backfilling"] == 0).then_some(())
     });
     assert_eq!(versions(&store, "finance").len(), 1);

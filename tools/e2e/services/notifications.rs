@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use aws_lc_rs::hmac;
 use stria_harness::{
-    hosts::Nodes,
+    hosts::Hosts,
     server::metric,
     store::{Store, delete_keys, json_of, tagging},
     webhook::{ALL_WRITES, Delivery, SILENT, Webhook, notification},
@@ -270,9 +270,9 @@ fn readers_cannot_fill_a_queue() {
 
 #[test]
 #[ignore = "slow: faults of a cluster"]
-fn the_surviving_nodes_deliver_the_events_of_a_dead_one() {
-    let (nodes, hook) = (Nodes::new(), Webhook::start());
-    let [one, two, _three] = nodes.start_three();
+fn the_surviving_hosts_deliver_the_events_of_a_dead_one() {
+    let (hosts, hook) = (Hosts::new(), Webhook::start());
+    let [one, two, _three] = hosts.start_three();
     let remote = serde_json::json!({"url": hook.url}).to_string();
     let setup = [put("/-/v1/remotes/hook", remote), post("/-/v1/remotes/hook/pause", ""), put("/docs", "")];
     let writes = (0..40).map(|key| put(&format!("/docs/{key}"), ""));

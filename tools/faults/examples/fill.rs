@@ -110,7 +110,7 @@ async fn fill(env: LinuxEnv, job: Job, port: MeshPort<RouterMessage>) {
     let store = engine.store().clone();
     while left.get() > 0 {
         env.sleep(250_000_000).await;
-        store.set_node_migration_phase(store.migration_phase());
+        store.set_drive_migration_phase(store.migration_phase());
         if store.checkpoint_due() {
             store.checkpoint().await.unwrap_or_else(|error| panic!("{error}"));
         }

@@ -26,7 +26,7 @@ use std::{
 use stria_api::{
     client as admin,
     cluster::ClusterStatus,
-    drives::{DriveState, DriveStatus},
+    drives::{DriveCondition, LocalDriveStatus},
 };
 use stria_bench::Random;
 use stria_harness::{Topology, signal};
@@ -51,7 +51,7 @@ struct Subject {
     setup: Setup,
     drives: Vec<PathBuf>,
     /// The id of the first node of each drive.
-    nodes: Vec<u16>,
+    ids: Vec<u16>,
 }
 
 fn content(key: u64) -> Vec<u8> {
@@ -130,11 +130,11 @@ impl Subject {
     fn launch(setup: Setup, cores: u16) -> io::Result<(Self, Server)> {
         let (server, banner) = launch(&setup, cores, &setup.data.join("log"))?;
         println!("started       in {:.1?}; the log is in {}", banner.ready, setup.data.display());
-        let mut subject = Self { drives: setup.drives(), setup, nodes: Vec::new() };
+        let mut subject = Self { drives: setup.drives(), setup, ids: Vec::new() };
         subject.wait_for_redundancy()?;
-        let nodes = subject.status("status", |_| true)?.nodes;
-        let node_of = |drive: &PathBuf| nodes.iter().find(|node| Path::new(&node.name.drive) == drive);
-        subject.nodes = subject.drives.iter().filter_map(node_of).map(|node| node.node).collect();
+        let drives = subject.status("status", |_| true)?.drives;
+        let drive_of = |path: &PathBuf| drives.iter().find(|drive| Path::new(&drive.name.path) == path);
+        subject.ids = subject.drives.iter().filter_map(drive_of).map(|drive| drive.drive_id).collect();
         let made = Client::new(subject.setup.listen).request("PUT", "/drives", b"")?;
         ensure(made.is_success(), || format!("the bucket was not made: {}", made.status))?;
         Ok((subject, server))
@@ -156,18 +156,19 @@ impl Subject {
         wait_for(what, || get(&self.setup, "/cluster/status").filter(&condition))
     }
 
-    fn wait_for_drive(&self, nth: usize, state: DriveState) -> io::Result<DriveStatus> {
+    fn wait_for_drive(&self, nth: usize, state: DriveCondition) -> io::Result<LocalDriveStatus> {
         let is_wanted =
-            |drive: &DriveStatus| drive.path.as_ref() == Some(&self.drives[nth]) && drive.state == state;
+            |drive: &LocalDriveStatus| drive.path.as_ref() == Some(&self.drives[nth]) && drive.state == state;
         let hosts = self.setup.hosts();
-        let find =
-            || get::<Vec<DriveStatus>>(&hosts[nth % hosts.len()], "/drives")?.into_iter().find(is_wanted);
+        let find = || {
+            get::<Vec<LocalDriveStatus>>(&hosts[nth % hosts.len()], "/drives")?.into_iter().find(is_wanted)
+        };
         wait_for(&format!("drive {nth} that is {state}"), find)
     }
 
     fn is_redundant(&self, status: &ClusterStatus) -> bool {
         let count = self.drives.len();
-        (status.nodes.len(), status.count_nodes(|node| node.is_up)) == (count, count)
+        (status.drives.len(), status.count_drives(|drive| drive.is_up)) == (count, count)
             && status.replicas_missing + status.erasure.degraded_bytes == 0
             && status.pgs_misplaced + status.pgs_unavailable == 0
     }
@@ -178,7 +179,7 @@ impl Subject {
 
     /// Stops the metadata process of a drive, and waits until the server has restarted the drive.
     fn hang(&self, nth: usize) -> io::Result<()> {
-        let (pid, begun) = (self.wait_for_drive(nth, DriveState::Up)?.pid, Instant::now());
+        let (pid, begun) = (self.wait_for_drive(nth, DriveCondition::Up)?.pid, Instant::now());
         let stopped = pid.ok_or_else(|| io::Error::other("the drive has no metadata process"))?;
         signal(stopped, "STOP")?;
         // Only a change of the metadata accesses it.
@@ -186,7 +187,7 @@ impl Subject {
         let bucket = format!("/other-{stopped}");
         wait_for("new bucket", || client.request("PUT", &bucket, b"").ok().filter(|it| it.is_success()))?;
         wait_for("restart", || {
-            self.wait_for_drive(nth, DriveState::Up).ok().filter(|drive| drive.pid != pid)
+            self.wait_for_drive(nth, DriveCondition::Up).ok().filter(|drive| drive.pid != pid)
         })?;
         println!("hung drive    restarted after {:.1?}", begun.elapsed());
         Ok(())
@@ -198,10 +199,10 @@ impl Subject {
         let (path, begun) = (&self.drives[nth], Instant::now());
         wait_for("removal of the files", || fs::remove_dir_all(path).ok())?;
         fs::create_dir(path)?;
-        self.wait_for_drive(nth, DriveState::Failed)?;
+        self.wait_for_drive(nth, DriveCondition::Failed)?;
         let failed = begun.elapsed();
         wait_for("replacement", || self.setup.run(&["drive", "replace", &path.display().to_string()]).ok())?;
-        self.wait_for_drive(nth, DriveState::Up)?;
+        self.wait_for_drive(nth, DriveCondition::Up)?;
         println!("drive {nth}       failed after {failed:.1?}; replaced after {:.1?}", begun.elapsed());
         Ok(())
     }

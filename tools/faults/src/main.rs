@@ -101,7 +101,7 @@ fn main() -> ExitCode {
         "churn" => churn::run(&options),
         "container" => container::run(&options),
         "cluster" => cluster::run(&options),
-        "crash" if options.nodes > 1 => cluster::run(&options),
+        "crash" if options.hosts > 1 => cluster::run(&options),
         "crash" => crash::run(&options),
         "upgrade" => cluster::upgrade::run(&options),
         "services" => cluster::services::run(&options),

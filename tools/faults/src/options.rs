@@ -34,7 +34,7 @@ pub struct Options {
     /// How often `crash` and `cluster` kill a server.
     pub kills: u64,
     /// Number of servers under test; more than one make a cluster.
-    pub nodes: u8,
+    pub hosts: u8,
     /// Number of network partitions that `cluster` injects; with 0 it kills nodes instead.
     pub cuts: u64,
     /// Whether `cluster` gives one node a slow disk instead.
@@ -91,7 +91,7 @@ impl Options {
             memory: "8G".to_owned(),
             index_memory: None,
             kills: 20,
-            nodes: 1,
+            hosts: 1,
             cuts: 0,
             has_slow_member: words.iter().any(|word| word == "--slow"),
             has_small_objects: words.iter().any(|word| word == "--small"),
@@ -145,8 +145,8 @@ impl Options {
                 "--data" => options.data = value.into(),
                 "--kills" => options.kills = number()?,
                 "--nodes" => {
-                    let nodes = value.parse().ok().filter(|nodes| (1..=9).contains(nodes));
-                    options.nodes = nodes.ok_or_else(|| format!("--nodes {value}: from 1 to 9"))?;
+                    let hosts = value.parse().ok().filter(|hosts| (1..=9).contains(hosts));
+                    options.hosts = hosts.ok_or_else(|| format!("--nodes {value}: from 1 to 9"))?;
                 }
                 "--cuts" => options.cuts = number()?,
                 "--seconds" => options.seconds = number()?,

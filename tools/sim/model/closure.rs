@@ -13,7 +13,7 @@ use stria_pg::peering::{PgMapping, epoch_of};
 use crate::{
     drive::Fault,
     interner::Interner,
-    model::{Model, NONE, NodeSummary, State},
+    model::{DriveSummary, Model, NONE, State},
     sets::{Branch, EMPTY, END, Set, Sets},
     step::EventId,
 };
@@ -74,7 +74,7 @@ impl Closure {
     pub fn of(&mut self, model: &mut Model, state: &State, set: Set) -> Set {
         let world = model.world(state);
         let learns = |at| world.entries.iter().map(move |entry| (at, *entry));
-        let learns = (0..model.bounds.nodes).flat_map(learns);
+        let learns = (0..model.bounds.drives).flat_map(learns);
         let offers =
             learns.map(|(at, entry)| (at, EventId::NewMapping(model.mapping_for(at, entry)))).collect();
         let (context, _) = self.contexts.intern(Context { offers, seen: world.seen.len(), grants: 0 });
@@ -90,7 +90,7 @@ impl Closure {
         if let Some(closed) = self.closed.get(&(set, context)) {
             return *closed;
         }
-        let closed = if at + 1 == model.bounds.nodes {
+        let closed = if at + 1 == model.bounds.drives {
             self.close_last(model, at, set, context)
         } else {
             self.close_first(model, at, set, context)
@@ -103,38 +103,38 @@ impl Closure {
     fn close_last(&mut self, model: &mut Model, at: usize, set: Set, context: u32) -> Set {
         let context = self.contexts.get(context);
         let (mut all, mut nth): (Vec<Branch>, _) = (Vec::new(), 0);
-        let mut next: Vec<u32> = self.sets.branches(set).iter().map(|(node, _)| *node).collect();
+        let mut next: Vec<u32> = self.sets.branches(set).iter().map(|(drive, _)| *drive).collect();
         loop {
-            self.marks.resize(model.nodes_count(), false);
-            let is_new = |node: &u32| !std::mem::replace(&mut self.marks[*node as usize], true);
-            all.extend(next.drain(..).filter(is_new).map(|node| (node, END)));
-            let Some(&(node, _)) = all.get(nth) else { break };
-            if !has_unobserved_writes(model, node, context) {
-                alone(model, at, node, context, &mut next);
-                next.extend(joints(model, at, node, context).map(|joint| join(model, at, node, joint)));
+            self.marks.resize(model.drives_count(), false);
+            let is_new = |drive: &u32| !std::mem::replace(&mut self.marks[*drive as usize], true);
+            all.extend(next.drain(..).filter(is_new).map(|drive| (drive, END)));
+            let Some(&(drive, _)) = all.get(nth) else { break };
+            if !has_unobserved_writes(model, drive, context) {
+                alone(model, at, drive, context, &mut next);
+                next.extend(joints(model, at, drive, context).map(|joint| join(model, at, drive, joint)));
             }
             nth += 1;
         }
-        all.iter().for_each(|(node, _)| self.marks[*node as usize] = false);
+        all.iter().for_each(|(drive, _)| self.marks[*drive as usize] = false);
         self.sets.of(all)
     }
 
     fn close_first(&mut self, model: &mut Model, at: usize, set: Set, context: u32) -> Set {
         let mut done: FixedMap<u32, Set> = FixedMap::default();
         // Less advanced states go first, so that few are processed twice.
-        let key = |model: &Model, node: u32| (model.summary_of(node).progress, node);
+        let key = |model: &Model, drive: u32| (model.summary_of(drive).progress, drive);
         let mut due: BTreeMap<(u64, u32), Set> =
-            self.sets.branches(set).iter().map(|(node, rest)| (key(model, *node), *rest)).collect();
-        while let Some(((_, node), rest)) = due.pop_first() {
-            let behind = self.behind(model, at, node, context);
+            self.sets.branches(set).iter().map(|(drive, rest)| (key(model, *drive), *rest)).collect();
+        while let Some(((_, drive), rest)) = due.pop_first() {
+            let behind = self.behind(model, at, drive, context);
             let rest = self.close(model, at + 1, rest, behind);
-            let before = done.get(&node).copied().unwrap_or(EMPTY);
+            let before = done.get(&drive).copied().unwrap_or(EMPTY);
             let all = self.sets.union(before, rest);
             if all == before {
                 continue;
             }
-            done.insert(node, all);
-            for (next, rest) in self.steps(model, at, (node, rest), context) {
+            done.insert(drive, all);
+            for (next, rest) in self.steps(model, at, (drive, rest), context) {
                 let before = done.get(&next).copied().unwrap_or(EMPTY);
                 if rest != EMPTY && rest != before {
                     let due = due.entry(key(model, next)).or_insert(EMPTY);
@@ -146,22 +146,23 @@ impl Closure {
     }
 
     /// Returns the successors of a branch after one step of its first node.
-    fn steps(&mut self, model: &mut Model, at: usize, (node, rest): Branch, context: u32) -> Vec<Branch> {
-        let (context, mut nodes) = (self.contexts.get(context), Vec::new());
-        if has_unobserved_writes(model, node, context) {
+    fn steps(&mut self, model: &mut Model, at: usize, (drive, rest): Branch, context: u32) -> Vec<Branch> {
+        let (context, mut drives) = (self.contexts.get(context), Vec::new());
+        if has_unobserved_writes(model, drive, context) {
             return Vec::new();
         }
-        alone(model, at, node, context, &mut nodes);
-        let mut next: Vec<Branch> = nodes.into_iter().map(|node| (node, rest)).collect();
-        for joint in joints(model, at, node, context) {
-            let after = join(model, at, node, joint);
+        alone(model, at, drive, context, &mut drives);
+        let mut next: Vec<Branch> = drives.into_iter().map(|drive| (drive, rest)).collect();
+        for joint in joints(model, at, drive, context) {
+            let after = join(model, at, drive, joint);
             if after != NONE {
-                let (change, done) = (&mut |at, node| join(model, at, node, joint), self.joined.entry(joint));
+                let (change, done) =
+                    (&mut |at, drive| join(model, at, drive, joint), self.joined.entry(joint));
                 next.push((after, self.sets.map_from(at + 1, rest, change, done.or_default())));
             }
         }
         for &(event_id, rest) in self.offered(model, rest, at).iter() {
-            next.extend(take(model, node, event_id).map(|after| (after, rest)));
+            next.extend(take(model, drive, event_id).map(|after| (after, rest)));
         }
         next
     }
@@ -173,13 +174,13 @@ impl Closure {
             return offered.clone();
         }
         let mut parts: BTreeMap<EventId, Vec<Branch>> = BTreeMap::new();
-        for &(node, rest) in self.sets.branches(set).iter() {
-            for event_id in offers(model, node, to) {
-                parts.entry(event_id).or_default().push((node, rest));
+        for &(drive, rest) in self.sets.branches(set).iter() {
+            for event_id in offers(model, drive, to) {
+                parts.entry(event_id).or_default().push((drive, rest));
             }
             if rest != END {
                 for &(event_id, rest) in self.offered(model, rest, to).iter() {
-                    parts.entry(event_id).or_default().push((node, rest));
+                    parts.entry(event_id).or_default().push((drive, rest));
                 }
             }
         }
@@ -190,8 +191,8 @@ impl Closure {
     }
 
     /// Returns the context of the nodes after `at`.
-    fn behind(&mut self, model: &Model, at: usize, node: u32, number: u32) -> u32 {
-        if let Some(behind) = self.behind.get(&(node, number)) {
+    fn behind(&mut self, model: &Model, at: usize, drive: u32, number: u32) -> u32 {
+        if let Some(behind) = self.behind.get(&(drive, number)) {
             return *behind;
         }
         let context = self.contexts.get(number);
@@ -203,56 +204,61 @@ impl Closure {
                 .any(|(_, offer)| matches!(offer, EventId::NewMapping(entry) if names(model.entry(*entry))))
         };
         let mut all: Vec<_> = context.offers.iter().copied().filter(|(to, _)| *to > at).collect();
-        for to in at + 1..model.bounds.nodes {
+        for to in at + 1..model.bounds.drives {
             // Events that no node can accept would make equal contexts look different.
             let is_of_use = |offer: &EventId| match offer {
                 EventId::Fetch(source_log) => is_primary(to, model.source_log(*source_log).epoch),
                 _ => true,
             };
-            all.extend(offers(model, node, to).filter(is_of_use).map(|offer| (to, offer)));
+            all.extend(offers(model, drive, to).filter(is_of_use).map(|offer| (to, offer)));
         }
-        let grants = context.grants | 1 << at | leases(model, node);
+        let grants = context.grants | 1 << at | leases(model, drive);
         let (behind, _) = self.contexts.intern(Context { offers: all, seen: context.seen, grants });
-        self.behind.insert((node, number), behind);
+        self.behind.insert((drive, number), behind);
         behind
     }
 }
 
 /// Adds the successors of node `at` that do not involve later nodes.
-fn alone(model: &mut Model, at: usize, node: u32, context: &Context, next: &mut Vec<u32>) {
-    let NodeSummary { is_writing, is_backfilling, is_peering, .. } = *model.summary_of(node);
+fn alone(model: &mut Model, at: usize, drive: u32, context: &Context, next: &mut Vec<u32>) {
+    let DriveSummary { is_writing, is_backfilling, is_peering, .. } = *model.summary_of(drive);
     let forgets =
-        (0..model.bounds.nodes).filter(|of| is_peering && *of != at).map(|of| EventId::Forget(of as u8));
+        (0..model.bounds.drives).filter(|of| is_peering && *of != at).map(|of| EventId::Forget(of as u8));
     let own = forgets
         .chain(is_writing.then_some(EventId::Flush))
         .chain(is_backfilling.then_some(EventId::FinishBackfill));
     let offered = context.offers.iter().filter(|(to, _)| *to == at).map(|(_, event_id)| *event_id);
-    own.chain(offered).for_each(|event_id| next.extend(take(model, node, event_id)));
+    own.chain(offered).for_each(|event_id| next.extend(take(model, drive, event_id)));
 }
 
 /// Returns the joint steps in which `at` may be the first participant of the tuple.
-fn joints(model: &Model, at: usize, node: u32, context: &Context) -> impl Iterator<Item = JointStep> + use<> {
-    let (epoch, nodes) = (model.summary_of(node).epoch, model.bounds.nodes);
-    let ending = (1 << at | leases(model, node)) & !context.grants;
-    let ends = (0..nodes).filter(move |of| ending >> of & 1 == 1).map(JointStep::LeasesExpire);
-    let others = if epoch < model.bounds.epochs { at + 1..nodes } else { 0..0 };
+fn joints(
+    model: &Model,
+    at: usize,
+    drive: u32,
+    context: &Context,
+) -> impl Iterator<Item = JointStep> + use<> {
+    let (epoch, drives) = (model.summary_of(drive).epoch, model.bounds.drives);
+    let ending = (1 << at | leases(model, drive)) & !context.grants;
+    let ends = (0..drives).filter(move |of| ending >> of & 1 == 1).map(JointStep::LeasesExpire);
+    let others = if epoch < model.bounds.epochs { at + 1..drives } else { 0..0 };
     let pairs = others.flat_map(move |other| [(at, other), (other, at)]);
     pairs.map(move |(by, to)| JointStep::GrantLease { by, to, epoch }).chain(ends)
 }
 
 /// Whether a node has committed writes that clients have not observed yet.
-fn has_unobserved_writes(model: &Model, node: u32, context: &Context) -> bool {
-    model.view(node).acknowledged.is_some_and(|writes| writes.len() > context.seen)
+fn has_unobserved_writes(model: &Model, drive: u32, context: &Context) -> bool {
+    model.view(drive).acknowledged.is_some_and(|writes| writes.len() > context.seen)
 }
 
 /// Bit `n` is set if this node is affected when the leases of node `n` expire.
-fn leases(model: &Model, node: u32) -> u8 {
-    if model.bounds.fault == Fault::LeasesExpireEarly { 0 } else { model.summary_of(node).leases }
+fn leases(model: &Model, drive: u32) -> u8 {
+    if model.bounds.fault == Fault::LeasesExpireEarly { 0 } else { model.summary_of(drive).leases }
 }
 
 /// Returns the events that this node enables on the node `to`.
-fn offers(model: &Model, node: u32, to: usize) -> impl Iterator<Item = EventId> + use<> {
-    let NodeSummary { envelopes, late_fence, records, rows, log_end, .. } = model.summary_of(node);
+fn offers(model: &Model, drive: u32, to: usize) -> impl Iterator<Item = EventId> + use<> {
+    let DriveSummary { envelopes, late_fence, records, rows, log_end, .. } = model.summary_of(drive);
     let receives = (envelopes[to] != NONE).then_some(EventId::Receive(envelopes[to]));
     let fences = (*late_fence != NONE).then_some(EventId::Receive(*late_fence));
     let fetches = (records[to] != NONE).then_some(EventId::Fetch(records[to]));
@@ -262,8 +268,8 @@ fn offers(model: &Model, node: u32, to: usize) -> impl Iterator<Item = EventId> 
 }
 
 /// Applies an event to a node. Returns `None` if it is not enabled or changes nothing.
-fn take(model: &mut Model, node: u32, event_id: EventId) -> Option<u32> {
-    let summary = model.summary_of(node);
+fn take(model: &mut Model, drive: u32, event_id: EventId) -> Option<u32> {
+    let summary = model.summary_of(drive);
     let can = match event_id {
         EventId::NewMapping(entry) => model.entry(entry).epoch >= summary.epoch,
         EventId::Receive(envelope) => model.envelope(envelope).message.epoch() == summary.epoch,
@@ -274,12 +280,12 @@ fn take(model: &mut Model, node: u32, event_id: EventId) -> Option<u32> {
         }
         _ => true,
     };
-    can.then(|| model.after(node, event_id)).filter(|after| *after != NONE && *after != node)
+    can.then(|| model.after(drive, event_id)).filter(|after| *after != NONE && *after != drive)
 }
 
 /// Applies a joint step to the node `at`. Returns `NONE` if the step is not enabled there.
-fn join(model: &mut Model, at: usize, node: u32, joint: JointStep) -> u32 {
-    let summary = model.summary_of(node);
+fn join(model: &mut Model, at: usize, drive: u32, joint: JointStep) -> u32 {
+    let summary = model.summary_of(drive);
     let (can, event_id) = match joint {
         JointStep::GrantLease { by, to, epoch } if at == by => {
             (summary.epoch == epoch && usize::from(summary.grants_to) == to, EventId::GrantLease)
@@ -289,10 +295,10 @@ fn join(model: &mut Model, at: usize, node: u32, joint: JointStep) -> u32 {
             (summary.epoch == epoch && needs, EventId::LeaseGranted(by as u8))
         }
         JointStep::LeasesExpire(of) if at == of => (true, EventId::GrantedLeasesExpired),
-        JointStep::LeasesExpire(of) if leases(model, node) >> of & 1 == 1 => {
+        JointStep::LeasesExpire(of) if leases(model, drive) >> of & 1 == 1 => {
             (true, EventId::LeaseExpired(of as u8))
         }
-        _ => return node,
+        _ => return drive,
     };
-    if can { model.after(node, event_id) } else { NONE }
+    if can { model.after(drive, event_id) } else { NONE }
 }

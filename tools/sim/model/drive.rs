@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use stria_pg::peering::{
-    DamagedLog, EpochHistory, Flushed, NodeId, PeeringMessage, PeeringState, PgMapping, Role, WalWrite,
+    DamagedLog, DriveId, EpochHistory, Flushed, PeeringMessage, PeeringState, PgMapping, Role, WalWrite,
     epoch_of, seq_of,
 };
 
@@ -102,7 +102,7 @@ pub enum Recovery {
 /// A message in flight. An append carries all records of its sender.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Envelope {
-    pub from: NodeId,
+    pub from: DriveId,
     pub message: PeeringMessage,
     pub records: Vec<Record>,
 }
@@ -110,7 +110,7 @@ pub struct Envelope {
 /// The log or rows that one node lets another fetch or backfill.
 #[derive(PartialEq, Eq, Hash)]
 pub struct SourceLog {
-    pub from: NodeId,
+    pub from: DriveId,
     /// The epoch in which the receiver must be.
     pub epoch: u32,
     log: EpochHistory,
@@ -124,7 +124,7 @@ pub enum Event<'a> {
     GrantedLeasesExpired,
     Receive(&'a Envelope),
     /// The new primary discards a replica's `Fenced` reply.
-    Forget(NodeId),
+    Forget(DriveId),
     /// The new primary fetches the records that it lacks.
     Fetch(&'a SourceLog),
     StartBackfill(&'a SourceLog),
@@ -134,13 +134,13 @@ pub enum Event<'a> {
     /// The primary reports the end of its log.
     LogEnd(u64),
     GrantLease,
-    LeaseGranted(NodeId),
-    LeaseExpired(NodeId),
+    LeaseGranted(DriveId),
+    LeaseExpired(DriveId),
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub struct Node {
-    pub me: NodeId,
+pub struct Drive {
+    pub me: DriveId,
     pub peering: PeeringState,
     pub incarnation: u64,
     /// The durable state that crash recovery finds: the highest promise, and the records.
@@ -180,8 +180,8 @@ fn apply(log: &mut Vec<Record>, promise: &mut u32, item: &Item) -> Flushed {
     }
 }
 
-impl Node {
-    pub fn new(me: NodeId) -> Self {
+impl Drive {
+    pub fn new(me: DriveId) -> Self {
         Self {
             me,
             peering: PeeringState::start(me, 1, 0, EpochHistory::default()),
@@ -223,7 +223,7 @@ impl Node {
     pub fn progress(&self) -> u64 {
         let peering = &self.peering;
         let short = |number: u64| u64::from(epoch_of(number)) * 16 + number % 16;
-        let held = (0..4).map(|node| short(peering.progress().matched(NodeId(node)))).sum::<u64>() / 4;
+        let held = (0..4).map(|drive| short(peering.progress().matched(DriveId(drive)))).sum::<u64>() / 4;
         let role = u64::from(peering.role().is_replicating()) + u64::from(peering.role() == Role::Active);
         let parts = [
             peering.mapping().epoch.into(),
@@ -240,7 +240,7 @@ impl Node {
 
     /// Returns this node's current message for `to`. The commit point is included only with
     /// `with_commit_point`.
-    pub fn envelope_for(&self, to: NodeId, with_commit_point: bool) -> Option<Envelope> {
+    pub fn envelope_for(&self, to: DriveId, with_commit_point: bool) -> Option<Envelope> {
         let mut message = self.peering.message_for(to)?;
         let mut records = Vec::new();
         if let PeeringMessage::Append { committed, .. } = &mut message {
@@ -255,7 +255,7 @@ impl Node {
         let had_begun = self.peering.role().is_replicating();
         let can = self.apply_event(event, bounds.fault);
         if bounds.has_late_fences && self.peering.role() == Role::Peering {
-            let fence = (0..bounds.nodes as u16).find_map(|to| self.envelope_for(NodeId(to), false));
+            let fence = (0..bounds.drives as u16).find_map(|to| self.envelope_for(DriveId(to), false));
             self.late_fence = fence.or(self.late_fence.take());
         }
         self.has_discarded_tail &= !self.peering.is_confirmed();
@@ -359,7 +359,7 @@ impl Node {
 
     /// Returns the records that `to` can fetch as the new primary of the epoch that this node has
     /// promised.
-    pub fn records_for(&self, to: NodeId) -> Option<SourceLog> {
+    pub fn records_for(&self, to: DriveId) -> Option<SourceLog> {
         let ((records, promise), entry) = (self.all(), self.peering.mapping());
         let may_be_primary = entry.epoch != promise || entry.primary == to;
         may_be_primary.then(|| SourceLog {
@@ -376,7 +376,7 @@ impl Node {
             .peering
             .fence_responses()
             .log_to_fetch()
-            .filter(|(node, _)| *node == source_log.from && self.peering.is_complete());
+            .filter(|(drive, _)| *drive == source_log.from && self.peering.is_complete());
         let Some((_, log)) = wanted else { return false };
         let log = log.clone();
         let end = source_log.records.iter().position(|(number, _)| *number == log.last());
@@ -390,7 +390,7 @@ impl Node {
 
     /// Returns the rows that `to` can backfill: from its primary, or as a new primary from a
     /// replica that it has fenced.
-    pub fn rows_for(&self, to: NodeId) -> Option<SourceLog> {
+    pub fn rows_for(&self, to: DriveId) -> Option<SourceLog> {
         let (peering, entry) = (&self.peering, self.peering.mapping());
         let shows_all =
             peering.is_fenced_by(to) || peering.role() == Role::Activating && entry.acting.contains(&to);

@@ -108,8 +108,8 @@ pub fn explore(bounds: Bounds, states_max: usize, liveness_nth: usize) -> Explor
         }
         at += 1;
         if at.is_multiple_of(STATES_PER_LINE) {
-            let nodes = model.nodes_count();
-            eprintln!("{at} states explored, {} known, of {nodes} different nodes", found.states.len());
+            let drives = model.drives_count();
+            eprintln!("{at} states explored, {} known, of {drives} different nodes", found.states.len());
         }
     }
     Explored { states: found.states.len(), is_all: at == found.states.len(), violation: None }

@@ -7,13 +7,13 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use stria_base::{FixedSet, PgId};
-use stria_pg::peering::{DamagedLog, NodeId, PgMapping};
+use stria_pg::peering::{DamagedLog, DriveId, PgMapping};
 use stria_placement::{
-    ClusterMap, Node, PgReport, RebalanceLimits, apply_report, plan_changes, target_replicas,
+    ClusterMap, Drive, PgReport, RebalanceLimits, apply_report, plan_changes, target_replicas,
 };
 
 use crate::{
-    model::{Model, NODES_MAX, NONE, State},
+    model::{DRIVES_MAX, Model, NONE, State},
     step::{EventId, Step, WorldChange},
 };
 
@@ -29,13 +29,13 @@ const KNOWN_MAX: usize = 20_000_000;
 /// The quiescent states from which the PG is known to recover, per dead node. The last entry is for
 /// no dead node.
 #[derive(Default)]
-pub struct Liveness([FixedSet<State>; NODES_MAX + 1]);
+pub struct Liveness([FixedSet<State>; DRIVES_MAX + 1]);
 
 impl Liveness {
     /// Checks that the PG recovers from `state`, with all nodes and without each node that it can
     /// afford to lose. The error lists the steps and the final violation.
     pub fn serves(&mut self, model: &mut Model, state: &State) -> Result<(), Vec<String>> {
-        (0..=model.bounds.nodes).rev().try_for_each(|dead| self.serves_without(model, state, dead))
+        (0..=model.bounds.drives).rev().try_for_each(|dead| self.serves_without(model, state, dead))
     }
 
     /// Checks that the PG recovers without the node `dead`. The number of nodes stands for none.
@@ -52,7 +52,7 @@ impl Liveness {
         let Err(error) = rest.begin(&mut self.0[dead], state) else { return Ok(()) };
         let steps = rest.steps;
         let loss =
-            if dead == model.bounds.nodes { String::new() } else { format!(", and node {dead} is dead") };
+            if dead == model.bounds.drives { String::new() } else { format!(", and node {dead} is dead") };
         let start = std::iter::once(format!("nothing fails from here on{loss}"));
         Err(start.chain(steps.iter().map(|step| model.describe(step))).chain([error]).collect())
     }
@@ -65,11 +65,11 @@ pub fn view(model: &mut Model, state: &State, at: usize, dead: usize) -> (u32, [
         return (NONE, [false; 2], 0);
     }
     let newest = *model.world(state).entries.last().expect("there is one");
-    let forgets = (dead < model.bounds.nodes).then_some(EventId::Forget(dead as u8));
+    let forgets = (dead < model.bounds.drives).then_some(EventId::Forget(dead as u8));
     let step = |state, event_id| model.at(&state, at, event_id).unwrap_or(state);
     let rested = forgets.into_iter().chain([EventId::Quiesce(newest)]).fold(*state, step);
-    let peering = &model.node(state, at).peering;
-    (rested.nodes[at], [peering.is_complete(), peering.is_confirmed()], peering.history().last())
+    let peering = &model.drive(state, at).peering;
+    (rested.drives[at], [peering.is_complete(), peering.is_confirmed()], peering.history().last())
 }
 
 /// Whether the PG should recover without the node `dead`: a peering quorum of the last acting set
@@ -77,15 +77,15 @@ pub fn view(model: &mut Model, state: &State, at: usize, dead: usize) -> (u32, [
 /// alive.
 fn can_lose(model: &Model, state: &State, dead: usize) -> bool {
     let last_acting = &model.newest(state).last_acting;
-    let lives = |id: &&NodeId| usize::from(id.0) != dead;
-    let peering = |id: &NodeId| &model.node(state, usize::from(id.0)).peering;
-    let live_nodes: Vec<&NodeId> = last_acting.iter().filter(lives).collect();
-    let best = live_nodes.iter().map(|id| peering(id).history().last()).max();
-    let has_all = |id: &&NodeId| peering(id).is_complete() && Some(peering(id).history().last()) == best;
-    let confirmed = live_nodes.iter().filter(|id| peering(id).is_confirmed()).count();
+    let lives = |id: &&DriveId| usize::from(id.0) != dead;
+    let peering = |id: &DriveId| &model.drive(state, usize::from(id.0)).peering;
+    let live_drives: Vec<&DriveId> = last_acting.iter().filter(lives).collect();
+    let best = live_drives.iter().map(|id| peering(id).history().last()).max();
+    let has_all = |id: &&DriveId| peering(id).is_complete() && Some(peering(id).history().last()) == best;
+    let confirmed = live_drives.iter().filter(|id| peering(id).is_confirmed()).count();
     let has_quorum =
-        confirmed >= last_acting.len() - last_acting.len() / 2 || live_nodes.len() == last_acting.len();
-    has_quorum && live_nodes.into_iter().any(|id| has_all(&id))
+        confirmed >= last_acting.len() - last_acting.len() / 2 || live_drives.len() == last_acting.len();
+    has_quorum && live_drives.into_iter().any(|id| has_all(&id))
 }
 
 /// A run of the model without failures.
@@ -101,9 +101,9 @@ impl FailureFreeRun<'_> {
     fn begin(&mut self, known: &mut FixedSet<State>, state: &State) -> Result<(), String> {
         let newest = self.newest(state);
         let mut state = *state;
-        if self.dead < self.model.bounds.nodes {
+        if self.dead < self.model.bounds.drives {
             state = self.model.without(&state, self.dead);
-            for at in self.live_nodes() {
+            for at in self.live_drives() {
                 state = self.model.at(&state, at, EventId::Forget(self.dead as u8)).unwrap_or(state);
             }
         }
@@ -147,16 +147,16 @@ impl FailureFreeRun<'_> {
         *self.model.world(state).entries.last().expect("there is one")
     }
 
-    fn live_nodes(&self) -> impl Iterator<Item = usize> + use<> {
+    fn live_drives(&self) -> impl Iterator<Item = usize> + use<> {
         let dead = self.dead;
-        (0..self.model.bounds.nodes).filter(move |at| *at != dead)
+        (0..self.model.bounds.drives).filter(move |at| *at != dead)
     }
 
     /// Returns the state after all leases have expired, all writes are durable, and every node has
     /// the newest mapping.
     fn rest(&mut self, state: &State, newest: u32) -> State {
         let mut state = self.model.turn(state, WorldChange::Named(newest));
-        for at in self.live_nodes() {
+        for at in self.live_drives() {
             state = self.model.at(&state, at, EventId::Quiesce(newest)).unwrap_or(state);
         }
         state
@@ -168,11 +168,11 @@ impl FailureFreeRun<'_> {
             let before = state;
             let newest = self.newest(&state);
             state = self.rest(&state, newest);
-            for at in self.live_nodes() {
-                for to in self.live_nodes().filter(|to| *to != at) {
+            for at in self.live_drives() {
+                for to in self.live_drives().filter(|to| *to != at) {
                     for event_id in due_between(self.model, &state, at, to) {
                         let Some(next) = self.model.at(&state, at, event_id) else { continue };
-                        self.steps.push(Step::Node(at, event_id));
+                        self.steps.push(Step::Drive(at, event_id));
                         state = self.model.check_safety(&next)?;
                         state = self.model.at(&state, at, EventId::Quiesce(newest)).unwrap_or(state);
                         state = self.model.check_safety(&state)?;
@@ -189,7 +189,7 @@ impl FailureFreeRun<'_> {
     /// Returns the next mapping that the control plane would commit, if any.
     fn next_entry(&self, state: &State) -> Option<PgMapping> {
         let newest = self.model.newest(state);
-        let peering = &self.model.node(state, usize::from(newest.primary.0)).peering;
+        let peering = &self.model.drive(state, usize::from(newest.primary.0)).peering;
         let map = self.map(state);
         let progress = if usize::from(newest.primary.0) == self.dead {
             None
@@ -198,28 +198,29 @@ impl FailureFreeRun<'_> {
         } else if peering.needs_activation_report() {
             Some(PgReport::Activated)
         } else {
-            Some(peering.progress().promotable_nodes())
-                .filter(|nodes| !nodes.is_empty())
+            Some(peering.progress().promotable_drives())
+                .filter(|drives| !drives.is_empty())
                 .map(PgReport::CaughtUp)
         };
         let needs_new_epoch = |at: usize| {
-            DamagedLog::of(&self.model.node(state, at).peering).is_some_and(DamagedLog::needs_new_epoch)
+            DamagedLog::of(&self.model.drive(state, at).peering).is_some_and(DamagedLog::needs_new_epoch)
         };
-        let progress = progress.or(self.live_nodes().any(needs_new_epoch).then_some(PgReport::NeedsNewEpoch));
+        let progress =
+            progress.or(self.live_drives().any(needs_new_epoch).then_some(PgReport::NeedsNewEpoch));
         let reported = progress.and_then(|progress| apply_report(&map, (PgId(0), newest.epoch, progress)));
         let pace = RebalanceLimits { primaries: 1, backfills: 1 };
         reported.or_else(|| plan_changes(&map, pace).pop()).map(|(_, entry)| entry)
     }
 
     fn map(&self, state: &State) -> ClusterMap {
-        let node = |at: usize| {
-            let incarnation = self.model.node(state, at).incarnation;
+        let drive = |at: usize| {
+            let incarnation = self.model.drive(state, at).incarnation;
             let (store, is_up) = (at.to_string(), at != self.dead);
-            (NodeId(at as u16), Node { cores: 1, store, incarnation, is_up, ..Node::default() })
+            (DriveId(at as u16), Drive { cores: 1, store, incarnation, is_up, ..Drive::default() })
         };
-        let nodes: BTreeMap<NodeId, Node> = (0..self.model.bounds.nodes).map(node).collect();
+        let drives: BTreeMap<DriveId, Drive> = (0..self.model.bounds.drives).map(drive).collect();
         let pgs = vec![Arc::new(PgMapping::clone(self.model.newest(state)))];
-        ClusterMap { nodes, pgs, ..ClusterMap::default() }
+        ClusterMap { drives, pgs, ..ClusterMap::default() }
     }
 
     /// Writes to a converged PG, and checks that the write commits and reaches all replicas.
@@ -230,7 +231,7 @@ impl FailureFreeRun<'_> {
         let Some(next) = taken.filter(|_| primary != self.dead) else {
             return Err(format!("{primary} takes no write in {entry:?}"));
         };
-        self.steps.push(Step::Node(primary, EventId::TakeWrite(LAST_WRITE)));
+        self.steps.push(Step::Drive(primary, EventId::TakeWrite(LAST_WRITE)));
         let mut state = self.settle(next)?;
         for member in entry.acting.iter().map(|id| usize::from(id.0)).filter(|at| *at != self.dead) {
             state = self.model.grant(&state, member, primary).unwrap_or(state);
@@ -243,13 +244,15 @@ impl FailureFreeRun<'_> {
                 summary.committed
             ));
         }
-        let last = self.model.node(&state, primary).peering.history().last();
-        let has_all = |id: &&NodeId| {
-            let node = self.model.node(&state, usize::from(id.0));
-            node.peering.is_complete() && node.peering.is_confirmed() && node.peering.history().last() == last
+        let last = self.model.drive(&state, primary).peering.history().last();
+        let has_all = |id: &&DriveId| {
+            let drive = self.model.drive(&state, usize::from(id.0));
+            drive.peering.is_complete()
+                && drive.peering.is_confirmed()
+                && drive.peering.history().last() == last
         };
         // A node that has just died is not replaced yet.
-        let is_one_dead = self.dead < self.model.bounds.nodes;
+        let is_one_dead = self.dead < self.model.bounds.drives;
         let wanted = target_replicas(&self.map(&state)) - usize::from(is_one_dead);
         let copies = entry.acting.iter().filter(has_all).count();
         if copies < wanted {
@@ -261,7 +264,7 @@ impl FailureFreeRun<'_> {
 
 /// Runs a healthy cluster until it is quiescent.
 pub fn settle(model: &mut Model, state: State) -> State {
-    let dead = model.bounds.nodes;
+    let dead = model.bounds.drives;
     FailureFreeRun { model, dead, steps: Vec::new() }.settle(state).expect("nothing is amiss yet")
 }
 

@@ -40,7 +40,7 @@ fn states_max() -> usize {
 
 /// Three nodes, a failover to any of them, and one write.
 const FAILOVER: Bounds = Bounds {
-    nodes: 3,
+    drives: 3,
     epochs: 2,
     writes: 1,
     restarts: 0,
@@ -87,22 +87,22 @@ const SETTINGS: [(&str, bool, Bounds); 31] = [
     ("stop", true, STOP),
     ("late-fence", true, LATE_FENCE),
     ("stop-late-fence", false, Bounds { has_late_fences: true, ..STOP }),
-    ("stop-pair", false, Bounds { nodes: 2, any_acting_set: true, has_messages_in_flight: true, ..STOP }),
+    ("stop-pair", false, Bounds { drives: 2, any_acting_set: true, has_messages_in_flight: true, ..STOP }),
     ("damage-members", false, Bounds { any_acting_set: true, ..DAMAGE }),
     ("tail-copies", false, Bounds { any_acting_set: true, copies: true, ..TAIL }),
     ("tail-takeovers", false, Bounds { epochs: 3, ..TAIL }),
     ("tail-links", false, Bounds { has_messages_in_flight: true, ..TAIL }),
-    ("four-nodes", false, Bounds { nodes: 4, writes: 0, any_acting_set: true, copies: true, ..FAILOVER }),
+    ("four-nodes", false, Bounds { drives: 4, writes: 0, any_acting_set: true, copies: true, ..FAILOVER }),
     ("links", false, Bounds { has_messages_in_flight: true, ..FAILOVER }),
     ("A", false, Bounds { any_acting_set: true, ..TWO }),
     ("B", false, Bounds { restarts: 1, ..TWO }),
     ("C", false, Bounds { writes: 2, ..TWO }),
-    ("D", false, Bounds { nodes: 4, restarts: 1, any_acting_set: true, ..FAILOVER }),
+    ("D", false, Bounds { drives: 4, restarts: 1, any_acting_set: true, ..FAILOVER }),
     ("E", false, Bounds { writes: 3, restarts: 1, any_acting_set: true, ..FAILOVER }),
     ("A-copies", false, Bounds { any_acting_set: true, copies: true, ..TWO }),
     ("B-copies", false, Bounds { restarts: 1, copies: true, ..TWO }),
     ("C-copies", false, Bounds { writes: 2, copies: true, ..TWO }),
-    ("D-copies", false, Bounds { nodes: 4, restarts: 1, any_acting_set: true, copies: true, ..FAILOVER }),
+    ("D-copies", false, Bounds { drives: 4, restarts: 1, any_acting_set: true, copies: true, ..FAILOVER }),
     ("E-copies", false, Bounds { writes: 3, restarts: 1, any_acting_set: true, copies: true, ..FAILOVER }),
 ];
 
@@ -143,10 +143,10 @@ fn check_setting(name: &str, bounds: Bounds, is_exhaustive: bool) {
 
 /// Bounds for random walks with several epochs, writes and restarts.
 fn long_run(any_acting_set: bool, fault: Fault) -> Bounds {
-    let (nodes, epochs, writes, restarts) = (3, 6, 5, 3);
+    let (drives, epochs, writes, restarts) = (3, 6, 5, 3);
     let has_messages_in_flight = fault == Fault::None;
     Bounds {
-        nodes,
+        drives,
         epochs,
         writes,
         restarts,

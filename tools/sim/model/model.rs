@@ -30,16 +30,16 @@
 use std::rc::Rc;
 
 use stria_base::FixedMap;
-use stria_pg::peering::{NodeId, PgMapping, Role};
+use stria_pg::peering::{DriveId, PgMapping, Role};
 
 use crate::{
-    drive::{Envelope, Event, Fault, Node, Recovery, SourceLog, Writes},
+    drive::{Drive, Envelope, Event, Fault, Recovery, SourceLog, Writes},
     interner::Interner,
     liveness,
     step::{EventId, Step, WorldChange},
 };
 
-pub const NODES_MAX: usize = 4;
+pub const DRIVES_MAX: usize = 4;
 /// The id of an absent value.
 pub const NONE: u32 = u32::MAX;
 /// Upper bound on the number of writes in flight on one drive.
@@ -47,7 +47,7 @@ const ITEMS_MAX: usize = 32;
 
 #[derive(Clone, Copy)]
 pub struct Bounds {
-    pub nodes: usize,
+    pub drives: usize,
     pub epochs: u32,
     pub writes: u8,
     pub restarts: u8,
@@ -76,7 +76,7 @@ pub struct Bounds {
 impl Bounds {
     /// Returns the possible acting sets, as bit masks, each with its possible primaries.
     pub fn choices(self) -> impl Iterator<Item = (u8, u8)> {
-        let (count, all) = (self.nodes as u8, (1_u8 << self.nodes) - 1);
+        let (count, all) = (self.drives as u8, (1_u8 << self.drives) - 1);
         let primaries =
             move |acting: u8| (0..count).filter(move |at| acting >> at & 1 == 1).map(move |at| (acting, at));
         (if self.any_acting_set { 1 } else { all }..=all)
@@ -98,16 +98,16 @@ impl Bounds {
     }
 
     /// Returns the epoch that the host reports if this node stops now, or 0.
-    pub fn stopped_epoch(self, node: &NodeSummary) -> u8 {
-        let is_reported = node.is_active || node.is_peering && self.fault == Fault::StoppedWhilePeering;
-        if self.reports_stops && is_reported { node.epoch as u8 } else { 0 }
+    pub fn stopped_epoch(self, drive: &DriveSummary) -> u8 {
+        let is_reported = drive.is_active || drive.is_peering && self.fault == Fault::StoppedWhilePeering;
+        if self.reports_stops && is_reported { drive.epoch as u8 } else { 0 }
     }
 }
 
 /// The interned ids of each node's state and of the world.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct State {
-    pub nodes: [u32; NODES_MAX],
+    pub drives: [u32; DRIVES_MAX],
     pub world: u32,
 }
 
@@ -116,7 +116,7 @@ impl State {
         let mix = |hash: u64, part: &u32| {
             (hash ^ u64::from(*part)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
         };
-        self.nodes.iter().chain([&self.world]).fold(1, mix)
+        self.drives.iter().chain([&self.world]).fold(1, mix)
     }
 }
 
@@ -135,16 +135,16 @@ pub struct World {
 
 /// Cached properties of a node state.
 #[derive(Clone, Copy)]
-pub struct NodeSummary {
+pub struct DriveSummary {
     /// The newest epoch that the node has seen.
     pub epoch: u32,
     /// The node's current message for each other node.
-    pub envelopes: [u32; NODES_MAX],
+    pub envelopes: [u32; DRIVES_MAX],
     /// The node's last `Fence`, which any other node may still receive.
     pub late_fence: u32,
     /// The records that each node can fetch from this one, and the rows that each can backfill.
-    pub records: [u32; NODES_MAX],
-    pub rows: [u32; NODES_MAX],
+    pub records: [u32; DRIVES_MAX],
+    pub rows: [u32; DRIVES_MAX],
     pub incarnation: u8,
     /// On the primary: the last record of its log.
     pub log_end: Option<u64>,
@@ -181,8 +181,8 @@ pub struct View {
 
 pub struct Model {
     pub bounds: Bounds,
-    nodes: Interner<Node>,
-    summary: Vec<NodeSummary>,
+    drives: Interner<Drive>,
+    summary: Vec<DriveSummary>,
     entries: Interner<PgMapping>,
     /// For each mapping, the reduced form that non-primaries receive.
     outlines: Vec<u32>,
@@ -199,7 +199,7 @@ impl Model {
     pub fn new(bounds: Bounds) -> (Self, State) {
         let mut model = Self {
             bounds: Bounds { fault: Fault::None, ..bounds },
-            nodes: Interner::new(),
+            drives: Interner::new(),
             summary: Vec::new(),
             entries: Interner::new(),
             outlines: Vec::new(),
@@ -209,7 +209,7 @@ impl Model {
             changed: Vec::new(),
             turned: FixedMap::default(),
         };
-        let all: Vec<NodeId> = (0..bounds.nodes as u16).map(NodeId).collect();
+        let all: Vec<DriveId> = (0..bounds.drives as u16).map(DriveId).collect();
         let entry = PgMapping {
             epoch: 1,
             incarnation: 1,
@@ -218,7 +218,7 @@ impl Model {
             ..PgMapping::default()
         };
         let entry = model.intern_mapping(entry);
-        let links = vec![NONE; if bounds.has_messages_in_flight { bounds.nodes * bounds.nodes } else { 0 }];
+        let links = vec![NONE; if bounds.has_messages_in_flight { bounds.drives * bounds.drives } else { 0 }];
         let world = World {
             entries: vec![entry],
             seen: Writes::default(),
@@ -229,7 +229,7 @@ impl Model {
         };
         let mut first = State { world: model.worlds.intern(world).0, ..State::default() };
         for id in all {
-            first.nodes[usize::from(id.0)] = model.intern(Node::new(id));
+            first.drives[usize::from(id.0)] = model.intern(Drive::new(id));
         }
         let first = liveness::settle(&mut model, first);
         assert!(model.summary(&first, 0).is_active, "the first epoch begins");
@@ -238,12 +238,12 @@ impl Model {
         (model, first)
     }
 
-    pub fn summary(&self, state: &State, at: usize) -> NodeSummary {
-        self.summary[state.nodes[at] as usize]
+    pub fn summary(&self, state: &State, at: usize) -> DriveSummary {
+        self.summary[state.drives[at] as usize]
     }
 
-    pub fn summary_of(&self, node: u32) -> &NodeSummary {
-        &self.summary[node as usize]
+    pub fn summary_of(&self, drive: u32) -> &DriveSummary {
+        &self.summary[drive as usize]
     }
 
     pub fn entry(&self, entry: u32) -> &PgMapping {
@@ -258,8 +258,8 @@ impl Model {
         self.source_log.get(source_log)
     }
 
-    pub fn node(&self, state: &State, at: usize) -> &Rc<Node> {
-        self.nodes.get(state.nodes[at])
+    pub fn drive(&self, state: &State, at: usize) -> &Rc<Drive> {
+        self.drives.get(state.drives[at])
     }
 
     pub fn world(&self, state: &State) -> &Rc<World> {
@@ -289,39 +289,39 @@ impl Model {
     }
 
     /// Returns the number of distinct node states.
-    pub fn nodes_count(&self) -> usize {
-        self.nodes.len()
+    pub fn drives_count(&self) -> usize {
+        self.drives.len()
     }
 
-    fn intern(&mut self, node: Node) -> u32 {
-        let (number, is_new) = self.nodes.intern(node);
+    fn intern(&mut self, drive: Drive) -> u32 {
+        let (number, is_new) = self.drives.intern(drive);
         if is_new {
-            let node = self.nodes.get(number).clone();
-            let peering = &node.peering;
-            let [mut envelopes, mut records, mut rows] = [[NONE; NODES_MAX]; 3];
-            for to in (0..self.bounds.nodes).filter(|to| *to != usize::from(node.me.0)) {
-                let id = NodeId(to as u16);
-                let message = node.envelope_for(id, self.bounds.copies);
+            let drive = self.drives.get(number).clone();
+            let peering = &drive.peering;
+            let [mut envelopes, mut records, mut rows] = [[NONE; DRIVES_MAX]; 3];
+            for to in (0..self.bounds.drives).filter(|to| *to != usize::from(drive.me.0)) {
+                let id = DriveId(to as u16);
+                let message = drive.envelope_for(id, self.bounds.copies);
                 envelopes[to] = message.map_or(NONE, |message| self.envelopes.intern(message).0);
                 records[to] =
-                    node.records_for(id).map_or(NONE, |source_log| self.source_log.intern(source_log).0);
-                rows[to] = node.rows_for(id).map_or(NONE, |source_log| self.source_log.intern(source_log).0);
+                    drive.records_for(id).map_or(NONE, |source_log| self.source_log.intern(source_log).0);
+                rows[to] = drive.rows_for(id).map_or(NONE, |source_log| self.source_log.intern(source_log).0);
             }
             let PgMapping { epoch, primary, .. } = *peering.mapping();
-            let grants = peering.clone().grant_lease(primary, epoch) && primary != node.me;
+            let grants = peering.clone().grant_lease(primary, epoch) && primary != drive.me;
             self.changed.push(FixedMap::default());
-            self.summary.push(NodeSummary {
+            self.summary.push(DriveSummary {
                 epoch,
                 envelopes,
-                late_fence: node.late_fence.clone().map_or(NONE, |fence| self.envelopes.intern(fence).0),
+                late_fence: drive.late_fence.clone().map_or(NONE, |fence| self.envelopes.intern(fence).0),
                 records,
                 rows,
-                incarnation: node.incarnation as u8,
+                incarnation: drive.incarnation as u8,
                 log_end: peering.log_end(),
                 needs_catch_up_target: peering.needs_catch_up_target(),
-                progress: node.progress(),
-                committed: node.committed(),
-                leases: node.leases,
+                progress: drive.progress(),
+                committed: drive.committed(),
+                leases: drive.leases,
                 wants: peering.fence_responses().log_to_fetch().map_or(u8::MAX, |(from, _)| from.0 as u8),
                 grants_to: if grants { primary.0 as u8 } else { u8::MAX },
                 is_active: peering.role() == Role::Active,
@@ -329,10 +329,10 @@ impl Model {
                 is_replicating: peering.role().is_replicating(),
                 has_lease: peering.has_lease(),
                 needs_activation_report: peering.needs_activation_report(),
-                is_incomplete: node.is_incomplete,
-                is_peering: primary == node.me && !peering.role().is_replicating(),
-                is_writing: !node.in_flight.is_empty(),
-                is_backfilling: node.backfill.is_some(),
+                is_incomplete: drive.is_incomplete,
+                is_peering: primary == drive.me && !peering.role().is_replicating(),
+                is_writing: !drive.in_flight.is_empty(),
+                is_backfilling: drive.backfill.is_some(),
             });
         }
         number
@@ -341,16 +341,16 @@ impl Model {
     /// Returns the state after a node has died, by replacing it with a blank node.
     pub fn without(&mut self, state: &State, dead: usize) -> State {
         let mut without = *state;
-        without.nodes[dead] = self.intern(Node::new(NodeId(dead as u16)));
+        without.drives[dead] = self.intern(Drive::new(DriveId(dead as u16)));
         without
     }
 
     /// Applies an event to one node. Returns `None` if it is not enabled or changes nothing.
     pub fn at(&mut self, state: &State, at: usize, event_id: EventId) -> Option<State> {
-        let before = state.nodes[at];
+        let before = state.drives[at];
         let after = self.after(before, event_id);
         let mut next = *state;
-        next.nodes[at] = after;
+        next.drives[at] = after;
         (after != NONE && after != before).then_some(next)
     }
 
@@ -367,23 +367,23 @@ impl Model {
         after
     }
 
-    fn rest(&mut self, mut node: u32, entry: u32) -> u32 {
-        let entry = self.mapping_for(usize::from(self.nodes.get(node).me.0), entry);
+    fn rest(&mut self, mut drive: u32, entry: u32) -> u32 {
+        let entry = self.mapping_for(usize::from(self.drives.get(drive).me.0), entry);
         let flushes = [EventId::Flush; ITEMS_MAX];
-        let lose = (0..self.bounds.nodes as u8).map(EventId::LeaseExpired);
+        let lose = (0..self.bounds.drives as u8).map(EventId::LeaseExpired);
         let begin =
             lose.chain([EventId::GrantedLeasesExpired]).chain(flushes).chain([EventId::FinishBackfill]);
         for event_id in begin.chain(flushes).chain([EventId::NewMapping(entry)]).chain(flushes) {
-            let after = self.after(node, event_id);
-            node = if after == NONE { node } else { after };
+            let after = self.after(drive, event_id);
+            drive = if after == NONE { drive } else { after };
         }
-        assert!(!self.summary[node as usize].is_writing, "more to write than expected");
-        node
+        assert!(!self.summary[drive as usize].is_writing, "more to write than expected");
+        drive
     }
 
     fn change(&mut self, before: u32, event_id: EventId) -> u32 {
-        let mut node = Node::clone(self.nodes.get(before));
-        let id = |of: u8| NodeId(of.into());
+        let mut drive = Drive::clone(self.drives.get(before));
+        let id = |of: u8| DriveId(of.into());
         let event = match event_id {
             EventId::NewMapping(entry) => Event::NewMapping(self.entries.get(entry)),
             EventId::Flush => Event::Flush,
@@ -401,16 +401,16 @@ impl Model {
             EventId::LeaseExpired(from) => Event::LeaseExpired(id(from)),
             EventId::Quiesce(_) => unreachable!("several events"),
         };
-        if !node.change(&event, self.bounds) {
+        if !drive.change(&event, self.bounds) {
             return NONE;
         }
         if let Event::Receive(Envelope { message, .. }) = event {
             // Messages must be idempotent, or the state space would be infinite.
-            let mut again = node.clone();
+            let mut again = drive.clone();
             again.change(&event, self.bounds);
-            assert!(again == node, "{message:?} changes {:?} when it comes once more", node.peering);
+            assert!(again == drive, "{message:?} changes {:?} when it comes once more", drive.peering);
         }
-        self.intern(node)
+        self.intern(drive)
     }
 
     /// Returns the state after a change of the world.
@@ -437,15 +437,15 @@ impl Model {
                 let place = world.entries.iter().position(is_later).unwrap_or(newest + 1);
                 let before = self.entries.get(world.entries[place - 1]);
                 let is_member = |at: &u16| acting >> at & 1 == 1;
-                let acting: Vec<NodeId> = (0..NODES_MAX as u16).filter(is_member).map(NodeId).collect();
+                let acting: Vec<DriveId> = (0..DRIVES_MAX as u16).filter(is_member).map(DriveId).collect();
                 let is_early = self.bounds.fault == Fault::LastActingEarly;
                 let last_acting = if is_early { &acting } else { &before.last_acting }.clone();
                 let is_flagged = self.bounds.fault == Fault::StopFlagCopied && before.stopped_epoch > 0;
                 let stopped_epoch = if is_flagged { u32::from(epoch) - 1 } else { before.stopped_epoch };
                 let (epoch, primary, incarnation) =
-                    (epoch.into(), NodeId(primary.into()), incarnation.into());
-                let learns = |id: &NodeId| self.bounds.copies && !acting.contains(id);
-                let learners = (0..self.bounds.nodes as u16).map(NodeId).filter(learns).collect();
+                    (epoch.into(), DriveId(primary.into()), incarnation.into());
+                let learns = |id: &DriveId| self.bounds.copies && !acting.contains(id);
+                let learners = (0..self.bounds.drives as u16).map(DriveId).filter(learns).collect();
                 let entry = PgMapping {
                     epoch,
                     primary,
@@ -484,9 +484,9 @@ impl Model {
     }
 
     /// Returns the properties of a node on which the safety checks depend.
-    pub fn view(&self, node: u32) -> View {
-        let NodeSummary { epoch, is_active, is_activating, is_incomplete, committed, has_lease, .. } =
-            *self.summary_of(node);
+    pub fn view(&self, drive: u32) -> View {
+        let DriveSummary { epoch, is_active, is_activating, is_incomplete, committed, has_lease, .. } =
+            *self.summary_of(drive);
         let has_lease = has_lease || is_active && epoch == self.bounds.epochs;
         // A new primary also acknowledges the writes that were waiting in the previous epoch.
         let acknowledged = (is_active || is_activating || has_lease).then_some(committed);
@@ -504,8 +504,8 @@ impl Model {
         self.check_leases(state)?;
         let known = self.world(state).seen;
         let mut seen = known;
-        for at in 0..self.bounds.nodes {
-            let View { acknowledged: Some(committed), lacks_rows, .. } = self.view(state.nodes[at]) else {
+        for at in 0..self.bounds.drives {
+            let View { acknowledged: Some(committed), lacks_rows, .. } = self.view(state.drives[at]) else {
                 continue;
             };
             if lacks_rows {
@@ -519,10 +519,10 @@ impl Model {
             }
         }
         let lacks = |at: &usize| {
-            let View { has_lease, acknowledged, .. } = self.view(state.nodes[*at]);
+            let View { has_lease, acknowledged, .. } = self.view(state.drives[*at]);
             has_lease && acknowledged.is_some_and(|committed| committed.len() < seen.len())
         };
-        match (0..self.bounds.nodes).find(lacks) {
+        match (0..self.bounds.drives).find(lacks) {
             Some(at) => Err(format!("{at} serves reads without some of the writes {seen:?}")),
             None if seen == known => Ok(self.forget(state)),
             None => {
@@ -534,7 +534,7 @@ impl Model {
 
     /// Checks that no primary may serve reads while one of a later epoch accepts writes.
     fn check_leases(&self, state: &State) -> Result<(), String> {
-        let views = (0..self.bounds.nodes).map(|at| self.view(state.nodes[at]));
+        let views = (0..self.bounds.drives).map(|at| self.view(state.drives[at]));
         let newest = views.clone().filter(|view| view.is_active).map(|view| view.epoch).max().unwrap_or(0);
         match views.enumerate().find(|(_, view)| view.has_lease && view.epoch < newest) {
             Some((at, _)) => Err(format!("{at} holds leases although epoch {newest} is active")),
@@ -545,7 +545,7 @@ impl Model {
     /// Drops the epochs that no node can receive any more.
     fn forget(&mut self, state: &State) -> State {
         let world = self.world(state);
-        let passed = (0..self.bounds.nodes).map(|at| self.summary(state, at).epoch).min().unwrap_or(0);
+        let passed = (0..self.bounds.drives).map(|at| self.summary(state, at).epoch).min().unwrap_or(0);
         let is_open =
             world.restarts < self.bounds.restarts || self.entries.get(world.entries[0]).epoch >= passed;
         if is_open { *state } else { self.turn(state, WorldChange::Passed(passed as u8)) }
@@ -554,20 +554,20 @@ impl Model {
     /// Describes a step for a trace.
     pub fn describe(&self, step: &Step) -> String {
         match step {
-            Step::Node(at, EventId::NewMapping(entry)) => {
+            Step::Drive(at, EventId::NewMapping(entry)) => {
                 format!("{at} learns {:?}", self.entries.get(*entry))
             }
-            Step::Node(at, EventId::Receive(envelope)) => {
+            Step::Drive(at, EventId::Receive(envelope)) => {
                 let Envelope { from, message, .. } = &**self.envelopes.get(*envelope);
                 format!("{at} receives from {}: {message:?}", from.0)
             }
-            Step::Node(at, EventId::Fetch(from)) => {
+            Step::Drive(at, EventId::Fetch(from)) => {
                 format!("{at} fetches the log of {}", self.source_log.get(*from).from.0)
             }
-            Step::Node(at, EventId::StartBackfill(from)) => {
+            Step::Drive(at, EventId::StartBackfill(from)) => {
                 format!("{at} starts a backfill from {}", self.source_log.get(*from).from.0)
             }
-            Step::Node(at, event_id) => format!("{at}: {event_id:?}"),
+            Step::Drive(at, event_id) => format!("{at}: {event_id:?}"),
             Step::World(WorldChange::Named(entry)) => {
                 format!("the control plane commits {:?}", self.entries.get(*entry))
             }

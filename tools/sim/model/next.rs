@@ -13,7 +13,7 @@ impl Model {
     /// Appends all enabled steps and their resulting states to `next`.
     pub fn steps(&mut self, state: &State, next: &mut Vec<(Step, State)>) {
         let world = self.world(state).clone();
-        let count = self.bounds.nodes;
+        let count = self.bounds.drives;
         for at in 0..count {
             self.learn(state, &world, at, next);
             self.steps_of(state, &world, at, next);
@@ -30,7 +30,7 @@ impl Model {
             let named = world.entries.iter().find(|entry| self.entry(**entry).epoch == epoch);
             if let Some(entry) = named {
                 let event_id = EventId::NewMapping(self.mapping_for(at, *entry));
-                next.extend(self.at(state, at, event_id).map(|after| (Step::Node(at, event_id), after)));
+                next.extend(self.at(state, at, event_id).map(|after| (Step::Drive(at, event_id), after)));
                 continue;
             }
             for choice in self.bounds.choices() {
@@ -38,7 +38,9 @@ impl Model {
                 for incarnation in 1..=self.summary(state, choice.1.into()).incarnation {
                     let (after, entry) = self.name(state, epoch, choice, incarnation);
                     let event_id = EventId::NewMapping(self.mapping_for(at, entry));
-                    next.extend(self.at(&after, at, event_id).map(|after| (Step::Node(at, event_id), after)));
+                    next.extend(
+                        self.at(&after, at, event_id).map(|after| (Step::Drive(at, event_id), after)),
+                    );
                 }
             }
         }
@@ -60,7 +62,7 @@ impl Model {
     /// Returns the state after all leases that a node has granted have expired.
     fn end_grants(&mut self, state: &State, of: usize) -> State {
         let mut state = *state;
-        for primary in 0..self.bounds.nodes {
+        for primary in 0..self.bounds.drives {
             if self.summary(&state, primary).leases >> of & 1 == 1
                 && self.bounds.fault != Fault::LeasesExpireEarly
             {
@@ -73,7 +75,7 @@ impl Model {
     fn steps_of(&mut self, state: &State, world: &World, at: usize, next: &mut Vec<(Step, State)>) {
         let summary = self.summary(state, at);
         let mut event_id = |model: &mut Self, event_id| {
-            next.extend(model.at(state, at, event_id).map(|after| (Step::Node(at, event_id), after)));
+            next.extend(model.at(state, at, event_id).map(|after| (Step::Drive(at, event_id), after)));
         };
         if summary.is_writing {
             event_id(self, EventId::Flush);
@@ -81,18 +83,18 @@ impl Model {
         if summary.is_backfilling {
             event_id(self, EventId::FinishBackfill);
         }
-        next.push((Step::Node(at, EventId::GrantedLeasesExpired), self.end_grants(state, at)));
+        next.push((Step::Drive(at, EventId::GrantedLeasesExpired), self.end_grants(state, at)));
         if summary.is_active && world.writes < self.bounds.writes {
             let event_id = EventId::TakeWrite(world.writes + 1);
             let after = self.at(state, at, event_id).map(|after| self.turn(&after, WorldChange::Wrote));
-            next.extend(after.map(|after| (Step::Node(at, event_id), after)));
+            next.extend(after.map(|after| (Step::Drive(at, event_id), after)));
         }
         for &recovery in self.bounds.recoveries(world) {
             let event_id = EventId::Restart(recovery);
             let turn =
                 WorldChange::Restarted { recovery, stopped_epoch: self.bounds.stopped_epoch(&summary) };
             let after = self.at(state, at, event_id).map(|after| self.turn(&after, turn));
-            next.extend(after.map(|after| (Step::Node(at, event_id), after)));
+            next.extend(after.map(|after| (Step::Drive(at, event_id), after)));
         }
         if summary.needs_activation_report && summary.epoch == self.newest(state).epoch {
             next.push((Step::World(WorldChange::Activated), self.turn(state, WorldChange::Activated)));
@@ -108,8 +110,8 @@ impl Model {
     ) {
         let (summary, other) = (self.summary(state, at), self.summary(state, to));
         let envelope = summary.envelopes[to];
-        if let Some(sent) = world.links.get(at * self.bounds.nodes + to).copied() {
-            let link = (at * self.bounds.nodes + to) as u8;
+        if let Some(sent) = world.links.get(at * self.bounds.drives + to).copied() {
+            let link = (at * self.bounds.drives + to) as u8;
             if envelope != NONE && envelope != sent {
                 let turn = WorldChange::Sent { link, envelope };
                 next.push((Step::World(turn), self.turn(state, turn)));
@@ -117,16 +119,16 @@ impl Model {
             if sent != NONE && self.envelope(sent).message.epoch() <= other.epoch {
                 let after = self.at(state, to, EventId::Receive(sent)).unwrap_or(*state);
                 next.push((
-                    Step::Node(to, EventId::Receive(sent)),
+                    Step::Drive(to, EventId::Receive(sent)),
                     self.turn(&after, WorldChange::Received(link)),
                 ));
             }
         } else if envelope != NONE && summary.epoch == other.epoch {
             let event_id = EventId::Receive(envelope);
-            next.extend(self.at(state, to, event_id).map(|after| (Step::Node(to, event_id), after)));
+            next.extend(self.at(state, to, event_id).map(|after| (Step::Drive(to, event_id), after)));
         }
         let mut event_id = |model: &mut Self, event_id| {
-            next.extend(model.at(state, at, event_id).map(|after| (Step::Node(at, event_id), after)));
+            next.extend(model.at(state, at, event_id).map(|after| (Step::Drive(at, event_id), after)));
         };
         if other.late_fence != NONE && self.envelope(other.late_fence).message.epoch() == summary.epoch {
             event_id(self, EventId::Receive(other.late_fence));

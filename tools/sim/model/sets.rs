@@ -43,10 +43,10 @@ impl Sets {
 
     /// Returns the set with these branches. They may be unordered and may repeat a value.
     pub fn of(&mut self, mut branches: Vec<Branch>) -> Set {
-        branches.retain(|(node, rest)| *node != NONE && *rest != EMPTY);
+        branches.retain(|(drive, rest)| *drive != NONE && *rest != EMPTY);
         branches.sort_unstable();
-        branches.dedup_by(|(node, rest), first| {
-            let is_same = *node == first.0;
+        branches.dedup_by(|(drive, rest), first| {
+            let is_same = *drive == first.0;
             if is_same {
                 first.1 = self.union(first.1, *rest);
             }
@@ -79,16 +79,16 @@ impl Sets {
         }
         let (left, right) = (self.branches(a), self.branches(b));
         let (mut both, mut at) = (Vec::with_capacity(left.len() + right.len()), 0);
-        for &(node, mut rest) in left.iter() {
-            while at < right.len() && right[at].0 < node {
+        for &(drive, mut rest) in left.iter() {
+            while at < right.len() && right[at].0 < drive {
                 both.push(right[at]);
                 at += 1;
             }
-            if at < right.len() && right[at].0 == node {
+            if at < right.len() && right[at].0 == drive {
                 rest = self.union(rest, right[at].1);
                 at += 1;
             }
-            both.push((node, rest));
+            both.push((drive, rest));
         }
         both.extend_from_slice(&right[at..]);
         let both = self.intern(&both);
@@ -118,10 +118,10 @@ impl Sets {
             return *changed;
         }
         let mut branches = Vec::new();
-        for &(node, rest) in self.branches(set).iter() {
-            let node = change(at, node);
-            if node != NONE {
-                branches.push((node, self.map_from(at + 1, rest, change, done)));
+        for &(drive, rest) in self.branches(set).iter() {
+            let drive = change(at, drive);
+            if drive != NONE {
+                branches.push((drive, self.map_from(at + 1, rest, change, done)));
             }
         }
         let changed = self.of(branches);
@@ -137,7 +137,7 @@ impl Sets {
         if let Some(taken) = done.get(&set) {
             return *taken;
         }
-        let take = |(node, rest): &Branch| (*node, self.take(other, *rest, done));
+        let take = |(drive, rest): &Branch| (*drive, self.take(other, *rest, done));
         let branches: Vec<Branch> = other.branches(set).iter().map(take).collect();
         let taken = self.intern(&branches);
         done.insert(set, taken);

@@ -55,7 +55,7 @@ pub enum WorldChange {
 /// A step from one state to another.
 #[derive(Clone, Copy, Debug)]
 pub enum Step {
-    Node(usize, EventId),
+    Drive(usize, EventId),
     World(WorldChange),
     GrantLease { by: usize, to: usize },
 }

@@ -44,8 +44,8 @@ pub fn explore(bounds: Bounds) -> Result<u64, Violation> {
     let (model, first) = Model::new(bounds);
     let (closure, liveness) = (Closure::new(), Liveness::default());
     let mut symbolic = SymbolicSearch { model, closure, liveness, due: BTreeMap::new(), turn: [0; 3] };
-    let nodes = first.nodes[..bounds.nodes].iter().rev();
-    let set = nodes.fold(END, |rest, node| symbolic.closure.sets.of(vec![(*node, rest)]));
+    let drives = first.drives[..bounds.drives].iter().rev();
+    let set = drives.fold(END, |rest, drive| symbolic.closure.sets.of(vec![(*drive, rest)]));
     symbolic.enter(&first, set);
     let (mut states, mut worlds) = (0, 0_usize);
     while let Some(((turn, world), set)) = symbolic.due.pop_first() {
@@ -56,9 +56,9 @@ pub fn explore(bounds: Bounds) -> Result<u64, Violation> {
         }
         worlds += 1;
         if worlds.is_multiple_of(WORLDS_PER_LINE) {
-            let (due, nodes) = (symbolic.due.len(), symbolic.model.nodes_count());
+            let (due, drives) = (symbolic.due.len(), symbolic.model.drives_count());
             eprintln!(
-                "{states} states of {worlds} worlds explored, {due} worlds wait, {nodes} different nodes"
+                "{states} states of {worlds} worlds explored, {due} worlds wait, {drives} different nodes"
             );
         }
     }
@@ -97,12 +97,12 @@ impl SymbolicSearch {
                 self.enter(&State { world, ..*state }, part);
             }
         }
-        for dead in (0..=self.model.bounds.nodes).rev() {
+        for dead in (0..=self.model.bounds.drives).rev() {
             let mut representatives = Representatives::default();
-            let set = self.closure.sets.map(stays, &mut |at, node| {
+            let set = self.closure.sets.map(stays, &mut |at, drive| {
                 let mut state = *state;
-                state.nodes[at] = node;
-                representatives.first(at, node, || liveness::view(&mut self.model, &state, at, dead))
+                state.drives[at] = drive;
+                representatives.first(at, drive, || liveness::view(&mut self.model, &state, at, dead))
             });
             self.serves(*state, 0, set, dead)?;
         }
@@ -124,11 +124,11 @@ impl SymbolicSearch {
             return Ok(parts.clone());
         }
         let mut parts: BTreeMap<u32, Vec<Branch>> = BTreeMap::new();
-        for &(node, rest) in self.closure.sets.branches(set).iter() {
+        for &(drive, rest) in self.closure.sets.branches(set).iter() {
             let mut state = state;
-            state.nodes[at] = showing.representatives.first(at, node, || self.model.view(node));
+            state.drives[at] = showing.representatives.first(at, drive, || self.model.view(drive));
             for &(world, part) in self.check_safety(state, at + 1, rest, showing)?.iter() {
-                parts.entry(world).or_default().push((node, part));
+                parts.entry(world).or_default().push((drive, part));
             }
         }
         let parts: Parts = if set == END {
@@ -146,8 +146,8 @@ impl SymbolicSearch {
         if set == END {
             return self.liveness.serves_without(&mut self.model, &state, dead);
         }
-        self.closure.sets.branches(set).iter().try_for_each(|&(node, rest)| {
-            state.nodes[at] = node;
+        self.closure.sets.branches(set).iter().try_for_each(|&(drive, rest)| {
+            state.drives[at] = drive;
             self.serves(state, at + 1, rest, dead)
         })
     }
@@ -155,7 +155,7 @@ impl SymbolicSearch {
     /// Applies `change` to node `at` of every tuple. Tuples for which it returns `NONE` are
     /// dropped.
     fn at(&mut self, set: Set, at: usize, change: impl Fn(&mut Model, u32) -> u32) -> Set {
-        let change = &mut |of, node| if of == at { change(&mut self.model, node) } else { node };
+        let change = &mut |of, drive| if of == at { change(&mut self.model, drive) } else { drive };
         self.closure.sets.map(set, change)
     }
 
@@ -163,17 +163,17 @@ impl SymbolicSearch {
     fn leave(&mut self, state: &State, set: Set) {
         let (bounds, world) = (self.model.bounds, self.model.world(state).clone());
         let newest = self.model.newest(state).clone();
-        for at in 0..bounds.nodes {
+        for at in 0..bounds.drives {
             let mut turns = Vec::new();
             if world.writes < bounds.writes {
                 let write = EventId::TakeWrite(world.writes + 1);
-                turns.push((WorldChange::Wrote, self.at(set, at, |model, node| model.after(node, write))));
+                turns.push((WorldChange::Wrote, self.at(set, at, |model, drive| model.after(drive, write))));
             }
             for &recovery in bounds.recoveries(&world) {
                 for stopped_epoch in 0..=if bounds.reports_stops { bounds.epochs as u8 } else { 0 } {
-                    let restarts = |model: &mut Model, node| {
-                        let is_reported = bounds.stopped_epoch(model.summary_of(node)) == stopped_epoch;
-                        if is_reported { model.after(node, EventId::Restart(recovery)) } else { NONE }
+                    let restarts = |model: &mut Model, drive| {
+                        let is_reported = bounds.stopped_epoch(model.summary_of(drive)) == stopped_epoch;
+                        if is_reported { model.after(drive, EventId::Restart(recovery)) } else { NONE }
                     };
                     turns.push((
                         WorldChange::Restarted { recovery, stopped_epoch },
@@ -182,9 +182,13 @@ impl SymbolicSearch {
                 }
             }
             if newest.last_acting != newest.acting {
-                let wants = |model: &mut Model, node| {
-                    let summary = model.summary_of(node);
-                    if summary.needs_activation_report && summary.epoch == newest.epoch { node } else { NONE }
+                let wants = |model: &mut Model, drive| {
+                    let summary = model.summary_of(drive);
+                    if summary.needs_activation_report && summary.epoch == newest.epoch {
+                        drive
+                    } else {
+                        NONE
+                    }
                 };
                 turns.push((WorldChange::Activated, self.at(set, at, wants)));
             }
@@ -202,15 +206,19 @@ impl SymbolicSearch {
         for epoch in (named[0]..=bounds.epochs).filter(|epoch| !named.contains(epoch)) {
             for (acting, primary) in bounds.choices() {
                 for incarnation in 1..=world.restarts + 1 {
-                    let has_started = |model: &mut Model, node| {
-                        if model.summary_of(node).incarnation < incarnation { NONE } else { node }
+                    let has_started = |model: &mut Model, drive| {
+                        if model.summary_of(drive).incarnation < incarnation { NONE } else { drive }
                     };
                     let set = if incarnation == 1 { set } else { self.at(set, primary.into(), has_started) };
                     let (next, entry) = self.model.name(state, epoch, (acting, primary), incarnation);
-                    for at in 0..bounds.nodes {
+                    for at in 0..bounds.drives {
                         let learn = EventId::NewMapping(self.model.mapping_for(at, entry));
-                        let learns = |model: &mut Model, node| {
-                            if model.summary_of(node).epoch < epoch { model.after(node, learn) } else { NONE }
+                        let learns = |model: &mut Model, drive| {
+                            if model.summary_of(drive).epoch < epoch {
+                                model.after(drive, learn)
+                            } else {
+                                NONE
+                            }
                         };
                         let set = self.at(set, at, learns);
                         self.enter(&next, set);
@@ -239,18 +247,18 @@ struct SafetyCache {
 
 /// Maps each node state to the first one at its position that has the same view.
 struct Representatives<V> {
-    by_node: FixedMap<u32, u32>,
+    by_drive: FixedMap<u32, u32>,
     by_view: FixedMap<(usize, V), u32>,
 }
 
 impl<V> Default for Representatives<V> {
     fn default() -> Self {
-        Self { by_node: FixedMap::default(), by_view: FixedMap::default() }
+        Self { by_drive: FixedMap::default(), by_view: FixedMap::default() }
     }
 }
 
 impl<V: Eq + Hash> Representatives<V> {
-    fn first(&mut self, at: usize, node: u32, view: impl FnOnce() -> V) -> u32 {
-        *self.by_node.entry(node).or_insert_with(|| *self.by_view.entry((at, view())).or_insert(node))
+    fn first(&mut self, at: usize, drive: u32, view: impl FnOnce() -> V) -> u32 {
+        *self.by_drive.entry(drive).or_insert_with(|| *self.by_view.entry((at, view())).or_insert(drive))
     }
 }

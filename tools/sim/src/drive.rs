@@ -45,7 +45,7 @@ pub enum Starts {
 #[derive(Clone)]
 pub struct Machine {
     /// Number of the process in which the node runs; 0 where there is only one.
-    pub node: u16,
+    pub drive: u16,
     /// Clock, scheduler and random numbers.
     pub world: Rc<World>,
     /// The machine's drives.
@@ -72,7 +72,7 @@ impl Machine {
 
 /// A node that is up.
 #[derive(Clone, Default)]
-pub struct Node {
+pub struct Drive {
     /// The simulated environment of each core.
     pub envs: Vec<SimEnv>,
     /// The volumes as each core sees them.
@@ -87,7 +87,7 @@ pub struct Node {
     pub traffic: Rc<Traffic>,
 }
 
-impl Node {
+impl Drive {
     fn add(&mut self, up: Up) {
         self.envs.push(up.env);
         self.volumes.push(up.volumes);
@@ -274,7 +274,7 @@ fn plain_engine(store: Store<SimEnv>, volumes: Volumes<SimEnv>) -> Engine<SimEnv
 ///
 /// # Errors
 /// An error of the store.
-pub async fn open(machine: Machine, config: StoreConfig) -> Result<Node, StoreError> {
+pub async fn open(machine: Machine, config: StoreConfig) -> Result<Drive, StoreError> {
     open_with(machine, config, plain_engine).await
 }
 
@@ -291,12 +291,12 @@ pub async fn open_with(
     machine: Machine,
     config: StoreConfig,
     engine: impl Fn(Store<SimEnv>, Volumes<SimEnv>) -> Engine<SimEnv> + 'static,
-) -> Result<Node, StoreError> {
-    let mut node = Node { traffic: machine.traffic.clone(), ..Node::default() };
+) -> Result<Drive, StoreError> {
+    let mut drive = Drive { traffic: machine.traffic.clone(), ..Drive::default() };
     let mut failed = None;
     for core in begin_with(&machine, config, Rc::new(engine)) {
         match core.end.await.expect("a starting core reports its result") {
-            Ok(up) => node.add(up),
+            Ok(up) => drive.add(up),
             Err(StartError::Store(error)) => failed = Some(error),
             Err(StartError::OtherCore) => {}
             Err(error) => panic!("{error}"),
@@ -306,7 +306,7 @@ pub async fn open_with(
         Some(error) => Err(error),
         None => {
             machine.formatted.set(machine.formatted.get().max(usize::from(config.cores)));
-            Ok(node)
+            Ok(drive)
         }
     }
 }
@@ -333,7 +333,7 @@ fn begin_with(machine: &Machine, config: StoreConfig, engine: EngineFactory) -> 
     let mut starting = Vec::new();
     for (core, port) in (0..).zip(mesh(&machine.world, config.cores, MESSAGE_NS_MAX, watch)) {
         let (sender, receiver) = oneshot();
-        let (env, machine) = (SimEnv::on(machine.world.clone(), machine.node, core), machine.clone());
+        let (env, machine) = (SimEnv::on(machine.world.clone(), machine.drive, core), machine.clone());
         let (plan, engine) = (plan.clone(), engine.clone());
         let router = Router::start(env.clone(), port);
         starting.push(Starting { router: router.clone(), end: receiver });

@@ -26,7 +26,7 @@ pub enum InventoryError {
     #[error(
         "node {0} cannot get more drives, because its id is above 255\nhint: add a new server with a lower --node-id, and then remove this node"
     )]
-    NodeIdTooHigh(u16),
+    HostIdTooHigh(u16),
     /// A node with `--data` is to get more drives, and its cluster secret is unknown.
     #[error(
         "{} holds a node of a cluster, but not its secret\nhint: keep the cluster options with which the node ran", .0.display()

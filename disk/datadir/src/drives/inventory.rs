@@ -10,9 +10,9 @@
 
 use std::{fs, os::unix::fs::MetadataExt};
 
-use stria_api::drives::DriveState;
+use stria_api::drives::DriveCondition;
 use stria_base::Secret;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 use super::{
     InventoryError, list,
@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     DataDir, SECRET_FILE, devices,
-    drives::{DriveSpec, DrivesConfig, NODE_ID_STRIDE},
+    drives::{DRIVE_ID_STRIDE, DriveSpec, DrivesConfig},
     random_uuid, read_file,
 };
 
@@ -30,7 +30,7 @@ pub const HAS_OWN_STORE: &str = "it holds the store of a server with --data, or 
 
 /// A drive that holds a node.
 #[derive(Clone, Debug)]
-pub struct NodeDrive {
+pub struct MemberDrive {
     /// The identity of the drive.
     pub record: DriveRecord,
     /// The drive as the options name it.
@@ -43,7 +43,7 @@ pub struct IdleDrive {
     /// The drive as the options name it.
     pub spec: DriveSpec,
     /// The state that `stria drive list` shows.
-    pub state: DriveState,
+    pub state: DriveCondition,
     /// The reason why the drive is idle, for the operator.
     pub problem: String,
 }
@@ -52,7 +52,7 @@ pub struct IdleDrive {
 #[derive(Debug)]
 pub struct Inventory {
     /// The drives that hold a node, in the order of their ids.
-    pub nodes: Vec<NodeDrive>,
+    pub members: Vec<MemberDrive>,
     /// All other drives.
     pub idle: Vec<IdleDrive>,
 }
@@ -123,7 +123,7 @@ pub fn check_addable(
     let inspected = inspect_all(std::slice::from_ref(spec));
     let problem = match &inspected[0].contents {
         DriveContents::Formatted(found) if found.record.server == server => {
-            format!("it holds the data of node {}", found.record.node)
+            format!("it holds the data of node {}", found.record.id)
         }
         DriveContents::Formatted(_) => "it belongs to another server or cluster".to_owned(),
         DriveContents::Store(_) => HAS_OWN_STORE.to_owned(),
@@ -138,22 +138,22 @@ pub fn check_addable(
 
 /// Formats an empty drive as a new node beside the `running` drives, with their cluster secret
 /// and their list of drives.
-pub fn add_node(
+pub fn add_drive(
     config: &DrivesConfig,
-    node: &NodeDrive,
+    drive: &MemberDrive,
     running: &[DriveSpec],
 ) -> Result<(), InventoryError> {
     let mut running = inspect_all(running);
-    check_addable(config, &node.record.server, &node.spec, &running)?;
+    check_addable(config, &drive.record.server, &drive.spec, &running)?;
     let [secret, ..] = outvote_damaged_files(&mut running)?;
     let secret = secret.map(|bytes| Secret(String::from_utf8_lossy(&bytes).into_owned()));
-    let directory = DataDir::hold(&node.spec.directory)?;
+    let directory = DataDir::hold(&drive.spec.directory)?;
     // This may be the only drive that the options name, so it must never lack the list.
     let listed = list::union(&running);
     if !listed.is_empty() {
-        list::replace(node, listed)?;
+        list::replace(drive, listed)?;
     }
-    Ok(node.record.write(&directory, secret.as_ref())?)
+    Ok(drive.record.write(&directory, secret.as_ref())?)
 }
 
 /// Numbers the `drives` of a new server, of which the first `initial` ones are its initial nodes.
@@ -161,27 +161,27 @@ fn number_drives<'a>(
     server_id: u16,
     drives: impl ExactSizeIterator<Item = &'a InspectedDrive>,
     initial: usize,
-) -> Result<Vec<NodeDrive>, InventoryError> {
-    let ids: Vec<u16> = (server_id..=u16::MAX).step_by(NODE_ID_STRIDE.into()).take(drives.len()).collect();
+) -> Result<Vec<MemberDrive>, InventoryError> {
+    let ids: Vec<u16> = (server_id..=u16::MAX).step_by(DRIVE_ID_STRIDE.into()).take(drives.len()).collect();
     if ids.len() < drives.len() {
         return Err(InventoryError::NoSlotLeft);
     }
     let server = format!("{:032x}", random_uuid());
-    let node = |(node, drive): (&u16, &InspectedDrive)| NodeDrive {
+    let member = |(id, drive): (&u16, &InspectedDrive)| MemberDrive {
         record: DriveRecord {
             server: server.clone(),
-            node: *node,
-            initial_nodes: ids[..initial].to_vec(),
+            id: *id,
+            initial_drives: ids[..initial].to_vec(),
             replaces: None,
         },
         spec: drive.spec.clone(),
     };
-    Ok(ids.iter().zip(drives).map(node).collect())
+    Ok(ids.iter().zip(drives).map(member).collect())
 }
 
-fn write_records(nodes: &[NodeDrive], secret: Option<&Secret>) -> Result<(), InventoryError> {
-    let write = |node: &NodeDrive| node.record.write(&DataDir::hold(&node.spec.directory)?, secret);
-    Ok(nodes.iter().try_for_each(write)?)
+fn write_records(members: &[MemberDrive], secret: Option<&Secret>) -> Result<(), InventoryError> {
+    let write = |drive: &MemberDrive| drive.record.write(&DataDir::hold(&drive.spec.directory)?, secret);
+    Ok(members.iter().try_for_each(write)?)
 }
 
 /// Returns a random secret for a cluster that a server founds, unless the options have one.
@@ -194,10 +194,10 @@ impl Inventory {
     /// drive of a standalone host has the id 0.
     #[must_use]
     pub fn of_data_directory(config: &DrivesConfig) -> Self {
-        let node = config.server_id.unwrap_or(0);
+        let id = config.server_id.unwrap_or(0);
         let server = format!("{:032x}", random_uuid());
-        let record = DriveRecord { server, node, initial_nodes: vec![node], replaces: None };
-        Self { nodes: vec![NodeDrive { record, spec: config.drives[0].clone() }], idle: Vec::new() }
+        let record = DriveRecord { server, id, initial_drives: vec![id], replaces: None };
+        Self { members: vec![MemberDrive { record, spec: config.drives[0].clone() }], idle: Vec::new() }
     }
 
     /// Sorts the `drives` of a starting server, and formats them if no node has ever started on
@@ -209,7 +209,7 @@ impl Inventory {
     ) -> Result<Self, InventoryError> {
         let formatted = || drives.iter().filter_map(InspectedDrive::formatted);
         let store_of = |drive: &InspectedDrive| match drive.contents {
-            DriveContents::Store(node) => Some(node),
+            DriveContents::Store(id) => Some(id),
             _ => None,
         };
         if formatted().any(|drive| drive.has_started) || drives.iter().any(InspectedDrive::has_other_format) {
@@ -221,8 +221,8 @@ impl Inventory {
                 let [first, second] = [first, second].map(|at| drives[at].spec.directory.clone());
                 Err(InventoryError::TwoStores(first, second))
             }
-            (Some((at, node)), None) => Self::convert(config, drives, at, node, has_secret),
-            _ if formatted().all(|drive| drive.record.initial_nodes.contains(&drive.record.node)) => {
+            (Some((at, id)), None) => Self::convert(config, drives, at, id, has_secret),
+            _ if formatted().all(|drive| drive.record.initial_drives.contains(&drive.record.id)) => {
                 Self::format(config, &drives, has_secret)
             }
             // The drive that these were formatted to join is missing.
@@ -239,9 +239,9 @@ impl Inventory {
     ) -> Result<Self, InventoryError> {
         let secret = if config.joins_other_servers { None } else { new_secret(has_secret) };
         check_formattable(config, drives)?;
-        let nodes = number_drives(config.server_id.unwrap_or(1), drives.iter(), drives.len())?;
-        write_records(&nodes, secret.as_ref())?;
-        Ok(Self { nodes, idle: Vec::new() })
+        let members = number_drives(config.server_id.unwrap_or(1), drives.iter(), drives.len())?;
+        write_records(&members, secret.as_ref())?;
+        Ok(Self { members, idle: Vec::new() })
     }
 
     /// Makes the `--data` directory `drives[at]` the first drive of a server, and formats the
@@ -250,29 +250,29 @@ impl Inventory {
         config: &DrivesConfig,
         mut drives: Vec<InspectedDrive>,
         at: usize,
-        node: Option<NodeId>,
+        id: Option<DriveId>,
         has_secret: bool,
     ) -> Result<Self, InventoryError> {
         drives[..=at].rotate_right(1);
         check_formattable(config, &drives)?;
         let path = drives[0].spec.directory.clone();
         let directory = DataDir::hold(&path)?;
-        let (server_id, secret) = match node {
+        let (server_id, secret) = match id {
             None if config.joins_other_servers => return Err(InventoryError::StoreCannotJoin(path)),
             None => (config.server_id.unwrap_or(1), new_secret(has_secret)),
-            Some(NodeId(id @ NODE_ID_STRIDE..)) => return Err(InventoryError::NodeIdTooHigh(id)),
-            Some(NodeId(id)) if config.server_id.is_some_and(|given| given != id) => {
+            Some(DriveId(id @ DRIVE_ID_STRIDE..)) => return Err(InventoryError::HostIdTooHigh(id)),
+            Some(DriveId(id)) if config.server_id.is_some_and(|given| given != id) => {
                 return Err(InventoryError::WrongServerId(id));
             }
-            Some(NodeId(id)) => match read_file(&path.join(SECRET_FILE))? {
+            Some(DriveId(id)) => match read_file(&path.join(SECRET_FILE))? {
                 None if !has_secret => return Err(InventoryError::NoSecret(path)),
                 stored => (id, stored.map(Secret)),
             },
         };
-        let nodes = number_drives(server_id, drives.iter(), 1)?;
-        write_records(&nodes[1..], secret.as_ref())?;
-        nodes[0].record.write(&directory, secret.as_ref())?;
-        Ok(Self { nodes, idle: Vec::new() })
+        let members = number_drives(server_id, drives.iter(), 1)?;
+        write_records(&members[1..], secret.as_ref())?;
+        members[0].record.write(&directory, secret.as_ref())?;
+        Ok(Self { members, idle: Vec::new() })
     }
 
     /// Sorts the drives of an existing server. A drive that is empty or damaged stays idle. So do
@@ -288,34 +288,34 @@ impl Inventory {
         if !config.has_root_credentials {
             set_aside_drives_without_credentials(&mut drives);
         }
-        let (mut nodes, mut idle) = (Vec::new(), Vec::new());
+        let (mut members, mut idle) = (Vec::new(), Vec::new());
         for InspectedDrive { spec, contents, .. } in drives {
             match contents {
-                DriveContents::Formatted(drive) => nodes.push(NodeDrive { record: drive.record, spec }),
+                DriveContents::Formatted(drive) => members.push(MemberDrive { record: drive.record, spec }),
                 DriveContents::Empty => {
                     let problem = "it is empty or not mounted".to_owned();
-                    idle.push(IdleDrive { spec, state: DriveState::Empty, problem });
+                    idle.push(IdleDrive { spec, state: DriveCondition::Empty, problem });
                 }
                 DriveContents::Store(_) => idle.push(IdleDrive {
                     spec,
-                    state: DriveState::Failed,
+                    state: DriveCondition::Failed,
                     problem: HAS_OWN_STORE.to_owned(),
                 }),
                 DriveContents::Unusable(problem) => {
-                    idle.push(IdleDrive { spec, state: DriveState::Failed, problem })
+                    idle.push(IdleDrive { spec, state: DriveCondition::Failed, problem })
                 }
                 DriveContents::OtherFormat(error) if is_right_release => {
                     idle.push(IdleDrive {
                         spec,
-                        state: DriveState::Failed,
+                        state: DriveCondition::Failed,
                         problem: error.replace('\n', "; "),
                     });
                 }
                 DriveContents::OtherFormat(error) => return Err(InventoryError::OtherFormat(error)),
             }
         }
-        nodes.sort_by_key(|node| node.record.node);
-        Ok(Self { nodes, idle })
+        members.sort_by_key(|drive| drive.record.id);
+        Ok(Self { members, idle })
     }
 }
 
@@ -323,10 +323,10 @@ impl Inventory {
 /// node id. The id of an addition that a crash has interrupted is given to the next one.
 fn set_aside_unfinished_additions(drives: &mut [InspectedDrive]) {
     let started = drives.iter().filter_map(InspectedDrive::formatted).filter(|drive| drive.has_started);
-    let started = Vec::from_iter(started.map(|drive| (drive.record.server.clone(), drive.record.node)));
+    let started = Vec::from_iter(started.map(|drive| (drive.record.server.clone(), drive.record.id)));
     for drive in drives {
         let unstarted = drive.formatted().filter(|drive| !drive.has_started).map(|drive| &drive.record);
-        if unstarted.is_some_and(|record| started.contains(&(record.server.clone(), record.node))) {
+        if unstarted.is_some_and(|record| started.contains(&(record.server.clone(), record.id))) {
             let problem = "its addition was interrupted; erase it, and run `stria drive add`";
             drive.contents = DriveContents::Unusable(problem.to_owned());
         }
@@ -368,7 +368,7 @@ fn check_one_server(config: &DrivesConfig, drives: &[InspectedDrive]) -> Result<
             return Err(InventoryError::Foreign(path(), reference.spec.directory.clone()));
         }
         check_independent(config, drive, formatted[..nth].iter().map(|(other, _)| *other))?;
-        if let Some((original, _)) = formatted[..nth].iter().find(|(_, other)| other.node == record.node) {
+        if let Some((original, _)) = formatted[..nth].iter().find(|(_, other)| other.id == record.id) {
             return Err(InventoryError::Copied(path(), original.spec.directory.clone()));
         }
     }
@@ -404,8 +404,8 @@ pub(super) mod tests {
         Inventory::read(config, inspect_all(&config.drives))
     }
 
-    fn node_ids(inventory: &Inventory) -> Vec<u16> {
-        inventory.nodes.iter().map(|node| node.record.node).collect()
+    fn drive_ids(inventory: &Inventory) -> Vec<u16> {
+        inventory.members.iter().map(|drive| drive.record.id).collect()
     }
 
     #[test]
@@ -428,14 +428,14 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn drives_keep_their_nodes_in_any_order_and_foreign_ones_are_refused() {
+    fn drives_keep_their_drives_in_any_order_and_foreign_ones_are_refused() {
         let folder = tempfile::tempdir().expect("a folder");
         let of = |names| config(folder.path(), names);
         format(&of("abcdef")).expect("formatted");
         format(&of("uvwxyz")).expect("formatted");
         let inventory = read(&of("fedbag")).expect("readable");
-        assert_eq!((node_ids(&inventory), inventory.idle.len()), (vec![1, 257, 769, 1025, 1281], 1));
-        assert_eq!(inventory.nodes[0].spec, of("a").drives[0]);
+        assert_eq!((drive_ids(&inventory), inventory.idle.len()), (vec![1, 257, 769, 1025, 1281], 1));
+        assert_eq!(inventory.members[0].spec, of("a").drives[0]);
         assert!(matches!(read(&of("zabcdef")), Err(InventoryError::Foreign(path, _)) if path.ends_with("z")));
     }
 
@@ -450,26 +450,26 @@ pub(super) mod tests {
         DataDir::hold(directory).and_then(|directory| directory.write_store(&record)).expect("written");
     }
 
-    pub fn create_node(directory: &Path, id: u16) {
+    pub fn create_member(directory: &Path, id: u16) {
         let record = serde_json::json!({ "node": id });
-        DataDir::hold(directory).and_then(|directory| directory.write_node(&record)).expect("written");
+        DataDir::hold(directory).and_then(|directory| directory.write_member(&record)).expect("written");
     }
 
     #[test]
     fn a_lost_or_corrupt_record_idles_only_its_drive() {
         let folder = tempfile::tempdir().expect("a folder");
         let config = config(folder.path(), "abcdef");
-        for node in format(&config).expect("formatted").nodes {
-            create_node(&node.spec.directory, node.record.node);
-            create_store(&node.spec.directory);
-            fs::write(node.spec.directory.join("credentials.json"), "{}").expect("written");
+        for drive in format(&config).expect("formatted").members {
+            create_member(&drive.spec.directory, drive.record.id);
+            create_store(&drive.spec.directory);
+            fs::write(drive.spec.directory.join("credentials.json"), "{}").expect("written");
         }
         for name in ["a/store.json", "b/drive.json", "c/credentials.json"] {
             fs::remove_file(folder.path().join(name)).expect("removed");
         }
         fs::write(folder.path().join("d/node.json"), [0; 100]).expect("written");
         let inventory = format(&config).expect("readable");
-        assert_eq!(node_ids(&inventory), [1025, 1281]);
+        assert_eq!(drive_ids(&inventory), [1025, 1281]);
         let remedies = ["store.json.copy", "erase the directory", "copy it from", "stria drive replace"];
         for (idle, remedy) in inventory.idle.iter().zip(remedies) {
             assert!(idle.problem.contains(remedy), "{}", idle.problem);
@@ -480,8 +480,8 @@ pub(super) mod tests {
     fn one_drive_with_credentials_does_not_idle_the_others() {
         let folder = tempfile::tempdir().expect("a folder");
         let of = |names| config(folder.path(), names);
-        for node in format(&of("abc")).expect("formatted").nodes {
-            create_store(&node.spec.directory);
+        for drive in format(&of("abc")).expect("formatted").members {
+            create_store(&drive.spec.directory);
         }
         fs::write(folder.path().join("a/credentials.json"), "{}").expect("written");
         assert!(format(&of("abc")).expect("readable").idle.is_empty());
@@ -494,15 +494,15 @@ pub(super) mod tests {
     fn a_corrupt_version_number_idles_only_its_drive() {
         let folder = tempfile::tempdir().expect("a folder");
         let of = |names| config(folder.path(), names);
-        for node in format(&of("abcd")).expect("formatted").nodes {
-            create_store(&node.spec.directory);
+        for drive in format(&of("abcd")).expect("formatted").members {
+            create_store(&drive.spec.directory);
         }
         let record = folder.path().join("c/drive.json");
         let text = fs::read_to_string(&record).expect("readable");
         fs::write(&record, text.replace(r#""format": "#, r#""format": 1"#)).expect("written");
-        assert_eq!(node_ids(&format(&of("ac")).expect("readable")), [1]);
+        assert_eq!(drive_ids(&format(&of("ac")).expect("readable")), [1]);
         fs::write(folder.path().join("d/protocol-version"), "99").expect("written");
-        assert_eq!(node_ids(&format(&of("abcd")).expect("readable")), [1, 257]);
+        assert_eq!(drive_ids(&format(&of("abcd")).expect("readable")), [1, 257]);
         assert!(matches!(format(&of("ad")), Err(InventoryError::OtherFormat(_))));
     }
 
@@ -528,11 +528,11 @@ pub(super) mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let of = |names| config(folder.path(), names);
         let formatted = format(&of("ab")).expect("formatted");
-        let interrupted = NodeDrive { spec: of("c").drives.remove(0), ..formatted.nodes[1].clone() };
+        let interrupted = MemberDrive { spec: of("c").drives.remove(0), ..formatted.members[1].clone() };
         write_records(&[interrupted], None).expect("written");
-        create_node(&folder.path().join("b"), 257);
+        create_member(&folder.path().join("b"), 257);
         let inventory = read(&of("acb")).expect("readable");
-        assert_eq!((&inventory.nodes[1].spec, inventory.idle.len()), (&of("b").drives[0], 1));
+        assert_eq!((&inventory.members[1].spec, inventory.idle.len()), (&of("b").drives[0], 1));
     }
 
     #[test]
@@ -543,13 +543,13 @@ pub(super) mod tests {
         format(&of("as")).expect("converted");
         fs::remove_file(folder.path().join("s/drive.json")).expect("as if the last step were lost");
         let unmounted = format(&of("au")).expect("readable");
-        assert_eq!((node_ids(&unmounted), unmounted.idle.len()), (vec![257], 1));
+        assert_eq!((drive_ids(&unmounted), unmounted.idle.len()), (vec![257], 1));
 
         let converted = format(&of("as")).expect("converted");
-        assert_eq!((node_ids(&converted), &converted.nodes[0].spec), (vec![1, 257], &of("s").drives[0]));
-        assert_eq!(converted.nodes[1].record.initial_nodes, [1]);
+        assert_eq!((drive_ids(&converted), &converted.members[0].spec), (vec![1, 257], &of("s").drives[0]));
+        assert_eq!(converted.members[1].record.initial_drives, [1]);
         let again = format(&of("sau")).expect("readable");
-        assert_eq!((&again.nodes[0].record, again.idle.len()), (&converted.nodes[0].record, 1));
+        assert_eq!((&again.members[0].record, again.idle.len()), (&converted.members[0].record, 1));
         assert!(!folder.path().join("u").exists());
     }
 
@@ -563,23 +563,26 @@ pub(super) mod tests {
         assert!(matches!(format(&joining), Err(InventoryError::StoreCannotJoin(_))));
         assert!(!folder.path().join("a").exists());
 
-        let node = NodeDrive {
+        let drive = MemberDrive {
             spec: of("t").drives.remove(0),
-            ..format(&of("as")).expect("converted").nodes[1].clone()
+            ..format(&of("as")).expect("converted").members[1].clone()
         };
-        assert!(matches!(add_node(&of("as"), &node, &of("as").drives), Err(InventoryError::NotEmpty { .. })));
+        assert!(matches!(
+            add_drive(&of("as"), &drive, &of("as").drives),
+            Err(InventoryError::NotEmpty { .. })
+        ));
         assert_eq!(format(&of("ast")).expect("readable").idle[0].problem, HAS_OWN_STORE);
     }
 
     #[test]
-    fn a_cluster_node_keeps_its_id_and_shares_its_secret() {
+    fn a_cluster_drive_keeps_its_id_and_shares_its_secret() {
         let folder = tempfile::tempdir().expect("a folder");
         let config = config(folder.path(), "as");
         create_store(&folder.path().join("s"));
-        create_node(&folder.path().join("s"), 3);
+        create_member(&folder.path().join("s"), 3);
         assert!(matches!(format(&config), Err(InventoryError::NoSecret(_))));
         fs::write(folder.path().join("s/cluster.secret"), "kept").expect("written");
-        assert_eq!(node_ids(&format(&config).expect("converted")), [3, 259]);
+        assert_eq!(drive_ids(&format(&config).expect("converted")), [3, 259]);
         for name in ["a/cluster.secret", "s/cluster.secret"] {
             assert_eq!(fs::read_to_string(folder.path().join(name)).expect("readable"), "kept\n");
         }
@@ -593,7 +596,7 @@ pub(super) mod tests {
         fs::write(folder.path().join("a/cluster.secret"), "0".repeat(64)).expect("written");
         let record = folder.path().join("b/drive.json");
         let text = fs::read_to_string(&record).expect("readable");
-        fs::write(&record, text.replace(&formatted.nodes[0].record.server, "0")).expect("written");
-        assert_eq!(node_ids(&read(&config).expect("readable")), [513, 769, 1025]);
+        fs::write(&record, text.replace(&formatted.members[0].record.server, "0")).expect("written");
+        assert_eq!(drive_ids(&read(&config).expect("readable")), [513, 769, 1025]);
     }
 }

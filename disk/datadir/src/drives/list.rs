@@ -20,14 +20,14 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 use super::{
     DriveSpec, DrivesConfig, InventoryError,
-    inventory::NodeDrive,
+    inventory::MemberDrive,
     record::{DriveContents, DriveRecord, InspectedDrive, REMOVED_FILE, inspect_all},
 };
-use crate::{DataDirError, failed, read_node_id, records};
+use crate::{DataDirError, failed, read_drive_id, records};
 
 /// The name of the list in a drive's directory.
 pub const LIST_FILE: &str = "host-drives.json";
@@ -61,7 +61,7 @@ pub(super) fn read(directory: &Path, owner: &DriveRecord) -> Option<Vec<ListedDr
     // A copy of a drive must not start the drives of its original.
     let here = directory.canonicalize().ok()?;
     let is_here = |drive: &ListedDrive| drive.spec.directory.canonicalize().is_ok_and(|path| path == here);
-    let is_in_place = list.drives.iter().any(|drive| drive.id == owner.node && is_here(drive));
+    let is_in_place = list.drives.iter().any(|drive| drive.id == owner.id && is_here(drive));
     (list.server == owner.server && is_in_place).then_some(list.drives)
 }
 
@@ -70,9 +70,9 @@ pub(super) fn read(directory: &Path, owner: &DriveRecord) -> Option<Vec<ListedDr
 ///
 /// # Errors
 /// If the drive cannot be written, or is no longer mounted.
-pub fn write(drive: &NodeDrive, drives: Vec<ListedDrive>) -> Result<(), DataDirError> {
+pub fn write(drive: &MemberDrive, drives: Vec<ListedDrive>) -> Result<(), DataDirError> {
     let directory = &drive.spec.directory;
-    if read_node_id(directory)? != Some(NodeId(drive.record.node)) {
+    if read_drive_id(directory)? != Some(DriveId(drive.record.id)) {
         return Err(failed("find the drive at", directory)(std::io::ErrorKind::NotFound.into()));
     }
     replace(drive, drives)?;
@@ -82,7 +82,7 @@ pub fn write(drive: &NodeDrive, drives: Vec<ListedDrive>) -> Result<(), DataDirE
     Ok(())
 }
 
-pub(super) fn replace(drive: &NodeDrive, drives: Vec<ListedDrive>) -> Result<(), DataDirError> {
+pub(super) fn replace(drive: &MemberDrive, drives: Vec<ListedDrive>) -> Result<(), DataDirError> {
     records::DRIVE_LIST
         .write(&drive.spec.directory, &DriveList { server: drive.record.server.clone(), drives })
 }
@@ -135,7 +135,7 @@ impl FoundDrives {
     /// Inspects the added drives that have not been found yet. Returns whether there were any.
     fn inspect_listed(&mut self) -> bool {
         self.listed = union(&self.drives);
-        let ids = BTreeSet::from_iter(self.records().map(|record| record.node));
+        let ids = BTreeSet::from_iter(self.records().map(|record| record.id));
         let mut paths = BTreeSet::from_iter(self.drives.iter().map(|drive| drive.spec.directory.clone()));
         // Of several drives that were at one path, the newest comes first.
         let absent = self.listed.iter().rev().filter(|drive| drive.is_added && !ids.contains(&drive.id));
@@ -150,7 +150,7 @@ impl FoundDrives {
         for mut drive in inspect_all(specs) {
             // No option could omit this drive, so it must not keep the host from starting.
             if let Some(ours) = drive.formatted().map(|drive| &drive.record)
-                && self.records().any(|other| other.node == ours.node || other.server != ours.server)
+                && self.records().any(|other| other.id == ours.id || other.server != ours.server)
             {
                 let problem = "it is a copy of another drive, or belongs to another host";
                 drive.contents = DriveContents::Unusable(problem.to_owned());
@@ -175,7 +175,7 @@ fn search(lost: Vec<DriveSpec>) -> Result<Option<DriveSpec>, PathBuf> {
             let record: DriveRecord = records::DRIVE.read(&path).ok()??;
             let listed = read(&path, &record).filter(|_| !path.join(REMOVED_FILE).exists())?;
             listed.iter().find(|drive| is_lost(&drive.spec.directory))?;
-            Some(listed.into_iter().find(|drive| drive.id == record.node && drive.is_added)?.spec)
+            Some(listed.into_iter().find(|drive| drive.id == record.id && drive.is_added)?.spec)
         })
     };
     let Ok(thread) = thread::Builder::new().name("inspect".into()).spawn(run) else { return Err(current) };
@@ -208,26 +208,26 @@ fn search_paths(lost: &[DriveSpec]) -> Vec<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::drives::inventory::tests::{config, create_node, format};
+    use crate::drives::inventory::tests::{config, create_member, format};
 
     /// Creates a host with the drive `a`, to which `b` and then `c` were added. `a` has missed `c`.
     fn grown_host() -> tempfile::TempDir {
         let folder = tempfile::tempdir().expect("a folder");
-        let drives = format(&config(folder.path(), "abc")).expect("formatted").nodes;
-        let entry = |drive: &NodeDrive| ListedDrive {
-            id: drive.record.node,
+        let drives = format(&config(folder.path(), "abc")).expect("formatted").drives;
+        let entry = |drive: &MemberDrive| ListedDrive {
+            id: drive.record.id,
             spec: drive.spec.clone(),
-            is_added: drive.record.node > 1,
+            is_added: drive.record.id > 1,
         };
         for (drive, known) in drives.iter().zip([2, 3, 3]) {
-            create_node(&drive.spec.directory, drive.record.node);
+            create_member(&drive.spec.directory, drive.record.id);
             write(drive, drives[..known].iter().map(entry).collect()).expect("written");
         }
         folder
     }
 
     fn found_ids(folder: &Path, names: &str) -> BTreeSet<u16> {
-        FoundDrives::find(&config(folder, names)).records().map(|record| record.node).collect()
+        FoundDrives::find(&config(folder, names)).records().map(|record| record.id).collect()
     }
 
     #[test]

@@ -9,7 +9,7 @@ mod shared_files;
 use std::{fmt, path::PathBuf, str::FromStr};
 
 pub use self::error::InventoryError;
-pub use stria_placement::NODE_ID_STRIDE;
+pub use stria_placement::DRIVE_ID_STRIDE;
 
 use serde::{Deserialize, Serialize};
 
@@ -85,5 +85,5 @@ impl DrivesConfig {
 /// If the drives do not belong together.
 pub fn data_directories(drives: &DrivesConfig) -> Result<Vec<PathBuf>, InventoryError> {
     let inventory = Inventory::read(drives, list::FoundDrives::find(drives).drives)?;
-    Ok(inventory.nodes.iter().map(|node| node.spec.directory.clone()).collect())
+    Ok(inventory.members.iter().map(|drive| drive.spec.directory.clone()).collect())
 }

@@ -13,15 +13,15 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use stria_base::Secret;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 use crate::{
     DataDir, DataDirError, MINIO_DIRECTORY, PLACEHOLDERS, SECRET_FILE, check_directory,
     drives::{
-        DriveSpec, NODE_ID_STRIDE,
+        DRIVE_ID_STRIDE, DriveSpec,
         list::{self, LIST_FILE, ListedDrive},
     },
-    failed, if_exists, read_node_id, records,
+    failed, if_exists, read_drive_id, records,
 };
 
 /// The file that makes a data directory one of the drives of a server.
@@ -49,10 +49,12 @@ pub struct DriveRecord {
     /// A random id that all drives of one server share, as 32 hex digits.
     pub server: String,
     /// The node that the drive belongs to.
-    pub node: u16,
+    #[serde(rename = "node")]
+    pub id: u16,
     /// The nodes with which the server was formatted, which form or join its cluster together.
     /// A server that has grown from a single data directory has only the node of that directory.
-    pub initial_nodes: Vec<u16>,
+    #[serde(rename = "initial_nodes")]
+    pub initial_drives: Vec<u16>,
     /// The node that must be removed once this one has joined.
     pub replaces: Option<u16>,
 }
@@ -60,7 +62,7 @@ pub struct DriveRecord {
 impl DriveRecord {
     /// The `--node-id` of the drive's server.
     pub fn server_id(&self) -> u16 {
-        self.node % NODE_ID_STRIDE
+        self.id % DRIVE_ID_STRIDE
     }
 
     /// Formats a drive. The record is written last, so the drive is unformatted after a crash.
@@ -112,7 +114,7 @@ pub enum DriveContents {
     Formatted(FormattedDrive),
     /// The drive is the data directory of a server with `--data`, and holds this node if that
     /// server belongs to a cluster.
-    Store(Option<NodeId>),
+    Store(Option<DriveId>),
     /// The drive must be neither used nor formatted, for this reason.
     Unusable(String),
     /// An older or newer build has written the drive. The text is the error, with its hint.
@@ -190,10 +192,10 @@ pub fn inspect(spec: DriveSpec) -> InspectedDrive {
 fn read_contents(directory: &Path) -> Result<DriveContents, DataDirError> {
     let store = check_directory(directory)?;
     let has_store = store.is_some();
-    let node = read_node_id(directory)?;
+    let drive = read_drive_id(directory)?;
     let Some(record) = records::DRIVE.read::<DriveRecord>(directory)? else {
         if has_store {
-            return Ok(DriveContents::Store(node));
+            return Ok(DriveContents::Store(drive));
         }
         return read_unformatted(directory).map_err(failed("read", directory));
     };
@@ -204,7 +206,7 @@ fn read_contents(directory: &Path) -> Result<DriveContents, DataDirError> {
     Ok(DriveContents::Formatted(FormattedDrive {
         listed: list::read(directory, &record),
         record,
-        has_started: has_store || node.is_some(),
+        has_started: has_store || drive.is_some(),
         has_store,
         used_key_ids: store.map(|store| store.encryption_keys).unwrap_or_default(),
         shared_files: [secret?, credentials?, keys?],

@@ -216,7 +216,7 @@ mod tests {
             offset: 1 << 44,
         };
         let extents = ExtentBody {
-            node: 0,
+            drive: 0,
             id: DataId(9),
             bytes: 70_000,
             block_log2: 16,

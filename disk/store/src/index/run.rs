@@ -357,7 +357,7 @@ mod tests {
                 _ => Some(row(
                     u64::from(i),
                     BodyRef::Extents(std::sync::Arc::new(ExtentBody {
-                        node: 0,
+                        drive: 0,
                         id: DataId(5),
                         bytes: 4000,
                         block_log2: 16,

@@ -124,7 +124,7 @@ impl<E: Env> Store<E> {
     }
 
     /// Records that every core of the node has reached `progress`.
-    pub fn set_node_migration_phase(&self, progress: MigrationPhase) {
+    pub fn set_drive_migration_phase(&self, progress: MigrationPhase) {
         let state = &self.0.checkpoints;
         state.reached.set(state.reached.get().max(progress));
         if state.reached.get() == MigrationPhase::Moved {

@@ -358,7 +358,7 @@ impl<E: Env> BodyWriter<E> {
             return Err((error, space));
         }
         let body = ExtentBody {
-            node: 0,
+            drive: 0,
             id: self.id,
             bytes: self.bytes,
             block_log2: self.checksums.block_log2(),

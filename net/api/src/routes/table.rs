@@ -51,7 +51,7 @@ routes! {
     DisableStaleReads: Admin POST "/read-only/off", LocalRoot, Always, () => String;
 
     /// Lists the drives of a server that has several.
-    ListDrives: Admin GET "/drives", View, Denials, () => Vec<DriveStatus>;
+    ListDrives: Admin GET "/drives", View, Denials, () => Vec<LocalDriveStatus>;
     /// Formats an empty drive as a new node.
     AddDrive: Admin POST "/drives/add" ? "drives" & "node", Root, Always, () => String;
     /// Moves the data of a drive to the others.
@@ -64,12 +64,12 @@ routes! {
     /// Shows the state of the cluster.
     GetClusterStatus: Admin GET "/cluster/status", View, Denials, () => ClusterStatus;
     /// Lists the nodes.
-    ListNodes: Admin GET "/cluster/nodes" | "/cluster/members", View, Denials, () => Vec<NodeStatus>;
+    ListClusterDrives: Admin GET "/cluster/nodes" | "/cluster/members", View, Denials, () => Vec<DriveStatus>;
     /// Shows one node.
-    GetNode: Admin GET "/cluster/nodes/{node}" | "/cluster/metrics/nodes/{node}",
-        View, Denials, () => NodeStatus;
+    GetClusterDrive: Admin GET "/cluster/nodes/{node}" | "/cluster/metrics/nodes/{node}",
+        View, Denials, () => DriveStatus;
     /// Shows the Raft leader. The status is 503 if there is none.
-    GetLeader: Admin GET "/cluster/leader", View, Denials, () => Option<NodeStatus>;
+    GetLeader: Admin GET "/cluster/leader", View, Denials, () => Option<DriveStatus>;
     /// Lists all nodes with the quorums that need them.
     GetMembership: Admin GET "/cluster/membership", View, Denials, () => Membership;
     /// Says whether rebalancing is paused.
@@ -100,25 +100,25 @@ routes! {
     /// Says whether the cluster serves without a host or drive. The status is 412 if not.
     CheckOkToStop: Admin GET "/cluster/ok-to-stop" ? "target", View, Denials, () => String;
     /// Predicts the effect of adding nodes.
-    PlanAddNode: Admin GET "/cluster/plan/add-node" ? "count" & "location" & "weight",
+    PlanAddDrive: Admin GET "/cluster/plan/add-node" ? "count" & "location" & "weight",
         View, Denials, () => ChangePlan;
     /// Predicts the effect of removing nodes.
-    PlanRemoveNode: Admin GET "/cluster/plan/remove-node" ? "node", View, Denials, () => ChangePlan;
+    PlanRemoveDrive: Admin GET "/cluster/plan/remove-node" ? "node", View, Denials, () => ChangePlan;
     /// Predicts the effect of a setting.
     PlanSetting: Admin GET "/cluster/plan/settings/{name}" ? "value", View, Denials, () => ChangePlan;
     /// Says what a disaster recovery would lose.
     PlanRecovery: Admin GET "/cluster/recover" ? "lost", View, Denials, () => RecoveryReport;
 
     /// Moves the primaries off a node.
-    DrainNode: Admin POST "/cluster/nodes/{node}/drain", Manage, Always, () => String;
+    DrainDrive: Admin POST "/cluster/nodes/{node}/drain", Manage, Always, () => String;
     /// Returns a node to service.
-    ActivateNode: Admin POST "/cluster/nodes/{node}/activate", Manage, Always, () => String;
+    ActivateDrive: Admin POST "/cluster/nodes/{node}/activate", Manage, Always, () => String;
     /// Rebuilds the replicas of a node that is down, without waiting.
-    MarkNodeOut: Admin POST "/cluster/nodes/{node}/out", Manage, Always, () => String;
+    MarkDriveOut: Admin POST "/cluster/nodes/{node}/out", Manage, Always, () => String;
     /// Removes a node, after its data has been copied.
-    RemoveNode: Admin DELETE "/cluster/nodes/{node}", Manage, Always, () => String;
-    /// Does the same as `RemoveNode`.
-    DecommissionNode: Admin POST "/cluster/nodes/{node}/decommission" | "/cluster/leave" ? "node",
+    RemoveClusterDrive: Admin DELETE "/cluster/nodes/{node}", Manage, Always, () => String;
+    /// Does the same as `RemoveClusterDrive`.
+    DecommissionDrive: Admin POST "/cluster/nodes/{node}/decommission" | "/cluster/leave" ? "node",
         Manage, Always, () => String;
     /// Pauses rebalancing.
     PauseRebalance: Admin POST "/cluster/maintenance/enable" | "/cluster/rebalance/cancel",

@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::{
     Checkpoint, Hash, VerifierKey, VerifyError, decimal, decode_base64, decode_hash, encode_base64,
-    inclusion_path, leaf_hash, tree::node_hash,
+    inclusion_path, leaf_hash, tree::drive_hash,
 };
 
 const HEADER: &str = "c2sp.org/tlog-proof@v1\n";
@@ -52,7 +52,7 @@ impl InclusionProof {
         }
         let path = inclusion_path(self.index, checkpoint.size);
         let root = path.iter().zip(&self.hashes).fold(leaf_hash(&self.leaf), |hash, (subtree, sibling)| {
-            if subtree.start > self.index { node_hash(&hash, sibling) } else { node_hash(sibling, &hash) }
+            if subtree.start > self.index { drive_hash(&hash, sibling) } else { drive_hash(sibling, &hash) }
         });
         let is_included = path.len() == self.hashes.len() && root == checkpoint.root;
         if is_included { Ok(checkpoint) } else { Err(VerifyError::NotIncluded) }

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, ops::Range};
 
 use crate::{
     decimal,
-    tree::{Hash, node_hash, root_of},
+    tree::{Hash, drive_hash, root_of},
 };
 
 pub(crate) const TILE_HEIGHT: u32 = 8;
@@ -123,7 +123,7 @@ fn perfect_parts(mut leaves: Range<u64>, size: u64) -> impl Iterator<Item = (Til
 fn perfect_root(hashes: &[Hash]) -> Hash {
     match hashes.split_at(hashes.len() / 2) {
         ([], only) => only[0],
-        (left, right) => node_hash(&perfect_root(left), &perfect_root(right)),
+        (left, right) => drive_hash(&perfect_root(left), &perfect_root(right)),
     }
 }
 

@@ -25,13 +25,13 @@ pub fn leaf_hash(leaf: &[u8]) -> Hash {
     sha256(&[&[0], leaf])
 }
 
-pub(crate) fn node_hash(left: &Hash, right: &Hash) -> Hash {
+pub(crate) fn drive_hash(left: &Hash, right: &Hash) -> Hash {
     sha256(&[&[1], left, right])
 }
 
 /// Combines perfect subtrees of decreasing size, from left to right, into their root.
 pub(crate) fn root_of(subtrees: &[Hash]) -> Hash {
-    let root = subtrees.iter().copied().rev().reduce(|right, left| node_hash(&left, &right));
+    let root = subtrees.iter().copied().rev().reduce(|right, left| drive_hash(&left, &right));
     root.unwrap_or_else(|| sha256(&[]))
 }
 
@@ -61,7 +61,7 @@ impl Frontier {
     pub fn push(&mut self, leaf_hash: Hash) -> Vec<Hash> {
         let (mut hash, mut completed) = (leaf_hash, Vec::new());
         for height in 1..=self.size.trailing_ones() {
-            hash = node_hash(&self.subtrees.pop().expect("a set bit of the size has a subtree"), &hash);
+            hash = drive_hash(&self.subtrees.pop().expect("a set bit of the size has a subtree"), &hash);
             if height % crate::tile::TILE_HEIGHT == 0 {
                 completed.push(hash);
             }

@@ -36,7 +36,7 @@ pub struct LeaseBasis {
 }
 
 /// Orders, commits and applies commands. A standalone server uses
-/// [`SingleNode`](crate::SingleNode), and a cluster uses [`RaftNode`](crate::RaftNode).
+/// [`LocalConsensus`](crate::LocalConsensus), and a cluster uses [`RaftMember`](crate::RaftMember).
 pub trait Consensus {
     /// Proposes a command and waits until it is committed and applied. Returns the resulting state.
     /// Dropping the future does not cancel the command.

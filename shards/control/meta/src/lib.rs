@@ -2,7 +2,7 @@
 //!
 //! [`state`] is a pure state machine: it applies a [`Command`] to a [`Snapshot`] and returns the
 //! next snapshot or an error. [`store`] persists the state in LMDB. A [`Consensus`] implementation
-//! orders the commands: [`SingleNode`] on a standalone server, [`RaftNode`] in a cluster. Data
+//! orders the commands: [`LocalConsensus`] on a standalone server, [`RaftMember`] in a cluster. Data
 //! cores only read immutable snapshots, each identified by an epoch.
 //!
 //! A command is durable in LMDB before its snapshot is published. This crate runs on the control
@@ -28,8 +28,8 @@ mod validate;
 pub use consensus::{Consensus, ControlError, LeaseBasis};
 pub use database::DATA_FILE;
 pub use error::MetaStoreError;
-pub use local_consensus::SingleNode;
+pub use local_consensus::LocalConsensus;
 pub use process::{MetadataProcess, MetadataProcessControl};
-pub use raft::RaftNode;
+pub use raft::RaftMember;
 pub use state::{Bucket, BucketRecord, CLOSED_CONFIGS, Command, Compile, MetaError, Snapshot};
 pub use store::{MetaStore, StoreOwner};

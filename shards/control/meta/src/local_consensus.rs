@@ -22,7 +22,7 @@ enum StoreRequest {
 }
 
 /// Applies commands on a dedicated thread. Dropping it waits until all queued commands are applied.
-pub struct SingleNode {
+pub struct LocalConsensus {
     // Must be dropped before `_thread`: the thread exits when the queue is closed and empty.
     requests: mpsc::Sender<StoreRequest>,
     snapshots: watch::Receiver<Arc<Snapshot>>,
@@ -38,7 +38,7 @@ impl Drop for JoinOnDrop {
     }
 }
 
-impl SingleNode {
+impl LocalConsensus {
     /// Starts the thread, which takes ownership of `store`.
     ///
     /// # Errors
@@ -61,7 +61,7 @@ impl SingleNode {
     }
 }
 
-impl Consensus for SingleNode {
+impl Consensus for LocalConsensus {
     async fn propose(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
         self.call(|outcome| StoreRequest::Apply(command, outcome)).await
     }
@@ -133,10 +133,10 @@ mod tests {
     #[tokio::test]
     async fn commands_apply_in_order_and_are_published_before_the_response() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let node = SingleNode::start(open(directory.path())).expect("a thread");
-        let watching = node.snapshots();
+        let drive = LocalConsensus::start(open(directory.path())).expect("a thread");
+        let watching = drive.snapshots();
         let create = || Command::create("a", "o");
-        let (first, second) = tokio::join!(node.propose(create()), node.propose(create()));
+        let (first, second) = tokio::join!(drive.propose(create()), drive.propose(create()));
         assert_eq!(first.expect("the name is free").epoch, 1);
         assert!(matches!(second, Err(ControlError::Refused(MetaError::BucketExists { .. }))));
         assert_eq!(watching.borrow().epoch, 1);
@@ -145,12 +145,12 @@ mod tests {
     #[test]
     fn shutdown_applies_queued_commands() {
         let directory = tempfile::tempdir().expect("a temporary directory");
-        let node = SingleNode::start(open(directory.path())).expect("a thread");
+        let drive = LocalConsensus::start(open(directory.path())).expect("a thread");
         for nth in 0..QUEUE_CAPACITY / 2 {
             let request = StoreRequest::Apply(Command::create(&format!("b{nth}"), "o"), oneshot::channel().0);
-            node.requests.try_send(request).unwrap_or_else(|_| panic!("the queue is full"));
+            drive.requests.try_send(request).unwrap_or_else(|_| panic!("the queue is full"));
         }
-        drop(node);
+        drop(drive);
         assert_eq!(open(directory.path()).snapshot().buckets.size(), QUEUE_CAPACITY / 2);
     }
 }

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use stria_accounts::{Accounts, SecretDecryptor};
 use stria_base::BucketStates;
 use stria_locks::Locks;
-use stria_placement::{ClusterMap, ErasureState, NodeId, StoragePolicy};
+use stria_placement::{ClusterMap, DriveId, ErasureState, StoragePolicy};
 
 use crate::{
     MetaStoreError,
@@ -184,10 +184,10 @@ fn tombstones(before: &BucketStates, next: &BucketStates) -> Vec<TableWrite> {
 /// Returns the writes for the records that differ between two maps. Nodes and PGs are never deleted
 /// from a map.
 fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<TableWrite> {
-    let nodes = next.nodes.iter().filter(|(id, node)| before.nodes.get(id) != Some(node));
+    let drives = next.drives.iter().filter(|(id, drive)| before.drives.get(id) != Some(drive));
     let pgs = next.pgs.iter().enumerate().filter(|(pg, entry)| before.pgs.get(*pg) != Some(entry));
     let mut writes = Vec::new();
-    writes.extend(nodes.map(|(id, node)| json(Table::Cluster, format!("node/{id}"), Some(node))));
+    writes.extend(drives.map(|(id, drive)| json(Table::Cluster, format!("node/{id}"), Some(drive))));
     writes.extend(pgs.map(|(pg, entry)| json(Table::Cluster, format!("pg/{pg}"), Some(entry))));
     if before.rebalance_paused != next.rebalance_paused {
         writes.push(json(Table::Cluster, "paused/0", Some(&next.rebalance_paused)));
@@ -277,7 +277,7 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
         match key.split_once('/') {
             Some(("lock", name)) => locks.push((name.to_owned(), serde_json::from_slice(value)?)),
             Some(("node", id)) => {
-                map.nodes.insert(NodeId(serde_json::from_str(id)?), serde_json::from_slice(value)?);
+                map.drives.insert(DriveId(serde_json::from_str(id)?), serde_json::from_slice(value)?);
             }
             Some(("pg", number)) => {
                 let pg = usize::from(serde_json::from_str::<u16>(number)?);

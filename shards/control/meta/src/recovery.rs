@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use stria_base::ids::pg_in_bucket;
-use stria_placement::{ClusterMap, NodeId};
+use stria_placement::{ClusterMap, DriveId};
 
 use crate::{ControlError, Snapshot};
 
@@ -20,13 +20,13 @@ pub enum RecoverError {
     NoQuorum,
     /// A node that was declared lost does not exist.
     #[error("node {0} does not exist\nhint: `stria cluster status` lists the nodes")]
-    NoSuchNode(NodeId),
+    NoSuchDrive(DriveId),
     /// A node that was declared lost is running.
     #[error("node {0} is running, so it is not lost\nhint: stop it, or omit it from --lost")]
-    Alive(NodeId),
+    Alive(DriveId),
     /// A node is neither reachable nor declared lost.
     #[error("node {0} does not respond\nhint: start it, or add it to --lost if it is lost for good")]
-    Unreachable(NodeId),
+    Unreachable(DriveId),
     /// No node is left that could store a PG.
     #[error("no storage node survives\nhint: restore a backup")]
     NoSurvivor,
@@ -39,9 +39,9 @@ pub enum RecoverError {
 ///
 /// # Errors
 /// If a node does not exist.
-pub fn without_lost_nodes(map: &ClusterMap, lost: &[NodeId]) -> Result<ClusterMap, RecoverError> {
-    let unknown = lost.iter().find(|id| !map.nodes.contains_key(id)).copied().unwrap_or_default();
-    map.without_lost_nodes(lost).map_err(|_| RecoverError::NoSuchNode(unknown))
+pub fn without_lost_drives(map: &ClusterMap, lost: &[DriveId]) -> Result<ClusterMap, RecoverError> {
+    let unknown = lost.iter().find(|id| !map.drives.contains_key(id)).copied().unwrap_or_default();
+    map.without_lost_drives(lost).map_err(|_| RecoverError::NoSuchDrive(unknown))
 }
 
 /// Returns the names of the first 1,000 buckets that use one of `pgs`.

@@ -45,7 +45,7 @@ pub(crate) struct Transaction {
 }
 
 /// The opened state of the control plane. While the server runs, the thread of
-/// [`SingleNode`](crate::SingleNode) or [`RaftNode`](crate::RaftNode) owns it.
+/// [`LocalConsensus`](crate::LocalConsensus) or [`RaftMember`](crate::RaftMember) owns it.
 pub struct MetaStore {
     database: Arc<dyn Database>,
     current: Arc<Snapshot>,
@@ -192,7 +192,7 @@ impl MetaStore {
     /// # Errors
     /// When LMDB fails; nothing changed then.
     pub fn leave_cluster(&mut self) -> Result<(), MetaStoreError> {
-        let cluster = Arc::new(self.current.cluster.without_nodes());
+        let cluster = Arc::new(self.current.cluster.without_drives());
         self.owner = self.owner.take().map(|owner| StoreOwner { incarnation: 0, ..owner });
         self.rewrite(Arc::new(Snapshot { cluster, locks: Arc::default(), ..Snapshot::clone(&self.current) }))
     }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use stria_base::BucketId;
 
 use crate::{
-    ClusterMap, ERASURE_THRESHOLD_MIN, ErasureProfile, ErasureSetting, FailureDomains, NodeId, NodeState,
+    ClusterMap, DriveId, DriveState, ERASURE_THRESHOLD_MIN, ErasureProfile, ErasureSetting, FailureDomains,
     PolicyError,
 };
 
@@ -89,7 +89,7 @@ impl ClusterMap {
     pub fn body_form(&self, bucket: BucketId) -> BodyForm {
         let own = self.erasure.buckets.get(&bucket.0).copied().unwrap_or_default();
         let profile = match self.resolve_erasure(own.erasure.unwrap_or(self.policy.erasure)) {
-            Some(profile) if profile.fragments() > self.storage_nodes().count() => self.policy.auto_profile,
+            Some(profile) if profile.fragments() > self.storage_drives().count() => self.policy.auto_profile,
             profile => profile,
         };
         BodyForm { profile, threshold: self.erasure_threshold_of(bucket) }
@@ -172,8 +172,9 @@ impl ClusterMap {
     /// Starts the evacuation again if a node has begun to leave since the map `before`, and ends it
     /// once no node is leaving.
     pub(crate) fn update_evacuation(&mut self, before: &Self) {
-        let mut leaving = self.nodes.iter().filter(|(_, node)| node.state == NodeState::Leaving).peekable();
-        let is_new = |id| before.nodes.get(id).is_none_or(|node| node.state != NodeState::Leaving);
+        let mut leaving =
+            self.drives.iter().filter(|(_, drive)| drive.state == DriveState::Leaving).peekable();
+        let is_new = |id| before.drives.get(id).is_none_or(|drive| drive.state != DriveState::Leaving);
         if leaving.peek().is_none() {
             self.erasure.evacuation = None;
         } else if leaving.any(|(id, _)| is_new(id)) {
@@ -244,7 +245,7 @@ impl ErasureStats {
         if let Some(profile) = map.erasure_profile() {
             let fits = |per_domain: &usize| domains.capacity(*per_domain) >= profile.fragments();
             let per_domain = (1..profile.fragments()).find(fits).unwrap_or(profile.fragments());
-            let up = || map.storage_nodes().filter(|(_, node)| node.is_up);
+            let up = || map.storage_drives().filter(|(_, drive)| drive.is_up);
             let lagging = up().filter(|(id, _)| !map.sync.is_in_sync(*id)).count();
             let absent = lagging + profile.fragments().saturating_sub(up().count());
             let margin = usize::from(profile.parity).saturating_sub(absent);
@@ -267,13 +268,13 @@ impl ErasureStats {
 
     /// Assumes that every body has a fragment on each of `nodes` further nodes that have failed.
     /// That is only an upper bound, so no body becomes unreadable by it.
-    pub fn assume_failures(&mut self, nodes: usize) {
-        if nodes == 0 {
+    pub fn assume_failures(&mut self, drives: usize) {
+        if drives == 0 {
             return;
         }
         let before = std::mem::take(&mut self.bytes_by_margin);
         for (margin, bytes) in MARGINS.zip(before) {
-            self.add_body((margin - nodes.min(i8::MAX as usize) as i8).max(margin.min(0)), bytes);
+            self.add_body((margin - drives.min(i8::MAX as usize) as i8).max(margin.min(0)), bytes);
         }
         self.degraded_bytes = before.iter().sum();
     }
@@ -299,18 +300,18 @@ impl ErasureStats {
     #[must_use]
     pub fn tolerated_failures(&self, map: &ClusterMap, domains: &FailureDomains) -> Option<usize> {
         let largest =
-            (1..).find(|nodes| domains.capacity(*nodes) == domains.capacity(nodes + 1)).unwrap_or(1);
-        let by_nodes = self.margin()?.max(0) as usize / largest;
+            (1..).find(|drives| domains.capacity(*drives) == domains.capacity(drives + 1)).unwrap_or(1);
+        let by_drives = self.margin()?.max(0) as usize / largest;
         let by_domains = self.domain_margin.filter(|_| domains.level() >= FailureDomains::of(map).level());
-        Some(by_nodes.max(by_domains.map_or(0, usize::from)))
+        Some(by_drives.max(by_domains.map_or(0, usize::from)))
     }
 
     /// Whether every body certainly stays readable without the nodes in `stopped`.
     #[must_use]
-    pub fn survives_without(&self, map: &ClusterMap, stopped: &BTreeSet<NodeId>) -> bool {
+    pub fn survives_without(&self, map: &ClusterMap, stopped: &BTreeSet<DriveId>) -> bool {
         let domains = FailureDomains::of(map);
         let holders = stopped.iter().filter(|id| {
-            map.nodes.get(id).is_some_and(|node| node.is_up && node.state != NodeState::Witness)
+            map.drives.get(id).is_some_and(|drive| drive.is_up && drive.state != DriveState::Witness)
         });
         let stopped_domains: BTreeSet<usize> = holders.clone().map(|id| domains.domain(*id)).collect();
         self.margin().is_none_or(|margin| holders.count() <= margin.max(0) as usize)

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use crate::{ClusterMap, NodeId, PgMapping, plan::target_set};
+use crate::{ClusterMap, DriveId, PgMapping, plan::target_set};
 
 /// The outcome of rebalancing a map.
 #[derive(Debug)]
@@ -10,7 +10,7 @@ pub struct Forecast {
     /// The map once every PG is on its target set.
     pub map: ClusterMap,
     /// Number of PGs that each node receives.
-    pub backfills: BTreeMap<NodeId, usize>,
+    pub backfills: BTreeMap<DriveId, usize>,
 }
 
 impl Forecast {
@@ -32,7 +32,11 @@ impl Forecast {
                 ..PgMapping::default()
             });
         }
-        forecast.map.nodes.values_mut().for_each(|node| node.is_up |= node.state != crate::NodeState::Out);
+        forecast
+            .map
+            .drives
+            .values_mut()
+            .for_each(|drive| drive.is_up |= drive.state != crate::DriveState::Out);
         forecast
     }
 }

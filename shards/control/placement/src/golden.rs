@@ -5,9 +5,9 @@
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{ClusterVersion, ErasureState, MapChange, Node, NodeState, StoragePolicy};
+use crate::{ClusterVersion, Drive, DriveState, ErasureState, MapChange, StoragePolicy};
 
-const NODE: &str = r#"{"address":"h:1","cores":2,"store":"a","incarnation":5,"is_up":true,"is_slow":true,"has_wrong_clock":true,"is_stopping":true,"has_stopped":true,"state":"removed","zone":"z","weight":7,"boot_ids":[8,9]}"#;
+const DRIVE: &str = r#"{"address":"h:1","cores":2,"store":"a","incarnation":5,"is_up":true,"is_slow":true,"has_wrong_clock":true,"is_stopping":true,"has_stopped":true,"state":"removed","zone":"z","weight":7,"boot_ids":[8,9]}"#;
 const MAPPING: &str = r#"{"epoch":3,"primary":1,"incarnation":5,"acting":[1,2],"last_acting":[2,3],"learners":[4],"transfer_target":2,"is_blocked":true,"stopped_epoch":2}"#;
 
 fn round_trip<T: Serialize + DeserializeOwned>(json: &str) -> T {
@@ -19,7 +19,7 @@ fn round_trip<T: Serialize + DeserializeOwned>(json: &str) -> T {
 #[test]
 fn map_changes_keep_their_stored_names() {
     for json in [
-        &format!(r#"{{"RegisterNode":[2,{NODE}]}}"#),
+        &format!(r#"{{"RegisterNode":[2,{DRIVE}]}}"#),
         r#"{"SetLiveness":{"node":2,"incarnation":5,"is_up":true}}"#,
         r#"{"Shutdown":{"node":2,"incarnation":5}}"#,
         r#"{"SetLivenessOfNodes":[{"node":2,"incarnation":5,"is_up":true}]}"#,
@@ -54,8 +54,8 @@ fn versions_and_policies_keep_their_stored_names() {
     ] {
         round_trip::<MapChange>(json);
     }
-    round_trip::<Node>(&NODE.replace('}', r#","location":{"region":"e","rack":"r","host":"h"}}"#));
-    round_trip::<Node>(&NODE.replace('}', r#","name":{"host":"h","drive":"/d"}}"#));
+    round_trip::<Drive>(&DRIVE.replace('}', r#","location":{"region":"e","rack":"r","host":"h"}}"#));
+    round_trip::<Drive>(&DRIVE.replace('}', r#","name":{"host":"h","drive":"/d"}}"#));
     round_trip::<ClusterVersion>(r#"{"active":19,"required":20,"prepared":[2]}"#);
     round_trip::<ErasureState>(concat!(
         r#"{"buckets":{"1":{"erasure":"auto","threshold":2,"reencode":{"profile":{"data":4,"parity":2},"#,
@@ -69,15 +69,15 @@ fn versions_and_policies_keep_their_stored_names() {
 }
 
 #[test]
-fn node_states_keep_their_stored_names() {
+fn drive_states_keep_their_stored_names() {
     for (name, state) in [
-        ("active", NodeState::Active),
-        ("drained", NodeState::Drained),
-        ("witness", NodeState::Witness),
-        ("out", NodeState::Out),
-        ("leaving", NodeState::Leaving),
-        ("removed", NodeState::Removed),
+        ("active", DriveState::Active),
+        ("drained", DriveState::Drained),
+        ("witness", DriveState::Witness),
+        ("out", DriveState::Out),
+        ("leaving", DriveState::Leaving),
+        ("removed", DriveState::Removed),
     ] {
-        assert_eq!(round_trip::<NodeState>(&format!("\"{name}\"")), state);
+        assert_eq!(round_trip::<DriveState>(&format!("\"{name}\"")), state);
     }
 }

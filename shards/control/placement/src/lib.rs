@@ -29,10 +29,10 @@ pub use erasure::{
 };
 pub use forecast::Forecast;
 pub use map::{
-    ClusterMap, DEFAULT_WEIGHT, DELEGATED_PREFIX, MapChange, MapError, NODE_ID_STRIDE, Node, NodeId,
-    NodeKeys, NodeLiveness, NodeState, PgMapping, ProcessId, nodes_without_root_key,
+    ClusterMap, DEFAULT_WEIGHT, DELEGATED_PREFIX, DRIVE_ID_STRIDE, Drive, DriveId, DriveKeys, DriveLiveness,
+    DriveState, MapChange, MapError, PgMapping, ProcessId, drives_without_root_key,
 };
-pub use names::{NodeName, NodeNameError, NodeNames};
+pub use names::{DriveName, DriveNameError, DriveNames};
 pub use plan::{
     PgReport, REPLICATION_FACTOR, RebalanceLimits, TargetSetCache, apply_report, initial_mappings, is_mirror,
     min_replicas, misplaced_pgs, plan_changes, should_store, target_replicas,
@@ -43,7 +43,7 @@ pub use policy::{
 };
 pub use position::{DurablePosition, RecordedPosition};
 pub use recovery::{ClusterGeneration, PgSurvivor, RaftPosition, Recovery, RecoveryPhase};
-pub use space::{Fullness, NodeSpace, must_stay_full, refuses_single_copy, space_of};
+pub use space::{DriveSpace, Fullness, must_stay_full, refuses_single_copy, space_of};
 pub use sync::{Rejoin, RejoinConfirmation, SyncReport, SyncState, SyncTable, is_up_and_in_sync};
 pub use topology::{DomainLevel, FailureDomains, InvalidLocation, Location, choose, shared_levels};
 pub use version::{

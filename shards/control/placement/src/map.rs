@@ -12,13 +12,14 @@ use serde::{Deserialize, Serialize};
 use stria_base::PgId;
 
 pub use self::drive::{
-    DEFAULT_WEIGHT, NODE_ID_STRIDE, Node, NodeId, NodeKeys, NodeState, ProcessId, nodes_without_root_key,
+    DEFAULT_WEIGHT, DRIVE_ID_STRIDE, Drive, DriveId, DriveKeys, DriveState, ProcessId,
+    drives_without_root_key,
 };
 use self::incarnation::{
-    node_with_incarnation, register_node, replace_node, running_node, set_liveness, stop_node,
+    drive_with_incarnation, register_drive, replace_drive, running_drive, set_liveness, stop_drive,
 };
 use crate::{
-    ClusterGeneration, ClusterVersion, ErasureChange, ErasureState, NodeSpace, PolicyChange, PolicyError,
+    ClusterGeneration, ClusterVersion, DriveSpace, ErasureChange, ErasureState, PolicyChange, PolicyError,
     Recovery, RecoveryPhase, StoragePolicy, SyncReport, SyncTable, VersionChange, quorum, sync,
 };
 
@@ -29,20 +30,20 @@ pub struct PgMapping {
     /// until the PG is first placed.
     pub epoch: u32,
     /// The member of the acting set that serves requests.
-    pub primary: NodeId,
+    pub primary: DriveId,
     /// Incarnation of the primary. A primary that restarts needs a new epoch before it serves
     /// again.
     pub incarnation: u64,
     /// The acting set: the replicas that form the write quorum in this epoch.
-    pub acting: Vec<NodeId>,
+    pub acting: Vec<DriveId>,
     /// The last acting set that was activated. A quorum of it holds every committed record, so a
     /// new primary peers with it. It is set to `acting` when the primary activates the epoch.
-    pub last_acting: Vec<NodeId>,
+    pub last_acting: Vec<DriveId>,
     /// Nodes that are being backfilled in order to join the acting set. They receive records but do
     /// not count towards a quorum.
-    pub learners: Vec<NodeId>,
+    pub learners: Vec<DriveId>,
     /// The replica that becomes primary as soon as it has caught up.
-    pub transfer_target: Option<NodeId>,
+    pub transfer_target: Option<DriveId>,
     /// Whether the primary has reported that it cannot finish peering although a quorum of replicas
     /// has responded. Cleared by the primary, and with each new epoch.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -64,14 +65,14 @@ fn is_zero(epoch: &u32) -> bool {
 impl PgMapping {
     /// Whether `node` stores the PG or may still be needed for peering.
     #[must_use]
-    pub fn includes(&self, node: NodeId) -> bool {
-        [&self.acting, &self.last_acting, &self.learners].iter().any(|nodes| nodes.contains(&node))
+    pub fn includes(&self, drive: DriveId) -> bool {
+        [&self.acting, &self.last_acting, &self.learners].iter().any(|drives| drives.contains(&drive))
     }
 
     /// Whether the PG serves requests, as far as `map` knows.
     #[must_use]
     pub fn is_available(&self, map: &ClusterMap) -> bool {
-        map.count_up_nodes(&[self.primary]) == 1 && map.has_quorum(self) && !self.is_stalled
+        map.count_up_drives(&[self.primary]) == 1 && map.has_quorum(self) && !self.is_stalled
     }
 }
 
@@ -79,7 +80,7 @@ impl PgMapping {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterMap {
     /// All nodes, including removed ones.
-    pub nodes: BTreeMap<NodeId, Node>,
+    pub drives: BTreeMap<DriveId, Drive>,
     /// The mapping of each PG, indexed by PG id.
     pub pgs: Vec<Arc<PgMapping>>,
     /// Whether the operator has paused rebalancing. Failover continues.
@@ -102,7 +103,7 @@ pub struct ClusterMap {
     pub erasure: ErasureState,
     /// The primaries that load balancing has chosen, by PG id. Each applies for as long as its node
     /// is in the PG's target set.
-    pub preferred_primaries: BTreeMap<u16, NodeId>,
+    pub preferred_primaries: BTreeMap<u16, DriveId>,
     /// The nodes that may lack acknowledged writes.
     pub sync: SyncTable,
 }
@@ -131,11 +132,12 @@ fn record_signature(map: &mut ClusterMap, signature: &str) {
     cache.push(signature.to_owned());
 }
 
-/// The supervisor's verdict on one node, in a [`MapChange::SetLivenessOfNodes`].
+/// The supervisor's verdict on one node, in a [`MapChange::SetLivenessOfDrives`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeLiveness {
+pub struct DriveLiveness {
     /// The node.
-    pub node: NodeId,
+    #[serde(rename = "node")]
+    pub drive: DriveId,
     /// The incarnation that was observed.
     pub incarnation: u64,
     /// Whether the node is up.
@@ -147,11 +149,13 @@ pub struct NodeLiveness {
 #[expect(clippy::large_enum_variant, reason = "changes are rare and short-lived")]
 pub enum MapChange {
     /// Adds a node, or records its restart.
-    RegisterNode(NodeId, Node),
+    #[serde(rename = "RegisterNode")]
+    RegisterDrive(DriveId, Drive),
     /// Marks a node up or down.
     SetLiveness {
         /// The node.
-        node: NodeId,
+        #[serde(rename = "node")]
+        drive: DriveId,
         /// The incarnation that was observed. The change is rejected if the node has restarted
         /// since.
         incarnation: u64,
@@ -161,7 +165,8 @@ pub enum MapChange {
     /// Announces the graceful shutdown of a node, so that its PGs fail over at once.
     Shutdown {
         /// The node.
-        node: NodeId,
+        #[serde(rename = "node")]
+        drive: DriveId,
         /// The incarnation that is shutting down.
         incarnation: u64,
     },
@@ -169,26 +174,29 @@ pub enum MapChange {
     /// down permanently, and its PGs fail over in the same change.
     Stopped {
         /// The node.
-        node: NodeId,
+        #[serde(rename = "node")]
+        drive: DriveId,
         /// The incarnation that has stopped.
         incarnation: u64,
         /// The PGs of which it was the active primary at that moment, with their epochs.
         active: Vec<(PgId, u32)>,
     },
-    /// Sets or clears [`Node::is_slow`].
+    /// Sets or clears [`Drive::is_slow`].
     SetSlow {
         /// The node.
-        node: NodeId,
+        #[serde(rename = "node")]
+        drive: DriveId,
         /// The incarnation that was observed. The change is rejected if the node has restarted
         /// since.
         incarnation: u64,
         /// Whether the node is slow.
         is_slow: bool,
     },
-    /// Sets or clears [`Node::has_wrong_clock`].
+    /// Sets or clears [`Drive::has_wrong_clock`].
     SetWrongClock {
         /// The node.
-        node: NodeId,
+        #[serde(rename = "node")]
+        drive: DriveId,
         /// The incarnation whose clock was measured.
         incarnation: u64,
         /// Whether the clock is wrong.
@@ -199,7 +207,7 @@ pub enum MapChange {
     /// Pauses (`true`) or resumes rebalancing.
     PauseRebalance(bool),
     /// Sets the administrative state of a node.
-    SetState(NodeId, NodeState),
+    SetState(DriveId, DriveState),
     /// Updates the mappings of PGs, given by PG id. An update that was computed from an outdated
     /// map is skipped.
     SetMappings(Vec<(u16, PgMapping)>),
@@ -210,7 +218,7 @@ pub enum MapChange {
     /// Gives up lost nodes.
     Recover(Recovery),
     /// Starts a generation without these nodes. It is applied offline, by a reset of the voters.
-    StartGeneration(ClusterGeneration, Vec<NodeId>),
+    StartGeneration(ClusterGeneration, Vec<DriveId>),
     /// Moves all frozen PGs to [`RecoveryPhase::Resuming`].
     ResumeRecovery,
     /// Clears the recovery state of those of these PGs that are [`RecoveryPhase::Resuming`].
@@ -218,24 +226,25 @@ pub enum MapChange {
     /// Changes the erasure state.
     Erasure(ErasureChange),
     /// Prefers a node as the primary of a PG.
-    PreferPrimary(u16, NodeId),
+    PreferPrimary(u16, DriveId),
     /// Marks several nodes up or down at once, such as the drives of one host. A node that has
     /// stopped or restarted since it was observed is skipped, so that it does not delay the others.
-    SetLivenessOfNodes(Vec<NodeLiveness>),
+    #[serde(rename = "SetLivenessOfNodes")]
+    SetLivenessOfDrives(Vec<DriveLiveness>),
     /// Lets those of these nodes rejoin that are up and out of sync.
-    StartRejoin(Vec<NodeId>),
+    StartRejoin(Vec<DriveId>),
     /// Takes nodes out of sync, and records the progress of those that are rejoining.
     ReportSync(SyncReport),
-    /// Sets [`Node::space`] of these nodes. One that is bypassed goes out of sync.
-    SetSpace(Vec<(NodeId, NodeSpace)>),
-    /// Updates [`Node::position`] of these nodes.
-    RecordPositions(Vec<(NodeId, crate::DurablePosition)>),
+    /// Sets [`Drive::space`] of these nodes. One that is bypassed goes out of sync.
+    SetSpace(Vec<(DriveId, DriveSpace)>),
+    /// Updates [`Drive::position`] of these nodes.
+    RecordPositions(Vec<(DriveId, crate::DurablePosition)>),
     /// Starts the removal of a node, and gives its share of the data to another.
     Replace {
         /// The node that has failed.
-        old: NodeId,
+        old: DriveId,
         /// The node that takes its place.
-        new: NodeId,
+        new: DriveId,
     },
 }
 
@@ -257,7 +266,7 @@ pub enum MapError {
     StaleIncarnation,
     /// The node does not exist, or has restarted since it was observed.
     #[error("the node does not exist or has restarted")]
-    NoSuchNode,
+    NoSuchDrive,
     /// The node was removed from the cluster.
     #[error(
         "this node was removed from the cluster; to add the machine again, use an empty data directory and a new \
@@ -300,8 +309,8 @@ impl ClusterMap {
     }
 
     /// Returns the nodes that are [meant to store data](Node::is_storage).
-    pub fn storage_nodes(&self) -> impl Iterator<Item = (NodeId, &Node)> {
-        self.nodes.iter().filter(|(_, node)| node.is_storage()).map(|(id, node)| (*id, node))
+    pub fn storage_drives(&self) -> impl Iterator<Item = (DriveId, &Drive)> {
+        self.drives.iter().filter(|(_, drive)| drive.is_storage()).map(|(id, drive)| (*id, drive))
     }
 
     /// Whether the PGs have been placed. All PGs get their first mappings in one change.
@@ -314,7 +323,7 @@ impl ClusterMap {
     /// The epochs are kept, so that a cluster bootstrapped from it continues after the epochs in
     /// its WAL.
     #[must_use]
-    pub fn without_nodes(&self) -> Self {
+    pub fn without_drives(&self) -> Self {
         let pgs = self
             .pgs
             .iter()
@@ -325,38 +334,38 @@ impl ClusterMap {
     /// Whether a node may serve or forward client requests: it is up or shutting down gracefully. A
     /// node that is down may have stale buckets and accounts.
     #[must_use]
-    pub fn is_participating(&self, id: NodeId) -> bool {
-        self.nodes.get(&id).is_some_and(|node| node.is_up || node.is_stopping)
+    pub fn is_participating(&self, id: DriveId) -> bool {
+        self.drives.get(&id).is_some_and(|drive| drive.is_up || drive.is_stopping)
     }
 
     /// Returns the process of each node that participates.
     pub fn participating_processes(&self) -> impl Iterator<Item = ProcessId> {
         let participates =
-            |node: &&Node| (node.is_up || node.is_stopping) && node.state != NodeState::Removed;
-        self.nodes.values().filter(participates).map(|node| node.process_id)
+            |drive: &&Drive| (drive.is_up || drive.is_stopping) && drive.state != DriveState::Removed;
+        self.drives.values().filter(participates).map(|drive| drive.process_id)
     }
 
     /// Whether some PG has this node in its acting set and no other replica that is up.
     #[must_use]
-    pub fn is_last_replica(&self, id: NodeId) -> bool {
+    pub fn is_last_replica(&self, id: DriveId) -> bool {
         let is_other_up =
-            |other: &NodeId| *other != id && self.nodes.get(other).is_some_and(|node| node.is_up);
+            |other: &DriveId| *other != id && self.drives.get(other).is_some_and(|drive| drive.is_up);
         self.pgs.iter().any(|mapping| mapping.acting.contains(&id) && !mapping.acting.iter().any(is_other_up))
     }
 
     /// Counts those of `nodes` that are up.
     #[must_use]
-    pub fn count_up_nodes(&self, nodes: &[NodeId]) -> usize {
-        nodes.iter().filter(|id| self.nodes.get(id).is_some_and(|node| node.is_up)).count()
+    pub fn count_up_drives(&self, drives: &[DriveId]) -> usize {
+        drives.iter().filter(|id| self.drives.get(id).is_some_and(|drive| drive.is_up)).count()
     }
 
     /// Whether enough replicas of a PG are up to peer and to commit, and peering is not blocked.
     #[must_use]
     pub fn has_quorum(&self, mapping: &PgMapping) -> bool {
-        let can_peer = self.count_up_nodes(&mapping.last_acting)
+        let can_peer = self.count_up_drives(&mapping.last_acting)
             >= quorum::peering(mapping.last_acting.len())
             && !mapping.is_blocked;
-        can_peer && self.count_up_nodes(&mapping.acting) >= quorum::write(mapping.acting.len())
+        can_peer && self.count_up_drives(&mapping.acting) >= quorum::write(mapping.acting.len())
     }
 
     /// Returns the map that results from `change`.
@@ -375,16 +384,16 @@ impl ClusterMap {
 
     /// Whether both maps agree in everything that [`Self::topology`] covers.
     pub(crate) fn has_topology_of(&self, other: &Self) -> bool {
-        let mut pairs = self.nodes.iter().zip(&other.nodes);
+        let mut pairs = self.drives.iter().zip(&other.drives);
         self.policy == other.policy
-            && self.nodes.len() == other.nodes.len()
-            && pairs.all(|((id, node), (other_id, other))| id == other_id && node.is_placed_like(other))
+            && self.drives.len() == other.drives.len()
+            && pairs.all(|((id, drive), (other_id, other))| id == other_id && drive.is_placed_like(other))
     }
 
     fn with_change(&self, change: &MapChange) -> Result<Self, MapError> {
         let mut next = self.clone();
         match change {
-            MapChange::RegisterNode(id, node) => register_node(&mut next, *id, node)?,
+            MapChange::RegisterDrive(id, drive) => register_drive(&mut next, *id, drive)?,
             MapChange::Admin(signature, _) if has_seen_signature(self, signature) => {
                 return Err(MapError::Replayed);
             }
@@ -393,50 +402,50 @@ impl ClusterMap {
                 record_signature(&mut next, signature);
             }
             MapChange::PauseRebalance(rebalance_paused) => next.rebalance_paused = *rebalance_paused,
-            MapChange::SetSlow { node, incarnation, is_slow } => {
-                node_with_incarnation(&mut next, *node, *incarnation)?.is_slow = *is_slow;
+            MapChange::SetSlow { drive, incarnation, is_slow } => {
+                drive_with_incarnation(&mut next, *drive, *incarnation)?.is_slow = *is_slow;
                 if *is_slow {
-                    next.sync.mark_out_of_sync(*node);
+                    next.sync.mark_out_of_sync(*drive);
                 }
             }
-            MapChange::SetWrongClock { node, incarnation, is_wrong } => {
-                node_with_incarnation(&mut next, *node, *incarnation)?.has_wrong_clock = *is_wrong;
+            MapChange::SetWrongClock { drive, incarnation, is_wrong } => {
+                drive_with_incarnation(&mut next, *drive, *incarnation)?.has_wrong_clock = *is_wrong;
             }
-            MapChange::Shutdown { node, incarnation } => {
-                let known = running_node(&mut next, *node, *incarnation)?;
+            MapChange::Shutdown { drive, incarnation } => {
+                let known = running_drive(&mut next, *drive, *incarnation)?;
                 (known.is_up, known.is_stopping) = (false, true);
-                next.sync.mark_out_of_sync(*node);
+                next.sync.mark_out_of_sync(*drive);
             }
-            MapChange::Stopped { node, incarnation, active } => {
-                stop_node(&mut next, *node, *incarnation, active)?
+            MapChange::Stopped { drive, incarnation, active } => {
+                stop_drive(&mut next, *drive, *incarnation, active)?
             }
-            MapChange::SetLiveness { node, incarnation, is_up } => {
+            MapChange::SetLiveness { drive, incarnation, is_up } => {
                 set_liveness(
                     &mut next,
-                    NodeLiveness { node: *node, incarnation: *incarnation, is_up: *is_up },
+                    DriveLiveness { drive: *drive, incarnation: *incarnation, is_up: *is_up },
                 )?;
             }
-            MapChange::SetLivenessOfNodes(nodes) => {
-                nodes.iter().for_each(|liveness| set_liveness(&mut next, *liveness).unwrap_or_default());
+            MapChange::SetLivenessOfDrives(drives) => {
+                drives.iter().for_each(|liveness| set_liveness(&mut next, *liveness).unwrap_or_default());
             }
-            MapChange::StartRejoin(nodes) => sync::start_rejoin(&mut next, nodes),
+            MapChange::StartRejoin(drives) => sync::start_rejoin(&mut next, drives),
             MapChange::ReportSync(report) => sync::apply_sync_report(&mut next, report),
             MapChange::RecordPositions(positions) => crate::position::record_positions(&mut next, positions),
             MapChange::SetSpace(changes) => crate::space::set_space(&mut next, changes),
-            MapChange::Replace { old, new } => replace_node(&mut next, *old, *new)?,
+            MapChange::Replace { old, new } => replace_drive(&mut next, *old, *new)?,
             MapChange::SetState(id, state) => next.set_state(*id, *state)?,
             MapChange::Version(change) => next.change_version(*change)?,
             MapChange::SetPolicy(change) => next.change_policy(*change)?,
             MapChange::Recover(recovery) => next.recover(recovery)?,
             MapChange::StartGeneration(generation, lost) => {
-                next = Self { generation: *generation, ..self.without_lost_nodes(lost)? };
+                next = Self { generation: *generation, ..self.without_lost_drives(lost)? };
                 // The survivor may have missed that some of the others went out of sync.
-                self.nodes.keys().for_each(|id| next.sync.mark_out_of_sync(*id));
-                next.nodes.values_mut().for_each(|node| node.position.last.applied = Default::default());
+                self.drives.keys().for_each(|id| next.sync.mark_out_of_sync(*id));
+                next.drives.values_mut().for_each(|drive| drive.position.last.applied = Default::default());
             }
             MapChange::ResumeRecovery => next.resume_recovered_pgs(),
             MapChange::FinishRecovery(pgs) => next.finish_recovery(pgs),
-            MapChange::PreferPrimary(pg, node) => drop(next.preferred_primaries.insert(*pg, *node)),
+            MapChange::PreferPrimary(pg, drive) => drop(next.preferred_primaries.insert(*pg, *drive)),
             MapChange::Erasure(change) => next.change_erasure(change)?,
             MapChange::SetMappings(mappings) => {
                 for (pg, mapping) in mappings {
@@ -447,39 +456,40 @@ impl ClusterMap {
         Ok(next)
     }
 
-    fn set_state(&mut self, id: NodeId, state: NodeState) -> Result<(), MapError> {
-        let node = self.nodes.get(&id).ok_or(MapError::NoSuchNode)?;
-        if node.state == NodeState::Removed {
+    fn set_state(&mut self, id: DriveId, state: DriveState) -> Result<(), MapError> {
+        let drive = self.drives.get(&id).ok_or(MapError::NoSuchDrive)?;
+        if drive.state == DriveState::Removed {
             return Err(MapError::Removed);
         }
-        if node.state == NodeState::Witness && ![NodeState::Leaving, NodeState::Removed].contains(&state) {
+        if drive.state == DriveState::Witness && ![DriveState::Leaving, DriveState::Removed].contains(&state)
+        {
             return Err(MapError::Witness);
         }
-        let stays = |node: &&Node| !matches!(node.state, NodeState::Leaving | NodeState::Removed);
-        if node.state == NodeState::Witness
-            && self.nodes.values().filter(stays).count() == crate::REPLICATION_FACTOR
+        let stays = |drive: &&Drive| !matches!(drive.state, DriveState::Leaving | DriveState::Removed);
+        if drive.state == DriveState::Witness
+            && self.drives.values().filter(stays).count() == crate::REPLICATION_FACTOR
         {
             return Err(MapError::WitnessNeeded);
         }
-        if state == NodeState::Removed && self.pgs.iter().any(|mapping| mapping.includes(id)) {
+        if state == DriveState::Removed && self.pgs.iter().any(|mapping| mapping.includes(id)) {
             return Err(MapError::HasPgs);
         }
-        if state == NodeState::Removed && node.state == NodeState::Leaving && self.unevacuated_pgs() > 0 {
+        if state == DriveState::Removed && drive.state == DriveState::Leaving && self.unevacuated_pgs() > 0 {
             return Err(MapError::HasFragments);
         }
         // A previous leader may have decided this from an older map.
         let is_outdated = match state {
-            NodeState::Out => node.is_up || node.state != NodeState::Active,
-            NodeState::Removed => node.state != NodeState::Leaving,
+            DriveState::Out => drive.is_up || drive.state != DriveState::Active,
+            DriveState::Removed => drive.state != DriveState::Leaving,
             _ => false,
         };
         if is_outdated {
             return Err(MapError::Outdated);
         }
-        if state == NodeState::Removed {
+        if state == DriveState::Removed {
             self.sync.mark_out_of_sync(id);
         }
-        self.nodes.entry(id).and_modify(|node| node.state = state);
+        self.drives.entry(id).and_modify(|drive| drive.state = state);
         Ok(())
     }
 

@@ -6,53 +6,54 @@ use std::{collections::BTreeMap, fmt, path::Path};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ClusterMap, NodeId, NodeState};
+use crate::{ClusterMap, DriveId, DriveState};
 
 /// The name of a node, which it registers at each start. Displayed as `HOST:PATH`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeName {
+pub struct DriveName {
     /// The host of the node's location if it has one, and otherwise the machine's host name.
     pub host: String,
     /// The absolute path of the node's data directory.
-    pub drive: String,
+    #[serde(rename = "drive")]
+    pub path: String,
 }
 
-impl NodeName {
+impl DriveName {
     /// Returns the name of a node, which is empty if the node is unknown.
     #[must_use]
-    pub fn of(map: &ClusterMap, id: NodeId) -> Self {
-        map.nodes.get(&id).map(|node| node.name.clone()).unwrap_or_default()
+    pub fn of(map: &ClusterMap, id: DriveId) -> Self {
+        map.drives.get(&id).map(|drive| drive.name.clone()).unwrap_or_default()
     }
 
     /// Whether the node has registered no name.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.drive.is_empty()
+        self.path.is_empty()
     }
 
     /// Whether `text` is `HOST:PATH`, `PATH` or `HOST`.
     #[must_use]
     pub fn matches(&self, text: &str) -> bool {
         let path = text.strip_prefix(&self.host).and_then(|rest| rest.strip_prefix(':')).unwrap_or(text);
-        !text.is_empty() && (text == self.host || Path::new(path) == Path::new(&self.drive))
+        !text.is_empty() && (text == self.host || Path::new(path) == Path::new(&self.path))
     }
 
     /// Returns `node ID (HOST:PATH)`, the form in which messages refer to the node with this name.
     #[must_use]
-    pub fn describe(&self, id: NodeId) -> String {
+    pub fn describe(&self, id: DriveId) -> String {
         if self.is_empty() { format!("node {id}") } else { format!("node {id} ({self})") }
     }
 }
 
-impl fmt::Display for NodeName {
+impl fmt::Display for DriveName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.host, self.drive)
+        write!(f, "{}:{}", self.host, self.path)
     }
 }
 
 /// A text does not identify one node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NodeNameError {
+pub enum DriveNameError {
     /// No node has this name.
     #[error("no host or node is named '{0}'\nhint: `stria cluster status` lists them")]
     Unknown(String),
@@ -68,29 +69,29 @@ pub enum NodeNameError {
 
 /// The names of some nodes, by their ids.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeNames(pub BTreeMap<NodeId, NodeName>);
+pub struct DriveNames(pub BTreeMap<DriveId, DriveName>);
 
-impl NodeNames {
+impl DriveNames {
     /// Returns the names of all nodes that have not been removed.
     #[must_use]
     pub fn of(map: &ClusterMap) -> Self {
-        let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
-        Self(members.map(|(id, node)| (*id, node.name.clone())).collect())
+        let members = map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
+        Self(members.map(|(id, drive)| (*id, drive.name.clone())).collect())
     }
 
     /// Returns the node that `text` identifies. A number is always an id, and need not be known.
     ///
     /// # Errors
-    /// Unless exactly one name [matches](NodeName::matches).
-    pub fn find(&self, text: &str) -> Result<NodeId, NodeNameError> {
+    /// Unless exactly one name [matches](DriveName::matches).
+    pub fn find(&self, text: &str) -> Result<DriveId, DriveNameError> {
         if let Ok(id) = text.parse() {
-            return Ok(NodeId(id));
+            return Ok(DriveId(id));
         }
         let found: Vec<_> = self.0.iter().filter(|(_, name)| name.matches(text)).collect();
         match found[..] {
-            [] => Err(NodeNameError::Unknown(text.to_owned())),
+            [] => Err(DriveNameError::Unknown(text.to_owned())),
             [(id, _)] => Ok(*id),
-            _ => Err(NodeNameError::Ambiguous {
+            _ => Err(DriveNameError::Ambiguous {
                 text: text.to_owned(),
                 candidates: found.iter().map(|(id, name)| name.describe(**id)).collect(),
             }),
@@ -103,18 +104,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_found_only_by_a_name_that_no_other_has() {
-        let name = |host: &str, drive: &str| NodeName { host: host.into(), drive: drive.into() };
-        let names = NodeNames(BTreeMap::from([
-            (NodeId(1), name("a", "/mnt/d1")),
-            (NodeId(257), name("a", "/mnt/d2")),
-            (NodeId(2), name("b", "/mnt/d1")),
+    fn a_drive_is_found_only_by_a_name_that_no_other_has() {
+        let name = |host: &str, drive: &str| DriveName { host: host.into(), path: drive.into() };
+        let names = DriveNames(BTreeMap::from([
+            (DriveId(1), name("a", "/mnt/d1")),
+            (DriveId(257), name("a", "/mnt/d2")),
+            (DriveId(2), name("b", "/mnt/d1")),
         ]));
         for (text, id) in [("a:/mnt/d1", 1), ("/mnt/d2/", 257), ("b", 2), ("9", 9)] {
-            assert_eq!(names.find(text), Ok(NodeId(id)), "{text}");
+            assert_eq!(names.find(text), Ok(DriveId(id)), "{text}");
         }
         for text in ["", "b:", "b:/mnt/d2", "/mnt", "d2"] {
-            assert_eq!(names.find(text), Err(NodeNameError::Unknown(text.into())));
+            assert_eq!(names.find(text), Err(DriveNameError::Unknown(text.into())));
         }
         for text in ["a", "/mnt/d1"] {
             let message = names.find(text).expect_err("ambiguous").to_string();

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use stria_base::PgId;
 
 use crate::{
-    ClusterMap, Fullness, NODE_ID_STRIDE, Node, NodeId, NodeState, PgMapping, choose, quorum, space_of,
+    ClusterMap, DRIVE_ID_STRIDE, Drive, DriveId, DriveState, Fullness, PgMapping, choose, quorum, space_of,
 };
 
 /// The default number of replicas of each PG, and the size of the smallest cluster.
@@ -28,7 +28,7 @@ pub const REPLICATION_FACTOR: usize = 3;
 /// place of three in a cluster with a witness.
 #[must_use]
 pub fn min_replicas(map: &ClusterMap) -> usize {
-    let has_witness = map.nodes.values().any(|node| node.state == NodeState::Witness);
+    let has_witness = map.drives.values().any(|drive| drive.state == DriveState::Witness);
     if has_witness && map.replicas() == REPLICATION_FACTOR { 2 } else { map.replicas() }
 }
 
@@ -36,8 +36,8 @@ pub fn min_replicas(map: &ClusterMap) -> usize {
 /// of storage nodes if that is lower.
 #[must_use]
 pub fn target_replicas(map: &ClusterMap) -> usize {
-    let stays = |node: &&Node| matches!(node.state, NodeState::Active | NodeState::Drained);
-    map.nodes.values().filter(stays).count().min(map.replicas())
+    let stays = |drive: &&Drive| matches!(drive.state, DriveState::Active | DriveState::Drained);
+    map.drives.values().filter(stays).count().min(map.replicas())
 }
 
 /// Number of concurrent backfills to one node for PGs that have a single replica and need more,
@@ -66,13 +66,13 @@ impl RebalanceLimits {
 /// The order rotates between consecutive PGs, because a bucket uses consecutive PGs, and between
 /// the PGs of one core, so that all cores are primary equally often. The order of the other
 /// replicas alternates too, which spreads a failed node's primaries evenly.
-pub(crate) fn target_set(map: &ClusterMap, pg: u16, acting: &[NodeId]) -> Vec<NodeId> {
+pub(crate) fn target_set(map: &ClusterMap, pg: u16, acting: &[DriveId]) -> Vec<DriveId> {
     complete_target_set(map, pg, acting, &staying_targets(map, pg))
 }
 
 /// Returns the part of a PG's target set that depends only on the topology.
-fn staying_targets(map: &ClusterMap, pg: u16) -> Vec<NodeId> {
-    let stays = |_, node: &Node| matches!(node.state, NodeState::Active | NodeState::Drained);
+fn staying_targets(map: &ClusterMap, pg: u16) -> Vec<DriveId> {
+    let stays = |_, drive: &Drive| matches!(drive.state, DriveState::Active | DriveState::Drained);
     choose(map, &pg.to_le_bytes(), map.replicas(), &[], stays)
 }
 
@@ -81,14 +81,14 @@ fn staying_targets(map: &ClusterMap, pg: u16) -> Vec<NodeId> {
 pub struct TargetSetCache {
     /// The nodes and policy for which `staying` was computed.
     topology: ClusterMap,
-    staying: Vec<Vec<NodeId>>,
+    staying: Vec<Vec<DriveId>>,
 }
 
 impl TargetSetCache {
     fn refresh(&mut self, map: &ClusterMap) {
         if self.staying.len() != map.pgs.len() || !self.topology.has_topology_of(map) {
             self.topology =
-                ClusterMap { nodes: map.nodes.clone(), policy: map.policy, ..ClusterMap::default() };
+                ClusterMap { drives: map.drives.clone(), policy: map.policy, ..ClusterMap::default() };
             self.staying = (0..map.pgs.len()).map(|pg| staying_targets(map, pg as u16)).collect();
         }
     }
@@ -100,19 +100,20 @@ impl TargetSetCache {
         &mut self,
         map: &ClusterMap,
         limits: RebalanceLimits,
-        held_down: &BTreeSet<NodeId>,
+        held_down: &BTreeSet<DriveId>,
     ) -> Vec<(u16, PgMapping)> {
         self.refresh(map);
         plan_with_targets(map, limits, held_down, &self.staying)
     }
 }
 
-fn complete_target_set(map: &ClusterMap, pg: u16, acting: &[NodeId], staying: &[NodeId]) -> Vec<NodeId> {
-    let goes =
-        |id, node: &Node| matches!(node.state, NodeState::Leaving | NodeState::Out) && acting.contains(&id);
+fn complete_target_set(map: &ClusterMap, pg: u16, acting: &[DriveId], staying: &[DriveId]) -> Vec<DriveId> {
+    let goes = |id, drive: &Drive| {
+        matches!(drive.state, DriveState::Leaving | DriveState::Out) && acting.contains(&id)
+    };
     let mut target_set = choose(map, &pg.to_le_bytes(), min_replicas(map), staying, goes);
     target_set.sort_unstable();
-    let cores = map.nodes.values().map(|node| node.cores).max().unwrap_or(1).max(1);
+    let cores = map.drives.values().map(|drive| drive.cores).max().unwrap_or(1).max(1);
     let (turn, count) = (usize::from(pg / cores + pg % cores), target_set.len().max(1));
     target_set.rotate_left(turn % count);
     if let Some((_, others)) = target_set.split_first_mut().filter(|_| !(turn / count).is_multiple_of(2)) {
@@ -126,8 +127,8 @@ fn complete_target_set(map: &ClusterMap, pg: u16, acting: &[NodeId], staying: &[
 
 /// Whether `node` is in the target set of a PG whose acting set is `acting`.
 #[must_use]
-pub fn should_store(map: &ClusterMap, pg: PgId, acting: &[NodeId], node: NodeId) -> bool {
-    target_set(map, pg.0, acting).contains(&node)
+pub fn should_store(map: &ClusterMap, pg: PgId, acting: &[DriveId], drive: DriveId) -> bool {
+    target_set(map, pg.0, acting).contains(&drive)
 }
 
 /// Counts the PGs whose acting set lacks a live node of their target set, whether or not the
@@ -142,10 +143,10 @@ pub fn misplaced_pgs(map: &ClusterMap) -> usize {
 
 /// Chooses the primary among the live nodes of `acting`, in the order of `target_set`. Returns
 /// `None` if all are down.
-fn choose_primary(map: &ClusterMap, acting: &[NodeId], target_set: &[NodeId]) -> Option<NodeId> {
+fn choose_primary(map: &ClusterMap, acting: &[DriveId], target_set: &[DriveId]) -> Option<DriveId> {
     let live =
         || target_set.iter().filter(|id| acting.contains(id)).chain(acting).filter(|id| is_up(map, id));
-    live().find(|id| map.nodes[*id].is_preferred_primary()).or_else(|| live().next()).copied()
+    live().find(|id| map.drives[*id].is_preferred_primary()).or_else(|| live().next()).copied()
 }
 
 /// Returns `target_set` in the order in which its nodes should be primary. If the first choice is
@@ -153,9 +154,9 @@ fn choose_primary(map: &ClusterMap, acting: &[NodeId], target_set: &[NodeId]) ->
 fn primary_preference(
     map: &ClusterMap,
     mapping: &PgMapping,
-    target_set: &[NodeId],
-    held_down: &BTreeSet<NodeId>,
-) -> Vec<NodeId> {
+    target_set: &[DriveId],
+    held_down: &BTreeSet<DriveId>,
+) -> Vec<DriveId> {
     let mut preference = target_set.to_vec();
     if choose_primary(map, &mapping.acting, target_set).is_some_and(|id| held_down.contains(&id)) {
         preference.sort_by_key(|id| (*id != mapping.primary, held_down.contains(id)));
@@ -164,16 +165,16 @@ fn primary_preference(
 }
 
 /// Returns the mapping of the next epoch, with the same acting set and the given primary.
-fn next_epoch(map: &ClusterMap, mapping: &PgMapping, primary: NodeId) -> PgMapping {
-    let (epoch, incarnation) = (mapping.epoch + 1, map.nodes[&primary].incarnation);
+fn next_epoch(map: &ClusterMap, mapping: &PgMapping, primary: DriveId) -> PgMapping {
+    let (epoch, incarnation) = (mapping.epoch + 1, map.drives[&primary].incarnation);
     PgMapping { epoch, primary, incarnation, transfer_target: None, is_blocked: false, ..mapping.clone() }
 }
 
-fn is_up(map: &ClusterMap, id: &NodeId) -> bool {
-    map.nodes.get(id).is_some_and(|node| node.is_up)
+fn is_up(map: &ClusterMap, id: &DriveId) -> bool {
+    map.drives.get(id).is_some_and(|drive| drive.is_up)
 }
 
-fn is_full(map: &ClusterMap, id: &NodeId) -> bool {
+fn is_full(map: &ClusterMap, id: &DriveId) -> bool {
     space_of(map, *id).fullness >= Fullness::BackfillFull
 }
 
@@ -184,7 +185,7 @@ pub fn initial_mappings(map: &ClusterMap, pg_count: u16) -> Vec<(u16, PgMapping)
     let first = |pg| {
         let acting = target_set(map, pg, &[]);
         let primary = choose_primary(map, &acting, &acting).or(acting.first().copied()).unwrap_or_default();
-        let incarnation = map.nodes.get(&primary).map_or(0, |node| node.incarnation);
+        let incarnation = map.drives.get(&primary).map_or(0, |drive| drive.incarnation);
         let epoch = map.pgs.get(usize::from(pg)).map_or(0, |known| known.epoch) + 1;
         (
             pg,
@@ -217,7 +218,7 @@ struct MoveBudget {
     limits: RebalanceLimits,
     transfers: usize,
     /// Number of PGs of which each node is a learner.
-    backfills: BTreeMap<NodeId, usize>,
+    backfills: BTreeMap<DriveId, usize>,
 }
 
 impl MoveBudget {
@@ -228,7 +229,7 @@ impl MoveBudget {
         for mapping in map.pgs.iter().filter(|mapping| is_moving(mapping) && map.has_quorum(mapping)) {
             budget.transfers += usize::from(mapping.transfer_target.is_some());
             // Urgent backfills start even towards a full node, so they must stay limited.
-            let counts = |id: &&NodeId| !is_full(map, id) || mapping.acting.len() == 1;
+            let counts = |id: &&DriveId| !is_full(map, id) || mapping.acting.len() == 1;
             mapping
                 .learners
                 .iter()
@@ -244,7 +245,7 @@ impl MoveBudget {
         is_allowed
     }
 
-    fn try_start_backfill(&mut self, learners: &[NodeId], is_urgent: bool) -> bool {
+    fn try_start_backfill(&mut self, learners: &[DriveId], is_urgent: bool) -> bool {
         let limit = self.limits.backfills.max(if is_urgent { URGENT_BACKFILLS } else { 0 });
         let is_allowed = learners.iter().all(|id| self.backfills.get(id).copied().unwrap_or(0) < limit);
         learners.iter().for_each(|id| *self.backfills.entry(*id).or_default() += usize::from(is_allowed));
@@ -255,8 +256,8 @@ impl MoveBudget {
 fn plan_with_targets(
     map: &ClusterMap,
     limits: RebalanceLimits,
-    held_down: &BTreeSet<NodeId>,
-    staying: &[Vec<NodeId>],
+    held_down: &BTreeSet<DriveId>,
+    staying: &[Vec<DriveId>],
 ) -> Vec<(u16, PgMapping)> {
     let (mut changes, mut budget) = (Vec::new(), MoveBudget::new(map, limits));
     for (pg, mapping) in least_redundant_first(map) {
@@ -318,12 +319,12 @@ fn plan_with_targets(
 /// [refuses new data](crate::refuses_single_copy) meanwhile.
 fn without_full_replicas(map: &ClusterMap, mapping: &PgMapping) -> Option<PgMapping> {
     // A node that fills up while another is down is not bypassed.
-    let is_behind = |id: &NodeId| !map.sync.is_in_sync(*id) || mapping.is_stalled && *id != mapping.primary;
+    let is_behind = |id: &DriveId| !map.sync.is_in_sync(*id) || mapping.is_stalled && *id != mapping.primary;
     let is_usable =
-        |id: &NodeId| is_up(map, id) && !(space_of(map, *id).fullness == Fullness::Full && is_behind(id));
+        |id: &DriveId| is_up(map, id) && !(space_of(map, *id).fullness == Fullness::Full && is_behind(id));
     let usable = mapping.acting.iter().copied().filter(is_usable);
     let is_stuck = usable.clone().count() < quorum::write(mapping.acting.len())
-        && map.count_up_nodes(&mapping.acting) < mapping.acting.len()
+        && map.count_up_drives(&mapping.acting) < mapping.acting.len()
         && map.has_quorum(mapping);
     let acting = Vec::from_iter(is_stuck.then_some(usable)?);
     let primary = acting.iter().copied().find(|id| map.sync.is_in_sync(*id))?;
@@ -332,17 +333,17 @@ fn without_full_replicas(map: &ClusterMap, mapping: &PgMapping) -> Option<PgMapp
 
 /// Whether `successor` takes over from a slow or bypassed primary at once. A transfer would wait
 /// for that drive to store the map, and a replica that is in sync has nothing to catch up on.
-fn replaces_slow_primary(map: &ClusterMap, mapping: &PgMapping, successor: NodeId) -> bool {
-    (map.nodes[&mapping.primary].is_slow || space_of(map, mapping.primary).is_bypassed)
-        && map.nodes[&successor].is_preferred_primary()
+fn replaces_slow_primary(map: &ClusterMap, mapping: &PgMapping, successor: DriveId) -> bool {
+    (map.drives[&mapping.primary].is_slow || space_of(map, mapping.primary).is_bypassed)
+        && map.drives[&successor].is_preferred_primary()
         && map.sync.is_in_sync(successor)
-        && map.count_up_nodes(&mapping.acting) > quorum::write(mapping.acting.len())
+        && map.count_up_drives(&mapping.acting) > quorum::write(mapping.acting.len())
         && !map.rebalance_paused
 }
 
 /// Returns the next epoch of a PG that cannot continue in its present one, because a node is down
 /// or has restarted. The new primary is the first suitable node of `preference`.
-pub(crate) fn fail_over(map: &ClusterMap, mapping: &PgMapping, preference: &[NodeId]) -> Option<PgMapping> {
+pub(crate) fn fail_over(map: &ClusterMap, mapping: &PgMapping, preference: &[DriveId]) -> Option<PgMapping> {
     let Some(primary) = choose_primary(map, &mapping.acting, preference) else {
         // The whole acting set is down. If its epoch was never activated, it committed nothing, and
         // the PG can return to the last acting set.
@@ -358,12 +359,12 @@ pub(crate) fn fail_over(map: &ClusterMap, mapping: &PgMapping, preference: &[Nod
         return Some(PgMapping { acting: vec![primary], ..next_epoch(map, mapping, primary) });
     }
     let has_failed =
-        !is_up(map, &mapping.primary) || map.nodes[&mapping.primary].incarnation != mapping.incarnation;
+        !is_up(map, &mapping.primary) || map.drives[&mapping.primary].incarnation != mapping.incarnation;
     has_failed.then(|| {
         // A replica that is out of sync may have to fetch records first, or step down again.
         let in_sync = Vec::from_iter(mapping.acting.iter().copied().filter(|id| map.sync.is_in_sync(*id)));
         let preferred =
-            choose_primary(map, &in_sync, preference).filter(|id| map.nodes[id].is_preferred_primary());
+            choose_primary(map, &in_sync, preference).filter(|id| map.drives[id].is_preferred_primary());
         next_epoch(map, mapping, preferred.unwrap_or(primary))
     })
 }
@@ -373,34 +374,34 @@ pub(crate) fn fail_over(map: &ClusterMap, mapping: &PgMapping, preference: &[Nod
 /// so each always has every committed write.
 #[must_use]
 pub fn is_mirror(map: &ClusterMap) -> bool {
-    let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
-    let mut hosts = members.map(|(id, _)| id.0 % NODE_ID_STRIDE);
+    let members = map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
+    let mut hosts = members.map(|(id, _)| id.0 % DRIVE_ID_STRIDE);
     matches!([hosts.next(), hosts.next(), hosts.next()], [Some(one), Some(other), None] if one == other)
 }
 
 /// Whether the PG is on both drives of a mirror, and so must not continue on one of them.
 fn waits_for_mirror(map: &ClusterMap, mapping: &PgMapping) -> bool {
-    is_mirror(map) && mapping.acting.iter().all(|id| map.nodes.get(id).is_some_and(Node::is_storage))
+    is_mirror(map) && mapping.acting.iter().all(|id| map.drives.get(id).is_some_and(Drive::is_storage))
 }
 
 /// Returns the nodes that must catch up before the acting set can become `target_set`.
-fn choose_learners(map: &ClusterMap, mapping: &PgMapping, target_set: Vec<NodeId>) -> Vec<NodeId> {
+fn choose_learners(map: &ClusterMap, mapping: &PgMapping, target_set: Vec<DriveId>) -> Vec<DriveId> {
     // When the acting set shrinks, the replicas that stay are listed as learners. The others
     // are dropped only after the primary reports that these have caught up.
     let shrinks = mapping.acting.len() > target_set.len()
         && target_set.iter().all(|id| mapping.acting.contains(id) && is_up(map, id));
     let is_candidate =
-        |id: &NodeId| if shrinks { *id != mapping.primary } else { !mapping.acting.contains(id) };
+        |id: &DriveId| if shrinks { *id != mapping.primary } else { !mapping.acting.contains(id) };
     // A learner that is out of space is kept only if all learners are, because it would delay the
     // others.
     let waits = mapping.learners.iter().all(|id| is_full(map, id));
-    let has_space = |id: &NodeId| {
+    let has_space = |id: &DriveId| {
         !is_full(map, id) || mapping.acting.contains(id) || waits && mapping.learners.contains(id)
     };
     let lacks_replicas = mapping.acting.len() < target_set.len();
-    let candidates: Vec<NodeId> =
+    let candidates: Vec<DriveId> =
         target_set.into_iter().filter(|id| is_candidate(id) && is_up(map, id)).collect();
-    let mut learners: Vec<NodeId> = candidates.iter().copied().filter(has_space).collect();
+    let mut learners: Vec<DriveId> = candidates.iter().copied().filter(has_space).collect();
     if learners.is_empty() && (lacks_replicas || mapping.acting.len() == 1 && map.replicas() > 1) {
         // A full node may be full of this PG's outdated rows, which only a backfill deletes.
         learners = candidates;
@@ -412,7 +413,7 @@ fn choose_learners(map: &ClusterMap, mapping: &PgMapping, target_set: Vec<NodeId
 fn least_redundant_first(map: &ClusterMap) -> Vec<(usize, &PgMapping)> {
     let mappings = map.pgs.iter().map(|mapping| &**mapping).enumerate();
     let mut mappings: Vec<_> = mappings.filter(|(_, mapping)| !mapping.acting.is_empty()).collect();
-    mappings.sort_by_cached_key(|(_, mapping)| map.count_up_nodes(&mapping.acting));
+    mappings.sort_by_cached_key(|(_, mapping)| map.count_up_drives(&mapping.acting));
     mappings
 }
 
@@ -421,14 +422,14 @@ fn least_redundant_first(map: &ClusterMap) -> Vec<(usize, &PgMapping)> {
 fn transfer_target(
     map: &ClusterMap,
     mapping: &PgMapping,
-    target_set: &[NodeId],
-    primary: NodeId,
-) -> Option<NodeId> {
-    let is_going = |id: &NodeId| matches!(map.nodes[id].state, NodeState::Leaving | NodeState::Out);
+    target_set: &[DriveId],
+    primary: DriveId,
+) -> Option<DriveId> {
+    let is_going = |id: &DriveId| matches!(map.drives[id].state, DriveState::Leaving | DriveState::Out);
     let is_healthy = mapping.acting.iter().all(|id| is_up(map, id) || is_going(id));
     // If the acting set is about to change, wait: that change will also move the primary.
     let is_in_place = target_set.iter().all(|id| mapping.acting.contains(id))
-        || !map.nodes[&mapping.primary].is_preferred_primary();
+        || !map.drives[&mapping.primary].is_preferred_primary();
     (primary != mapping.primary && is_healthy && is_in_place).then_some(primary)
 }
 
@@ -438,10 +439,10 @@ pub enum PgReport {
     /// The epoch is active: a quorum of the acting set has flushed its first log record.
     Activated,
     /// These learners, or the transfer target, have caught up with the log.
-    CaughtUp(Vec<NodeId>),
+    CaughtUp(Vec<DriveId>),
     /// The primary will not serve this epoch. Either it hit an error, or its own copy of the PG is
     /// incomplete and the given replica has a complete one.
-    SteppedDown(Option<NodeId>),
+    SteppedDown(Option<DriveId>),
     /// Whether peering is blocked although a quorum has responded.
     Blocked(bool),
     /// Whether the PG has not become active in time or makes no progress, for whatever reason.
@@ -469,21 +470,21 @@ pub fn apply_report(
         // A primary that is down is replaced anyway.
         PgReport::NeedsNewEpoch if !is_up(map, &mapping.primary) => return None,
         PgReport::NeedsNewEpoch => next_epoch(map, mapping, mapping.primary),
-        PgReport::CaughtUp(nodes) => promote(map, pg, mapping, &nodes)?,
+        PgReport::CaughtUp(drives) => promote(map, pg, mapping, &drives)?,
         PgReport::SteppedDown(Some(best)) if mapping.acting.contains(&best) && is_up(map, &best) => {
             next_epoch(map, mapping, best)
         }
         PgReport::SteppedDown(Some(best)) if mapping.last_acting.contains(&best) && is_up(map, &best) => {
             // The complete replica takes the place of the incomplete primary in the acting set, and
             // later backfills that node.
-            let place = |id: &NodeId| if *id == mapping.primary { best } else { *id };
+            let place = |id: &DriveId| if *id == mapping.primary { best } else { *id };
             PgMapping { acting: mapping.acting.iter().map(place).collect(), ..next_epoch(map, mapping, best) }
         }
         PgReport::SteppedDown(_) => {
             // The next replica in the acting set takes over, so that repeated failures rotate
             // through all replicas.
             let at = mapping.acting.iter().position(|id| *id == mapping.primary).map_or(0, |at| at + 1);
-            let others: Vec<NodeId> =
+            let others: Vec<DriveId> =
                 mapping.acting[at..].iter().chain(&mapping.acting[..at]).copied().collect();
             let others = &others[..others.len().saturating_sub(1)];
             next_epoch(map, mapping, choose_primary(map, others, others).unwrap_or(mapping.primary))
@@ -494,23 +495,23 @@ pub fn apply_report(
 
 /// Returns the next epoch of a PG after `nodes` have caught up: learners join the acting set, or
 /// the transfer target becomes primary. Returns `None` while a live learner is still behind.
-fn promote(map: &ClusterMap, pg: PgId, mapping: &PgMapping, nodes: &[NodeId]) -> Option<PgMapping> {
+fn promote(map: &ClusterMap, pg: PgId, mapping: &PgMapping, drives: &[DriveId]) -> Option<PgMapping> {
     if mapping.learners.is_empty() {
         let transfer_target = mapping
             .transfer_target
-            .filter(|transfer_target| nodes.contains(transfer_target) && is_up(map, transfer_target))?;
+            .filter(|transfer_target| drives.contains(transfer_target) && is_up(map, transfer_target))?;
         return Some(next_epoch(map, mapping, transfer_target));
     }
-    if mapping.learners.iter().any(|id| is_up(map, id) && !nodes.contains(id)) {
+    if mapping.learners.iter().any(|id| is_up(map, id) && !drives.contains(id)) {
         return None;
     }
     let has_log =
-        |id: &NodeId| mapping.acting.contains(id) || mapping.learners.contains(id) && nodes.contains(id);
+        |id: &DriveId| mapping.acting.contains(id) || mapping.learners.contains(id) && drives.contains(id);
     let target_set = target_set(map, pg.0, &mapping.acting);
-    let mut acting: Vec<NodeId> = target_set.iter().copied().filter(has_log).collect();
+    let mut acting: Vec<DriveId> = target_set.iter().copied().filter(has_log).collect();
     // For each learner that has not caught up, one replica of the old acting set stays, preferably
     // one that is up.
-    let mut old: Vec<NodeId> = mapping.acting.iter().copied().filter(|id| !acting.contains(id)).collect();
+    let mut old: Vec<DriveId> = mapping.acting.iter().copied().filter(|id| !acting.contains(id)).collect();
     old.sort_by_key(|id| !is_up(map, id));
     acting.extend(old.into_iter().take(target_set.len() - acting.len()));
     if acting.len() >= mapping.acting.len() && acting.iter().all(|id| mapping.acting.contains(id)) {
@@ -518,8 +519,8 @@ fn promote(map: &ClusterMap, pg: PgId, mapping: &PgMapping, nodes: &[NodeId]) ->
     }
     // Only the current primary and the nodes that have caught up are known to be complete, so the
     // next primary must be one of them.
-    let is_complete = |id: &NodeId| *id == mapping.primary || nodes.contains(id);
-    let able: Vec<NodeId> = acting.iter().copied().filter(is_complete).collect();
+    let is_complete = |id: &DriveId| *id == mapping.primary || drives.contains(id);
+    let able: Vec<DriveId> = acting.iter().copied().filter(is_complete).collect();
     let primary = choose_primary(map, &able, &able)?;
     Some(PgMapping { acting, learners: Vec::new(), ..next_epoch(map, mapping, primary) })
 }

@@ -188,13 +188,13 @@ pub enum PolicyError {
     InvalidProfile,
     /// Each replica or fragment needs a node of its own.
     #[error(
-        "this setting needs {needed} storage nodes, but the cluster has {nodes}\nhint: add nodes or drives, or choose a smaller value"
+        "this setting needs {needed} storage nodes, but the cluster has {drives}\nhint: add nodes or drives, or choose a smaller value"
     )]
-    TooFewNodes {
+    TooFewDrives {
         /// Number of replicas or fragments.
         needed: usize,
         /// Number of storage nodes.
-        nodes: usize,
+        drives: usize,
     },
     /// Some failure domain would hold more fragments of a body than it has parity.
     #[error(
@@ -250,7 +250,7 @@ impl ClusterMap {
     /// # Errors
     /// If the profile is invalid or does not fit.
     pub fn check_profile(&self, profile: ErasureProfile) -> Result<(), PolicyError> {
-        check_node_count(self, profile.check_shape()?.fragments())?;
+        check_drive_count(self, profile.check_shape()?.fragments())?;
         let domains = FailureDomains::of(self);
         if domains.capacity(profile.parity.into()) < profile.fragments() {
             return Err(PolicyError::TooFewDomains { profile, level: domains.level() });
@@ -265,7 +265,7 @@ impl ClusterMap {
                 (self.policy.replicas, self.policy.are_replicas_fixed) = (REPLICATION_FACTOR as u8, false);
             }
             PolicyChange::Replicas(Some(count)) if REPLICA_COUNTS.contains(&count) => {
-                check_node_count(self, count.into())?;
+                check_drive_count(self, count.into())?;
                 (self.policy.replicas, self.policy.are_replicas_fixed) = (count, true);
             }
             PolicyChange::Replicas(Some(_)) => return Err(PolicyError::InvalidReplicas),
@@ -300,16 +300,16 @@ impl ClusterMap {
     }
 }
 
-fn check_node_count(map: &ClusterMap, needed: usize) -> Result<(), PolicyError> {
-    let nodes = map.storage_nodes().count();
-    if nodes < needed { Err(PolicyError::TooFewNodes { needed, nodes }) } else { Ok(()) }
+fn check_drive_count(map: &ClusterMap, needed: usize) -> Result<(), PolicyError> {
+    let drives = map.storage_drives().count();
+    if drives < needed { Err(PolicyError::TooFewDrives { needed, drives }) } else { Ok(()) }
 }
 
 /// Returns the best automatic profile. One that ranks above the present one must fit the
 /// storage nodes that are up; for the others, all storage nodes count.
 fn best_auto_profile(map: &ClusterMap) -> Option<ErasureProfile> {
     let all = FailureDomains::of(map);
-    let up = all.restricted_to(map.storage_nodes().filter(|(_, node)| node.is_up).map(|(id, _)| id));
+    let up = all.restricted_to(map.storage_drives().filter(|(_, drive)| drive.is_up).map(|(id, _)| id));
     let mut is_widening = map.has_mappings();
     let mut profiles = AUTO_PROFILES.into_iter().map(|(data, parity)| ErasureProfile { data, parity });
     profiles.find(|profile| {
@@ -321,14 +321,14 @@ fn best_auto_profile(map: &ClusterMap) -> Option<ErasureProfile> {
 
 /// Whether a node that has come up since the map `before` allows a wider automatic profile.
 pub(crate) fn can_widen_since(map: &ClusterMap, before: &ClusterMap) -> bool {
-    let mut pairs = map.nodes.values().zip(before.nodes.values());
-    pairs.any(|(node, was)| node.is_up && !was.is_up) && best_auto_profile(map) != map.policy.auto_profile
+    let mut pairs = map.drives.values().zip(before.drives.values());
+    pairs.any(|(drive, was)| drive.is_up && !was.is_up) && best_auto_profile(map) != map.policy.auto_profile
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{MapChange, MapError, Node, NodeId, NodeState, initial_mappings, topology::tests::hosts};
+    use crate::{Drive, DriveId, DriveState, MapChange, MapError, initial_mappings, topology::tests::hosts};
 
     fn settings(map: &ClusterMap) -> (String, usize) {
         (map.erasure_profile().map_or("none".into(), |profile| profile.to_string()), map.replicas())
@@ -357,29 +357,29 @@ mod tests {
     #[test]
     fn auto_follows_the_operator_and_ignores_failures() {
         let mut map = hosts(1, 9);
-        let node = NodeId(9);
+        let drive = DriveId(9);
         let topology = map.topology;
         for change in [
             MapChange::SetMappings(initial_mappings(&map, 4)),
-            MapChange::SetLiveness { node, incarnation: 0, is_up: false },
-            MapChange::SetState(node, NodeState::Out),
+            MapChange::SetLiveness { drive, incarnation: 0, is_up: false },
+            MapChange::SetState(drive, DriveState::Out),
         ] {
             map = map.apply(&change).expect("accepted");
             assert_eq!(settings(&map), ("6+3".into(), 5));
         }
         assert_eq!(map.topology, topology + 1, "only the state counts");
-        map = map.apply(&MapChange::SetState(node, NodeState::Leaving)).expect("accepted");
+        map = map.apply(&MapChange::SetState(drive, DriveState::Leaving)).expect("accepted");
         assert_eq!(settings(&map), ("4+2".into(), 5), "bodies with three parity fragments remain");
         map = map.apply(&MapChange::SetPolicy(PolicyChange::Replicas(None))).expect("accepted");
         assert_eq!(map.replicas(), 3);
     }
 
     /// Adds a drive to a single host, as a node that registers and then comes up.
-    fn with_new_drive(map: &ClusterMap, node: NodeId) -> ClusterMap {
-        let entry = Node { is_up: false, ..map.nodes[&NodeId(1)].clone() };
-        let joined = map.apply(&MapChange::RegisterNode(node, entry)).expect("a new node");
+    fn with_new_drive(map: &ClusterMap, drive: DriveId) -> ClusterMap {
+        let entry = Drive { is_up: false, ..map.drives[&DriveId(1)].clone() };
+        let joined = map.apply(&MapChange::RegisterDrive(drive, entry)).expect("a new node");
         assert_eq!(settings(&joined), settings(map), "the node is not up yet");
-        joined.apply(&MapChange::SetLiveness { node, incarnation: 0, is_up: true }).expect("it exists")
+        joined.apply(&MapChange::SetLiveness { drive, incarnation: 0, is_up: true }).expect("it exists")
     }
 
     /// The replacement joins before the dead node is removed. Counting both gave the bodies of that
@@ -387,13 +387,13 @@ mod tests {
     #[test]
     fn replacing_a_dead_drive_never_changes_the_automatic_settings() {
         for drives in [3, 4, 5, 8, 11] {
-            let (map, dead) = (hosts(1, drives), NodeId(2));
+            let (map, dead) = (hosts(1, drives), DriveId(2));
             let map = map.apply(&MapChange::SetMappings(initial_mappings(&map, 4))).expect("accepted");
             let before = settings(&map);
-            let set_up = |is_up| MapChange::SetLiveness { node: dead, incarnation: 0, is_up };
-            let both = with_new_drive(&map.apply(&set_up(false)).expect("accepted"), NodeId(99));
+            let set_up = |is_up| MapChange::SetLiveness { drive: dead, incarnation: 0, is_up };
+            let both = with_new_drive(&map.apply(&set_up(false)).expect("accepted"), DriveId(99));
             assert_eq!(settings(&both), before, "{drives} drives");
-            let replaced = both.apply(&MapChange::SetState(dead, NodeState::Leaving)).expect("accepted");
+            let replaced = both.apply(&MapChange::SetState(dead, DriveState::Leaving)).expect("accepted");
             assert_eq!(settings(&replaced), before, "{drives} drives");
 
             let returned = both.apply(&set_up(true)).expect("accepted");
@@ -408,9 +408,9 @@ mod tests {
         let profile = ErasureProfile { data: 3, parity: 1 };
         let map = hosts(2, 2);
         for (change, error) in [
-            (erasure("4+2"), PolicyError::TooFewNodes { needed: 6, nodes: 4 }),
+            (erasure("4+2"), PolicyError::TooFewDrives { needed: 6, drives: 4 }),
             (erasure("3+1"), PolicyError::TooFewDomains { profile, level: DomainLevel::Host }),
-            (PolicyChange::Replicas(Some(5)), PolicyError::TooFewNodes { needed: 5, nodes: 4 }),
+            (PolicyChange::Replicas(Some(5)), PolicyError::TooFewDrives { needed: 5, drives: 4 }),
             (PolicyChange::Replicas(Some(4)), PolicyError::InvalidReplicas),
             (PolicyChange::ErasureThreshold(4096), PolicyError::ThresholdTooLow),
             (PolicyChange::RebalanceRate(Some(0)), PolicyError::RateTooLow),

@@ -11,7 +11,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ClusterMap, NodeId, RaftPosition};
+use crate::{ClusterMap, DriveId, RaftPosition};
 
 /// The progress of a node that no crash can undo.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,12 +41,12 @@ impl RecordedPosition {
 }
 
 /// Applies [`MapChange::RecordPositions`](crate::MapChange::RecordPositions).
-pub(crate) fn record_positions(map: &mut ClusterMap, positions: &[(NodeId, DurablePosition)]) {
+pub(crate) fn record_positions(map: &mut ClusterMap, positions: &[(DriveId, DurablePosition)]) {
     for (id, position) in positions {
-        let Some(node) = map.nodes.get_mut(id) else { continue };
-        node.position.last = *position;
+        let Some(drive) = map.drives.get_mut(id) else { continue };
+        drive.position.last = *position;
         if map.sync.is_in_sync(*id) {
-            node.position.in_sync_ms = position.time_ms;
+            drive.position.in_sync_ms = position.time_ms;
         }
     }
 }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use stria_base::PgId;
 
-use crate::{ClusterMap, MapError, NodeId, NodeState, PgMapping};
+use crate::{ClusterMap, DriveId, DriveState, MapError, PgMapping};
 
 /// The state of a PG that was restarted from a single survivor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,14 +60,15 @@ pub struct PgSurvivor {
     /// The PG's epoch when its replicas were compared.
     pub epoch: u32,
     /// The node that becomes the PG's only replica.
-    pub node: NodeId,
+    #[serde(rename = "node")]
+    pub drive: DriveId,
 }
 
 /// An operator's decision to give up nodes, and the writes that only they had.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
     /// The nodes to remove. They must be down.
-    pub lost: Vec<NodeId>,
+    pub lost: Vec<DriveId>,
     /// The PGs that have no quorum without these nodes.
     pub survivors: Vec<PgSurvivor>,
 }
@@ -83,33 +84,33 @@ impl ClusterMap {
     /// replace them through ordinary rebalancing.
     ///
     /// # Errors
-    /// [`MapError::NoSuchNode`].
-    pub fn without_lost_nodes(&self, lost: &[NodeId]) -> Result<Self, MapError> {
+    /// [`MapError::NoSuchDrive`].
+    pub fn without_lost_drives(&self, lost: &[DriveId]) -> Result<Self, MapError> {
         let mut next = self.clone();
         for id in lost {
-            let node = next.nodes.get_mut(id).ok_or(MapError::NoSuchNode)?;
-            (node.state, node.is_up, node.is_stopping) = (NodeState::Removed, false, false);
+            let drive = next.drives.get_mut(id).ok_or(MapError::NoSuchDrive)?;
+            (drive.state, drive.is_up, drive.is_stopping) = (DriveState::Removed, false, false);
             next.sync.mark_out_of_sync(*id);
         }
         Ok(next)
     }
 
     pub(crate) fn recover(&mut self, Recovery { lost, survivors }: &Recovery) -> Result<(), MapError> {
-        if self.count_up_nodes(lost) > 0 {
+        if self.count_up_drives(lost) > 0 {
             return Err(MapError::Outdated);
         }
-        *self = self.without_lost_nodes(lost)?;
-        for &PgSurvivor { pg, epoch, node } in survivors {
+        *self = self.without_lost_drives(lost)?;
+        for &PgSurvivor { pg, epoch, drive } in survivors {
             let is_current = self.mapping(PgId(pg)).is_some_and(|mapping| mapping.epoch == epoch);
-            let survivor = self.nodes.get(&node).filter(|node| is_current && node.is_up);
+            let survivor = self.drives.get(&drive).filter(|drive| is_current && drive.is_up);
             let incarnation = survivor.ok_or(MapError::Outdated)?.incarnation;
             self.pgs[usize::from(pg)] = Arc::new(PgMapping {
                 incarnation,
                 // An incomplete survivor continues its log in the epoch that is skipped here.
                 epoch: epoch + 2,
-                primary: node,
-                acting: vec![node],
-                last_acting: vec![node],
+                primary: drive,
+                acting: vec![drive],
+                last_acting: vec![drive],
                 ..PgMapping::default()
             });
             self.recovered.insert(pg, RecoveryPhase::Frozen);
@@ -130,24 +131,24 @@ impl ClusterMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{MapChange, Node, initial_mappings};
+    use crate::{Drive, MapChange, initial_mappings};
 
     /// Returns a map of two PGs on three nodes, of which only the first is up.
     fn after_a_disaster() -> ClusterMap {
-        let node = |id| (NodeId(id), Node { is_up: id == 1, incarnation: 4, ..Node::default() });
-        let map = ClusterMap { nodes: (1..=3).map(node).collect(), ..ClusterMap::default() };
+        let drive = |id| (DriveId(id), Drive { is_up: id == 1, incarnation: 4, ..Drive::default() });
+        let map = ClusterMap { drives: (1..=3).map(drive).collect(), ..ClusterMap::default() };
         map.apply(&MapChange::SetMappings(initial_mappings(&map, 2))).expect("accepted")
     }
 
-    fn recovery(lost: &[u16], epoch: u32, node: u16) -> MapChange {
-        let survivors = vec![PgSurvivor { pg: 1, epoch, node: NodeId(node) }];
-        MapChange::Recover(Recovery { lost: lost.iter().copied().map(NodeId).collect(), survivors })
+    fn recovery(lost: &[u16], epoch: u32, drive: u16) -> MapChange {
+        let survivors = vec![PgSurvivor { pg: 1, epoch, drive: DriveId(drive) }];
+        MapChange::Recover(Recovery { lost: lost.iter().copied().map(DriveId).collect(), survivors })
     }
 
     #[test]
     fn a_recovered_pg_stays_frozen_until_it_is_resumed_and_finished() {
         let map = after_a_disaster().apply(&recovery(&[2, 3], 1, 1)).expect("accepted");
-        assert!(map.has_quorum(&map.pgs[1]) && map.nodes[&NodeId(3)].state == NodeState::Removed);
+        assert!(map.has_quorum(&map.pgs[1]) && map.drives[&DriveId(3)].state == DriveState::Removed);
         let finish = |map: &ClusterMap| map.apply(&MapChange::FinishRecovery(vec![1])).expect("accepted");
         assert!(finish(&map).is_recovered(PgId(1)) && !map.is_recovered(PgId(0)));
         let resumed = map.apply(&MapChange::ResumeRecovery).expect("accepted");

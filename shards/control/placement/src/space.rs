@@ -6,7 +6,7 @@ use stria_base::{
     space::{BACKFILL_FULL_PERCENT, FULL_PERCENT, NEAR_FULL_PERCENT},
 };
 
-use crate::{ClusterMap, Node, NodeId, NodeState, REPLICATION_FACTOR, min_replicas};
+use crate::{ClusterMap, Drive, DriveId, DriveState, REPLICATION_FACTOR, min_replicas};
 
 /// The highest threshold that a node's usage has reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ impl Fullness {
 
 /// The supervisor's decisions about the space of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeSpace {
+pub struct DriveSpace {
     /// The node's fullness.
     pub fullness: Fullness,
     /// Whether writes continue without the node, because it became full while most others had
@@ -55,7 +55,7 @@ pub struct NodeSpace {
     pub weight_cut_percent: u8,
 }
 
-impl NodeSpace {
+impl DriveSpace {
     pub(crate) fn is_default(&self) -> bool {
         *self == Self::default()
     }
@@ -63,8 +63,8 @@ impl NodeSpace {
 
 /// Returns the decisions about the space of a node. An unknown node has the defaults.
 #[must_use]
-pub fn space_of(map: &ClusterMap, node: NodeId) -> NodeSpace {
-    map.nodes.get(&node).map(|node| node.space).unwrap_or_default()
+pub fn space_of(map: &ClusterMap, drive: DriveId) -> DriveSpace {
+    map.drives.get(&drive).map(|drive| drive.space).unwrap_or_default()
 }
 
 /// Whether `primary` must refuse new data for `pg`, because it is the only replica and another node
@@ -72,13 +72,13 @@ pub fn space_of(map: &ClusterMap, node: NodeId) -> NodeSpace {
 ///
 /// A full node that is down counts only if the PG is not meant to continue on one replica.
 #[must_use]
-pub fn refuses_single_copy(map: &ClusterMap, pg: PgId, primary: NodeId) -> bool {
+pub fn refuses_single_copy(map: &ClusterMap, pg: PgId, primary: DriveId) -> bool {
     let counts =
-        |node: &Node| node.is_up || node.state != NodeState::Removed && needs_second_replica(map, pg);
-    let mut others = map.nodes.iter().filter(|(id, _)| **id != primary);
+        |drive: &Drive| drive.is_up || drive.state != DriveState::Removed && needs_second_replica(map, pg);
+    let mut others = map.drives.iter().filter(|(id, _)| **id != primary);
     map.mapping(pg).is_some_and(|mapping| mapping.acting == [primary])
         && map.replicas() > 1
-        && others.any(|(_, node)| node.space.fullness == Fullness::Full && counts(node))
+        && others.any(|(_, drive)| drive.space.fullness == Fullness::Full && counts(drive))
 }
 
 /// Whether a full node must stay [`Fullness::Full`] even if it has space again, because a PG that
@@ -87,10 +87,10 @@ pub fn refuses_single_copy(map: &ClusterMap, pg: PgId, primary: NodeId) -> bool 
 /// The map has no other record of why a PG has one replica. A PG of a store that grows from one
 /// drive looks the same, and has to accept writes.
 #[must_use]
-pub fn must_stay_full(map: &ClusterMap, node: NodeId) -> bool {
+pub fn must_stay_full(map: &ClusterMap, drive: DriveId) -> bool {
     let mut pgs = (0..).map(PgId).zip(&map.pgs);
-    space_of(map, node).fullness == Fullness::Full
-        && pgs.any(|(pg, mapping)| mapping.primary != node && needs_second_replica(map, pg))
+    space_of(map, drive).fullness == Fullness::Full
+        && pgs.any(|(pg, mapping)| mapping.primary != drive && needs_second_replica(map, pg))
 }
 
 /// Whether `pg` has one replica, although it should and could have three or more. A PG that the
@@ -98,15 +98,15 @@ pub fn must_stay_full(map: &ClusterMap, node: NodeId) -> bool {
 fn needs_second_replica(map: &ClusterMap, pg: PgId) -> bool {
     map.mapping(pg).is_some_and(|mapping| mapping.acting.len() == 1)
         && min_replicas(map) >= REPLICATION_FACTOR
-        && map.storage_nodes().count() >= REPLICATION_FACTOR
+        && map.storage_drives().count() >= REPLICATION_FACTOR
         && !map.is_recovered(pg)
 }
 
 /// Applies [`MapChange::SetSpace`](crate::MapChange::SetSpace).
-pub(crate) fn set_space(map: &mut ClusterMap, changes: &[(NodeId, NodeSpace)]) {
+pub(crate) fn set_space(map: &mut ClusterMap, changes: &[(DriveId, DriveSpace)]) {
     for (id, space) in changes {
-        let Some(node) = map.nodes.get_mut(id) else { continue };
-        node.space = NodeSpace { weight_cut_percent: space.weight_cut_percent.min(99), ..*space };
+        let Some(drive) = map.drives.get_mut(id) else { continue };
+        drive.space = DriveSpace { weight_cut_percent: space.weight_cut_percent.min(99), ..*space };
         if space.is_bypassed {
             map.sync.mark_out_of_sync(*id);
         }

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use stria_base::PgId;
 
-use crate::{ClusterMap, Node, NodeId, NodeState};
+use crate::{ClusterMap, Drive, DriveId, DriveState};
 
 /// Whether a node has every acknowledged write that it should have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,14 +50,15 @@ pub struct SyncTable {
     /// The number of times that nodes have begun to rejoin.
     attempts: u64,
     /// `None` for a node that is out of sync.
-    nodes: BTreeMap<NodeId, Option<Rejoin>>,
+    #[serde(rename = "nodes")]
+    drives: BTreeMap<DriveId, Option<Rejoin>>,
 }
 
 impl SyncTable {
     /// Returns the state of a node. A new node is in sync, because it should have nothing yet.
     #[must_use]
-    pub fn state(&self, node: NodeId) -> SyncState {
-        match self.nodes.get(&node) {
+    pub fn state(&self, drive: DriveId) -> SyncState {
+        match self.drives.get(&drive) {
             None => SyncState::InSync,
             Some(None) => SyncState::OutOfSync,
             Some(Some(_)) => SyncState::Rejoining,
@@ -72,23 +73,23 @@ impl SyncTable {
 
     /// Whether a node is [in sync](SyncState::InSync).
     #[must_use]
-    pub fn is_in_sync(&self, node: NodeId) -> bool {
-        !self.nodes.contains_key(&node)
+    pub fn is_in_sync(&self, drive: DriveId) -> bool {
+        !self.drives.contains_key(&drive)
     }
 
     /// Returns the progress of a node, if it is rejoining.
     #[must_use]
-    pub fn rejoin(&self, node: NodeId) -> Option<&Rejoin> {
-        self.nodes.get(&node)?.as_ref()
+    pub fn rejoin(&self, drive: DriveId) -> Option<&Rejoin> {
+        self.drives.get(&drive)?.as_ref()
     }
 
     /// Returns all nodes that are rejoining.
-    pub fn rejoins(&self) -> impl Iterator<Item = (NodeId, &Rejoin)> {
-        self.nodes.iter().filter_map(|(node, rejoin)| Some((*node, rejoin.as_ref()?)))
+    pub fn rejoins(&self) -> impl Iterator<Item = (DriveId, &Rejoin)> {
+        self.drives.iter().filter_map(|(drive, rejoin)| Some((*drive, rejoin.as_ref()?)))
     }
 
-    pub(crate) fn mark_out_of_sync(&mut self, node: NodeId) {
-        self.nodes.insert(node, None);
+    pub(crate) fn mark_out_of_sync(&mut self, drive: DriveId) {
+        self.drives.insert(drive, None);
     }
 }
 
@@ -96,7 +97,8 @@ impl SyncTable {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RejoinConfirmation {
     /// The rejoining node.
-    pub node: NodeId,
+    #[serde(rename = "node")]
+    pub drive: DriveId,
     /// The [`Rejoin::attempt`] that the sender has seen.
     pub attempt: u64,
     /// The PG and the epoch whose primary confirms the node. `None` is sent by the node itself, and
@@ -108,7 +110,7 @@ pub struct RejoinConfirmation {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncReport {
     /// The nodes for which a write has waited too long. They go out of sync.
-    pub lagging: BTreeSet<NodeId>,
+    pub lagging: BTreeSet<DriveId>,
     /// The progress of rejoining nodes. An outdated confirmation is ignored.
     pub confirmations: BTreeSet<RejoinConfirmation>,
 }
@@ -129,16 +131,16 @@ impl SyncReport {
 
 /// Whether a node is up and in sync, which the stated tolerance requires of it.
 #[must_use]
-pub fn is_up_and_in_sync(map: &ClusterMap, id: NodeId) -> bool {
-    map.sync.is_in_sync(id) && map.nodes.get(&id).is_some_and(|node| node.is_up)
+pub fn is_up_and_in_sync(map: &ClusterMap, id: DriveId) -> bool {
+    map.sync.is_in_sync(id) && map.drives.get(&id).is_some_and(|drive| drive.is_up)
 }
 
 /// Applies [`MapChange::StartRejoin`](crate::MapChange::StartRejoin).
-pub(crate) fn start_rejoin(map: &mut ClusterMap, nodes: &[NodeId]) {
+pub(crate) fn start_rejoin(map: &mut ClusterMap, drives: &[DriveId]) {
     map.sync.attempts += 1;
-    let may_rejoin = |node: &Node| node.is_up && node.state != NodeState::Removed;
-    for id in nodes.iter().filter(|id| map.nodes.get(id).is_some_and(may_rejoin)) {
-        if let Some(rejoin @ None) = map.sync.nodes.get_mut(id) {
+    let may_rejoin = |drive: &Drive| drive.is_up && drive.state != DriveState::Removed;
+    for id in drives.iter().filter(|id| map.drives.get(id).is_some_and(may_rejoin)) {
+        if let Some(rejoin @ None) = map.sync.drives.get_mut(id) {
             *rejoin = Some(Rejoin { attempt: map.sync.attempts, ..Rejoin::default() });
         }
     }
@@ -146,17 +148,17 @@ pub(crate) fn start_rejoin(map: &mut ClusterMap, nodes: &[NodeId]) {
 
 /// Applies [`MapChange::ReportSync`](crate::MapChange::ReportSync).
 pub(crate) fn apply_sync_report(map: &mut ClusterMap, report: &SyncReport) {
-    for node in &report.lagging {
-        if map.nodes.contains_key(node) {
-            map.sync.mark_out_of_sync(*node);
+    for drive in &report.lagging {
+        if map.drives.contains_key(drive) {
+            map.sync.mark_out_of_sync(*drive);
         }
     }
-    for RejoinConfirmation { node, attempt, pg } in &report.confirmations {
+    for RejoinConfirmation { drive, attempt, pg } in &report.confirmations {
         // The primary of a later epoch may have found the PG unconfirmed, and not waited.
         if pg.is_some_and(|(pg, epoch)| map.mapping(pg).is_none_or(|it| it.epoch != epoch)) {
             continue;
         }
-        let rejoin = map.sync.nodes.get_mut(node).and_then(Option::as_mut);
+        let rejoin = map.sync.drives.get_mut(drive).and_then(Option::as_mut);
         let Some(rejoin) = rejoin.filter(|rejoin| rejoin.attempt == *attempt) else { continue };
         match pg {
             Some((pg, _)) => drop(rejoin.pgs.insert(pg.0)),
@@ -165,7 +167,7 @@ pub(crate) fn apply_sync_report(map: &mut ClusterMap, report: &SyncReport) {
     }
     let placed = map.pgs.iter().filter(|mapping| !mapping.acting.is_empty()).count();
     let is_complete = |rejoin: &Rejoin| rejoin.has_metadata && rejoin.pgs.len() >= placed;
-    map.sync.nodes.retain(|_, rejoin| !rejoin.as_ref().is_some_and(is_complete));
+    map.sync.drives.retain(|_, rejoin| !rejoin.as_ref().is_some_and(is_complete));
 }
 
 #[cfg(test)]
@@ -173,7 +175,7 @@ mod tests {
     use super::*;
     use crate::{MapChange, PgReport, apply_report, initial_mappings, topology::tests::hosts};
 
-    const NODE: NodeId = NodeId(2);
+    const DRIVE: DriveId = DriveId(2);
 
     fn apply(map: &ClusterMap, change: MapChange) -> ClusterMap {
         map.apply(&change).expect("accepted")
@@ -185,38 +187,38 @@ mod tests {
     }
 
     fn lag_and_rejoin(map: &ClusterMap) -> ClusterMap {
-        let report = SyncReport { lagging: [NODE].into(), ..SyncReport::default() };
-        apply(&apply(map, MapChange::ReportSync(report)), MapChange::StartRejoin(vec![NODE]))
+        let report = SyncReport { lagging: [DRIVE].into(), ..SyncReport::default() };
+        apply(&apply(map, MapChange::ReportSync(report)), MapChange::StartRejoin(vec![DRIVE]))
     }
 
     fn confirm(map: &ClusterMap, attempt: u64, steps: &[Option<(u16, u32)>]) -> ClusterMap {
         let steps = steps.iter().map(|step| step.map(|(pg, epoch)| (PgId(pg), epoch)));
-        let confirmations = steps.map(|pg| RejoinConfirmation { node: NODE, attempt, pg }).collect();
+        let confirmations = steps.map(|pg| RejoinConfirmation { drive: DRIVE, attempt, pg }).collect();
         apply(map, MapChange::ReportSync(SyncReport { confirmations, ..SyncReport::default() }))
     }
 
     #[test]
-    fn a_node_that_is_down_or_slow_is_out_of_sync_until_it_has_rejoined() {
+    fn a_drive_that_is_down_or_slow_is_out_of_sync_until_it_has_rejoined() {
         for change in [
-            MapChange::SetLiveness { node: NODE, incarnation: 0, is_up: false },
-            MapChange::Shutdown { node: NODE, incarnation: 0 },
-            MapChange::Stopped { node: NODE, incarnation: 0, active: Vec::new() },
-            MapChange::SetSlow { node: NODE, incarnation: 0, is_slow: true },
+            MapChange::SetLiveness { drive: DRIVE, incarnation: 0, is_up: false },
+            MapChange::Shutdown { drive: DRIVE, incarnation: 0 },
+            MapChange::Stopped { drive: DRIVE, incarnation: 0, active: Vec::new() },
+            MapChange::SetSlow { drive: DRIVE, incarnation: 0, is_slow: true },
         ] {
             let map = apply(&cluster(), change.clone());
-            let restarted = Node { incarnation: 1, is_up: true, ..map.nodes[&NODE].clone() };
-            let map = apply(&map, MapChange::RegisterNode(NODE, restarted));
-            assert_eq!(map.sync.state(NODE), SyncState::OutOfSync, "{change:?}");
+            let restarted = Drive { incarnation: 1, is_up: true, ..map.drives[&DRIVE].clone() };
+            let map = apply(&map, MapChange::RegisterDrive(DRIVE, restarted));
+            assert_eq!(map.sync.state(DRIVE), SyncState::OutOfSync, "{change:?}");
         }
     }
 
     #[test]
-    fn a_node_is_in_sync_once_it_and_every_pg_have_confirmed_its_attempt() {
+    fn a_drive_is_in_sync_once_it_and_every_pg_have_confirmed_its_attempt() {
         let (map, all) = (lag_and_rejoin(&cluster()), [None, Some((0, 1)), Some((1, 1))]);
         for omitted in 0..all.len() {
             let partial = confirm(&map, 1, &[&all[..omitted], &all[omitted + 1..]].concat());
-            assert_eq!(partial.sync.state(NODE), SyncState::Rejoining);
-            assert_eq!(confirm(&partial, 1, &[all[omitted]]).sync.state(NODE), SyncState::InSync);
+            assert_eq!(partial.sync.state(DRIVE), SyncState::Rejoining);
+            assert_eq!(confirm(&partial, 1, &[all[omitted]]).sync.state(DRIVE), SyncState::InSync);
         }
         let again = lag_and_rejoin(&map);
         assert_eq!(confirm(&again, 1, &all), again, "they confirm the earlier attempt");
@@ -225,13 +227,13 @@ mod tests {
     #[test]
     fn a_restart_or_a_disaster_ends_an_attempt() {
         let map = lag_and_rejoin(&cluster());
-        let restarted = Node { incarnation: 1, ..map.nodes[&NODE].clone() };
+        let restarted = Drive { incarnation: 1, ..map.drives[&DRIVE].clone() };
         for change in [
-            MapChange::RegisterNode(NODE, restarted),
-            MapChange::StartGeneration(map.generation, vec![NODE]),
-            MapChange::StartGeneration(map.generation, vec![NodeId(1)]),
+            MapChange::RegisterDrive(DRIVE, restarted),
+            MapChange::StartGeneration(map.generation, vec![DRIVE]),
+            MapChange::StartGeneration(map.generation, vec![DriveId(1)]),
         ] {
-            assert_eq!(apply(&map, change.clone()).sync.state(NODE), SyncState::OutOfSync, "{change:?}");
+            assert_eq!(apply(&map, change.clone()).sync.state(DRIVE), SyncState::OutOfSync, "{change:?}");
         }
     }
 

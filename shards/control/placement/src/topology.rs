@@ -10,14 +10,14 @@ use std::{collections::BTreeMap, fmt};
 use serde::{Deserialize, Serialize};
 use stria_base::hash::hash64;
 
-use crate::{ClusterMap, DEFAULT_WEIGHT, Node, NodeId, PlacementAlgorithm};
+use crate::{ClusterMap, DEFAULT_WEIGHT, Drive, DriveId, PlacementAlgorithm};
 
 /// Number of levels that have names.
 const NAMED_LEVELS: usize = 4;
 /// Number of points that the heaviest node has on the hash ring.
 const RING_POINTS_MAX: u32 = 128;
 
-/// The place of a node in the hierarchy, apart from [`Node::zone`]. An empty name is unknown.
+/// The place of a node in the hierarchy, apart from [`Drive::zone`]. An empty name is unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Location {
     /// The region, which contains zones.
@@ -70,7 +70,7 @@ pub enum DomainLevel {
     /// A machine.
     Host,
     /// A single node, which usually is one drive.
-    Node,
+    Drive,
 }
 
 impl DomainLevel {
@@ -87,15 +87,15 @@ impl fmt::Display for DomainLevel {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum DomainKey<'a> {
     Named([&'a str; NAMED_LEVELS]),
-    Single(NodeId),
+    Single(DriveId),
 }
 
-fn names(node: &Node) -> [&str; NAMED_LEVELS] {
-    [&node.location.region, &node.zone, &node.location.rack, &node.location.host]
+fn names(drive: &Drive) -> [&str; NAMED_LEVELS] {
+    [&drive.location.region, &drive.zone, &drive.location.rack, &drive.location.host]
 }
 
-fn domain_key(id: NodeId, node: &Node, level: DomainLevel) -> DomainKey<'_> {
-    let mut names = names(node);
+fn domain_key(id: DriveId, drive: &Drive, level: DomainLevel) -> DomainKey<'_> {
+    let mut names = names(drive);
     match (level as usize..NAMED_LEVELS).find(|level| !names[*level].is_empty()) {
         Some(named) => {
             names[named + 1..].fill("");
@@ -108,8 +108,8 @@ fn domain_key(id: NodeId, node: &Node, level: DomainLevel) -> DomainKey<'_> {
 /// Returns the number of levels, from region to host, at which two nodes are in the same domain.
 /// The higher it is, the closer they are.
 #[must_use]
-pub fn shared_levels(map: &ClusterMap, one: NodeId, other: NodeId) -> usize {
-    let key = |id: NodeId, level: DomainLevel| map.nodes.get(&id).map(|node| domain_key(id, node, level));
+pub fn shared_levels(map: &ClusterMap, one: DriveId, other: DriveId) -> usize {
+    let key = |id: DriveId, level: DomainLevel| map.drives.get(&id).map(|drive| domain_key(id, drive, level));
     let is_shared =
         |level: &DomainLevel| key(one, *level).is_some() && key(one, *level) == key(other, *level);
     DomainLevel::NAMED.into_iter().filter(is_shared).count()
@@ -119,7 +119,7 @@ pub fn shared_levels(map: &ClusterMap, one: NodeId, other: NodeId) -> usize {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailureDomains {
     level: DomainLevel,
-    domains: BTreeMap<NodeId, usize>,
+    domains: BTreeMap<DriveId, usize>,
     /// Number of storage nodes in each domain that has any.
     sizes: Vec<usize>,
 }
@@ -130,22 +130,23 @@ impl FailureDomains {
     #[must_use]
     pub fn of(map: &ClusterMap) -> Self {
         let is_named = |level: &DomainLevel| {
-            map.storage_nodes().any(|(_, node)| !names(node)[*level as usize].is_empty())
+            map.storage_drives().any(|(_, drive)| !names(drive)[*level as usize].is_empty())
         };
         let mut levels = DomainLevel::NAMED.into_iter().filter(is_named).map(|level| Self::at(map, level));
-        levels.find(|domains| domains.count() > 1).unwrap_or_else(|| Self::at(map, DomainLevel::Node))
+        levels.find(|domains| domains.count() > 1).unwrap_or_else(|| Self::at(map, DomainLevel::Drive))
     }
 
     /// Returns the domains of the given level.
     #[must_use]
     pub fn at(map: &ClusterMap, level: DomainLevel) -> Self {
         let (mut numbers, mut domains, mut sizes) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
-        let others = map.nodes.iter().filter(|(_, node)| !node.is_storage()).map(|(id, node)| (*id, node));
-        for (id, node) in map.storage_nodes().chain(others) {
+        let others =
+            map.drives.iter().filter(|(_, drive)| !drive.is_storage()).map(|(id, drive)| (*id, drive));
+        for (id, drive) in map.storage_drives().chain(others) {
             let next = numbers.len();
-            let domain = *numbers.entry(domain_key(id, node, level)).or_insert(next);
+            let domain = *numbers.entry(domain_key(id, drive, level)).or_insert(next);
             domains.insert(id, domain);
-            if node.is_storage() {
+            if drive.is_storage() {
                 sizes.resize(numbers.len(), 0);
                 sizes[domain] += 1;
             }
@@ -154,9 +155,9 @@ impl FailureDomains {
     }
 
     /// Returns the same domains with only the storage nodes `members` in them.
-    pub(crate) fn restricted_to(&self, members: impl Iterator<Item = NodeId>) -> Self {
+    pub(crate) fn restricted_to(&self, members: impl Iterator<Item = DriveId>) -> Self {
         let mut sizes = vec![0; self.sizes.len()];
-        members.for_each(|node| sizes[self.domain(node)] += 1);
+        members.for_each(|drive| sizes[self.domain(drive)] += 1);
         Self { sizes, ..self.clone() }
     }
 
@@ -164,8 +165,8 @@ impl FailureDomains {
     /// storage node; that of a witness or of a leaving node may be higher. Nodes that are not in
     /// the map share `usize::MAX`.
     #[must_use]
-    pub fn domain(&self, node: NodeId) -> usize {
-        self.domains.get(&node).copied().unwrap_or(usize::MAX)
+    pub fn domain(&self, drive: DriveId) -> usize {
+        self.domains.get(&drive).copied().unwrap_or(usize::MAX)
     }
 
     /// Returns the number of domains that have a storage node.
@@ -197,26 +198,26 @@ pub fn choose(
     map: &ClusterMap,
     seed: &[u8],
     count: usize,
-    keep: &[NodeId],
-    is_eligible: impl Fn(NodeId, &Node) -> bool,
-) -> Vec<NodeId> {
+    keep: &[DriveId],
+    is_eligible: impl Fn(DriveId, &Drive) -> bool,
+) -> Vec<DriveId> {
     let mut chosen = keep.to_vec();
     if chosen.len() >= count {
         return chosen;
     }
-    let keys = |id: NodeId, node| DomainLevel::NAMED.map(|level| domain_key(id, node, level));
-    let eligible = map.nodes.iter().filter(|(id, node)| !keep.contains(id) && is_eligible(**id, node));
+    let keys = |id: DriveId, drive| DomainLevel::NAMED.map(|level| domain_key(id, drive, level));
+    let eligible = map.drives.iter().filter(|(id, drive)| !keep.contains(id) && is_eligible(**id, drive));
     let ranking = Ranking::new(map, seed);
     let mut candidates: Vec<Candidate<'_>> = eligible
-        .map(|(&id, node)| Candidate {
+        .map(|(&id, drive)| Candidate {
             id,
-            score: ranking.score(id, node),
-            keys: keys(id, node),
+            score: ranking.score(id, drive),
+            keys: keys(id, drive),
             picks: [0; NAMED_LEVELS],
         })
         .collect();
     candidates.sort_by(|a, b| b.score.total_cmp(&a.score).then(a.id.cmp(&b.id)));
-    for kept in keep.iter().filter_map(|id| Some(keys(*id, map.nodes.get(id)?))) {
+    for kept in keep.iter().filter_map(|id| Some(keys(*id, map.drives.get(id)?))) {
         candidates.iter_mut().for_each(|candidate| candidate.count_pick(&kept));
     }
     while chosen.len() < count {
@@ -230,7 +231,7 @@ pub fn choose(
 
 /// An eligible node, with the number of picks in its domain at each level.
 struct Candidate<'a> {
-    id: NodeId,
+    id: DriveId,
     score: f64,
     keys: [DomainKey<'a>; NAMED_LEVELS],
     picks: [usize; NAMED_LEVELS],
@@ -248,13 +249,13 @@ impl Candidate<'_> {
 enum Ranking<'a> {
     Straw2 { seed: &'a [u8] },
     Ring { position: u64, weight_max: u32 },
-    Modulo { first: NodeId },
+    Modulo { first: DriveId },
 }
 
 /// Returns a node's weight in hundredths, after any cut for its lack of space.
-fn weight(node: &Node) -> u32 {
-    let configured = if node.weight == 0 { DEFAULT_WEIGHT } else { node.weight };
-    u32::from(configured) * (100 - u32::from(node.space.weight_cut_percent.min(99)))
+fn weight(drive: &Drive) -> u32 {
+    let configured = if drive.weight == 0 { DEFAULT_WEIGHT } else { drive.weight };
+    u32::from(configured) * (100 - u32::from(drive.space.weight_cut_percent.min(99)))
 }
 
 impl<'a> Ranking<'a> {
@@ -262,27 +263,27 @@ impl<'a> Ranking<'a> {
         match map.policy.placement {
             PlacementAlgorithm::Straw2 => Self::Straw2 { seed },
             PlacementAlgorithm::Ring => {
-                let weight_max = map.storage_nodes().map(|(_, node)| weight(node)).max().unwrap_or(1);
+                let weight_max = map.storage_drives().map(|(_, drive)| weight(drive)).max().unwrap_or(1);
                 Self::Ring { position: hash64(0, seed), weight_max }
             }
             PlacementAlgorithm::Modulo => {
-                let at = hash64(0, seed) % map.storage_nodes().count().max(1) as u64;
-                Self::Modulo { first: map.storage_nodes().nth(at as usize).map_or(NodeId(0), |(id, _)| id) }
+                let at = hash64(0, seed) % map.storage_drives().count().max(1) as u64;
+                Self::Modulo { first: map.storage_drives().nth(at as usize).map_or(DriveId(0), |(id, _)| id) }
             }
         }
     }
 
-    fn score(&self, id: NodeId, node: &Node) -> f64 {
-        let hashed = u64::from(node.placement_id.unwrap_or(id).0);
+    fn score(&self, id: DriveId, drive: &Drive) -> f64 {
+        let hashed = u64::from(drive.placement_id.unwrap_or(id).0);
         match *self {
             // This is CRUSH's straw2 (Weil, 2006): a node with twice the weight wins twice as
             // often. 53 bits of the hash give a fraction in the open interval (0, 1).
             Self::Straw2 { seed } => {
                 let hash = hash64(hashed, seed);
-                (((hash >> 11) as f64 + 0.5) / (1_u64 << 53) as f64).ln() / f64::from(weight(node))
+                (((hash >> 11) as f64 + 0.5) / (1_u64 << 53) as f64).ln() / f64::from(weight(drive))
             }
             Self::Ring { position, weight_max } => {
-                let points = (weight(node) * RING_POINTS_MAX).div_ceil(weight_max).min(RING_POINTS_MAX);
+                let points = (weight(drive) * RING_POINTS_MAX).div_ceil(weight_max).min(RING_POINTS_MAX);
                 let distance = |point: u32| hash64(hashed, &point.to_le_bytes()).wrapping_sub(position);
                 -((0..points).map(distance).min().unwrap_or(u64::MAX) as f64)
             }

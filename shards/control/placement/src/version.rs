@@ -15,7 +15,7 @@ use std::{collections::BTreeSet, sync::LazyLock};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ClusterMap, MapError, NodeId, NodeState};
+use crate::{ClusterMap, DriveId, DriveState, MapError};
 
 /// The protocol version of release 0.1. A map that has no record of its version has this one.
 const VERSION_FIRST: u16 = 20;
@@ -70,7 +70,7 @@ pub struct ClusterVersion {
     /// The version that every node must support. It exceeds `active` during finalization.
     pub required: u16,
     /// The nodes that have recorded `required` in their data directory. Empty once that is active.
-    pub prepared: BTreeSet<NodeId>,
+    pub prepared: BTreeSet<DriveId>,
 }
 
 impl Default for ClusterVersion {
@@ -95,7 +95,7 @@ pub enum VersionChange {
     /// Requires this version of every node, which ends the possibility of a rollback.
     Prepare(u16),
     /// Reports that a node has recorded this version in its data directory.
-    Prepared(NodeId, u16),
+    Prepared(DriveId, u16),
     /// Activates this version, if every node that is not removed has prepared for it.
     Activate(u16),
 }
@@ -109,26 +109,26 @@ impl ClusterMap {
 
     /// Returns the nodes that keep the required version from being activated.
     #[must_use]
-    pub fn unprepared_nodes(&self) -> Vec<NodeId> {
+    pub fn unprepared_drives(&self) -> Vec<DriveId> {
         let ClusterVersion { active, required, prepared } = &self.version;
-        let members = self.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
+        let members = self.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
         members.map(|(id, _)| *id).filter(|id| required > active && !prepared.contains(id)).collect()
     }
 
     pub(crate) fn change_version(&mut self, change: VersionChange) -> Result<(), MapError> {
         let ClusterVersion { active, required, .. } = self.version;
         match change {
-            VersionChange::Initialize(version) if self.nodes.is_empty() && version > active => {
+            VersionChange::Initialize(version) if self.drives.is_empty() && version > active => {
                 self.version = ClusterVersion::at(version);
             }
             VersionChange::Prepare(version) if version > required => {
                 self.version = ClusterVersion { required: version, ..ClusterVersion::at(active) };
             }
-            VersionChange::Prepared(node, version) if version == required && version > active => {
-                self.version.prepared.insert(node);
+            VersionChange::Prepared(drive, version) if version == required && version > active => {
+                self.version.prepared.insert(drive);
             }
             VersionChange::Activate(version) if version > active => {
-                if version != required || !self.unprepared_nodes().is_empty() {
+                if version != required || !self.unprepared_drives().is_empty() {
                     return Err(MapError::NotPrepared);
                 }
                 self.version = ClusterVersion::at(version);
@@ -142,7 +142,7 @@ impl ClusterMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{MapChange, Node, PolicyChange, PolicyError};
+    use crate::{Drive, MapChange, PolicyChange, PolicyError};
 
     const NEXT: u16 = Feature::TestOnly.version();
 
@@ -151,7 +151,7 @@ mod tests {
     }
 
     fn register(map: &ClusterMap, id: u16) -> ClusterMap {
-        map.apply(&MapChange::RegisterNode(NodeId(id), Node::default())).expect("new")
+        map.apply(&MapChange::RegisterDrive(DriveId(id), Drive::default())).expect("new")
     }
 
     #[test]
@@ -163,17 +163,17 @@ mod tests {
     }
 
     #[test]
-    fn a_gate_opens_once_every_node_has_prepared() {
+    fn a_gate_opens_once_every_drive_has_prepared() {
         let gated = MapChange::SetPolicy(PolicyChange::RebalanceRate(Some(512 << 10)));
         let mut map = (1..=3).fold(ClusterMap::default(), |map, id| register(&map, id));
         assert_eq!(step(&map, VersionChange::Activate(NEXT)), Err(MapError::NotPrepared));
         map = step(&map, VersionChange::Prepare(NEXT)).expect("accepted");
         for id in 1..=3 {
-            map = step(&map, VersionChange::Prepared(NodeId(id), NEXT)).expect("accepted");
+            map = step(&map, VersionChange::Prepared(DriveId(id), NEXT)).expect("accepted");
         }
         map = register(&map, 4);
         assert_eq!(step(&map, VersionChange::Activate(NEXT)), Err(MapError::NotPrepared), "node 4 is new");
-        for change in [VersionChange::Prepared(NodeId(4), NEXT), VersionChange::Prepare(NEXT)] {
+        for change in [VersionChange::Prepared(DriveId(4), NEXT), VersionChange::Prepare(NEXT)] {
             map = step(&map, change).expect("accepted");
             assert_eq!(map.apply(&gated), Err(MapError::Policy(PolicyError::RateTooLow)));
         }

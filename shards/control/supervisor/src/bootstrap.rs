@@ -28,8 +28,8 @@ use std::{
 };
 
 use stria_placement::{
-    ClusterGeneration, ClusterMap, Location, MapError, Node, NodeId, NodeState, REPLICATION_FACTOR,
-    RaftPosition, nodes_without_root_key, version_max,
+    ClusterGeneration, ClusterMap, Drive, DriveId, DriveState, Location, MapError, REPLICATION_FACTOR,
+    RaftPosition, drives_without_root_key, version_max,
 };
 
 use crate::{Heartbeat, MonoTime, PeerTable, RaftStatus, reachable_peers, settled_voters};
@@ -46,14 +46,14 @@ pub enum BootstrapError {
     #[error(
         "cannot bootstrap: node {0} already belongs to a cluster; to join it, omit --bootstrap and use an empty data directory, or else change --seeds"
     )]
-    ClusterExists(NodeId),
+    ClusterExists(DriveId),
     /// Nodes are configured with different numbers of PGs.
     #[error(
-        "node {node} has {theirs} placement groups, but this node has {ours}; start all nodes of a new cluster with the same --pg-count"
+        "node {drive} has {theirs} placement groups, but this node has {ours}; start all nodes of a new cluster with the same --pg-count"
     )]
     PgCountMismatch {
         /// The peer, or this node if the conflict is with the cluster map.
-        node: NodeId,
+        drive: DriveId,
         /// The PG count of the peer or of the cluster map.
         theirs: usize,
         /// The PG count of this node.
@@ -63,7 +63,7 @@ pub enum BootstrapError {
     #[error(
         "node {0} has different encryption keys than this new node; delete this node's data directory (it holds no objects) and start it again. This happens if the node started before the server that holds the data, or with another cluster secret, or if --encryption-keys is set on only some nodes"
     )]
-    NewNodeKeyMismatch(NodeId),
+    NewDriveKeyMismatch(DriveId),
     /// This node is a member, and lacks the root encryption key that its cluster uses.
     #[error(
         "this node lacks the encryption key that its cluster uses for new data; copy encryption.keys from another node to this one"
@@ -82,20 +82,20 @@ pub enum BootstrapStep {
     /// Respond to Raft requests, and wait for another node to bootstrap or to add this node.
     WaitForLeader,
     /// Respond to Raft requests, and initialize Raft with these voters.
-    Initialize(BTreeSet<NodeId>),
+    Initialize(BTreeSet<DriveId>),
 }
 
 /// The identity and configuration of a node that is starting.
 #[derive(Clone, Debug)]
-pub struct StartingNode {
+pub struct StartingDrive {
     /// The node's id.
-    pub id: NodeId,
+    pub id: DriveId,
     /// The entry that the node will register in the cluster map, without its address.
-    pub node: Node,
+    pub drive: Drive,
     /// The id of the node's host.
-    pub host: NodeId,
+    pub host: DriveId,
     /// The initial nodes of that host, which need not include this one.
-    pub host_initial_nodes: BTreeSet<NodeId>,
+    pub host_initial_drives: BTreeSet<DriveId>,
     /// The address at which the node's own machine reaches the node port.
     pub local_address: SocketAddr,
     /// The configured seed addresses, one for each host.
@@ -114,10 +114,10 @@ pub struct StartingNode {
 
 /// Returns the root keys of `peer` that all members of its cluster have, oldest first.
 fn common_root_keys(peer: &Heartbeat) -> impl Iterator<Item = &String> {
-    peer.key_ids.iter().filter(|id| nodes_without_root_key(&peer.nodes, id).next().is_none())
+    peer.key_ids.iter().filter(|id| drives_without_root_key(&peer.drives, id).next().is_none())
 }
 
-impl StartingNode {
+impl StartingDrive {
     /// Decides what this node, which has no Raft log, does next.
     ///
     /// # Errors
@@ -158,7 +158,7 @@ impl StartingNode {
     /// of its host. Returns `None` unless all initial hosts are reachable and announce different
     /// nodes.
     #[must_use]
-    pub fn initial_nodes(&self, table: &PeerTable, now: MonoTime) -> Option<BTreeMap<NodeId, NodeId>> {
+    pub fn initial_drives(&self, table: &PeerTable, now: MonoTime) -> Option<BTreeMap<DriveId, DriveId>> {
         if self.bootstraps_alone {
             return Some([(self.id, self.host)].into());
         }
@@ -166,19 +166,19 @@ impl StartingNode {
         let remote = reachable_peers(&table.peers, now).filter(|(_, peer)| !peer.is_sibling());
         let processes: BTreeMap<u64, &Heartbeat> =
             remote.map(|(_, peer)| (peer.heartbeat.process_id, &*peer.heartbeat)).collect();
-        let announced = processes.values().map(|peer| (peer.host, &*peer.initial_nodes));
-        let (mut hosts, mut nodes) = (BTreeSet::new(), BTreeMap::new());
-        for (host, ids) in announced.chain([(self.host, &self.host_initial_nodes)]) {
+        let announced = processes.values().map(|peer| (peer.host, &*peer.initial_drives));
+        let (mut hosts, mut drives) = (BTreeSet::new(), BTreeMap::new());
+        for (host, ids) in announced.chain([(self.host, &self.host_initial_drives)]) {
             if !self.is_initial_host(host) {
                 continue;
             }
             hosts.insert(host);
-            if ids.iter().any(|id| nodes.insert(*id, host).is_some()) {
+            if ids.iter().any(|id| drives.insert(*id, host).is_some()) {
                 return None;
             }
         }
         let is_complete = hosts.len() >= self.initial_hosts.map_or(self.seeds.len(), usize::from);
-        (is_complete && !nodes.is_empty()).then_some(nodes)
+        (is_complete && !drives.is_empty()).then_some(drives)
     }
 
     /// Returns the next initial node that this node, as the leader of a cluster without PG
@@ -189,8 +189,8 @@ impl StartingNode {
         table: &PeerTable,
         raft: &RaftStatus,
         now: MonoTime,
-    ) -> Option<NodeId> {
-        let initial = self.initial_nodes(table, now).filter(|_| raft.leader == Some(self.id))?;
+    ) -> Option<DriveId> {
+        let initial = self.initial_drives(table, now).filter(|_| raft.leader == Some(self.id))?;
         initial.into_keys().find(|id| !raft.voters.contains(id) && !raft.learners.contains(id))
     }
 
@@ -204,7 +204,7 @@ impl StartingNode {
     pub fn awaits_first_heartbeat(
         &self,
         table: &PeerTable,
-        voters: &BTreeSet<NodeId>,
+        voters: &BTreeSet<DriveId>,
         now: MonoTime,
     ) -> bool {
         let hosts_all = self.hosts_all(voters);
@@ -227,7 +227,7 @@ impl StartingNode {
         &self,
         table: &PeerTable,
         map: &ClusterMap,
-        voters: &BTreeSet<NodeId>,
+        voters: &BTreeSet<DriveId>,
     ) -> Option<SocketAddr> {
         let own_seed = table.hosts.own_seed.as_ref().map(|own| own.resolved);
         let known = table.hosts.external_address.or(own_seed.filter(|_| self.bootstraps_alone));
@@ -236,10 +236,10 @@ impl StartingNode {
         }
         // Keep the address by which other hosts know this one, or knew it before a disaster.
         let is_remote =
-            |(id, node): (&NodeId, &Node)| !id.belongs_to(self.host) && node.state != NodeState::Removed;
-        let is_known_to_others = map.generation.number > 0 || map.nodes.iter().any(is_remote);
-        let entry = map.nodes.get(&self.id).filter(|_| is_known_to_others);
-        let previous = entry.and_then(|node| node.address.parse().ok());
+            |(id, drive): (&DriveId, &Drive)| !id.belongs_to(self.host) && drive.state != DriveState::Removed;
+        let is_known_to_others = map.generation.number > 0 || map.drives.iter().any(is_remote);
+        let entry = map.drives.get(&self.id).filter(|_| is_known_to_others);
+        let previous = entry.and_then(|drive| drive.address.parse().ok());
         previous.or(own_seed).or(Some(self.local_address).filter(|_| self.is_seedless()))
     }
 
@@ -250,14 +250,14 @@ impl StartingNode {
     pub fn initial_version(
         &self,
         table: &PeerTable,
-        voters: &BTreeSet<NodeId>,
+        voters: &BTreeSet<DriveId>,
         now: MonoTime,
     ) -> Option<u16> {
-        let initial = self.initial_nodes(table, now).unwrap_or_default();
+        let initial = self.initial_drives(table, now).unwrap_or_default();
         let responded = initial.keys().filter(|id| table.peers.contains_key(id));
         let mut others = voters.iter().chain(responded).filter(|id| **id != self.id);
         let version = others.try_fold(version_max(), |version, id| {
-            let peer = table.peers.get(id).filter(|peer| peer.heartbeat.nodes.is_empty())?;
+            let peer = table.peers.get(id).filter(|peer| peer.heartbeat.drives.is_empty())?;
             Some(version.min(peer.heartbeat.version_max))
         });
         version.filter(|_| voters.contains(&self.id))
@@ -271,16 +271,16 @@ impl StartingNode {
         let heartbeats = || table.peers.values().map(|peer| &*peer.heartbeat);
         // A peer that has been down may remember only an old incarnation of this node, whose boot
         // id this node no longer keeps. Such an entry cannot be checked.
-        let forgotten_up_to = self.node.incarnation.saturating_sub(self.node.boot_ids.len() as u64);
-        for recorded in heartbeats().filter_map(|peer| peer.nodes.get(&self.id)) {
-            match recorded.check_restart(&self.node) {
+        let forgotten_up_to = self.drive.incarnation.saturating_sub(self.drive.boot_ids.len() as u64);
+        for recorded in heartbeats().filter_map(|peer| peer.drives.get(&self.id)) {
+            match recorded.check_restart(&self.drive) {
                 Err(MapError::StaleIncarnation) if recorded.incarnation <= forgotten_up_to => {}
                 checked => checked?,
             }
         }
         let lacks_current_key =
             |peer| common_root_keys(peer).last().is_some_and(|id| !self.key_ids.contains(id));
-        if heartbeats().any(|peer| peer.nodes.contains_key(&self.id) && lacks_current_key(peer)) {
+        if heartbeats().any(|peer| peer.drives.contains_key(&self.id) && lacks_current_key(peer)) {
             return Err(BootstrapError::KeyMismatch);
         }
         Ok(())
@@ -298,9 +298,9 @@ impl StartingNode {
         let peers = table.peers.values().map(|peer| &peer.heartbeat);
         let mut entries = peers
             .filter(|peer| peer.generation.unwrap_or_default() == generation)
-            .filter_map(|peer| peer.nodes.get(&self.id));
+            .filter_map(|peer| peer.drives.get(&self.id));
         let is_earlier =
-            |entry: &Node| entry.store == self.node.store && entry.incarnation < self.node.incarnation;
+            |entry: &Drive| entry.store == self.drive.store && entry.incarnation < self.drive.incarnation;
         entries.any(|entry| is_earlier(entry) && entry.position.last.applied > applied)
     }
 
@@ -310,11 +310,11 @@ impl StartingNode {
         for (id, peer) in &table.peers {
             let peer = &*peer.heartbeat;
             if (peer.has_cluster || !cluster_exists) && self.has_different_root_keys(peer) {
-                return Err(BootstrapError::NewNodeKeyMismatch(*id));
+                return Err(BootstrapError::NewDriveKeyMismatch(*id));
             }
             if peer.pg_count != self.pg_count {
                 let theirs = usize::from(peer.pg_count);
-                return Err(BootstrapError::PgCountMismatch { node: *id, theirs, ours: self.pg_count });
+                return Err(BootstrapError::PgCountMismatch { drive: *id, theirs, ours: self.pg_count });
             }
         }
         Ok(())
@@ -323,7 +323,7 @@ impl StartingNode {
     /// Whether this new node lacks a root key that the cluster of `peer` may have used. Before a
     /// cluster exists, all nodes must have the same keys.
     fn has_different_root_keys(&self, peer: &Heartbeat) -> bool {
-        if !peer.nodes.is_empty() {
+        if !peer.drives.is_empty() {
             return common_root_keys(peer).any(|id| !self.key_ids.contains(id));
         }
         !peer.key_ids.is_empty() && BTreeSet::from_iter(&peer.key_ids) != BTreeSet::from_iter(&self.key_ids)
@@ -331,8 +331,8 @@ impl StartingNode {
 
     /// Returns the voters of the new cluster if this node has to initialize it. Returns `None` if
     /// that is another node's job, the cluster exists, or an initial node is unreachable.
-    fn initial_voters(&self, table: &PeerTable, now: MonoTime) -> Option<BTreeSet<NodeId>> {
-        let initial = self.initial_nodes(table, now)?;
+    fn initial_voters(&self, table: &PeerTable, now: MonoTime) -> Option<BTreeSet<DriveId>> {
+        let initial = self.initial_drives(table, now)?;
         let reachable = table.reachable(now);
         let is_complete = initial.keys().all(|id| *id == self.id || reachable.contains(id));
         let is_first = initial.keys().next() == Some(&self.id);
@@ -341,7 +341,7 @@ impl StartingNode {
 
     /// With discovery, only hosts 1 to N are initial. A fixed set ensures that two sides of a
     /// partition cannot both bootstrap.
-    fn is_initial_host(&self, host: NodeId) -> bool {
+    fn is_initial_host(&self, host: DriveId) -> bool {
         self.initial_hosts.is_none_or(|last| host.0 <= last)
     }
 
@@ -351,7 +351,7 @@ impl StartingNode {
     }
 
     /// Whether there are `voters`, and all belong to this node's host.
-    fn hosts_all(&self, voters: &BTreeSet<NodeId>) -> bool {
+    fn hosts_all(&self, voters: &BTreeSet<DriveId>) -> bool {
         !voters.is_empty() && voters.iter().all(|id| id.belongs_to(self.host))
     }
 
@@ -363,34 +363,34 @@ impl StartingNode {
         let has_responded = |address: &String| is_own(address) || table.has_responded(address);
         let have_hosts_responded = match self.initial_hosts {
             Some(_) => table.hosts.discovered.keys().all(has_responded),
-            None if self.seeds.is_empty() => !self.host_initial_nodes.is_empty(),
+            None if self.seeds.is_empty() => !self.host_initial_drives.is_empty(),
             None => self.seeds.iter().any(is_own) && self.seeds.iter().all(has_responded),
         };
-        have_hosts_responded && self.missing_initial_nodes(table).is_empty()
+        have_hosts_responded && self.missing_initial_drives(table).is_empty()
     }
 
     /// Returns the initial nodes that have never responded, as far as their ids are known. With
     /// discovery, the id of a host stands for its nodes until it has announced them.
     #[must_use]
-    pub fn missing_initial_nodes(&self, table: &PeerTable) -> Vec<NodeId> {
+    pub fn missing_initial_drives(&self, table: &PeerTable) -> Vec<DriveId> {
         let heartbeats = || table.peers.values().map(|peer| &*peer.heartbeat);
         let is_awaited = |peer: &&Heartbeat| match self.initial_hosts {
             Some(_) => self.is_initial_host(peer.host),
             None => self.seeds.iter().any(|seed| table.hosts.processes.get(seed) == Some(&peer.process_id)),
         };
-        let announced = heartbeats().filter(is_awaited).flat_map(|peer| peer.initial_nodes.iter());
-        let own = self.host_initial_nodes.iter().filter(|_| self.is_initial_host(self.host));
-        let nodes =
+        let announced = heartbeats().filter(is_awaited).flat_map(|peer| peer.initial_drives.iter());
+        let own = self.host_initial_drives.iter().filter(|_| self.is_initial_host(self.host));
+        let drives =
             announced.chain(own).copied().filter(|id| *id != self.id && !table.peers.contains_key(id));
-        let hosts = (1..=self.initial_hosts.unwrap_or(0)).map(NodeId);
+        let hosts = (1..=self.initial_hosts.unwrap_or(0)).map(DriveId);
         let hosts = hosts.filter(|host| *host != self.host && heartbeats().all(|peer| peer.host != *host));
-        nodes.chain(hosts).collect::<BTreeSet<_>>().into_iter().collect()
+        drives.chain(hosts).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Describes for the log what this node is waiting for: the `awaited` nodes, the addresses that
     /// do not respond, or else the most likely misconfiguration.
     #[must_use]
-    pub fn describe_wait(&self, table: &PeerTable, awaited: &[NodeId]) -> String {
+    pub fn describe_wait(&self, table: &PeerTable, awaited: &[DriveId]) -> String {
         let missing = self.describe_missing(table, awaited);
         let Some(theirs) = self.version_of_refusing_cluster(table) else { return missing };
         format!(
@@ -409,7 +409,7 @@ impl StartingNode {
         members.map(|peer| peer.version_max).min().filter(|theirs| *theirs > version_max() && !is_admitted)
     }
 
-    fn describe_missing(&self, table: &PeerTable, awaited: &[NodeId]) -> String {
+    fn describe_missing(&self, table: &PeerTable, awaited: &[DriveId]) -> String {
         let hosts = &table.hosts;
         let with_error = |address: &String| Some(format!("{address} ({})", table.error_at(address)?));
         // Without seeds, the addresses come from the cluster map.
@@ -418,9 +418,9 @@ impl StartingNode {
             .keys()
             .filter(|address| !self.seeds.contains(address) && !hosts.discovered.contains_key(*address));
         let addresses = self.seeds.iter().chain(hosts.discovered.keys()).chain(of_map).filter_map(with_error);
-        let nodes = awaited.iter().map(|id| format!("node {id}"));
+        let drives = awaited.iter().map(|id| format!("node {id}"));
         let mut missing: Vec<String> =
-            hosts.discovery_error.iter().cloned().chain(nodes).chain(addresses).collect();
+            hosts.discovery_error.iter().cloned().chain(drives).chain(addresses).collect();
         if missing.len() > LISTED_MAX {
             let more = missing.drain(LISTED_MAX..).count();
             missing.push(format!("and {more} more"));
@@ -452,16 +452,16 @@ impl StartingNode {
 
 /// Chooses the voters of a new cluster from its initial nodes and their hosts. They include the
 /// lowest id. The supervisor considers zones and racks once the nodes have registered them.
-fn choose_voters(initial: &BTreeMap<NodeId, NodeId>) -> BTreeSet<NodeId> {
+fn choose_voters(initial: &BTreeMap<DriveId, DriveId>) -> BTreeSet<DriveId> {
     // Both nodes of a mirror vote, because a single voter could continue alone.
     if initial.len() < REPLICATION_FACTOR {
         return initial.keys().copied().collect();
     }
-    let entry = |(id, host): (&NodeId, &NodeId)| {
+    let entry = |(id, host): (&DriveId, &DriveId)| {
         let location = Location { host: host.to_string(), ..Location::default() };
-        (*id, Node { location, is_up: true, ..Node::default() })
+        (*id, Drive { location, is_up: true, ..Drive::default() })
     };
-    settled_voters(&ClusterMap { nodes: initial.iter().map(entry).collect(), ..ClusterMap::default() })
+    settled_voters(&ClusterMap { drives: initial.iter().map(entry).collect(), ..ClusterMap::default() })
 }
 
 #[cfg(test)]

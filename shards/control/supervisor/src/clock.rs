@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stria_placement::{ClusterMap, DomainLevel, FailureDomains, MapChange, NodeId};
+use stria_placement::{ClusterMap, DomainLevel, DriveId, FailureDomains, MapChange};
 
 use crate::{MonoTime, Peers, reachable_peers};
 
@@ -45,12 +45,12 @@ impl ClockOffset {
 
 /// Returns the wall clocks of the local node and of all reachable peers.
 #[must_use]
-pub fn node_clocks(
+pub fn drive_clocks(
     peers: &Peers,
-    local: NodeId,
+    local: DriveId,
     local_ms: u64,
     now: MonoTime,
-) -> BTreeMap<NodeId, ClockOffset> {
+) -> BTreeMap<DriveId, ClockOffset> {
     let of_peers = reachable_peers(peers, now).filter_map(|(id, peer)| Some((id, peer.clock?)));
     of_peers.chain([(local, ClockOffset::of(local_ms, now))]).collect()
 }
@@ -58,14 +58,14 @@ pub fn node_clocks(
 /// Returns the median of the clocks with which more than half of the voters' hosts agree.
 #[must_use]
 pub fn majority_clock(
-    clocks: &BTreeMap<NodeId, ClockOffset>,
-    voters: &BTreeSet<NodeId>,
+    clocks: &BTreeMap<DriveId, ClockOffset>,
+    voters: &BTreeSet<DriveId>,
     map: &ClusterMap,
 ) -> Option<ClockOffset> {
     let (domains, mut hosts) = (FailureDomains::at(map, DomainLevel::Host), BTreeMap::new());
     for voter in voters {
         // A voter that has not registered yet counts as a host of its own.
-        let host = if map.nodes.contains_key(voter) { Ok(domains.domain(*voter)) } else { Err(*voter) };
+        let host = if map.drives.contains_key(voter) { Ok(domains.domain(*voter)) } else { Err(*voter) };
         let vote: &mut Option<ClockOffset> = hosts.entry(host).or_default();
         *vote = vote.or(clocks.get(voter).copied());
     }
@@ -81,13 +81,13 @@ pub fn majority_clock(
 /// half the tolerance, so that a clock near the limit does not move primaries back and forth.
 pub(crate) fn wrong_clock_flag_change(
     map: &ClusterMap,
-    skew_ms: &BTreeMap<NodeId, i64>,
+    skew_ms: &BTreeMap<DriveId, i64>,
 ) -> Option<MapChange> {
-    map.nodes.iter().find_map(|(id, node)| {
-        let limit_ms = if node.has_wrong_clock { TOLERANCE_MS / 2 } else { TOLERANCE_MS };
+    map.drives.iter().find_map(|(id, drive)| {
+        let limit_ms = if drive.has_wrong_clock { TOLERANCE_MS / 2 } else { TOLERANCE_MS };
         let is_wrong = skew_ms.get(id)?.unsigned_abs() > limit_ms;
-        let change = MapChange::SetWrongClock { node: *id, incarnation: node.incarnation, is_wrong };
-        (is_wrong != node.has_wrong_clock).then_some(change)
+        let change = MapChange::SetWrongClock { drive: *id, incarnation: drive.incarnation, is_wrong };
+        (is_wrong != drive.has_wrong_clock).then_some(change)
     })
 }
 
@@ -99,8 +99,8 @@ mod tests {
     fn cluster_time_needs_a_majority_of_the_voters() {
         const DAY: i64 = 86_400_000;
         let of = |clocks: &[(u16, i64)]| {
-            let clocks = clocks.iter().map(|(id, ms)| (NodeId(*id), ClockOffset(*ms))).collect();
-            majority_clock(&clocks, &[1, 2, 3].map(NodeId).into(), &ClusterMap::default())
+            let clocks = clocks.iter().map(|(id, ms)| (DriveId(*id), ClockOffset(*ms))).collect();
+            majority_clock(&clocks, &[1, 2, 3].map(DriveId).into(), &ClusterMap::default())
                 .map(|offset| offset.0)
         };
         assert_eq!(of(&[(1, 0), (2, 5), (3, 40 * DAY)]), Some(0));
@@ -112,16 +112,19 @@ mod tests {
 
     #[test]
     fn the_voters_of_one_host_have_one_vote() {
-        use stria_placement::{Location, Node};
-        let node = |host: char| Node {
+        use stria_placement::{Drive, Location};
+        let drive = |host: char| Drive {
             location: Location { host: host.into(), ..Location::default() },
-            ..Node::default()
+            ..Drive::default()
         };
         let map = ClusterMap {
-            nodes: (1..).map(NodeId).zip("aaabc".chars().map(node)).collect(),
+            drives: (1..).map(DriveId).zip("aaabc".chars().map(drive)).collect(),
             ..ClusterMap::default()
         };
-        let clocks = (1..).map(NodeId).zip([60_000, 60_000, 60_000, 0, 0].map(ClockOffset)).collect();
-        assert_eq!(majority_clock(&clocks, &map.nodes.keys().copied().collect(), &map), Some(ClockOffset(0)));
+        let clocks = (1..).map(DriveId).zip([60_000, 60_000, 60_000, 0, 0].map(ClockOffset)).collect();
+        assert_eq!(
+            majority_clock(&clocks, &map.drives.keys().copied().collect(), &map),
+            Some(ClockOffset(0))
+        );
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use stria_placement::{ClusterGeneration, ClusterMap, NodeId, NodeState, PgMapping, RaftPosition, quorum};
+use stria_placement::{ClusterGeneration, ClusterMap, DriveId, DriveState, PgMapping, RaftPosition, quorum};
 
 use crate::Heartbeat;
 
@@ -29,8 +29,8 @@ pub enum CopyQuality {
     Complete,
 }
 
-fn is_removed(map: &ClusterMap, id: NodeId) -> bool {
-    map.nodes.get(&id).is_some_and(|node| node.state == NodeState::Removed)
+fn is_removed(map: &ClusterMap, id: DriveId) -> bool {
+    map.drives.get(&id).is_some_and(|drive| drive.state == DriveState::Removed)
 }
 
 /// Whether a removed node belongs to the PG's current or last acting set.
@@ -41,7 +41,7 @@ pub fn has_lost_replica(map: &ClusterMap, mapping: &PgMapping) -> bool {
 
 /// Whether a PG can peer and commit with only the nodes in `copies`, and so loses nothing.
 #[must_use]
-pub fn keeps_quorum(mapping: &PgMapping, copies: &BTreeMap<NodeId, SurvivingCopy>) -> bool {
+pub fn keeps_quorum(mapping: &PgMapping, copies: &BTreeMap<DriveId, SurvivingCopy>) -> bool {
     let peers = || mapping.last_acting.iter().filter_map(|id| copies.get(id));
     let can_peer =
         peers().filter(|copy| copy.is_confirmed).count() >= quorum::peering(mapping.last_acting.len());
@@ -57,8 +57,8 @@ pub fn keeps_quorum(mapping: &PgMapping, copies: &BTreeMap<NodeId, SurvivingCopy
 /// alone, which assumes that all surviving replicas are intact.
 pub fn pgs_without_quorum(map: &ClusterMap) -> impl Iterator<Item = (u16, &PgMapping)> {
     let intact = SurvivingCopy { last_seq: 1, is_complete: true, is_confirmed: true };
-    let survivors = map.nodes.keys().filter(|id| !is_removed(map, **id));
-    let copies: BTreeMap<NodeId, SurvivingCopy> = survivors.map(|id| (*id, intact)).collect();
+    let survivors = map.drives.keys().filter(|id| !is_removed(map, **id));
+    let copies: BTreeMap<DriveId, SurvivingCopy> = survivors.map(|id| (*id, intact)).collect();
     let mappings = (0..).zip(map.pgs.iter().map(|mapping| &**mapping));
     mappings.filter(move |(_, mapping)| has_lost_replica(map, mapping) && !keeps_quorum(mapping, &copies))
 }
@@ -67,9 +67,9 @@ pub fn pgs_without_quorum(map: &ClusterMap) -> impl Iterator<Item = (u16, &PgMap
 #[must_use]
 pub fn best_survivor(
     mapping: &PgMapping,
-    copies: &BTreeMap<NodeId, SurvivingCopy>,
-) -> Option<(NodeId, CopyQuality)> {
-    let quality = |id: NodeId, copy: &SurvivingCopy| match copy.is_complete {
+    copies: &BTreeMap<DriveId, SurvivingCopy>,
+) -> Option<(DriveId, CopyQuality)> {
+    let quality = |id: DriveId, copy: &SurvivingCopy| match copy.is_complete {
         // A node that has never stored the PG is complete too.
         true if copy.last_seq > 0 => CopyQuality::Complete,
         false if mapping.includes(id) => CopyQuality::Partial,
@@ -89,7 +89,7 @@ pub fn best_survivor(
 pub fn admits_generation(map: &ClusterMap, peer: &Heartbeat) -> bool {
     let (ours, theirs) = (map.generation, peer.generation.unwrap_or_default());
     if theirs.number < ours.number {
-        return !is_removed(map, peer.node) && peer.applied.unwrap_or_default() <= ours.base;
+        return !is_removed(map, peer.drive) && peer.applied.unwrap_or_default() <= ours.base;
     }
     theirs.number > ours.number || theirs.id == ours.id
 }
@@ -98,24 +98,24 @@ pub fn admits_generation(map: &ClusterMap, peer: &Heartbeat) -> bool {
 /// `generation` and has applied the Raft log up to `applied`.
 #[must_use]
 pub fn is_superseded(
-    local: NodeId,
+    local: DriveId,
     generation: ClusterGeneration,
     applied: RaftPosition,
     peer: &Heartbeat,
 ) -> bool {
-    let is_removed = peer.nodes.get(&local).is_some_and(|node| node.state == NodeState::Removed);
+    let is_removed = peer.drives.get(&local).is_some_and(|drive| drive.state == DriveState::Removed);
     peer.generation
         .is_some_and(|theirs| theirs.number > generation.number && (is_removed || applied > theirs.base))
 }
 
 #[cfg(test)]
 mod tests {
-    use stria_placement::Node;
+    use stria_placement::Drive;
 
     use super::*;
 
     fn mapping(acting: &[u16], learners: &[u16]) -> PgMapping {
-        let ids = |ids: &[u16]| Vec::from_iter(ids.iter().copied().map(NodeId));
+        let ids = |ids: &[u16]| Vec::from_iter(ids.iter().copied().map(DriveId));
         PgMapping {
             acting: ids(acting),
             last_acting: ids(acting),
@@ -124,9 +124,9 @@ mod tests {
         }
     }
 
-    fn copies(copies: &[(u16, u64, bool)]) -> BTreeMap<NodeId, SurvivingCopy> {
+    fn copies(copies: &[(u16, u64, bool)]) -> BTreeMap<DriveId, SurvivingCopy> {
         let copy = |&(id, last_seq, is_complete)| {
-            (NodeId(id), SurvivingCopy { last_seq, is_complete, is_confirmed: true })
+            (DriveId(id), SurvivingCopy { last_seq, is_complete, is_confirmed: true })
         };
         copies.iter().map(copy).collect()
     }
@@ -153,18 +153,18 @@ mod tests {
     fn a_generation_admits_only_survivors_that_are_not_ahead_of_it() {
         let at = |index| RaftPosition { term: 3, index };
         let generation = ClusterGeneration { number: 1, id: 7, base: at(10), is_pending: true };
-        let removed = Node { state: NodeState::Removed, ..Node::default() };
-        let map = ClusterMap { generation, nodes: [(NodeId(2), removed)].into(), ..ClusterMap::default() };
+        let removed = Drive { state: DriveState::Removed, ..Drive::default() };
+        let map = ClusterMap { generation, drives: [(DriveId(2), removed)].into(), ..ClusterMap::default() };
         let newer = Heartbeat {
             generation: Some(generation),
-            nodes: map.nodes.clone().into(),
+            drives: map.drives.clone().into(),
             ..Heartbeat::default()
         };
-        for (node, index, is_admitted) in [(1, 10, true), (1, 11, false), (2, 10, false)] {
-            let older = Heartbeat { node: NodeId(node), applied: Some(at(index)), ..Heartbeat::default() };
+        for (drive, index, is_admitted) in [(1, 10, true), (1, 11, false), (2, 10, false)] {
+            let older = Heartbeat { drive: DriveId(drive), applied: Some(at(index)), ..Heartbeat::default() };
             assert_eq!(admits_generation(&map, &older), is_admitted);
             assert_eq!(
-                is_superseded(older.node, ClusterGeneration::default(), at(index), &newer),
+                is_superseded(older.drive, ClusterGeneration::default(), at(index), &newer),
                 !is_admitted
             );
         }

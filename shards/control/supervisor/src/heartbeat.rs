@@ -23,7 +23,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use stria_base::SpaceUsage;
 use stria_placement::{
-    ClusterGeneration, DurablePosition, ErasureStats, Node, NodeId, RaftPosition, version_max,
+    ClusterGeneration, Drive, DriveId, DurablePosition, ErasureStats, RaftPosition, version_max,
 };
 
 use crate::{CallLoad, MonoTime, StateDigests, clock::ClockOffset};
@@ -39,14 +39,14 @@ pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 #[serde(default)]
 pub struct Heartbeat {
     /// The sender's node id.
-    pub node: NodeId,
+    pub drive: DriveId,
     /// The id of the sender's host, which the connection's TLS certificate proves.
     #[serde(skip)]
-    pub host: NodeId,
+    pub host: DriveId,
     /// The nodes with which the sender's host takes part in a bootstrap, even if they are still
     /// starting.
     #[serde(skip)]
-    pub initial_nodes: Arc<BTreeSet<NodeId>>,
+    pub initial_drives: Arc<BTreeSet<DriveId>>,
     /// The oldest cluster protocol version that the sender supports.
     #[serde(skip)]
     pub version_min: u16,
@@ -71,7 +71,7 @@ pub struct Heartbeat {
     /// Whether the sender's data cores are serving requests.
     pub is_serving: bool,
     /// The sender's storage and replication statistics.
-    pub stats: NodeStats,
+    pub stats: DriveStats,
     /// The sender's wall clock, in milliseconds since the Unix epoch.
     #[serde(skip)]
     pub clock_ms: Option<u64>,
@@ -84,12 +84,12 @@ pub struct Heartbeat {
     pub is_metadata_full: bool,
     /// The sender and the peers that respond to its heartbeats. Siblings usually share the set.
     #[serde(skip)]
-    pub reachable: Arc<BTreeSet<NodeId>>,
+    pub reachable: Arc<BTreeSet<DriveId>>,
     /// The Raft voters. Set only if the sender is the leader and has a quorum.
-    pub voters: Option<BTreeSet<NodeId>>,
+    pub voters: Option<BTreeSet<DriveId>>,
     /// The nodes in the sender's copy of the cluster map.
     #[serde(skip)]
-    pub nodes: Arc<BTreeMap<NodeId, Node>>,
+    pub drives: Arc<BTreeMap<DriveId, Drive>>,
     /// The sender's generation of the cluster; `None` for the first.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub generation: Option<ClusterGeneration>,
@@ -111,15 +111,15 @@ impl Heartbeat {
     /// Whether `nodes` associates the sender's id with another data directory than the sender's.
     /// If so, the sender belongs to another cluster, or has lost its data directory.
     #[must_use]
-    pub fn has_conflicting_store(&self, nodes: &BTreeMap<NodeId, Node>) -> bool {
-        !self.store.is_empty() && nodes.get(&self.node).is_some_and(|node| node.store != self.store)
+    pub fn has_conflicting_store(&self, drives: &BTreeMap<DriveId, Drive>) -> bool {
+        !self.store.is_empty() && drives.get(&self.drive).is_some_and(|drive| drive.store != self.store)
     }
 }
 
 /// Storage and replication statistics of a node, or of one of its cores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct NodeStats {
+pub struct DriveStats {
     /// WAL flush latency of the slowest core, in microseconds; `None` while the node is idle.
     pub flush_us: Option<u64>,
     /// For how many milliseconds a core has not run; `None` while all cores do.
@@ -155,7 +155,7 @@ pub struct NodeStats {
     pub position: DurablePosition,
 }
 
-impl NodeStats {
+impl DriveStats {
     /// Whether the node's drive has made no progress for [`HUNG_TIMEOUT`](crate::HUNG_TIMEOUT).
     #[must_use]
     pub fn is_drive_hung(&self) -> bool {
@@ -214,7 +214,7 @@ pub struct Peer {
 }
 
 /// All peers that have responded since this node started, whether or not they still do.
-pub type Peers = BTreeMap<NodeId, Peer>;
+pub type Peers = BTreeMap<DriveId, Peer>;
 
 impl Peer {
     /// Records the response to a heartbeat that this node sent at `sent_at`.
@@ -255,9 +255,9 @@ impl Peer {
     }
 
     #[cfg(test)]
-    pub(crate) fn for_test(node: NodeId, reachable: BTreeSet<NodeId>, last_seen: MonoTime) -> Self {
+    pub(crate) fn for_test(drive: DriveId, reachable: BTreeSet<DriveId>, last_seen: MonoTime) -> Self {
         Self::new(
-            Heartbeat { node, reachable: Arc::new(reachable), ..Heartbeat::default() },
+            Heartbeat { drive, reachable: Arc::new(reachable), ..Heartbeat::default() },
             last_seen,
             last_seen,
         )
@@ -265,18 +265,18 @@ impl Peer {
 }
 
 /// Returns the peers that are reachable.
-pub fn reachable_peers(peers: &Peers, now: MonoTime) -> impl Iterator<Item = (NodeId, &Peer)> {
+pub fn reachable_peers(peers: &Peers, now: MonoTime) -> impl Iterator<Item = (DriveId, &Peer)> {
     peers.iter().filter(move |(_, peer)| peer.is_reachable(now)).map(|(id, peer)| (*id, peer))
 }
 
 /// Returns the statistics of the local node and of all reachable peers.
 #[must_use]
-pub fn node_stats(
+pub fn drive_stats(
     peers: &Peers,
-    local: NodeId,
-    local_stats: NodeStats,
+    local: DriveId,
+    local_stats: DriveStats,
     now: MonoTime,
-) -> BTreeMap<NodeId, NodeStats> {
+) -> BTreeMap<DriveId, DriveStats> {
     reachable_peers(peers, now)
         .map(|(id, peer)| (id, peer.heartbeat.stats))
         .chain([(local, local_stats.with_round_trip(peers, now))])
@@ -288,10 +288,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_data_directory_cannot_reuse_a_node_id() {
-        let known = BTreeMap::from([(NodeId(1), Node { store: "old".into(), ..Node::default() })]);
+    fn a_new_data_directory_cannot_reuse_a_drive_id() {
+        let known = BTreeMap::from([(DriveId(1), Drive { store: "old".into(), ..Drive::default() })]);
         let from =
-            |id, store: &str| Heartbeat { node: NodeId(id), store: store.into(), ..Heartbeat::default() };
+            |id, store: &str| Heartbeat { drive: DriveId(id), store: store.into(), ..Heartbeat::default() };
         assert!(from(1, "new").has_conflicting_store(&known));
         for accepted in [from(1, "old"), from(1, ""), from(2, "new")] {
             assert!(!accepted.has_conflicting_store(&known), "{accepted:?}");

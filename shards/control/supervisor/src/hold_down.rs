@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use stria_placement::{ClusterMap, NodeId, PgMapping};
+use stria_placement::{ClusterMap, DriveId, PgMapping};
 
 use crate::{MonoTime, SupervisorEvent};
 
@@ -38,7 +38,7 @@ struct HoldDown {
 pub(crate) struct HoldDownTracker {
     /// The map at the last tick.
     map: Arc<ClusterMap>,
-    nodes: BTreeMap<NodeId, HoldDown>,
+    drives: BTreeMap<DriveId, HoldDown>,
 }
 
 impl HoldDownTracker {
@@ -50,7 +50,7 @@ impl HoldDownTracker {
         first: Duration,
         now: MonoTime,
     ) -> Vec<SupervisorEvent> {
-        self.nodes
+        self.drives
             .retain(|id, last| is_current(map, *id, last.incarnation) && now < last.until + DURATION_MAX);
         let mut events = Vec::new();
         if Arc::ptr_eq(&self.map, map) {
@@ -61,36 +61,36 @@ impl HoldDownTracker {
             if !has_stepped_down_for_stall(map, before, after) {
                 continue;
             }
-            let node = before.primary;
-            let duration = match self.nodes.get(&node) {
+            let drive = before.primary;
+            let duration = match self.drives.get(&drive) {
                 Some(current) if now < current.until => current.duration,
                 last => {
                     let duration = last.map_or(first, |it| (BACKOFF_FACTOR * it.duration).min(DURATION_MAX));
-                    events.push(SupervisorEvent::HoldingDown { node, duration });
+                    events.push(SupervisorEvent::HoldingDown { drive, duration });
                     duration
                 }
             };
-            self.nodes
-                .insert(node, HoldDown { incarnation: before.incarnation, duration, until: now + duration });
+            self.drives
+                .insert(drive, HoldDown { incarnation: before.incarnation, duration, until: now + duration });
         }
         events
     }
 
     /// Returns the nodes that are held down at `now`.
-    pub(crate) fn held_down(&self, now: MonoTime) -> BTreeSet<NodeId> {
-        self.nodes.iter().filter(|(_, last)| now < last.until).map(|(id, _)| *id).collect()
+    pub(crate) fn held_down(&self, now: MonoTime) -> BTreeSet<DriveId> {
+        self.drives.iter().filter(|(_, last)| now < last.until).map(|(id, _)| *id).collect()
     }
 }
 
 /// Whether `incarnation` is the latest one of `node`.
-fn is_current(map: &ClusterMap, node: NodeId, incarnation: u64) -> bool {
-    map.nodes.get(&node).is_some_and(|it| it.incarnation == incarnation)
+fn is_current(map: &ClusterMap, drive: DriveId, incarnation: u64) -> bool {
+    map.drives.get(&drive).is_some_and(|it| it.incarnation == incarnation)
 }
 
 fn has_stepped_down_for_stall(map: &ClusterMap, before: &PgMapping, after: &PgMapping) -> bool {
     before.is_stalled
         && after.primary != before.primary
         && after.acting == before.acting
-        && map.count_up_nodes(&[before.primary]) == 1
+        && map.count_up_drives(&[before.primary]) == 1
         && is_current(map, before.primary, before.incarnation)
 }

@@ -7,9 +7,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{ClusterMap, MapChange, NodeId};
+use stria_placement::{ClusterMap, DriveId, MapChange};
 
-use crate::{MonoTime, NodeStats};
+use crate::{DriveStats, MonoTime};
 
 /// How long a core must be overloaded before a primary is moved, and the time between two moves.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -60,7 +60,7 @@ impl CallLoad {
 #[derive(Default)]
 pub(crate) struct HotSpotDetector {
     /// Since when the busiest core of each node has been overloaded.
-    hot_since: BTreeMap<NodeId, MonoTime>,
+    hot_since: BTreeMap<DriveId, MonoTime>,
 }
 
 impl HotSpotDetector {
@@ -68,10 +68,10 @@ impl HotSpotDetector {
     pub(crate) fn detect(
         &mut self,
         map: &ClusterMap,
-        stats: &BTreeMap<NodeId, NodeStats>,
+        stats: &BTreeMap<DriveId, DriveStats>,
         now: MonoTime,
     ) -> Option<MapChange> {
-        let cores: u64 = map.storage_nodes().map(|(_, node)| u64::from(node.cores)).sum();
+        let cores: u64 = map.storage_drives().map(|(_, drive)| u64::from(drive.cores)).sum();
         let mean = stats.values().map(|stats| stats.load.total).sum::<u64>() / cores.max(1);
         let is_enabled = !map.rebalance_paused;
         let hot =
@@ -86,46 +86,46 @@ impl HotSpotDetector {
 
 /// Chooses a PG of the busiest core of `hot`, and the least loaded replica to take it over. The
 /// move must leave that replica clearly below the present peak, or the hot spot would only wander.
-fn relieve(map: &ClusterMap, stats: &BTreeMap<NodeId, NodeStats>, hot: NodeId) -> Option<MapChange> {
+fn relieve(map: &ClusterMap, stats: &BTreeMap<DriveId, DriveStats>, hot: DriveId) -> Option<MapChange> {
     let CallLoad { busiest_core: peak, busiest_pgs, .. } = stats[&hot].load;
     busiest_pgs.into_iter().filter(|(_, calls)| *calls >= peak / 10).find_map(|(pg, calls)| {
         let mapping = map.pgs.get(usize::from(pg)).filter(|mapping| mapping.primary == hot)?;
-        let is_candidate = |id: &&NodeId| map.nodes[*id].is_up && map.nodes[*id].is_preferred_primary();
+        let is_candidate = |id: &&DriveId| map.drives[*id].is_up && map.drives[*id].is_preferred_primary();
         let loads = mapping
             .acting
             .iter()
             .filter(is_candidate)
             .filter_map(|id| Some((stats.get(id)?.load.busiest_core, *id)));
-        let (load, node) = loads.min()?;
-        (10 * (load + calls) <= 9 * peak).then_some(MapChange::PreferPrimary(pg, node))
+        let (load, drive) = loads.min()?;
+        (10 * (load + calls) <= 9 * peak).then_some(MapChange::PreferPrimary(pg, drive))
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use stria_placement::{Node, RebalanceLimits, initial_mappings, plan_changes};
+    use stria_placement::{Drive, RebalanceLimits, initial_mappings, plan_changes};
 
     use super::*;
 
     fn cluster() -> ClusterMap {
         let mut map = ClusterMap::default();
         for id in 1..=3 {
-            let node = Node { is_up: true, cores: 1, ..Node::default() };
-            map = map.apply(&MapChange::RegisterNode(NodeId(id), node)).expect("new");
+            let drive = Drive { is_up: true, cores: 1, ..Drive::default() };
+            map = map.apply(&MapChange::RegisterDrive(DriveId(id), drive)).expect("new");
         }
         map.apply(&MapChange::SetMappings(initial_mappings(&map, 12))).expect("accepted")
     }
 
     /// Returns the first decision and its second, while the PGs of node 1 have these loads.
     fn decide(map: &ClusterMap, loads: &[u64]) -> Option<(u64, MapChange)> {
-        let pgs = (0..).zip(&map.pgs).filter(|(_, mapping)| mapping.primary == NodeId(1)).map(|(pg, _)| pg);
+        let pgs = (0..).zip(&map.pgs).filter(|(_, mapping)| mapping.primary == DriveId(1)).map(|(pg, _)| pg);
         let loads = [
             CallLoad::of_shard(pgs.zip(loads.iter().copied())),
             CallLoad::of_shard([(0, 300)].into_iter()),
             CallLoad::default(),
         ];
         let stats =
-            (1..).map(NodeId).zip(loads.map(|load| NodeStats { load, ..NodeStats::default() })).collect();
+            (1..).map(DriveId).zip(loads.map(|load| DriveStats { load, ..DriveStats::default() })).collect();
         let mut detector = HotSpotDetector::default();
         (0..200).find_map(|second| {
             Some((second, detector.detect(map, &stats, MonoTime::default() + Duration::from_secs(second))?))
@@ -136,12 +136,12 @@ mod tests {
     fn a_primary_of_a_hot_core_moves_to_the_idlest_replica_after_a_minute() {
         let map = cluster();
         let (second, change) = decide(&map, &[100, 4_000, 5_000]).expect("a hot spot");
-        let MapChange::PreferPrimary(pg, node) = change else { panic!("{change:?}") };
-        assert_eq!((second, node), (60, NodeId(3)));
+        let MapChange::PreferPrimary(pg, drive) = change else { panic!("{change:?}") };
+        assert_eq!((second, drive), (60, DriveId(3)));
         let limits = RebalanceLimits { primaries: 8, backfills: 8 };
         let planned = plan_changes(&map.apply(&change).expect("accepted"), limits);
         let transfers = planned.iter().map(|(pg, mapping)| (*pg, mapping.transfer_target));
-        assert_eq!(Vec::from_iter(transfers), [(pg, Some(node))]);
+        assert_eq!(Vec::from_iter(transfers), [(pg, Some(drive))]);
     }
 
     #[test]

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 use crate::StateDigests;
 
@@ -19,9 +19,9 @@ use crate::StateDigests;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct DigestComparison {
     /// The peers that have a different digest at the same log index.
-    pub differing: BTreeSet<NodeId>,
+    pub differing: BTreeSet<DriveId>,
     /// The peers that have the same digest at the latest log index that can be compared.
-    pub agreeing: BTreeSet<NodeId>,
+    pub agreeing: BTreeSet<DriveId>,
     /// Whether more than half of the voters agree on a digest that differs from this node's.
     pub is_outvoted: bool,
 }
@@ -30,8 +30,8 @@ impl DigestComparison {
     /// Returns the peers whose state has diverged, given those of the previous comparison. A peer
     /// that is at another log index cannot be compared, and keeps its verdict.
     #[must_use]
-    pub fn diverged(&self, before: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        before.union(&self.differing).filter(|node| !self.agreeing.contains(*node)).copied().collect()
+    pub fn diverged(&self, before: &BTreeSet<DriveId>) -> BTreeSet<DriveId> {
+        before.union(&self.differing).filter(|drive| !self.agreeing.contains(*drive)).copied().collect()
     }
 }
 
@@ -39,28 +39,28 @@ impl DigestComparison {
 #[must_use]
 pub fn compare_digests(
     own: StateDigests,
-    peers: &BTreeMap<NodeId, StateDigests>,
-    voters: &BTreeSet<NodeId>,
+    peers: &BTreeMap<DriveId, StateDigests>,
+    voters: &BTreeSet<DriveId>,
 ) -> DigestComparison {
-    let mut by_digest: BTreeMap<_, BTreeSet<NodeId>> = BTreeMap::new();
+    let mut by_digest: BTreeMap<_, BTreeSet<DriveId>> = BTreeMap::new();
     let mut agreeing = BTreeSet::new();
-    for (node, digests) in peers {
+    for (drive, digests) in peers {
         // The later digest comes last, and so decides whether the peer agrees.
         for theirs in digests.iter().flatten() {
             match own.iter().flatten().find(|own| own.index == theirs.index) {
                 Some(own) if own.hash == theirs.hash => {
-                    agreeing.insert(*node);
+                    agreeing.insert(*drive);
                 }
                 Some(_) => {
-                    agreeing.remove(node);
-                    by_digest.entry(*theirs).or_default().insert(*node);
+                    agreeing.remove(drive);
+                    by_digest.entry(*theirs).or_default().insert(*drive);
                 }
                 None => {}
             }
         }
     }
     let comparison = DigestComparison {
-        is_outvoted: by_digest.values().any(|nodes| 2 * nodes.intersection(voters).count() > voters.len()),
+        is_outvoted: by_digest.values().any(|drives| 2 * drives.intersection(voters).count() > voters.len()),
         differing: by_digest.into_values().flatten().collect(),
         agreeing,
     };
@@ -78,11 +78,11 @@ mod tests {
     use crate::StateDigest;
 
     #[test]
-    fn only_a_majority_with_one_digest_outvotes_a_node() {
+    fn only_a_majority_with_one_digest_outvotes_a_drive() {
         let at = |index, hash| [None, Some(StateDigest { index, hash })];
         let outvoted = |two, three| {
-            let others = [(NodeId(2), two), (NodeId(3), three), (NodeId(4), two)].into();
-            compare_digests(at(9, 1), &others, &[1, 2, 3].map(NodeId).into()).is_outvoted
+            let others = [(DriveId(2), two), (DriveId(3), three), (DriveId(4), two)].into();
+            compare_digests(at(9, 1), &others, &[1, 2, 3].map(DriveId).into()).is_outvoted
         };
         assert!(outvoted(at(9, 2), at(9, 2)));
         assert!(!outvoted(at(9, 2), at(9, 1)), "only node 2 differs, and node 4 is not a voter");
@@ -93,7 +93,7 @@ mod tests {
     #[test]
     fn a_peer_counts_as_diverged_until_its_latest_digest_agrees() {
         let at = |index, hash| Some(StateDigest { index, hash });
-        let voters = BTreeSet::from([NodeId(1), NodeId(2)]);
+        let voters = BTreeSet::from([DriveId(1), DriveId(2)]);
         let mut diverged = BTreeSet::new();
         for (theirs, is_diverged) in [
             ([None, at(71, 9)], false),
@@ -101,9 +101,9 @@ mod tests {
             ([None, at(71, 9)], true),
             ([at(64, 9), at(70, 2)], false),
         ] {
-            let comparison = compare_digests([at(64, 1), at(70, 2)], &[(NodeId(2), theirs)].into(), &voters);
+            let comparison = compare_digests([at(64, 1), at(70, 2)], &[(DriveId(2), theirs)].into(), &voters);
             diverged = comparison.diverged(&diverged);
-            assert_eq!(diverged.contains(&NodeId(2)), is_diverged, "{theirs:?}");
+            assert_eq!(diverged.contains(&DriveId(2)), is_diverged, "{theirs:?}");
         }
     }
 }

@@ -34,7 +34,7 @@ pub mod upgrade;
 mod voters;
 
 pub use heartbeat::{
-    HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Heartbeat, NodeStats, Peer, Peers, node_stats, reachable_peers,
+    DriveStats, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Heartbeat, Peer, Peers, drive_stats, reachable_peers,
 };
 pub use hot_spots::CallLoad;
 pub use peer_table::{HostTable, OwnSeedAddress, PeerTable};

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use stria_placement::{ClusterMap, NodeId, NodeState};
+use stria_placement::{ClusterMap, DriveId, DriveState};
 
 use crate::{MonoTime, Peers, reachable_peers};
 
@@ -57,16 +57,16 @@ pub struct HostTable {
 impl PeerTable {
     /// Returns the ids of the reachable peers.
     #[must_use]
-    pub fn reachable(&self, now: MonoTime) -> BTreeSet<NodeId> {
+    pub fn reachable(&self, now: MonoTime) -> BTreeSet<DriveId> {
         reachable_peers(&self.peers, now).map(|(id, _)| id).collect()
     }
 
     /// Returns the unreachable nodes of `map`, excluding `local` and removed nodes.
     #[must_use]
-    pub fn unreachable(&self, map: &ClusterMap, local: NodeId, now: MonoTime) -> Vec<NodeId> {
+    pub fn unreachable(&self, map: &ClusterMap, local: DriveId, now: MonoTime) -> Vec<DriveId> {
         let reachable = self.reachable(now);
         let members =
-            map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed).map(|(id, _)| *id);
+            map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed).map(|(id, _)| *id);
         members.filter(|id| *id != local && !reachable.contains(id)).collect()
     }
 
@@ -88,7 +88,7 @@ impl PeerTable {
 
     /// Returns a peer that already belongs to a cluster, if there is one.
     #[must_use]
-    pub fn find_cluster_member(&self) -> Option<NodeId> {
+    pub fn find_cluster_member(&self) -> Option<DriveId> {
         self.peers.iter().find(|(_, peer)| peer.heartbeat.has_cluster).map(|(id, _)| *id)
     }
 }

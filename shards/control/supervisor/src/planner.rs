@@ -3,14 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use stria_placement::{ClusterMap, NodeId, PgMapping, RebalanceLimits, TargetSetCache};
+use stria_placement::{ClusterMap, DriveId, PgMapping, RebalanceLimits, TargetSetCache};
 
 use crate::redundancy::unavailable_pgs;
 
 /// The planned mappings, with the limits and hold-downs under which they were planned.
 struct Plan {
     limits: RebalanceLimits,
-    held_down: BTreeSet<NodeId>,
+    held_down: BTreeSet<DriveId>,
     mappings: Vec<(u16, PgMapping)>,
 }
 
@@ -32,7 +32,7 @@ impl Planner {
         &mut self,
         map: &ClusterMap,
         limits: RebalanceLimits,
-        held_down: BTreeSet<NodeId>,
+        held_down: BTreeSet<DriveId>,
     ) -> &[(u16, PgMapping)] {
         self.set_map(map);
         self.plan.take_if(|plan| plan.limits != limits || plan.held_down != held_down);

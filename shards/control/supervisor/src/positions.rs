@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use stria_placement::{ClusterMap, MapChange, NodeId};
+use stria_placement::{ClusterMap, DriveId, MapChange};
 
-use crate::{MonoTime, NodeStats};
+use crate::{DriveStats, MonoTime};
 
 /// The shortest time between two records, which bounds the rollbacks that remain undetected.
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// Hosts exchange the entries of all nodes after a change, so large clusters record less often.
-const INTERVAL_PER_NODE: Duration = Duration::from_millis(25);
+const INTERVAL_PER_DRIVE: Duration = Duration::from_millis(25);
 
 /// Decides when positions are recorded. An idle cluster records none.
 #[derive(Default)]
@@ -23,19 +23,19 @@ impl PositionRecorder {
     pub fn due_change(
         &mut self,
         map: &ClusterMap,
-        stats: &BTreeMap<NodeId, NodeStats>,
+        stats: &BTreeMap<DriveId, DriveStats>,
         now: MonoTime,
     ) -> Option<MapChange> {
-        let moved = map.nodes.iter().filter(|(_, node)| node.is_up).filter_map(|(id, node)| {
+        let moved = map.drives.iter().filter(|(_, drive)| drive.is_up).filter_map(|(id, drive)| {
             let position = stats.get(id)?.position;
-            (position.frames > 0 && position.frames != node.position.last.frames).then_some((*id, position))
+            (position.frames > 0 && position.frames != drive.position.last.frames).then_some((*id, position))
         });
         let positions = Vec::from_iter(moved);
         let since = self.outdated_since.take().unwrap_or(now);
         if positions.is_empty() {
             return None;
         }
-        if now.duration_since(since) < INTERVAL_MIN.max(INTERVAL_PER_NODE * map.nodes.len() as u32) {
+        if now.duration_since(since) < INTERVAL_MIN.max(INTERVAL_PER_DRIVE * map.drives.len() as u32) {
             self.outdated_since = Some(since);
             return None;
         }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 /// The reason why Raft has stopped on a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,13 +19,13 @@ pub enum RaftFailure {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {
     /// The voters. Empty while this node belongs to no cluster.
-    pub voters: BTreeSet<NodeId>,
+    pub voters: BTreeSet<DriveId>,
     /// The learners, which receive the log but do not vote.
-    pub learners: BTreeSet<NodeId>,
+    pub learners: BTreeSet<DriveId>,
     /// Whether a membership change is in its joint-consensus phase.
     pub is_joint: bool,
     /// The leader, if one is known. A leader that has lost contact with its quorum reports `None`.
-    pub leader: Option<NodeId>,
+    pub leader: Option<DriveId>,
     /// Whether this node lost its state and has not yet recovered it from the others.
     pub is_recovering: bool,
     /// Whether the file system is so full that the metadata store is using its space reserve.
@@ -48,13 +48,13 @@ impl RaftStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
     /// Adds a node as a learner.
-    AddLearner(NodeId),
+    AddLearner(DriveId),
     /// Promotes learners to voters. An empty list completes a pending joint-consensus change.
-    Promote(Vec<NodeId>),
+    Promote(Vec<DriveId>),
     /// Replaces the set of voters in one change. Former voters become learners.
-    ReplaceVoters(BTreeSet<NodeId>),
+    ReplaceVoters(BTreeSet<DriveId>),
     /// Removes a voter or a learner.
-    Remove(NodeId),
+    Remove(DriveId),
 }
 
 /// The digest of a node's replicated state after it applied the log up to `index`.

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use stria_placement::{ClusterMap, NodeId, NodeState, is_up_and_in_sync, min_replicas, target_replicas};
+use stria_placement::{ClusterMap, DriveId, DriveState, is_up_and_in_sync, min_replicas, target_replicas};
 
-use crate::NodeStats;
+use crate::DriveStats;
 
 /// A summary of how far the cluster is from full redundancy.
 #[derive(Debug, PartialEq, Eq)]
@@ -26,21 +26,23 @@ pub struct RedundancySummary {
 impl RedundancySummary {
     /// Computes the summary from the cluster map and the statistics of the reachable nodes.
     #[must_use]
-    pub fn of(map: &ClusterMap, stats: &BTreeMap<NodeId, NodeStats>) -> Self {
+    pub fn of(map: &ClusterMap, stats: &BTreeMap<DriveId, DriveStats>) -> Self {
         // Leaving nodes are included, because they keep their replicas until these have been moved.
-        let storage_nodes =
-            map.nodes.values().filter(|node| !matches!(node.state, NodeState::Witness | NodeState::Removed));
-        let target = target_replicas(map).max(min_replicas(map).min(storage_nodes.count()));
-        let usable = |nodes: &[NodeId]| nodes.iter().filter(|id| is_up_and_in_sync(map, **id)).count();
+        let storage_drives = map
+            .drives
+            .values()
+            .filter(|drive| !matches!(drive.state, DriveState::Witness | DriveState::Removed));
+        let target = target_replicas(map).max(min_replicas(map).min(storage_drives.count()));
+        let usable = |drives: &[DriveId]| drives.iter().filter(|id| is_up_and_in_sync(map, **id)).count();
         let shortfalls =
             map.pgs.iter().map(|mapping| target.saturating_sub(usable(&mapping.last_acting)) as u64);
         // Count only nodes that are up. The replicas of the others were already counted as missing
         // from their acting sets.
-        let up = stats.iter().filter(|(id, _)| map.count_up_nodes(&[**id]) == 1).map(|(_, stats)| stats);
+        let up = stats.iter().filter(|(id, _)| map.count_up_drives(&[**id]) == 1).map(|(_, stats)| stats);
         let corrupt = up.clone().map(|stats| stats.corrupt_replicas);
         let lagging: u64 = up.clone().map(|stats| stats.lagging_replicas).sum();
         // Primaries may also report an out-of-sync node's replicas, which the shortfalls include.
-        let is_out_of_sync = |id: &&NodeId| map.is_participating(**id) && !map.sync.is_in_sync(**id);
+        let is_out_of_sync = |id: &&DriveId| map.is_participating(**id) && !map.sync.is_in_sync(**id);
         let out_of_sync = map.pgs.iter().map(|mapping| mapping.acting.iter().filter(is_out_of_sync).count());
         let counted = out_of_sync.zip(shortfalls.clone()).map(|(count, missing)| missing.min(count as u64));
         let lagging = lagging.saturating_sub(counted.sum());

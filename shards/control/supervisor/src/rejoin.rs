@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use stria_placement::{ClusterMap, MapChange, NodeId, NodeState, SyncState};
+use stria_placement::{ClusterMap, DriveId, DriveState, MapChange, SyncState};
 
 use crate::{MonoTime, slow_drives::WriteLatencies};
 
@@ -31,7 +31,7 @@ struct RejoinAttempt {
 /// Schedules the attempts of all nodes.
 #[derive(Default)]
 pub(crate) struct RejoinScheduler {
-    attempts: BTreeMap<NodeId, RejoinAttempt>,
+    attempts: BTreeMap<DriveId, RejoinAttempt>,
 }
 
 impl RejoinScheduler {
@@ -43,19 +43,19 @@ impl RejoinScheduler {
         now: MonoTime,
     ) -> Option<MapChange> {
         let mut due = Vec::new();
-        for (id, node) in &map.nodes {
+        for (id, drive) in &map.drives {
             if map.sync.state(*id) != SyncState::OutOfSync {
                 continue;
             }
-            let is_slow = node.is_slow || latencies.get(id).is_some_and(|latency| *latency >= LATENCY_MAX);
-            if !node.is_up || is_slow || node.space.is_bypassed || node.state == NodeState::Removed {
+            let is_slow = drive.is_slow || latencies.get(id).is_some_and(|latency| *latency >= LATENCY_MAX);
+            if !drive.is_up || is_slow || drive.space.is_bypassed || drive.state == DriveState::Removed {
                 continue;
             }
-            let last = self.attempts.get(id).filter(|last| last.incarnation == node.incarnation);
+            let last = self.attempts.get(id).filter(|last| last.incarnation == drive.incarnation);
             if last.is_none_or(|last| last.proposed_after.is_some_and(|count| count < map.sync.attempts())) {
                 let failed = last.filter(|last| now.duration_since(last.due_at) < STABLE_TIME);
                 let delay = failed.map_or(Duration::ZERO, |it| (2 * it.delay).clamp(DELAY_MIN, DELAY_MAX));
-                let (incarnation, due_at) = (node.incarnation, now + delay);
+                let (incarnation, due_at) = (drive.incarnation, now + delay);
                 self.attempts.insert(*id, RejoinAttempt { incarnation, delay, due_at, proposed_after: None });
             }
             if let Some(attempt) = self.attempts.get_mut(id).filter(|attempt| now >= attempt.due_at) {
@@ -69,21 +69,21 @@ impl RejoinScheduler {
 
 #[cfg(test)]
 mod tests {
-    use stria_placement::{Node, SyncReport};
+    use stria_placement::{Drive, SyncReport};
 
     use super::*;
 
     #[test]
     fn the_delay_grows_while_attempts_fail_and_ends_after_one_that_lasts() {
-        let node = Node { is_up: true, ..Node::default() };
-        let mut map = ClusterMap::default().apply(&MapChange::RegisterNode(NodeId(1), node)).expect("new");
-        let lag = MapChange::ReportSync(SyncReport { lagging: [NodeId(1)].into(), ..SyncReport::default() });
+        let drive = Drive { is_up: true, ..Drive::default() };
+        let mut map = ClusterMap::default().apply(&MapChange::RegisterDrive(DriveId(1), drive)).expect("new");
+        let lag = MapChange::ReportSync(SyncReport { lagging: [DriveId(1)].into(), ..SyncReport::default() });
         let (mut scheduler, mut now) = (RejoinScheduler::default(), MonoTime::default());
         let delay_after = |seconds_in_sync| {
             now = now + Duration::from_secs(seconds_in_sync);
             map = map.apply(&lag).expect("accepted");
             let since = now;
-            while map.sync.state(NodeId(1)) == SyncState::OutOfSync {
+            while map.sync.state(DriveId(1)) == SyncState::OutOfSync {
                 match scheduler.due_change(&map, &WriteLatencies::new(), now) {
                     Some(change) => map = map.apply(&change).expect("accepted"),
                     None => now = now + Duration::from_secs(1),

@@ -14,9 +14,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use stria_placement::{ClusterMap, Node, NodeId, NodeState};
+use stria_placement::{ClusterMap, Drive, DriveId, DriveState};
 
-use crate::{MonoTime, NodeStats, supervisor::DownReason, tolerance::pg_quorums};
+use crate::{DriveStats, MonoTime, supervisor::DownReason, tolerance::pg_quorums};
 
 /// A node is slow if its write latency exceeds both this minimum and [`SLOW_FACTOR`] times the
 /// typical latency.
@@ -33,11 +33,11 @@ const SLOW_ROUND_TRIP_MIN: Duration = Duration::from_millis(50);
 pub const HUNG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time that a write takes at least on each node that has recently flushed.
-pub(crate) type WriteLatencies = BTreeMap<NodeId, Duration>;
+pub(crate) type WriteLatencies = BTreeMap<DriveId, Duration>;
 
 /// Adds the round trip of a slow link to each node's WAL flush latency.
-pub(crate) fn write_latencies(stats: &BTreeMap<NodeId, NodeStats>) -> WriteLatencies {
-    let latency = |stats: &NodeStats| {
+pub(crate) fn write_latencies(stats: &BTreeMap<DriveId, DriveStats>) -> WriteLatencies {
+    let latency = |stats: &DriveStats| {
         let round_trip = stats.round_trip_us.map(Duration::from_micros);
         let link = round_trip.filter(|time| *time >= SLOW_ROUND_TRIP_MIN).unwrap_or_default();
         Some(Duration::from_micros(stats.flush_us?) + link)
@@ -47,7 +47,7 @@ pub(crate) fn write_latencies(stats: &BTreeMap<NodeId, NodeStats>) -> WriteLaten
 
 /// A decision to set or clear a node's slow flag, with the measurements behind it.
 pub(crate) struct SlowFlagChange {
-    pub node: NodeId,
+    pub drive: DriveId,
     pub is_slow: bool,
     pub latency: LatencyComparison,
 }
@@ -75,13 +75,13 @@ impl LatencyComparison {
 
 /// Decides when to set and clear the slow flag of a node in the cluster map.
 #[derive(Default)]
-pub(crate) struct SlowNodeDetector {
+pub(crate) struct SlowDriveDetector {
     /// The nodes whose slow flag should change according to their latency, with the new value and
     /// since when that has been the case.
-    pending: BTreeMap<NodeId, (bool, MonoTime)>,
+    pending: BTreeMap<DriveId, (bool, MonoTime)>,
 }
 
-impl SlowNodeDetector {
+impl SlowDriveDetector {
     /// Returns the flag change that is due, if any.
     pub fn detect(
         &mut self,
@@ -95,14 +95,14 @@ impl SlowNodeDetector {
             |own: &&Duration| LatencyComparison::of(**own, &sorted).is_some_and(|it| it.own > it.threshold());
         let are_few = 2 * sorted.iter().filter(is_outlier).count() < sorted.len();
         let (before, mut due) = (std::mem::take(&mut self.pending), None);
-        for (id, node) in map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed) {
+        for (id, drive) in map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed) {
             let latency = latencies.get(id).and_then(|own| LatencyComparison::of(*own, &sorted));
             // An idle node counts as fast, or it would stay out of sync until the next writes.
-            let is_slow = latency.is_some_and(|it| match node.is_slow {
+            let is_slow = latency.is_some_and(|it| match drive.is_slow {
                 true => it.own * 2 > it.threshold(),
-                false => are_few && it.own > it.threshold() && node.is_up && is_storage_node(node),
+                false => are_few && it.own > it.threshold() && drive.is_up && is_storage_drive(drive),
             });
-            if is_slow == node.is_slow {
+            if is_slow == drive.is_slow {
                 continue;
             }
             let since =
@@ -110,7 +110,7 @@ impl SlowNodeDetector {
             self.pending.insert(*id, (is_slow, since));
             if now.duration_since(since) >= if is_slow { SET_SLOW_FLAG_DELAY } else { CLEAR_SLOW_FLAG_DELAY }
             {
-                due = Some(SlowFlagChange { node: *id, is_slow, latency: latency.unwrap_or_default() });
+                due = Some(SlowFlagChange { drive: *id, is_slow, latency: latency.unwrap_or_default() });
             }
         }
         due
@@ -119,33 +119,35 @@ impl SlowNodeDetector {
 
 /// Returns the hung nodes that must be down: those that are down already, and one more that no
 /// quorum of a PG needs.
-pub(crate) fn hung_nodes(
+pub(crate) fn hung_drives(
     map: &ClusterMap,
-    stats: &BTreeMap<NodeId, NodeStats>,
-) -> BTreeMap<NodeId, DownReason> {
-    let reason = |stats: &NodeStats| {
+    stats: &BTreeMap<DriveId, DriveStats>,
+) -> BTreeMap<DriveId, DownReason> {
+    let reason = |stats: &DriveStats| {
         let is_core_hung = stats.stalled_ms.is_some_and(|ms| Duration::from_millis(ms) >= HUNG_TIMEOUT);
         stats
             .is_drive_hung()
             .then_some(DownReason::HungDrive)
             .or(is_core_hung.then_some(DownReason::HungCore))
     };
-    let is_dispensable = |id: NodeId| {
+    let is_dispensable = |id: DriveId| {
         let mut quorums = map.pgs.iter().flat_map(|mapping| pg_quorums(mapping));
-        quorums.all(|(nodes, needed)| !nodes.contains(&id) || map.count_up_nodes(nodes) > needed)
+        quorums.all(|(drives, needed)| !drives.contains(&id) || map.count_up_drives(drives) > needed)
     };
-    let members =
-        map.nodes.iter().filter(|(_, node)| !matches!(node.state, NodeState::Witness | NodeState::Removed));
+    let members = map
+        .drives
+        .iter()
+        .filter(|(_, drive)| !matches!(drive.state, DriveState::Witness | DriveState::Removed));
     let hung = members.filter_map(|(id, _)| Some((*id, reason(stats.get(id)?)?)));
-    let (up, mut down): (BTreeMap<_, _>, BTreeMap<_, _>) = hung.partition(|(id, _)| map.nodes[id].is_up);
+    let (up, mut down): (BTreeMap<_, _>, BTreeMap<_, _>) = hung.partition(|(id, _)| map.drives[id].is_up);
     down.extend(up.into_iter().find(|(id, _)| is_dispensable(*id)));
     down
 }
 
 /// Whether the node is meant to store PGs, as opposed to a witness or a node that is out or
 /// leaving.
-pub(crate) fn is_storage_node(node: &Node) -> bool {
-    matches!(node.state, NodeState::Active | NodeState::Drained)
+pub(crate) fn is_storage_drive(drive: &Drive) -> bool {
+    matches!(drive.state, DriveState::Active | DriveState::Drained)
 }
 
 #[cfg(test)]
@@ -156,27 +158,28 @@ mod tests {
 
     fn cluster(count: u16) -> ClusterMap {
         (1..=count).fold(ClusterMap::default(), |map, id| {
-            let node = Node { store: id.to_string(), incarnation: 4, is_up: true, ..Node::default() };
-            map.apply(&MapChange::RegisterNode(NodeId(id), node)).expect("new")
+            let drive = Drive { store: id.to_string(), incarnation: 4, is_up: true, ..Drive::default() };
+            map.apply(&MapChange::RegisterDrive(DriveId(id), drive)).expect("new")
         })
     }
 
     /// Runs the detector for `seconds`, with flush latencies `ms` on nodes 1, 2 and so on (0 means
     /// idle). Returns the resulting map, and after how many seconds it first changed.
     fn run(
-        detector: &mut SlowNodeDetector,
+        detector: &mut SlowDriveDetector,
         at: &mut MonoTime,
         map: &ClusterMap,
         ms: &[u64],
         seconds: u64,
     ) -> (ClusterMap, Option<u64>) {
-        let latencies = (1..).map(NodeId).zip(ms.iter().copied().map(Duration::from_millis));
+        let latencies = (1..).map(DriveId).zip(ms.iter().copied().map(Duration::from_millis));
         let latencies = latencies.filter(|(_, time)| !time.is_zero()).collect();
         let (mut map, start, mut changed) = (map.clone(), *at, None);
         while at.duration_since(start) < Duration::from_secs(seconds) {
             *at = *at + Duration::from_millis(250);
-            if let Some(SlowFlagChange { node, is_slow, .. }) = detector.detect(&map, &latencies, *at) {
-                let change = MapChange::SetSlow { node, incarnation: map.nodes[&node].incarnation, is_slow };
+            if let Some(SlowFlagChange { drive, is_slow, .. }) = detector.detect(&map, &latencies, *at) {
+                let change =
+                    MapChange::SetSlow { drive, incarnation: map.drives[&drive].incarnation, is_slow };
                 map = map.apply(&change).expect("it fits the map");
                 changed.get_or_insert(at.duration_since(start).as_secs());
             }
@@ -185,36 +188,36 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_node_is_flagged_after_seconds_and_cleared_after_a_minute() {
-        let (mut detector, mut at, map) = (SlowNodeDetector::default(), MonoTime::default(), cluster(3));
+    fn a_slow_drive_is_flagged_after_seconds_and_cleared_after_a_minute() {
+        let (mut detector, mut at, map) = (SlowDriveDetector::default(), MonoTime::default(), cluster(3));
         let mut run = |map: &ClusterMap, ms: &[u64], seconds| run(&mut detector, &mut at, map, ms, seconds);
         assert_eq!(run(&map, &[1, 60, 2], 4).1, None);
         assert_eq!(run(&map, &[1, 6, 2], 1).1, None);
         let (slow, after) = run(&map, &[1, 60, 2], 20);
-        assert_eq!((after, slow.nodes[&NodeId(2)].is_slow), (Some(5), true));
+        assert_eq!((after, slow.drives[&DriveId(2)].is_slow), (Some(5), true));
         assert_eq!(run(&slow, &[1, 2, 2], 50).1, None);
         assert_eq!(run(&slow, &[1, 9, 2], 1).1, None, "nearly slow is not normal");
         assert_eq!(run(&slow, &[1, 2, 2], 50).1, None);
         let (normal, after) = run(&slow, &[1, 2, 2], 20);
-        assert!(after.is_some() && normal.nodes.values().all(|node| !node.is_slow));
+        assert!(after.is_some() && normal.drives.values().all(|drive| !drive.is_slow));
         let (slow, _) = run(&normal, &[1, 60, 2], 20);
         assert_eq!(run(&slow, &[0, 0, 0], 70).1, Some(60), "the flag of an idle node expires");
     }
 
     #[test]
-    fn hung_nodes_are_marked_down_and_stay_down_while_the_others_can_serve() {
+    fn hung_drives_are_marked_down_and_stay_down_while_the_others_can_serve() {
         let down_after = |replicas, seconds: &[u64]| {
             let mut map = cluster(seconds.len() as u16);
             map.policy.replicas = replicas;
             map = map.apply(&MapChange::SetMappings(initial_mappings(&map, 16))).expect("accepted");
             let flushing =
-                |seconds: &u64| NodeStats { flush_us: Some(seconds * 1_000_000), ..NodeStats::default() };
-            let stats = (1..).map(NodeId).zip(seconds.iter().map(flushing)).collect();
+                |seconds: &u64| DriveStats { flush_us: Some(seconds * 1_000_000), ..DriveStats::default() };
+            let stats = (1..).map(DriveId).zip(seconds.iter().map(flushing)).collect();
             for _ in seconds {
-                let down = hung_nodes(&map, &stats);
-                map.nodes.iter_mut().for_each(|(id, node)| node.is_up = !down.contains_key(id));
+                let down = hung_drives(&map, &stats);
+                map.drives.iter_mut().for_each(|(id, drive)| drive.is_up = !down.contains_key(id));
             }
-            Vec::from_iter(map.nodes.iter().filter(|(_, node)| !node.is_up).map(|(id, _)| id.0))
+            Vec::from_iter(map.drives.iter().filter(|(_, drive)| !drive.is_up).map(|(id, _)| id.0))
         };
         assert_eq!(down_after(3, &[0, 12]), [2]);
         assert_eq!(down_after(3, &[0, 8, 0]), [0; 0]);
@@ -226,15 +229,15 @@ mod tests {
     #[test]
     fn a_slow_link_counts_but_the_distance_between_zones_does_not() {
         let detected = |round_trips_ms: [u64; 3]| {
-            let stats = |ms: u64| NodeStats {
+            let stats = |ms: u64| DriveStats {
                 flush_us: Some(1_000),
                 round_trip_us: Some(ms * 1_000),
-                ..NodeStats::default()
+                ..DriveStats::default()
             };
-            let latencies = write_latencies(&(1..).map(NodeId).zip(round_trips_ms.map(stats)).collect());
-            let (mut detector, map) = (SlowNodeDetector::default(), cluster(3));
+            let latencies = write_latencies(&(1..).map(DriveId).zip(round_trips_ms.map(stats)).collect());
+            let (mut detector, map) = (SlowDriveDetector::default(), cluster(3));
             detector.detect(&map, &latencies, MonoTime::default());
-            detector.detect(&map, &latencies, MonoTime::default() + SET_SLOW_FLAG_DELAY).map(|it| it.node.0)
+            detector.detect(&map, &latencies, MonoTime::default() + SET_SLOW_FLAG_DELAY).map(|it| it.drive.0)
         };
         assert_eq!(detected([0, 80, 0]), Some(2));
         assert_eq!(detected([0, 30, 0]), None);
@@ -242,10 +245,10 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_slow_only_in_comparison_with_healthy_nodes() {
+    fn a_drive_is_slow_only_in_comparison_with_healthy_drives() {
         let detected = |map: &ClusterMap, ms: &[u64]| {
-            let (map, _) = run(&mut SlowNodeDetector::default(), &mut MonoTime::default(), map, ms, 20);
-            let slow = map.nodes.iter().filter(|(_, node)| node.is_slow && is_storage_node(node));
+            let (map, _) = run(&mut SlowDriveDetector::default(), &mut MonoTime::default(), map, ms, 20);
+            let slow = map.drives.iter().filter(|(_, drive)| drive.is_slow && is_storage_drive(drive));
             Vec::from_iter(slow.map(|(id, _)| id.0))
         };
         let three = cluster(3);
@@ -256,21 +259,21 @@ mod tests {
         assert_eq!(detected(&three, &[40, 10, 10]), [0; 0], "all are slow drives");
         assert_eq!(detected(&three, &[9, 1, 1]), [0; 0], "below the minimum latency");
         assert_eq!(detected(&cluster(5), &[60, 60, 1, 1, 1]), [1, 2], "most are fast");
-        let mark_down = MapChange::SetLiveness { node: NodeId(2), incarnation: 4, is_up: false };
+        let mark_down = MapChange::SetLiveness { drive: DriveId(2), incarnation: 4, is_up: false };
         assert_eq!(
             detected(&cluster(4).apply(&mark_down).expect("known"), &[60, 0, 1, 1]),
             [1],
             "one is down"
         );
         let gone = three
-            .apply(&MapChange::SetSlow { node: NodeId(3), incarnation: 4, is_slow: true })
+            .apply(&MapChange::SetSlow { drive: DriveId(3), incarnation: 4, is_slow: true })
             .expect("known");
         let leave = |map: &ClusterMap, state| {
-            map.apply(&MapChange::SetState(NodeId(3), state)).expect("it stores nothing")
+            map.apply(&MapChange::SetState(DriveId(3), state)).expect("it stores nothing")
         };
-        let gone = leave(&leave(&gone, NodeState::Leaving), NodeState::Removed);
+        let gone = leave(&leave(&gone, DriveState::Leaving), DriveState::Removed);
         let four = gone
-            .apply(&MapChange::RegisterNode(NodeId(4), Node { is_up: true, ..Node::default() }))
+            .apply(&MapChange::RegisterDrive(DriveId(4), Drive { is_up: true, ..Drive::default() }))
             .expect("new");
         assert_eq!(detected(&four, &[1, 60, 0, 1]), [2], "a slow node that was removed is ignored");
     }

@@ -9,11 +9,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use stria_base::{SpaceUsage, space::NEAR_FULL_PERCENT};
 use stria_placement::{
-    ClusterMap, DEFAULT_WEIGHT, FailureDomains, Forecast, Fullness, MapChange, Node, NodeId, NodeSpace,
+    ClusterMap, DEFAULT_WEIGHT, Drive, DriveId, DriveSpace, FailureDomains, Forecast, Fullness, MapChange,
     choose, must_stay_full, space_of, target_replicas,
 };
 
-use crate::{MonoTime, NodeStats, slow_drives::is_storage_node};
+use crate::{DriveStats, MonoTime, slow_drives::is_storage_drive};
 
 /// The percentage points by which usage must fall below a threshold to clear it.
 const HYSTERESIS_PERCENT: u8 = 2;
@@ -21,18 +21,18 @@ const HYSTERESIS_PERCENT: u8 = 2;
 /// that compaction is catching up.
 const REFUSAL_TIME: Duration = Duration::from_secs(1);
 /// Each bypass lowers the redundancy of new data, so only one in this many nodes may have one.
-const NODES_PER_BYPASS: usize = 12;
+const DRIVES_PER_BYPASS: usize = 12;
 /// The time between two changes of weights, in which the effect of the first must begin to show.
 const REWEIGHT_INTERVAL: Duration = Duration::from_secs(30);
 /// The number of bodies whose placement estimates the share of each node.
 const SAMPLED_BODIES: u64 = 512;
 
-type Stats = BTreeMap<NodeId, NodeStats>;
+type Stats = BTreeMap<DriveId, DriveStats>;
 
-/// Derives the [`NodeSpace`] of each node from its statistics.
+/// Derives the [`DriveSpace`] of each node from its statistics.
 #[derive(Default)]
 pub(crate) struct SpaceMonitor {
-    refusing_since: BTreeMap<NodeId, MonoTime>,
+    refusing_since: BTreeMap<DriveId, MonoTime>,
     reweighted_at: Option<MonoTime>,
 }
 
@@ -40,72 +40,77 @@ pub(crate) struct SpaceMonitor {
 fn reporting<'a>(
     map: &'a ClusterMap,
     stats: &'a Stats,
-) -> impl Iterator<Item = (NodeId, &'a Node, &'a NodeStats)> {
-    let nodes = map.nodes.iter().filter(|(_, node)| node.is_up && is_storage_node(node));
-    nodes.filter_map(|(id, node)| Some((*id, node, stats.get(id).filter(|stats| stats.space.is_some())?)))
+) -> impl Iterator<Item = (DriveId, &'a Drive, &'a DriveStats)> {
+    let drives = map.drives.iter().filter(|(_, drive)| drive.is_up && is_storage_drive(drive));
+    drives.filter_map(|(id, drive)| Some((*id, drive, stats.get(id).filter(|stats| stats.space.is_some())?)))
 }
 
 /// Returns the bytes that are available on a node, for each unit of its configured weight.
-fn available_per_weight(node: &Node, stats: &NodeStats) -> f64 {
-    let weight = if node.weight == 0 { DEFAULT_WEIGHT } else { node.weight };
+fn available_per_weight(drive: &Drive, stats: &DriveStats) -> f64 {
+    let weight = if drive.weight == 0 { DEFAULT_WEIGHT } else { drive.weight };
     stats.space.unwrap_or_default().available_bytes as f64 / f64::from(weight)
 }
 
 impl SpaceMonitor {
     /// Returns the change for the nodes whose entries in the map are outdated.
     pub fn due_change(&mut self, map: &ClusterMap, stats: &Stats, now: MonoTime) -> Option<MapChange> {
-        let mut nodes = Vec::new();
-        for (id, node, stats) in reporting(map, stats) {
-            nodes.push((id, node, self.fullness(id, node, stats, now), available_per_weight(node, stats)));
+        let mut drives = Vec::new();
+        for (id, drive, stats) in reporting(map, stats) {
+            drives.push((
+                id,
+                drive,
+                self.fullness(id, drive, stats, now),
+                available_per_weight(drive, stats),
+            ));
         }
         let with_space =
-            nodes.iter().filter(|(_, _, fullness, _)| *fullness < Fullness::BackfillFull).count();
-        let all_available: f64 = nodes.iter().map(|(.., available)| available).sum();
-        let may_reweight = nodes.len() > 1 && self.may_reweight(map, stats, now);
-        let with_plenty = nodes.iter().filter(|(_, _, fullness, _)| *fullness == Fullness::Normal).count();
-        let mut bypassed = map.nodes.values().filter(|node| node.is_up && node.space.is_bypassed).count();
+            drives.iter().filter(|(_, _, fullness, _)| *fullness < Fullness::BackfillFull).count();
+        let all_available: f64 = drives.iter().map(|(.., available)| available).sum();
+        let may_reweight = drives.len() > 1 && self.may_reweight(map, stats, now);
+        let with_plenty = drives.iter().filter(|(_, _, fullness, _)| *fullness == Fullness::Normal).count();
+        let mut bypassed = map.drives.values().filter(|drive| drive.is_up && drive.space.is_bypassed).count();
         let mut changes = Vec::new();
-        for &(id, node, fullness, available) in &nodes {
+        for &(id, drive, fullness, available) in &drives {
             let may_bypass = with_plenty >= 2
-                && 2 * with_plenty > nodes.len()
-                && bypassed < nodes.len().div_ceil(NODES_PER_BYPASS);
-            let is_bypassed = fullness == Fullness::Full && (node.space.is_bypassed || may_bypass);
-            bypassed += usize::from(is_bypassed && !node.space.is_bypassed);
-            let mut space = NodeSpace { fullness, is_bypassed, ..node.space };
+                && 2 * with_plenty > drives.len()
+                && bypassed < drives.len().div_ceil(DRIVES_PER_BYPASS);
+            let is_bypassed = fullness == Fullness::Full && (drive.space.is_bypassed || may_bypass);
+            bypassed += usize::from(is_bypassed && !drive.space.is_bypassed);
+            let mut space = DriveSpace { fullness, is_bypassed, ..drive.space };
             if may_reweight {
-                let typical = (all_available - available) / (nodes.len() - 1) as f64;
-                let has_choice = with_space > 0 && nodes.len() > target_replicas(map);
+                let typical = (all_available - available) / (drives.len() - 1) as f64;
+                let has_choice = with_space > 0 && drives.len() > target_replicas(map);
                 space.weight_cut_percent = next_weight_cut(space, available / typical, has_choice);
             }
             if fullness < Fullness::Full && must_stay_full(map, id) {
                 space.fullness = Fullness::Full;
             }
-            if space.weight_cut_percent != node.space.weight_cut_percent {
+            if space.weight_cut_percent != drive.space.weight_cut_percent {
                 self.reweighted_at = Some(now);
             }
-            changes.extend((space != node.space).then_some((id, space)));
+            changes.extend((space != drive.space).then_some((id, space)));
         }
         (!changes.is_empty()).then_some(MapChange::SetSpace(changes))
     }
 
-    fn fullness(&mut self, id: NodeId, node: &Node, stats: &NodeStats, now: MonoTime) -> Fullness {
+    fn fullness(&mut self, id: DriveId, drive: &Drive, stats: &DriveStats, now: MonoTime) -> Fullness {
         if !stats.is_full {
             self.refusing_since.remove(&id);
-        } else if node.space.fullness == Fullness::Full
+        } else if drive.space.fullness == Fullness::Full
             || now.duration_since(*self.refusing_since.entry(id).or_insert(now)) >= REFUSAL_TIME
         {
             return Fullness::Full;
         }
         let lingering = Fullness::of_percent(stats.used_percent.saturating_add(HYSTERESIS_PERCENT));
-        Fullness::of_percent(stats.used_percent).max(lingering.min(node.space.fullness))
+        Fullness::of_percent(stats.used_percent).max(lingering.min(drive.space.fullness))
     }
 
     /// Whether the moves that earlier weights have caused are over, or wait for space.
     fn may_reweight(&self, map: &ClusterMap, stats: &Stats, now: MonoTime) -> bool {
         let is_needed =
-            |node: &Node| node.space.fullness > Fullness::Normal || node.space.weight_cut_percent > 0;
-        let has_space = |id: &NodeId| space_of(map, *id).fullness < Fullness::BackfillFull;
-        map.nodes.values().any(is_needed)
+            |drive: &Drive| drive.space.fullness > Fullness::Normal || drive.space.weight_cut_percent > 0;
+        let has_space = |id: &DriveId| space_of(map, *id).fullness < Fullness::BackfillFull;
+        map.drives.values().any(is_needed)
             && !map.rebalance_paused
             && self.reweighted_at.is_none_or(|at| now.duration_since(at) >= REWEIGHT_INTERVAL)
             && stats.values().all(|stats| stats.erasure.repair_bytes == 0)
@@ -114,7 +119,7 @@ impl SpaceMonitor {
 }
 
 /// Returns the next weight cut of a node whose free space is `relative` to that of the others.
-fn next_weight_cut(space: NodeSpace, relative: f64, has_choice: bool) -> u8 {
+fn next_weight_cut(space: DriveSpace, relative: f64, has_choice: bool) -> u8 {
     let weight = 100 - u32::from(space.weight_cut_percent);
     let next = match space.fullness {
         Fullness::Normal if relative >= 1.0 => (weight * 4).div_ceil(3),
@@ -133,21 +138,21 @@ fn next_weight_cut(space: NodeSpace, relative: f64, has_choice: bool) -> u8 {
 pub fn usable_bytes(map: &ClusterMap, stats: &Stats) -> u64 {
     let domains = FailureDomains::of(map);
     let mut available: BTreeMap<usize, Vec<u64>> = BTreeMap::new();
-    for (id, _, stats) in reporting(map, stats).filter(|(_, node, _)| !node.space.is_bypassed) {
+    for (id, _, stats) in reporting(map, stats).filter(|(_, drive, _)| !drive.space.is_bypassed) {
         let bytes = stats.space.filter(|_| !stats.is_full).map_or(0, |space| space.available_bytes);
         available.entry(domains.domain(id)).or_default().push(bytes);
     }
-    let nodes = available.values().map(Vec::len).sum::<usize>() as u64;
-    let coded = map.erasure_profile().filter(|it| nodes >= u64::from(it.data + it.parity.div_ceil(2)));
+    let drives = available.values().map(Vec::len).sum::<usize>() as u64;
+    let coded = map.erasure_profile().filter(|it| drives >= u64::from(it.data + it.parity.div_ceil(2)));
     let (data, pieces) = coded.map_or((1, target_replicas(map)), |it| (it.data.into(), it.fragments()));
-    let pieces = nodes.min(pieces as u64);
+    let pieces = drives.min(pieces as u64);
     let places =
         |per_domain: &u64| available.values().map(|it| (it.len() as u64).min(*per_domain)).sum::<u64>();
     let per_domain = (1..pieces).find(|per_domain| places(per_domain) >= pieces).unwrap_or(pieces);
     // Each node takes at most one piece of an object, and each domain `per_domain`.
     let fits = |piece_bytes: u64| {
-        let of_domain = |nodes: &Vec<u64>| nodes.iter().map(|bytes| piece_bytes.min(*bytes)).sum::<u64>();
-        let taken = available.values().map(|nodes| of_domain(nodes).min(per_domain * piece_bytes));
+        let of_domain = |drives: &Vec<u64>| drives.iter().map(|bytes| piece_bytes.min(*bytes)).sum::<u64>();
+        let taken = available.values().map(|drives| of_domain(drives).min(per_domain * piece_bytes));
         taken.sum::<u64>() >= pieces * piece_bytes
     };
     let (mut low, mut high) = (0, available.values().flatten().sum::<u64>() / pieces.max(1));
@@ -161,10 +166,10 @@ pub fn usable_bytes(map: &ClusterMap, stats: &Stats) -> u64 {
 /// Estimates the bytes on each node once the PGs and fragments of `map` have settled as in
 /// `forecast`. All PGs are assumed to be equally large.
 #[must_use]
-pub fn predicted_bytes(map: &ClusterMap, forecast: &Forecast, stats: &Stats) -> BTreeMap<NodeId, u64> {
+pub fn predicted_bytes(map: &ClusterMap, forecast: &Forecast, stats: &Stats) -> BTreeMap<DriveId, u64> {
     let settled = &forecast.map;
     let pgs_on = |map: &ClusterMap, id| map.pgs.iter().filter(|it| it.acting.contains(id)).count() as u64;
-    let sum = |bytes: fn(&NodeStats) -> u64| stats.values().map(bytes).sum::<u64>();
+    let sum = |bytes: fn(&DriveStats) -> u64| stats.values().map(bytes).sum::<u64>();
     let mut fragment_bytes = sum(|stats| stats.erasure.fragment_bytes);
     let replica_bytes =
         sum(|stats| stats.space.unwrap_or_default().used_bytes).saturating_sub(fragment_bytes);
@@ -178,10 +183,11 @@ pub fn predicted_bytes(map: &ClusterMap, forecast: &Forecast, stats: &Stats) -> 
         }
         None => pg_bytes += coded_bytes / settled.pgs.len().max(1) as u64,
     }
-    let mut bytes = BTreeMap::from_iter(settled.nodes.keys().map(|id| (*id, pgs_on(settled, id) * pg_bytes)));
+    let mut bytes =
+        BTreeMap::from_iter(settled.drives.keys().map(|id| (*id, pgs_on(settled, id) * pg_bytes)));
     let width = profile.map_or(0, |profile| profile.fragments());
     for body in 0..SAMPLED_BODIES {
-        for holder in choose(settled, &body.to_le_bytes(), width, &[], |_, node| is_storage_node(node)) {
+        for holder in choose(settled, &body.to_le_bytes(), width, &[], |_, drive| is_storage_drive(drive)) {
             *bytes.entry(holder).or_default() += fragment_bytes / SAMPLED_BODIES / width as u64;
         }
     }
@@ -192,7 +198,7 @@ pub fn predicted_bytes(map: &ClusterMap, forecast: &Forecast, stats: &Stats) -> 
 /// with its usage afterwards. The distance to the threshold at which moves stop is for the errors
 /// of the estimate, and for data that is stored twice while it moves.
 #[must_use]
-pub fn overfilled_node(predicted: &BTreeMap<NodeId, u64>, stats: &Stats) -> Option<(NodeId, SpaceUsage)> {
+pub fn overfilled_drive(predicted: &BTreeMap<DriveId, u64>, stats: &Stats) -> Option<(DriveId, SpaceUsage)> {
     stats.iter().find_map(|(id, stats)| {
         let (space, bytes) = (stats.space?, *predicted.get(id)?);
         let is_overfilled = bytes > space.used_bytes && space.with_used(bytes).percent() >= NEAR_FULL_PERCENT;
@@ -202,16 +208,16 @@ pub fn overfilled_node(predicted: &BTreeMap<NodeId, u64>, stats: &Stats) -> Opti
 
 #[cfg(test)]
 mod tests {
-    use stria_placement::{NodeState, initial_mappings};
+    use stria_placement::{DriveState, initial_mappings};
 
     use super::*;
 
-    fn cluster(nodes: u16) -> ClusterMap {
+    fn cluster(drives: u16) -> ClusterMap {
         let register = |map: ClusterMap, id| {
-            map.apply(&MapChange::RegisterNode(NodeId(id), Node { is_up: true, ..Node::default() }))
+            map.apply(&MapChange::RegisterDrive(DriveId(id), Drive { is_up: true, ..Drive::default() }))
                 .expect("new")
         };
-        let map = (1..=nodes).fold(ClusterMap::default(), register);
+        let map = (1..=drives).fold(ClusterMap::default(), register);
         map.apply(&MapChange::SetMappings(initial_mappings(&map, 64))).expect("accepted")
     }
 
@@ -220,9 +226,9 @@ mod tests {
         let stats = |used: &u64| {
             let space =
                 SpaceUsage { used_bytes: 0, available_bytes: 95_000_000_000 }.with_used(used * 1_000_000_000);
-            NodeStats { space: Some(space), used_percent: space.percent(), ..NodeStats::default() }
+            DriveStats { space: Some(space), used_percent: space.percent(), ..DriveStats::default() }
         };
-        (1..).map(NodeId).zip(gigabytes.iter().map(stats)).collect()
+        (1..).map(DriveId).zip(gigabytes.iter().map(stats)).collect()
     }
 
     /// Returns the state of node 1 after each of `steps`, which are 30 seconds apart.
@@ -232,8 +238,8 @@ mod tests {
             let change =
                 monitor.due_change(&map, &used(gigabytes), MonoTime::default() + nth * REWEIGHT_INTERVAL);
             map = change.map_or(map.clone(), |change| map.apply(&change).expect("accepted"));
-            let space = space_of(&map, NodeId(1));
-            assert!(!space.is_bypassed || !map.sync.is_in_sync(NodeId(1)));
+            let space = space_of(&map, DriveId(1));
+            assert!(!space.is_bypassed || !map.sync.is_in_sync(DriveId(1)));
             (space.fullness, space.is_bypassed, space.weight_cut_percent)
         };
         (0..).zip(steps).map(step).collect()
@@ -257,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_fills_alone_is_bypassed_and_loses_weight_until_it_has_space_like_the_others() {
+    fn a_drive_that_fills_alone_is_bypassed_and_loses_weight_until_it_has_space_like_the_others() {
         use Fullness::*;
         let steps: [&[u64]; 6] =
             [&[95, 9, 9, 9], &[95, 9, 9, 9], &[95, 91, 91, 91], &[86, 9, 9, 9], &[50, 9, 9, 9], &[9; 4]];
@@ -276,22 +282,22 @@ mod tests {
     }
 
     #[test]
-    fn a_node_stays_full_until_the_pgs_that_dropped_it_have_a_second_replica() {
+    fn a_drive_stays_full_until_the_pgs_that_dropped_it_have_a_second_replica() {
         let observe = |map: &ClusterMap, gigabytes: &[u64]| {
             let change = SpaceMonitor::default().due_change(map, &used(gigabytes), MonoTime::default());
             map.apply(&change.expect("a change is due")).expect("accepted")
         };
         let mut map = observe(&cluster(3), &[9, 95, 9]);
         let mapping = std::sync::Arc::make_mut(&mut map.pgs[0]);
-        mapping.primary = NodeId(1);
-        mapping.acting = vec![NodeId(1)];
+        mapping.primary = DriveId(1);
+        mapping.acting = vec![DriveId(1)];
 
         let mut map = observe(&map, &[9; 3]);
-        assert!(stria_placement::refuses_single_copy(&map, stria_base::PgId(0), NodeId(1)));
-        assert!(!space_of(&map, NodeId(2)).is_bypassed, "it may rejoin");
+        assert!(stria_placement::refuses_single_copy(&map, stria_base::PgId(0), DriveId(1)));
+        assert!(!space_of(&map, DriveId(2)).is_bypassed, "it may rejoin");
 
-        std::sync::Arc::make_mut(&mut map.pgs[0]).acting.push(NodeId(3));
-        assert_eq!(space_of(&observe(&map, &[9; 3]), NodeId(2)).fullness, Fullness::Normal);
+        std::sync::Arc::make_mut(&mut map.pgs[0]).acting.push(DriveId(3));
+        assert_eq!(space_of(&observe(&map, &[9; 3]), DriveId(2)).fullness, Fullness::Normal);
     }
 
     #[test]
@@ -313,8 +319,8 @@ mod tests {
                 stats.erasure.fragment_bytes = gigabytes * 1_000_000_000;
                 stats.erasure.add_body(2, gigabytes * 500_000_000);
             }
-            let map = map.apply(&MapChange::SetState(NodeId(4), NodeState::Leaving)).expect("accepted");
-            overfilled_node(&predicted_bytes(&map, &Forecast::of(&map), &stats), &stats)
+            let map = map.apply(&MapChange::SetState(DriveId(4), DriveState::Leaving)).expect("accepted");
+            overfilled_drive(&predicted_bytes(&map, &Forecast::of(&map), &stats), &stats)
                 .map(|(_, it)| it.percent())
         };
         assert_eq!([42, 43].map(overfilled), [None, Some(86)], "each drive gets all objects");

@@ -35,22 +35,22 @@ use std::{
 use stria_base::{BucketId, BucketState, BucketStates};
 use stria_locks::{LockChange, Locks};
 use stria_placement::{
-    ClusterMap, MapChange, Node, NodeId, NodeLiveness, NodeState, RebalanceLimits, initial_mappings,
+    ClusterMap, Drive, DriveId, DriveLiveness, DriveState, MapChange, RebalanceLimits, initial_mappings,
 };
 
 use crate::{
-    HEARTBEAT_TIMEOUT, MembershipChange, MonoTime, NodeStats, Peer, Peers, RaftFailure, RaftStatus, clock,
+    DriveStats, HEARTBEAT_TIMEOUT, MembershipChange, MonoTime, Peer, Peers, RaftFailure, RaftStatus, clock,
+    drive_stats,
     hold_down::HoldDownTracker,
     hot_spots::HotSpotDetector,
     lock_leases::LockLeaseTable,
-    node_stats,
     partial_partition::{PartialPartitionDetector, connectivity},
     phi_accrual::PhiAccrual,
     planner::Planner,
     positions::PositionRecorder,
     reachable_peers,
     rejoin::RejoinScheduler,
-    slow_drives::{SlowFlagChange, SlowNodeDetector, hung_nodes, is_storage_node, write_latencies},
+    slow_drives::{SlowDriveDetector, SlowFlagChange, hung_drives, is_storage_drive, write_latencies},
     space::SpaceMonitor,
     voters::{next_membership_change, next_removal},
 };
@@ -72,9 +72,9 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug)]
 pub struct SupervisorConfig {
     /// The node on which this supervisor runs.
-    pub node: NodeId,
+    pub drive: DriveId,
     /// Number of nodes that must register before a new cluster gets its first PG mappings.
-    pub initial_nodes: usize,
+    pub initial_drives: usize,
     /// Number of PGs in a new cluster.
     pub pg_count: u16,
     /// Rebalancing waits until no node has gone up or down for this long, so that a flapping node
@@ -94,10 +94,10 @@ pub struct SupervisorConfig {
 impl SupervisorConfig {
     /// Returns the settings that the server uses.
     #[must_use]
-    pub fn new(node: NodeId, initial_nodes: usize, pg_count: u16) -> Self {
+    pub fn new(drive: DriveId, initial_drives: usize, pg_count: u16) -> Self {
         Self {
-            node,
-            initial_nodes,
+            drive,
+            initial_drives,
             pg_count,
             rebalance_delay: Duration::from_secs(10),
             rebalance_limits: RebalanceLimits { primaries: 64, backfills: 16 },
@@ -122,9 +122,9 @@ pub struct Observations<'a> {
     /// The latest heartbeat of each peer.
     pub peers: &'a Peers,
     /// How far each node's wall clock is ahead of the cluster time, in milliseconds.
-    pub clock_skew_ms: &'a BTreeMap<NodeId, i64>,
+    pub clock_skew_ms: &'a BTreeMap<DriveId, i64>,
     /// The local node's statistics.
-    pub local_stats: NodeStats,
+    pub local_stats: DriveStats,
     /// Whether the local node's data cores are serving requests.
     pub is_serving: bool,
     /// Whether a leader with a quorum has recently responded to the local node.
@@ -165,14 +165,14 @@ pub enum SupervisorEvent {
     /// The supervisor is about to mark a node down.
     MarkingDown {
         /// The affected node.
-        node: NodeId,
+        drive: DriveId,
         /// The failure that was detected.
         reason: DownReason,
     },
     /// The supervisor is about to set or clear a node's slow flag.
     ChangingSlowFlag {
         /// The affected node.
-        node: NodeId,
+        drive: DriveId,
         /// The new value of the flag.
         is_slow: bool,
         /// The node's WAL flush latency, plus the round trip of a slow link.
@@ -183,7 +183,7 @@ pub enum SupervisorEvent {
     /// A node has stepped down for a stall, and gets no primaries back for a while.
     HoldingDown {
         /// The affected node.
-        node: NodeId,
+        drive: DriveId,
         /// The length of the hold-down.
         duration: Duration,
     },
@@ -238,12 +238,12 @@ enum Liveness {
 
 impl Liveness {
     /// Whether the node's entry in the map must change to reflect this verdict.
-    fn contradicts(self, node: &Node) -> bool {
+    fn contradicts(self, drive: &Drive) -> bool {
         match self {
             // The last heartbeat of a stopped node may still look recent.
-            Self::Up => !node.is_up && !node.has_stopped,
+            Self::Up => !drive.is_up && !drive.has_stopped,
             // If the node has completed a graceful shutdown, peering must stop waiting for it.
-            Self::Down(_) => node.is_up || node.is_stopping,
+            Self::Down(_) => drive.is_up || drive.is_stopping,
             Self::Unknown => false,
         }
     }
@@ -253,7 +253,7 @@ impl Liveness {
 #[derive(Default)]
 struct LeaderTimers {
     lock_leases: LockLeaseTable,
-    slow_nodes: SlowNodeDetector,
+    slow_drives: SlowDriveDetector,
     hot_spots: HotSpotDetector,
     rejoins: RejoinScheduler,
     space: SpaceMonitor,
@@ -262,7 +262,7 @@ struct LeaderTimers {
     /// When the leader first saw each bucket deletion, or last tried to abort it.
     deletions: BTreeMap<BucketId, MonoTime>,
     /// When the leader first saw each active node as down.
-    down_since: BTreeMap<NodeId, MonoTime>,
+    down_since: BTreeMap<DriveId, MonoTime>,
 }
 
 /// Decides how the cluster map and the Raft membership must change. See the module documentation.
@@ -273,7 +273,7 @@ pub struct Supervisor {
     /// The time of the last tick, unless it returned commands, which may delay the next one.
     idle_since: Option<MonoTime>,
     /// The nodes that were up at the last tick, and the time at which that set last changed.
-    up: BTreeSet<NodeId>,
+    up: BTreeSet<DriveId>,
     up_changed_at: MonoTime,
     /// When a peer last reported that it reaches this node. Advances on every tick on a follower.
     reached_at: MonoTime,
@@ -282,7 +282,7 @@ pub struct Supervisor {
     /// The unavailable PGs as last logged.
     unavailable: Vec<u16>,
     /// The heartbeat history of each peer. Followers keep it too, for when they are elected.
-    heartbeats: BTreeMap<NodeId, PhiAccrual>,
+    heartbeats: BTreeMap<DriveId, PhiAccrual>,
     /// Followers track these too, so that they outlast an election.
     hold_downs: HoldDownTracker,
     planner: Planner,
@@ -313,7 +313,7 @@ impl Supervisor {
     pub fn tick(&mut self, now: MonoTime, observed: &Observations<'_>) -> Vec<SupervisorCommand> {
         if self.idle_since.is_some_and(|since| now.duration_since(since) >= PAUSE_MIN) {
             (self.running_since, self.reached_at) = (now, now);
-            self.timers.slow_nodes = SlowNodeDetector::default();
+            self.timers.slow_drives = SlowDriveDetector::default();
         }
         let commands = self.decide(now, observed);
         self.idle_since = commands.is_empty().then_some(now);
@@ -322,8 +322,8 @@ impl Supervisor {
 
     fn decide(&mut self, now: MonoTime, observed: &Observations<'_>) -> Vec<SupervisorCommand> {
         let Observations { map, raft, peers, .. } = *observed;
-        let local = self.config.node;
-        let up = map.nodes.iter().filter(|(_, node)| node.is_up).map(|(id, _)| *id).collect();
+        let local = self.config.drive;
+        let up = map.drives.iter().filter(|(_, drive)| drive.is_up).map(|(id, _)| *id).collect();
         if self.up != up {
             (self.up, self.up_changed_at) = (up, now);
         }
@@ -375,21 +375,21 @@ impl Supervisor {
         now: MonoTime,
     ) -> Option<(MapChange, Vec<SupervisorEvent>)> {
         let map = observed.map;
-        let stats = node_stats(observed.peers, self.config.node, observed.local_stats, now);
+        let stats = drive_stats(observed.peers, self.config.drive, observed.local_stats, now);
         let space = self.timers.space.due_change(map, &stats, now);
         let latencies = write_latencies(&stats);
-        let slow = self.timers.slow_nodes.detect(map, &latencies, now);
-        let mut impaired = hung_nodes(map, &stats);
+        let slow = self.timers.slow_drives.detect(map, &latencies, now);
+        let mut impaired = hung_drives(map, &stats);
         // A node that has used up its metadata reserve reports a flush that does not complete.
         for (id, reason) in &mut impaired {
-            if *reason == DownReason::HungDrive && is_metadata_full(observed, self.config.node, *id) {
+            if *reason == DownReason::HungDrive && is_metadata_full(observed, self.config.drive, *id) {
                 *reason = DownReason::MetadataFull;
             }
         }
-        if impaired.keys().all(|id| !map.nodes[id].is_up) {
-            let connectivity = connectivity(observed.peers, self.config.node, now);
+        if impaired.keys().all(|id| !map.drives[id].is_up) {
+            let connectivity = connectivity(observed.peers, self.config.drive, now);
             let detector = &mut self.timers.partial_partitions;
-            for id in detector.detect(map, &connectivity, &stats, self.config.node, now) {
+            for id in detector.detect(map, &connectivity, &stats, self.config.drive, now) {
                 impaired.entry(id).or_insert(DownReason::PartialPartition);
             }
         }
@@ -403,17 +403,17 @@ impl Supervisor {
             .or_else(|| self.mapping_change(map, now).map(without_event))
             .or_else(|| rejoin.or(relief).map(without_event))
             .or_else(|| next_removal(map, observed.raft).map(without_event))
-            .or_else(|| self.node_to_mark_out(map, &impaired, now).map(without_event))
+            .or_else(|| self.drive_to_mark_out(map, &impaired, now).map(without_event))
             .or_else(|| {
-                let SlowFlagChange { node, is_slow, latency } = slow?;
+                let SlowFlagChange { drive, is_slow, latency } = slow?;
                 let event = SupervisorEvent::ChangingSlowFlag {
-                    node,
+                    drive,
                     is_slow,
                     latency: latency.own,
                     typical_latency: latency.typical,
                 };
                 Some((
-                    MapChange::SetSlow { node, incarnation: map.nodes[&node].incarnation, is_slow },
+                    MapChange::SetSlow { drive, incarnation: map.drives[&drive].incarnation, is_slow },
                     vec![event],
                 ))
             })
@@ -424,23 +424,23 @@ impl Supervisor {
     fn liveness_change(
         &self,
         observed: &Observations<'_>,
-        impaired: &BTreeMap<NodeId, DownReason>,
+        impaired: &BTreeMap<DriveId, DownReason>,
         now: MonoTime,
     ) -> Option<(MapChange, Vec<SupervisorEvent>)> {
         if !observed.map.has_mappings() {
             return None;
         }
-        let (mut nodes, mut events) = (Vec::new(), Vec::new());
+        let (mut drives, mut events) = (Vec::new(), Vec::new());
         for (id, liveness) in self.new_verdicts(observed, impaired, now) {
-            let Node { incarnation, is_stopping, .. } = observed.map.nodes[&id];
-            nodes.push(NodeLiveness { node: id, incarnation, is_up: liveness == Liveness::Up });
+            let Drive { incarnation, is_stopping, .. } = observed.map.drives[&id];
+            drives.push(DriveLiveness { drive: id, incarnation, is_up: liveness == Liveness::Up });
             if let Liveness::Down(reason) = liveness
                 && !is_stopping
             {
-                events.push(SupervisorEvent::MarkingDown { node: id, reason });
+                events.push(SupervisorEvent::MarkingDown { drive: id, reason });
             }
         }
-        (!nodes.is_empty()).then_some((MapChange::SetLivenessOfNodes(nodes), events))
+        (!drives.is_empty()).then_some((MapChange::SetLivenessOfDrives(drives), events))
     }
 
     /// Returns the verdicts that contradict the map. `impaired` has the nodes that must be down
@@ -448,18 +448,18 @@ impl Supervisor {
     fn new_verdicts(
         &self,
         observed: &Observations<'_>,
-        impaired: &BTreeMap<NodeId, DownReason>,
+        impaired: &BTreeMap<DriveId, DownReason>,
         now: MonoTime,
-    ) -> BTreeMap<NodeId, Liveness> {
+    ) -> BTreeMap<DriveId, Liveness> {
         // Each verdict takes the earlier ones into account. Otherwise two replicas of a PG could
         // both be marked down because neither is the last one.
         let mut map = Arc::clone(observed.map);
         let mut verdicts = BTreeMap::new();
-        for (id, node) in observed.map.nodes.iter().filter(|(id, _)| !impaired.contains_key(id)) {
-            let liveness = self.liveness(&Observations { map: &map, ..*observed }, *id, node, now);
-            if liveness.contradicts(node) {
-                let nodes = &mut Arc::make_mut(&mut map).nodes;
-                nodes.entry(*id).and_modify(|node| node.is_up = liveness == Liveness::Up);
+        for (id, drive) in observed.map.drives.iter().filter(|(id, _)| !impaired.contains_key(id)) {
+            let liveness = self.liveness(&Observations { map: &map, ..*observed }, *id, drive, now);
+            if liveness.contradicts(drive) {
+                let drives = &mut Arc::make_mut(&mut map).drives;
+                drives.entry(*id).and_modify(|drive| drive.is_up = liveness == Liveness::Up);
                 verdicts.insert(*id, liveness);
             }
         }
@@ -467,25 +467,25 @@ impl Supervisor {
         // map. If they do not, the next tick decides again.
         if verdicts.is_empty() {
             let down = impaired.iter().map(|(id, reason)| (*id, Liveness::Down(*reason)));
-            verdicts.extend(down.filter(|(id, liveness)| liveness.contradicts(&observed.map.nodes[id])));
+            verdicts.extend(down.filter(|(id, liveness)| liveness.contradicts(&observed.map.drives[id])));
         }
         verdicts
     }
 
     /// Determines a node's liveness from heartbeats alone.
-    fn liveness(&self, observed: &Observations<'_>, id: NodeId, node: &Node, now: MonoTime) -> Liveness {
+    fn liveness(&self, observed: &Observations<'_>, id: DriveId, drive: &Drive, now: MonoTime) -> Liveness {
         // Mark the leader and its siblings down if no other host can connect to them. Requests
         // cannot be forwarded to their primaries then, so these must fail over.
         if now.duration_since(self.reached_at) >= HEARTBEAT_TIMEOUT
-            && is_on_host(observed.peers, self.config.node, id)
+            && is_on_host(observed.peers, self.config.drive, id)
             && !observed.map.is_last_replica(id)
         {
             return Liveness::Down(DownReason::NoInboundConnections);
         }
-        let is_serving = if id == self.config.node {
+        let is_serving = if id == self.config.drive {
             observed.is_serving
         } else {
-            let peer = observed.peers.get(&id).filter(|peer| peer.heartbeat.incarnation == node.incarnation);
+            let peer = observed.peers.get(&id).filter(|peer| peer.heartbeat.incarnation == drive.incarnation);
             let last_seen = peer.map(|peer| peer.last_seen).unwrap_or_default();
             let silence = now.duration_since(last_seen.max(self.running_since));
             let suspects = |history: &PhiAccrual| history.suspects(silence, self.config.phi_threshold);
@@ -505,7 +505,7 @@ impl Supervisor {
     /// Returns the initial PG mappings, or the remappings for failover and rebalancing.
     fn mapping_change(&mut self, map: &ClusterMap, now: MonoTime) -> Option<MapChange> {
         if !map.has_mappings() {
-            let is_complete = map.nodes.len() >= self.config.initial_nodes;
+            let is_complete = map.drives.len() >= self.config.initial_drives;
             return is_complete.then(|| MapChange::SetMappings(initial_mappings(map, self.config.pg_count)));
         }
         let may_rebalance = !map.rebalance_paused && self.is_membership_stable(now);
@@ -517,10 +517,10 @@ impl Supervisor {
     /// Whether this leader should hand over to another voter, because its own drive is slow or full
     /// and so delays every change of the map.
     fn should_resign(&mut self, observed: &Observations<'_>, now: MonoTime) -> bool {
-        let node = |id: &NodeId| observed.map.nodes.get(id);
-        let is_impaired = |node: &Node| node.is_slow || node.space.is_bypassed;
-        let is_due = node(&self.config.node).is_some_and(is_impaired)
-            && observed.raft.voters.iter().filter_map(node).any(|other| other.is_up && !is_impaired(other))
+        let drive = |id: &DriveId| observed.map.drives.get(id);
+        let is_impaired = |drive: &Drive| drive.is_slow || drive.space.is_bypassed;
+        let is_due = drive(&self.config.drive).is_some_and(is_impaired)
+            && observed.raft.voters.iter().filter_map(drive).any(|other| other.is_up && !is_impaired(other))
             && self.resigned_at.is_none_or(|at| now.duration_since(at) >= RESIGNATION_INTERVAL);
         if is_due {
             self.resigned_at = Some(now);
@@ -531,26 +531,26 @@ impl Supervisor {
     /// Returns the change that marks a node out after the down-out interval, provided that enough
     /// nodes are up to hold all replicas and rebalancing is not paused. The nodes of an excluded
     /// host are intact, and are not marked out.
-    fn node_to_mark_out(
+    fn drive_to_mark_out(
         &mut self,
         map: &ClusterMap,
-        impaired: &BTreeMap<NodeId, DownReason>,
+        impaired: &BTreeMap<DriveId, DownReason>,
         now: MonoTime,
     ) -> Option<MapChange> {
         let down_since = &mut self.timers.down_since;
-        let is_down = |id: &NodeId| {
-            map.nodes.get(id).is_some_and(|node| !node.is_up && node.state == NodeState::Active)
+        let is_down = |id: &DriveId| {
+            map.drives.get(id).is_some_and(|drive| !drive.is_up && drive.state == DriveState::Active)
                 && impaired.get(id) != Some(&DownReason::PartialPartition)
         };
         down_since.retain(|id, _| is_down(id));
-        for id in map.nodes.keys().filter(|id| is_down(id)) {
+        for id in map.drives.keys().filter(|id| is_down(id)) {
             down_since.entry(*id).or_insert(now);
         }
-        let up = map.nodes.values().filter(|node| node.is_up && is_storage_node(node)).count();
+        let up = map.drives.values().filter(|drive| drive.is_up && is_storage_drive(drive)).count();
         let (id, _) = down_since
             .iter()
             .find(|(_, since)| now.duration_since(**since) >= self.config.down_out_interval)?;
-        (up >= map.replicas() && !map.rebalance_paused).then_some(MapChange::SetState(*id, NodeState::Out))
+        (up >= map.replicas() && !map.rebalance_paused).then_some(MapChange::SetState(*id, DriveState::Out))
     }
 
     /// Returns a bucket whose deletion has exceeded [`BUCKET_DELETION_TIMEOUT`].
@@ -578,42 +578,43 @@ impl Supervisor {
     }
 }
 
-fn exit_reason(local: NodeId, observed: &Observations<'_>) -> Option<ExitReason> {
+fn exit_reason(local: DriveId, observed: &Observations<'_>) -> Option<ExitReason> {
     if let Some(RaftFailure::Storage(error)) = &observed.raft.failure {
         return Some(ExitReason::RaftStorageFailed(error.clone()));
     }
     // A removed node no longer receives the Raft log, so it learns of its removal from heartbeats.
-    let mut entries = observed.peers.values().filter_map(|peer| peer.heartbeat.nodes.get(&local));
-    (!observed.has_quorum && entries.any(|node| node.state == NodeState::Removed))
+    let mut entries = observed.peers.values().filter_map(|peer| peer.heartbeat.drives.get(&local));
+    (!observed.has_quorum && entries.any(|drive| drive.state == DriveState::Removed))
         .then_some(ExitReason::Removed)
 }
 
 /// Returns the change that replaces this node's loopback address in the map with the address that
 /// peers use. A machine's own host name often resolves to `127.0.1.1` locally.
-fn address_correction(map: &ClusterMap, local: NodeId, external: Option<SocketAddr>) -> Option<MapChange> {
-    let (node, external) = (map.nodes.get(&local)?, external?);
-    let registered: SocketAddr = node.address.parse().ok()?;
+fn address_correction(map: &ClusterMap, local: DriveId, external: Option<SocketAddr>) -> Option<MapChange> {
+    let (drive, external) = (map.drives.get(&local)?, external?);
+    let registered: SocketAddr = drive.address.parse().ok()?;
     let is_better = registered.ip().is_loopback() && !external.ip().is_loopback();
-    is_better.then(|| MapChange::RegisterNode(local, Node { address: external.to_string(), ..node.clone() }))
+    is_better
+        .then(|| MapChange::RegisterDrive(local, Drive { address: external.to_string(), ..drive.clone() }))
 }
 
 /// Whether a reachable node of another host reports that it can reach `local`.
-fn is_reached_by_a_peer(peers: &Peers, local: NodeId, now: MonoTime) -> bool {
+fn is_reached_by_a_peer(peers: &Peers, local: DriveId, now: MonoTime) -> bool {
     reachable_peers(peers, now)
         .any(|(_, peer)| !peer.is_sibling() && peer.heartbeat.reachable.contains(&local))
 }
 
 /// Whether the file system with the metadata of `node` is full.
-fn is_metadata_full(observed: &Observations<'_>, local: NodeId, node: NodeId) -> bool {
-    if node == local {
+fn is_metadata_full(observed: &Observations<'_>, local: DriveId, drive: DriveId) -> bool {
+    if drive == local {
         return observed.raft.is_stalled;
     }
-    observed.peers.get(&node).is_some_and(|peer| peer.heartbeat.is_metadata_full)
+    observed.peers.get(&drive).is_some_and(|peer| peer.heartbeat.is_metadata_full)
 }
 
 /// Whether `node` runs in the process of `local`.
-fn is_on_host(peers: &Peers, local: NodeId, node: NodeId) -> bool {
-    node == local || peers.get(&node).is_some_and(Peer::is_sibling)
+fn is_on_host(peers: &Peers, local: DriveId, drive: DriveId) -> bool {
+    drive == local || peers.get(&drive).is_some_and(Peer::is_sibling)
 }
 
 #[cfg(test)]

@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stria_placement::{
-    ClusterMap, ErasureStats, FailureDomains, NodeId, PgMapping, is_up_and_in_sync, quorum,
+    ClusterMap, DriveId, ErasureStats, FailureDomains, PgMapping, is_up_and_in_sync, quorum,
 };
 
-use crate::{NodeStats, redundancy::unavailable_pgs};
+use crate::{DriveStats, redundancy::unavailable_pgs};
 
 /// Numbers of failure domains that may fail at the same time, whichever they are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,10 +47,10 @@ pub enum StopError {
 /// The quorums of a cluster, and the nodes that count towards them now.
 pub struct Quorums<'a> {
     map: &'a ClusterMap,
-    voters: &'a BTreeSet<NodeId>,
+    voters: &'a BTreeSet<DriveId>,
     /// The nodes that are up, in sync, and have no corrupt or incomplete replica. Heartbeats do not
     /// say which replicas those are, so none of such a node's replicas counts.
-    usable: BTreeSet<NodeId>,
+    usable: BTreeSet<DriveId>,
     lagging_replicas: u64,
     /// The margins of the coded bodies, including the next one.
     erasure: ErasureStats,
@@ -61,21 +61,21 @@ impl<'a> Quorums<'a> {
     #[must_use]
     pub fn new(
         map: &'a ClusterMap,
-        voters: &'a BTreeSet<NodeId>,
-        stats: &BTreeMap<NodeId, NodeStats>,
+        voters: &'a BTreeSet<DriveId>,
+        stats: &BTreeMap<DriveId, DriveStats>,
     ) -> Self {
-        let is_intact = |id: &NodeId| {
+        let is_intact = |id: &DriveId| {
             let as_learner = || map.pgs.iter().filter(|mapping| mapping.learners.contains(id)).count() as u64;
             stats.get(id).is_some_and(|stats| {
                 stats.corrupt_replicas == 0
                     && (stats.pgs_backfilling == 0 || stats.pgs_backfilling <= as_learner())
             })
         };
-        let usable = map.nodes.keys().copied().filter(|id| is_up_and_in_sync(map, *id) && is_intact(id));
+        let usable = map.drives.keys().copied().filter(|id| is_up_and_in_sync(map, *id) && is_intact(id));
         let lagging_replicas = stats.values().map(|stats| stats.lagging_replicas).sum();
         let mut erasure = ErasureStats::sum(stats.values().map(|stats| &stats.erasure));
         // A body that lacks a fragment reaches the statistics only with the next heartbeat.
-        if erasure.margin().is_none() || map.storage_nodes().any(|(id, _)| !map.sync.is_in_sync(id)) {
+        if erasure.margin().is_none() || map.storage_drives().any(|(id, _)| !map.sync.is_in_sync(id)) {
             erasure.merge(&ErasureStats::of_new_body(map));
         }
         Self { map, voters, usable: usable.collect(), lagging_replicas, erasure }
@@ -87,12 +87,12 @@ impl<'a> Quorums<'a> {
         if !unavailable_pgs(self.map).is_empty() {
             return Tolerance::default();
         }
-        let spare = |nodes: &[NodeId], needed| {
-            spare_domains(domains, nodes.iter().copied().filter(|id| self.usable.contains(id)), needed)
+        let spare = |drives: &[DriveId], needed| {
+            spare_domains(domains, drives.iter().copied().filter(|id| self.usable.contains(id)), needed)
         };
         let pgs = || self.map.pgs.iter();
         let of_pgs =
-            pgs().flat_map(|mapping| pg_quorums(mapping).map(|(nodes, needed)| spare(nodes, needed)));
+            pgs().flat_map(|mapping| pg_quorums(mapping).map(|(drives, needed)| spare(drives, needed)));
         let of_raft = spare_domains(domains, self.live_voters(), quorum::write(self.voters.len()));
         let of_fragments = self.erasure.tolerated_failures(self.map, domains);
         let of_rows = pgs().map(|mapping| spare(&mapping.last_acting, 1)).min().unwrap_or(0);
@@ -106,18 +106,18 @@ impl<'a> Quorums<'a> {
     ///
     /// # Errors
     /// See [`StopError`].
-    pub fn check_stop(&self, stopped: &BTreeSet<NodeId>) -> Result<(), StopError> {
+    pub fn check_stop(&self, stopped: &BTreeSet<DriveId>) -> Result<(), StopError> {
         let (remaining, voters) =
             (self.live_voters().filter(|id| !stopped.contains(id)).count(), self.voters.len());
         if remaining < quorum::write(voters) {
             return Err(StopError::NoRaftQuorum { remaining, voters });
         }
-        let remains = |id: &&NodeId| self.usable.contains(id) && !stopped.contains(id);
+        let remains = |id: &&DriveId| self.usable.contains(id) && !stopped.contains(id);
         let is_lost = |mapping: &PgMapping| {
             let mut quorums = pg_quorums(mapping).into_iter();
             stopped.iter().any(|id| mapping.includes(*id))
                 && (mapping.is_blocked
-                    || quorums.any(|(nodes, needed)| nodes.iter().filter(remains).count() < needed))
+                    || quorums.any(|(drives, needed)| drives.iter().filter(remains).count() < needed))
         };
         match (self.map.pgs.iter().filter(|mapping| is_lost(mapping)).count(), self.lagging_replicas) {
             (0, 0) if self.erasure.survives_without(self.map, stopped) => Ok(()),
@@ -127,22 +127,26 @@ impl<'a> Quorums<'a> {
         }
     }
 
-    fn live_voters(&self) -> impl Iterator<Item = NodeId> {
-        self.voters.iter().copied().filter(|id| self.map.count_up_nodes(&[*id]) == 1)
+    fn live_voters(&self) -> impl Iterator<Item = DriveId> {
+        self.voters.iter().copied().filter(|id| self.map.count_up_drives(&[*id]) == 1)
     }
 }
 
 /// Returns the sets of nodes that a PG needs in order to serve, each with its quorum.
-pub(crate) fn pg_quorums(mapping: &PgMapping) -> [(&[NodeId], usize); 2] {
+pub(crate) fn pg_quorums(mapping: &PgMapping) -> [(&[DriveId], usize); 2] {
     // Of two replicas, the survivor continues alone.
     let to_write = if mapping.acting.len() == 2 { 1 } else { quorum::write(mapping.acting.len()) };
     [(&mapping.acting, to_write), (&mapping.last_acting, quorum::peering(mapping.last_acting.len()))]
 }
 
 /// Returns how many domains may fail, whichever they are, such that `needed` of `nodes` remain.
-pub fn spare_domains(domains: &FailureDomains, nodes: impl Iterator<Item = NodeId>, needed: usize) -> usize {
+pub fn spare_domains(
+    domains: &FailureDomains,
+    drives: impl Iterator<Item = DriveId>,
+    needed: usize,
+) -> usize {
     let mut sizes = BTreeMap::<usize, usize>::new();
-    nodes.for_each(|id| *sizes.entry(domains.domain(id)).or_default() += 1);
+    drives.for_each(|id| *sizes.entry(domains.domain(id)).or_default() += 1);
     let mut sizes: Vec<usize> = sizes.into_values().collect();
     sizes.sort_unstable();
     // The smallest domains are the last to fail.
@@ -151,7 +155,7 @@ pub fn spare_domains(domains: &FailureDomains, nodes: impl Iterator<Item = NodeI
 
 #[cfg(test)]
 mod tests {
-    use stria_placement::{DomainLevel, Location, MapChange, Node, NodeState, initial_mappings};
+    use stria_placement::{DomainLevel, Drive, DriveState, Location, MapChange, initial_mappings};
 
     use super::*;
     use crate::{redundancy::RedundancySummary, settled_voters};
@@ -159,25 +163,25 @@ mod tests {
     /// Each letter is the host of one node. A capital is a witness.
     fn cluster(hosts: &str) -> ClusterMap {
         let mut map = ClusterMap::default();
-        for (id, host) in (1..).map(NodeId).zip(hosts.chars()) {
-            let state = if host.is_uppercase() { NodeState::Witness } else { NodeState::Active };
+        for (id, host) in (1..).map(DriveId).zip(hosts.chars()) {
+            let state = if host.is_uppercase() { DriveState::Witness } else { DriveState::Active };
             let location = Location { host: host.into(), ..Location::default() };
-            let node = Node { location, state, is_up: true, ..Node::default() };
-            map = map.apply(&MapChange::RegisterNode(id, node)).expect("new");
+            let drive = Drive { location, state, is_up: true, ..Drive::default() };
+            map = map.apply(&MapChange::RegisterDrive(id, drive)).expect("new");
         }
         map.apply(&MapChange::SetMappings(initial_mappings(&map, 256))).expect("accepted")
     }
 
-    fn healthy(map: &ClusterMap) -> BTreeMap<NodeId, NodeStats> {
-        map.nodes.keys().map(|id| (*id, NodeStats::default())).collect()
+    fn healthy(map: &ClusterMap) -> BTreeMap<DriveId, DriveStats> {
+        map.drives.keys().map(|id| (*id, DriveStats::default())).collect()
     }
 
     /// Returns the service and data tolerance for nodes, and then for hosts.
-    fn tolerated(map: &ClusterMap, stats: &BTreeMap<NodeId, NodeStats>) -> [(usize, usize); 2] {
+    fn tolerated(map: &ClusterMap, stats: &BTreeMap<DriveId, DriveStats>) -> [(usize, usize); 2] {
         let voters = settled_voters(map);
         let quorums = Quorums::new(map, &voters, stats);
         let of = |level| quorums.tolerance(&FailureDomains::at(map, level));
-        [DomainLevel::Node, DomainLevel::Host].map(of).map(|it| (it.service, it.data))
+        [DomainLevel::Drive, DomainLevel::Host].map(of).map(|it| (it.service, it.data))
     }
 
     #[test]
@@ -200,14 +204,14 @@ mod tests {
     fn damage_lowers_the_tolerance_and_unavailable_pgs_leave_none() {
         let mut map = cluster("abc");
         for damage in [
-            NodeStats { corrupt_replicas: 1, ..NodeStats::default() },
-            NodeStats { pgs_backfilling: 1, ..NodeStats::default() },
+            DriveStats { corrupt_replicas: 1, ..DriveStats::default() },
+            DriveStats { pgs_backfilling: 1, ..DriveStats::default() },
         ] {
             let mut stats = healthy(&map);
-            stats.insert(NodeId(2), damage);
+            stats.insert(DriveId(2), damage);
             assert_eq!(tolerated(&map, &stats), [(0, 1); 2]);
         }
-        map.nodes.get_mut(&NodeId(1)).expect("exists").is_up = false;
+        map.drives.get_mut(&DriveId(1)).expect("exists").is_up = false;
         assert_eq!(tolerated(&map, &healthy(&map)), [(0, 0); 2], "its PGs have not failed over");
     }
 
@@ -216,22 +220,22 @@ mod tests {
         for (hosts, expected) in
             [("aaaa", [(0, 1), (0, 0)]), ("aaaaaaaaaaaa", [(1, 3), (0, 0)]), ("aabbcc", [(1, 2), (0, 1)])]
         {
-            let slow = MapChange::SetSlow { node: NodeId(2), incarnation: 0, is_slow: true };
+            let slow = MapChange::SetSlow { drive: DriveId(2), incarnation: 0, is_slow: true };
             let map = cluster(hosts).apply(&slow).expect("known");
             assert_eq!(tolerated(&map, &healthy(&map)), expected, "{hosts}");
         }
     }
 
     #[test]
-    fn a_lagging_replica_of_a_slow_node_is_missing_only_once() {
+    fn a_lagging_replica_of_a_slow_drive_is_missing_only_once() {
         let missing = |map: &ClusterMap, lagging_replicas| {
             let mut stats = healthy(map);
-            stats.insert(NodeId(1), NodeStats { lagging_replicas, ..NodeStats::default() });
+            stats.insert(DriveId(1), DriveStats { lagging_replicas, ..DriveStats::default() });
             RedundancySummary::of(map, &stats).missing_replicas
         };
         let map = cluster("abc");
         assert_eq!(missing(&map, 11), 11);
-        let slow = MapChange::SetSlow { node: NodeId(2), incarnation: 0, is_slow: true };
+        let slow = MapChange::SetSlow { drive: DriveId(2), incarnation: 0, is_slow: true };
         let map = map.apply(&slow).expect("known");
         assert_eq!([0, 11, 300].map(|lagging| missing(&map, lagging)), [256, 256, 300]);
     }
@@ -240,26 +244,26 @@ mod tests {
     fn the_least_redundant_coded_body_limits_the_tolerance() {
         let map = cluster("aaaaaaaaaaaa");
         let (voters, mut stats) = (settled_voters(&map), healthy(&map));
-        stats.entry(NodeId(5)).or_default().erasure.add_body(1, 100);
+        stats.entry(DriveId(5)).or_default().erasure.add_body(1, 100);
         assert_eq!(tolerated(&map, &stats), [(1, 1), (0, 0)]);
         let check = |ids: &[u16]| {
-            Quorums::new(&map, &voters, &stats).check_stop(&ids.iter().copied().map(NodeId).collect())
+            Quorums::new(&map, &voters, &stats).check_stop(&ids.iter().copied().map(DriveId).collect())
         };
         assert_eq!((check(&[1]), check(&[1, 2])), (Ok(()), Err(StopError::TooFewFragments)));
     }
 
     #[test]
-    fn nodes_may_stop_only_if_all_quorums_remain() {
+    fn drives_may_stop_only_if_all_quorums_remain() {
         let map = cluster("aabbcc");
         let (voters, mut stats) = (settled_voters(&map), healthy(&map));
         let check = |stats: &BTreeMap<_, _>, ids: &[u16]| {
-            Quorums::new(&map, &voters, stats).check_stop(&ids.iter().copied().map(NodeId).collect())
+            Quorums::new(&map, &voters, stats).check_stop(&ids.iter().copied().map(DriveId).collect())
         };
         assert_eq!(check(&stats, &[1, 2]), Ok(()));
         assert_eq!(check(&stats, &[1, 2, 3]), Err(StopError::NoRaftQuorum { remaining: 2, voters: 5 }));
-        stats.insert(NodeId(3), NodeStats { lagging_replicas: 7, ..NodeStats::default() });
+        stats.insert(DriveId(3), DriveStats { lagging_replicas: 7, ..DriveStats::default() });
         assert_eq!(check(&stats, &[1]), Err(StopError::Lagging(7)));
-        stats.remove(&NodeId(3));
+        stats.remove(&DriveId(3));
         assert_eq!(check(&stats, &[1]), Ok(()));
         assert!(matches!(check(&stats, &[1, 2]), Err(StopError::NoPgQuorum(_))));
     }

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use stria_placement::{ClusterMap, NodeId, NodeState, VersionChange};
+use stria_placement::{ClusterMap, DriveId, DriveState, VersionChange};
 
 use crate::{MonoTime, Peers};
 
@@ -20,15 +20,15 @@ pub const AUTO_FINALIZE_DELAY: Duration = Duration::from_secs(24 * 3_600);
 pub fn newest_versions(
     map: &ClusterMap,
     peers: &Peers,
-    local: NodeId,
+    local: DriveId,
     local_version: u16,
     now: MonoTime,
-) -> BTreeMap<NodeId, Option<u16>> {
-    let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
-    let versions = members.map(|(id, node)| {
+) -> BTreeMap<DriveId, Option<u16>> {
+    let members = map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
+    let versions = members.map(|(id, drive)| {
         let peer = peers
             .get(id)
-            .filter(|peer| peer.is_reachable(now) && peer.heartbeat.incarnation == node.incarnation);
+            .filter(|peer| peer.is_reachable(now) && peer.heartbeat.incarnation == drive.incarnation);
         (*id, if *id == local { Some(local_version) } else { peer.map(|peer| peer.heartbeat.version_max) })
     });
     versions.collect()
@@ -49,7 +49,7 @@ pub enum UpgradeStep {
 /// Decides one node's part in the finalization of an upgrade. Every node runs one, so that a change
 /// of the Raft leader does not restart the delay.
 pub struct Finalizer {
-    node: NodeId,
+    drive: DriveId,
     /// The newest protocol version that the node supports.
     version: u16,
     /// Since when no node has been seen with an older binary, starting from a moment at which all
@@ -60,8 +60,8 @@ pub struct Finalizer {
 impl Finalizer {
     /// Creates the finalizer of a node that supports the protocol versions up to `version`.
     #[must_use]
-    pub fn new(node: NodeId, version: u16) -> Self {
-        Self { node, version, upgraded_since: None }
+    pub fn new(drive: DriveId, version: u16) -> Self {
+        Self { drive, version, upgraded_since: None }
     }
 
     /// Returns the next step, if any. `hold` is the version that is on hold on this node.
@@ -78,8 +78,8 @@ impl Finalizer {
         if required > self.version {
             return None;
         }
-        let unprepared = map.unprepared_nodes();
-        if unprepared.contains(&self.node) {
+        let unprepared = map.unprepared_drives();
+        if unprepared.contains(&self.drive) {
             return Some(UpgradeStep::Prepare(required));
         }
         if required > map.version.active {
@@ -91,7 +91,7 @@ impl Finalizer {
         if peers.values().any(|peer| peer.heartbeat.upgrade_hold == Some(self.version)) {
             return Some(UpgradeStep::Hold(self.version));
         }
-        let versions = newest_versions(map, peers, self.node, self.version, now);
+        let versions = newest_versions(map, peers, self.drive, self.version, now);
         if versions.values().flatten().any(|version| *version < self.version) {
             self.upgraded_since = None;
             return None;
@@ -106,7 +106,7 @@ impl Finalizer {
 
 #[cfg(test)]
 mod tests {
-    use stria_placement::{ClusterVersion, MapChange, Node, VERSION_MIN};
+    use stria_placement::{ClusterVersion, Drive, MapChange, VERSION_MIN};
 
     use super::*;
     use crate::{Heartbeat, Peer};
@@ -115,9 +115,9 @@ mod tests {
     const NEW: u16 = VERSION_MIN + 1;
     const PREPARE: UpgradeStep = UpgradeStep::Propose(VersionChange::Prepare(NEW));
 
-    fn two_nodes() -> ClusterMap {
-        let nodes = [1, 2].map(|id| (NodeId(id), Node::default())).into();
-        ClusterMap { nodes, version: ClusterVersion::at(OLD), ..ClusterMap::default() }
+    fn two_drives() -> ClusterMap {
+        let drives = [1, 2].map(|id| (DriveId(id), Drive::default())).into();
+        ClusterMap { drives, version: ClusterVersion::at(OLD), ..ClusterMap::default() }
     }
 
     /// Asks node 1 at `hour`. `peer` is the version and hold of node 2, or `None` if it is down.
@@ -130,20 +130,20 @@ mod tests {
         let now = MonoTime::default() + Duration::from_secs(hour * 3_600);
         let peer = peer.map(|(version_max, upgrade_hold)| {
             let heartbeat = Heartbeat { version_max, upgrade_hold, ..Heartbeat::default() };
-            (NodeId(2), Peer::new(heartbeat, now, now))
+            (DriveId(2), Peer::new(heartbeat, now, now))
         });
-        finalizer.next_step(&two_nodes(), &peer.into_iter().collect(), hold, now)
+        finalizer.next_step(&two_drives(), &peer.into_iter().collect(), hold, now)
     }
 
     /// Lets two nodes that support `versions` take all their steps of a finalization.
     fn finalize(versions: [u16; 2]) -> ClusterMap {
         let prepare = MapChange::Version(VersionChange::Prepare(NEW));
-        let mut map = two_nodes().apply(&prepare).expect("accepted");
+        let mut map = two_drives().apply(&prepare).expect("accepted");
         for id in [1, 1, 2, 2, 1] {
-            let mut finalizer = Finalizer::new(NodeId(id), versions[usize::from(id) - 1]);
+            let mut finalizer = Finalizer::new(DriveId(id), versions[usize::from(id) - 1]);
             let change = match finalizer.next_step(&map, &Peers::new(), None, MonoTime::default()) {
                 Some(UpgradeStep::Propose(change)) => change,
-                Some(UpgradeStep::Prepare(version)) => VersionChange::Prepared(NodeId(id), version),
+                Some(UpgradeStep::Prepare(version)) => VersionChange::Prepared(DriveId(id), version),
                 _ => continue,
             };
             map = map.apply(&MapChange::Version(change)).expect("accepted");
@@ -152,10 +152,10 @@ mod tests {
     }
 
     #[test]
-    fn finalization_waits_a_day_after_the_last_upgrade_and_for_all_nodes() {
+    fn finalization_waits_a_day_after_the_last_upgrade_and_for_all_drives() {
         let old = Some((OLD, None));
         let new = Some((NEW, None));
-        let mut finalizer = Finalizer::new(NodeId(1), NEW);
+        let mut finalizer = Finalizer::new(DriveId(1), NEW);
         for (hour, peer) in [(0, old), (30, old), (31, new), (50, old), (60, new), (83, new), (84, None)] {
             assert_eq!(step(&mut finalizer, hour, peer, None), None, "hour {hour}");
         }
@@ -167,10 +167,10 @@ mod tests {
     }
 
     #[test]
-    fn a_version_is_activated_only_if_every_node_supports_it() {
+    fn a_version_is_activated_only_if_every_drive_supports_it() {
         assert_eq!(finalize([NEW, NEW]).version, ClusterVersion::at(NEW));
         let rolled_back = finalize([NEW, OLD]);
         assert_eq!(rolled_back.version.active, OLD);
-        assert_eq!(rolled_back.unprepared_nodes(), [NodeId(2)]);
+        assert_eq!(rolled_back.unprepared_drives(), [DriveId(2)]);
     }
 }

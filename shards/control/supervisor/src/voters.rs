@@ -18,7 +18,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use stria_placement::{
-    ClusterMap, DomainLevel, FailureDomains, MapChange, Node, NodeId, NodeState, REPLICATION_FACTOR,
+    ClusterMap, DomainLevel, Drive, DriveId, DriveState, FailureDomains, MapChange, REPLICATION_FACTOR,
     is_mirror,
 };
 
@@ -44,12 +44,12 @@ pub(crate) fn next_membership_change(
         return Some(MembershipChange::Promote(Vec::new()));
     }
     let is_reachable =
-        |id: &NodeId| raft.leader == Some(*id) || peers.get(id).is_some_and(|peer| peer.is_reachable(now));
+        |id: &DriveId| raft.leader == Some(*id) || peers.get(id).is_some_and(|peer| peer.is_reachable(now));
     let has_reachable_majority =
-        |voters: &BTreeSet<NodeId>| 2 * voters.iter().filter(|id| is_reachable(id)).count() > voters.len();
+        |voters: &BTreeSet<DriveId>| 2 * voters.iter().filter(|id| is_reachable(id)).count() > voters.len();
     let promotable = Vec::from_iter(raft.learners.iter().copied().filter(|id| {
         let heartbeat = peers.get(id).filter(|peer| peer.is_reachable(now)).map(|peer| &peer.heartbeat);
-        map.nodes.get(id).zip(heartbeat).is_some_and(|(node, heartbeat)| is_promotable(node, heartbeat))
+        map.drives.get(id).zip(heartbeat).is_some_and(|(drive, heartbeat)| is_promotable(drive, heartbeat))
     }));
 
     if let Some(leaving) = raft.voters.iter().find(|id| is_evacuated(map, **id)) {
@@ -66,9 +66,11 @@ pub(crate) fn next_membership_change(
     // Drop an unreachable node that is out or leaving, if that lowers the quorum or a learner can
     // take over its vote.
     let is_even = raft.voters.len().is_multiple_of(2);
-    let should_drop = |id: &&NodeId| match map.nodes.get(id).map(|node| node.state) {
-        Some(NodeState::Removed) => true,
-        Some(NodeState::Leaving | NodeState::Out) => !is_reachable(id) && (is_even || !promotable.is_empty()),
+    let should_drop = |id: &&DriveId| match map.drives.get(id).map(|drive| drive.state) {
+        Some(DriveState::Removed) => true,
+        Some(DriveState::Leaving | DriveState::Out) => {
+            !is_reachable(id) && (is_even || !promotable.is_empty())
+        }
         _ => false,
     };
     if let Some(id) = raft.voters.iter().chain(&raft.learners).find(should_drop) {
@@ -85,7 +87,7 @@ pub(crate) fn next_membership_change(
         return Some(MembershipChange::Promote(promotable[..to_promote].to_vec()));
     }
 
-    let is_member = |id: &NodeId| raft.voters.contains(id) || raft.learners.contains(id);
+    let is_member = |id: &DriveId| raft.voters.contains(id) || raft.learners.contains(id);
     let joining = peers
         .iter()
         .find(|(id, peer)| !is_member(id) && is_reachable(id) && may_join(map, **id, &peer.heartbeat));
@@ -95,26 +97,26 @@ pub(crate) fn next_membership_change(
 /// Whether a learner would vote at once. The map alone cannot tell, because it may describe an
 /// earlier incarnation. A node that recovers its metadata needs a leader for that, so a quorum that
 /// depends on it would never form again.
-fn is_promotable(node: &Node, heartbeat: &Heartbeat) -> bool {
-    let can_vote = heartbeat.incarnation == node.incarnation && heartbeat.applied.is_some();
-    can_vote && node.is_up && node.state != NodeState::Leaving
+fn is_promotable(drive: &Drive, heartbeat: &Heartbeat) -> bool {
+    let can_vote = heartbeat.incarnation == drive.incarnation && heartbeat.applied.is_some();
+    can_vote && drive.is_up && drive.state != DriveState::Leaving
 }
 
 /// Whether a peer may become a learner: it must not be removed or belong to another cluster.
-fn may_join(map: &ClusterMap, id: NodeId, peer: &Heartbeat) -> bool {
-    if let Some(node) = map.nodes.get(&id) {
-        return node.state != NodeState::Removed;
+fn may_join(map: &ClusterMap, id: DriveId, peer: &Heartbeat) -> bool {
+    if let Some(drive) = map.drives.get(&id) {
+        return drive.state != DriveState::Removed;
     }
     // A peer that already has this cluster's map may join too: an earlier leader added it, but that
     // membership change was never committed.
     let is_known_to_peer =
-        |(id, node): (&NodeId, &Node)| peer.nodes.get(id).is_some_and(|known| known.store == node.store);
-    !peer.has_cluster || map.nodes.iter().any(is_known_to_peer)
+        |(id, drive): (&DriveId, &Drive)| peer.drives.get(id).is_some_and(|known| known.store == drive.store);
+    !peer.has_cluster || map.drives.iter().any(is_known_to_peer)
 }
 
 /// Whether the node is leaving, and stores neither PGs nor fragments any more.
-fn is_evacuated(map: &ClusterMap, id: NodeId) -> bool {
-    map.nodes.get(&id).is_some_and(|node| node.state == NodeState::Leaving)
+fn is_evacuated(map: &ClusterMap, id: DriveId) -> bool {
+    map.drives.get(&id).is_some_and(|drive| drive.state == DriveState::Leaving)
         && !map.pgs.iter().any(|mapping| mapping.includes(id))
         && map.unevacuated_pgs() == 0
 }
@@ -122,34 +124,34 @@ fn is_evacuated(map: &ClusterMap, id: NodeId) -> bool {
 /// Returns the change that marks an evacuated node as removed. The node must no longer be a voter,
 /// because it shuts down when it learns of its removal.
 pub(crate) fn next_removal(map: &ClusterMap, raft: &RaftStatus) -> Option<MapChange> {
-    let evacuated = map.nodes.keys().find(|id| is_evacuated(map, **id) && !raft.voters.contains(id));
-    evacuated.filter(|_| !raft.is_joint).map(|id| MapChange::SetState(*id, NodeState::Removed))
+    let evacuated = map.drives.keys().find(|id| is_evacuated(map, **id) && !raft.voters.contains(id));
+    evacuated.filter(|_| !raft.is_joint).map(|id| MapChange::SetState(*id, DriveState::Removed))
 }
 
 /// Returns a set of voters whose majority survives the loss of any one failure domain.
 ///
 /// Returns `None` if at every level no two nodes share a domain, or no such set exists. The leader
 /// and the current voters are preferred, but a node that is up replaces a voter that is down.
-fn voters_across_domains(map: &ClusterMap, raft: &RaftStatus) -> Option<BTreeSet<NodeId>> {
-    let is_candidate = |id: &&NodeId| {
-        map.nodes.get(id).is_some_and(|node| match node.state {
-            NodeState::Removed => false,
+fn voters_across_domains(map: &ClusterMap, raft: &RaftStatus) -> Option<BTreeSet<DriveId>> {
+    let is_candidate = |id: &&DriveId| {
+        map.drives.get(id).is_some_and(|drive| match drive.state {
+            DriveState::Removed => false,
             _ if raft.voters.contains(id) => true,
-            state => node.is_up && state != NodeState::Leaving,
+            state => drive.is_up && state != DriveState::Leaving,
         })
     };
-    let mut candidates: Vec<NodeId> =
+    let mut candidates: Vec<DriveId> =
         raft.voters.union(&raft.learners).filter(is_candidate).copied().collect();
-    candidates.sort_by_key(|id| (raft.leader != Some(*id), !map.nodes[id].is_up, !raft.voters.contains(id)));
+    candidates.sort_by_key(|id| (raft.leader != Some(*id), !map.drives[id].is_up, !raft.voters.contains(id)));
     let levels = [DomainLevel::Region, DomainLevel::Zone, DomainLevel::Rack, DomainLevel::Host];
     levels.into_iter().find_map(|level| spread(map, &candidates, &FailureDomains::at(map, level)))
 }
 
 /// Chooses voters from `candidates`, which are in the order of preference.
-fn spread(map: &ClusterMap, candidates: &[NodeId], domains: &FailureDomains) -> Option<BTreeSet<NodeId>> {
+fn spread(map: &ClusterMap, candidates: &[DriveId], domains: &FailureDomains) -> Option<BTreeSet<DriveId>> {
     // A candidate's rank is the number of preferred candidates in the same domain.
     let mut candidates_by_domain: BTreeMap<usize, usize> = BTreeMap::new();
-    let mut ranked: Vec<(NodeId, usize)> = Vec::new();
+    let mut ranked: Vec<(DriveId, usize)> = Vec::new();
     for id in candidates {
         let preferred = candidates_by_domain.entry(domains.domain(*id)).or_default();
         ranked.push((*id, *preferred));
@@ -159,20 +161,21 @@ fn spread(map: &ClusterMap, candidates: &[NodeId], domains: &FailureDomains) -> 
         return None;
     }
     // Take from the domains in turn, so that the majority survives the loss of as many as possible.
-    ranked.sort_by_key(|(id, rank)| (!map.nodes[id].is_up, *rank));
+    ranked.sort_by_key(|(id, rank)| (!map.drives[id].is_up, *rank));
     (3..=VOTERS_MAX).rev().filter(|count| count % 2 == 1).find_map(|count| {
         let allowed = ranked.iter().filter(|(_, rank)| *rank < count / 2);
-        let voters: BTreeSet<NodeId> = allowed.map(|(id, _)| *id).take(count).collect();
+        let voters: BTreeSet<DriveId> = allowed.map(|(id, _)| *id).take(count).collect();
         (voters.len() == count).then_some(voters)
     })
 }
 
 /// Predicts the voters once the membership has settled on the nodes of `map` that are up.
 #[must_use]
-pub fn settled_voters(map: &ClusterMap) -> BTreeSet<NodeId> {
-    let stays = |node: &Node| node.is_up && !matches!(node.state, NodeState::Leaving | NodeState::Removed);
-    let learners: BTreeSet<NodeId> =
-        map.nodes.iter().filter(|(_, node)| stays(node)).map(|(id, _)| *id).collect();
+pub fn settled_voters(map: &ClusterMap) -> BTreeSet<DriveId> {
+    let stays =
+        |drive: &Drive| drive.is_up && !matches!(drive.state, DriveState::Leaving | DriveState::Removed);
+    let learners: BTreeSet<DriveId> =
+        map.drives.iter().filter(|(_, drive)| stays(drive)).map(|(id, _)| *id).collect();
     let count = (learners.len().saturating_sub(1) | 1).min(VOTERS_MAX);
     let raft = RaftStatus { learners, ..RaftStatus::default() };
     voters_across_domains(map, &raft).unwrap_or_else(|| raft.learners.iter().copied().take(count).collect())
@@ -188,15 +191,15 @@ mod tests {
     /// Each letter of `zones` is the zone of one node, numbered from 1. Capitals are down. Node 2
     /// leads.
     fn chosen(zones: &str, voters: &[u16]) -> Option<Vec<u16>> {
-        let node = |zone: char| Node {
+        let drive = |zone: char| Drive {
             zone: zone.to_lowercase().filter(|zone| *zone != '-').collect(),
             is_up: !zone.is_uppercase(),
-            ..Node::default()
+            ..Drive::default()
         };
-        let nodes = (1..).map(NodeId).zip(zones.chars().map(node)).collect();
-        let map = ClusterMap { nodes, ..ClusterMap::default() };
-        let (voters, learners) = map.nodes.keys().partition(|id| voters.contains(&id.0));
-        let raft = RaftStatus { leader: Some(NodeId(2)), voters, learners, ..RaftStatus::default() };
+        let drives = (1..).map(DriveId).zip(zones.chars().map(drive)).collect();
+        let map = ClusterMap { drives, ..ClusterMap::default() };
+        let (voters, learners) = map.drives.keys().partition(|id| voters.contains(&id.0));
+        let raft = RaftStatus { leader: Some(DriveId(2)), voters, learners, ..RaftStatus::default() };
         voters_across_domains(&map, &raft).map(|voters| voters.iter().map(|id| id.0).collect())
     }
 
@@ -210,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn voters_stay_unless_a_live_node_can_replace_them() {
+    fn voters_stay_unless_a_live_drive_can_replace_them() {
         assert_eq!(chosen("abbbc", &[1, 2, 5]), Some(vec![1, 2, 5]));
         assert_eq!(chosen("Abaac", &[1, 2, 5]), Some(vec![2, 3, 5]));
         assert_eq!(chosen("AbAbc", &[1, 2, 3, 4, 5]), Some(vec![1, 2, 3, 4, 5]));
@@ -226,18 +229,18 @@ mod tests {
     #[test]
     fn voters_are_spread_evenly_over_hosts_if_zones_cannot_help() {
         for (hosts, drives, expected) in [(3, 4, &[3, 3, 3][..]), (5, 3, &[2, 2, 2, 2, 1]), (1, 12, &[9])] {
-            let node = |at: usize| {
+            let drive = |at: usize| {
                 let location = Location { host: (at / drives).to_string(), ..Location::default() };
-                Node { zone: (at / drives % 2).to_string(), location, is_up: true, ..Node::default() }
+                Drive { zone: (at / drives % 2).to_string(), location, is_up: true, ..Drive::default() }
             };
-            let nodes = (1..).map(NodeId).zip((0..hosts * drives).map(node)).collect();
-            let map = ClusterMap { nodes, ..ClusterMap::default() };
+            let members = (1..).map(DriveId).zip((0..hosts * drives).map(drive)).collect();
+            let map = ClusterMap { members, ..ClusterMap::default() };
             let voters = settled_voters(&map);
             let on_host = |host| voters.iter().filter(|id| usize::from(id.0 - 1) / drives == host).count();
             assert_eq!((0..hosts).map(on_host).collect::<Vec<_>>(), expected);
             // The choice is stable whichever voter leads.
             for leader in voters.iter().copied().map(Some) {
-                let learners = map.nodes.keys().copied().filter(|id| !voters.contains(id)).collect();
+                let learners = map.drives.keys().copied().filter(|id| !voters.contains(id)).collect();
                 let raft = RaftStatus { leader, voters: voters.clone(), learners, ..RaftStatus::default() };
                 assert!(voters_across_domains(&map, &raft).is_none_or(|next| next == voters));
             }
@@ -245,38 +248,38 @@ mod tests {
     }
 
     fn cluster(up: &[(u16, bool)]) -> ClusterMap {
-        let node = |(id, is_up): &(u16, bool)| {
-            (NodeId(*id), Node { store: id.to_string(), incarnation: 1, is_up: *is_up, ..Node::default() })
+        let drive = |(id, is_up): &(u16, bool)| {
+            (DriveId(*id), Drive { store: id.to_string(), incarnation: 1, is_up: *is_up, ..Drive::default() })
         };
-        let map = ClusterMap { nodes: up.iter().map(node).collect(), ..ClusterMap::default() };
+        let map = ClusterMap { drives: up.iter().map(drive).collect(), ..ClusterMap::default() };
         map.apply(&MapChange::SetMappings(initial_mappings(&map, 8))).expect("never refused")
     }
 
     /// Returns a reachable peer that has registered in `map`.
-    fn registered(map: &ClusterMap, node: NodeId) -> (NodeId, Peer) {
-        let (incarnation, now) = (map.nodes[&node].incarnation, MonoTime::default());
+    fn registered(map: &ClusterMap, drive: DriveId) -> (DriveId, Peer) {
+        let (incarnation, now) = (map.drives[&drive].incarnation, MonoTime::default());
         let heartbeat =
-            Heartbeat { node, incarnation, applied: Some(Default::default()), ..Heartbeat::default() };
-        (node, Peer::new(heartbeat, now, now))
+            Heartbeat { drive, incarnation, applied: Some(Default::default()), ..Heartbeat::default() };
+        (drive, Peer::new(heartbeat, now, now))
     }
 
     #[test]
     fn the_number_of_voters_is_kept_odd() {
         let now = MonoTime::default();
-        let ids = |ids: &[u16]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
+        let ids = |ids: &[u16]| ids.iter().copied().map(DriveId).collect::<BTreeSet<_>>();
         let next = |map: &ClusterMap, voters: &[u16], learners: &[u16], reachable: &[u16]| {
             let raft = RaftStatus { voters: ids(voters), learners: ids(learners), ..RaftStatus::default() };
-            let peer = |id: &NodeId| registered(map, *id);
+            let peer = |id: &DriveId| registered(map, *id);
             next_membership_change(map, &raft, &ids(reachable).iter().map(peer).collect(), now)
         };
         let all = cluster(&[(1, true), (2, true), (3, true)]);
         assert_eq!(next(&all, &[1], &[2], &[2]), None, "two voters tolerate no more failures than one");
         assert_eq!(
             next(&all, &[1], &[2, 3], &[2, 3]),
-            Some(MembershipChange::Promote(vec![NodeId(2), NodeId(3)]))
+            Some(MembershipChange::Promote(vec![DriveId(2), DriveId(3)]))
         );
-        assert_eq!(next(&all, &[1, 2], &[3], &[2, 3]), Some(MembershipChange::Promote(vec![NodeId(3)])));
-        let with_leaving = all.apply(&MapChange::SetState(NodeId(3), NodeState::Leaving)).expect("known");
+        assert_eq!(next(&all, &[1, 2], &[3], &[2, 3]), Some(MembershipChange::Promote(vec![DriveId(3)])));
+        let with_leaving = all.apply(&MapChange::SetState(DriveId(3), DriveState::Leaving)).expect("known");
         assert_eq!(next(&with_leaving, &[1, 2, 3], &[], &[2, 3]), None, "it still stores PGs");
         assert_eq!(
             next(&with_leaving, &[1, 2, 3], &[], &[2]),
@@ -284,29 +287,29 @@ mod tests {
             "removing it would not lower the quorum"
         );
         let four = with_leaving
-            .apply(&MapChange::RegisterNode(NodeId(4), Node { is_up: true, ..Node::default() }))
+            .apply(&MapChange::RegisterDrive(DriveId(4), Drive { is_up: true, ..Drive::default() }))
             .expect("new");
-        assert_eq!(next(&four, &[1, 2, 3], &[4], &[2, 4]), Some(MembershipChange::Remove(NodeId(3))));
-        assert_eq!(next(&four, &[1, 2], &[4], &[2, 4]), Some(MembershipChange::Promote(vec![NodeId(4)])));
+        assert_eq!(next(&four, &[1, 2, 3], &[4], &[2, 4]), Some(MembershipChange::Remove(DriveId(3))));
+        assert_eq!(next(&four, &[1, 2], &[4], &[2, 4]), Some(MembershipChange::Promote(vec![DriveId(4)])));
         assert_eq!(
             next(&with_leaving, &[1, 2], &[], &[2, 3]),
-            Some(MembershipChange::AddLearner(NodeId(3))),
+            Some(MembershipChange::AddLearner(DriveId(3))),
             "it started again"
         );
     }
 
     #[test]
     fn both_drives_of_a_mirror_vote() {
-        let (voters, learners) = ([NodeId(1)].into(), [NodeId(257)].into());
+        let (voters, learners) = ([DriveId(1)].into(), [DriveId(257)].into());
         let raft = RaftStatus { voters, learners, ..RaftStatus::default() };
         let mirror = cluster(&[(1, true), (257, true)]);
         let change = |heartbeat: Option<Heartbeat>| {
             let now = MonoTime::default();
-            let peers = Peers::from_iter(heartbeat.map(|it| (it.node, Peer::new(it, now, now))));
+            let peers = Peers::from_iter(heartbeat.map(|it| (it.drive, Peer::new(it, now, now))));
             next_membership_change(&mirror, &raft, &peers, now)
         };
-        let ready = Heartbeat::clone(&registered(&mirror, NodeId(257)).1.heartbeat);
-        assert_eq!(change(Some(ready.clone())), Some(MembershipChange::Promote(vec![NodeId(257)])));
+        let ready = Heartbeat::clone(&registered(&mirror, DriveId(257)).1.heartbeat);
+        assert_eq!(change(Some(ready.clone())), Some(MembershipChange::Promote(vec![DriveId(257)])));
         assert_eq!(change(None), None, "it does not respond");
         assert_eq!(
             change(Some(Heartbeat { applied: None, ..ready.clone() })),
@@ -319,15 +322,15 @@ mod tests {
     #[test]
     fn a_leaving_voter_is_removed_only_after_it_has_been_replaced() {
         let (now, ids) =
-            (MonoTime::default(), |ids: &[u16]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>());
+            (MonoTime::default(), |ids: &[u16]| ids.iter().copied().map(DriveId).collect::<BTreeSet<_>>());
         let raft = |voters, learners| RaftStatus {
             voters: ids(voters),
             learners: ids(learners),
             ..RaftStatus::default()
         };
         let mut map = cluster(&[(1, true), (2, false)]);
-        for (id, state) in [(3, NodeState::Leaving), (4, NodeState::Active)] {
-            map.nodes.insert(NodeId(id), Node { is_up: true, state, ..Node::default() });
+        for (id, state) in [(3, DriveState::Leaving), (4, DriveState::Active)] {
+            map.drives.insert(DriveId(id), Drive { is_up: true, state, ..Drive::default() });
         }
         let reachable = |all| ids(all).into_iter().map(|id| registered(&map, id)).collect();
         let before = raft(&[1, 2, 3], &[4]);
@@ -341,7 +344,7 @@ mod tests {
         );
         assert_eq!(
             next_removal(&map, &raft(&[1, 2, 4], &[3])),
-            Some(MapChange::SetState(NodeId(3), NodeState::Removed))
+            Some(MapChange::SetState(DriveId(3), DriveState::Removed))
         );
     }
 }

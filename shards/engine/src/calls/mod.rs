@@ -325,8 +325,8 @@ pub struct Found {
     /// Protects the body's space until it is passed to [`Unpin`]. `None` if no pin is needed.
     pub pin: Option<Pin>,
     /// The node that holds the pin, or 0 for this node.
-    pub pin_node: u16,
-    /// The incarnation of `pin_node`. A restart frees all pins of a node.
+    pub pin_drive: u16,
+    /// The incarnation of `pin_drive`. A restart frees all pins of a node.
     pub pin_incarnation: u64,
 }
 

@@ -82,8 +82,8 @@ impl Shared {
         secure(&self.env, identity, stream, TlsEndpoint::Server(session)).await
     }
 
-    async fn open(&self, node: SocketAddr, core: CoreId) -> io::Result<Link> {
-        let mut stream = self.env.runtime().connect(node).await?;
+    async fn open(&self, drive: SocketAddr, core: CoreId) -> io::Result<Link> {
+        let mut stream = self.env.runtime().connect(drive).await?;
         let preamble = preamble(core);
         let Some(identity) = &self.identity else {
             stream.send_bytes(Bytes::copy_from_slice(&preamble)).await?;
@@ -91,7 +91,7 @@ impl Shared {
         };
         stream.send_bytes([&preamble[..], &identity.sign_preamble(&preamble)].concat().into()).await?;
         let session =
-            UnbufferedClientConnection::new(identity.client.clone(), identity::any_node_server_name());
+            UnbufferedClientConnection::new(identity.client.clone(), identity::any_peer_server_name());
         secure(&self.env, identity, stream, TlsEndpoint::Client(session.map_err(io::Error::other)?)).await
     }
 }
@@ -103,11 +103,11 @@ impl Net for TcpNet {
 
     fn connect(
         &self,
-        node: SocketAddr,
+        drive: SocketAddr,
         core: CoreId,
     ) -> impl Future<Output = Result<(Self::Sender, Self::Receiver), LinkError>> + 'static {
         let shared = self.0.clone();
-        async move { shared.open(node, core).await.map_err(|error| LinkError::Refused(error.kind())) }
+        async move { shared.open(drive, core).await.map_err(|error| LinkError::Refused(error.kind())) }
     }
 
     fn accept(&self) -> impl Future<Output = (Self::Sender, Self::Receiver)> + 'static {

@@ -193,8 +193,8 @@ mod tests {
 
     use rustls::{CipherSuite, ClientConnection};
     use stria_base::Secret;
-    use stria_peer::identity::{Identity, any_node_server_name};
-    use stria_placement::NodeId;
+    use stria_peer::identity::{Identity, any_peer_server_name};
+    use stria_placement::DriveId;
 
     use super::*;
 
@@ -219,10 +219,10 @@ mod tests {
 
     #[test]
     fn split_records_and_key_updates_lose_nothing_and_a_flipped_bit_is_refused() {
-        let identity = Identity::new(NodeId(7), &Secret("secret".into()));
+        let identity = Identity::new(DriveId(7), &Secret("secret".into()));
         let message: Vec<u8> = (0..40_000u32).map(|at| (at % 251) as u8).collect();
         for piece_bytes in [7, 1_000, 1 << 20] {
-            let mut client = ClientConnection::new(identity.client.clone(), any_node_server_name()).unwrap();
+            let mut client = ClientConnection::new(identity.client.clone(), any_peer_server_name()).unwrap();
             let server = UnbufferedServerConnection::new(identity.server.clone()).unwrap();
             let mut server = TlsSession::new(TlsEndpoint::Server(server)).unwrap();
             exchange(&mut client, &mut server, piece_bytes);

@@ -12,7 +12,7 @@ use stria_store::{ExtentBody, NewBody, StoreError};
 
 use crate::{
     error::ReplicationError,
-    peering::{NodeId, PgSeq},
+    peering::{DriveId, PgSeq},
 };
 
 /// The back end that all PGs use.
@@ -24,21 +24,21 @@ pub(crate) enum BodyLocation {
     Local,
     /// The body is on the node with this id. That can be the local node, because a peer refers to a
     /// body on this node by the node's id.
-    Remote(NodeId),
+    Remote(DriveId),
 }
 
 impl BodyLocation {
     /// Decodes a node id in which 0 stands for the local node, as the store and the engine use it.
-    pub(crate) fn from_raw(node: u16) -> Self {
-        if node == 0 { Self::Local } else { Self::Remote(NodeId(node)) }
+    pub(crate) fn from_raw(drive: u16) -> Self {
+        if drive == 0 { Self::Local } else { Self::Remote(DriveId(drive)) }
     }
 
     pub(crate) fn of(body: &ExtentBody) -> Self {
-        Self::from_raw(body.node)
+        Self::from_raw(body.drive)
     }
 
     pub(crate) fn assign_to(self, body: &mut ExtentBody) {
-        body.node = if let Self::Remote(node) = self { node.0 } else { 0 };
+        body.drive = if let Self::Remote(drive) = self { drive.0 } else { 0 };
     }
 
     /// Returns `body` with its `node` field set to this location.
@@ -52,7 +52,7 @@ impl BodyLocation {
 /// row's body.
 #[derive(Clone, Copy)]
 pub(crate) struct BodyOwnerRow<'a> {
-    pub(crate) node: NodeId,
+    pub(crate) drive: DriveId,
     pub(crate) pg: PgId,
     /// The record that wrote the row. In a backfill: its base, which the source has applied.
     pub(crate) seq: PgSeq,
@@ -81,7 +81,7 @@ pub(crate) trait BodyBackend {
     /// that the client's write can be retried here.
     async fn copy_from_previous_primary(
         &self,
-        from: NodeId,
+        from: DriveId,
         body: &ExtentBody,
     ) -> Result<ExtentBody, ReplicationError>;
 

@@ -20,7 +20,7 @@ use stria_placement::ErasureProfile;
 use stria_store::{BlockChecksums, NewBody};
 
 use crate::{
-    Gateway,
+    PgClient,
     fragments::{
         FragmentStreams, new_data_id,
         placement::{choose_holders, is_write_quorum},
@@ -49,7 +49,7 @@ pub(crate) struct CodedSink<E: Env> {
 
 /// Cancels an unfinished write when it is dropped.
 struct WriteGuard<E: Env> {
-    gateway: Gateway<E>,
+    gateway: PgClient<E>,
     locator: LayoutLocator,
     streams: Rc<FragmentStreams<E>>,
     /// The outcome of the open. `None` once it has been taken.
@@ -86,7 +86,7 @@ impl<E: Env> CodedSink<E> {
     /// Starts a body of `length` bytes for `object`. Returns `None` if too few holders are up, or
     /// if other coded writes keep the core's memory for them busy.
     pub(crate) async fn start(
-        gateway: &Gateway<E>,
+        gateway: &PgClient<E>,
         object: &ObjectLocator,
         length: u64,
         profile: ErasureProfile,
@@ -99,7 +99,8 @@ impl<E: Env> CodedSink<E> {
             return None;
         };
         let locator = LayoutLocator { pg: object.pg, body: new_data_id(env) };
-        let holders = choose_holders(&client.view.map(), locator.body, profile, |node| client.is_full(node));
+        let holders =
+            choose_holders(&client.view.map(), locator.body, profile, |drive| client.is_full(drive));
         let (set, domains) = (client.new_fragments(profile.data, cell_log2, &holders), client.view.domains());
         let is_enough = move |set: &FragmentSet| {
             is_write_quorum(&domains, set)

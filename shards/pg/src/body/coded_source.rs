@@ -16,7 +16,7 @@ use stria_store::{CodedBody, StoreError};
 
 use super::pieces::Pieces;
 use crate::{
-    Gateway,
+    PgClient,
     fragments::{FragmentClient, FragmentReader},
     rpc::Verification,
 };
@@ -53,7 +53,11 @@ impl<E: Env> CodedSource<E> {
     }
 
     /// Reads a range that consists of whole checksum blocks.
-    pub(super) async fn read(&self, gateway: &Gateway<E>, blocks: Range<u64>) -> Result<Pieces, EngineError> {
+    pub(super) async fn read(
+        &self,
+        gateway: &PgClient<E>,
+        blocks: Range<u64>,
+    ) -> Result<Pieces, EngineError> {
         let mut error = EngineError::TooFewFragments;
         for _ in 0..ATTEMPTS_MAX {
             let reader = self.reader.borrow().clone();

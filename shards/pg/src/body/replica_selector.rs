@@ -12,11 +12,11 @@ use bytes::Bytes;
 use stria_base::PgId;
 use stria_engine::calls::{FindCopy, Pin, RequestBodyCheck};
 use stria_env::Env;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_store::{BlockRead, ExtentBody, StoreError, read_extents};
 
 use crate::{
-    Gateway, PinGuard, Router,
+    PgClient, PinGuard, Router,
     backend::{
         BodyLocation,
         replicated::{CHUNK_BYTES, locate_copy, other_replicas},
@@ -61,7 +61,7 @@ impl<E: Env> ReplicaSelector<E> {
     /// Reads up to `bytes` bytes at `offset`. If all copies fail, returns the last one's error.
     pub(super) async fn read(
         &self,
-        gateway: &Gateway<E>,
+        gateway: &PgClient<E>,
         offset: u64,
         bytes: u64,
     ) -> Result<Bytes, ReplicationError> {
@@ -88,8 +88,8 @@ impl<E: Env> ReplicaSelector<E> {
                     tracing::warn!(
                         pg = self.pg.0,
                         body = format_args!("{:032x}", body.id.0),
-                        node = self.node_of(&body),
-                        replica = self.node_of(&next.body),
+                        drive_id = self.drive_of(&body),
+                        replica = self.drive_of(&next.body),
                         %error,
                         "failed to read an object's body; using another replica"
                     );
@@ -108,7 +108,7 @@ impl<E: Env> ReplicaSelector<E> {
 
     /// Asks the shard that owns an unreadable copy to verify and repair it. If the request is lost,
     /// the next read or scrub repeats it.
-    fn request_repair(&self, gateway: &Gateway<E>, location: BodyLocation) {
+    fn request_repair(&self, gateway: &PgClient<E>, location: BodyLocation) {
         let (router, view, pg, keys) =
             (gateway.router().cloned(), self.view.clone(), self.pg, self.keys.clone());
         self.view.env.spawn(async move {
@@ -116,33 +116,33 @@ impl<E: Env> ReplicaSelector<E> {
                 (BodyLocation::Local, Some(router)) => {
                     let _ = router.run_on(router.owner(pg), RequestBodyCheck { pg, rows: keys }).await;
                 }
-                (BodyLocation::Remote(node), _) => {
-                    drop(view.call(node, pg, CheckBody { pg, keys }).await);
+                (BodyLocation::Remote(drive), _) => {
+                    drop(view.call(drive, pg, CheckBody { pg, keys }).await);
                 }
                 _ => {}
             }
         });
     }
 
-    fn node_of(&self, body: &ExtentBody) -> u16 {
+    fn drive_of(&self, body: &ExtentBody) -> u16 {
         match (BodyLocation::of(body), self.view.origin) {
-            (BodyLocation::Local, Origin::Node(own)) => own.0,
-            _ => body.node,
+            (BodyLocation::Local, Origin::Drive(own)) => own.0,
+            _ => body.drive,
         }
     }
 
     async fn read_copy(
         &self,
-        gateway: &Gateway<E>,
+        gateway: &PgClient<E>,
         body: &Arc<ExtentBody>,
         offset: u64,
         bytes: u64,
         timeout: Duration,
     ) -> Result<Bytes, ReplicationError> {
-        if let BodyLocation::Remote(node) = BodyLocation::of(body) {
+        if let BodyLocation::Remote(drive) = BodyLocation::of(body) {
             let read = BlockRead::plan(body, offset, bytes.min(CHUNK_BYTES - offset % CHUNK_BYTES));
             // The shard that owns the volume knows its current length.
-            let peer = self.view.peer(node, PgId(read.range.volume.0)).ok_or(RpcError::NotSent)?;
+            let peer = self.view.peer(drive, PgId(read.range.volume.0)).ok_or(RpcError::NotSent)?;
             let request = ReadBlocks(read.range);
             let buffer = self.view.peers.read_destination(&peer, read.range.bytes)?;
             let ((), blocks) = self.view.peers.call_bulk(peer, request, buffer, timeout).await?;
@@ -160,7 +160,7 @@ impl<E: Env> ReplicaSelector<E> {
         Ok(cluster.0.reads.with_timeout(read).await.ok_or(RpcError::NoResponse)??)
     }
 
-    async fn body_on_selected_replica(&self, gateway: &Gateway<E>) -> Arc<ExtentBody> {
+    async fn body_on_selected_replica(&self, gateway: &PgClient<E>) -> Arc<ExtentBody> {
         if let Some(selected) = &*self.selected.borrow() {
             return selected.body.clone();
         }
@@ -176,7 +176,7 @@ impl<E: Env> ReplicaSelector<E> {
     fn is_primary_near(&self) -> bool {
         match BodyLocation::of(&self.primary_copy) {
             BodyLocation::Local => true,
-            BodyLocation::Remote(node) => self.view.is_on_this_host(node),
+            BodyLocation::Remote(drive) => self.view.is_on_this_host(drive),
         }
     }
 
@@ -185,26 +185,26 @@ impl<E: Env> ReplicaSelector<E> {
     }
 
     /// Returns the most preferred copy that has not failed.
-    async fn select_best_copy(&self, gateway: &Gateway<E>) -> Option<SelectedCopy<E>> {
+    async fn select_best_copy(&self, gateway: &PgClient<E>) -> Option<SelectedCopy<E>> {
         let near = match gateway.router() {
             _ if self.is_primary_near() => None,
             Some(router) => self.local_copy(router).await,
-            None => async { self.copy_on(self.view.nearest_replica(self.pg)?.node).await }.await,
+            None => async { self.copy_on(self.view.nearest_replica(self.pg)?.drive).await }.await,
         };
         if near.is_some() {
             return near;
         }
         if let BodyLocation::Remote(primary) = BodyLocation::of(&self.primary_copy)
-            && let Some(node) = self.view.replica_closer_than(self.pg, primary)
-            && let Some(copy) = self.copy_on(node).await
+            && let Some(drive) = self.view.replica_closer_than(self.pg, primary)
+            && let Some(copy) = self.copy_on(drive).await
         {
             return Some(copy);
         }
         if !self.has_failed(BodyLocation::of(&self.primary_copy)) {
             return Some(SelectedCopy { body: self.primary_copy.clone(), _pin: None });
         }
-        for node in other_replicas(&self.view, self.pg) {
-            if let Some(copy) = self.copy_on(node).await {
+        for drive in other_replicas(&self.view, self.pg) {
+            if let Some(copy) = self.copy_on(drive).await {
                 return Some(copy);
             }
         }
@@ -212,11 +212,11 @@ impl<E: Env> ReplicaSelector<E> {
     }
 
     /// Finds the copy on another node, unless it has failed.
-    async fn copy_on(&self, node: NodeId) -> Option<SelectedCopy<E>> {
-        if self.has_failed(BodyLocation::Remote(node)) {
+    async fn copy_on(&self, drive: DriveId) -> Option<SelectedCopy<E>> {
+        if self.has_failed(BodyLocation::Remote(drive)) {
             return None;
         }
-        let body = locate_copy(&self.view, node, self.pg, &self.keys, self.primary_copy.id).await?;
+        let body = locate_copy(&self.view, drive, self.pg, &self.keys, self.primary_copy.id).await?;
         // The reader has reserved memory only for the block size of the primary's copy, so a copy
         // with larger checksum blocks is used only after a failure.
         let is_usable = body.block_log2 <= self.primary_copy.block_log2 || !self.failed.borrow().is_empty();

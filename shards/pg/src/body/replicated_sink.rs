@@ -14,14 +14,14 @@ use stria_env::{
 use stria_store::{BlockChecksums, BodyWriter, Extent, ExtentBody};
 
 use crate::{
-    Gateway, Router,
+    PgClient, Router,
     backend::{
         BodyLocation,
         replicated::{BodyRelay, CHUNK_BYTES},
     },
     error::{ReplicationError, RpcError},
     fragments::new_data_id,
-    peering::NodeId,
+    peering::DriveId,
     rpc::{AbortBody, Attachment, BeginUpload, BodyHeader, FinishBody, Origin, Rpc, UploadBody, WriteChunk},
     shard::ClusterView,
     timeouts::{self, Clock},
@@ -65,10 +65,10 @@ impl<E: Env> LocalWrite<E> {
 
 /// The stream of a body to the primary on another node.
 struct RemoteUpload<E: Env> {
-    gateway: Gateway<E>,
+    gateway: PgClient<E>,
     view: Rc<ClusterView<E>>,
     /// `None` while the map names no primary.
-    primary: Option<NodeId>,
+    primary: Option<DriveId>,
     has_begun: bool,
     /// The checksums of the bytes sent, with which the primary verifies its copy.
     checksums: Box<BlockChecksums>,
@@ -92,11 +92,11 @@ impl<E: Env> RemoteUpload<E> {
 
     /// Starts to feed the replica on this host, and returns the header that tells the primary so.
     fn start_relay(&mut self, header: BodyHeader) -> BodyHeader {
-        let is_primary_far = self.primary(header.pg).is_ok_and(|node| !self.view.is_on_this_host(node));
+        let is_primary_far = self.primary(header.pg).is_ok_and(|drive| !self.view.is_on_this_host(drive));
         let near = is_primary_far.then(|| self.view.nearest_replica(header.pg)).flatten();
         let Some(near) = near else { return header };
-        let fed = BodyHeader { fed_by_gateway: Some(near.node), ..header };
-        self.relay = BodyRelay::start(&self.view, fed, vec![near.node], false);
+        let fed = BodyHeader { fed_by_gateway: Some(near.drive), ..header };
+        self.relay = BodyRelay::start(&self.view, fed, vec![near.drive], false);
         if self.relay.is_some() { fed } else { header }
     }
 
@@ -150,18 +150,19 @@ impl<E: Env> RemoteUpload<E> {
     }
 
     /// Returns the node that receives the body, unless it is down.
-    fn primary(&self, pg: PgId) -> Result<NodeId, RpcError> {
-        self.primary.filter(|node| self.view.should_contact_primary(*node, pg)).ok_or(RpcError::NotSent)
+    fn primary(&self, pg: PgId) -> Result<DriveId, RpcError> {
+        self.primary.filter(|drive| self.view.should_contact_primary(*drive, pg)).ok_or(RpcError::NotSent)
     }
 }
 
 impl<E: Env> ReplicatedSink<E> {
     /// Starts a body in `pg`. `length` is its size in bytes, if that is known.
-    pub(super) fn new(gateway: &Gateway<E>, pg: PgId, length: Option<u64>) -> Self {
+    pub(super) fn new(gateway: &PgClient<E>, pg: PgId, length: Option<u64>) -> Self {
         let header = BodyHeader { pg, id: new_data_id(gateway.env()), length, fed_by_gateway: None };
         let view = gateway.client().map(|client| &client.view);
         let primary = view.and_then(|view| Some(view.map().mapping(pg)?.primary));
-        let is_remote = view.zip(primary).is_some_and(|(view, primary)| view.origin != Origin::Node(primary));
+        let is_remote =
+            view.zip(primary).is_some_and(|(view, primary)| view.origin != Origin::Drive(primary));
         let target = match gateway.router().filter(|_| !is_remote) {
             Some(router) => SinkTarget::Local(LocalWrite {
                 router: router.clone(),

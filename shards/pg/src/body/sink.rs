@@ -10,7 +10,7 @@ use super::{
     coded_sink::{CodedSink, FragmentsRequired},
     replicated_sink::ReplicatedSink,
 };
-use crate::Gateway;
+use crate::PgClient;
 
 /// A large body that is being written.
 ///
@@ -26,7 +26,7 @@ enum SinkKind<E: Env> {
 impl<E: Env> BodySink<E> {
     /// Starts a replicated body in `pg`. `length` is its size in bytes, if that is known.
     #[must_use]
-    pub fn new(gateway: &Gateway<E>, pg: PgId, length: Option<u64>) -> Self {
+    pub fn new(gateway: &PgClient<E>, pg: PgId, length: Option<u64>) -> Self {
         Self(SinkKind::Replicated(ReplicatedSink::new(gateway, pg, length)))
     }
 
@@ -34,7 +34,7 @@ impl<E: Env> BodySink<E> {
     /// instead of coded if its length is unknown or too few nodes are up, and is then converted
     /// later.
     pub async fn for_object(
-        gateway: &Gateway<E>,
+        gateway: &PgClient<E>,
         object: &ObjectLocator,
         length: Option<u64>,
         required: FragmentsRequired,
@@ -51,7 +51,7 @@ impl<E: Env> BodySink<E> {
     /// Starts a body that is to replace an existing one. It is replicated if `profile` is `None`,
     /// and otherwise needs all its fragments, so that redundancy never falls.
     pub(crate) async fn for_conversion(
-        gateway: &Gateway<E>,
+        gateway: &PgClient<E>,
         object: &ObjectLocator,
         length: u64,
         profile: Option<ErasureProfile>,
@@ -63,7 +63,7 @@ impl<E: Env> BodySink<E> {
     }
 
     async fn coded(
-        gateway: &Gateway<E>,
+        gateway: &PgClient<E>,
         object: &ObjectLocator,
         length: u64,
         profile: ErasureProfile,

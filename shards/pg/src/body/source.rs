@@ -14,7 +14,7 @@ use stria_store::{CodedBody, ExtentBody, StoreError, read_extents};
 
 use super::{coded_source::CodedSource, pieces::Pieces, replica_selector::ReplicaSelector};
 use crate::{
-    Gateway,
+    PgClient,
     backend::replicated::CHUNK_BYTES,
     cluster::ClusterClient,
     timeouts::{self, Clock},
@@ -43,7 +43,7 @@ impl PlannedRead {
 /// Reads a large body. The caller must keep the body pinned. It is cheap to clone.
 #[derive(Clone)]
 pub struct BodySource<E: Env> {
-    gateway: Gateway<E>,
+    gateway: PgClient<E>,
     kind: SourceKind<E>,
 }
 
@@ -59,7 +59,7 @@ impl<E: Env> BodySource<E> {
     /// under which that row may be stored. Other replicas look the body up by these keys.
     #[must_use]
     pub fn new(
-        gateway: &Gateway<E>,
+        gateway: &PgClient<E>,
         body: Arc<ExtentBody>,
         pg: PgId,
         keys: impl FnOnce() -> Vec<Box<[u8]>>,
@@ -76,7 +76,7 @@ impl<E: Env> BodySource<E> {
     /// # Panics
     /// On a standalone node, whose lookups never return a coded body.
     #[must_use]
-    pub fn coded(gateway: &Gateway<E>, body: Arc<CodedBody>, pg: PgId, set: FragmentSet) -> Self {
+    pub fn coded(gateway: &PgClient<E>, body: Arc<CodedBody>, pg: PgId, set: FragmentSet) -> Self {
         let client = &gateway.client().expect("only a cluster has fragments").fragments;
         Self {
             gateway: gateway.clone(),

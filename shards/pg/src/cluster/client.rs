@@ -9,7 +9,7 @@ use super::peer_monitor::PeerMonitor;
 use crate::{
     backend::replicated::HeldPins,
     fragments::FragmentClient,
-    shard::{ClusterView, NodeFailure},
+    shard::{ClusterView, DriveFailure},
 };
 
 /// The state with which a shard or a gateway sends calls, and reads and writes bodies. It holds no
@@ -35,8 +35,8 @@ impl<E: Env> ClusterClient<E> {
     /// Applies a new cluster map to a gateway's view.
     pub(crate) fn on_map(&self, map: Arc<ClusterMap>) {
         let before = self.view.set_map(map.clone());
-        for failure in NodeFailure::between(&before, &map).filter(|failure| !failure.still_responds) {
-            self.view.disconnect(failure.node, failure.old);
+        for failure in DriveFailure::between(&before, &map).filter(|failure| !failure.still_responds) {
+            self.view.disconnect(failure.drive, failure.old);
         }
         self.pins.hold_standby_pins();
         self.view.changed.notify_all();

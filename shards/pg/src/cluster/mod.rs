@@ -17,7 +17,7 @@ use bytes::Bytes;
 use stria_base::PgId;
 use stria_engine::Engine;
 use stria_env::{Env, sync::race};
-use stria_placement::{ClusterMap, NodeId, PgReport, SyncReport};
+use stria_placement::{ClusterMap, DriveId, PgReport, SyncReport};
 use stria_store::Replicator;
 
 pub(crate) use self::client::ClusterClient;
@@ -36,7 +36,7 @@ use crate::{
         Applier, CallExecutor, GrantedPins, InSyncTracker, LeaseRenewer, MessageQueues, SpaceTracker,
     },
     rpc::{ShardAddress, Transport},
-    shard::{ClusterOptions, NodeFailure, RepairStats, Shard},
+    shard::{ClusterOptions, DriveFailure, RepairStats, Shard},
     timeouts::{self, Clock},
 };
 
@@ -146,17 +146,17 @@ impl<E: Env> DataPlane<E> {
 
     /// Cancels waits on the nodes that went down or restarted between the cluster maps `before` and
     /// `map`.
-    fn handle_node_failures(&self, before: &ClusterMap, map: &ClusterMap) {
-        for NodeFailure { node, old, still_responds } in NodeFailure::between(before, map) {
-            if node == self.shard.node() {
+    fn handle_drive_failures(&self, before: &ClusterMap, map: &ClusterMap) {
+        for DriveFailure { drive, old, still_responds } in DriveFailure::between(before, map) {
+            if drive == self.shard.drive() {
                 continue;
             }
             if !still_responds {
-                self.shard.disconnect(node, old);
-                self.staging.on_node_down(node);
+                self.shard.disconnect(drive, old);
+                self.staging.on_drive_down(drive);
             }
             for (pg, replica) in self.shard.replicas() {
-                let writes = replica.borrow_mut().on_node_down(node);
+                let writes = replica.borrow_mut().on_drive_down(drive);
                 self.applier.apply(pg, writes);
             }
         }
@@ -201,7 +201,7 @@ impl<E: Env> Cluster<E> {
         let plane = Rc::new(DataPlane::new(Rc::new(shard)));
         store.enable_replication(Rc::new(StoreListener(Rc::downgrade(&plane.applier))));
         engine.set_layout_observer(Rc::downgrade(&plane.layouts) as _);
-        transport.attach(ShardAddress { node: options.node, shard: env.shard() }, plane.clone());
+        transport.attach(ShardAddress { drive: options.drive, shard: env.shard() }, plane.clone());
         env.spawn(plane.leases.clone().run());
         env.spawn(plane.in_sync.clone().run());
         env.spawn(plane.recovery.clone().run());
@@ -227,11 +227,11 @@ impl<E: Env> Cluster<E> {
             self.0.tails.begin(&map);
         }
         shard.activity.on_roles_changed();
-        self.0.handle_node_failures(&before, &map);
+        self.0.handle_drive_failures(&before, &map);
         self.0.client.pins.hold_standby_pins();
         self.0.collector.on_map(&before, &map);
         // The coordinators of quotas do not take back the credit of a node that is down.
-        if !before.is_participating(shard.node()) {
+        if !before.is_participating(shard.drive()) {
             shard.engine.reset_quota_credit();
         }
         for (pg, replica) in shard.replicas().filter(|_| shard.is_registered()) {
@@ -330,7 +330,7 @@ impl<E: Env> Cluster<E> {
     /// Returns how far the replicas of this core's PGs are behind.
     #[must_use]
     pub fn lag(&self) -> ReplicationLag {
-        let (shard, own) = (&self.0.shard, self.node());
+        let (shard, own) = (&self.0.shard, self.drive());
         let mut lag =
             ReplicationLag { log_bytes: shard.log.borrow().bytes() as u64, ..ReplicationLag::default() };
         for pg in shard.activity.unsettled() {
@@ -342,7 +342,7 @@ impl<E: Env> Cluster<E> {
             lag.records += progress.max_lag();
             if peering.role() == Role::Active {
                 let is_lagging =
-                    |id: &&NodeId| **id != own && shard.is_reachable(**id) && !progress.is_caught_up(**id);
+                    |id: &&DriveId| **id != own && shard.is_reachable(**id) && !progress.is_caught_up(**id);
                 lag.lagging_replicas += replica.mapping().acting.iter().filter(is_lagging).count() as u64;
             }
         }
@@ -351,12 +351,12 @@ impl<E: Env> Cluster<E> {
 
     /// Returns how many records each other node lacks, summed over this core's primaries.
     #[must_use]
-    pub fn lag_by_node(&self) -> BTreeMap<NodeId, u64> {
+    pub fn lag_by_drive(&self) -> BTreeMap<DriveId, u64> {
         let mut lags = BTreeMap::new();
         for (_, replica) in self.0.shard.replicas() {
             let peering = &replica.borrow().peering;
-            for node in peering.mapping().acting.iter().filter(|node| peering.replicates_to(**node)) {
-                *lags.entry(*node).or_default() += peering.progress().lag(*node);
+            for drive in peering.mapping().acting.iter().filter(|drive| peering.replicates_to(**drive)) {
+                *lags.entry(*drive).or_default() += peering.progress().lag(*drive);
             }
         }
         lags
@@ -408,14 +408,14 @@ impl<E: Env> Cluster<E> {
 
     /// Returns this node's id.
     #[must_use]
-    pub fn node(&self) -> NodeId {
-        self.0.shard.node()
+    pub fn drive(&self) -> DriveId {
+        self.0.shard.drive()
     }
 
     /// Whether this node was removed from the cluster.
     #[must_use]
     pub fn is_removed(&self) -> bool {
-        self.0.shard.is_removed(self.node())
+        self.0.shard.is_removed(self.drive())
     }
 
     /// Whether this core is the serving primary of `pg`.

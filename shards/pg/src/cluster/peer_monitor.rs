@@ -12,7 +12,7 @@ use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 use bytes::Bytes;
 use stria_base::PgId;
 use stria_env::Env;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 use crate::{
     error::RpcError,
@@ -28,9 +28,9 @@ static PADDING: [u8; 16 << 10] = [0; 16 << 10];
 pub(crate) struct PeerMonitor<E: Env> {
     view: Rc<ClusterView<E>>,
     /// The nodes that a task probes.
-    probed: RefCell<BTreeSet<NodeId>>,
+    probed: RefCell<BTreeSet<DriveId>>,
     /// Those of them whose probes have failed for [`timeouts::CUT_OFF`].
-    unreachable: RefCell<BTreeSet<NodeId>>,
+    unreachable: RefCell<BTreeSet<DriveId>>,
 }
 
 impl<E: Env> PeerMonitor<E> {
@@ -41,45 +41,45 @@ impl<E: Env> PeerMonitor<E> {
         monitor
     }
 
-    pub(crate) fn unreachable_nodes(&self) -> BTreeSet<NodeId> {
-        self.unreachable.borrow().iter().copied().filter(|node| self.is_up(*node)).collect()
+    pub(crate) fn unreachable_drives(&self) -> BTreeSet<DriveId> {
+        self.unreachable.borrow().iter().copied().filter(|drive| self.is_up(*drive)).collect()
     }
 
-    fn is_up(&self, node: NodeId) -> bool {
-        self.view.map().count_up_nodes(&[node]) == 1
+    fn is_up(&self, drive: DriveId) -> bool {
+        self.view.map().count_up_drives(&[drive]) == 1
     }
 
     async fn run(self: Rc<Self>) {
         loop {
-            for node in self.view.peers.next_failed_nodes().await {
-                if self.is_up(node) && self.probed.borrow_mut().insert(node) {
-                    self.view.env.spawn(self.clone().probe(node));
+            for drive in self.view.peers.next_failed_drives().await {
+                if self.is_up(drive) && self.probed.borrow_mut().insert(drive) {
+                    self.view.env.spawn(self.clone().probe(drive));
                 }
             }
         }
     }
 
-    async fn probe(self: Rc<Self>, node: NodeId) {
+    async fn probe(self: Rc<Self>, drive: DriveId) {
         let env = &self.view.env;
         let since = env.now();
         loop {
             env.sleep_for(timeouts::PEER_PROBE).await;
-            if !self.is_up(node) || self.responds(node).await {
+            if !self.is_up(drive) || self.responds(drive).await {
                 break;
             }
-            if env.now() >= since + timeouts::CUT_OFF && self.unreachable.borrow_mut().insert(node) {
-                tracing::debug!(peer = %node, "a node that is marked up is unreachable");
+            if env.now() >= since + timeouts::CUT_OFF && self.unreachable.borrow_mut().insert(drive) {
+                tracing::debug!(peer = %drive, "a node that is marked up is unreachable");
             }
         }
-        self.probed.borrow_mut().remove(&node);
-        if self.unreachable.borrow_mut().remove(&node) {
-            tracing::debug!(peer = %node, "an unreachable node responds again or is marked down");
+        self.probed.borrow_mut().remove(&drive);
+        if self.unreachable.borrow_mut().remove(&drive) {
+            tracing::debug!(peer = %drive, "an unreachable node responds again or is marked down");
         }
     }
 
-    async fn responds(&self, node: NodeId) -> bool {
+    async fn responds(&self, drive: DriveId) -> bool {
         let request = Echo(Bytes::from_static(&PADDING));
-        let response = self.view.send_chunk(node, PgId(0), request, Attachment::default()).await;
+        let response = self.view.send_chunk(drive, PgId(0), request, Attachment::default()).await;
         matches!(response, Ok(_) | Err(RpcError::Rejected(_)))
     }
 }

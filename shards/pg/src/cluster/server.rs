@@ -12,7 +12,7 @@ use crate::{
     backend::BodyLocation,
     error::{DeliveryFailure, PgError},
     fragments::{check_fragments, check_layouts},
-    peering::{NodeId, PeeringMessage},
+    peering::{DriveId, PeeringMessage},
     recovery::would_decrease_wal_seq,
     repair::digest_rows,
     replica::SentAppend,
@@ -29,7 +29,7 @@ use crate::{
 };
 
 impl<E: Env> Service<E::Buf> for DataPlane<E> {
-    fn on_messages(&self, from: NodeId, messages: Vec<(PgId, PgMessage)>) {
+    fn on_messages(&self, from: DriveId, messages: Vec<(PgId, PgMessage)>) {
         let is_ack = |(_, message): &&(PgId, PgMessage)| {
             matches!(message, PgMessage::Peering(PeeringMessage::Appended { .. }))
         };
@@ -57,7 +57,7 @@ impl<E: Env> Service<E::Buf> for DataPlane<E> {
         let env = self.shard.env.clone();
         let serves_client =
             matches!(request, Request::ExecuteCall(_) | Request::BeginUpload(_) | Request::UploadBody(_));
-        let is_removed = matches!(from, Origin::Node(node) if self.shard.is_removed(node));
+        let is_removed = matches!(from, Origin::Drive(drive) if self.shard.is_removed(drive));
         if is_removed || serves_client && !self.shard.is_participating(from) {
             return respond_to.send(reject(PgError::SenderExcluded));
         }
@@ -169,15 +169,17 @@ async fn on_client_request<E: Env>(plane: &DataPlane<E>, from: Origin, request: 
             respond::<RunOnShard>(Ok(Box::new(call.run(&plane.shard.engine).await)))
         }
         request => match from {
-            Origin::Node(node) if plane.shard.is_registered() => on_node_request(plane, node, request).await,
-            Origin::Node(_) => reject(PgError::Busy),
+            Origin::Drive(drive) if plane.shard.is_registered() => {
+                on_drive_request(plane, drive, request).await
+            }
+            Origin::Drive(_) => reject(PgError::Busy),
             Origin::Gateway(_) => reject(PgError::SenderExcluded),
         },
     }
 }
 
 /// Handles the requests about replication, recovery, repair and limits, which only nodes send.
-async fn on_node_request<E: Env>(plane: &DataPlane<E>, from: NodeId, request: Request) -> Response {
+async fn on_drive_request<E: Env>(plane: &DataPlane<E>, from: DriveId, request: Request) -> Response {
     match request {
         Request::RenewLeases(request) => {
             respond::<RenewLeases>(Ok(plane.leases.grant_leases(from, &request)))
@@ -224,7 +226,7 @@ async fn on_node_request<E: Env>(plane: &DataPlane<E>, from: NodeId, request: Re
 }
 
 /// Reads a chunk of a local body for the node `from`, which copies it.
-async fn on_read_body<E: Env>(plane: &DataPlane<E>, from: NodeId, request: ReadBody) -> Response {
+async fn on_read_body<E: Env>(plane: &DataPlane<E>, from: DriveId, request: ReadBody) -> Response {
     plane.source.note_body_read(from);
     plane.staging.record_body_access_by_peer();
     let read = plane.backend.read_local(&request.body, request.offset, request.bytes).await;
@@ -245,7 +247,7 @@ async fn on_execute_call<E: Env>(
         claimed = plane.staging.claim(body);
         match &claimed {
             Some(staged) => body.clone_from(staged),
-            None if BodyLocation::of(body) == BodyLocation::Remote(plane.shard.node()) => {
+            None if BodyLocation::of(body) == BodyLocation::Remote(plane.shard.drive()) => {
                 return Err(PgError::UnknownBody);
             }
             None => {}
@@ -274,18 +276,18 @@ fn prepare_reply<E: Env>(plane: &DataPlane<E>, pg: PgId, mut reply: Reply) -> Bo
 fn mark_reply_as_remote(options: &ClusterOptions, reply: &mut Reply) {
     let body = match reply {
         Reply::Lookup(Ok(found)) | Reply::LookupOnReplica(Ok(found)) => {
-            (found.pin_node, found.pin_incarnation) = (options.node.0, options.incarnation);
+            (found.pin_drive, found.pin_incarnation) = (options.drive.0, options.incarnation);
             &mut found.body
         }
         Reply::FindPart(Ok(found)) => &mut found.body,
         _ => return,
     };
     if let FoundBody::Extents(body) = body {
-        BodyLocation::Remote(options.node).assign_to(Arc::make_mut(body));
+        BodyLocation::Remote(options.drive).assign_to(Arc::make_mut(body));
     }
 }
 
-fn on_message<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, message: PgMessage) {
+fn on_message<E: Env>(plane: &DataPlane<E>, pg: PgId, from: DriveId, message: PgMessage) {
     let shard = &plane.shard;
     match message {
         PgMessage::Peering(message) => {
@@ -320,7 +322,7 @@ fn on_message<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, message: PgM
 
 /// On a replica: accepts the primary's append. If it does not fit onto the local log, requests the
 /// missing records or a backfill instead.
-fn on_append<E: Env>(plane: &DataPlane<E>, pg: PgId, from: NodeId, append: Append) {
+fn on_append<E: Env>(plane: &DataPlane<E>, pg: PgId, from: DriveId, append: Append) {
     let Append { epoch, history, committed, after, records } = append;
     if !records.is_empty() {
         plane.space.announce_space_level(pg, from);

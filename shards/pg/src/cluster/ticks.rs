@@ -11,7 +11,7 @@ use stria_env::{
     Env,
     sync::{Either, race},
 };
-use stria_placement::{Fullness, NodeId, quorum, space_of};
+use stria_placement::{DriveId, Fullness, quorum, space_of};
 
 use super::DataPlane;
 use crate::{
@@ -66,8 +66,8 @@ impl<E: Env> DataPlane<E> {
             self.applier.apply(pg, writes.unwrap_or_default());
         }
         let replica = self.shard.replica(pg);
-        for node in replica.sent.peers_with_stale_commit_point(&replica.peering) {
-            self.outbox.schedule_for_peer(pg, node);
+        for drive in replica.sent.peers_with_stale_commit_point(&replica.peering) {
+            self.outbox.schedule_for_peer(pg, drive);
         }
     }
 
@@ -82,13 +82,13 @@ impl<E: Env> DataPlane<E> {
         }
         let (map, mapping) = (shard.map().clone(), replica.mapping());
         let needed = quorum::write(mapping.acting.len());
-        let is_other_up = |node: &NodeId| *node != shard.node() && map.count_up_nodes(&[*node]) == 1;
+        let is_other_up = |drive: &DriveId| *drive != shard.drive() && map.count_up_drives(&[*drive]) == 1;
         let others = mapping.acting.iter().copied().filter(is_other_up);
         let may_fail_over = mapping.is_stalled && others.clone().count() >= needed;
-        let reachable = 1 + others.filter(|node| !self.leases.is_failing(*node, pg, now)).count();
+        let reachable = 1 + others.filter(|drive| !self.leases.is_failing(*drive, pg, now)).count();
         // The planner would take a stall as a sign that the full replica is behind, and drop it.
-        let depends_on_full_replica = map.count_up_nodes(&mapping.acting) < mapping.acting.len()
-            && mapping.acting.iter().any(|node| space_of(&map, *node).fullness == Fullness::Full);
+        let depends_on_full_replica = map.count_up_drives(&mapping.acting) < mapping.acting.len()
+            && mapping.acting.iter().any(|drive| space_of(&map, *drive).fullness == Fullness::Full);
         let contact = if !map.has_quorum(mapping) || depends_on_full_replica {
             QuorumContact::NotExpected
         } else if reachable < needed {

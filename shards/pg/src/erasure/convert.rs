@@ -15,7 +15,7 @@ use stria_engine::{
     layout::FragmentSet,
 };
 use stria_env::Env;
-use stria_placement::{ErasureProfile, Fullness, NodeId, space_of};
+use stria_placement::{DriveId, ErasureProfile, Fullness, space_of};
 use stria_store::StoreError;
 
 use super::ErasureMaintenance;
@@ -196,7 +196,8 @@ impl<E: Env> ErasureMaintenance<E> {
     ) -> Result<(), EngineError> {
         let (env, pg) = (&self.shard.env, body.locator.pg);
         // Replicas take more space than fragments, so this is a background move like a backfill.
-        let is_full = |node: &NodeId| space_of(&self.shard.map(), *node).fullness >= Fullness::BackfillFull;
+        let is_full =
+            |drive: &DriveId| space_of(&self.shard.map(), *drive).fullness >= Fullness::BackfillFull;
         if profile.is_none() {
             if self.shard.replica(pg).mapping().acting.iter().any(is_full) {
                 return Err(StoreError::Full { volume: VolumeId(0) }.into());
@@ -214,7 +215,7 @@ impl<E: Env> ErasureMaintenance<E> {
             .await?;
         self.plane.fragments.counters.borrow_mut().converted_bytes += body.bytes;
         self.plane.layouts.update(pg, |state| {
-            state.is_stale |= state.tally.names_leaving_node || state.tally.has_too_wide_body;
+            state.is_stale |= state.tally.names_leaving_drive || state.tally.has_too_wide_body;
             state
                 .unconverted_bytes
                 .entry(body.locator.bucket.0)

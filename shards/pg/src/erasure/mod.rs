@@ -31,7 +31,7 @@ use stria_base::{DataId, PgId};
 use stria_engine::keys::{RESERVED_BUCKET, kind};
 use stria_env::{Env, sync::join_all};
 use stria_placement::{
-    ClusterMap, ErasureChange, ErasureStats, MapChange, Node, NodeId, NodeState, RecoveryPhase,
+    ClusterMap, Drive, DriveId, DriveState, ErasureChange, ErasureStats, MapChange, RecoveryPhase,
 };
 
 use self::schedule::{NextWalk, WalkSchedule};
@@ -53,9 +53,9 @@ pub struct ErasureMaintenance<E: Env> {
     /// The cluster map as of the last tick.
     map: RefCell<Arc<ClusterMap>>,
     /// The number of times that nodes or settings have changed.
-    node_changes: Cell<u64>,
+    drive_changes: Cell<u64>,
     /// Since when this core has seen each node down.
-    down_since: RefCell<BTreeMap<NodeId, Duration>>,
+    down_since: RefCell<BTreeMap<DriveId, Duration>>,
     /// The bodies that could not be decoded from their corrupt fragments, and when to try again.
     /// An entry is dropped at that time, because its body may have been deleted.
     failed_salvages: RefCell<BTreeMap<DataId, Duration>>,
@@ -73,13 +73,13 @@ impl<E: Env> ErasureMaintenance<E> {
         let plane = router.cluster()?.0.clone();
         assert!(stria_erasure::self_test(), "the Reed-Solomon self-test has failed on this processor");
         plane.fragments.options.set(options);
-        let (map, node_changes, down_since, recomputed) = Default::default();
+        let (map, drive_changes, down_since, recomputed) = Default::default();
         let this = Rc::new(Self {
             router: router.clone(),
             shard: plane.shard.clone(),
             plane,
             map,
-            node_changes,
+            drive_changes,
             down_since,
             failed_salvages: RefCell::default(),
             recomputed,
@@ -112,15 +112,16 @@ impl<E: Env> ErasureMaintenance<E> {
         // The report must also hold if the PG is later recovered from any one of its replicas.
         let is_evacuated = |(pg, state): &(&PgId, &PgLayouts)| {
             let replica = self.shard.replica(**pg);
-            let stays =
-                |node: &&NodeId| map.nodes.get(node).is_some_and(|node| node.state != NodeState::Leaving);
+            let stays = |drive: &&DriveId| {
+                map.drives.get(drive).is_some_and(|drive| drive.state != DriveState::Leaving)
+            };
             let has_records = |seq| {
                 replica
                     .mapping()
                     .acting
                     .iter()
                     .filter(stays)
-                    .all(|node| replica.peering.progress().matched(*node) >= seq)
+                    .all(|drive| replica.peering.progress().matched(*drive) >= seq)
             };
             replica.epoch() == state.epoch
                 && !evacuation.pgs.contains(&pg.0)
@@ -154,7 +155,7 @@ impl<E: Env> ErasureMaintenance<E> {
             if tracked_version.replace(roles_version) != Some(roles_version) {
                 self.track_primaries();
             }
-            self.track_nodes();
+            self.track_drives();
             let now = self.shard.env.now();
             // A writer replicates a body if it cannot code it at the time.
             let convert_at = now + self.plane.fragments.options.get().conversion_age;
@@ -184,7 +185,7 @@ impl<E: Env> ErasureMaintenance<E> {
     fn track_primaries(&self) {
         let (now, options) = (self.shard.env.now(), self.plane.fragments.options.get());
         let mut pgs = self.plane.layouts.pgs_mut();
-        pgs.retain(|pg, _| self.shard.replica(*pg).mapping().primary == self.shard.node());
+        pgs.retain(|pg, _| self.shard.replica(*pg).mapping().primary == self.shard.drive());
         for (pg, replica) in self.shard.replicas() {
             let (epoch, is_serving) = (replica.borrow().epoch(), replica.borrow().is_serving());
             let known = pgs.get(&pg).map(|state| state.epoch);
@@ -205,18 +206,18 @@ impl<E: Env> ErasureMaintenance<E> {
     }
 
     /// Schedules surveys and conversions if nodes or settings have changed.
-    fn track_nodes(&self) {
+    fn track_drives(&self) {
         let (map, now) = (self.shard.map().clone(), self.shard.env.now());
         let before = self.map.replace(map.clone());
-        let condition = |(id, node): (&NodeId, &Node)| (*id, node.is_up, node.incarnation, node.space);
+        let condition = |(id, drive): (&DriveId, &Drive)| (*id, drive.is_up, drive.incarnation, drive.space);
         if (before.topology, before.rebalance_paused) == (map.topology, map.rebalance_paused)
-            && before.nodes.iter().map(condition).eq(map.nodes.iter().map(condition))
+            && before.drives.iter().map(condition).eq(map.drives.iter().map(condition))
         {
             return;
         }
-        self.node_changes.update(|count| count + 1);
+        self.drive_changes.update(|count| count + 1);
         self.failed_salvages.take();
-        let down = map.nodes.iter().filter(|(_, node)| !node.is_up).map(|(id, _)| *id);
+        let down = map.drives.iter().filter(|(_, drive)| !drive.is_up).map(|(id, _)| *id);
         self.down_since
             .replace_with(|since| down.map(|id| (id, since.get(&id).copied().unwrap_or(now))).collect());
         let convert_at = now + self.plane.fragments.options.get().conversion_age;
@@ -280,7 +281,7 @@ impl<E: Env> Cluster<E> {
         let requests = shard
             .live_shards()
             .into_iter()
-            .map(|(node, core)| shard.call(node, PgId(core.0), GetErasureReport));
+            .map(|(drive, core)| shard.call(drive, PgId(core.0), GetErasureReport));
         let mut report = ErasureReport::default();
         join_all(requests).await.iter().flatten().for_each(|part| report.merge(part));
         report

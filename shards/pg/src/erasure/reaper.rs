@@ -25,8 +25,12 @@ impl<E: Env> ErasureMaintenance<E> {
             return;
         }
         // A full drive needs the space more urgently than readers need their deleted objects.
-        let is_any_near_full =
-            self.shard.map().nodes.values().any(|it| it.is_storage() && it.space.fullness > Fullness::Normal);
+        let is_any_near_full = self
+            .shard
+            .map()
+            .drives
+            .values()
+            .any(|it| it.is_storage() && it.space.fullness > Fullness::Normal);
         let (now, is_full) =
             (self.shard.env.now(), is_any_near_full || store.space_level() < SpaceLevel::All);
         let due: Vec<PgId> = {

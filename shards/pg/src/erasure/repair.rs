@@ -97,7 +97,7 @@ impl<E: Env> ErasureMaintenance<E> {
     async fn wait_for_holders(&self, body: &CodedLayout, new: &FragmentSet) -> Result<(), StoreError> {
         let holders = new.fragments().filter_map(|fragment| holder_of(&self.shard, fragment));
         let requests = holders.map(|holder| {
-            let is_replacement = body.set.fragments().any(|old| old.node == holder.node.0);
+            let is_replacement = body.set.fragments().any(|old| old.drive == holder.drive.0);
             let request = ReserveRebuildRate { bytes: body.fragment_bytes(), is_replacement };
             self.shard.peers.call(holder, request, timeouts::FAST_RPC)
         });

@@ -14,7 +14,7 @@ use stria_engine::{
 };
 use stria_env::{Env, sync::join_all};
 use stria_erasure::Striping;
-use stria_placement::{ClusterMap, NodeId, NodeState};
+use stria_placement::{ClusterMap, DriveId, DriveState};
 use stria_store::retired_key;
 
 use super::ErasureMaintenance;
@@ -38,13 +38,13 @@ struct Walk {
     pg: PgId,
     epoch: Epoch,
     /// The count of node changes when the walk began.
-    node_changes: u64,
+    drive_changes: u64,
     /// Repairs that are at least this urgent are carried out. `None` in a survey.
     repairs: Option<Urgency>,
     /// The holders whose fragments are not probed, with their incarnations.
-    verified: BTreeMap<NodeId, u64>,
+    verified: BTreeMap<DriveId, u64>,
     /// The holders that lack fragments or did not respond to a probe.
-    doubtful: BTreeSet<NodeId>,
+    doubtful: BTreeSet<DriveId>,
     damaged: BTreeMap<Fragment, FragmentDamage>,
     tally: Tally,
     has_failed_repair: bool,
@@ -83,7 +83,7 @@ impl<E: Env> ErasureMaintenance<E> {
             }
             (state.is_stale, state.is_surveyed) = (false, state.is_surveyed && !state.verified.is_empty());
             state.verified.retain(|id, incarnation| {
-                map.nodes.get(id).is_some_and(|node| node.incarnation == *incarnation)
+                map.drives.get(id).is_some_and(|drive| drive.incarnation == *incarnation)
             });
             (state.epoch, state.verified.clone())
         });
@@ -92,7 +92,7 @@ impl<E: Env> ErasureMaintenance<E> {
         let mut walk = Walk {
             pg,
             epoch,
-            node_changes: self.node_changes.get(),
+            drive_changes: self.drive_changes.get(),
             repairs,
             verified,
             doubtful,
@@ -135,10 +135,11 @@ impl<E: Env> ErasureMaintenance<E> {
             }
             if !state.is_stale {
                 // Holders that were verified before the walk have reported no damage since.
-                let probed = map.nodes.iter().filter(|(id, node)| node.is_up && !walk.doubtful.contains(id));
-                state.verified.extend(probed.map(|(id, node)| (*id, node.incarnation)));
+                let probed =
+                    map.drives.iter().filter(|(id, drive)| drive.is_up && !walk.doubtful.contains(id));
+                state.verified.extend(probed.map(|(id, drive)| (*id, drive.incarnation)));
             }
-            if walk.tally.names_leaving_node && walk.tally.stats.unplaced_bytes > 0 {
+            if walk.tally.names_leaving_drive && walk.tally.stats.unplaced_bytes > 0 {
                 // Bodies that have more fragments than there will be nodes must be converted.
                 state.convert_at = state.convert_at.min(now + timeouts::REPAIR_RETRY);
             } else if walk.tally.has_too_wide_body {
@@ -149,12 +150,12 @@ impl<E: Env> ErasureMaintenance<E> {
                 state.repair_at = now + timeouts::REPAIR_RETRY;
             }
             state.is_stale |= walk.needs_another_look;
-            if self.node_changes.get() == walk.node_changes {
+            if self.drive_changes.get() == walk.drive_changes {
                 let worked = if repairs.is_none() { now - started - walk.stalled } else { Duration::ZERO };
                 state.survey_at = now + timeouts::scan_pause(worked);
             }
             state.evacuated =
-                (!walk.tally.names_leaving_node).then(|| (map.topology, self.shard.store().last_record(pg)));
+                (!walk.tally.names_leaving_drive).then(|| (map.topology, self.shard.store().last_record(pg)));
             (state.tally, state.unreadable, state.is_surveyed) = (walk.tally, unreadable, true);
         });
     }
@@ -187,7 +188,7 @@ impl<E: Env> ErasureMaintenance<E> {
     /// Fails if the PG has lost its primary. A walk that repairs also ends when nodes have
     /// changed, because a new survey may find more urgent work.
     fn check_continues(&self, walk: &Walk) -> Result<(), EngineError> {
-        let is_preempted = walk.repairs.is_some() && self.node_changes.get() != walk.node_changes;
+        let is_preempted = walk.repairs.is_some() && self.drive_changes.get() != walk.drive_changes;
         let is_primary = self.shard.is_current(walk.pg, walk.epoch) && self.shard.is_serving(walk.pg);
         if is_primary && !is_preempted { Ok(()) } else { Err(EngineError::WrongShard) }
     }
@@ -206,10 +207,10 @@ impl<E: Env> ErasureMaintenance<E> {
         for ((body, layout), retired) in page.into_iter().zip(&retired) {
             let (locator, layout) = (LayoutLocator { pg, body }, layout.ok_or(EngineError::UnreadableRow)?);
             if let Some(pending) = &layout.pending {
-                let names_leaving_node = self.names_leaving_node(&pending.set);
-                walk.tally.names_leaving_node |= names_leaving_node;
-                walk.needs_another_look |= names_leaving_node;
-                if self.is_abandoned(pending, names_leaving_node) {
+                let names_leaving_drive = self.names_leaving_drive(&pending.set);
+                walk.tally.names_leaving_drive |= names_leaving_drive;
+                walk.needs_another_look |= names_leaving_drive;
+                if self.is_abandoned(pending, names_leaving_drive) {
                     self.router.gateway().cancel_layout(locator, Some(pending.set.clone()));
                 }
             }
@@ -224,10 +225,10 @@ impl<E: Env> ErasureMaintenance<E> {
     }
 
     /// Whether a write will probably never finish. Cancelling a live one is safe: it then fails.
-    fn is_abandoned(&self, pending: &PendingSet, names_leaving_node: bool) -> bool {
+    fn is_abandoned(&self, pending: &PendingSet, names_leaving_drive: bool) -> bool {
         let age = Duration::from_millis(self.shard.env.wall_ms().saturating_sub(pending.opened_ms));
         let age_max =
-            if names_leaving_node { timeouts::PENDING_ON_LEAVING_NODE } else { timeouts::PENDING_MAX };
+            if names_leaving_drive { timeouts::PENDING_ON_LEAVING_DRIVE } else { timeouts::PENDING_MAX };
         !self.plane.layouts.is_writer_alive(pending) || age >= age_max
     }
 
@@ -235,36 +236,36 @@ impl<E: Env> ErasureMaintenance<E> {
     /// After a disaster that waits until the operator resumes, because no space is freed before.
     pub(super) fn is_too_wide(&self, set: &FragmentSet) -> bool {
         let map = self.shard.map();
-        set.slots.len() > map.storage_nodes().count()
-            && (map.recovered.is_empty() || self.names_leaving_node(set))
+        set.slots.len() > map.storage_drives().count()
+            && (map.recovered.is_empty() || self.names_leaving_drive(set))
     }
 
-    fn names_leaving_node(&self, set: &FragmentSet) -> bool {
+    fn names_leaving_drive(&self, set: &FragmentSet) -> bool {
         let map = self.shard.map();
         set.fragments().any(|fragment| {
-            map.nodes.get(&NodeId(fragment.node)).is_some_and(|node| node.state == NodeState::Leaving)
+            map.drives.get(&DriveId(fragment.drive)).is_some_and(|drive| drive.state == DriveState::Leaving)
         })
     }
 
     /// Asks the holders that are not verified which fragments of `bodies` they lack.
     async fn probe(&self, walk: &mut Walk, bodies: &[CodedLayout]) {
-        let is_unverified = |node| self.shard.is_reachable(node) && !walk.verified.contains_key(&node);
+        let is_unverified = |drive| self.shard.is_reachable(drive) && !walk.verified.contains_key(&drive);
         let fragments = bodies
             .iter()
             .flat_map(|body| body.set.fragments())
-            .filter(|fragment| is_unverified(NodeId(fragment.node)));
+            .filter(|fragment| is_unverified(DriveId(fragment.drive)));
         let probes = group_by_holder(&self.shard, fragments).into_iter().map(async |(holder, ids)| {
-            (holder.node, self.shard.peers.call(holder, ProbeFragments(ids), timeouts::DATA_RPC).await)
+            (holder.drive, self.shard.peers.call(holder, ProbeFragments(ids), timeouts::DATA_RPC).await)
         });
         walk.damaged.clear();
         let started = self.shard.env.now();
         let responses = join_all(probes).await;
         walk.stalled += (self.shard.env.now() - started).saturating_sub(PROBE_WORK_MAX);
-        for (node, damaged) in responses {
+        for (drive, damaged) in responses {
             walk.needs_another_look |= damaged.is_err();
-            walk.doubtful.extend((!damaged.as_ref().is_ok_and(Vec::is_empty)).then_some(node));
+            walk.doubtful.extend((!damaged.as_ref().is_ok_and(Vec::is_empty)).then_some(drive));
             walk.damaged.extend(
-                damaged.into_iter().flatten().map(|(id, damage)| (Fragment { node: node.0, id }, damage)),
+                damaged.into_iter().flatten().map(|(id, damage)| (Fragment { drive: drive.0, id }, damage)),
             );
         }
     }
@@ -275,10 +276,10 @@ impl<E: Env> ErasureMaintenance<E> {
             map: &self.shard.map(),
             domains: &self.shard.domains(),
             is_damaged: &|fragment| walk.damaged.contains_key(&fragment),
-            is_long_down: &|node| {
-                self.down_since.borrow().get(&node).is_some_and(|since| now >= *since + down_time)
+            is_long_down: &|drive| {
+                self.down_since.borrow().get(&drive).is_some_and(|since| now >= *since + down_time)
             },
-            is_full: &|node| self.plane.fragments.is_full(node),
+            is_full: &|drive| self.plane.fragments.is_full(drive),
         };
         let id = body.locator.body;
         let mut assessment = planner.assess(id, &body.set);
@@ -333,7 +334,8 @@ impl<E: Env> ErasureMaintenance<E> {
     }
 
     fn count(&self, walk: &mut Walk, body: &CodedLayout, assessment: &Assessment) {
-        let Tally { stats, urgency, unreadable, names_leaving_node, has_too_wide_body, .. } = &mut walk.tally;
+        let Tally { stats, urgency, unreadable, names_leaving_drive, has_too_wide_body, .. } =
+            &mut walk.tally;
         stats.add_body(assessment.margin, body.layout.bytes);
         stats.domain_margin = stats.domain_margin.into_iter().chain([assessment.domain_margin]).min();
         stats.degraded_bytes +=
@@ -341,7 +343,7 @@ impl<E: Env> ErasureMaintenance<E> {
         stats.repair_bytes += body.repair_bytes(assessment);
         stats.unplaced_bytes += assessment.unplaced as u64 * body.fragment_bytes();
         *urgency = urgency.iter().copied().chain(assessment.plan.iter().map(|plan| plan.urgency)).min();
-        *names_leaving_node |= self.names_leaving_node(&body.set);
+        *names_leaving_drive |= self.names_leaving_drive(&body.set);
         *has_too_wide_body |= assessment.unplaced > 0 && self.is_too_wide(&body.set);
         if assessment.margin < 0 {
             stats.unreadable_bodies += 1;

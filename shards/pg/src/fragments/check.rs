@@ -11,7 +11,7 @@
 use stria_base::PgId;
 use stria_engine::{decode_layout, keys, layout::Layout};
 use stria_env::{Env, sync::join_all};
-use stria_placement::{NodeId, quorum};
+use stria_placement::{DriveId, quorum};
 use stria_store::{PgState, RowView};
 
 use crate::{
@@ -45,7 +45,7 @@ pub(crate) async fn check_fragments<E: Env>(
     assert_asks_enough(shard, in_sync, pg, &others);
     let requests = others
         .iter()
-        .map(|node| shard.call(*node, pg, CheckLayouts { pg, epoch, seq, fragments: unused.clone() }));
+        .map(|drive| shard.call(*drive, pg, CheckLayouts { pg, epoch, seq, fragments: unused.clone() }));
     let confirmations: Result<Vec<Vec<FragmentUse>>, _> = join_all(requests).await.into_iter().collect();
     let confirmations = confirmations.map_err(|_| PgError::Busy)?;
     for (nth, own) in uses.iter_mut().filter(|own| **own == FragmentUse::Unused).enumerate() {
@@ -61,26 +61,29 @@ fn confirming_replicas<E: Env>(
     shard: &Shard<E>,
     in_sync: &InSyncTracker<E>,
     pg: PgId,
-) -> Option<Vec<NodeId>> {
+) -> Option<Vec<DriveId>> {
     let replica = shard.replica(pg);
     let (acting, progress) = (&replica.mapping().acting, replica.peering.progress());
-    let mut others = Vec::from_iter(acting.iter().copied().filter(|node| *node != shard.node()));
-    let awaited = others.iter().filter(|node| in_sync.is_awaited(pg, **node)).count();
-    others.sort_by_key(|node| {
-        (!in_sync.is_awaited(pg, *node), !shard.is_reachable(*node), progress.lag(*node))
+    let mut others = Vec::from_iter(acting.iter().copied().filter(|drive| *drive != shard.drive()));
+    let awaited = others.iter().filter(|drive| in_sync.is_awaited(pg, **drive)).count();
+    others.sort_by_key(|drive| {
+        (!in_sync.is_awaited(pg, *drive), !shard.is_reachable(*drive), progress.lag(*drive))
     });
     others.truncate(awaited.max(quorum::write(acting.len()) - 1));
-    others.iter().all(|node| shard.is_reachable(*node)).then_some(others)
+    others.iter().all(|drive| shard.is_reachable(*drive)).then_some(others)
 }
 
 /// Asserts that the primary and `others` are a majority of the acting set, and include every
 /// replica for which writes wait.
-fn assert_asks_enough<E: Env>(shard: &Shard<E>, in_sync: &InSyncTracker<E>, pg: PgId, others: &[NodeId]) {
+fn assert_asks_enough<E: Env>(shard: &Shard<E>, in_sync: &InSyncTracker<E>, pg: PgId, others: &[DriveId]) {
     let replica = shard.replica(pg);
     let acting = &replica.mapping().acting;
     assert!(2 * (others.len() + 1) > acting.len(), "a minority of {acting:?} confirms a deletion");
-    for node in acting.iter().filter(|node| **node != shard.node() && !others.contains(node)) {
-        assert!(!in_sync.is_awaited(pg, *node), "drive {node} is in sync, but is not asked about a deletion");
+    for drive in acting.iter().filter(|drive| **drive != shard.drive() && !others.contains(drive)) {
+        assert!(
+            !in_sync.is_awaited(pg, *drive),
+            "drive {drive} is in sync, but is not asked about a deletion"
+        );
     }
 }
 
@@ -93,7 +96,7 @@ pub(crate) async fn check_layouts<E: Env>(
     let replica = shard.find_replica(pg)?;
     let has_records = || {
         let peering = &replica.borrow().peering;
-        let is_durable = peering.history().contains(seq) && peering.progress().matched(shard.node()) >= seq;
+        let is_durable = peering.history().contains(seq) && peering.progress().matched(shard.drive()) >= seq;
         shard.is_current(pg, epoch) && peering.is_complete() && is_durable
     };
     if !has_records() {

@@ -20,7 +20,7 @@ use stria_engine::{
     layout::FragmentHeader,
 };
 use stria_env::{Env, sync::join_all};
-use stria_placement::{ClusterMap, NodeId};
+use stria_placement::{ClusterMap, DriveId};
 use stria_store::{Change, CorruptionKind};
 
 use super::{FragmentClient, FragmentHolder, holder::fragment_key};
@@ -78,7 +78,7 @@ impl<E: Env> FragmentCollector<E> {
         if self.shard.store().local_pgs().next().is_none() {
             return;
         }
-        if !before.is_participating(self.shard.node()) {
+        if !before.is_participating(self.shard.drive()) {
             self.next_full_scan_at.set(Duration::ZERO);
         }
         let mappings = (0..).map(PgId).zip(before.pgs.iter().zip(&map.pgs));
@@ -221,9 +221,9 @@ impl<E: Env> FragmentCollector<E> {
         Ok(())
     }
 
-    fn primary(&self, pg: PgId) -> Result<NodeId, RpcError> {
+    fn primary(&self, pg: PgId) -> Result<DriveId, RpcError> {
         let primary = self.shard.map().mapping(pg).map(|mapping| mapping.primary);
-        primary.filter(|node| self.shard.is_reachable(*node)).ok_or(RpcError::NotSent)
+        primary.filter(|drive| self.shard.is_reachable(*drive)).ok_or(RpcError::NotSent)
     }
 
     /// Tells the primaries of the fragments that reads or scrubbing have found missing or corrupt.

@@ -31,7 +31,7 @@ use std::{
 use stria_base::{DataId, MIB};
 use stria_engine::layout::{Fragment, FragmentSet, PendingSet};
 use stria_env::{Env, sync::Semaphore};
-use stria_placement::{ErasureCounters, Fullness, NodeId, space_of};
+use stria_placement::{DriveId, ErasureCounters, Fullness, space_of};
 use stria_store::local_pg_of;
 
 pub(crate) use self::{
@@ -91,14 +91,14 @@ pub(crate) struct FragmentClient<E: Env> {
     /// The recent rate of this core's repairs, in bytes per second.
     pub(crate) repair_rate: Cell<u64>,
     /// The holders that have refused a fragment for lack of space, and when they last did.
-    refused_at: RefCell<BTreeMap<NodeId, Duration>>,
+    refused_at: RefCell<BTreeMap<DriveId, Duration>>,
 }
 
 impl<E: Env> FragmentClient<E> {
     /// `incarnation` is that of a shard's node, and `memory_bytes` sizes the memory for writes.
     pub(crate) fn new(view: Rc<ClusterView<E>>, incarnation: u64, memory_bytes: usize) -> Self {
         let writer = match view.origin {
-            Origin::Node(node) => (node.0, incarnation),
+            Origin::Drive(drive) => (drive.0, incarnation),
             Origin::Gateway(process) => (0, process.0),
         };
         let memory = (4 * memory_bytes as u64).clamp(WRITE_MEMORY_BYTES_MIN, WRITE_MEMORY_BYTES_MAX);
@@ -115,23 +115,23 @@ impl<E: Env> FragmentClient<E> {
     }
 
     /// Whether `node` has recently refused a fragment for lack of space.
-    pub(crate) fn is_full(&self, node: NodeId) -> bool {
-        let Some(refused_at) = self.refused_at.borrow().get(&node).copied() else { return false };
+    pub(crate) fn is_full(&self, drive: DriveId) -> bool {
+        let Some(refused_at) = self.refused_at.borrow().get(&drive).copied() else { return false };
         // Replicas take more space than fragments, so a holder is used again as soon as the map,
         // having had time to learn of the refusal, says that it has space.
-        let has_space = space_of(&self.view.map(), node).fullness == Fullness::Normal;
+        let has_space = space_of(&self.view.map(), drive).fullness == Fullness::Normal;
         self.view.env.now()
             < refused_at + if has_space { timeouts::FULL_VERDICT } else { timeouts::FULL_HOLDER }
     }
 
-    fn mark_full(&self, node: NodeId) {
-        self.refused_at.borrow_mut().insert(node, self.view.env.now());
+    fn mark_full(&self, drive: DriveId) {
+        self.refused_at.borrow_mut().insert(drive, self.view.env.now());
     }
 
     /// Returns a set that has a fragment with a new id for each of `holders`.
-    pub(crate) fn new_fragments(&self, data: u8, cell_log2: u8, holders: &[Option<NodeId>]) -> FragmentSet {
+    pub(crate) fn new_fragments(&self, data: u8, cell_log2: u8, holders: &[Option<DriveId>]) -> FragmentSet {
         let env = &self.view.env;
-        let fragment = |node: NodeId| Fragment { node: node.0, id: new_data_id(env) };
+        let fragment = |drive: DriveId| Fragment { drive: drive.0, id: new_data_id(env) };
         FragmentSet { data, cell_log2, slots: holders.iter().map(|holder| holder.map(fragment)).collect() }
     }
 
@@ -150,7 +150,7 @@ pub fn new_data_id<E: Env>(env: &E) -> DataId {
 /// Returns the core that holds `fragment`, or `None` if its node is not in the map.
 pub(crate) fn holder_of<E: Env>(view: &ClusterView<E>, fragment: Fragment) -> Option<PeerShard> {
     let pg_count = view.map().pgs.len() as u16;
-    view.peer(NodeId(fragment.node), local_pg_of(fragment.id, pg_count.max(1)))
+    view.peer(DriveId(fragment.drive), local_pg_of(fragment.id, pg_count.max(1)))
 }
 
 /// Groups the ids of `fragments` by the core that holds them.

@@ -6,18 +6,18 @@ use std::collections::BTreeMap;
 use stria_base::DataId;
 use stria_engine::layout::{Fragment, FragmentSet};
 use stria_placement::{
-    ClusterMap, ErasureProfile, FailureDomains, Fullness, Node, NodeId, NodeState, choose,
+    ClusterMap, Drive, DriveId, DriveState, ErasureProfile, FailureDomains, Fullness, choose,
 };
 
 /// Whether new fragments may be placed on a node, provided that it is up.
-pub(crate) fn is_storage_node(node: &Node) -> bool {
-    matches!(node.state, NodeState::Active | NodeState::Drained)
+pub(crate) fn is_storage_drive(drive: &Drive) -> bool {
+    matches!(drive.state, DriveState::Active | DriveState::Drained)
 }
 
 /// Returns how many of `holders` are in each failure domain, largest first.
-fn count_by_domain(domains: &FailureDomains, holders: impl Iterator<Item = NodeId>) -> Vec<usize> {
+fn count_by_domain(domains: &FailureDomains, holders: impl Iterator<Item = DriveId>) -> Vec<usize> {
     let mut counts: BTreeMap<usize, usize> = BTreeMap::new();
-    holders.for_each(|node| *counts.entry(domains.domain(node)).or_default() += 1);
+    holders.for_each(|drive| *counts.entry(domains.domain(drive)).or_default() += 1);
     let mut counts: Vec<usize> = counts.into_values().collect();
     counts.sort_unstable_by(|a, b| b.cmp(a));
     counts
@@ -25,7 +25,11 @@ fn count_by_domain(domains: &FailureDomains, holders: impl Iterator<Item = NodeI
 
 /// Returns how many failure domains may fail, whichever they are, such that `data` of `holders`
 /// remain.
-pub(crate) fn domain_margin(domains: &FailureDomains, holders: impl Iterator<Item = NodeId>, data: u8) -> u8 {
+pub(crate) fn domain_margin(
+    domains: &FailureDomains,
+    holders: impl Iterator<Item = DriveId>,
+    data: u8,
+) -> u8 {
     let counts = count_by_domain(domains, holders);
     (1..counts.len()).filter(|lost| counts[*lost..].iter().sum::<usize>() >= data.into()).count() as u8
 }
@@ -33,7 +37,7 @@ pub(crate) fn domain_margin(domains: &FailureDomains, holders: impl Iterator<Ite
 /// Whether the write of a new body may be acknowledged with the fragments of `set`: there are at
 /// least `k + ceil(m / 2)`, and `k` remain if any one failure domain is lost.
 pub(crate) fn is_write_quorum(domains: &FailureDomains, set: &FragmentSet) -> bool {
-    let counts = count_by_domain(domains, set.fragments().map(|fragment| NodeId(fragment.node)));
+    let counts = count_by_domain(domains, set.fragments().map(|fragment| DriveId(fragment.drive)));
     let (total, data) = (counts.iter().sum::<usize>(), usize::from(set.data));
     total >= data + usize::from(set.parity().div_ceil(2)) && total - counts[0] >= data
 }
@@ -44,12 +48,13 @@ pub(crate) fn choose_holders(
     map: &ClusterMap,
     body: DataId,
     profile: ErasureProfile,
-    is_full: impl Fn(NodeId) -> bool,
-) -> Vec<Option<NodeId>> {
+    is_full: impl Fn(DriveId) -> bool,
+) -> Vec<Option<DriveId>> {
     let (seed, width) = (body.0.to_le_bytes(), usize::from(profile.data + profile.parity));
-    let is_usable =
-        |id, node: &Node| node.is_up && is_storage_node(node) && !node.space.is_bypassed && !is_full(id);
-    let fast = choose(map, &seed, width, &[], |id, node| is_usable(id, node) && !node.is_slow);
+    let is_usable = |id, drive: &Drive| {
+        drive.is_up && is_storage_drive(drive) && !drive.space.is_bypassed && !is_full(id)
+    };
+    let fast = choose(map, &seed, width, &[], |id, drive| is_usable(id, drive) && !drive.is_slow);
     let holders = choose(map, &seed, width, &fast, is_usable);
     (0..width).map(|index| holders.get(index).copied()).collect()
 }
@@ -82,7 +87,7 @@ pub(crate) enum Urgency {
 pub(crate) struct RepairPlan {
     pub(crate) urgency: Urgency,
     /// The new holder of each slot, or `None` for a slot that stays.
-    pub(crate) holders: Vec<Option<NodeId>>,
+    pub(crate) holders: Vec<Option<DriveId>>,
 }
 
 /// The health of one body.
@@ -104,13 +109,13 @@ pub(crate) struct RepairPlanner<'a> {
     /// Whether a holder has reported a fragment as missing or corrupt.
     pub(crate) is_damaged: &'a dyn Fn(Fragment) -> bool,
     /// Whether a node has been down for so long that a body without redundancy cannot wait for it.
-    pub(crate) is_long_down: &'a dyn Fn(NodeId) -> bool,
+    pub(crate) is_long_down: &'a dyn Fn(DriveId) -> bool,
     /// Whether a node lacks space for new fragments.
-    pub(crate) is_full: &'a dyn Fn(NodeId) -> bool,
+    pub(crate) is_full: &'a dyn Fn(DriveId) -> bool,
 }
 
-fn holders_of(set: &FragmentSet) -> Vec<Option<NodeId>> {
-    set.slots.iter().map(|slot| slot.map(|of| NodeId(of.node))).collect()
+fn holders_of(set: &FragmentSet) -> Vec<Option<DriveId>> {
+    set.slots.iter().map(|slot| slot.map(|of| DriveId(of.drive))).collect()
 }
 
 impl RepairPlanner<'_> {
@@ -160,61 +165,64 @@ impl RepairPlanner<'_> {
 
     fn health(&self, slot: Option<Fragment>) -> SlotHealth {
         let intact = slot.filter(|fragment| !(self.is_damaged)(*fragment));
-        let Some(node) = intact.and_then(|fragment| self.map.nodes.get(&NodeId(fragment.node))) else {
+        let Some(drive) = intact.and_then(|fragment| self.map.drives.get(&DriveId(fragment.drive))) else {
             return SlotHealth::Lost;
         };
-        match (is_storage_node(node), node.is_up) {
+        match (is_storage_drive(drive), drive.is_up) {
             (true, true) => SlotHealth::Readable,
             (true, false) => SlotHealth::Down,
-            (false, true) if node.state == NodeState::Leaving => SlotHealth::Leaving,
+            (false, true) if drive.state == DriveState::Leaving => SlotHealth::Leaving,
             (false, _) => SlotHealth::Lost,
         }
     }
 
     /// Whether a node may get a fragment. Only an urgent one may use the space that is kept for
     /// clients.
-    fn is_usable(&self, id: NodeId, node: &Node, is_urgent: bool) -> bool {
+    fn is_usable(&self, id: DriveId, drive: &Drive, is_urgent: bool) -> bool {
         let limit = if is_urgent { Fullness::Full } else { Fullness::BackfillFull };
-        node.is_up && is_storage_node(node) && node.space.fullness < limit && !(self.is_full)(id)
+        drive.is_up && is_storage_drive(drive) && drive.space.fullness < limit && !(self.is_full)(id)
     }
 
     /// Finds new holders for the slots `replaced`, as far as there are nodes for them.
     fn replace(
         &self,
         body: DataId,
-        holders: &[Option<NodeId>],
+        holders: &[Option<DriveId>],
         replaced: &[usize],
         parity: usize,
         margin: i8,
-    ) -> Vec<Option<NodeId>> {
-        let mut kept: Vec<NodeId> = (0..holders.len())
+    ) -> Vec<Option<DriveId>> {
+        let mut kept: Vec<DriveId> = (0..holders.len())
             .filter(|index| !replaced.contains(index))
             .filter_map(|index| holders[index])
             .collect();
-        let chosen = choose(self.map, &body.0.to_le_bytes(), holders.len(), &kept, |id, node| {
+        let chosen = choose(self.map, &body.0.to_le_bytes(), holders.len(), &kept, |id, drive| {
             // The replacement of a corrupt fragment frees as much space as it takes.
-            self.is_usable(id, node, margin == 0 || holders.contains(&Some(id)))
+            self.is_usable(id, drive, margin == 0 || holders.contains(&Some(id)))
         });
         // A domain with more than `m` fragments is a single point of failure. That is accepted only
         // for a body without redundancy, or if the cluster will never offer anything better.
-        let members =
-            self.map.nodes.iter().filter(|(_, node)| is_storage_node(node) || node.state == NodeState::Out);
+        let members = self
+            .map
+            .drives
+            .iter()
+            .filter(|(_, drive)| is_storage_drive(drive) || drive.state == DriveState::Out);
         let domains = count_by_domain(self.domains, members.map(|(id, _)| *id));
         let may_crowd =
-            margin == 0 || domains.iter().map(|nodes| parity.min(*nodes)).sum::<usize>() < holders.len();
+            margin == 0 || domains.iter().map(|drives| parity.min(*drives)).sum::<usize>() < holders.len();
         let mut candidates = chosen[kept.len()..].to_vec();
-        candidates.retain(|node| {
+        candidates.retain(|drive| {
             let neighbors =
-                kept.iter().filter(|other| self.domains.domain(**other) == self.domains.domain(*node));
+                kept.iter().filter(|other| self.domains.domain(**other) == self.domains.domain(*drive));
             let is_allowed = neighbors.count() < parity || may_crowd;
-            kept.extend(is_allowed.then_some(*node));
+            kept.extend(is_allowed.then_some(*drive));
             is_allowed
         });
         // The holder of a corrupt fragment may only get the same slot again. Otherwise it would
         // hold two slots if the replacement of the corrupt fragment failed.
         let mut new = vec![None; holders.len()];
         for index in replaced {
-            new[*index] = candidates.extract_if(.., |node| Some(*node) == holders[*index]).last();
+            new[*index] = candidates.extract_if(.., |drive| Some(*drive) == holders[*index]).last();
         }
         let mut candidates = candidates.into_iter();
         for index in replaced {
@@ -224,16 +232,16 @@ impl RepairPlanner<'_> {
     }
 
     /// Moves fragments to the holders that a new body with this id would get, if those are usable.
-    fn rebalance(&self, body: DataId, holders: &[Option<NodeId>]) -> Vec<Option<NodeId>> {
+    fn rebalance(&self, body: DataId, holders: &[Option<DriveId>]) -> Vec<Option<DriveId>> {
         let wanted =
-            choose(self.map, &body.0.to_le_bytes(), holders.len(), &[], |_, node| is_storage_node(node));
-        let mut missing: Vec<NodeId> =
-            wanted.iter().copied().filter(|node| !holders.contains(&Some(*node))).collect();
+            choose(self.map, &body.0.to_le_bytes(), holders.len(), &[], |_, drive| is_storage_drive(drive));
+        let mut missing: Vec<DriveId> =
+            wanted.iter().copied().filter(|drive| !holders.contains(&Some(*drive))).collect();
         // Moving only some of the fragments could crowd a failure domain. So could following a
         // placement that lacks a node which is out.
-        let largest_domain = |nodes: &[NodeId]| count_by_domain(self.domains, nodes.iter().copied())[0];
-        let current: Vec<NodeId> = holders.iter().flatten().copied().collect();
-        if !missing.iter().all(|id| self.is_usable(*id, &self.map.nodes[id], false))
+        let largest_domain = |drives: &[DriveId]| count_by_domain(self.domains, drives.iter().copied())[0];
+        let current: Vec<DriveId> = holders.iter().flatten().copied().collect();
+        if !missing.iter().all(|id| self.is_usable(*id, &self.map.drives[id], false))
             || largest_domain(&wanted) > largest_domain(&current)
         {
             return Vec::new();

@@ -25,7 +25,7 @@ use stria_env::{
     wait::{self, Wait},
 };
 use stria_erasure::{CellRange, Codec, Striping};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_store::StoreError;
 
 use super::{FragmentClient, holder_of};
@@ -88,7 +88,7 @@ impl<E: Env> FragmentReader<E> {
     /// holders are up. The latter spares clients a response that is bound to break off.
     /// `NoBuffer` if this core has none to read into.
     pub(crate) async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, EngineError> {
-        let live = self.set.fragments().filter(|it| self.client.view.is_reachable(NodeId(it.node)));
+        let live = self.set.fragments().filter(|it| self.client.view.is_reachable(DriveId(it.drive)));
         if live.count() < self.set.data.into() {
             return Err(EngineError::TooFewFragments);
         }
@@ -144,7 +144,7 @@ impl<E: Env> FragmentReader<E> {
     fn is_preferred(&self, index: usize) -> bool {
         self.avoided.get() >> index & 1 == 0
             && self.set.slots[index]
-                .is_some_and(|fragment| self.client.view.is_healthy(NodeId(fragment.node)))
+                .is_some_and(|fragment| self.client.view.is_healthy(DriveId(fragment.drive)))
     }
 
     /// Computes `cell` from other cells of its stripe. It uses those in `fetched`, and adds those
@@ -189,13 +189,14 @@ impl<E: Env> FragmentReader<E> {
         timeout: Duration,
     ) -> Option<Result<FragmentPiece, StoreError>> {
         let (view, offset) = (&self.client.view, range.start);
-        let fragment = self.set.slots[index].filter(|fragment| !view.is_removed(NodeId(fragment.node)))?;
+        let fragment = self.set.slots[index].filter(|fragment| !view.is_removed(DriveId(fragment.drive)))?;
         // The request runs in its own task, so that giving up on it does not disturb the
         // connection.
         let (sender, receiver) = oneshot();
         let read = read_exactly(view.clone(), self.pg, fragment, range, self.verification.get());
         view.env.spawn(async move { sender.send(read.await) });
-        let cause = if view.is_on_this_host(NodeId(fragment.node)) { Wait::Disk } else { Wait::Replication };
+        let cause =
+            if view.is_on_this_host(DriveId(fragment.drive)) { Wait::Disk } else { Wait::Replication };
         match wait::on(cause, pin!(race(receiver, view.env.sleep_for(timeout)))).await {
             Either::First(Some(Ok(bytes))) => Some(Ok(FragmentPiece { index, offset, bytes })),
             Either::First(Some(Err(RpcError::Rejected(PgError::Store(error @ StoreError::NoBuffer))))) => {

@@ -18,7 +18,7 @@ use stria_env::{
     wait::{self, Wait},
 };
 use stria_erasure::{Encoder, FragmentPiece, Striping};
-use stria_placement::{NodeId, SyncState};
+use stria_placement::{DriveId, SyncState};
 use stria_store::{BlockChecksums, StoreError};
 
 use super::{FragmentClient, group_by_holder, holder_of};
@@ -166,7 +166,7 @@ impl<E: Env> FragmentStreams<E> {
             if deadline.is_none() && (self.is_enough)(&self.set.masked(sealed)) {
                 let stragglers = self.set.masked(self.live_slots() & !sealed);
                 let map = self.client.view.map();
-                let is_out = |it: Fragment| map.sync.state(NodeId(it.node)) == SyncState::OutOfSync;
+                let is_out = |it: Fragment| map.sync.state(DriveId(it.drive)) == SyncState::OutOfSync;
                 let wait = if stragglers.fragments().all(is_out) {
                     timeouts::STRAGGLERS
                 } else {
@@ -227,10 +227,10 @@ impl<E: Env> FragmentStreams<E> {
 
     fn fail(&self, index: usize, error: RpcError) {
         let Some(stream) = self.streams.borrow_mut()[index].take() else { return };
-        let node = NodeId(stream.fragment.node);
-        tracing::debug!(pg = self.locator.pg.0, %node, %error, "failed to write a fragment");
+        let drive = DriveId(stream.fragment.drive);
+        tracing::debug!(pg = self.locator.pg.0, drive_id = %drive, %error, "failed to write a fragment");
         if let RpcError::Rejected(PgError::Store(error @ StoreError::Full { .. })) = error {
-            self.client.mark_full(node);
+            self.client.mark_full(drive);
             self.full.set(Some(error));
         }
     }

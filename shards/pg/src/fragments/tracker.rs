@@ -14,11 +14,11 @@ use stria_engine::{
     layout::{Fragment, FragmentSet, Layout, PendingSet},
 };
 use stria_env::{Env, sync::join_all};
-use stria_placement::{ErasureStats, Node, NodeId, NodeState, ProcessId};
+use stria_placement::{Drive, DriveId, DriveState, ErasureStats, ProcessId};
 
 use super::{
     group_by_holder,
-    placement::{Urgency, domain_margin, is_storage_node, is_write_quorum},
+    placement::{Urgency, domain_margin, is_storage_drive, is_write_quorum},
 };
 use crate::{
     peering::{Epoch, PgSeq},
@@ -42,7 +42,7 @@ pub(crate) struct Tally {
     /// The first bodies with fewer than `k` readable fragments.
     pub(crate) unreadable: BTreeSet<DataId>,
     /// Whether some layout names a node that is being removed.
-    pub(crate) names_leaving_node: bool,
+    pub(crate) names_leaving_drive: bool,
     /// Whether some body must be converted because it has more slots than the cluster has nodes.
     pub(crate) has_too_wide_body: bool,
 }
@@ -64,7 +64,7 @@ pub(crate) struct PgLayouts {
     pub(crate) repair_at: Duration,
     /// The holders that had all their fragments when they were last probed, with their
     /// incarnations.
-    pub(crate) verified: BTreeMap<NodeId, u64>,
+    pub(crate) verified: BTreeMap<DriveId, u64>,
     pub(crate) tally: Tally,
     pub(crate) unreadable: Vec<UnreadableObject>,
     /// Set if no layout names a leaving node: the topology that the survey began with, and the PG's
@@ -134,7 +134,7 @@ impl<E: Env> LayoutTracker<E> {
     }
 
     /// Handles `ReportFragmentDamage`. A PG that is not tracked yet will probe all holders anyway.
-    pub(crate) fn on_damage_report(&self, pg: PgId, holder: NodeId) {
+    pub(crate) fn on_damage_report(&self, pg: PgId, holder: DriveId) {
         self.update(pg, |state| {
             state.verified.remove(&holder);
             state.is_stale = true;
@@ -154,13 +154,13 @@ impl<E: Env> LayoutTracker<E> {
             .released
             .take()
             .into_iter()
-            .filter(|fragment| self.shard.is_reachable(NodeId(fragment.node)));
+            .filter(|fragment| self.shard.is_reachable(DriveId(fragment.drive)));
         let requests = group_by_holder(&self.shard, reachable).into_iter().map(async |(holder, ids)| {
             if self.shard.peers.call(holder, ReleaseFragments(ids.clone()), timeouts::FAST_RPC).await.is_err()
             {
                 self.released
                     .borrow_mut()
-                    .extend(ids.into_iter().map(|id| Fragment { node: holder.node.0, id }));
+                    .extend(ids.into_iter().map(|id| Fragment { drive: holder.drive.0, id }));
             }
         });
         join_all(requests).await;
@@ -205,30 +205,30 @@ impl<E: Env> LayoutTracker<E> {
     }
 
     fn margin(&self, set: &FragmentSet) -> i8 {
-        set.fragments().filter(|fragment| self.shard.is_reachable(NodeId(fragment.node))).count() as i8
+        set.fragments().filter(|fragment| self.shard.is_reachable(DriveId(fragment.drive))).count() as i8
             - set.data as i8
     }
 }
 
 impl<E: Env> LayoutObserver for LayoutTracker<E> {
-    fn accepts_fragments(&self, node: u16) -> bool {
-        self.shard.map().nodes.get(&NodeId(node)).is_some_and(is_storage_node)
+    fn accepts_fragments(&self, drive: u16) -> bool {
+        self.shard.map().drives.get(&DriveId(drive)).is_some_and(is_storage_drive)
     }
 
     fn is_writer_alive(&self, pending: &PendingSet) -> bool {
-        let (map, writer) = (self.shard.map(), NodeId(pending.writer));
+        let (map, writer) = (self.shard.map(), DriveId(pending.writer));
         if writer.0 == 0 {
             return self.shard.is_participating(Origin::Gateway(ProcessId(pending.incarnation)));
         }
         // A removed node stays marked as up, because the leader no longer watches it.
         let is_same_process =
-            |node: &Node| node.incarnation <= pending.incarnation && node.state != NodeState::Removed;
-        map.is_participating(writer) && is_same_process(&map.nodes[&writer])
+            |drive: &Drive| drive.incarnation <= pending.incarnation && drive.state != DriveState::Removed;
+        map.is_participating(writer) && is_same_process(&map.drives[&writer])
     }
 
-    fn keeps_fragments(&self, node: u16) -> bool {
-        let state = self.shard.map().nodes.get(&NodeId(node)).map(|node| node.state);
-        state.is_some_and(|state| !matches!(state, NodeState::Out | NodeState::Removed))
+    fn keeps_fragments(&self, drive: u16) -> bool {
+        let state = self.shard.map().drives.get(&DriveId(drive)).map(|drive| drive.state);
+        state.is_some_and(|state| !matches!(state, DriveState::Out | DriveState::Removed))
     }
 
     fn is_write_quorum(&self, set: &FragmentSet) -> bool {
@@ -243,8 +243,8 @@ impl<E: Env> LayoutObserver for LayoutTracker<E> {
             state.is_stale |= margin < set.parity() as i8 || state.tally.stats.margin().is_none();
             state.tally.stats.add_body(margin, layout.bytes);
             if margin < set.parity() as i8 {
-                let holders = set.fragments().map(|fragment| NodeId(fragment.node));
-                let reachable = holders.filter(|node| self.shard.is_reachable(*node));
+                let holders = set.fragments().map(|fragment| DriveId(fragment.drive));
+                let reachable = holders.filter(|drive| self.shard.is_reachable(*drive));
                 let of_body = domain_margin(&self.shard.domains(), reachable, set.data);
                 let of_pg = &mut state.tally.stats.domain_margin;
                 *of_pg = Some(of_pg.map_or(of_body, |least| least.min(of_body)));

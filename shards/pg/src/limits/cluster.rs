@@ -25,7 +25,7 @@ use stria_engine::{
     quota::{FreezeAllotment, QuotaShortage, SetAllotment},
 };
 use stria_env::{Env, sync::join_all};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 use super::{LimitCoordinator, LimitRequest, LimitResponse, QuotaOutcome, QuotaRequest};
 use crate::{
@@ -66,12 +66,12 @@ impl<E: Env> ClusterLimits<E> {
     async fn redistribute(&self, request: QuotaRequest) -> Option<QuotaOutcome> {
         let (shard, QuotaShortage { quota, limit, needed }) = (&self.shard, request.shortage);
         let cores = shard.live_shards();
-        let requester = cores.iter().position(|core| *core == (request.node, request.shard))?;
+        let requester = cores.iter().position(|core| *core == (request.drive, request.shard))?;
         self.highest_round.update(|round| round + 1);
-        let ballot = Ballot { round: self.highest_round.get(), node: shard.node() };
-        let freezes = cores.iter().map(async |(node, core)| {
+        let ballot = Ballot { round: self.highest_round.get(), drive: shard.drive() };
+        let freezes = cores.iter().map(async |(drive, core)| {
             let freeze = FreezeCredit { quota: quota.clone(), limit, ballot };
-            match shard.call_within(*node, PgId(core.0), freeze, timeouts::FAST_RPC).await.ok()? {
+            match shard.call_within(*drive, PgId(core.0), freeze, timeouts::FAST_RPC).await.ok()? {
                 Ok(reserved) => Some(reserved),
                 Err(seen) => {
                     self.highest_round.update(|round| round.max(seen.round));
@@ -83,9 +83,9 @@ impl<E: Env> ClusterLimits<E> {
         let usage = usage_on(shard, &cores, shard.engine.buckets_under(&quota)).await?;
         let used = usage.values().fold(Amount::default(), |sum, one| sum.plus(*one));
         let (credits, is_enough) = divide_quota(limit.minus(used), &reserved, needed, requester);
-        let grants = cores.iter().zip(credits).map(|((node, core), credit)| {
+        let grants = cores.iter().zip(credits).map(|((drive, core), credit)| {
             let grant = GrantCredit { quota: quota.clone(), limit, ballot, credit };
-            shard.call_within(*node, PgId(core.0), grant, timeouts::FAST_RPC)
+            shard.call_within(*drive, PgId(core.0), grant, timeouts::FAST_RPC)
         });
         // A core that misses its credit asks for it when it needs some.
         join_all(grants).await;
@@ -124,7 +124,7 @@ impl<E: Env> ClusterLimits<E> {
         for (pg, replica) in self.shard.replicas() {
             let replica = replica.borrow();
             report.serving.extend(replica.is_serving().then_some(pg));
-            if replica.mapping().includes(self.shard.node()) {
+            if replica.mapping().includes(self.shard.drive()) {
                 let usage = self.shard.engine.bucket_use_in(pg).into_iter();
                 let wanted = usage.filter(|usage| buckets.contains(&usage.bucket));
                 report.usage.extend(wanted.map(|usage| (pg, usage.bucket, usage.amount())));
@@ -139,15 +139,15 @@ impl<E: Env> ClusterLimits<E> {
 pub(crate) async fn request_share<E: Env>(
     view: &ClusterView<E>,
     request: LimitRequest,
-    is_eligible: impl Fn(NodeId) -> bool,
+    is_eligible: impl Fn(DriveId) -> bool,
 ) -> Option<LimitResponse> {
     let name = request.name().as_bytes();
-    let nodes = view.live_shards().into_iter().map(|(node, _)| node).filter(|node| is_eligible(*node));
-    let node = nodes.max_by_key(|node| hash64(node.0.into(), name))?;
+    let drives = view.live_shards().into_iter().map(|(drive, _)| drive).filter(|drive| is_eligible(*drive));
+    let drive = drives.max_by_key(|drive| hash64(drive.0.into(), name))?;
     // Any PG id selects a shard, whatever the number of shards of that node.
     let shard = PgId(hash64(0, name) as u16);
     let timeout = if let LimitRequest::Rate(_) = request { timeouts::FAST_RPC } else { timeouts::DATA_RPC };
-    view.call_within(node, shard, RequestLimit(request), timeout).await.ok()
+    view.call_within(drive, shard, RequestLimit(request), timeout).await.ok()
 }
 
 /// Returns the usage of `buckets` in the whole cluster, or `None` if a shard does not respond.
@@ -165,11 +165,11 @@ pub(crate) async fn cluster_usage<E: Env>(
 
 async fn usage_on<E: Env>(
     view: &ClusterView<E>,
-    cores: &[(NodeId, ShardId)],
+    cores: &[(DriveId, ShardId)],
     buckets: Vec<BucketId>,
 ) -> Option<BTreeMap<BucketId, Amount>> {
-    let requests = cores.iter().map(|(node, core)| {
-        view.call_within(*node, PgId(core.0), GetUsage(buckets.clone()), timeouts::FAST_RPC)
+    let requests = cores.iter().map(|(drive, core)| {
+        view.call_within(*drive, PgId(core.0), GetUsage(buckets.clone()), timeouts::FAST_RPC)
     });
     Some(sum_usage(&join_all(requests).await.into_iter().collect::<Result<Vec<_>, _>>().ok()?))
 }

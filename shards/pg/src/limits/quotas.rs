@@ -21,7 +21,7 @@ pub struct QuotaRequest {
     /// The quota, and the amount that the core needs.
     pub shortage: QuotaShortage,
     /// The node of the requesting shard; 0 on a standalone server.
-    pub node: stria_placement::NodeId,
+    pub drive: stria_placement::DriveId,
     /// The requesting shard.
     pub shard: ShardId,
 }

@@ -85,7 +85,7 @@ mod history;
 mod message;
 mod state;
 
-pub use stria_placement::{NodeId, PgMapping};
+pub use stria_placement::{DriveId, PgMapping};
 
 pub use self::{
     history::{Epoch, EpochHistory, PgSeq, epoch_of, index_of, seq_of},

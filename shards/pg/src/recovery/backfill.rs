@@ -36,7 +36,7 @@ use super::{
 use crate::{
     backend::{Backend, BodyBackend, BodyOwnerRow},
     error::ReplicationError,
-    peering::{DamagedLog, Epoch, EpochHistory, NodeId, PgSeq, epoch_of},
+    peering::{DamagedLog, DriveId, Epoch, EpochHistory, PgSeq, epoch_of},
     replication::Applier,
     rpc::{FetchLog, FetchRows, KeyPage, ListKeys, RemoteBody, RemoteRow},
     shard::Shard,
@@ -58,7 +58,7 @@ const END_KEY: [u8; 16] = [u8::MAX; 16];
 struct BackfillRun {
     pg: PgId,
     epoch: Epoch,
-    source: NodeId,
+    source: DriveId,
     /// The record up to which the listed rows reflect all changes, once they are copied. Log
     /// replication resumes after it.
     base: PgSeq,
@@ -105,7 +105,7 @@ impl<E: Env> Backfiller<E> {
     }
 
     /// Backfills `pg` from `source`. The caller must have started a recovery task on the replica.
-    pub(super) async fn run(&self, pg: PgId, source: NodeId) -> Result<(), ReplicationError> {
+    pub(super) async fn run(&self, pg: PgId, source: DriveId) -> Result<(), ReplicationError> {
         let (store, epoch) = (self.shard.store(), self.shard.replica(pg).epoch());
         let mut run = BackfillRun { pg, epoch, source, base: 0, begun: store.next_hlc() };
         let first_page = self.list_keys(run, None).await?;
@@ -314,10 +314,10 @@ impl<E: Env> Backfiller<E> {
     ) {
         let (BackfillRun { pg, epoch, source, .. }, shard) = (run, &self.shard);
         let mapping = shard.replica(pg).mapping().clone();
-        let is_third = |node: &&NodeId| {
-            ![source, shard.node()].contains(node)
-                && is_up_and_in_sync(&shard.map(), **node)
-                && shard.is_reachable(**node)
+        let is_third = |drive: &&DriveId| {
+            ![source, shard.drive()].contains(drive)
+                && is_up_and_in_sync(&shard.map(), **drive)
+                && shard.is_reachable(**drive)
         };
         // While a PG is peering, its replicas may show rows that are not committed.
         let is_active = source == mapping.primary && epoch_of(page.history.last()) == epoch;
@@ -382,7 +382,7 @@ impl<E: Env> Backfiller<E> {
     /// single replica.
     fn rows_within_space(&self, pg: PgId, rows: &[RemoteRow]) -> Result<usize, StoreError> {
         let (store, mapping) = (self.shard.store(), self.shard.replica(pg).mapping().clone());
-        let is_limited = !mapping.acting.contains(&self.shard.node()) && mapping.acting.len() > 1;
+        let is_limited = !mapping.acting.contains(&self.shard.drive()) && mapping.acting.len() > 1;
         let in_flight = rows.iter().map(RemoteRow::bytes).sum::<u64>() * BACKFILLS_MAX as u64;
         if !is_limited || store.check_backfill_space(in_flight).is_ok() {
             return Ok(rows.len());
@@ -401,7 +401,7 @@ impl<E: Env> Backfiller<E> {
         let (mut changes, mut allocated) = (Vec::new(), Vec::new());
         let written: Result<(), ReplicationError> = async {
             for RemoteRow { key, hlc, meta, body } in rows {
-                let row = BodyOwnerRow { node: run.source, pg: run.pg, seq: run.base, key: &key };
+                let row = BodyOwnerRow { drive: run.source, pg: run.pg, seq: run.base, key: &key };
                 let body = match body {
                     RemoteBody::None => Some(NewBody::None),
                     RemoteBody::Inline(id, bytes) => Some(NewBody::Inline { id, bytes }),
@@ -432,7 +432,7 @@ impl<E: Env> Backfiller<E> {
     fn throttle(&self, pg: PgId, bytes: u64) -> Duration {
         let mapping = self.shard.replica(pg).mapping().clone();
         let is_urgent = mapping.acting.len() == 1 && stria_placement::min_replicas(&self.shard.map()) == 2;
-        if bytes == 0 || is_urgent || !mapping.learners.contains(&self.shard.node()) {
+        if bytes == 0 || is_urgent || !mapping.learners.contains(&self.shard.drive()) {
             return Duration::ZERO;
         }
         self.throttle.set_rate(self.shard.rebalance_rate());

@@ -36,7 +36,7 @@ pub(crate) use self::{source::RecoverySource, stray::StrayRemover, tail::Discard
 use crate::{
     backend::Backend,
     error::{PgError, RpcError},
-    peering::{Epoch, EpochHistory, NodeId, PgMapping, PgSeq, epoch_of},
+    peering::{DriveId, Epoch, EpochHistory, PgMapping, PgSeq, epoch_of},
     replica::RecoveryTask,
     replication::{Applier, MessageQueues},
     rpc::FetchLog,
@@ -74,7 +74,7 @@ pub(crate) fn would_decrease_wal_seq(last: PgSeq, common: PgSeq, records: &[Byte
 /// A backfill that waits for a free slot.
 #[derive(Clone, Copy)]
 struct QueuedBackfill {
-    primary: NodeId,
+    primary: DriveId,
     /// The primary's commit point when the backfill was requested.
     committed: PgSeq,
 }
@@ -88,7 +88,7 @@ pub(crate) struct Recovery<E: Env> {
     queued: RefCell<BTreeMap<PgId, QueuedBackfill>>,
     running: Cell<usize>,
     /// The outvoted replicas, each with the node to backfill from and the time to give up.
-    resyncs: RefCell<BTreeMap<PgId, (NodeId, Duration)>>,
+    resyncs: RefCell<BTreeMap<PgId, (DriveId, Duration)>>,
 }
 
 impl<E: Env> Recovery<E> {
@@ -111,7 +111,7 @@ impl<E: Env> Recovery<E> {
                 let mut replica = replica.borrow_mut();
                 let wanted =
                     replica.peering.fence_responses().log_to_fetch().filter(|_| !replica.is_recovering());
-                let Some((source, history)) = wanted.map(|(node, history)| (node, history.clone())) else {
+                let Some((source, history)) = wanted.map(|(drive, history)| (drive, history.clone())) else {
                     continue;
                 };
                 replica.start_recovery(RecoveryTask::FetchLog);
@@ -129,7 +129,7 @@ impl<E: Env> Recovery<E> {
     }
 
     /// Queues a backfill from `primary`, whose commit point is `committed`.
-    pub(crate) fn request_backfill(self: &Rc<Self>, pg: PgId, primary: NodeId, committed: PgSeq) {
+    pub(crate) fn request_backfill(self: &Rc<Self>, pg: PgId, primary: DriveId, committed: PgSeq) {
         if !self.shard.replica(pg).is_recovering() {
             self.queued.borrow_mut().insert(pg, QueuedBackfill { primary, committed });
             self.shard.activity.mark_unsettled(pg);
@@ -140,11 +140,11 @@ impl<E: Env> Recovery<E> {
     /// Makes the replica of `pg` request a backfill instead of accepting records from `source`. It
     /// stays complete until that backfill begins, and gives up if that takes too long, because the
     /// PG may need it for a quorum.
-    pub(crate) fn resync_from(&self, pg: PgId, source: NodeId) {
+    pub(crate) fn resync_from(&self, pg: PgId, source: DriveId) {
         self.resyncs.borrow_mut().insert(pg, (source, self.shard.env.now() + timeouts::RESYNC));
     }
 
-    pub(crate) fn awaits_resync_from(&self, pg: PgId, primary: NodeId) -> bool {
+    pub(crate) fn awaits_resync_from(&self, pg: PgId, primary: DriveId) -> bool {
         let resync = self.resyncs.borrow().get(&pg).copied();
         resync.is_some_and(|(source, until)| source == primary && self.shard.env.now() < until)
     }
@@ -162,7 +162,7 @@ impl<E: Env> Recovery<E> {
 
     /// On a new primary: fetches one batch of records of the authoritative log `target` from
     /// `source`, or backfills if records cannot close the gap. Returns whether it made progress.
-    async fn fetch_log(&self, pg: PgId, source: NodeId, target: &EpochHistory) -> bool {
+    async fn fetch_log(&self, pg: PgId, source: DriveId, target: &EpochHistory) -> bool {
         let (epoch, common, last, is_complete) = {
             let replica = self.shard.replica(pg);
             let history = replica.peering.history();
@@ -198,7 +198,7 @@ impl<E: Env> Recovery<E> {
     /// Backfills this node, a new primary, from `source`, and returns whether that succeeded. If
     /// `source` is in the acting set, this node instead steps down so that `source` becomes
     /// primary, which is faster and leaves the local rows intact.
-    async fn backfill_primary(&self, pg: PgId, epoch: Epoch, source: NodeId) -> bool {
+    async fn backfill_primary(&self, pg: PgId, epoch: Epoch, source: DriveId) -> bool {
         if self.shard.is_current(pg, epoch) && self.shard.replica(pg).mapping().acting.contains(&source) {
             self.shard.step_down(pg, Some(source));
             return false;
@@ -222,7 +222,7 @@ impl<E: Env> Recovery<E> {
         }
     }
 
-    fn dequeue_backfill(&self) -> Option<(PgId, NodeId)> {
+    fn dequeue_backfill(&self) -> Option<(PgId, DriveId)> {
         let mut queued = self.queued.borrow_mut();
         let urgent =
             queued.iter().find(|(pg, backfill)| self.is_backfill_needed_for_quorum(**pg, backfill.committed));
@@ -236,11 +236,11 @@ impl<E: Env> Recovery<E> {
     fn is_backfill_needed_for_quorum(&self, pg: PgId, committed: PgSeq) -> bool {
         let replica = self.shard.replica(pg);
         let PgMapping { epoch, acting, .. } = replica.mapping();
-        let has_no_spare = self.shard.map().count_up_nodes(acting) <= quorum::write(acting.len());
-        acting.contains(&self.shard.node()) && (epoch_of(committed) < *epoch || has_no_spare)
+        let has_no_spare = self.shard.map().count_up_drives(acting) <= quorum::write(acting.len());
+        acting.contains(&self.shard.drive()) && (epoch_of(committed) < *epoch || has_no_spare)
     }
 
-    async fn backfill_replica(self: Rc<Self>, pg: PgId, primary: NodeId) {
+    async fn backfill_replica(self: Rc<Self>, pg: PgId, primary: DriveId) {
         let (env, started) = (&self.shard.env, self.shard.env.now());
         if let Err(error) = self.backfiller.run(pg, primary).await {
             if let Some(failures) = self.shard.failures_to_log(RetriedOperation::Backfill, primary) {

@@ -21,7 +21,7 @@ use super::row_fingerprint;
 use crate::{
     backend::replicated::read_row_for_peer,
     error::PgError,
-    peering::{Epoch, EpochHistory, NodeId, PgSeq, Role, epoch_of, seq_of},
+    peering::{DriveId, Epoch, EpochHistory, PgSeq, Role, epoch_of, seq_of},
     replica::BackfillRequest,
     rpc::{FetchLog, FetchRows, FetchedLog, FetchedRows, KeyPage, ListKeys, Origin, RemoteBody, RemoteRow},
     shard::Shard,
@@ -41,7 +41,7 @@ pub(super) fn inline_bytes(row: &RemoteRow) -> usize {
 pub(crate) struct RecoverySource<E: Env> {
     shard: Rc<Shard<E>>,
     /// When each node last read a body here, which shows that its backfill is making progress.
-    last_body_read: RefCell<BTreeMap<NodeId, Duration>>,
+    last_body_read: RefCell<BTreeMap<DriveId, Duration>>,
 }
 
 impl<E: Env> RecoverySource<E> {
@@ -49,8 +49,8 @@ impl<E: Env> RecoverySource<E> {
         Self { shard, last_body_read: RefCell::default() }
     }
 
-    pub(crate) fn note_body_read(&self, node: NodeId) {
-        self.last_body_read.borrow_mut().insert(node, self.shard.env.now());
+    pub(crate) fn note_body_read(&self, drive: DriveId) {
+        self.last_body_read.borrow_mut().insert(drive, self.shard.env.now());
     }
 
     /// Handles [`FetchLog`].
@@ -65,7 +65,7 @@ impl<E: Env> RecoverySource<E> {
     }
 
     /// Handles [`ListKeys`].
-    pub(crate) async fn list_keys(&self, from: NodeId, request: ListKeys) -> Result<KeyPage, PgError> {
+    pub(crate) async fn list_keys(&self, from: DriveId, request: ListKeys) -> Result<KeyPage, PgError> {
         let pg = request.pg;
         self.check_epoch(pg, request.epoch)?;
         if self.shard.needs_repair(pg) {
@@ -102,7 +102,7 @@ impl<E: Env> RecoverySource<E> {
     ) -> Result<FetchedRows, PgError> {
         let (replica, env) = (self.shard.find_replica(pg)?, &self.shard.env);
         // A gateway uses only the bodies of the rows, which are immutable.
-        let from = if let Origin::Node(node) = from { Some(node) } else { None };
+        let from = if let Origin::Drive(drive) = from { Some(drive) } else { None };
         from.inspect(|from| replica.borrow_mut().reservation.renew(*from, env.now()));
         self.check_complete(pg)?;
         let is_valid = || from.is_some_and(|from| replica.borrow().is_valid_backfill_source_for(from));
@@ -133,7 +133,7 @@ impl<E: Env> RecoverySource<E> {
     }
 
     /// Checks that `from` may backfill from this replica right now.
-    fn admit_backfill(&self, from: NodeId, request: &ListKeys) -> Result<(), PgError> {
+    fn admit_backfill(&self, from: DriveId, request: &ListKeys) -> Result<(), PgError> {
         let mut replica = self.shard.replica_mut(request.pg);
         // Uncommitted rows must not be made visible while writes are pending, because one of them
         // may start a new epoch and roll those rows back.
@@ -149,15 +149,18 @@ impl<E: Env> RecoverySource<E> {
         }
         let (last_seq, is_first_page) = (request.last_seq, request.after.is_none());
         // A quorum of more than three replicas may need several backfills, one after another.
-        let (following, lagging): (Vec<NodeId>, Vec<NodeId>) =
-            replica.mapping().acting.iter().partition(|node| replica.peering.progress().is_following(**node));
-        for node in following {
-            replica.reservation.remove(node);
+        let (following, lagging): (Vec<DriveId>, Vec<DriveId>) = replica
+            .mapping()
+            .acting
+            .iter()
+            .partition(|drive| replica.peering.progress().is_following(**drive));
+        for drive in following {
+            replica.reservation.remove(drive);
         }
-        let is_live = |node: &&NodeId| **node != self.shard.node() && self.shard.is_reachable(**node);
+        let is_live = |drive: &&DriveId| **drive != self.shard.drive() && self.shard.is_reachable(**drive);
         let live_replicas = lagging.iter().filter(is_live).count();
         let now = self.shard.env.now();
-        let request = BackfillRequest { node: from, last_seq, is_first_page, live_replicas, now };
+        let request = BackfillRequest { drive: from, last_seq, is_first_page, live_replicas, now };
         let is_admitted = replica.mapping().acting.contains(&from)
             && replica.reservation.admit(request, &self.last_body_read.borrow());
         if is_admitted { Ok(()) } else { Err(PgError::Busy) }

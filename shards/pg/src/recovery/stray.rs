@@ -24,7 +24,7 @@ use stria_store::{Change, StoreError};
 use super::{KEYS_PER_PAGE, Recovery};
 use crate::{
     error::PgError,
-    peering::{NodeId, PgMapping},
+    peering::{DriveId, PgMapping},
     replica::RecoveryTask,
     rpc::IsClean,
     shard::{RetriedOperation, Shard},
@@ -49,9 +49,9 @@ impl<E: Env> StrayRemover<E> {
     /// Notes that the mapping of `pg` changes from `old` to `new`. After a restart, `old` has epoch
     /// 0, and any PG may have rows from before.
     pub(crate) fn on_mapping(&self, pg: PgId, old: &PgMapping, new: &PgMapping) {
-        if new.includes(self.shard.node()) {
+        if new.includes(self.shard.drive()) {
             self.candidates.borrow_mut().remove(&pg);
-        } else if old.epoch == 0 || old.includes(self.shard.node()) {
+        } else if old.epoch == 0 || old.includes(self.shard.drive()) {
             self.start_grace_period(pg);
         }
     }
@@ -80,21 +80,26 @@ impl<E: Env> StrayRemover<E> {
     }
 
     /// On the primary: handles [`IsClean`] from the node `stray`.
-    pub(crate) fn on_is_clean(&self, stray: NodeId, IsClean { pg, epoch }: IsClean) -> Result<bool, PgError> {
+    pub(crate) fn on_is_clean(
+        &self,
+        stray: DriveId,
+        IsClean { pg, epoch }: IsClean,
+    ) -> Result<bool, PgError> {
         if !self.shard.is_current(pg, epoch) || !self.shard.may_serve(pg) {
             return Err(PgError::NotPrimary);
         }
         let replica = self.shard.replica(pg);
-        let is_clean =
-            |node: &NodeId| self.shard.is_reachable(*node) && replica.peering.progress().is_caught_up(*node);
+        let is_clean = |drive: &DriveId| {
+            self.shard.is_reachable(*drive) && replica.peering.progress().is_caught_up(*drive)
+        };
         Ok(!replica.mapping().includes(stray) && self.is_enough(replica.mapping(), is_clean))
     }
 
     /// Whether the replicas that pass `test` are a write quorum, and include all that are in sync.
-    fn is_enough(&self, mapping: &PgMapping, test: impl Fn(&NodeId) -> bool) -> bool {
+    fn is_enough(&self, mapping: &PgMapping, test: impl Fn(&DriveId) -> bool) -> bool {
         let (acting, map) = (&mapping.acting, self.shard.map());
-        acting.iter().filter(|node| test(node)).count() >= quorum::write(acting.len())
-            && acting.iter().all(|node| test(node) || !map.sync.is_in_sync(*node))
+        acting.iter().filter(|drive| test(drive)).count() >= quorum::write(acting.len())
+            && acting.iter().all(|drive| test(drive) || !map.sync.is_in_sync(*drive))
     }
 
     fn is_stray(&self, pg: PgId) -> bool {
@@ -115,7 +120,7 @@ impl<E: Env> StrayRemover<E> {
         let blocks_compaction =
             !self.shard.store().is_incomplete(pg) && self.shard.has_uncommitted_records(pg);
         blocks_compaction
-            || self.is_enough(mapping, |node| self.shard.is_reachable(*node))
+            || self.is_enough(mapping, |drive| self.shard.is_reachable(*drive))
                 && !self.will_be_placed_here_again(pg)
     }
 
@@ -123,14 +128,14 @@ impl<E: Env> StrayRemover<E> {
     /// node is short of space, which the outdated rows may well be taking.
     fn will_be_placed_here_again(&self, pg: PgId) -> bool {
         let map = self.shard.map();
-        space_of(&map, self.shard.node()).fullness < Fullness::BackfillFull
+        space_of(&map, self.shard.drive()).fullness < Fullness::BackfillFull
             && map
                 .mapping(pg)
-                .is_some_and(|mapping| should_store(&map, pg, &mapping.acting, self.shard.node()))
+                .is_some_and(|mapping| should_store(&map, pg, &mapping.acting, self.shard.drive()))
     }
 
     fn is_mapped(&self, pg: PgId) -> bool {
-        self.shard.replica(pg).mapping().includes(self.shard.node())
+        self.shard.replica(pg).mapping().includes(self.shard.drive())
     }
 
     async fn try_remove(&self, pg: PgId) {
@@ -139,7 +144,7 @@ impl<E: Env> StrayRemover<E> {
         shard.replica_mut(pg).log_transition(pg);
         let removed = self.remove(pg).await;
         if let Err(error) = &removed {
-            if let Some(failures) = shard.failures_to_log(RetriedOperation::StrayRemoval, shard.node()) {
+            if let Some(failures) = shard.failures_to_log(RetriedOperation::StrayRemoval, shard.drive()) {
                 tracing::info!(
                     pg = pg.0,
                     failures,

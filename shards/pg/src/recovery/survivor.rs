@@ -20,12 +20,12 @@ use crate::{
 impl<E: Env> Recovery<E> {
     /// Starts to declare complete each local replica that is the only one of a recovered PG.
     pub(crate) fn accept_incomplete_survivors(self: &Rc<Self>) {
-        let (map, only_this_node) = (self.shard.map().clone(), [self.shard.node()]);
+        let (map, only_this_drive) = (self.shard.map().clone(), [self.shard.drive()]);
         for pg in map.recovered.keys().copied().map(PgId) {
             let Ok(replica) = self.shard.find_replica(pg) else { continue };
             let mut replica = replica.borrow_mut();
             let is_stuck = replica.peering.role() == Role::Peering && !replica.peering.is_complete();
-            if is_stuck && replica.mapping().last_acting == only_this_node && !replica.is_recovering() {
+            if is_stuck && replica.mapping().last_acting == only_this_drive && !replica.is_recovering() {
                 replica.start_recovery(RecoveryTask::FetchLog);
                 self.shard.env.spawn(self.clone().accept_survivor(pg));
             }

@@ -15,10 +15,10 @@ use std::{
 
 use stria_base::PgId;
 use stria_env::{Env, sync::join_all};
-use stria_placement::{ClusterMap, NodeState, quorum};
+use stria_placement::{ClusterMap, DriveState, quorum};
 
 use crate::{
-    peering::{DamagedLog, Epoch, NodeId, PgSeq},
+    peering::{DamagedLog, DriveId, Epoch, PgSeq},
     replication::{Applier, MessageQueues},
     rpc::{GetLogEnds, PeerShard},
     shard::Shard,
@@ -33,7 +33,7 @@ pub(crate) struct DiscardedTailRecovery<E: Env> {
     applier: Rc<Applier<E>>,
     /// The nodes that peering waited for at the last check. A warning is logged only when a node is
     /// added.
-    awaited: RefCell<BTreeSet<NodeId>>,
+    awaited: RefCell<BTreeSet<DriveId>>,
     /// The epochs whose peering waits only for nodes that are down, and since when.
     waiting_since: RefCell<BTreeMap<(PgId, Epoch), Duration>>,
 }
@@ -47,7 +47,7 @@ impl<E: Env> DiscardedTailRecovery<E> {
     /// incarnation. After a start without a quorum, only that map can reveal a rollback.
     pub(crate) fn begin(self: &Rc<Self>, map: &ClusterMap) {
         let (shard, this) = (&self.shard, self.clone());
-        let recorded = map.nodes.get(&shard.node()).map_or(0, |node| node.position.last.frames);
+        let recorded = map.drives.get(&shard.drive()).map_or(0, |drive| drive.position.last.frames);
         if shard.store().has_discarded_tail() {
             shard.env.spawn(this.run());
         } else if recorded > shard.options.frames_at_start {
@@ -149,7 +149,7 @@ impl<E: Env> DiscardedTailRecovery<E> {
         }
         if !awaited.is_subset(&self.awaited.borrow()) {
             tracing::warn!(
-                nodes = ?awaited.iter().map(|id| id.0).collect::<Vec<_>>(),
+                drives = ?awaited.iter().map(|id| id.0).collect::<Vec<_>>(),
                 pgs = ?blocked,
                 "placement groups wait for these nodes, because another replica discarded a corrupt \
                  WAL tail and may lack acknowledged writes; they wait at most a minute for a node \
@@ -164,19 +164,21 @@ impl<E: Env> DiscardedTailRecovery<E> {
     ///
     /// Every replica that is in sync had every acknowledged write. One is therefore lost only if
     /// all of those are down or have corrupted it, which exceeds the stated tolerance.
-    fn wait_for_down_replicas(&self, pg: PgId, missing: &[NodeId]) -> Option<Duration> {
+    fn wait_for_down_replicas(&self, pg: PgId, missing: &[DriveId]) -> Option<Duration> {
         let (map, replica) = (self.shard.map(), self.shard.replica(pg));
         if missing.iter().any(|id| map.is_participating(*id)) {
             return None;
         }
         let last_acting = &replica.mapping().last_acting;
         let in_sync = last_acting.iter().filter(|id| !missing.contains(id) && map.sync.is_in_sync(**id));
-        Some(if missing.iter().all(|id| map.nodes.get(id).is_some_and(|it| it.state == NodeState::Leaving)) {
-            Duration::ZERO
-        } else if in_sync.count() >= quorum::peering(last_acting.len()) {
-            timeouts::DOWN_REPLICA_WAIT
-        } else {
-            timeouts::DOWN_REPLICA_WAIT_DEGRADED
-        })
+        Some(
+            if missing.iter().all(|id| map.drives.get(id).is_some_and(|it| it.state == DriveState::Leaving)) {
+                Duration::ZERO
+            } else if in_sync.count() >= quorum::peering(last_acting.len()) {
+                timeouts::DOWN_REPLICA_WAIT
+            } else {
+                timeouts::DOWN_REPLICA_WAIT_DEGRADED
+            },
+        )
     }
 }

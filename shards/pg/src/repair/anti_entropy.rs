@@ -31,7 +31,7 @@ use stria_env::{
 use super::row_digests::{Key, Page, reaches, root_of};
 use crate::{
     error::{PgError, ReplicationError},
-    peering::{Epoch, NodeId, PgSeq},
+    peering::{DriveId, Epoch, PgSeq},
     recovery::Recovery,
     rpc::{CompareReplicas, DigestRows, ListKeys, Resync},
     shard::Shard,
@@ -50,16 +50,16 @@ struct Comparison {
     pg: PgId,
     epoch: Epoch,
     /// The acting set, without this node.
-    others: Vec<NodeId>,
+    others: Vec<DriveId>,
     rows_differing: u64,
-    outvoted: BTreeSet<NodeId>,
+    outvoted: BTreeSet<DriveId>,
     /// Whether some row cannot be repaired safely.
     is_undecided: bool,
 }
 
 impl Comparison {
     /// Counts a row of which the nodes have these versions. `None` stands for no row.
-    fn vote(&mut self, key: &[u8], versions: &[(NodeId, Option<u64>)]) {
+    fn vote(&mut self, key: &[u8], versions: &[(DriveId, Option<u64>)]) {
         let votes = |version: &Option<u64>| versions.iter().filter(|(_, other)| other == version).count();
         if votes(&versions[0].1) == versions.len() {
             return;
@@ -73,7 +73,7 @@ impl Comparison {
         match present.find(|version| 2 * votes(version) > versions.len()) {
             Some(winner) => {
                 let losers = versions.iter().filter(|(_, version)| version != winner);
-                self.outvoted.extend(losers.map(|(node, _)| *node));
+                self.outvoted.extend(losers.map(|(drive, _)| *drive));
             }
             None => self.is_undecided = true,
         }
@@ -108,9 +108,9 @@ impl<E: Env> AntiEntropy<E> {
         for (pg, replica) in self.shard.replicas() {
             let replica = replica.borrow();
             let mapping = replica.mapping();
-            if mapping.primary == self.shard.node() {
+            if mapping.primary == self.shard.drive() {
                 self.schedule(pg, Duration::ZERO);
-            } else if mapping.acting.contains(&self.shard.node())
+            } else if mapping.acting.contains(&self.shard.drive())
                 && let Some(peer) = self.shard.peer(mapping.primary, pg)
             {
                 remote.entry(peer).or_default().push(pg);
@@ -131,7 +131,7 @@ impl<E: Env> AntiEntropy<E> {
     }
 
     /// On a replica: handles [`Resync`] from `from`.
-    pub(crate) fn on_resync(&self, from: NodeId, Resync { pg, epoch }: Resync) -> Result<(), PgError> {
+    pub(crate) fn on_resync(&self, from: DriveId, Resync { pg, epoch }: Resync) -> Result<(), PgError> {
         if !self.shard.is_current(pg, epoch) || self.shard.replica(pg).mapping().primary != from {
             return Err(PgError::EpochMismatch);
         }
@@ -150,7 +150,7 @@ impl<E: Env> AntiEntropy<E> {
     fn is_primary(&self, pg: PgId) -> bool {
         self.shard
             .find_replica(pg)
-            .is_ok_and(|replica| replica.borrow().mapping().primary == self.shard.node())
+            .is_ok_and(|replica| replica.borrow().mapping().primary == self.shard.drive())
     }
 
     /// Runs the comparisons as they become due. Never returns.
@@ -191,8 +191,8 @@ impl<E: Env> AntiEntropy<E> {
             stats.comparisons += 1;
             stats.rows_differing += rows_differing;
         });
-        let own = self.shard.node();
-        let intact = [own].into_iter().chain(others).find(|node| !outvoted.contains(node));
+        let own = self.shard.drive();
+        let intact = [own].into_iter().chain(others).find(|drive| !outvoted.contains(drive));
         let Some(intact) = intact.filter(|_| !is_undecided) else {
             self.inconsistent.borrow_mut().insert(pg);
             tracing::error!(
@@ -204,13 +204,13 @@ impl<E: Env> AntiEntropy<E> {
         };
         self.inconsistent.borrow_mut().remove(&pg);
         // Only one replica is backfilled at a time, so that the PG keeps its quorum.
-        let Some(&node) = outvoted.get(&own).or(outvoted.first()) else { return true };
-        tracing::warn!(pg = pg.0, rows_differing, %node, source = %intact, "backfilling an outvoted replica");
-        if node == own {
+        let Some(&drive) = outvoted.get(&own).or(outvoted.first()) else { return true };
+        tracing::warn!(pg = pg.0, rows_differing, drive_id = %drive, source = %intact, "backfilling an outvoted replica");
+        if drive == own {
             self.recovery.resync_from(pg, intact);
             self.shard.step_down(pg, Some(intact));
         } else {
-            drop(self.shard.call(node, pg, Resync { pg, epoch }).await);
+            drop(self.shard.call(drive, pg, Resync { pg, epoch }).await);
         }
         // The next comparison checks the result.
         false
@@ -221,9 +221,10 @@ impl<E: Env> AntiEntropy<E> {
         let may_serve = self.shard.may_serve(pg);
         let replica = self.shard.replica(pg);
         let mut others = replica.mapping().acting.clone();
-        others.retain(|node| *node != self.shard.node());
-        let is_ready =
-            |node: &NodeId| self.shard.is_reachable(*node) && replica.peering.progress().is_caught_up(*node);
+        others.retain(|drive| *drive != self.shard.drive());
+        let is_ready = |drive: &DriveId| {
+            self.shard.is_reachable(*drive) && replica.peering.progress().is_caught_up(*drive)
+        };
         (may_serve && others.iter().all(is_ready)).then(|| Comparison {
             pg,
             epoch: replica.epoch(),
@@ -244,7 +245,7 @@ impl<E: Env> AntiEntropy<E> {
                 ends.push(page.end().cloned());
             }
             let mut differing = BTreeSet::new();
-            for node in &comparison.others {
+            for drive in &comparison.others {
                 let request = DigestRows {
                     pg,
                     epoch,
@@ -252,7 +253,7 @@ impl<E: Env> AntiEntropy<E> {
                     ends: ends.clone(),
                     root: root_of(&leaves),
                 };
-                let theirs = self.shard.call(*node, pg, request).await?;
+                let theirs = self.shard.call(*drive, pg, request).await?;
                 differing.extend((0..theirs.len().min(leaves.len())).filter(|at| theirs[*at] != leaves[*at]));
             }
             for (at, end) in ends.into_iter().enumerate() {
@@ -288,7 +289,7 @@ impl<E: Env> AntiEntropy<E> {
         let keys = first.iter().flat_map(|(_, page)| &page.rows).map(|(key, _)| key);
         for key in keys.filter(|key| end.is_none_or(|end| *key <= end)).collect::<BTreeSet<_>>() {
             let [before, now] = [&first, &second].map(|pages| {
-                pages.iter().map(|(node, page)| (*node, page.fingerprint(key))).collect::<Vec<_>>()
+                pages.iter().map(|(drive, page)| (*drive, page.fingerprint(key))).collect::<Vec<_>>()
             });
             if before == now {
                 comparison.vote(key, &now);
@@ -304,13 +305,13 @@ impl<E: Env> AntiEntropy<E> {
         comparison: &Comparison,
         after: Option<&Key>,
         visible: PgSeq,
-    ) -> Result<Vec<(NodeId, Page)>, ReplicationError> {
+    ) -> Result<Vec<(DriveId, Page)>, ReplicationError> {
         let (pg, epoch, mut pages) = (comparison.pg, comparison.epoch, Vec::new());
-        for node in &comparison.others {
+        for drive in &comparison.others {
             let mut attempts = 0;
             let listed = loop {
                 let request = ListKeys { pg, epoch, after: after.cloned(), last_seq: None };
-                let listed = self.shard.call(*node, pg, request).await?;
+                let listed = self.shard.call(*drive, pg, request).await?;
                 attempts += 1;
                 if listed.history.last() >= visible {
                     break listed;
@@ -319,9 +320,9 @@ impl<E: Env> AntiEntropy<E> {
                 }
                 self.shard.env.sleep_for(timeouts::CALL_RETRY).await;
             };
-            pages.push((*node, Page { rows: listed.keys, has_more: listed.has_more }));
+            pages.push((*drive, Page { rows: listed.keys, has_more: listed.has_more }));
         }
-        pages.push((self.shard.node(), Page::read(&self.shard, pg, after.map(|key| &key[..])).await?));
+        pages.push((self.shard.drive(), Page::read(&self.shard, pg, after.map(|key| &key[..])).await?));
         Ok(pages)
     }
 }

@@ -97,7 +97,7 @@ impl<E: Env> BodyRepairer<E> {
     async fn repair(&self, pg: PgId, key: &[u8]) -> Result<bool, ReplicationError> {
         let (shard, store) = (&self.shard, self.shard.store());
         let Ok(replica) = shard.find_replica(pg) else { return Ok(true) };
-        if !replica.borrow().mapping().includes(shard.node()) {
+        if !replica.borrow().mapping().includes(shard.drive()) {
             return Ok(true);
         }
         let Some(corrupt) = store.find_corrupt_body(pg, key).await? else { return Ok(true) };

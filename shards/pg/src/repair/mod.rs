@@ -30,10 +30,10 @@ pub(crate) fn mark_damaged_replicas<E: Env>(shard: &Rc<Shard<E>>, map: &ClusterM
     let (mut damaged, mut sole_replicas) = (Vec::new(), Vec::new());
     for pg in shard.store().corrupt_pgs() {
         let (Ok(replica), Some(mapping)) = (shard.find_replica(pg), map.mapping(pg)) else { continue };
-        if mapping.last_acting.iter().any(|node| *node != shard.node()) {
+        if mapping.last_acting.iter().any(|drive| *drive != shard.drive()) {
             DamagedLog::mark(&mut replica.borrow_mut().peering, mapping.epoch);
             damaged.push(pg);
-        } else if mapping.last_acting.contains(&shard.node()) {
+        } else if mapping.last_acting.contains(&shard.drive()) {
             sole_replicas.push(pg.0);
         }
     }

@@ -34,7 +34,7 @@ pub(crate) use self::{
 };
 use crate::{
     peering::{
-        DamagedLog, Epoch, EpochHistory, NodeId, PeeringState, PgMapping, PgSeq, Role, WalWrite, epoch_of,
+        DamagedLog, DriveId, Epoch, EpochHistory, PeeringState, PgMapping, PgSeq, Role, WalWrite, epoch_of,
     },
     timeouts,
 };
@@ -50,7 +50,7 @@ pub(crate) enum QueuedWrite {
     Promise(Epoch),
     /// Appends a record received from the node `source`. Large bodies that the record references
     /// can be fetched from that node.
-    Record { source: NodeId, record: Bytes },
+    Record { source: DriveId, record: Bytes },
     /// Appends the record `seq` that starts this node's epoch as primary, and rolls back the
     /// records after `kept`.
     EpochRecord { seq: PgSeq, kept: PgSeq },
@@ -103,7 +103,7 @@ impl ConsecutiveFailures {
 struct StepDown {
     epoch: Epoch,
     /// The preferred next primary: a replica that can serve without a backfill.
-    successor: Option<NodeId>,
+    successor: Option<DriveId>,
 }
 
 /// The in-memory state of this node's replica of one PG.
@@ -115,7 +115,7 @@ pub(crate) struct PgReplica {
     pub(crate) reservation: BackfillReservation,
     /// On the primary: for how long it has made no progress in this epoch.
     pub(crate) stall: StallDetector,
-    node: NodeId,
+    drive: DriveId,
     queue: VecDeque<QueuedWrite>,
     writer: WriterState,
     recovery: Option<RecoveryTask>,
@@ -140,7 +140,7 @@ pub(crate) struct PgReplica {
     /// The last commit point that was passed to the store.
     published: PgSeq,
     /// On the primary: when the lease from each replica expires.
-    lease_expiry: BTreeMap<NodeId, Duration>,
+    lease_expiry: BTreeMap<DriveId, Duration>,
     /// When this replica last granted a lease. `None` once that lease has certainly expired.
     lease_granted_at: Option<Duration>,
     /// The role and `is_serving` as of the last call of [`Self::take_role_change`].
@@ -151,7 +151,7 @@ pub(crate) struct PgReplica {
 
 impl PgReplica {
     /// Creates the replica from the state that crash recovery found.
-    pub(crate) fn new(node: NodeId, peering: PeeringState, now: Duration) -> Self {
+    pub(crate) fn new(drive: DriveId, peering: PeeringState, now: Duration) -> Self {
         Self {
             // After a restart the rows of all records in the WAL are visible.
             abandoned_epoch: None,
@@ -160,7 +160,7 @@ impl PgReplica {
             sent: SendState::default(),
             reservation: BackfillReservation::default(),
             stall: StallDetector::default(),
-            node,
+            drive,
             queue: VecDeque::new(),
             writer: WriterState::Idle,
             recovery: None,
@@ -192,7 +192,7 @@ impl PgReplica {
         if was_full {
             full.count_failure_at(last);
         }
-        let Self { node, writer, recovery, calls_in_flight, step_down, logged, .. } = *self;
+        let Self { drive, writer, recovery, calls_in_flight, step_down, logged, .. } = *self;
         *self = Self {
             writer,
             recovery,
@@ -200,7 +200,7 @@ impl PgReplica {
             step_down,
             full,
             logged,
-            ..Self::new(node, peering, now)
+            ..Self::new(drive, peering, now)
         };
         self.on_mapping(mapping)
     }
@@ -225,9 +225,9 @@ impl PgReplica {
     }
 
     /// Stops waiting for a node that went down or restarted.
-    pub(crate) fn on_node_down(&mut self, node: NodeId) -> Vec<WalWrite> {
-        self.reservation.remove(node);
-        self.peering.discard_fence_response(node)
+    pub(crate) fn on_drive_down(&mut self, drive: DriveId) -> Vec<WalWrite> {
+        self.reservation.remove(drive);
+        self.peering.discard_fence_response(drive)
     }
 
     pub(crate) fn enqueue(&mut self, write: QueuedWrite) {
@@ -304,8 +304,8 @@ impl PgReplica {
 
     /// Gives up being primary of the current epoch, if this node is the primary. The control plane
     /// then names another primary, preferably `successor`.
-    pub(crate) fn step_down(&mut self, successor: Option<NodeId>) {
-        if self.mapping().primary == self.node {
+    pub(crate) fn step_down(&mut self, successor: Option<DriveId>) {
+        if self.mapping().primary == self.drive {
             self.step_down = Some(StepDown { epoch: self.epoch(), successor });
         }
     }
@@ -338,9 +338,9 @@ impl PgReplica {
     /// Whether a backfill of `node` from this replica must include uncommitted rows, because
     /// peering cannot finish otherwise. That is the case if `node` is a new primary that has fenced
     /// this replica, or if this node is a new primary that needs `node` for its first quorum.
-    pub(crate) fn must_send_uncommitted_rows_to(&self, node: NodeId) -> bool {
-        self.peering.is_fenced_by(node)
-            || self.peering.role() == Role::Activating && self.mapping().acting.contains(&node)
+    pub(crate) fn must_send_uncommitted_rows_to(&self, drive: DriveId) -> bool {
+        self.peering.is_fenced_by(drive)
+            || self.peering.role() == Role::Activating && self.mapping().acting.contains(&drive)
     }
 
     /// Records that the rows of all local records, committed or not, are about to be made visible.
@@ -357,15 +357,15 @@ impl PgReplica {
 
     /// Whether `node` may be backfilled from this replica: either all visible rows are committed,
     /// or peering needs `node` to copy the uncommitted ones too.
-    pub(crate) fn is_valid_backfill_source_for(&self, node: NodeId) -> bool {
-        !self.may_have_visible_uncommitted_rows() || self.must_send_uncommitted_rows_to(node)
+    pub(crate) fn is_valid_backfill_source_for(&self, drive: DriveId) -> bool {
+        !self.may_have_visible_uncommitted_rows() || self.must_send_uncommitted_rows_to(drive)
     }
 
     /// Whether this node may serve calls at `now`: it is serving and holds a quorum of leases.
     pub(crate) fn may_serve(&mut self, now: Duration) -> bool {
-        self.lease_expiry.retain(|node, expiry| {
+        self.lease_expiry.retain(|drive, expiry| {
             if *expiry <= now {
-                self.peering.on_lease_expired(*node);
+                self.peering.on_lease_expired(*drive);
             }
             *expiry > now
         });
@@ -386,7 +386,7 @@ impl PgReplica {
     }
 
     /// On the primary: records a lease from `replica` that is valid until `expiry`.
-    pub(crate) fn on_lease_granted(&mut self, replica: NodeId, epoch: Epoch, expiry: Duration) {
+    pub(crate) fn on_lease_granted(&mut self, replica: DriveId, epoch: Epoch, expiry: Duration) {
         if self.epoch() == epoch {
             self.lease_expiry.insert(replica, expiry);
             self.peering.on_lease_granted(replica, epoch);
@@ -394,7 +394,7 @@ impl PgReplica {
     }
 
     /// Grants a lease if `primary` is the primary of the current epoch. Returns whether it did.
-    pub(crate) fn grant_lease(&mut self, primary: NodeId, epoch: Epoch, now: Duration) -> bool {
+    pub(crate) fn grant_lease(&mut self, primary: DriveId, epoch: Epoch, now: Duration) -> bool {
         let is_granted = self.peering.grant_lease(primary, epoch);
         if is_granted {
             self.lease_granted_at = Some(now);
@@ -470,13 +470,13 @@ impl PgReplica {
         // A learner that is only a few records behind may still be stuck for lack of space. Report
         // it as caught up only after it has reached the record that ended the log when it first
         // qualified.
-        let nodes = progress.promotable_nodes();
+        let drives = progress.promotable_drives();
         let goal = self.catch_up_goal.take().unwrap_or(self.peering.history().last());
-        if nodes.iter().any(|node| progress.matched(*node) < goal) {
+        if drives.iter().any(|drive| progress.matched(*drive) < goal) {
             self.catch_up_goal = Some(goal);
             return None;
         }
-        (!nodes.is_empty()).then_some(PgReport::CaughtUp(nodes))
+        (!drives.is_empty()).then_some(PgReport::CaughtUp(drives))
     }
 
     /// Whether the PG needs neither ticks nor reports until its next event. On the primary, all
@@ -485,15 +485,15 @@ impl PgReplica {
         let (peering, mapping, progress) = (&self.peering, self.mapping(), self.peering.progress());
         let is_intact = peering.is_complete() && peering.is_confirmed() && !self.is_recovering();
         let is_up_to_date = match peering.role() {
-            Role::Replica if !mapping.includes(self.node) => true,
-            Role::Replica => is_intact && progress.is_following(self.node),
+            Role::Replica if !mapping.includes(self.drive) => true,
+            Role::Replica => is_intact && progress.is_following(self.drive),
             Role::Peering | Role::Activating => false,
             Role::Active => {
                 is_intact
                     && !self.stall.is_stuck()
                     && mapping.learners.is_empty()
                     && mapping.transfer_target.is_none()
-                    && mapping.acting.iter().all(|node| progress.matched(*node) == peering.history().last())
+                    && mapping.acting.iter().all(|drive| progress.matched(*drive) == peering.history().last())
                     && self.sent.peers_with_stale_commit_point(peering).is_empty()
             }
         };
@@ -512,7 +512,7 @@ impl PgReplica {
             "PG went from {from} to {to}"
         );
         let PgMapping { primary, acting, .. } = self.mapping();
-        let acting = acting.iter().map(|node| node.0);
+        let acting = acting.iter().map(|drive| drive.0);
         tracing::debug!(pg = pg.0, epoch, %from, %to, %primary, acting = ?acting.collect::<Vec<_>>(), "PG state changed");
     }
 }

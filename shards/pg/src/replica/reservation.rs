@@ -8,7 +8,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
-    peering::{NodeId, PgSeq},
+    peering::{DriveId, PgSeq},
     timeouts,
 };
 
@@ -18,7 +18,7 @@ const BACKFILL_RESTARTS_MAX: u32 = 5;
 /// A replica's request for the next page of keys in its backfill.
 #[derive(Clone, Copy)]
 pub(crate) struct BackfillRequest {
-    pub(crate) node: NodeId,
+    pub(crate) drive: DriveId,
     /// The replica's last record, or `None` if a backfill has already begun to overwrite its rows.
     pub(crate) last_seq: Option<PgSeq>,
     pub(crate) is_first_page: bool,
@@ -32,12 +32,12 @@ pub(crate) struct BackfillRequest {
 pub(crate) struct BackfillReservation {
     first_request_at: Option<Duration>,
     /// The last record of each complete replica that has requested a backfill.
-    candidates: BTreeMap<NodeId, PgSeq>,
+    candidates: BTreeMap<DriveId, PgSeq>,
     admitted: Option<AdmittedReplica>,
 }
 
 struct AdmittedReplica {
-    node: NodeId,
+    drive: DriveId,
     last_request_at: Duration,
     restarts: u32,
 }
@@ -48,16 +48,16 @@ impl BackfillReservation {
     pub(crate) fn admit(
         &mut self,
         request: BackfillRequest,
-        last_body_read: &BTreeMap<NodeId, Duration>,
+        last_body_read: &BTreeMap<DriveId, Duration>,
     ) -> bool {
-        let BackfillRequest { node, last_seq, is_first_page, live_replicas, now } = request;
-        self.renew(node, now);
+        let BackfillRequest { drive, last_seq, is_first_page, live_replicas, now } = request;
+        self.renew(drive, now);
         if let Some(admitted) =
-            self.admitted.as_mut().filter(|admitted| admitted.node == node && is_first_page)
+            self.admitted.as_mut().filter(|admitted| admitted.drive == drive && is_first_page)
         {
             admitted.restarts += 1;
         }
-        let new = AdmittedReplica { node, last_request_at: now, restarts: 0 };
+        let new = AdmittedReplica { drive, last_request_at: now, restarts: 0 };
         let Some(last_seq) = last_seq else {
             // Always admit a replica whose rows are already partly overwritten, because a backfill
             // cannot make it less usable.
@@ -65,7 +65,7 @@ impl BackfillReservation {
             return true;
         };
         let first_request_at = *self.first_request_at.get_or_insert(now);
-        self.candidates.insert(node, last_seq);
+        self.candidates.insert(drive, last_seq);
         let is_admitted = match &self.admitted {
             None => {
                 let have_all_asked = self.candidates.len() >= live_replicas;
@@ -73,28 +73,28 @@ impl BackfillReservation {
                     && self.candidates.values().all(|other| last_seq <= *other)
             }
             Some(admitted) => {
-                let last_read = last_body_read.get(&admitted.node).copied().unwrap_or_default();
+                let last_read = last_body_read.get(&admitted.drive).copied().unwrap_or_default();
                 let is_idle = now >= last_read.max(admitted.last_request_at) + timeouts::RESERVATION_IDLE;
-                admitted.node == node || admitted.restarts >= BACKFILL_RESTARTS_MAX || is_idle
+                admitted.drive == drive || admitted.restarts >= BACKFILL_RESTARTS_MAX || is_idle
             }
         };
-        if is_admitted && self.admitted.as_ref().is_none_or(|admitted| admitted.node != node) {
+        if is_admitted && self.admitted.as_ref().is_none_or(|admitted| admitted.drive != drive) {
             self.admitted = Some(new);
         }
         is_admitted
     }
 
     /// Extends the backfill reservation of `node`, if it is the admitted replica.
-    pub(crate) fn renew(&mut self, node: NodeId, now: Duration) {
-        if let Some(admitted) = self.admitted.as_mut().filter(|admitted| admitted.node == node) {
+    pub(crate) fn renew(&mut self, drive: DriveId, now: Duration) {
+        if let Some(admitted) = self.admitted.as_mut().filter(|admitted| admitted.drive == drive) {
             admitted.last_request_at = now;
         }
     }
 
     /// Forgets a node that went down or needs no backfill any more.
-    pub(crate) fn remove(&mut self, node: NodeId) {
-        self.admitted.take_if(|admitted| admitted.node == node);
-        self.candidates.remove(&node);
+    pub(crate) fn remove(&mut self, drive: DriveId) {
+        self.admitted.take_if(|admitted| admitted.drive == drive);
+        self.candidates.remove(&drive);
     }
 }
 
@@ -102,9 +102,9 @@ impl BackfillReservation {
 mod tests {
     use super::*;
 
-    fn request(node: u16, last_seq: Option<PgSeq>, is_first_page: bool, seconds: u64) -> BackfillRequest {
+    fn request(drive: u16, last_seq: Option<PgSeq>, is_first_page: bool, seconds: u64) -> BackfillRequest {
         let now = Duration::from_secs(seconds);
-        BackfillRequest { node: NodeId(node), last_seq, is_first_page, live_replicas: 4, now }
+        BackfillRequest { drive: DriveId(drive), last_seq, is_first_page, live_replicas: 4, now }
     }
 
     #[test]
@@ -122,7 +122,7 @@ mod tests {
         assert!(reservation.admit(request(3, Some(5), true, 1), &reads));
         assert!(!reservation.admit(request(2, Some(7), true, 30), &reads));
         assert!(reservation.admit(request(3, None, false, 31), &reads), "node 3 continues");
-        reads.insert(NodeId(3), Duration::from_secs(60));
+        reads.insert(DriveId(3), Duration::from_secs(60));
         assert!(!reservation.admit(request(2, Some(7), true, 89), &reads), "node 3 reads large bodies");
         assert!(reservation.admit(request(2, Some(7), true, 90), &reads), "node 3 is idle");
     }
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn replica_that_keeps_restarting_loses_the_reservation() {
         let (mut reservation, reads) = (BackfillReservation::default(), BTreeMap::new());
-        let mut admit = |node, last_seq| reservation.admit(request(node, last_seq, true, 1), &reads);
+        let mut admit = |drive, last_seq| reservation.admit(request(drive, last_seq, true, 1), &reads);
         assert!(admit(3, None), "an incomplete replica is always admitted");
         for _ in 0..BACKFILL_RESTARTS_MAX {
             assert!(!admit(2, Some(7)));

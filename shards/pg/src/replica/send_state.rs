@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::peering::{NodeId, PeeringMessage, PeeringState, PgSeq};
+use crate::peering::{DriveId, PeeringMessage, PeeringState, PgSeq};
 
 /// The log position and commit point that the primary last sent to one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,23 +18,23 @@ pub(crate) struct SentAppend {
 
 #[derive(Default)]
 pub(crate) struct SendState {
-    appends: BTreeMap<NodeId, SentAppend>,
+    appends: BTreeMap<DriveId, SentAppend>,
     /// The last message sent to each peer, not counting appends.
-    messages: BTreeMap<NodeId, PeeringMessage>,
+    messages: BTreeMap<DriveId, PeeringMessage>,
 }
 
 impl SendState {
-    pub(crate) fn last_append(&self, to: NodeId) -> Option<SentAppend> {
+    pub(crate) fn last_append(&self, to: DriveId) -> Option<SentAppend> {
         self.appends.get(&to).copied()
     }
 
-    pub(crate) fn record_append(&mut self, to: NodeId, append: SentAppend) {
+    pub(crate) fn record_append(&mut self, to: DriveId, append: SentAppend) {
         self.appends.insert(to, append);
     }
 
     /// Records that `message` is being sent to `to`. Returns false if it equals the previous
     /// message to that node, and so need not be sent.
-    pub(crate) fn record_message(&mut self, to: NodeId, message: &PeeringMessage) -> bool {
+    pub(crate) fn record_message(&mut self, to: DriveId, message: &PeeringMessage) -> bool {
         let is_new = self.messages.get(&to) != Some(message);
         if is_new {
             self.messages.insert(to, message.clone());
@@ -43,12 +43,12 @@ impl SendState {
     }
 
     /// Causes the last reply to `to` to be sent again.
-    pub(crate) fn schedule_reply_resend(&mut self, to: NodeId) {
+    pub(crate) fn schedule_reply_resend(&mut self, to: DriveId) {
         self.messages.remove(&to);
     }
 
     /// Forgets everything sent to `to`, because some of it may have been lost.
-    pub(crate) fn forget(&mut self, to: NodeId) {
+    pub(crate) fn forget(&mut self, to: DriveId) {
         self.appends.remove(&to);
         self.messages.remove(&to);
     }
@@ -57,7 +57,7 @@ impl SendState {
     ///
     /// New records are not urgent and may be batched. A new commit point alone is no reason to
     /// send: it travels with the next records, or with the next tick.
-    pub(crate) fn pending_for(&self, peering: &PeeringState, to: NodeId) -> Option<bool> {
+    pub(crate) fn pending_for(&self, peering: &PeeringState, to: DriveId) -> Option<bool> {
         if peering.replicates_to(to) {
             let sent = self.appends.get(&to);
             let is_backfill_needed_for_quorum = sent.is_none_or(|sent| sent.needs_probe);
@@ -69,8 +69,8 @@ impl SendState {
     }
 
     /// Returns the replicas that have not been sent the current commit point.
-    pub(crate) fn peers_with_stale_commit_point(&self, peering: &PeeringState) -> Vec<NodeId> {
-        let is_stale = |(to, sent): &(&NodeId, &SentAppend)| {
+    pub(crate) fn peers_with_stale_commit_point(&self, peering: &PeeringState) -> Vec<DriveId> {
+        let is_stale = |(to, sent): &(&DriveId, &SentAppend)| {
             peering.replicates_to(**to) && sent.committed != peering.visible()
         };
         self.appends.iter().filter(is_stale).map(|(to, _)| *to).collect()

@@ -83,12 +83,12 @@ impl StallDetector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peering::{EpochHistory, NodeId};
+    use crate::peering::{DriveId, EpochHistory};
 
     /// Returns whether an active primary without leases reports a stall and fails over, after one
     /// tick per second with these contacts.
     fn verdict(contacts: &[QuorumContact]) -> (bool, bool) {
-        let peering = PeeringState::start(NodeId(1), 1, 0, EpochHistory::ending_with(0));
+        let peering = PeeringState::start(DriveId(1), 1, 0, EpochHistory::ending_with(0));
         let mut detector = StallDetector::default();
         for (second, contact) in (0..).zip(contacts) {
             detector.observe(&peering, *contact, Duration::from_secs(second));

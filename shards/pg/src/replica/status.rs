@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::{PgReplica, RecoveryTask};
-use crate::peering::{Epoch, NodeId, PgSeq, Role};
+use crate::peering::{DriveId, Epoch, PgSeq, Role};
 
 /// The state of one node's replica of a PG.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,10 +45,10 @@ impl PgState {
             Role::Peering => Self::Peering,
             Role::Replica => match replica.recovery {
                 Some(RecoveryTask::RemoveStray) => Self::RemovingStray,
-                _ if !mapping.includes(replica.node) => Self::Unmapped,
+                _ if !mapping.includes(replica.drive) => Self::Unmapped,
                 Some(RecoveryTask::Backfill) => Self::Backfilling,
                 _ if !replica.peering.is_complete() => Self::Backfilling,
-                _ if mapping.learners.contains(&replica.node) => Self::Learner,
+                _ if mapping.learners.contains(&replica.drive) => Self::Learner,
                 _ => Self::Replica,
             },
         }
@@ -95,26 +95,26 @@ impl fmt::Display for PgState {
 pub enum PgBlocker {
     /// Too few replicas have replied to the new primary's `Fence`. Lists those that have not
     /// replied.
-    #[error("waiting for a peering quorum; no reply from {}", format_nodes(.0))]
-    PeeringQuorum(Vec<NodeId>),
+    #[error("waiting for a peering quorum; no reply from {}", format_drives(.0))]
+    PeeringQuorum(Vec<DriveId>),
     /// All other replicas have replied to the `Fence`. This node still waits for the expiry of a
     /// lease that it may have granted to the previous primary.
     #[error("waiting for the previous primary's lease to expire")]
     OldLease,
     /// A replica discarded a corrupt WAL tail and may lack committed records, so an ordinary quorum
     /// is not enough. Lists the replicas that must also reply.
-    #[error("a replica may have lost writes with a corrupt WAL tail; waiting for {}", format_nodes(.0))]
-    UnconfirmedReplicas(Vec<NodeId>),
+    #[error("a replica may have lost writes with a corrupt WAL tail; waiting for {}", format_drives(.0))]
+    UnconfirmedReplicas(Vec<DriveId>),
     /// The longest log belongs to a replica whose backfill is unfinished, so no replica that has
     /// replied is known to have all committed data.
     #[error("waiting for an up-to-date replica; the reachable ones are stale or only partly backfilled")]
     NoCompleteReplica,
     /// The primary fetches records or rows from this replica.
     #[error("recovering the log from node {0}")]
-    LogRecovery(NodeId),
+    LogRecovery(DriveId),
     /// Too few replicas have stored the first record of the new epoch. Lists those that have not.
-    #[error("waiting for a write quorum; {} must catch up", format_nodes(.0))]
-    WriteQuorum(Vec<NodeId>),
+    #[error("waiting for a write quorum; {} must catch up", format_drives(.0))]
+    WriteQuorum(Vec<DriveId>),
     /// The control plane has yet to record the activation, or to name another primary.
     #[error("waiting for the cluster map to be updated")]
     MapUpdate,
@@ -123,11 +123,11 @@ pub enum PgBlocker {
     #[error("deleting orphaned rows after a change of primary; the PG will serve requests when that is done")]
     Sweep,
     /// The primary lacks a quorum of leases. These replicas have not granted one.
-    #[error("waiting for leases from {}", format_nodes(.0))]
-    Leases(Vec<NodeId>),
+    #[error("waiting for leases from {}", format_drives(.0))]
+    Leases(Vec<DriveId>),
 }
 
-fn format_nodes(ids: &[NodeId]) -> String {
+fn format_drives(ids: &[DriveId]) -> String {
     ids.iter().map(|id| format!("node {id}")).collect::<Vec<_>>().join(", ")
 }
 
@@ -135,8 +135,8 @@ impl PgBlocker {
     fn of(replica: &PgReplica) -> Option<Self> {
         let peering = &replica.peering;
         let (responses, progress) = (peering.fence_responses(), peering.progress());
-        let acting_without = |has: &dyn Fn(NodeId) -> bool| {
-            replica.mapping().acting.iter().copied().filter(|node| !has(*node)).collect()
+        let acting_without = |has: &dyn Fn(DriveId) -> bool| {
+            replica.mapping().acting.iter().copied().filter(|drive| !has(*drive)).collect()
         };
         Some(match peering.role() {
             _ if replica.current_step_down().is_some() => Self::MapUpdate,
@@ -149,11 +149,11 @@ impl PgBlocker {
                 _ => Self::PeeringQuorum(responses.missing().collect()),
             },
             Role::Activating if peering.needs_activation_report() => Self::MapUpdate,
-            Role::Activating => Self::WriteQuorum(acting_without(&|node| progress.is_following(node))),
+            Role::Activating => Self::WriteQuorum(acting_without(&|drive| progress.is_following(drive))),
             Role::Active if !replica.is_serving => Self::Sweep,
             Role::Active if peering.has_lease() => return None,
-            Role::Active => Self::Leases(acting_without(&|node| {
-                node == replica.node || replica.lease_expiry.contains_key(&node)
+            Role::Active => Self::Leases(acting_without(&|drive| {
+                drive == replica.drive || replica.lease_expiry.contains_key(&drive)
             })),
         })
     }
@@ -169,7 +169,7 @@ pub struct PgStatus {
     /// The newest epoch that the node has seen.
     pub epoch: Epoch,
     /// The primary of that epoch.
-    pub primary: NodeId,
+    pub primary: DriveId,
     /// Sequence number of the last record in the local log.
     pub last_seq: PgSeq,
     /// Sequence number of the last record that the node knows to be committed.
@@ -193,7 +193,7 @@ pub struct PgStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaStatus {
     /// The node that stores the replica.
-    pub node: NodeId,
+    pub drive: DriveId,
     /// Sequence number of the last record that it has acknowledged in this epoch, or 0.
     pub matched_seq: PgSeq,
     /// Whether the replica is at most a few hundred records behind the primary.
@@ -204,12 +204,12 @@ impl PgStatus {
     pub(crate) fn of(replica: &PgReplica) -> Self {
         let (peering, mapping) = (&replica.peering, replica.mapping());
         let progress = peering.progress();
-        let learners = mapping.learners.iter().filter(|node| !mapping.acting.contains(node));
+        let learners = mapping.learners.iter().filter(|drive| !mapping.acting.contains(drive));
         let replicas = mapping.acting.iter().chain(learners).filter(|_| peering.role().is_replicating());
-        let replicas = replicas.map(|&node| ReplicaStatus {
-            node,
-            matched_seq: progress.matched(node),
-            is_caught_up: progress.is_caught_up(node),
+        let replicas = replicas.map(|&drive| ReplicaStatus {
+            drive,
+            matched_seq: progress.matched(drive),
+            is_caught_up: progress.is_caught_up(drive),
         });
         Self {
             state: PgState::of(replica),
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn status_names_the_blocker_at_each_step_of_a_failover() {
-        let [own, second, third] = [1, 2, 3].map(NodeId);
+        let [own, second, third] = [1, 2, 3].map(DriveId);
         let (history, now) = (EpochHistory::ending_with(seq_of(1, 5)), Duration::ZERO);
         let mut replica = PgReplica::new(own, PeeringState::start(own, 1, 0, history.clone()), now);
         let summary = |replica: &PgReplica| (PgStatus::of(replica).state, PgStatus::of(replica).blocker);

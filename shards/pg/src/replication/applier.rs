@@ -23,7 +23,7 @@ use super::{
 use crate::{
     backend::{Backend, BodyBackend, BodyOwnerRow},
     error::ReplicationError,
-    peering::{Epoch, Flushed, NodeId, PgSeq, Role, WalWrite, seq_of},
+    peering::{DriveId, Epoch, Flushed, PgSeq, Role, WalWrite, seq_of},
     replica::{QueuedWrite, WriterState},
     rpc::PgMessage,
     shard::{RetriedOperation, Shard},
@@ -90,7 +90,7 @@ impl<E: Env> Applier<E> {
 
     /// Queues the writes that the protocol has requested, and acts on the PG's new state.
     pub(crate) fn apply(self: &Rc<Self>, pg: PgId, writes: Vec<WalWrite>) {
-        self.apply_with_records(pg, writes, self.shard.node(), &[]);
+        self.apply_with_records(pg, writes, self.shard.drive(), &[]);
     }
 
     /// Like [`Self::apply`], and supplies the `records` received from the node `source`, which a
@@ -99,7 +99,7 @@ impl<E: Env> Applier<E> {
         self: &Rc<Self>,
         pg: PgId,
         writes: Vec<WalWrite>,
-        source: NodeId,
+        source: DriveId,
         records: &[Bytes],
     ) {
         let mut replica = self.shard.replica_mut(pg);
@@ -130,7 +130,7 @@ impl<E: Env> Applier<E> {
 
     /// Returns whether this core has memory to accept another append. If not, the caller must drop
     /// the append, and the records after `after` are requested again once memory is free.
-    pub(crate) fn admit_append(&self, pg: PgId, primary: NodeId, epoch: Epoch, after: PgSeq) -> bool {
+    pub(crate) fn admit_append(&self, pg: PgId, primary: DriveId, epoch: Epoch, after: PgSeq) -> bool {
         let mut window = self.window.borrow_mut();
         let is_full = window.is_full();
         if is_full {
@@ -273,7 +273,7 @@ impl<E: Env> Applier<E> {
         }
     }
 
-    async fn write_record(&self, pg: PgId, source: NodeId, record: &Bytes) -> Result<(), ReplicationError> {
+    async fn write_record(&self, pg: PgId, source: DriveId, record: &Bytes) -> Result<(), ReplicationError> {
         let store = self.shard.store();
         let mut record = ReplicatedRecord::decode(record).ok_or(ReplicationError::MalformedRecord)?;
         if let Some(kept) = record.kept {
@@ -304,7 +304,7 @@ impl<E: Env> Applier<E> {
     async fn ensure_local_body_copies(
         &self,
         pg: PgId,
-        source: NodeId,
+        source: DriveId,
         record: &mut ReplicatedRecord,
         allocated: &mut Vec<Extent>,
     ) -> Result<Vec<MoveGuard>, ReplicationError> {
@@ -322,7 +322,7 @@ impl<E: Env> Applier<E> {
             } else if let Some(inline) = find_inline_body(store, pg, &keys, body.id).await {
                 *new_body = inline;
             } else if let Some(received) =
-                self.backend.copy_body_for_record(BodyOwnerRow { node: source, pg, seq, key }, body).await?
+                self.backend.copy_body_for_record(BodyOwnerRow { drive: source, pg, seq, key }, body).await?
             {
                 if let NewBody::Extents(body) = &received {
                     allocated.extend(&body.extents);

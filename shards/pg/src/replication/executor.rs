@@ -289,7 +289,7 @@ impl<E: Env> CallExecutor<E> {
     /// Whether the map names this node as primary of all `pgs`. It may still be peering.
     fn is_primary_in_map(&self, pgs: &[PgId]) -> bool {
         let primary = |pg: &PgId| Some(self.shard.find_replica(*pg).ok()?.borrow().mapping().primary);
-        pgs.iter().all(|pg| primary(pg) == Some(self.shard.node()))
+        pgs.iter().all(|pg| primary(pg) == Some(self.shard.drive()))
     }
 
     /// Waits until all `pgs` may be served and, for a write, have memory for another record.

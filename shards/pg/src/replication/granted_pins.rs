@@ -74,9 +74,9 @@ impl<E: Env> GrantedPins<E> {
 
     fn send_to_replicas(&self, pg: PgId, message: impl Fn() -> PgMessage) {
         let acting = self.shard.replica(pg).mapping().acting.clone();
-        for node in acting {
-            if node != self.shard.node() && self.shard.is_reachable(node) {
-                self.outbox.send(pg, node, message());
+        for drive in acting {
+            if drive != self.shard.drive() && self.shard.is_reachable(drive) {
+                self.outbox.send(pg, drive, message());
             }
         }
     }

@@ -26,7 +26,7 @@ use stria_env::{
     Env,
     sync::{Notify, Sender, oneshot, race},
 };
-use stria_placement::{NodeId, RejoinConfirmation, SyncReport};
+use stria_placement::{DriveId, RejoinConfirmation, SyncReport};
 use stria_store::StoreError;
 
 use crate::{
@@ -46,7 +46,7 @@ struct WaitingWrite {
     /// The record that the replicas must have.
     seq: PgSeq,
     /// The nodes that should hold a fragment of the write's body, but do not.
-    absent_holders: Vec<NodeId>,
+    absent_holders: Vec<DriveId>,
     /// Each check adds one tick, so that a pause of this core does not count against other nodes.
     waited: Duration,
     /// It is dropped if the wait fails.
@@ -71,10 +71,10 @@ pub(crate) struct InSyncTracker<E: Env> {
     forwarded: Cell<usize>,
     /// The epochs whose activation is waiting, and for how long; see [`WaitingWrite::waited`].
     activations: RefCell<BTreeMap<PgId, (Epoch, Duration)>>,
-    catch_ups: RefCell<BTreeMap<(NodeId, PgId), CatchUp>>,
+    catch_ups: RefCell<BTreeMap<(DriveId, PgId), CatchUp>>,
     /// The time before which each node is not confirmed. By then, the status includes the last
     /// body that lacked a fragment on it.
-    confirms_from: RefCell<BTreeMap<NodeId, Duration>>,
+    confirms_from: RefCell<BTreeMap<DriveId, Duration>>,
     work_added: Notify,
     report: RefCell<SyncReport>,
     report_added: Notify,
@@ -98,21 +98,26 @@ impl<E: Env> InSyncTracker<E> {
     }
 
     /// Whether the writes of `pg` wait for `node`.
-    pub(crate) fn is_awaited(&self, pg: PgId, node: NodeId) -> bool {
+    pub(crate) fn is_awaited(&self, pg: PgId, drive: DriveId) -> bool {
         let map = self.shard.map();
-        let Some(rejoin) = map.sync.rejoin(node) else { return map.sync.is_in_sync(node) };
+        let Some(rejoin) = map.sync.rejoin(drive) else { return map.sync.is_in_sync(drive) };
         rejoin.pgs.contains(&pg.0)
-            || self.catch_ups.borrow().get(&(node, pg)).is_some_and(|it| it.attempt == rejoin.attempt)
+            || self.catch_ups.borrow().get(&(drive, pg)).is_some_and(|it| it.attempt == rejoin.attempt)
     }
 
     /// Returns the awaited nodes that lack the record `seq`, or are among `absent_holders`.
-    fn lagging_nodes(&self, pg: PgId, seq: PgSeq, absent_holders: &[NodeId]) -> impl Iterator<Item = NodeId> {
+    fn lagging_drives(
+        &self,
+        pg: PgId,
+        seq: PgSeq,
+        absent_holders: &[DriveId],
+    ) -> impl Iterator<Item = DriveId> {
         let replica = self.shard.replica(pg);
         let replicas = (0..replica.mapping().acting.len()).filter_map(move |index| {
-            let node = replica.mapping().acting[index];
-            (replica.peering.progress().matched(node) < seq).then_some(node)
+            let drive = replica.mapping().acting[index];
+            (replica.peering.progress().matched(drive) < seq).then_some(drive)
         });
-        replicas.chain(absent_holders.iter().copied()).filter(move |node| self.is_awaited(pg, *node))
+        replicas.chain(absent_holders.iter().copied()).filter(move |drive| self.is_awaited(pg, *drive))
     }
 
     /// Returns the nodes that should hold a fragment of the new `body`, but are not among its
@@ -123,17 +128,17 @@ impl<E: Env> InSyncTracker<E> {
         pg: PgId,
         body: DataId,
         sealed: u32,
-    ) -> Result<Vec<NodeId>, StoreError> {
+    ) -> Result<Vec<DriveId>, StoreError> {
         let (store, key) = (self.shard.store(), keys::layout(body));
         let _held = store.resolve(pg, &[&key]).await?;
         // Without a pending layout, the write fails.
         let pending = store.newest(pg, &key, |row, _| decode_layout(row).ok().flatten()?.pending);
         let Some(set) = pending.map(|pending| pending.set) else { return Ok(Vec::new()) };
         let mut absent =
-            Vec::from_iter(set.masked(!sealed).fragments().map(|fragment| NodeId(fragment.node)));
+            Vec::from_iter(set.masked(!sealed).fragments().map(|fragment| DriveId(fragment.drive)));
         if set.slots.contains(&None) {
-            let holds_none = |id: &NodeId| set.fragments().all(|fragment| fragment.node != id.0);
-            absent.extend(self.shard.map().storage_nodes().map(|(id, _)| id).filter(holds_none));
+            let holds_none = |id: &DriveId| set.fragments().all(|fragment| fragment.drive != id.0);
+            absent.extend(self.shard.map().storage_drives().map(|(id, _)| id).filter(holds_none));
         }
         Ok(absent)
     }
@@ -143,7 +148,7 @@ impl<E: Env> InSyncTracker<E> {
     ///
     /// # Errors
     /// `Unreachable` if some node neither catches up nor goes out of sync in time.
-    pub(crate) async fn wait(&self, pg: PgId, absent_holders: Vec<NodeId>) -> Result<(), DeliveryFailure> {
+    pub(crate) async fn wait(&self, pg: PgId, absent_holders: Vec<DriveId>) -> Result<(), DeliveryFailure> {
         let (shard, deadline) = (&self.shard, self.shard.env.now() + timeouts::IN_SYNC_WAIT);
         if self.wait_as_primary(pg, &absent_holders).await {
             return Ok(());
@@ -179,15 +184,15 @@ impl<E: Env> InSyncTracker<E> {
 
     /// Waits for the records that are visible now. Returns false if this node stops serving first,
     /// or after [`timeouts::IN_SYNC_WAIT`].
-    async fn wait_as_primary(&self, pg: PgId, absent_holders: &[NodeId]) -> bool {
+    async fn wait_as_primary(&self, pg: PgId, absent_holders: &[DriveId]) -> bool {
         let (shard, seq) = (&self.shard, self.shard.store().published_seq(pg));
         if !shard.is_serving(pg) {
             return false;
         }
-        for node in absent_holders {
-            self.confirms_from.borrow_mut().insert(*node, shard.env.now() + timeouts::STATUS_DELAY);
+        for drive in absent_holders {
+            self.confirms_from.borrow_mut().insert(*drive, shard.env.now() + timeouts::STATUS_DELAY);
         }
-        if self.lagging_nodes(pg, seq, absent_holders).next().is_none() {
+        if self.lagging_drives(pg, seq, absent_holders).next().is_none() {
             return true;
         }
         let ((done, outcome), epoch) = (oneshot(), shard.replica(pg).epoch());
@@ -209,7 +214,7 @@ impl<E: Env> InSyncTracker<E> {
         let Some(writes) = all_writes.get_mut(&pg) else { return };
         writes.retain(|write| self.shard.is_current(pg, write.epoch) && self.shard.is_serving(pg));
         let is_done = |write: &mut WaitingWrite| {
-            self.lagging_nodes(pg, write.seq, &write.absent_holders).next().is_none()
+            self.lagging_drives(pg, write.seq, &write.absent_holders).next().is_none()
         };
         writes.extract_if(.., is_done).for_each(|write| write.done.send(()));
         if writes.is_empty() {
@@ -228,7 +233,7 @@ impl<E: Env> InSyncTracker<E> {
     /// members, so those that are in sync need the whole log first.
     pub(crate) fn may_report_activation(&self, pg: PgId, epoch: Epoch) -> bool {
         let mut activations = self.activations.borrow_mut();
-        if self.lagging_nodes(pg, seq_of(epoch, 0), &[]).next().is_none() {
+        if self.lagging_drives(pg, seq_of(epoch, 0), &[]).next().is_none() {
             activations.remove(&pg);
             return true;
         }
@@ -254,8 +259,8 @@ impl<E: Env> InSyncTracker<E> {
     pub(crate) async fn run(self: Rc<Self>) {
         loop {
             let (work_added, mut report) = (self.work_added.notified(), SyncReport::default());
-            self.find_lagging_nodes(&mut report);
-            self.confirm_rejoining_nodes(&mut report);
+            self.find_lagging_drives(&mut report);
+            self.confirm_rejoining_drives(&mut report);
             let is_idle =
                 report.is_empty() && self.writes.borrow().is_empty() && self.activations.borrow().is_empty();
             self.report.replace(report);
@@ -270,17 +275,17 @@ impl<E: Env> InSyncTracker<E> {
         }
     }
 
-    fn find_lagging_nodes(&self, report: &mut SyncReport) {
+    fn find_lagging_drives(&self, report: &mut SyncReport) {
         self.writes.borrow_mut().retain(|pg, writes| {
             for write in writes.iter_mut() {
                 write.waited += timeouts::TICK;
                 if write.waited > timeouts::IN_SYNC_LAG {
-                    report.lagging.extend(self.lagging_nodes(*pg, write.seq, &write.absent_holders));
+                    report.lagging.extend(self.lagging_drives(*pg, write.seq, &write.absent_holders));
                 }
             }
             // Waiting does not help a holder, because nothing more is sent to it.
             let holders = writes.iter().flat_map(|write| &write.absent_holders);
-            report.lagging.extend(holders.filter(|node| self.is_awaited(*pg, **node)));
+            report.lagging.extend(holders.filter(|drive| self.is_awaited(*pg, **drive)));
             writes.retain(|write| write.waited <= timeouts::IN_SYNC_WAIT);
             !writes.is_empty()
         });
@@ -289,27 +294,27 @@ impl<E: Env> InSyncTracker<E> {
             let is_waiting = self.shard.is_current(*pg, *epoch)
                 && self.shard.replica(*pg).peering.needs_activation_report();
             if is_waiting && *waited > timeouts::IN_SYNC_LAG {
-                report.lagging.extend(self.lagging_nodes(*pg, seq_of(*epoch, 0), &[]));
+                report.lagging.extend(self.lagging_drives(*pg, seq_of(*epoch, 0), &[]));
             }
             is_waiting
         });
     }
 
-    fn confirm_rejoining_nodes(&self, report: &mut SyncReport) {
+    fn confirm_rejoining_drives(&self, report: &mut SyncReport) {
         let (shard, map) = (&self.shard, self.shard.map().clone());
-        let is_current = |node, attempt| map.sync.rejoin(node).is_some_and(|it| it.attempt == attempt);
-        self.catch_ups.borrow_mut().retain(|(node, _), catch_up| is_current(*node, catch_up.attempt));
-        for (node, rejoin) in map.sync.rejoins() {
+        let is_current = |drive, attempt| map.sync.rejoin(drive).is_some_and(|it| it.attempt == attempt);
+        self.catch_ups.borrow_mut().retain(|(drive, _), catch_up| is_current(*drive, catch_up.attempt));
+        for (drive, rejoin) in map.sync.rejoins() {
             let mut confirm =
-                |pg| report.confirmations.insert(RejoinConfirmation { node, attempt: rejoin.attempt, pg });
+                |pg| report.confirmations.insert(RejoinConfirmation { drive, attempt: rejoin.attempt, pg });
             // A shard gets only the maps that are durable on its own drive.
-            if node == shard.node() && shard.env.shard() == ShardId(0) && !rejoin.has_metadata {
+            if drive == shard.drive() && shard.env.shard() == ShardId(0) && !rejoin.has_metadata {
                 confirm(None);
             }
             for (pg, replica) in shard.replicas().filter(|(pg, _)| !rejoin.pgs.contains(&pg.0)) {
                 if replica.borrow().is_serving()
-                    && self.advance_catch_up(pg, node, rejoin.attempt)
-                    && self.confirms_from.borrow().get(&node).is_none_or(|from| shard.env.now() >= *from)
+                    && self.advance_catch_up(pg, drive, rejoin.attempt)
+                    && self.confirms_from.borrow().get(&drive).is_none_or(|from| shard.env.now() >= *from)
                 {
                     confirm(Some((pg, replica.borrow().epoch())));
                 }
@@ -319,21 +324,21 @@ impl<E: Env> InSyncTracker<E> {
 
     /// Makes the writes of `pg` wait for a rejoining node once it is nearly caught up. Returns
     /// whether it also has all writes that did not wait for it.
-    fn advance_catch_up(&self, pg: PgId, node: NodeId, attempt: u64) -> bool {
+    fn advance_catch_up(&self, pg: PgId, drive: DriveId, attempt: u64) -> bool {
         let (replica, mut catch_ups) = (self.shard.replica(pg), self.catch_ups.borrow_mut());
         let (epoch, last) = (replica.epoch(), replica.peering.history().last());
-        let (progress, is_replica) = (replica.peering.progress(), replica.mapping().acting.contains(&node));
-        let begun = catch_ups.get(&(node, pg)).copied().filter(|catch_up| catch_up.epoch == epoch);
-        if begun.is_none() && is_replica && !progress.is_caught_up(node) {
+        let (progress, is_replica) = (replica.peering.progress(), replica.mapping().acting.contains(&drive));
+        let begun = catch_ups.get(&(drive, pg)).copied().filter(|catch_up| catch_up.epoch == epoch);
+        if begun.is_none() && is_replica && !progress.is_caught_up(drive) {
             return false;
         }
         let mut catch_up =
             begun.unwrap_or(CatchUp { attempt, epoch, target: last, passes_left: CATCH_UP_PASSES });
-        while catch_up.passes_left > 0 && (!is_replica || progress.matched(node) >= catch_up.target) {
+        while catch_up.passes_left > 0 && (!is_replica || progress.matched(drive) >= catch_up.target) {
             catch_up.passes_left -= 1;
             catch_up.target = last;
         }
-        catch_ups.insert((node, pg), catch_up);
+        catch_ups.insert((drive, pg), catch_up);
         catch_up.passes_left == 0
     }
 }

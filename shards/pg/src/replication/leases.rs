@@ -21,7 +21,7 @@ use stria_env::{Env, sync::race};
 use super::SpaceTracker;
 use crate::{
     error::RpcError,
-    peering::{Epoch, NodeId, Role},
+    peering::{DriveId, Epoch, Role},
     rpc::{LeasesGranted, PeerShard, RenewLeases},
     shard::{RetriedOperation, Shard},
     timeouts::{self, Clock},
@@ -67,14 +67,14 @@ impl<E: Env> LeaseRenewer<E> {
     }
 
     /// Whether a request to the core that owns `pg` on `node` has failed recently.
-    pub(crate) fn is_failing(&self, node: NodeId, pg: PgId, now: Duration) -> bool {
+    pub(crate) fn is_failing(&self, drive: DriveId, pg: PgId, now: Duration) -> bool {
         let failures = self.failures.borrow();
-        let failed = self.shard.peer(node, pg).and_then(|peer| failures.get(&peer));
+        let failed = self.shard.peer(drive, pg).and_then(|peer| failures.get(&peer));
         failed.is_some_and(|failed| failed.is_recent(now))
     }
 
     /// Handles [`RenewLeases`] from `primary`.
-    pub(crate) fn grant_leases(&self, primary: NodeId, request: &RenewLeases) -> LeasesGranted {
+    pub(crate) fn grant_leases(&self, primary: DriveId, request: &RenewLeases) -> LeasesGranted {
         let now = self.shard.env.now();
         let grant = |(pg, epoch): &&(PgId, Epoch)| {
             self.shard
@@ -131,8 +131,8 @@ impl<E: Env> LeaseRenewer<E> {
                 continue;
             }
             needed.primaries.extend(is_replicating.then_some(pg));
-            let others = replica.mapping().acting.iter().filter(|node| **node != self.shard.node());
-            for peer in others.filter_map(|node| self.shard.peer(*node, pg)) {
+            let others = replica.mapping().acting.iter().filter(|drive| **drive != self.shard.drive());
+            for peer in others.filter_map(|drive| self.shard.peer(*drive, pg)) {
                 let epochs = needed.by_peer.entry(peer).or_default();
                 epochs.extend(is_replicating.then_some((pg, replica.epoch())));
             }
@@ -147,7 +147,7 @@ impl<E: Env> LeaseRenewer<E> {
                 self.space.on_peer_space_level(peer, granted.space);
                 for (pg, epoch) in epochs.into_iter().filter(|(pg, _)| granted.pgs.binary_search(pg).is_ok())
                 {
-                    shard.replica_mut(pg).on_lease_granted(peer.node, epoch, sent_at + timeouts::LEASE);
+                    shard.replica_mut(pg).on_lease_granted(peer.drive, epoch, sent_at + timeouts::LEASE);
                 }
             }
             Err(error) => {
@@ -162,7 +162,7 @@ impl<E: Env> LeaseRenewer<E> {
     /// Records a failed request, unless the map explains it, and has the ticks check its PGs.
     fn on_failure(&self, peer: PeerShard, epochs: &[(PgId, Epoch)], error: &RpcError) {
         let (shard, now) = (&self.shard, self.shard.env.now());
-        if shard.map().count_up_nodes(&[peer.node]) == 0 {
+        if shard.map().count_up_drives(&[peer.drive]) == 0 {
             return;
         }
         let mut by_peer = self.failures.borrow_mut();
@@ -174,10 +174,10 @@ impl<E: Env> LeaseRenewer<E> {
             shard.activity.mark_unsettled(*pg);
         }
         if now >= first_at + timeouts::CUT_OFF
-            && let Some(failures) = shard.failures_to_log(RetriedOperation::LeaseRenewal, peer.node)
+            && let Some(failures) = shard.failures_to_log(RetriedOperation::LeaseRenewal, peer.drive)
         {
             tracing::warn!(
-                peer = %peer.node,
+                peer = %peer.drive,
                 failures,
                 %error,
                 "lease requests keep failing for a node that is marked up; if it runs, check the network, its MTU, and the limits of open files and tracked connections"

@@ -21,7 +21,7 @@ use stria_env::{
 };
 
 use crate::{
-    peering::{NodeId, PeeringMessage, PgSeq},
+    peering::{DriveId, PeeringMessage, PgSeq},
     replica::SentAppend,
     rpc::{Append, PeerShard, PgMessage},
     shard::Shard,
@@ -64,37 +64,37 @@ impl<E: Env> MessageQueues<E> {
     pub(crate) fn schedule_for_all_peers(self: &Rc<Self>, pg: PgId) {
         let replica = self.shard.replica(pg);
         let mapping = replica.mapping();
-        let nodes = mapping.acting.iter().chain(&mapping.last_acting).chain(&mapping.learners);
-        for node in nodes.chain([&mapping.primary]).filter(|node| **node != self.shard.node()) {
-            if let Some(is_backfill_needed_for_quorum) = replica.sent.pending_for(&replica.peering, *node) {
-                self.enqueue(pg, *node, is_backfill_needed_for_quorum, |queue| queue.pgs.extend([pg]));
+        let drives = mapping.acting.iter().chain(&mapping.last_acting).chain(&mapping.learners);
+        for drive in drives.chain([&mapping.primary]).filter(|drive| **drive != self.shard.drive()) {
+            if let Some(is_backfill_needed_for_quorum) = replica.sent.pending_for(&replica.peering, *drive) {
+                self.enqueue(pg, *drive, is_backfill_needed_for_quorum, |queue| queue.pgs.extend([pg]));
             }
         }
     }
 
     /// Schedules the PG's pending message or records for `node`, without batching delay.
-    pub(crate) fn schedule_for_peer(self: &Rc<Self>, pg: PgId, node: NodeId) {
-        self.enqueue(pg, node, true, |queue| queue.pgs.extend([pg]));
+    pub(crate) fn schedule_for_peer(self: &Rc<Self>, pg: PgId, drive: DriveId) {
+        self.enqueue(pg, drive, true, |queue| queue.pgs.extend([pg]));
     }
 
     /// Sends a message once, without batching delay.
-    pub(crate) fn send(self: &Rc<Self>, pg: PgId, node: NodeId, message: PgMessage) {
-        self.enqueue(pg, node, true, |queue| queue.messages.push((pg, message)));
+    pub(crate) fn send(self: &Rc<Self>, pg: PgId, drive: DriveId, message: PgMessage) {
+        self.enqueue(pg, drive, true, |queue| queue.messages.push((pg, message)));
     }
 
     /// Asks the PG's primary to resume sending after the last local record.
     pub(crate) fn request_resend(self: &Rc<Self>, pg: PgId) {
         let replica = self.shard.replica(pg);
         let (primary, after) = (replica.mapping().primary, replica.peering.history().last());
-        if primary != self.shard.node() {
+        if primary != self.shard.drive() {
             self.send(pg, primary, PgMessage::AppendReject { epoch: replica.epoch(), after });
         }
     }
 
     /// Allows the next batch to be sent to the core that owns `pg` on `node`, because that core has
     /// acknowledged records.
-    pub(crate) fn on_acknowledged(&self, node: NodeId, pg: PgId) {
-        let Some(peer) = self.shard.peer(node, pg) else { return };
+    pub(crate) fn on_acknowledged(&self, drive: DriveId, pg: PgId) {
+        let Some(peer) = self.shard.peer(drive, pg) else { return };
         if let Some(queue) = self.queues.borrow().get(&peer) {
             queue.flush.notify_all();
         }
@@ -105,8 +105,8 @@ impl<E: Env> MessageQueues<E> {
     pub(crate) fn resend_after_reconnects(self: &Rc<Self>) {
         for peer in self.shard.peers.take_reconnected_peers() {
             for pg in self.reset_send_state(peer) {
-                self.schedule_for_peer(pg, peer.node);
-                if self.shard.replica(pg).mapping().primary == peer.node {
+                self.schedule_for_peer(pg, peer.drive);
+                if self.shard.replica(pg).mapping().primary == peer.drive {
                     self.request_resend(pg);
                 }
             }
@@ -116,11 +116,11 @@ impl<E: Env> MessageQueues<E> {
     fn enqueue(
         self: &Rc<Self>,
         pg: PgId,
-        node: NodeId,
+        drive: DriveId,
         is_backfill_needed_for_quorum: bool,
         add: impl FnOnce(&mut PeerQueue),
     ) {
-        let Some(peer) = self.shard.peer(node, pg) else { return };
+        let Some(peer) = self.shard.peer(drive, pg) else { return };
         let mut queues = self.queues.borrow_mut();
         let queue = queues.entry(peer).or_default();
         add(queue);
@@ -138,7 +138,7 @@ impl<E: Env> MessageQueues<E> {
         // not delay the next batch.
         let will_be_acknowledged = |(pg, message): &(PgId, PgMessage)| {
             matches!(message, PgMessage::Append(append) if !append.records.is_empty())
-                && self.shard.replica(*pg).peering.progress().is_following(peer.node)
+                && self.shard.replica(*pg).peering.progress().is_following(peer.drive)
         };
         loop {
             let flushed = flush.notified();
@@ -159,8 +159,11 @@ impl<E: Env> MessageQueues<E> {
 
     /// Forgets what was sent to `peer`, and returns the PGs that both cores own.
     fn reset_send_state(&self, peer: PeerShard) -> Vec<PgId> {
-        let shared = self.shard.replicas().filter(|(pg, _)| self.shard.peer(peer.node, *pg) == Some(peer));
-        shared.inspect(|(_, replica)| replica.borrow_mut().sent.forget(peer.node)).map(|(pg, _)| pg).collect()
+        let shared = self.shard.replicas().filter(|(pg, _)| self.shard.peer(peer.drive, *pg) == Some(peer));
+        shared
+            .inspect(|(_, replica)| replica.borrow_mut().sent.forget(peer.drive))
+            .map(|(pg, _)| pg)
+            .collect()
     }
 
     /// Builds the next batch. If it is empty, the queue is marked idle and the caller must stop.
@@ -173,11 +176,11 @@ impl<E: Env> MessageQueues<E> {
                 queue.pgs.insert(pg);
                 continue;
             }
-            let Some(message) = self.message_for(pg, peer.node) else { continue };
+            let Some(message) = self.message_for(pg, peer.drive) else { continue };
             if let PgMessage::Append(Append { records, .. }) = &message {
                 bytes += records.iter().map(Bytes::len).sum::<usize>();
                 let replica = self.shard.replica(pg);
-                if !records.is_empty() && replica.sent.pending_for(&replica.peering, peer.node).is_some() {
+                if !records.is_empty() && replica.sent.pending_for(&replica.peering, peer.drive).is_some() {
                     queue.pgs.insert(pg);
                 }
             }
@@ -191,7 +194,7 @@ impl<E: Env> MessageQueues<E> {
     }
 
     /// Returns the next message of a PG for `to`, or `None` if it has been sent everything.
-    fn message_for(&self, pg: PgId, to: NodeId) -> Option<PgMessage> {
+    fn message_for(&self, pg: PgId, to: DriveId) -> Option<PgMessage> {
         let mut replica = self.shard.replica_mut(pg);
         let message = replica.peering.message_for(to)?;
         let PeeringMessage::Append { epoch, mut history, committed } = message else {

@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use stria_base::PgId;
 
-use crate::peering::{Epoch, NodeId, PgSeq};
+use crate::peering::{DriveId, Epoch, PgSeq};
 
 /// The position from which a PG's dropped records must be requested again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DroppedAppend {
-    pub(crate) primary: NodeId,
+    pub(crate) primary: DriveId,
     pub(crate) epoch: Epoch,
     /// The last record that both logs contain.
     pub(crate) after: PgSeq,
@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn dropped_appends_are_requested_when_half_of_the_window_is_free() {
         let mut window = ReceiveWindow::new(100);
-        let dropped = DroppedAppend { primary: NodeId(1), epoch: 3, after: 7 };
+        let dropped = DroppedAppend { primary: DriveId(1), epoch: 3, after: 7 };
         (1..=4).for_each(|seq| window.accept(PgId(0), seq, 30));
         assert!(window.is_full() && window.release(PgId(0), 1).is_empty());
         window.drop_append(PgId(1), dropped);

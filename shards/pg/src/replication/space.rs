@@ -17,7 +17,7 @@ use stria_store::SpaceLevel;
 
 use super::MessageQueues;
 use crate::{
-    peering::NodeId,
+    peering::DriveId,
     rpc::{PeerShard, PgMessage},
     shard::Shard,
     timeouts::{self, Clock},
@@ -45,7 +45,7 @@ impl<E: Env> SpaceTracker<E> {
     /// Sends the local free-space level to `primary` if it has changed. Lease responses carry the
     /// level too, but until the next one the primary could fill the space that is reserved for
     /// deletions.
-    pub(crate) fn announce_space_level(&self, pg: PgId, primary: NodeId) {
+    pub(crate) fn announce_space_level(&self, pg: PgId, primary: DriveId) {
         let level = self.shard.store().space_level();
         let Some(peer) = self.shard.peer(primary, pg) else { return };
         if self.announced.borrow_mut().insert(peer, level).unwrap_or(SpaceLevel::All) != level {
@@ -66,7 +66,7 @@ impl<E: Env> SpaceTracker<E> {
     /// Whether a write that needs `needed` would store a single copy for lack of space elsewhere.
     /// This also holds while the primary is still peering.
     pub(super) fn lacks_second_copy(&self, pg: PgId, needed: SpaceLevel) -> bool {
-        needed != SpaceLevel::Deletions && refuses_single_copy(&self.shard.map(), pg, self.shard.node())
+        needed != SpaceLevel::Deletions && refuses_single_copy(&self.shard.map(), pg, self.shard.drive())
     }
 
     /// Whether a write that needs `needed` must be refused, because this core is the primary of
@@ -77,14 +77,14 @@ impl<E: Env> SpaceTracker<E> {
     pub(super) async fn must_refuse(&self, pg: PgId, needed: SpaceLevel) -> bool {
         let mut deadline = None;
         while !self.lacks_second_copy(pg, needed) {
-            let Some(node) = self.full_replica(pg, needed) else { return false };
+            let Some(drive) = self.full_replica(pg, needed) else { return false };
             let (env, now) = (&self.shard.env, self.shard.env.now());
-            if space_of(&self.shard.map(), node).fullness == Fullness::Full
-                && (node != self.shard.node() || !space_of(&self.shard.map(), node).is_bypassed)
+            if space_of(&self.shard.map(), drive).fullness == Fullness::Full
+                && (drive != self.shard.drive() || !space_of(&self.shard.map(), drive).is_bypassed)
                 || now >= *deadline.get_or_insert(now + timeouts::FULL_VERDICT)
             {
                 // The local store decides for itself, because a body may fit into freed space.
-                return node != self.shard.node();
+                return drive != self.shard.drive();
             }
             Box::pin(env.sleep_for(timeouts::CALL_RETRY)).await;
         }
@@ -93,19 +93,21 @@ impl<E: Env> SpaceTracker<E> {
 
     /// Returns a replica without which a write to `pg` cannot go on, and that lacks the space for
     /// it. The local one comes last.
-    fn full_replica(&self, pg: PgId, needed: SpaceLevel) -> Option<NodeId> {
+    fn full_replica(&self, pg: PgId, needed: SpaceLevel) -> Option<DriveId> {
         if needed == SpaceLevel::Deletions || !self.shard.is_serving(pg) {
             return None;
         }
         let (replica, levels, map) = (self.shard.replica(pg), self.peer_levels.borrow(), self.shard.map());
-        let (acting, own) = (&replica.mapping().acting, self.shard.node());
-        let is_bypassed = |node: &NodeId| space_of(&map, *node).is_bypassed;
-        let live = || acting.iter().copied().filter(|node| *node != own && map.count_up_nodes(&[*node]) == 1);
-        let may_bypass = 1 + live().filter(|node| !is_bypassed(node)).count() >= quorum::write(acting.len());
-        let is_full = |node: &NodeId| match is_bypassed(node) {
+        let (acting, own) = (&replica.mapping().acting, self.shard.drive());
+        let is_bypassed = |drive: &DriveId| space_of(&map, *drive).is_bypassed;
+        let live =
+            || acting.iter().copied().filter(|drive| *drive != own && map.count_up_drives(&[*drive]) == 1);
+        let may_bypass =
+            1 + live().filter(|drive| !is_bypassed(drive)).count() >= quorum::write(acting.len());
+        let is_full = |drive: &DriveId| match is_bypassed(drive) {
             true => !may_bypass,
             false => {
-                self.shard.peer(*node, pg).and_then(|peer| levels.get(&peer)).is_some_and(|it| *it < needed)
+                self.shard.peer(*drive, pg).and_then(|peer| levels.get(&peer)).is_some_and(|it| *it < needed)
             }
         };
         live().find(is_full).or_else(|| (self.shard.store().space_level() < needed).then_some(own))

@@ -21,7 +21,7 @@ use stria_engine::{
     layout::FragmentSet,
 };
 use stria_env::{Env, OutOfLine, sync::join_all};
-use stria_placement::{ClusterMap, NodeId};
+use stria_placement::{ClusterMap, DriveId};
 
 use super::{
     RingStats, Router,
@@ -57,7 +57,7 @@ struct HostGateway<E: Env> {
 }
 
 #[derive(Clone)]
-enum GatewayKind<E: Env> {
+enum PgClientKind<E: Env> {
     Shard(Router<E>),
     Host(Rc<HostGateway<E>>),
 }
@@ -65,17 +65,17 @@ enum GatewayKind<E: Env> {
 /// Executes calls, and reads and writes bodies, on whichever node has them. It is cheap to clone
 /// and never leaves its core.
 #[derive(Clone)]
-pub struct Gateway<E: Env>(GatewayKind<E>);
+pub struct PgClient<E: Env>(PgClientKind<E>);
 
 impl<E: Env> Router<E> {
     /// Returns a gateway that acts as this shard. It must not outlive the shard's tasks.
     #[must_use]
-    pub fn gateway(&self) -> Gateway<E> {
-        Gateway(GatewayKind::Shard(self.clone()))
+    pub fn gateway(&self) -> PgClient<E> {
+        PgClient(PgClientKind::Shard(self.clone()))
     }
 }
 
-impl<E: Env> Gateway<E> {
+impl<E: Env> PgClient<E> {
     /// Creates the gateway of one core of a host with several drives. It can serve clients once it
     /// has a map in which a node of its process is up.
     #[must_use]
@@ -85,13 +85,18 @@ impl<E: Env> Gateway<E> {
         let fragments = Rc::new(FragmentClient::new(view, 0, options.transfer_bytes));
         fragments.options.set(options.erasure);
         let (client, call_counts) = (ClusterClient::new(fragments), RefCell::new([0; _]));
-        Self(GatewayKind::Host(Rc::new(HostGateway { client, transport, cache: options.cache, call_counts })))
+        Self(PgClientKind::Host(Rc::new(HostGateway {
+            client,
+            transport,
+            cache: options.cache,
+            call_counts,
+        })))
     }
 
     /// Applies the newest committed cluster map that any node of the host has. A gateway that acts
     /// as a shard ignores it, and uses the shard's map.
     pub fn on_map(&self, map: &Arc<ClusterMap>) {
-        if let GatewayKind::Host(host) = &self.0
+        if let PgClientKind::Host(host) = &self.0
             && !Arc::ptr_eq(&host.client.view.map(), map)
         {
             host.client.on_map(map.clone());
@@ -107,7 +112,7 @@ impl<E: Env> Gateway<E> {
     /// Returns the shard as which this gateway acts; `None` on a host with several drives.
     #[must_use]
     pub fn router(&self) -> Option<&Router<E>> {
-        if let GatewayKind::Shard(router) = &self.0 { Some(router) } else { None }
+        if let PgClientKind::Shard(router) = &self.0 { Some(router) } else { None }
     }
 
     /// Whether the server is part of a cluster, which a host with several drives always is.
@@ -120,8 +125,8 @@ impl<E: Env> Gateway<E> {
     #[must_use]
     pub fn env(&self) -> &E {
         match &self.0 {
-            GatewayKind::Shard(router) => router.env(),
-            GatewayKind::Host(host) => &host.client.view.env,
+            PgClientKind::Shard(router) => router.env(),
+            PgClientKind::Host(host) => &host.client.view.env,
         }
     }
 
@@ -129,8 +134,8 @@ impl<E: Env> Gateway<E> {
     #[must_use]
     pub fn cache(&self) -> &RefCell<BodyCache> {
         match &self.0 {
-            GatewayKind::Shard(router) => router.engine().cache(),
-            GatewayKind::Host(host) => &host.cache,
+            PgClientKind::Shard(router) => router.engine().cache(),
+            PgClientKind::Host(host) => &host.cache,
         }
     }
 
@@ -138,8 +143,8 @@ impl<E: Env> Gateway<E> {
     #[must_use]
     pub fn call_counts(&self) -> [u64; CallKind::NAMES.len()] {
         match &self.0 {
-            GatewayKind::Shard(router) => router.call_counts(),
-            GatewayKind::Host(host) => *host.call_counts.borrow(),
+            PgClientKind::Shard(router) => router.call_counts(),
+            PgClientKind::Host(host) => *host.call_counts.borrow(),
         }
     }
 
@@ -147,22 +152,22 @@ impl<E: Env> Gateway<E> {
     #[must_use]
     pub fn ring_stats(&self) -> RingStats {
         match &self.0 {
-            GatewayKind::Shard(router) => router.ring_stats(),
-            GatewayKind::Host(host) => host.transport.ring_stats(),
+            PgClientKind::Shard(router) => router.ring_stats(),
+            PgClientKind::Host(host) => host.transport.ring_stats(),
         }
     }
 
     /// Returns the nodes that the map shows as up, but that this gateway has been unable to reach
     /// for several seconds. A node leaves the set once it responds to the gateway's own probes.
     #[must_use]
-    pub fn unreachable_nodes(&self) -> BTreeSet<NodeId> {
-        self.client().map(|client| client.monitor.unreachable_nodes()).unwrap_or_default()
+    pub fn unreachable_drives(&self) -> BTreeSet<DriveId> {
+        self.client().map(|client| client.monitor.unreachable_drives()).unwrap_or_default()
     }
 
     /// Moves the count of the bytes that this gateway has decoded to a shard of the same core,
     /// whose node reports it to the cluster.
     pub fn report_decoded_bytes(&self, shard: &Cluster<E>) {
-        if let GatewayKind::Host(host) = &self.0 {
+        if let PgClientKind::Host(host) = &self.0 {
             let decoded = std::mem::take(&mut host.client.fragments.counters.borrow_mut().decoded_bytes);
             shard.0.fragments.counters.borrow_mut().decoded_bytes += decoded;
         }
@@ -179,7 +184,7 @@ impl<E: Env> Gateway<E> {
         match self.route() {
             Route::Standalone(router) => router.run(router.owner(pg), Some(pg), operation).await?,
             Route::Cluster(forwarder) => {
-                if let GatewayKind::Host(host) = &self.0 {
+                if let PgClientKind::Host(host) = &self.0 {
                     host.call_counts.borrow_mut()[O::KIND as usize] += 1;
                 }
                 O::output(OutOfLine(pin!(forwarder.call(&[pg], operation.into()))).await?)
@@ -226,8 +231,8 @@ impl<E: Env> Gateway<E> {
     /// Returns the client side of the data plane; `None` on a standalone server.
     pub(crate) fn client(&self) -> Option<&ClusterClient<E>> {
         match &self.0 {
-            GatewayKind::Shard(router) => Some(&router.cluster()?.0.client),
-            GatewayKind::Host(host) => Some(&host.client),
+            PgClientKind::Shard(router) => Some(&router.cluster()?.0.client),
+            PgClientKind::Host(host) => Some(&host.client),
         }
     }
 
@@ -250,11 +255,11 @@ impl<E: Env> Gateway<E> {
 
     fn route(&self) -> Route<'_, E> {
         let view = match &self.0 {
-            GatewayKind::Shard(router) => match router.cluster() {
+            PgClientKind::Shard(router) => match router.cluster() {
                 Some(cluster) => &cluster.0.client.view,
                 None => return Route::Standalone(router),
             },
-            GatewayKind::Host(host) => &host.client.view,
+            PgClientKind::Host(host) => &host.client.view,
         };
         Route::Cluster(CallForwarder { gateway: self, view })
     }

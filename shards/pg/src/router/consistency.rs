@@ -12,7 +12,7 @@ use stria_env::Env;
 use stria_placement::min_replicas;
 use stria_store::NewBody;
 
-use super::Gateway;
+use super::PgClient;
 use crate::{
     rpc::{ExecuteCall, Origin},
     timeouts,
@@ -20,7 +20,7 @@ use crate::{
 
 /// Executes calls at a chosen consistency level. Where a weak level is not possible, they run at
 /// `quorum`.
-pub struct Levels<'a, E: Env>(pub &'a Gateway<E>);
+pub struct Levels<'a, E: Env>(pub &'a PgClient<E>);
 
 impl<E: Env> Levels<'_, E> {
     /// Looks up the current version of an object on a replica of this host. Returns `None` if the
@@ -34,7 +34,7 @@ impl<E: Env> Levels<'_, E> {
         }
         let call = LookupOnReplica(lookup.clone()).into();
         let reply = match (self.0.router(), view.origin) {
-            (Some(router), Origin::Node(own)) if mapping.acting.contains(&own) => {
+            (Some(router), Origin::Drive(own)) if mapping.acting.contains(&own) => {
                 router.call_primary(router.owner(pg), &[pg], call).await.ok()?
             }
             (Some(_), _) => return None,
@@ -50,7 +50,7 @@ impl<E: Env> Levels<'_, E> {
     /// acknowledged before its commit. For `All`, follow this with [`Self::await_all_replicas`].
     ///
     /// # Errors
-    /// As [`Gateway::call`].
+    /// As [`PgClient::call`].
     pub async fn put_object(
         &self,
         put: PutObject,
@@ -73,7 +73,7 @@ impl<E: Env> Levels<'_, E> {
         let map = client.view.map();
         map.mapping(pg).is_some_and(|mapping| {
             mapping.acting.len() >= min_replicas(&map)
-                && map.count_up_nodes(&mapping.acting) == mapping.acting.len()
+                && map.count_up_drives(&mapping.acting) == mapping.acting.len()
         })
     }
 

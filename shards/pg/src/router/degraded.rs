@@ -9,7 +9,7 @@
 use stria_base::PgId;
 use stria_engine::{Call, Reply};
 use stria_env::Env;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 use crate::{error::DeliveryFailure, rpc::ReadWithoutQuorum, shard::ClusterView, timeouts};
 
@@ -30,13 +30,13 @@ pub(super) async fn read<E: Env>(
 ) -> Result<Reply, DeliveryFailure> {
     let (map, may_be_stale) = (view.map().clone(), view.degraded_reads().may_be_stale);
     let mapping = map.mapping(pg).ok_or(DeliveryFailure::WrongShard)?;
-    let mut replicas: Vec<NodeId> = mapping.last_acting.clone();
-    replicas.retain(|node| may_be_stale || map.sync.is_in_sync(*node));
+    let mut replicas: Vec<DriveId> = mapping.last_acting.clone();
+    replicas.retain(|drive| may_be_stale || map.sync.is_in_sync(*drive));
     // All gateways use this order, so that consecutive reads see the same records.
-    replicas.sort_by_key(|node| (!map.sync.is_in_sync(*node), *node != mapping.primary));
-    for node in replicas {
+    replicas.sort_by_key(|drive| (!map.sync.is_in_sync(*drive), *drive != mapping.primary));
+    for drive in replicas {
         let request = ReadWithoutQuorum { pg, call: Box::new(call.clone()), may_be_stale };
-        if let Ok(reply) = view.call_within(node, pg, request, timeouts::REPLICA_READ).await {
+        if let Ok(reply) = view.call_within(drive, pg, request, timeouts::REPLICA_READ).await {
             return Ok(*reply);
         }
     }

@@ -11,7 +11,7 @@ use stria_engine::{
 };
 use stria_env::{Env, sync::race};
 
-use super::{Gateway, degraded};
+use super::{PgClient, degraded};
 use crate::{
     backend::BodyLocation,
     error::{DeliveryFailure, PgError, RpcError},
@@ -30,7 +30,7 @@ pub(super) enum PrimaryLocation {
 
 /// Routes one core's calls within a cluster.
 pub(super) struct CallForwarder<'a, E: Env> {
-    pub(super) gateway: &'a Gateway<E>,
+    pub(super) gateway: &'a PgClient<E>,
     pub(super) view: &'a ClusterView<E>,
 }
 
@@ -39,7 +39,7 @@ impl<E: Env> CallForwarder<'_, E> {
     pub(super) fn locate(&self, pg: PgId) -> Option<PrimaryLocation> {
         let view = self.view;
         let primary = view.map().mapping(pg)?.primary;
-        if let Some(router) = self.gateway.router().filter(|_| view.origin == Origin::Node(primary)) {
+        if let Some(router) = self.gateway.router().filter(|_| view.origin == Origin::Drive(primary)) {
             return Some(PrimaryLocation::Local(router.owner(pg)));
         }
         view.peer(primary, pg)
@@ -71,7 +71,7 @@ impl<E: Env> CallForwarder<'_, E> {
                 return Err(DeliveryFailure::WrongShard);
             }
             let is_remote = matches!(primary, Some(PrimaryLocation::Remote(_)));
-            if let (Some(body), Origin::Node(own)) =
+            if let (Some(body), Origin::Drive(own)) =
                 (call.extent_body_mut().filter(|_| owns_body), view.origin)
             {
                 // The body is on this node, which was the primary during the upload. If the primary
@@ -146,10 +146,10 @@ impl<E: Env> CallForwarder<'_, E> {
         let is_final = failure == DeliveryFailure::Unreachable || self.view.env.now() >= deadline;
         if is_final
             && matches!(error, RpcError::NotSent | RpcError::NoResponse)
-            && let Some(failures) = self.view.failures_to_log(RetriedOperation::Call, peer.node)
+            && let Some(failures) = self.view.failures_to_log(RetriedOperation::Call, peer.drive)
         {
             tracing::warn!(
-                peer = %peer.node,
+                peer = %peer.drive,
                 pg = pgs[0].0,
                 failures,
                 %error,

@@ -6,9 +6,9 @@ use stria_engine::{
     quota::{FreezeAllotment, GetBucketUsage, QuotaShortage, SetAllotment},
 };
 use stria_env::{Env, sync::join_all};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
-use super::{Gateway, Router};
+use super::{PgClient, Router};
 use crate::{
     error::DeliveryFailure,
     limits::{self, LimitRequest, LimitResponse, QuotaOutcome, QuotaRequest},
@@ -21,7 +21,7 @@ use crate::{
 #[derive(Clone, Copy, Debug)]
 pub struct QuotaShard {
     /// The shard's node; 0 on a standalone server.
-    node: NodeId,
+    drive: DriveId,
     incarnation: u64,
     shard: ShardId,
 }
@@ -30,11 +30,11 @@ impl QuotaShard {
     /// Returns the request for a larger share of a quota for this shard.
     #[must_use]
     pub fn request(self, shortage: QuotaShortage) -> LimitRequest {
-        LimitRequest::Quota(QuotaRequest { shortage, node: self.node, shard: self.shard })
+        LimitRequest::Quota(QuotaRequest { shortage, drive: self.drive, shard: self.shard })
     }
 }
 
-impl<E: Env> Gateway<E> {
+impl<E: Env> PgClient<E> {
     /// Returns the view of the cluster whose nodes share the limits; `None` on a standalone server.
     fn shared_limits(&self) -> Option<&ClusterView<E>> {
         Some(&*self.client()?.view)
@@ -55,15 +55,15 @@ impl<E: Env> Gateway<E> {
     #[must_use]
     pub fn quota_shard(&self, pg: PgId) -> Option<QuotaShard> {
         if let Some(router) = self.router() {
-            let node = router.cluster().map(crate::Cluster::node).unwrap_or_default();
-            return Some(QuotaShard { node, incarnation: 0, shard: router.owner(pg) });
+            let drive = router.cluster().map(crate::Cluster::drive).unwrap_or_default();
+            return Some(QuotaShard { drive, incarnation: 0, shard: router.owner(pg) });
         }
         let view = &self.client()?.view;
         let transport = view.peers.transport();
-        let is_live = |node| view.is_reachable(node) && !view.is_removed(node);
-        let healthy = transport.nearest_shard(|node| is_live(node) && view.is_healthy(node));
-        let ShardAddress { node, shard } = healthy.or_else(|| transport.nearest_shard(is_live))?;
-        Some(QuotaShard { node, incarnation: view.map().nodes[&node].incarnation, shard })
+        let is_live = |drive| view.is_reachable(drive) && !view.is_removed(drive);
+        let healthy = transport.nearest_shard(|drive| is_live(drive) && view.is_healthy(drive));
+        let ShardAddress { drive, shard } = healthy.or_else(|| transport.nearest_shard(is_live))?;
+        Some(QuotaShard { drive, incarnation: view.map().drives[&drive].incarnation, shard })
     }
 
     /// Whether the reservations of `shard` still count. Those of a drive that has stopped do not.
@@ -73,7 +73,7 @@ impl<E: Env> Gateway<E> {
             return true;
         };
         let map = client.view.map();
-        map.is_participating(shard.node) && map.nodes[&shard.node].incarnation == shard.incarnation
+        map.is_participating(shard.drive) && map.drives[&shard.drive].incarnation == shard.incarnation
     }
 
     /// Runs a call about quota reservations on `shard`.
@@ -91,7 +91,7 @@ impl<E: Env> Gateway<E> {
         let view = &self.client().ok_or(DeliveryFailure::Unreachable)?.view;
         let request = RunOnShard { incarnation: shard.incarnation, call: Box::new(operation.into()) };
         // Within a host no response is lost, and giving up early would leak a reservation.
-        let reply = view.call_within(shard.node, PgId(shard.shard.0), request, timeouts::call(0)).await;
+        let reply = view.call_within(shard.drive, PgId(shard.shard.0), request, timeouts::call(0)).await;
         reply.map(|reply| O::output(*reply)).map_err(|_| DeliveryFailure::Unreachable)
     }
 
@@ -113,7 +113,7 @@ impl<E: Env> Gateway<E> {
         }
         let (view, fallback) = (self.shared_limits(), self.quota_shard(PgId(0)));
         let (view, fallback) = view.zip(fallback).ok_or(DeliveryFailure::Unreachable)?;
-        let response = Box::pin(limits::request_share(view, request, |node| node == fallback.node)).await;
+        let response = Box::pin(limits::request_share(view, request, |drive| drive == fallback.drive)).await;
         response.ok_or(DeliveryFailure::Unreachable)
     }
 

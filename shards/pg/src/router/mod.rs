@@ -2,7 +2,7 @@
 //!
 //! A [`Router`] connects the shards of one drive. A call to the calling shard is a plain function
 //! call. Otherwise it is a message to the owner and one back ([`mesh`]). In a cluster the owner is
-//! on the node that is the PG's primary, to which a [`Gateway`] forwards the call ([`forward`]).
+//! on the node that is the PG's primary, to which a [`PgClient`] forwards the call ([`forward`]).
 
 mod client;
 mod consistency;
@@ -29,7 +29,7 @@ use stria_env::{
 
 use self::mesh::ShardMesh;
 pub use self::{
-    client::{Gateway, GatewayOptions},
+    client::{GatewayOptions, PgClient},
     consistency::Levels,
     limits::QuotaShard,
     mesh::{RingStats, RouterMessage},

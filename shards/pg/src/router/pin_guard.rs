@@ -6,7 +6,7 @@ use stria_base::{PgId, ShardId};
 use stria_engine::calls::{Found, Pin, Unpin};
 use stria_env::Env;
 
-use super::{Gateway, Router};
+use super::{PgClient, Router};
 use crate::backend::{
     BodyLocation,
     replicated::{HeldPins, RemotePin},
@@ -29,14 +29,14 @@ impl<E: Env> PinGuard<E> {
     /// Takes ownership of the body pin in `found`, the result of a lookup in `pg`. Returns `None`
     /// if the lookup pinned nothing.
     #[must_use]
-    pub fn for_lookup(gateway: &Gateway<E>, pg: PgId, found: &Found) -> Option<Self> {
+    pub fn for_lookup(gateway: &PgClient<E>, pg: PgId, found: &Found) -> Option<Self> {
         let pin = found.pin?;
-        let BodyLocation::Remote(node) = BodyLocation::from_raw(found.pin_node) else {
+        let BodyLocation::Remote(drive) = BodyLocation::from_raw(found.pin_drive) else {
             return Some(Self::local(gateway.router()?, pg, pin));
         };
         let client = gateway.client()?;
-        let is_from_primary = client.view.map().mapping(pg).is_some_and(|mapping| mapping.primary == node);
-        let pin = RemotePin { node, incarnation: found.pin_incarnation, pg, pin, is_from_primary };
+        let is_from_primary = client.view.map().mapping(pg).is_some_and(|mapping| mapping.primary == drive);
+        let pin = RemotePin { drive, incarnation: found.pin_incarnation, pg, pin, is_from_primary };
         client.pins.hold(pin);
         Some(Self(HeldPin::Remote(client.pins.clone(), pin)))
     }

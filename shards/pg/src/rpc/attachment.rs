@@ -18,7 +18,7 @@ use std::{
 use bytes::Bytes;
 use stria_base::MIB;
 use stria_env::{Env, IoBuf};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_store::{BlockChecksums, ChunkCrcs};
 
 /// Bounds of a core's memory for the chunks that relays have queued, in bytes.
@@ -227,7 +227,7 @@ pub(crate) struct AttachmentBudget {
     /// The bytes of the chunks that relays have queued, in buffers or on the heap.
     queued_bytes: Rc<Cell<usize>>,
     /// The bytes that are lent to each drive of this host. Each may have `bytes_max`.
-    lent_bytes: Rc<RefCell<BTreeMap<NodeId, Arc<AtomicUsize>>>>,
+    lent_bytes: Rc<RefCell<BTreeMap<DriveId, Arc<AtomicUsize>>>>,
 }
 
 impl AttachmentBudget {
@@ -267,9 +267,9 @@ impl AttachmentBudget {
     ///
     /// A hung drive never returns its buffers. The limits of its shards do not protect this core,
     /// because all of them could be filled from here.
-    pub(super) fn lend<B: IoBuf>(&self, node: NodeId, buffer: B) -> Attachment<B> {
+    pub(super) fn lend<B: IoBuf>(&self, drive: DriveId, buffer: B) -> Attachment<B> {
         let mut lent_bytes = self.lent_bytes.borrow_mut();
-        match BufferCharge::within(lent_bytes.entry(node).or_default(), buffer.capacity(), self.bytes_max) {
+        match BufferCharge::within(lent_bytes.entry(drive).or_default(), buffer.capacity(), self.bytes_max) {
             Some(charge) => Attachment::new(ChunkMemory::Destination(ReadDestination { buffer, charge })),
             None => Attachment::default(),
         }

@@ -19,7 +19,7 @@ use stria_env::{
     sync::{Either, Notify, race},
     wait::{self, Wait},
 };
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_store::StoreError;
 
 use super::{
@@ -56,13 +56,13 @@ pub(crate) struct PeerClient<E: Env> {
     env: E,
     transport: Transport<E>,
     origin: Origin,
-    links: RefCell<BTreeMap<NodeId, Rc<Link>>>,
+    links: RefCell<BTreeMap<DriveId, Rc<Link>>>,
     /// The peers whose path has changed since the last [`Self::take_reconnected_peers`].
     reconnected: RefCell<Vec<PeerShard>>,
     /// When each node was last disconnected.
-    disconnected_at: RefCell<BTreeMap<NodeId, Duration>>,
-    /// The nodes of other hosts that have not responded since the last [`Self::next_failed_nodes`].
-    failed: RefCell<BTreeSet<NodeId>>,
+    disconnected_at: RefCell<BTreeMap<DriveId, Duration>>,
+    /// The nodes of other hosts that have not responded since the last [`Self::next_failed_drives`].
+    failed: RefCell<BTreeSet<DriveId>>,
     /// Notified when `failed` grows.
     failure: Notify,
 }
@@ -106,7 +106,7 @@ impl<E: Env> PeerClient<E> {
         }
         let buffer = self.env.buf(bytes.min(MIB) as usize);
         let buffer = buffer.ok_or(RpcError::Rejected(StoreError::NoBuffer.into()))?;
-        Ok(self.attachments().lend(peer.node, buffer))
+        Ok(self.attachments().lend(peer.drive, buffer))
     }
 
     /// Sends a batch of one-way messages. `Ok` does not mean that they have arrived.
@@ -118,8 +118,8 @@ impl<E: Env> PeerClient<E> {
         peer: PeerShard,
         messages: Vec<(PgId, PgMessage)>,
     ) -> Result<(), RpcError> {
-        let Origin::Node(from) = self.origin else { unreachable!("only shards send messages") };
-        let (batch, link) = (MessageBatch { from, to: peer.address(), messages }, self.link(peer.node));
+        let Origin::Drive(from) = self.origin else { unreachable!("only shards send messages") };
+        let (batch, link) = (MessageBatch { from, to: peer.address(), messages }, self.link(peer.drive));
         let sending = async {
             match self.path(&link, peer, Traffic::Messages).await? {
                 None => self.transport.send(batch).await,
@@ -167,9 +167,9 @@ impl<E: Env> PeerClient<E> {
     }
 
     /// Fails this sender's pending requests and messages to a node.
-    pub(crate) fn disconnect(&self, node: NodeId) {
-        self.disconnected_at.borrow_mut().insert(node, self.env.now());
-        if let Some(link) = self.links.borrow_mut().remove(&node) {
+    pub(crate) fn disconnect(&self, drive: DriveId) {
+        self.disconnected_at.borrow_mut().insert(drive, self.env.now());
+        if let Some(link) = self.links.borrow_mut().remove(&drive) {
             link.disconnected.notify_all();
         }
     }
@@ -183,9 +183,9 @@ impl<E: Env> PeerClient<E> {
     /// disconnected since then. Connections to its host are closed only if the host has been silent
     /// too, since the node may merely have a hung drive.
     pub(crate) fn disconnect_unresponsive(&self, peer: PeerShard, sent_at: Duration) {
-        if self.disconnected_at.borrow().get(&peer.node).is_none_or(|at| *at < sent_at) {
+        if self.disconnected_at.borrow().get(&peer.drive).is_none_or(|at| *at < sent_at) {
             self.transport.0.connections.close(peer.host, |connection| connection.is_silent_since(sent_at));
-            self.disconnect(peer.node);
+            self.disconnect(peer.drive);
         }
     }
 
@@ -196,7 +196,7 @@ impl<E: Env> PeerClient<E> {
     }
 
     /// Waits until requests to nodes of other hosts have had no response, and returns those nodes.
-    pub(crate) async fn next_failed_nodes(&self) -> BTreeSet<NodeId> {
+    pub(crate) async fn next_failed_drives(&self) -> BTreeSet<DriveId> {
         if self.failed.borrow().is_empty() {
             self.failure.notified().await;
         }
@@ -204,13 +204,13 @@ impl<E: Env> PeerClient<E> {
     }
 
     fn record_failure(&self, peer: &PeerShard) {
-        if !self.is_on_this_host(peer) && self.failed.borrow_mut().insert(peer.node) {
+        if !self.is_on_this_host(peer) && self.failed.borrow_mut().insert(peer.drive) {
             self.failure.notify_all();
         }
     }
 
-    fn link(&self, node: NodeId) -> Rc<Link> {
-        self.links.borrow_mut().entry(node).or_default().clone()
+    fn link(&self, drive: DriveId) -> Rc<Link> {
+        self.links.borrow_mut().entry(drive).or_default().clone()
     }
 
     /// Returns the connection to `peer`, which is opened if necessary; `None` within this host.
@@ -225,7 +225,7 @@ impl<E: Env> PeerClient<E> {
             Locality::OtherHost => Some(self.transport.0.connections.get(peer.host, traffic).await?),
         };
         let path = connection.as_ref().map_or(LOCAL_PATH, |connection| connection.id);
-        let sends_messages = traffic == Traffic::Messages && matches!(self.origin, Origin::Node(_));
+        let sends_messages = traffic == Traffic::Messages && matches!(self.origin, Origin::Drive(_));
         if sends_messages && link.paths.borrow_mut().insert(peer, path) != Some(path) {
             self.reconnected.borrow_mut().push(peer);
         }
@@ -240,7 +240,7 @@ impl<E: Env> PeerClient<E> {
         attachment: Attachment<E::Buf>,
         timeout: Duration,
     ) -> Result<RawResponse<E::Buf>, RpcError> {
-        let link = self.link(peer.node);
+        let link = self.link(peer.drive);
         let mut disconnected = link.disconnected.notified();
         let connection = match race(&mut disconnected, self.path(&link, peer, traffic)).await {
             Either::First(()) => return Err(RpcError::NotSent),
@@ -261,7 +261,7 @@ impl<E: Env> PeerClient<E> {
             // Lease renewals reveal a dead connection for messages, but only those of a shard, and
             // nothing probes a bulk connection.
             Either::Second(Either::Second(())) => {
-                let is_probed = traffic == Traffic::Messages && matches!(self.origin, Origin::Node(_));
+                let is_probed = traffic == Traffic::Messages && matches!(self.origin, Origin::Drive(_));
                 connection.filter(|it| !is_probed && it.is_silent_since(sent_at)).inspect(|it| it.close());
             }
         }

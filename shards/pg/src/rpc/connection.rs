@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     error::RpcError,
-    peering::NodeId,
+    peering::DriveId,
     timeouts::{self, Clock},
 };
 
@@ -314,9 +314,9 @@ impl<E: Env> AcceptedConnection<E> {
             return None;
         }
         drop(hello);
-        let (host, own_process) = (receiver.node().map(NodeId), self.transport.process());
+        let (host, own_process) = (receiver.drive().map(DriveId), self.transport.process());
         let may_send = |sender| match sender {
-            Origin::Node(node) => host.is_none_or(|host| node.belongs_to(host)),
+            Origin::Drive(drive) => host.is_none_or(|host| drive.belongs_to(host)),
             // This host's own gateways may do more than others, and use no connection.
             Origin::Gateway(process) => process != own_process,
         };
@@ -328,7 +328,7 @@ impl<E: Env> AcceptedConnection<E> {
             match kind {
                 MESSAGES => {
                     let batch =
-                        decode(&message).filter(|it: &MessageBatch| may_send(Origin::Node(it.from)))?;
+                        decode(&message).filter(|it: &MessageBatch| may_send(Origin::Drive(it.from)))?;
                     // Messages to a shard that does not run are lost, and the others are
                     // unaffected.
                     let _ = self.transport.send(batch).await;

@@ -15,7 +15,7 @@ const PG: PgId = PgId(7);
 const ID: DataId = DataId(9);
 
 fn body() -> Box<ExtentBody> {
-    Box::new(ExtentBody { node: 1, id: ID, bytes: 2, block_log2: 12, extents: Vec::new(), crcs: vec![3] })
+    Box::new(ExtentBody { drive: 1, id: ID, bytes: 2, block_log2: 12, extents: Vec::new(), crcs: vec![3] })
 }
 
 fn key() -> Box<[u8]> {
@@ -60,9 +60,9 @@ fn requests(text: &mut String) {
     rpc(text, RenewPins { pins: vec![pin] }, ());
     rpc(text, HoldStandbyPins { pins: vec![pin] }, ());
     rpc(text, LocateBody { pg: PG, keys: vec![key()], id: ID }, Some(body()));
-    rpc(text, AwaitInSync { pg: PG, epoch: 1, absent_holders: vec![NodeId(3)] }, ());
+    rpc(text, AwaitInSync { pg: PG, epoch: 1, absent_holders: vec![DriveId(3)] }, ());
     rpc(text, PullBody { body: body() }, ());
-    let header = BodyHeader { pg: PG, id: ID, length: Some(2), fed_by_gateway: Some(NodeId(3)) };
+    let header = BodyHeader { pg: PG, id: ID, length: Some(2), fed_by_gateway: Some(DriveId(3)) };
     rpc(text, BeginUpload(header), ());
     rpc(text, BeginRelay(header), ());
     rpc(text, WriteChunk { id: ID }, ());
@@ -70,11 +70,11 @@ fn requests(text: &mut String) {
     rpc(text, UploadBody { header, checksum: 3 }, body());
     rpc(text, AbortBody { id: ID }, ());
     rpc(text, ReadBlocks(VolumeRange { volume: VolumeId(1), offset: 4096, bytes: 3 }), ());
-    let to = ShardAddress { node: NodeId(3), shard: ShardId(4) };
-    for from in [Origin::Node(NodeId(1)), Origin::Gateway(ProcessId(2))] {
+    let to = ShardAddress { drive: DriveId(3), shard: ShardId(4) };
+    for from in [Origin::Drive(DriveId(1)), Origin::Gateway(ProcessId(2))] {
         line(text, encode(&Envelope { from, to, request: AbortBody { id: ID }.into() }));
     }
-    line(text, encode(&MessageBatch { from: NodeId(1), to, messages: Vec::new() }));
+    line(text, encode(&MessageBatch { from: DriveId(1), to, messages: Vec::new() }));
 }
 
 fn messages(text: &mut String) {
@@ -166,9 +166,9 @@ fn limit_requests_keep_their_encoding() {
     let (mut text, quota, limit) =
         (String::new(), std::sync::Arc::<str>::from("q"), Amount { bytes: 1, objects: 2 });
     let (ballot, amount) =
-        (Ballot { round: 3, node: stria_placement::NodeId(4) }, Amount { bytes: 5, objects: 6 });
+        (Ballot { round: 3, drive: stria_placement::DriveId(4) }, Amount { bytes: 5, objects: 6 });
     let shortage = stria_engine::quota::QuotaShortage { quota: quota.clone(), limit, needed: amount };
-    let request = LimitRequest::Quota(QuotaRequest { shortage, node: NodeId(8), shard: ShardId(7) });
+    let request = LimitRequest::Quota(QuotaRequest { shortage, drive: DriveId(8), shard: ShardId(7) });
     rpc(&mut text, RequestLimit(request), LimitResponse::Quota(QuotaOutcome::Exceeded(amount)));
     let tokens = TokenRequest {
         limit: "r".into(),
@@ -208,7 +208,7 @@ fn layout_calls() -> [Call; 5] {
         layout::{Fragment, FragmentSet, PendingSet},
     };
     let (locator, bucket) = (LayoutLocator { pg: PG, body: ID }, BucketId(5));
-    let set = FragmentSet { data: 1, cell_log2: 18, slots: vec![Some(Fragment { node: 2, id: ID }), None] };
+    let set = FragmentSet { data: 1, cell_log2: 18, slots: vec![Some(Fragment { drive: 2, id: ID }), None] };
     let pending = PendingSet { set: set.clone(), writer: 3, incarnation: 4, opened_ms: 6 };
     [
         GetLayout(locator).into(),

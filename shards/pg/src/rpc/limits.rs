@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use stria_base::{Amount, BucketId, PgId};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 use crate::limits::LimitRequest;
 
@@ -18,7 +18,7 @@ pub(crate) struct RequestLimit(pub(crate) LimitRequest);
 pub(crate) struct Ballot {
     pub(crate) round: u64,
     /// The coordinator's node.
-    pub(crate) node: NodeId,
+    pub(crate) drive: DriveId,
 }
 
 /// Takes away a core's credit under a quota. The response is the sum of its open reservations.

@@ -7,7 +7,7 @@ use stria_engine::{Call, Reply, calls::Pin};
 use stria_store::{CodedBody, ExtentBody, SpaceLevel, VolumeRange};
 
 use super::{Rpc, fragments::*, limits::*};
-use crate::peering::{Epoch, EpochHistory, NodeId, PeeringMessage, PgSeq};
+use crate::peering::{DriveId, Epoch, EpochHistory, PeeringMessage, PgSeq};
 
 /// A one-way message about a PG. Messages of many PGs travel in one batch.
 #[derive(Debug, Serialize, Deserialize)]
@@ -136,7 +136,7 @@ pub(crate) struct AwaitInSync {
     pub(crate) pg: PgId,
     pub(crate) epoch: Epoch,
     /// The nodes that lack a fragment of the write's body, and so must go out of sync.
-    pub(crate) absent_holders: Vec<NodeId>,
+    pub(crate) absent_holders: Vec<DriveId>,
 }
 
 /// Requests read leases for all PGs whose primary is the sender and that have a replica on the
@@ -368,7 +368,7 @@ pub(crate) struct BodyHeader {
     /// The length in bytes, if it is known in advance.
     pub(crate) length: Option<u64>,
     /// The replica on the host of the client's gateway, if the gateway relays the body to it.
-    pub(crate) fed_by_gateway: Option<NodeId>,
+    pub(crate) fed_by_gateway: Option<DriveId>,
 }
 
 /// Starts to stream a client's body from the node that received it to the primary.

@@ -32,7 +32,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use stria_base::{PgId, ShardId};
 use stria_env::sync::Sender;
-use stria_placement::{NodeId, ProcessId};
+use stria_placement::{DriveId, ProcessId};
 
 pub(crate) use self::{
     attachment::{Attachment, AttachmentBudget, QueuedChunk, ReadDestination, Scratch},
@@ -51,7 +51,7 @@ use crate::error::{PgError, RpcError};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Origin {
     /// A shard of this node.
-    Node(NodeId),
+    Drive(DriveId),
     /// The gateway of a host with several drives. It outlives any one of the host's nodes.
     Gateway(ProcessId),
 }
@@ -59,7 +59,7 @@ pub(crate) enum Origin {
 /// Identifies one shard of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ShardAddress {
-    pub(crate) node: NodeId,
+    pub(crate) drive: DriveId,
     pub(crate) shard: ShardId,
 }
 
@@ -73,14 +73,14 @@ pub(crate) struct HostAddress {
 /// A shard of some node, and the host on which it runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PeerShard {
-    pub(crate) node: NodeId,
+    pub(crate) drive: DriveId,
     pub(crate) host: HostAddress,
     pub(crate) shard: ShardId,
 }
 
 impl PeerShard {
     fn address(&self) -> ShardAddress {
-        ShardAddress { node: self.node, shard: self.shard }
+        ShardAddress { drive: self.drive, shard: self.shard }
     }
 }
 
@@ -95,7 +95,7 @@ struct Envelope {
 /// One-way messages with their sender and their receiver.
 #[derive(Serialize, Deserialize)]
 struct MessageBatch {
-    from: NodeId,
+    from: DriveId,
     to: ShardAddress,
     messages: Vec<(PgId, PgMessage)>,
 }
@@ -157,7 +157,7 @@ pub(crate) fn reject(error: PgError) -> Response {
 /// Handles what is sent to one shard. `B` is the type of I/O buffers. Neither method waits, so a
 /// shard whose drive hangs delays no other.
 pub(crate) trait Service<B> {
-    fn on_messages(&self, from: NodeId, messages: Vec<(PgId, PgMessage)>);
+    fn on_messages(&self, from: DriveId, messages: Vec<(PgId, PgMessage)>);
 
     /// Starts to handle a request, in a task of the shard. If the shard is stopped meanwhile,
     /// `respond_to` is dropped. A read is first polled with the caller's `context`, and needs no

@@ -21,7 +21,7 @@ use stria_env::{
     Env, Port,
     sync::{Sender, oneshot},
 };
-use stria_placement::{NodeId, ProcessId};
+use stria_placement::{DriveId, ProcessId};
 
 use super::{
     Attachment, AttachmentBudget, Envelope, MessageBatch, PeerShard, Response, Service, ShardAddress,
@@ -68,7 +68,7 @@ pub(super) struct TransportState<E: Env> {
     pub(super) connections: Connections<E>,
     port: E::Port<HostMessage<E::Buf>>,
     /// For each running node of this host, the core of each of its shards.
-    placements: RefCell<BTreeMap<NodeId, Vec<CoreId>>>,
+    placements: RefCell<BTreeMap<DriveId, Vec<CoreId>>>,
     /// The shards that serve on this core.
     shards: RefCell<BTreeMap<ShardAddress, Rc<dyn Service<E::Buf>>>>,
     /// The callers that wait for a response from another core, by request id.
@@ -106,15 +106,15 @@ impl<E: Env> Transport<E> {
 
     /// Records that shard `n` of `node` runs on core `cores[n]` of this host. Every core must know
     /// this before the node starts.
-    pub fn place(&self, node: NodeId, cores: Vec<CoreId>) {
-        self.0.placements.borrow_mut().insert(node, cores);
+    pub fn place(&self, drive: DriveId, cores: Vec<CoreId>) {
+        self.0.placements.borrow_mut().insert(drive, cores);
     }
 
     /// Delivers nothing more to the shards of `node`. The caller must drop their tasks without
     /// polling them again.
-    pub fn detach(&self, node: NodeId) {
-        self.0.placements.borrow_mut().remove(&node);
-        let detached: Vec<_> = self.0.shards.borrow_mut().extract_if(.., |at, _| at.node == node).collect();
+    pub fn detach(&self, drive: DriveId) {
+        self.0.placements.borrow_mut().remove(&drive);
+        let detached: Vec<_> = self.0.shards.borrow_mut().extract_if(.., |at, _| at.drive == drive).collect();
         drop(detached);
     }
 
@@ -140,7 +140,7 @@ impl<E: Env> Transport<E> {
 
     pub(super) fn locality(&self, peer: &PeerShard) -> Locality {
         // The map may not show yet that a node has restarted in this process.
-        if peer.host.process == self.0.process || self.0.placements.borrow().contains_key(&peer.node) {
+        if peer.host.process == self.0.process || self.0.placements.borrow().contains_key(&peer.drive) {
             Locality::ThisHost
         } else {
             Locality::OtherHost
@@ -148,11 +148,11 @@ impl<E: Env> Transport<E> {
     }
 
     /// Returns a running shard of this host whose node `is_eligible`, if possible one of this core.
-    pub(crate) fn nearest_shard(&self, is_eligible: impl Fn(NodeId) -> bool) -> Option<ShardAddress> {
-        let on_this_core = self.0.shards.borrow().keys().copied().find(|shard| is_eligible(shard.node));
+    pub(crate) fn nearest_shard(&self, is_eligible: impl Fn(DriveId) -> bool) -> Option<ShardAddress> {
+        let on_this_core = self.0.shards.borrow().keys().copied().find(|shard| is_eligible(shard.drive));
         on_this_core.or_else(|| {
-            let node = self.0.placements.borrow().keys().copied().find(|node| is_eligible(*node))?;
-            Some(ShardAddress { node, shard: ShardId(0) })
+            let drive = self.0.placements.borrow().keys().copied().find(|drive| is_eligible(*drive))?;
+            Some(ShardAddress { drive, shard: ShardId(0) })
         })
     }
 
@@ -196,7 +196,7 @@ impl<E: Env> Transport<E> {
     }
 
     fn core_of(&self, address: ShardAddress) -> Option<CoreId> {
-        self.0.placements.borrow().get(&address.node)?.get(usize::from(address.shard.0)).copied()
+        self.0.placements.borrow().get(&address.drive)?.get(usize::from(address.shard.0)).copied()
     }
 
     fn service(&self, address: ShardAddress) -> Result<Rc<dyn Service<E::Buf>>, RpcError> {

@@ -27,11 +27,11 @@ pub(crate) use self::{
     repair_stats::RepairCounters,
     retry_log::RetriedOperation,
     transfer_budget::TransferBudget,
-    view::{ClusterView, NodeFailure},
+    view::{ClusterView, DriveFailure},
 };
 use crate::{
     error::PgError,
-    peering::{Epoch, NodeId, PeeringState},
+    peering::{DriveId, Epoch, PeeringState},
     replica::PgReplica,
     rpc::{Origin, Transport},
     timeouts::Clock,
@@ -44,7 +44,7 @@ const TRANSFER_BYTES_MIN: usize = 2 << 20;
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterOptions {
     /// This node's id.
-    pub node: NodeId,
+    pub drive: DriveId,
     /// The node's restart counter, which is higher than at any earlier start.
     pub incarnation: u64,
     /// Whether the node has never been part of a cluster, and so cannot have granted a lease.
@@ -117,11 +117,11 @@ impl<E: Env> Shard<E> {
         let (env, store) = (engine.env().clone(), engine.store());
         let (log, histories) = PgLog::recover(store, options.log_bytes_max).await;
         let replicas = histories.into_iter().map(|(pg, history)| {
-            let mut peering = PeeringState::start(options.node, options.incarnation, 0, history);
+            let mut peering = PeeringState::start(options.drive, options.incarnation, 0, history);
             if store.is_incomplete(pg) {
                 peering.mark_incomplete();
             }
-            let mut replica = PgReplica::new(options.node, peering, env.now());
+            let mut replica = PgReplica::new(options.drive, peering, env.now());
             if options.is_new {
                 replica.skip_lease_expiry_wait();
             }
@@ -131,7 +131,7 @@ impl<E: Env> Shard<E> {
             (pg, RefCell::new(replica))
         });
         let replicas: Vec<_> = replicas.collect();
-        let view = Rc::new(ClusterView::new(env.clone(), transport, Origin::Node(options.node)));
+        let view = Rc::new(ClusterView::new(env.clone(), transport, Origin::Drive(options.drive)));
         let transfer_bytes = options.log_bytes_max.max(TRANSFER_BYTES_MIN) as u64;
         Self {
             read_budget: TransferBudget::new(transfer_bytes),
@@ -149,8 +149,8 @@ impl<E: Env> Shard<E> {
         }
     }
 
-    pub(crate) fn node(&self) -> NodeId {
-        self.options.node
+    pub(crate) fn drive(&self) -> DriveId {
+        self.options.drive
     }
 
     pub(crate) fn store(&self) -> &Store<E> {
@@ -188,9 +188,9 @@ impl<E: Env> Shard<E> {
         let this_start = (self.options.incarnation, self.peers.transport().process());
         let is_recorded = self
             .map()
-            .nodes
-            .get(&self.node())
-            .is_none_or(|node| (node.incarnation, node.process_id) == this_start);
+            .drives
+            .get(&self.drive())
+            .is_none_or(|drive| (drive.incarnation, drive.process_id) == this_start);
         is_recorded && !self.is_registered.replace(true)
     }
 
@@ -198,7 +198,7 @@ impl<E: Env> Shard<E> {
     /// if the operator has set one, or else of this node's.
     pub(crate) fn rebalance_rate(&self) -> std::num::NonZeroU64 {
         let map = self.map();
-        let cores = map.nodes.get(&self.node()).map_or(1, |node| node.cores.max(1));
+        let cores = map.drives.get(&self.drive()).map_or(1, |drive| drive.cores.max(1));
         let of_cluster = map.policy.rebalance_bytes_per_s.map(|rate| rate / u64::from(cores));
         let rate = of_cluster.unwrap_or(self.options.backfill_bytes_per_s);
         rate.try_into().unwrap_or(std::num::NonZeroU64::MIN)
@@ -227,7 +227,7 @@ impl<E: Env> Shard<E> {
     }
 
     /// Gives up being primary of `pg`, and has that reported. See [`PgReplica::step_down`].
-    pub(crate) fn step_down(&self, pg: PgId, successor: Option<NodeId>) {
+    pub(crate) fn step_down(&self, pg: PgId, successor: Option<DriveId>) {
         self.replica_mut(pg).step_down(successor);
         self.activity.mark_unsettled(pg);
         self.signals.report_due.notify_all();

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::{peering::NodeId, timeouts::RETRY_LOG_INTERVAL};
+use crate::{peering::DriveId, timeouts::RETRY_LOG_INTERVAL};
 
 /// An operation that is retried until it succeeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,12 +24,17 @@ struct UnloggedFailures {
 /// Counts the failures of retried operations on one core, per operation and peer, in order to
 /// rate-limit their log messages.
 #[derive(Default)]
-pub(super) struct RetryLog(BTreeMap<(RetriedOperation, NodeId), UnloggedFailures>);
+pub(super) struct RetryLog(BTreeMap<(RetriedOperation, DriveId), UnloggedFailures>);
 
 impl RetryLog {
     /// Counts a failure. Returns the number of failures since the last log message if another
     /// message is due, and otherwise `None`.
-    pub(super) fn failed(&mut self, operation: RetriedOperation, peer: NodeId, now: Duration) -> Option<u64> {
+    pub(super) fn failed(
+        &mut self,
+        operation: RetriedOperation,
+        peer: DriveId,
+        now: Duration,
+    ) -> Option<u64> {
         let failures = self.0.entry((operation, peer)).or_default();
         failures.unlogged += 1;
         (now >= failures.next_message_at).then(|| {
@@ -46,7 +51,7 @@ mod tests {
     #[test]
     fn repeated_failures_are_logged_once_per_interval_and_peer() {
         let mut log = RetryLog::default();
-        let mut failed = |peer, now| log.failed(RetriedOperation::Backfill, NodeId(peer), now);
+        let mut failed = |peer, now| log.failed(RetriedOperation::Backfill, DriveId(peer), now);
         let ms = Duration::from_millis;
         assert_eq!(failed(1, ms(5)), Some(1));
         assert!((0..2_000).all(|nth| failed(1, ms(5 + nth)).is_none()));

@@ -10,7 +10,7 @@ use std::{
 
 use stria_base::{PgId, ShardId};
 use stria_env::{Env, sync::Notify};
-use stria_placement::{ClusterMap, FailureDomains, Node, NodeId, NodeState, ProcessId, shared_levels};
+use stria_placement::{ClusterMap, Drive, DriveId, DriveState, FailureDomains, ProcessId, shared_levels};
 
 use super::retry_log::{RetriedOperation, RetryLog};
 use crate::{
@@ -41,7 +41,7 @@ pub(crate) struct ClusterView<E: Env> {
     pub(crate) degraded_reads: OnceCell<Box<dyn Fn() -> DegradedReads>>,
     map: RefCell<Arc<ClusterMap>>,
     /// The host and the number of shards of each node in `map`.
-    addresses: RefCell<BTreeMap<NodeId, (HostAddress, u16)>>,
+    addresses: RefCell<BTreeMap<DriveId, (HostAddress, u16)>>,
     /// The processes in `map` whose gateways may serve clients.
     processes: RefCell<BTreeSet<ProcessId>>,
     /// The failure domains of the last topology for which they were needed.
@@ -49,8 +49,8 @@ pub(crate) struct ClusterView<E: Env> {
     retry_log: RefCell<RetryLog>,
 }
 
-fn host_of(node: &Node) -> Option<HostAddress> {
-    Some(HostAddress { socket: node.address.parse().ok()?, process: node.process_id })
+fn host_of(drive: &Drive) -> Option<HostAddress> {
+    Some(HostAddress { socket: drive.address.parse().ok()?, process: drive.process_id })
 }
 
 impl<E: Env> ClusterView<E> {
@@ -82,15 +82,15 @@ impl<E: Env> ClusterView<E> {
 
     /// Replaces the cluster map and returns the previous one.
     pub(crate) fn set_map(&self, map: Arc<ClusterMap>) -> Arc<ClusterMap> {
-        let address = |(id, node): (&NodeId, &Node)| Some((*id, (host_of(node)?, node.cores)));
-        self.addresses.replace(map.nodes.iter().filter_map(address).collect());
+        let address = |(id, drive): (&DriveId, &Drive)| Some((*id, (host_of(drive)?, drive.cores)));
+        self.addresses.replace(map.drives.iter().filter_map(address).collect());
         self.processes.replace(map.participating_processes().collect());
         self.map.replace(map)
     }
 
     /// Fails the requests to a node that is down or has restarted. `old` is its previous entry.
-    pub(crate) fn disconnect(&self, node: NodeId, old: &Node) {
-        self.peers.disconnect(node);
+    pub(crate) fn disconnect(&self, drive: DriveId, old: &Drive) {
+        self.peers.disconnect(drive);
         if let Some(host) = host_of(old).filter(|host| !self.is_participating(Origin::Gateway(host.process)))
         {
             self.peers.close_connections(host);
@@ -108,60 +108,60 @@ impl<E: Env> ClusterView<E> {
     /// metadata changes, and so have authorized its client with stale credentials or policies.
     pub(crate) fn is_participating(&self, origin: Origin) -> bool {
         match origin {
-            Origin::Node(node) => self.is_reachable(node),
+            Origin::Drive(drive) => self.is_reachable(drive),
             Origin::Gateway(process) => self.processes.borrow().contains(&process),
         }
     }
 
     /// Whether `node` is a drive of this host.
-    pub(crate) fn is_on_this_host(&self, node: NodeId) -> bool {
-        self.peer(node, PgId(0)).is_some_and(|peer| self.peers.is_on_this_host(&peer))
+    pub(crate) fn is_on_this_host(&self, drive: DriveId) -> bool {
+        self.peer(drive, PgId(0)).is_some_and(|peer| self.peers.is_on_this_host(&peer))
     }
 
     /// Returns a healthy replica of `pg` on this host, preferably one whose shard is on this core.
     pub(crate) fn nearest_replica(&self, pg: PgId) -> Option<PeerShard> {
         let map = self.map();
-        let healthy = map.mapping(pg)?.acting.iter().filter(|node| self.is_healthy(**node));
+        let healthy = map.mapping(pg)?.acting.iter().filter(|drive| self.is_healthy(**drive));
         let near =
-            healthy.filter_map(|node| self.peer(*node, pg)).filter(|it| self.peers.is_on_this_host(it));
+            healthy.filter_map(|drive| self.peer(*drive, pg)).filter(|it| self.peers.is_on_this_host(it));
         near.min_by_key(|peer| !self.peers.is_on_this_core(peer))
     }
 
     /// Returns the healthy replica of `pg` on another host that is closest to this host by region,
     /// zone and rack, if it is closer than `primary`.
-    pub(crate) fn replica_closer_than(&self, pg: PgId, primary: NodeId) -> Option<NodeId> {
+    pub(crate) fn replica_closer_than(&self, pg: PgId, primary: DriveId) -> Option<DriveId> {
         let map = self.map();
         let own = match self.origin {
-            Origin::Node(own) => own,
-            Origin::Gateway(process) => *map.nodes.iter().find(|(_, node)| node.process_id == process)?.0,
+            Origin::Drive(own) => own,
+            Origin::Gateway(process) => *map.drives.iter().find(|(_, drive)| drive.process_id == process)?.0,
         };
-        let closeness = |node: NodeId| shared_levels(&map, own, node);
+        let closeness = |drive: DriveId| shared_levels(&map, own, drive);
         let is_usable =
-            |node: &NodeId| *node != own && self.is_healthy(*node) && !self.is_on_this_host(*node);
+            |drive: &DriveId| *drive != own && self.is_healthy(*drive) && !self.is_on_this_host(*drive);
         let usable = map.mapping(pg)?.acting.iter().copied().filter(is_usable);
-        usable.max_by_key(|node| closeness(*node)).filter(|node| closeness(*node) > closeness(primary))
+        usable.max_by_key(|drive| closeness(*drive)).filter(|drive| closeness(*drive) > closeness(primary))
     }
 
     /// Whether `node` is up or shutting down gracefully, and so should respond to requests.
-    pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
-        self.map().is_participating(node)
+    pub(crate) fn is_reachable(&self, drive: DriveId) -> bool {
+        self.map().is_participating(drive)
     }
 
     /// Returns all cores of the nodes that may serve clients. The id of core `n` also selects it in
     /// [`Self::call`], because it owns PG `n`.
-    pub(crate) fn live_shards(&self) -> Vec<(NodeId, ShardId)> {
+    pub(crate) fn live_shards(&self) -> Vec<(DriveId, ShardId)> {
         let map = self.map();
-        let live = map.nodes.iter().filter(|(id, _)| self.is_reachable(**id) && !self.is_removed(**id));
-        live.flat_map(|(id, node)| (0..node.cores).map(|core| (*id, ShardId(core)))).collect()
+        let live = map.drives.iter().filter(|(id, _)| self.is_reachable(**id) && !self.is_removed(**id));
+        live.flat_map(|(id, drive)| (0..drive.cores).map(|core| (*id, ShardId(core)))).collect()
     }
 
     /// Whether `node` is up and not marked slow.
-    pub(crate) fn is_healthy(&self, node: NodeId) -> bool {
-        self.map().nodes.get(&node).is_some_and(|node| node.is_up && !node.is_slow)
+    pub(crate) fn is_healthy(&self, drive: DriveId) -> bool {
+        self.map().drives.get(&drive).is_some_and(|drive| drive.is_up && !drive.is_slow)
     }
 
-    pub(crate) fn is_removed(&self, node: NodeId) -> bool {
-        self.map().nodes.get(&node).is_some_and(|node| node.state == NodeState::Removed)
+    pub(crate) fn is_removed(&self, drive: DriveId) -> bool {
+        self.map().drives.get(&drive).is_some_and(|drive| drive.state == DriveState::Removed)
     }
 
     /// Whether to send requests to `primary`, the primary of `pg`.
@@ -169,7 +169,7 @@ impl<E: Env> ClusterView<E> {
     /// False if the primary is marked down and a failover is possible: the request would only wait
     /// for its full timeout. If all replicas are marked down there will be no failover, so the
     /// request is worth sending in case this node can still reach the primary.
-    pub(crate) fn should_contact_primary(&self, primary: NodeId, pg: PgId) -> bool {
+    pub(crate) fn should_contact_primary(&self, primary: DriveId, pg: PgId) -> bool {
         let can_fail_over = || {
             self.map()
                 .mapping(pg)
@@ -179,67 +179,67 @@ impl<E: Env> ClusterView<E> {
     }
 
     /// Returns the core that owns `pg` on `node`, or `None` if the node is not in the map.
-    pub(crate) fn peer(&self, node: NodeId, pg: PgId) -> Option<PeerShard> {
-        let (host, shards) = *self.addresses.borrow().get(&node)?;
-        Some(PeerShard { node, host, shard: pg.owner(shards) })
+    pub(crate) fn peer(&self, drive: DriveId, pg: PgId) -> Option<PeerShard> {
+        let (host, shards) = *self.addresses.borrow().get(&drive)?;
+        Some(PeerShard { drive, host, shard: pg.owner(shards) })
     }
 
     /// Counts a failure of a retried operation. If it should be logged, returns the number of
     /// failures since the last log message.
-    pub(crate) fn failures_to_log(&self, operation: RetriedOperation, peer: NodeId) -> Option<u64> {
+    pub(crate) fn failures_to_log(&self, operation: RetriedOperation, peer: DriveId) -> Option<u64> {
         self.retry_log.borrow_mut().failed(operation, peer, self.env.now())
     }
 
     /// Sends a request to the core that owns `pg` on `node`, with the default timeout.
     pub(crate) async fn call<R: Rpc>(
         &self,
-        node: NodeId,
+        drive: DriveId,
         pg: PgId,
         request: R,
     ) -> Result<R::Response, RpcError> {
-        self.call_within(node, pg, request, timeouts::DATA_RPC).await
+        self.call_within(drive, pg, request, timeouts::DATA_RPC).await
     }
 
     pub(crate) async fn call_within<R: Rpc>(
         &self,
-        node: NodeId,
+        drive: DriveId,
         pg: PgId,
         request: R,
         timeout: Duration,
     ) -> Result<R::Response, RpcError> {
-        self.peers.call(self.peer(node, pg).ok_or(RpcError::NotSent)?, request, timeout).await
+        self.peers.call(self.peer(drive, pg).ok_or(RpcError::NotSent)?, request, timeout).await
     }
 
     /// Like [`Self::call`], for a request that carries up to 1 MiB of a body.
     pub(crate) async fn send_chunk<R: Rpc>(
         &self,
-        node: NodeId,
+        drive: DriveId,
         pg: PgId,
         request: R,
         chunk: Attachment<E::Buf>,
     ) -> Result<R::Response, RpcError> {
-        let peer = self.peer(node, pg).ok_or(RpcError::NotSent)?;
+        let peer = self.peer(drive, pg).ok_or(RpcError::NotSent)?;
         Ok(self.peers.call_bulk(peer, request, chunk, timeouts::DATA_RPC).await?.0)
     }
 }
 
 /// A node that has gone down or restarted between two cluster maps.
-pub(crate) struct NodeFailure<'a> {
-    pub(crate) node: NodeId,
+pub(crate) struct DriveFailure<'a> {
+    pub(crate) drive: DriveId,
     /// The node's entry in the earlier map.
-    pub(crate) old: &'a Node,
+    pub(crate) old: &'a Drive,
     /// Whether the node is shutting down gracefully, and still responds to the requests in flight.
     pub(crate) still_responds: bool,
 }
 
-impl<'a> NodeFailure<'a> {
+impl<'a> DriveFailure<'a> {
     pub(crate) fn between(before: &'a ClusterMap, map: &'a ClusterMap) -> impl Iterator<Item = Self> {
-        map.nodes.iter().filter_map(|(id, node)| {
-            let old = before.nodes.get(id)?;
-            let has_restarted = old.incarnation != node.incarnation;
-            let went_down = !node.is_up && (old.is_up || old.is_stopping && !node.is_stopping);
-            let still_responds = !has_restarted && node.is_stopping;
-            (has_restarted || went_down).then_some(Self { node: *id, old, still_responds })
+        map.drives.iter().filter_map(|(id, drive)| {
+            let old = before.drives.get(id)?;
+            let has_restarted = old.incarnation != drive.incarnation;
+            let went_down = !drive.is_up && (old.is_up || old.is_stopping && !drive.is_stopping);
+            let still_responds = !has_restarted && drive.is_stopping;
+            (has_restarted || went_down).then_some(Self { drive: *id, old, still_responds })
         })
     }
 }

@@ -3,7 +3,7 @@
 //! They add the state of the cluster map to the node's own health. Runs on the accepting core.
 
 use stria_http::{Head, Query};
-use stria_placement::{ClusterMap, NodeId, NodeState, is_up_and_in_sync, min_replicas, quorum};
+use stria_placement::{ClusterMap, DriveId, DriveState, is_up_and_in_sync, min_replicas, quorum};
 
 /// Returns whether `path` asks about the whole cluster.
 pub fn is_cluster_check(path: &[u8]) -> bool {
@@ -15,7 +15,7 @@ pub fn is_cluster_check(path: &[u8]) -> bool {
 /// With `maintenance=true` the check asks whether this host can be stopped, and fails with 412 as
 /// in MinIO. That is safe only if all nodes are up and in sync, no PG lacks a replica, and the
 /// drives of the host of `local` are not needed for a quorum.
-pub fn cluster_failure(map: &ClusterMap, local: Option<NodeId>, head: &Head) -> Option<(u16, &'static str)> {
+pub fn cluster_failure(map: &ClusterMap, local: Option<DriveId>, head: &Head) -> Option<(u16, &'static str)> {
     if !is_cluster_check(head.path()) {
         return None;
     }
@@ -23,22 +23,22 @@ pub fn cluster_failure(map: &ClusterMap, local: Option<NodeId>, head: &Head) -> 
         return Some((503, "placement groups unavailable"));
     }
     let can_stop = || {
-        !map.nodes.is_empty()
+        !map.drives.is_empty()
             && map
-                .nodes
+                .drives
                 .iter()
-                .all(|(id, node)| is_up_and_in_sync(map, *id) || node.state == NodeState::Removed)
+                .all(|(id, drive)| is_up_and_in_sync(map, *id) || drive.state == DriveState::Removed)
             && map.pgs.iter().all(|pg| pg.last_acting.len() >= min_replicas(map).max(2))
-            && !local.is_some_and(|node| host_holds_a_quorum(map, node))
+            && !local.is_some_and(|drive| host_holds_a_quorum(map, drive))
     };
     let is_maintenance = Query::new(head.query()).get_raw("maintenance") == Some(b"true");
     (is_maintenance && !can_stop()).then_some((412, "stopping this node would lose availability"))
 }
 
 /// Whether the host of `node` has several replicas of a PG, and the other hosts have no quorum.
-fn host_holds_a_quorum(map: &ClusterMap, node: NodeId) -> bool {
-    let host_of = |id: &NodeId| map.nodes.get(id).map(|node| &node.location.host);
-    let Some(host) = host_of(&node).filter(|host| !host.is_empty()) else { return false };
+fn host_holds_a_quorum(map: &ClusterMap, drive: DriveId) -> bool {
+    let host_of = |id: &DriveId| map.drives.get(id).map(|drive| &drive.location.host);
+    let Some(host) = host_of(&drive).filter(|host| !host.is_empty()) else { return false };
     map.pgs.iter().any(|pg| {
         let local = pg.acting.iter().filter(|id| host_of(id) == Some(host)).count();
         local > 1 && pg.acting.len() - local < quorum::write(pg.acting.len())

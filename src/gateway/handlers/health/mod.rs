@@ -74,9 +74,10 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
             let map = &state.snapshot.borrow().cluster;
             // Every node would fail alike, and a load balancer would cut off the other PGs too.
             // That includes an unreachable node: the fault may be at its end, and affect all hosts.
-            let is_ok = map.pgs.iter().all(|pg| pg.is_available(map)) && state.unreachable_nodes().is_empty();
+            let is_ok =
+                map.pgs.iter().all(|pg| pg.is_available(map)) && state.unreachable_drives().is_empty();
             let word = if is_ok { "ok" } else { "degraded" };
-            minio::cluster_failure(map, state.shared.lease.node(), head).unwrap_or((200, word))
+            minio::cluster_failure(map, state.shared.lease.drive(), head).unwrap_or((200, word))
         }
     };
     Some(to.bytes(status, Some("text/plain; charset=utf-8"), format!("{word}\n").into_bytes().into(), |_| {}))

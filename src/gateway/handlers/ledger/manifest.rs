@@ -27,10 +27,10 @@ pub async fn maintain(state: Rc<ShardState>) {
             continue;
         }
         let snapshot = state.snapshot.borrow().clone();
-        let node = state.router.cluster().map(|cluster| cluster.node());
+        let drive = state.router.cluster().map(|cluster| cluster.drive());
         for view in ledgers(&snapshot).filter_map(|(bucket, _)| LedgerView::of(&state, bucket)) {
             let primary = snapshot.cluster.mapping(view.locator.pg).map(|mapping| mapping.primary);
-            let is_local = node.is_none_or(|node| primary == Some(node));
+            let is_local = drive.is_none_or(|drive| primary == Some(drive));
             if is_local
                 && state.router.owner(view.locator.pg) == state.env.shard()
                 && !view.ledger.is_frozen

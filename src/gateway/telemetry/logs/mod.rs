@@ -244,7 +244,7 @@ impl Logs {
     ///
     /// # Errors
     /// When a file cannot be opened.
-    pub fn start(config: &TelemetryConfig, node: Option<u16>) -> Result<Self, LogError> {
+    pub fn start(config: &TelemetryConfig, drive: Option<u16>) -> Result<Self, LogError> {
         let mut logs = Self::default();
         let open = |option, path: &PathBuf, rotation| match LogFile::open(path, rotation) {
             Ok(file) => Ok(Box::new(file) as Box<dyn Target>),
@@ -267,7 +267,7 @@ impl Logs {
             logs.writers.audit = Some(logs.add("audit log", Format::Json, target)?);
         }
         if let Some(traces) = &config.traces {
-            let exporter = Box::new(SpanExporter::new(traces, node));
+            let exporter = Box::new(SpanExporter::new(traces, drive));
             logs.writers.traces = Some((logs.add("trace export", Format::Json, exporter)?, traces.one_in));
         }
         logs.writers.counts_buckets = config.bucket_metrics;

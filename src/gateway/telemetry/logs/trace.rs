@@ -152,7 +152,7 @@ pub(super) struct SpanExporter {
 }
 
 impl SpanExporter {
-    pub fn new(config: &TraceConfig, node: Option<u16>) -> Self {
+    pub fn new(config: &TraceConfig, drive: Option<u16>) -> Self {
         let host = stria_config::machine::host_name();
         let texts = [
             ("service.name", "stria"),
@@ -162,7 +162,9 @@ impl SpanExporter {
         let mut resource = Vec::new();
         put_message(&mut resource, 1, |out| {
             texts.iter().for_each(|(name, text)| put_attribute(out, 1, name, &Value::Text(text.as_bytes())));
-            node.iter().for_each(|node| put_attribute(out, 1, "stria.node", &Value::Number((*node).into())));
+            drive
+                .iter()
+                .for_each(|drive| put_attribute(out, 1, "stria.node", &Value::Number((*drive).into())));
         });
         Self {
             collector: Collector::new(config.url.clone(), "application/x-protobuf", config.headers.clone()),

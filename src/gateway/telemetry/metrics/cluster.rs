@@ -1,7 +1,7 @@
 //! The cluster metrics on `/metrics`, derived from the same status as `/cluster/status`.
 
 use stria_api::{
-    cluster::{ClusterStatus, NodeStatus},
+    cluster::{ClusterStatus, DriveStatus},
     erasure::ErasureStatus,
 };
 use stria_placement::RaftPosition;
@@ -12,8 +12,8 @@ use super::{
 };
 
 /// Adds a series that is labelled with a node's id, host and drive.
-fn add_for_node(family: &mut Family, node: &NodeStatus, value: impl Into<Value>) {
-    family.add(&[("node", &node.node), ("host", &node.name.host), ("drive", &node.name.drive)], value);
+fn add_for_drive(family: &mut Family, drive: &DriveStatus, value: impl Into<Value>) {
+    family.add(&[("node", &drive.drive_id), ("host", &drive.name.host), ("drive", &drive.name.path)], value);
 }
 
 fn failures_tolerated(out: &mut Exposition, status: &ClusterStatus) {
@@ -34,25 +34,25 @@ fn erasure(out: &mut Exposition, status: &ClusterStatus) {
     for (margin, bytes) in &status.erasure.bytes_by_margin {
         family.add(&[("margin", margin)], *bytes);
     }
-    let per_node = |family: &mut Family, value: fn(&ErasureStatus) -> u64| {
-        for (node, erasure) in status.nodes.iter().filter_map(|it| Some((it, it.erasure.as_ref()?))) {
-            add_for_node(family, node, value(erasure));
+    let per_drive = |family: &mut Family, value: fn(&ErasureStatus) -> u64| {
+        for (drive, erasure) in status.drives.iter().filter_map(|it| Some((it, it.erasure.as_ref()?))) {
+            add_for_drive(family, drive, value(erasure));
         }
     };
     let help = "Bytes of the fragments that the node holds.";
-    per_node(out.gauge("stria_erasure_fragment_bytes", help), |it| it.fragment_bytes);
+    per_drive(out.gauge("stria_erasure_fragment_bytes", help), |it| it.fragment_bytes);
     let help = "Bytes of the fragments that the node's primaries have yet to rebuild or move.";
-    per_node(out.gauge("stria_erasure_repair_pending_bytes", help), |it| it.repair_bytes);
+    per_drive(out.gauge("stria_erasure_repair_pending_bytes", help), |it| it.repair_bytes);
     let help = "Estimated time until the node's primaries have finished their repairs, or 0.";
-    per_node(out.gauge("stria_erasure_repair_eta_seconds", help), |it| it.repair_eta_seconds.unwrap_or(0));
+    per_drive(out.gauge("stria_erasure_repair_eta_seconds", help), |it| it.repair_eta_seconds.unwrap_or(0));
     let help = "Bytes of the missing fragments that no node can take, by the node of their primary.";
-    per_node(out.gauge("stria_erasure_unplaced_bytes", help), |it| it.unplaced_bytes);
+    per_drive(out.gauge("stria_erasure_unplaced_bytes", help), |it| it.unplaced_bytes);
     let help = "Bytes of the fragments that the node's primaries have rebuilt or moved.";
-    per_node(out.counter("stria_erasure_repaired_bytes_total", help), |it| it.repaired_bytes);
+    per_drive(out.counter("stria_erasure_repaired_bytes_total", help), |it| it.repaired_bytes);
     let help = "Bytes that the node has decoded from parity.";
-    per_node(out.counter("stria_erasure_decoded_bytes_total", help), |it| it.decoded_bytes);
+    per_drive(out.counter("stria_erasure_decoded_bytes_total", help), |it| it.decoded_bytes);
     let help = "Bytes of the objects that the node's primaries have rewritten in another form.";
-    per_node(out.counter("stria_erasure_converted_bytes_total", help), |it| it.converted_bytes);
+    per_drive(out.counter("stria_erasure_converted_bytes_total", help), |it| it.converted_bytes);
 }
 
 fn raft(out: &mut Exposition, applied: RaftPosition) {
@@ -106,50 +106,56 @@ pub fn cluster(out: &mut Exposition, status: &ClusterStatus, applied: RaftPositi
     ] {
         out.gauge(name, help).add(&[], value);
     }
-    nodes(out, status);
+    drives(out, status);
 }
 
-fn nodes(out: &mut Exposition, status: &ClusterStatus) {
-    let mut per_node = |name: &str, help: &'static str, value: fn(&NodeStatus) -> Option<f64>| {
+fn drives(out: &mut Exposition, status: &ClusterStatus) {
+    let mut per_drive = |name: &str, help: &'static str, value: fn(&DriveStatus) -> Option<f64>| {
         let family = out.gauge(name, help);
-        for (node, value) in status.nodes.iter().filter_map(|node| Some((node, value(node)?))) {
-            add_for_node(family, node, value);
+        for (drive, value) in status.drives.iter().filter_map(|drive| Some((drive, value(drive)?))) {
+            add_for_drive(family, drive, value);
         }
     };
-    per_node("stria_cluster_node_up", "1 if the node is up.", |node| Some(node.is_up.into()));
-    per_node("stria_cluster_node_used_ratio", "How full the node is; it refuses new data at 0.95.", |node| {
-        Some(f64::from(node.used_percent?) / 100.0)
+    per_drive("stria_cluster_node_up", "1 if the node is up.", |drive| Some(drive.is_up.into()));
+    per_drive(
+        "stria_cluster_node_used_ratio",
+        "How full the node is; it refuses new data at 0.95.",
+        |drive| Some(f64::from(drive.used_percent?) / 100.0),
+    );
+    per_drive("stria_cluster_node_in_sync", "1 if the node has every acknowledged write.", |drive| {
+        Some((drive.sync == stria_placement::SyncState::InSync).into())
     });
-    per_node("stria_cluster_node_in_sync", "1 if the node has every acknowledged write.", |node| {
-        Some((node.sync == stria_placement::SyncState::InSync).into())
-    });
-    per_node(
+    per_drive(
         "stria_cluster_node_slow",
         "1 if the node's drives are so slow that its primaries were moved.",
-        |node| Some(node.is_slow.into()),
+        |drive| Some(drive.is_slow.into()),
     );
-    per_node(
+    per_drive(
         "stria_cluster_node_clock_wrong",
         "1 if the node's wall clock is far from the cluster time.",
-        |node| Some(node.has_wrong_clock.into()),
+        |drive| Some(drive.has_wrong_clock.into()),
     );
-    per_node("stria_cluster_node_primaries", "Placement groups of which the node is the primary.", |node| {
-        Some(node.primary_pgs as f64)
+    per_drive(
+        "stria_cluster_node_primaries",
+        "Placement groups of which the node is the primary.",
+        |drive| Some(drive.primary_pgs as f64),
+    );
+    per_drive("stria_cluster_node_pgs", "Placement groups of which the node holds a replica.", |drive| {
+        Some(drive.pgs as f64)
     });
-    per_node("stria_cluster_node_pgs", "Placement groups of which the node holds a replica.", |node| {
-        Some(node.pgs as f64)
-    });
-    per_node(
+    per_drive(
         "stria_cluster_node_pgs_backfilling",
         "Placement groups that are being backfilled to the node.",
-        |node| Some(node.pgs_backfilling as f64),
+        |drive| Some(drive.pgs_backfilling as f64),
     );
-    per_node("stria_cluster_node_corrupt_replicas", "Replicas on the node with known corruption.", |node| {
-        Some(node.corrupt_replicas.unwrap_or(0) as f64)
-    });
-    per_node(
+    per_drive(
+        "stria_cluster_node_corrupt_replicas",
+        "Replicas on the node with known corruption.",
+        |drive| Some(drive.corrupt_replicas.unwrap_or(0) as f64),
+    );
+    per_drive(
         "stria_cluster_node_clock_offset_seconds",
         "How far a reachable node's wall clock is ahead of the cluster time.",
-        |node| node.clock_offset_seconds,
+        |drive| drive.clock_offset_seconds,
     );
 }

@@ -50,7 +50,7 @@ const METRICS: &[Metric] = &[
         |r| r.bucket_changes as f64,
     ),
     ("stria_unreachable_nodes", "Nodes that are up, but that the core cannot reach.", Gauge, |r| {
-        r.unreachable_nodes.len() as f64
+        r.unreachable_drives.len() as f64
     }),
     ("stria_cache_bytes", "Size of the object data cache.", Gauge, |r| r.cache.0 as f64),
     ("stria_cache_hits_total", "Object data cache hits.", Counter, |r| r.cache.1 as f64),

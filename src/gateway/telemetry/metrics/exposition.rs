@@ -14,7 +14,7 @@ use prometheus_client::{
 pub use prometheus_client::{encoding::prometheus_text::CONTENT_TYPE, metrics::MetricType};
 
 use super::Histogram;
-use crate::telemetry::DriveName;
+use crate::telemetry::LocalDriveName;
 
 /// The metric families of one scrape.
 #[derive(Debug, Default)]
@@ -75,7 +75,7 @@ impl Family {
     /// Adds a series of a drive, which is labelled with its path.
     pub fn add_for_drive(
         &mut self,
-        drive: &DriveName,
+        drive: &LocalDriveName,
         labels: &[(&'static str, &dyn fmt::Display)],
         value: impl Into<Value>,
     ) {

@@ -28,7 +28,7 @@ use stria_engine::{BucketUsage, events::EventKind};
 use stria_linux::{io_queue::IoStats, phases::Timing};
 use stria_meta::Snapshot;
 use stria_pg::{RepairStats, ReplicationLag, RingStats};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_runtime::CoreStats;
 use stria_s3::Op;
 use stria_services::lifecycle::{ActionCounts, LifecycleAction};
@@ -39,13 +39,13 @@ pub use self::{
     cores::cores,
     exposition::Exposition,
     host::host,
-    process::{buckets, node},
+    process::{buckets, process},
     queues::{queues, ring_depths, volume_io},
     shards::storage,
     traffic::{BucketTraffic, TrafficCounters, traffic},
     usage::{VolumeSpace, bucket_sums, volume_spaces},
 };
-use crate::telemetry::DriveName;
+use crate::telemetry::LocalDriveName;
 use crate::telemetry::{hot_keys::HotSpots, latency::LatencyRecorder};
 
 /// The status recorded when the client disconnects before the response, as in nginx.
@@ -196,7 +196,7 @@ pub struct CoreReport {
     /// The rings from the core to all cores.
     pub rings: RingStats,
     /// The nodes that are up, but that the core cannot reach.
-    pub unreachable_nodes: BTreeSet<NodeId>,
+    pub unreachable_drives: BTreeSet<DriveId>,
     /// The queues, remotes and sites as the core sees them.
     pub outbox: outbox::OutboxReport,
     /// Whether I/O goes through io_uring.
@@ -209,7 +209,7 @@ pub struct ShardReport {
     /// Id of the core on which the shard runs.
     pub core: u16,
     /// The shard's drive.
-    pub drive: Arc<DriveName>,
+    pub drive: Arc<LocalDriveName>,
     /// Counters and sizes of the shard's store.
     pub store: StoreStats,
     /// The shard's part of the space of its drive.
@@ -219,7 +219,7 @@ pub struct ShardReport {
     /// Replication lag in the shard's PGs.
     pub lag: ReplicationLag,
     /// The records that each other node lacks, by node id.
-    pub lag_by_node: Vec<(u16, u64)>,
+    pub lag_by_drive: Vec<(u16, u64)>,
     /// The reads that the shard has served as a replica.
     pub replica_reads: u64,
     /// The repairs from other replicas.
@@ -241,7 +241,7 @@ pub fn shards(reports: &[CoreReport]) -> impl Iterator<Item = &ShardReport> + Cl
 #[derive(Clone, Debug)]
 pub struct CorruptionReport {
     /// The shard's drive.
-    pub drive: Arc<DriveName>,
+    pub drive: Arc<LocalDriveName>,
     /// The corruption.
     pub corruption: Corruption,
 }

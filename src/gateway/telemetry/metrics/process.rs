@@ -12,7 +12,12 @@ use crate::telemetry::{logs::Writers, process};
 
 /// Adds the metrics of the process, its logs and its file systems. `file_systems` has the free and
 /// total bytes for each file of the store, and `memory_bytes` is the memory budget.
-pub fn node(out: &mut Exposition, memory_bytes: u64, file_systems: &[(&Path, (u64, u64))], logs: &Writers) {
+pub fn process(
+    out: &mut Exposition,
+    memory_bytes: u64,
+    file_systems: &[(&Path, (u64, u64))],
+    logs: &Writers,
+) {
     let build = out.gauge("stria_build_info", "Always 1; the labels identify the release.");
     build.add(&[("version", &env!("CARGO_PKG_VERSION")), ("commit", &BuildInfo::current().commit)], 1u64);
     out.gauge("stria_memory_budget_bytes", "Memory budget of the process.").add(&[], memory_bytes);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use stria_linux::io_queue::{IoKind, IoStats};
 
 use super::{CoreReport, Exposition, exposition::MetricType, shards};
-use crate::telemetry::DriveName;
+use crate::telemetry::LocalDriveName;
 
 /// Returns the number of messages that wait for each core, as their senders report it. It is
 /// therefore known even for a core that does not respond.
@@ -23,7 +23,7 @@ pub fn ring_depths(reports: &[CoreReport]) -> Vec<u64> {
 
 /// Returns the I/O of all shards to each volume, by its drive and number.
 #[must_use]
-pub fn volume_io(reports: &[CoreReport]) -> BTreeMap<(&DriveName, u16), IoStats> {
+pub fn volume_io(reports: &[CoreReport]) -> BTreeMap<(&LocalDriveName, u16), IoStats> {
     let mut volumes = BTreeMap::<_, IoStats>::new();
     for shard in shards(reports) {
         for (volume, stats) in &shard.io {
@@ -79,7 +79,7 @@ pub fn queues(out: &mut Exposition, reports: &[CoreReport]) {
 }
 
 /// Adds a histogram for each drive. One for each volume would multiply the series by the shards.
-fn drive_latencies(out: &mut Exposition, volumes: &BTreeMap<(&DriveName, u16), IoStats>) {
+fn drive_latencies(out: &mut Exposition, volumes: &BTreeMap<(&LocalDriveName, u16), IoStats>) {
     let mut drives = BTreeMap::<_, IoStats>::new();
     for ((drive, _), stats) in volumes {
         drives.entry(*drive).or_default().add(stats);

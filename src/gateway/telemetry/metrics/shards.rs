@@ -249,8 +249,8 @@ pub fn storage(out: &mut Exposition, reports: &[CoreReport]) {
         "Log records of the current epoch that a replica on this node is missing, in PGs whose primary is the reporting node.",
     );
     for shard in shards(reports) {
-        for (node, records) in &shard.lag_by_node {
-            lag.add_for_drive(&shard.drive, &[("core", &shard.core), ("node", node)], *records);
+        for (drive, records) in &shard.lag_by_drive {
+            lag.add_for_drive(&shard.drive, &[("core", &shard.core), ("node", drive)], *records);
         }
     }
     corruptions(out, reports);

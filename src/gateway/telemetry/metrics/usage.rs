@@ -8,12 +8,12 @@ use stria_meta::{Bucket, Snapshot};
 use stria_store::VolumeUsage;
 
 use super::{BucketsReport, CoreReport, ShardReport, shards};
-use crate::telemetry::DriveName;
+use crate::telemetry::LocalDriveName;
 
 /// The size and free space of a volume.
 pub struct VolumeSpace {
     /// The drive of the volume.
-    pub drive: Arc<DriveName>,
+    pub drive: Arc<LocalDriveName>,
     /// Id of the core that owns the volume.
     pub core: u16,
     /// Number of the volume.

@@ -9,37 +9,37 @@ use std::{
 use stria_api::cluster::JoinTokenResponse;
 use stria_base::{PgId, Secret};
 use stria_gateway::context::{lease::MetadataLease, shards::Shards};
-use stria_meta::{Command, Consensus, ControlError, MetaError, RaftNode, Snapshot};
+use stria_meta::{Command, Consensus, ControlError, MetaError, RaftMember, Snapshot};
 use stria_peer::{
     LocalStats, PeerConnections,
-    drive_key::NodeKey,
+    drive_key::DriveKey,
     token::{self, JoinToken},
 };
 use stria_pg::PgStatus;
-use stria_placement::{ClusterMap, MapChange, MapError, Node, NodeId, NodeName, NodeState};
+use stria_placement::{ClusterMap, Drive, DriveId, DriveName, DriveState, MapChange, MapError};
 use stria_supervisor::{RaftStatus, reachable_peers};
 use tokio::sync::watch;
 
-use super::plan::nodes_of_server;
+use super::plan::drives_of_server;
 use crate::admin::history::History;
 
 /// Gives any thread access to this node's Raft instance and control connections. Cheap to clone.
 #[derive(Clone)]
 pub struct ClusterHandle {
     /// This node's id.
-    pub node: NodeId,
+    pub drive: DriveId,
     /// The cluster secret, whose authority join tokens name.
     pub secret: Secret,
     /// This node's key, which signs join tokens.
-    pub key: NodeKey,
+    pub key: DriveKey,
     /// This node's Raft instance.
-    pub raft: RaftNode,
+    pub raft: RaftMember,
     /// The control connections to the other nodes.
     pub connections: PeerConnections,
     /// The lease without which this node's metadata may be stale.
     pub lease: MetadataLease,
     /// The peers whose metadata differs from this node's at the same log index.
-    pub diverged_peers: watch::Sender<BTreeSet<NodeId>>,
+    pub diverged_peers: watch::Sender<BTreeSet<DriveId>>,
     /// The statistics of this node's data cores.
     pub stats: LocalStats,
     /// This node's shards. The control thread sets them once they are running.
@@ -57,8 +57,8 @@ pub struct ClusterHandle {
 /// The reason why an admin command failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AdminCommandError {
-    #[error("node {node} does not exist; the nodes are {existing}")]
-    NoSuchNode { node: NodeId, existing: String },
+    #[error("node {drive} does not exist; the nodes are {existing}")]
+    NoSuchDrive { drive: DriveId, existing: String },
     #[error(transparent)]
     Control(#[from] ControlError),
 }
@@ -66,7 +66,7 @@ pub(super) enum AdminCommandError {
 impl ClusterHandle {
     /// Returns the statistics that this node reports to the supervisor.
     #[must_use]
-    pub fn local_stats(&self) -> stria_supervisor::NodeStats {
+    pub fn local_stats(&self) -> stria_supervisor::DriveStats {
         let mut stats = self.stats.total();
         if self.raft.status().borrow().is_stalled {
             // The node can neither follow the map nor renew its lease, as if its drive hung.
@@ -98,7 +98,7 @@ impl ClusterHandle {
 
     /// Returns the reachable nodes whose root credentials differ from this node's.
     #[must_use]
-    pub fn nodes_with_other_credentials(&self) -> Vec<NodeId> {
+    pub fn drives_with_other_credentials(&self) -> Vec<DriveId> {
         let differs = |hash: u64| hash != self.root_credentials_hash;
         self.connections.with_table(|table| {
             reachable_peers(&table.peers, stria_peer::clock::mono_now())
@@ -121,17 +121,17 @@ impl ClusterHandle {
         let (addresses, members): (_, Vec<_>) = self.token_hosts(&map).into_iter().unzip();
         let token = JoinToken::new(&self.secret, &self.key, valid_until_s, addresses, &members);
         let token = token.to_text().to_string();
-        let is_free = |id: &u16| map.nodes.keys().all(|node| !node.belongs_to(NodeId(*id)));
+        let is_free = |id: &u16| map.drives.keys().all(|drive| !drive.belongs_to(DriveId(*id)));
         let free_id = (1..=u16::MAX).find(is_free).unwrap_or(u16::MAX);
-        let drives = map.storage_nodes().filter(|(id, _)| self.connections.is_local(*id)).count();
+        let drives = map.storage_drives().filter(|(id, _)| self.connections.is_local(*id)).count();
         let storage = match drives {
             0 | 1 => "--data /srv/stria".to_owned(),
             _ => Vec::from_iter((1..=drives).map(|nth| format!("--drive /mnt/d{nth}"))).join(" "),
         };
         let port = map
-            .nodes
-            .get(&self.node)
-            .and_then(|node| node.address.rsplit_once(':'))
+            .drives
+            .get(&self.drive)
+            .and_then(|drive| drive.address.rsplit_once(':'))
             .map_or("7000", |(_, port)| port);
         let command = format!(
             "CLUSTER_TOKEN={token} stria serve {storage} --node-id {free_id} --node-listen 0.0.0.0:{port} --listen 0.0.0.0:9000"
@@ -143,16 +143,17 @@ impl ClusterHandle {
     /// that no other has reached yet has registered a loopback address, which is of no use to
     /// another machine.
     fn token_hosts(&self, map: &ClusterMap) -> Vec<(String, String)> {
-        let address_of = |(id, node): (&NodeId, &Node)| {
-            let is_loopback = node.address.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback());
+        let address_of = |(id, drive): (&DriveId, &Drive)| {
+            let is_loopback = drive.address.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback());
             let needs_guess = is_loopback && self.connections.is_local(*id);
             let guess = needs_guess.then(|| self.connections.guess_own_address());
-            (guess.flatten().unwrap_or_else(|| node.address.clone()), node.keys.public.clone())
+            (guess.flatten().unwrap_or_else(|| drive.address.clone()), drive.keys.public.clone())
         };
         let stays =
-            |node: &Node| node.is_up && !matches!(node.state, NodeState::Leaving | NodeState::Removed);
-        let up: BTreeMap<_, _> = map.nodes.iter().filter(|(_, node)| stays(node)).map(address_of).collect();
-        up.into_iter().take(token::NODES_MAX).collect()
+            |drive: &Drive| drive.is_up && !matches!(drive.state, DriveState::Leaving | DriveState::Removed);
+        let up: BTreeMap<_, _> =
+            map.drives.iter().filter(|(_, drive)| stays(drive)).map(address_of).collect();
+        up.into_iter().take(token::DRIVES_MAX).collect()
     }
 
     /// Commits an operator's change together with the request's signature, which prevents a replay.
@@ -165,11 +166,11 @@ impl ClusterHandle {
         let description = self.describe(&change);
         let map = self.state().cluster.clone();
         let members =
-            || map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed).map(|(id, _)| *id);
+            || map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed).map(|(id, _)| *id);
         let error = match change {
-            MapChange::SetState(node, _) if !members().any(|id| id == node) => {
+            MapChange::SetState(drive, _) if !members().any(|id| id == drive) => {
                 let existing = members().map(|id| id.to_string()).collect::<Vec<_>>().join(", ");
-                AdminCommandError::NoSuchNode { node, existing }
+                AdminCommandError::NoSuchDrive { drive, existing }
             }
             change => match self.propose_signed(signature.clone(), change).await {
                 Ok(()) => {
@@ -199,36 +200,36 @@ impl ClusterHandle {
 
     /// Describes the effect of an admin command for the operator.
     fn describe(&self, change: &MapChange) -> String {
-        let is_another_node_down = |except: &NodeId| {
+        let is_another_drive_down = |except: &DriveId| {
             self.state()
                 .cluster
-                .nodes
+                .drives
                 .iter()
-                .any(|(id, node)| id != except && !node.is_up && node.state != NodeState::Removed)
+                .any(|(id, drive)| id != except && !drive.is_up && drive.state != DriveState::Removed)
         };
-        let named = |node: &NodeId| NodeName::of(&self.state().cluster, *node).describe(*node);
+        let named = |drive: &DriveId| DriveName::of(&self.state().cluster, *drive).describe(*drive);
         let hint = other_drives_hint(&self.state().cluster, change);
         let effect = match change {
             MapChange::PauseRebalance(true) => {
                 "rebalancing is paused until `stria cluster resume`; failover stays enabled".to_owned()
             }
-            MapChange::SetState(node, NodeState::Active) => format!("{} is active again", named(node)),
+            MapChange::SetState(drive, DriveState::Active) => format!("{} is active again", named(drive)),
             MapChange::ResumeRecovery => "the recovered placement groups will free space again".to_owned(),
-            MapChange::SetState(node, NodeState::Out) => {
-                format!("{} is out; its replicas are rebuilt on the other nodes", named(node))
+            MapChange::SetState(drive, DriveState::Out) => {
+                format!("{} is out; its replicas are rebuilt on the other nodes", named(drive))
             }
-            MapChange::SetState(node, NodeState::Drained) if is_another_node_down(node) => {
-                format!("draining {}. Do NOT stop it yet: another node is down", named(node))
+            MapChange::SetState(drive, DriveState::Drained) if is_another_drive_down(drive) => {
+                format!("draining {}. Do NOT stop it yet: another node is down", named(drive))
             }
-            MapChange::SetState(node, NodeState::Drained) if hint.is_some() => {
-                format!("draining {}. Do NOT stop its server yet: it has more drives", named(node))
+            MapChange::SetState(drive, DriveState::Drained) if hint.is_some() => {
+                format!("draining {}. Do NOT stop its server yet: it has more drives", named(drive))
             }
-            MapChange::SetState(node, NodeState::Drained) => {
-                format!("draining {}; it can be stopped once it has no primary PGs", named(node))
+            MapChange::SetState(drive, DriveState::Drained) => {
+                format!("draining {}; it can be stopped once it has no primary PGs", named(drive))
             }
-            MapChange::SetState(node, _) => format!(
+            MapChange::SetState(drive, _) => format!(
                 "removing {} once its PGs have been moved; follow the progress with `stria cluster status`. Its key is then revoked, and new hosts need a join token. Its drive still has the root credentials and keys: if it leaves your control, change them (docs/how-to/manage-hosts.md)",
-                named(node)
+                named(drive)
             ),
             MapChange::SetPolicy(_) => super::settings::describe(&self.state().cluster, change),
             MapChange::Erasure(_) => "the bucket's erasure setting is saved".to_owned(),
@@ -243,14 +244,14 @@ impl ClusterHandle {
 /// server's id is also that of its first drive, so the operator may have meant all of them.
 fn other_drives_hint(map: &ClusterMap, change: &MapChange) -> Option<String> {
     let MapChange::SetState(changed, state) = change else { return None };
-    let lacks_state = |node: &Node| match state {
-        NodeState::Drained => node.state == NodeState::Active,
-        NodeState::Active => matches!(node.state, NodeState::Drained | NodeState::Leaving),
-        NodeState::Leaving => node.is_storage(),
-        NodeState::Witness | NodeState::Out | NodeState::Removed => false,
+    let lacks_state = |drive: &Drive| match state {
+        DriveState::Drained => drive.state == DriveState::Active,
+        DriveState::Active => matches!(drive.state, DriveState::Drained | DriveState::Leaving),
+        DriveState::Leaving => drive.is_storage(),
+        DriveState::Witness | DriveState::Out | DriveState::Removed => false,
     };
-    let others = nodes_of_server(map, *changed).filter(|(id, node)| id != changed && lacks_state(node));
-    let others = Vec::from_iter(others.map(|(id, node)| node.name.describe(id))).join(", ");
+    let others = drives_of_server(map, *changed).filter(|(id, drive)| id != changed && lacks_state(drive));
+    let others = Vec::from_iter(others.map(|(id, drive)| drive.name.describe(id))).join(", ");
     (!others.is_empty()).then(|| {
         format!("\nhint: this affects one drive; for its whole server, repeat the command for {others}")
     })

@@ -10,7 +10,7 @@ use stria_api::drives::{Member, Membership};
 use stria_api::routes;
 use stria_meta::Consensus;
 use stria_peer::clock;
-use stria_placement::{ClusterMap, NodeId, PgMapping, min_replicas};
+use stria_placement::{ClusterMap, DriveId, PgMapping, min_replicas};
 
 use super::{AdminResponse, ClusterHandle, json_response, text_response};
 
@@ -26,67 +26,67 @@ pub(super) async fn membership_page(cluster: &ClusterHandle) -> AdminResponse {
 
 /// Returns the current membership, in which the nodes for which `has_stopped` holds are down.
 /// Returns `None` without a Raft quorum.
-pub async fn confirmed(cluster: &ClusterHandle, has_stopped: impl Fn(NodeId) -> bool) -> Option<Membership> {
+pub async fn confirmed(cluster: &ClusterHandle, has_stopped: impl Fn(DriveId) -> bool) -> Option<Membership> {
     let state = tokio::time::timeout(CONFIRMATION_TIMEOUT, cluster.raft.confirmed_state()).await.ok()??;
     let (mut map, table) = (ClusterMap::clone(&state.cluster), cluster.connections.table());
     let reachable = table.reachable(clock::mono_now());
-    for (id, node) in &mut map.nodes {
-        node.is_up &= (*id == cluster.node || reachable.contains(id)) && !has_stopped(*id);
+    for (id, drive) in &mut map.drives {
+        drive.is_up &= (*id == cluster.drive || reachable.contains(id)) && !has_stopped(*id);
     }
     let mut membership = membership(map, &cluster.raft_status().voters);
     let stats =
-        stria_supervisor::node_stats(&table.peers, cluster.node, cluster.stats.total(), clock::mono_now());
-    for member in &mut membership.nodes {
-        member.used_bytes = stats.get(&NodeId(member.node)).map(|stats| stats.used_bytes);
+        stria_supervisor::drive_stats(&table.peers, cluster.drive, cluster.stats.total(), clock::mono_now());
+    for member in &mut membership.drives {
+        member.used_bytes = stats.get(&DriveId(member.drive_id)).map(|stats| stats.used_bytes);
     }
     Some(membership)
 }
 
-fn membership(mut map: ClusterMap, voters: &BTreeSet<NodeId>) -> Membership {
-    let (voters, mut nodes) = (Vec::from_iter(voters.iter().copied()), Vec::new());
-    for (id, node) in map.nodes.clone() {
-        map.nodes.entry(id).and_modify(|node| node.is_up = false);
+fn membership(mut map: ClusterMap, voters: &BTreeSet<DriveId>) -> Membership {
+    let (voters, mut drives) = (Vec::from_iter(voters.iter().copied()), Vec::new());
+    for (id, drive) in map.drives.clone() {
+        map.drives.entry(id).and_modify(|drive| drive.is_up = false);
         let mappings = || map.pgs.iter().filter(|mapping| mapping.includes(id));
-        nodes.push(Member {
-            node: id.0,
-            name: node.name.clone(),
-            address: node.address.clone(),
-            state: node.state.into(),
-            is_up: node.is_up,
+        drives.push(Member {
+            drive_id: id.0,
+            name: drive.name.clone(),
+            address: drive.address.clone(),
+            state: drive.state.into(),
+            is_up: drive.is_up,
             pgs: mappings().filter(|mapping| mapping.last_acting.contains(&id)).count(),
             used_bytes: None,
             // Giving up a node that is down ends the wait of the PGs that are blocked on it.
             dependent_pgs: mappings()
                 .map(|mapping| PgMapping {
-                    is_blocked: mapping.is_blocked && node.is_up,
+                    is_blocked: mapping.is_blocked && drive.is_up,
                     ..PgMapping::clone(mapping)
                 })
                 .filter(|mapping| !map.has_quorum(mapping))
                 .count(),
-            is_needed_for_raft: voters.contains(&id) && 2 * map.count_up_nodes(&voters) <= voters.len(),
+            is_needed_for_raft: voters.contains(&id) && 2 * map.count_up_drives(&voters) <= voters.len(),
         });
-        map.nodes.insert(id, node);
+        map.drives.insert(id, drive);
     }
-    Membership { min_replicas: min_replicas(&map), nodes }
+    Membership { min_replicas: min_replicas(&map), drives }
 }
 
 #[cfg(test)]
 mod tests {
-    use stria_placement::{MapChange, Node, initial_mappings};
+    use stria_placement::{Drive, MapChange, initial_mappings};
 
     use super::*;
 
     #[test]
-    fn a_node_is_needed_while_another_replica_of_its_pgs_is_down() {
-        let node = |id| (NodeId(id), Node { is_up: true, ..Node::default() });
-        let map = ClusterMap { nodes: (1..=3).map(node).collect(), ..ClusterMap::default() };
+    fn a_drive_is_needed_while_another_replica_of_its_pgs_is_down() {
+        let drive = |id| (DriveId(id), Drive { is_up: true, ..Drive::default() });
+        let map = ClusterMap { drives: (1..=3).map(drive).collect(), ..ClusterMap::default() };
         let mut map = map.apply(&MapChange::SetMappings(initial_mappings(&map, 8))).expect("accepted");
         let needs = |map: &ClusterMap| {
-            let nodes = membership(map.clone(), &map.nodes.keys().copied().collect()).nodes;
-            Vec::from_iter(nodes.iter().map(|member| (member.dependent_pgs, member.is_needed_for_raft)))
+            let drives = membership(map.clone(), &map.drives.keys().copied().collect()).drives;
+            Vec::from_iter(drives.iter().map(|member| (member.dependent_pgs, member.is_needed_for_raft)))
         };
         assert_eq!(needs(&map), [(0, false); 3]);
-        map.nodes.entry(NodeId(2)).and_modify(|node| node.is_up = false);
+        map.drives.entry(DriveId(2)).and_modify(|drive| drive.is_up = false);
         assert_eq!(needs(&map), [(8, true), (0, false), (8, true)]);
     }
 }

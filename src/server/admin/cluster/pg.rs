@@ -15,10 +15,10 @@ use stria_pg::{
     PgStatus,
     peering::{PgSeq, epoch_of, index_of},
 };
-use stria_placement::{ClusterMap, NodeId, NodeName, PgMapping};
+use stria_placement::{ClusterMap, DriveId, DriveName, PgMapping};
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{AdminResponse, ClusterHandle, json_response, node_ids, status::current_map, text_response};
+use super::{AdminResponse, ClusterHandle, drive_ids, json_response, status::current_map, text_response};
 
 /// Time to wait for a node's replica status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,10 +34,10 @@ pub(super) async fn pg_page(cluster: &ClusterHandle, id: &str) -> AdminResponse 
         );
     };
     let mut requests = JoinSet::new();
-    for node in replica_nodes(mapping) {
+    for drive in replica_drives(mapping) {
         let cluster = cluster.clone();
         requests.spawn(async move {
-            Some((node, timeout(STATUS_TIMEOUT, replica_status(&cluster, node, pg)).await.ok()??))
+            Some((drive, timeout(STATUS_TIMEOUT, replica_status(&cluster, drive, pg)).await.ok()??))
         });
     }
     let statuses = requests.join_all().await.into_iter().flatten().collect();
@@ -45,18 +45,18 @@ pub(super) async fn pg_page(cluster: &ClusterHandle, id: &str) -> AdminResponse 
 }
 
 /// Returns the PG's acting set, its previous acting set and its learners, without duplicates.
-fn replica_nodes(mapping: &PgMapping) -> Vec<NodeId> {
-    let mut nodes = [&mapping.acting[..], &mapping.last_acting, &mapping.learners].concat();
-    nodes.sort_unstable();
-    nodes.dedup();
-    nodes
+fn replica_drives(mapping: &PgMapping) -> Vec<DriveId> {
+    let mut drives = [&mapping.acting[..], &mapping.last_acting, &mapping.learners].concat();
+    drives.sort_unstable();
+    drives.dedup();
+    drives
 }
 
-pub(super) async fn replica_status(cluster: &ClusterHandle, node: NodeId, pg: PgId) -> Option<PgStatus> {
-    if node == cluster.node {
+pub(super) async fn replica_status(cluster: &ClusterHandle, drive: DriveId, pg: PgId) -> Option<PgStatus> {
+    if drive == cluster.drive {
         return cluster.local_replica_status(pg).await;
     }
-    let response = cluster.connections.call(node, MessageKind::Status, pg.0.to_le_bytes().into()).await;
+    let response = cluster.connections.call(drive, MessageKind::Status, pg.0.to_le_bytes().into()).await;
     serde_json::from_slice(&response.ok()?).ok()
 }
 
@@ -64,9 +64,9 @@ fn pg_detail(
     map: &ClusterMap,
     pg: PgId,
     mapping: &PgMapping,
-    statuses: &BTreeMap<NodeId, PgStatus>,
+    statuses: &BTreeMap<DriveId, PgStatus>,
 ) -> PgDetail {
-    let is_up = |node| map.count_up_nodes(&[node]) == 1;
+    let is_up = |drive| map.count_up_drives(&[drive]) == 1;
     // A status from another epoch says nothing about the current primary's progress.
     let primary = statuses.get(&mapping.primary).filter(|status| status.epoch == mapping.epoch);
     let blocker = match primary {
@@ -78,16 +78,16 @@ fn pg_detail(
         }
         None => Some("the primary did not respond to the status request".to_owned()),
     };
-    let replicas = replica_nodes(mapping).into_iter().map(|node| {
+    let replicas = replica_drives(mapping).into_iter().map(|drive| {
         let progress =
-            primary.and_then(|primary| primary.replicas.iter().find(|replica| replica.node == node));
+            primary.and_then(|primary| primary.replicas.iter().find(|replica| replica.drive == drive));
         // The primary's last knowledge of a node that is down may be outdated.
-        let progress = progress.filter(|_| is_up(node));
+        let progress = progress.filter(|_| is_up(drive));
         ReplicaDetail {
-            node: node.0,
-            name: NodeName::of(map, node),
-            is_up: is_up(node),
-            reported: statuses.get(&node).map(|status| ReplicaState {
+            drive_id: drive.0,
+            name: DriveName::of(map, drive),
+            is_up: is_up(drive),
+            reported: statuses.get(&drive).map(|status| ReplicaState {
                 state: status.state.to_string(),
                 epoch: status.epoch,
                 last: log_position(status.last_seq),
@@ -103,10 +103,10 @@ fn pg_detail(
         state: primary.map_or_else(|| "unknown".to_owned(), |status| status.state.to_string()),
         epoch: mapping.epoch,
         primary: mapping.primary.0,
-        acting: node_ids(&mapping.acting),
-        last_acting: node_ids(&mapping.last_acting),
-        learners: node_ids(&mapping.learners),
-        transfer_target: mapping.transfer_target.map(|node| node.0),
+        acting: drive_ids(&mapping.acting),
+        last_acting: drive_ids(&mapping.last_acting),
+        learners: drive_ids(&mapping.learners),
+        transfer_target: mapping.transfer_target.map(|drive| drive.0),
         blocker,
         replicas: replicas.collect(),
     }

@@ -4,17 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
-use stria_api::operations::{ChangePlan, NodePlan};
+use stria_api::operations::{ChangePlan, DrivePlan};
 use stria_api::routes;
 use stria_base::space::NEAR_FULL_PERCENT;
 use stria_base::units::print_size;
 use stria_http::Query;
 use stria_peer::clock::mono_now;
 use stria_placement::{
-    ClusterMap, Forecast, Location, MapChange, NODE_ID_STRIDE, Node, NodeId, NodeName, NodeNameError,
-    NodeState, min_replicas,
+    ClusterMap, DRIVE_ID_STRIDE, Drive, DriveId, DriveName, DriveNameError, DriveState, Forecast, Location,
+    MapChange, min_replicas,
 };
-use stria_supervisor::{NodeStats, node_stats, settled_voters, space, tolerance::Quorums};
+use stria_supervisor::{DriveStats, drive_stats, settled_voters, space, tolerance::Quorums};
 use tokio::sync::Mutex;
 
 use super::{
@@ -25,70 +25,69 @@ use super::{
 use crate::task::blocking;
 
 /// Maximum number of nodes that one plan adds.
-const ADDED_NODES_MAX: u16 = 128;
+const ADDED_DRIVES_MAX: u16 = 128;
 
 /// Held while a plan is computed, so that plans use at most one thread.
 static PLANNER: Mutex<()> = Mutex::const_new(());
 
-fn reported_stats(cluster: &ClusterHandle) -> BTreeMap<NodeId, NodeStats> {
+fn reported_stats(cluster: &ClusterHandle) -> BTreeMap<DriveId, DriveStats> {
     let local = cluster.stats.total();
-    cluster.connections.with_table(|table| node_stats(&table.peers, cluster.node, local, mono_now()))
+    cluster.connections.with_table(|table| drive_stats(&table.peers, cluster.drive, local, mono_now()))
 }
 
 /// Returns the members that run in the same server as node `id`, which may have been removed. They
 /// have the same server id and host. A node that is up in another process is on a drive that was
 /// moved.
-pub(super) fn nodes_of_server(map: &ClusterMap, id: NodeId) -> impl Iterator<Item = (NodeId, &Node)> {
-    let own = map.nodes.get(&id);
+pub(super) fn drives_of_server(map: &ClusterMap, id: DriveId) -> impl Iterator<Item = (DriveId, &Drive)> {
+    let own = map.drives.get(&id);
     // A drive that is down keeps its name when the machine is renamed, but the location is stable.
-    let is_on_host = move |node: &Node| {
+    let is_on_host = move |drive: &Drive| {
         own.is_some_and(|own| {
-            own.name.host == node.name.host
-                || !own.location.host.is_empty() && own.location.host == node.location.host
+            own.name.host == drive.name.host
+                || !own.location.host.is_empty() && own.location.host == drive.location.host
         })
     };
-    let running = own.filter(|node| node.is_up && node.state != NodeState::Removed);
-    let process = running.map(|node| node.process_id);
-    map.nodes.iter().map(|(other, node)| (*other, node)).filter(move |(other, node)| {
-        let runs_elsewhere = node.is_up && process.is_some_and(|process| process != node.process_id);
-        other.0 % NODE_ID_STRIDE == id.0 % NODE_ID_STRIDE
-            && node.state != NodeState::Removed
-            && is_on_host(node)
+    let running = own.filter(|drive| drive.is_up && drive.state != DriveState::Removed);
+    let process = running.map(|drive| drive.process_id);
+    map.drives.iter().map(|(other, drive)| (*other, drive)).filter(move |(other, drive)| {
+        let runs_elsewhere = drive.is_up && process.is_some_and(|process| process != drive.process_id);
+        other.0 % DRIVE_ID_STRIDE == id.0 % DRIVE_ID_STRIDE
+            && drive.state != DriveState::Removed
+            && is_on_host(drive)
             && !runs_elsewhere
     })
 }
 
 /// Returns the nodes of every server that `target` names. A server stops with all its drives, and
 /// keeps its id when its first drive is replaced.
-fn stopped_nodes(map: &ClusterMap, target: &str) -> BTreeSet<NodeId> {
+fn stopped_drives(map: &ClusterMap, target: &str) -> BTreeSet<DriveId> {
     let has_name =
-        |node: &Node| node.name.matches(target) || !target.is_empty() && node.location.host == target;
-    let named = map
-        .nodes
-        .iter()
-        .filter(|(id, node)| id.to_string() == target || node.state != NodeState::Removed && has_name(node));
-    named.flat_map(|(id, _)| nodes_of_server(map, *id)).map(|(id, _)| id).collect()
+        |drive: &Drive| drive.name.matches(target) || !target.is_empty() && drive.location.host == target;
+    let named = map.drives.iter().filter(|(id, drive)| {
+        id.to_string() == target || drive.state != DriveState::Removed && has_name(drive)
+    });
+    named.flat_map(|(id, _)| drives_of_server(map, *id)).map(|(id, _)| id).collect()
 }
 
 /// Responds with 200 if the cluster keeps serving without the servers that `target` names, else
 /// with 412.
 pub(super) fn ok_to_stop(cluster: &ClusterHandle, query: Query<'_>) -> AdminResponse {
     let (map, target) = (current_map(cluster), parameter(query, "target"));
-    let stopped = stopped_nodes(&map, &target);
+    let stopped = stopped_drives(&map, &target);
     if stopped.is_empty() {
-        return text_response(StatusCode::NOT_FOUND, NodeNameError::Unknown(target));
+        return text_response(StatusCode::NOT_FOUND, DriveNameError::Unknown(target));
     }
     let checked =
         Quorums::new(&map, &cluster.raft_status().voters, &reported_stats(cluster)).check_stop(&stopped);
-    let nodes = Vec::from_iter(stopped.iter().map(|id| map.nodes[id].name.describe(*id))).join(", ");
+    let drives = Vec::from_iter(stopped.iter().map(|id| map.drives[id].name.describe(*id))).join(", ");
     let why = match checked {
         Ok(()) if cluster.lease.has_quorum() => {
-            return text_response(StatusCode::OK, format!("{nodes} can be stopped"));
+            return text_response(StatusCode::OK, format!("{drives} can be stopped"));
         }
         Ok(()) => "this node has no contact with a Raft quorum".to_owned(),
         Err(error) => error.to_string(),
     };
-    let message = format!("{nodes} cannot be stopped safely: {why}\nhint: see `stria cluster status`");
+    let message = format!("{drives} cannot be stopped safely: {why}\nhint: see `stria cluster status`");
     text_response(StatusCode::PRECONDITION_FAILED, message)
 }
 
@@ -96,7 +95,7 @@ pub(super) fn ok_to_stop(cluster: &ClusterHandle, query: Query<'_>) -> AdminResp
 #[derive(Clone, Copy)]
 pub(super) enum PlannedChange<'a> {
     AddNode,
-    RemoveNode,
+    RemoveClusterDrive,
     /// The setting with this name.
     Setting(&'a str),
 }
@@ -110,12 +109,12 @@ pub(super) async fn plan_page(
     let map = cluster.state().cluster.clone();
     let changes = match change {
         PlannedChange::AddNode => {
-            new_nodes(&map, query).map_err(|why| text_response(StatusCode::BAD_REQUEST, why))
+            new_drives(&map, query).map_err(|why| text_response(StatusCode::BAD_REQUEST, why))
         }
-        PlannedChange::RemoveNode => {
+        PlannedChange::RemoveClusterDrive => {
             let ids = parameter(query, "node");
             let ids: Result<BTreeSet<u16>, _> = ids.split(',').map(str::parse).collect();
-            let leave = |id| MapChange::SetState(NodeId(id), NodeState::Leaving);
+            let leave = |id| MapChange::SetState(DriveId(id), DriveState::Leaving);
             ids.map(|ids| ids.into_iter().map(leave).collect())
                 .map_err(|_| text_response(StatusCode::BAD_REQUEST, "expected ?node=N, or ?node=N,M"))
         }
@@ -130,7 +129,7 @@ pub(super) async fn plan_page(
         check_space(map, &changed, stats).map(|()| predict(&changed, stats, bytes_per_s))
     };
     match compute(cluster, plan).await {
-        Ok(plan) => json_response::<routes::PlanAddNode>(StatusCode::OK, &plan),
+        Ok(plan) => json_response::<routes::PlanAddDrive>(StatusCode::OK, &plan),
         Err(why) => text_response(StatusCode::CONFLICT, why),
     }
 }
@@ -139,7 +138,7 @@ pub(super) async fn plan_page(
 /// takes seconds, for which the control thread must not stop running Raft.
 async fn compute<T: Send + 'static>(
     cluster: &ClusterHandle,
-    plan: impl FnOnce(&ClusterMap, &BTreeMap<NodeId, NodeStats>, u64) -> T + Send + 'static,
+    plan: impl FnOnce(&ClusterMap, &BTreeMap<DriveId, DriveStats>, u64) -> T + Send + 'static,
 ) -> T {
     let turn = PLANNER.lock().await;
     let (map, stats) = (cluster.state().cluster.clone(), reported_stats(cluster));
@@ -167,23 +166,24 @@ pub async fn check_fits(cluster: &ClusterHandle, change: MapChange) -> Result<()
 fn check_space(
     map: &ClusterMap,
     changed: &ClusterMap,
-    stats: &BTreeMap<NodeId, NodeStats>,
+    stats: &BTreeMap<DriveId, DriveStats>,
 ) -> Result<(), String> {
-    let keeps_nodes = map.storage_nodes().all(|(id, node)| !node.is_up || changed.nodes[&id].is_storage());
-    if keeps_nodes && changed.replicas() <= map.replicas() {
+    let keeps_drives =
+        map.storage_drives().all(|(id, drive)| !drive.is_up || changed.drives[&id].is_storage());
+    if keeps_drives && changed.replicas() <= map.replicas() {
         return Ok(());
     }
     let predicted = space::predicted_bytes(changed, &Forecast::of(changed), stats);
-    let Some((node, usage)) = space::overfilled_node(&predicted, stats) else { return Ok(()) };
+    let Some((drive, usage)) = space::overfilled_drive(&predicted, stats) else { return Ok(()) };
     Err(format!(
         "this change could not finish: {} would have to store about {}, and be at least {NEAR_FULL_PERCENT} % full\nhint: delete objects or add a drive first",
-        NodeName::of(map, node).describe(node),
+        DriveName::of(map, drive).describe(drive),
         print_size(usage.used_bytes)
     ))
 }
 
 /// Returns the registrations of `count` nodes, with the ids that join tokens would suggest.
-fn new_nodes(map: &ClusterMap, query: Query<'_>) -> Result<Vec<MapChange>, String> {
+fn new_drives(map: &ClusterMap, query: Query<'_>) -> Result<Vec<MapChange>, String> {
     let number = |name, default: u16, max: u16| match parameter(query, name).as_str() {
         "" => Ok(default),
         text => text
@@ -194,19 +194,19 @@ fn new_nodes(map: &ClusterMap, query: Query<'_>) -> Result<Vec<MapChange>, Strin
     };
     let (zone, location) = Location::parse(&parameter(query, "location"))
         .map_err(|error| format!("invalid location\nhint: {error}"))?;
-    let typical = map.storage_nodes().last().map(|(_, node)| node.clone()).unwrap_or_default();
+    let typical = map.storage_drives().last().map(|(_, drive)| drive.clone()).unwrap_or_default();
     let weight = number("weight", typical.weight, u16::MAX)?;
-    let node = Node { zone, location, weight, cores: typical.cores, is_up: true, ..Node::default() };
-    let unused = (1..=u16::MAX).map(NodeId).filter(|id| !map.nodes.contains_key(id));
-    let count = number("count", 1, ADDED_NODES_MAX)?;
-    Ok(unused.take(count.into()).map(|id| MapChange::RegisterNode(id, node.clone())).collect())
+    let drive = Drive { zone, location, weight, cores: typical.cores, is_up: true, ..Drive::default() };
+    let unused = (1..=u16::MAX).map(DriveId).filter(|id| !map.drives.contains_key(id));
+    let count = number("count", 1, ADDED_DRIVES_MAX)?;
+    Ok(unused.take(count.into()).map(|id| MapChange::RegisterDrive(id, drive.clone())).collect())
 }
 
 fn apply(map: &ClusterMap, changes: &[MapChange]) -> Result<ClusterMap, String> {
     let changed = changes.iter().try_fold(map.clone(), |map, change| map.apply(change));
     let changed = changed.map_err(|error| error.to_string())?;
-    let (remaining, needed) = (changed.storage_nodes().count(), min_replicas(&changed));
-    if remaining < needed.min(map.storage_nodes().count()) {
+    let (remaining, needed) = (changed.storage_drives().count(), min_replicas(&changed));
+    if remaining < needed.min(map.storage_drives().count()) {
         return Err(format!(
             "this change could not finish: {remaining} storage nodes would remain for {needed} replicas\nhint: add a node first, or lower the replica count"
         ));
@@ -215,31 +215,31 @@ fn apply(map: &ClusterMap, changes: &[MapChange]) -> Result<ClusterMap, String> 
 }
 
 /// Predicts the rebalancing of `map`, assuming that all PGs are equally large.
-fn predict(map: &ClusterMap, stats: &BTreeMap<NodeId, NodeStats>, local_bytes_per_s: u64) -> ChangePlan {
+fn predict(map: &ClusterMap, stats: &BTreeMap<DriveId, DriveStats>, local_bytes_per_s: u64) -> ChangePlan {
     let pgs_on =
-        |map: &ClusterMap, id: &NodeId| map.pgs.iter().filter(|mapping| mapping.acting.contains(id)).count();
+        |map: &ClusterMap, id: &DriveId| map.pgs.iter().filter(|mapping| mapping.acting.contains(id)).count();
     let forecast = Forecast::of(map);
     let predicted = space::predicted_bytes(map, &forecast, stats);
     let Forecast { map: settled, backfills } = forecast;
     let space_of = |id| stats.get(id).and_then(|stats| stats.space);
     // A node receives what it gains, and at least its new PGs at its mean size.
-    let received = |(id, after): (&NodeId, &u64)| {
+    let received = |(id, after): (&DriveId, &u64)| {
         let by_pgs =
             after / pgs_on(&settled, id).max(1) as u64 * backfills.get(id).map_or(0, |pgs| *pgs as u64);
         by_pgs.max(after.saturating_sub(stats.get(id).and_then(|it| it.space).map_or(0, |it| it.used_bytes)))
     };
-    let nodes = settled.nodes.keys().map(|id| {
+    let drives = settled.drives.keys().map(|id| {
         let pgs_after = pgs_on(&settled, id);
-        NodePlan {
-            node: id.0,
-            name: NodeName::of(map, *id),
+        DrivePlan {
+            drive_id: id.0,
+            name: DriveName::of(map, *id),
             pgs_before: pgs_on(map, id),
             pgs_after,
             bytes_after: predicted[id],
             used_percent_after: space_of(id).map(|space| space.with_used(predicted[id]).percent()),
         }
     });
-    let healthy = settled.nodes.keys().map(|id| (*id, NodeStats::default())).collect();
+    let healthy = settled.drives.keys().map(|id| (*id, DriveStats::default())).collect();
     let rate = map.policy.rebalance_bytes_per_s.unwrap_or(local_bytes_per_s);
     let replicas_copied = backfills.values().sum();
     ChangePlan {
@@ -249,7 +249,7 @@ fn predict(map: &ClusterMap, stats: &BTreeMap<NodeId, NodeStats>, local_bytes_pe
         seconds_min: predicted.iter().map(received).max().unwrap_or(0).div_ceil(rate),
         settings: (&settled).into(),
         failures_tolerated: failures_tolerated(&settled, &settled_voters(&settled), &healthy),
-        nodes: nodes.filter(|node| node.pgs_before + node.pgs_after > 0).collect(),
+        drives: drives.filter(|drive| drive.pgs_before + drive.pgs_after > 0).collect(),
     }
 }
 
@@ -261,47 +261,48 @@ mod tests {
 
     #[test]
     fn a_server_stops_with_all_its_drives() {
-        let node = |id: u16, process: u64| {
-            let name = NodeName { host: format!("h{process}"), drive: format!("/d{id}") };
-            (NodeId(id), Node { name, process_id: ProcessId(process), is_up: true, ..Node::default() })
+        let drive = |id: u16, process: u64| {
+            let name = DriveName { host: format!("h{process}"), drive: format!("/d{id}") };
+            (DriveId(id), Drive { name, process_id: ProcessId(process), is_up: true, ..Drive::default() })
         };
-        let nodes = [node(1, 1), node(2, 2), node(258, 2), node(514, 2), node(257, 3)];
-        let mut map = ClusterMap { nodes: nodes.into(), ..ClusterMap::default() };
-        let stopped =
-            |map: &ClusterMap, target: &str| Vec::from_iter(stopped_nodes(map, target).iter().map(|id| id.0));
+        let drives = [drive(1, 1), drive(2, 2), drive(258, 2), drive(514, 2), drive(257, 3)];
+        let mut map = ClusterMap { drives: drives.into(), ..ClusterMap::default() };
+        let stopped = |map: &ClusterMap, target: &str| {
+            Vec::from_iter(stopped_drives(map, target).iter().map(|id| id.0))
+        };
         for target in ["2", "258", "h2", "h2:/d2", "/d514"] {
             assert_eq!(stopped(&map, target), [2, 258, 514], "{target}");
         }
         assert_eq!(stopped(&map, "1"), [1], "the drive of node 257 was moved to another process");
         assert!(stopped(&map, "770").is_empty());
-        map.nodes.get_mut(&NodeId(2)).expect("exists").state = NodeState::Removed;
+        map.drives.get_mut(&DriveId(2)).expect("exists").state = DriveState::Removed;
         assert_eq!(stopped(&map, "2"), [258, 514]);
-        map.nodes.get_mut(&NodeId(1)).expect("exists").is_up = false;
+        map.drives.get_mut(&DriveId(1)).expect("exists").is_up = false;
         assert_eq!(stopped(&map, "1"), [1], "node 257 is on another host");
         for id in [1, 257] {
-            map.nodes.get_mut(&NodeId(id)).expect("exists").location.host = "server-1".into();
+            map.drives.get_mut(&DriveId(id)).expect("exists").location.host = "server-1".into();
         }
         assert_eq!(stopped(&map, "1"), [1, 257], "the machine was renamed");
     }
 
     #[test]
-    fn a_fourth_node_receives_a_quarter_of_the_data() {
+    fn a_fourth_drive_receives_a_quarter_of_the_data() {
         let add = |map: &ClusterMap, query: &str| {
-            apply(map, &new_nodes(map, Query::new(query.as_bytes())).expect("valid")).expect("possible")
+            apply(map, &new_drives(map, Query::new(query.as_bytes())).expect("valid")).expect("possible")
         };
         let three = add(&ClusterMap::default(), "count=3");
         let three = three.apply(&MapChange::SetMappings(initial_mappings(&three, 1_000))).expect("accepted");
         let space = Some(stria_base::SpaceUsage { used_bytes: 1_000_000, available_bytes: 0 });
-        let full = NodeStats { space, ..NodeStats::default() };
-        let plan = predict(&add(&three, ""), &three.nodes.keys().map(|id| (*id, full)).collect(), 1_000);
+        let full = DriveStats { space, ..DriveStats::default() };
+        let plan = predict(&add(&three, ""), &three.drives.keys().map(|id| (*id, full)).collect(), 1_000);
         assert!((700..800).contains(&plan.replicas_copied), "{plan:?}");
         let copied = plan.replicas_copied;
         assert_eq!((plan.copied_bytes, plan.seconds_min), (1_000 * copied as u64, copied as u64));
         assert_eq!(
-            (plan.nodes[3].pgs_before, plan.nodes[3].pgs_after, plan.replicas_total),
+            (plan.drives[3].pgs_before, plan.drives[3].pgs_after, plan.replicas_total),
             (0, copied, 3_000)
         );
-        let refused = apply(&three, &[MapChange::SetState(NodeId(1), NodeState::Leaving)]);
+        let refused = apply(&three, &[MapChange::SetState(DriveId(1), DriveState::Leaving)]);
         assert!(refused.is_err_and(|why| why.contains("2 storage nodes would remain")));
     }
 }

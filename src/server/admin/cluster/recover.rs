@@ -16,10 +16,10 @@ use stria_base::PgId;
 use stria_http::Query;
 use stria_meta::{
     Command, Consensus, ControlError,
-    recovery::{RecoverError, buckets_using, without_lost_nodes},
+    recovery::{RecoverError, buckets_using, without_lost_drives},
 };
 use stria_peer::clock;
-use stria_placement::{MapChange, NodeId, NodeState, PgSurvivor, Recovery};
+use stria_placement::{DriveId, DriveState, MapChange, PgSurvivor, Recovery};
 use stria_supervisor::disaster::{CopyQuality, SurvivingCopy, best_survivor, has_lost_replica, keeps_quorum};
 use tokio::{
     task::JoinSet,
@@ -63,7 +63,7 @@ pub(super) async fn recover(
     shows_keys: bool,
 ) -> AdminResponse {
     let ids = String::from_utf8_lossy(&query.get("lost").ok().flatten().unwrap_or_default()).into_owned();
-    let lost = ids.split(',').filter(|id| !id.is_empty()).map(|id| id.parse().map(NodeId));
+    let lost = ids.split(',').filter(|id| !id.is_empty()).map(|id| id.parse().map(DriveId));
     let lost = match lost.collect::<Result<Vec<_>, _>>() {
         Ok(lost) if !lost.is_empty() => Some(lost),
         Ok(_) if signature.is_none() => None,
@@ -103,24 +103,27 @@ impl RecoveryPlan {
     ///
     /// # Errors
     /// See [`RecoverError`].
-    pub async fn new(cluster: &ClusterHandle, lost: Option<&[NodeId]>) -> Result<Self, RecoverError> {
+    pub async fn new(cluster: &ClusterHandle, lost: Option<&[DriveId]>) -> Result<Self, RecoverError> {
         let state = cluster.raft.confirmed_state().await.ok_or(RecoverError::NoQuorum)?;
         let mut reachable = cluster.connections.with_table(|table| table.reachable(clock::mono_now()));
-        reachable.insert(cluster.node);
-        let down =
-            state.cluster.nodes.iter().filter(|(_, node)| !node.is_up && node.state != NodeState::Removed);
+        reachable.insert(cluster.drive);
+        let down = state
+            .cluster
+            .drives
+            .iter()
+            .filter(|(_, drive)| !drive.is_up && drive.state != DriveState::Removed);
         let down = down.map(|(id, _)| *id).filter(|id| !reachable.contains(id));
-        let lost = lost.map_or_else(|| down.collect(), <[NodeId]>::to_vec);
-        let map = without_lost_nodes(&state.cluster, &lost)?;
-        if let Some(id) = lost.iter().find(|id| state.cluster.nodes[id].is_up || reachable.contains(id)) {
+        let lost = lost.map_or_else(|| down.collect(), <[DriveId]>::to_vec);
+        let map = without_lost_drives(&state.cluster, &lost)?;
+        if let Some(id) = lost.iter().find(|id| state.cluster.drives[id].is_up || reachable.contains(id)) {
             return Err(RecoverError::Alive(*id));
         }
-        let survivors = || map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
-        if let Some((id, _)) = survivors().find(|(id, node)| !node.is_up || !reachable.contains(id)) {
+        let survivors = || map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
+        if let Some((id, _)) = survivors().find(|(id, drive)| !drive.is_up || !reachable.contains(id)) {
             return Err(RecoverError::Unreachable(*id));
         }
-        let storage: Vec<NodeId> =
-            survivors().filter(|(_, node)| node.state != NodeState::Witness).map(|(id, _)| *id).collect();
+        let storage: Vec<DriveId> =
+            survivors().filter(|(_, drive)| drive.state != DriveState::Witness).map(|(id, _)| *id).collect();
         let (mut change, mut pgs) = (Recovery { lost: lost.clone(), survivors: Vec::new() }, Vec::new());
         let mut unconfirmed = BTreeSet::new();
         for (pg, mapping) in (0..).zip(&map.pgs).filter(|(_, mapping)| has_lost_replica(&map, mapping)) {
@@ -130,18 +133,18 @@ impl RecoveryPlan {
             }
             // A former replica may still have a copy.
             let all = copies(cluster, PgId(pg), storage.iter()).await?;
-            let (node, quality) = best_survivor(mapping, &all).ok_or(RecoverError::NoSurvivor)?;
-            let is_current = map.sync.is_in_sync(node) && mapping.last_acting.contains(&node);
+            let (drive, quality) = best_survivor(mapping, &all).ok_or(RecoverError::NoSurvivor)?;
+            let is_current = map.sync.is_in_sync(drive) && mapping.last_acting.contains(&drive);
             let loss = match quality {
-                CopyQuality::Complete if is_current && all[&node].is_confirmed => PgLoss::Nothing,
-                CopyQuality::Complete if mapping.includes(node) => PgLoss::LatestWrites,
+                CopyQuality::Complete if is_current && all[&drive].is_confirmed => PgLoss::Nothing,
+                CopyQuality::Complete if mapping.includes(drive) => PgLoss::LatestWrites,
                 CopyQuality::Complete => PgLoss::WritesSinceMove,
                 CopyQuality::Partial => PgLoss::SomeObjects,
                 CopyQuality::Empty => PgLoss::AllObjects,
             };
-            unconfirmed.extend((!all[&node].is_confirmed).then_some(node.0));
-            change.survivors.push(PgSurvivor { pg, epoch: mapping.epoch, node });
-            pgs.push(RecoveredPg { pg, survivor: Some(node.0), loss });
+            unconfirmed.extend((!all[&drive].is_confirmed).then_some(drive.0));
+            change.survivors.push(PgSurvivor { pg, epoch: mapping.epoch, drive });
+            pgs.push(RecoveredPg { pg, survivor: Some(drive.0), loss });
         }
         let buckets = buckets_using(&state, pgs.iter().map(|it| it.pg));
         let damage = super::erasure::damage(cluster).await.ok();
@@ -173,17 +176,17 @@ impl RecoveryPlan {
 async fn copies(
     cluster: &ClusterHandle,
     pg: PgId,
-    nodes: impl Iterator<Item = &NodeId>,
-) -> Result<BTreeMap<NodeId, SurvivingCopy>, RecoverError> {
+    drives: impl Iterator<Item = &DriveId>,
+) -> Result<BTreeMap<DriveId, SurvivingCopy>, RecoverError> {
     let mut requests = JoinSet::new();
-    for &node in nodes {
+    for &drive in drives {
         let cluster = cluster.clone();
         requests.spawn(async move {
-            let status = timeout(STATUS_TIMEOUT, replica_status(&cluster, node, pg)).await.ok().flatten();
-            let status = status.ok_or(node)?;
+            let status = timeout(STATUS_TIMEOUT, replica_status(&cluster, drive, pg)).await.ok().flatten();
+            let status = status.ok_or(drive)?;
             let (is_complete, is_confirmed) = (status.is_complete, status.is_confirmed);
-            Ok((node, SurvivingCopy { last_seq: status.last_seq, is_complete, is_confirmed }))
+            Ok((drive, SurvivingCopy { last_seq: status.last_seq, is_complete, is_confirmed }))
         });
     }
-    requests.join_all().await.into_iter().collect::<Result<_, NodeId>>().map_err(RecoverError::Unreachable)
+    requests.join_all().await.into_iter().collect::<Result<_, DriveId>>().map_err(RecoverError::Unreachable)
 }

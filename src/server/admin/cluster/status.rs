@@ -8,8 +8,8 @@ use std::{
 use stria_api::{cluster::ClusterStatus, operations::FailuresTolerated, summary::summarize};
 use stria_meta::recovery::buckets_using;
 use stria_peer::clock;
-use stria_placement::{ClusterMap, DomainLevel, FailureDomains, NODE_ID_STRIDE, NodeId, NodeState};
-use stria_supervisor::{NodeStats, node_stats, tolerance::Quorums};
+use stria_placement::{ClusterMap, DRIVE_ID_STRIDE, DomainLevel, DriveId, DriveState, FailureDomains};
+use stria_supervisor::{DriveStats, drive_stats, tolerance::Quorums};
 
 use super::ClusterHandle;
 
@@ -20,18 +20,18 @@ pub(crate) fn current_map(cluster: &ClusterHandle) -> Arc<ClusterMap> {
     let mut map = cluster.state().cluster.clone();
     if cluster.lease.has_quorum() {
         let reachable = cluster.connections.with_table(|table| table.reachable(clock::mono_now()));
-        let host = NodeId(cluster.node.0 % NODE_ID_STRIDE);
-        let is_absent = |id: &NodeId| id.belongs_to(host) && *id != cluster.node && !reachable.contains(id);
-        let up = map.nodes.iter().filter(|(_, node)| node.is_up && node.state != NodeState::Removed);
+        let host = DriveId(cluster.drive.0 % DRIVE_ID_STRIDE);
+        let is_absent = |id: &DriveId| id.belongs_to(host) && *id != cluster.drive && !reachable.contains(id);
+        let up = map.drives.iter().filter(|(_, drive)| drive.is_up && drive.state != DriveState::Removed);
         for id in Vec::from_iter(up.map(|(id, _)| *id).filter(is_absent)) {
-            Arc::make_mut(&mut map).nodes.entry(id).and_modify(|node| node.is_up = false);
+            Arc::make_mut(&mut map).drives.entry(id).and_modify(|drive| drive.is_up = false);
         }
     } else {
         let peers = cluster.connections.table().peers;
-        let stats = node_stats(&peers, cluster.node, cluster.local_stats(), clock::mono_now());
-        for (id, node) in &mut Arc::make_mut(&mut map).nodes {
+        let stats = drive_stats(&peers, cluster.drive, cluster.local_stats(), clock::mono_now());
+        for (id, drive) in &mut Arc::make_mut(&mut map).drives {
             let works = stats.get(id).is_some_and(|stats| !stats.is_drive_hung());
-            node.is_up = works && (node.is_up || *id == cluster.node);
+            drive.is_up = works && (drive.is_up || *id == cluster.drive);
         }
     }
     map
@@ -43,21 +43,21 @@ pub fn cluster_status(cluster: &ClusterHandle) -> ClusterStatus {
     let (map, raft, peers) = (current_map(cluster), cluster.raft_status(), cluster.connections.table().peers);
     // A partitioned node may still know a former leader.
     let leader = raft.leader.filter(|_| cluster.lease.has_quorum());
-    let mut stats = node_stats(&peers, cluster.node, cluster.stats.total(), clock::mono_now());
+    let mut stats = drive_stats(&peers, cluster.drive, cluster.stats.total(), clock::mono_now());
     // Without a quorum, the primaries do not learn of failures.
-    let count_up = |map: &ClusterMap| map.storage_nodes().filter(|(_, node)| node.is_up).count();
+    let count_up = |map: &ClusterMap| map.storage_drives().filter(|(_, drive)| drive.is_up).count();
     let unnoticed = count_up(&cluster.state().cluster).saturating_sub(count_up(&map));
     for (id, stats) in &mut stats {
         stats.erasure.assume_failures(if leader.is_none() { unnoticed } else { 0 });
         stats.is_full |= peers.get(id).map_or(raft.is_disk_full, |peer| peer.heartbeat.is_metadata_full);
     }
     let mut status = summarize(&map, &stats, leader);
-    let skew_ms = clock::skew_ms(cluster.node, &peers);
-    for node in &mut status.nodes {
-        node.clock_offset_seconds = skew_ms.get(&NodeId(node.node)).map(|ms| *ms as f64 / 1e3);
+    let skew_ms = clock::skew_ms(cluster.drive, &peers);
+    for drive in &mut status.drives {
+        drive.clock_offset_seconds = skew_ms.get(&DriveId(drive.drive_id)).map(|ms| *ms as f64 / 1e3);
     }
     ClusterStatus {
-        reported_by: cluster.node.0,
+        reported_by: cluster.drive.0,
         voters: raft.voters.iter().map(|id| id.0).collect(),
         unavailable_buckets: buckets_using(&cluster.state(), status.unavailable_pgs.iter().copied()),
         failures_tolerated: failures_tolerated(&map, &raft.voters, &stats),
@@ -72,15 +72,15 @@ pub fn cluster_status(cluster: &ClusterHandle) -> ClusterStatus {
 /// if those are larger. Only the nodes in `stats` count as working.
 pub(super) fn failures_tolerated(
     map: &ClusterMap,
-    voters: &BTreeSet<NodeId>,
-    stats: &BTreeMap<NodeId, NodeStats>,
+    voters: &BTreeSet<DriveId>,
+    stats: &BTreeMap<DriveId, DriveStats>,
 ) -> Vec<FailuresTolerated> {
     let quorums = Quorums::new(map, voters, stats);
     let larger = Some(FailureDomains::of(map).level()).filter(|level| *level < DomainLevel::Host);
     let of_level = |level| {
         let tolerance = quorums.tolerance(&FailureDomains::at(map, level));
-        let domain = if level == DomainLevel::Node { "drive".to_owned() } else { level.to_string() };
+        let domain = if level == DomainLevel::Drive { "drive".to_owned() } else { level.to_string() };
         FailuresTolerated { domain, service: tolerance.service, data: tolerance.data }
     };
-    [DomainLevel::Node, DomainLevel::Host].into_iter().chain(larger).map(of_level).collect()
+    [DomainLevel::Drive, DomainLevel::Host].into_iter().chain(larger).map(of_level).collect()
 }

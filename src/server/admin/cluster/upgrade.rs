@@ -9,16 +9,16 @@ use std::{
 };
 
 use hyper::StatusCode;
-use stria_api::operations::{NodeVersion, UpgradePhase, UpgradeStatus};
+use stria_api::operations::{DriveVersion, UpgradePhase, UpgradeStatus};
 use stria_datadir::{
     DataDirError,
     upgrade::{read_hold, write_hold},
 };
 use stria_peer::clock::mono_now;
-use stria_placement::{MapChange, NodeName, VersionChange, version_max};
+use stria_placement::{DriveName, MapChange, VersionChange, version_max};
 use stria_supervisor::upgrade::newest_versions;
 
-use super::{AdminResponse, ClusterHandle, execute_checked, node_ids, text_response};
+use super::{AdminResponse, ClusterHandle, drive_ids, execute_checked, text_response};
 
 /// The protocol version whose automatic finalization is suspended. Clones share it.
 #[derive(Clone)]
@@ -65,7 +65,7 @@ impl UpgradeHold {
 /// Returns the progress of the upgrade to the newest version that any node supports.
 pub(super) fn status(cluster: &ClusterHandle) -> UpgradeStatus {
     let (map, peers, now) = (cluster.state().cluster.clone(), cluster.connections.table().peers, mono_now());
-    let versions = newest_versions(&map, &peers, cluster.node, version_max(), now);
+    let versions = newest_versions(&map, &peers, cluster.drive, version_max(), now);
     let newest = versions.values().flatten().copied().fold(version_max().max(map.version.required), u16::max);
     // A node of the older release does not adopt the hold of its peers.
     let of_peers = peers.values().filter_map(|peer| peer.heartbeat.upgrade_hold).max();
@@ -74,7 +74,9 @@ pub(super) fn status(cluster: &ClusterHandle) -> UpgradeStatus {
     let outdated = Vec::from_iter(outdated.map(|(id, _)| *id));
     let (phase, waiting_for) = match () {
         () if map.version.active >= newest => (UpgradePhase::Complete, Vec::new()),
-        () if map.version.required > map.version.active => (UpgradePhase::Finalizing, map.unprepared_nodes()),
+        () if map.version.required > map.version.active => {
+            (UpgradePhase::Finalizing, map.unprepared_drives())
+        }
         () if outdated.is_empty() => (UpgradePhase::Ready, outdated),
         () => (UpgradePhase::Upgrading, outdated),
     };
@@ -83,12 +85,12 @@ pub(super) fn status(cluster: &ClusterHandle) -> UpgradeStatus {
         newest_version: newest,
         phase,
         is_held: held > Some(map.version.required),
-        waiting_for: node_ids(&waiting_for),
-        nodes: versions
+        waiting_for: drive_ids(&waiting_for),
+        drives: versions
             .into_iter()
-            .map(|(id, newest_version)| NodeVersion {
-                node: id.0,
-                name: NodeName::of(&map, id),
+            .map(|(id, newest_version)| DriveVersion {
+                drive_id: id.0,
+                name: DriveName::of(&map, id),
                 newest_version,
             })
             .collect(),

@@ -3,10 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use stria_gateway::context::lease::MetadataLease;
-use stria_meta::{Command, Consensus, ControlError, LeaseBasis, SingleNode, Snapshot};
+use stria_meta::{Command, Consensus, ControlError, LeaseBasis, LocalConsensus, Snapshot};
 use tokio::{sync::watch, time::timeout};
 
-use super::local_drive::ServerNode;
+use super::local_drive::ServerDrive;
 use crate::admin::cluster::ClusterHandle;
 
 /// Longest time that a graceful shutdown waits for other nodes to take over primaries.
@@ -15,9 +15,9 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(6);
 /// The [`Consensus`] implementation of a standalone server or of a cluster node.
 pub enum ControlPlane {
     /// The server is standalone.
-    Single(SingleNode),
+    Single(LocalConsensus),
     /// The server is a node of a cluster.
-    Cluster(Box<ServerNode>),
+    Cluster(Box<ServerDrive>),
 }
 
 impl ControlPlane {
@@ -26,7 +26,7 @@ impl ControlPlane {
     pub fn cluster_handle(&self) -> Option<ClusterHandle> {
         match self {
             Self::Single(_) => None,
-            Self::Cluster(node) => Some(node.cluster.clone()),
+            Self::Cluster(drive) => Some(drive.cluster.clone()),
         }
     }
 
@@ -35,7 +35,7 @@ impl ControlPlane {
     pub fn lease(&self) -> MetadataLease {
         match self {
             Self::Single(_) => MetadataLease::new(None, Default::default()),
-            Self::Cluster(node) => node.cluster.lease.clone(),
+            Self::Cluster(drive) => drive.cluster.lease.clone(),
         }
     }
 
@@ -45,9 +45,9 @@ impl ControlPlane {
     pub fn creates_first_account(&self) -> bool {
         match self {
             Self::Single(_) => true,
-            Self::Cluster(node) => {
-                let map = node.cluster.raft.snapshots().borrow().cluster.clone();
-                map.nodes.keys().next() == Some(&node.cluster.node)
+            Self::Cluster(drive) => {
+                let map = drive.cluster.raft.snapshots().borrow().cluster.clone();
+                map.drives.keys().next() == Some(&drive.cluster.drive)
             }
         }
     }
@@ -56,63 +56,63 @@ impl ControlPlane {
 impl Consensus for ControlPlane {
     async fn propose(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
         match self {
-            Self::Single(node) => node.propose(command).await,
-            Self::Cluster(node) => node.cluster.raft.propose(command).await,
+            Self::Single(drive) => drive.propose(command).await,
+            Self::Cluster(drive) => drive.cluster.raft.propose(command).await,
         }
     }
 
     fn snapshots(&self) -> watch::Receiver<Arc<Snapshot>> {
         match self {
-            Self::Single(node) => node.snapshots(),
-            Self::Cluster(node) => node.cluster.raft.snapshots(),
+            Self::Single(drive) => drive.snapshots(),
+            Self::Cluster(drive) => drive.cluster.raft.snapshots(),
         }
     }
 
     fn published(&self) -> watch::Sender<u64> {
         match self {
-            Self::Single(node) => node.published(),
-            Self::Cluster(node) => node.cluster.raft.published(),
+            Self::Single(drive) => drive.published(),
+            Self::Cluster(drive) => drive.cluster.raft.published(),
         }
     }
 
     async fn confirmed_state(&self) -> Option<Arc<Snapshot>> {
         match self {
-            Self::Single(node) => node.confirmed_state().await,
-            Self::Cluster(node) => node.cluster.raft.confirmed_state().await,
+            Self::Single(drive) => drive.confirmed_state().await,
+            Self::Cluster(drive) => drive.cluster.raft.confirmed_state().await,
         }
     }
 
     async fn renew_lease(&self) -> Option<LeaseBasis> {
         match self {
-            Self::Single(node) => node.renew_lease().await,
-            Self::Cluster(node) => node.cluster.raft.renew_lease().await,
+            Self::Single(drive) => drive.renew_lease().await,
+            Self::Cluster(drive) => drive.cluster.raft.renew_lease().await,
         }
     }
 
     async fn scrub(&self) -> Result<(), ControlError> {
         match self {
-            Self::Single(node) => node.scrub().await,
-            Self::Cluster(node) => node.cluster.raft.scrub().await,
+            Self::Single(drive) => drive.scrub().await,
+            Self::Cluster(drive) => drive.cluster.raft.scrub().await,
         }
     }
 
     async fn propagate(&self) -> Result<(), ControlError> {
         match self {
-            Self::Single(node) => node.propagate().await,
-            Self::Cluster(node) => node.cluster.raft.propagate().await,
+            Self::Single(drive) => drive.propagate().await,
+            Self::Cluster(drive) => drive.cluster.raft.propagate().await,
         }
     }
 
     async fn release_lease(&self) {
-        if let Self::Cluster(node) = self {
-            node.cluster.raft.release_lease().await;
+        if let Self::Cluster(drive) = self {
+            drive.cluster.raft.release_lease().await;
         }
     }
 
     async fn step_down(&self) {
-        if let Self::Cluster(node) = self {
-            let _ = timeout(HANDOVER_TIMEOUT, node.hand_over_primaries()).await;
-            node.cluster.raft.transfer_leadership().await;
+        if let Self::Cluster(drive) = self {
+            let _ = timeout(HANDOVER_TIMEOUT, drive.hand_over_primaries()).await;
+            drive.cluster.raft.transfer_leadership().await;
         }
     }
 }

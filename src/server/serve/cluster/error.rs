@@ -1,12 +1,12 @@
 //! Errors that keep a node from joining its cluster, or from staying in it.
 
 use stria_peer::{AttachError, join::RedeemError};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_supervisor::{ExitReason, bootstrap::BootstrapError};
 
 /// The reason why a node that has started must stop.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NodeFailure {
+pub enum DriveFailure {
     /// The node recovers if it is started again after [`set_aside`](super::integrity::set_aside).
     #[error("this node's metadata is corrupt: {0}")]
     MetadataCorrupt(String),
@@ -43,7 +43,7 @@ pub enum JoinError {
     #[error(
         "this data directory belongs to node {0} of a cluster and cannot run standalone; pass --node-id {0}, and --seeds unless the node joined with a token"
     )]
-    MissingClusterOptions(NodeId),
+    MissingClusterOptions(DriveId),
     /// Neither the options nor the cluster map give the address of any other node.
     #[error(
         "no addresses of other nodes are known; pass a join token with --cluster-token, or list all nodes with --seeds"
@@ -53,7 +53,7 @@ pub enum JoinError {
     #[error(
         "this data directory is a copy of node {0}, taken while it was running or after a crash, and may lack acknowledged writes; start the original, or start a replacement with a new node id and an empty data directory, then run `stria cluster remove-node {0}`"
     )]
-    CopiedDataDirectory(NodeId),
+    CopiedDataDirectory(DriveId),
     /// The volumes have epochs or buckets that the cluster does not know; the text names one.
     #[error(
         "the cluster's metadata is older than the volumes: {0}\nhint: put the newest directories of all drives back, or run `stria restore` on a new store; do not erase the volumes. See \"Metadata that is older than the volumes\" in docs/how-to/recover-from-failures.md"
@@ -63,7 +63,7 @@ pub enum JoinError {
     #[error(
         "this data directory belongs to node {0}; pass --node-id {0} or use another --data directory. If the cluster rejected that id at the first start, empty the directory"
     )]
-    WrongNodeId(NodeId),
+    WrongDriveId(DriveId),
     /// A new cluster would be created with a secret that can be guessed.
     #[error(
         "the secret of a new cluster must be 32 random bytes in hex or base64; generate one with `openssl rand -hex 32`. To join an existing cluster that has this secret, start its other nodes first"
@@ -80,7 +80,7 @@ pub enum JoinError {
     Attach(#[from] AttachError),
     /// The node failed before it had joined.
     #[error(transparent)]
-    Failed(#[from] NodeFailure),
+    Failed(#[from] DriveFailure),
     /// The caller cancelled the start.
     #[error("the node was stopped before it had joined its cluster")]
     Cancelled,

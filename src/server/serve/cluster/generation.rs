@@ -19,12 +19,12 @@ pub(super) async fn watch(cluster: &ClusterHandle) {
         cluster.connections.next_tick().await;
         // Read the position first, so that it is not newer than the generation.
         let (applied, generation) = (cluster.raft.applied(), cluster.state().cluster.generation);
-        let excludes_this_node =
-            |peer: &Peer| is_superseded(cluster.node, generation, applied, &peer.heartbeat);
-        if cluster.connections.with_table(|table| table.peers.values().any(excludes_this_node)) {
+        let excludes_this_drive =
+            |peer: &Peer| is_superseded(cluster.drive, generation, applied, &peer.heartbeat);
+        if cluster.connections.with_table(|table| table.peers.values().any(excludes_this_drive)) {
             return;
         }
-        if generation.is_pending && cluster.raft_status().leader == Some(cluster.node) {
+        if generation.is_pending && cluster.raft_status().leader == Some(cluster.drive) {
             let recover = async { RecoveryPlan::new(cluster, Some(&[])).await?.commit(cluster).await };
             match recover.await {
                 Ok(report) => tracing::warn!(pgs = report.pgs.len(), "completed the disaster recovery"),

@@ -10,7 +10,7 @@
 use std::{collections::BTreeSet, fs, io, path::Path};
 
 use stria_meta::DATA_FILE;
-use stria_placement::{NodeId, NodeState};
+use stria_placement::{DriveId, DriveState};
 use stria_supervisor::{RaftFailure, integrity::compare_digests};
 
 use crate::admin::cluster::ClusterHandle;
@@ -37,7 +37,7 @@ pub(super) async fn monitor(cluster: &ClusterHandle) -> String {
         let before = cluster.diverged_peers.borrow().clone();
         let mut diverged = comparison.diverged(&before);
         diverged.retain(|id| {
-            cluster.state().cluster.nodes.get(id).is_some_and(|node| node.state != NodeState::Removed)
+            cluster.state().cluster.drives.get(id).is_some_and(|drive| drive.state != DriveState::Removed)
         });
         if diverged != before {
             log_divergence(&diverged, &raft.voters);
@@ -46,15 +46,15 @@ pub(super) async fn monitor(cluster: &ClusterHandle) -> String {
     }
 }
 
-fn log_divergence(diverged: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) {
-    let nodes = Vec::from_iter(diverged.iter().map(|node| node.0));
+fn log_divergence(diverged: &BTreeSet<DriveId>, voters: &BTreeSet<DriveId>) {
+    let drives = Vec::from_iter(diverged.iter().map(|drive| drive.0));
     if diverged.is_empty() {
         tracing::info!("all peers have the same metadata again");
     } else if 2 * voters.difference(diverged).count() > voters.len() {
-        tracing::warn!(?nodes, "peers have different metadata; a node that a majority outvotes recovers it");
+        tracing::warn!(?drives, "peers have different metadata; a node that a majority outvotes recovers it");
     } else {
         tracing::error!(
-            ?nodes,
+            ?drives,
             "peers have different metadata, and no majority can repair it; see \"Corrupt metadata\" in docs/how-to/recover-from-failures.md"
         );
     }

@@ -10,8 +10,8 @@ use stria_base::{Credentials, Secret, hash::hash64};
 use stria_config::ClusterConfig;
 use stria_datadir::{DataDir, DataDirError, read_credentials, read_file};
 use stria_peer::{
-    Cancellation, NodePort, block_on_and_shut_down, drive_key::NodeKey, identity::Identity, join::JoinBundle,
-    secret, trust::Distrust,
+    Cancellation, PeerPort, block_on_and_shut_down, drive_key::DriveKey, identity::Identity,
+    join::JoinBundle, secret, trust::Distrust,
 };
 use stria_placement::MapError;
 use stria_sse::RootKeys;
@@ -79,8 +79,8 @@ pub fn write_bundle(directory: &DataDir, bundle: &JoinBundle) -> Result<(), Data
 /// is in use, or the wait is cancelled.
 pub fn fetch_bundle(
     config: &ClusterConfig,
-    key: &NodeKey,
-    port: &NodePort,
+    key: &DriveKey,
+    port: &PeerPort,
     cancellation: &Cancellation,
 ) -> Result<Option<JoinBundle>, ServeError> {
     let of_sibling = || port.sibling_bundle().filter(|(secret, _)| secret == config.secret());
@@ -92,17 +92,17 @@ pub fn fetch_bundle(
                 return Ok(Some(bundle));
             }
             let fetched =
-                stria_peer::join::fetch_bundle(find_hosts(config).await?, &identity, config.node, key).await;
+                stria_peer::join::fetch_bundle(find_hosts(config).await?, &identity, config.id, key).await;
             let bundle = fetched.clone().unwrap_or(None).or_else(|| of_sibling().map(|(_, bundle)| bundle));
             if bundle.is_some() {
                 return Ok(bundle);
             }
-            if port.options().initial_nodes.contains(&config.node) {
+            if port.options().initial_drives.contains(&config.id) {
                 return Ok(fetched.map_err(explain_refusal)?);
             }
             if logged_at.elapsed() >= LOG_INTERVAL {
                 logged_at = Instant::now();
-                tracing::warn!(node = %config.node, "waiting for a running node of the cluster to provide its keys");
+                tracing::warn!(drive_id = %config.id, "waiting for a running node of the cluster to provide its keys");
             }
             sleep(RETRY_INTERVAL).await;
         }
@@ -113,7 +113,7 @@ fn explain_refusal(refusal: Distrust) -> JoinError {
     match refusal {
         Distrust::Removed(_) => BootstrapError::from(MapError::Removed).into(),
         Distrust::DifferentKey(_) => BootstrapError::from(MapError::DifferentStore).into(),
-        Distrust::NoNode | Distrust::NeedsToken(_) => JoinError::Refused(refusal),
+        Distrust::NoDrive | Distrust::NeedsToken(_) => JoinError::Refused(refusal),
     }
 }
 
@@ -140,8 +140,8 @@ async fn find_hosts(config: &ClusterConfig) -> Result<Vec<String>, ServeError> {
 /// If the token is rejected, no node responds, or the wait is cancelled.
 pub fn redeem_token(
     config: &ClusterConfig,
-    key: &NodeKey,
-    port: &NodePort,
+    key: &DriveKey,
+    port: &PeerPort,
     cancellation: &Cancellation,
 ) -> Result<Option<(Secret, JoinBundle)>, ServeError> {
     let Some(token) = &config.token else { return Ok(None) };
@@ -149,7 +149,7 @@ pub fn redeem_token(
         return Ok(Some(admitted));
     }
     block_on(cancellation, async {
-        match stria_peer::join::redeem_token(token, &config.seeds, config.node, key).await {
+        match stria_peer::join::redeem_token(token, &config.seeds, config.id, key).await {
             Ok(redeemed) => Ok(Some(redeemed)),
             Err(error) if config.secret.is_none() => Err(JoinError::Token(error).into()),
             Err(error) => {

@@ -7,33 +7,33 @@ use std::sync::{
 };
 
 use stria_base::PgId;
-use stria_meta::{Command, Snapshot, raft::LocalNodes};
+use stria_meta::{Command, Snapshot, raft::LocalDrives};
 use stria_meta::{Consensus, raft::RaftTransport};
 use stria_peer::{
-    LocalNode, MessageKind, PeerConnections, PendingResponse, clock::mono_now, drive_key::NodeKey,
+    LocalDrive, MessageKind, PeerConnections, PendingResponse, clock::mono_now, drive_key::DriveKey,
 };
-use stria_placement::{ClusterMap, NodeId};
-use stria_placement::{MapChange, Node, NodeState};
+use stria_placement::{ClusterMap, DriveId};
+use stria_placement::{Drive, DriveState, MapChange};
 use stria_supervisor::HEARTBEAT_INTERVAL;
 use stria_supervisor::{Heartbeat, Peer, RaftStatus, TransportError, reachable_peers};
 use tokio::time::sleep;
 
-use super::member_record::NodeRecord;
+use super::member_record::MemberRecord;
 use crate::admin::cluster::ClusterHandle;
 
-/// A node's implementation of [`LocalNode`]. Clones share their state.
+/// A node's implementation of [`LocalDrive`]. Clones share their state.
 #[derive(Clone)]
-pub struct ServerNode {
+pub struct ServerDrive {
     pub cluster: ClusterHandle,
     /// Set once the bootstrap checks allow this node to respond to Raft requests.
     pub is_raft_enabled: Arc<AtomicBool>,
     /// Set when a graceful shutdown begins.
     pub is_stopping: Arc<AtomicBool>,
-    record: NodeRecord,
+    record: MemberRecord,
 }
 
-impl ServerNode {
-    pub fn new(cluster: ClusterHandle, record: NodeRecord) -> Self {
+impl ServerDrive {
+    pub fn new(cluster: ClusterHandle, record: MemberRecord) -> Self {
         Self { cluster, is_raft_enabled: Arc::default(), is_stopping: Arc::default(), record }
     }
 
@@ -46,13 +46,13 @@ impl ServerNode {
     /// then peer with this node at once, instead of waiting for its leases to expire as after a
     /// crash.
     pub async fn hand_over_primaries(&self) {
-        let (raft, node) = (&self.cluster.raft, self.cluster.node);
+        let (raft, drive) = (&self.cluster.raft, self.cluster.drive);
         let has_primaries_to_move = |state: &Arc<Snapshot>| {
-            let can_take_over = |(id, other): (&NodeId, &Node)| {
-                *id != node && other.is_up && matches!(other.state, NodeState::Active | NodeState::Drained)
+            let can_take_over = |(id, other): (&DriveId, &Drive)| {
+                *id != drive && other.is_up && matches!(other.state, DriveState::Active | DriveState::Drained)
             };
-            state.cluster.nodes.iter().any(can_take_over)
-                && state.cluster.pgs.iter().any(|mapping| mapping.primary == node)
+            state.cluster.drives.iter().any(can_take_over)
+                && state.cluster.pgs.iter().any(|mapping| mapping.primary == drive)
         };
         let mut states = raft.snapshots();
         if !has_primaries_to_move(&states.borrow()) {
@@ -62,7 +62,7 @@ impl ServerNode {
         // Wait until the leader has seen in a heartbeat that this node stopped serving. Otherwise
         // it would mark the node up again after the shutdown announcement.
         sleep(HEARTBEAT_INTERVAL * 2).await;
-        let shutdown = MapChange::Shutdown { node, incarnation: self.record.incarnation };
+        let shutdown = MapChange::Shutdown { drive, incarnation: self.record.incarnation };
         let _ = raft.propose(Command::Cluster(shutdown)).await;
         let _ = states.wait_for(|state| !has_primaries_to_move(state)).await;
         // Stay up while the new primaries peer with this node.
@@ -70,7 +70,7 @@ impl ServerNode {
     }
 }
 
-impl LocalNode for ServerNode {
+impl LocalDrive for ServerDrive {
     fn heartbeat(&self) -> Heartbeat {
         // Read the position first, so that it is not newer than the generation.
         let (applied, status) = (self.cluster.raft.applied(), self.cluster.raft.status());
@@ -89,7 +89,7 @@ impl LocalNode for ServerNode {
             stats: self.cluster.local_stats(),
             digests: self.cluster.raft.digests(),
             is_metadata_full: raft.is_disk_full,
-            voters: (raft.leader == Some(self.record.node)).then_some(raft.voters),
+            voters: (raft.leader == Some(self.record.drive)).then_some(raft.voters),
             upgrade_hold: self.cluster.upgrade_hold.version(),
             ..Heartbeat::default()
         }
@@ -99,7 +99,7 @@ impl LocalNode for ServerNode {
         self.cluster.state().cluster.clone()
     }
 
-    fn key(&self) -> &NodeKey {
+    fn key(&self) -> &DriveKey {
         &self.record.key
     }
 
@@ -129,23 +129,23 @@ impl LocalNode for ServerNode {
 #[derive(Clone)]
 pub(super) struct PeerRaftTransport {
     pub connections: PeerConnections,
-    pub local_nodes: LocalNodes,
+    pub local_drives: LocalDrives,
 }
 
 impl RaftTransport for PeerRaftTransport {
-    async fn call(&self, node: NodeId, request: Vec<u8>) -> Result<Vec<u8>, TransportError> {
-        self.connections.call(node, MessageKind::Raft, request).await
+    async fn call(&self, drive: DriveId, request: Vec<u8>) -> Result<Vec<u8>, TransportError> {
+        self.connections.call(drive, MessageKind::Raft, request).await
     }
 
-    fn local_nodes(&self) -> Option<LocalNodes> {
-        Some(self.local_nodes.clone())
+    fn local_drives(&self) -> Option<LocalDrives> {
+        Some(self.local_drives.clone())
     }
 
-    fn is_local(&self, node: NodeId) -> bool {
-        self.connections.is_local(node)
+    fn is_local(&self, drive: DriveId) -> bool {
+        self.connections.is_local(drive)
     }
 
-    fn peers(&self) -> Vec<NodeId> {
+    fn peers(&self) -> Vec<DriveId> {
         self.connections.with_table(|table| table.reachable(mono_now())).into_iter().collect()
     }
 
@@ -153,7 +153,7 @@ impl RaftTransport for PeerRaftTransport {
         self.connections.with_table(|table| {
             // The cluster continues without a bypassed node, which catches up once it has space.
             let is_bypassed =
-                |id, peer: &Peer| peer.heartbeat.nodes.get(&id).is_some_and(|it| it.space.is_bypassed);
+                |id, peer: &Peer| peer.heartbeat.drives.get(&id).is_some_and(|it| it.space.is_bypassed);
             reachable_peers(&table.peers, mono_now())
                 .any(|(id, peer)| peer.heartbeat.is_metadata_full && !is_bypassed(id, peer))
         })

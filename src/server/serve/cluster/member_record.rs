@@ -7,9 +7,9 @@
 
 use serde::{Deserialize, Serialize};
 use stria_config::ClusterConfig;
-use stria_datadir::{DataDir, DataDirError, NODE_FILE, drives::record::DRIVE_FILE, read_node};
-use stria_peer::{drive_key::NodeKey, secret};
-use stria_placement::NodeId;
+use stria_datadir::{DataDir, DataDirError, MEMBER_FILE, drives::record::DRIVE_FILE, read_member};
+use stria_peer::{drive_key::DriveKey, secret};
+use stria_placement::DriveId;
 
 use super::{JoinError, join::DerivedKeyIds};
 use crate::serve::{ServeError, outdated_metadata};
@@ -19,9 +19,10 @@ const BOOT_IDS_MAX: usize = 1_000;
 
 /// The contents of `node.json`. The serialized names are part of the on-disk format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeRecord {
+pub struct MemberRecord {
     /// The node's id.
-    pub node: NodeId,
+    #[serde(rename = "node")]
+    pub drive: DriveId,
     /// The number of the latest start, counting from 1.
     pub incarnation: u64,
     /// The unique id of this data directory in the cluster, as 32 hex digits. A store that the node
@@ -36,10 +37,10 @@ pub struct NodeRecord {
     /// Identifies the keys derived from the cluster secret with which the node was last started.
     pub derived: DerivedKeyIds,
     /// The key by which other hosts authenticate the node.
-    pub key: NodeKey,
+    pub key: DriveKey,
 }
 
-impl NodeRecord {
+impl MemberRecord {
     /// Returns the last incarnation that is known to be recorded in the cluster map, or 0 if there
     /// may be none.
     #[must_use]
@@ -62,13 +63,13 @@ impl NodeRecord {
         // node.
         let store = format!("{:032x}", stria_datadir::random_uuid());
         Ok(Self {
-            node: config.node,
+            drive: config.id,
             incarnation: 1,
             store,
             bootstraps_alone,
             boot_ids: Vec::new(),
             derived: DerivedKeyIds::default(),
-            key: NodeKey::default(),
+            key: DriveKey::default(),
         })
     }
 }
@@ -77,9 +78,9 @@ impl NodeRecord {
 ///
 /// # Errors
 /// If the file cannot be read.
-pub fn read_or_generate_key(directory: &DataDir) -> Result<NodeKey, DataDirError> {
-    let stored: Option<NodeRecord> = read_node(directory.path())?;
-    Ok(stored.map_or_else(NodeKey::random, |stored| stored.key))
+pub fn read_or_generate_key(directory: &DataDir) -> Result<DriveKey, DataDirError> {
+    let stored: Option<MemberRecord> = read_member(directory.path())?;
+    Ok(stored.map_or_else(DriveKey::random, |stored| stored.key))
 }
 
 /// Durably records a new incarnation and returns it. Returns `None` for a standalone server.
@@ -88,17 +89,21 @@ pub fn read_or_generate_key(directory: &DataDir) -> Result<NodeKey, DataDirError
 /// If the data directory does not match the cluster options, or on an I/O error.
 pub fn start_incarnation(
     directory: &DataDir,
-    member: Option<(&ClusterConfig, NodeKey)>,
-) -> Result<Option<NodeRecord>, ServeError> {
-    let stored: Option<NodeRecord> = read_node(directory.path())?;
+    member: Option<(&ClusterConfig, DriveKey)>,
+) -> Result<Option<MemberRecord>, ServeError> {
+    let stored: Option<MemberRecord> = read_member(directory.path())?;
     let Some((config, key)) = member else {
-        return stored.map_or(Ok(None), |stored| Err(JoinError::MissingClusterOptions(stored.node).into()));
+        return stored.map_or(Ok(None), |stored| Err(JoinError::MissingClusterOptions(stored.drive).into()));
     };
     let mut record = match stored {
-        Some(stored) if stored.node != config.node => return Err(JoinError::WrongNodeId(stored.node).into()),
-        Some(stored) if directory.is_copy() => return Err(JoinError::CopiedDataDirectory(stored.node).into()),
-        Some(stored) => NodeRecord { incarnation: stored.incarnation + 1, ..stored },
-        None => NodeRecord::first(directory, config)?,
+        Some(stored) if stored.drive != config.id => {
+            return Err(JoinError::WrongDriveId(stored.drive).into());
+        }
+        Some(stored) if directory.is_copy() => {
+            return Err(JoinError::CopiedDataDirectory(stored.drive).into());
+        }
+        Some(stored) => MemberRecord { incarnation: stored.incarnation + 1, ..stored },
+        None => MemberRecord::first(directory, config)?,
     };
     outdated_metadata::check_not_refused(directory.path(), &record)?;
     record.key = key;
@@ -126,7 +131,7 @@ pub fn start_incarnation(
         record.boot_ids.remove(1);
     }
     record.boot_ids.push(stria_datadir::random_uuid() as u64);
-    directory.write_node(&record)?;
+    directory.write_member(&record)?;
     Ok(Some(record))
 }
 
@@ -136,10 +141,10 @@ pub fn start_incarnation(
 ///
 /// # Errors
 /// If the file cannot be written.
-pub fn record_joined(directory: &DataDir, mut record: NodeRecord) -> Result<(), DataDirError> {
+pub fn record_joined(directory: &DataDir, mut record: MemberRecord) -> Result<(), DataDirError> {
     record.bootstraps_alone = false;
     record.boot_ids.drain(..record.boot_ids.len() - 1);
-    directory.write_node(&record)
+    directory.write_member(&record)
 }
 
 /// Makes a data directory standalone again after it failed to bootstrap a cluster.
@@ -147,7 +152,7 @@ pub fn record_joined(directory: &DataDir, mut record: NodeRecord) -> Result<(), 
 /// # Errors
 /// If the file cannot be removed.
 pub fn revert_to_standalone(directory: &DataDir) -> Result<(), DataDirError> {
-    directory.remove(NODE_FILE)
+    directory.remove(MEMBER_FILE)
 }
 
 #[cfg(test)]
@@ -157,7 +162,7 @@ mod tests {
     #[test]
     fn node_json_keeps_its_stored_names() {
         let json = r#"{"node":2,"incarnation":3,"store":"s","bootstraps_alone":true,"boot_ids":[4,5],"derived":{"access_key":"a","key_id":"k"},"key":{"seed":"s"}}"#;
-        let record: NodeRecord = serde_json::from_str(json).expect("decodes");
+        let record: MemberRecord = serde_json::from_str(json).expect("decodes");
         assert_eq!(serde_json::to_string(&record).expect("encodes"), json);
     }
 }

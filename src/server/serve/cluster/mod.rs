@@ -10,7 +10,7 @@
 //! Each start of a node is a new *incarnation*. The incarnation number is durable in the data
 //! directory before any peer learns of it, and the node serves requests only after the cluster map
 //! has recorded it. A node that must stop detaches itself from the port and reports a
-//! [`NodeFailure`]; it never ends the process.
+//! [`DriveFailure`]; it never ends the process.
 
 mod control_plane;
 mod error;
@@ -32,24 +32,24 @@ use std::{
 use stria_config::ClusterConfig;
 use stria_gateway::context::lease::MetadataLease;
 use stria_meta::{
-    MetaStore, RaftNode,
-    raft::{LocalNodes, RaftThread},
+    MetaStore, RaftMember,
+    raft::{LocalDrives, RaftThread},
 };
 use stria_peer::{
-    Attachment, Cancellation, LocalStats, NodePort, clock, identity::Identity, join::JoinBundle,
+    Attachment, Cancellation, LocalStats, PeerPort, clock, identity::Identity, join::JoinBundle,
 };
-use stria_placement::{Node, NodeKeys, NodeName, NodeState, ProcessId};
-use stria_supervisor::bootstrap::StartingNode;
+use stria_placement::{Drive, DriveKeys, DriveName, DriveState, ProcessId};
+use stria_supervisor::bootstrap::StartingDrive;
 use tokio::sync::watch;
 use tracing::{Instrument, Span};
 
 pub use self::{
     control_plane::ControlPlane,
-    error::{JoinError, NodeFailure},
+    error::{DriveFailure, JoinError},
 };
 use self::{
-    local_drive::{PeerRaftTransport, ServerNode},
-    member_record::NodeRecord,
+    local_drive::{PeerRaftTransport, ServerDrive},
+    member_record::MemberRecord,
 };
 use crate::{
     admin::cluster::{ClusterHandle, UpgradeHold},
@@ -66,27 +66,27 @@ pub struct ShardHandle {
     /// The table in which the core publishes its statistics for heartbeats.
     pub stats: LocalStats,
     /// The Raft instance, if this start turns a standalone store into a cluster.
-    pub bootstrapping_raft: Option<RaftNode>,
+    pub bootstrapping_raft: Option<RaftMember>,
 }
 
 /// The state that the nodes of one host share. Clones refer to the same state.
 #[derive(Clone, Default)]
 pub struct Siblings {
-    raft: LocalNodes,
+    raft: LocalDrives,
     /// Held by the node that logs the cluster's transitions.
     logger: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The resources that a node hands over when it joins its cluster.
-pub struct NodeResources {
+pub struct DriveResources {
     /// The name under which the node registers.
-    pub name: NodeName,
+    pub name: DriveName,
     /// The opened metadata store.
     pub meta: MetaStore,
     /// The operator's hold on an upgrade, as the data directory records it.
     pub upgrade_hold: UpgradeHold,
     /// The host's node port.
-    pub port: NodePort,
+    pub port: PeerPort,
     /// The state that the node shares with the others of its host.
     pub siblings: Siblings,
     /// The number of the node's shards.
@@ -101,18 +101,18 @@ pub struct NodeResources {
 
 /// A running member of a cluster. Dropping it detaches the node and waits until it has stopped
 /// using its drive, which blocks while that drive hangs.
-pub struct ClusterNode {
+pub struct ClusterMember {
     shard_handle: ShardHandle,
-    local: ServerNode,
+    local: ServerDrive,
     attachment: Arc<Attachment>,
-    failure: watch::Sender<Option<NodeFailure>>,
+    failure: watch::Sender<Option<DriveFailure>>,
     /// Disconnects once the upgrade task and all its writes to the data directory have ended.
     upgrade_writers: mpsc::Receiver<Infallible>,
     _raft_thread: RaftThread,
-    _port: NodePort,
+    _port: PeerPort,
 }
 
-impl ClusterNode {
+impl ClusterMember {
     /// Starts Raft, attaches the node to its host's port, and blocks until the cluster map has
     /// recorded this incarnation or the operator enables reads without a quorum. The nodes of a
     /// host must join concurrently, because each may need the others for a quorum.
@@ -122,16 +122,16 @@ impl ClusterNode {
     /// cannot be spawned.
     pub fn join(
         config: &ClusterConfig,
-        record: &NodeRecord,
-        resources: NodeResources,
+        record: &MemberRecord,
+        resources: DriveResources,
     ) -> Result<Self, ServeError> {
         let (options, cancellation) = (resources.port.options(), resources.cancellation.clone());
-        let starting = StartingNode {
-            id: record.node,
-            node: Node {
+        let starting = StartingDrive {
+            id: record.drive,
+            drive: Drive {
                 process_id: ProcessId(options.process_id),
                 name: resources.name.clone(),
-                keys: NodeKeys {
+                keys: DriveKeys {
                     public: record.key.public(),
                     secrets: stria_peer::secret::ids(config.secret()),
                     roots: resources.bundle.key_ids.clone(),
@@ -139,39 +139,39 @@ impl ClusterNode {
                 ..cluster_map_entry(record, config, resources.shards)
             },
             host: options.host,
-            host_initial_nodes: options.initial_nodes.iter().copied().collect(),
+            host_initial_drives: options.initial_drives.iter().copied().collect(),
             local_address: resources.port.local_address(),
             seeds: options.seeds.clone(),
-            initial_hosts: config.search.as_ref().map(|search| search.initial_nodes),
+            initial_hosts: config.search.as_ref().map(|search| search.initial_drives),
             pg_count: resources.bundle.pg_count,
             key_ids: resources.bundle.key_ids.clone(),
             bootstraps_alone: record.bootstraps_alone,
             started_at: clock::mono_now(),
         };
-        let node = Self::start(config, record, resources, starting.clone())?;
+        let drive = Self::start(config, record, resources, starting.clone())?;
         let is_registered = join::block_on(&cancellation, async {
             tokio::select! {
                 biased;
-                failure = node.failure() => Err(JoinError::Failed(failure).into()),
-                joined = startup::join(&starting, &node.local) => Ok(joined.map(|()| true)?),
-                () = startup::wait_for_read_only_mode(&node.local.cluster) => Ok(false),
+                failure = drive.failure() => Err(JoinError::Failed(failure).into()),
+                joined = startup::join(&starting, &drive.local) => Ok(joined.map(|()| true)?),
+                () = startup::wait_for_read_only_mode(&drive.local.cluster) => Ok(false),
             }
         })?;
         if !is_registered {
-            node.register_in_background(starting);
+            drive.register_in_background(starting);
         }
-        warn_if_witness_flag_is_ignored(&node.local.cluster, config);
-        Ok(node)
+        warn_if_witness_flag_is_ignored(&drive.local.cluster, config);
+        Ok(drive)
     }
 
     /// Completes the start of a node that serves reads meanwhile.
-    fn register_in_background(&self, starting: StartingNode) {
+    fn register_in_background(&self, starting: StartingDrive) {
         let (local, failure) = (self.local.clone(), self.failure.clone());
         self.attachment.spawn(move || async move {
             if let Err(error) = startup::join(&starting, &local).await {
                 failure.send_replace(Some(match error {
                     JoinError::Failed(failure) => failure,
-                    error => NodeFailure::Rejected(error.to_string()),
+                    error => DriveFailure::Rejected(error.to_string()),
                 }));
             }
         });
@@ -181,24 +181,29 @@ impl ClusterNode {
     #[must_use]
     pub fn is_registered(&self) -> bool {
         let (cluster, incarnation) = (&self.local.cluster, self.shard_handle.incarnation);
-        cluster.state().cluster.nodes.get(&cluster.node).is_some_and(|node| node.incarnation == incarnation)
+        cluster
+            .state()
+            .cluster
+            .drives
+            .get(&cluster.drive)
+            .is_some_and(|drive| drive.incarnation == incarnation)
     }
 
     /// Starts Raft, attaches the node, and spawns its tasks on the `peers` thread.
     fn start(
         config: &ClusterConfig,
-        record: &NodeRecord,
-        resources: NodeResources,
-        starting: StartingNode,
+        record: &MemberRecord,
+        resources: DriveResources,
+        starting: StartingDrive,
     ) -> Result<Self, ServeError> {
-        let NodeResources { meta, upgrade_hold, port, siblings, shards, bundle, read_only, .. } = resources;
-        let local_nodes = siblings.raft;
+        let DriveResources { meta, upgrade_hold, port, siblings, shards, bundle, read_only, .. } = resources;
+        let local_drives = siblings.raft;
         let identity = port.identity(config.secret()).map_err(JoinError::Attach)?;
-        let (id, connections) = (record.node, port.connections(record.node));
-        let (raft, raft_thread) = RaftNode::start(
+        let (id, connections) = (record.drive, port.connections(record.drive));
+        let (raft, raft_thread) = RaftMember::start(
             meta,
             (id, record.incarnation),
-            PeerRaftTransport { connections: connections.clone(), local_nodes },
+            PeerRaftTransport { connections: connections.clone(), local_drives },
             config.raft,
         )?;
         let stats = LocalStats::new(shards);
@@ -209,7 +214,7 @@ impl ClusterNode {
             bootstrapping_raft: record.bootstraps_alone.then(|| raft.clone()),
         };
         let cluster = ClusterHandle {
-            node: id,
+            drive: id,
             secret: config.secret().clone(),
             key: record.key.clone(),
             raft,
@@ -223,7 +228,7 @@ impl ClusterNode {
             rebalance_bytes_per_s: config.rebalance_bytes_per_s,
             root_credentials_hash: bundle.root_credentials_hash,
         };
-        let local = ServerNode::new(cluster.clone(), record.clone());
+        let local = ServerDrive::new(cluster.clone(), record.clone());
         let attachment = connections.attach(local.clone(), config.secret(), bundle);
         let attachment = Arc::new(attachment.map_err(JoinError::Attach)?);
         attachment.spawn(move || transitions::log_transitions(cluster, siblings.logger));
@@ -270,7 +275,7 @@ impl ClusterNode {
 
     /// Returns a future that yields the reason why this node must stop, after it has detached
     /// itself. The future stays pending if the node is detached or dropped without a failure.
-    pub fn failure(&self) -> impl Future<Output = NodeFailure> + Send + use<> {
+    pub fn failure(&self) -> impl Future<Output = DriveFailure> + Send + use<> {
         let mut failure = self.failure.subscribe();
         async move {
             let reported = failure.wait_for(Option::is_some).await.ok().and_then(|failure| failure.clone());
@@ -282,7 +287,7 @@ impl ClusterNode {
     }
 }
 
-impl Drop for ClusterNode {
+impl Drop for ClusterMember {
     fn drop(&mut self) {
         self.detach();
         // A late write of an upgrade step must not overtake the next incarnation's.
@@ -291,37 +296,37 @@ impl Drop for ClusterNode {
 }
 
 /// Runs the supervisor and the checks of a node until one of them finds that it must stop.
-async fn supervise(local: &ServerNode, starting: &StartingNode, phi_threshold: u8) -> NodeFailure {
+async fn supervise(local: &ServerDrive, starting: &StartingDrive, phi_threshold: u8) -> DriveFailure {
     tokio::select! {
         biased;
-        () = generation::watch(&local.cluster) => NodeFailure::Superseded,
-        reason = integrity::monitor(&local.cluster) => NodeFailure::MetadataCorrupt(reason),
-        reason = supervisor::run(local, starting, phi_threshold) => NodeFailure::Exit(reason),
+        () = generation::watch(&local.cluster) => DriveFailure::Superseded,
+        reason = integrity::monitor(&local.cluster) => DriveFailure::MetadataCorrupt(reason),
+        reason = supervisor::run(local, starting, phi_threshold) => DriveFailure::Exit(reason),
     }
 }
 
 /// Builds this incarnation's entry for the cluster map. The address is filled in at registration.
-fn cluster_map_entry(record: &NodeRecord, config: &ClusterConfig, cores: u16) -> Node {
-    Node {
+fn cluster_map_entry(record: &MemberRecord, config: &ClusterConfig, cores: u16) -> Drive {
+    Drive {
         cores,
         store: record.store.clone(),
         incarnation: record.incarnation,
         is_up: true,
-        state: if config.is_witness { NodeState::Witness } else { NodeState::Active },
+        state: if config.is_witness { DriveState::Witness } else { DriveState::Active },
         zone: config.zone.clone(),
         location: config.location.clone(),
         weight: config.weight,
         boot_ids: record.boot_ids.clone(),
-        ..Node::default()
+        ..Drive::default()
     }
 }
 
 /// Warns if `--witness` contradicts the cluster map. The flag takes effect only at a node's first
 /// start.
 fn warn_if_witness_flag_is_ignored(cluster: &ClusterHandle, config: &ClusterConfig) {
-    let role = match cluster.state().cluster.nodes.get(&config.node).map(|node| node.state) {
-        Some(NodeState::Witness) if !config.is_witness => "witness",
-        Some(NodeState::Active | NodeState::Drained) if config.is_witness => "storage",
+    let role = match cluster.state().cluster.drives.get(&config.id).map(|drive| drive.state) {
+        Some(DriveState::Witness) if !config.is_witness => "witness",
+        Some(DriveState::Active | DriveState::Drained) if config.is_witness => "storage",
         _ => return,
     };
     tracing::warn!(

@@ -14,14 +14,14 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use stria_meta::{Command, Consensus, ControlError, MetaError};
 use stria_peer::clock::{self, mono_now};
-use stria_placement::{ClusterGeneration, MapChange, Node, RaftPosition, VersionChange};
+use stria_placement::{ClusterGeneration, Drive, MapChange, RaftPosition, VersionChange};
 use stria_supervisor::{
     MembershipChange,
-    bootstrap::{BootstrapError, BootstrapStep, StartingNode},
+    bootstrap::{BootstrapError, BootstrapStep, StartingDrive},
 };
 use tokio::time::{Instant, sleep};
 
-use super::{JoinError, local_drive::ServerNode};
+use super::{JoinError, local_drive::ServerDrive};
 use crate::admin::cluster::ClusterHandle;
 
 /// Time between two checks of a condition that the node is waiting for.
@@ -55,7 +55,7 @@ struct StoredMetadata {
 /// Checks the node's data directory against what its peers have recorded about it. Never
 /// returns if the metadata was rolled back: Raft makes the node fail once a leader can replace it.
 async fn check_peers(
-    starting: &StartingNode,
+    starting: &StartingDrive,
     cluster: &ClusterHandle,
     stored: Option<StoredMetadata>,
     poller: &mut Poller,
@@ -72,7 +72,7 @@ async fn check_peers(
 }
 
 /// Performs all steps, and returns when the node may start its data cores.
-pub(super) async fn join(starting: &StartingNode, local: &ServerNode) -> Result<(), JoinError> {
+pub(super) async fn join(starting: &StartingDrive, local: &ServerDrive) -> Result<(), JoinError> {
     let (cluster, mut poller) = (&local.cluster, Poller { logged_at: Instant::now() });
     let raft = cluster.raft_status();
     let stored = (raft.has_cluster() && !raft.is_recovering).then(|| StoredMetadata {
@@ -100,7 +100,7 @@ pub(super) async fn join(starting: &StartingNode, local: &ServerNode) -> Result<
         if let Some(learner) = learner {
             cluster.raft.change_membership(MembershipChange::AddLearner(learner)).await;
         }
-        let registered: Vec<u16> = cluster.state().cluster.nodes.keys().map(|id| id.0).collect();
+        let registered: Vec<u16> = cluster.state().cluster.drives.keys().map(|id| id.0).collect();
         poller
             .wait(|| {
                 tracing::warn!(
@@ -113,7 +113,8 @@ pub(super) async fn join(starting: &StartingNode, local: &ServerNode) -> Result<
     match cluster.state().cluster.pgs.len() {
         theirs if theirs == usize::from(starting.pg_count) => Ok(()),
         theirs => {
-            Err(BootstrapError::PgCountMismatch { node: starting.id, theirs, ours: starting.pg_count }.into())
+            Err(BootstrapError::PgCountMismatch { drive: starting.id, theirs, ours: starting.pg_count }
+                .into())
         }
     }
 }
@@ -123,7 +124,7 @@ pub(super) async fn join(starting: &StartingNode, local: &ServerNode) -> Result<
 pub(super) async fn wait_for_read_only_mode(cluster: &ClusterHandle) {
     let has_served = || {
         let map = cluster.state().cluster.clone();
-        map.has_mappings() && map.nodes.contains_key(&cluster.node) && !cluster.raft_status().is_recovering
+        map.has_mappings() && map.drives.contains_key(&cluster.drive) && !cluster.raft_status().is_recovering
     };
     while !(cluster.lease.read_only().is_on() && has_served()) {
         sleep(POLL_INTERVAL).await;
@@ -131,8 +132,8 @@ pub(super) async fn wait_for_read_only_mode(cluster: &ClusterHandle) {
 }
 
 async fn become_raft_member(
-    starting: &StartingNode,
-    local: &ServerNode,
+    starting: &StartingDrive,
+    local: &ServerDrive,
     stored: Option<StoredMetadata>,
     poller: &mut Poller,
 ) -> Result<(), JoinError> {
@@ -156,7 +157,7 @@ async fn become_raft_member(
         }
         poller
             .wait(|| {
-                let missing = starting.describe_wait(&table, &starting.missing_initial_nodes(&table));
+                let missing = starting.describe_wait(&table, &starting.missing_initial_drives(&table));
                 tracing::warn!(%missing, "waiting for all initial nodes to respond");
             })
             .await;
@@ -167,10 +168,10 @@ async fn become_raft_member(
 
 /// Gives a new cluster the newest protocol version that all its initial nodes support. Returns
 /// `false` if the attempt must be repeated before this node registers.
-async fn initialize_version(starting: &StartingNode, cluster: &ClusterHandle) -> bool {
+async fn initialize_version(starting: &StartingDrive, cluster: &ClusterHandle) -> bool {
     let (map, voters) = (cluster.state().cluster.clone(), cluster.raft_status().voters);
     match cluster.connections.with_table(|table| starting.initial_version(table, &voters, mono_now())) {
-        Some(version) if map.nodes.is_empty() && version > map.version.active => {
+        Some(version) if map.drives.is_empty() && version > map.version.active => {
             let change = MapChange::Version(VersionChange::Initialize(version));
             cluster.raft.propose(Command::Cluster(change)).await.is_ok()
         }
@@ -180,21 +181,21 @@ async fn initialize_version(starting: &StartingNode, cluster: &ClusterHandle) ->
 
 /// Registers this incarnation in the cluster map.
 async fn register(
-    starting: &StartingNode,
+    starting: &StartingDrive,
     cluster: &ClusterHandle,
     stored: Option<StoredMetadata>,
     poller: &mut Poller,
 ) -> Result<(), JoinError> {
-    let is_this_start = |node: &Node| {
-        (node.process_id, node.incarnation) == (starting.node.process_id, starting.node.incarnation)
-            && node.boot_ids == starting.node.boot_ids
+    let is_this_start = |drive: &Drive| {
+        (drive.process_id, drive.incarnation) == (starting.drive.process_id, starting.drive.incarnation)
+            && drive.boot_ids == starting.drive.boot_ids
     };
     loop {
         // A peer may have started only now.
         check_peers(starting, cluster, stored, poller).await?;
         let table = cluster.connections.table();
         // An attempt that timed out may have committed. Another would mark an initial node down.
-        if cluster.state().cluster.nodes.get(&starting.id).is_some_and(is_this_start) {
+        if cluster.state().cluster.drives.get(&starting.id).is_some_and(is_this_start) {
             return Ok(());
         }
         if let Some(address) =
@@ -203,8 +204,8 @@ async fn register(
         {
             // In an existing cluster, the supervisor marks the node up once its cores serve.
             let is_up = !cluster.state().cluster.has_mappings();
-            let node = Node { address: address.to_string(), is_up, ..starting.node.clone() };
-            match cluster.raft.propose(Command::Cluster(MapChange::RegisterNode(starting.id, node))).await {
+            let drive = Drive { address: address.to_string(), is_up, ..starting.drive.clone() };
+            match cluster.raft.propose(Command::Cluster(MapChange::RegisterDrive(starting.id, drive))).await {
                 Ok(_) => return Ok(()),
                 Err(ControlError::Refused(MetaError::Cluster(error))) => {
                     return Err(BootstrapError::from(error).into());
@@ -223,7 +224,7 @@ fn log_pending_recovery() {
     );
 }
 
-fn log_missing_quorum(starting: &StartingNode, cluster: &ClusterHandle) {
+fn log_missing_quorum(starting: &StartingDrive, cluster: &ClusterHandle) {
     let table = cluster.connections.table();
     let unreachable = table.unreachable(&cluster.state().cluster, starting.id, mono_now());
     let missing = starting.describe_wait(&table, &unreachable);

@@ -3,18 +3,18 @@
 
 use stria_meta::{Command, Consensus, Snapshot};
 use stria_peer::clock;
-use stria_placement::{NodeName, NodeState};
+use stria_placement::{DriveName, DriveState};
 use stria_supervisor::{
     ExitReason, Observations, Supervisor, SupervisorCommand, SupervisorConfig, SupervisorEvent,
-    bootstrap::StartingNode,
+    bootstrap::StartingDrive,
 };
 use tokio::task::JoinSet;
 
-use super::local_drive::ServerNode;
+use super::local_drive::ServerDrive;
 
 /// Ticks the supervisor until it decides that this node must stop. Failed commands are ignored,
 /// because a later tick returns them again.
-pub(super) async fn run(local: &ServerNode, starting: &StartingNode, phi_threshold: u8) -> ExitReason {
+pub(super) async fn run(local: &ServerDrive, starting: &StartingDrive, phi_threshold: u8) -> ExitReason {
     let cluster = &local.cluster;
     // No PG is placed until the initial hosts have announced their nodes.
     let mut config = SupervisorConfig {
@@ -33,10 +33,10 @@ pub(super) async fn run(local: &ServerNode, starting: &StartingNode, phi_thresho
         let (now, state) = (clock::mono_now(), cluster.state());
         let commands = cluster.connections.with_table(|table| {
             if !state.cluster.has_mappings()
-                && let Some(initial) = starting.initial_nodes(table, now)
-                && initial.len() != config.initial_nodes
+                && let Some(initial) = starting.initial_drives(table, now)
+                && initial.len() != config.initial_drives
             {
-                config.initial_nodes = initial.len();
+                config.initial_drives = initial.len();
                 supervisor = Supervisor::new(config, now);
             }
             let observed = Observations {
@@ -45,7 +45,7 @@ pub(super) async fn run(local: &ServerNode, starting: &StartingNode, phi_thresho
                 buckets: &state.states,
                 raft: &cluster.raft_status(),
                 peers: &table.peers,
-                clock_skew_ms: &clock::skew_ms(cluster.node, &table.peers),
+                clock_skew_ms: &clock::skew_ms(cluster.drive, &table.peers),
                 local_stats: cluster.local_stats(),
                 is_serving: local.is_serving(),
                 has_quorum: cluster.lease.has_quorum(),
@@ -85,24 +85,24 @@ pub(super) async fn run(local: &ServerNode, starting: &StartingNode, phi_thresho
 
 fn log(event: &SupervisorEvent, state: &Snapshot) {
     match event {
-        SupervisorEvent::MarkingDown { node, reason } => {
-            let NodeName { host, drive } = NodeName::of(&state.cluster, *node);
-            tracing::warn!(%node, reason = reason.to_string(), %host, %drive, "marking node down");
+        SupervisorEvent::MarkingDown { drive, reason } => {
+            let DriveName { host, path } = DriveName::of(&state.cluster, *drive);
+            tracing::warn!(drive_id = %drive, reason = reason.to_string(), %host, drive = %path, "marking node down");
         }
-        SupervisorEvent::ChangingSlowFlag { node, is_slow, latency, typical_latency } => {
+        SupervisorEvent::ChangingSlowFlag { drive, is_slow, latency, typical_latency } => {
             let message = match is_slow {
                 true => "the drive or link is much slower than on other nodes; marking the node slow",
                 false => "write latency is back to normal; clearing the node's slow flag",
             };
-            let NodeName { host, drive } = NodeName::of(&state.cluster, *node);
-            tracing::info!(%node, %host, %drive, ?latency, ?typical_latency, "{message}");
+            let DriveName { host, path } = DriveName::of(&state.cluster, *drive);
+            tracing::info!(drive_id = %drive, %host, drive = %path, ?latency, ?typical_latency, "{message}");
         }
-        SupervisorEvent::HoldingDown { node, duration } => {
-            let NodeName { host, drive } = NodeName::of(&state.cluster, *node);
+        SupervisorEvent::HoldingDown { drive, duration } => {
+            let DriveName { host, path } = DriveName::of(&state.cluster, *drive);
             tracing::warn!(
-                %node,
+                drive_id = %drive,
                 %host,
-                %drive,
+                drive = %path,
                 ?duration,
                 "a stalled primary has stepped down; holding its node down; check its network and MTU"
             );
@@ -113,13 +113,13 @@ fn log(event: &SupervisorEvent, state: &Snapshot) {
         SupervisorEvent::UnavailablePgs(pgs) => {
             let down = state
                 .cluster
-                .nodes
+                .drives
                 .iter()
-                .filter(|(_, node)| !node.is_up && node.state != NodeState::Removed);
-            let nodes_down: Vec<String> = down.map(|(id, node)| node.name.describe(*id)).collect();
+                .filter(|(_, drive)| !drive.is_up && drive.state != DriveState::Removed);
+            let drives_down: Vec<String> = down.map(|(id, drive)| drive.name.describe(*id)).collect();
             tracing::warn!(
                 count = pgs.len(),
-                ?nodes_down,
+                ?drives_down,
                 ?pgs,
                 "placement groups have no quorum; they are neither served nor backfilled"
             );

@@ -12,8 +12,8 @@ use stria_accounts::SecretDecryptor;
 use stria_base::Secret;
 use stria_meta::{Command, Consensus};
 use stria_peer::PortOptions;
-use stria_placement::{ClusterMap, Location, NODE_ID_STRIDE};
-use stria_placement::{MapChange, NodeId, Recovery};
+use stria_placement::{ClusterMap, DRIVE_ID_STRIDE, Location};
+use stria_placement::{DriveId, MapChange, Recovery};
 use stria_supervisor::ExitReason;
 use tempfile::TempDir;
 
@@ -25,7 +25,7 @@ const PG_COUNT: u16 = 64;
 
 /// A host without a data path.
 struct TestHost {
-    port: NodePort,
+    port: PeerPort,
     siblings: Siblings,
     folder: TempDir,
     /// Ends all waits for the cluster.
@@ -35,14 +35,14 @@ struct TestHost {
 impl TestHost {
     fn start(listener: TcpListener, host: u16, drives: u16, seeds: Vec<String>) -> Self {
         let options = PortOptions {
-            host: NodeId(host),
+            host: DriveId(host),
             seeds,
             discovery: None,
             process_id: host.into(),
-            initial_nodes: (0..drives).map(|slot| NodeId(host + NODE_ID_STRIDE * slot)).collect(),
+            initial_drives: (0..drives).map(|slot| DriveId(host + DRIVE_ID_STRIDE * slot)).collect(),
         };
         let (port, cancellation) =
-            (NodePort::start(listener, options, Vec::new()).expect("starts"), Cancellation::default());
+            (PeerPort::start(listener, options, Vec::new()).expect("starts"), Cancellation::default());
         let watchdog = cancellation.clone();
         thread::spawn(move || {
             thread::sleep(WAIT_MAX);
@@ -56,9 +56,9 @@ impl TestHost {
         }
     }
 
-    fn config(&self, node: NodeId) -> ClusterConfig {
+    fn config(&self, drive: DriveId) -> ClusterConfig {
         ClusterConfig {
-            node,
+            drive,
             seeds: self.port.options().seeds.clone(),
             search: None,
             listen: self.port.local_address(),
@@ -78,22 +78,22 @@ impl TestHost {
         }
     }
 
-    fn directory(&self, node: NodeId) -> PathBuf {
-        let directory = self.folder.path().join(node.to_string());
+    fn directory(&self, drive: DriveId) -> PathBuf {
+        let directory = self.folder.path().join(drive.to_string());
         std::fs::create_dir_all(&directory).expect("a folder");
         directory
     }
 
-    fn join(&self, node: NodeId, incarnation: u64) -> Result<ClusterNode, ServeError> {
-        let (config, directory) = (self.config(node), self.directory(node));
-        let record = NodeRecord {
-            node,
+    fn join(&self, drive: DriveId, incarnation: u64) -> Result<ClusterMember, ServeError> {
+        let (config, directory) = (self.config(drive), self.directory(drive));
+        let record = MemberRecord {
+            drive,
             incarnation,
-            store: format!("{:032x}", node.0),
+            store: format!("{:032x}", drive.0),
             bootstraps_alone: false,
             boot_ids: (1..=incarnation).collect(),
             derived: Default::default(),
-            key: stria_peer::drive_key::NodeKey::from_seed(node.to_string()),
+            key: stria_peer::drive_key::DriveKey::from_seed(drive.to_string()),
         };
         let (compile, no_keys) = (stria_s3::config::settings::compile, SecretDecryptor::new(|_| None));
         let bundle = JoinBundle {
@@ -102,9 +102,9 @@ impl TestHost {
             root_credentials_hash: 0,
             files: [].into(),
         };
-        let resources = NodeResources {
+        let resources = DriveResources {
             read_only: Default::default(),
-            name: NodeName::default(),
+            name: DriveName::default(),
             meta: MetaStore::open(&directory, compile, no_keys)?,
             upgrade_hold: UpgradeHold::load(&directory)?,
             port: self.port.clone(),
@@ -113,7 +113,7 @@ impl TestHost {
             bundle,
             cancellation: self.cancellation.clone(),
         };
-        ClusterNode::join(&config, &record, resources)
+        ClusterMember::join(&config, &record, resources)
     }
 }
 
@@ -122,27 +122,27 @@ fn bind() -> TcpListener {
 }
 
 /// Starts all initial nodes of `hosts` concurrently.
-fn join_all(hosts: &[TestHost], incarnation: u64) -> Vec<ClusterNode> {
+fn join_all(hosts: &[TestHost], incarnation: u64) -> Vec<ClusterMember> {
     thread::scope(|scope| {
-        let nodes =
-            hosts.iter().flat_map(|host| host.port.options().initial_nodes.iter().map(move |id| (host, id)));
+        let drives =
+            hosts.iter().flat_map(|host| host.port.options().initial_drives.iter().map(move |id| (host, id)));
         let threads: Vec<_> =
-            nodes.map(|(host, id)| scope.spawn(move || host.join(*id, incarnation))).collect();
+            drives.map(|(host, id)| scope.spawn(move || host.join(*id, incarnation))).collect();
         threads.into_iter().map(|thread| thread.join().expect("no panic").expect("joins")).collect()
     })
 }
 
-fn map_of(node: &ClusterNode) -> Arc<ClusterMap> {
-    node.local.cluster.state().cluster.clone()
+fn map_of(drive: &ClusterMember) -> Arc<ClusterMap> {
+    drive.local.cluster.state().cluster.clone()
 }
 
 /// Returns the number of nodes that store a PG.
-fn placed_nodes(map: &ClusterMap) -> usize {
+fn placed_drives(map: &ClusterMap) -> usize {
     map.pgs.iter().flat_map(|mapping| &mapping.acting).collect::<BTreeSet<_>>().len()
 }
 
 fn addresses(map: &ClusterMap) -> BTreeSet<String> {
-    map.nodes.values().map(|node| node.address.clone()).collect()
+    map.drives.values().map(|drive| drive.address.clone()).collect()
 }
 
 fn wait_until(what: &str, condition: impl Fn() -> bool) {
@@ -156,24 +156,27 @@ fn wait_until(what: &str, condition: impl Fn() -> bool) {
 #[test]
 fn a_single_host_bootstraps_restarts_and_adds_and_removes_a_drive() {
     let hosts = [TestHost::start(bind(), 1, 6, Vec::new())];
-    let (host, nodes) = (&hosts[0], join_all(&hosts, 1));
-    assert_eq!((placed_nodes(&map_of(&nodes[0])), nodes[0].local.cluster.raft_status().voters.len()), (6, 5));
-    assert_eq!(addresses(&map_of(&nodes[0])), [host.port.local_address().to_string()].into());
+    let (host, drives) = (&hosts[0], join_all(&hosts, 1));
+    assert_eq!(
+        (placed_drives(&map_of(&drives[0])), drives[0].local.cluster.raft_status().voters.len()),
+        (6, 5)
+    );
+    assert_eq!(addresses(&map_of(&drives[0])), [host.port.local_address().to_string()].into());
     assert!(
-        nodes[0].local.cluster.connections.table().hosts.own_addresses.is_empty(),
+        drives[0].local.cluster.connections.table().hosts.own_addresses.is_empty(),
         "it never dials itself"
     );
-    drop(nodes);
+    drop(drives);
 
-    let mut nodes = join_all(&hosts, 2);
-    drop(nodes.remove(0));
-    let id = NodeId(1 + NODE_ID_STRIDE * 6);
+    let mut drives = join_all(&hosts, 2);
+    drop(drives.remove(0));
+    let id = DriveId(1 + DRIVE_ID_STRIDE * 6);
     let bundle = join::fetch_bundle(&host.config(id), &Default::default(), &host.port, &host.cancellation)
         .expect("a sibling runs");
     assert_eq!(bundle.map(|bundle| bundle.pg_count), Some(PG_COUNT));
     let added = host.join(id, 1).expect("joins although node 1 is stopped");
-    let restarted = host.join(NodeId(1), 3).expect("rejoins");
-    assert_eq!(map_of(&restarted).nodes.len(), 7);
+    let restarted = host.join(DriveId(1), 3).expect("rejoins");
+    assert_eq!(map_of(&restarted).drives.len(), 7);
 
     // A graceful removal would wait for the reports of shards.
     let removal = Command::Cluster(MapChange::Recover(Recovery { lost: vec![id], survivors: Vec::new() }));
@@ -181,7 +184,7 @@ fn a_single_host_bootstraps_restarts_and_adds_and_removes_a_drive() {
         restarted.local.cluster.raft.propose(removal).await.expect("commits");
         Ok(added.failure().await)
     });
-    assert_eq!(failure.expect("it fails in time"), NodeFailure::Exit(ExitReason::Removed));
+    assert_eq!(failure.expect("it fails in time"), DriveFailure::Exit(ExitReason::Removed));
     assert!(!restarted.local.cluster.connections.table().reachable(clock::mono_now()).contains(&id));
 }
 
@@ -190,15 +193,15 @@ fn a_mirror_reports_diverged_metadata() {
     let hosts = [TestHost::start(bind(), 1, 2, Vec::new())];
     drop(join_all(&hosts, 1));
     // The change has valid checksums, as after an error in memory.
-    let directory = hosts[0].directory(NodeId(1));
+    let directory = hosts[0].directory(DriveId(1));
     let no_keys = SecretDecryptor::new(|_| None);
     let opened = MetaStore::open(&directory, stria_s3::config::settings::compile, no_keys);
     let mut meta = opened.expect("opens");
     meta.apply(&Command::Cluster(MapChange::PauseRebalance(true))).expect("durable").expect("accepted");
     drop(meta);
 
-    for node in &join_all(&hosts, 2) {
-        wait_until("it reports the other", || node.local.cluster.diverged_peers.borrow().len() == 1);
+    for drive in &join_all(&hosts, 2) {
+        wait_until("it reports the other", || drive.local.cluster.diverged_peers.borrow().len() == 1);
     }
 }
 
@@ -208,25 +211,32 @@ fn the_first_mappings_cover_all_drives_of_all_seed_hosts() {
     let seeds = listeners.each_ref().map(|listener| listener.local_addr().expect("bound").to_string());
     let start = |(listener, host)| TestHost::start(listener, host, 2, seeds.to_vec());
     let hosts: Vec<_> = listeners.into_iter().zip(1..).map(start).collect();
-    let nodes = join_all(&hosts, 1);
-    assert_eq!(placed_nodes(&map_of(&nodes[0])), 6);
-    assert_eq!(addresses(&map_of(&nodes[0])), seeds.into());
+    let drives = join_all(&hosts, 1);
+    assert_eq!(placed_drives(&map_of(&drives[0])), 6);
+    assert_eq!(addresses(&map_of(&drives[0])), seeds.into());
 }
 
 #[test]
-fn cancellation_ends_the_wait_for_a_missing_drive_and_detaches_the_node() {
+fn cancellation_ends_the_wait_for_a_missing_drive_and_detaches_the_drive() {
     let host = TestHost::start(bind(), 1, 3, Vec::new());
     thread::scope(|scope| {
         let late = scope.spawn(|| {
-            join::fetch_bundle(&host.config(NodeId(769)), &Default::default(), &host.port, &host.cancellation)
+            join::fetch_bundle(
+                &host.config(DriveId(769)),
+                &Default::default(),
+                &host.port,
+                &host.cancellation,
+            )
         });
-        let initial = scope.spawn(|| host.join(NodeId(1), 1).map(drop));
-        wait_until("the node has started", || host.directory(NodeId(1)).join(stria_meta::DATA_FILE).exists());
+        let initial = scope.spawn(|| host.join(DriveId(1), 1).map(drop));
+        wait_until("the node has started", || {
+            host.directory(DriveId(1)).join(stria_meta::DATA_FILE).exists()
+        });
         host.cancellation.cancel();
         for outcome in [late.join().expect("no panic").map(drop), initial.join().expect("no panic")] {
             assert!(matches!(outcome, Err(ServeError::Join(JoinError::Cancelled))), "{outcome:?}");
         }
     });
-    let again = host.join(NodeId(1), 2).map(drop);
+    let again = host.join(DriveId(1), 2).map(drop);
     assert!(matches!(again, Err(ServeError::Join(JoinError::Cancelled))), "it attaches again: {again:?}");
 }

@@ -7,9 +7,9 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use stria_api::{cluster::NodeRole, operations::ClusterSettings};
+use stria_api::{cluster::DriveRole, operations::ClusterSettings};
 use stria_meta::Consensus;
-use stria_placement::{ClusterMap, Node, NodeId, NodeName, NodeSpace, SyncState};
+use stria_placement::{ClusterMap, Drive, DriveId, DriveName, DriveSpace, SyncState};
 use stria_supervisor::RaftStatus;
 use tokio::sync::Mutex;
 use tracing::{Level, field::display, info};
@@ -17,9 +17,9 @@ use tracing::{Level, field::display, info};
 use crate::admin::cluster::ClusterHandle;
 
 /// Logs an event about a node, with its id, host and drive before any other fields.
-macro_rules! log_node {
+macro_rules! log_drive {
     ($level:ident, $id:expr, $name:expr, $($rest:tt)+) => {
-        tracing::event!(Level::$level, node = $id.0, host = %$name.host, drive = %$name.drive, $($rest)+)
+        tracing::event!(Level::$level, drive = $id.0, host = %$name.host, drive = %$name.path, $($rest)+)
     };
 }
 
@@ -48,25 +48,25 @@ pub(super) async fn log_transitions(cluster: ClusterHandle, logger: Arc<Mutex<()
 fn log_map_changes(before: &ClusterMap, after: &ClusterMap) {
     if !before.has_mappings() {
         if after.has_mappings() {
-            info!(nodes = after.nodes.len(), pgs = after.pgs.len(), "the cluster is formed");
+            info!(drives = after.drives.len(), pgs = after.pgs.len(), "the cluster is formed");
         }
         return;
     }
-    for (id, node) in &after.nodes {
-        match before.nodes.get(id) {
-            Some(previous) => log_node_changes(*id, previous, node),
+    for (id, drive) in &after.drives {
+        match before.drives.get(id) {
+            Some(previous) => log_drive_changes(*id, previous, drive),
             None => {
-                log_node!(INFO, id, node.name, address = %node.address, state = %NodeRole::from(node.state), "node added")
+                log_drive!(INFO, id, drive.name, address = %drive.address, state = %DriveRole::from(drive.state), "node added")
             }
         }
         match after.sync.state(*id) {
             state if state == before.sync.state(*id) => {}
-            SyncState::InSync => log_node!(INFO, id, node.name, "node is in sync"),
-            SyncState::Rejoining => log_node!(INFO, id, node.name, "node is rejoining"),
+            SyncState::InSync => log_drive!(INFO, id, drive.name, "node is in sync"),
+            SyncState::Rejoining => log_drive!(INFO, id, drive.name, "node is rejoining"),
             // The failure of a node that is down has been logged already.
-            SyncState::OutOfSync if !node.is_up => {}
+            SyncState::OutOfSync if !drive.is_up => {}
             SyncState::OutOfSync => {
-                log_node!(WARN, id, node.name, "node is out of sync; writes no longer wait for it")
+                log_drive!(WARN, id, drive.name, "node is out of sync; writes no longer wait for it")
             }
         }
     }
@@ -91,37 +91,37 @@ fn log_map_changes(before: &ClusterMap, after: &ClusterMap) {
     }
 }
 
-fn log_node_changes(node: NodeId, before: &Node, after: &Node) {
+fn log_drive_changes(drive: DriveId, before: &Drive, after: &Drive) {
     let (incarnation, name) = (after.incarnation, &after.name);
     if before.incarnation != incarnation || before.address != after.address {
-        log_node!(INFO, node, name, incarnation, address = %after.address, "node registered");
+        log_drive!(INFO, drive, name, incarnation, address = %after.address, "node registered");
     }
     match (before.is_up, after.is_up) {
-        (false, true) => log_node!(INFO, node, name, incarnation, "node is up"),
+        (false, true) => log_drive!(INFO, drive, name, incarnation, "node is up"),
         // A node registers as down, and is marked up once it serves.
         (true, false) if before.incarnation != incarnation => {}
         (true, false) if after.is_stopping => {
-            log_node!(INFO, node, name, incarnation, "node is shutting down")
+            log_drive!(INFO, drive, name, incarnation, "node is shutting down")
         }
-        (true, false) => log_node!(WARN, node, name, incarnation, "node is down"),
+        (true, false) => log_drive!(WARN, drive, name, incarnation, "node is down"),
         (false, false) if before.is_stopping && !after.is_stopping => {
-            log_node!(INFO, node, name, "node has shut down")
+            log_drive!(INFO, drive, name, "node has shut down")
         }
         _ => {}
     }
     if before.state != after.state {
-        log_node!(INFO, node, name, from = %NodeRole::from(before.state), to = %NodeRole::from(after.state), "node state changed");
+        log_drive!(INFO, drive, name, from = %DriveRole::from(before.state), to = %DriveRole::from(after.state), "node state changed");
     }
     match (before.is_slow, after.is_slow) {
-        (false, true) => log_node!(WARN, node, name, "node is slow; moving its primaries"),
-        (true, false) => log_node!(INFO, node, name, "node is no longer slow"),
+        (false, true) => log_drive!(WARN, drive, name, "node is slow; moving its primaries"),
+        (true, false) => log_drive!(INFO, drive, name, "node is no longer slow"),
         _ => {}
     }
-    let NodeSpace { fullness, is_bypassed, weight_cut_percent } = after.space;
+    let DriveSpace { fullness, is_bypassed, weight_cut_percent } = after.space;
     if fullness > before.space.fullness || is_bypassed && !before.space.is_bypassed {
-        log_node!(
+        log_drive!(
             WARN,
-            node,
+            drive,
             name,
             %fullness,
             is_bypassed,
@@ -129,27 +129,27 @@ fn log_node_changes(node: NodeId, before: &Node, after: &Node) {
             "node is running out of space"
         );
     } else if before.space != after.space {
-        log_node!(INFO, node, name, %fullness, is_bypassed, weight_cut_percent, "node's space state changed");
+        log_drive!(INFO, drive, name, %fullness, is_bypassed, weight_cut_percent, "node's space state changed");
     }
     match (before.has_wrong_clock, after.has_wrong_clock) {
-        (false, true) => log_node!(WARN, node, name, "node has a wrong clock; moving its primaries"),
-        (true, false) => log_node!(INFO, node, name, "node has a correct clock again"),
+        (false, true) => log_drive!(WARN, drive, name, "node has a wrong clock; moving its primaries"),
+        (true, false) => log_drive!(INFO, drive, name, "node has a correct clock again"),
         _ => {}
     }
 }
 
 fn log_raft_changes(map: &ClusterMap, before: &RaftStatus, after: &RaftStatus) {
     if map.has_mappings() && (&before.voters, &before.learners) != (&after.voters, &after.learners) {
-        let names = |nodes: &BTreeSet<NodeId>| {
-            Vec::from_iter(nodes.iter().map(|id| NodeName::of(map, *id).describe(*id)))
+        let names = |drives: &BTreeSet<DriveId>| {
+            Vec::from_iter(drives.iter().map(|id| DriveName::of(map, *id).describe(*id)))
         };
         info!(voters = ?names(&after.voters), learners = ?names(&after.learners), "Raft membership changed");
     }
     match (before.leader, after.leader) {
         (previous, Some(leader)) if previous != after.leader => {
-            let name = Some(NodeName::of(map, leader)).filter(|name| !name.is_empty());
+            let name = Some(DriveName::of(map, leader)).filter(|name| !name.is_empty());
             let host = name.as_ref().map(|name| display(&name.host));
-            let drive = name.as_ref().map(|name| display(&name.drive));
+            let drive = name.as_ref().map(|name| display(&name.path));
             info!(%leader, host, drive, "Raft leader elected");
         }
         (Some(previous), None) => info!(%previous, "Raft leader lost"),

@@ -9,16 +9,16 @@ use stria_placement::{MapChange, VersionChange, version_max};
 use stria_supervisor::upgrade::{Finalizer, UpgradeStep};
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::local_drive::ServerNode;
+use super::local_drive::ServerDrive;
 
 /// Pause after the data directory could not be written.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Takes the steps of an upgrade as they become due. Runs on the `peers` thread and never returns.
 /// Each write to the data directory holds a clone of `writer` until it has ended.
-pub(super) async fn run(local: ServerNode, writer: mpsc::Sender<Infallible>) {
+pub(super) async fn run(local: ServerDrive, writer: mpsc::Sender<Infallible>) {
     let (cluster, hold) = (&local.cluster, &local.cluster.upgrade_hold);
-    let mut finalizer = Finalizer::new(cluster.node, version_max());
+    let mut finalizer = Finalizer::new(cluster.drive, version_max());
     loop {
         cluster.connections.next_tick().await;
         // Until the node serves, its drive's thread may still record the version.
@@ -30,11 +30,11 @@ pub(super) async fn run(local: ServerNode, writer: mpsc::Sender<Infallible>) {
             .connections
             .with_table(|table| finalizer.next_step(&map, &table.peers, hold.version(), mono_now()));
         let Some(step) = step else { continue };
-        let (node, hold) = (cluster.node, hold.clone());
+        let (drive, hold) = (cluster.drive, hold.clone());
         let write = move || match step {
             UpgradeStep::Hold(version) => hold.set(version).map(|()| None),
             UpgradeStep::Prepare(version) => require_version(hold.directory(), version)
-                .map(|()| Some(VersionChange::Prepared(node, version))),
+                .map(|()| Some(VersionChange::Prepared(drive, version))),
             UpgradeStep::Propose(change) => Ok(Some(change)),
         };
         let writer = writer.clone();

@@ -22,7 +22,7 @@ use tokio::{
 };
 use tracing::Instrument;
 
-use crate::{admin::RunningNode, serve::cluster::ControlPlane, task};
+use crate::{admin::RunningDrive, serve::cluster::ControlPlane, task};
 
 /// Longest time between two verifications of the stored state.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -60,7 +60,7 @@ impl SnapshotPublisher {
 /// Proposes metadata changes through one node, and keeps its shards and its lease up to date.
 pub(in crate::serve) struct MetadataWriter {
     /// The node.
-    pub node: RunningNode,
+    pub drive: RunningDrive,
     consensus: Rc<ControlPlane>,
     publisher: Rc<SnapshotPublisher>,
     /// The latest epoch that all cores and the node's shards have installed.
@@ -74,7 +74,7 @@ impl MetadataWriter {
     /// Starts publishing the node's snapshots, beginning with the current one. Other nodes may have
     /// changed the metadata since the shards started. Calls `on_renewed` when its lease changes.
     pub fn start(
-        node: RunningNode,
+        drive: RunningDrive,
         consensus: Rc<ControlPlane>,
         publisher: Rc<SnapshotPublisher>,
         on_renewed: impl Fn() + 'static,
@@ -82,7 +82,7 @@ impl MetadataWriter {
         let published = consensus.published();
         published.send_replace(0);
         let writer = Rc::new(Self {
-            node,
+            drive,
             consensus,
             publisher,
             published,
@@ -111,7 +111,10 @@ impl MetadataWriter {
             let snapshot = snapshots.borrow_and_update().clone();
             let epoch = snapshot.epoch;
             self.publisher.publish(&snapshot).await;
-            self.node.shards.run(move |shard| async move { shard.install_durable_snapshot(&snapshot) }).await;
+            self.drive
+                .shards
+                .run(move |shard| async move { shard.install_durable_snapshot(&snapshot) })
+                .await;
             self.published.send_replace(epoch);
             if snapshots.changed().await.is_err() {
                 return;
@@ -127,10 +130,10 @@ impl MetadataWriter {
     /// Verifies the stored state every hour, and whenever the admin port asks for it.
     async fn scrub_periodically(&self) {
         loop {
-            let _ = timeout(SCRUB_INTERVAL, self.node.scrub_metadata.notified()).await;
+            let _ = timeout(SCRUB_INTERVAL, self.drive.scrub_metadata.notified()).await;
             if let Err(ControlError::Store(error)) = self.consensus.scrub().await {
                 tracing::error!(%error, "scrubbing the metadata failed");
-                self.node.is_database_lost.fetch_or(error.is_corruption(), Ordering::Relaxed);
+                self.drive.is_database_lost.fetch_or(error.is_corruption(), Ordering::Relaxed);
             }
         }
     }
@@ -157,7 +160,7 @@ impl MetadataWriter {
     /// See [`ControlError`].
     pub async fn commit(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
         // A change would not survive a restart.
-        if self.node.is_database_lost.load(Ordering::Relaxed) {
+        if self.drive.is_database_lost.load(Ordering::Relaxed) {
             return Err(ControlError::Unavailable);
         }
         let commit = async {
@@ -225,7 +228,7 @@ mod tests {
     use stria_base::CoreId;
     use stria_datadir::open_meta;
     use stria_gateway::context::shards::Shards;
-    use stria_meta::{MetaError, SingleNode};
+    use stria_meta::{LocalConsensus, MetaError};
 
     use super::*;
 
@@ -236,15 +239,15 @@ mod tests {
 
     async fn check_responses_wait() {
         let folder = tempfile::tempdir().expect("a folder");
-        let consensus = SingleNode::start(open_meta(folder.path()).expect("opens")).expect("a thread");
+        let consensus = LocalConsensus::start(open_meta(folder.path()).expect("opens")).expect("a thread");
         let publisher = Rc::new(SnapshotPublisher::new(Cores::new(Vec::new()), 0));
         let (inbox, shard_tasks) = stria_runtime::inbox(4);
         let shards = Shards {
             cores: Cores::new(vec![inbox]),
-            node: Default::default(),
+            drive: Default::default(),
             placement: [CoreId(0)].into(),
         };
-        let node = RunningNode {
+        let drive = RunningDrive {
             drive: Arc::default(),
             shards,
             cluster: None,
@@ -255,7 +258,7 @@ mod tests {
             scrub_metadata: Arc::default(),
         };
         let writer =
-            MetadataWriter::start(node, Rc::new(ControlPlane::Single(consensus)), publisher.clone(), || {});
+            MetadataWriter::start(drive, Rc::new(ControlPlane::Single(consensus)), publisher.clone(), || {});
         tokio::task::yield_now().await;
         // A shard's task counts as finished once it is dropped.
         drop(shard_tasks.try_recv().expect("the shard gets the current snapshot"));

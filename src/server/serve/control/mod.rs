@@ -102,7 +102,7 @@ fn dispatch(
         ControlRequest::SelectWorker(request) => drop(task::spawn(request.supervise())),
         ControlRequest::Lock { request, reply } => {
             let Some(writer) = host.writer() else { return };
-            let cluster = writer.node.cluster.clone();
+            let cluster = writer.drive.cluster.clone();
             task::spawn(async move { drop(reply.send(execute_for_core(&request, cluster.as_ref()).await)) });
         }
         ControlRequest::ServerStats(reply) => {

@@ -33,8 +33,8 @@ use stria_gateway::{
     telemetry::logs::Logs,
 };
 use stria_meta::Snapshot;
-use stria_peer::{NodePort, PortOptions, block_on_and_shut_down};
-use stria_placement::{NodeId, NodeState, quorum};
+use stria_peer::{PeerPort, PortOptions, block_on_and_shut_down};
+use stria_placement::{DriveId, DriveState, quorum};
 use stria_runtime::inbox;
 use tokio::sync::{Mutex, mpsc, watch};
 
@@ -50,7 +50,9 @@ use super::{
     shard::ShardPlan,
 };
 use crate::{
-    admin::{self, AdminPort, ClusterHandle, RunningNode, ServerInfo, drives::DriveSender, history::History},
+    admin::{
+        self, AdminPort, ClusterHandle, RunningDrive, ServerInfo, drives::DriveSender, history::History,
+    },
     task,
 };
 
@@ -63,7 +65,7 @@ pub struct Ports {
     started: Instant,
     admin: TcpListener,
     /// `None` on a standalone server.
-    node: Option<TcpListener>,
+    drive: Option<TcpListener>,
     /// `None` for plain HTTP.
     tls: Option<(CertificateFiles, Arc<ServerConfig>)>,
     backend_note: Option<String>,
@@ -93,12 +95,12 @@ impl Ports {
         // Each core binds the S3 port later.
         drop(bind("listen", config.listen)?);
         let admin = bind("admin-listen", config.admin_listen)?;
-        let node = config.cluster.as_ref().map(|cluster| bind("node-listen", cluster.listen)).transpose()?;
-        Ok(Self { started, admin, node, tls, backend_note, drives })
+        let drive = config.cluster.as_ref().map(|cluster| bind("node-listen", cluster.listen)).transpose()?;
+        Ok(Self { started, admin, drive, tls, backend_note, drives })
     }
 
     fn release_on_drop(&self) -> io::Result<PortRelease> {
-        let listeners = std::iter::once(&self.admin).chain(&self.node);
+        let listeners = std::iter::once(&self.admin).chain(&self.drive);
         let sockets = listeners.map(|listener| Ok(OwnedFd::from(listener.try_clone()?).into()));
         sockets.collect::<io::Result<_>>().map(PortRelease)
     }
@@ -118,9 +120,9 @@ impl Drop for PortRelease {
 /// The parts of a host's identity that its drives determine, and the way to their manager.
 pub struct HostDrives {
     /// The host's id; 0 on a standalone server.
-    pub host: NodeId,
+    pub host: DriveId,
     /// The nodes with which the host was formatted.
-    pub initial_nodes: Vec<NodeId>,
+    pub initial_drives: Vec<DriveId>,
     /// Receives the admin port's requests about the drives.
     pub requests: DriveSender,
 }
@@ -130,7 +132,7 @@ pub struct Host {
     /// The options of the process.
     pub config: Config,
     /// The id of the host; 0 on a standalone server.
-    pub id: NodeId,
+    pub id: DriveId,
     /// When the process started.
     pub started: Instant,
     /// The number of drives among which the memory for indexes is divided.
@@ -138,14 +140,14 @@ pub struct Host {
     /// Why io_uring is not used although the options allow it.
     pub backend_note: Option<String>,
     /// `None` on a standalone server.
-    pub(super) port: Option<NodePort>,
+    pub(super) port: Option<PeerPort>,
     pub(super) siblings: Siblings,
     pub(super) admin_address: SocketAddr,
     pub(super) read_only: ReadOnlySwitch,
     /// Held while deciding whether to stop a hung drive.
     pub(super) stopping_drive: Mutex<()>,
     /// The nodes that had panicked repeatedly when they were to start.
-    pub(super) panicked_nodes: RefCell<BTreeSet<NodeId>>,
+    pub(super) panicked_drives: RefCell<BTreeSet<DriveId>>,
     /// The error of the last check of the LDAP directory's users, if it has failed.
     pub(super) directory_error: watch::Sender<Option<String>>,
     logs: Cell<Logs>,
@@ -158,7 +160,7 @@ pub struct Host {
     placed: RefCell<Vec<Shards>>,
     writers: RefCell<Vec<Rc<MetadataWriter>>>,
     /// The nodes of `writers`, for the admin port.
-    running: watch::Sender<Vec<RunningNode>>,
+    running: watch::Sender<Vec<RunningDrive>>,
     admin: AdminPort,
     history: History,
     is_ready: Arc<AtomicBool>,
@@ -197,7 +199,7 @@ impl Host {
         drives: HostDrives,
         core_failures: mpsc::UnboundedSender<ServeError>,
     ) -> Result<(Rc<Self>, StopSignals), ServeError> {
-        let HostDrives { host: host_id, initial_nodes, requests } = drives;
+        let HostDrives { host: host_id, initial_drives, requests } = drives;
         let id = config.cluster.as_ref().map(|_| host_id);
         let logs = Logs::start(&config.telemetry, id.map(|id| id.0))?;
         let signals = StopSignals::install(logs.writers.clone()).map_err(ServeError::Reactor)?;
@@ -209,9 +211,9 @@ impl Host {
                 seeds: cluster.seeds.clone(),
                 discovery: cluster.search.as_ref().map(|search| search.method.clone()),
                 process_id: stria_datadir::random_uuid() as u64,
-                initial_nodes,
+                initial_drives,
             };
-            NodePort::start(listener, options, senders)
+            PeerPort::start(listener, options, senders)
         };
         let read_only = ReadOnlySwitch::default();
         if id.is_none() {
@@ -222,7 +224,7 @@ impl Host {
             });
         }
         let host = Self {
-            port: ports.node.map(start_port).transpose().map_err(ServeError::Reactor)?,
+            port: ports.drive.map(start_port).transpose().map_err(ServeError::Reactor)?,
             siblings: Siblings::default(),
             id: host_id,
             admin_address: ports.admin.local_addr().unwrap_or(config.admin_listen),
@@ -241,7 +243,7 @@ impl Host {
             drive_count: Cell::new(ports.drives),
             backend_note: ports.backend_note,
             stopping_drive: Mutex::new(()),
-            panicked_nodes: RefCell::default(),
+            panicked_drives: RefCell::default(),
             directory_error: watch::Sender::default(),
             logs: Cell::new(logs),
             cores: OnceCell::new(),
@@ -270,15 +272,16 @@ impl Host {
 
     fn update_read_only(&self) {
         let running = self.running.borrow();
-        let clusters = running.iter().filter_map(|node| node.cluster.as_ref());
+        let clusters = running.iter().filter_map(|drive| drive.cluster.as_ref());
         let newest = clusters.clone().max_by_key(|cluster| cluster.state().epoch);
         let Some(port) = &self.port else { return };
         // Without any node there is nothing to read from.
         let Some(newest) = newest else { return self.read_only.update(QuorumStatus::default()) };
         let (map, voters) = (newest.state().cluster.clone(), newest.raft_status().voters);
-        let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed).map(|(id, _)| id);
+        let members =
+            map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed).map(|(id, _)| id);
         let is_only_host = members.chain(&voters).all(|id| id.belongs_to(port.options().host));
-        let running_voters = clusters.clone().filter(|cluster| voters.contains(&cluster.node)).count();
+        let running_voters = clusters.clone().filter(|cluster| voters.contains(&cluster.drive)).count();
         let has_lease = clusters.clone().any(|cluster| cluster.lease.is_valid());
         self.read_only.update(QuorumStatus {
             has_lease,
@@ -286,12 +289,12 @@ impl Host {
             is_only_host,
             // A node that is still starting votes too.
             lacks_voters: is_only_host
-                && running_voters + self.starting_nodes() < quorum::write(voters.len())
+                && running_voters + self.starting_drives() < quorum::write(voters.len())
                 && self.is_ready(),
         });
     }
 
-    fn starting_nodes(&self) -> usize {
+    fn starting_drives(&self) -> usize {
         self.placed.borrow().len().saturating_sub(self.running.borrow().len())
     }
 
@@ -324,42 +327,44 @@ impl Host {
 
     /// Returns the nodes that run, whether or not they can serve.
     #[must_use]
-    pub fn running_nodes(&self) -> Vec<RunningNode> {
+    pub fn running_drives(&self) -> Vec<RunningDrive> {
         self.running.borrow().clone()
     }
 
     /// Whether `node` is one of the host's drives, and does not run here.
     #[must_use]
-    pub fn has_stopped(&self, node: NodeId) -> bool {
-        node.belongs_to(self.id) && self.running.borrow().iter().all(|running| running.shards.node != node)
+    pub fn has_stopped(&self, drive: DriveId) -> bool {
+        drive.belongs_to(self.id) && self.running.borrow().iter().all(|running| running.shards.drive != drive)
     }
 
     /// Returns the way to the cluster through the most responsive node other than `node`.
     #[must_use]
-    pub fn cluster_without(&self, node: NodeId) -> Option<ClusterHandle> {
+    pub fn cluster_without(&self, drive: DriveId) -> Option<ClusterHandle> {
         let running = self.running.borrow();
-        let others = running.iter().filter(|other| other.shards.node != node);
+        let others = running.iter().filter(|other| other.shards.drive != drive);
         others.max_by_key(|other| other.responsiveness())?.cluster.clone()
     }
 
     /// Whether Raft and all PGs of `node` have a quorum without it.
-    pub async fn is_dispensable(&self, node: NodeId) -> bool {
-        let Some(cluster) = self.cluster_without(node) else { return false };
+    pub async fn is_dispensable(&self, drive: DriveId) -> bool {
+        let Some(cluster) = self.cluster_without(drive) else { return false };
         // The cluster may not know yet that another drive has just stopped.
         let membership = admin::cluster::membership::confirmed(&cluster, |other| self.has_stopped(other))
             .await
             .unwrap_or_default();
-        membership.node(node.0).is_some_and(|member| member.dependent_pgs == 0 && !member.is_needed_for_raft)
+        membership
+            .drive(drive.0)
+            .is_some_and(|member| member.dependent_pgs == 0 && !member.is_needed_for_raft)
     }
 
     /// Whether the shards of some node are still opening their store.
     pub(super) fn is_replaying(&self) -> bool {
-        self.starting_nodes() > 0
+        self.starting_drives() > 0
     }
 
     /// Returns the writer of the most responsive node.
     pub(super) fn writer(&self) -> Option<Rc<MetadataWriter>> {
-        self.writers.borrow().iter().max_by_key(|writer| writer.node.responsiveness()).cloned()
+        self.writers.borrow().iter().max_by_key(|writer| writer.drive.responsiveness()).cloned()
     }
 
     /// Gives all cores a snapshot, unless they have it or a newer one.
@@ -397,7 +402,7 @@ impl Host {
         } else {
             handle.ids().collect()
         };
-        let shards = Shards { cores: handle.clone(), node: plan.node, placement: placement.into() };
+        let shards = Shards { cores: handle.clone(), drive: plan.drive_id, placement: placement.into() };
         self.placed.borrow_mut().push(shards.clone());
         shards
     }
@@ -406,17 +411,17 @@ impl Host {
     /// first node opens the S3 port and the admin port.
     pub(super) async fn admit(
         self: &Rc<Self>,
-        node: RunningNode,
+        drive: RunningDrive,
         consensus: Rc<ControlPlane>,
     ) -> Result<(), ServeError> {
-        if let Some(cluster) = &node.cluster {
-            cluster.shards.get_or_init(|| node.shards.clone());
+        if let Some(cluster) = &drive.cluster {
+            cluster.shards.get_or_init(|| drive.shards.clone());
             cluster.history.get_or_init(|| self.history.clone());
         }
         let (host, lease) = (Rc::downgrade(self), consensus.lease());
         lease.begin_serving();
         let on_renewed = move || host.upgrade().iter().for_each(|host| host.update_lease());
-        let writer = MetadataWriter::start(node, consensus, self.cores().publisher.clone(), on_renewed);
+        let writer = MetadataWriter::start(drive, consensus, self.cores().publisher.clone(), on_renewed);
         self.change_writers(|writers| writers.push(writer));
         let listen = self.listening.get_or_try_init(|| self.listen()).await?;
         // A node that reports itself ready should not fail its first health check.
@@ -427,17 +432,17 @@ impl Host {
 
     /// Stops using a node. Afterwards its lease no longer lets the cores serve.
     pub(super) fn withdraw(&self, shards: &Shards) {
-        self.placed.borrow_mut().retain(|placed| placed.node != shards.node);
+        self.placed.borrow_mut().retain(|placed| placed.drive != shards.drive);
         self.change_writers(|writers| {
             writers
-                .extract_if(.., |writer| writer.node.shards.node == shards.node)
+                .extract_if(.., |writer| writer.drive.shards.drive == shards.drive)
                 .for_each(|writer| writer.stop());
         });
     }
 
     fn change_writers(&self, change: impl FnOnce(&mut Vec<Rc<MetadataWriter>>)) {
         change(&mut self.writers.borrow_mut());
-        self.running.send_replace(self.writers.borrow().iter().map(|writer| writer.node.clone()).collect());
+        self.running.send_replace(self.writers.borrow().iter().map(|writer| writer.drive.clone()).collect());
         self.update_lease();
         self.update_read_only();
     }
@@ -447,7 +452,7 @@ impl Host {
         self.cores()
             .shared
             .lease
-            .follow(running.iter().filter_map(|node| Some(&node.cluster.as_ref()?.lease)));
+            .follow(running.iter().filter_map(|drive| Some(&drive.cluster.as_ref()?.lease)));
     }
 
     async fn listen(self: &Rc<Self>) -> Result<SocketAddr, ServeError> {
@@ -495,7 +500,7 @@ impl Host {
             metrics_token: config.telemetry.metrics_token.clone(),
             root: admin::access::RootAccess::new(identity.credentials.clone()),
             logs: shared.logs.clone(),
-            nodes: self.running.subscribe(),
+            drives: self.running.subscribe(),
         }
     }
 }

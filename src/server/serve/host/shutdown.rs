@@ -95,20 +95,24 @@ impl Host {
         &self,
         work: impl FnOnce(Rc<ShardState>) -> F + Clone + Send + 'static,
     ) -> Vec<Option<T>> {
-        let nodes = self.running_nodes();
-        join_all(nodes.iter().map(|node| node.shards.run(work.clone()))).await.into_iter().flatten().collect()
+        let drives = self.running_drives();
+        join_all(drives.iter().map(|drive| drive.shards.run(work.clone())))
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Hands the primaries of all nodes to other hosts, if any are up.
     async fn hand_over(&self) {
         let Some((port, cluster)) =
-            self.port.as_ref().zip(self.writer().and_then(|it| it.node.cluster.clone()))
+            self.port.as_ref().zip(self.writer().and_then(|it| it.drive.cluster.clone()))
         else {
             return;
         };
         let is_elsewhere =
-            |node: &stria_placement::Node| node.is_up && node.process_id.0 != port.options().process_id;
-        if !cluster.state().cluster.nodes.values().any(is_elsewhere) {
+            |drive: &stria_placement::Drive| drive.is_up && drive.process_id.0 != port.options().process_id;
+        if !cluster.state().cluster.drives.values().any(is_elsewhere) {
             return;
         }
         let step_down = async || {

@@ -27,10 +27,10 @@ use stria_datadir::{
     DataDir, StoreRecord,
     volumes::{StoreFiles, VolumePath},
 };
-use stria_gateway::context::{DriveName, shards::Shards};
+use stria_gateway::context::{LocalDriveName, shards::Shards};
 use stria_linux::drive::DriveThread;
 use stria_meta::{Command, Consensus, MetadataProcess, MetadataProcessControl};
-use stria_placement::{MapChange, NodeId};
+use stria_placement::{DriveId, MapChange};
 use stria_runtime::{mesh, ring_capacity};
 use tokio::{
     sync::mpsc,
@@ -38,16 +38,16 @@ use tokio::{
 };
 
 pub(super) use self::open::StoreIdentity;
-use self::open::{HostAccess, OpenedNode};
+use self::open::{HostAccess, OpenedDrive};
 pub use self::start_watch::StartWatch;
 use super::{
     Host, ServeError,
-    cluster::{ClusterNode, ControlPlane, JoinError},
+    cluster::{ClusterMember, ControlPlane, JoinError},
     memory::ShardShares,
     outdated_metadata,
     shard::{self, ShardEvent, ShardPlan, ShardReady},
 };
-use crate::admin::{RunningNode, volume_watch::WatchedFile};
+use crate::admin::{RunningDrive, volume_watch::WatchedFile};
 pub use crate::task::blocking;
 
 /// The longest time for which the host tries to tell the cluster that a node has stopped. Without
@@ -56,38 +56,38 @@ const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The data directory of a node that is about to start.
-pub struct NodeOptions {
+pub struct DriveOptions {
     /// The node's options, in which `cores` is the number of its shards.
     pub config: Config,
     /// The locked directory.
     pub directory: DataDir,
     /// The drive's id and path.
-    pub drive: Arc<DriveName>,
+    pub drive: Arc<LocalDriveName>,
     /// Observes the start, and can abort it.
     pub watch: Arc<StartWatch>,
 }
 
 /// The resources whose release blocks while the drive hangs.
-struct NodeFiles {
-    member: Option<ClusterNode>,
+struct IncarnationFiles {
+    member: Option<ClusterMember>,
     watched: Arc<Vec<WatchedFile>>,
     directory: Arc<DataDir>,
 }
 
 /// A node whose control plane runs.
-pub struct Node {
+pub struct DriveIncarnation {
     plan: Arc<ShardPlan>,
     start_watch: Arc<StartWatch>,
     record: StoreRecord,
     /// If the process ends first, the control thread must not wait for the drive to close these,
     /// nor unlock it while the cores may still write.
-    files: ManuallyDrop<NodeFiles>,
+    files: ManuallyDrop<IncarnationFiles>,
     consensus: Rc<ControlPlane>,
     metadata_process: Option<MetadataProcessControl>,
     events: mpsc::UnboundedReceiver<ShardEvent>,
     shards: Shards,
     /// Set once the shards are ready.
-    running: Option<RunningNode>,
+    running: Option<RunningDrive>,
     /// Completes when the shards have no I/O in flight and no open file; only in a cluster.
     drained: Option<Pin<Box<dyn Future<Output = ()>>>>,
 }
@@ -100,12 +100,12 @@ pub async fn end_process(process: Option<&MetadataProcessControl>) {
     }
 }
 
-impl Node {
+impl DriveIncarnation {
     /// Opens the data directory, joins the cluster, and starts the cores unless they run.
     ///
     /// # Errors
     /// See [`ServeError`]. Nothing of the node is left running.
-    pub async fn open(host: &Rc<Host>, options: NodeOptions) -> Result<Self, ServeError> {
+    pub async fn open(host: &Rc<Host>, options: DriveOptions) -> Result<Self, ServeError> {
         let (drive, watch) = (options.drive.clone(), options.watch.clone());
         let spawn = || MetadataProcess::spawn(MetadataProcess::command());
         let spawned = if host.port.is_some() {
@@ -134,12 +134,17 @@ impl Node {
         }
     }
 
-    fn new(host: &Rc<Host>, opened: OpenedNode, drive: Arc<DriveName>, start_watch: Arc<StartWatch>) -> Self {
-        let OpenedNode { config, directory, record, volumes, nearby_cpus, identity, consensus, member } =
+    fn new(
+        host: &Rc<Host>,
+        opened: OpenedDrive,
+        drive_id: Arc<LocalDriveName>,
+        start_watch: Arc<StartWatch>,
+    ) -> Self {
+        let OpenedDrive { config, directory, record, volumes, nearby_cpus, identity, consensus, member } =
             opened;
         let (sender, events) = mpsc::unbounded_channel();
         let plan = Arc::new(ShardPlan {
-            node: config.cluster.as_ref().map(|cluster| cluster.node).unwrap_or_default(),
+            drive_id: config.cluster.as_ref().map(|cluster| cluster.id).unwrap_or_default(),
             drive,
             are_volumes_listed: (!volumes.iter().any(VolumePath::is_new)).into(),
             files: store_files(&config, &record, volumes),
@@ -153,7 +158,7 @@ impl Node {
         });
         start_watch.plan.get_or_init(|| plan.clone());
         let shards = host.place(&plan, identity, &nearby_cpus);
-        let files = NodeFiles { member, watched: Arc::default(), directory: Arc::new(directory) };
+        let files = IncarnationFiles { member, watched: Arc::default(), directory: Arc::new(directory) };
         let consensus = Rc::new(consensus);
         Self {
             plan,
@@ -206,7 +211,7 @@ impl Node {
         self.start_watch.is_waiting.store(false, Ordering::Relaxed);
         self.files.watched = Arc::new(blocking(watch).await?);
         self.start_watch.is_waiting.store(true, Ordering::Relaxed);
-        let running = RunningNode {
+        let running = RunningDrive {
             drive: self.plan.drive.clone(),
             shards: self.shards.clone(),
             cluster: self.consensus.cluster_handle(),
@@ -236,8 +241,8 @@ impl Node {
         let (thread, drained) = DriveThread::start().map_err(ServeError::Reactor)?;
         self.drained = Some(Box::pin(drained));
         host.publish(&self.plan.snapshot).await;
-        let Shards { cores, node, placement } = self.shards.clone();
-        cores.run(move |core| core.transport.iter().for_each(|it| it.place(node, placement.to_vec()))).await;
+        let Shards { cores, drive, placement } = self.shards.clone();
+        cores.run(move |core| core.transport.iter().for_each(|it| it.place(drive, placement.to_vec()))).await;
         let count = self.plan.config.cores;
         let ports = (0..count).map(ShardId).zip(mesh(count, ring_capacity(count)));
         for (core, (id, port)) in self.shards.placement.iter().zip(ports) {
@@ -262,14 +267,14 @@ impl Node {
     /// completes. The shards of a standalone server end only with the process.
     pub async fn stop(self, host: &Host) {
         let Some(incarnation) = self.plan.cluster.as_ref().map(|cluster| cluster.incarnation) else { return };
-        let node = self.plan.node;
+        let drive = self.plan.drive_id;
         let files = self.files;
         host.withdraw(&self.shards);
-        files.member.iter().for_each(ClusterNode::detach);
+        files.member.iter().for_each(ClusterMember::detach);
         self.metadata_process.iter().for_each(MetadataProcessControl::kill);
-        let active = self.shards.cores.run(move |core| shard::fence(core, node)).await.concat();
-        let stopped = MapChange::Stopped { node, incarnation, active };
-        let _ = timeout(ANNOUNCEMENT_TIMEOUT, announce(host, node, stopped)).await;
+        let active = self.shards.cores.run(move |core| shard::fence(core, drive)).await.concat();
+        let stopped = MapChange::Stopped { drive, incarnation, active };
+        let _ = timeout(ANNOUNCEMENT_TIMEOUT, announce(host, drive, stopped)).await;
         if let Some(drained) = self.drained {
             drained.await;
         }
@@ -284,13 +289,13 @@ impl Node {
     /// [`ServeError::NotDurable`] if a file was lost.
     pub async fn close_after_shutdown(self, host: &Host) -> Result<(), ServeError> {
         if let Some(drained) = self.drained {
-            let node = self.plan.node;
-            self.shards.cores.run(move |core| shard::fence(core, node)).await;
+            let drive = self.plan.drive_id;
+            self.shards.cores.run(move |core| shard::fence(core, drive)).await;
             drained.await;
         } else {
             host.end_cores().await;
         }
-        let NodeFiles { member, watched, directory } = ManuallyDrop::into_inner(self.files);
+        let IncarnationFiles { member, watched, directory } = ManuallyDrop::into_inner(self.files);
         let close = move || {
             drop(member);
             let losses = watched.iter().filter_map(|file| file.check().map(|loss| file.report(&loss)));
@@ -308,7 +313,7 @@ impl Node {
 
 async fn next_event(
     events: &mut mpsc::UnboundedReceiver<ShardEvent>,
-    member: Option<&ClusterNode>,
+    member: Option<&ClusterMember>,
 ) -> Result<Option<ShardReady>, ServeError> {
     let failure = async { Some(member?.failure().await) };
     tokio::select! {
@@ -322,8 +327,8 @@ async fn next_event(
 }
 
 /// Commits the change which reports that `node` has stopped, through any other node of the host.
-async fn announce(host: &Host, node: NodeId, stopped: MapChange) {
-    while let Some(cluster) = host.cluster_without(node) {
+async fn announce(host: &Host, drive: DriveId, stopped: MapChange) {
+    while let Some(cluster) = host.cluster_without(drive) {
         if cluster.raft.propose(Command::Cluster(stopped.clone())).await.is_ok() {
             return;
         }

@@ -16,14 +16,14 @@ use stria_datadir::{
 };
 use stria_identity::{StaticIdentities, keyring::Keyring};
 use stria_meta::{Consensus, MetadataProcess, Snapshot};
-use stria_peer::NodePort;
-use stria_placement::{NodeId, NodeName};
+use stria_peer::PeerPort;
+use stria_placement::{DriveId, DriveName};
 
-use super::{NodeOptions, StartWatch};
+use super::{DriveOptions, StartWatch};
 use crate::admin::cluster::UpgradeHold;
 use crate::serve::{
     ServeError, ShardReady, checks,
-    cluster::{self, ClusterNode, ControlPlane, NodeResources, Siblings, member_record::NodeRecord},
+    cluster::{self, ClusterMember, ControlPlane, DriveResources, Siblings, member_record::MemberRecord},
     control_plane, numa,
     store_layout::store_record,
 };
@@ -34,7 +34,7 @@ const BYTES_PER_WEIGHT: u64 = 10 << 30;
 /// The parts of its host that a node uses while it opens.
 pub(super) struct HostAccess {
     /// `None` on a standalone server.
-    pub port: Option<NodePort>,
+    pub port: Option<PeerPort>,
     pub admin: SocketAddr,
     pub read_only: stria_gateway::context::read_only::ReadOnlySwitch,
     pub siblings: Siblings,
@@ -59,7 +59,7 @@ pub(in crate::serve) struct StoreIdentity {
 }
 
 /// A node whose control plane runs, and whose shards may start.
-pub(super) struct OpenedNode {
+pub(super) struct OpenedDrive {
     /// The node's options, in which `cores` is the number of its shards.
     pub config: Config,
     pub directory: DataDir,
@@ -70,19 +70,19 @@ pub(super) struct OpenedNode {
     pub identity: StoreIdentity,
     pub consensus: ControlPlane,
     /// `None` on a standalone server.
-    pub member: Option<ClusterNode>,
+    pub member: Option<ClusterMember>,
 }
 
-pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode, ServeError> {
-    let NodeOptions { mut config, mut directory, watch, .. } = options;
+pub(super) fn open(options: DriveOptions, host: HostAccess) -> Result<OpenedDrive, ServeError> {
+    let DriveOptions { mut config, mut directory, watch, .. } = options;
     // The survivor of a mirror waits below for a command on that port.
     directory.record_admin_address(host.admin)?;
-    let node = begin_as_node(&mut config, &directory, host.port.as_ref(), &watch)?;
+    let drive = begin_as_drive(&mut config, &directory, host.port.as_ref(), &watch)?;
     let (credentials, are_new) = credentials(&config, &directory)?;
-    let (mut record, volumes) = store_record(&config, &directory, node.as_ref())?;
-    let name = node_name(&config);
+    let (mut record, volumes) = store_record(&config, &directory, drive.as_ref())?;
+    let name = drive_name(&config);
     // A cluster node with a missing volume has lost writes that it acknowledged, and must not join.
-    if node.is_some() {
+    if drive.is_some() {
         check_all_there(&volumes, config.cores)?;
     }
     if let Some((cluster, port)) = config.cluster.as_mut().zip(host.port.as_ref()) {
@@ -90,16 +90,16 @@ pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode,
     }
     let keyring = Arc::new(Keyring::load(&config, &directory, &record.encryption_keys)?);
     let process = host.metadata_process.as_ref();
-    let store = control_plane::StoreOwnership { record: &record, node: node.as_ref(), process };
+    let store = control_plane::StoreOwnership { record: &record, drive: drive.as_ref(), process };
     let (mut identities, meta) = control_plane::open(&mut config, &directory, &credentials, &keyring, store)?;
     keyring.check_not_replaced(&record.encryption_keys, &meta.snapshot())?;
     fence_previous_writer(&directory, &volumes, |delay| watch.waiting(|_| std::thread::sleep(delay)))?;
     directory.claim_devices(&volumes)?;
     let key_ids = usable_key_ids(&keyring, host.keyring.as_deref(), &meta.snapshot());
     let bundle = cluster::join::read_bundle(&directory, record.pg_count, key_ids, &credentials)?;
-    let (consensus, member) = match node.zip(host.port) {
-        Some((node, port)) => {
-            let resources = NodeResources {
+    let (consensus, member) = match drive.zip(host.port) {
+        Some((drive, port)) => {
+            let resources = DriveResources {
                 name,
                 meta,
                 upgrade_hold: UpgradeHold::load(directory.path())?,
@@ -110,9 +110,9 @@ pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode,
                 cancellation: watch.cancellation.clone(),
                 read_only: host.read_only,
             };
-            let member = watch.waiting(|_| control_plane::join(&config, &directory, &node, resources))?;
+            let member = watch.waiting(|_| control_plane::join(&config, &directory, &drive, resources))?;
             if member.is_registered() {
-                cluster::member_record::record_joined(&directory, node)?;
+                cluster::member_record::record_joined(&directory, drive)?;
             }
             (member.control_plane(), Some(member))
         }
@@ -142,7 +142,7 @@ pub(super) fn open(options: NodeOptions, host: HostAccess) -> Result<OpenedNode,
         pg_count: record.pg_count,
     };
     let nearby_cpus = numa::nearby_cpus(&volumes);
-    Ok(OpenedNode { config, directory, record, volumes, nearby_cpus, identity, consensus, member })
+    Ok(OpenedDrive { config, directory, record, volumes, nearby_cpus, identity, consensus, member })
 }
 
 /// Returns the ids of the root keys that the node can use. Cores that are `running` keep the keys
@@ -155,18 +155,18 @@ fn usable_key_ids(keyring: &Keyring, running: Option<&Keyring>, snapshot: &Snaps
 
 /// Returns the name by which operators know the node. The machine's host name does not become its
 /// failure domain, because several servers may share one.
-fn node_name(config: &Config) -> NodeName {
+fn drive_name(config: &Config) -> DriveName {
     let given = config.cluster.as_ref().map(|cluster| cluster.location.host.clone());
     let path = std::path::absolute(&config.data).unwrap_or_else(|_| config.data.clone());
-    NodeName {
+    DriveName {
         host: given.filter(|host| !host.is_empty()).unwrap_or_else(machine::host_name),
-        drive: path.display().to_string(),
+        path: path.display().to_string(),
     }
 }
 
 /// Sets the defaults for the placement of a drive. Its failure domain is `host`, and its weight is
 /// proportional to its capacity.
-fn set_placement_defaults(cluster: &mut ClusterConfig, host: NodeId, volumes: &[VolumePath]) {
+fn set_placement_defaults(cluster: &mut ClusterConfig, host: DriveId, volumes: &[VolumePath]) {
     if cluster.location.host.is_empty() {
         cluster.location.host = format!("server-{host}");
     }
@@ -186,12 +186,12 @@ fn set_placement_defaults(cluster: &mut ClusterConfig, host: NodeId, volumes: &[
 
 /// Loads or creates the node's identity. A new node fetches the join bundle (the settings that all
 /// nodes share), and redeems its join token for the cluster secret.
-fn begin_as_node(
+fn begin_as_drive(
     config: &mut Config,
     directory: &DataDir,
-    port: Option<&NodePort>,
+    port: Option<&PeerPort>,
     watch: &StartWatch,
-) -> Result<Option<NodeRecord>, ServeError> {
+) -> Result<Option<MemberRecord>, ServeError> {
     let (Some(cluster), Some(port)) = (&mut config.cluster, port) else {
         return cluster::member_record::start_incarnation(directory, None);
     };
@@ -201,8 +201,8 @@ fn begin_as_node(
         redeemed =
             watch.waiting(|cancellation| cluster::join::redeem_token(cluster, &key, port, cancellation))?;
     }
-    key.invitation = cluster.token.as_ref().map(|token| token.invite(cluster.node, &key)).or(key.invitation);
-    let node = cluster::member_record::start_incarnation(directory, Some((cluster, key.clone())))?;
+    key.invitation = cluster.token.as_ref().map(|token| token.invite(cluster.id, &key)).or(key.invitation);
+    let drive = cluster::member_record::start_incarnation(directory, Some((cluster, key.clone())))?;
     let (secret, mut bundle) = redeemed.unzip();
     if let Some(secret) = secret.filter(|_| cluster.secret.is_none()) {
         directory.write_cluster_secret(&secret)?;
@@ -227,7 +227,7 @@ fn begin_as_node(
             "the cluster secret is not 32 random bytes and could be guessed offline; replace it with the output of `openssl rand -hex 32`"
         );
     }
-    Ok(node)
+    Ok(drive)
 }
 
 fn credentials(config: &Config, directory: &DataDir) -> Result<(Credentials, bool), ServeError> {

@@ -4,10 +4,10 @@ use std::{cell::Cell, sync::atomic::Ordering, time::Duration};
 
 use stria_meta::MetadataProcessControl;
 
-use super::{Node, next_event};
+use super::{DriveIncarnation, next_event};
 use crate::{
-    admin::{RunningNode, period::next_period, volume_watch},
-    serve::{Host, NodeFault, ServeError},
+    admin::{RunningDrive, period::next_period, volume_watch},
+    serve::{DriveFault, Host, ServeError},
 };
 
 /// A drive counts as hung after making no progress for this long.
@@ -17,7 +17,7 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// attempts to stop it may fail only because Raft is electing another leader.
 const CHECKS_BEFORE_WARNING: u32 = 4;
 
-impl Node {
+impl DriveIncarnation {
     /// Watches a node that has started, and returns the reason why it has to stop.
     pub async fn wait_for_fault(&mut self, host: &Host) -> ServeError {
         let running = self.running.as_ref().expect("the node has started");
@@ -40,10 +40,10 @@ impl Node {
 /// completed check of the drive's files resets.
 async fn monitor_drive(
     host: &Host,
-    running: &RunningNode,
+    running: &RunningDrive,
     silence: &Cell<Duration>,
     is_hung: impl Fn() -> bool,
-) -> NodeFault {
+) -> DriveFault {
     let can_stop = running.cluster.is_some();
     // The number of consecutive checks at which the drive was hung. One may be due to a pause of
     // the whole process.
@@ -52,7 +52,7 @@ async fn monitor_drive(
         next_period(CHECK_INTERVAL).await;
         silence.update(|silence| silence + CHECK_INTERVAL);
         if can_stop && running.is_database_lost.load(Ordering::Relaxed) {
-            return NodeFault::MetadataLost;
+            return DriveFault::MetadataLost;
         }
         hung_checks = if is_hung() { hung_checks + 1 } else { 0 };
         running.is_hung.store(hung_checks >= CHECKS_BEFORE_WARNING, Ordering::Relaxed);
@@ -61,9 +61,9 @@ async fn monitor_drive(
         }
         // Two drives may each be dispensable only while the other runs.
         let _one_at_a_time = host.stopping_drive.lock().await;
-        if can_stop && (host.is_stopping() || host.is_dispensable(running.shards.node).await) && is_hung() {
+        if can_stop && (host.is_stopping() || host.is_dispensable(running.shards.drive).await) && is_hung() {
             host.withdraw(&running.shards);
-            return NodeFault::Hung;
+            return DriveFault::Hung;
         }
         if hung_checks == CHECKS_BEFORE_WARNING {
             let reason = if host.drive_count.get() > 1 { "a quorum needs it" } else { "there is no other" };

@@ -125,9 +125,9 @@ fn hello(request: &Request<'_>) -> Greeting {
     let snapshot = request.state.snapshot.borrow();
     // The hosts of a cluster agree on its first node. The operator's account would not do, because
     // other sites and restored stores share it.
-    let first_node = snapshot.cluster.nodes.values().next();
+    let first_drive = snapshot.cluster.drives.values().next();
     let store =
-        stria_base::hash::hash64(0, first_node.map_or(&shared.host_id, |node| &node.store).as_bytes());
+        stria_base::hash::hash64(0, first_drive.map_or(&shared.host_id, |drive| &drive.store).as_bytes());
     Greeting {
         product: Greeting::PRODUCT.to_owned(),
         protocol: 1,

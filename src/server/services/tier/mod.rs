@@ -93,7 +93,7 @@ fn is_below(state: &ShardState, percent: u64, bytes: u64) -> bool {
     let usage = state.router.engine().store().space_usage();
     let snapshot = state.snapshot.borrow();
     usage.used_bytes + bytes < (usage.used_bytes + usage.available_bytes) / 100 * percent
-        && snapshot.cluster.storage_nodes().all(|(_, node)| node.space.fullness == Fullness::Normal)
+        && snapshot.cluster.storage_drives().all(|(_, drive)| drive.space.fullness == Fullness::Normal)
 }
 
 /// Makes the passes of one core.

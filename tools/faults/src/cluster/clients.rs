@@ -113,7 +113,7 @@ impl Record {
 
 /// A client, and the nodes that it knows.
 pub struct Caller<'a> {
-    nodes: Vec<Client>,
+    hosts: Vec<Client>,
     /// The node that receives the next request.
     at: usize,
     /// Whether the client retries until it succeeds.
@@ -130,10 +130,10 @@ impl<'a> Caller<'a> {
     /// Creates a client that starts with the first of these nodes. `seed` determines its random
     /// choices.
     #[must_use]
-    pub fn new(nodes: &[SocketAddr], seed: u64, record: &'a Record) -> Self {
-        let nodes = nodes.iter().copied().map(Client::new).collect();
+    pub fn new(hosts: &[SocketAddr], seed: u64, record: &'a Record) -> Self {
+        let hosts = hosts.iter().copied().map(Client::new).collect();
         Self {
-            nodes,
+            hosts,
             at: 0,
             retries: true,
             failed: Vec::new(),
@@ -146,8 +146,8 @@ impl<'a> Caller<'a> {
     /// Makes the client abandon slow or failed requests instead of retrying them.
     #[must_use]
     pub fn without_retries(self) -> Self {
-        let nodes = self.nodes.into_iter().map(|node| node.within(ABANDON_TIMEOUT)).collect();
-        Self { nodes, retries: false, ..self }
+        let hosts = self.hosts.into_iter().map(|host| host.within(ABANDON_TIMEOUT)).collect();
+        Self { hosts, retries: false, ..self }
     }
 
     /// Sends random requests until `stop` is set.
@@ -168,7 +168,7 @@ impl<'a> Caller<'a> {
             }
             if self.random.below(20) == 0 {
                 // Without this, no client would return to a node that has restarted.
-                self.at = self.random.below(self.nodes.len() as u64) as usize;
+                self.at = self.random.below(self.hosts.len() as u64) as usize;
             }
         }
     }
@@ -229,7 +229,7 @@ impl<'a> Caller<'a> {
     }
 
     fn ask(&mut self, method: &str, key: &str, body: &[u8]) -> io::Result<Response> {
-        self.nodes[self.at].request(method, &format!("/{BUCKET}/{key}"), body)
+        self.hosts[self.at].request(method, &format!("/{BUCKET}/{key}"), body)
     }
 
     /// The attempts of the last call that failed after some time, in words.
@@ -264,7 +264,7 @@ impl<'a> Caller<'a> {
         if let Ok(response) = outcome {
             unexpected(&response, key, &mut self.record.history().findings);
         }
-        self.at = (self.at + 1) % self.nodes.len();
+        self.at = (self.at + 1) % self.hosts.len();
         thread::sleep(PAUSE);
     }
 }

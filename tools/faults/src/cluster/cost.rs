@@ -5,7 +5,7 @@
 
 use std::{io, path::Path};
 
-use stria_harness::cluster::NodeAddress;
+use stria_harness::cluster::HostAddress;
 
 use super::{
     harness::{Report, new_cluster},
@@ -33,14 +33,14 @@ pub fn run(options: &Options) -> io::Result<bool> {
 
 /// Writes through the node that is the primary of all PGs, alternating with a standalone server.
 fn in_cluster(options: &Options, home: &Path, report: &mut Report) -> io::Result<()> {
-    let places = NodeAddress::on_loopback(3)?;
-    let mut nodes = form_with_one_primary(new_cluster(options, home, places)?, report)?;
+    let places = HostAddress::on_loopback(3)?;
+    let mut hosts = form_with_one_primary(new_cluster(options, home, places)?, report)?;
     let (alone, at) = start_alone(&options.binary, &home.join("alone"))?;
-    let servers: Vec<&Server> = nodes.servers().collect();
+    let servers: Vec<&Server> = hosts.servers().collect();
     for connections in CONNECTIONS {
         let (mut three, mut one) = (Vec::new(), Vec::new());
         for _ in 0..ROUNDS {
-            three.push(round(nodes.endpoints()[0], connections, &servers)?);
+            three.push(round(hosts.endpoints()[0], connections, &servers)?);
             one.push(round(at, connections, &[&alone])?);
         }
         report.line(&format!(
@@ -54,5 +54,5 @@ fn in_cluster(options: &Options, home: &Path, report: &mut Report) -> io::Result
             median(&one, |round| round.total.per_second),
         ));
     }
-    nodes.stop()
+    hosts.stop()
 }

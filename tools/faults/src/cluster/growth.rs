@@ -14,7 +14,7 @@ use std::{
 };
 
 use stria_bench::Random;
-use stria_harness::cluster::{Cluster, NodeAddress};
+use stria_harness::cluster::{Cluster, HostAddress};
 
 use super::{
     clients::Record,
@@ -48,19 +48,19 @@ const COPIES_MAX: Duration = Duration::from_secs(3_600);
 pub fn run(options: &Options) -> io::Result<bool> {
     let home = options.data.join(format!("cluster-grows-{}", options.seed));
     std::fs::create_dir_all(&home)?;
-    let places = NodeAddress::on_loopback(4)?;
-    let mut nodes = new_cluster(options, &home, places)?;
+    let places = HostAddress::on_loopback(4)?;
+    let mut hosts = new_cluster(options, &home, places)?;
     let (record, mut report, count) = (Record::new(options), Report::default(), options.objects);
     report.line(&format!("cluster: seed {}, {count} objects, {}", options.seed, options.binary.display()));
-    fill(&nodes.alone(0), &home, count, &mut report)?;
-    nodes.found_by_first();
-    nodes.start(0)?;
-    nodes.wait(0)?;
-    let mut phase = |nodes: &mut Cluster, what: &str, work: &dyn Fn(&mut Cluster) -> io::Result<()>| {
+    fill(&hosts.alone(0), &home, count, &mut report)?;
+    hosts.found_by_first();
+    hosts.start(0)?;
+    hosts.wait(0)?;
+    let mut phase = |hosts: &mut Cluster, what: &str, work: &dyn Fn(&mut Cluster) -> io::Result<()>| {
         let (before, begun) = (record.history().writes.len(), Instant::now());
         let mut took = Duration::ZERO;
-        under_load(nodes, &record, options.seed, |nodes| {
-            work(nodes)?;
+        under_load(hosts, &record, options.seed, |hosts| {
+            work(hosts)?;
             took = begun.elapsed();
             thread::sleep(USUAL.saturating_sub(took));
             Ok(())
@@ -69,32 +69,32 @@ pub fn run(options: &Options) -> io::Result<bool> {
         report.line(&format!(
             "{what:<22} {:.0} s; writes {waited}; memory {} MiB",
             took.as_secs_f64(),
-            nodes.peak_kib() >> 10
+            hosts.peak_kib() >> 10
         ));
         io::Result::Ok(())
     };
-    phase(&mut nodes, "one node", &|_| Ok(()))?;
-    phase(&mut nodes, "two join", &|nodes| {
-        (1..3).try_for_each(|nth| nodes.start(nth).and_then(|()| nodes.wait(nth)))?;
-        complete(nodes, 3)
+    phase(&mut hosts, "one node", &|_| Ok(()))?;
+    phase(&mut hosts, "two join", &|hosts| {
+        (1..3).try_for_each(|nth| hosts.start(nth).and_then(|()| hosts.wait(nth)))?;
+        complete(hosts, 3)
     })?;
-    phase(&mut nodes, "three nodes", &|_| Ok(()))?;
-    phase(&mut nodes, "a fourth joins", &|nodes| {
-        nodes.start(3)?;
-        nodes.wait(3)?;
-        complete(nodes, 4)
+    phase(&mut hosts, "three nodes", &|_| Ok(()))?;
+    phase(&mut hosts, "a fourth joins", &|hosts| {
+        hosts.start(3)?;
+        hosts.wait(3)?;
+        complete(hosts, 4)
     })?;
-    phase(&mut nodes, "the second leaves", &|nodes| {
-        nodes.order("remove-node", 2)?;
-        nodes.wait_for_end(1)?;
-        complete(nodes, 3)
+    phase(&mut hosts, "the second leaves", &|hosts| {
+        hosts.order("remove-node", 2)?;
+        hosts.wait_for_end(1)?;
+        complete(hosts, 3)
     })?;
-    compare(&nodes.live_nodes(), count, "all nodes", &mut report)?;
-    nodes.kill(0)?;
-    compare(&nodes.live_nodes(), count, "nodes that got copies", &mut report)?;
-    nodes.start(0)?;
-    nodes.wait(0)?;
-    let is_good = end(&mut nodes, &record, &home, &mut report)?;
+    compare(&hosts.live_hosts(), count, "all nodes", &mut report)?;
+    hosts.kill(0)?;
+    compare(&hosts.live_hosts(), count, "nodes that got copies", &mut report)?;
+    hosts.start(0)?;
+    hosts.wait(0)?;
+    let is_good = end(&mut hosts, &record, &home, &mut report)?;
     std::fs::write(home.with_extension("txt"), report.text())?;
     if is_good {
         std::fs::remove_dir_all(&home)?;
@@ -181,12 +181,12 @@ fn compare(endpoints: &[SocketAddr], count: u64, at: &str, report: &mut Report) 
 
 /// Waits until a cluster of `count` nodes has reported for a while that all replicas are complete
 /// and the PGs are balanced.
-fn complete(nodes: &mut Cluster, count: usize) -> io::Result<()> {
+fn complete(hosts: &mut Cluster, count: usize) -> io::Result<()> {
     let (begun, mut since) = (Instant::now(), Instant::now());
     loop {
-        let status = nodes.status(0).unwrap_or_default();
-        let is_balanced = status.nodes.iter().all(|node| node.pgs_backfilling == 0 && node.primary_pgs > 0);
-        if !(is_balanced && status.count_nodes(|node| node.is_up) == count && status.replicas_missing == 0) {
+        let status = hosts.status(0).unwrap_or_default();
+        let is_balanced = status.drives.iter().all(|host| host.pgs_backfilling == 0 && host.primary_pgs > 0);
+        if !(is_balanced && status.count_drives(|host| host.is_up) == count && status.replicas_missing == 0) {
             since = Instant::now();
         }
         if since.elapsed() >= STABLE_PERIOD {

@@ -15,7 +15,7 @@ use std::{
 };
 
 use stria_bench::LatencyHistogram;
-use stria_harness::cluster::{Cluster, NodeAddress};
+use stria_harness::cluster::{Cluster, HostAddress};
 
 use super::{
     checker::check_all_keys,
@@ -58,10 +58,10 @@ impl Report {
 ///
 /// # Errors
 /// When a node does not start, or the bucket cannot be made.
-pub fn form(nodes: &mut Cluster, report: &mut Report) -> io::Result<()> {
-    let took = nodes.form()?;
+pub fn form(hosts: &mut Cluster, report: &mut Report) -> io::Result<()> {
+    let took = hosts.form()?;
     report.line(&format!("formed        {:.1} s after the first start", took.as_secs_f64()));
-    let made = Client::new(nodes.endpoints()[0]).request("PUT", &format!("/{BUCKET}"), b"")?;
+    let made = Client::new(hosts.endpoints()[0]).request("PUT", &format!("/{BUCKET}"), b"")?;
     ensure(made.is_success(), || format!("the bucket was not made: {}", made.status))
 }
 
@@ -70,12 +70,12 @@ pub fn form(nodes: &mut Cluster, report: &mut Report) -> io::Result<()> {
 /// # Errors
 /// Those of `work`.
 pub fn under_load(
-    nodes: &mut Cluster,
+    hosts: &mut Cluster,
     record: &Record,
     seed: u64,
     work: impl FnOnce(&mut Cluster) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (stop, endpoints) = (AtomicBool::new(false), nodes.live_nodes());
+    let (stop, endpoints) = (AtomicBool::new(false), hosts.live_hosts());
     thread::scope(|scope| {
         for client in 1..=CLIENTS {
             let caller = Caller::new(&endpoints, seed ^ client << 48, record);
@@ -83,7 +83,7 @@ pub fn under_load(
             let stop = &stop;
             scope.spawn(move || caller.load(stop));
         }
-        let outcome = work(nodes);
+        let outcome = work(hosts);
         stop.store(true, Ordering::SeqCst);
         outcome
     })
@@ -104,15 +104,15 @@ pub fn waits(waits: &[Wait]) -> String {
 ///
 /// # Errors
 /// When a file cannot be written.
-pub fn end(nodes: &mut Cluster, record: &Record, home: &Path, report: &mut Report) -> io::Result<bool> {
+pub fn end(hosts: &mut Cluster, record: &Record, home: &Path, report: &mut Report) -> io::Result<bool> {
     let settled = record.now();
-    let found = read_all(&nodes.live_nodes(), record);
-    nodes.keep_pages(home);
-    let stopped = nodes.stop();
+    let found = read_all(&hosts.live_hosts(), record);
+    hosts.keep_pages(home);
+    let stopped = hosts.stop();
     let mut history = record.history();
     history.findings.add(found);
     history.findings.wrong.extend(stopped.err().map(|error| error.to_string()));
-    history.findings.wrong.extend(nodes.errors());
+    history.findings.wrong.extend(hosts.errors());
     check_all_keys(&mut history, settled, home)?;
     for long in &history.long {
         report.line(&format!("long          {long}"));
@@ -124,9 +124,9 @@ pub fn end(nodes: &mut Cluster, record: &Record, home: &Path, report: &mut Repor
     ));
     report.line(&format!("writes        {}", waits(&history.writes)));
     report.line(&format!("reads         {}", waits(&history.reads)));
-    let is_in_budget = nodes.peak_kib() <= BUDGET_KIB;
+    let is_in_budget = hosts.peak_kib() <= BUDGET_KIB;
     let above = if is_in_budget { "" } else { ", ABOVE IT" };
-    report.line(&format!("memory        {} MiB at most, budget {BUDGET}{above}", nodes.peak_kib() >> 10));
+    report.line(&format!("memory        {} MiB at most, budget {BUDGET}{above}", hosts.peak_kib() >> 10));
     report.line(&format!("lost          {}", findings.lost));
     report.line(&format!("torn          {}", findings.torn));
     report.line(&format!("wrong         {}", findings.wrong.len()));
@@ -136,10 +136,10 @@ pub fn end(nodes: &mut Cluster, record: &Record, home: &Path, report: &mut Repor
     Ok(findings.are_none() && is_in_budget)
 }
 
-fn read_all(nodes: &[SocketAddr], record: &Record) -> Findings {
+fn read_all(hosts: &[SocketAddr], record: &Record) -> Findings {
     let keys: Vec<String> = record.history().keys.keys().cloned().collect();
     thread::scope(|scope| {
-        let reading = nodes.iter().map(|node| scope.spawn(|| read_node(*node, &keys, record)));
+        let reading = hosts.iter().map(|host| scope.spawn(|| read_member(*host, &keys, record)));
         let mut all = Findings::default();
         reading.collect::<Vec<_>>().into_iter().for_each(|one| all.add(one.join().expect("no panic")));
         all
@@ -149,10 +149,10 @@ fn read_all(nodes: &[SocketAddr], record: &Record) -> Findings {
 /// Reads every key through one node and compares its listing with the results. Repeats until they
 /// match or [`SETTLE_MAX`] has passed, because a PG may still be changing its primary, and an
 /// abandoned write may take effect in between.
-fn read_node(node: SocketAddr, keys: &[String], record: &Record) -> Findings {
+fn read_member(host: SocketAddr, keys: &[String], record: &Record) -> Findings {
     let begun = Instant::now();
     loop {
-        let findings = read_once(node, keys, record);
+        let findings = read_once(host, keys, record);
         if findings.are_none() || begun.elapsed() >= SETTLE_MAX {
             return findings;
         }
@@ -160,30 +160,30 @@ fn read_node(node: SocketAddr, keys: &[String], record: &Record) -> Findings {
     }
 }
 
-fn read_once(node: SocketAddr, keys: &[String], record: &Record) -> Findings {
+fn read_once(host: SocketAddr, keys: &[String], record: &Record) -> Findings {
     let mut findings = Findings::default();
-    let mut caller = Caller::new(&[node], 0, record).without_retries();
+    let mut caller = Caller::new(&[host], 0, record).without_retries();
     let mut present = BTreeMap::new();
     for key in keys {
         let begun = Instant::now();
         match caller.read(key, &|| begun.elapsed() < KEY_MAX) {
             Some(held) => present.extend(held.map(|content| (key.clone(), content.size))),
             None => {
-                findings.wrong.push(format!("{node} does not respond for {key} ({})", caller.failed()));
+                findings.wrong.push(format!("{host} does not respond for {key} ({})", caller.failed()));
             }
         }
     }
     if !findings.are_none() {
         return findings;
     }
-    if let Err(error) = audit_list(&mut Client::new(node), 50, &present, &mut findings) {
-        findings.wrong.push(format!("{node} does not list: {error}"));
+    if let Err(error) = audit_list(&mut Client::new(host), 50, &present, &mut findings) {
+        findings.wrong.push(format!("{host} does not list: {error}"));
     }
     findings
 }
 
 /// Prepares the cluster that the options describe, with its data and logs in `home`.
-pub fn new_cluster(options: &Options, home: &Path, places: Vec<NodeAddress>) -> io::Result<Cluster> {
+pub fn new_cluster(options: &Options, home: &Path, places: Vec<HostAddress>) -> io::Result<Cluster> {
     let setup = Setup::new(&options.binary, home)?.with_flags(&["--memory", BUDGET]);
     let flags = Vec::from_iter(options.rebalance_rate.iter().map(|rate| format!("--rebalance-rate={rate}")));
     Ok(Cluster::new(Setup { timeout: TIMEOUT, ..setup }, &flags, places))

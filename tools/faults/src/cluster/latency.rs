@@ -31,7 +31,7 @@ const MANY_CONNECTIONS: usize = 256;
 pub fn measure(options: &Options, home: &Path, report: &mut Report) -> io::Result<()> {
     let (Some(network), relay) = (Network::unless_refused(3), Relay::default()) else { return Ok(()) };
     network.lead_through(&relay)?;
-    let mut nodes = form_with_one_primary(new_cluster(options, home, network.places())?, report)?;
+    let mut hosts = form_with_one_primary(new_cluster(options, home, network.places())?, report)?;
     let (alone, at) = start_alone(&options.binary, &home.join("alone"))?;
     let echo = relay.open(CLIENTS, start_echo()?)?;
     let mut round_trips = 0.0;
@@ -40,7 +40,7 @@ pub fn measure(options: &Options, home: &Path, report: &mut Report) -> io::Resul
         let mut waits_us = Vec::new();
         for _ in 0..ROUNDS {
             let put = |at| round(at, 1, &[]).map(|round| round.total.latency.p50_us);
-            waits_us.push([put(nodes.endpoints()[0])?, put(at)?, round_trip_us(echo)?]);
+            waits_us.push([put(hosts.endpoints()[0])?, put(at)?, round_trip_us(echo)?]);
         }
         let [three, one, trip] = [0, 1, 2].map(|nth| median(&waits_us, |waits| waits[nth]));
         round_trips = (three - one) / trip;
@@ -49,17 +49,17 @@ pub fn measure(options: &Options, home: &Path, report: &mut Report) -> io::Resul
             three - one - trip
         ));
     }
-    report_batching(&nodes, report)?;
+    report_batching(&hosts, report)?;
     alone.stop()?;
-    nodes.stop()?;
+    hosts.stop()?;
     ensure(round_trips.round() == 1.0, || format!("a write takes {round_trips:.2} round trips"))
 }
 
 /// Reports a replica's cost per write under high concurrency. With network delay, writes are
 /// batched, so few wake-ups and flushes remain in that number.
-fn report_batching(nodes: &Cluster, report: &mut Report) -> io::Result<()> {
-    let backups: Vec<&Server> = nodes.servers().skip(1).collect();
-    let rounds = (0..ROUNDS).map(|_| round(nodes.endpoints()[0], MANY_CONNECTIONS, &backups));
+fn report_batching(hosts: &Cluster, report: &mut Report) -> io::Result<()> {
+    let backups: Vec<&Server> = hosts.servers().skip(1).collect();
+    let rounds = (0..ROUNDS).map(|_| round(hosts.endpoints()[0], MANY_CONNECTIONS, &backups));
     let rounds: Vec<_> = rounds.collect::<io::Result<_>>()?;
     let us = median(&rounds, |round| cpu_us(round, 0..2));
     let per_s = median(&rounds, |round| round.total.per_second);

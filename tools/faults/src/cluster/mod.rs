@@ -25,7 +25,7 @@ use std::{
 };
 
 use stria_bench::Random;
-use stria_harness::cluster::{Cluster, NodeAddress};
+use stria_harness::cluster::{Cluster, HostAddress};
 
 use self::{
     clients::Record,
@@ -54,7 +54,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     }
     let plan = if options.cuts > 0 { (options.cuts, "cut") } else { (options.kills, "kill") };
     let home = options.data.join(format!("cluster-{}s-{}", plan.1, options.seed));
-    let count = options.nodes.max(3);
+    let count = options.hosts.max(3);
     let network = match options.cuts {
         0 => None,
         _ => match Network::unless_refused(count) {
@@ -64,11 +64,11 @@ pub fn run(options: &Options) -> io::Result<bool> {
     };
     let places = match &network {
         Some(network) => network.places(),
-        None => NodeAddress::on_loopback(count)?,
+        None => HostAddress::on_loopback(count)?,
     };
     std::fs::create_dir_all(&home)?;
-    let mut nodes = new_cluster(options, &home, places)?;
-    let is_good = run_outages(options, plan, &mut nodes, network.as_ref(), &home)?;
+    let mut hosts = new_cluster(options, &home, places)?;
+    let is_good = run_outages(options, plan, &mut hosts, network.as_ref(), &home)?;
     if is_good {
         std::fs::remove_dir_all(&home)?;
     } else {
@@ -81,7 +81,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
 fn run_outages(
     options: &Options,
     (wanted, kind): (u64, &str),
-    nodes: &mut Cluster,
+    hosts: &mut Cluster,
     network: Option<&Network>,
     home: &Path,
 ) -> io::Result<bool> {
@@ -90,33 +90,33 @@ fn run_outages(
     let unix_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     report.line(&format!(
         "cluster: seed {seed}, {} nodes, {wanted} {kind}s, {binary}, begun {unix_s}",
-        nodes.count()
+        hosts.count()
     ));
-    form(nodes, &mut report)?;
+    form(hosts, &mut report)?;
     let (mut random, mut done) = (Random::new(seed), 0);
     let pause = |random: &mut Random| {
         thread::sleep(Duration::from_millis(PAUSE_MS.start + random.below(PAUSE_MS.end - PAUSE_MS.start)));
     };
-    let driven = under_load(nodes, &record, seed, |nodes| {
+    let driven = under_load(hosts, &record, seed, |hosts| {
         pause(&mut random);
         while done < wanted {
             let begun = record.now();
             let outage = match network {
-                Some(network) => outages::cut(nodes, network, &mut random)?,
-                None => outages::kill(nodes, &mut random)?,
+                Some(network) => outages::cut(hosts, network, &mut random)?,
+                None => outages::kill(hosts, &mut random)?,
             };
             done += outage.count;
             pause(&mut random);
             let history = record.history();
             let since = history.writes.partition_point(|wait| wait.ended < begun);
             let (at, waited) = (begun as f64 / 1e9, waits(&history.writes[since..]));
-            let (what, mib) = (outage.what, nodes.peak_kib() >> 10);
+            let (what, mib) = (outage.what, hosts.peak_kib() >> 10);
             report.line(&format!("{kind} {done:<8} at {at:.1} s: {what}; writes {waited}; memory {mib} MiB"));
         }
         Ok(())
     });
     record.history().findings.wrong.extend(driven.err().map(|error| error.to_string()));
-    let is_good = end(nodes, &record, home, &mut report)?;
+    let is_good = end(hosts, &record, home, &mut report)?;
     report.line(&format!("outages       {done} {kind}s under load"));
     std::fs::write(home.with_extension("txt"), report.text())?;
     Ok(is_good)

@@ -19,7 +19,7 @@ use std::{
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use stria_harness::{cluster::NodeAddress, relay::Relay, skip};
+use stria_harness::{cluster::HostAddress, relay::Relay, skip};
 
 /// The address of the clients.
 pub const CLIENTS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
@@ -42,19 +42,19 @@ impl Network {
     /// threads and processes inherit. Reports the test as skipped when namespaces cannot be
     /// created.
     #[must_use]
-    pub fn unless_refused(nodes: u8) -> Option<Self> {
+    pub fn unless_refused(hosts: u8) -> Option<Self> {
         let skip = |why: &io::Error| {
             skip::report(
                 "cluster partitions and latency",
                 format!("this machine makes no network namespaces ({why})"),
             )
         };
-        Self::new(nodes).inspect_err(skip).ok()
+        Self::new(hosts).inspect_err(skip).ok()
     }
 
-    fn new(nodes: u8) -> io::Result<Self> {
+    fn new(hosts: u8) -> io::Result<Self> {
         // The process id in the name shows whether a leftover namespace is still in use.
-        let names = (0..=nodes).map(|nth| format!("stria-faults-{}-{nth}", std::process::id())).collect();
+        let names = (0..=hosts).map(|nth| format!("stria-faults-{}-{nth}", std::process::id())).collect();
         // Made first, so that a failure in between leaves nothing behind.
         let network = Self { names };
         for name in &network.names {
@@ -79,11 +79,11 @@ impl Network {
 
     /// The places of the nodes.
     #[must_use]
-    pub fn places(&self) -> Vec<NodeAddress> {
+    pub fn places(&self) -> Vec<HostAddress> {
         let place = |(nth, name): (usize, &String)| {
             let port = |port| SocketAddr::from((address(nth), port));
             let through = vec!["nsenter".to_owned(), format!("--net=/run/netns/{name}")];
-            NodeAddress { listen: port(9000), admin: port(8080), links: port(7000), through }
+            HostAddress { listen: port(9000), admin: port(8080), links: port(7000), through }
         };
         self.names[1..].iter().enumerate().map(place).collect()
     }
@@ -96,7 +96,7 @@ impl Network {
     pub fn lead_through(&self, relay: &Relay) -> io::Result<()> {
         let mut rules =
             "add table ip far ; add chain ip far output { type nat hook output priority 0 ; }".to_owned();
-        for NodeAddress { links, .. } in self.places() {
+        for HostAddress { links, .. } in self.places() {
             let (ip, port, instead) = (links.ip(), links.port(), relay.open(CLIENTS, links)?);
             rules += &format!(" ; add rule ip far output ip daddr {ip} tcp dport {port} dnat to {instead}");
         }

@@ -45,33 +45,33 @@ fn name(nth: usize, leader: Option<usize>) -> String {
 ///
 /// # Errors
 /// When a node had ended by itself, or does not come back.
-pub fn kill(nodes: &mut Cluster, random: &mut Random) -> io::Result<Outage> {
+pub fn kill(hosts: &mut Cluster, random: &mut Random) -> io::Result<Outage> {
     let count = match random.below(12) {
-        0 => nodes.count(),
+        0 => hosts.count(),
         1 | 2 => 2,
         _ => 1,
     };
-    let (leader, first) = (nodes.leader(), random.below(nodes.count() as u64) as usize);
+    let (leader, first) = (hosts.leader(), random.below(hosts.count() as u64) as usize);
     let mut dead: Vec<(u64, usize)> =
-        (0..count).map(|nth| (random.below(DEAD_MS_MAX), (first + nth) % nodes.count())).collect();
+        (0..count).map(|nth| (random.below(DEAD_MS_MAX), (first + nth) % hosts.count())).collect();
     dead.sort_unstable();
-    dead.iter().try_for_each(|(_, nth)| nodes.kill(*nth))?;
+    dead.iter().try_for_each(|(_, nth)| hosts.kill(*nth))?;
     let (begun, mut kills) = (Instant::now(), count as u64);
     let reads = match dead[..] {
-        [(after_ms, nth)] => watch_reads(nodes, nth, Duration::from_millis(after_ms)),
+        [(after_ms, nth)] => watch_reads(hosts, nth, Duration::from_millis(after_ms)),
         _ => String::new(),
     };
     for (after_ms, nth) in &dead {
         thread::sleep(Duration::from_millis(*after_ms).saturating_sub(begun.elapsed()));
-        nodes.start(*nth)?;
+        hosts.start(*nth)?;
         if random.below(5) == 0 {
             pause(random.below(START_MS_MAX));
-            nodes.kill(*nth)?;
-            nodes.start(*nth)?;
+            hosts.kill(*nth)?;
+            hosts.start(*nth)?;
             kills += 1;
         }
     }
-    dead.iter().try_for_each(|(_, nth)| nodes.wait(*nth))?;
+    dead.iter().try_for_each(|(_, nth)| hosts.wait(*nth))?;
     let describe = |(after_ms, nth): &(u64, usize)| {
         format!("{} dead for {:.1} s", name(*nth, leader), *after_ms as f64 / 1e3)
     };
@@ -80,9 +80,9 @@ pub fn kill(nodes: &mut Cluster, random: &mut Random) -> io::Result<Outage> {
 
 /// Reads keys repeatedly and independently while the node `dead` is down, but only keys with
 /// another primary. Reports how many never waited for a failover, and their maximum latency.
-fn watch_reads(nodes: &Cluster, dead: usize, time: Duration) -> String {
-    let (begun, at) = (Instant::now(), nodes.live_nodes()[0]);
-    let of_others = |key: &usize| nodes.primary_of(BUCKET, &format!("k{key}")) != Some(dead);
+fn watch_reads(hosts: &Cluster, dead: usize, time: Duration) -> String {
+    let (begun, at) = (Instant::now(), hosts.live_hosts()[0]);
+    let of_others = |key: &usize| hosts.primary_of(BUCKET, &format!("k{key}")) != Some(dead);
     let keys: Vec<usize> = (0..WATCHED_KEYS).filter(of_others).collect();
     let longest_wait = |key: usize| {
         let (mut client, mut longest) = (Client::new(at).within(FAILOVER_MIN), Duration::ZERO);
@@ -114,8 +114,8 @@ fn watch_reads(nodes: &Cluster, dead: usize, time: Duration) -> String {
 ///
 /// # Errors
 /// When the rules of the network are refused.
-pub fn cut(nodes: &Cluster, network: &Network, random: &mut Random) -> io::Result<Outage> {
-    let (leader, count) = (nodes.leader(), nodes.count());
+pub fn cut(hosts: &Cluster, network: &Network, random: &mut Random) -> io::Result<Outage> {
+    let (leader, count) = (hosts.leader(), hosts.count());
     // Every other partition isolates the leader, which affects the cluster most.
     let one = leader.filter(|_| random.below(2) == 0).unwrap_or(random.below(count as u64) as usize);
     let mut others: Vec<usize> = (0..count).filter(|other| *other != one).collect();

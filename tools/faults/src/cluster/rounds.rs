@@ -24,13 +24,13 @@ pub const ROUND: Duration = Duration::from_secs(1);
 
 /// Forms a cluster of three nodes with one data core each, of which the first is the primary of all
 /// placement groups.
-pub fn form_with_one_primary(nodes: Cluster, report: &mut Report) -> io::Result<Cluster> {
-    let mut nodes = nodes.with_cores(1);
-    form(&mut nodes, report)?;
-    (2..=3).try_for_each(|node| nodes.order("drain", node))?;
-    nodes.wait_for_replicas(2)?;
-    make_bucket(nodes.endpoints()[0])?;
-    Ok(nodes)
+pub fn form_with_one_primary(hosts: Cluster, report: &mut Report) -> io::Result<Cluster> {
+    let mut hosts = hosts.with_cores(1);
+    form(&mut hosts, report)?;
+    (2..=3).try_for_each(|host| hosts.order("drain", host))?;
+    hosts.wait_for_replicas(2)?;
+    make_bucket(hosts.endpoints()[0])?;
+    Ok(hosts)
 }
 
 /// Starts a server on its own, and makes the bucket.

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_harness::cluster::NodeAddress;
+use stria_harness::cluster::HostAddress;
 
 use super::{
     clients::Record,
@@ -33,13 +33,13 @@ const PHASE: Duration = Duration::from_secs(30);
 /// When the cluster does not form, or a check failed; the lines before say which.
 pub fn run(options: &Options) -> io::Result<bool> {
     on_fault_disk(options, "a slow replica", |home, disk| {
-        let places = NodeAddress::on_loopback(options.nodes.max(3))?;
-        let mut nodes = new_cluster(options, home, places)?;
-        nodes.move_first(home.join("data"));
+        let places = HostAddress::on_loopback(options.hosts.max(3))?;
+        let mut hosts = new_cluster(options, home, places)?;
+        hosts.move_first(home.join("data"));
         let (record, mut report) = (Record::new(options), Report::default());
         report.line(&format!("cluster: seed {}, node 1 slow, {}", options.seed, options.binary.display()));
-        form(&mut nodes, &mut report)?;
-        under_load(&mut nodes, &record, options.seed, |nodes| {
+        form(&mut hosts, &mut report)?;
+        under_load(&mut hosts, &record, options.seed, |hosts| {
             let mut measure = |what: &str, wait: &dyn Fn() -> io::Result<()>| {
                 let (before, begun) = (record.history().writes.len(), Instant::now());
                 wait()?;
@@ -51,7 +51,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
             for (nth, ms) in CALLS_MS.into_iter().enumerate() {
                 disk.set(&[Rule::new(On::Any, Fault::Slow(Duration::from_millis(ms)))]);
                 if nth == 1 {
-                    measure("until it is primary of none", &|| nodes.wait_for_replicas(1))?;
+                    measure("until it is primary of none", &|| hosts.wait_for_replicas(1))?;
                 }
                 measure(&format!("{ms} ms a call"), &|| {
                     thread::sleep(PHASE);
@@ -61,7 +61,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
             disk.set(&[]);
             Ok(())
         })?;
-        ensure(end(&mut nodes, &record, home, &mut report)?, || "see above".to_owned())?;
+        ensure(end(&mut hosts, &record, home, &mut report)?, || "see above".to_owned())?;
         std::fs::write(options.data.join(format!("cluster-slow-{}.txt", options.seed)), report.text())?;
         Ok("served and kept to its memory".to_owned())
     })?;

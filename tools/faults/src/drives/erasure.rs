@@ -11,7 +11,7 @@ use std::{
     time::Instant,
 };
 
-use stria_api::{cluster::ClusterStatus, drives::DriveState};
+use stria_api::{cluster::ClusterStatus, drives::DriveCondition};
 use stria_base::MIB;
 use stria_bench::Random;
 
@@ -50,7 +50,7 @@ impl Subject {
 
     fn measure_space(&self) -> io::Result<()> {
         let used =
-            |status: &ClusterStatus| status.nodes.iter().filter_map(|node| node.used_bytes).sum::<u64>();
+            |status: &ClusterStatus| status.drives.iter().filter_map(|drive| drive.used_bytes).sum::<u64>();
         let (before, mut client) = (self.status("status", |_| true)?, Client::new(self.setup.listen));
         for (path, body) in (0..LARGE_OBJECTS).map(large) {
             wait_for(&path, || client.request("PUT", &path, &body).ok().filter(|it| it.is_success()))?;
@@ -78,22 +78,23 @@ impl Subject {
         outcome?;
         println!("re-encoded    to 4+2 and back to 8+4 during {} writes; {failures} more failed", keys.len());
         self.status("settled objects", |status| {
-            status.erasure.margin == Some(4) && status.nodes.iter().all(|node| node.lag_records == Some(0))
+            status.erasure.margin == Some(4) && status.drives.iter().all(|drive| drive.lag_records == Some(0))
         })?;
         Ok(keys)
     }
 
     /// Deletes the files of drives under their running nodes, and returns the nodes' ids.
     fn destroy(&self, drives: &[usize]) -> io::Result<Vec<u16>> {
-        let nodes =
-            drives.iter().map(|nth| Ok(self.wait_for_drive(*nth, DriveState::Up)?.node.unwrap_or_default()));
-        let nodes = nodes.collect::<io::Result<Vec<u16>>>()?;
+        let members = drives
+            .iter()
+            .map(|nth| Ok(self.wait_for_drive(*nth, DriveCondition::Up)?.drive_id.unwrap_or_default()));
+        let members = members.collect::<io::Result<Vec<u16>>>()?;
         for nth in drives {
             wait_for("removal of the files", || fs::remove_dir_all(&self.drives[*nth]).ok())?;
             fs::create_dir(&self.drives[*nth])?;
         }
-        drives.iter().try_for_each(|nth| self.wait_for_drive(*nth, DriveState::Failed).map(drop))?;
-        Ok(nodes)
+        drives.iter().try_for_each(|nth| self.wait_for_drive(*nth, DriveCondition::Failed).map(drop))?;
+        Ok(members)
     }
 
     /// Replaces drives, and waits until their fragments are rebuilt. Returns how many bytes the new

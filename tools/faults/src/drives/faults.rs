@@ -18,7 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_api::drives::DriveState;
+use stria_api::drives::DriveCondition;
 use stria_bench::Random;
 use stria_harness::skip;
 
@@ -233,14 +233,15 @@ impl Rig {
     pub(super) fn fail(&self, fault: DriveFault, count: usize) -> io::Result<Vec<usize>> {
         self.workload.wait_for_writes()?;
         let leader = self.subject.status("Raft leader", |status| status.leader.is_some())?.leader;
-        let first = self.subject.nodes.iter().position(|node| Some(*node) == leader).unwrap_or_default();
+        let first = self.subject.ids.iter().position(|id| Some(*id) == leader).unwrap_or_default();
         let (failed, begun) =
             (Vec::from_iter((first..first + count).map(|nth| nth % self.drives.len())), Instant::now());
         self.workload.longest_request_us.store(0, SeqCst);
         self.workload.longest_outage_us.store(0, SeqCst);
         failed.iter().try_for_each(|nth| self.drives[*nth].inject(fault))?;
         for nth in &failed {
-            let problem = self.subject.wait_for_drive(*nth, DriveState::Failed)?.problem.unwrap_or_default();
+            let problem =
+                self.subject.wait_for_drive(*nth, DriveCondition::Failed)?.problem.unwrap_or_default();
             println!("              drive {nth} stopped after {:.1?}: {problem}", begun.elapsed());
         }
         self.workload.wait_for_writes()?;
@@ -251,7 +252,7 @@ impl Rig {
         let (outcome, served) = self.workload.during(self.subject.setup.listen, || {
             for nth in self.fail(fault, count)? {
                 self.drives[nth].repair(fault)?;
-                self.subject.wait_for_drive(nth, DriveState::Up)?;
+                self.subject.wait_for_drive(nth, DriveCondition::Up)?;
             }
             self.subject.wait_for_redundancy()
         });

@@ -29,7 +29,7 @@ const LEAVE_MAX: Duration = Duration::from_secs(3_600);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Where a node is reached.
-pub struct NodeAddress {
+pub struct HostAddress {
     /// Address of the S3 port.
     pub listen: SocketAddr,
     /// Address of the admin port.
@@ -40,10 +40,10 @@ pub struct NodeAddress {
     pub through: Vec<String>,
 }
 
-impl NodeAddress {
+impl HostAddress {
     /// Returns free addresses on the loopback interface for `count` nodes.
     pub fn on_loopback(count: u8) -> io::Result<Vec<Self>> {
-        let node = |_| {
+        let host = |_| {
             Ok(Self {
                 listen: free_address()?,
                 admin: free_address()?,
@@ -51,11 +51,11 @@ impl NodeAddress {
                 through: Vec::new(),
             })
         };
-        (0..count).map(node).collect()
+        (0..count).map(host).collect()
     }
 }
 
-struct Node {
+struct Host {
     setup: Setup,
     log: PathBuf,
     server: Option<Server>,
@@ -63,7 +63,7 @@ struct Node {
 
 /// The nodes of a cluster; node `n` has the number `n + 1`.
 pub struct Cluster {
-    nodes: Vec<Node>,
+    hosts: Vec<Host>,
     base_flags: Vec<String>,
     cores: u16,
     /// The most memory that any node has taken, as the kernel counts it, KiB.
@@ -73,18 +73,18 @@ pub struct Cluster {
 impl Cluster {
     /// Prepares hosts at these addresses. Each is set up like `base`, and also gets `member_flags`
     /// while it is in the cluster. Their data and logs are in the data directory of `base`.
-    pub fn new(base: Setup, member_flags: &[String], places: Vec<NodeAddress>) -> Self {
+    pub fn new(base: Setup, member_flags: &[String], places: Vec<HostAddress>) -> Self {
         let peers: Vec<SocketAddr> = places.iter().map(|place| place.links).collect();
-        let mut nodes = Vec::new();
-        for (NodeAddress { listen, admin, through, .. }, id) in places.into_iter().zip(1..) {
+        let mut hosts = Vec::new();
+        for (HostAddress { listen, admin, through, .. }, id) in places.into_iter().zip(1..) {
             let data = base.data.join(format!("node-{id}"));
             let log = data.with_extension("log");
             let setup = Setup { listen, admin, through, data, ..base.clone() }
                 .with_flags(&cluster_flags(id, &peers, CLUSTER_SECRET))
                 .with_flags(member_flags);
-            nodes.push(Node { setup, log, server: None });
+            hosts.push(Host { setup, log, server: None });
         }
-        Self { nodes, base_flags: base.flags, cores: CORES, peak_kib: 0 }
+        Self { hosts, base_flags: base.flags, cores: CORES, peak_kib: 0 }
     }
 
     /// Sets the number of data cores per node.
@@ -95,7 +95,7 @@ impl Cluster {
 
     /// The nodes that run.
     pub fn servers(&self) -> impl Iterator<Item = &Server> {
-        self.nodes.iter().filter_map(|node| node.server.as_ref())
+        self.hosts.iter().filter_map(|host| host.server.as_ref())
     }
 
     /// Gives an order about the node with this number, as operators do:
@@ -103,8 +103,8 @@ impl Cluster {
     ///
     /// # Errors
     /// When it is refused.
-    pub fn order(&self, order: &str, node: u8) -> io::Result<()> {
-        self.command(0, &[order, &node.to_string()]).map(drop)
+    pub fn order(&self, order: &str, host: u8) -> io::Result<()> {
+        self.command(0, &[order, &host.to_string()]).map(drop)
     }
 
     /// Runs `stria cluster WORDS` with the binary of one node, and returns its output.
@@ -112,7 +112,7 @@ impl Cluster {
     /// # Errors
     /// When it fails.
     pub fn command(&self, nth: usize, words: &[&str]) -> io::Result<String> {
-        self.nodes[nth].setup.run(&[&["cluster"], words].concat())
+        self.hosts[nth].setup.run(&[&["cluster"], words].concat())
     }
 
     /// Stops a node in order if it runs, starts it with `binary`, and waits until it serves.
@@ -121,51 +121,51 @@ impl Cluster {
     /// When it does not stop or start.
     pub fn restart_with(&mut self, nth: usize, binary: &Path) -> io::Result<()> {
         self.peak_kib = self.peak_kib();
-        self.nodes[nth].server.take().map_or(Ok(()), Server::stop)?;
-        self.nodes[nth].setup.binary = binary.into();
+        self.hosts[nth].server.take().map_or(Ok(()), Server::stop)?;
+        self.hosts[nth].setup.binary = binary.into();
         self.start(nth)?;
         self.wait(nth)
     }
 
     /// Sets or removes an environment variable for the next start of a node.
     pub fn set_env(&mut self, nth: usize, name: &str, value: Option<&str>) {
-        let env = &mut self.nodes[nth].setup.env;
+        let env = &mut self.hosts[nth].setup.env;
         env.remove(name);
         env.extend(value.map(|value| (name.to_owned(), value.to_owned())));
     }
 
     /// Sets the data directory of the first node.
     pub fn move_first(&mut self, data: PathBuf) {
-        self.nodes[0].setup.data = data;
+        self.hosts[0].setup.data = data;
     }
 
     /// The number of nodes, dead ones too.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.nodes.len()
+        self.hosts.len()
     }
 
     /// Where clients reach the nodes.
     #[must_use]
     pub fn endpoints(&self) -> Vec<SocketAddr> {
-        self.nodes.iter().map(|node| node.setup.listen).collect()
+        self.hosts.iter().map(|host| host.setup.listen).collect()
     }
 
     /// Where clients reach the nodes that run.
     #[must_use]
-    pub fn live_nodes(&self) -> Vec<SocketAddr> {
-        self.nodes.iter().filter(|node| node.server.is_some()).map(|node| node.setup.listen).collect()
+    pub fn live_hosts(&self) -> Vec<SocketAddr> {
+        self.hosts.iter().filter(|host| host.server.is_some()).map(|host| host.setup.listen).collect()
     }
 
     /// How a node would be started as a server on its own.
     #[must_use]
     pub fn alone(&self, nth: usize) -> Setup {
-        Setup { flags: self.base_flags.clone(), ..self.nodes[nth].setup.clone() }
+        Setup { flags: self.base_flags.clone(), ..self.hosts[nth].setup.clone() }
     }
 
     /// Makes the first node bootstrap the cluster from its existing store.
     pub fn found_by_first(&mut self) {
-        self.nodes[0].setup.flags.extend(["--bootstrap", "true"].map(str::to_owned));
+        self.hosts[0].setup.flags.extend(["--bootstrap", "true"].map(str::to_owned));
     }
 
     /// Waits until a node ends that leaves the cluster.
@@ -174,11 +174,11 @@ impl Cluster {
     /// When it does not.
     pub fn wait_for_end(&mut self, nth: usize) -> io::Result<()> {
         let begun = Instant::now();
-        while self.nodes[nth].server.as_mut().is_some_and(Server::is_alive) {
+        while self.hosts[nth].server.as_mut().is_some_and(Server::is_alive) {
             ensure(begun.elapsed() < LEAVE_MAX, || format!("node {} stays", nth + 1))?;
             thread::sleep(POLL);
         }
-        self.nodes[nth].server = None;
+        self.hosts[nth].server = None;
         Ok(())
     }
 
@@ -187,14 +187,14 @@ impl Cluster {
     /// # Errors
     /// When the node does not respond.
     pub fn status(&self, nth: usize) -> io::Result<ClusterStatus> {
-        let (_, body) = ask(&self.nodes[nth].setup, "GET", "/cluster/status")?;
+        let (_, body) = ask(&self.hosts[nth].setup, "GET", "/cluster/status")?;
         Ok(serde_json::from_str(&body)?)
     }
 
     /// Waits until the given number of nodes are not the primary of any PG.
     pub fn wait_for_replicas(&self, count: usize) -> io::Result<()> {
         let begun = Instant::now();
-        while self.status(0)?.count_nodes(|node| node.primary_pgs == 0) < count {
+        while self.status(0)?.count_drives(|host| host.primary_pgs == 0) < count {
             ensure(begun.elapsed() < START_MAX, || "nodes stay primaries".to_owned())?;
             thread::sleep(10 * POLL);
         }
@@ -217,10 +217,10 @@ impl Cluster {
     /// # Errors
     /// When the program cannot be started.
     pub fn start(&mut self, nth: usize) -> io::Result<()> {
-        let node = &mut self.nodes[nth];
-        assert!(node.server.is_none(), "node {} runs", nth + 1);
-        let setup = Setup { cores: Some(self.cores), log: Some(node.log.clone()), ..node.setup.clone() };
-        node.server = Some(Server::spawn(&setup)?);
+        let host = &mut self.hosts[nth];
+        assert!(host.server.is_none(), "node {} runs", nth + 1);
+        let setup = Setup { cores: Some(self.cores), log: Some(host.log.clone()), ..host.setup.clone() };
+        host.server = Some(Server::spawn(&setup)?);
         Ok(())
     }
 
@@ -229,9 +229,9 @@ impl Cluster {
     /// # Errors
     /// When it ends instead, warns of lost data or takes longer than two minutes.
     pub fn wait(&mut self, nth: usize) -> io::Result<()> {
-        let (begun, node) = (Instant::now(), &mut self.nodes[nth]);
-        let server = node.server.as_mut().expect("started");
-        while client::call(node.setup.listen, "GET", "/-/health").is_err() {
+        let (begun, host) = (Instant::now(), &mut self.hosts[nth]);
+        let server = host.server.as_mut().expect("started");
+        while client::call(host.setup.listen, "GET", "/-/health").is_err() {
             ensure(server.is_alive(), || format!("node {} ended at its start", nth + 1))?;
             ensure(begun.elapsed() < START_MAX, || format!("node {} does not serve", nth + 1))?;
             thread::sleep(POLL);
@@ -247,7 +247,7 @@ impl Cluster {
     /// When it had ended by itself.
     pub fn kill(&mut self, nth: usize) -> io::Result<()> {
         self.peak_kib = self.peak_kib();
-        let server = self.nodes[nth].server.take().expect("it runs");
+        let server = self.hosts[nth].server.take().expect("it runs");
         server.kill().map_err(|error| io::Error::other(format!("node {}: {error}", nth + 1)))
     }
 
@@ -257,8 +257,8 @@ impl Cluster {
     /// When one had ended by itself, or does not end with success.
     pub fn stop(&mut self) -> io::Result<()> {
         self.peak_kib = self.peak_kib();
-        let stopped = |node: &mut Node| node.server.take().map_or(Ok(()), Server::stop);
-        self.nodes.iter_mut().try_for_each(stopped)
+        let stopped = |host: &mut Host| host.server.take().map_or(Ok(()), Server::stop);
+        self.hosts.iter_mut().try_for_each(stopped)
     }
 
     /// The most memory that any node has taken so far, KiB.
@@ -270,7 +270,7 @@ impl Cluster {
     /// Returns the error lines in the nodes' logs. Each one needs investigation.
     #[must_use]
     pub fn errors(&self) -> Vec<String> {
-        let texts = self.nodes.iter().filter_map(|node| std::fs::read_to_string(&node.log).ok());
+        let texts = self.hosts.iter().filter_map(|host| std::fs::read_to_string(&host.log).ok());
         let errors = |text: String| {
             let lines = text.lines().filter(|line| line.contains(" ERROR "));
             lines.map(str::to_owned).collect::<Vec<_>>()
@@ -280,12 +280,12 @@ impl Cluster {
 
     /// Saves the admin pages of all nodes in `home`, to record their state before they are stopped.
     pub fn keep_pages(&self, home: &Path) {
-        for (node, id) in self.nodes.iter().zip(1..) {
+        for (host, id) in self.hosts.iter().zip(1..) {
             for (path, name) in
                 [("/cluster/status", "status"), ("/metrics", "metrics"), ("/health", "health")]
             {
                 let page =
-                    ask(&node.setup, "GET", path).map_or_else(|error| error.to_string(), |(_, body)| body);
+                    ask(&host.setup, "GET", path).map_or_else(|error| error.to_string(), |(_, body)| body);
                 let _ = std::fs::write(home.join(format!("node-{id}-{name}.txt")), page);
             }
         }
@@ -294,21 +294,21 @@ impl Cluster {
     /// Returns the Raft leader, as reported by the first node that responds.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
-        self.find_node("/cluster/status", |status: ClusterStatus| status.leader)
+        self.find_host("/cluster/status", |status: ClusterStatus| status.leader)
     }
 
     /// Returns the primary of a key, as reported by the first node that responds.
     #[must_use]
     pub fn primary_of(&self, bucket: &str, key: &str) -> Option<usize> {
         let page = format!("/cluster/placement?bucket={bucket}&key={key}");
-        self.find_node(&page, |placement: ObjectPlacement| Some(placement.primary))
+        self.find_host(&page, |placement: ObjectPlacement| Some(placement.primary))
     }
 
     /// Requests `page` from each running node until `select` finds a node id in it. Returns that
     /// node's index.
-    fn find_node<T: DeserializeOwned>(&self, page: &str, select: fn(T) -> Option<u16>) -> Option<usize> {
-        let alive = self.nodes.iter().filter(|node| node.server.is_some());
-        let get = |node: &Node| ask(&node.setup, "GET", page).ok();
+    fn find_host<T: DeserializeOwned>(&self, page: &str, select: fn(T) -> Option<u16>) -> Option<usize> {
+        let alive = self.hosts.iter().filter(|host| host.server.is_some());
+        let get = |host: &Host| ask(&host.setup, "GET", page).ok();
         let id = alive.filter_map(get).find_map(|(_, body)| select(serde_json::from_str(&body).ok()?))?;
         usize::from(id).checked_sub(1)
     }

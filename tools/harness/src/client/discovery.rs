@@ -51,7 +51,7 @@ impl FakeDns {
     /// serve. `meanwhile` is called when they have looked for each other for some seconds.
     pub fn start<const N: usize>(
         &self,
-        nodes: [(usize, usize, &str); N],
+        hosts: [(usize, usize, &str); N],
         meanwhile: impl FnOnce(),
     ) -> [Server; N] {
         let start = |(id, last, view): (usize, usize, &str)| {
@@ -63,7 +63,7 @@ impl FakeDns {
             )
         };
         thread::scope(|scope| {
-            let starting = nodes.map(|node| scope.spawn(move || start(node)));
+            let starting = hosts.map(|host| scope.spawn(move || start(host)));
             thread::sleep(Duration::from_secs(4));
             meanwhile();
             starting.map(|started| started.join().expect("a node"))

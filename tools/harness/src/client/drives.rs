@@ -5,7 +5,7 @@ use std::{fs, net::SocketAddr, path::PathBuf};
 use stria_api::{
     client,
     cluster::ClusterStatus,
-    drives::{DriveState, DriveStatus},
+    drives::{DriveCondition, LocalDriveStatus},
 };
 
 use crate::{
@@ -102,10 +102,10 @@ impl DriveServer {
 
     /// Waits until a drive is in `state`, and returns its status.
     #[track_caller]
-    pub fn wait_for_drive(&self, nth: usize, state: DriveState) -> DriveStatus {
+    pub fn wait_for_drive(&self, nth: usize, state: DriveCondition) -> LocalDriveStatus {
         wait_for(&format!("drive {nth} that is {state}"), || {
             let drives = client::call(self.admin(), "GET", "/drives").expect("a response");
-            let drives: Vec<DriveStatus> = serde_json::from_str(&drives).expect("JSON");
+            let drives: Vec<LocalDriveStatus> = serde_json::from_str(&drives).expect("JSON");
             drives.into_iter().find(|drive| drive.path == Some(self.path(nth)) && drive.state == state)
         })
     }
@@ -122,7 +122,7 @@ impl DriveServer {
     /// process restarts the drive, and SIGSTOP hangs its metadata.
     #[track_caller]
     pub fn metadata_pid(&self, nth: usize) -> u32 {
-        self.wait_for_drive(nth, DriveState::Up).pid.expect("a process")
+        self.wait_for_drive(nth, DriveCondition::Up).pid.expect("a process")
     }
 
     /// Destroys working drives at the same moment, and leaves their mount points empty.
@@ -135,6 +135,6 @@ impl DriveServer {
         }
         // The server may have noticed the loss and ended the process already.
         pids.iter().for_each(|pid| drop(crate::signal(*pid, "KILL")));
-        drives.iter().for_each(|nth| drop(self.wait_for_drive(*nth, DriveState::Failed)));
+        drives.iter().for_each(|nth| drop(self.wait_for_drive(*nth, DriveCondition::Failed)));
     }
 }

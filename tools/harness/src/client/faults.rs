@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::{
-    hosts::Nodes,
+    hosts::Hosts,
     server::{Server, Setup},
 };
 
@@ -117,7 +117,7 @@ impl ShiftedClock {
         ["env".to_owned(), library, format!("CLOCK_SHIFT_FILE={}", self.shift.display())]
     }
 
-    pub fn start(&self, nodes: &Nodes, id: usize) -> Server {
-        nodes.start_through(&self.wrapper().each_ref().map(String::as_str), id)
+    pub fn start(&self, hosts: &Hosts, id: usize) -> Server {
+        hosts.start_through(&self.wrapper().each_ref().map(String::as_str), id)
     }
 }

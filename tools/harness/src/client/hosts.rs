@@ -6,12 +6,12 @@ pub use crate::CLUSTER_SECRET as SECRET;
 use crate::server::{ACCESS_KEY, Ports, SECRET_KEY, Server, admin, stria_command};
 
 /// The data directories of up to four nodes, and the ports of their links.
-pub struct Nodes {
+pub struct Hosts {
     pub folder: tempfile::TempDir,
     pub links: [u16; 4],
 }
 
-impl Nodes {
+impl Hosts {
     pub fn new() -> Self {
         let links = [(); 4].map(|()| Ports::free().s3);
         Self { folder: tempfile::tempdir().expect("a directory"), links }
@@ -55,11 +55,11 @@ impl Nodes {
 }
 
 /// Returns the status of node `id` as reported by `asked`; null if it is not in the cluster.
-pub fn node(id: usize, asked: &Server) -> serde_json::Value {
+pub fn host(id: usize, asked: &Server) -> serde_json::Value {
     let status: serde_json::Value =
         serde_json::from_str(&admin(asked.ports, "/cluster/status").expect(200).text()).expect("JSON");
-    let nodes = status["nodes"].as_array().expect("a list");
-    nodes.iter().find(|node| node["node"] == id).cloned().unwrap_or_default()
+    let hosts = status["nodes"].as_array().expect("a list");
+    hosts.iter().find(|host| host["node"] == id).cloned().unwrap_or_default()
 }
 
 /// Runs `stria cluster` on the data directory of a running server. Returns its output.
@@ -71,7 +71,7 @@ pub fn cluster(of: &Server, words: &[&str]) -> String {
 }
 
 /// Sends a request to a node's admin port as root. Returns the status and the JSON body.
-pub fn ask(node: &Server, method: &'static str, path: &str) -> (u16, serde_json::Value) {
-    let (status, text) = crate::cluster::ask(node.setup(), method, path).expect("a response");
+pub fn ask(host: &Server, method: &'static str, path: &str) -> (u16, serde_json::Value) {
+    let (status, text) = crate::cluster::ask(host.setup(), method, path).expect("a response");
     (status, serde_json::from_str(&text).unwrap_or_else(|_| text.into()))
 }

@@ -12,7 +12,7 @@ use stria_store::{CorruptionKind, Store};
 
 use super::{
     repair_tests::{
-        checkpoint, compare_replicas, flip, flip_frame, is_damaged, put_objects, quiet_nodes, read_objects,
+        checkpoint, compare_replicas, flip, flip_frame, is_damaged, put_objects, quiet_drives, read_objects,
         remove_row, scrub, sleep_ms,
     },
     tests::on_three,
@@ -20,56 +20,56 @@ use super::{
 
 const KEY: u64 = 0;
 
-async fn write(nodes: &SimCluster, node: u16, number: u64) {
-    put(&nodes.routers(node)[0], KEY, number, 2_000).await.expect("a quorum is up");
+async fn write(cluster: &SimCluster, drive: u16, number: u64) {
+    put(&cluster.routers(drive)[0], KEY, number, 2_000).await.expect("a quorum is up");
 }
 
-async fn read(nodes: &SimCluster, node: u16) -> Option<u64> {
-    get(&nodes.routers(node)[0], KEY).await.ok()
+async fn read(cluster: &SimCluster, drive: u16) -> Option<u64> {
+    get(&cluster.routers(drive)[0], KEY).await.ok()
 }
 
 /// Starts all nodes, and checks that they serve every object and repair themselves.
-async fn expect_repair(nodes: &std::rc::Rc<SimCluster>) {
-    for node in 1..=3 {
-        nodes.start(node).await;
-        assert!(!is_damaged(nodes, node));
+async fn expect_repair(cluster: &std::rc::Rc<SimCluster>) {
+    for drive in 1..=3 {
+        cluster.start(drive).await;
+        assert!(!is_damaged(cluster, drive));
     }
-    read_objects(nodes, 1).await;
-    for node in 1..=3 {
-        scrub(nodes, node).await;
-        assert!(nodes.node(node).stores.iter().all(|store| store.scrub_stats().open == 0));
+    read_objects(cluster, 1).await;
+    for drive in 1..=3 {
+        scrub(cluster, drive).await;
+        assert!(cluster.drive(drive).stores.iter().all(|store| store.scrub_stats().open == 0));
     }
-    rows::compare(nodes, PGS).await;
+    rows::compare(cluster, PGS).await;
 }
 
 #[test]
 fn a_corrupt_frame_on_every_replica_affects_no_key() {
     for seed in 1..=4 {
-        let nodes = quiet_nodes(seed, 1);
-        on_three(nodes, async |nodes| {
-            put_objects(&nodes).await;
-            sleep_ms(&nodes, 1_000).await;
-            for node in 1..=3 {
-                nodes.kill(node, false);
-                flip_frame(&nodes, node, pg_of(KEY), usize::from(node) - 1).await;
+        let cluster = quiet_drives(seed, 1);
+        on_three(cluster, async |cluster| {
+            put_objects(&cluster).await;
+            sleep_ms(&cluster, 1_000).await;
+            for drive in 1..=3 {
+                cluster.kill(drive, false);
+                flip_frame(&cluster, drive, pg_of(KEY), usize::from(drive) - 1).await;
             }
-            expect_repair(&nodes).await;
+            expect_repair(&cluster).await;
         });
     }
 }
 
 #[test]
-fn a_scrub_rewrites_a_corrupt_run_of_an_idle_node() {
+fn a_scrub_rewrites_a_corrupt_run_of_an_idle_drive() {
     for seed in 1..=8 {
-        on_three(quiet_nodes(seed, 1), async |nodes| {
-            put_objects(&nodes).await;
-            sleep_ms(&nodes, 2_000).await;
-            checkpoint(&nodes, 1).await;
-            let store = nodes.node(1).stores[0].clone();
+        on_three(quiet_drives(seed, 1), async |cluster| {
+            put_objects(&cluster).await;
+            sleep_ms(&cluster, 2_000).await;
+            checkpoint(&cluster, 1).await;
+            let store = cluster.drive(1).stores[0].clone();
             let runs = || store.checkpoint_extents().1;
             let (pg, run) = *runs().iter().find(|(pg, _)| *pg == pg_of(KEY)).expect("the PG has a run");
-            flip(&nodes, 1, run.volume, run.offset + 40);
-            scrub(&nodes, 1).await;
+            flip(&cluster, 1, run.volume, run.offset + 40);
+            scrub(&cluster, 1).await;
             assert!(!runs().contains(&(pg, run)));
         });
     }
@@ -79,18 +79,18 @@ fn a_scrub_rewrites_a_corrupt_run_of_an_idle_node() {
 fn a_corrupt_run_on_every_replica_affects_no_key() {
     // Some of these seeds page the index out, and so read the run only on demand.
     for seed in 1..=8 {
-        on_three(quiet_nodes(seed, 1), async |nodes| {
-            put_objects(&nodes).await;
-            for node in 1..=3 {
-                checkpoint(&nodes, node).await;
+        on_three(quiet_drives(seed, 1), async |cluster| {
+            put_objects(&cluster).await;
+            for drive in 1..=3 {
+                checkpoint(&cluster, drive).await;
             }
-            for node in 1..=3 {
-                let (_, runs) = nodes.node(node).stores[0].checkpoint_extents();
+            for drive in 1..=3 {
+                let (_, runs) = cluster.drive(drive).stores[0].checkpoint_extents();
                 let (_, run) = *runs.iter().find(|(pg, _)| *pg == pg_of(KEY)).expect("the PG has a run");
-                nodes.kill(node, false);
-                flip(&nodes, node, run.volume, run.offset + 40);
+                cluster.kill(drive, false);
+                flip(&cluster, drive, run.volume, run.offset + 40);
             }
-            expect_repair(&nodes).await;
+            expect_repair(&cluster).await;
         });
     }
 }
@@ -98,111 +98,115 @@ fn a_corrupt_run_on_every_replica_affects_no_key() {
 /// Only nodes 1 and 2 have write 2. Node 2 loses it without a trace, and returns with node 3.
 #[test]
 fn a_rolled_back_replica_does_not_answer_the_fence() {
-    on_three(quiet_nodes(1, 1), async |nodes| {
-        write(&nodes, 1, 1).await;
-        nodes.kill(3, false);
-        sleep_ms(&nodes, 10_000).await;
-        let known = wal::frames(&nodes, 2, 0).await.1.len();
-        write(&nodes, 1, 2).await;
-        sleep_ms(&nodes, 15_000).await;
-        nodes.checks_invariants.set(false);
-        [1, 2].into_iter().for_each(|node| nodes.kill(node, false));
-        let (volume, frames) = wal::frames(&nodes, 2, 0).await;
+    on_three(quiet_drives(1, 1), async |cluster| {
+        write(&cluster, 1, 1).await;
+        cluster.kill(3, false);
+        sleep_ms(&cluster, 10_000).await;
+        let known = wal::frames(&cluster, 2, 0).await.1.len();
+        write(&cluster, 1, 2).await;
+        sleep_ms(&cluster, 15_000).await;
+        cluster.checks_invariants.set(false);
+        [1, 2].into_iter().for_each(|drive| cluster.kill(drive, false));
+        let (volume, frames) = wal::frames(&cluster, 2, 0).await;
         for frame in &frames[known..] {
-            nodes.disk(2, volume).poke(frame.offset, &vec![0; frame.bytes as usize]);
+            cluster.disk(2, volume).poke(frame.offset, &vec![0; frame.bytes as usize]);
         }
-        for node in [2, 3] {
-            nodes.start(node).await;
+        for drive in [2, 3] {
+            cluster.start(drive).await;
         }
-        assert!(nodes.node(2).stores.iter().all(Store::has_discarded_tail));
-        sleep_ms(&nodes, 10_000).await;
-        assert_eq!(read(&nodes, 3).await, None);
-        nodes.start(1).await;
-        assert!(nodes.wait_until_clean(60).await, "{}", nodes.describe());
-        assert_eq!(read(&nodes, 3).await, Some(2));
+        assert!(cluster.drive(2).stores.iter().all(Store::has_discarded_tail));
+        sleep_ms(&cluster, 10_000).await;
+        assert_eq!(read(&cluster, 3).await, None);
+        cluster.start(1).await;
+        assert!(cluster.wait_until_clean(60).await, "{}", cluster.describe());
+        assert_eq!(read(&cluster, 3).await, Some(2));
     });
 }
 
 #[test]
 fn a_backfill_keeps_a_row_that_only_its_source_has_lost() {
-    let nodes = quiet_nodes(1, 1);
-    nodes.log_bytes_max.set(4 << 10);
-    on_three(nodes, async |nodes| {
-        put_objects(&nodes).await;
-        let primary = nodes.primary(pg_of(KEY));
+    let cluster = quiet_drives(1, 1);
+    cluster.log_bytes_max.set(4 << 10);
+    on_three(cluster, async |cluster| {
+        put_objects(&cluster).await;
+        let primary = cluster.primary(pg_of(KEY));
         let behind = primary % 3 + 1;
-        nodes.kill(behind, false);
+        cluster.kill(behind, false);
         for key in (10..20).map(|nth| KEY + 12 * nth) {
-            put(&nodes.routers(primary)[0], key, 1, 20_000).await.expect("two nodes are up");
+            put(&cluster.routers(primary)[0], key, 1, 20_000).await.expect("two nodes are up");
         }
-        sleep_ms(&nodes, 2_000).await;
-        remove_row(&nodes, primary, KEY).await;
-        nodes.start(behind).await;
-        assert!(nodes.wait_until_clean(60).await, "{}", nodes.describe());
-        compare_replicas(&nodes, primary);
-        sleep_ms(&nodes, 20_000).await;
-        read_objects(&nodes, behind).await;
+        sleep_ms(&cluster, 2_000).await;
+        remove_row(&cluster, primary, KEY).await;
+        cluster.start(behind).await;
+        assert!(cluster.wait_until_clean(60).await, "{}", cluster.describe());
+        compare_replicas(&cluster, primary);
+        sleep_ms(&cluster, 20_000).await;
+        read_objects(&cluster, behind).await;
     });
 }
 
 #[test]
 fn a_pg_without_a_quorum_stops_pinning_the_log() {
-    on_three(quiet_nodes(1, 1), async |nodes| {
-        let (pg, primary) = (pg_of(KEY), nodes.primary(pg_of(KEY)));
-        write(&nodes, primary, 1).await;
-        let others = Vec::from_iter((1..=3).filter(|node| *node != primary));
-        others.iter().for_each(|node| nodes.kill(*node, false));
-        let (router, store) = (nodes.routers(primary).remove(0), nodes.node(primary).store_of(pg).clone());
-        race(put(&router, KEY, 2, 2_000), sleep_ms(&nodes, 1_000)).await;
+    on_three(quiet_drives(1, 1), async |cluster| {
+        let (pg, primary) = (pg_of(KEY), cluster.primary(pg_of(KEY)));
+        write(&cluster, primary, 1).await;
+        let others = Vec::from_iter((1..=3).filter(|drive| *drive != primary));
+        others.iter().for_each(|drive| cluster.kill(*drive, false));
+        let (router, store) =
+            (cluster.routers(primary).remove(0), cluster.drive(primary).store_of(pg).clone());
+        race(put(&router, KEY, 2, 2_000), sleep_ms(&cluster, 1_000)).await;
         let is_pinned = |pg: PgId| store.last_record(pg) > store.commit_limit(pg);
         assert!(is_pinned(pg));
-        sleep_ms(&nodes, 70_000).await;
-        assert!(!is_pinned(pg), "{}", nodes.describe());
-        assert_eq!(read(&nodes, primary).await, None, "the write is not committed");
-        for node in others {
-            nodes.start(node).await;
+        sleep_ms(&cluster, 70_000).await;
+        assert!(!is_pinned(pg), "{}", cluster.describe());
+        assert_eq!(read(&cluster, primary).await, None, "the write is not committed");
+        for drive in others {
+            cluster.start(drive).await;
         }
-        assert!(nodes.wait_until_clean(60).await, "{}", nodes.describe());
-        rows::compare(&nodes, PGS).await;
+        assert!(cluster.wait_until_clean(60).await, "{}", cluster.describe());
+        rows::compare(&cluster, PGS).await;
     });
 }
 
 #[test]
 fn only_a_replica_that_is_in_sync_serves_reads_without_a_quorum_unasked() {
     for (survivor, may_be_stale, expected) in [(1, false, Some(2)), (3, false, None), (3, true, Some(1))] {
-        on_three(quiet_nodes(1, 1), async move |nodes| {
-            write(&nodes, 1, 1).await;
-            nodes.kill(3, false);
-            sleep_ms(&nodes, 10_000).await;
-            write(&nodes, 1, 2).await;
-            [1, 2].into_iter().filter(|node| *node != survivor).for_each(|node| nodes.kill(node, false));
+        on_three(quiet_drives(1, 1), async move |cluster| {
+            write(&cluster, 1, 1).await;
+            cluster.kill(3, false);
+            sleep_ms(&cluster, 10_000).await;
+            write(&cluster, 1, 2).await;
+            [1, 2]
+                .into_iter()
+                .filter(|drive| *drive != survivor)
+                .for_each(|drive| cluster.kill(drive, false));
             if survivor == 3 {
-                nodes.start(3).await;
+                cluster.start(3).await;
             }
-            sleep_ms(&nodes, 10_000).await;
-            assert_eq!(read(&nodes, survivor).await, None);
+            sleep_ms(&cluster, 10_000).await;
+            assert_eq!(read(&cluster, survivor).await, None);
             let reads = DegradedReads { are_allowed: true, may_be_stale, is_map_frozen: false };
-            nodes.routers(survivor)[0].gateway().set_degraded_reads(move || reads);
-            assert_eq!(read(&nodes, survivor).await, expected);
-            assert!(put(&nodes.routers(survivor)[0], KEY, 3, 2_000).await.is_err());
+            cluster.routers(survivor)[0].gateway().set_degraded_reads(move || reads);
+            assert_eq!(read(&cluster, survivor).await, expected);
+            assert!(put(&cluster.routers(survivor)[0], KEY, 3, 2_000).await.is_err());
         });
     }
 }
 
 #[test]
 fn findings_of_a_scrub_survive_a_restart() {
-    on_three(quiet_nodes(1, 1), async |nodes| {
-        put(&nodes.routers(1)[0], KEY, 1, 300_000).await.expect("all nodes are up");
-        rows::corrupt_bodies(&nodes, 1, PGS).await;
+    on_three(quiet_drives(1, 1), async |cluster| {
+        put(&cluster.routers(1)[0], KEY, 1, 300_000).await.expect("all nodes are up");
+        rows::corrupt_bodies(&cluster, 1, PGS).await;
         // Without its peers, the node cannot repair the body.
-        [2, 3].into_iter().for_each(|node| nodes.kill(node, false));
-        scrub(&nodes, 1).await;
-        let findings = || nodes.node(1).stores[0].corruptions();
+        [2, 3].into_iter().for_each(|drive| cluster.kill(drive, false));
+        scrub(&cluster, 1).await;
+        let findings = || cluster.drive(1).stores[0].corruptions();
         let found = findings();
         assert!(found.iter().any(|found| found.kind == CorruptionKind::Body && !found.is_repaired));
-        nodes.kill(1, true);
-        nodes.start(1).await;
-        sleep_ms(&nodes, 2_000).await;
+        cluster.kill(1, true);
+        cluster.start(1).await;
+        sleep_ms(&cluster, 2_000).await;
         assert_eq!(findings(), found, "they have the time of the first scrub");
     });
 }

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use stria_base::{DataId, Hlc, PgId};
 use stria_env::Env;
-use stria_placement::NodeState;
+use stria_placement::DriveState;
 use stria_sim::{
     cluster::{SimCluster, clients},
-    drive::{Machine, Node},
+    drive::{Drive, Machine},
     store::value::{fill_body, is_body},
 };
 use stria_store::{BodyRef, Change, NewBody, ReplicatedRecord, StoreError};
@@ -27,17 +27,17 @@ fn row(number: u64) -> (Change, Hlc) {
 }
 
 /// Whether the visible row of [`KEY`] has this body.
-async fn has_body(node: &Node, number: u64) -> Result<bool, StoreError> {
-    let inline = node.stores[0].row(PG, KEY, |row| match row.map(|row| row.body()) {
+async fn has_body(drive: &Drive, number: u64) -> Result<bool, StoreError> {
+    let inline = drive.stores[0].row(PG, KEY, |row| match row.map(|row| row.body()) {
         Some(BodyRef::Inline(inline)) => inline,
         other => panic!("the body is inline: {other:?}"),
     });
-    Ok(is_body(number, 0, &node.stores[0].read_inline(&inline).await?))
+    Ok(is_body(number, 0, &drive.stores[0].read_inline(&inline).await?))
 }
 
 /// Starts a backfill of [`PG`] and receives these rows.
-fn begin_to_copy(machine: &Machine, node: &Node, rows: Vec<(Change, Hlc)>) {
-    let store = node.stores[0].clone();
+fn begin_to_copy(machine: &Machine, drive: &Drive, rows: Vec<(Change, Hlc)>) {
+    let store = drive.stores[0].clone();
     let copied = async move {
         store.set_incomplete(PG, None).await?;
         store.backfill_rows(PG, REACHED, rows).await
@@ -48,11 +48,11 @@ fn begin_to_copy(machine: &Machine, node: &Node, rows: Vec<(Change, Hlc)>) {
 #[test]
 fn a_backfill_without_rows_is_still_incomplete_after_a_restart() {
     let machine = machine(100);
-    let node = up(&machine, 1);
-    put(&machine, &node, PG.0, b"old", 1).expect("no faults");
-    begin_to_copy(&machine, &node, Vec::new());
+    let drive = up(&machine, 1);
+    put(&machine, &drive, PG.0, b"old", 1).expect("no faults");
+    begin_to_copy(&machine, &drive, Vec::new());
     // Nothing follows the backfill in the log that would flush it.
-    put(&machine, &node, 1, b"next", 2).expect("no faults");
+    put(&machine, &drive, 1, b"next", 2).expect("no faults");
     cut(&machine);
     assert!(up(&machine, 1).stores[0].is_incomplete(PG), "rows are missing, and the node does not know");
 }
@@ -64,23 +64,23 @@ fn compaction_does_not_resurrect_rows_replaced_by_backfill() {
     let mut cleaned = 0;
     for delay_ns in (0..60).map(|nth| nth * 10_000) {
         let machine = machine(100);
-        let node = up(&machine, 1);
-        begin_to_copy(&machine, &node, vec![row(1)]);
+        let drive = up(&machine, 1);
+        begin_to_copy(&machine, &drive, vec![row(1)]);
         cut(&machine);
         // The log continues in another segment, so the one with the row may be compacted once a
         // checkpoint covers it.
-        let node = up(&machine, 1);
-        put(&machine, &node, 1, b"next", 2).expect("no faults");
-        checkpoint(&machine, &node);
-        let (store, env) = (node.stores[0].clone(), node.envs[0].clone());
+        let drive = up(&machine, 1);
+        put(&machine, &drive, 1, b"next", 2).expect("no faults");
+        checkpoint(&machine, &drive);
+        let (store, env) = (drive.stores[0].clone(), drive.envs[0].clone());
         machine.world.spawn(async move {
             env.sleep(delay_ns).await;
             store.backfill_rows(PG, REACHED, vec![row(3)]).await.expect("no faults");
         });
         let test = async move {
-            let is_clean = node.compact_eagerly(0, 0, None).await?;
-            node.envs[0].sleep(1_000_000_000).await;
-            Ok::<_, StoreError>((is_clean, has_body(&node, 3).await?))
+            let is_clean = drive.compact_eagerly(0, 0, None).await?;
+            drive.envs[0].sleep(1_000_000_000).await;
+            Ok::<_, StoreError>((is_clean, has_body(&drive, 3).await?))
         };
         let (is_clean, is_new) = run(&machine, test).expect("no faults");
         assert!(is_new, "copied again after {delay_ns} ns");
@@ -94,14 +94,14 @@ fn compaction_does_not_resurrect_rows_replaced_by_backfill() {
 #[test]
 fn sequence_numbers_of_backfilled_rows_survive_a_restart() {
     let machine = machine(100);
-    let node = up(&machine, 1);
-    begin_to_copy(&machine, &node, vec![row(1)]);
+    let drive = up(&machine, 1);
+    begin_to_copy(&machine, &drive, vec![row(1)]);
     // The second one covers the log that has the row.
-    (0..2).for_each(|_| checkpoint(&machine, &node));
-    drop(node);
+    (0..2).for_each(|_| checkpoint(&machine, &drive));
+    drop(drive);
     cut(&machine);
-    let node = up(&machine, 1);
-    let store = node.stores[0].clone();
+    let drive = up(&machine, 1);
+    let store = drive.stores[0].clone();
     assert!(store.is_incomplete(PG) && store.last_record(PG) >= REACHED, "{}", store.last_record(PG));
     let gone = vec![(Change::Delete { key: KEY.into() }, Hlc(9))];
     run(&machine, async move { store.backfill_rows(PG, store.last_record(PG), gone).await })
@@ -113,19 +113,19 @@ fn sequence_numbers_of_backfilled_rows_survive_a_restart() {
 fn a_pg_stays_incomplete_across_a_clean_shutdown() {
     for checkpoints in 0..3 {
         let machine = machine(100);
-        let node = up(&machine, 1);
-        begin_to_copy(&machine, &node, vec![row(1)]);
+        let drive = up(&machine, 1);
+        begin_to_copy(&machine, &drive, vec![row(1)]);
         for number in 0..checkpoints {
-            put(&machine, &node, 1, b"next", number).expect("no faults");
-            checkpoint(&machine, &node);
+            put(&machine, &drive, 1, b"next", number).expect("no faults");
+            checkpoint(&machine, &drive);
         }
-        stop(&machine, &node);
-        drop(node);
-        let node = up(&machine, 1);
-        assert!(node.stores[0].is_incomplete(PG), "after {checkpoints} checkpoints");
+        stop(&machine, &drive);
+        drop(drive);
+        let drive = up(&machine, 1);
+        assert!(drive.stores[0].is_incomplete(PG), "after {checkpoints} checkpoints");
         // And after another one.
-        stop(&machine, &node);
-        drop(node);
+        stop(&machine, &drive);
+        drop(drive);
         assert!(up(&machine, 1).stores[0].is_incomplete(PG), "after {checkpoints} checkpoints and two stops");
     }
 }
@@ -156,36 +156,36 @@ fn a_replica_that_its_primary_has_filled_can_delete_its_rows() {
 }
 
 #[test]
-fn a_restored_node_serves_alone() {
+fn a_restored_drive_serves_alone() {
     let machine = machine(100);
-    let node = up(&machine, 1);
-    let store = node.stores[0].clone();
+    let drive = up(&machine, 1);
+    let store = drive.stores[0].clone();
     run(&machine, async move { store.set_incomplete(PG, None).await }).expect("no faults");
     cut(&machine);
-    drop(node);
-    let node = up(&machine, 1);
-    let store = node.stores[0].clone();
+    drop(drive);
+    let drive = up(&machine, 1);
+    let store = drive.stores[0].clone();
     run(&machine, async move { stria_drive::accept_incomplete_pgs(&store).await });
-    put(&machine, &node, PG.0, b"next", 2).expect("it takes writes");
-    assert!(!node.stores[0].is_incomplete(PG));
+    put(&machine, &drive, PG.0, b"next", 2).expect("it takes writes");
+    assert!(!drive.stores[0].is_incomplete(PG));
 }
 
 #[test]
-fn a_restored_node_bootstraps_a_cluster_with_its_rows() {
+fn a_restored_drive_bootstraps_a_cluster_with_its_rows() {
     let machine = machine(100);
     let cores = machine.cores();
-    let node = up(&machine, cores);
-    let store = node.stores[0].clone();
+    let drive = up(&machine, cores);
+    let store = drive.stores[0].clone();
     run(&machine, async move { store.set_incomplete(PG, None).await }).expect("no faults");
     cut(&machine);
-    drop(node);
-    let nodes = SimCluster::new(vec![machine.clone()], config(cores), &[NodeState::Active]);
+    drop(drive);
+    let cluster = SimCluster::new(vec![machine.clone()], config(cores), &[DriveState::Active]);
     for start in 1..3 {
-        let nodes = nodes.clone();
+        let cluster = cluster.clone();
         let write = async move {
-            nodes.start(1).await;
-            let written = clients::put(&nodes.routers(1)[0], u64::from(PG.0), start, 100).await;
-            nodes.kill(1, true);
+            cluster.start(1).await;
+            let written = clients::put(&cluster.routers(1)[0], u64::from(PG.0), start, 100).await;
+            cluster.kill(1, true);
             written
         };
         run(&machine, write).expect("it serves alone");

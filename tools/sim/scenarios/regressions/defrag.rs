@@ -15,7 +15,7 @@ use stria_engine::{
 use stria_env::Env;
 use stria_pg::{BodySink, BodySource};
 use stria_sim::{
-    drive::{Machine, Node},
+    drive::{Drive, Machine},
     store::{
         space,
         value::{fill_body, is_body},
@@ -31,12 +31,12 @@ const PG: PgId = PgId(0);
 const DAY_NS: u64 = 86_400_000_000_000;
 
 /// Writes large bodies until the volume is full. Returns how many.
-fn fill(machine: &Machine, node: &Node, from: u64) -> u64 {
-    (from..).find(|number| put_large(machine, node, *number).is_err()).expect("it ends") - from
+fn fill(machine: &Machine, drive: &Drive, from: u64) -> u64 {
+    (from..).find(|number| put_large(machine, drive, *number).is_err()).expect("it ends") - from
 }
 
-fn delete(machine: &Machine, node: &Node, number: u64) {
-    change(machine, node, Change::Delete { key: number.to_be_bytes().into() })
+fn delete(machine: &Machine, drive: &Drive, number: u64) {
+    change(machine, drive, Change::Delete { key: number.to_be_bytes().into() })
         .expect("deletions always find room");
 }
 
@@ -45,10 +45,10 @@ fn delete(machine: &Machine, node: &Node, number: u64) {
 #[test]
 fn space_of_deleted_bodies_is_used_again() {
     let machine = machine(60);
-    let node = up(&machine, 1);
-    let written = fill(&machine, &node, 0);
-    (0..written).step_by(3).for_each(|number| delete(&machine, &node, number));
-    let again = fill(&machine, &node, written);
+    let drive = up(&machine, 1);
+    let written = fill(&machine, &drive, 0);
+    (0..written).step_by(3).for_each(|number| delete(&machine, &drive, number));
+    let again = fill(&machine, &drive, written);
     assert!(again >= written / 3, "{again} of {written}");
 }
 
@@ -57,21 +57,21 @@ fn space_of_deleted_bodies_is_used_again() {
 #[test]
 fn pieces_of_free_space_become_whole_segments() {
     let machine = machine(60);
-    let node = up(&machine, 1);
-    let written = fill(&machine, &node, 0);
-    (0..written).step_by(3).for_each(|number| delete(&machine, &node, number));
+    let drive = up(&machine, 1);
+    let written = fill(&machine, &drive, 0);
+    (0..written).step_by(3).for_each(|number| delete(&machine, &drive, number));
     let small = |number: u64| {
         let body = NewBody::Inline { id: DataId(number.into()), bytes: Bytes::from(vec![7; 30_000]) };
         Change::Put { key: number.to_be_bytes().into(), meta: Box::default(), body }
     };
-    let is_refused = |number: &u64| change(&machine, &node, small(*number)).is_err();
+    let is_refused = |number: &u64| change(&machine, &drive, small(*number)).is_err();
     let added = (written..).find(is_refused).expect("it ends") - written;
     // The small objects take at least half of the space that was freed.
     assert!(added * 30_000 > written * 500_000 / 6, "{added} small ones in place of {} large", written / 3);
     cut(&machine);
-    let node = up(&machine, 1);
+    let drive = up(&machine, 1);
     let mut left = (0..written).filter(|number| number % 3 > 0);
-    assert!(left.all(|number| read_back(&machine, &node, PG, number)));
+    assert!(left.all(|number| read_back(&machine, &drive, PG, number)));
 }
 
 /// Updating an object's tags writes a row that references the body's extents again. This must be
@@ -80,9 +80,9 @@ fn pieces_of_free_space_become_whole_segments() {
 fn a_body_moves_between_changes_of_its_row() {
     for seed in 0..10 {
         let machine = machine_of(seed, 20);
-        let node = up(&machine, 1);
-        put_large(&machine, &node, 0).expect("there is space");
-        let (store, env) = (node.stores[0].clone(), node.envs[0].clone());
+        let drive = up(&machine, 1);
+        put_large(&machine, &drive, 0).expect("there is space");
+        let (store, env) = (drive.stores[0].clone(), drive.envs[0].clone());
         let (defragmenting, resting) = (store.clone(), env.clone());
         env.spawn(async move {
             for pick in 0..200 {
@@ -116,8 +116,8 @@ fn a_body_moves_between_changes_of_its_row() {
         run(&machine, amending).expect("no faults");
         // These bodies overwrite the space that the moved body has left. If its row still named
         // that space, the next line would find wrong bytes.
-        assert!(fill(&machine, &node, 1) > 10);
-        assert!(read_back(&machine, &node, PG, 0), "seed {seed}");
+        assert!(fill(&machine, &drive, 1) > 10);
+        assert!(read_back(&machine, &drive, PG, 0), "seed {seed}");
     }
 }
 
@@ -126,32 +126,32 @@ fn a_body_moves_between_changes_of_its_row() {
 #[test]
 fn a_paused_scrub_pins_no_space() {
     let machine = machine(20);
-    let node = up(&machine, 1);
-    put_large(&machine, &node, 1).expect("there is space");
-    let (store, env) = (node.stores[0].clone(), node.envs[0].clone());
+    let drive = up(&machine, 1);
+    put_large(&machine, &drive, 1).expect("there is space");
+    let (store, env) = (drive.stores[0].clone(), drive.envs[0].clone());
     store.configure_scrub(ScrubConfig { deep_ns: 30 * DAY_NS, ..ScrubConfig::default() });
     let scrubbing = store.clone();
     env.spawn(async move { scrubbing.scrub_deep().await.expect("no faults") });
     run(&machine, async move { env.sleep(DAY_NS / 24).await });
-    delete(&machine, &node, 1);
+    delete(&machine, &drive, 1);
     run(&machine, async move { store.flush().await }).expect("no faults");
-    assert_eq!(space::used_bytes(&node, machine.segment_log2), 0);
+    assert_eq!(space::used_bytes(&drive, machine.segment_log2), 0);
 }
 
 #[test]
 fn a_deep_scrub_reads_nothing_until_its_pause_ends() {
     for is_expedited in [false, true] {
         let machine = machine(20);
-        let node = up(&machine, 1);
-        put_large(&machine, &node, 1).expect("there is space");
-        let store = node.stores[0].clone();
+        let drive = up(&machine, 1);
+        put_large(&machine, &drive, 1).expect("there is space");
+        let store = drive.stores[0].clone();
         let wait_an_hour = || {
-            let env = node.envs[0].clone();
+            let env = drive.envs[0].clone();
             run(&machine, async move { env.sleep(DAY_NS / 24).await });
         };
         store.pause_scrub(true);
         let scrubbing = store.clone();
-        node.envs[0].spawn(async move { scrubbing.scrub_deep().await.expect("no faults") });
+        drive.envs[0].spawn(async move { scrubbing.scrub_deep().await.expect("no faults") });
         wait_an_hour();
         assert_eq!((store.scrub_stats().bytes, store.scrub_stats().deep_passes), (0, 0));
         if is_expedited {
@@ -169,15 +169,15 @@ fn a_deep_scrub_reads_nothing_until_its_pause_ends() {
 #[test]
 fn a_read_back_is_not_spread_over_the_scrub_period() {
     let machine = machine(20);
-    let node = up(&machine, 1);
-    let store = node.stores[0].clone();
-    let env = node.envs[0].clone();
+    let drive = up(&machine, 1);
+    let store = drive.stores[0].clone();
+    let env = drive.envs[0].clone();
     store.configure_scrub(ScrubConfig {
         deep_ns: 30 * DAY_NS,
         read_back_one_in: 1,
         ..ScrubConfig::default()
     });
-    put_large(&machine, &node, 1).expect("there is space");
+    put_large(&machine, &drive, 1).expect("there is space");
     let reading = store.clone();
     let read_later = async move {
         env.sleep(DAY_NS / 24).await;
@@ -194,13 +194,13 @@ fn a_read_back_is_not_spread_over_the_scrub_period() {
 #[test]
 fn a_scrub_pass_over_bodies_elsewhere_ends_in_time() {
     let machine = machine(30);
-    let node = up(&machine, 1);
+    let drive = up(&machine, 1);
     for number in 0..8 {
-        put_large_in(&machine, &node, PgId(1), number).expect("there is space");
+        put_large_in(&machine, &drive, PgId(1), number).expect("there is space");
     }
     cut(&machine);
-    let node = up(&machine, 2);
-    let (store, begun_ns) = (node.stores[1].clone(), machine.world.now_ns());
+    let drive = up(&machine, 2);
+    let (store, begun_ns) = (drive.stores[1].clone(), machine.world.now_ns());
     store.configure_scrub(ScrubConfig { deep_ns: DAY_NS, ..ScrubConfig::default() });
     run(&machine, async move { store.scrub_deep().await }).expect("no faults");
     let days = (machine.world.now_ns() - begun_ns) as f64 / DAY_NS as f64;
@@ -210,10 +210,10 @@ fn a_scrub_pass_over_bodies_elsewhere_ends_in_time() {
 #[test]
 fn a_deep_scrub_pass_finds_damaged_bodies_in_all_placement_groups() {
     let machine = machine(30);
-    let node = up(&machine, 1);
-    let (store, disk) = (node.stores[0].clone(), &machine.disks[0]);
+    let drive = up(&machine, 1);
+    let (store, disk) = (drive.stores[0].clone(), &machine.disks[0]);
     for pg in 0..4 {
-        put_large_in(&machine, &node, PgId(pg), pg.into()).expect("there is space");
+        put_large_in(&machine, &drive, PgId(pg), pg.into()).expect("there is space");
         let offset =
             store.row(PgId(pg), &u64::from(pg).to_be_bytes(), |row| match row.map(|row| row.body()) {
                 Some(BodyRef::Extents(body)) => body.extents[0].offset,
@@ -234,9 +234,9 @@ fn a_deep_scrub_pass_finds_damaged_bodies_in_all_placement_groups() {
 #[test]
 fn a_part_can_be_read_to_its_end_while_it_moves() {
     let machine = machine(20);
-    let node = up(&machine, 1);
+    let drive = up(&machine, 1);
     let (router, locator) = (
-        node.routers[0].clone(),
+        drive.routers[0].clone(),
         ObjectLocator { pg: PG, bucket: BucketId(7), key: Bytes::from_static(b"key") },
     );
     let reading = router.clone();
@@ -264,9 +264,9 @@ fn a_part_can_be_read_to_its_end_while_it_moves() {
         ))
     })
     .expect("no faults");
-    let defragmenting = node.stores[0].clone();
+    let defragmenting = drive.stores[0].clone();
     run(&machine, async move { defragmenting.defragment_any(0).await }).expect("no faults");
-    assert!(fill(&machine, &node, 1) > 10);
+    assert!(fill(&machine, &drive, 1) > 10);
     let there = run(&machine, async move {
         let there = BodySource::new(&reading.gateway(), body, PG, Vec::new).read_range(0, 500_000).await;
         drop(pin);
@@ -282,14 +282,14 @@ fn a_part_can_be_read_to_its_end_while_it_moves() {
 fn a_body_is_not_moved_while_another_log_may_reference_it() {
     const MOVING: PgId = PgId(1);
     let machine = machine(30);
-    let node = up(&machine, 1);
-    put_large_in(&machine, &node, MOVING, 7).expect("there is space");
+    let drive = up(&machine, 1);
+    put_large_in(&machine, &drive, MOVING, 7).expect("there is space");
     cut(&machine);
     // Its row goes to the log of the second core, its body stays on the first volume.
-    let node = up(&machine, 2);
+    let drive = up(&machine, 2);
     // The log of the first core continues in another segment.
-    put_large(&machine, &node, 8).expect("there is space");
-    let compacting = node.clone();
+    put_large(&machine, &drive, 8).expect("there is space");
+    let compacting = drive.clone();
     run(&machine, async move {
         compacting.run_maintenance().await?;
         for _ in 0..4 {
@@ -299,8 +299,8 @@ fn a_body_is_not_moved_while_another_log_may_reference_it() {
     })
     .expect("no faults");
     cut(&machine);
-    let node = up(&machine, 1);
-    let defragmenting = node.stores[0].clone();
+    let drive = up(&machine, 1);
+    let defragmenting = drive.stores[0].clone();
     run(&machine, async move {
         for pick in 0..8 {
             defragmenting.defragment_any(pick).await?;
@@ -308,8 +308,8 @@ fn a_body_is_not_moved_while_another_log_may_reference_it() {
         Ok::<_, StoreError>(())
     })
     .expect("no faults");
-    fill(&machine, &node, 100);
+    fill(&machine, &drive, 100);
     cut(&machine);
-    let node = up(&machine, 1);
-    assert!(read_back(&machine, &node, MOVING, 7));
+    let drive = up(&machine, 1);
+    assert!(read_back(&machine, &drive, MOVING, 7));
 }

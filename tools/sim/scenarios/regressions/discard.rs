@@ -11,22 +11,22 @@ fn bodies_written_during_a_slow_discard_are_intact() {
     const SECOND_NS: u64 = 1_000_000_000;
     let machine = machine(60);
     machine.disks[0].enable_discard(60 * SECOND_NS);
-    let node = up(&machine, 1);
-    (0..40).for_each(|number| put_large(&machine, &node, number).expect("there is room"));
+    let drive = up(&machine, 1);
+    (0..40).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
     for number in (5u64..35).filter(|number| *number != 20) {
-        let (store, delete) = (node.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
+        let (store, delete) = (drive.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
         run(&machine, async move { store.commit(PgId(0), vec![delete])?.wait().await }).expect("no faults");
     }
-    let (store, (done, discarded)) = (node.stores[0].clone(), oneshot());
-    node.envs[0].spawn(async move { done.send(store.discard_free_space().await) });
+    let (store, (done, discarded)) = (drive.stores[0].clone(), oneshot());
+    drive.envs[0].spawn(async move { done.send(store.discard_free_space().await) });
     // These writes run while the first discard is in flight, and would fill the freed space.
-    (40..130).for_each(|number| put_large(&machine, &node, number).expect("there is room"));
+    (40..130).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
     let bytes = run(&machine, discarded).expect("the task ends").expect("no faults");
     assert!(bytes >= 4 << 20, "only {bytes} bytes were discarded");
     cut(&machine);
-    let node = up(&machine, 1);
+    let drive = up(&machine, 1);
     for number in (0..5).chain([20]).chain(35..130) {
-        assert!(read_back(&machine, &node, PgId(0), number), "body {number}");
+        assert!(read_back(&machine, &drive, PgId(0), number), "body {number}");
     }
 }
 
@@ -34,13 +34,13 @@ fn bodies_written_during_a_slow_discard_are_intact() {
 fn freed_segments_return_to_the_file_system_and_are_allocated_again() {
     let machine = machine(100);
     machine.disks[0].enable_holes();
-    let node = up(&machine, 1);
-    (0..200).for_each(|number| put_large(&machine, &node, number).expect("there is room"));
+    let drive = up(&machine, 1);
+    (0..200).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
     for number in 10u64..200 {
-        let (store, delete) = (node.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
+        let (store, delete) = (drive.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
         run(&machine, async move { store.commit(PgId(0), vec![delete])?.wait().await }).expect("no faults");
     }
-    let (store, env) = (node.stores[0].clone(), node.envs[0].clone());
+    let (store, env) = (drive.stores[0].clone(), drive.envs[0].clone());
     run(&machine, async move {
         for _ in 0..20 {
             store.discard_free_space().await.expect("no faults");
@@ -51,13 +51,13 @@ fn freed_segments_return_to_the_file_system_and_are_allocated_again() {
     let released = holes();
     assert!(released >= 70 << 20, "only {released} bytes were released");
     cut(&machine);
-    let node = up(&machine, 1);
+    let drive = up(&machine, 1);
     assert_eq!(holes(), released, "a start does not take them back");
-    (200..400).for_each(|number| put_large(&machine, &node, number).expect("there is room"));
+    (200..400).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
     cut(&machine);
-    let node = up(&machine, 1);
+    let drive = up(&machine, 1);
     for number in (0..10).chain(200..400) {
-        assert!(read_back(&machine, &node, PgId(0), number), "body {number}");
+        assert!(read_back(&machine, &drive, PgId(0), number), "body {number}");
     }
 }
 
@@ -67,13 +67,13 @@ fn freed_segments_return_to_the_file_system_and_are_allocated_again() {
 fn a_volume_with_holes_allocates_its_reserve_only_once() {
     let machine = machine(100);
     machine.disks[0].enable_holes();
-    let node = up(&machine, 1);
-    (0..100).for_each(|number| put_large(&machine, &node, number).expect("there is room"));
+    let drive = up(&machine, 1);
+    (0..100).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
     for number in 0u64..100 {
-        let (store, delete) = (node.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
+        let (store, delete) = (drive.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
         run(&machine, async move { store.commit(PgId(0), vec![delete])?.wait().await }).expect("no faults");
     }
-    let (store, env) = (node.stores[0].clone(), node.envs[0].clone());
+    let (store, env) = (drive.stores[0].clone(), drive.envs[0].clone());
     run(&machine, async move {
         for _ in 0..20 {
             store.discard_free_space().await.expect("no faults");
@@ -83,7 +83,7 @@ fn a_volume_with_holes_allocates_its_reserve_only_once() {
     let holes = || run(&machine, stria_env::Disk::hole_bytes(&machine.disks[0].reopened()));
     let released = holes();
     // These take two segments of 2 MiB, and the reserve has four.
-    (100..106).for_each(|number| put_large(&machine, &node, number).expect("there is room"));
+    (100..106).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
     let refilled = released - holes();
     assert!((1..=6 << 20).contains(&refilled), "{refilled} of {released} bytes were allocated again");
 }
@@ -92,14 +92,14 @@ fn a_volume_with_holes_allocates_its_reserve_only_once() {
 fn a_few_scattered_bodies_do_not_keep_their_segments_allocated() {
     let machine = machine(100);
     machine.disks[0].enable_holes();
-    let node = up(&machine, 1);
-    (0..200).for_each(|number| put_large(&machine, &node, number).expect("there is room"));
+    let drive = up(&machine, 1);
+    (0..200).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
     let (kept, deleted): (Vec<u64>, Vec<u64>) = (0..200).partition(|number| number % 9 == 0);
     for number in deleted {
-        let (store, delete) = (node.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
+        let (store, delete) = (drive.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
         run(&machine, async move { store.commit(PgId(0), vec![delete])?.wait().await }).expect("no faults");
     }
-    let (store, env) = (node.stores[0].clone(), node.envs[0].clone());
+    let (store, env) = (drive.stores[0].clone(), drive.envs[0].clone());
     run(&machine, async move {
         for _ in 0..30 {
             store.defragment().await.expect("no faults");
@@ -110,8 +110,8 @@ fn a_few_scattered_bodies_do_not_keep_their_segments_allocated() {
     let released = run(&machine, stria_env::Disk::hole_bytes(&machine.disks[0].reopened()));
     assert!(released >= 60 << 20, "only {released} bytes were released");
     cut(&machine);
-    let node = up(&machine, 1);
+    let drive = up(&machine, 1);
     for number in kept {
-        assert!(read_back(&machine, &node, PgId(0), number), "body {number}");
+        assert!(read_back(&machine, &drive, PgId(0), number), "body {number}");
     }
 }

@@ -17,27 +17,27 @@ fn reads_during_loading_return_the_current_rows() {
     for index_bytes_max in [0, u64::MAX] {
         let machine = Machine { starts: Starts::Early, ..machine(100) };
         let config = StoreConfig { index_bytes_max, ..config(1) };
-        let mut node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+        let mut drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
         for (key, number) in [(&b"kept"[..], 1), (b"changed", 2), (b"gone", 3)] {
-            put(&machine, &node, 0, key, number).expect("no faults");
+            put(&machine, &drive, 0, key, number).expect("no faults");
         }
-        checkpoint(&machine, &node);
-        put(&machine, &node, 0, b"changed", 4).expect("no faults");
-        put(&machine, &node, 0, b"new", 5).expect("no faults");
-        let store = node.stores[0].clone();
+        checkpoint(&machine, &drive);
+        put(&machine, &drive, 0, b"changed", 4).expect("no faults");
+        put(&machine, &drive, 0, b"new", 5).expect("no faults");
+        let store = drive.stores[0].clone();
         run(&machine, async move {
             let _held = store.resolve(PgId(0), &[b"gone"]).await?;
             store.commit(PgId(0), vec![Change::Delete { key: (*b"gone").into() }])?.wait().await
         })
         .expect("no faults");
-        let compacting = node.clone();
+        let compacting = drive.clone();
         run(&machine, async move { compacting.compact_eagerly(0, 0, None).await }).expect("no faults");
         cut(&machine);
-        node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+        drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
         for (key, body) in
             [(&b"kept"[..], Some(1)), (b"changed", Some(4)), (b"gone", None), (b"new", Some(5))]
         {
-            assert_eq!(body_of(&machine, &node, 0, key), body, "{key:?}");
+            assert_eq!(body_of(&machine, &drive, 0, key), body, "{key:?}");
         }
     }
 }
@@ -48,9 +48,9 @@ fn reads_during_loading_return_the_current_rows() {
 fn a_row_held_since_the_start_does_not_come_back() {
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: 100_000, ..config(1) };
-    let node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
-    put(&machine, &node, 0, b"k", 1).expect("no faults");
-    stop(&machine, &node);
+    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+    put(&machine, &drive, 0, b"k", 1).expect("no faults");
+    stop(&machine, &drive);
     let (env, disk) = (SimEnv::new(machine.world.clone(), 0), machine.disks[0].reopened());
     let disks = vec![(VolumeId(0), disk)];
     let volumes = Volumes::new(env.clone(), disks.clone(), true);

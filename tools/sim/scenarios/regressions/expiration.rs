@@ -74,10 +74,10 @@ impl Key {
     }
 }
 
-fn key(node: &stria_sim::drive::Node, mode: Versioning) -> Key {
+fn key(drive: &stria_sim::drive::Drive, mode: Versioning) -> Key {
     let config = EngineConfig::new(0, 1 << 30);
     let sink = Box::new(CollectingSink::default());
-    Key { engine: Engine::new(node.stores[0].clone(), node.volumes[0].clone(), config, sink), mode }
+    Key { engine: Engine::new(drive.stores[0].clone(), drive.volumes[0].clone(), config, sink), mode }
 }
 
 /// The machine's clock is far ahead once, as with a dead battery, and right again later.
@@ -154,8 +154,8 @@ fn a_concurrent_put_wins_over_expiration() {
     let mut outcomes = [0; 2];
     for seed in 0..300 {
         let machine = machine_of(seed, 100);
-        let node = up(&machine, 1);
-        let key = key(&node, MODES[seed as usize % MODES.len()]);
+        let drive = up(&machine, 1);
+        let key = key(&drive, MODES[seed as usize % MODES.len()]);
         let env = SimEnv::new(machine.world.clone(), 0);
         let went = run(&machine, async move {
             key.put(1).await;

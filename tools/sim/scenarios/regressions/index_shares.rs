@@ -31,10 +31,10 @@ const SIBLING: BucketId = BucketId(2);
 const SMALL: BucketId = BucketId(3);
 
 fn start(machine: &Machine) -> Engine<SimEnv> {
-    let node = up(machine, 1);
+    let drive = up(machine, 1);
     let config = EngineConfig::new(0, BUDGET as usize);
     let sink = Box::new(CollectingSink::default());
-    let engine = Engine::new(node.stores[0].clone(), node.volumes[0].clone(), config, sink);
+    let engine = Engine::new(drive.stores[0].clone(), drive.volumes[0].clone(), config, sink);
     engine.set_bucket_owners(|bucket| Some(if bucket == SMALL { "small".into() } else { "large".into() }));
     engine
 }

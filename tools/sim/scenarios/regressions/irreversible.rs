@@ -18,7 +18,7 @@ use stria_engine::{
     rewrite::RowLocator,
     tier::{BodyMove, MoveBody},
 };
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_sim::world::SimEnv;
 use stria_store::NewBody;
 use stria_supervisor::{StateDigest, integrity::compare_digests};
@@ -47,10 +47,10 @@ fn put(number: u8) -> PutObject {
 /// Runs `test` on an engine that has the object of `put(1)`.
 fn with_object(test: impl AsyncFnOnce(&Engine<SimEnv>) -> Result<(), EngineError> + 'static) {
     let machine = machine(100);
-    let node = up(&machine, 1);
+    let drive = up(&machine, 1);
     let config = EngineConfig::new(0, 1 << 30);
     let sink = Box::new(CollectingSink::default());
-    let engine = Engine::new(node.stores[0].clone(), node.volumes[0].clone(), config, sink);
+    let engine = Engine::new(drive.stores[0].clone(), drive.volumes[0].clone(), config, sink);
     let tested = async move {
         put(1).run(&engine).await?;
         test(&engine).await
@@ -151,7 +151,7 @@ fn a_new_access_key_drops_only_expired_ones() {
 #[test]
 fn learners_cannot_make_a_voter_discard_its_metadata() {
     let digests = |hash| [None, Some(StateDigest { index: 9, hash })];
-    let learners = [4, 5].map(|id| (NodeId(id), digests(2))).into();
-    let voters = [1, 2, 3].map(NodeId).into();
+    let learners = [4, 5].map(|id| (DriveId(id), digests(2))).into();
+    let voters = [1, 2, 3].map(DriveId).into();
     assert!(!compare_digests(digests(1), &learners, &voters).is_outvoted);
 }

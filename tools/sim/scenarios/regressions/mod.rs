@@ -26,7 +26,7 @@ use bytes::Bytes;
 use stria_base::{DataId, MIB, PgId};
 use stria_env::Env;
 use stria_sim::{
-    drive::{self, Machine, Node, Starts},
+    drive::{self, Drive, Machine, Starts},
     store::value::{fill_body, is_body},
     world::{SimDisk, World},
 };
@@ -42,7 +42,7 @@ pub(crate) fn machine_of(seed: u64, disk_segments: u64) -> Machine {
     let world = World::new(seed);
     let disks = (0..3).map(|i| SimDisk::new(world.clone(), i, 4 * MIB + disk_segments * 2 * MIB)).collect();
     Machine {
-        node: 0,
+        drive: 0,
         joining: None,
         world,
         disks,
@@ -65,7 +65,7 @@ pub(crate) fn config(cores: u16) -> StoreConfig {
     }
 }
 
-pub(crate) fn up(machine: &Machine, cores: u16) -> Node {
+pub(crate) fn up(machine: &Machine, cores: u16) -> Drive {
     run(machine, drive::open(machine.clone(), config(cores))).expect("the node starts")
 }
 
@@ -78,8 +78,8 @@ pub(crate) fn cut(machine: &Machine) {
     machine.disks.iter().for_each(SimDisk::power_cut);
 }
 
-pub(crate) fn stop(machine: &Machine, node: &Node) {
-    let stores = node.stores.clone();
+pub(crate) fn stop(machine: &Machine, drive: &Drive) {
+    let stores = drive.stores.clone();
     run(machine, async move {
         for store in stores {
             store.shutdown().await.expect("no faults");
@@ -89,20 +89,20 @@ pub(crate) fn stop(machine: &Machine, node: &Node) {
 }
 
 /// Writes a checkpoint of core 0.
-pub(crate) fn checkpoint(machine: &Machine, node: &Node) {
-    let store = node.stores[0].clone();
+pub(crate) fn checkpoint(machine: &Machine, drive: &Drive) {
+    let store = drive.stores[0].clone();
     run(machine, async move { store.checkpoint().await }).expect("no faults");
 }
 
 /// Puts a small row; `number` is its body.
 pub(crate) fn put(
     machine: &Machine,
-    node: &Node,
+    drive: &Drive,
     pg: u16,
     key: &'static [u8],
     number: u64,
 ) -> Result<(), StoreError> {
-    let store = node.store_of(PgId(pg)).clone();
+    let store = drive.store_of(PgId(pg)).clone();
     let mut body = vec![0; 100];
     fill_body(number, 0, &mut body);
     let body = NewBody::Inline { id: DataId(u128::from(number)), bytes: Bytes::from(body) };
@@ -114,12 +114,17 @@ pub(crate) fn put(
 }
 
 /// Puts a row into PG 0 whose body, `number`, is in extents; the key is the number.
-pub(crate) fn put_large(machine: &Machine, node: &Node, number: u64) -> Result<(), StoreError> {
-    put_large_in(machine, node, PgId(0), number)
+pub(crate) fn put_large(machine: &Machine, drive: &Drive, number: u64) -> Result<(), StoreError> {
+    put_large_in(machine, drive, PgId(0), number)
 }
 
-pub(crate) fn put_large_in(machine: &Machine, node: &Node, pg: PgId, number: u64) -> Result<(), StoreError> {
-    let (store, volumes, env) = (node.store_of(pg).clone(), node.volumes[0].clone(), node.envs[0].clone());
+pub(crate) fn put_large_in(
+    machine: &Machine,
+    drive: &Drive,
+    pg: PgId,
+    number: u64,
+) -> Result<(), StoreError> {
+    let (store, volumes, env) = (drive.store_of(pg).clone(), drive.volumes[0].clone(), drive.envs[0].clone());
     run(machine, async move {
         let mut writer = BodyWriter::new(volumes, DataId(u128::from(number)), Some(500_000));
         writer.add_extents(store.allocate(500_000).await?.extents);
@@ -134,15 +139,15 @@ pub(crate) fn put_large_in(machine: &Machine, node: &Node, pg: PgId, number: u64
     })
 }
 
-fn is_there(node: &Node, pg: u16, key: &[u8]) -> bool {
-    node.store_of(PgId(pg)).row(PgId(pg), key, |row| row.is_some())
+fn is_there(drive: &Drive, pg: u16, key: &[u8]) -> bool {
+    drive.store_of(PgId(pg)).row(PgId(pg), key, |row| row.is_some())
 }
 
 /// Whether a body of [`put_large_in`] is there and right.
-pub(crate) fn read_back(machine: &Machine, node: &Node, pg: PgId, number: u64) -> bool {
-    let body = node.store_of(pg).row(pg, &number.to_be_bytes(), |row| row.map(|row| row.body()));
+pub(crate) fn read_back(machine: &Machine, drive: &Drive, pg: PgId, number: u64) -> bool {
+    let body = drive.store_of(pg).row(pg, &number.to_be_bytes(), |row| row.map(|row| row.body()));
     let Some(BodyRef::Extents(body)) = body else { return false };
-    let volumes = node.volumes[0].clone();
+    let volumes = drive.volumes[0].clone();
     let read = async move {
         let mut bytes = Vec::new();
         while (bytes.len() as u64) < body.bytes {
@@ -155,8 +160,8 @@ pub(crate) fn read_back(machine: &Machine, node: &Node, pg: PgId, number: u64) -
 
 /// The number of the body that a key has, read as a client would read it; `None` when there is no
 /// row.
-pub(crate) fn body_of(machine: &Machine, node: &Node, pg: u16, key: &'static [u8]) -> Option<u128> {
-    let store = node.store_of(PgId(pg)).clone();
+pub(crate) fn body_of(machine: &Machine, drive: &Drive, pg: u16, key: &'static [u8]) -> Option<u128> {
+    let store = drive.store_of(PgId(pg)).clone();
     run(machine, async move {
         let _held = store.resolve(PgId(pg), &[key]).await.expect("no faults");
         store.row(PgId(pg), key, |row| match row?.body() {

@@ -14,7 +14,7 @@ use stria_engine::{
 };
 use stria_env::sync::race;
 use stria_sim::{
-    drive::{Machine, Node},
+    drive::{Drive, Machine},
     world::SimEnv,
 };
 use stria_store::{Change, NewBody};
@@ -45,11 +45,11 @@ async fn put(engine: &Engine<SimEnv>, mode: Versioning) -> Box<[u8]> {
 }
 
 /// Starts a node with a `null` version below `count` others. Also returns the row keys of those.
-fn with_versions(machine: &Machine, count: usize) -> (Node, Engine<SimEnv>, Vec<Box<[u8]>>) {
-    let node = up(machine, 1);
+fn with_versions(machine: &Machine, count: usize) -> (Drive, Engine<SimEnv>, Vec<Box<[u8]>>) {
+    let drive = up(machine, 1);
     let config = EngineConfig::new(0, 1 << 30);
     let sink = Box::new(CollectingSink::default());
-    let engine = Engine::new(node.stores[0].clone(), node.volumes[0].clone(), config, sink);
+    let engine = Engine::new(drive.stores[0].clone(), drive.volumes[0].clone(), config, sink);
     let writer = engine.clone();
     let rows = run(machine, async move {
         put(&writer, Versioning::Suspended).await;
@@ -59,13 +59,13 @@ fn with_versions(machine: &Machine, count: usize) -> (Node, Engine<SimEnv>, Vec<
         }
         rows
     });
-    (node, engine, rows)
+    (drive, engine, rows)
 }
 
-fn page_out(machine: &Machine, node: &Node) {
-    checkpoint(machine, node);
-    node.stores[0].set_index_bytes_max(0);
-    assert!(!node.stores[0].is_resident(PG));
+fn page_out(machine: &Machine, drive: &Drive) {
+    checkpoint(machine, drive);
+    drive.stores[0].set_index_bytes_max(0);
+    assert!(!drive.stores[0].is_resident(PG));
 }
 
 fn null_versions(page: &RowsPage) -> usize {
@@ -91,15 +91,15 @@ async fn scan_across_overwrite(engine: Engine<SimEnv>) {
 #[test]
 fn a_backup_has_a_null_version_that_is_replaced_between_two_pages() {
     let machine = machine(100);
-    let (_node, engine, _) = with_versions(&machine, VERSIONS);
+    let (_drive, engine, _) = with_versions(&machine, VERSIONS);
     run(&machine, scan_across_overwrite(engine));
 }
 
 #[test]
 fn a_backup_has_a_null_version_that_is_replaced_while_it_passes_tombstones() {
     let machine = machine(100);
-    let (node, engine, rows) = with_versions(&machine, VERSIONS);
-    page_out(&machine, &node);
+    let (drive, engine, rows) = with_versions(&machine, VERSIONS);
+    page_out(&machine, &drive);
     run(&machine, async move {
         let held = engine.store().resolve(PG, &rows).await.expect("no faults");
         let deletions = rows.into_iter().map(|key| Change::Delete { key }).collect();
@@ -112,8 +112,8 @@ fn a_backup_has_a_null_version_that_is_replaced_while_it_passes_tombstones() {
 #[test]
 fn a_lookup_in_a_paged_pg_finds_a_null_version_that_is_being_replaced() {
     let machine = machine(100);
-    let (node, engine, _) = with_versions(&machine, 500);
-    page_out(&machine, &node);
+    let (drive, engine, _) = with_versions(&machine, 500);
+    page_out(&machine, &drive);
     run(&machine, async move {
         let read = async {
             for _ in 0..20 {

@@ -557,10 +557,10 @@ fn a_scan_splits_a_key_within_the_queue_limit_and_resumes_oldest_first_after_a_p
 #[test]
 fn delete_markers_and_their_jobs_stay_within_the_index_limit() {
     let machine = machine(40);
-    let node = super::up(&machine, 1);
+    let drive = super::up(&machine, 1);
     let config = EngineConfig::new(0, 2 << 20);
     let sink = Box::new(CollectingSink::default());
-    let engine = Engine::new(node.stores[0].clone(), node.volumes[0].clone(), config, sink);
+    let engine = Engine::new(drive.stores[0].clone(), drive.volumes[0].clone(), config, sink);
     let destinations = (0..16).map(|id| Destination::RemoteBucket(id, "other".into()));
     let mut rules = replicating(destinations.collect());
     rules.replication.iter_mut().for_each(|target| target.rules[0].has_delete_markers = true);

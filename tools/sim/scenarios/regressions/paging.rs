@@ -2,7 +2,7 @@
 
 use stria_base::PgId;
 use stria_env::Env;
-use stria_sim::drive::{self, Machine, Node};
+use stria_sim::drive::{self, Drive, Machine};
 use stria_store::{Change, NewBody, StoreConfig, StoreError};
 
 use crate::regressions::{checkpoint, config, cut, machine, run};
@@ -15,19 +15,19 @@ fn key(number: u32) -> Box<[u8]> {
 
 /// Puts rows with this metadata, or deletes them without any, all in one record.
 async fn change(
-    node: Node,
+    drive: Drive,
     numbers: std::ops::Range<u32>,
     meta: Option<&'static [u8]>,
 ) -> Result<(), StoreError> {
-    change_keys(node, numbers.map(key).collect(), meta).await
+    change_keys(drive, numbers.map(key).collect(), meta).await
 }
 
 async fn change_keys(
-    node: Node,
+    drive: Drive,
     keys: Vec<Box<[u8]>>,
     meta: Option<&'static [u8]>,
 ) -> Result<(), StoreError> {
-    let store = &node.stores[0];
+    let store = &drive.stores[0];
     let _held = store.resolve(PG, &keys).await?;
     let change = |key| match meta {
         Some(meta) => Change::Put { key, meta: meta.into(), body: NewBody::None },
@@ -38,11 +38,11 @@ async fn change_keys(
 }
 
 /// Changes the first `count` of many long keys that differ only at their ends.
-fn change_long_keys(machine: &Machine, node: &Node, count: u32, meta: Option<&'static [u8]>) {
+fn change_long_keys(machine: &Machine, drive: &Drive, count: u32, meta: Option<&'static [u8]>) {
     for first in (0..count).step_by(100) {
         let long_key = |number| [&[b'k'; 1020][..], &key(number)[..]].concat().into_boxed_slice();
         let keys = (first..first + 100).map(long_key).collect();
-        run(machine, change_keys(node.clone(), keys, meta)).expect("no faults");
+        run(machine, change_keys(drive.clone(), keys, meta)).expect("no faults");
     }
 }
 
@@ -52,33 +52,33 @@ fn change_long_keys(machine: &Machine, node: &Node, count: u32, meta: Option<&'s
 fn a_paged_pg_is_paged_in_when_memory_is_available() {
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: 200_000, ..config(1) };
-    let node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
-    let store = &node.stores[0];
+    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+    let store = &drive.stores[0];
     for first in (0..1_000).step_by(100) {
-        run(&machine, change(node.clone(), first..first + 100, Some(&[7; 300]))).expect("no faults");
+        run(&machine, change(drive.clone(), first..first + 100, Some(&[7; 300]))).expect("no faults");
     }
-    checkpoint(&machine, &node);
-    run(&machine, change(node.clone(), 0..1, Some(b"a"))).expect("no faults");
+    checkpoint(&machine, &drive);
+    run(&machine, change(drive.clone(), 0..1, Some(b"a"))).expect("no faults");
     assert!(!store.is_resident(PG) && store.page_in_candidate().is_none(), "memory is short");
-    run(&machine, change(node.clone(), 100..1_000, None)).expect("no faults");
-    checkpoint(&machine, &node);
-    checkpoint(&machine, &node);
+    run(&machine, change(drive.clone(), 100..1_000, None)).expect("no faults");
+    checkpoint(&machine, &drive);
+    checkpoint(&machine, &drive);
     assert_eq!(store.page_in_candidate(), None, "it has just gone");
-    let env = node.envs[0].clone();
+    let env = drive.envs[0].clone();
     run(&machine, async move { env.sleep(11 * 60 * 1_000_000_000).await });
     assert_eq!(store.page_in_candidate(), Some(PG));
     // These changes are made while the rows of the placement group are read back into memory.
     machine.world.spawn({
-        let node = node.clone();
+        let drive = drive.clone();
         async move {
-            change(node.clone(), 1..2, Some(b"b")).await.expect("no faults");
-            change(node.clone(), 2..3, None).await.expect("no faults");
-            change(node, 2_000..2_001, Some(b"c")).await.expect("no faults");
+            change(drive.clone(), 1..2, Some(b"b")).await.expect("no faults");
+            change(drive.clone(), 2..3, None).await.expect("no faults");
+            change(drive, 2_000..2_001, Some(b"c")).await.expect("no faults");
         }
     });
     let coming = store.clone();
     assert!(run(&machine, async move { coming.page_in(PG).await }).expect("no faults"));
-    let env = node.envs[0].clone();
+    let env = drive.envs[0].clone();
     run(&machine, async move { env.sleep(1_000_000_000).await });
     assert!(store.is_resident(PG) && store.page_in_candidate().is_none());
     let found = |number| store.row(PG, &key(number), |row| row.map(|row| row.meta[0]));
@@ -96,15 +96,15 @@ fn deleting_long_keys_frees_the_memory_of_their_runs() {
     const BUDGET: u64 = 60_000;
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: BUDGET, checkpoint_log_bytes: 1 << 30, ..config(1) };
-    let node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
-    let store = &node.stores[0];
-    change_long_keys(&machine, &node, 3_000, Some(&[7; 300]));
-    checkpoint(&machine, &node);
+    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+    let store = &drive.stores[0];
+    change_long_keys(&machine, &drive, 3_000, Some(&[7; 300]));
+    checkpoint(&machine, &drive);
     assert!(!store.is_resident(PG) && !store.checkpoint_due());
     assert!((BUDGET..40 * 3_000).contains(&store.index_bytes()), "{} bytes", store.index_bytes());
-    change_long_keys(&machine, &node, 2_000, None);
+    change_long_keys(&machine, &drive, 2_000, None);
     assert!(store.checkpoint_due());
-    checkpoint(&machine, &node);
+    checkpoint(&machine, &drive);
     assert!(store.index_bytes() <= BUDGET, "{} bytes", store.index_bytes());
     assert_eq!(store.stats().rows, 1_000);
 }
@@ -116,24 +116,24 @@ fn few_changes_to_a_full_index_wait_for_their_checkpoint() {
     const BUDGET: u64 = 60_000;
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: BUDGET, checkpoint_log_bytes: 1 << 30, ..config(1) };
-    let node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
-    let store = &node.stores[0];
+    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+    let store = &drive.stores[0];
     let wait = || {
-        let env = node.envs[0].clone();
+        let env = drive.envs[0].clone();
         run(&machine, async move { env.sleep(11_000_000_000).await });
     };
-    change_long_keys(&machine, &node, 3_000, Some(&[7; 300]));
-    checkpoint(&machine, &node);
-    run(&machine, change(node.clone(), 0..1, Some(b"a"))).expect("no faults");
+    change_long_keys(&machine, &drive, 3_000, Some(&[7; 300]));
+    checkpoint(&machine, &drive);
+    run(&machine, change(drive.clone(), 0..1, Some(b"a"))).expect("no faults");
     assert!(store.index_bytes() > BUDGET && !store.checkpoint_due());
     wait();
     assert!(store.checkpoint_due());
-    checkpoint(&machine, &node);
+    checkpoint(&machine, &drive);
     wait();
     assert!(store.index_bytes() > BUDGET && !store.checkpoint_due(), "nothing has changed");
-    run(&machine, change(node.clone(), 1..2, Some(b"a"))).expect("no faults");
-    checkpoint(&machine, &node);
-    run(&machine, change(node.clone(), 2..20, Some(&[7; 300]))).expect("no faults");
+    run(&machine, change(drive.clone(), 1..2, Some(b"a"))).expect("no faults");
+    checkpoint(&machine, &drive);
+    run(&machine, change(drive.clone(), 2..20, Some(&[7; 300]))).expect("no faults");
     assert!(store.checkpoint_due(), "many changes do not wait");
 }
 
@@ -145,20 +145,20 @@ fn a_checkpoint_is_due_before_a_replay_would_exceed_the_budget() {
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: BUDGET, checkpoint_log_bytes: 1 << 30, ..config(1) };
     let open = || run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
-    let write = |node: &Node, thousands: std::ops::Range<u32>| {
+    let write = |drive: &Drive, thousands: std::ops::Range<u32>| {
         for first in thousands.map(|thousand| thousand * 1_000) {
-            run(&machine, change(node.clone(), first..first + 1_000, Some(b"a"))).expect("no faults");
+            run(&machine, change(drive.clone(), first..first + 1_000, Some(b"a"))).expect("no faults");
         }
     };
-    let node = open();
-    write(&node, 0..10);
-    assert!(!node.stores[0].checkpoint_due());
+    let drive = open();
+    write(&drive, 0..10);
+    assert!(!drive.stores[0].checkpoint_due());
 
     cut(&machine);
-    let node = open();
-    write(&node, 10..20);
-    assert!(node.stores[0].index_bytes() < BUDGET / 4);
-    assert!(node.stores[0].checkpoint_due(), "the replayed changes count too");
-    checkpoint(&machine, &node);
-    assert!(!node.stores[0].checkpoint_due());
+    let drive = open();
+    write(&drive, 10..20);
+    assert!(drive.stores[0].index_bytes() < BUDGET / 4);
+    assert!(drive.stores[0].checkpoint_due(), "the replayed changes count too");
+    checkpoint(&machine, &drive);
+    assert!(!drive.stores[0].checkpoint_due());
 }

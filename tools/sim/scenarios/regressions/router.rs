@@ -219,14 +219,14 @@ fn migration_does_not_finish_while_a_core_is_down() {
     let machine = machine(50);
     put(&machine, &up(&machine, 1), 1, b"elsewhere", 1).expect("no faults");
     cut(&machine);
-    let node = up(&machine, 2);
+    let drive = up(&machine, 2);
     run(&machine, async move {
-        node.routers[1].stop().await;
+        drive.routers[1].stop().await;
         for _ in 0..3 {
-            node.stores[0].checkpoint().await?;
-            sync_migration_phase(&node.routers[0]).await;
+            drive.stores[0].checkpoint().await?;
+            sync_migration_phase(&drive.routers[0]).await;
         }
-        assert!(!node.stores[0].rows_are_local());
+        assert!(!drive.stores[0].rows_are_local());
         Ok::<_, StoreError>(())
     })
     .expect("no faults");
@@ -259,7 +259,7 @@ fn every_call_gets_its_own_answer() {
     };
     for seed in 0..10 {
         let machine = machine_of(seed, 10);
-        let node = up(&machine, 3);
+        let drive = up(&machine, 3);
         run(&machine, async move {
             let put = |number| PutObject {
                 locator: locator(number),
@@ -268,7 +268,7 @@ fn every_call_gets_its_own_answer() {
                 condition: WriteCondition::Always,
                 reservation: None,
             };
-            let any = |number: u64| &node.routers[(number / 4 % 3) as usize];
+            let any = |number: u64| &drive.routers[(number / 4 % 3) as usize];
             let written = join_all((0..KEYS).map(|number| any(number).call(locator(number).pg, put(number))));
             assert!(written.await.iter().all(Result::is_ok));
             let version = VersionSelector::Current;

@@ -26,11 +26,11 @@ fn a_store_does_not_open_with_another_pg_count() {
 #[test]
 fn a_full_volume_opens_again_and_again_with_its_bodies() {
     let machine = machine(6);
-    let mut node = up(&machine, 1);
+    let mut drive = up(&machine, 1);
     let mut written = 0u64;
     loop {
         let number = written + 1;
-        let done = put_large(&machine, &node, number);
+        let done = put_large(&machine, &drive, number);
         match done {
             Ok(()) => written += 1,
             Err(StoreError::Full { .. }) => break,
@@ -40,15 +40,15 @@ fn a_full_volume_opens_again_and_again_with_its_bodies() {
     assert!(written > 3, "{written}");
     for _ in 0..10 {
         cut(&machine);
-        node = up(&machine, 1);
+        drive = up(&machine, 1);
     }
     for number in 1..=written {
         let body =
-            node.stores[0].row(PgId(0), &number.to_be_bytes(), |row| match row.map(|row| row.body()) {
+            drive.stores[0].row(PgId(0), &number.to_be_bytes(), |row| match row.map(|row| row.body()) {
                 Some(BodyRef::Extents(body)) => body,
                 other => panic!("body {number} is {other:?}"),
             });
-        let volumes = node.volumes[0].clone();
+        let volumes = drive.volumes[0].clone();
         let bytes = run(&machine, async move { read_extents(&volumes, &body, 0, 500_000).await });
         assert!(is_body(number, 0, &bytes.expect("it verifies")));
     }
@@ -59,18 +59,18 @@ fn a_full_volume_opens_again_and_again_with_its_bodies() {
 #[test]
 fn corruption_is_reported_by_the_pgs_new_owner() {
     let machine = machine(100);
-    let node = up(&machine, 1);
-    put(&machine, &node, 1, b"k", 1).expect("no faults");
-    let place = node.store_of(PgId(1)).row(PgId(1), b"k", |row| match row.map(|row| row.body()) {
+    let drive = up(&machine, 1);
+    put(&machine, &drive, 1, b"k", 1).expect("no faults");
+    let place = drive.store_of(PgId(1)).row(PgId(1), b"k", |row| match row.map(|row| row.body()) {
         Some(BodyRef::Inline(inline)) => inline.offset,
         other => panic!("{other:?}"),
     });
-    put(&machine, &node, 1, b"proof", 2).expect("no faults");
+    put(&machine, &drive, 1, b"proof", 2).expect("no faults");
     cut(&machine);
     let byte = machine.disks[0].peek(place, 1)[0];
     machine.disks[0].poke(place, &[byte ^ 1]);
-    let node = up(&machine, 2);
-    assert!(!is_there(&node, 1, b"k") && node.needs_repair(PgId(1)));
+    let drive = up(&machine, 2);
+    assert!(!is_there(&drive, 1, b"k") && drive.needs_repair(PgId(1)));
 }
 
 /// Regression: a new device map was written into one slot only. When that slot was corrupt, the
@@ -79,13 +79,13 @@ fn corruption_is_reported_by_the_pgs_new_owner() {
 fn corruption_of_either_map_copy_loses_nothing() {
     for slot in [1u64 << 20, 2 << 20] {
         let machine = machine(100);
-        let node = up(&machine, 1);
-        put(&machine, &node, 0, b"k", 1).expect("no faults");
+        let drive = up(&machine, 1);
+        put(&machine, &drive, 0, b"k", 1).expect("no faults");
         cut(&machine);
         let byte = machine.disks[0].peek(slot, 1)[0];
         machine.disks[0].poke(slot, &[byte ^ 1]);
-        let node = up(&machine, 1);
-        assert!(is_there(&node, 0, b"k"), "slot at {slot}");
+        let drive = up(&machine, 1);
+        assert!(is_there(&drive, 0, b"k"), "slot at {slot}");
     }
 }
 
@@ -94,11 +94,11 @@ fn corruption_of_either_map_copy_loses_nothing() {
 #[test]
 fn an_idle_log_writes_one_marker() {
     let machine = machine(100);
-    let node = up(&machine, 1);
-    put(&machine, &node, 0, b"k", 1).expect("no faults");
-    let env = node.envs[0].clone();
+    let drive = up(&machine, 1);
+    put(&machine, &drive, 0, b"k", 1).expect("no faults");
+    let env = drive.envs[0].clone();
     run(&machine, async move { env.sleep(5_000_000_000).await });
-    assert_eq!(node.stores[0].stats().frames, 2);
+    assert_eq!(drive.stores[0].stats().frames, 2);
 }
 
 /// Regression: every restart took another segment for the log, also when nothing was written.
@@ -106,11 +106,11 @@ fn an_idle_log_writes_one_marker() {
 fn restarts_take_no_space() {
     let machine = machine(8);
     for _ in 0..30 {
-        let node = up(&machine, 1);
-        stop(&machine, &node);
+        let drive = up(&machine, 1);
+        stop(&machine, &drive);
     }
-    let node = up(&machine, 1);
-    put(&machine, &node, 0, b"k", 1).expect("there is space");
+    let drive = up(&machine, 1);
+    put(&machine, &drive, 0, b"k", 1).expect("there is space");
 }
 
 /// Regression: when a core took over a volume and emptied its log, the next log on that volume used
@@ -119,25 +119,25 @@ fn restarts_take_no_space() {
 #[test]
 fn an_emptied_log_does_not_repeat_its_generations() {
     let machine = machine(100);
-    let node = up(&machine, 2);
+    let drive = up(&machine, 2);
     for number in 1..6 {
-        put(&machine, &node, 1, b"k", number).expect("no faults");
+        put(&machine, &drive, 1, b"k", number).expect("no faults");
     }
-    stop(&machine, &node);
-    let node = up(&machine, 1);
-    let compacting = node.clone();
+    stop(&machine, &drive);
+    let drive = up(&machine, 1);
+    let compacting = drive.clone();
     let cleaned = run(&machine, async move {
         compacting.run_maintenance().await?;
         compacting.compact_eagerly(0, 0, Some(1)).await
     });
     assert!(cleaned.expect("no faults"), "the log of volume 1 is freed");
-    stop(&machine, &node);
-    let node = up(&machine, 2);
-    put(&machine, &node, 1, b"other", 9).expect("no faults");
+    stop(&machine, &drive);
+    let drive = up(&machine, 2);
+    put(&machine, &drive, 1, b"other", 9).expect("no faults");
     cut(&machine);
-    let node = up(&machine, 2);
-    assert!(is_there(&node, 1, b"other") && is_there(&node, 1, b"k") && !node.needs_repair(PgId(1)));
-    assert_eq!(node.report.corrupt_logs, 0);
+    let drive = up(&machine, 2);
+    assert!(is_there(&drive, 1, b"other") && is_there(&drive, 1, b"k") && !drive.needs_repair(PgId(1)));
+    assert_eq!(drive.report.corrupt_logs, 0);
 }
 
 /// Regression: compaction chose a log segment without a frame. Meanwhile the log continued, freed
@@ -145,11 +145,11 @@ fn an_emptied_log_does_not_repeat_its_generations() {
 #[test]
 fn a_segment_freed_during_compaction_is_not_freed_again() {
     let machine = machine(20);
-    let node = up(&machine, 1);
-    put(&machine, &node, 0, b"before", 1).expect("no faults");
-    checkpoint(&machine, &node);
-    put(&machine, &node, 0, b"behind", 2).expect("no faults");
-    let store = node.stores[0].clone();
+    let drive = up(&machine, 1);
+    put(&machine, &drive, 0, b"before", 1).expect("no faults");
+    checkpoint(&machine, &drive);
+    put(&machine, &drive, 0, b"behind", 2).expect("no faults");
+    let store = drive.stores[0].clone();
     let freed = run(&machine, async move {
         // Tries to free every segment as compaction would; the log now is in one of them.
         for segment in 0..(store.stats().volume_bytes / (2 * MIB)) as u32 {
@@ -162,33 +162,33 @@ fn a_segment_freed_during_compaction_is_not_freed_again() {
     });
     freed.expect("it is gone already");
     cut(&machine);
-    let node = up(&machine, 1);
-    assert!(is_there(&node, 0, b"before") && is_there(&node, 0, b"behind"));
+    let drive = up(&machine, 1);
+    assert!(is_there(&drive, 0, b"before") && is_there(&drive, 0, b"behind"));
 }
 
 /// Regression: a restart read the whole log, also after a clean stop.
 #[test]
 fn nothing_is_replayed_after_a_clean_shutdown() {
     let machine = machine(100);
-    let node = up(&machine, 2);
+    let drive = up(&machine, 2);
     for (number, key) in [(1, b"a"), (2, b"b"), (3, b"c")] {
-        put(&machine, &node, number as u16, key, number).expect("no faults");
+        put(&machine, &drive, number as u16, key, number).expect("no faults");
     }
-    stop(&machine, &node);
-    let node = up(&machine, 2);
-    assert_eq!((node.report.frames, node.report.run_rows), (0, 3));
-    assert!(is_there(&node, 1, b"a") && is_there(&node, 2, b"b") && is_there(&node, 3, b"c"));
+    stop(&machine, &drive);
+    let drive = up(&machine, 2);
+    assert_eq!((drive.report.frames, drive.report.run_rows), (0, 3));
+    assert!(is_there(&drive, 1, b"a") && is_there(&drive, 2, b"b") && is_there(&drive, 3, b"c"));
     // After a change in the number of cores, maintenance first migrates all rows. After that and a
     // clean shutdown, nothing is replayed either.
-    stop(&machine, &node);
-    let node = up(&machine, 3);
-    assert!(!node.stores.iter().any(stria_store::Store::rows_are_local));
-    let settling = node.clone();
+    stop(&machine, &drive);
+    let drive = up(&machine, 3);
+    assert!(!drive.stores.iter().any(stria_store::Store::rows_are_local));
+    let settling = drive.clone();
     run(&machine, async move { settling.run_maintenance().await }).expect("no faults");
-    stop(&machine, &node);
-    let node = up(&machine, 3);
-    assert!(node.stores.iter().all(stria_store::Store::rows_are_local));
-    assert_eq!((node.report.frames, node.report.run_rows), (0, 3));
+    stop(&machine, &drive);
+    let drive = up(&machine, 3);
+    assert!(drive.stores.iter().all(stria_store::Store::rows_are_local));
+    assert_eq!((drive.report.frames, drive.report.run_rows), (0, 3));
 }
 
 /// Gives every superblock copy of a volume another format number, as another release would have
@@ -210,8 +210,8 @@ fn reformat(machine: &Machine, volume: usize, format: u32) {
 #[test]
 fn a_volume_of_another_format_is_refused_and_left_unchanged() {
     let machine = machine(100);
-    let node = up(&machine, 1);
-    put(&machine, &node, 0, b"k", 1).expect("no faults");
+    let drive = up(&machine, 1);
+    put(&machine, &drive, 0, b"k", 1).expect("no faults");
     cut(&machine);
     for (format, advice) in [(1, "stria migrate"), (2, "stria migrate"), (4, "a newer release")] {
         reformat(&machine, 0, format);
@@ -232,26 +232,26 @@ fn a_log_leaves_a_segment_that_cannot_be_written_and_loses_nothing() {
     for method in [FlushMethod::Durable, FlushMethod::Flush] {
         let machine = machine(20);
         let config = StoreConfig { flush_method: method, ..config(1) };
-        let mut node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
-        put(&machine, &node, 0, b"before", 1).expect("nothing is broken");
+        let mut drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+        put(&machine, &drive, 0, b"before", 1).expect("nothing is broken");
         machine.disks[0].break_range(4 * MIB, 2 * MIB);
-        put(&machine, &node, 1, b"behind", 2).expect("the log continues in another segment");
-        assert_eq!(node.stores[0].stats().log_moves, 1, "{method:?}");
+        put(&machine, &drive, 1, b"behind", 2).expect("the log continues in another segment");
+        assert_eq!(drive.stores[0].stats().log_moves, 1, "{method:?}");
         for number in 0..100 {
-            put(&machine, &node, 2, b"often", number).expect("the new segment is sound");
+            put(&machine, &drive, 2, b"often", number).expect("the new segment is sound");
         }
-        assert_eq!(node.stores[0].stats().log_moves, 1, "{method:?}");
+        assert_eq!(drive.stores[0].stats().log_moves, 1, "{method:?}");
         cut(&machine);
-        node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+        drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
         for (pg, key) in [(0, &b"before"[..]), (1, b"behind"), (2, b"often")] {
-            assert!(is_there(&node, pg, key), "{method:?}: {key:?}");
-            assert_eq!(node.stores[0].pg_state(PgId(pg)), stria_store::PgState::Active);
+            assert!(is_there(&drive, pg, key), "{method:?}: {key:?}");
+            assert_eq!(drive.stores[0].pg_state(PgId(pg)), stria_store::PgState::Active);
         }
         // From here on, no part of the drive can be written.
         machine.disks[0].break_range(0, u64::MAX / 2);
-        put(&machine, &node, 0, b"never", 3).expect_err("no segment takes it");
-        assert!(node.stores[0].is_failed());
-        assert!(is_there(&node, 0, b"before"), "reads still work");
+        put(&machine, &drive, 0, b"never", 3).expect_err("no segment takes it");
+        assert!(drive.stores[0].is_failed());
+        assert!(is_there(&drive, 0, b"before"), "reads still work");
     }
 }
 
@@ -270,17 +270,17 @@ fn older_log_under_newer_runs(machine: &Machine) {
         let config = StoreConfig { index_bytes_max: 1, ..config(cores) };
         run(machine, drive::open(machine.clone(), config)).expect("the node starts")
     };
-    let node = up(3);
-    put(machine, &node, 2, b"k", 1).expect("no faults");
-    put(machine, &node, 2, b"deleted", 4).expect("no faults");
-    stop(machine, &node);
-    let node = up(3);
-    put(machine, &node, 2, b"k", 2).expect("no faults");
-    put(machine, &node, 2, b"deleted", 5).expect("no faults");
+    let drive = up(3);
+    put(machine, &drive, 2, b"k", 1).expect("no faults");
+    put(machine, &drive, 2, b"deleted", 4).expect("no faults");
+    stop(machine, &drive);
+    let drive = up(3);
+    put(machine, &drive, 2, b"k", 2).expect("no faults");
+    put(machine, &drive, 2, b"deleted", 5).expect("no faults");
     cut(machine);
-    let node = up(1);
-    put(machine, &node, 2, b"k", 3).expect("no faults");
-    let store = node.store_of(PgId(2)).clone();
+    let drive = up(1);
+    put(machine, &drive, 2, b"k", 3).expect("no faults");
+    let store = drive.store_of(PgId(2)).clone();
     run(machine, async move {
         let _held = store.resolve(PgId(2), &[b"deleted"]).await?;
         let delete = Change::Delete { key: (*b"deleted").into() };
@@ -288,22 +288,22 @@ fn older_log_under_newer_runs(machine: &Machine) {
     })
     .expect("no faults");
     cut(machine);
-    let node = up(3);
-    let stores = node.stores.clone();
+    let drive = up(3);
+    let stores = drive.stores.clone();
     run(machine, async move {
         for store in &stores {
             assert!(store.checkpoint().await?);
         }
         // The power is cut before core 2 has moved the position of its log.
-        stores.iter().for_each(|store| store.set_node_migration_phase(stria_store::MigrationPhase::Covered));
+        stores.iter().for_each(|store| store.set_drive_migration_phase(stria_store::MigrationPhase::Covered));
         stores[0].checkpoint().await
     })
     .expect("no faults");
     cut(machine);
-    let node = up(3);
-    assert!(!node.store_of(PgId(2)).is_resident(PgId(2)), "the PG is paged");
-    assert_eq!(body_of(machine, &node, 2, b"k"), Some(3));
-    assert_eq!(body_of(machine, &node, 2, b"deleted"), None);
+    let drive = up(3);
+    assert!(!drive.store_of(PgId(2)).is_resident(PgId(2)), "the PG is paged");
+    assert_eq!(body_of(machine, &drive, 2, b"k"), Some(3));
+    assert_eq!(body_of(machine, &drive, 2, b"deleted"), None);
 }
 
 /// Regression: looking up a key in runs did not keep the space of the runs in use. One checkpoint
@@ -312,15 +312,15 @@ fn older_log_under_newer_runs(machine: &Machine) {
 fn runs_keep_their_space_while_a_key_is_looked_up() {
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: 0, ..config(1) };
-    let node = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
     for number in 0..6 {
-        put(&machine, &node, 0, b"k", number).expect("no faults");
-        checkpoint(&machine, &node);
+        put(&machine, &drive, 0, b"k", number).expect("no faults");
+        checkpoint(&machine, &drive);
     }
-    assert!(!node.stores[0].is_resident(PgId(0)), "the PG is paged");
+    assert!(!drive.stores[0].is_resident(PgId(0)), "the PG is paged");
     machine.disks[0].set_faults(stria_sim::world::Faults { slow_one_in: 4, ..Default::default() });
     let looked_up: Rc<std::cell::Cell<Result<u32, u32>>> = Rc::new(std::cell::Cell::new(Ok(0)));
-    let (store, env, counted) = (node.stores[0].clone(), node.envs[0].clone(), looked_up.clone());
+    let (store, env, counted) = (drive.stores[0].clone(), drive.envs[0].clone(), looked_up.clone());
     machine.world.spawn(async move {
         while let Ok(count) = counted.get() {
             let found = store.resolve(PgId(0), &[b"k"]).await;
@@ -329,8 +329,8 @@ fn runs_keep_their_space_while_a_key_is_looked_up() {
         }
     });
     for number in 6..60 {
-        put(&machine, &node, 0, b"other", number).expect("no faults");
-        checkpoint(&machine, &node);
+        put(&machine, &drive, 0, b"other", number).expect("no faults");
+        checkpoint(&machine, &drive);
     }
     assert!(looked_up.get().expect("every lookup succeeds") > 100, "{looked_up:?}");
     machine.world.kill_all();
@@ -340,24 +340,24 @@ fn runs_keep_their_space_while_a_key_is_looked_up() {
 #[test]
 fn corruption_deep_inside_a_run_is_found() {
     let machine = machine(100);
-    let node = up(&machine, 1);
+    let drive = up(&machine, 1);
     for number in 0..2_000u64 {
         let put =
             |key: Vec<u8>| Change::Put { key: key.into(), meta: Box::from([7; 300]), body: NewBody::None };
-        let (store, key) = (node.stores[0].clone(), format!("key {number:06}").into_bytes());
+        let (store, key) = (drive.stores[0].clone(), format!("key {number:06}").into_bytes());
         run(&machine, async move { store.commit(PgId(0), vec![put(key)])?.wait().await.map(drop) })
             .expect("no faults");
     }
-    checkpoint(&machine, &node);
-    let (_, runs) = node.stores[0].checkpoint_extents();
+    checkpoint(&machine, &drive);
+    let (_, runs) = drive.stores[0].checkpoint_extents();
     let (_, extent) = runs.iter().find(|(pg, _)| *pg == PgId(0)).expect("PG 0 has a run");
     assert!(extent.bytes > 600_000, "{} bytes are more than one read", extent.bytes);
     let at = extent.offset + u64::from(extent.bytes) * 3 / 4;
     let byte = machine.disks[0].peek(at, 1)[0];
     machine.disks[0].poke(at, &[byte ^ 1]);
-    let store = node.stores[0].clone();
+    let store = drive.stores[0].clone();
     run(&machine, async move { store.scrub_shallow().await }).expect("the pass ends");
-    let found: Vec<_> = node.stores[0].corruptions().iter().map(|damage| damage.kind).collect();
+    let found: Vec<_> = drive.stores[0].corruptions().iter().map(|damage| damage.kind).collect();
     assert_eq!(found, [stria_store::CorruptionKind::Run]);
 }
 
@@ -366,13 +366,13 @@ fn corruption_deep_inside_a_run_is_found() {
 #[test]
 fn space_reallocated_during_a_check_is_not_corruption() {
     let machine = machine(100);
-    let node = up(&machine, 1);
-    (1..4).for_each(|number| put_large(&machine, &node, number).expect("there is space"));
-    let (store, window) = (node.stores[0].clone(), node.stores[0].space_windows()[0]);
+    let drive = up(&machine, 1);
+    (1..4).for_each(|number| put_large(&machine, &drive, number).expect("there is space"));
+    let (store, window) = (drive.stores[0].clone(), drive.stores[0].space_windows()[0]);
     store.begin_space_check(window);
     let looking = store.clone();
     let named = run(&machine, async move { looking.referenced_space(window).await }).expect("no faults");
-    put_large(&machine, &node, 4).expect("there is space");
+    put_large(&machine, &drive, 4).expect("there is space");
     let deleting = store.clone();
     run(&machine, async move {
         let delete = Change::Delete { key: 1u64.to_be_bytes().into() };
@@ -389,31 +389,31 @@ fn space_reallocated_during_a_check_is_not_corruption() {
 #[test]
 fn a_lost_manifest_is_remembered_until_every_pg_records_it() {
     let machine = machine(100);
-    let node = up(&machine, 2);
-    put(&machine, &node, 3, b"k", 1).expect("no faults");
-    put(&machine, &node, 1, b"k", 2).expect("no faults");
-    stop(&machine, &node);
-    let (manifests, _) = node.stores[1].checkpoint_extents();
+    let drive = up(&machine, 2);
+    put(&machine, &drive, 3, b"k", 1).expect("no faults");
+    put(&machine, &drive, 1, b"k", 2).expect("no faults");
+    stop(&machine, &drive);
+    let (manifests, _) = drive.stores[1].checkpoint_extents();
     for copy in &manifests {
         let byte = machine.disks[1].peek(copy.offset, 1)[0];
         machine.disks[1].poke(copy.offset, &[byte ^ 1]);
     }
-    let node = up(&machine, 3);
-    assert_eq!((0..4).map(|pg| node.needs_repair(PgId(pg))).collect::<Vec<_>>(), [false, true, false, true]);
+    let drive = up(&machine, 3);
+    assert_eq!((0..4).map(|pg| drive.needs_repair(PgId(pg))).collect::<Vec<_>>(), [false, true, false, true]);
     // Core 1 writes a manifest again. The power is cut before core 0, which owns PG 3 now, has
     // written one.
-    let store = node.stores[1].clone();
+    let store = drive.stores[1].clone();
     assert!(run(&machine, async move { store.checkpoint().await }).expect("no faults"));
     cut(&machine);
-    let node = up(&machine, 3);
-    assert_eq!((0..4).map(|pg| node.needs_repair(PgId(pg))).collect::<Vec<_>>(), [false, true, false, true]);
-    assert!(is_there(&node, 3, b"k") && is_there(&node, 1, b"k"), "what the log had is kept");
-    let settling = node.clone();
+    let drive = up(&machine, 3);
+    assert_eq!((0..4).map(|pg| drive.needs_repair(PgId(pg))).collect::<Vec<_>>(), [false, true, false, true]);
+    assert!(is_there(&drive, 3, b"k") && is_there(&drive, 1, b"k"), "what the log had is kept");
+    let settling = drive.clone();
     run(&machine, async move { settling.run_maintenance().await }).expect("no faults");
     cut(&machine);
-    let node = up(&machine, 3);
-    assert_eq!((0..4).map(|pg| node.needs_repair(PgId(pg))).collect::<Vec<_>>(), [false, true, false, true]);
-    assert!(is_there(&node, 3, b"k") && is_there(&node, 1, b"k"), "what the log had is kept");
+    let drive = up(&machine, 3);
+    assert_eq!((0..4).map(|pg| drive.needs_repair(PgId(pg))).collect::<Vec<_>>(), [false, true, false, true]);
+    assert!(is_there(&drive, 3, b"k") && is_there(&drive, 1, b"k"), "what the log had is kept");
 }
 
 /// Regression: a process was killed while copies of the superblock that it had written were still
@@ -429,9 +429,9 @@ fn a_power_cut_soon_after_a_kill_leaves_a_superblock() {
             machine.world.run_until(|| disk.header_writes() >= end);
             machine.world.kill_all();
         };
-        let node = up(&machine, 1);
-        put(&machine, &node, 0, b"k", 1).expect("no faults");
-        machine.world.spawn(async move { drop(node.stores[0].checkpoint().await) });
+        let drive = up(&machine, 1);
+        put(&machine, &drive, 0, b"k", 1).expect("no faults");
+        machine.world.spawn(async move { drop(drive.stores[0].checkpoint().await) });
         until_header_writes(kill_after);
         machine.disks.iter().for_each(SimDisk::process_kill);
         let opening = drive::open(machine.clone(), config(1));
@@ -448,8 +448,8 @@ fn a_power_cut_soon_after_a_kill_leaves_a_superblock() {
 #[test]
 fn a_deleted_row_stays_deleted_while_a_log_of_another_core_has_it() {
     let machine = machine(100);
-    let node = up(&machine, 3);
-    put(&machine, &node, 2, b"k", 1).expect("no faults");
+    let drive = up(&machine, 3);
+    put(&machine, &drive, 2, b"k", 1).expect("no faults");
     cut(&machine);
     let store = up(&machine, 1).stores[0].clone();
     let deleting = store.clone();
@@ -459,7 +459,7 @@ fn a_deleted_row_stays_deleted_while_a_log_of_another_core_has_it() {
         deleting.checkpoint().await
     })
     .expect("no faults");
-    store.set_node_migration_phase(store.migration_phase());
+    store.set_drive_migration_phase(store.migration_phase());
     let other = &machine.disks[2];
     let end = other.header_writes() + 1;
     machine.world.spawn(async move { drop(store.checkpoint().await) });

@@ -17,8 +17,8 @@ use crate::regressions::{machine, run, up};
 /// whether the part is still there after the sweep that removes such parts.
 fn outlives(object: Box<[u8]>) -> bool {
     let machine = machine(100);
-    let node = up(&machine, 1);
-    let (store, pg, bucket) = (node.stores[0].clone(), PgId(0), BucketId(7));
+    let drive = up(&machine, 1);
+    let (store, pg, bucket) = (drive.stores[0].clone(), PgId(0), BucketId(7));
     let part = keys::part(bucket, UploadId(1), 1);
     let orphan = codec::encode(&ObjectMeta::new(0, [0; 16]));
     let rows = [(keys::object(bucket, b"key"), object), (part.clone(), orphan)];
@@ -29,7 +29,7 @@ fn outlives(object: Box<[u8]>) -> bool {
         }
         let config = EngineConfig::new(0, 1 << 30);
         let sink = Box::new(CollectingSink::default());
-        let engine = Engine::new(store.clone(), node.volumes[0].clone(), config, sink);
+        let engine = Engine::new(store.clone(), drive.volumes[0].clone(), config, sink);
         engine.sweep().await?;
         let mut is_there = false;
         let looked = store.scan_rows(pg, Bound::Included(&part), |key, _| {

@@ -23,7 +23,7 @@ use stria_env::{
     sync::{Either, Notify, race},
 };
 use stria_harness::linearizable::{Call, Operation, check};
-use stria_pg::{BodySink, BodySource, FragmentsRequired, Gateway, Router};
+use stria_pg::{BodySink, BodySource, FragmentsRequired, PgClient, Router};
 use stria_store::NewBody;
 
 use super::SimCluster;
@@ -44,16 +44,16 @@ const CALL_NS_MAX: u64 = 120_000_000_000;
 /// The place at which a client's requests enter the cluster.
 pub trait EntryPoint {
     /// Returns the gateway that serves the client.
-    fn gateway(&self) -> Gateway<SimEnv>;
+    fn gateway(&self) -> PgClient<SimEnv>;
 }
 
 impl EntryPoint for Router<SimEnv> {
-    fn gateway(&self) -> Gateway<SimEnv> {
+    fn gateway(&self) -> PgClient<SimEnv> {
         Self::gateway(self)
     }
 }
 
-impl EntryPoint for Gateway<SimEnv> {
+impl EntryPoint for PgClient<SimEnv> {
     fn gateway(&self) -> Self {
         self.clone()
     }
@@ -196,7 +196,7 @@ pub async fn get(entry: &dyn EntryPoint, key: u64) -> Result<u64, EngineError> {
 
 /// The simulated clients and the history of their operations.
 pub(crate) struct Clients {
-    nodes: Rc<SimCluster>,
+    cluster: Rc<SimCluster>,
     sizes: Sizes,
     /// The operations on each key. A value is the number of its write, or 0 for no object.
     histories: RefCell<BTreeMap<u64, Vec<Operation<u64>>>>,
@@ -211,9 +211,9 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    pub fn new(nodes: Rc<SimCluster>, sizes: Sizes) -> Rc<Self> {
+    pub fn new(cluster: Rc<SimCluster>, sizes: Sizes) -> Rc<Self> {
         Rc::new(Self {
-            nodes,
+            cluster,
             sizes,
             histories: RefCell::default(),
             writes: Cell::default(),
@@ -231,25 +231,25 @@ impl Clients {
     /// If a call hangs although there are no more faults.
     pub(crate) async fn stop(self: &Rc<Self>) {
         self.are_stopped.set(true);
-        let world = &self.nodes.world;
+        let world = &self.cluster.world;
         let until_ns = world.now_ns() + CALL_NS_MAX;
         while Rc::strong_count(self) > 1 || Rc::strong_count(&self.running) > 1 {
-            assert!(world.now_ns() < until_ns, "a call hangs{}", self.nodes.describe());
+            assert!(world.now_ns() < until_ns, "a call hangs{}", self.cluster.describe());
             world.sleep_until(world.now_ns() + 100_000_000).await;
         }
     }
 
     /// Returns the gateway of some core on the host of `node`, unless the host is down.
-    fn gateway(&self, node: u16) -> Option<Gateway<SimEnv>> {
-        let gateways = self.nodes.gateways(node);
-        (!gateways.is_empty()).then(|| self.nodes.world.rng(|rng| rng.pick(&gateways).clone()))
+    fn gateway(&self, drive: u16) -> Option<PgClient<SimEnv>> {
+        let gateways = self.cluster.gateways(drive);
+        (!gateways.is_empty()).then(|| self.cluster.world.rng(|rng| rng.pick(&gateways).clone()))
     }
 
     /// Records the start of an operation, and returns its index in the key's history.
     fn begin(&self, key: u64, call: Call<u64>) -> usize {
         let mut histories = self.histories.borrow_mut();
         let history = histories.entry(key).or_default();
-        history.push(Operation { begun: self.nodes.world.now_ns(), ended: None, call });
+        history.push(Operation { begun: self.cluster.world.now_ns(), ended: None, call });
         history.len() - 1
     }
 
@@ -257,7 +257,7 @@ impl Clients {
     fn end(&self, key: u64, nth: usize, call: Call<u64>) {
         let mut histories = self.histories.borrow_mut();
         let operation = &mut histories.get_mut(&key).expect("it has begun")[nth];
-        (operation.ended, operation.call) = (Some(self.nodes.world.now_ns()), call);
+        (operation.ended, operation.call) = (Some(self.cluster.world.now_ns()), call);
     }
 
     /// Runs a call on a node. Returns `None` if it fails or times out.
@@ -267,20 +267,20 @@ impl Clients {
         timeout_ns: u64,
         call: impl Future<Output = Result<T, EngineError>> + 'static,
     ) -> Option<T> {
-        let (until_ns, running) = (self.nodes.world.now_ns() + timeout_ns, self.running.clone());
+        let (until_ns, running) = (self.cluster.world.now_ns() + timeout_ns, self.running.clone());
         let call = async move {
             let _running = running;
             call.await
         };
-        match race(env.run(call), self.nodes.world.sleep_until(until_ns)).await {
+        match race(env.run(call), self.cluster.world.sleep_until(until_ns)).await {
             Either::First(Some(Ok(answer))) => Some(answer),
             _ => None,
         }
     }
 
     /// Reads a key through a node. Returns whether the read succeeded.
-    pub(crate) async fn read(&self, node: u16, key: u64, timeout_ns: u64) -> bool {
-        let Some(gateway) = self.gateway(node) else { return false };
+    pub(crate) async fn read(&self, drive: u16, key: u64, timeout_ns: u64) -> bool {
+        let Some(gateway) = self.gateway(drive) else { return false };
         let nth = self.begin(key, Call::Read(0));
         let env = gateway.env().clone();
         let found = self.wait(env, timeout_ns, async move { get(&gateway, key).await }).await;
@@ -288,9 +288,9 @@ impl Clients {
     }
 
     /// Writes or deletes a key through a node. Returns whether that was acknowledged.
-    pub(crate) async fn write(&self, node: u16, key: u64, timeout_ns: u64) -> bool {
-        let Some(gateway) = self.gateway(node) else { return false };
-        let (world, env) = (&self.nodes.world, gateway.env().clone());
+    pub(crate) async fn write(&self, drive: u16, key: u64, timeout_ns: u64) -> bool {
+        let Some(gateway) = self.gateway(drive) else { return false };
+        let (world, env) = (&self.cluster.world, gateway.env().clone());
         let answer = if world.rng(|rng| rng.chance(1, 8)) {
             let nth = self.begin(key, Call::Write(0));
             let deleted = self.wait(env, timeout_ns, async move { delete(&gateway, key).await }).await;
@@ -301,9 +301,9 @@ impl Clients {
             self.writes.set(number);
             let nth = self.begin(key, Call::Write(number));
             let put = async move { put(&gateway, key, number, bytes).await };
-            let record = self.nodes.watch.next_record(pg_of(key));
+            let record = self.cluster.watch.next_record(pg_of(key));
             self.wait(env, timeout_ns, put).await.map(|()| {
-                self.nodes.watch.on_acknowledged(pg_of(key), record);
+                self.cluster.watch.on_acknowledged(pg_of(key), record);
                 (nth, number)
             })
         };
@@ -317,18 +317,18 @@ impl Clients {
 
     /// Reads and writes through random nodes until the clients are stopped.
     pub(crate) async fn work(self: Rc<Self>, pause_ns_max: u64) {
-        let world = self.nodes.world.clone();
+        let world = self.cluster.world.clone();
         loop {
             world.sleep_until(world.now_ns() + world.rng(|rng| rng.below(pause_ns_max))).await;
             if self.are_stopped.get() {
                 return;
             }
-            let (node, key) = (self.nodes.any(), world.rng(|rng| rng.below(KEYS)));
+            let (drive, key) = (self.cluster.any(), world.rng(|rng| rng.below(KEYS)));
             let timeout_ns = world.rng(|rng| TIMEOUT_NS_MAX >> rng.below(8));
             if world.rng(|rng| rng.chance(1, 2)) {
-                self.read(node, key, timeout_ns).await;
+                self.read(drive, key, timeout_ns).await;
             } else {
-                self.write(node, key, timeout_ns).await;
+                self.write(drive, key, timeout_ns).await;
             }
         }
     }

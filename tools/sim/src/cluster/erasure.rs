@@ -20,7 +20,7 @@ use stria_engine::{
 };
 use stria_pg::ErasureOptions;
 use stria_placement::{
-    ErasureChange, ErasureProfile, ErasureSetting, ErasureStats, MapChange, NodeId, NodeState,
+    DriveId, DriveState, ErasureChange, ErasureProfile, ErasureSetting, ErasureStats, MapChange,
 };
 use stria_store::{BodyRef, FlushMethod, Row, StoreConfig, SyncPolicy, local_pg_of};
 
@@ -55,10 +55,10 @@ pub(crate) const OPTIONS: ErasureOptions = ErasureOptions {
 };
 
 /// Creates a cluster of `count` stopped nodes, and one spare machine that may join.
-pub fn nodes(seed: u64, count: u16, index_bytes_max: u64) -> Rc<SimCluster> {
+pub fn new_cluster(seed: u64, count: u16, index_bytes_max: u64) -> Rc<SimCluster> {
     let world = World::new(seed);
     let machine = |_| Machine {
-        node: 0,
+        drive: 0,
         joining: None,
         world: world.clone(),
         disks: (0..world.rng(|rng| *rng.pick(&[1, 1, 1, 2])))
@@ -78,12 +78,12 @@ pub fn nodes(seed: u64, count: u16, index_bytes_max: u64) -> Rc<SimCluster> {
         checkpoint_log_bytes: 100_000,
         maintenance_share_percent: 100,
     };
-    let nodes =
-        SimCluster::new((0..=count).map(machine).collect(), config, &vec![NodeState::Active; count.into()]);
-    Arc::make_mut(&mut nodes.map.borrow_mut()).policy.erasure_threshold = THRESHOLD_BYTES;
-    nodes.erasure.set(OPTIONS);
-    nodes.scrubs.set(false);
-    nodes
+    let cluster =
+        SimCluster::new((0..=count).map(machine).collect(), config, &vec![DriveState::Active; count.into()]);
+    Arc::make_mut(&mut cluster.map.borrow_mut()).policy.erasure_threshold = THRESHOLD_BYTES;
+    cluster.erasure.set(OPTIONS);
+    cluster.scrubs.set(false);
+    cluster
 }
 
 /// Runs one seed, with one round of faults per 50 of `ops`.
@@ -93,26 +93,26 @@ pub fn nodes(seed: u64, count: u16, index_bytes_max: u64) -> Rc<SimCluster> {
 #[must_use]
 pub fn run(seed: u64, ops: u64) -> Outcome {
     let count = [4, 5, 6, 7, 4, 5, 9, 13][seed as usize % 8];
-    let nodes = nodes(seed, count, if seed.is_multiple_of(3) { 0 } else { u64::MAX });
-    let (world, rounds) = (nodes.world.clone(), ops.div_ceil(OPS_PER_ROUND));
-    let acked = world.run(run_faults(nodes, rounds)).expect("it ends");
+    let cluster = new_cluster(seed, count, if seed.is_multiple_of(3) { 0 } else { u64::MAX });
+    let (world, rounds) = (cluster.world.clone(), ops.div_ceil(OPS_PER_ROUND));
+    let acked = world.run(run_faults(cluster, rounds)).expect("it ends");
     super::finish_run(&world, acked, rounds)
 }
 
-async fn run_faults(nodes: Rc<SimCluster>, rounds: u64) -> u64 {
-    let world = nodes.world.clone();
-    start(&nodes).await;
+async fn run_faults(cluster: Rc<SimCluster>, rounds: u64) -> u64 {
+    let world = cluster.world.clone();
+    start(&cluster).await;
     if world.rng(|rng| rng.chance(1, 3)) {
-        nodes.network.set_faults(NetFaults { stall_one_in: 1_000, reset_one_in: 3_000, cut_one_in: 0 });
+        cluster.network.set_faults(NetFaults { stall_one_in: 1_000, reset_one_in: 3_000, cut_one_in: 0 });
     }
-    let clients = Clients::new(nodes.clone(), Sizes { extents_one_in: 1, relayed_one_in: 0 });
-    let injector = FaultInjector::new(nodes.clone(), clients.clone(), SECOND_NS);
+    let clients = Clients::new(cluster.clone(), Sizes { extents_one_in: 1, relayed_one_in: 0 });
+    let injector = FaultInjector::new(cluster.clone(), clients.clone(), SECOND_NS);
     for _ in 0..CLIENTS {
         world.spawn(clients.clone().work(2 * SECOND_NS));
     }
     for _ in 0..rounds {
-        sleep(&nodes, world.rng(|rng| rng.below(3 * SECOND_NS))).await;
-        operate(&nodes).await;
+        sleep(&cluster, world.rng(|rng| rng.below(3 * SECOND_NS))).await;
+        operate(&cluster).await;
         match world.rng(|rng| rng.below(8)) {
             0 => injector.blackout().await,
             1..4 => injector.burst().await,
@@ -120,37 +120,37 @@ async fn run_faults(nodes: Rc<SimCluster>, rounds: u64) -> u64 {
         }
     }
     drop(injector);
-    finish(&nodes, clients).await
+    finish(&cluster, clients).await
 }
 
 /// Stops the clients, and checks their history and the final state of the drives. Returns the
 /// number of acknowledged writes.
-pub(super) async fn finish(nodes: &SimCluster, clients: Rc<Clients>) -> u64 {
-    nodes.network.heal_all();
+pub(super) async fn finish(cluster: &SimCluster, clients: Rc<Clients>) -> u64 {
+    cluster.network.heal_all();
     clients.stop().await;
     // A release that was lost together with its sender is otherwise noticed only a day later.
-    wait_until_repaired(nodes).await;
-    audit(nodes);
-    wait_until_consistent(nodes).await;
+    wait_until_repaired(cluster).await;
+    audit(cluster);
+    wait_until_consistent(cluster).await;
     for key in 0..KEYS {
         assert!(
-            clients.read(nodes.any(), key, 10 * SECOND_NS).await,
+            clients.read(cluster.any(), key, 10 * SECOND_NS).await,
             "key {key} cannot be read{}",
-            nodes.describe()
+            cluster.describe()
         );
     }
     clients.check_linearizable();
-    rows::compare(nodes, PGS).await;
+    rows::compare(cluster, PGS).await;
     clients.acked.get()
 }
 
 /// Starts all nodes but the spare one, and the continuous check of fragments.
-pub async fn start(nodes: &Rc<SimCluster>) {
-    for node in 1..nodes.count() {
-        nodes.start(node).await;
+pub async fn start(cluster: &Rc<SimCluster>) {
+    for drive in 1..cluster.count() {
+        cluster.start(drive).await;
     }
-    let watched = nodes.clone();
-    nodes.world.spawn(async move {
+    let watched = cluster.clone();
+    cluster.world.spawn(async move {
         loop {
             sleep(&watched, CHECK_INTERVAL_NS).await;
             check_current_slots(&watched);
@@ -159,35 +159,35 @@ pub async fn start(nodes: &Rc<SimCluster>) {
 }
 
 /// Waits for `ns` nanoseconds of simulated time.
-pub async fn sleep(nodes: &SimCluster, ns: u64) {
-    nodes.world.sleep_until(nodes.world.now_ns() + ns).await;
+pub async fn sleep(cluster: &SimCluster, ns: u64) {
+    cluster.world.sleep_until(cluster.world.now_ns() + ns).await;
 }
 
 /// Does what an operator or a failing drive may do between two rounds of faults.
-async fn operate(nodes: &Rc<SimCluster>) {
-    let note = |what, node: u16| oplog::record(nodes.world.now_ns(), what, [u64::from(node), 0, 0, 0]);
-    let (storage_nodes, spare) = (nodes.map.borrow().storage_nodes().count(), nodes.count());
-    match nodes.world.rng(|rng| rng.below(6)) {
-        0 if nodes.incarnations[usize::from(spare) - 1].borrow().number == 0 => {
+async fn operate(cluster: &Rc<SimCluster>) {
+    let note = |what, drive: u16| oplog::record(cluster.world.now_ns(), what, [u64::from(drive), 0, 0, 0]);
+    let (storage_drives, spare) = (cluster.map.borrow().storage_drives().count(), cluster.count());
+    match cluster.world.rng(|rng| rng.below(6)) {
+        0 if cluster.incarnations[usize::from(spare) - 1].borrow().number == 0 => {
             note("node joins", spare);
-            nodes.start(spare).await;
+            cluster.start(spare).await;
         }
-        choice @ (1 | 2) if storage_nodes > nodes.map.borrow().replicas() => {
+        choice @ (1 | 2) if storage_drives > cluster.map.borrow().replicas() => {
             if choice == 2 {
-                wait_until_repaired(nodes).await;
+                wait_until_repaired(cluster).await;
             }
-            let node = nodes.any();
-            note(if choice == 2 { "node loses its drives" } else { "node leaves" }, node);
+            let drive = cluster.any();
+            note(if choice == 2 { "node loses its drives" } else { "node leaves" }, drive);
             if choice == 2 {
-                nodes.kill(node, true);
+                cluster.kill(drive, true);
             }
-            nodes.change(&MapChange::SetState(NodeId(node), NodeState::Leaving));
+            cluster.change(&MapChange::SetState(DriveId(drive), DriveState::Leaving));
         }
-        3 if storage_nodes >= 4 => {
-            let data = nodes.world.rng(|rng| rng.between(1, storage_nodes as u64 - 2)) as u8;
+        3 if storage_drives >= 4 => {
+            let data = cluster.world.rng(|rng| rng.between(1, storage_drives as u64 - 2)) as u8;
             note("bucket is re-encoded", data.into());
             reencode(
-                nodes,
+                cluster,
                 if data == 1 {
                     ErasureSetting::Off
                 } else {
@@ -200,9 +200,9 @@ async fn operate(nodes: &Rc<SimCluster>) {
 }
 
 /// Changes the erasure setting of the clients' bucket, also for its existing objects.
-pub fn reencode(nodes: &Rc<SimCluster>, setting: ErasureSetting) {
+pub fn reencode(cluster: &Rc<SimCluster>, setting: ErasureSetting) {
     let (bucket, erasure) = (BUCKET.0, Some(setting));
-    nodes.change(&MapChange::Erasure(ErasureChange::SetBucket {
+    cluster.change(&MapChange::Erasure(ErasureChange::SetBucket {
         bucket,
         erasure,
         threshold: None,
@@ -212,89 +212,89 @@ pub fn reencode(nodes: &Rc<SimCluster>, setting: ErasureSetting) {
 }
 
 /// Makes all nodes compare their layouts and fragments.
-pub fn audit(nodes: &SimCluster) {
-    members(nodes)
-        .flat_map(|node| nodes.routers(node))
+pub fn audit(cluster: &SimCluster) {
+    members(cluster)
+        .flat_map(|drive| cluster.routers(drive))
         .for_each(|router| router.cluster().expect("it joined").request_erasure_audit());
 }
 
-fn members(nodes: &SimCluster) -> impl Iterator<Item = u16> + '_ {
-    (1..=nodes.count()).filter(|node| nodes.serves(*node))
+fn members(cluster: &SimCluster) -> impl Iterator<Item = u16> + '_ {
+    (1..=cluster.count()).filter(|drive| cluster.serves(*drive))
 }
 
 /// Returns the sum of the statistics of all running nodes.
-pub fn stats(nodes: &SimCluster) -> ErasureStats {
+pub fn stats(cluster: &SimCluster) -> ErasureStats {
     let mut stats = ErasureStats::default();
-    members(nodes)
-        .flat_map(|node| nodes.routers(node))
+    members(cluster)
+        .flat_map(|drive| cluster.routers(drive))
         .for_each(|router| stats.merge(&router.cluster().expect("it joined").erasure_stats()));
     stats
 }
 
-fn describe(nodes: &SimCluster) -> String {
-    let map = nodes.map.borrow().clone();
-    let states: Vec<_> = map.nodes.iter().map(|(id, node)| (id.0, node.state, node.is_up)).collect();
+fn describe(cluster: &SimCluster) -> String {
+    let map = cluster.map.borrow().clone();
+    let states: Vec<_> = map.drives.iter().map(|(id, drive)| (id.0, drive.state, drive.is_up)).collect();
     format!(
         "{:?}\n{states:?}; {:?}; clean: {}{}",
-        stats(nodes),
+        stats(cluster),
         map.erasure,
-        nodes.is_clean(),
-        nodes.describe()
+        cluster.is_clean(),
+        cluster.describe()
     )
 }
 
 /// Waits until all nodes are up, none is leaving, and no fragment is missing or has to move.
-pub async fn wait_until_repaired(nodes: &SimCluster) {
-    let until_ns = nodes.world.now_ns() + 3 * CLEAN_SECONDS * SECOND_NS;
+pub async fn wait_until_repaired(cluster: &SimCluster) {
+    let until_ns = cluster.world.now_ns() + 3 * CLEAN_SECONDS * SECOND_NS;
     let is_repaired = || {
-        let (stats, map) = (stats(nodes), nodes.map.borrow().clone());
+        let (stats, map) = (stats(cluster), cluster.map.borrow().clone());
         let is_settled = map
-            .nodes
+            .drives
             .values()
-            .all(|node| node.state == NodeState::Removed || node.is_up && node.is_storage());
+            .all(|drive| drive.state == DriveState::Removed || drive.is_up && drive.is_storage());
         is_settled && stats.repair_bytes == 0 && stats.margin().is_none_or(|margin| margin > 0)
     };
     // The statistics follow a change within a few seconds. Clients may still be writing, so the
     // replicas are equal only now and then.
-    let mut since_ns = nodes.world.now_ns();
+    let mut since_ns = cluster.world.now_ns();
     let (mut is_clean, mut was_clean) = (false, false);
-    while nodes.world.now_ns() < since_ns + 3 * SECOND_NS || !is_clean {
-        assert!(nodes.world.now_ns() < until_ns, "repairs do not end: {}", describe(nodes));
-        sleep(nodes, SECOND_NS / 4).await;
-        is_clean = nodes.is_clean();
+    while cluster.world.now_ns() < since_ns + 3 * SECOND_NS || !is_clean {
+        assert!(cluster.world.now_ns() < until_ns, "repairs do not end: {}", describe(cluster));
+        sleep(cluster, SECOND_NS / 4).await;
+        is_clean = cluster.is_clean();
         was_clean = is_repaired() && (was_clean || is_clean);
         if !was_clean {
-            since_ns = nodes.world.now_ns();
+            since_ns = cluster.world.now_ns();
         }
     }
 }
 
 /// Waits until rows, layouts and fragments agree exactly.
-pub async fn wait_until_consistent(nodes: &SimCluster) {
-    let (begun_ns, mut was_pinned) = (nodes.world.now_ns(), false);
+pub async fn wait_until_consistent(cluster: &SimCluster) {
+    let (begun_ns, mut was_pinned) = (cluster.world.now_ns(), false);
     loop {
-        let census = Census::take(nodes).await;
+        let census = Census::take(cluster).await;
         let Err(difference) = census.check() else { break };
         // The pin of a reader that has crashed keeps a retired body for five minutes.
         let seconds_max =
             if census.retired.is_empty() && !was_pinned { CLEAN_SECONDS } else { 300 + CLEAN_SECONDS };
         was_pinned |=
-            nodes.world.now_ns() > begun_ns + CLEAN_SECONDS * SECOND_NS / 2 && !census.retired.is_empty();
+            cluster.world.now_ns() > begun_ns + CLEAN_SECONDS * SECOND_NS / 2 && !census.retired.is_empty();
         assert!(
-            nodes.world.now_ns() < begun_ns + seconds_max * SECOND_NS,
+            cluster.world.now_ns() < begun_ns + seconds_max * SECOND_NS,
             "{difference}; {}",
-            describe(nodes)
+            describe(cluster)
         );
-        sleep(nodes, SECOND_NS).await;
+        sleep(cluster, SECOND_NS).await;
     }
-    assert!(nodes.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", nodes.describe());
+    assert!(cluster.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", cluster.describe());
 }
 
 /// Checks that each current slot of the serving primaries has its fragment, if its holder runs.
 /// Paged PGs cannot be read without I/O and are skipped.
-fn check_current_slots(nodes: &SimCluster) {
+fn check_current_slots(sim: &SimCluster) {
     for pg in (0..PGS).map(PgId) {
-        let mapping = nodes.map.borrow().mapping(pg).expect("all have one").clone();
+        let mapping = sim.map.borrow().mapping(pg).expect("all have one").clone();
         let is_current = |router: &stria_pg::Router<_>| {
             router.is_serving(pg)
                 && router
@@ -302,7 +302,7 @@ fn check_current_slots(nodes: &SimCluster) {
                     .and_then(|cluster| cluster.pg_status(pg))
                     .is_some_and(|status| status.epoch == mapping.epoch)
         };
-        let Some(router) = nodes.routers(mapping.primary.0).into_iter().find(is_current) else { continue };
+        let Some(router) = sim.routers(mapping.primary.0).into_iter().find(is_current) else { continue };
         let store = router.engine().store();
         if !store.is_resident(pg) {
             continue;
@@ -311,9 +311,9 @@ fn check_current_slots(nodes: &SimCluster) {
             let layout = keys::reserved_id(kind::LAYOUT, key).and_then(|_| Layout::decode(row.meta));
             for fragment in layout.iter().flat_map(|layout| &layout.current).flat_map(|set| set.fragments()) {
                 assert!(
-                    has_fragment(nodes, fragment) != Some(false),
+                    has_fragment(sim, fragment) != Some(false),
                     "{fragment:?} of {layout:?} is missing{}",
-                    nodes.describe()
+                    sim.describe()
                 );
             }
             ControlFlow::Continue(())
@@ -321,12 +321,14 @@ fn check_current_slots(nodes: &SimCluster) {
     }
 }
 
-fn has_fragment(nodes: &SimCluster, fragment: Fragment) -> Option<bool> {
-    if nodes.corrupted_node.get() == Some(fragment.node) {
+fn has_fragment(cluster: &SimCluster, fragment: Fragment) -> Option<bool> {
+    if cluster.corrupted_drive.get() == Some(fragment.drive) {
         return None;
     }
-    let (holder, pg) =
-        (nodes.serves(fragment.node).then(|| nodes.node(fragment.node))?, local_pg_of(fragment.id, PGS));
+    let (holder, pg) = (
+        cluster.serves(fragment.drive).then(|| cluster.drive(fragment.drive))?,
+        local_pg_of(fragment.id, PGS),
+    );
     let store = holder.store_of(pg);
     store
         .is_resident(pg)
@@ -349,15 +351,17 @@ pub struct Census {
 
 impl Census {
     /// Reads the rows of the cluster.
-    pub async fn take(nodes: &SimCluster) -> Self {
+    pub async fn take(cluster: &SimCluster) -> Self {
         let mut census = Self::default();
-        for node in members(nodes) {
-            for store in nodes.node(node).stores {
-                let pgs: Vec<PgId> =
-                    store.pgs().filter(|pg| store.is_local_pg(*pg) || nodes.primary(*pg) == node).collect();
+        for drive in members(cluster) {
+            for store in cluster.drive(drive).stores {
+                let pgs: Vec<PgId> = store
+                    .pgs()
+                    .filter(|pg| store.is_local_pg(*pg) || cluster.primary(*pg) == drive)
+                    .collect();
                 for pg in pgs {
                     let scan = store.scan_rows(pg, Bound::Unbounded, |key, row| {
-                        census.add(node, key, row.to_row());
+                        census.add(drive, key, row.to_row());
                         ControlFlow::Continue(())
                     });
                     scan.await.expect("the drives are intact");
@@ -367,13 +371,13 @@ impl Census {
         census
     }
 
-    fn add(&mut self, node: u16, key: &[u8], row: Row) {
+    fn add(&mut self, drive: u16, key: &[u8], row: Row) {
         self.retired.extend(keys::reserved_id(kind::RETIRED, key));
         self.layouts.extend(
             keys::reserved_id(kind::LAYOUT, key).map(|id| (id, Layout::decode(&row.meta).expect("valid"))),
         );
         match (keys::reserved_id(kind::FRAGMENT, key), &row.body) {
-            (Some(id), _) => drop(self.fragments.insert(Fragment { node, id }, row)),
+            (Some(id), _) => drop(self.fragments.insert(Fragment { drive, id }, row)),
             (None, BodyRef::Coded(body)) => {
                 assert!(self.coded.insert(body.id), "two rows have the body {:?}", body.id)
             }

@@ -45,55 +45,55 @@ impl Fault {
     }
 
     /// Causes the fault, apart from its effect on the control plane.
-    pub(super) async fn begin(self, nodes: &Rc<SimCluster>, node: u16) {
-        let world = &nodes.world;
+    pub(super) async fn begin(self, cluster: &Rc<SimCluster>, drive: u16) {
+        let world = &cluster.world;
         match self {
-            Self::Crash | Self::PowerCut => nodes.kill(node, self == Self::PowerCut),
+            Self::Crash | Self::PowerCut => cluster.kill(drive, self == Self::PowerCut),
             Self::Corruption(pg) => {
-                nodes.kill(node, false);
-                corrupt_last_frame(nodes, node, pg).await;
+                cluster.kill(drive, false);
+                corrupt_last_frame(cluster, drive, pg).await;
             }
             Self::Pause => {
                 // Responses that were in flight arrive when the process resumes.
-                nodes.cut_links(node, true, false);
-                sleep(nodes, world.rng(|rng| rng.below(SECOND_NS / 2))).await;
-                world.pause(nodes.host(node).id());
-                nodes.cut_links(node, false, false);
+                cluster.cut_links(drive, true, false);
+                sleep(cluster, world.rng(|rng| rng.below(SECOND_NS / 2))).await;
+                world.pause(cluster.host(drive).id());
+                cluster.cut_links(drive, false, false);
             }
-            Self::Isolated | Self::NoPeers => nodes.cut_links(node, true, true),
+            Self::Isolated | Self::NoPeers => cluster.cut_links(drive, true, true),
             Self::Slow => {
-                nodes.slow_down(node, world.rng(|rng| *rng.pick(&[30, 300, 1_000])));
+                cluster.slow_down(drive, world.rng(|rng| *rng.pick(&[30, 300, 1_000])));
                 if world.rng(|rng| rng.chance(2, 3)) {
-                    nodes.mark_slow(node, true);
+                    cluster.mark_slow(drive, true);
                 }
             }
             Self::Stop => {
                 // A drive that drops off its bus also loses its write cache.
-                if nodes.stop(node).await && world.rng(|rng| rng.chance(1, 2)) {
-                    nodes.disks(node).iter().for_each(SimDisk::power_cut);
+                if cluster.stop(drive).await && world.rng(|rng| rng.chance(1, 2)) {
+                    cluster.disks(drive).iter().for_each(SimDisk::power_cut);
                 }
             }
-            Self::Hang => nodes.set_hung(node, true),
+            Self::Hang => cluster.set_hung(drive, true),
             Self::NoControlPlane | Self::StaleMap | Self::FalseDown => {}
         }
     }
 
     /// Removes the cause of a fault that began in the host's process number `process`.
-    pub(super) async fn end(self, nodes: &Rc<SimCluster>, node: u16, process: u64) {
-        let world = &nodes.world;
+    pub(super) async fn end(self, cluster: &Rc<SimCluster>, drive: u16, process: u64) {
+        let world = &cluster.world;
         match self {
-            Self::Pause => world.resume(nodes.host(node).id()),
-            Self::Isolated | Self::NoPeers => nodes.cut_links(node, false, true),
+            Self::Pause => world.resume(cluster.host(drive).id()),
+            Self::Isolated | Self::NoPeers => cluster.cut_links(drive, false, true),
             Self::Slow => {
-                nodes.slow_down(node, 1);
-                nodes.mark_slow(node, false);
+                cluster.slow_down(drive, 1);
+                cluster.mark_slow(drive, false);
             }
             Self::Hang => {
-                if nodes.host(node).runs(process) && world.rng(|rng| rng.chance(2, 3)) {
-                    nodes.stop(node).await;
-                    sleep(nodes, world.rng(|rng| rng.below(2 * SECOND_NS))).await;
+                if cluster.host(drive).runs(process) && world.rng(|rng| rng.chance(2, 3)) {
+                    cluster.stop(drive).await;
+                    sleep(cluster, world.rng(|rng| rng.below(2 * SECOND_NS))).await;
                 }
-                nodes.set_hung(node, false);
+                cluster.set_hung(drive, false);
             }
             _ => {}
         }

@@ -13,7 +13,7 @@ use std::{
 
 use stria_base::PgId;
 use stria_env::sync::{Either, Notify, join_all, race};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_store::SpaceLevel;
 
 use super::{
@@ -73,7 +73,7 @@ const OUTAGES: [Fault; 4] = [Fault::Crash, Fault::PowerCut, Fault::Pause, Fault:
 
 /// Injects the faults of one simulation.
 pub(crate) struct FaultInjector {
-    nodes: Rc<SimCluster>,
+    cluster: Rc<SimCluster>,
     clients: Rc<Clients>,
     /// The nodes that currently have a fault of their own.
     faulty_drives: RefCell<BTreeSet<u16>>,
@@ -86,67 +86,69 @@ pub(crate) struct FaultInjector {
 }
 
 impl FaultInjector {
-    pub fn new(nodes: Rc<SimCluster>, clients: Rc<Clients>, probe_ns_max: u64) -> Rc<Self> {
+    pub fn new(cluster: Rc<SimCluster>, clients: Rc<Clients>, probe_ns_max: u64) -> Rc<Self> {
         let (faulty_drives, on_faulty_hosts, heal) = Default::default();
-        Rc::new(Self { nodes, clients, faulty_drives, on_faulty_hosts, heal, probe_ns_max })
+        Rc::new(Self { cluster, clients, faulty_drives, on_faulty_hosts, heal, probe_ns_max })
     }
 
     fn world(&self) -> &Rc<World> {
-        &self.nodes.world
+        &self.cluster.world
     }
 
     async fn sleep(&self, ns: u64) {
         self.world().sleep_until(self.world().now_ns() + ns).await;
     }
 
-    fn is_faulty(&self, node: u16) -> bool {
-        self.faulty_drives.borrow().contains(&node) || self.on_faulty_hosts.borrow().contains(&node)
+    fn is_faulty(&self, drive: u16) -> bool {
+        self.faulty_drives.borrow().contains(&drive) || self.on_faulty_hosts.borrow().contains(&drive)
     }
 
     fn any_fault(&self) -> Fault {
-        let has_several_drives = self.nodes.host(1).has_several_drives();
+        let has_several_drives = self.cluster.host(1).has_several_drives();
         self.world().rng(|rng| {
             *if has_several_drives && rng.chance(1, 2) { rng.pick(&DRIVE_FAULTS) } else { rng.pick(&FAULTS) }
         })
     }
 
     /// Injects a fault into a node or its host for `ns` nanoseconds.
-    async fn inject(&self, node: u16, fault: Fault, ns: u64) {
-        let (nodes, host) = (&self.nodes, self.nodes.host(node));
+    async fn inject(&self, drive: u16, fault: Fault, ns: u64) {
+        let (cluster, host) = (&self.cluster, self.cluster.host(drive));
         let (affected, faulty) = match fault.hits_one_drive() {
-            true => (node..=node, &self.faulty_drives),
-            false => (host.nodes.clone(), &self.on_faulty_hosts),
+            true => (drive..=drive, &self.faulty_drives),
+            false => (host.drives.clone(), &self.on_faulty_hosts),
         };
         let is_possible = if host.has_several_drives() && !fault.hits_one_drive() {
-            !self.on_faulty_hosts.borrow().contains(&node)
+            !self.on_faulty_hosts.borrow().contains(&drive)
         } else {
-            nodes.serves(node) && !self.is_faulty(node)
+            cluster.serves(drive) && !self.is_faulty(drive)
         };
         if !is_possible {
             return;
         }
         faulty.borrow_mut().extend(affected.clone());
-        oplog::record(self.world().now_ns(), fault.name(), [u64::from(node), 0, 0, ns]);
+        oplog::record(self.world().now_ns(), fault.name(), [u64::from(drive), 0, 0, ns]);
         let process = host.starts();
-        fault.begin(nodes, node).await;
+        fault.begin(cluster, drive).await;
         let times_out_at_once = self.world().rng(|rng| rng.chance(1, 2));
-        for node in affected.clone().filter(|_| fault.reachability() != Reachability::GOOD) {
-            nodes.set_reachability(node, fault.reachability());
+        for drive in affected.clone().filter(|_| fault.reachability() != Reachability::GOOD) {
+            cluster.set_reachability(drive, fault.reachability());
         }
-        affected.clone().filter(|_| times_out_at_once).for_each(|node| nodes.expire_heartbeat(node));
+        affected.clone().filter(|_| times_out_at_once).for_each(|drive| cluster.expire_heartbeat(drive));
         race(self.sleep(ns), self.heal.notified()).await;
-        fault.end(nodes, node, process).await;
-        if !fault.hits_one_drive() || !self.on_faulty_hosts.borrow().contains(&node) {
-            affected.clone().for_each(|node| nodes.set_reachability(node, Reachability::GOOD));
+        fault.end(cluster, drive, process).await;
+        if !fault.hits_one_drive() || !self.on_faulty_hosts.borrow().contains(&drive) {
+            affected.clone().for_each(|drive| cluster.set_reachability(drive, Reachability::GOOD));
         }
-        oplog::record(self.world().now_ns(), "node recovers", [u64::from(node), 0, 0, 0]);
+        oplog::record(self.world().now_ns(), "node recovers", [u64::from(drive), 0, 0, 0]);
         match fault {
-            Fault::Crash | Fault::PowerCut | Fault::Corruption(_) => nodes.start_host(node).await,
+            Fault::Crash | Fault::PowerCut | Fault::Corruption(_) => cluster.start_host(drive).await,
             // A new process starts all drives by itself.
-            Fault::Stop | Fault::Hang if host.runs(process) && !nodes.serves(node) => nodes.start(node).await,
+            Fault::Stop | Fault::Hang if host.runs(process) && !cluster.serves(drive) => {
+                cluster.start(drive).await
+            }
             _ => {}
         }
-        faulty.borrow_mut().retain(|node| !affected.contains(node));
+        faulty.borrow_mut().retain(|drive| !affected.contains(drive));
     }
 
     fn any_pg(&self) -> PgId {
@@ -166,7 +168,7 @@ impl FaultInjector {
     pub(crate) async fn fail_primary(self: &Rc<Self>) {
         let moved = self.moving_pg().await;
         let pg = moved.unwrap_or_else(|| self.any_pg());
-        let first = self.nodes.primary(pg);
+        let first = self.cluster.primary(pg);
         let is_over = Rc::new(Cell::new(false));
         self.world().spawn(self.clone().probe(pg, is_over.clone()));
         if moved.is_none() && self.world().rng(|rng| rng.chance(1, 2)) {
@@ -186,43 +188,43 @@ impl FaultInjector {
     /// new protocol phases. Meanwhile the control plane may be slow, and two nodes may be
     /// partitioned.
     pub(crate) async fn burst(self: &Rc<Self>) {
-        let learnt = (0..PGS).map(PgId).find(|pg| self.nodes.moves(*pg));
+        let learnt = (0..PGS).map(PgId).find(|pg| self.cluster.moves(*pg));
         let (pg, is_over) = (learnt.unwrap_or_else(|| self.any_pg()), Rc::new(Cell::new(false)));
         self.world().spawn(self.clone().probe(pg, is_over.clone()));
-        self.nodes.slow_metadata(self.world().rng(|rng| rng.chance(1, 3)));
-        let ends = [self.nodes.any(), self.nodes.any()].map(|node| self.nodes.address(node));
+        self.cluster.slow_metadata(self.world().rng(|rng| rng.chance(1, 3)));
+        let ends = [self.cluster.any(), self.cluster.any()].map(|drive| self.cluster.address(drive));
         let ways = [(ends[0], ends[1]), (ends[1], ends[0])].into_iter().filter(|(from, to)| from != to);
-        ways.clone().for_each(|(from, to)| self.nodes.network.cut(from, to));
+        ways.clone().for_each(|(from, to)| self.cluster.network.cut(from, to));
         let inject = async |nth: u64| {
-            let mut turned = self.nodes.primary(pg);
+            let mut turned = self.cluster.primary(pg);
             let turns = self.world().rng(|rng| rng.below(3 * nth + 1)) + u64::from(learnt.is_some());
             for _ in 0..turns {
-                let Either::First(node) =
-                    race(self.nodes.next_phase_change(pg), self.sleep(TRIGGER_NS_MAX)).await
+                let Either::First(drive) =
+                    race(self.cluster.next_phase_change(pg), self.sleep(TRIGGER_NS_MAX)).await
                 else {
                     return;
                 };
-                turned = node;
+                turned = drive;
             }
-            let nodes = [turned, self.nodes.primary(pg), self.nodes.any()];
-            let (node, fault) = (self.world().rng(|rng| *rng.pick(&nodes)), self.any_fault());
+            let drives = [turned, self.cluster.primary(pg), self.cluster.any()];
+            let (drive, fault) = (self.world().rng(|rng| *rng.pick(&drives)), self.any_fault());
             if self.world().rng(|rng| rng.chance(1, 3)) {
                 self.heal.notify_all();
             }
-            self.inject(node, fault, self.duration()).await;
+            self.inject(drive, fault, self.duration()).await;
         };
         join_all((0..BURST_FAULTS).map(inject)).await;
-        ways.for_each(|(from, to)| self.nodes.network.heal(from, to));
-        self.nodes.slow_metadata(false);
+        ways.for_each(|(from, to)| self.cluster.network.heal(from, to));
+        self.cluster.slow_metadata(false);
         is_over.set(true);
     }
 
     /// If PGs are moving, waits until the acting set of one changes, and returns that PG.
     async fn moving_pg(&self) -> Option<PgId> {
-        if !(0..PGS).any(|pg| self.nodes.moves(PgId(pg))) || self.world().rng(|rng| rng.chance(1, 4)) {
+        if !(0..PGS).any(|pg| self.cluster.moves(PgId(pg))) || self.world().rng(|rng| rng.chance(1, 4)) {
             return None;
         }
-        let acting = || (0..PGS).map(|pg| self.nodes.acting(PgId(pg)));
+        let acting = || (0..PGS).map(|pg| self.cluster.acting(PgId(pg)));
         let (before, until_ns): (Vec<_>, _) = (acting().collect(), self.world().now_ns() + TRIGGER_NS_MAX);
         while self.world().now_ns() < until_ns {
             if let Some(pg) = acting().zip(&before).position(|(now, before)| now != *before) {
@@ -238,8 +240,8 @@ impl FaultInjector {
     /// first.
     async fn follow_up(&self, pg: PgId, first: u16) {
         let until_ns = self.world().now_ns() + TRIGGER_NS_MAX;
-        let is_serving = |node: &u16| *node != first && self.nodes.is_serving(*node, pg);
-        let leader = || (1..=self.nodes.count()).find(is_serving);
+        let is_serving = |drive: &u16| *drive != first && self.cluster.is_serving(*drive, pg);
+        let leader = || (1..=self.cluster.count()).find(is_serving);
         if self.world().rng(|rng| rng.chance(2, 3)) {
             while leader().is_none() && self.world().now_ns() < until_ns {
                 self.sleep(SECOND_NS / 1_000).await;
@@ -253,22 +255,22 @@ impl FaultInjector {
             // The first node returns as the second one fails.
             self.heal.notify_all();
         }
-        self.inject(second.unwrap_or_else(|| self.nodes.any()), fault, ns).await;
+        self.inject(second.unwrap_or_else(|| self.cluster.any()), fault, ns).await;
     }
 
     /// Writes a key of `pg` through healthy nodes and reads it through faulty ones, until `is_over`
     /// is set.
     async fn probe(self: Rc<Self>, pg: PgId, is_over: Rc<Cell<bool>>) {
         let key = (0..KEYS).find(|key| pg_of(*key) == pg).expect("each has keys");
-        let is_faulty = |node: u16| self.is_faulty(node);
+        let is_faulty = |drive: u16| self.is_faulty(drive);
         // Most bugs show right after a node fails, returns or starts to serve.
         let (known, changed_ns) = (RefCell::new(Vec::new()), Cell::new(0));
         let pause = async |close_ns: u64| {
             let until_ns = self.world().now_ns() + self.world().rng(|rng| rng.below(self.probe_ns_max));
             loop {
                 self.sleep(self.world().rng(|rng| rng.below(close_ns))).await;
-                let state = |node| (is_faulty(node), self.nodes.is_serving(node, pg));
-                let now: Vec<_> = (1..=self.nodes.count()).map(state).collect();
+                let state = |drive| (is_faulty(drive), self.cluster.is_serving(drive, pg));
+                let now: Vec<_> = (1..=self.cluster.count()).map(state).collect();
                 if known.replace(now) != *known.borrow() {
                     changed_ns.set(self.world().now_ns());
                 }
@@ -280,21 +282,25 @@ impl FaultInjector {
         let reads = async {
             while !is_over.get() {
                 pause(SECOND_NS / 50).await;
-                let faulty: Vec<u16> = (1..=self.nodes.count()).filter(|node| is_faulty(*node)).collect();
-                let node = match &faulty[..] {
-                    [] => self.nodes.any(),
+                let faulty: Vec<u16> = (1..=self.cluster.count()).filter(|drive| is_faulty(*drive)).collect();
+                let drive = match &faulty[..] {
+                    [] => self.cluster.any(),
                     some => self.world().rng(|rng| *rng.pick(some)),
                 };
-                self.clients.read(node, key, SECOND_NS / 10).await;
+                self.clients.read(drive, key, SECOND_NS / 10).await;
             }
         };
         let writes = async {
             while !is_over.get() {
                 pause(SECOND_NS / 20).await;
-                let node = self.nodes.any();
+                let drive = self.cluster.any();
                 // A gateway that is independent of the drives must work while one of them fails.
-                if self.nodes.nodes_on_host(node).any(|node| self.nodes.serves(node) && !is_faulty(node)) {
-                    self.clients.write(node, key, 10 * SECOND_NS).await;
+                if self
+                    .cluster
+                    .drives_on_host(drive)
+                    .any(|drive| self.cluster.serves(drive) && !is_faulty(drive))
+                {
+                    self.clients.write(drive, key, 10 * SECOND_NS).await;
                 }
             }
         };
@@ -305,48 +311,49 @@ impl FaultInjector {
     /// writes again, and that PGs with another primary serve reads without interruption.
     pub(crate) async fn long_outage(&self) {
         assert!(
-            self.nodes.wait_until_clean(CLEAN_SECONDS).await,
+            self.cluster.wait_until_clean(CLEAN_SECONDS).await,
             "the cluster is not clean{}",
-            self.nodes.describe()
+            self.cluster.describe()
         );
-        let (node, fault) = (self.nodes.any(), self.world().rng(|rng| *rng.pick(&OUTAGES)));
+        let (drive, fault) = (self.cluster.any(), self.world().rng(|rng| *rng.pick(&OUTAGES)));
         let until_ns = self.world().now_ns() + SERVICE_NS_MAX;
-        let writes = self.expect_writes_without(node, until_ns);
+        let writes = self.expect_writes_without(drive, until_ns);
         // With two replicas, the primary needs the other one's lease.
-        let is_spared =
-            |key: &u64| self.nodes.primary(pg_of(*key)) != node && self.nodes.acting(pg_of(*key)).len() > 2;
+        let is_spared = |key: &u64| {
+            self.cluster.primary(pg_of(*key)) != drive && self.cluster.acting(pg_of(*key)).len() > 2
+        };
         let spared: Vec<u64> = (0..KEYS).filter(is_spared).collect();
-        let before = self.nodes.map.borrow().clone();
+        let before = self.cluster.map.borrow().clone();
         let reads = async {
             while self.world().now_ns() < until_ns && !spared.is_empty() {
                 self.sleep(self.world().rng(|rng| rng.below(4 * READ_NS_MAX))).await;
-                let (at, key) = (self.nodes.any(), self.world().rng(|rng| *rng.pick(&spared)));
+                let (at, key) = (self.cluster.any(), self.world().rng(|rng| *rng.pick(&spared)));
                 // A node that has lost its drives stays a member until its removal has ended.
                 let is_read =
-                    at == node || !self.nodes.serves(at) || self.clients.read(at, key, READ_NS_MAX).await;
+                    at == drive || !self.cluster.serves(at) || self.clients.read(at, key, READ_NS_MAX).await;
                 // A drive that has just been slow may still be flagged, which moves its primaries.
-                let was_primary = |id: &NodeId| *id == before.pgs[usize::from(pg_of(key).0)].primary;
+                let was_primary = |id: &DriveId| *id == before.pgs[usize::from(pg_of(key).0)].primary;
                 let has_moved =
-                    self.nodes.map.borrow().nodes.iter().any(|(id, it)| it.is_slow && was_primary(id));
-                assert!(is_read || has_moved, "key {key} waits for node {node}{}", self.nodes.describe());
+                    self.cluster.map.borrow().drives.iter().any(|(id, it)| it.is_slow && was_primary(id));
+                assert!(is_read || has_moved, "key {key} waits for node {drive}{}", self.cluster.describe());
             }
         };
-        both(self.inject(node, fault, SERVICE_NS_MAX + SECOND_NS), both(writes, reads)).await;
+        both(self.inject(drive, fault, SERVICE_NS_MAX + SECOND_NS), both(writes, reads)).await;
     }
 
     /// Checks that every PG accepts a write before `until_ns`, although `node` is down.
-    async fn expect_writes_without(&self, node: u16, until_ns: u64) {
+    async fn expect_writes_without(&self, drive: u16, until_ns: u64) {
         let write = async |key| {
             while self.world().now_ns() < until_ns {
-                let at = self.nodes.any();
+                let at = self.cluster.any();
                 // The gateway of a node that is removed during the call gets no further map.
-                let is_usable = at != node && !self.nodes.is_leaving(at);
+                let is_usable = at != drive && !self.cluster.is_leaving(at);
                 if is_usable && self.clients.write(at, key, until_ns - self.world().now_ns()).await {
                     return;
                 }
                 self.sleep(SECOND_NS / 100).await;
             }
-            panic!("key {key} cannot be written without node {node}{}", self.nodes.describe());
+            panic!("key {key} cannot be written without node {drive}{}", self.cluster.describe());
         };
         join_all((0..u64::from(PGS)).map(write)).await;
     }
@@ -354,46 +361,50 @@ impl FaultInjector {
     /// Cuts the power of all hosts of a clean cluster, and checks that they serve without one of
     /// the drives. If `corrupts` is set, the WALs of all drives come back with a flipped bit.
     pub(crate) async fn power_cut_with_dead_drive(self: &Rc<Self>, corrupts: bool) {
-        let nodes = &self.nodes;
-        wait_until_repaired(nodes).await;
-        let running = Vec::from_iter((1..=nodes.count()).filter(|node| nodes.serves(*node)));
+        let cluster = &self.cluster;
+        wait_until_repaired(cluster).await;
+        let running = Vec::from_iter((1..=cluster.count()).filter(|drive| cluster.serves(*drive)));
         let (dead, is_over) = (self.world().rng(|rng| *rng.pick(&running)), Rc::new(Cell::new(false)));
         self.world().spawn(self.clone().probe(self.any_pg(), is_over.clone()));
         self.sleep(self.world().rng(|rng| rng.below(SECOND_NS))).await;
         oplog::record(self.world().now_ns(), "power cut kills a drive", [dead.into(), corrupts.into(), 0, 0]);
-        nodes.hosts.iter().for_each(|host| nodes.kill(host.id(), true));
-        for node in running.iter().filter(|_| corrupts) {
-            wal::corrupt_recent_frames(nodes, *node).await;
+        cluster.hosts.iter().for_each(|host| cluster.kill(host.id(), true));
+        for drive in running.iter().filter(|_| corrupts) {
+            wal::corrupt_recent_frames(cluster, *drive).await;
         }
-        for node in running.iter().filter(|node| **node != dead) {
-            nodes.start(*node).await;
+        for drive in running.iter().filter(|drive| **drive != dead) {
+            cluster.start(*drive).await;
         }
         self.expect_writes_without(dead, self.world().now_ns() + SERVICE_AFTER_POWER_CUT_NS_MAX).await;
-        nodes.start(dead).await;
+        cluster.start(dead).await;
         is_over.set(true);
     }
 
     /// Stops one drive of a clean cluster. Checks that all PGs serve again without waiting for its
     /// leases, and that every key can then be written and read through the gateways of its host.
     pub(crate) async fn stop_in_clean_cluster(&self) {
-        let nodes = &self.nodes;
-        wait_until_repaired(nodes).await;
-        let node = nodes.primary(self.any_pg());
-        oplog::record(self.world().now_ns(), Fault::Stop.name(), [u64::from(node), 0, 0, 0]);
-        nodes.stop(node).await;
+        let cluster = &self.cluster;
+        wait_until_repaired(cluster).await;
+        let drive = cluster.primary(self.any_pg());
+        oplog::record(self.world().now_ns(), Fault::Stop.name(), [u64::from(drive), 0, 0, 0]);
+        cluster.stop(drive).await;
         let until_ns = self.world().now_ns() + SERVICE_AFTER_STOP_NS_MAX;
-        while !(0..PGS).map(PgId).all(|pg| nodes.is_serving(nodes.primary(pg), pg)) {
-            assert!(self.world().now_ns() < until_ns, "failover from node {node} waits{}", nodes.describe());
+        while !(0..PGS).map(PgId).all(|pg| cluster.is_serving(cluster.primary(pg), pg)) {
+            assert!(
+                self.world().now_ns() < until_ns,
+                "failover from node {drive} waits{}",
+                cluster.describe()
+            );
             self.sleep(SECOND_NS / 100).await;
         }
         // By now the gateways have the map.
         self.sleep(SECOND_NS / 10).await;
         for key in 0..KEYS {
-            let is_served = self.clients.read(node, key, SERVICE_NS_MAX).await
-                && self.clients.write(node, key, SERVICE_NS_MAX).await;
-            assert!(is_served, "key {key} is not served without node {node}{}", nodes.describe());
+            let is_served = self.clients.read(drive, key, SERVICE_NS_MAX).await
+                && self.clients.write(drive, key, SERVICE_NS_MAX).await;
+            assert!(is_served, "key {key} is not served without node {drive}{}", cluster.describe());
         }
-        nodes.start(node).await;
+        cluster.start(drive).await;
     }
 
     /// Corrupts an acknowledged write on one of the two replicas that have it. The other one often
@@ -403,15 +414,15 @@ impl FaultInjector {
     /// When the cluster does not recover.
     pub(crate) async fn corrupt_tail(self: &Rc<Self>) {
         assert!(
-            self.nodes.wait_until_clean(CLEAN_SECONDS).await,
+            self.cluster.wait_until_clean(CLEAN_SECONDS).await,
             "the cluster is not clean{}",
-            self.nodes.describe()
+            self.cluster.describe()
         );
-        if !self.nodes.is_fully_redundant() {
+        if !self.cluster.is_fully_redundant() {
             return;
         }
         let (pg, is_over) = (self.any_pg(), Rc::new(Cell::new(false)));
-        let mut acting = self.nodes.acting(pg);
+        let mut acting = self.cluster.acting(pg);
         acting.rotate_left(self.world().rng(|rng| rng.below(3)) as usize);
         let [lagging, corrupt, intact] = acting[..] else { unreachable!("it has three members") };
         self.world().spawn(self.clone().probe(pg, is_over.clone()));
@@ -439,9 +450,9 @@ impl FaultInjector {
         both(self.inject(lagging, any_of(&OUTAGES), 2 * SERVICE_NS_MAX), faults).await;
         is_over.set(true);
         assert!(
-            self.nodes.wait_until_clean(CLEAN_SECONDS).await,
+            self.cluster.wait_until_clean(CLEAN_SECONDS).await,
             "the cluster is not clean{}",
-            self.nodes.describe()
+            self.cluster.describe()
         );
     }
 
@@ -449,33 +460,33 @@ impl FaultInjector {
     /// objects can be read and deleted without it.
     pub(crate) async fn fill_up(&self) {
         assert!(
-            self.nodes.wait_until_clean(CLEAN_SECONDS).await,
+            self.cluster.wait_until_clean(CLEAN_SECONDS).await,
             "the cluster is not clean{}",
-            self.nodes.describe()
+            self.cluster.describe()
         );
         // These keys belong to one PG, are unversioned, and are not used by the other clients.
         let (first, bytes) = self.world().rng(|rng| (rng.below(3), rng.between(20_000, 200_000)));
         let key = |number: u64| first + number * KEYS;
         let fill = async |at: u16, mut count: u64, most: u64| {
             while count < most
-                && put(&self.nodes.routers(at)[0], key(count + 1), count + 1, bytes).await.is_ok()
+                && put(&self.cluster.routers(at)[0], key(count + 1), count + 1, bytes).await.is_ok()
             {
                 count += 1;
             }
             count
         };
-        let is_full = |node: u16| {
-            self.nodes.serves(node)
-                && self.nodes.node(node).stores.iter().any(|store| store.space_level() != SpaceLevel::All)
+        let is_full = |drive: u16| {
+            self.cluster.serves(drive)
+                && self.cluster.drive(drive).stores.iter().any(|store| store.space_level() != SpaceLevel::All)
         };
-        let (at, mut count) = (self.nodes.any(), 0);
-        while !(1..=self.nodes.count()).any(is_full) && fill(at, count, count + 1).await > count {
+        let (at, mut count) = (self.cluster.any(), 0);
+        while !(1..=self.cluster.count()).any(is_full) && fill(at, count, count + 1).await > count {
             count += 1;
         }
         // The other drives have space, so writes continue without the full one.
         let count = fill(at, count, count + self.world().rng(|rng| rng.below(count / 2 + 1))).await;
-        let (node, fault) = (self.nodes.any(), self.world().rng(|rng| *rng.pick(&OUTAGES)));
-        let other = if node == 1 { 2 } else { 1 };
+        let (drive, fault) = (self.cluster.any(), self.world().rng(|rng| *rng.pick(&OUTAGES)));
+        let other = if drive == 1 { 2 } else { 1 };
         let empty = async {
             self.sleep(SERVICE_NS_MAX).await;
             // Without the full node the others accept more writes. It may return before these are
@@ -485,7 +496,7 @@ impl FaultInjector {
                 self.heal.notify_all();
                 self.sleep(SERVICE_NS_MAX).await;
             }
-            let (router, count) = (self.nodes.routers(other).remove(0), more);
+            let (router, count) = (self.cluster.routers(other).remove(0), more);
             for number in 1..=count {
                 let found = get(&router, key(number)).await;
                 let deleted = delete(&router, key(number)).await;
@@ -493,30 +504,30 @@ impl FaultInjector {
                 assert!(
                     is_well,
                     "object {number} on a full drive: {found:?}, {deleted:?}{}",
-                    self.nodes.describe()
+                    self.cluster.describe()
                 );
             }
             self.heal.notify_all();
         };
-        both(self.inject(node, fault, CLEAN_SECONDS * SECOND_NS), empty).await;
+        both(self.inject(drive, fault, CLEAN_SECONDS * SECOND_NS), empty).await;
     }
 
     /// Cuts the power of all nodes at once and restarts them one by one. Often one primary keeps
     /// its power, but loses contact with the control plane.
     pub(crate) async fn blackout(self: &Rc<Self>) {
         let pg = self.any_pg();
-        let spared = Some(self.nodes.primary(pg)).filter(|_| self.world().rng(|rng| rng.chance(2, 3)));
+        let spared = Some(self.cluster.primary(pg)).filter(|_| self.world().rng(|rng| rng.chance(2, 3)));
         let is_over = Rc::new(Cell::new(false));
         self.world().spawn(self.clone().probe(pg, is_over.clone()));
         if let Some(primary) = spared.filter(|_| self.world().rng(|rng| rng.chance(2, 3))) {
             self.write_with_slow_replicas(pg, primary).await;
         }
         let most_ns = self.world().rng(|rng| *rng.pick(&[SECOND_NS / 5, 3 * SECOND_NS]));
-        let faults = self.nodes.hosts.iter().map(|host| {
-            let (node, ns) = (host.id(), self.world().rng(|rng| rng.below(most_ns)));
-            match spared.is_some_and(|primary| host.nodes.contains(&primary)) {
-                true => self.inject(node, Fault::NoControlPlane, ns + 3 * SECOND_NS),
-                false => self.inject(node, Fault::PowerCut, ns),
+        let faults = self.cluster.hosts.iter().map(|host| {
+            let (drive, ns) = (host.id(), self.world().rng(|rng| rng.below(most_ns)));
+            match spared.is_some_and(|primary| host.drives.contains(&primary)) {
+                true => self.inject(drive, Fault::NoControlPlane, ns + 3 * SECOND_NS),
+                false => self.inject(drive, Fault::PowerCut, ns),
             }
         });
         join_all(faults).await;
@@ -526,11 +537,11 @@ impl FaultInjector {
     /// Writes the keys of a PG while the drives of all other replicas are slow. A write that they
     /// acknowledged prematurely is then not yet durable when this returns.
     async fn write_with_slow_replicas(&self, pg: PgId, primary: u16) {
-        let others = || (1..=self.nodes.count()).filter(|node| *node != primary);
-        others().for_each(|node| self.nodes.slow_down(node, 300));
+        let others = || (1..=self.cluster.count()).filter(|drive| *drive != primary);
+        others().for_each(|drive| self.cluster.slow_down(drive, 300));
         let keys = (0..KEYS).filter(|key| pg_of(*key) == pg);
         join_all(keys.map(|key| self.clients.write(primary, key, SECOND_NS))).await;
-        others().for_each(|node| self.nodes.slow_down(node, 1));
+        others().for_each(|drive| self.cluster.slow_down(drive, 1));
     }
 }
 

@@ -21,15 +21,15 @@ use stria_env::{
     sync::{Either, Notify, join_all, race},
 };
 use stria_pg::{
-    ClusterOptions, ErasureMaintenance, Gateway, GatewayOptions, Router, Transport, TransportOptions,
+    ClusterOptions, ErasureMaintenance, GatewayOptions, PgClient, Router, Transport, TransportOptions,
     peering::Epoch,
 };
-use stria_placement::{Location, MapChange, Node as NodeEntry, NodeId, NodeState, ProcessId};
+use stria_placement::{Drive as DriveEntry, DriveId, DriveState, Location, MapChange, ProcessId};
 use stria_store::{ScrubConfig, StoreConfig};
 
 use super::{SimCluster, address};
 use crate::{
-    drive::{self, Machine, Node},
+    drive::{self, Drive, Machine},
     world::{SimDisk, SimEnv, mesh},
 };
 
@@ -51,7 +51,7 @@ pub struct HostLayout {
 /// A host. It outlives its processes.
 pub(super) struct SimHost {
     /// The host's nodes. The first one also identifies the host in the network and the scheduler.
-    pub(super) nodes: RangeInclusive<u16>,
+    pub(super) drives: RangeInclusive<u16>,
     cores: u16,
     /// Number of processes that have been started.
     starts: Cell<u64>,
@@ -65,7 +65,7 @@ pub(super) struct SimHost {
 impl Drop for SimHost {
     fn drop(&mut self) {
         for transport in self.transports.take() {
-            self.nodes.clone().for_each(|node| transport.detach(NodeId(node)));
+            self.drives.clone().for_each(|drive| transport.detach(DriveId(drive)));
         }
     }
 }
@@ -82,7 +82,7 @@ struct HostCore {
     env: SimEnv,
     transport: Transport<SimEnv>,
     /// `None` on a host with one drive, whose shards are the gateways.
-    gateway: Option<Gateway<SimEnv>>,
+    gateway: Option<PgClient<SimEnv>>,
 }
 
 /// One incarnation of a node.
@@ -98,10 +98,10 @@ impl SimHost {
     pub(super) fn all(layouts: &[HostLayout]) -> Vec<Self> {
         let mut last = 0;
         let host = |layout: &HostLayout| {
-            let nodes = last + 1..=last + layout.drives;
+            let drives = last + 1..=last + layout.drives;
             last += layout.drives;
             Self {
-                nodes,
+                drives,
                 cores: layout.cores,
                 starts: Cell::new(0),
                 process: RefCell::default(),
@@ -112,26 +112,26 @@ impl SimHost {
     }
 
     pub(super) fn id(&self) -> u16 {
-        *self.nodes.start()
+        *self.drives.start()
     }
 
     pub(super) fn has_several_drives(&self) -> bool {
-        self.nodes.len() > 1
+        self.drives.len() > 1
     }
 
     /// Returns the map entry with which a node of this host joins.
-    pub(super) fn new_node(&self, node: u16, shards: u16, state: NodeState) -> NodeEntry {
+    pub(super) fn new_drive(&self, drive: u16, shards: u16, state: DriveState) -> DriveEntry {
         let host = if self.has_several_drives() { format!("host-{}", self.id()) } else { String::new() };
-        NodeEntry {
+        DriveEntry {
             address: address(self.id()).to_string(),
             cores: shards,
-            store: node.to_string(),
+            store: drive.to_string(),
             incarnation: 1,
             process_id: self.process_id(1),
             is_up: true,
             state,
             location: Location { host, ..Location::default() },
-            ..NodeEntry::default()
+            ..DriveEntry::default()
         }
     }
 
@@ -154,43 +154,43 @@ impl SimHost {
     }
 
     /// Returns the gateways that are independent of the drives.
-    pub(super) fn gateways(&self) -> Vec<Gateway<SimEnv>> {
+    pub(super) fn gateways(&self) -> Vec<PgClient<SimEnv>> {
         self.process().iter().flat_map(|it| &it.cores).filter_map(|core| core.gateway.clone()).collect()
     }
 }
 
 impl SimCluster {
-    pub(super) fn host(&self, node: u16) -> &SimHost {
-        self.hosts.iter().find(|host| host.nodes.contains(&node)).expect("every node has a host")
+    pub(super) fn host(&self, drive: u16) -> &SimHost {
+        self.hosts.iter().find(|host| host.drives.contains(&drive)).expect("every node has a host")
     }
 
     /// Returns all nodes on the host of `node`.
     #[must_use]
-    pub fn nodes_on_host(&self, node: u16) -> RangeInclusive<u16> {
-        self.host(node).nodes.clone()
+    pub fn drives_on_host(&self, drive: u16) -> RangeInclusive<u16> {
+        self.host(drive).drives.clone()
     }
 
     /// Returns the peer address of the host of `node`.
     #[must_use]
-    pub fn address(&self, node: u16) -> SocketAddr {
-        address(self.host(node).id())
+    pub fn address(&self, drive: u16) -> SocketAddr {
+        address(self.host(drive).id())
     }
 
     /// Returns the gateways through which clients reach the host of `node`, one per core. There are
     /// none if the host is down.
     #[must_use]
-    pub fn gateways(&self, node: u16) -> Vec<Gateway<SimEnv>> {
-        let host = self.host(node);
+    pub fn gateways(&self, drive: u16) -> Vec<PgClient<SimEnv>> {
+        let host = self.host(drive);
         if host.has_several_drives() {
             return host.gateways();
         }
-        self.routers(node).iter().map(Router::gateway).collect()
+        self.routers(drive).iter().map(Router::gateway).collect()
     }
 
     /// Returns the transports of the host of `node`, one per core.
     #[must_use]
-    pub fn transports(&self, node: u16) -> Vec<Transport<SimEnv>> {
-        self.host(node).process().iter().flat_map(|it| &it.cores).map(|it| it.transport.clone()).collect()
+    pub fn transports(&self, drive: u16) -> Vec<Transport<SimEnv>> {
+        self.host(drive).process().iter().flat_map(|it| &it.cores).map(|it| it.transport.clone()).collect()
     }
 
     /// Starts a node, and first the process of its host if that is not running. Returns early if
@@ -198,27 +198,28 @@ impl SimCluster {
     ///
     /// # Panics
     /// When its store does not open.
-    pub fn start<'a>(self: &'a Rc<Self>, node: u16) -> LocalBoxFuture<'a, ()> {
+    pub fn start<'a>(self: &'a Rc<Self>, drive: u16) -> LocalBoxFuture<'a, ()> {
         // With a boxed future, the tasks of a node are compiled only in this crate.
         Box::pin(async move {
-            let host = self.host(node);
+            let host = self.host(drive);
             if host.process().is_none() {
-                self.until_receives_maps(node).await;
+                self.until_receives_maps(drive).await;
             }
             let process = host.process().unwrap_or_else(|| self.start_process(host));
-            race(process.ended.notified(), self.start_drive(node, &process)).await;
+            race(process.ended.notified(), self.start_drive(drive, &process)).await;
         })
     }
 
     /// Starts the drives on the host of `node` concurrently. A drive that has been removed, or is
     /// being removed from a host that has others, stays down.
-    pub async fn start_host(self: &Rc<Self>, node: u16) {
-        let host = self.host(node);
-        let is_replaced = |node: u16| {
-            host.has_several_drives() && self.map.borrow().nodes[&NodeId(node)].state == NodeState::Leaving
+    pub async fn start_host(self: &Rc<Self>, drive: u16) {
+        let host = self.host(drive);
+        let is_replaced = |drive: u16| {
+            host.has_several_drives()
+                && self.map.borrow().drives[&DriveId(drive)].state == DriveState::Leaving
         };
-        let drives = host.nodes.clone().filter(|node| self.has(*node) && !is_replaced(*node));
-        join_all(drives.map(|node| self.start(node))).await;
+        let drives = host.drives.clone().filter(|drive| self.has(*drive) && !is_replaced(*drive));
+        join_all(drives.map(|drive| self.start(drive))).await;
     }
 
     fn start_process(&self, host: &SimHost) -> Rc<Process> {
@@ -235,7 +236,7 @@ impl SimCluster {
                 let cache = Rc::new(RefCell::new(BodyCache::new(0)));
                 let options =
                     GatewayOptions { cache, transfer_bytes: memory_bytes, erasure: self.erasure.get() };
-                Gateway::for_host(env.clone(), transport.clone(), options)
+                PgClient::for_host(env.clone(), transport.clone(), options)
             });
             HostCore { env, transport, gateway }
         };
@@ -246,32 +247,32 @@ impl SimCluster {
         process
     }
 
-    async fn start_drive(self: &Rc<Self>, node: u16, process: &Rc<Process>) {
-        let (nth, host) = (usize::from(node) - 1, self.host(node));
-        self.until_receives_maps(node).await;
+    async fn start_drive(self: &Rc<Self>, drive: u16, process: &Rc<Process>) {
+        let (nth, host) = (usize::from(drive) - 1, self.host(drive));
+        self.until_receives_maps(drive).await;
         let incarnation = self.incarnations[nth].borrow().number + 1;
-        if incarnation > 1 && !self.has(node) {
+        if incarnation > 1 && !self.has(drive) {
             // The node was removed while it waited for the control plane, which would now reject
             // it.
             return;
         }
-        let shards = self.cores(node);
+        let shards = self.cores(drive);
         let first_core =
             if host.has_several_drives() { self.world.rng(|rng| rng.below(host.cores.into())) } else { 0 };
         let core_of = |shard| CoreId((first_core as u16 + shard) % host.cores);
         let placement: Vec<CoreId> = (0..shards).map(core_of).collect();
-        process.cores.iter().for_each(|core| core.transport.place(NodeId(node), placement.clone()));
+        process.cores.iter().for_each(|core| core.transport.place(DriveId(drive), placement.clone()));
         self.incarnations[nth].replace(Incarnation { number: incarnation, placement: placement.clone() });
         self.last_heartbeat_ns[nth].set(self.world.now_ns());
-        let known = self.map.borrow().nodes.get(&NodeId(node)).cloned();
+        let known = self.map.borrow().drives.get(&DriveId(drive)).cloned();
         if known.as_ref().is_none_or(|it| (it.incarnation, it.process_id) != (incarnation, process.id)) {
-            let known = known.unwrap_or_else(|| host.new_node(node, shards, NodeState::Active));
+            let known = known.unwrap_or_else(|| host.new_drive(drive, shards, DriveState::Active));
             let entry =
-                NodeEntry { incarnation, process_id: process.id, is_up: true, is_slow: false, ..known };
-            self.change(&MapChange::RegisterNode(NodeId(node), entry));
+                DriveEntry { incarnation, process_id: process.id, is_up: true, is_slow: false, ..known };
+            self.change(&MapChange::RegisterDrive(DriveId(drive), entry));
         }
         let me = ClusterOptions {
-            node: NodeId(node),
+            drive: DriveId(drive),
             incarnation,
             is_new: incarnation == 1,
             frames_at_start: 0,
@@ -287,60 +288,60 @@ impl SimCluster {
             ClusterJoin { transport: core.transport.clone(), me, map: map.clone() }
         };
         let machine =
-            Machine { node: host.id(), joining: Some(Rc::new(joining)), ..self.machines[nth].clone() };
+            Machine { drive: host.id(), joining: Some(Rc::new(joining)), ..self.machines[nth].clone() };
         let config = StoreConfig { cores: shards, ..self.config };
         let up = drive::open(machine, config).await.expect("the node comes up");
-        up.routers.iter().for_each(|router| self.start_jobs(node, router));
+        up.routers.iter().for_each(|router| self.start_jobs(drive, router));
         *self.up[nth].borrow_mut() = Some(up);
-        self.deliver_map(node);
+        self.deliver_map(drive);
     }
 
-    fn start_jobs(self: &Rc<Self>, node: u16, router: &Router<SimEnv>) {
+    fn start_jobs(self: &Rc<Self>, drive: u16, router: &Router<SimEnv>) {
         let period_ns = if self.scrubs.get() { 0 } else { SCRUB_NS };
         let scrubbing = ScrubConfig { deep_ns: period_ns, shallow_ns: period_ns, ..ScrubConfig::default() };
         self.receiver.borrow().iter().for_each(|receiver| receiver.attach(router));
         router.engine().rewrapping().set_key_fence(self.key_fence.borrow().clone());
         Maintenance::new(router.clone()).start(scrubbing);
-        router.env().spawn(self.clone().report(node, router.clone()));
-        router.env().spawn(self.clone().report_sync(node, router.clone()));
+        router.env().spawn(self.clone().report(drive, router.clone()));
+        router.env().spawn(self.clone().report_sync(drive, router.clone()));
         let erasure = ErasureMaintenance::start(router, self.erasure.get()).expect("it joined");
-        router.env().spawn(self.clone().report_erasure(node, erasure));
+        router.env().spawn(self.clone().report_erasure(drive, erasure));
     }
 
     /// Kills the process of the host of `node`, or cuts its power.
-    pub fn kill(self: &Rc<Self>, node: u16, is_power_cut: bool) {
-        let host = self.host(node);
+    pub fn kill(self: &Rc<Self>, drive: u16, is_power_cut: bool) {
+        let host = self.host(drive);
         // The checker must see what is durable on the nodes before they go down.
         self.check();
-        host.nodes.clone().for_each(|node| drop(self.up[usize::from(node) - 1].take()));
+        host.drives.clone().for_each(|drive| drop(self.up[usize::from(drive) - 1].take()));
         host.process.take().inspect(|process| process.ended.notify_all());
         self.world.kill(host.id());
         self.network.leave(address(host.id()));
         let end = if is_power_cut { SimDisk::power_cut } else { SimDisk::process_kill };
-        host.nodes.clone().flat_map(|node| self.disks(node)).for_each(end);
+        host.drives.clone().flat_map(|drive| self.disks(drive)).for_each(end);
     }
 
     /// Stops a running node as its host does when the drive fails, and proposes the report of that
     /// stop. The node may be started again at once. Returns `false` if the process was killed
     /// first.
-    pub async fn stop(self: &Rc<Self>, node: u16) -> bool {
-        let nth = usize::from(node) - 1;
-        let process = self.host(node).process().expect("the node is up");
-        let (shards, incarnation) = (self.node(node), self.incarnations[nth].borrow().clone());
+    pub async fn stop(self: &Rc<Self>, drive: u16) -> bool {
+        let nth = usize::from(drive) - 1;
+        let process = self.host(drive).process().expect("the node is up");
+        let (shards, incarnation) = (self.drive(drive), self.incarnations[nth].borrow().clone());
         let delay_ns_max = self.world.rng(|rng| *rng.pick(&FENCE_DELAYS_NS_MAX));
-        let fences = process.cores.iter().map(|core| core.fence(node, &shards, &incarnation, delay_ns_max));
+        let fences = process.cores.iter().map(|core| core.fence(drive, &shards, &incarnation, delay_ns_max));
         let Either::Second(active) = race(process.ended.notified(), join_all(fences)).await else {
             return false;
         };
         self.check();
         drop(self.up[nth].take());
         // The drain: each write that was submitted before the fence has now landed, or never will.
-        self.disks(node).iter().for_each(SimDisk::process_kill);
-        let (nodes, active) = (self.clone(), active.concat());
-        let stopped = MapChange::Stopped { node: NodeId(node), incarnation: incarnation.number, active };
+        self.disks(drive).iter().for_each(SimDisk::process_kill);
+        let (cluster, active) = (self.clone(), active.concat());
+        let stopped = MapChange::Stopped { drive: DriveId(drive), incarnation: incarnation.number, active };
         self.world.spawn(async move {
-            nodes.until_receives_maps(node).await;
-            nodes.commit_unless_outdated(&stopped).await;
+            cluster.until_receives_maps(drive).await;
+            cluster.commit_unless_outdated(&stopped).await;
         });
         true
     }
@@ -350,8 +351,8 @@ impl HostCore {
     /// Fences the shards that `node` has on this core, after a random delay.
     async fn fence(
         &self,
-        node: u16,
-        shards: &Node,
+        drive: u16,
+        shards: &Drive,
         incarnation: &Incarnation,
         delay_ns_max: u64,
     ) -> Vec<(PgId, Epoch)> {
@@ -361,7 +362,7 @@ impl HostCore {
         let (env, transport) = (self.env.clone(), self.transport.clone());
         let fencing = self.env.run(async move {
             env.sleep(env.random() % delay_ns_max).await;
-            let active = stria_drive::fence(&transport, NodeId(node), &own);
+            let active = stria_drive::fence(&transport, DriveId(drive), &own);
             own.iter().for_each(|router| router.env().cancel());
             active
         });

@@ -8,9 +8,9 @@ use std::cell::{Cell, RefCell};
 use stria_base::PgId;
 use stria_env::sync::Notify;
 use stria_pg::peering::{PeeringState, Role, epoch_of, seq_of};
-use stria_placement::{ClusterMap, NodeId, PgMapping};
+use stria_placement::{ClusterMap, DriveId, PgMapping};
 
-use crate::drive::Node;
+use crate::drive::Drive;
 
 /// The protocol phase of one replica, without its position in the log.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -32,7 +32,7 @@ struct Seen {
 /// Everything observed about one PG so far.
 struct History {
     /// The replica on each node, starting with node 1.
-    nodes: Vec<Seen>,
+    drives: Vec<Seen>,
     /// The highest commit point seen on any node.
     committed: u64,
     /// A lower bound of the last record whose write was acknowledged.
@@ -49,9 +49,9 @@ pub(crate) struct InvariantChecker {
 }
 
 impl InvariantChecker {
-    pub fn new(nodes: usize, pg_count: u16) -> Self {
+    pub fn new(drives: usize, pg_count: u16) -> Self {
         let history = || History {
-            nodes: vec![Seen::default(); nodes],
+            drives: vec![Seen::default(); drives],
             committed: 0,
             acknowledged: 0,
             active_epoch: 0,
@@ -65,9 +65,9 @@ impl InvariantChecker {
     /// Waits until a node sees a new epoch of `pg`, activates it, or starts or ends a backfill.
     /// Returns that node.
     pub(crate) async fn next_phase_change(&self, pg: PgId) -> u16 {
-        let (turned, node) = &self.turns[usize::from(pg.0)];
+        let (turned, drive) = &self.turns[usize::from(pg.0)];
         turned.notified().await;
-        node.get()
+        drive.get()
     }
 
     /// Returns a lower bound of the record of a write to `pg` that begins now.
@@ -85,17 +85,17 @@ impl InvariantChecker {
     ///
     /// # Errors
     /// A description of the violated invariant.
-    pub(crate) fn check(&self, map: &ClusterMap, nodes: &[RefCell<Option<Node>>]) -> Result<(), String> {
-        for ((pg, history), (turned, last_node)) in (0..).map(PgId).zip(&self.pgs).zip(&self.turns) {
+    pub(crate) fn check(&self, map: &ClusterMap, drives: &[RefCell<Option<Drive>>]) -> Result<(), String> {
+        for ((pg, history), (turned, last_drive)) in (0..).map(PgId).zip(&self.pgs).zip(&self.turns) {
             let mut history = history.borrow_mut();
             let broken = |what| format!("placement group {}: {what}", pg.0);
-            for (id, node) in (1..).map(NodeId).zip(nodes) {
-                let Some(node) = &*node.borrow() else { continue };
+            for (id, drive) in (1..).map(DriveId).zip(drives) {
+                let Some(drive) = &*drive.borrow() else { continue };
                 let cluster =
-                    node.routers[usize::from(pg.owner(node.cores()).0)].cluster().expect("it joined");
-                let incarnation = map.nodes[&id].incarnation;
+                    drive.routers[usize::from(pg.owner(drive.cores()).0)].cluster().expect("it joined");
+                let incarnation = map.drives[&id].incarnation;
                 if cluster.inspect(pg, |group| history.see(id, incarnation, group)).map_err(broken)? {
-                    last_node.set(id.0);
+                    last_drive.set(id.0);
                     turned.notify_all();
                 }
             }
@@ -108,17 +108,17 @@ impl InvariantChecker {
 
 impl History {
     /// Records and checks the state of one replica. Returns whether its phase has changed.
-    fn see(&mut self, id: NodeId, incarnation: u64, group: &PeeringState) -> Result<bool, String> {
-        let (node, entry, log) = (id.0, group.mapping(), group.history());
+    fn see(&mut self, id: DriveId, incarnation: u64, group: &PeeringState) -> Result<bool, String> {
+        let (drive, entry, log) = (id.0, group.mapping(), group.history());
         let epoch = entry.epoch;
         if group.role() != Role::Replica && (entry.primary, entry.incarnation) != (id, incarnation) {
             return Err(format!(
-                "epoch {epoch} has a second primary: incarnation {incarnation} of node {node}"
+                "epoch {epoch} has a second primary: incarnation {incarnation} of node {drive}"
             ));
         }
         if group.has_lease() && epoch < self.active_epoch {
             return Err(format!(
-                "node {node} serves epoch {epoch} after epoch {} became active",
+                "node {drive} serves epoch {epoch} after epoch {} became active",
                 self.active_epoch
             ));
         }
@@ -127,7 +127,7 @@ impl History {
             !log.contains(record) && (0..=epoch_of(record)).any(|epoch| log.contains(seq_of(epoch, 0)))
         };
         if group.role().is_replicating() && epoch > epoch_of(self.committed) && lacks(self.committed) {
-            return Err(format!("node {node} begins epoch {epoch} without record {:x}", self.committed));
+            return Err(format!("node {drive} begins epoch {epoch} without record {:x}", self.committed));
         }
         self.committed = self.committed.max(group.committed());
         let is_active = group.role() == Role::Active;
@@ -141,15 +141,15 @@ impl History {
             is_complete: group.is_complete(),
         };
         // An unconfirmed node may lack what it had flushed; a confirmed one has to have it back.
-        let acknowledged = if group.is_confirmed() { 0 } else { self.nodes[usize::from(node) - 1].flushed };
+        let acknowledged = if group.is_confirmed() { 0 } else { self.drives[usize::from(drive) - 1].flushed };
         let seen = Seen { phase, flushed: group.progress().matched(id).max(acknowledged) };
-        Ok(std::mem::replace(&mut self.nodes[usize::from(node) - 1], seen).phase != phase)
+        Ok(std::mem::replace(&mut self.drives[usize::from(drive) - 1], seen).phase != phase)
     }
 
     /// Checks that every acknowledged write is durable on each replica that the tolerance counts.
     fn is_on_replicas_in_sync(&self, map: &ClusterMap, pg: PgId) -> Result<(), String> {
         let replicas = &map.mapping(pg).expect("all have one").last_acting;
-        let lacks = |id: &&NodeId| self.nodes[usize::from(id.0) - 1].flushed < self.acknowledged;
+        let lacks = |id: &&DriveId| self.drives[usize::from(id.0) - 1].flushed < self.acknowledged;
         match replicas.iter().filter(lacks).find(|id| map.sync.is_in_sync(**id)) {
             Some(id) => Err(format!("node {id} is in sync without record {:x}", self.acknowledged)),
             None => Ok(()),
@@ -159,7 +159,7 @@ impl History {
     /// Checks that every committed record is durable on a majority of the replicas that the next
     /// primary would fence.
     fn is_found_by_next_primary(&self, entry: &PgMapping) -> Result<(), String> {
-        let has_all = |id: &&NodeId| self.nodes[usize::from(id.0) - 1].flushed >= self.committed;
+        let has_all = |id: &&DriveId| self.drives[usize::from(id.0) - 1].flushed >= self.committed;
         match entry.last_acting.iter().filter(has_all).count() {
             copies if copies > entry.last_acting.len() / 2 => Ok(()),
             copies => Err(format!(

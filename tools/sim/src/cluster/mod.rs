@@ -31,7 +31,7 @@ use stria_base::{PgId, VolumeId};
 use stria_env::{Env, sync::Notify};
 use stria_pg::{ErasureMaintenance, ErasureOptions, Router};
 use stria_placement::{
-    ClusterMap, MapChange, NodeId, NodeState, RebalanceLimits, apply_report, initial_mappings, plan_changes,
+    ClusterMap, DriveId, DriveState, MapChange, RebalanceLimits, apply_report, initial_mappings, plan_changes,
 };
 use stria_store::{Store, StoreConfig};
 
@@ -41,7 +41,7 @@ use self::{
     invariants::InvariantChecker,
 };
 use crate::{
-    drive::{Machine, Node},
+    drive::{Drive, Machine},
     store::Outcome,
     world::{Faults, SimDisk, SimEnv, SimNetwork, World},
 };
@@ -98,7 +98,7 @@ pub struct SimCluster {
     machines: Vec<Machine>,
     /// The latest committed cluster map.
     pub map: RefCell<Arc<ClusterMap>>,
-    up: Vec<RefCell<Option<Node>>>,
+    up: Vec<RefCell<Option<Drive>>>,
     /// The last incarnation of each node. Its number is 0 before the first start.
     incarnations: Vec<RefCell<Incarnation>>,
     reachability: Vec<Cell<Reachability>>,
@@ -117,7 +117,7 @@ pub struct SimCluster {
     /// Whether the invariants are checked. They do not hold once a record's only copy is destroyed.
     pub checks_invariants: Cell<bool>,
     /// A node whose WAL a test has corrupted, so that it may have lost fragments.
-    pub corrupted_node: Cell<Option<u16>>,
+    pub corrupted_drive: Cell<Option<u16>>,
     /// Whether heartbeats include the WAL flush latency, from which the supervisor detects slow and
     /// hung drives.
     pub reports_flush_latency: Cell<bool>,
@@ -136,8 +136,8 @@ pub struct SimCluster {
 
 /// Returns the peer address of the host whose first node is `node`.
 #[must_use]
-pub fn address(node: u16) -> SocketAddr {
-    ([10, 0, 0, node as u8], 7000).into()
+pub fn address(drive: u16) -> SocketAddr {
+    ([10, 0, 0, drive as u8], 7000).into()
 }
 
 impl SimCluster {
@@ -145,7 +145,7 @@ impl SimCluster {
     /// other machines join when they are started. Each is a host with one drive, and has one core
     /// per volume. No node is running yet.
     #[must_use]
-    pub fn new(machines: Vec<Machine>, config: StoreConfig, states: &[NodeState]) -> Rc<Self> {
+    pub fn new(machines: Vec<Machine>, config: StoreConfig, states: &[DriveState]) -> Rc<Self> {
         let layout = |machine: &Machine| HostLayout { cores: machine.cores(), drives: 1 };
         let layouts: Vec<_> = machines.iter().map(layout).collect();
         Self::on_hosts(machines, &layouts, config, states)
@@ -156,18 +156,18 @@ impl SimCluster {
         machines: Vec<Machine>,
         layouts: &[HostLayout],
         config: StoreConfig,
-        states: &[NodeState],
+        states: &[DriveState],
     ) -> Rc<Self> {
         let (world, hosts) = (machines[0].world.clone(), SimHost::all(layouts));
         let mut map = ClusterMap::default();
-        let drives = hosts.iter().flat_map(|host| host.nodes.clone().map(move |node| (host, node)));
-        for ((host, node), state) in drives.zip(states) {
-            let new = host.new_node(node, machines[usize::from(node) - 1].cores(), *state);
-            map = map.apply(&MapChange::RegisterNode(NodeId(node), new)).expect("a new node");
+        let drives = hosts.iter().flat_map(|host| host.drives.clone().map(move |drive| (host, drive)));
+        for ((host, drive), state) in drives.zip(states) {
+            let new = host.new_drive(drive, machines[usize::from(drive) - 1].cores(), *state);
+            map = map.apply(&MapChange::RegisterDrive(DriveId(drive), new)).expect("a new node");
         }
         let entries = initial_mappings(&map, config.pg_count);
         let map = map.apply(&MapChange::SetMappings(entries)).expect("never refused");
-        let nodes = Rc::new(Self {
+        let cluster = Rc::new(Self {
             network: SimNetwork::new(world.clone()),
             config,
             log_bytes_max: Cell::new(world.rng(|rng| *rng.pick(&[4 << 10, 64 << 10, 64 << 10]))),
@@ -176,7 +176,7 @@ impl SimCluster {
             key_fence: RefCell::default(),
             scrubs: Cell::new(true),
             checks_invariants: Cell::new(true),
-            corrupted_node: Cell::new(None),
+            corrupted_drive: Cell::new(None),
             reports_flush_latency: Cell::new(true),
             cuts_heartbeats: Cell::new(true),
             hold_down: Cell::default(),
@@ -193,15 +193,16 @@ impl SimCluster {
             machines,
             map: RefCell::new(Arc::new(map)),
         });
-        nodes.world.spawn(nodes.clone().supervise());
-        let (watched, due_ns) = (Rc::downgrade(&nodes), Cell::new(0));
-        nodes.world.watch(move || {
-            if let Some(nodes) = watched.upgrade().filter(|nodes| nodes.world.now_ns() >= due_ns.get()) {
-                due_ns.set(nodes.world.now_ns() + CHECK_INTERVAL_NS);
-                nodes.check();
+        cluster.world.spawn(cluster.clone().supervise());
+        let (watched, due_ns) = (Rc::downgrade(&cluster), Cell::new(0));
+        cluster.world.watch(move || {
+            if let Some(cluster) = watched.upgrade().filter(|cluster| cluster.world.now_ns() >= due_ns.get())
+            {
+                due_ns.set(cluster.world.now_ns() + CHECK_INTERVAL_NS);
+                cluster.check();
             }
         });
-        nodes
+        cluster
     }
 
     /// Checks the invariants of the protocol.
@@ -230,8 +231,8 @@ impl SimCluster {
 
     /// Number of shards of a node.
     #[must_use]
-    pub fn cores(&self, node: u16) -> u16 {
-        self.machines[usize::from(node) - 1].cores()
+    pub fn cores(&self, drive: u16) -> u16 {
+        self.machines[usize::from(drive) - 1].cores()
     }
 
     /// Whether every PG has three members, and no node is being removed.
@@ -239,13 +240,17 @@ impl SimCluster {
     pub fn is_fully_redundant(&self) -> bool {
         let map = self.map.borrow();
         map.pgs.iter().all(|entry| entry.acting.len() == 3)
-            && map.nodes.values().all(|node| node.state != NodeState::Leaving)
+            && map.drives.values().all(|drive| drive.state != DriveState::Leaving)
     }
 
     /// Returns the routers of a node's cores, or none if it is down.
     #[must_use]
-    pub fn routers(&self, node: u16) -> Vec<Router<SimEnv>> {
-        self.up[usize::from(node) - 1].borrow().as_ref().map(|node| node.routers.clone()).unwrap_or_default()
+    pub fn routers(&self, drive: u16) -> Vec<Router<SimEnv>> {
+        self.up[usize::from(drive) - 1]
+            .borrow()
+            .as_ref()
+            .map(|drive| drive.routers.clone())
+            .unwrap_or_default()
     }
 
     /// Returns a running node.
@@ -253,17 +258,17 @@ impl SimCluster {
     /// # Panics
     /// If it is down.
     #[must_use]
-    pub fn node(&self, node: u16) -> Node {
-        self.up[usize::from(node) - 1].borrow().clone().expect("the node is up")
+    pub fn drive(&self, drive: u16) -> Drive {
+        self.up[usize::from(drive) - 1].borrow().clone().expect("the node is up")
     }
 
     /// Forwards the PG reports of one core to the control plane.
-    async fn report(self: Rc<Self>, node: u16, router: Router<SimEnv>) {
+    async fn report(self: Rc<Self>, drive: u16, router: Router<SimEnv>) {
         let cluster = router.cluster().expect("it joined");
         loop {
-            self.until_receives_maps(node).await;
+            self.until_receives_maps(drive).await;
             let progress = cluster.next_reports().await;
-            if !self.reachability[usize::from(node) - 1].get().receives_maps {
+            if !self.reachability[usize::from(drive) - 1].get().receives_maps {
                 continue;
             }
             let map = self.map.borrow().clone();
@@ -275,28 +280,28 @@ impl SimCluster {
     }
 
     /// Forwards one core's reports about lagging and rejoining nodes to the control plane.
-    async fn report_sync(self: Rc<Self>, node: u16, router: Router<SimEnv>) {
+    async fn report_sync(self: Rc<Self>, drive: u16, router: Router<SimEnv>) {
         let cluster = router.cluster().expect("it joined");
         loop {
             let change = MapChange::ReportSync(cluster.next_sync_report().await);
-            self.until_receives_maps(node).await;
+            self.until_receives_maps(drive).await;
             self.commit_unless_outdated(&change).await;
         }
     }
 
     /// Forwards the progress of one core's erasure maintenance to the control plane.
-    async fn report_erasure(self: Rc<Self>, node: u16, erasure: Rc<ErasureMaintenance<SimEnv>>) {
+    async fn report_erasure(self: Rc<Self>, drive: u16, erasure: Rc<ErasureMaintenance<SimEnv>>) {
         loop {
             let changes = erasure.next_changes().await;
-            self.until_receives_maps(node).await;
+            self.until_receives_maps(drive).await;
             changes.iter().for_each(|change| self.change(change));
         }
     }
 
     /// Cuts or heals the inbound connections of a node's host, and with `both_ways` its outbound
     /// ones too.
-    pub fn cut_links(&self, node: u16, is_cut: bool, both_ways: bool) {
-        let (here, all) = (self.address(node), self.hosts.iter().map(|host| address(host.id())));
+    pub fn cut_links(&self, drive: u16, is_cut: bool, both_ways: bool) {
+        let (here, all) = (self.address(drive), self.hosts.iter().map(|host| address(host.id())));
         for there in all.filter(|there| *there != here) {
             let ways = [(there, here), (here, there)];
             for (from, to) in ways.into_iter().take(1 + usize::from(both_ways)) {
@@ -306,8 +311,8 @@ impl SimCluster {
     }
 
     /// Sets the connectivity between a node and the control plane.
-    pub fn set_reachability(&self, node: u16, reachability: Reachability) {
-        let nth = usize::from(node) - 1;
+    pub fn set_reachability(&self, drive: u16, reachability: Reachability) {
+        let nth = usize::from(drive) - 1;
         if reachability.receives_maps && !self.reachability[nth].replace(reachability).receives_maps {
             let late_ns = self.world.rng(|rng| rng.below(RECONNECT_NS_MAX));
             self.reached_ns[nth].set(self.world.now_ns() + late_ns);
@@ -317,15 +322,15 @@ impl SimCluster {
     }
 
     /// Makes the heartbeat of an unreachable node time out at once.
-    pub fn expire_heartbeat(&self, node: u16) {
-        self.last_heartbeat_ns[usize::from(node) - 1].set(0);
+    pub fn expire_heartbeat(&self, drive: u16) {
+        self.last_heartbeat_ns[usize::from(drive) - 1].set(0);
     }
 
     /// Waits until a node can receive maps.
-    async fn until_receives_maps(&self, node: u16) {
+    async fn until_receives_maps(&self, drive: u16) {
         loop {
             let reachability_changed = self.reachability_changed.notified();
-            let nth = usize::from(node) - 1;
+            let nth = usize::from(drive) - 1;
             match self.reachability[nth].get().receives_maps {
                 true if self.world.now_ns() >= self.reached_ns[nth].get() => return,
                 true => self.world.sleep_until(self.reached_ns[nth].get()).await,
@@ -351,31 +356,31 @@ impl SimCluster {
     }
 
     /// Multiplies the latency of a node's drives by `times`.
-    pub fn slow_down(&self, node: u16, times: u64) {
+    pub fn slow_down(&self, drive: u16, times: u64) {
         let faults = Faults { slow_times: times, ..Faults::default() };
-        self.disks(node).iter().for_each(|disk| disk.set_faults(faults));
+        self.disks(drive).iter().for_each(|disk| disk.set_faults(faults));
     }
 
     /// Makes the I/O of a node hang, or lets it complete.
-    pub fn set_hung(&self, node: u16, is_hung: bool) {
-        self.disks(node).iter().for_each(|disk| disk.set_hung(is_hung));
+    pub fn set_hung(&self, drive: u16, is_hung: bool) {
+        self.disks(drive).iter().for_each(|disk| disk.set_hung(is_hung));
     }
 
-    fn disks(&self, node: u16) -> &[SimDisk] {
-        &self.machines[usize::from(node) - 1].disks
+    fn disks(&self, drive: u16) -> &[SimDisk] {
+        &self.machines[usize::from(drive) - 1].disks
     }
 
     /// Returns the drive of a node that holds `volume`.
     #[must_use]
-    pub fn disk(&self, node: u16, volume: VolumeId) -> &SimDisk {
-        &self.disks(node)[usize::from(volume.0)]
+    pub fn disk(&self, drive: u16, volume: VolumeId) -> &SimDisk {
+        &self.disks(drive)[usize::from(volume.0)]
     }
 
     /// Sets or clears a node's slow flag in the map, which moves its primaries away or back.
-    pub fn mark_slow(self: &Rc<Self>, node: u16, is_slow: bool) {
-        let node = NodeId(node);
-        let incarnation = self.map.borrow().nodes[&node].incarnation;
-        let change = MapChange::SetSlow { node, incarnation, is_slow };
+    pub fn mark_slow(self: &Rc<Self>, drive: u16, is_slow: bool) {
+        let drive = DriveId(drive);
+        let incarnation = self.map.borrow().drives[&drive].incarnation;
+        let change = MapChange::SetSlow { drive, incarnation, is_slow };
         // The change is rejected if the node has stopped.
         if self.map.borrow().apply(&change).is_ok() {
             self.change(&change);
@@ -385,7 +390,7 @@ impl SimCluster {
     /// Returns the size of the largest in-memory PG log on any running core, in bytes.
     #[must_use]
     pub fn log_bytes(&self) -> u64 {
-        let routers = (1..=self.count()).flat_map(|node| self.routers(node));
+        let routers = (1..=self.count()).flat_map(|drive| self.routers(drive));
         routers.filter_map(|router| Some(router.cluster()?.lag().log_bytes)).max().unwrap_or(0)
     }
 
@@ -393,34 +398,34 @@ impl SimCluster {
     pub fn change(self: &Rc<Self>, change: &MapChange) {
         let mut map = self.map.borrow().apply(change).expect("the change fits");
         let leaving =
-            map.nodes.iter().filter(|(_, node)| node.state == NodeState::Leaving).map(|(id, _)| *id);
+            map.drives.iter().filter(|(_, drive)| drive.state == DriveState::Leaving).map(|(id, _)| *id);
         for id in leaving.collect::<Vec<_>>() {
             // This is rejected while the node still stores PGs.
-            if let Ok(without) = map.apply(&MapChange::SetState(id, NodeState::Removed)) {
+            if let Ok(without) = map.apply(&MapChange::SetState(id, DriveState::Removed)) {
                 map = without;
             }
         }
         *self.map.borrow_mut() = Arc::new(map);
-        (1..=self.count()).for_each(|node| self.deliver_map(node));
+        (1..=self.count()).for_each(|drive| self.deliver_map(drive));
     }
 
     /// Delivers the newest map to a node, and through it to its host's gateways, after a random
     /// delay.
-    fn deliver_map(self: &Rc<Self>, node: u16) {
-        let nodes = self.clone();
+    fn deliver_map(self: &Rc<Self>, drive: u16) {
+        let cluster = self.clone();
         self.world.spawn(async move {
             loop {
-                nodes.until_receives_maps(node).await;
-                let late_ns = nodes.world.rng(|rng| rng.below(MAP_DELAY_NS_MAX));
-                nodes.world.sleep_until(nodes.world.now_ns() + late_ns).await;
-                if nodes.reachability[usize::from(node) - 1].get().receives_maps {
+                cluster.until_receives_maps(drive).await;
+                let late_ns = cluster.world.rng(|rng| rng.below(MAP_DELAY_NS_MAX));
+                cluster.world.sleep_until(cluster.world.now_ns() + late_ns).await;
+                if cluster.reachability[usize::from(drive) - 1].get().receives_maps {
                     break;
                 }
             }
-            let map = nodes.map.borrow().clone();
-            for router in nodes.routers(node).iter().filter(|it| !it.env().scope().is_cancelled()) {
+            let map = cluster.map.borrow().clone();
+            for router in cluster.routers(drive).iter().filter(|it| !it.env().scope().is_cancelled()) {
                 router.cluster().expect("it joined").on_map(map.clone());
-                nodes.host(node).gateways().iter().for_each(|gateway| gateway.on_map(&map));
+                cluster.host(drive).gateways().iter().for_each(|gateway| gateway.on_map(&map));
             }
         });
     }
@@ -428,32 +433,32 @@ impl SimCluster {
     /// Returns a random member of the cluster, which may be down.
     #[must_use]
     pub fn any(&self) -> u16 {
-        let all: Vec<u16> = (1..=self.count()).filter(|node| self.has(*node)).collect();
+        let all: Vec<u16> = (1..=self.count()).filter(|drive| self.has(*drive)).collect();
         self.world.rng(|rng| *rng.pick(&all))
     }
 
     /// Whether a node is a member of the cluster. It may be down.
     #[must_use]
-    pub fn has(&self, node: u16) -> bool {
-        self.map.borrow().nodes.get(&NodeId(node)).is_some_and(|node| node.state != NodeState::Removed)
+    pub fn has(&self, drive: u16) -> bool {
+        self.map.borrow().drives.get(&DriveId(drive)).is_some_and(|drive| drive.state != DriveState::Removed)
     }
 
     /// Whether a node is a member of the cluster and running.
     #[must_use]
-    pub fn serves(&self, node: u16) -> bool {
-        self.has(node) && self.up[usize::from(node) - 1].borrow().is_some()
+    pub fn serves(&self, drive: u16) -> bool {
+        self.has(drive) && self.up[usize::from(drive) - 1].borrow().is_some()
     }
 
     /// Whether the removal of a node has begun and not ended.
     #[must_use]
-    pub fn is_leaving(&self, node: u16) -> bool {
-        self.map.borrow().nodes.get(&NodeId(node)).is_some_and(|node| node.state == NodeState::Leaving)
+    pub fn is_leaving(&self, drive: u16) -> bool {
+        self.map.borrow().drives.get(&DriveId(drive)).is_some_and(|drive| drive.state == DriveState::Leaving)
     }
 
     /// Whether the map marks every node as up.
     #[must_use]
     pub fn are_all_up(&self) -> bool {
-        self.map.borrow().nodes.values().all(|node| node.is_up)
+        self.map.borrow().drives.values().all(|drive| drive.is_up)
     }
 
     /// Returns the primary of a PG in its newest epoch.
@@ -465,13 +470,13 @@ impl SimCluster {
     /// Returns the acting set of a PG.
     #[must_use]
     pub fn acting(&self, pg: PgId) -> Vec<u16> {
-        self.map.borrow().mapping(pg).expect("all have one").acting.iter().map(|node| node.0).collect()
+        self.map.borrow().mapping(pg).expect("all have one").acting.iter().map(|drive| drive.0).collect()
     }
 
     /// Whether a node is the serving primary of a PG.
     #[must_use]
-    pub fn is_serving(&self, node: u16, pg: PgId) -> bool {
-        let up = self.up[usize::from(node) - 1].borrow();
+    pub fn is_serving(&self, drive: u16, pg: PgId) -> bool {
+        let up = self.up[usize::from(drive) - 1].borrow();
         up.iter().flat_map(|up| &up.routers).any(|router| router.is_serving(pg))
     }
 
@@ -492,27 +497,27 @@ impl SimCluster {
         if map.pgs.iter().any(|entry| moves(entry)) || !plan_changes(&map, REBALANCE_LIMITS).is_empty() {
             return false;
         }
-        let must_rejoin = |(id, node): (&NodeId, &stria_placement::Node)| {
-            node.is_up && !node.is_slow && self.serves(id.0) && !map.sync.is_in_sync(*id)
+        let must_rejoin = |(id, drive): (&DriveId, &stria_placement::Drive)| {
+            drive.is_up && !drive.is_slow && self.serves(id.0) && !map.sync.is_in_sync(*id)
         };
-        if map.nodes.iter().any(must_rejoin) {
+        if map.drives.iter().any(must_rejoin) {
             return false;
         }
         let is_unconfirmed =
-            |node: u16| self.serves(node) && self.node(node).stores.iter().any(Store::has_discarded_tail);
+            |drive: u16| self.serves(drive) && self.drive(drive).stores.iter().any(Store::has_discarded_tail);
         if (1..=self.count()).any(is_unconfirmed) {
             return false;
         }
         (0..self.config.pg_count).map(PgId).all(|pg| {
             let entry = map.mapping(pg).expect("all have one");
             let is_serving = |router: &Router<SimEnv>| router.is_serving(pg);
-            let reached = |node: &NodeId| {
-                let up = self.up[usize::from(node.0) - 1].borrow();
+            let reached = |drive: &DriveId| {
+                let up = self.up[usize::from(drive.0) - 1].borrow();
                 up.as_ref().map(|up| (up.store_of(pg).last_record(pg), up.store_of(pg).is_incomplete(pg)))
             };
             let of_primary = reached(&entry.primary);
             self.routers(entry.primary.0).iter().any(is_serving)
-                && entry.acting.iter().all(|node| reached(node) == of_primary)
+                && entry.acting.iter().all(|drive| reached(drive) == of_primary)
         })
     }
 
@@ -520,12 +525,12 @@ impl SimCluster {
     #[must_use]
     pub fn describe(&self) -> String {
         let mut text = format!("\n{:?}", self.map.borrow().sync);
-        for (node, up) in (1..).zip(&self.up) {
+        for (drive, up) in (1..).zip(&self.up) {
             let stores = up.borrow().as_ref().map(|up| up.stores.clone()).unwrap_or_default();
             for (core, store) in stores.iter().enumerate() {
                 let stats = store.stats();
                 text += &format!(
-                    "\nnode {node}, core {core}: {} rows, {} of {} bytes free, {} WAL segments with {} live bytes",
+                    "\nnode {drive}, core {core}: {} rows, {} of {} bytes free, {} WAL segments with {} live bytes",
                     stats.rows,
                     stats.free_bytes,
                     stats.volume_bytes,
@@ -536,15 +541,15 @@ impl SimCluster {
         }
         for pg in (0..self.config.pg_count).map(PgId) {
             text += &format!("\nplacement group {}: {:?}", pg.0, self.map.borrow().mapping(pg));
-            for node in 1..=self.count() {
-                let routers = self.routers(node);
-                let cores = self.machines[usize::from(node) - 1].cores();
+            for drive in 1..=self.count() {
+                let routers = self.routers(drive);
+                let cores = self.machines[usize::from(drive) - 1].cores();
                 let Some(router) = routers.get(usize::from(pg.owner(cores).0)) else { continue };
                 let state = router
                     .cluster()
                     .map(|cluster| format!("{:?}", cluster.pg_status(pg)))
                     .unwrap_or_default();
-                text += &format!("\n  node {node}: {state}");
+                text += &format!("\n  node {drive}: {state}");
             }
         }
         text

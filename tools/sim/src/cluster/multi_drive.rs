@@ -8,7 +8,7 @@
 use std::{rc::Rc, sync::Arc};
 
 use stria_base::MIB;
-use stria_placement::{ErasureSetting, MapChange, NodeId, NodeState};
+use stria_placement::{DriveId, DriveState, ErasureSetting, MapChange};
 use stria_store::{FlushMethod, StoreConfig, SyncPolicy};
 
 use super::{
@@ -44,10 +44,10 @@ pub struct ClusterLayout {
 
 /// Creates a cluster of stopped nodes. The last host has an additional spare drive, which may join.
 #[must_use]
-pub fn nodes(seed: u64, layout: ClusterLayout) -> Rc<SimCluster> {
+pub fn new_cluster(seed: u64, layout: ClusterLayout) -> Rc<SimCluster> {
     let world = World::new(seed);
     let machine = |_| Machine {
-        node: 0,
+        drive: 0,
         joining: None,
         world: world.clone(),
         disks: (0..world.rng(|rng| 1 + rng.below(layout.shards_max.into())))
@@ -70,19 +70,19 @@ pub fn nodes(seed: u64, layout: ClusterLayout) -> Rc<SimCluster> {
     let count = layout.hosts * layout.host.drives;
     let mut hosts = vec![layout.host; layout.hosts.into()];
     hosts[usize::from(layout.hosts) - 1].drives += 1;
-    let states = vec![NodeState::Active; count.into()];
-    let nodes = SimCluster::on_hosts((0..=count).map(machine).collect(), &hosts, config, &states);
+    let states = vec![DriveState::Active; count.into()];
+    let cluster = SimCluster::on_hosts((0..=count).map(machine).collect(), &hosts, config, &states);
     {
-        let mut map = nodes.map.borrow_mut();
+        let mut map = cluster.map.borrow_mut();
         let policy = &mut Arc::make_mut(&mut map).policy;
         policy.erasure_threshold = erasure::THRESHOLD_BYTES;
         if !layout.is_coded {
             policy.erasure = ErasureSetting::Off;
         }
     }
-    nodes.erasure.set(erasure::OPTIONS);
-    nodes.scrubs.set(false);
-    nodes
+    cluster.erasure.set(erasure::OPTIONS);
+    cluster.scrubs.set(false);
+    cluster
 }
 
 /// Runs one seed, with one round of faults per 50 of `ops`.
@@ -96,37 +96,37 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     let is_coded = seed % 2 == 1;
     let cores = [2, 3, 1, 4][seed as usize / 6 % 4];
     let layout = ClusterLayout { hosts, host: HostLayout { cores, drives }, shards_max: 2, is_coded };
-    let nodes = nodes(seed, layout);
-    let (world, rounds) = (nodes.world.clone(), ops.div_ceil(OPS_PER_ROUND));
+    let cluster = new_cluster(seed, layout);
+    let (world, rounds) = (cluster.world.clone(), ops.div_ceil(OPS_PER_ROUND));
     // This is also the budget for chunks in I/O buffers, beyond which they are copied.
-    nodes.log_bytes_max.set(world.rng(|rng| *rng.pick(&[4 << 10, 64 << 10, 4 << 20])));
-    let acked = world.run(run_faults(nodes, layout, rounds)).expect("it ends");
+    cluster.log_bytes_max.set(world.rng(|rng| *rng.pick(&[4 << 10, 64 << 10, 4 << 20])));
+    let acked = world.run(run_faults(cluster, layout, rounds)).expect("it ends");
     super::finish_run(&world, acked, rounds)
 }
 
-async fn run_faults(nodes: Rc<SimCluster>, layout: ClusterLayout, rounds: u64) -> u64 {
-    let world = nodes.world.clone();
-    for host in &nodes.hosts {
+async fn run_faults(cluster: Rc<SimCluster>, layout: ClusterLayout, rounds: u64) -> u64 {
+    let world = cluster.world.clone();
+    for host in &cluster.hosts {
         let faster_permille = world.rng(|rng| *rng.pick(&[0, 0, 100, -100]));
         world.set_clock(host.id(), Clock { faster_permille, ahead_ms: 0 });
     }
-    erasure::start(&nodes).await;
+    erasure::start(&cluster).await;
     let is_network_bad = layout.hosts > 1 && world.rng(|rng| rng.chance(1, 3));
     if is_network_bad {
-        nodes.network.set_faults(NetFaults { stall_one_in: 1_000, reset_one_in: 3_000, cut_one_in: 0 });
+        cluster.network.set_faults(NetFaults { stall_one_in: 1_000, reset_one_in: 3_000, cut_one_in: 0 });
     }
     let relayed_one_in = if layout.is_coded { 0 } else { world.rng(|rng| *rng.pick(&[0, 0, 0, 100])) };
-    let clients = Clients::new(nodes.clone(), Sizes { extents_one_in: 2, relayed_one_in });
-    let injector = FaultInjector::new(nodes.clone(), clients.clone(), SECOND_NS);
+    let clients = Clients::new(cluster.clone(), Sizes { extents_one_in: 2, relayed_one_in });
+    let injector = FaultInjector::new(cluster.clone(), clients.clone(), SECOND_NS);
     for _ in 0..CLIENTS {
         world.spawn(clients.clone().work(2 * SECOND_NS));
     }
     let replacement_round = world.rng(|rng| rng.below(4 * rounds));
     let mut corrupts = world.rng(|rng| rng.chance(2, 3));
     for round in 0..rounds {
-        sleep(&nodes, world.rng(|rng| rng.below(3 * SECOND_NS))).await;
+        sleep(&cluster, world.rng(|rng| rng.below(3 * SECOND_NS))).await;
         if round == replacement_round {
-            replace_drive(&nodes).await;
+            replace_drive(&cluster).await;
         }
         match world.rng(|rng| rng.below(10)) {
             0 => injector.blackout().await,
@@ -138,17 +138,17 @@ async fn run_faults(nodes: Rc<SimCluster>, layout: ClusterLayout, rounds: u64) -
         }
     }
     drop(injector);
-    erasure::finish(&nodes, clients).await
+    erasure::finish(&cluster, clients).await
 }
 
 /// Stops a drive of the last host permanently, and adds the spare drive to the running process.
-async fn replace_drive(nodes: &Rc<SimCluster>) {
-    erasure::wait_until_repaired(nodes).await;
-    let spare = nodes.count();
-    let first = *nodes.nodes_on_host(spare).start();
-    let failed = first + nodes.world.rng(|rng| rng.below((spare - first).into())) as u16;
-    oplog::record(nodes.world.now_ns(), "drive is replaced", [failed.into(), spare.into(), 0, 0]);
-    nodes.stop(failed).await;
-    nodes.start(spare).await;
-    nodes.change(&MapChange::SetState(NodeId(failed), NodeState::Leaving));
+async fn replace_drive(cluster: &Rc<SimCluster>) {
+    erasure::wait_until_repaired(cluster).await;
+    let spare = cluster.count();
+    let first = *cluster.drives_on_host(spare).start();
+    let failed = first + cluster.world.rng(|rng| rng.below((spare - first).into())) as u16;
+    oplog::record(cluster.world.now_ns(), "drive is replaced", [failed.into(), spare.into(), 0, 0]);
+    cluster.stop(failed).await;
+    cluster.start(spare).await;
+    cluster.change(&MapChange::SetState(DriveId(failed), DriveState::Leaving));
 }

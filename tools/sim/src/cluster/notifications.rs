@@ -15,7 +15,7 @@ use stria_engine::outbox::{
     GetQueues, Job, JobOrder, MaintainQueue, ObjectEvent, OutboxConfig, QueueAction, Task,
 };
 use stria_pg::Router;
-use stria_placement::{MapChange, NodeId, NodeState};
+use stria_placement::{DriveId, DriveState, MapChange};
 
 use super::{
     SimCluster,
@@ -23,7 +23,7 @@ use super::{
     erasure::sleep,
     faults::{CLEAN_SECONDS, FaultInjector},
     rows,
-    workload::{Topology, nodes_of},
+    workload::{Topology, drives_of},
 };
 use crate::{
     outbox::{SimReceiver, notification_target, rules_of, versions},
@@ -63,8 +63,8 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
         _ => Overflow::None,
     };
     let segments = [if overflow == Overflow::Volume { 20 } else { 200 }, 200, 200, 200];
-    let nodes = nodes_of(seed, 1 + seed.is_multiple_of(3) as u16, Topology::Three, segments);
-    nodes.scrubs.set(false);
+    let cluster = drives_of(seed, 1 + seed.is_multiple_of(3) as u16, Topology::Three, segments);
+    cluster.scrubs.set(false);
     let rules = BucketRules {
         pgs: PGS,
         notifications: vec![notification_target(REMOTE.id())],
@@ -75,13 +75,13 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     if overflow == Overflow::Rows {
         config.queue_rows_max = 3 * u64::from(PGS);
     }
-    let receiver = SimReceiver::new(&nodes.world, rules_of(BUCKET, rules), config);
-    nodes.receiver.replace(Some(receiver.clone()));
-    let (world, rounds) = (nodes.world.clone(), ops.div_ceil(OPS_PER_ROUND));
+    let receiver = SimReceiver::new(&cluster.world, rules_of(BUCKET, rules), config);
+    cluster.receiver.replace(Some(receiver.clone()));
+    let (world, rounds) = (cluster.world.clone(), ops.div_ceil(OPS_PER_ROUND));
     let all = async move {
-        let clients = run_faults(&nodes, &receiver, overflow, rounds).await;
-        drain(&nodes).await;
-        let oracle = Oracle::new(&nodes, &receiver, overflow);
+        let clients = run_faults(&cluster, &receiver, overflow, rounds).await;
+        drain(&cluster).await;
+        let oracle = Oracle::new(&cluster, &receiver, overflow);
         for key in 0..KEYS {
             oracle.check_key(&clients, key).await;
         }
@@ -89,8 +89,12 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
             oracle.check_feed().await;
         }
         clients.check_linearizable();
-        assert!(nodes.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", nodes.describe());
-        rows::compare(&nodes, PGS).await;
+        assert!(
+            cluster.wait_until_clean(CLEAN_SECONDS).await,
+            "the cluster is not clean{}",
+            cluster.describe()
+        );
+        rows::compare(&cluster, PGS).await;
         clients.acked.get()
     };
     let acked = world.run(all).expect("it ends");
@@ -99,17 +103,17 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
 
 /// Injects faults under load, and returns the stopped clients once the cluster is clean again.
 async fn run_faults(
-    nodes: &Rc<SimCluster>,
+    cluster: &Rc<SimCluster>,
     receiver: &SimReceiver,
     overflow: Overflow,
     rounds: u64,
 ) -> Rc<Clients> {
-    let world = &nodes.world;
-    for node in 1..nodes.count() {
-        nodes.start(node).await;
+    let world = &cluster.world;
+    for drive in 1..cluster.count() {
+        cluster.start(drive).await;
     }
-    let clients = Clients::new(nodes.clone(), Sizes { extents_one_in: 50, relayed_one_in: 0 });
-    let injector = FaultInjector::new(nodes.clone(), clients.clone(), SECOND_NS / 5);
+    let clients = Clients::new(cluster.clone(), Sizes { extents_one_in: 50, relayed_one_in: 0 });
+    let injector = FaultInjector::new(cluster.clone(), clients.clone(), SECOND_NS / 5);
     if overflow == Overflow::Volume {
         receiver.set_down(world.rng(|rng| rng.chance(1, 2)));
         injector.fill_up().await;
@@ -121,10 +125,10 @@ async fn run_faults(
     for round in 0..rounds {
         receiver.set_down(world.rng(|rng| rng.chance(1, 4)));
         receiver.fault_one_in.set(world.rng(|rng| *rng.pick(&[0, 30, 4])));
-        sleep(nodes, world.rng(|rng| rng.below(3 * SECOND_NS))).await;
+        sleep(cluster, world.rng(|rng| rng.below(3 * SECOND_NS))).await;
         if moves_pgs && round == 1 {
-            nodes.start(nodes.count()).await;
-            nodes.change(&MapChange::SetState(NodeId(nodes.any()), NodeState::Leaving));
+            cluster.start(cluster.count()).await;
+            cluster.change(&MapChange::SetState(DriveId(cluster.any()), DriveState::Leaving));
         }
         match world.rng(|rng| rng.below(8)) {
             0 => injector.blackout().await,
@@ -134,22 +138,22 @@ async fn run_faults(
     }
     receiver.set_down(false);
     receiver.fault_one_in.set(0);
-    nodes.network.heal_all();
+    cluster.network.heal_all();
     drop(injector);
     clients.stop().await;
-    sleep(nodes, SECOND_NS).await;
-    assert!(nodes.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", nodes.describe());
+    sleep(cluster, SECOND_NS).await;
+    assert!(cluster.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", cluster.describe());
     clients
 }
 
 /// Returns the core that owns `pg` on its primary.
-fn owner(nodes: &SimCluster, pg: PgId) -> Router<SimEnv> {
-    let primary = nodes.primary(pg);
-    nodes.routers(primary).swap_remove(usize::from(pg.owner(nodes.cores(primary)).0))
+fn owner(cluster: &SimCluster, pg: PgId) -> Router<SimEnv> {
+    let primary = cluster.primary(pg);
+    cluster.routers(primary).swap_remove(usize::from(pg.owner(cluster.cores(primary)).0))
 }
 
-async fn stored_jobs(nodes: &SimCluster, pg: PgId, destination: &Destination) -> Vec<(JobOrder, Job)> {
-    let (router, part) = (owner(nodes, pg), (pg, destination.queue(BUCKET)));
+async fn stored_jobs(cluster: &SimCluster, pg: PgId, destination: &Destination) -> Vec<(JobOrder, Job)> {
+    let (router, part) = (owner(cluster, pg), (pg, destination.queue(BUCKET)));
     router
         .engine()
         .queues()
@@ -159,25 +163,25 @@ async fn stored_jobs(nodes: &SimCluster, pg: PgId, destination: &Destination) ->
 }
 
 /// Retries the failed jobs, and waits until the queue is empty by its rows and by its counts.
-async fn drain(nodes: &SimCluster) {
-    let (until_ns, queue) = (nodes.world.now_ns() + DRAIN_SECONDS * SECOND_NS, REMOTE.queue(BUCKET));
+async fn drain(cluster: &SimCluster) {
+    let (until_ns, queue) = (cluster.world.now_ns() + DRAIN_SECONDS * SECOND_NS, REMOTE.queue(BUCKET));
     for pg in (0..PGS).map(PgId) {
         loop {
-            let router = owner(nodes, pg);
+            let router = owner(cluster, pg);
             let retried =
                 router.call(pg, MaintainQueue { pg, queue, action: QueueAction::RetryFailed }).await;
             let stats = router.call(pg, GetQueues { pgs: vec![pg] }).await;
-            let jobs = stored_jobs(nodes, pg, &REMOTE).await.len();
+            let jobs = stored_jobs(cluster, pg, &REMOTE).await.len();
             let is_counted = !stats.as_ref().is_ok_and(|stats| stats.iter().all(|it| it.queue != queue));
             if matches!(retried, Ok(0)) && !is_counted && jobs == 0 {
                 break;
             }
             assert!(
-                nodes.world.now_ns() < until_ns,
+                cluster.world.now_ns() < until_ns,
                 "{pg:?} keeps {jobs} jobs: {stats:?}{}",
-                nodes.describe()
+                cluster.describe()
             );
-            sleep(nodes, SECOND_NS).await;
+            sleep(cluster, SECOND_NS).await;
         }
     }
 }
@@ -189,7 +193,7 @@ fn number_of(event: &ObjectEvent) -> u64 {
 
 /// The first delivery of each job.
 struct Oracle<'a> {
-    nodes: &'a SimCluster,
+    cluster: &'a SimCluster,
     /// The events in the order of their arrival, each with its position and whether it went
     /// through the failed list. A job that did gets a new position when it is retried.
     events: Vec<(PgId, JobOrder, ObjectEvent, bool)>,
@@ -198,9 +202,9 @@ struct Oracle<'a> {
 }
 
 impl<'a> Oracle<'a> {
-    fn new(nodes: &'a SimCluster, receiver: &SimReceiver, overflow: Overflow) -> Self {
+    fn new(cluster: &'a SimCluster, receiver: &SimReceiver, overflow: Overflow) -> Self {
         let (mut oracle, mut seen) =
-            (Self { nodes, events: Vec::new(), gaps: BTreeMap::new() }, BTreeMap::new());
+            (Self { cluster, events: Vec::new(), gaps: BTreeMap::new() }, BTreeMap::new());
         for (at_ns, delivery) in receiver.received.borrow().iter() {
             let (pg, order, job) = (delivery.pg, delivery.order, &delivery.job);
             if let Some(earlier) = seen.insert((pg, order), job.clone()) {
@@ -219,7 +223,7 @@ impl<'a> Oracle<'a> {
 
     async fn check_key(&self, clients: &Clients, key: u64) {
         let (locator, router, gap_ns) =
-            (locator(key), owner(self.nodes, pg_of(key)), self.gaps.get(&pg_of(key)));
+            (locator(key), owner(self.cluster, pg_of(key)), self.gaps.get(&pg_of(key)));
         let of_key = || self.events.iter().filter(|(_, _, event, _)| event.key == locator.key);
         let orders: Vec<_> =
             of_key().filter(|(.., has_failed)| !has_failed).map(|(_, order, ..)| order).collect();
@@ -247,9 +251,9 @@ impl<'a> Oracle<'a> {
     async fn check_feed(&self) {
         let (mut committed, feed) = (Vec::new(), Destination::ChangeFeed(FEED.id));
         for pg in (0..PGS).map(PgId) {
-            let jobs = stored_jobs(self.nodes, pg, &feed).await;
+            let jobs = stored_jobs(self.cluster, pg, &feed).await;
             // A primary may have moved just now, back to a node that is no longer slow.
-            let router = owner(self.nodes, pg);
+            let router = owner(self.cluster, pg);
             router.engine().queues().load_queues(pg).await.expect("the cluster is clean");
             let counted = router.engine().queues().pending_jobs(pg, feed.queue(BUCKET));
             assert_eq!(counted, jobs.len() as u64, "the count of {pg:?} is wrong");

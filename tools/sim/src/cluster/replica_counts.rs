@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use stria_base::{MIB, PgId};
 use stria_env::Env;
-use stria_placement::{ErasureSetting, MapChange, NodeState, PolicyChange};
+use stria_placement::{DriveState, ErasureSetting, MapChange, PolicyChange};
 use stria_store::{FlushMethod, StoreConfig, SyncPolicy};
 
 use super::{
@@ -35,7 +35,7 @@ pub(super) fn is_chosen(seed: u64) -> bool {
 pub(super) fn run(seed: u64, rounds: u64) -> Outcome {
     let world = World::new(seed);
     let machine = |_| Machine {
-        node: 0,
+        drive: 0,
         joining: None,
         world: world.clone(),
         disks: [SimDisk::new(world.clone(), 0, 404 * MIB)].into_iter().collect(),
@@ -54,21 +54,22 @@ pub(super) fn run(seed: u64, rounds: u64) -> Outcome {
         maintenance_share_percent: 100,
     };
     let count = world.rng(|rng| *rng.pick(&[5, 6]));
-    let nodes = SimCluster::new((0..count).map(machine).collect(), config, &vec![NodeState::Active; count]);
-    nodes.scrubs.set(false);
-    let acked = world.run(change_under_faults(nodes, rounds)).expect("it ends");
+    let cluster =
+        SimCluster::new((0..count).map(machine).collect(), config, &vec![DriveState::Active; count]);
+    cluster.scrubs.set(false);
+    let acked = world.run(change_under_faults(cluster, rounds)).expect("it ends");
     super::finish_run(&world, acked, rounds)
 }
 
 /// Returns the number of acknowledged writes.
-async fn change_under_faults(nodes: Rc<SimCluster>, rounds: u64) -> u64 {
-    let (world, env) = (nodes.world.clone(), SimEnv::new(nodes.world.clone(), 0));
-    nodes.change(&MapChange::SetPolicy(PolicyChange::Erasure(ErasureSetting::Off)));
-    for node in 1..=nodes.count() {
-        nodes.start(node).await;
+async fn change_under_faults(cluster: Rc<SimCluster>, rounds: u64) -> u64 {
+    let (world, env) = (cluster.world.clone(), SimEnv::new(cluster.world.clone(), 0));
+    cluster.change(&MapChange::SetPolicy(PolicyChange::Erasure(ErasureSetting::Off)));
+    for drive in 1..=cluster.count() {
+        cluster.start(drive).await;
     }
-    let clients = Clients::new(nodes.clone(), Sizes { extents_one_in: 20, relayed_one_in: 0 });
-    let injector = FaultInjector::new(nodes.clone(), clients.clone(), PAUSE_NS_MAX / 10);
+    let clients = Clients::new(cluster.clone(), Sizes { extents_one_in: 20, relayed_one_in: 0 });
+    let injector = FaultInjector::new(cluster.clone(), clients.clone(), PAUSE_NS_MAX / 10);
     for _ in 0..CLIENTS {
         world.spawn(clients.clone().work(PAUSE_NS_MAX));
     }
@@ -77,7 +78,7 @@ async fn change_under_faults(nodes: Rc<SimCluster>, rounds: u64) -> u64 {
         env.sleep(world.rng(|rng| rng.below(4 * SECOND_NS))).await;
         replicas = world.rng(|rng| *rng.pick(&[1, 2, 3, 5]));
         oplog::record(world.now_ns(), "replica count changes", [replicas.into(), 0, 0, 0]);
-        nodes.change(&MapChange::SetPolicy(PolicyChange::Replicas(Some(replicas))));
+        cluster.change(&MapChange::SetPolicy(PolicyChange::Replicas(Some(replicas))));
         let most_ns = world.rng(|rng| *rng.pick(&[SECOND_NS / 3, 3 * SECOND_NS]));
         env.sleep(world.rng(|rng| rng.below(most_ns))).await;
         match world.rng(|rng| rng.below(8)) {
@@ -86,19 +87,19 @@ async fn change_under_faults(nodes: Rc<SimCluster>, rounds: u64) -> u64 {
             _ => injector.fail_primary().await,
         }
     }
-    nodes.network.heal_all();
+    cluster.network.heal_all();
     drop(injector);
     clients.stop().await;
     // A write that is still in the network may yet change rows.
     env.sleep(SECOND_NS).await;
-    assert!(nodes.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", nodes.describe());
-    let has_count = (0..PGS).all(|pg| nodes.acting(PgId(pg)).len() == usize::from(replicas));
-    assert!(has_count, "not all PGs have {replicas} replicas{}", nodes.describe());
+    assert!(cluster.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", cluster.describe());
+    let has_count = (0..PGS).all(|pg| cluster.acting(PgId(pg)).len() == usize::from(replicas));
+    assert!(has_count, "not all PGs have {replicas} replicas{}", cluster.describe());
     for key in 0..KEYS {
-        let is_read = clients.read(nodes.any(), key, 10 * SECOND_NS).await;
-        assert!(is_read, "key {key} cannot be read{}", nodes.describe());
+        let is_read = clients.read(cluster.any(), key, 10 * SECOND_NS).await;
+        assert!(is_read, "key {key} cannot be read{}", cluster.describe());
     }
     clients.check_linearizable();
-    rows::compare(&nodes, PGS).await;
+    rows::compare(&cluster, PGS).await;
     clients.acked.get()
 }

@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
 use stria_drive::shard_stats;
 use stria_pg::Router;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_supervisor::{
-    HEARTBEAT_TIMEOUT, Heartbeat, MonoTime, NodeStats, Observations, Peer, Peers, RaftStatus, Supervisor,
+    DriveStats, HEARTBEAT_TIMEOUT, Heartbeat, MonoTime, Observations, Peer, Peers, RaftStatus, Supervisor,
     SupervisorCommand, SupervisorConfig,
 };
 
@@ -14,7 +14,7 @@ use super::{REBALANCE_LIMITS, SimCluster};
 use crate::world::SimEnv;
 
 /// The node id of the Raft leader, which runs the supervisor and stores no PGs.
-const RAFT_LEADER: NodeId = NodeId(0);
+const RAFT_LEADER: DriveId = DriveId(0);
 /// Interval between supervisor ticks, in nanoseconds.
 pub(super) const TICK_NS: u64 = 100_000_000;
 
@@ -46,7 +46,7 @@ impl SimCluster {
                 raft: &raft,
                 peers: &peers,
                 clock_skew_ms: &BTreeMap::new(),
-                local_stats: NodeStats::default(),
+                local_stats: DriveStats::default(),
                 is_serving: true,
                 has_quorum: true,
                 external_address: None,
@@ -66,16 +66,17 @@ impl SimCluster {
         let is_cut = |from, to| {
             self.cuts_heartbeats.get() && self.network.is_cut(self.address(from), self.address(to))
         };
-        for (index, node) in (1..=self.count()).enumerate() {
+        for (index, drive) in (1..=self.count()).enumerate() {
             let reaches = |other: &u16| {
-                let at = connected_at.entry((node, *other)).or_insert(now);
-                if !is_cut(node, *other) && !is_cut(*other, node) {
+                let at = connected_at.entry((drive, *other)).or_insert(now);
+                if !is_cut(drive, *other) && !is_cut(*other, drive) {
                     *at = now;
                 }
                 now.duration_since(*at) < HEARTBEAT_TIMEOUT
             };
-            let reachable = (1..=self.count()).filter(reaches).map(NodeId).collect();
-            let peer = peers.entry(NodeId(node)).or_insert_with(|| Peer::new(Heartbeat::default(), now, now));
+            let reachable = (1..=self.count()).filter(reaches).map(DriveId).collect();
+            let peer =
+                peers.entry(DriveId(drive)).or_insert_with(|| Peer::new(Heartbeat::default(), now, now));
             let heartbeat = Arc::make_mut(&mut peer.heartbeat);
             heartbeat.incarnation = self.incarnations[index].borrow().number;
             heartbeat.is_serving =
@@ -85,10 +86,10 @@ impl SimCluster {
                 let of_core =
                     |router: &Router<SimEnv>| Some(shard_stats(router.engine().store(), router.cluster()?));
                 heartbeat.stats = self
-                    .routers(node)
+                    .routers(drive)
                     .iter()
                     .filter_map(of_core)
-                    .fold(NodeStats::default(), NodeStats::merge);
+                    .fold(DriveStats::default(), DriveStats::merge);
             }
             heartbeat.stats.flush_us.take_if(|_| !self.reports_flush_latency.get());
             heartbeat.reachable = Arc::new(reachable);

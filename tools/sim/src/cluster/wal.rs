@@ -8,9 +8,9 @@ use super::SimCluster;
 use crate::world::SimEnv;
 
 /// Returns the volume of a shard, and the frames of its WAL.
-pub async fn frames(nodes: &SimCluster, node: u16, shard: u16) -> (VolumeId, Vec<LogEntry>) {
-    let (env, volume, mut frames) = (SimEnv::new(nodes.world.clone(), 0), VolumeId(shard), Vec::new());
-    let disk = nodes.disk(node, volume).reopened();
+pub async fn frames(cluster: &SimCluster, drive: u16, shard: u16) -> (VolumeId, Vec<LogEntry>) {
+    let (env, volume, mut frames) = (SimEnv::new(cluster.world.clone(), 0), VolumeId(shard), Vec::new());
+    let disk = cluster.disk(drive, volume).reopened();
     let head = read_head(&env, &disk).await.expect("the drive works");
     let collect = |entry: LogEntry| frames.extend(entry.frame.is_some().then_some(entry));
     each_frame(&env, &disk, &head, collect).await.expect("the drive works");
@@ -19,9 +19,9 @@ pub async fn frames(nodes: &SimCluster, node: u16, shard: u16) -> (VolumeId, Vec
 
 /// Flips a bit in the headers of one of the last frames of each WAL of a node. That frame has a
 /// successor, and so an outline.
-pub(super) async fn corrupt_recent_frames(nodes: &SimCluster, node: u16) {
-    for shard in 0..nodes.cores(node) {
-        let (volume, frames) = frames(nodes, node, shard).await;
+pub(super) async fn corrupt_recent_frames(cluster: &SimCluster, drive: u16) {
+    for shard in 0..cluster.cores(drive) {
+        let (volume, frames) = frames(cluster, drive, shard).await;
         let is_outlined = |pair: &&[LogEntry]| {
             !pair[0].records.is_empty() && pair[0].offset + pair[0].bytes == pair[1].offset
         };
@@ -29,10 +29,10 @@ pub(super) async fn corrupt_recent_frames(nodes: &SimCluster, node: u16) {
         if recent.is_empty() {
             continue;
         }
-        let (byte, bit) = nodes.world.rng(|rng| {
+        let (byte, bit) = cluster.world.rng(|rng| {
             (rng.pick(&recent)[0].offset + rng.below(FRAME_HEADER_BYTES as u64 + 16), rng.below(8))
         });
-        let disk = nodes.disk(node, volume);
+        let disk = cluster.disk(drive, volume);
         disk.poke(byte, &[disk.peek(byte, 1)[0] ^ 1 << bit]);
     }
 }
@@ -42,9 +42,9 @@ pub(super) async fn corrupt_recent_frames(nodes: &SimCluster, node: u16) {
 /// The frame is left alone if recovery would not discard it as a tail, because it is sealed or a
 /// checkpoint covers it. The same holds for a frame of relocated rows, whose loss counts as
 /// corruption in the middle of the log.
-pub async fn corrupt_last_frame(nodes: &SimCluster, node: u16, pg: PgId) -> bool {
-    let env = SimEnv::new(nodes.world.clone(), 0);
-    let disk = nodes.disk(node, VolumeId(pg.owner(nodes.cores(node)).0)).reopened();
+pub async fn corrupt_last_frame(cluster: &SimCluster, drive: u16, pg: PgId) -> bool {
+    let env = SimEnv::new(cluster.world.clone(), 0);
+    let disk = cluster.disk(drive, VolumeId(pg.owner(cluster.cores(drive)).0)).reopened();
     let head = read_head(&env, &disk).await.expect("the drive works");
     let mut last = None;
     each_frame(&env, &disk, &head, |entry| last = Some(entry)).await.expect("the drive works");
@@ -60,7 +60,7 @@ pub async fn corrupt_last_frame(nodes: &SimCluster, node: u16, pg: PgId) -> bool
     if !is_open || !is_replayed || is_kept {
         return false;
     }
-    let (byte, bit) = nodes.world.rng(|rng| {
+    let (byte, bit) = cluster.world.rng(|rng| {
         let payload_bytes = if rng.chance(1, 4) { 0 } else { u64::from(frame.payload_bytes) };
         (offset + rng.below(FRAME_HEADER_BYTES as u64 + payload_bytes), rng.below(8))
     });

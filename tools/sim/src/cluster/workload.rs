@@ -7,7 +7,7 @@ use std::{rc::Rc, sync::Arc};
 
 use stria_base::MIB;
 use stria_env::Env;
-use stria_placement::{ErasureSetting, MapChange, NodeId, NodeState};
+use stria_placement::{DriveId, DriveState, ErasureSetting, MapChange};
 use stria_store::{FlushMethod, Store, StoreConfig, SyncPolicy};
 
 use super::{
@@ -25,7 +25,7 @@ use crate::{
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// Number of initial nodes, and of machines. The spare machine may join.
-const NODES: u16 = 3;
+const DRIVES: u16 = 3;
 const MACHINES: u16 = 4;
 /// Number of segments on a normal drive, and on a small one.
 const SEGMENTS: u64 = 200;
@@ -48,15 +48,15 @@ pub enum Topology {
     Alone,
 }
 
-/// As [`nodes_of`], with large drives.
-pub fn nodes(seed: u64, cores: u16, topology: Topology) -> Rc<SimCluster> {
-    nodes_of(seed, cores, topology, [SEGMENTS; MACHINES as usize])
+/// As [`drives_of`], with large drives.
+pub fn new_cluster(seed: u64, cores: u16, topology: Topology) -> Rc<SimCluster> {
+    drives_of(seed, cores, topology, [SEGMENTS; MACHINES as usize])
 }
 
 /// Creates a cluster of stopped nodes. Each has `cores` cores and drives, or in some clusters a
 /// random number up to three. `segments` gives the size of each machine's drives, in segments of 2
 /// MiB.
-pub fn nodes_of(
+pub fn drives_of(
     seed: u64,
     cores: u16,
     topology: Topology,
@@ -66,7 +66,7 @@ pub fn nodes_of(
     let is_mixed = world.rng(|rng| rng.chance(1, 4));
     let disk = |core, segments| SimDisk::new(world.clone(), core, 4 * MIB + segments * 2 * MIB);
     let machine = |segments| Machine {
-        node: 0,
+        drive: 0,
         joining: None,
         world: world.clone(),
         disks: (0..if is_mixed { world.rng(|rng| rng.between(1, 4)) } else { u64::from(cores) })
@@ -86,15 +86,15 @@ pub fn nodes_of(
         checkpoint_log_bytes: world.rng(|rng| *rng.pick(&[100_000, 1 << 20])),
         maintenance_share_percent: 100,
     };
-    let states: &[NodeState] = match topology {
-        Topology::Three => &[NodeState::Active; 3],
-        Topology::Witness => &[NodeState::Active, NodeState::Active, NodeState::Witness],
-        Topology::Alone => &[NodeState::Active],
+    let states: &[DriveState] = match topology {
+        Topology::Three => &[DriveState::Active; 3],
+        Topology::Witness => &[DriveState::Active, DriveState::Active, DriveState::Witness],
+        Topology::Alone => &[DriveState::Active],
     };
-    let nodes = SimCluster::new(segments.into_iter().map(machine).collect(), config, states);
+    let cluster = SimCluster::new(segments.into_iter().map(machine).collect(), config, states);
     // Bodies stay replicated when the fourth node joins. The erasure workload covers coded ones.
-    Arc::make_mut(&mut nodes.map.borrow_mut()).policy.erasure = ErasureSetting::Off;
-    nodes
+    Arc::make_mut(&mut cluster.map.borrow_mut()).policy.erasure = ErasureSetting::Off;
+    cluster
 }
 
 /// Runs one seed, with one round of faults per 50 of `ops`.
@@ -108,11 +108,11 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     }
     let plan = Plan::of(seed);
     let segments = std::array::from_fn(|nth| if plan.small == Some(nth) { SEGMENTS_FEW } else { SEGMENTS });
-    let nodes = nodes_of(seed, plan.cores, plan.topology, segments);
-    nodes.scrubs.set(plan.scrubs);
-    let world = nodes.world.clone();
+    let cluster = drives_of(seed, plan.cores, plan.topology, segments);
+    cluster.scrubs.set(plan.scrubs);
+    let world = cluster.world.clone();
     let rounds = ops.div_ceil(OPS_PER_ROUND);
-    let acked = world.run(run_faults(nodes, plan, rounds)).expect("it ends");
+    let acked = world.run(run_faults(cluster, plan, rounds)).expect("it ends");
     super::finish_run(&world, acked, rounds)
 }
 
@@ -180,57 +180,61 @@ impl Plan {
             corruption: None,
         };
         let is_plain = plan.topology == Topology::Three && !is_network_bad && plan.sizes.relayed_one_in == 0;
-        let small = (is_plain && rng.chance(1, 5)).then(|| rng.below(u64::from(NODES)) as usize);
+        let small = (is_plain && rng.chance(1, 5)).then(|| rng.below(u64::from(DRIVES)) as usize);
         let corruption = (!is_network_bad && rng.chance(1, 2)).then(|| rng.below(4));
         Self { small, corruption, ..plan }
     }
 }
 
 /// Applies the membership changes that are due before this round.
-async fn change_nodes(nodes: &Rc<SimCluster>, churn: Churn, round: u64) {
-    let note = |what, node: u16| oplog::record(nodes.world.now_ns(), what, [u64::from(node), 0, 0, 0]);
+async fn change_drives(cluster: &Rc<SimCluster>, churn: Churn, round: u64) {
+    let note = |what, drive: u16| oplog::record(cluster.world.now_ns(), what, [u64::from(drive), 0, 0, 0]);
     let mut lost = None;
     if (churn, round) == (Churn::LostDrives, 1) {
         // In a cluster with a witness, one node has the only copy while the other is marked down.
-        let until_ns = nodes.world.now_ns() + CLEAN_SECONDS * SECOND_NS;
-        while !nodes.are_all_up() {
-            assert!(nodes.world.now_ns() < until_ns, "a node stays down{}", nodes.describe());
-            nodes.world.sleep_until(nodes.world.now_ns() + SECOND_NS / 10).await;
+        let until_ns = cluster.world.now_ns() + CLEAN_SECONDS * SECOND_NS;
+        while !cluster.are_all_up() {
+            assert!(cluster.world.now_ns() < until_ns, "a node stays down{}", cluster.describe());
+            cluster.world.sleep_until(cluster.world.now_ns() + SECOND_NS / 10).await;
         }
-        assert!(nodes.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", nodes.describe());
-        let node = *lost.insert(nodes.any());
-        note("node loses its drives", node);
-        nodes.kill(node, true);
+        assert!(
+            cluster.wait_until_clean(CLEAN_SECONDS).await,
+            "the cluster is not clean{}",
+            cluster.describe()
+        );
+        let drive = *lost.insert(cluster.any());
+        note("node loses its drives", drive);
+        cluster.kill(drive, true);
     }
     if churn != Churn::None && round == 1 {
         note("node joins", MACHINES);
-        nodes.start(MACHINES).await;
+        cluster.start(MACHINES).await;
     }
-    let leaving = if (churn, round) == (Churn::Planned, 2) { Some(nodes.any()) } else { lost };
-    if let Some(node) = leaving {
-        note("node leaves", node);
-        nodes.change(&MapChange::SetState(NodeId(node), NodeState::Leaving));
+    let leaving = if (churn, round) == (Churn::Planned, 2) { Some(cluster.any()) } else { lost };
+    if let Some(drive) = leaving {
+        note("node leaves", drive);
+        cluster.change(&MapChange::SetState(DriveId(drive), DriveState::Leaving));
     }
 }
 
 /// Injects faults under load and checks the result. Returns the number of acknowledged writes.
-async fn run_faults(nodes: Rc<SimCluster>, plan: Plan, rounds: u64) -> u64 {
-    let world = nodes.world.clone();
-    for node in 1..=MACHINES {
+async fn run_faults(cluster: Rc<SimCluster>, plan: Plan, rounds: u64) -> u64 {
+    let world = cluster.world.clone();
+    for drive in 1..=MACHINES {
         let faster_permille = world.rng(|rng| *rng.pick(&[0, 0, 100, -100]));
         let ahead_ms = world.rng(|rng| *rng.pick(&[0, 0, 400, -400]));
-        world.set_clock(node, Clock { faster_permille, ahead_ms });
+        world.set_clock(drive, Clock { faster_permille, ahead_ms });
     }
-    for node in 1..=NODES {
-        nodes.start(node).await;
+    for drive in 1..=DRIVES {
+        cluster.start(drive).await;
     }
     if plan.is_network_bad {
         let faults = NetFaults { stall_one_in: 300, reset_one_in: 1_000, cut_one_in: 3_000 };
-        nodes.network.set_faults(faults);
+        cluster.network.set_faults(faults);
     }
-    let clients = Clients::new(nodes.clone(), plan.sizes);
+    let clients = Clients::new(cluster.clone(), plan.sizes);
     let env = SimEnv::new(world.clone(), 0);
-    let injector = FaultInjector::new(nodes.clone(), clients.clone(), plan.pause_ns_max / 10);
+    let injector = FaultInjector::new(cluster.clone(), clients.clone(), plan.pause_ns_max / 10);
     if plan.small.is_some() {
         injector.fill_up().await;
     }
@@ -239,8 +243,8 @@ async fn run_faults(nodes: Rc<SimCluster>, plan: Plan, rounds: u64) -> u64 {
     }
     for round in 0..rounds {
         env.sleep(world.rng(|rng| rng.below(4 * SECOND_NS))).await;
-        assert!(nodes.log_bytes() < RECORD_BYTES_MAX, "records fill the memory");
-        change_nodes(&nodes, plan.churn, round).await;
+        assert!(cluster.log_bytes() < RECORD_BYTES_MAX, "records fill the memory");
+        change_drives(&cluster, plan.churn, round).await;
         match world.rng(|rng| rng.below(10)) {
             0 => injector.blackout().await,
             1 if !plan.is_network_bad => injector.long_outage().await,
@@ -251,25 +255,25 @@ async fn run_faults(nodes: Rc<SimCluster>, plan: Plan, rounds: u64) -> u64 {
             injector.corrupt_tail().await;
         }
     }
-    nodes.network.heal_all();
+    cluster.network.heal_all();
     drop(injector);
     clients.stop().await;
     // A write that is still in the network after its node has crashed may yet change rows.
     env.sleep(SECOND_NS).await;
-    let is_clean = nodes.wait_until_clean(CLEAN_SECONDS).await;
-    assert!(is_clean, "the cluster is not clean{}", nodes.describe());
-    let serving: Vec<u16> = (1..=MACHINES).filter(|node| nodes.serves(*node)).collect();
-    assert!(serving.len() >= usize::from(NODES));
-    for node in serving {
-        let corruptions: Vec<_> = nodes.node(node).stores.iter().flat_map(Store::corruptions).collect();
-        assert!(corruptions.is_empty(), "scrubbing found corruption on node {node}: {corruptions:?}");
+    let is_clean = cluster.wait_until_clean(CLEAN_SECONDS).await;
+    assert!(is_clean, "the cluster is not clean{}", cluster.describe());
+    let serving: Vec<u16> = (1..=MACHINES).filter(|drive| cluster.serves(*drive)).collect();
+    assert!(serving.len() >= usize::from(DRIVES));
+    for drive in serving {
+        let corruptions: Vec<_> = cluster.drive(drive).stores.iter().flat_map(Store::corruptions).collect();
+        assert!(corruptions.is_empty(), "scrubbing found corruption on node {drive}: {corruptions:?}");
         for key in 0..KEYS {
-            let is_read = clients.read(node, key, 10 * SECOND_NS).await;
-            assert!(is_read, "key {key} cannot be read at node {node}{}", nodes.describe());
+            let is_read = clients.read(drive, key, 10 * SECOND_NS).await;
+            assert!(is_read, "key {key} cannot be read at node {drive}{}", cluster.describe());
         }
     }
     clients.check_linearizable();
-    rows::compare(&nodes, PGS).await;
+    rows::compare(&cluster, PGS).await;
     let acked = clients.acked.get();
     assert!(acked >= rounds, "only {acked} writes were acknowledged");
     acked

@@ -63,8 +63,8 @@ impl EngineBoot {
     /// Connects a client to a random live core. The client uses that core's router, and is killed
     /// if the core fails while the returned guard is alive.
     pub(crate) async fn connect(&self) -> (Router<SimEnv>, Visit) {
-        let live_shards: Vec<usize> = self.node.live_shards().collect();
-        let router = self.node.routers[self.rng(|rng| *rng.pick(&live_shards))].clone();
+        let live_shards: Vec<usize> = self.drive.live_shards().collect();
+        let router = self.drive.routers[self.rng(|rng| *rng.pick(&live_shards))].clone();
         let visit = self.world().visit(router.env().shard()).await;
         (router, visit)
     }
@@ -119,7 +119,7 @@ impl EngineBoot {
 
     async fn send_body(&self, pg: PgId, body: u64, bytes: u64) -> NewBody {
         let (router, _connected) = self.connect().await;
-        let _writing = self.node.traffic.writing([router.env().shard(), router.owner(pg)]);
+        let _writing = self.drive.traffic.writing([router.env().shard(), router.owner(pg)]);
         // The length is unknown when a client sends its body in chunks.
         let length = self.rng(|rng| rng.chance(3, 4)).then_some(bytes);
         let mut fan = BodySink::new(&router.gateway(), pg, length);
@@ -130,7 +130,7 @@ impl EngineBoot {
     /// Begins to send a body, and gives up.
     pub(crate) async fn give_up_body(&self, pg: PgId) {
         let (router, _connected) = self.connect().await;
-        let _writing = self.node.traffic.writing([router.env().shard(), router.owner(pg)]);
+        let _writing = self.drive.traffic.writing([router.env().shard(), router.owner(pg)]);
         let (body, bytes) = (self.next_id(), self.rng(|rng| rng.between(5_001, 150_000)));
         let sent = self.rng(|rng| rng.between(1, bytes));
         let mut fan = BodySink::new(&router.gateway(), pg, Some(bytes));
@@ -140,7 +140,7 @@ impl EngineBoot {
 
     /// Sends at least `sent` bytes of a body of `bytes` bytes, in pieces, perhaps slowly.
     async fn send(&self, fan: &mut BodySink<SimEnv>, body: u64, sent: u64, bytes: u64) {
-        let env = &self.node.envs[0];
+        let env = &self.drive.envs[0];
         let pause_ns_max = self.rng(|rng| *rng.pick(&[0, 0, 0, 500_000]));
         let mut at = 0;
         while at < sent {

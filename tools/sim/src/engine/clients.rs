@@ -27,7 +27,7 @@ use stria_engine::{
 use stria_env::Env;
 
 use crate::{
-    drive::Node,
+    drive::Drive,
     engine::{BUCKETS, EngineModel, KEYS},
     oplog,
     plan::Plan,
@@ -49,7 +49,7 @@ pub struct Object {
 /// The state that the tasks of an engine node share during one boot.
 pub struct EngineBoot {
     /// The node that the clients use.
-    pub node: Node,
+    pub drive: Drive,
     /// An engine on each core.
     pub engines: Vec<Engine<SimEnv>>,
     /// The events that the engines have reported.
@@ -103,7 +103,7 @@ fn etag_of(object: &Object) -> Etag {
 
 impl EngineBoot {
     pub(crate) fn world(&self) -> &Rc<World> {
-        self.node.envs[0].world()
+        self.drive.envs[0].world()
     }
 
     pub(crate) fn rng<R>(&self, f: impl FnOnce(&mut Rng) -> R) -> R {
@@ -262,7 +262,7 @@ impl EngineBoot {
                 let _ = racer.put_part(&of, number).await;
             });
             let pause = self.rng(|rng| rng.below(600_000));
-            self.node.envs[0].sleep(pause).await;
+            self.drive.envs[0].sleep(pause).await;
         }
         if self.rng(|rng| rng.chance(1, 5)) {
             let aborted = self.call(pg, AbortUpload { upload: upload.clone() }).await;
@@ -387,7 +387,7 @@ impl EngineBoot {
         while self.ops_left.get() > 0 {
             self.ops_left.set(self.ops_left.get() - 1);
             let pause = self.rng(|rng| rng.below(1_500_000));
-            self.node.envs[usize::from(core)].sleep(pause * self.plan.pause_factor).await;
+            self.drive.envs[usize::from(core)].sleep(pause * self.plan.pause_factor).await;
             let what = self.rng(|rng| rng.below(13));
             if what >= 10 {
                 self.version_step(core).await;
@@ -422,25 +422,25 @@ impl EngineBoot {
     /// The background work of one core: compacts its log, and gives freed space back to the cores
     /// that own it, for as long as the core lives.
     pub async fn housekeeping(self: Rc<Self>, core: u16) {
-        let (env, core) = (&self.node.envs[usize::from(core)], usize::from(core));
+        let (env, core) = (&self.drive.envs[usize::from(core)], usize::from(core));
         loop {
             let pause = self.rng(|rng| rng.between(500_000, 10_000_000));
-            env.sleep(pause * self.plan.pause_factor * u64::from(self.node.cores())).await;
-            release_foreign_extents(&self.node.routers[core]).await;
+            env.sleep(pause * self.plan.pause_factor * u64::from(self.drive.cores())).await;
+            release_foreign_extents(&self.drive.routers[core]).await;
             let cleaned = match self.rng(|rng| rng.below(8)) as usize {
-                pick if self.wants_compaction.take() => self.node.compact_eagerly(core, pick, None).await,
+                pick if self.wants_compaction.take() => self.drive.compact_eagerly(core, pick, None).await,
                 0 => {
                     let any = self.rng(|rng| rng.below(64)) as usize;
-                    self.node.stores[core].defragment_any(any).await
+                    self.drive.stores[core].defragment_any(any).await
                 }
                 pick @ 1..=3 if self.plan.compacts_eagerly => {
-                    self.node.compact_eagerly(core, pick, self.plan.compacts_only).await
+                    self.drive.compact_eagerly(core, pick, self.plan.compacts_only).await
                 }
-                _ => self.node.compact(core).await,
+                _ => self.drive.compact(core).await,
             };
             cleaned.unwrap_or_else(|error| panic!("cleaning: {error}"));
-            self.node.exchange_progress(core).await;
-            let store = &self.node.stores[core];
+            self.drive.exchange_progress(core).await;
+            let store = &self.drive.stores[core];
             if store.checkpoint_due() || self.rng(|rng| rng.chance(1, 8)) {
                 store.checkpoint().await.unwrap_or_else(|error| panic!("checkpoint: {error}"));
             }

@@ -57,11 +57,11 @@ pub fn fail_beside_clients(machine: &Machine, boot: &EngineBoot) {
     world.run_until(|| boot.waiting.get() > 0 || world.steps() >= limit);
     let cores = match machine.traffic.writers() {
         Some(cores) if world.rng(|rng| rng.chance(3, 4)) => cores.to_vec(),
-        _ => boot.node.routers[0].shards().collect(),
+        _ => boot.drive.routers[0].shards().collect(),
     };
     let core = world.rng(|rng| *rng.pick(&cores));
     machine.traffic.failed(core);
-    fail(machine, &boot.node.routers[usize::from(core.0)]);
+    fail(machine, &boot.drive.routers[usize::from(core.0)]);
     // The others clean their logs, in which the failed core may still have rows, and write
     // checkpoints.
     boot.wants_compaction.set(true);

@@ -112,7 +112,7 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     oplog::describe(&format!("{plan:?}"));
     let disks = (0..CORES_MAX).map(|i| SimDisk::new(world.clone(), u64::from(i), plan.disk_bytes)).collect();
     let machine = Machine {
-        node: 0,
+        drive: 0,
         joining: None,
         world,
         disks,
@@ -133,11 +133,11 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
         check_restart(&up);
         live(&machine, &plan, &up, boot + 1 == plan.boots);
         go_down(&machine, &plan, &mut outcome);
-        for stats in up.node.stores.iter().map(|store| store.stats()) {
+        for stats in up.drive.stores.iter().map(|store| store.stats()) {
             outcome.cleaned += stats.compacted_segments;
             outcome.checkpoints += stats.checkpoints.count;
         }
-        outcome.from_runs += u64::from(up.node.report.run_rows > 0);
+        outcome.from_runs += u64::from(up.drive.report.run_rows > 0);
         if plan.changes_cores {
             cores = machine.world.rng(|rng| rng.between(1, u64::from(CORES_MAX) + 1)) as u16;
         }
@@ -156,13 +156,13 @@ fn bring_up(machine: &Machine, plan: &Plan, cores: u16, model: &Rc<RefCell<Engin
     let seen = sink.clone();
     let engine = move |store, volumes| Engine::new(store, volumes, config.clone(), Box::new(seen.clone()));
     let opening = drive::open_with(machine.clone(), plan.config(cores), engine);
-    let node = machine.world.run(opening).expect("opening ends");
-    let node = node.unwrap_or_else(|error| panic!("the node failed to start: {error}"));
-    space::check(&machine.world, &node, plan);
-    let engines: Vec<Engine<SimEnv>> = node.routers.iter().map(|router| router.engine().clone()).collect();
+    let drive = machine.world.run(opening).expect("opening ends");
+    let drive = drive.unwrap_or_else(|error| panic!("the node failed to start: {error}"));
+    space::check(&machine.world, &drive, plan);
+    let engines: Vec<Engine<SimEnv>> = drive.routers.iter().map(|router| router.engine().clone()).collect();
     model.borrow_mut().events = 0;
     let boot = Rc::new(EngineBoot {
-        node,
+        drive,
         engines,
         sink,
         model: model.clone(),
@@ -228,7 +228,7 @@ fn check_orphans(boot: &Rc<EngineBoot>) {
 
 fn live(machine: &Machine, plan: &Plan, boot: &Rc<EngineBoot>, last: bool) {
     let world = &machine.world;
-    for core in 0..boot.node.cores() {
+    for core in 0..boot.drive.cores() {
         for _ in 0..plan.clients {
             world.spawn(boot.clone().client(core));
         }
@@ -236,16 +236,16 @@ fn live(machine: &Machine, plan: &Plan, boot: &Rc<EngineBoot>, last: bool) {
     // The product's own background jobs poll so rarely that they only get to run on a lightly
     // loaded node.
     if plan.pause_factor > 1 && world.rng(|rng| rng.chance(1, 2)) {
-        for router in &boot.node.routers {
+        for router in &boot.drive.routers {
             Maintenance::new(router.clone()).start(SCRUBBING);
         }
     } else {
-        for core in 0..boot.node.cores() {
-            boot.node.envs[usize::from(core)].spawn(boot.clone().housekeeping(core));
+        for core in 0..boot.drive.cores() {
+            boot.drive.envs[usize::from(core)].spawn(boot.clone().housekeeping(core));
         }
     }
     if plan.holds_commits {
-        world.spawn(commits::defer_commits(boot.node.clone(), world.clone(), plan.pg_count, None));
+        world.spawn(commits::defer_commits(boot.drive.clone(), world.clone(), plan.pg_count, None));
     }
     let limit = if last || world.rng(|rng| rng.chance(1, 4)) {
         20_000_000
@@ -258,12 +258,12 @@ fn live(machine: &Machine, plan: &Plan, boot: &Rc<EngineBoot>, last: bool) {
     if !all_done() && world.rng(|rng| rng.chance(1, 2)) {
         boot.wants_compaction.set(true);
         machine.traffic.run_into_one(world);
-        if boot.node.cores() > 1 && world.rng(|rng| rng.chance(2, 3)) {
+        if boot.drive.cores() > 1 && world.rng(|rng| rng.chance(2, 3)) {
             core_failures::fail_beside_clients(machine, boot);
         }
     }
     check_events(boot);
-    let damage: Vec<_> = boot.node.stores.iter().flat_map(|store| store.corruptions()).collect();
+    let damage: Vec<_> = boot.drive.stores.iter().flat_map(|store| store.corruptions()).collect();
     assert!(damage.is_empty(), "scrub found corruption that was not injected: {damage:?}");
     if world.failed().is_none() && all_done() {
         let is_busy = || machine.traffic.is_writing() || boot.slow_readers.get() > 0;
@@ -271,10 +271,10 @@ fn live(machine: &Machine, plan: &Plan, boot: &Rc<EngineBoot>, last: bool) {
         // The engine removes parts of replaced objects after it has answered, and late parts may
         // still be in flight, so the check waits: a second when records are delayed.
         let (env, wait_ns) =
-            (boot.node.envs[0].clone(), if plan.holds_commits { 1_000_000_000 } else { 100_000_000 });
+            (boot.drive.envs[0].clone(), if plan.holds_commits { 1_000_000_000 } else { 100_000_000 });
         world.run(async move { env.sleep(wait_ns).await }).expect("time passes");
         check_orphans(boot);
-        space::check(world, &boot.node, plan);
+        space::check(world, &boot.drive, plan);
     }
     if last {
         let purging = boot.clone();
@@ -358,10 +358,10 @@ impl EngineBoot {
         let mut out = Vec::new();
         loop {
             let mut pages = Vec::new();
-            for core in self.node.routers[0].shards() {
+            for core in self.drive.routers[0].shards() {
                 let pgs = (0..self.pgs_in_bucket())
                     .map(|nth| pg_in_bucket(BUCKETS[0], nth, self.plan.pg_count))
-                    .filter(|pg| pg.owner(self.node.cores()) == core)
+                    .filter(|pg| pg.owner(self.drive.cores()) == core)
                     .collect();
                 let call = List { bucket: BUCKETS[0], pgs, query: query.clone() };
                 let page = self.call_shard(core, call).await;

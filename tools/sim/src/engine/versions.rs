@@ -258,10 +258,10 @@ impl EngineBoot {
         let mut found: BTreeMap<usize, Vec<Listed>> = BTreeMap::new();
         loop {
             let mut pages = Vec::new();
-            for core in self.node.routers[0].shards() {
+            for core in self.drive.routers[0].shards() {
                 let pgs = (0..self.pgs_in_bucket())
                     .map(|nth| pg_in_bucket(BUCKET, nth, self.plan.pg_count))
-                    .filter(|pg| pg.owner(self.node.cores()) == core)
+                    .filter(|pg| pg.owner(self.drive.cores()) == core)
                     .collect();
                 let call = ListVersions { bucket: BUCKET, pgs, query: query.clone() };
                 let page = self.call_shard(core, call).await;

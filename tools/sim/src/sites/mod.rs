@@ -73,10 +73,10 @@ impl Mesh {
         states.set_versioning(BUCKET, Versioning::Enabled);
         let skews: &[i64] = world.rng(|rng| *rng.pick(&[&[0][..], &[0, 400], &[0, 400, -400, 600]]));
         for site in 0..SITES {
-            let node = site as u16 + 1;
-            world.set_clock(node, Clock { faster_permille: 0, ahead_ms: world.rng(|rng| *rng.pick(skews)) });
+            let drive = site as u16 + 1;
+            world.set_clock(drive, Clock { faster_permille: 0, ahead_ms: world.rng(|rng| *rng.pick(skews)) });
             let machine = Machine {
-                node,
+                drive,
                 joining: None,
                 world: world.clone(),
                 disks: vec![SimDisk::new(world.clone(), 0, 64 * MIB)],

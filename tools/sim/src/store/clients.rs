@@ -18,7 +18,7 @@ use stria_store::{
 };
 
 use crate::{
-    drive::Node,
+    drive::Drive,
     oplog,
     plan::Plan,
     store::model::{Key, Model},
@@ -29,7 +29,7 @@ use crate::{
 /// The state that a node's tasks share during one boot, from startup to the next crash or shutdown.
 pub struct Boot {
     /// The node that the clients use.
-    pub node: Node,
+    pub drive: Drive,
     /// The reference model of the store.
     pub model: Rc<RefCell<Model>>,
     /// The options of the simulation.
@@ -52,7 +52,7 @@ pub(crate) fn row_key(key: u16) -> Box<[u8]> {
 
 impl Boot {
     pub(crate) fn world(&self) -> &Rc<World> {
-        self.node.envs[0].world()
+        self.drive.envs[0].world()
     }
 
     pub(crate) fn rng<R>(&self, f: impl FnOnce(&mut Rng) -> R) -> R {
@@ -65,7 +65,7 @@ impl Boot {
     }
 
     fn key_of(&self, core: u16) -> Option<Key> {
-        let (keys, pgs, cores) = (self.plan.keys, self.plan.pg_count, self.node.cores());
+        let (keys, pgs, cores) = (self.plan.keys, self.plan.pg_count, self.drive.cores());
         let start = self.rng(|rng| rng.below(u64::from(keys))) as u16;
         (0..keys)
             .map(|step| (start + step) % keys)
@@ -74,7 +74,7 @@ impl Boot {
     }
 
     fn store(&self, core: u16) -> &Store<SimEnv> {
-        &self.node.stores[usize::from(core)]
+        &self.drive.stores[usize::from(core)]
     }
 
     /// Brings rows into memory, and keeps them there, for a change of them.
@@ -150,7 +150,7 @@ impl Boot {
             BodyRef::Extents(extents) => {
                 assert_eq!(extents.bytes, u64::from(value.bytes));
                 store.pin(extents.id);
-                let reader = self.rng(|rng| rng.below(u64::from(self.node.cores()))) as usize;
+                let reader = self.rng(|rng| rng.below(u64::from(self.drive.cores()))) as usize;
                 if let Err(error) = self.read_body(reader, value, extents).await {
                     self.assert_explained(key, value, &error);
                 }
@@ -163,7 +163,7 @@ impl Boot {
         let mut at = if self.rng(|rng| rng.chance(1, 3)) { self.rng(|rng| rng.below(body.bytes)) } else { 0 };
         while at < body.bytes {
             let most = self.rng(|rng| rng.between(1, 300_000));
-            let bytes = read_extents(&self.node.volumes[reader], body, at, most).await?;
+            let bytes = read_extents(&self.drive.volumes[reader], body, at, most).await?;
             assert!(!bytes.is_empty() && bytes.len() as u64 <= most);
             assert!(is_body(value.body, at, &bytes), "wrong bytes served of body {}", value.body);
             at += bytes.len() as u64;
@@ -188,7 +188,7 @@ impl Boot {
             StoreError::Io { .. } => self.plan.faults.read_error_one_in > 0,
             StoreError::Corrupt { .. } => {
                 self.corrupt_bodies.contains(&value.body)
-                    || self.node.needs_repair(key.0)
+                    || self.drive.needs_repair(key.0)
                     || self.model.borrow().unflushed_bodies.contains(&value.body)
             }
             _ => false,
@@ -246,9 +246,9 @@ impl Boot {
     /// middle.
     async fn write_body(&self, core: u16, value: Value) -> Result<Option<ExtentBody>, StoreError> {
         let store = self.store(core);
-        let writer_core = self.rng(|rng| rng.below(u64::from(self.node.cores()))) as usize;
-        let (env, volumes) = (&self.node.envs[writer_core], &self.node.volumes[writer_core]);
-        let _writing = self.node.traffic.writing([env.shard(), ShardId(core)]);
+        let writer_core = self.rng(|rng| rng.below(u64::from(self.drive.cores()))) as usize;
+        let (env, volumes) = (&self.drive.envs[writer_core], &self.drive.volumes[writer_core]);
+        let _writing = self.drive.traffic.writing([env.shard(), ShardId(core)]);
         let total = u64::from(value.bytes);
         let expected = self.rng(|rng| rng.chance(3, 4)).then_some(total);
         let mut writer = BodyWriter::new(volumes.clone(), DataId(u128::from(value.body)), expected);
@@ -330,7 +330,7 @@ impl Boot {
     }
 
     pub(crate) async fn delete_key(&self, key: Key) -> Result<(), StoreError> {
-        let core = key.0.owner(self.node.cores()).0;
+        let core = key.0.owner(self.drive.cores()).0;
         let _held = self.hold(core, key.0, &[key.1]).await?;
         let delete = Change::Delete { key: row_key(key.1) };
         self.commit(core, key.0, vec![delete], vec![(key, None)]).await
@@ -372,7 +372,7 @@ impl Boot {
     pub(crate) async fn rows_of(&self, pg: PgId) -> Result<BTreeMap<Key, Value>, StoreError> {
         let mut found = BTreeMap::new();
         let mut last: Option<Box<[u8]>> = None;
-        let scan = self.node.store_of(pg).scan_rows(pg, Bound::Unbounded, |key, row| {
+        let scan = self.drive.store_of(pg).scan_rows(pg, Bound::Unbounded, |key, row| {
             assert!(last.as_deref().is_none_or(|last| last < key), "rows out of order");
             last = Some(key.into());
             let number = u16::from_be_bytes(key.try_into().expect("our keys have two bytes"));
@@ -394,7 +394,7 @@ impl Boot {
 
     /// The visible row of a key; panics if a read fails.
     pub(crate) fn row_now(self: &Rc<Self>, key: Key) -> Option<Row> {
-        let store = self.node.store_of(key.0).clone();
+        let store = self.drive.store_of(key.0).clone();
         let row = self.world().run(async move {
             let row_key = row_key(key.1);
             let _held = store.resolve(key.0, &[&row_key]).await?;
@@ -427,7 +427,7 @@ impl Boot {
         while self.ops_left.get() > 0 {
             self.ops_left.set(self.ops_left.get() - 1);
             let pause = self.rng(|rng| if rng.chance(1, 30) { 150_000_000 } else { rng.below(2_000_000) });
-            self.node.envs[usize::from(core)].sleep(pause * self.plan.pause_factor).await;
+            self.drive.envs[usize::from(core)].sleep(pause * self.plan.pause_factor).await;
             let done = match self.rng(|rng| rng.below(100)) {
                 0..=44 => self.put(core).await,
                 45..=54 => self.delete(core).await,
@@ -462,7 +462,7 @@ impl Boot {
             StoreError::Io { .. } => faulty || hard_to_read,
             StoreError::Failed => faulty,
             StoreError::RolledBack => self.plan.holds_commits,
-            StoreError::ReadOnly { pg } => self.node.needs_repair(*pg),
+            StoreError::ReadOnly { pg } => self.drive.needs_repair(*pg),
             _ => false,
         };
         assert!(excused, "a write on core {core} failed: {error}");
@@ -472,12 +472,12 @@ impl Boot {
     pub async fn checkpoints(self: Rc<Self>) {
         loop {
             let pause = self.rng(|rng| rng.between(100_000, 20_000_000));
-            self.node.envs[0].sleep(pause * self.plan.pause_factor).await;
-            let core = self.rng(|rng| rng.below(u64::from(self.node.cores()))) as usize;
+            self.drive.envs[0].sleep(pause * self.plan.pause_factor).await;
+            let core = self.rng(|rng| rng.below(u64::from(self.drive.cores()))) as usize;
             if self.rng(|rng| rng.chance(1, 2)) {
-                self.node.exchange_progress(core).await;
+                self.drive.exchange_progress(core).await;
             }
-            let store = &self.node.stores[core];
+            let store = &self.drive.stores[core];
             let eagerly = self.plan.checkpoints_eagerly && self.rng(|rng| rng.chance(1, 4));
             if !eagerly && !store.checkpoint_due() {
                 continue;
@@ -494,13 +494,13 @@ impl Boot {
     /// Brings a PG back into memory now and then, whether there is space or not.
     async fn page_in(&self) {
         let pgs = (0..self.plan.pg_count).map(PgId);
-        let mut paged = pgs.filter(|pg| !self.node.store_of(*pg).is_resident(*pg));
+        let mut paged = pgs.filter(|pg| !self.drive.store_of(*pg).is_resident(*pg));
         let Some(pg) = paged.next() else { return };
         if self.rng(|rng| rng.chance(3, 4)) {
             return;
         }
-        let core = pg.owner(self.node.cores());
-        match self.node.store_of(pg).page_in(pg).await {
+        let core = pg.owner(self.drive.cores());
+        match self.drive.store_of(pg).page_in(pg).await {
             Ok(true) => {
                 oplog::record(self.world().now_ns(), "in memory again", [core.0.into(), pg.0.into(), 0, 0])
             }
@@ -514,21 +514,21 @@ impl Boot {
     pub async fn housekeeping(self: Rc<Self>) {
         loop {
             let pause = self.rng(|rng| rng.between(500_000, 30_000_000));
-            self.node.envs[0].sleep(pause * self.plan.pause_factor).await;
-            self.node.exchange_frees().await;
+            self.drive.envs[0].sleep(pause * self.plan.pause_factor).await;
+            self.drive.exchange_frees().await;
             self.page_in().await;
             if !self.plan.compacts {
                 continue;
             }
-            let core = self.rng(|rng| rng.below(u64::from(self.node.cores()))) as usize;
+            let core = self.rng(|rng| rng.below(u64::from(self.drive.cores()))) as usize;
             let pick = self.rng(|rng| rng.below(8)) as usize;
             let cleaned = match self.plan.compacts_eagerly {
-                true if pick < 4 => self.node.compact_eagerly(core, pick, self.plan.compacts_only).await,
+                true if pick < 4 => self.drive.compact_eagerly(core, pick, self.plan.compacts_only).await,
                 true if pick == 4 => {
                     let any = self.rng(|rng| rng.below(64)) as usize;
-                    self.node.stores[core].defragment_any(any).await
+                    self.drive.stores[core].defragment_any(any).await
                 }
-                _ => self.node.compact(core).await,
+                _ => self.drive.compact(core).await,
             };
             match cleaned {
                 Ok(true) => {
@@ -539,7 +539,7 @@ impl Boot {
                     if !self.corrupt_bodies.is_empty() || self.plan.faults.read_error_one_in > 0 => {}
                 Err(StoreError::Io { .. }) if self.plan.faults.read_error_one_in > 0 => {}
                 // A log that is being shut down takes no rewritten rows either.
-                Err(StoreError::Failed) if self.node.stores.iter().any(stria_store::Store::is_stopping) => {}
+                Err(StoreError::Failed) if self.drive.stores.iter().any(stria_store::Store::is_stopping) => {}
                 Err(error) => self.assert_write_error_explained(core as u16, &error),
             }
         }

@@ -12,29 +12,29 @@ use stria_base::PgId;
 use stria_env::Env;
 use stria_store::StoreError;
 
-use crate::{drive::Node, oplog, store::model::Model, world::World};
+use crate::{drive::Drive, oplog, store::model::Model, world::World};
 
 /// Repeatedly picks a random PG and delays its commits, then releases them one by one, all at once,
 /// or late. If `model` is given, some records are rolled back instead, and the model is updated.
-pub async fn defer_commits(node: Node, world: Rc<World>, pg_count: u16, model: Option<Rc<RefCell<Model>>>) {
+pub async fn defer_commits(drive: Drive, world: Rc<World>, pg_count: u16, model: Option<Rc<RefCell<Model>>>) {
     loop {
         let pg = PgId(world.rng(|rng| rng.below(u64::from(pg_count))) as u16);
-        let store = node.store_of(pg);
+        let store = drive.store_of(pg);
         let mut upto = store.defer_commits(pg);
         let steps = world.rng(|rng| rng.below(5));
         for _ in 0..steps {
-            node.envs[0].sleep(world.rng(|rng| rng.between(1_000, 30_000_000))).await;
+            drive.envs[0].sleep(world.rng(|rng| rng.between(1_000, 30_000_000))).await;
             upto = upto.max(store.published_seq(pg) + world.rng(|rng| rng.below(3)));
             store.advance(pg, upto);
         }
-        node.envs[0].sleep(world.rng(|rng| rng.between(1_000, 200_000_000))).await;
+        drive.envs[0].sleep(world.rng(|rng| rng.between(1_000, 200_000_000))).await;
         if let Some(model) = model.as_ref().filter(|_| world.rng(|rng| rng.chance(1, 2))) {
-            let (core, kept) = (pg.owner(node.cores()).0, upto + world.rng(|rng| rng.below(3)));
+            let (core, kept) = (pg.owner(drive.cores()).0, upto + world.rng(|rng| rng.below(3)));
             model.borrow_mut().begin_rollback(core, pg, kept);
             let is_over = Rc::new(Cell::new(false));
             if world.rng(|rng| rng.chance(1, 2)) {
                 // Any commit limit that is set meanwhile refers to the next epoch.
-                let (store, env, is_over) = (store.clone(), node.envs[0].clone(), is_over.clone());
+                let (store, env, is_over) = (store.clone(), drive.envs[0].clone(), is_over.clone());
                 let soon = world.rng(|rng| rng.between(1, 300_000));
                 world.spawn(async move {
                     env.sleep(soon).await;
@@ -55,6 +55,6 @@ pub async fn defer_commits(node: Node, world: Rc<World>, pg_count: u16, model: O
         }
         store.advance(pg, u64::MAX);
         oplog::record(world.now_ns(), "released commits", [0, u64::from(pg.0), 0, steps]);
-        node.envs[0].sleep(world.rng(|rng| rng.between(1_000, 50_000_000))).await;
+        drive.envs[0].sleep(world.rng(|rng| rng.between(1_000, 50_000_000))).await;
     }
 }

@@ -13,7 +13,7 @@ use stria_base::{PgId, VolumeId};
 use stria_store::{BodyRef, Extent, StoreError, SyncPolicy};
 
 use crate::{
-    drive::Node,
+    drive::Drive,
     plan::CORES_MAX,
     store::Run,
     store::clients::Boot,
@@ -36,24 +36,24 @@ pub(crate) const PAGES: [(u64, u64); 8] = [
     (2 << 20, 80),
 ];
 
-pub(crate) fn run(run: &mut Run, node: Node) {
+pub(crate) fn run(run: &mut Run, drive: Drive) {
     let only_log = !run.plan.checkpoints;
     let crash = run.plan.sync == SyncPolicy::Always && (only_log || run.world().rng(|rng| rng.chance(1, 2)));
-    let boot = live(run, node);
+    let boot = live(run, drive);
     let kind = run
         .world()
         .rng(|rng| if only_log && rng.chance(3, 4) { 0 } else { *rng.pick(&[0, 1, 2, 2, 3, 4, 5]) });
     let victim = victim(run, &boot, crash, kind == 1);
     if kind > 2 {
-        checkpoint_all(run, &boot.node);
+        checkpoint_all(run, &boot.drive);
     }
-    let mut end = if !crash && run.shut_down(&boot.node) {
+    let mut end = if !crash && run.shut_down(&boot.drive) {
         run.world().kill_all();
         End::CleanShutdown
     } else {
         run.crash()
     };
-    let places: Vec<_> = boot.node.stores.iter().map(|store| store.checkpoint_extents()).collect();
+    let places: Vec<_> = boot.drive.stores.iter().map(|store| store.checkpoint_extents()).collect();
     drop(boot);
     let changes = run.plan.changes_cores && run.world().rng(|rng| rng.chance(1, 2));
     let cores = if changes {
@@ -66,24 +66,24 @@ pub(crate) fn run(run: &mut Run, node: Node) {
         (5, _) => manifests(run, &places, cores, &mut end),
         (2, _) | (_, None) => {
             page(run);
-            let node = run.bring_up(cores, &mut end);
-            run.check_restart(&node, end, &BTreeSet::new());
+            let drive = run.bring_up(cores, &mut end);
+            run.check_restart(&drive, end, &BTreeSet::new());
         }
         (1, Some(victim)) => {
             flip(run, victim.volume, victim.offset, victim.bytes);
             run.note("corruption in the body of key", u64::from(victim.key.1));
-            let node = run.bring_up(cores, &mut end);
-            run.check_restart(&node, end, &BTreeSet::from([victim.body]));
+            let drive = run.bring_up(cores, &mut end);
+            run.check_restart(&drive, end, &BTreeSet::from([victim.body]));
         }
         (_, Some(victim)) => {
             flip(run, victim.volume, victim.offset, victim.bytes);
             run.note("corruption in the log, key", u64::from(victim.key.1));
             // Corruption after the position, where replay begins, makes the PG need repair. Before
             // the position, the row is in a run as well, and only its body cannot be read.
-            let node = run.bring_up(cores, &mut end);
+            let drive = run.bring_up(cores, &mut end);
             let corrupted = BTreeSet::from([victim.body]);
-            run.check_restart(&node, end, &corrupted);
-            stays(run, &node, cores, &corrupted);
+            run.check_restart(&drive, end, &corrupted);
+            stays(run, &drive, cores, &corrupted);
         }
     }
 }
@@ -104,18 +104,18 @@ fn runs(run: &mut Run, places: &[Places], cores: u16, end: &mut End) {
     let (pg, extent) = run.world().rng(|rng| *rng.pick(&all));
     flip(run, extent.volume, extent.offset, extent.bytes);
     run.note("corruption in a run of PG", u64::from(pg.0));
-    let node = run.bring_up(cores, end);
+    let drive = run.bring_up(cores, end);
     assert!(
-        node.report.corrupt_checkpoints > 0,
+        drive.report.corrupt_checkpoints > 0,
         "a run of PG {} is corrupt, but this was not reported",
         pg.0
     );
     for other in (0..run.plan.pg_count).map(PgId).filter(|other| *other != pg) {
-        assert!(!node.needs_repair(other), "PG {} fell with PG {}", other.0, pg.0);
+        assert!(!drive.needs_repair(other), "PG {} fell with PG {}", other.0, pg.0);
     }
     let corrupted = BTreeSet::from([NO_BODY]);
-    run.check_restart(&node, *end, &corrupted);
-    stays(run, &node, cores, &corrupted);
+    run.check_restart(&drive, *end, &corrupted);
+    stays(run, &drive, cores, &corrupted);
 }
 
 /// Corrupts one copy of a manifest, which must do no harm, or both, after which every PG in it must
@@ -131,26 +131,26 @@ fn manifests(run: &mut Run, places: &[Places], cores: u16, end: &mut End) {
         flip(run, copy.volume, copy.offset, copy.bytes);
     }
     run.note("corruption in the manifest of volume", u64::from(copies[0].volume.0));
-    let node = run.bring_up(cores, end);
+    let drive = run.bring_up(cores, end);
     assert_eq!(
-        node.report.corrupt_checkpoints,
+        drive.report.corrupt_checkpoints,
         1 + u64::from(both),
         "copies of a manifest that do not verify"
     );
     for (pg, _) in runs {
-        assert_eq!(node.needs_repair(*pg), both, "PG {} of the lost manifest", pg.0);
+        assert_eq!(drive.needs_repair(*pg), both, "PG {} of the lost manifest", pg.0);
     }
     let corrupted = BTreeSet::from([NO_BODY]);
-    run.check_restart(&node, *end, &corrupted);
-    stays(run, &node, cores, &corrupted);
+    run.check_restart(&drive, *end, &corrupted);
+    stays(run, &drive, cores, &corrupted);
 }
 
 /// Writes checkpoints on all cores until all rows have migrated.
-pub(crate) fn checkpoint_all(run: &Run, node: &Node) {
-    let node = node.clone();
+pub(crate) fn checkpoint_all(run: &Run, drive: &Drive) {
+    let drive = drive.clone();
     let written = async move {
-        node.run_maintenance().await?;
-        for store in &node.stores {
+        drive.run_maintenance().await?;
+        for store in &drive.stores {
             store.checkpoint().await?;
         }
         Ok::<(), StoreError>(())
@@ -167,15 +167,15 @@ pub(crate) fn checkpoint_all(run: &Run, node: &Node) {
 }
 
 /// Compacts the oldest segments of every log, whether it is worth it or not.
-fn compact_all(run: &Run, node: &Node) {
+fn compact_all(run: &Run, drive: &Drive) {
     const SEGMENTS_MAX: usize = 8;
-    let node = node.clone();
+    let drive = drive.clone();
     let compacting = async move {
-        for core in 0..node.stores.len() {
+        for core in 0..drive.stores.len() {
             for pick in 0..SEGMENTS_MAX {
                 // An error is no fault: a corrupt segment stays while a PG that needs repair may
                 // lack rows of it.
-                let _ = node.compact_eagerly(core, pick, None).await;
+                let _ = drive.compact_eagerly(core, pick, None).await;
             }
         }
     };
@@ -185,33 +185,36 @@ fn compact_all(run: &Run, node: &Node) {
 /// Checks that PGs which need repair still do after compaction and another restart, with and
 /// without a checkpoint before, and that no row changes. In the other PGs every body must be right,
 /// except for `corrupted`.
-fn stays(run: &mut Run, node: &Node, cores: u16, corrupted: &BTreeSet<u64>) {
+fn stays(run: &mut Run, drive: &Drive, cores: u16, corrupted: &BTreeSet<u64>) {
     let pgs = || (0..).map(PgId);
-    let state = |run: &Run, node: &Node| -> Vec<_> {
-        pgs().take(run.plan.pg_count.into()).map(|pg| (node.needs_repair(pg), rows(run, node, pg))).collect()
+    let state = |run: &Run, drive: &Drive| -> Vec<_> {
+        pgs()
+            .take(run.plan.pg_count.into())
+            .map(|pg| (drive.needs_repair(pg), rows(run, drive, pg)))
+            .collect()
     };
-    let mut node = node.clone();
+    let mut drive = drive.clone();
     for checkpoints in [false, true] {
-        let before = state(run, &node);
+        let before = state(run, &drive);
         if checkpoints {
-            checkpoint_all(run, &node);
+            checkpoint_all(run, &drive);
         }
-        compact_all(run, &node);
+        compact_all(run, &drive);
         let mut end = run.crash();
-        node = run.bring_up(cores, &mut end);
+        drive = run.bring_up(cores, &mut end);
         // Until there is a checkpoint, more PGs may need repair after the restart: what a corrupt
         // log has lost may also be rows of PGs that its core owns only now.
         let spreads = !checkpoints && run.plan.changes_cores;
-        for (pg, (before, after)) in pgs().zip(before.into_iter().zip(state(run, &node))) {
+        for (pg, (before, after)) in pgs().zip(before.into_iter().zip(state(run, &drive))) {
             assert!(before.0 == after.0 || spreads && after.0, "PG {}: needed repair: {}", pg.0, before.0);
             assert_eq!(before.1, after.1, "rows of PG {}", pg.0);
         }
-        run.check_restart(&node, end, corrupted);
+        run.check_restart(&drive, end, corrupted);
     }
 }
 
-fn rows(run: &Run, node: &Node, pg: PgId) -> Vec<(Box<[u8]>, u64)> {
-    let store = node.store_of(pg).clone();
+fn rows(run: &Run, drive: &Drive, pg: PgId) -> Vec<(Box<[u8]>, u64)> {
+    let store = drive.store_of(pg).clone();
     let found = run.world().run(async move {
         let mut found = Vec::new();
         let scan = store.scan_rows(pg, std::ops::Bound::Unbounded, |key, row| {
@@ -225,11 +228,11 @@ fn rows(run: &Run, node: &Node, pg: PgId) -> Vec<(Box<[u8]>, u64)> {
 }
 
 /// Lets clients do some more operations, and waits until all have ended.
-pub(crate) fn live(run: &mut Run, node: Node) -> Rc<Boot> {
-    let mut boot = run.new_boot(node, BTreeSet::new());
+pub(crate) fn live(run: &mut Run, drive: Drive) -> Rc<Boot> {
+    let mut boot = run.new_boot(drive, BTreeSet::new());
     boot.plan.compacts = false;
     let boot = Rc::new(boot);
-    for core in 0..boot.node.cores() {
+    for core in 0..boot.drive.cores() {
         run.world().spawn(boot.clone().client(core));
     }
     let done = run.world().run_until(|| boot.ops_left.get() == 0 && boot.running.get() == 0);
@@ -287,14 +290,14 @@ fn keep_last_of_segments(found: &mut Vec<Victim>, segment_log2: u32) {
 }
 
 fn is_proven(boot: &Rc<Boot>, key: Key, id: u64) -> bool {
-    let core = key.0.owner(boot.node.cores()).0;
+    let core = key.0.owner(boot.drive.cores()).0;
     let high = boot.frame_high.borrow().get(&core).copied().unwrap_or(0);
     match boot.frames.borrow().get(&key) {
         Some((last, frame)) => *last == id && *frame < high,
         // The write is from before the last start. It is proven to be durable if its log has been
         // written to since then.
         None => boot.inline_place(key).is_some_and(|(volume, _, _)| {
-            boot.frame_high.borrow().contains_key(&volume.owner(boot.node.cores()).0)
+            boot.frame_high.borrow().contains_key(&volume.owner(boot.drive.cores()).0)
         }),
     }
 }

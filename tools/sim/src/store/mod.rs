@@ -27,7 +27,7 @@ use stria_env::Env;
 use stria_store::{BodyRef, MigrationPhase, Store, StoreError, SyncPolicy};
 
 use crate::{
-    drive::{self, Machine, Node, Starts},
+    drive::{self, Drive, Machine, Starts},
     engine::core_failures,
     oplog,
     plan::{CORES_MAX, Plan},
@@ -85,7 +85,7 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     let disks =
         (0..CORES_MAX).map(|index| SimDisk::new(world.clone(), u64::from(index), plan.disk_bytes)).collect();
     let machine = Machine {
-        node: 0,
+        drive: 0,
         joining: None,
         world,
         disks,
@@ -104,9 +104,9 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     let mut cores = run.plan.cores;
     let mut end = End::CleanShutdown;
     for _ in 0..run.plan.boots {
-        let node = run.bring_up(cores, &mut end);
-        run.check_restart(&node, end, &BTreeSet::new());
-        end = run.live(node);
+        let drive = run.bring_up(cores, &mut end);
+        run.check_restart(&drive, end, &BTreeSet::new());
+        end = run.live(drive);
         if run.plan.changes_cores {
             // Often the first number of cores comes back: then each core has its old log again, and
             // others have newer changes of the same rows.
@@ -138,7 +138,7 @@ impl Run {
 
     /// Starts the node. Now and then it crashes in the middle of the start first, perhaps several
     /// times.
-    pub(crate) fn bring_up(&mut self, cores: u16, end: &mut End) -> Node {
+    pub(crate) fn bring_up(&mut self, cores: u16, end: &mut End) -> Drive {
         let config = self.plan.config(cores);
         while self.world().rng(|rng| rng.chance(1, 4)) {
             core_failures::interrupt_start(&self.machine, config);
@@ -150,7 +150,7 @@ impl Run {
         self.note("up", u64::from(cores));
         let opened = self.world().run(drive::open(self.machine.clone(), config)).expect("opening ends");
         match opened {
-            Ok(node) => node,
+            Ok(drive) => drive,
             Err(error) => panic!("the node failed to start: {error}"),
         }
     }
@@ -172,20 +172,20 @@ impl Run {
 
     /// Compares the rows after a start with what was promised, and reads all bodies. Those in
     /// `corrupt_bodies` were corrupt on purpose.
-    pub(crate) fn check_restart(&mut self, node: &Node, end: End, corrupt_bodies: &BTreeSet<u64>) {
-        self.outcome.torn += node.report.torn;
-        self.outcome.from_runs += u64::from(node.report.run_rows > 0);
+    pub(crate) fn check_restart(&mut self, drive: &Drive, end: End, corrupt_bodies: &BTreeSet<u64>) {
+        self.outcome.torn += drive.report.torn;
+        self.outcome.from_runs += u64::from(drive.report.run_rows > 0);
         // Even if the log makes up for a corrupt run, it is wrong that the run is corrupt.
-        let damaged = node.report.corrupt_checkpoints;
+        let damaged = drive.report.corrupt_checkpoints;
         assert!(
             !corrupt_bodies.is_empty() || damaged == 0,
             "{damaged} parts of a checkpoint became corrupt without an injected fault"
         );
-        let boot = Rc::new(self.new_boot(node.clone(), corrupt_bodies.clone()));
+        let boot = Rc::new(self.new_boot(drive.clone(), corrupt_bodies.clone()));
         let mut found: BTreeMap<Key, Value> = BTreeMap::new();
         for pg in (0..self.plan.pg_count).map(PgId) {
             assert!(
-                !corrupt_bodies.is_empty() || !node.needs_repair(pg),
+                !corrupt_bodies.is_empty() || !drive.needs_repair(pg),
                 "PG {} became corrupt without an injected fault",
                 pg.0
             );
@@ -194,10 +194,10 @@ impl Run {
         if end == End::MayLoseSuffix {
             self.model.borrow_mut().forget_stamps();
         }
-        self.check_stamps(node);
+        self.check_stamps(drive);
         let keys: Vec<Key> = found.keys().copied().collect();
-        self.model.borrow_mut().restarted(found, end, node.cores(), |pg| node.needs_repair(pg));
-        let cores = node.cores();
+        self.model.borrow_mut().restarted(found, end, drive.cores(), |pg| drive.needs_repair(pg));
+        let cores = drive.cores();
         let reading = async move {
             for key in keys {
                 boot.read(key.0.owner(cores).0, key).await;
@@ -206,13 +206,13 @@ impl Run {
         self.world().run(reading).expect("reading ends");
     }
 
-    fn check_stamps(&self, node: &Node) {
-        for store in &node.stores {
+    fn check_stamps(&self, drive: &Drive) {
+        for store in &drive.stores {
             let stamp = store.next_hlc();
             for pg in store.pgs() {
                 let high = self.model.borrow().stamp_high(pg);
                 assert!(
-                    node.needs_repair(pg) || stamp > high,
+                    drive.needs_repair(pg) || stamp > high,
                     "the clock went back: PG {} had {high:?}, now {stamp:?}",
                     pg.0
                 );
@@ -220,9 +220,9 @@ impl Run {
         }
     }
 
-    pub(crate) fn new_boot(&self, node: Node, corrupt_bodies: BTreeSet<u64>) -> Boot {
+    pub(crate) fn new_boot(&self, drive: Drive, corrupt_bodies: BTreeSet<u64>) -> Boot {
         Boot {
-            node,
+            drive,
             model: self.model.clone(),
             plan: self.plan.clone(),
             ops_left: Cell::new(self.plan.ops),
@@ -233,12 +233,12 @@ impl Run {
         }
     }
 
-    fn start(&self, node: Node) -> Rc<Boot> {
-        let boot = Rc::new(self.new_boot(node, BTreeSet::new()));
+    fn start(&self, drive: Drive) -> Rc<Boot> {
+        let boot = Rc::new(self.new_boot(drive, BTreeSet::new()));
         for disk in &self.machine.disks {
             disk.set_faults(self.plan.faults);
         }
-        for (core, env) in boot.node.envs.iter().enumerate() {
+        for (core, env) in boot.drive.envs.iter().enumerate() {
             env.refuse_buffers(self.plan.refuse_buffers);
             for _ in 0..self.plan.clients {
                 self.world().spawn(boot.clone().client(core as u16));
@@ -249,8 +249,8 @@ impl Run {
             // Under a relaxed sync policy, a power cut may lose an epoch record and revive the
             // records that it rolled back.
             let model = Some(self.model.clone()).filter(|_| self.plan.sync == SyncPolicy::Always);
-            let (node, world) = (boot.node.clone(), self.world().clone());
-            self.world().spawn(commits::defer_commits(node, world, self.plan.pg_count, model));
+            let (drive, world) = (boot.drive.clone(), self.world().clone());
+            self.world().spawn(commits::defer_commits(drive, world, self.plan.pg_count, model));
         }
         if self.plan.checkpoints {
             self.world().spawn(boot.clone().checkpoints());
@@ -260,8 +260,8 @@ impl Run {
     }
 
     /// Lets clients and maintenance use the node until it stops or crashes. Returns how it ended.
-    fn live(&mut self, node: Node) -> End {
-        let boot = self.start(node);
+    fn live(&mut self, drive: Drive) -> End {
+        let boot = self.start(drive);
         let world = self.world().clone();
         let crashes = self.plan.crashes_during_migration || world.rng(|rng| rng.chance(3, 4));
         let most = world.rng(|rng| rng.between(10, 60 * self.plan.ops));
@@ -270,23 +270,23 @@ impl Run {
         world.run_until(|| world.steps() >= limit || all_done());
         let is_aimed = crashes && world.rng(|rng| rng.chance(1, 2));
         if is_aimed && self.plan.crashes_during_migration {
-            self.run_into_migration(&boot.node);
+            self.run_into_migration(&boot.drive);
         } else if is_aimed && !all_done() && world.rng(|rng| rng.chance(1, 2)) {
             self.machine.traffic.run_into_one(&world);
         } else if is_aimed {
             self.run_to_header_write();
         }
         assert!(crashes || all_done(), "deadlock: clients never finish");
-        let stats = boot.node.stores.iter().map(|store| store.stats());
+        let stats = boot.drive.stores.iter().map(|store| store.stats());
         for stats in stats {
             self.outcome.cleaned += stats.compacted_segments;
             self.outcome.checkpoints += stats.checkpoints.count;
         }
         if all_done() && !is_aimed {
-            space::check(&world, &boot.node, &self.plan);
+            space::check(&world, &boot.drive, &self.plan);
             // A shutdown writes a checkpoint.
             let stops = self.plan.checkpoints && world.rng(|rng| rng.chance(1, 2));
-            if stops && self.shut_down(&boot.node) {
+            if stops && self.shut_down(&boot.drive) {
                 self.note("shut down", 0);
                 self.go_down();
                 return End::CleanShutdown;
@@ -316,14 +316,14 @@ impl Run {
 
     /// Advances until a random number of cores have moved the positions of their logs after the
     /// number of cores changed.
-    fn run_into_migration(&self, node: &Node) {
+    fn run_into_migration(&self, drive: &Drive) {
         const STEPS_MAX: u64 = 20_000;
         let world = self.world();
         let moved = || {
             let has_moved = |store: &&Store<_>| store.migration_phase() == MigrationPhase::Moved;
-            node.stores.iter().filter(has_moved).count() as u64
+            drive.stores.iter().filter(has_moved).count() as u64
         };
-        let wanted = world.rng(|rng| rng.below(u64::from(node.cores()) + 1));
+        let wanted = world.rng(|rng| rng.below(u64::from(drive.cores()) + 1));
         let limit = world.steps() + STEPS_MAX;
         world.run_until(|| moved() >= wanted || world.steps() >= limit);
         let limit = world.steps() + world.rng(|rng| rng.below(200));
@@ -340,8 +340,8 @@ impl Run {
     }
 
     /// Shuts down every core. Returns whether all succeeded.
-    pub(crate) fn shut_down(&self, node: &Node) -> bool {
-        let stores = node.stores.clone();
+    pub(crate) fn shut_down(&self, drive: &Drive) -> bool {
+        let stores = drive.stores.clone();
         let stopping = async move {
             for store in stores {
                 if store.shutdown().await.is_err() {
@@ -358,19 +358,19 @@ impl Run {
     fn finish(&mut self, cores: u16, mut end: End) {
         self.plan.faults = Faults::default();
         self.plan.refuse_buffers = 0;
-        let node = self.bring_up(cores, &mut end);
-        self.check_restart(&node, end, &BTreeSet::new());
+        let drive = self.bring_up(cores, &mut end);
+        self.check_restart(&drive, end, &BTreeSet::new());
         match self.world().rng(|rng| rng.below(4)) {
-            0 => self.empty(node),
-            1 => scrub::run(self, node),
-            _ => corruption::run(self, node),
+            0 => self.empty(drive),
+            1 => scrub::run(self, drive),
+            _ => corruption::run(self, drive),
         }
         self.world().kill_all();
     }
 
-    fn empty(&mut self, node: Node) {
+    fn empty(&mut self, drive: Drive) {
         self.note("deleting everything", 0);
-        let boot = Rc::new(self.new_boot(node, BTreeSet::new()));
+        let boot = Rc::new(self.new_boot(drive, BTreeSet::new()));
         let defragmenting = {
             let boot = boot.clone();
             async move { boot.delete_everything().await }
@@ -379,10 +379,10 @@ impl Run {
             Ok(()) => {}
             Err(error) => panic!("deleting everything failed: {error}"),
         }
-        let used = space::used_bytes(&boot.node, self.plan.segment_log2);
-        let named = space::named_bytes(self.world(), &boot.node);
+        let used = space::used_bytes(&boot.drive, self.plan.segment_log2);
+        let named = space::named_bytes(self.world(), &boot.drive);
         assert_eq!((used, named), (0, 0), "bytes of extents in use and named after deleting everything");
-        for store in &boot.node.stores {
+        for store in &boot.drive.stores {
             let stats = store.stats();
             assert_eq!(
                 (stats.rows, stats.live_log_bytes),
@@ -408,10 +408,10 @@ impl Boot {
         }
         // The space that the last deletions free comes back only with the next flush.
         self.maintain_with_retries().await?;
-        for store in &self.node.stores {
+        for store in &self.drive.stores {
             store.flush().await?;
         }
-        self.node.exchange_frees().await;
+        self.drive.exchange_frees().await;
         Ok(())
     }
 
@@ -426,7 +426,7 @@ impl Boot {
                 Err(StoreError::Full { .. }) => {}
                 done => done?,
             }
-            self.node.exchange_frees().await;
+            self.drive.exchange_frees().await;
         }
         Err(StoreError::Full { volume: VolumeId(0) })
     }
@@ -435,8 +435,8 @@ impl Boot {
     /// product.
     async fn maintain_with_retries(&self) -> Result<(), StoreError> {
         for _ in 0..5 {
-            match self.node.run_maintenance().await {
-                Err(StoreError::Full { .. }) => self.node.envs[0].sleep(6_000_000_000).await,
+            match self.drive.run_maintenance().await {
+                Err(StoreError::Full { .. }) => self.drive.envs[0].sleep(6_000_000_000).await,
                 done => return done,
             }
         }

@@ -9,13 +9,13 @@ use stria_base::{VolumeId, units::align_up};
 use stria_env::Env;
 use stria_store::{Corruption, CorruptionKind, Extent, StoreError, SyncPolicy};
 
-use crate::{drive::Node, oplog, store::Run, store::clients::Boot, store::corruption};
+use crate::{drive::Drive, oplog, store::Run, store::clients::Boot, store::corruption};
 
 /// A little more than the twelve hours after which scrubbing reports space that is in use and that
 /// no row references.
 const LONG_NS: u64 = 13 * 3_600_000_000_000;
 
-impl Node {
+impl Drive {
     /// A light and a deep pass on all cores.
     ///
     /// # Errors
@@ -61,11 +61,11 @@ impl Boot {
             // With longer pauses between operations, passes are rarer, too, so that there are about
             // as many.
             let pause = self.rng(|rng| rng.between(1_000_000, 150_000_000)) * self.plan.pause_factor;
-            self.node.envs[0].sleep(pause).await;
+            self.drive.envs[0].sleep(pause).await;
             oplog::record(self.world().now_ns(), "scrub", [0; 4]);
             // An error comes from a failed read, or because the node ends. The clients check both.
-            let _ = self.node.scrub().await;
-            let found = self.node.new_damage();
+            let _ = self.drive.scrub().await;
+            let found = self.drive.new_damage();
             assert!(
                 !self.is_sound() || found.is_empty(),
                 "scrub found corruption that was not injected: {found:?}"
@@ -76,25 +76,26 @@ impl Boot {
 
 /// Corrupts one thing on a drive while the node runs, and expects the next pass to find it, and to
 /// repair it if that is possible.
-pub(crate) fn run(run: &mut Run, node: Node) {
-    let boot = corruption::live(run, node);
-    corruption::checkpoint_all(run, &boot.node);
-    if boot.node.stores.iter().any(|store| store.is_failed() || !store.rows_are_local()) || !boot.is_sound() {
+pub(crate) fn run(run: &mut Run, drive: Drive) {
+    let boot = corruption::live(run, drive);
+    corruption::checkpoint_all(run, &boot.drive);
+    if boot.drive.stores.iter().any(|store| store.is_failed() || !store.rows_are_local()) || !boot.is_sound()
+    {
         return;
     }
-    pass(run, &boot.node);
-    sleep_long(run, &boot.node);
-    pass(run, &boot.node);
-    let found = boot.node.new_damage();
+    pass(run, &boot.drive);
+    sleep_long(run, &boot.drive);
+    pass(run, &boot.drive);
+    let found = boot.drive.new_damage();
     assert!(found.is_empty(), "scrub found corruption that was not injected: {found:?}");
     let kind = run.world().rng(|rng| rng.below(7));
     let Some((kind, volume, offset)) = inject_corruption(run, &boot, kind) else { return };
     run.note(kind.name(), offset);
-    pass(run, &boot.node);
-    let found = boot.node.new_damage();
+    pass(run, &boot.drive);
+    let found = boot.drive.new_damage();
     assert!(found.iter().any(|one| one.kind == kind && one.volume == volume), "missed {kind:?}: {found:?}");
     // A corrupt run can be written again only if the rows of its PG are in memory.
-    let is_kept = |one: &Corruption| one.pg.is_none_or(|pg| boot.node.store_of(pg).is_resident(pg));
+    let is_kept = |one: &Corruption| one.pg.is_none_or(|pg| boot.drive.store_of(pg).is_resident(pg));
     let repairs = match kind {
         CorruptionKind::Superblock | CorruptionKind::Map | CorruptionKind::Manifest => true,
         CorruptionKind::Run => found.iter().all(is_kept),
@@ -107,33 +108,33 @@ pub(crate) fn run(run: &mut Run, node: Node) {
     if kind == CorruptionKind::SpaceFree || run.plan.is_small || (kind == CorruptionKind::Run && !repairs) {
         return;
     }
-    corruption::checkpoint_all(run, &boot.node);
-    pass(run, &boot.node);
-    let again = boot.node.new_damage();
+    corruption::checkpoint_all(run, &boot.drive);
+    pass(run, &boot.drive);
+    let again = boot.drive.new_damage();
     assert!(again.is_empty(), "found once more: {again:?}");
-    let open: u64 = boot.node.stores.iter().map(|store| store.scrub_stats().open).sum();
+    let open: u64 = boot.drive.stores.iter().map(|store| store.scrub_stats().open).sum();
     assert_eq!(open == 0, repairs, "{open} things are damaged after the repair");
 }
 
-fn pass(run: &Run, node: &Node) {
+fn pass(run: &Run, drive: &Drive) {
     // Space freed on volumes of other cores waits for maintenance, which does not run here.
-    let giving = node.clone();
+    let giving = drive.clone();
     run.world().run(async move { giving.exchange_frees().await }).expect("it ends");
-    let node = node.clone();
-    let passing = async move { node.scrub().await };
+    let drive = drive.clone();
+    let passing = async move { drive.scrub().await };
     run.world().run(passing).expect("a pass ends").expect("nothing fails");
 }
 
-fn sleep_long(run: &Run, node: &Node) {
-    let sleeping = node.envs[0].sleep(LONG_NS);
+fn sleep_long(run: &Run, drive: &Drive) {
+    let sleeping = drive.envs[0].sleep(LONG_NS);
     run.world().run(sleeping).expect("it ends");
 }
 
 /// Corrupts one thing. Returns what it is and where, or `None` if there is nothing of this kind.
 fn inject_corruption(run: &mut Run, boot: &Rc<Boot>, kind: u64) -> Option<(CorruptionKind, VolumeId, u64)> {
-    let node = &boot.node;
-    let volume = VolumeId(run.world().rng(|rng| rng.below(u64::from(node.cores()))) as u16);
-    let (manifests, runs) = node.owner_of(volume).checkpoint_extents();
+    let drive = &boot.drive;
+    let volume = VolumeId(run.world().rng(|rng| rng.below(u64::from(drive.cores()))) as u16);
+    let (manifests, runs) = drive.owner_of(volume).checkpoint_extents();
     match kind {
         0 => {
             let (offset, bytes) = run.world().rng(|rng| *rng.pick(&corruption::PAGES));
@@ -157,18 +158,18 @@ fn inject_corruption(run: &mut Run, boot: &Rc<Boot>, kind: u64) -> Option<(Corru
             Some((CorruptionKind::Body, victim.volume, victim.offset))
         }
         5 => {
-            let store = node.owner_of(volume).clone();
+            let store = drive.owner_of(volume).clone();
             let granted = async move { store.allocate(8192).await };
             let grant = run.world().run(granted).expect("it ends").ok()?;
-            pass(run, node);
-            sleep_long(run, node);
+            pass(run, drive);
+            sleep_long(run, drive);
             Some((CorruptionKind::SpaceLeaked, grant.extents[0].volume, grant.extents[0].offset))
         }
         _ => {
             let victim = corruption::victim(run, boot, false, true)?;
             let bytes = align_up(u64::from(victim.bytes), 4096) as u32;
             let extent = Extent { volume: victim.volume, offset: victim.offset, bytes };
-            node.owner_of(extent.volume).release(vec![extent]);
+            drive.owner_of(extent.volume).release(vec![extent]);
             Some((CorruptionKind::SpaceFree, extent.volume, extent.offset))
         }
     }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use stria_env::Env;
 use stria_store::{StoreError, SyncPolicy};
 
-use crate::{drive::Node, plan::Plan, world::World};
+use crate::{drive::Drive, plan::Plan, world::World};
 
 /// Nanoseconds after which the messages that are on their way between cores have arrived.
 const ROUND_NS: u64 = 1_000_000;
@@ -18,14 +18,14 @@ const ROUNDS_MAX: u32 = 1_000;
 ///
 /// # Panics
 /// When the two differ.
-pub(crate) fn check(world: &Rc<World>, node: &Node, plan: &Plan) {
-    let named = named_bytes(world, node);
+pub(crate) fn check(world: &Rc<World>, drive: &Drive, plan: &Plan) {
+    let named = named_bytes(world, drive);
     // A checkpoint that is being written holds space that nothing names yet, so it must end first.
-    let is_idle = || !node.stores.iter().any(|store| store.is_checkpointing() || store.is_defragmenting());
+    let is_idle = || !drive.stores.iter().any(|store| store.is_checkpointing() || store.is_defragmenting());
     let mut used = 0;
     for _ in 0..ROUNDS_MAX {
         world.run_until(&is_idle);
-        let giving = node.clone();
+        let giving = drive.clone();
         let given = async move {
             // The space that the last changes free comes back only with the next flush, which a
             // failed log refuses.
@@ -37,10 +37,10 @@ pub(crate) fn check(world: &Rc<World>, node: &Node, plan: &Plan) {
             giving.envs[0].sleep(ROUND_NS).await;
         };
         world.run(given).expect("it ends");
-        if plan.sync != SyncPolicy::Always || node.stores.iter().any(|store| store.is_failed()) {
+        if plan.sync != SyncPolicy::Always || drive.stores.iter().any(|store| store.is_failed()) {
             return;
         }
-        used = used_bytes(node, plan.segment_log2);
+        used = used_bytes(drive, plan.segment_log2);
         if is_idle() && used == named {
             return;
         }
@@ -49,11 +49,11 @@ pub(crate) fn check(world: &Rc<World>, node: &Node, plan: &Plan) {
 }
 
 /// Bytes of extents taken for bodies.
-pub fn used_bytes(node: &Node, segment_log2: u32) -> u64 {
+pub fn used_bytes(drive: &Drive, segment_log2: u32) -> u64 {
     // Space that a core withholds from use may be on another core's volume, so only the sums over
     // all cores are right.
     let (mut taken, mut others) = (0, 0);
-    for stats in node.stores.iter().map(stria_store::Store::stats) {
+    for stats in drive.stores.iter().map(stria_store::Store::stats) {
         taken += stats.volume_bytes - stats.free_bytes - (stats.log_segments << segment_log2);
         others += stats.checkpoints.run_bytes + stats.unusable_bytes;
     }
@@ -61,8 +61,8 @@ pub fn used_bytes(node: &Node, segment_log2: u32) -> u64 {
 }
 
 /// The bytes of the extents that rows reference. There must be no concurrent writes.
-pub(crate) fn named_bytes(world: &Rc<World>, node: &Node) -> u64 {
-    let stores = node.stores.clone();
+pub(crate) fn named_bytes(world: &Rc<World>, drive: &Drive) -> u64 {
+    let stores = drive.stores.clone();
     let named = world.run(async move {
         let mut named = 0;
         for store in stores {

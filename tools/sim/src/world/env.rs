@@ -29,7 +29,7 @@ use super::{
 pub struct SimEnv {
     world: Rc<World>,
     /// The process of the core; 0 where there is only one.
-    node: u16,
+    drive: u16,
     core: ShardId,
     clock: Clock,
     scope: TaskScope,
@@ -158,11 +158,11 @@ impl SimEnv {
 
     /// Core number `core` of the node `node`.
     #[must_use]
-    pub fn on(world: Rc<World>, node: u16, core: u16) -> Self {
-        let clock = world.clock(node);
+    pub fn on(world: Rc<World>, drive: u16, core: u16) -> Self {
+        let clock = world.clock(drive);
         Self {
             world,
-            node,
+            drive,
             core: ShardId(core),
             clock,
             scope: TaskScope::default(),
@@ -232,7 +232,7 @@ impl Env for SimEnv {
         self.world.rng(super::Rng::bits)
     }
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.world.spawn_on(self.node, self.core, &self.scope, task);
+        self.world.spawn_on(self.drive, self.core, &self.scope, task);
     }
     fn sleep(&self, ns: u64) -> impl Future<Output = ()> + 'static {
         let world = self.world.clone();

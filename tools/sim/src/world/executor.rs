@@ -226,13 +226,13 @@ impl World {
     /// Starts a task of a core of a node. A core that has failed runs nothing.
     pub fn spawn_on(
         &self,
-        node: u16,
+        drive: u16,
         core: ShardId,
         scope: &TaskScope,
         task: impl Future<Output = ()> + 'static,
     ) {
         if self.failed.get() != Some(core) {
-            self.start(Some((node, core)), Some(scope.clone()), task);
+            self.start(Some((drive, core)), Some(scope.clone()), task);
         }
     }
 
@@ -359,25 +359,25 @@ impl World {
     }
 
     /// Sets the clocks of a node, before it starts.
-    pub fn set_clock(&self, node: u16, clock: Clock) {
-        self.clocks.borrow_mut().insert(node, clock);
+    pub fn set_clock(&self, drive: u16, clock: Clock) {
+        self.clocks.borrow_mut().insert(drive, clock);
     }
 
     /// The clocks of a node.
     #[must_use]
-    pub fn clock(&self, node: u16) -> Clock {
-        self.clocks.borrow().get(&node).copied().unwrap_or_default()
+    pub fn clock(&self, drive: u16) -> Clock {
+        self.clocks.borrow().get(&drive).copied().unwrap_or_default()
     }
 
     /// Lets the tasks of a node stand still until [`World::resume`], as a stopped process does.
     /// Time continues for them.
-    pub fn pause(&self, node: u16) {
-        self.paused.borrow_mut().entry(node).or_default();
+    pub fn pause(&self, drive: u16) {
+        self.paused.borrow_mut().entry(drive).or_default();
     }
 
     /// Lets a node that was paused continue.
-    pub fn resume(&self, node: u16) {
-        let held = self.paused.borrow_mut().remove(&node);
+    pub fn resume(&self, drive: u16) {
+        let held = self.paused.borrow_mut().remove(&drive);
         self.ready.borrow_mut().extend(held.unwrap_or_default());
     }
 
@@ -386,15 +386,15 @@ impl World {
         let tasks = self.tasks.borrow();
         let owner = tasks.get(index).and_then(|slot| slot.as_ref()?.owner);
         let mut paused = self.paused.borrow_mut();
-        let held = owner.and_then(|(node, _)| paused.get_mut(&node));
+        let held = owner.and_then(|(drive, _)| paused.get_mut(&drive));
         held.map(|held| held.push(index)).is_some()
     }
 
     /// Ends the tasks of one node, as a death of its process does. No task of the node may call it.
-    pub fn kill(&self, node: u16) {
-        self.paused.borrow_mut().remove(&node);
+    pub fn kill(&self, drive: u16) {
+        self.paused.borrow_mut().remove(&drive);
         // Tasks that are dropped may start others, which end as well.
-        while self.end_tasks(|(of, _)| of == node) {}
+        while self.end_tasks(|(of, _)| of == drive) {}
     }
 
     /// Ends every task and timer at once, as a power cut does.
@@ -457,7 +457,7 @@ impl World {
         self.steps.set(self.steps.get() + 1);
         self.note(index as u64, self.now_ns());
         self.running.set(index);
-        crate::oplog::set_context(self.now_ns(), owner.map(|(node, _)| node));
+        crate::oplog::set_context(self.now_ns(), owner.map(|(drive, _)| drive));
         let done =
             is_cancelled || task.as_mut().poll(&mut Context::from_waker(&Waker::from(waker))).is_ready();
         let mut tasks = self.tasks.borrow_mut();

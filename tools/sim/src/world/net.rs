@@ -84,16 +84,16 @@ impl SimNetwork {
 
     /// The network as core `env` of the node `node` sees it, which takes links from now on.
     #[must_use]
-    pub fn join(self: &Rc<Self>, env: &SimEnv, node: SocketAddr) -> SimNet {
+    pub fn join(self: &Rc<Self>, env: &SimEnv, drive: SocketAddr) -> SimNet {
         let listener = Rc::<Listener>::default();
-        self.listeners.borrow_mut().insert((node, env.core()), listener.clone());
-        SimNet { network: self.clone(), env: env.clone(), node, listener }
+        self.listeners.borrow_mut().insert((drive, env.core()), listener.clone());
+        SimNet { network: self.clone(), env: env.clone(), drive, listener }
     }
 
     /// Ends the node: it takes no links any more, and all that it had are broken.
-    pub fn leave(&self, node: SocketAddr) {
-        self.listeners.borrow_mut().retain(|(listening, _), _| *listening != node);
-        self.reset(node, false);
+    pub fn leave(&self, drive: SocketAddr) {
+        self.listeners.borrow_mut().retain(|(listening, _), _| *listening != drive);
+        self.reset(drive, false);
     }
 
     /// Sets the fault rates from now on.
@@ -146,8 +146,8 @@ impl SimNetwork {
     }
 
     /// Resets all connections of a node. If `is_half_open`, one end of each is not notified.
-    pub fn reset(&self, node: SocketAddr, is_half_open: bool) {
-        self.wires.borrow().iter().filter(|wire| wire.is_at(node)).for_each(|wire| wire.reset(is_half_open));
+    pub fn reset(&self, drive: SocketAddr, is_half_open: bool) {
+        self.wires.borrow().iter().filter(|wire| wire.is_at(drive)).for_each(|wire| wire.reset(is_half_open));
     }
 
     pub(super) fn world(&self) -> &Rc<World> {
@@ -186,9 +186,9 @@ impl SimNetwork {
         }
         drop(wires);
         if fault_occurs(faults.cut_one_in) {
-            let nodes: Vec<SocketAddr> = self.listeners.borrow().keys().map(|(node, _)| *node).collect();
+            let drives: Vec<SocketAddr> = self.listeners.borrow().keys().map(|(drive, _)| *drive).collect();
             let (from, to, ns) =
-                self.world.rng(|rng| (*rng.pick(&nodes), *rng.pick(&nodes), rng.below(10_000_000_000)));
+                self.world.rng(|rng| (*rng.pick(&drives), *rng.pick(&drives), rng.below(10_000_000_000)));
             self.cut(from, to);
             let network = self.clone();
             self.world.spawn(async move {
@@ -199,12 +199,12 @@ impl SimNetwork {
     }
 
     /// Reads the preamble of a new connection and gives it to the core that is wanted.
-    async fn accept_preamble(self: Rc<Self>, node: SocketAddr, (mut reader, writer): WireEnd) {
+    async fn accept_preamble(self: Rc<Self>, drive: SocketAddr, (mut reader, writer): WireEnd) {
         let (filled, buf) = reader.fill(SimBuf::new(PREAMBLE_BYTES), 0).await;
         let Some(core) = filled.ok().and_then(|()| parse_preamble(buf[..].try_into().ok()?)) else { return };
         let listeners = self.listeners.borrow();
-        let cores = listeners.keys().filter(|(listening, _)| *listening == node).count().max(1);
-        if let Some(listener) = listeners.get(&(node, CoreId(core.0 % cores as u16))) {
+        let cores = listeners.keys().filter(|(listening, _)| *listening == drive).count().max(1);
+        if let Some(listener) = listeners.get(&(drive, CoreId(core.0 % cores as u16))) {
             listener.waiting.borrow_mut().push_back((reader, writer));
             listener.changed.notify_all();
         }
@@ -216,7 +216,7 @@ impl SimNetwork {
 pub struct SimNet {
     network: Rc<SimNetwork>,
     env: SimEnv,
-    node: SocketAddr,
+    drive: SocketAddr,
     listener: Rc<Listener>,
 }
 
@@ -227,25 +227,25 @@ impl Net for SimNet {
 
     fn connect(
         &self,
-        node: SocketAddr,
+        drive: SocketAddr,
         core: CoreId,
     ) -> impl Future<Output = Result<(Self::Sender, Self::Receiver), LinkError>> + 'static {
-        let (network, env, me) = (self.network.clone(), self.env.clone(), self.node);
+        let (network, env, me) = (self.network.clone(), self.env.clone(), self.drive);
         async move {
             loop {
                 let changed = network.changed();
-                if !network.is_cut(me, node) && !network.is_cut(node, me) {
+                if !network.is_cut(me, drive) && !network.is_cut(drive, me) {
                     break;
                 }
                 changed.await;
             }
             network.world.sleep_until(network.arrival_ns()).await;
-            if !network.listeners.borrow().keys().any(|(listening, _)| *listening == node) {
+            if !network.listeners.borrow().keys().any(|(listening, _)| *listening == drive) {
                 return Err(LinkError::Refused(ErrorKind::ConnectionRefused));
             }
-            let ((reader, mut writer), there, wire) = connection(&network, me, node);
+            let ((reader, mut writer), there, wire) = connection(&network, me, drive);
             network.wires.borrow_mut().push(wire);
-            network.world.spawn(network.clone().accept_preamble(node, there));
+            network.world.spawn(network.clone().accept_preamble(drive, there));
             let sent = writer.write(Bytes::copy_from_slice(&preamble(core)), Bytes::new()).await;
             sent.map_err(|error| LinkError::Refused(error.kind()))?;
             Ok(stria_rpc::open(&env, reader, writer))

@@ -154,8 +154,8 @@ impl Wire {
     }
 
     /// Whether an end of the connection is at `node`.
-    pub(super) fn is_at(&self, node: SocketAddr) -> bool {
-        self.0.from == node || self.0.to == node
+    pub(super) fn is_at(&self, drive: SocketAddr) -> bool {
+        self.0.from == drive || self.0.to == drive
     }
 
     /// Whether neither end is in use any more.

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 use super::Proposal;
 use crate::{
@@ -25,7 +25,7 @@ const TRACKED_MAX: usize = 1_000;
 
 /// The sequence numbers of the applied proposals of each node.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct ProposalDedup(BTreeMap<NodeId, AppliedProposals>);
+pub(super) struct ProposalDedup(BTreeMap<DriveId, AppliedProposals>);
 
 /// The applied proposals of one node's latest incarnation.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -52,8 +52,8 @@ impl ProposalDedup {
     /// Records a proposal and returns whether it should be applied. Duplicates and proposals of an
     /// older incarnation are skipped.
     pub fn insert(&mut self, proposal: &Proposal) -> bool {
-        let (node, incarnation) = proposal.proposer;
-        let known = self.0.entry(node).or_default();
+        let (drive, incarnation) = proposal.proposer;
+        let known = self.0.entry(drive).or_default();
         if known.incarnation < incarnation {
             *known = AppliedProposals { incarnation, ..AppliedProposals::default() };
         }

@@ -1,6 +1,6 @@
 //! Elections without heartbeats, while all members of the Raft group are nodes of one host.
 //!
-//! Such nodes see each other's roles in [`LocalNodes`], so they need no timeouts to find out that
+//! Such nodes see each other's roles in [`LocalDrives`], so they need no timeouts to find out that
 //! the leader has stopped. openraft's timed elections are off, and its tick is paused. As soon as
 //! a node's membership includes another host, both resume on that node.
 //!
@@ -27,12 +27,12 @@
 use std::{cell::Cell, collections::BTreeMap, rc::Rc, time::Duration};
 
 use openraft::{Raft, RaftMetrics, ServerState};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use tokio::{sync::watch, time::Instant};
 
 use super::{
     RaftTransport, RaftTuning, RaftTypes,
-    local::{LocalNode, LocalNodes, LocalRole},
+    local::{LocalDrive, LocalDrives, LocalRole},
     pre_vote::{PreVote, is_quorum},
     runtime::{self, LOCAL_RPC_TIMEOUT},
 };
@@ -79,15 +79,15 @@ pub(super) struct VoteRequests {
     /// The term for which the node sends none.
     pub muted_term: u64,
     /// The last term in which each voter has refused its vote, or could not be asked.
-    pub refused_terms: BTreeMap<NodeId, u64>,
+    pub refused_terms: BTreeMap<DriveId, u64>,
 }
 
 /// Chooses between openraft's timers and local elections for one node, and runs the latter.
 pub(super) struct Elections<T> {
     raft: Raft<RaftTypes>,
     transport: T,
-    local: LocalNodes,
-    id: NodeId,
+    local: LocalDrives,
+    id: DriveId,
     incarnation: u64,
     tuning: RaftTuning,
     step: Cell<ElectionStep>,
@@ -98,9 +98,9 @@ pub(super) struct Elections<T> {
 
 /// One node's view of the Raft group on its host.
 struct HostView<'v> {
-    metrics: &'v RaftMetrics<NodeId, ()>,
+    metrics: &'v RaftMetrics<DriveId, ()>,
     /// The running nodes that the transport reaches, including the viewer.
-    reachable: BTreeMap<NodeId, &'v LocalNode>,
+    reachable: BTreeMap<DriveId, &'v LocalDrive>,
     /// Whether all voters and learners belong to this host.
     is_one_host: bool,
 }
@@ -111,12 +111,12 @@ impl HostView<'_> {
     }
 
     fn has_role(&self, role: LocalRole) -> bool {
-        self.reachable.iter().any(|(id, node)| *id != self.metrics.id && node.role == role)
+        self.reachable.iter().any(|(id, drive)| *id != self.metrics.id && drive.role == role)
     }
 
     /// Returns the time of the newest probe that a leader other than the viewer has not answered.
     fn suspected_since(&self) -> Option<Instant> {
-        let since = |(id, node): (&NodeId, &&LocalNode)| match node.role {
+        let since = |(id, drive): (&DriveId, &&LocalDrive)| match drive.role {
             LocalRole::SuspectedLeader(since) if *id != self.metrics.id => Some(since),
             _ => None,
         };
@@ -137,11 +137,11 @@ impl HostView<'_> {
     }
 
     /// Whether the running voters for which `counts` holds are a quorum.
-    fn has_quorum_of(&self, counts: impl Fn(NodeId, LocalRole) -> bool) -> bool {
+    fn has_quorum_of(&self, counts: impl Fn(DriveId, LocalRole) -> bool) -> bool {
         is_quorum(self.metrics.membership_config.membership(), |id| {
             self.reachable
                 .get(&id)
-                .is_some_and(|node| node.role != LocalRole::Abstaining && counts(id, node.role))
+                .is_some_and(|drive| drive.role != LocalRole::Abstaining && counts(id, drive.role))
         })
     }
 
@@ -155,22 +155,22 @@ impl HostView<'_> {
         let others = self.metrics.membership_config.voter_ids().filter(|id| *id != self.metrics.id);
         others
             .filter_map(|id| self.reachable.get(&id))
-            .all(|node| matches!(node.role, LocalRole::Candidate { .. }))
+            .all(|drive| matches!(drive.role, LocalRole::Candidate { .. }))
     }
 
     /// The number of candidates that should try before the viewer.
     fn rank(&self) -> u32 {
         let own = (self.metrics.last_log_index, self.metrics.id);
         let is_ahead = |id, role| matches!(role, LocalRole::Candidate { last_log_index, .. } if (last_log_index, id) > own);
-        self.reachable.iter().filter(|(id, node)| is_ahead(**id, node.role)).count() as u32
+        self.reachable.iter().filter(|(id, drive)| is_ahead(**id, drive.role)).count() as u32
     }
 
     /// Whether the viewer, as leader, must send heartbeats to a running member.
     fn is_any_member_behind(&self) -> bool {
         let applied = self.metrics.last_applied.map_or(0, |last| last.index);
         let others = self.metrics.membership_config.nodes().filter(|(id, _)| **id != self.metrics.id);
-        others.filter_map(|(id, _)| self.reachable.get(id)).any(|node| {
-            node.status.borrow().leader != Some(self.metrics.id) || node.applied.borrow().index < applied
+        others.filter_map(|(id, _)| self.reachable.get(id)).any(|drive| {
+            drive.status.borrow().leader != Some(self.metrics.id) || drive.applied.borrow().index < applied
         })
     }
 }
@@ -179,14 +179,14 @@ impl<T: RaftTransport> Elections<T> {
     pub fn new(
         raft: Raft<RaftTypes>,
         transport: T,
-        local: LocalNodes,
-        proposer: (NodeId, u64),
+        local: LocalDrives,
+        proposer: (DriveId, u64),
         tuning: RaftTuning,
         votes: watch::Sender<VoteRequests>,
     ) -> Self {
         let (id, incarnation) = proposer;
-        let nodes = local.clone();
-        runtime::observe_writes(move || nodes.answer_probe(id, incarnation));
+        let drives = local.clone();
+        runtime::observe_writes(move || drives.answer_probe(id, incarnation));
         let pre_vote = PreVote::start(raft.clone(), transport.clone(), tuning);
         let step = Cell::new(ElectionStep::Idle);
         Self { raft, transport, local, id, incarnation, tuning, step, votes, pre_vote }
@@ -199,7 +199,7 @@ impl<T: RaftTransport> Elections<T> {
         let peers = self.transport.peers();
         let running = self.local.running.borrow();
         let reachable = running.iter().filter(|(id, _)| **id == self.id || peers.contains(id));
-        let reachable = reachable.map(|(id, node)| (*id, node)).collect();
+        let reachable = reachable.map(|(id, drive)| (*id, drive)).collect();
         read(&HostView { metrics: &metrics, reachable, is_one_host })
     }
 
@@ -217,7 +217,7 @@ impl<T: RaftTransport> Elections<T> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let mut members = metrics.membership_config.nodes().peekable();
-        self.transport.local_nodes().is_some()
+        self.transport.local_drives().is_some()
             && members.peek().is_some()
             && members.all(|(id, _)| self.transport.is_local(*id))
     }
@@ -248,8 +248,8 @@ impl<T: RaftTransport> Elections<T> {
             }
             let mut due = self.view(|view| self.next_step_due(view, now));
             if matches!(self.step.get(), ElectionStep::Campaigning { .. }) {
-                let nodes = self.local.running.borrow();
-                due = nodes.values().filter_map(|node| node.campaign_deadline).fold(due, Instant::max);
+                let drives = self.local.running.borrow();
+                due = drives.values().filter_map(|drive| drive.campaign_deadline).fold(due, Instant::max);
             }
             if now < due {
                 // The other candidates take the role as a sign that this node grants votes.

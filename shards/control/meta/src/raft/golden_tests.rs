@@ -168,7 +168,7 @@ fn raft_records_keep_their_encoding() {
     assert_round_trip::<AppliedPosition>(&format!(
         r#"{{"last":{log_id},"members":{{"log_id":{log_id},"membership":{membership}}}}}"#
     ));
-    assert_round_trip::<openraft::Vote<stria_placement::NodeId>>(
+    assert_round_trip::<openraft::Vote<stria_placement::DriveId>>(
         r#"{"leader_id":{"term":2,"node_id":1},"committed":true}"#,
     );
     assert_round_trip::<super::dedup::ProposalDedup>(r#"{"1":{"incarnation":4,"below":5,"above":[7]}}"#);

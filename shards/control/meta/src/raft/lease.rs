@@ -21,7 +21,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use stria_placement::{ClusterMap, MapChange, NodeId, NodeState};
+use stria_placement::{ClusterMap, DriveId, DriveState, MapChange};
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
@@ -56,8 +56,8 @@ pub(super) fn propagation_wait(command: &Command) -> Option<Duration> {
 
 /// Whether `node` may renew its lease in a state with this map.
 #[must_use]
-pub fn may_hold_lease(map: &ClusterMap, node: NodeId) -> bool {
-    map.is_participating(node) && map.nodes[&node].state != NodeState::Removed
+pub fn may_hold_lease(map: &ClusterMap, drive: DriveId) -> bool {
+    map.is_participating(drive) && map.drives[&drive].state != DriveState::Removed
 }
 
 /// The epoch of a state that includes every command that was committed before `requested`.
@@ -80,13 +80,13 @@ pub(super) struct SharedReadIndex(watch::Sender<ReadIndexRequests>);
 
 impl SharedReadIndex {
     /// Renews the lease of `node`, with a request of its own only if no recent one is shared.
-    pub async fn renew(&self, node: &impl Consensus) -> Option<LeaseBasis> {
+    pub async fn renew(&self, drive: &impl Consensus) -> Option<LeaseBasis> {
         if let Some(index) = self.recent().await {
-            let state = state_with_epoch(node.snapshots(), index.epoch).await?;
+            let state = state_with_epoch(drive.snapshots(), index.epoch).await?;
             return Some(LeaseBasis { state, since: index.requested });
         }
         let requested = Instant::now();
-        let state = node.confirmed_state().await?;
+        let state = drive.confirmed_state().await?;
         let index = ReadIndex { requested, epoch: state.epoch };
         self.0.send_modify(|requests| requests.newest = requests.newest.max(Some(index)));
         Some(LeaseBasis { state, since: requested })
@@ -129,9 +129,9 @@ pub(super) async fn state_with_epoch(
 pub(super) struct LeaseHolders {
     map: Arc<ClusterMap>,
     /// Since when each node has been unable to renew its lease, by this node's clock.
-    ineligible_since: BTreeMap<NodeId, Instant>,
+    ineligible_since: BTreeMap<DriveId, Instant>,
     /// The last incarnation of each node that released its lease.
-    released: BTreeMap<NodeId, u64>,
+    released: BTreeMap<DriveId, u64>,
 }
 
 impl LeaseHolders {
@@ -149,45 +149,45 @@ impl LeaseHolders {
             return;
         }
         self.map = map.clone();
-        self.ineligible_since.retain(|node, _| !may_hold_lease(map, *node));
-        for node in map.nodes.keys().filter(|node| !may_hold_lease(map, **node)) {
-            self.ineligible_since.entry(*node).or_insert_with(Instant::now);
+        self.ineligible_since.retain(|drive, _| !may_hold_lease(map, *drive));
+        for drive in map.drives.keys().filter(|drive| !may_hold_lease(map, **drive)) {
+            self.ineligible_since.entry(*drive).or_insert_with(Instant::now);
         }
     }
 
     /// Records that this incarnation of `node` has released its lease.
-    pub fn release(&mut self, node: NodeId, incarnation: u64) {
-        self.released.insert(node, incarnation);
+    pub fn release(&mut self, drive: DriveId, incarnation: u64) {
+        self.released.insert(drive, incarnation);
     }
 
     /// Returns the time by which every lease that `node` acquired before `committed` has expired,
     /// or `None` if it holds no such lease.
-    pub fn expiry(&self, node: NodeId, committed: Instant) -> Option<Instant> {
-        let incarnation = self.map.nodes.get(&node).filter(|node| !node.has_stopped)?.incarnation;
-        let last_renewal = self.ineligible_since.get(&node).map_or(committed, |since| committed.min(*since));
-        (self.released.get(&node) != Some(&incarnation)).then(|| last_renewal + LEASE_EXPIRY)
+    pub fn expiry(&self, drive: DriveId, committed: Instant) -> Option<Instant> {
+        let incarnation = self.map.drives.get(&drive).filter(|drive| !drive.has_stopped)?.incarnation;
+        let last_renewal = self.ineligible_since.get(&drive).map_or(committed, |since| committed.min(*since));
+        (self.released.get(&drive) != Some(&incarnation)).then(|| last_renewal + LEASE_EXPIRY)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use stria_placement::Node;
+    use stria_placement::Drive;
 
     use super::*;
 
     #[test]
-    fn only_a_node_that_can_hold_a_lease_is_waited_for() {
+    fn only_a_drive_that_can_hold_a_lease_is_waited_for() {
         let map = |is_up, incarnation| {
-            let node = Node { is_up, incarnation, ..Node::default() };
-            Arc::new(ClusterMap { nodes: [(NodeId(1), node)].into(), ..ClusterMap::default() })
+            let drive = Drive { is_up, incarnation, ..Drive::default() };
+            Arc::new(ClusterMap { drives: [(DriveId(1), drive)].into(), ..ClusterMap::default() })
         };
         let committed = Instant::now() + 10 * LEASE_EXPIRY;
-        let expiry = |holders: &LeaseHolders| holders.expiry(NodeId(1), committed);
+        let expiry = |holders: &LeaseHolders| holders.expiry(DriveId(1), committed);
         let mut holders = LeaseHolders::new(&map(false, 1));
         assert!(expiry(&holders) < Some(committed), "the node has been down for long");
         holders.observe(&map(true, 1));
         assert_eq!(expiry(&holders), Some(committed + LEASE_EXPIRY));
-        holders.release(NodeId(1), 1);
+        holders.release(DriveId(1), 1);
         assert_eq!(expiry(&holders), None);
         holders.observe(&map(true, 2));
         assert_eq!(

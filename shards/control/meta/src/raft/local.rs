@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use stria_placement::{NodeId, RaftPosition};
+use stria_placement::{DriveId, RaftPosition};
 use tokio::{sync::watch, time::Instant};
 
 use super::{RaftStatus, lease::SharedReadIndex};
@@ -11,14 +11,14 @@ use super::{RaftStatus, lease::SharedReadIndex};
 /// [`RaftTransport`](super::RaftTransport) returns a clone of it. Nodes enter and leave it by
 /// themselves.
 #[derive(Clone, Default)]
-pub struct LocalNodes {
+pub struct LocalDrives {
     /// Subscribers are woken when a node starts, stops or changes its role.
-    pub(super) running: watch::Sender<BTreeMap<NodeId, LocalNode>>,
+    pub(super) running: watch::Sender<BTreeMap<DriveId, LocalDrive>>,
     pub(super) read_index: SharedReadIndex,
 }
 
 /// A running node, as the other nodes of its host see it.
-pub(super) struct LocalNode {
+pub(super) struct LocalDrive {
     pub incarnation: u64,
     pub role: LocalRole,
     /// Set while the node awaits votes. No other node campaigns before this time.
@@ -46,57 +46,58 @@ pub(super) enum LocalRole {
     SuspectedLeader(Instant),
 }
 
-impl LocalNodes {
-    pub(super) fn insert(&self, id: NodeId, node: LocalNode) {
-        self.running.send_modify(|nodes| drop(nodes.insert(id, node)));
+impl LocalDrives {
+    pub(super) fn insert(&self, id: DriveId, drive: LocalDrive) {
+        self.running.send_modify(|drives| drop(drives.insert(id, drive)));
     }
 
     /// Removes a node, unless a later incarnation has replaced it.
-    pub(super) fn remove(&self, id: NodeId, incarnation: u64) {
-        self.running.send_if_modified(|nodes| {
-            nodes.get(&id).is_some_and(|node| node.incarnation == incarnation) && nodes.remove(&id).is_some()
+    pub(super) fn remove(&self, id: DriveId, incarnation: u64) {
+        self.running.send_if_modified(|drives| {
+            drives.get(&id).is_some_and(|drive| drive.incarnation == incarnation)
+                && drives.remove(&id).is_some()
         });
     }
 
     /// Changes the role of a node, if it is running. Returns the new role.
     pub(super) fn change_role(
         &self,
-        id: NodeId,
+        id: DriveId,
         incarnation: u64,
         change: impl FnOnce(LocalRole) -> LocalRole,
     ) -> Option<LocalRole> {
         let mut role = None;
-        self.running.send_if_modified(|nodes| {
-            let node = nodes.get_mut(&id).filter(|node| node.incarnation == incarnation);
-            let Some(node) = node else { return false };
-            let before = node.role;
-            node.role = *role.insert(change(before));
-            node.role != before
+        self.running.send_if_modified(|drives| {
+            let drive = drives.get_mut(&id).filter(|drive| drive.incarnation == incarnation);
+            let Some(drive) = drive else { return false };
+            let before = drive.role;
+            drive.role = *role.insert(change(before));
+            drive.role != before
         });
         role
     }
 
     /// Reserves the host's elections for a node until `deadline`. Returns `false` if another node
     /// has reserved them beyond `now`.
-    pub(super) fn begin_campaign(&self, id: NodeId, now: Instant, deadline: Instant) -> bool {
-        self.running.send_if_modified(|nodes| {
-            let is_free = nodes.values().all(|node| node.campaign_deadline <= Some(now));
-            if let Some(node) = nodes.get_mut(&id).filter(|_| is_free) {
-                node.campaign_deadline = Some(deadline);
+    pub(super) fn begin_campaign(&self, id: DriveId, now: Instant, deadline: Instant) -> bool {
+        self.running.send_if_modified(|drives| {
+            let is_free = drives.values().all(|drive| drive.campaign_deadline <= Some(now));
+            if let Some(drive) = drives.get_mut(&id).filter(|_| is_free) {
+                drive.campaign_deadline = Some(deadline);
             }
             is_free
         })
     }
 
     /// Ends the reservation of [`Self::begin_campaign`], if the node has one.
-    pub(super) fn end_campaign(&self, id: NodeId) {
-        self.running.send_if_modified(|nodes| {
-            nodes.get_mut(&id).and_then(|node| node.campaign_deadline.take()).is_some()
+    pub(super) fn end_campaign(&self, id: DriveId) {
+        self.running.send_if_modified(|drives| {
+            drives.get_mut(&id).and_then(|drive| drive.campaign_deadline.take()).is_some()
         });
     }
 
     /// Records that a node works, in case it is a suspected leader.
-    pub(super) fn answer_probe(&self, id: NodeId, incarnation: u64) {
+    pub(super) fn answer_probe(&self, id: DriveId, incarnation: u64) {
         self.change_role(id, incarnation, |before| match before {
             LocalRole::SuspectedLeader(_) => LocalRole::Leader,
             _ => before,
@@ -105,10 +106,10 @@ impl LocalNodes {
 
     /// Asks the leader, if it is on this host, to show that it still works.
     pub(super) fn probe_leader(&self) {
-        self.running.send_if_modified(|nodes| {
+        self.running.send_if_modified(|drives| {
             let mut is_modified = false;
-            for node in nodes.values_mut().filter(|node| node.role == LocalRole::Leader) {
-                node.role = LocalRole::SuspectedLeader(Instant::now());
+            for drive in drives.values_mut().filter(|drive| drive.role == LocalRole::Leader) {
+                drive.role = LocalRole::SuspectedLeader(Instant::now());
                 is_modified = true;
             }
             is_modified

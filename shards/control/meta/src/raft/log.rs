@@ -23,7 +23,7 @@ use openraft::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 use stria_base::checksum::crc32c;
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 use super::{Entry, RaftTypes};
 use crate::{
@@ -31,7 +31,7 @@ use crate::{
     database::{Database, Table, TableRecord, TableScan, TableWrite},
 };
 
-type StorageResult<T> = Result<T, StorageError<NodeId>>;
+type StorageResult<T> = Result<T, StorageError<DriveId>>;
 
 /// Pause before a write is repeated that failed because the disk is full.
 const FULL_DISK_RETRY: Duration = Duration::from_secs(1);
@@ -70,7 +70,7 @@ fn decode_record<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MetaStoreError>
 }
 
 /// Converts an error for openraft, which treats every storage error as fatal.
-pub(super) fn storage_error(error: impl Into<MetaStoreError>) -> StorageError<NodeId> {
+pub(super) fn storage_error(error: impl Into<MetaStoreError>) -> StorageError<DriveId> {
     StorageIOError::write(&error.into()).into()
 }
 
@@ -164,7 +164,7 @@ impl RaftLog {
 
     /// Returns the ids of the last purged entry and the last stored entry.
     pub fn log_state(&self) -> Result<LogState<RaftTypes>, MetaStoreError> {
-        let purged: Option<LogId<NodeId>> = self.record(PURGED_KEY)?;
+        let purged: Option<LogId<DriveId>> = self.record(PURGED_KEY)?;
         let last = decode_entries(&self.read_newest(0)?)?.pop();
         let last_log_id = last.map(|entry| entry.log_id).or(purged);
         Ok(LogState { last_purged_log_id: purged, last_log_id })
@@ -195,11 +195,11 @@ impl RaftLogStorage<RaftTypes> for RaftLog {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<NodeId>) -> StorageResult<()> {
+    async fn save_vote(&mut self, vote: &Vote<DriveId>) -> StorageResult<()> {
         self.write(&[put(VOTE_KEY, vote)]).await
     }
 
-    async fn read_vote(&mut self) -> StorageResult<Option<Vote<NodeId>>> {
+    async fn read_vote(&mut self) -> StorageResult<Option<Vote<DriveId>>> {
         self.record(VOTE_KEY).map_err(storage_error)
     }
 
@@ -218,7 +218,7 @@ impl RaftLogStorage<RaftTypes> for RaftLog {
         Ok(())
     }
 
-    async fn truncate(&mut self, from: LogId<NodeId>) -> StorageResult<()> {
+    async fn truncate(&mut self, from: LogId<DriveId>) -> StorageResult<()> {
         self.write(&[TableWrite::DeleteRange(
             Table::Log,
             Bound::Included(key_of(from.index)),
@@ -227,7 +227,7 @@ impl RaftLogStorage<RaftTypes> for RaftLog {
         .await
     }
 
-    async fn purge(&mut self, upto: LogId<NodeId>) -> StorageResult<()> {
+    async fn purge(&mut self, upto: LogId<DriveId>) -> StorageResult<()> {
         let delete =
             TableWrite::DeleteRange(Table::Log, Bound::Unbounded, Bound::Included(key_of(upto.index)));
         self.write(&[put(PURGED_KEY, &upto), delete]).await

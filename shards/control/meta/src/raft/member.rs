@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, io, sync::Arc, thread};
 
-use stria_placement::{NodeId, RaftPosition};
+use stria_placement::{DriveId, RaftPosition};
 use stria_supervisor::{MembershipChange, RaftStatus};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -11,7 +11,7 @@ use tokio::{
 
 use super::{
     StateDigests,
-    local::{LocalNode, LocalNodes, LocalRole},
+    local::{LocalDrive, LocalDrives, LocalRole},
     network::RaftTransport,
     recovery::MetadataRecovery,
     worker::{RaftWorker, StatePublishers},
@@ -21,12 +21,12 @@ use crate::{Command, Consensus, ControlError, LeaseBasis, MetaStore, MetaStoreEr
 /// Capacity of the worker's request queue. Senders wait when it is full.
 const QUEUE_CAPACITY: usize = 256;
 
-/// A request from a [`RaftNode`] to its worker thread.
+/// A request from a [`RaftMember`] to its worker thread.
 #[expect(clippy::large_enum_variant, reason = "most requests are proposals, and few wait at a time")]
 pub(super) enum WorkerRequest {
     Propose(Command, oneshot::Sender<Result<Arc<Snapshot>, ControlError>>),
     HandleRpc(Vec<u8>, oneshot::Sender<Vec<u8>>),
-    Bootstrap(BTreeSet<NodeId>),
+    Bootstrap(BTreeSet<DriveId>),
     ReportRollback(oneshot::Sender<()>),
     ChangeMembership(MembershipChange),
     ConfirmState(oneshot::Sender<Option<Arc<Snapshot>>>),
@@ -39,20 +39,20 @@ pub(super) enum WorkerRequest {
 
 /// A handle to this node's Raft instance. Clones talk to the same worker thread.
 #[derive(Clone)]
-pub struct RaftNode {
+pub struct RaftMember {
     requests: mpsc::Sender<WorkerRequest>,
     pub(super) snapshots: watch::Receiver<Arc<Snapshot>>,
     pub(super) status: watch::Receiver<RaftStatus>,
     pub(super) published: watch::Sender<u64>,
     pub(super) applied: watch::Sender<RaftPosition>,
-    pub(super) local: LocalNodes,
+    pub(super) local: LocalDrives,
     digests: watch::Receiver<StateDigests>,
 }
 
-/// The worker thread of a [`RaftNode`]. Dropping it stops Raft and joins the thread.
+/// The worker thread of a [`RaftMember`]. Dropping it stops Raft and joins the thread.
 pub struct RaftThread {
-    local: LocalNodes,
-    proposer: (NodeId, u64),
+    local: LocalDrives,
+    proposer: (DriveId, u64),
     stop: Option<oneshot::Sender<()>>,
     thread: Option<thread::JoinHandle<()>>,
 }
@@ -67,7 +67,7 @@ impl Drop for RaftThread {
     }
 }
 
-impl RaftNode {
+impl RaftMember {
     /// Starts the worker thread, which takes ownership of `store`. `proposer` is this node's id and
     /// its incarnation, which must increase with every process start. The status has the stored
     /// membership when this returns, so no voters mean that the node belongs to no cluster.
@@ -76,7 +76,7 @@ impl RaftNode {
     /// If the thread cannot be spawned or the log is unreadable.
     pub fn start<T: RaftTransport + Sync>(
         store: MetaStore,
-        proposer: (NodeId, u64),
+        proposer: (DriveId, u64),
         transport: T,
         tuning: super::RaftTuning,
     ) -> Result<(Self, RaftThread), MetaStoreError> {
@@ -90,8 +90,8 @@ impl RaftNode {
         // Cores that are not serving yet cannot expose a stale state, so other nodes need not wait.
         let published = watch::Sender::new(u64::MAX);
         let applied = watch::Sender::default();
-        let local = transport.local_nodes().unwrap_or_default();
-        let entry = LocalNode {
+        let local = transport.local_drives().unwrap_or_default();
+        let entry = LocalDrive {
             incarnation: proposer.1,
             role: LocalRole::Abstaining,
             campaign_deadline: None,
@@ -100,8 +100,8 @@ impl RaftNode {
         };
         local.insert(proposer.0, entry);
         let mut handle = RaftThread { local: local.clone(), proposer, stop: Some(stop), thread: None };
-        let node = Self { requests, snapshots, status, published, applied, local, digests };
-        let (this, span) = (node.clone(), tracing::Span::current());
+        let drive = Self { requests, snapshots, status, published, applied, local, digests };
+        let (this, span) = (drive.clone(), tracing::Span::current());
         let thread = thread::Builder::new().name("metadata".into()).spawn(move || {
             let _entered = span.enter();
             let run = async move {
@@ -122,7 +122,7 @@ impl RaftNode {
         handle.thread = Some(thread?);
         let stopped = || MetaStoreError::Io(io::Error::other("the metadata thread could not start"));
         started.recv().map_err(|_| stopped())??;
-        Ok((node, handle))
+        Ok((drive, handle))
     }
 
     /// Marks an empty store as the replacement of a lost one. A node that starts with it recovers
@@ -175,13 +175,13 @@ impl RaftNode {
 
     /// Initializes a new Raft cluster with these voters, which must all have empty logs. Does
     /// nothing if this node already belongs to a cluster.
-    pub async fn bootstrap(&self, members: BTreeSet<NodeId>) {
+    pub async fn bootstrap(&self, members: BTreeSet<DriveId>) {
         // The caller watches `status` for the result.
         let _ = self.requests.send(WorkerRequest::Bootstrap(members)).await;
     }
 
     /// Starts a membership change. Does nothing unless this node is the leader and no other change
-    /// is in progress. Watch [`RaftNode::status`] for the result.
+    /// is in progress. Watch [`RaftMember::status`] for the result.
     pub async fn change_membership(&self, change: MembershipChange) {
         let _ = self.requests.send(WorkerRequest::ChangeMembership(change)).await;
     }
@@ -193,7 +193,7 @@ impl RaftNode {
     }
 }
 
-impl Consensus for RaftNode {
+impl Consensus for RaftMember {
     async fn propose(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
         let (outcome, decided) = oneshot::channel();
         let sent = self.requests.send(WorkerRequest::Propose(command, outcome)).await;

@@ -21,13 +21,13 @@ mod worker;
 
 use std::io::Cursor;
 
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 use crate::Command;
 
 pub use lease::{LEASE, may_hold_lease};
-pub use local::LocalNodes;
-pub use member::{RaftNode, RaftThread};
+pub use local::LocalDrives;
+pub use member::{RaftMember, RaftThread};
 pub use network::RaftTransport;
 pub use reset::RaftReset;
 use stria_supervisor::{MembershipChange, RaftFailure, RaftStatus, StateDigests, TransportError};
@@ -35,7 +35,7 @@ pub use tuning::RaftTuning;
 
 openraft::declare_raft_types!(
     /// The type configuration for openraft.
-    pub RaftTypes: D = Proposal, R = (), NodeId = NodeId, Node = (), AsyncRuntime = runtime::RaftRuntime
+    pub RaftTypes: D = Proposal, R = (), NodeId = DriveId, Node = (), AsyncRuntime = runtime::RaftRuntime
 );
 
 type Entry = openraft::Entry<RaftTypes>;
@@ -44,7 +44,7 @@ type Entry = openraft::Entry<RaftTypes>;
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Proposal {
     /// The node that proposed the command, and the incarnation of its process.
-    proposer: (NodeId, u64),
+    proposer: (DriveId, u64),
     /// Sequence number, unique within the proposer's incarnation.
     sequence: u64,
     command: Command,

@@ -19,45 +19,46 @@ use openraft::{
     },
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use stria_supervisor::TransportError;
 use tokio::{sync::watch, time::timeout};
 
-use super::{LocalNodes, Proposal, RaftTypes, election::VoteRequests, recovery::MetadataRecovery};
+use super::{LocalDrives, Proposal, RaftTypes, election::VoteRequests, recovery::MetadataRecovery};
 
 /// An encoded `AppendEntries` of this size outlives openraft's timeout.
 const LARGE_APPEND_BYTES: usize = 32 << 10;
 const LARGE_APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 
-type AppendResponse = AppendEntriesResponse<NodeId>;
-type AppendResult = Result<AppendResponse, RPCError<NodeId, (), RaftError<NodeId>>>;
+type AppendResponse = AppendEntriesResponse<DriveId>;
+type AppendResult = Result<AppendResponse, RPCError<DriveId, (), RaftError<DriveId>>>;
 /// The response of a node's Raft instance, or the reason why there is none.
 type CallResult<A, E> = Result<Result<A, E>, TransportError>;
 
 /// Delivers requests to other nodes, which pass them to
-/// [`RaftNode::handle_request`](crate::RaftNode::handle_request).
+/// [`RaftMember::handle_request`](crate::RaftMember::handle_request).
 pub trait RaftTransport: Clone + Send + 'static {
     /// Sends a request to `node` and waits for the response. Dropping the future does not cancel
     /// the request.
     ///
     /// # Errors
     /// See [`TransportError`].
-    fn call(&self, node: NodeId, request: Vec<u8>) -> impl Future<Output = Result<Vec<u8>, TransportError>>;
+    fn call(&self, drive: DriveId, request: Vec<u8>)
+    -> impl Future<Output = Result<Vec<u8>, TransportError>>;
 
     /// The other nodes that are reachable now.
-    fn peers(&self) -> Vec<NodeId>;
+    fn peers(&self) -> Vec<DriveId>;
 
     /// Whether a reachable node reports that the file system with its metadata is full.
     fn is_any_peer_full(&self) -> bool;
 
     /// The state that all nodes of this host share; `None` if the host has a single node.
-    fn local_nodes(&self) -> Option<LocalNodes> {
+    fn local_drives(&self) -> Option<LocalDrives> {
         None
     }
 
     /// Whether `node` belongs to this host, running or not. It must not run in another process.
     /// While all members of the Raft group are local, they exchange no heartbeats.
-    fn is_local(&self, _node: NodeId) -> bool {
+    fn is_local(&self, _drive: DriveId) -> bool {
         false
     }
 }
@@ -68,7 +69,7 @@ pub(super) enum RaftRequest {
     /// Raft's `AppendEntries`: log entries, or a heartbeat.
     AppendEntries(AppendEntriesRequest<RaftTypes>),
     /// Raft's `RequestVote`.
-    Vote(VoteRequest<NodeId>),
+    Vote(VoteRequest<DriveId>),
     /// One chunk of a snapshot.
     InstallSnapshot(InstallSnapshotRequest<RaftTypes>),
     /// Forwards a proposal to the leader. The response is a [`ProposeResponse`].
@@ -80,7 +81,7 @@ pub(super) enum RaftRequest {
     /// is `None` if the node does not lead or no quorum confirms it.
     ReadIndex,
     /// Announces that this incarnation of a node serves no more requests.
-    ReleaseLease(NodeId, u64),
+    ReleaseLease(DriveId, u64),
     /// Asks the leader to commit an empty command for a recovering node. The response is its log
     /// id, or `None` as for `ReadIndex`.
     Recover,
@@ -105,10 +106,10 @@ pub(super) enum ProposeResponse {
 /// Sends a request and decodes the response.
 pub(super) async fn call<T: RaftTransport, A: DeserializeOwned>(
     transport: &T,
-    node: NodeId,
+    drive: DriveId,
     request: &RaftRequest,
 ) -> Result<A, TransportError> {
-    call_encoded(transport, node, encode(request)).await
+    call_encoded(transport, drive, encode(request)).await
 }
 
 fn encode(request: &RaftRequest) -> Vec<u8> {
@@ -117,10 +118,10 @@ fn encode(request: &RaftRequest) -> Vec<u8> {
 
 async fn call_encoded<T: RaftTransport, A: DeserializeOwned>(
     transport: &T,
-    node: NodeId,
+    drive: DriveId,
     request: Vec<u8>,
 ) -> Result<A, TransportError> {
-    let response = transport.call(node, request).await?;
+    let response = transport.call(drive, request).await?;
     // A response that cannot be decoded, such as an empty one, says nothing about the outcome.
     serde_json::from_slice(&response).map_err(|_| TransportError::NoResponse)
 }
@@ -135,7 +136,7 @@ pub(super) struct RaftClientFactory<T> {
 /// openraft's client for one other node.
 pub(super) struct RaftClient<T> {
     transport: T,
-    node: NodeId,
+    drive: DriveId,
     votes: watch::Sender<VoteRequests>,
     /// A rolled-back store sends nothing, although openraft resumes the leadership that it records.
     recovery: Rc<MetadataRecovery>,
@@ -146,24 +147,24 @@ pub(super) struct RaftClient<T> {
 
 /// A large `AppendEntries` that awaits its response.
 struct LargeAppend {
-    last: LogId<NodeId>,
+    last: LogId<DriveId>,
     response: Pin<Box<dyn Future<Output = AppendResult>>>,
 }
 
 /// Whether a node has accepted the entries up to `last`.
 #[derive(Clone, Copy)]
 struct LateResponse {
-    last: LogId<NodeId>,
+    last: LogId<DriveId>,
     is_success: bool,
 }
 
 impl<T: RaftTransport + Sync> RaftNetworkFactory<RaftTypes> for RaftClientFactory<T> {
     type Network = RaftClient<T>;
 
-    async fn new_client(&mut self, node: NodeId, (): &()) -> RaftClient<T> {
+    async fn new_client(&mut self, drive: DriveId, (): &()) -> RaftClient<T> {
         RaftClient {
             transport: self.transport.clone(),
-            node,
+            drive,
             votes: self.votes.clone(),
             recovery: self.recovery.clone(),
             in_flight: None,
@@ -174,31 +175,31 @@ impl<T: RaftTransport + Sync> RaftNetworkFactory<RaftTypes> for RaftClientFactor
 
 impl<T: RaftTransport> RaftClient<T> {
     /// Sends a request without a timeout, because openraft applies its own.
-    async fn call<A, E>(&self, request: RaftRequest) -> Result<A, RPCError<NodeId, (), E>>
+    async fn call<A, E>(&self, request: RaftRequest) -> Result<A, RPCError<DriveId, (), E>>
     where
         A: DeserializeOwned,
         E: std::error::Error + DeserializeOwned,
     {
         if self.recovery.is_rolled_back() {
-            return into_rpc_result(self.node, Err(TransportError::NotSent));
+            return into_rpc_result(self.drive, Err(TransportError::NotSent));
         }
-        into_rpc_result(self.node, call(&self.transport, self.node, &request).await)
+        into_rpc_result(self.drive, call(&self.transport, self.drive, &request).await)
     }
 
     /// Sends entries. If they are large, the request survives the cancellation of this future.
     async fn append(&mut self, request: AppendEntriesRequest<RaftTypes>) -> AppendResult {
         if self.recovery.is_rolled_back() {
-            return into_rpc_result(self.node, Err(TransportError::NotSent));
+            return into_rpc_result(self.drive, Err(TransportError::NotSent));
         }
         let last = request.entries.last().map(|entry| entry.log_id);
         let encoded = encode(&RaftRequest::AppendEntries(request));
-        let (transport, node) = (self.transport.clone(), self.node);
+        let (transport, drive) = (self.transport.clone(), self.drive);
         let Some(last) = last.filter(|_| encoded.len() >= LARGE_APPEND_BYTES) else {
-            return into_rpc_result(node, call_encoded(&transport, node, encoded).await);
+            return into_rpc_result(drive, call_encoded(&transport, drive, encoded).await);
         };
         let response = Box::pin(async move {
-            let response = timeout(LARGE_APPEND_TIMEOUT, call_encoded(&transport, node, encoded)).await;
-            into_rpc_result(node, response.unwrap_or(Err(TransportError::NoResponse)))
+            let response = timeout(LARGE_APPEND_TIMEOUT, call_encoded(&transport, drive, encoded)).await;
+            into_rpc_result(drive, response.unwrap_or(Err(TransportError::NoResponse)))
         });
         let response = self.in_flight.insert(LargeAppend { last, response }).response.as_mut().await;
         self.in_flight = None;
@@ -208,11 +209,11 @@ impl<T: RaftTransport> RaftClient<T> {
 
 #[expect(clippy::result_large_err, reason = "openraft defines the error")]
 fn into_rpc_result<A, E: std::error::Error>(
-    node: NodeId,
+    drive: DriveId,
     result: CallResult<A, E>,
-) -> Result<A, RPCError<NodeId, (), E>> {
+) -> Result<A, RPCError<DriveId, (), E>> {
     match result {
-        Ok(response) => response.map_err(|error| RPCError::RemoteError(RemoteError::new(node, error))),
+        Ok(response) => response.map_err(|error| RPCError::RemoteError(RemoteError::new(drive, error))),
         Err(error) => Err(RPCError::Unreachable(Unreachable::new(&error))),
     }
 }
@@ -241,7 +242,7 @@ impl<T: RaftTransport + Sync> RaftNetwork<RaftTypes> for RaftClient<T> {
             AppendResponse::Success => Ok(AppendResponse::PartialSuccess(accepted)),
             // The node has lost the entries. That says nothing about those before them.
             AppendResponse::Conflict if late.is_success => {
-                into_rpc_result(self.node, Err(TransportError::NoResponse))
+                into_rpc_result(self.drive, Err(TransportError::NoResponse))
             }
             response => Ok(response),
         }
@@ -251,24 +252,26 @@ impl<T: RaftTransport + Sync> RaftNetwork<RaftTypes> for RaftClient<T> {
         &mut self,
         request: InstallSnapshotRequest<RaftTypes>,
         _: RPCOption,
-    ) -> Result<InstallSnapshotResponse<NodeId>, RPCError<NodeId, (), RaftError<NodeId, InstallSnapshotError>>>
-    {
+    ) -> Result<
+        InstallSnapshotResponse<DriveId>,
+        RPCError<DriveId, (), RaftError<DriveId, InstallSnapshotError>>,
+    > {
         self.call(RaftRequest::InstallSnapshot(request)).await
     }
 
     async fn vote(
         &mut self,
-        request: VoteRequest<NodeId>,
+        request: VoteRequest<DriveId>,
         _: RPCOption,
-    ) -> Result<VoteResponse<NodeId>, RPCError<NodeId, (), RaftError<NodeId>>> {
+    ) -> Result<VoteResponse<DriveId>, RPCError<DriveId, (), RaftError<DriveId>>> {
         let term = request.vote.leader_id.term;
         if term == self.votes.borrow().muted_term {
             // An equal vote that is not granted changes nothing.
             return Ok(VoteResponse::new(request.vote, None, false));
         }
-        let response = self.call::<VoteResponse<NodeId>, _>(RaftRequest::Vote(request)).await;
+        let response = self.call::<VoteResponse<DriveId>, _>(RaftRequest::Vote(request)).await;
         if !response.as_ref().is_ok_and(|response| response.vote_granted) {
-            self.votes.send_modify(|votes| _ = votes.refused_terms.insert(self.node, term));
+            self.votes.send_modify(|votes| _ = votes.refused_terms.insert(self.drive, term));
         }
         response
     }

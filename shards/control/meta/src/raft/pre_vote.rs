@@ -16,7 +16,7 @@ use openraft::{
     raft::{AppendEntriesRequest, AppendEntriesResponse},
 };
 use serde::{Deserialize, Serialize};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 use tokio::{
     sync::watch,
     task::{JoinSet, spawn_local},
@@ -49,9 +49,9 @@ pub(super) struct PreVote {
 }
 
 /// Whether the voters for which `counts` holds are a quorum of `membership`.
-pub(super) fn is_quorum(membership: &Membership<NodeId, ()>, counts: impl Fn(NodeId) -> bool) -> bool {
+pub(super) fn is_quorum(membership: &Membership<DriveId, ()>, counts: impl Fn(DriveId) -> bool) -> bool {
     let is_majority =
-        |voters: &BTreeSet<NodeId>| 2 * voters.iter().filter(|id| counts(**id)).count() > voters.len();
+        |voters: &BTreeSet<DriveId>| 2 * voters.iter().filter(|id| counts(**id)).count() > voters.len();
     membership.get_joint_config().iter().all(is_majority)
 }
 
@@ -75,7 +75,7 @@ impl PreVote {
     pub async fn append_entries(
         &self,
         request: AppendEntriesRequest<RaftTypes>,
-    ) -> Result<AppendEntriesResponse<NodeId>, RaftError<NodeId>> {
+    ) -> Result<AppendEntriesResponse<DriveId>, RaftError<DriveId>> {
         let response = self.raft.append_entries(request).await?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.silent_from.set(Instant::now() + self.election_timeout());

@@ -31,7 +31,7 @@
 use std::cell::Cell;
 
 use openraft::{LogId, Vote};
-use stria_placement::NodeId;
+use stria_placement::DriveId;
 
 use super::log::{self, RaftLog};
 use crate::{
@@ -47,7 +47,7 @@ const ROLLED_BACK_KEY: &str = "rolled_back";
 enum RecoveryStep {
     RolledBack,
     AwaitingBarrier,
-    CatchingUp(LogId<NodeId>),
+    CatchingUp(LogId<DriveId>),
     Done,
 }
 
@@ -88,7 +88,7 @@ impl MetadataRecovery {
     }
 
     /// Whether the node may accept entries or a snapshot from the leader with this vote.
-    pub fn may_follow(&self, leader: &Vote<NodeId>) -> bool {
+    pub fn may_follow(&self, leader: &Vote<DriveId>) -> bool {
         match self.0.get() {
             RecoveryStep::RolledBack | RecoveryStep::AwaitingBarrier => false,
             RecoveryStep::CatchingUp(barrier) => leader.leader_id >= barrier.leader_id,
@@ -97,7 +97,7 @@ impl MetadataRecovery {
     }
 
     /// Records the barrier's log id and starts catching up (step 2 of the recovery protocol).
-    pub fn set_barrier(&self, barrier: LogId<NodeId>) {
+    pub fn set_barrier(&self, barrier: LogId<DriveId>) {
         self.0.set(RecoveryStep::CatchingUp(barrier));
     }
 
@@ -116,11 +116,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_recovering_node_rejects_a_stale_leader() {
+    fn a_recovering_drive_rejects_a_stale_leader() {
         let recovery = MetadataRecovery(Cell::new(RecoveryStep::AwaitingBarrier));
-        let follows = || [4, 5, 6].map(|term| recovery.may_follow(&Vote::new_committed(term, NodeId(1))));
+        let follows = || [4, 5, 6].map(|term| recovery.may_follow(&Vote::new_committed(term, DriveId(1))));
         assert_eq!(follows(), [false; 3]);
-        recovery.set_barrier(LogId::new(CommittedLeaderId::new(5, NodeId(1)), 100));
+        recovery.set_barrier(LogId::new(CommittedLeaderId::new(5, DriveId(1)), 100));
         assert_eq!((follows(), recovery.is_done()), ([false, true, true], false));
     }
 }

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use openraft::{CommittedLeaderId, EntryPayload, LogId, Membership, StoredMembership, Vote};
 use stria_base::BucketId;
-use stria_placement::{ClusterGeneration, MapChange, NodeId, NodeState, RaftPosition};
+use stria_placement::{ClusterGeneration, DriveId, DriveState, MapChange, RaftPosition};
 
 use super::{
     dedup::ProposalDedup,
@@ -34,11 +34,11 @@ pub struct RaftReset {
     store: MetaStore,
     commands: Vec<Command>,
     dedup: ProposalDedup,
-    membership: Membership<NodeId, ()>,
+    membership: Membership<DriveId, ()>,
     position: RaftPosition,
 }
 
-pub(super) fn position_of(id: LogId<NodeId>) -> RaftPosition {
+pub(super) fn position_of(id: LogId<DriveId>) -> RaftPosition {
     RaftPosition { term: id.leader_id.term, index: id.index }
 }
 
@@ -81,14 +81,14 @@ impl RaftReset {
 
     /// Whether `node` is a voter, at least in one half of a joint configuration.
     #[must_use]
-    pub fn is_voter(&self, node: NodeId) -> bool {
-        self.membership.voter_ids().any(|voter| voter == node)
+    pub fn is_voter(&self, drive: DriveId) -> bool {
+        self.membership.voter_ids().any(|voter| voter == drive)
     }
 
     /// Whether `nodes` could elect a leader without a reset.
     #[must_use]
-    pub fn is_quorum(&self, nodes: &BTreeSet<NodeId>) -> bool {
-        self.membership.get_joint_config().iter().all(|voters| 2 * (voters & nodes).len() > voters.len())
+    pub fn is_quorum(&self, drives: &BTreeSet<DriveId>) -> bool {
+        self.membership.get_joint_config().iter().all(|voters| 2 * (voters & drives).len() > voters.len())
     }
 
     /// Durably starts a generation with the random `id`, in which the node `local` is the only
@@ -99,7 +99,7 @@ impl RaftReset {
     ///
     /// # Panics
     /// If a lost node is not in the map of [`Self::state`].
-    pub fn commit(mut self, local: NodeId, lost: &[NodeId], id: u64) -> Result<(), MetaStoreError> {
+    pub fn commit(mut self, local: DriveId, lost: &[DriveId], id: u64) -> Result<(), MetaStoreError> {
         let before = self.state();
         let number = before.cluster.generation.number + 1;
         let generation = ClusterGeneration { number, id, base: self.position, is_pending: true };
@@ -107,8 +107,9 @@ impl RaftReset {
         self.commands.push(Command::Cluster(MapChange::StartGeneration(generation, lost.to_vec())));
         let (mut transaction, mut outcomes) = self.store.evaluate(&self.commands);
         let after = outcomes.pop().and_then(Result::ok).expect("the lost nodes exist");
-        let nodes = after.cluster.nodes.iter().filter(|(_, node)| node.state != NodeState::Removed);
-        let membership = Membership::new(vec![[local].into()], BTreeSet::from_iter(nodes.map(|(id, _)| *id)));
+        let drives = after.cluster.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
+        let membership =
+            Membership::new(vec![[local].into()], BTreeSet::from_iter(drives.map(|(id, _)| *id)));
         let term = self.position.term + POSITION_GAP;
         let last = LogId::new(CommittedLeaderId::new(term, local), self.position.index + POSITION_GAP);
         let applied =

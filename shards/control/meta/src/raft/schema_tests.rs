@@ -10,7 +10,7 @@ use openraft::{
 };
 use stria_accounts::{AccessKey, AccountRecord, Entity, ManagedPolicy, Provider, TemporaryKey};
 use stria_placement::{
-    ClusterGeneration, ClusterVersion, ErasureState, Node, NodeId, PgMapping, RecoveryPhase, StoragePolicy,
+    ClusterGeneration, ClusterVersion, Drive, DriveId, ErasureState, PgMapping, RecoveryPhase, StoragePolicy,
     SyncTable,
 };
 use stria_schema::Schema;
@@ -30,7 +30,7 @@ use crate::{
 
 #[test]
 fn records_and_messages_keep_their_schema() {
-    type SnapshotError = RaftError<NodeId, InstallSnapshotError>;
+    type SnapshotError = RaftError<DriveId, InstallSnapshotError>;
     let schema = Schema::default()
         .with::<StoreHeader>("header")
         .with::<ProposalDedup>("proposals")
@@ -41,7 +41,7 @@ fn records_and_messages_keep_their_schema() {
         .with::<ManagedPolicy>("managed policy")
         .with::<Provider>("provider")
         .with::<TemporaryKey>("session token")
-        .with::<Node>("node/ID")
+        .with::<Drive>("node/ID")
         .with::<PgMapping>("pg/NUMBER")
         .with::<stria_locks::Lock>("lock/NAME")
         .with::<ClusterVersion>("version/0")
@@ -58,14 +58,14 @@ fn records_and_messages_keep_their_schema() {
         .with::<Restore>("restore/0")
         .with::<StoreOwner>("owner")
         .with::<Entry>("log entry")
-        .with::<Vote<NodeId>>("vote")
+        .with::<Vote<DriveId>>("vote")
         .with::<AppliedPosition>("applied position")
         .with::<RaftRequest>("request")
-        .with::<Result<AppendEntriesResponse<NodeId>, RaftError<NodeId>>>("response to AppendEntries")
-        .with::<Result<VoteResponse<NodeId>, RaftError<NodeId>>>("response to Vote")
-        .with::<Result<InstallSnapshotResponse<NodeId>, SnapshotError>>("response to InstallSnapshot")
+        .with::<Result<AppendEntriesResponse<DriveId>, RaftError<DriveId>>>("response to AppendEntries")
+        .with::<Result<VoteResponse<DriveId>, RaftError<DriveId>>>("response to Vote")
+        .with::<Result<InstallSnapshotResponse<DriveId>, SnapshotError>>("response to InstallSnapshot")
         .with::<PreVoteResponse>("response to PreVote")
         .with::<ProposeResponse>("response to Propose")
-        .with::<Option<LogId<NodeId>>>("response to Recover");
+        .with::<Option<LogId<DriveId>>>("response to Recover");
     expect_file!["schema.txt"].assert_eq(&schema.to_string());
 }

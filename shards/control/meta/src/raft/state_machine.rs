@@ -17,7 +17,7 @@ use openraft::{
     storage::{RaftStateMachine, Snapshot as RaftSnapshot},
 };
 use serde::{Deserialize, Serialize};
-use stria_placement::{NodeId, RaftPosition};
+use stria_placement::{DriveId, RaftPosition};
 use stria_supervisor::{StateDigest, StateDigests};
 use tokio::sync::{oneshot, watch};
 
@@ -33,7 +33,7 @@ use crate::{
     store::{CommandOutcome, Transaction},
 };
 
-type StorageResult<T> = Result<T, StorageError<NodeId>>;
+type StorageResult<T> = Result<T, StorageError<DriveId>>;
 
 pub(super) const APPLIED_KEY: &str = "applied";
 /// Every node computes a digest at log indexes that are multiples of this, however it batches
@@ -43,8 +43,8 @@ const CHECKPOINT_ENTRIES: u64 = 64;
 /// The last applied log id, and the Raft membership at that point.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct AppliedPosition {
-    pub last: Option<LogId<NodeId>>,
-    pub members: StoredMembership<NodeId, ()>,
+    pub last: Option<LogId<DriveId>>,
+    pub members: StoredMembership<DriveId, ()>,
 }
 
 /// openraft's state machine, backed by the metadata store. Clones share their state.
@@ -59,7 +59,7 @@ struct SharedMachineState {
     digests: watch::Sender<StateDigests>,
     lease_holders: RefCell<LeaseHolders>,
     /// This node's id and incarnation, which identify its own proposals in the log.
-    proposer: (NodeId, u64),
+    proposer: (DriveId, u64),
     waiting: RefCell<BTreeMap<u64, oneshot::Sender<CommandOutcome>>>,
     next_sequence: Cell<u64>,
 }
@@ -68,7 +68,7 @@ impl StateMachine {
     /// Wraps an opened store. `proposer` is this node's id and incarnation.
     pub fn new(
         store: MetaStore,
-        proposer: (NodeId, u64),
+        proposer: (DriveId, u64),
         newest: watch::Sender<Arc<Snapshot>>,
         digests: watch::Sender<StateDigests>,
     ) -> Result<Self, MetaStoreError> {
@@ -190,7 +190,7 @@ impl StateMachine {
         Ok(())
     }
 
-    fn snapshot_meta(&self) -> SnapshotMeta<NodeId, ()> {
+    fn snapshot_meta(&self) -> SnapshotMeta<DriveId, ()> {
         let AppliedPosition { last, members } = self.0.applied.borrow().clone();
         let snapshot_id = last.map_or_else(String::new, |last| last.to_string());
         SnapshotMeta { last_log_id: last, last_membership: members, snapshot_id }
@@ -215,7 +215,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
 
     async fn applied_state(
         &mut self,
-    ) -> StorageResult<(Option<LogId<NodeId>>, StoredMembership<NodeId, ()>)> {
+    ) -> StorageResult<(Option<LogId<DriveId>>, StoredMembership<DriveId, ()>)> {
         let AppliedPosition { last, members } = self.0.applied.borrow().clone();
         Ok((last, members))
     }
@@ -238,7 +238,7 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
 
     async fn install_snapshot(
         &mut self,
-        meta: &SnapshotMeta<NodeId, ()>,
+        meta: &SnapshotMeta<DriveId, ()>,
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> StorageResult<()> {
         let applied = AppliedPosition { last: meta.last_log_id, members: meta.last_membership.clone() };

@@ -11,31 +11,31 @@ use std::{
 
 use openraft::Vote;
 use stria_accounts::SecretDecryptor;
-use stria_placement::{MapChange, Node, NodeId};
+use stria_placement::{Drive, DriveId, MapChange};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
 };
 
 use super::{
-    LEASE, LocalNodes, MembershipChange, Proposal, RaftNode, RaftThread, RaftTransport, RaftTuning,
+    LEASE, LocalDrives, MembershipChange, Proposal, RaftMember, RaftThread, RaftTransport, RaftTuning,
     TransportError, network::RaftRequest,
 };
 use crate::{
     Command, Consensus, ControlError, MetaError, MetaStore, MetadataProcessControl, Snapshot, process,
 };
 
-const NODES: [u16; 3] = [1, 2, 3];
+const DRIVES: [u16; 3] = [1, 2, 3];
 
 /// The running nodes, and the one that is partitioned from the others.
 #[derive(Default)]
 struct Net {
-    nodes: BTreeMap<NodeId, RaftNode>,
-    partitioned: Option<NodeId>,
+    drives: BTreeMap<DriveId, RaftMember>,
+    partitioned: Option<DriveId>,
     /// The node whose requests arrive, but get no responses.
-    without_responses: Option<NodeId>,
+    without_responses: Option<DriveId>,
     /// The node at which no `AppendEntries` arrives, as behind a congested link.
-    without_appends: Option<NodeId>,
+    without_appends: Option<DriveId>,
     /// How many of the next forwarded proposals get lost, as in a restart of the leader.
     proposals_to_lose: u32,
     /// Whether `AppendEntries` requests without entries get lost.
@@ -43,9 +43,9 @@ struct Net {
     /// The time that an `AppendEntries` request of more than 40,000 bytes takes to arrive.
     large_append_delay: Duration,
     /// The nodes that share a host. Each has its store in a metadata process.
-    local: BTreeSet<NodeId>,
+    local: BTreeSet<DriveId>,
     tuning: RaftTuning,
-    local_nodes: LocalNodes,
+    local_drives: LocalDrives,
     /// The number of requests that were sent.
     requests: u64,
     /// Whether a snapshot has been sent in more than one chunk.
@@ -55,19 +55,19 @@ struct Net {
 /// One node's connections to the test network.
 #[derive(Clone)]
 struct TestTransport {
-    from: NodeId,
+    from: DriveId,
     net: watch::Sender<Net>,
 }
 
 impl TestTransport {
-    fn reach(&self, to: NodeId) -> Option<RaftNode> {
+    fn reach(&self, to: DriveId) -> Option<RaftMember> {
         let net = self.net.borrow();
-        net.nodes.get(&to).filter(|_| ![Some(self.from), Some(to)].contains(&net.partitioned)).cloned()
+        net.drives.get(&to).filter(|_| ![Some(self.from), Some(to)].contains(&net.partitioned)).cloned()
     }
 }
 
 impl RaftTransport for TestTransport {
-    async fn call(&self, node: NodeId, request: Vec<u8>) -> Result<Vec<u8>, TransportError> {
+    async fn call(&self, drive: DriveId, request: Vec<u8>) -> Result<Vec<u8>, TransportError> {
         if request.starts_with(b"{\"Propose\"") && self.net.borrow().proposals_to_lose > 0 {
             self.net.send_modify(|net| net.proposals_to_lose -= 1);
             return Err(TransportError::NoResponse);
@@ -81,33 +81,33 @@ impl RaftTransport for TestTransport {
             return Err(TransportError::NoResponse);
         }
         let is_append = request.starts_with(b"{\"AppendEntries\"");
-        if is_append && self.net.borrow().without_appends == Some(node) {
+        if is_append && self.net.borrow().without_appends == Some(drive) {
             return Err(TransportError::NoResponse);
         }
         if is_append && request.len() > 40_000 {
             let delay = self.net.borrow().large_append_delay;
             sleep(delay).await;
         }
-        let response = self.reach(node).ok_or(TransportError::NotSent)?.handle_request(request).await;
+        let response = self.reach(drive).ok_or(TransportError::NotSent)?.handle_request(request).await;
         let is_lost = self.net.borrow().without_responses == Some(self.from);
-        response.filter(|_| !is_lost && self.reach(node).is_some()).ok_or(TransportError::NoResponse)
+        response.filter(|_| !is_lost && self.reach(drive).is_some()).ok_or(TransportError::NoResponse)
     }
 
-    fn peers(&self) -> Vec<NodeId> {
-        let nodes: Vec<NodeId> = self.net.borrow().nodes.keys().copied().collect();
-        nodes.into_iter().filter(|node| *node != self.from && self.reach(*node).is_some()).collect()
+    fn peers(&self) -> Vec<DriveId> {
+        let drives: Vec<DriveId> = self.net.borrow().drives.keys().copied().collect();
+        drives.into_iter().filter(|drive| *drive != self.from && self.reach(*drive).is_some()).collect()
     }
 
     fn is_any_peer_full(&self) -> bool {
         false
     }
 
-    fn local_nodes(&self) -> Option<LocalNodes> {
-        self.is_local(self.from).then(|| self.net.borrow().local_nodes.clone())
+    fn local_drives(&self) -> Option<LocalDrives> {
+        self.is_local(self.from).then(|| self.net.borrow().local_drives.clone())
     }
 
-    fn is_local(&self, node: NodeId) -> bool {
-        self.net.borrow().local.is_superset(&[self.from, node].into())
+    fn is_local(&self, drive: DriveId) -> bool {
+        self.net.borrow().local.is_superset(&[self.from, drive].into())
     }
 }
 
@@ -123,7 +123,7 @@ struct Cluster {
 impl Cluster {
     /// Forms a cluster of three hosts with one node each.
     async fn form() -> Self {
-        Self::form_in(Net::default(), &NODES).await
+        Self::form_in(Net::default(), &DRIVES).await
     }
 
     /// Bootstraps the `voters`, which include nodes 1 and 2, and registers them in the cluster map.
@@ -137,13 +137,13 @@ impl Cluster {
             incarnation: 0,
         };
         voters.iter().for_each(|id| cluster.start(*id));
-        assert!(!cluster.node(2).status().borrow().has_cluster());
-        cluster.node(1).bootstrap(voters.iter().copied().map(NodeId).collect()).await;
+        assert!(!cluster.drive(2).status().borrow().has_cluster());
+        cluster.drive(1).bootstrap(voters.iter().copied().map(DriveId).collect()).await;
         for &id in voters {
             let (address, store) = (String::new(), id.to_string());
-            let node = Node { address, cores: 1, store, incarnation: 1, is_up: true, ..Node::default() };
-            let register = Command::Cluster(MapChange::RegisterNode(NodeId(id), node));
-            cluster.node(id).propose(register).await.expect("a majority is there");
+            let drive = Drive { address, cores: 1, store, incarnation: 1, is_up: true, ..Drive::default() };
+            let register = Command::Cluster(MapChange::RegisterDrive(DriveId(id), drive));
+            cluster.drive(id).propose(register).await.expect("a majority is there");
         }
         cluster
     }
@@ -151,40 +151,41 @@ impl Cluster {
     fn start(&mut self, id: u16) {
         self.incarnation += 1;
         let path = self.folders[&id].path();
-        let store = if self.net.borrow().local.contains(&NodeId(id)) {
+        let store = if self.net.borrow().local.contains(&DriveId(id)) {
             let (process, control) = process::tests::spawn();
             self.processes.insert(id, control);
             process::tests::open(&process, path)
         } else {
             MetaStore::open(path, |_, _, _, _| {}, SecretDecryptor::default())
         };
-        let links = TestTransport { from: NodeId(id), net: self.net.clone() };
+        let links = TestTransport { from: DriveId(id), net: self.net.clone() };
         let tuning = self.net.borrow().tuning;
-        let started = RaftNode::start(store.expect("opens"), (NodeId(id), self.incarnation), links, tuning);
-        let (node, thread) = started.expect("starts");
+        let started =
+            RaftMember::start(store.expect("opens"), (DriveId(id), self.incarnation), links, tuning);
+        let (drive, thread) = started.expect("starts");
         self.threads.insert(id, thread);
-        self.net.send_modify(|net| drop(net.nodes.insert(NodeId(id), node)));
+        self.net.send_modify(|net| drop(net.drives.insert(DriveId(id), drive)));
     }
 
     fn stop(&mut self, id: u16) {
-        self.net.send_modify(|net| drop(net.nodes.remove(&NodeId(id))));
+        self.net.send_modify(|net| drop(net.drives.remove(&DriveId(id))));
         self.processes.remove(&id).inspect(|process| process.kill());
         self.threads.remove(&id);
     }
 
-    fn node(&self, id: u16) -> RaftNode {
-        self.net.borrow().nodes[&NodeId(id)].clone()
+    fn drive(&self, id: u16) -> RaftMember {
+        self.net.borrow().drives[&DriveId(id)].clone()
     }
 
     /// Creates the bucket `name` through node `id`.
     async fn create(&self, id: u16, name: &str) -> Result<Arc<Snapshot>, ControlError> {
-        self.node(id).propose(Command::create(name, &id.to_string())).await
+        self.drive(id).propose(Command::create(name, &id.to_string())).await
     }
 
     /// Waits until these nodes agree on a leader among them, and returns it.
     async fn leader(&self, of: &[u16]) -> u16 {
         eventually(async || {
-            let known = of.iter().map(|id| self.node(*id).status().borrow().leader.map(|leader| leader.0));
+            let known = of.iter().map(|id| self.drive(*id).status().borrow().leader.map(|leader| leader.0));
             let agreed = known.reduce(|one, other| one.filter(|_| one == other)).flatten();
             agreed.filter(|leader| of.contains(leader))
         })
@@ -193,8 +194,8 @@ impl Cluster {
 
     /// Waits until all nodes have this state.
     async fn wait_for_state(&self, state: &Snapshot) {
-        for id in NODES {
-            let mut snapshots = self.node(id).snapshots();
+        for id in DRIVES {
+            let mut snapshots = self.drive(id).snapshots();
             let reached =
                 timeout(Duration::from_secs(20), snapshots.wait_for(|it| it.epoch >= state.epoch)).await;
             assert_eq!(**reached.expect("in time").expect("the node runs"), *state, "node {id}");
@@ -203,13 +204,13 @@ impl Cluster {
 }
 
 #[tokio::test]
-async fn an_acknowledged_command_is_visible_on_every_node() {
+async fn an_acknowledged_command_is_visible_on_every_drive() {
     let cluster = Cluster::form().await;
-    for id in NODES {
+    for id in DRIVES {
         let made = cluster.create(id, &format!("b{id}")).await.expect("the name is free");
-        for other in NODES {
+        for other in DRIVES {
             assert_eq!(
-                *cluster.node(other).snapshots().borrow(),
+                *cluster.drive(other).snapshots().borrow(),
                 made,
                 "node {other} after a change at {id}"
             );
@@ -219,7 +220,7 @@ async fn an_acknowledged_command_is_visible_on_every_node() {
         assert!(matches!(again, Err(ControlError::Refused(why)) if why == exists));
     }
     // The response waits for a node whose cores have not installed the new state.
-    cluster.node(3).published().send_replace(0);
+    cluster.drive(3).published().send_replace(0);
     let early = timeout(Duration::from_millis(500), cluster.create(1, "late")).await;
     assert!(early.is_err());
 }
@@ -227,11 +228,11 @@ async fn an_acknowledged_command_is_visible_on_every_node() {
 #[tokio::test]
 async fn an_entry_whose_transfer_outlasts_the_heartbeat_interval_is_replicated() {
     let large_append_delay = Duration::from_millis(2 * RaftTuning::default().heartbeat_ms);
-    let cluster = Cluster::form_in(Net { large_append_delay, ..Net::default() }, &NODES).await;
+    let cluster = Cluster::form_in(Net { large_append_delay, ..Net::default() }, &DRIVES).await;
     let (address, store) = ("a".repeat(50_000), "3".to_owned());
-    let node = Node { address, cores: 1, store, incarnation: 2, is_up: true, ..Node::default() };
-    let register = Command::Cluster(MapChange::RegisterNode(NodeId(3), node));
-    cluster.node(1).propose(register).await.expect("the large entry is committed");
+    let drive = Drive { address, cores: 1, store, incarnation: 2, is_up: true, ..Drive::default() };
+    let register = Command::Cluster(MapChange::RegisterDrive(DriveId(3), drive));
+    cluster.drive(1).propose(register).await.expect("the large entry is committed");
     let state = cluster.create(2, "after").await.expect("later entries are committed");
     cluster.wait_for_state(&state).await;
 }
@@ -240,11 +241,11 @@ async fn an_entry_whose_transfer_outlasts_the_heartbeat_interval_is_replicated()
 async fn a_follower_that_misses_heartbeats_does_not_depose_the_leader() {
     // With the longest timeout, a loaded machine does not silence the leader for all followers.
     let tuning = RaftTuning { election_ms: 1_500, ..RaftTuning::default() };
-    let cluster = Cluster::form_in(Net { tuning, ..Net::default() }, &NODES).await;
-    let follower = cluster.leader(&NODES).await % 3 + 1;
-    let vote = async || forgotten_vote::state_of(&cluster.node(follower)).await.vote;
+    let cluster = Cluster::form_in(Net { tuning, ..Net::default() }, &DRIVES).await;
+    let follower = cluster.leader(&DRIVES).await % 3 + 1;
+    let vote = async || forgotten_vote::state_of(&cluster.drive(follower)).await.vote;
     let before = vote().await;
-    cluster.net.send_modify(|net| net.without_appends = Some(NodeId(follower)));
+    cluster.net.send_modify(|net| net.without_appends = Some(DriveId(follower)));
     sleep(Duration::from_millis(5 * tuning.election_ms)).await;
     cluster.net.send_modify(|net| net.without_appends = None);
     cluster.create(follower, "after").await.expect("the follower is back");
@@ -253,15 +254,15 @@ async fn a_follower_that_misses_heartbeats_does_not_depose_the_leader() {
 
 #[tokio::test]
 async fn a_restarted_leader_of_a_minority_does_not_prevent_an_election() {
-    let mut nodes = [1, 2, 3, 4, 5];
-    let mut cluster = Cluster::form_in(Net::default(), &nodes).await;
-    let leader = cluster.leader(&nodes).await;
-    nodes.sort_by_key(|id| *id == leader);
-    let [first, second, unreached, ..] = nodes;
+    let mut drives = [1, 2, 3, 4, 5];
+    let mut cluster = Cluster::form_in(Net::default(), &drives).await;
+    let leader = cluster.leader(&drives).await;
+    drives.sort_by_key(|id| *id == leader);
+    let [first, second, unreached, ..] = drives;
     [first, second, leader].into_iter().for_each(|id| cluster.stop(id));
-    cluster.net.send_modify(|net| net.without_appends = Some(NodeId(unreached)));
+    cluster.net.send_modify(|net| net.without_appends = Some(DriveId(unreached)));
     cluster.start(leader);
-    let vote = async || forgotten_vote::state_of(&cluster.node(leader)).await.vote;
+    let vote = async || forgotten_vote::state_of(&cluster.drive(leader)).await.vote;
     let before = vote().await;
     eventually(async || (vote().await > before).then_some(())).await;
 }
@@ -271,12 +272,12 @@ async fn the_cluster_survives_a_leader_failure_and_the_old_leader_catches_up() {
     let mut cluster = Cluster::form().await;
     // The stopped node catches up from the log after one command, and from a snapshot after many.
     for commands in [1, 60] {
-        let dead = cluster.leader(&NODES).await;
+        let dead = cluster.leader(&DRIVES).await;
         cluster.stop(dead);
-        let survivors: Vec<u16> = NODES.into_iter().filter(|id| *id != dead).collect();
-        let mark_down = MapChange::SetLiveness { node: NodeId(dead), incarnation: 1, is_up: false };
-        let node = cluster.node(cluster.leader(&survivors).await);
-        node.propose(Command::Cluster(mark_down)).await.expect("a majority is there");
+        let survivors: Vec<u16> = DRIVES.into_iter().filter(|id| *id != dead).collect();
+        let mark_down = MapChange::SetLiveness { drive: DriveId(dead), incarnation: 1, is_up: false };
+        let drive = cluster.drive(cluster.leader(&survivors).await);
+        drive.propose(Command::Cluster(mark_down)).await.expect("a majority is there");
         let mut last = None;
         for nth in 0..commands {
             last =
@@ -284,16 +285,16 @@ async fn the_cluster_survives_a_leader_failure_and_the_old_leader_catches_up() {
         }
         cluster.start(dead);
         cluster.wait_for_state(&last.expect("made one")).await;
-        let mark_up = MapChange::SetLiveness { node: NodeId(dead), incarnation: 1, is_up: true };
-        node.propose(Command::Cluster(mark_up)).await.expect("it is there");
+        let mark_up = MapChange::SetLiveness { drive: DriveId(dead), incarnation: 1, is_up: true };
+        drive.propose(Command::Cluster(mark_up)).await.expect("it is there");
     }
     assert!(cluster.net.borrow().has_split_snapshot);
     let before = cluster.create(1, "last").await.expect("made");
-    NODES.into_iter().for_each(|id| cluster.stop(id));
-    for id in NODES {
+    DRIVES.into_iter().for_each(|id| cluster.stop(id));
+    for id in DRIVES {
         cluster.start(id);
         assert_eq!(
-            cluster.node(id).status().borrow().voters.len(),
+            cluster.drive(id).status().borrow().voters.len(),
             3,
             "it knows at once that it is a member"
         );
@@ -303,29 +304,29 @@ async fn the_cluster_survives_a_leader_failure_and_the_old_leader_catches_up() {
 }
 
 #[tokio::test]
-async fn a_new_node_replaces_a_failed_voter() {
+async fn a_new_drive_replaces_a_failed_voter() {
     let mut cluster = Cluster::form().await;
     for nth in 0..60 {
         cluster.create(1, &format!("before-{nth}")).await.expect("made");
     }
-    let dead = cluster.leader(&NODES).await;
+    let dead = cluster.leader(&DRIVES).await;
     cluster.stop(dead);
-    let survivors: Vec<u16> = NODES.into_iter().filter(|id| *id != dead).collect();
+    let survivors: Vec<u16> = DRIVES.into_iter().filter(|id| *id != dead).collect();
     let leader = cluster.leader(&survivors).await;
     cluster.folders.insert(4, tempfile::tempdir().expect("a temporary directory"));
     cluster.start(4);
-    let mut status = cluster.node(leader).status();
+    let mut status = cluster.drive(leader).status();
     let changes = [
-        (MembershipChange::AddLearner(NodeId(4)), vec![1, 2, 3], vec![4]),
-        (MembershipChange::Promote(vec![NodeId(4)]), vec![1, 2, 3, 4], vec![]),
-        (MembershipChange::Remove(NodeId(dead)), [&survivors[..], &[4]].concat(), vec![]),
+        (MembershipChange::AddLearner(DriveId(4)), vec![1, 2, 3], vec![4]),
+        (MembershipChange::Promote(vec![DriveId(4)]), vec![1, 2, 3, 4], vec![]),
+        (MembershipChange::Remove(DriveId(dead)), [&survivors[..], &[4]].concat(), vec![]),
     ];
     for (change, voters, learners) in changes {
-        let all = |ids: Vec<u16>| ids.into_iter().map(NodeId).collect::<BTreeSet<_>>();
+        let all = |ids: Vec<u16>| ids.into_iter().map(DriveId).collect::<BTreeSet<_>>();
         let (voters, learners) = (all(voters), all(learners));
         let repeat = async {
             loop {
-                cluster.node(leader).change_membership(change.clone()).await;
+                cluster.drive(leader).change_membership(change.clone()).await;
                 let changed =
                     status.wait_for(|status| (&status.voters, &status.learners) == (&voters, &learners));
                 if timeout(Duration::from_millis(500), changed).await.is_ok() {
@@ -346,10 +347,10 @@ async fn a_new_node_replaces_a_failed_voter() {
 #[tokio::test]
 async fn a_command_that_is_in_the_log_twice_takes_effect_once() {
     let mut cluster = Cluster::form().await;
-    let proposal = Proposal { proposer: (NodeId(9), 1), sequence: 3, command: Command::create("a", "o") };
+    let proposal = Proposal { proposer: (DriveId(9), 1), sequence: 3, command: Command::create("a", "o") };
     let request = serde_json::to_vec(&RaftRequest::Propose(proposal)).expect("it has an encoding");
     let send_to_leader = async |cluster: &Cluster| {
-        let response = cluster.node(cluster.leader(&NODES).await).handle_request(request.clone()).await;
+        let response = cluster.drive(cluster.leader(&DRIVES).await).handle_request(request.clone()).await;
         assert_eq!(response.as_deref(), Some(&b"\"Committed\""[..]));
     };
     send_to_leader(&cluster).await;
@@ -358,13 +359,13 @@ async fn a_command_that_is_in_the_log_twice_takes_effect_once() {
     for end in
         [Command::BeginDeletion { name: name.clone(), id }, Command::EndDeletion { name, id, is_empty: true }]
     {
-        cluster.node(1).propose(end).await.expect("it is there");
+        cluster.drive(1).propose(end).await.expect("it is there");
     }
     send_to_leader(&cluster).await;
     assert!(!cluster.create(2, "c").await.expect("made").buckets.contains_key("a"));
     // Deduplication is part of the stored state, so it survives a restart.
-    NODES.into_iter().for_each(|id| cluster.stop(id));
-    NODES.into_iter().for_each(|id| cluster.start(id));
+    DRIVES.into_iter().for_each(|id| cluster.stop(id));
+    DRIVES.into_iter().for_each(|id| cluster.start(id));
     send_to_leader(&cluster).await;
     assert!(!cluster.create(3, "d").await.expect("made").buckets.contains_key("a"));
 }
@@ -375,34 +376,37 @@ async fn a_store_that_left_its_cluster_can_bootstrap_another() {
     cluster.stop(1);
     cluster.start(1);
     cluster.create(1, "a").await.expect("made");
-    NODES.into_iter().for_each(|id| cluster.stop(id));
+    DRIVES.into_iter().for_each(|id| cluster.stop(id));
     let decode_record =
         MetaStore::open(cluster.folders[&1].path(), |_, _, _, _| {}, SecretDecryptor::default());
     decode_record.expect("opens").leave_cluster().expect("it is written");
     cluster.incarnation = 0;
     cluster.start(1);
-    cluster.node(1).bootstrap([NodeId(1)].into()).await;
+    cluster.drive(1).bootstrap([DriveId(1)].into()).await;
     assert_eq!(cluster.create(1, "b").await.expect("made").buckets.size(), 2);
 }
 
 #[tokio::test]
 async fn a_partitioned_leader_acknowledges_nothing() {
     let cluster = Cluster::form().await;
-    let old = cluster.leader(&NODES).await;
-    cluster.net.send_modify(|net| net.partitioned = Some(NodeId(old)));
+    let old = cluster.leader(&DRIVES).await;
+    cluster.net.send_modify(|net| net.partitioned = Some(DriveId(old)));
     let mut alone = Box::pin(cluster.create(old, "a"));
     assert!(timeout(Duration::from_millis(200), &mut alone).await.is_err());
-    let others: Vec<u16> = NODES.into_iter().filter(|id| *id != old).collect();
+    let others: Vec<u16> = DRIVES.into_iter().filter(|id| *id != old).collect();
     cluster.leader(&others).await;
     let made = cluster.create(others[0], "a").await.expect("two of three are a majority");
     assert!(timeout(Duration::from_millis(200), &mut alone).await.is_err());
     assert_eq!(
-        cluster.node(old).status().borrow().leader,
+        cluster.drive(old).status().borrow().leader,
         None,
         "the old leader knows that it has no quorum"
     );
-    let latest = cluster.node(others[0]).snapshots().borrow().clone();
-    assert!(latest.epoch > made.epoch && !latest.cluster.sync.is_in_sync(NodeId(old)), "it lacks the bucket");
+    let latest = cluster.drive(others[0]).snapshots().borrow().clone();
+    assert!(
+        latest.epoch > made.epoch && !latest.cluster.sync.is_in_sync(DriveId(old)),
+        "it lacks the bucket"
+    );
     cluster.net.send_modify(|net| net.partitioned = None);
     cluster.wait_for_state(&latest).await;
     let exists = MetaError::BucketExists { owner: others[0].to_string() };
@@ -418,27 +422,27 @@ async fn a_partitioned_leader_acknowledges_nothing() {
 }
 
 #[tokio::test]
-async fn a_partitioned_node_confirms_no_stale_state() {
+async fn a_partitioned_drive_confirms_no_stale_state() {
     let cluster = Cluster::form().await;
-    let leader = cluster.leader(&NODES).await;
+    let leader = cluster.leader(&DRIVES).await;
     let follower = leader % 3 + 1;
-    cluster.net.send_modify(|net| net.partitioned = Some(NodeId(follower)));
+    cluster.net.send_modify(|net| net.partitioned = Some(DriveId(follower)));
     let lease_end = Instant::now() + LEASE;
     let made = cluster.create(leader, "a").await.expect("two of three are a majority");
     assert!(
         Instant::now() >= lease_end,
         "the change was acknowledged while the follower may have had a lease"
     );
-    assert_eq!(cluster.node(follower).confirmed_state().await, None);
+    assert_eq!(cluster.drive(follower).confirmed_state().await, None);
     cluster.net.send_modify(|net| net.partitioned = None);
-    let confirmed = eventually(async || cluster.node(follower).confirmed_state().await).await;
+    let confirmed = eventually(async || cluster.drive(follower).confirmed_state().await).await;
     assert!(confirmed.epoch >= made.epoch);
 }
 
 #[tokio::test]
 async fn a_proposal_that_the_leader_lost_is_sent_again() {
     let cluster = Cluster::form().await;
-    let follower = cluster.leader(&NODES).await % 3 + 1;
+    let follower = cluster.leader(&DRIVES).await % 3 + 1;
     cluster.net.send_modify(|net| net.proposals_to_lose = 1);
     cluster.create(follower, "a").await.expect("the second attempt arrives");
     assert_eq!(cluster.net.borrow().proposals_to_lose, 0);
@@ -447,14 +451,14 @@ async fn a_proposal_that_the_leader_lost_is_sent_again() {
 #[tokio::test]
 async fn a_stopping_leader_transfers_leadership() {
     let cluster = Cluster::form().await;
-    let old = cluster.leader(&NODES).await;
-    cluster.node(old).transfer_leadership().await;
-    let is_replaced = async || (cluster.leader(&NODES).await != old).then_some(());
+    let old = cluster.leader(&DRIVES).await;
+    cluster.drive(old).transfer_leadership().await;
+    let is_replaced = async || (cluster.leader(&DRIVES).await != old).then_some(());
     eventually(is_replaced).await;
 }
 
 #[tokio::test]
-async fn a_node_that_lost_its_state_votes_only_after_it_has_recovered() {
+async fn a_drive_that_lost_its_state_votes_only_after_it_has_recovered() {
     let mut cluster = Cluster::form().await;
     // Node 3 misses a command that only nodes 1 and 2 have. Then node 2 loses its store, and node 1
     // stops.
@@ -463,15 +467,15 @@ async fn a_node_that_lost_its_state_votes_only_after_it_has_recovered() {
     [1, 2].into_iter().for_each(|id| cluster.stop(id));
     cluster.folders.insert(2, tempfile::tempdir().expect("a temporary directory"));
     let empty = MetaStore::open(cluster.folders[&2].path(), |_, _, _, _| {}, SecretDecryptor::default());
-    RaftNode::prepare_recovery(&empty.expect("opens")).expect("written");
+    RaftMember::prepare_recovery(&empty.expect("opens")).expect("written");
     [2, 3].into_iter().for_each(|id| cluster.start(id));
     assert!(cluster.create(3, "b").await.is_err(), "a quorum without the command has committed another");
-    assert!(cluster.node(2).status().borrow().is_recovering);
+    assert!(cluster.drive(2).status().borrow().is_recovering);
 
     cluster.start(1);
-    eventually(async || (!cluster.node(2).status().borrow().is_recovering).then_some(())).await;
-    assert_eq!(cluster.node(2).snapshots().borrow().buckets["a"], made.buckets["a"]);
-    let digest = |id| cluster.node(id).digests()[1];
+    eventually(async || (!cluster.drive(2).status().borrow().is_recovering).then_some(())).await;
+    assert_eq!(cluster.drive(2).snapshots().borrow().buckets["a"], made.buckets["a"]);
+    let digest = |id| cluster.drive(id).digests()[1];
     eventually(async || (digest(1) == digest(2) && digest(2) == digest(3)).then_some(())).await;
     cluster.stop(1);
     cluster.leader(&[2, 3]).await;
@@ -494,6 +498,6 @@ async fn eventually<T>(attempt: impl AsyncFn() -> Option<T>) -> T {
 /// for different nodes in one term conflict, and after a leader failure the two survivors could
 /// split the vote repeatedly.
 #[test]
-fn a_tie_goes_to_the_higher_node() {
-    assert!(Vote::new(1, NodeId(2)) > Vote::new(1, NodeId(1)));
+fn a_tie_goes_to_the_higher_drive() {
+    assert!(Vote::new(1, DriveId(2)) > Vote::new(1, DriveId(1)));
 }

@@ -8,7 +8,7 @@ use std::{cell::Cell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 
 use openraft::{ChangeMembers, Config, LogId, Raft, RaftMetrics, SnapshotPolicy};
 use serde::de::DeserializeOwned;
-use stria_placement::{MapChange, NodeId, SyncReport, SyncState};
+use stria_placement::{DriveId, MapChange, SyncReport, SyncState};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::{JoinSet, spawn_local},
@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::{
-    MembershipChange, Proposal, RaftFailure, RaftNode, RaftStatus, RaftTuning, RaftTypes, StateDigests,
+    MembershipChange, Proposal, RaftFailure, RaftMember, RaftStatus, RaftTuning, RaftTypes, StateDigests,
     TransportError,
     election::{Elections, Eligibility},
     lease::{LEASE_EXPIRY, propagation_wait, state_with_epoch},
@@ -69,7 +69,7 @@ fn config(tuning: RaftTuning) -> Config {
     }
 }
 
-/// The channels through which the worker publishes its state to [`RaftNode`]s.
+/// The channels through which the worker publishes its state to [`RaftMember`]s.
 pub(super) struct StatePublishers {
     pub snapshots: watch::Sender<Arc<Snapshot>>,
     pub digests: watch::Sender<StateDigests>,
@@ -85,8 +85,8 @@ pub(super) struct RaftWorker<T> {
     elections: Elections<T>,
     transport: T,
     /// This node's id and the incarnation of its process.
-    proposer: (NodeId, u64),
-    node: RaftNode,
+    proposer: (DriveId, u64),
+    drive: RaftMember,
     status: watch::Sender<RaftStatus>,
     /// Whether this node is transferring its leadership, and therefore accepts no proposals.
     is_transferring: Cell<bool>,
@@ -96,10 +96,10 @@ pub(super) struct RaftWorker<T> {
 impl<T: RaftTransport + Sync> RaftWorker<T> {
     pub async fn start(
         store: MetaStore,
-        proposer: (NodeId, u64),
+        proposer: (DriveId, u64),
         transport: T,
         StatePublishers { snapshots, digests, status }: StatePublishers,
-        node: RaftNode,
+        drive: RaftMember,
         tuning: RaftTuning,
     ) -> Result<Rc<Self>, MetaStoreError> {
         let log = RaftLog::new(store.database().clone());
@@ -120,7 +120,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         // in the status.
         let _ = raft.with_raft_state(|_| ()).await;
         let elections =
-            Elections::new(raft.clone(), transport.clone(), node.local.clone(), proposer, tuning, votes);
+            Elections::new(raft.clone(), transport.clone(), drive.local.clone(), proposer, tuning, votes);
         let is_transferring = Cell::new(false);
         let worker = Rc::new(Self {
             raft,
@@ -130,7 +130,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             elections,
             transport,
             proposer,
-            node,
+            drive,
             status,
             is_transferring,
             tuning,
@@ -150,7 +150,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         }
         let mut metrics = self.raft.metrics();
         let mut status = self.status.subscribe();
-        let mut local_nodes = self.node.local.running.subscribe();
+        let mut local_drives = self.drive.local.running.subscribe();
         let mut votes = self.elections.votes.subscribe();
         let mut database_lost = self.log.database.lost();
         while self.publish_status() {
@@ -174,14 +174,14 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
                     self.status.send_modify(|status| _ = status.failure.get_or_insert(failure));
                     break;
                 }
-                _ = local_nodes.changed() => {}
+                _ = local_drives.changed() => {}
                 _ = votes.changed() => {}
                 _ = status.changed() => {}
                 () = sleep_until(next_update.min(next_status)) => {}
                 _ = &mut stopped => break,
             }
         }
-        self.node.local.remove(self.proposer.0, self.proposer.1);
+        self.drive.local.remove(self.proposer.0, self.proposer.1);
         // Use a timeout, because Raft may be blocked on a full disk.
         let _ = timeout(SHUTDOWN_TIMEOUT, self.raft.shutdown()).await;
     }
@@ -209,7 +209,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
 
     /// Publishes the state of Raft. Returns `false` if it has failed.
     fn publish_status(&self) -> bool {
-        self.node.applied.send_replace(self.machine.applied());
+        self.drive.applied.send_replace(self.machine.applied());
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let members = metrics.membership_config.membership();
@@ -254,8 +254,8 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             WorkerRequest::ConfirmState(state) => drop(state.send(self.confirmed_state().await)),
             WorkerRequest::Scrub(done) => drop(done.send(self.scrub())),
             WorkerRequest::Propagate(done) => {
-                let state = self.node.snapshots.borrow().clone();
-                if self.propagate_to_nodes_in_sync(&state).await.is_ok() {
+                let state = self.drive.snapshots.borrow().clone();
+                if self.propagate_to_drives_in_sync(&state).await.is_ok() {
                     let _ = done.send(());
                 }
             }
@@ -267,26 +267,26 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             WorkerRequest::ReleaseLease(_done) => self.release_lease().await,
             // This fails harmlessly if the cluster is already initialized.
             WorkerRequest::Bootstrap(members) => drop(self.raft.initialize(members).await),
-            WorkerRequest::ChangeMembership(MembershipChange::AddLearner(node)) => {
+            WorkerRequest::ChangeMembership(MembershipChange::AddLearner(drive)) => {
                 // The supervisor repeats the request until the node is a learner.
                 if self.purge_log_start().await {
-                    drop(self.raft.add_learner(node, (), false).await);
+                    drop(self.raft.add_learner(drive, (), false).await);
                 }
             }
-            WorkerRequest::ChangeMembership(MembershipChange::Promote(nodes)) => {
-                let change = ChangeMembers::AddVoterIds(nodes.into_iter().collect());
+            WorkerRequest::ChangeMembership(MembershipChange::Promote(drives)) => {
+                let change = ChangeMembers::AddVoterIds(drives.into_iter().collect());
                 drop(self.raft.change_membership(change, true).await);
             }
             WorkerRequest::ChangeMembership(MembershipChange::ReplaceVoters(voters)) => {
                 drop(self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), true).await);
             }
-            WorkerRequest::ChangeMembership(MembershipChange::Remove(node)) => {
-                let is_voter = self.node.status.borrow().voters.contains(&node);
-                let nodes = [node].into();
+            WorkerRequest::ChangeMembership(MembershipChange::Remove(drive)) => {
+                let is_voter = self.drive.status.borrow().voters.contains(&drive);
+                let drives = [drive].into();
                 let change = if is_voter {
-                    ChangeMembers::RemoveVoters(nodes)
+                    ChangeMembers::RemoveVoters(drives)
                 } else {
-                    ChangeMembers::RemoveNodes(nodes)
+                    ChangeMembers::RemoveNodes(drives)
                 };
                 drop(self.raft.change_membership(change, false).await);
             }
@@ -320,8 +320,8 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
     }
 
     /// Sends a request to another node; `None` if no response arrives within [`LEADER_TIMEOUT`].
-    async fn call<R: DeserializeOwned>(&self, node: NodeId, request: &RaftRequest) -> Option<R> {
-        timeout(LEADER_TIMEOUT, network::call(&self.transport, node, request)).await.ok()?.ok()
+    async fn call<R: DeserializeOwned>(&self, drive: DriveId, request: &RaftRequest) -> Option<R> {
+        timeout(LEADER_TIMEOUT, network::call(&self.transport, drive, request)).await.ok()?.ok()
     }
 
     async fn propose(self: &Rc<Self>, command: Command) -> Result<Arc<Snapshot>, ControlError> {
@@ -344,11 +344,11 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             return Err(if may_be_logged { ControlError::OutcomeUnknown } else { ControlError::Unavailable });
         };
         // A rejection depends on the latest state, so other nodes must see that state too.
-        let state = outcome.as_ref().map_or_else(|_| self.node.snapshots.borrow().clone(), Arc::clone);
+        let state = outcome.as_ref().map_or_else(|_| self.drive.snapshots.borrow().clone(), Arc::clone);
         match propagation_wait {
             Some(Duration::ZERO) => {}
             Some(wait) => drop(timeout(wait, self.propagate(&state)).await),
-            None => self.propagate_to_nodes_in_sync(&state).await?,
+            None => self.propagate_to_drives_in_sync(&state).await?,
         }
         outcome.map_err(ControlError::Refused)
     }
@@ -359,7 +359,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         // A liveness change is not retried, because it may be outdated by then.
         let is_repeatable = !matches!(
             proposal.command,
-            Command::Cluster(MapChange::SetLiveness { .. } | MapChange::SetLivenessOfNodes(_))
+            Command::Cluster(MapChange::SetLiveness { .. } | MapChange::SetLivenessOfDrives(_))
         );
         loop {
             let was_logged = *may_be_logged;
@@ -380,7 +380,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         }
     }
 
-    async fn send_to_leader(&self, leader: NodeId, proposal: &Proposal) -> ProposeResponse {
+    async fn send_to_leader(&self, leader: DriveId, proposal: &Proposal) -> ProposeResponse {
         if leader == self.proposer.0 {
             return self.propose_locally(proposal.clone()).await;
         }
@@ -396,11 +396,11 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
     }
 
     /// Waits until another node leads. Meanwhile, `leader` is probed if it is on this host.
-    async fn leader_replaced(&self, leader: NodeId) {
+    async fn leader_replaced(&self, leader: DriveId) {
         let mut status = self.status.subscribe();
         let is_replaced = |status: &RaftStatus| status.leader.is_some_and(|other| other != leader);
         while timeout(PROBE_INTERVAL, status.wait_for(is_replaced)).await.is_err() {
-            self.node.local.probe_leader();
+            self.drive.local.probe_leader();
         }
     }
 
@@ -416,10 +416,10 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
     }
 
     /// Like [`Self::propagate`], and takes the nodes that have not stored `state` out of sync.
-    async fn propagate_to_nodes_in_sync(self: &Rc<Self>, state: &Snapshot) -> Result<(), ControlError> {
+    async fn propagate_to_drives_in_sync(self: &Rc<Self>, state: &Snapshot) -> Result<(), ControlError> {
         let mut lagging = self.propagate(state).await;
-        let map = self.node.snapshots.borrow().cluster.clone();
-        lagging.retain(|node| map.sync.state(*node) != SyncState::OutOfSync);
+        let map = self.drive.snapshots.borrow().cluster.clone();
+        lagging.retain(|drive| map.sync.state(*drive) != SyncState::OutOfSync);
         if lagging.is_empty() {
             return Ok(());
         }
@@ -430,21 +430,21 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
 
     /// Waits until no other node can serve a request from a state older than `state`; see `lease`.
     /// Returns the nodes that have not confirmed it.
-    async fn propagate(self: &Rc<Self>, state: &Snapshot) -> BTreeSet<NodeId> {
+    async fn propagate(self: &Rc<Self>, state: &Snapshot) -> BTreeSet<DriveId> {
         let (committed, request) = (Instant::now(), Rc::new(RaftRequest::AwaitEpoch(state.epoch)));
         let mut waits = JoinSet::new();
-        for node in state.cluster.nodes.keys().copied().filter(|node| *node != self.proposer.0) {
+        for drive in state.cluster.drives.keys().copied().filter(|drive| *drive != self.proposer.0) {
             let (this, request) = (self.clone(), request.clone());
             waits.spawn_local(async move {
-                let expiry = || this.machine.lease_holders().borrow().expiry(node, committed);
+                let expiry = || this.machine.lease_holders().borrow().expiry(drive, committed);
                 while let Some(expiry) = expiry().filter(|expiry| Instant::now() < *expiry) {
-                    match timeout_at(expiry, network::call(&this.transport, node, &request)).await {
+                    match timeout_at(expiry, network::call(&this.transport, drive, &request)).await {
                         Ok(Err(_)) => sleep(RETRY_INTERVAL).await,
                         Ok(Ok(true)) => return None,
                         Ok(Ok(false)) | Err(_) => break,
                     }
                 }
-                Some(node)
+                Some(drive)
             });
         }
         waits.join_all().await.into_iter().flatten().collect()
@@ -457,7 +457,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         // responded, so the end of its log stands in for that index.
         let last = self.raft.metrics().borrow().last_log_index.max(read.map(|id| id.index));
         self.raft.wait(Some(LEADER_TIMEOUT)).applied_index_at_least(last, "read index").await.ok()?;
-        Some(self.node.snapshots.borrow().epoch)
+        Some(self.drive.snapshots.borrow().epoch)
     }
 
     async fn request_read_index(&self) -> Option<u64> {
@@ -471,17 +471,17 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
 
     async fn confirmed_state(&self) -> Option<Arc<Snapshot>> {
         let Some(epoch) = self.request_read_index().await else {
-            self.node.local.probe_leader();
+            self.drive.local.probe_leader();
             return None;
         };
-        state_with_epoch(self.node.snapshots.clone(), epoch).await
+        state_with_epoch(self.drive.snapshots.clone(), epoch).await
     }
 
     async fn release_lease(self: &Rc<Self>) {
         let mut calls = JoinSet::new();
-        for node in self.transport.peers() {
+        for drive in self.transport.peers() {
             let (this, request) = (self.clone(), RaftRequest::ReleaseLease(self.proposer.0, self.proposer.1));
-            calls.spawn_local(async move { this.call::<()>(node, &request).await });
+            calls.spawn_local(async move { this.call::<()>(drive, &request).await });
         }
         let _ = timeout(SHUTDOWN_TIMEOUT, calls.join_all()).await;
     }
@@ -499,7 +499,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         let voters =
             progress.filter(|(id, _)| peers.contains(id) && self.status.borrow().voters.contains(id));
         let Some((successor, _)) = voters.max_by_key(|(_, matched)| *matched) else { return };
-        let has_whole_log = |metrics: &RaftMetrics<NodeId, ()>| {
+        let has_whole_log = |metrics: &RaftMetrics<DriveId, ()>| {
             let matched = metrics.replication.as_ref().and_then(|progress| *progress.get(&successor)?);
             matched.map(|id| id.index) >= metrics.last_log_index
         };
@@ -533,7 +533,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
     }
 
     /// As leader, commits the barrier for a recovering node; see `recovery`.
-    async fn commit_barrier(&self) -> Option<LogId<NodeId>> {
+    async fn commit_barrier(&self) -> Option<LogId<DriveId>> {
         if self.status.borrow().leader != Some(self.proposer.0) || !self.purge_log_start().await {
             return None;
         }
@@ -556,9 +556,9 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
                 "the metadata was rolled back; keeping it, without voting, until a leader can replace it"
             );
         }
-        let barrier: LogId<NodeId> = 'barrier: loop {
-            for node in self.transport.peers() {
-                if let Some(Some(barrier)) = self.call(node, &RaftRequest::Recover).await {
+        let barrier: LogId<DriveId> = 'barrier: loop {
+            for drive in self.transport.peers() {
+                if let Some(Some(barrier)) = self.call(drive, &RaftRequest::Recover).await {
                     break 'barrier barrier;
                 }
             }
@@ -599,7 +599,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             RaftRequest::Propose(proposal) => serde_json::to_vec(&self.propose_locally(proposal).await),
             RaftRequest::AwaitEpoch(epoch) => {
                 let (mut snapshots, mut published) =
-                    (self.node.snapshots.clone(), self.node.published.subscribe());
+                    (self.drive.snapshots.clone(), self.drive.published.subscribe());
                 let reached = async {
                     snapshots.wait_for(|state| state.epoch >= epoch).await.ok()?;
                     published.wait_for(|reached| *reached >= epoch).await.ok().map(|_| true)
@@ -607,8 +607,8 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
                 serde_json::to_vec(&timeout(LEASE_EXPIRY, reached).await.ok()??)
             }
             RaftRequest::ReadIndex => serde_json::to_vec(&self.read_index().await),
-            RaftRequest::ReleaseLease(node, incarnation) => {
-                self.machine.lease_holders().borrow_mut().release(node, incarnation);
+            RaftRequest::ReleaseLease(drive, incarnation) => {
+                self.machine.lease_holders().borrow_mut().release(drive, incarnation);
                 serde_json::to_vec(&())
             }
             RaftRequest::Recover => serde_json::to_vec(&self.commit_barrier().await),

@@ -7,7 +7,7 @@ use serde_json::json;
 use stria_accounts::{AccessKey, Change, Document, Entity, Kind, Quota};
 use stria_base::BucketId;
 use stria_locks::LockKind;
-use stria_placement::{Node, NodeId, NodeState, PgMapping};
+use stria_placement::{Drive, DriveId, DriveState, PgMapping};
 
 use super::{
     tests::{open, scratch},
@@ -106,22 +106,22 @@ fn account_change() -> impl Strategy<Value = Change> {
 
 fn map_change() -> impl Strategy<Value = stria_placement::MapChange> {
     use stria_placement::{MapChange::*, PolicyChange, VERSION_MIN, VersionChange};
-    let change = |(variant, node, incarnation, flag, text): (u16, u16, u64, bool, String)| {
-        let node = NodeId(node);
+    let change = |(variant, drive, incarnation, flag, text): (u16, u16, u64, bool, String)| {
+        let drive = DriveId(drive);
         let entry = PgMapping {
             epoch: incarnation as u32,
-            primary: node,
-            acting: vec![node],
+            primary: drive,
+            acting: vec![drive],
             ..PgMapping::default()
         };
         match variant {
-            0 | 1 => RegisterNode(node, Node { store: text, incarnation, ..Node::default() }),
-            2 => SetLiveness { node, incarnation, is_up: flag },
-            3 => Shutdown { node, incarnation },
-            4 => SetSlow { node, incarnation, is_slow: flag },
-            5 => SetWrongClock { node, incarnation, is_wrong: flag },
+            0 | 1 => RegisterDrive(drive, Drive { store: text, incarnation, ..Drive::default() }),
+            2 => SetLiveness { drive, incarnation, is_up: flag },
+            3 => Shutdown { drive, incarnation },
+            4 => SetSlow { drive, incarnation, is_slow: flag },
+            5 => SetWrongClock { drive, incarnation, is_wrong: flag },
             6 => Admin(text, PauseRebalance(flag).into()),
-            7 => SetState(node, if flag { NodeState::Leaving } else { NodeState::Removed }),
+            7 => SetState(drive, if flag { DriveState::Leaving } else { DriveState::Removed }),
             8 => Version(VersionChange::Initialize(VERSION_MIN + 1)),
             9 => SetPolicy(PolicyChange::Replicas(flag.then_some(1))),
             pg => SetMappings(vec![(pg, entry)]),

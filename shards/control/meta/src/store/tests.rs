@@ -5,7 +5,7 @@
 use std::{any::Any, fs::File, ops::Bound, os::unix::fs::FileExt};
 
 use stria_base::BucketId;
-use stria_placement::{ClusterMap, MapChange, Node, NodeId, PgMapping};
+use stria_placement::{ClusterMap, Drive, DriveId, MapChange, PgMapping};
 use tempfile::TempDir;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -101,10 +101,10 @@ fn the_map_survives_reopening_and_stays_the_same_for_other_commands() {
         let mut apply = |command: Command| store.apply(&command).expect("durable").expect("accepted");
         for id in [1, 12] {
             let (address, store) = (format!("node-{id}:7000"), id.to_string());
-            let node = Node { address, cores: 2, store, incarnation: 1, is_up: true, ..Node::default() };
-            apply(Command::Cluster(MapChange::RegisterNode(NodeId(id), node)));
+            let drive = Drive { address, cores: 2, store, incarnation: 1, is_up: true, ..Drive::default() };
+            apply(Command::Cluster(MapChange::RegisterDrive(DriveId(id), drive)));
         }
-        let entry = |epoch| PgMapping { epoch, acting: vec![NodeId(1)], ..PgMapping::default() };
+        let entry = |epoch| PgMapping { epoch, acting: vec![DriveId(1)], ..PgMapping::default() };
         let set = |entries| Command::Cluster(MapChange::SetMappings(entries));
         apply(set((0..12).map(|pg| (pg, entry(1))).collect()));
         let map = apply(set(vec![(10, entry(2))])).cluster.clone();
@@ -128,7 +128,7 @@ fn the_map_survives_reopening_and_stays_the_same_for_other_commands() {
     assert_eq!(lock.holders().map(|claim| &*claim.owner).collect::<Vec<_>>(), ["y"]);
     drop(again);
     assert_eq!(open().expect("opens again").snapshot().cluster, before);
-    assert_eq!((before.nodes.len(), before.pgs.len(), before.pgs[10].epoch), (2, 12, 2));
+    assert_eq!((before.drives.len(), before.pgs.len(), before.pgs[10].epoch), (2, 12, 2));
 }
 
 /// Opens a store with these formats. Checks that this fails and changes no record.
@@ -194,7 +194,7 @@ fn a_scrub_rewrites_corrupt_records_from_memory() {
 }
 
 #[test]
-fn nodes_with_the_same_state_have_the_same_digest() {
+fn drives_with_the_same_state_have_the_same_digest() {
     let (one, other) = (scratch(), scratch());
     let (mut leader, mut follower) = (with_buckets(&one, &["a", "b"]), with_buckets(&other, &["x"]));
     let digest = |store: &MetaStore| store.database.digest().expect("readable");

@@ -5,28 +5,28 @@ use std::{collections::BTreeMap, fmt};
 use serde::{Deserialize, Serialize};
 
 use super::MapError;
-use crate::{Location, NodeName, NodeSpace, RecordedPosition};
+use crate::{DriveName, DriveSpace, Location, RecordedPosition};
 
 /// Placement weight of a node that has no `--weight`.
 pub const DEFAULT_WEIGHT: u16 = 100;
 
 /// Identifies a node within its cluster. Ids start at 1 and are never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct NodeId(pub u16);
+pub struct DriveId(pub u16);
 
-/// The nodes of one host have the ids `host_id + NODE_ID_STRIDE * slot`.
-pub const NODE_ID_STRIDE: u16 = 256;
+/// The nodes of one host have the ids `host_id + DRIVE_ID_STRIDE * slot`.
+pub const DRIVE_ID_STRIDE: u16 = 256;
 
-impl NodeId {
+impl DriveId {
     /// Whether the host with the id `host` may run this node. A host whose id is not below
-    /// [`NODE_ID_STRIDE`] has only the node with that id.
+    /// [`DRIVE_ID_STRIDE`] has only the node with that id.
     #[must_use]
     pub fn belongs_to(self, host: Self) -> bool {
-        self == host || self.0 % NODE_ID_STRIDE == host.0
+        self == host || self.0 % DRIVE_ID_STRIDE == host.0
     }
 }
 
-impl fmt::Display for NodeId {
+impl fmt::Display for DriveId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -45,7 +45,7 @@ impl ProcessId {
 /// The administrative state of a node. It is independent of whether the node is up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum NodeState {
+pub enum DriveState {
     /// The node stores PGs and can be their primary.
     #[default]
     Active,
@@ -66,7 +66,7 @@ pub enum NodeState {
 
 /// The public identifiers of the keys with which a node has last started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeKeys {
+pub struct DriveKeys {
     /// The node's own Ed25519 key, in base64. It never changes.
     pub public: String,
     /// The ids of the cluster secrets that the node has.
@@ -75,25 +75,26 @@ pub struct NodeKeys {
     pub roots: Vec<String>,
 }
 
-impl NodeKeys {
+impl DriveKeys {
     fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
 /// Returns the members that do not have the root key `id`. It may encrypt data once there are none.
-pub fn nodes_without_root_key<'a>(
-    nodes: &'a BTreeMap<NodeId, Node>,
+pub fn drives_without_root_key<'a>(
+    drives: &'a BTreeMap<DriveId, Drive>,
     id: &'a str,
-) -> impl Iterator<Item = NodeId> + 'a {
-    let lacks =
-        move |node: &Node| node.state != NodeState::Removed && !node.keys.roots.iter().any(|it| it == id);
-    nodes.iter().filter(move |(_, node)| lacks(node)).map(|(id, _)| *id)
+) -> impl Iterator<Item = DriveId> + 'a {
+    let lacks = move |drive: &Drive| {
+        drive.state != DriveState::Removed && !drive.keys.roots.iter().any(|it| it == id)
+    };
+    drives.iter().filter(move |(_, drive)| lacks(drive)).map(|(id, _)| *id)
 }
 
 /// A node's entry in the cluster map.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Node {
+pub struct Drive {
     /// Address on which the node accepts peer connections, as `HOST:PORT`.
     pub address: String,
     /// The process in which this incarnation runs. All drives of a host share it.
@@ -121,17 +122,17 @@ pub struct Node {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_stopped: bool,
     /// The administrative state.
-    pub state: NodeState,
+    pub state: DriveState,
     /// The zone, between the region and the rack of `location`. Empty if none was configured.
     pub zone: String,
     /// Relative share of PGs that the node stores. 0 means [`DEFAULT_WEIGHT`].
     pub weight: u16,
     /// The node whose place in every ranking this one has inherited by replacing it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub placement_id: Option<NodeId>,
+    pub placement_id: Option<DriveId>,
     /// The supervisor's decisions about the node's free space. They outlast restarts.
-    #[serde(default, skip_serializing_if = "NodeSpace::is_default")]
-    pub space: NodeSpace,
+    #[serde(default, skip_serializing_if = "DriveSpace::is_default")]
+    pub space: DriveSpace,
     /// How far the node's drive is known to have got.
     #[serde(default, skip_serializing_if = "RecordedPosition::is_default")]
     pub position: RecordedPosition,
@@ -142,18 +143,18 @@ pub struct Node {
     #[serde(default, skip_serializing_if = "Location::is_empty")]
     pub location: Location,
     /// The host and the drive, as operators know them.
-    #[serde(default, skip_serializing_if = "NodeName::is_empty")]
-    pub name: NodeName,
+    #[serde(default, skip_serializing_if = "DriveName::is_empty")]
+    pub name: DriveName,
     /// The keys by which peers authenticate the node, and those that it can use.
-    #[serde(default, skip_serializing_if = "NodeKeys::is_empty")]
-    pub keys: NodeKeys,
+    #[serde(default, skip_serializing_if = "DriveKeys::is_empty")]
+    pub keys: DriveKeys,
 }
 
-impl Node {
+impl Drive {
     /// Whether the operator intends the node to store data. It may be down or out.
     #[must_use]
     pub fn is_storage(&self) -> bool {
-        matches!(self.state, NodeState::Active | NodeState::Drained | NodeState::Out)
+        matches!(self.state, DriveState::Active | DriveState::Drained | DriveState::Out)
     }
 
     /// Whether placement treats both entries alike.
@@ -167,7 +168,7 @@ impl Node {
     /// Whether the node is a preferred primary, provided that it is up.
     #[must_use]
     pub fn is_preferred_primary(&self) -> bool {
-        self.state == NodeState::Active && !self.is_slow && !self.has_wrong_clock && !self.space.is_bypassed
+        self.state == DriveState::Active && !self.is_slow && !self.has_wrong_clock && !self.space.is_bypassed
     }
 
     /// Checks that `next` is a restart of this node with the same, current data directory.
@@ -180,7 +181,7 @@ impl Node {
             () if self.store != next.store || self.keys.public != next.keys.public => {
                 Err(MapError::DifferentStore)
             }
-            () if self.state == NodeState::Removed => Err(MapError::Removed),
+            () if self.state == DriveState::Removed => Err(MapError::Removed),
             () if self.incarnation > next.incarnation || !self.boot_ids.last().is_none_or(is_known) => {
                 Err(MapError::StaleIncarnation)
             }

@@ -8,79 +8,79 @@ use std::sync::Arc;
 
 use stria_base::PgId;
 
-use super::{ClusterMap, MapError, Node, NodeId, NodeLiveness, NodeState};
+use super::{ClusterMap, Drive, DriveId, DriveLiveness, DriveState, MapError};
 use crate::plan::fail_over;
 
-/// Applies [`MapChange::RegisterNode`](super::MapChange::RegisterNode).
-pub(super) fn register_node(map: &mut ClusterMap, id: NodeId, node: &Node) -> Result<(), MapError> {
-    let known = map.nodes.get(&id);
-    known.map_or(Ok(()), |known| known.check_restart(node))?;
-    if known.is_some_and(|known| known.has_stopped && known.incarnation == node.incarnation) {
+/// Applies [`MapChange::RegisterDrive`](super::MapChange::RegisterDrive).
+pub(super) fn register_drive(map: &mut ClusterMap, id: DriveId, drive: &Drive) -> Result<(), MapError> {
+    let known = map.drives.get(&id);
+    known.map_or(Ok(()), |known| known.check_restart(drive))?;
+    if known.is_some_and(|known| known.has_stopped && known.incarnation == drive.incarnation) {
         return Err(MapError::Outdated);
     }
     let state = match known.map(|known| known.state) {
-        Some(NodeState::Out) => NodeState::Active,
+        Some(DriveState::Out) => DriveState::Active,
         Some(state) => state,
-        None => node.state,
+        None => drive.state,
     };
     // A node that is in sync stays so, because writes have waited for it across its restart.
-    if map.sync.rejoin(id).is_some() && known.is_some_and(|known| known.incarnation != node.incarnation) {
+    if map.sync.rejoin(id).is_some() && known.is_some_and(|known| known.incarnation != drive.incarnation) {
         map.sync.mark_out_of_sync(id);
     }
-    let Node { placement_id, space, position, .. } = map.nodes.remove(&id).unwrap_or_default();
-    let entry = Node { state, placement_id, space, position, has_stopped: false, ..node.clone() };
-    map.nodes.insert(id, entry);
+    let Drive { placement_id, space, position, .. } = map.drives.remove(&id).unwrap_or_default();
+    let entry = Drive { state, placement_id, space, position, has_stopped: false, ..drive.clone() };
+    map.drives.insert(id, entry);
     Ok(())
 }
 
 /// Applies [`MapChange::Replace`](super::MapChange::Replace).
-pub(super) fn replace_node(map: &mut ClusterMap, old: NodeId, new: NodeId) -> Result<(), MapError> {
-    let placement_id = map.nodes.get(&old).ok_or(MapError::NoSuchNode)?.placement_id.unwrap_or(old);
-    map.nodes.get_mut(&new).ok_or(MapError::NoSuchNode)?.placement_id = Some(placement_id);
-    map.set_state(old, NodeState::Leaving)
+pub(super) fn replace_drive(map: &mut ClusterMap, old: DriveId, new: DriveId) -> Result<(), MapError> {
+    let placement_id = map.drives.get(&old).ok_or(MapError::NoSuchDrive)?.placement_id.unwrap_or(old);
+    map.drives.get_mut(&new).ok_or(MapError::NoSuchDrive)?.placement_id = Some(placement_id);
+    map.set_state(old, DriveState::Leaving)
 }
 
 /// Returns the node, unless it has restarted since `incarnation`.
-pub(super) fn node_with_incarnation(
+pub(super) fn drive_with_incarnation(
     map: &mut ClusterMap,
-    node: NodeId,
+    drive: DriveId,
     incarnation: u64,
-) -> Result<&mut Node, MapError> {
-    let known = map.nodes.get_mut(&node).filter(|known| known.incarnation == incarnation);
-    known.ok_or(MapError::NoSuchNode)
+) -> Result<&mut Drive, MapError> {
+    let known = map.drives.get_mut(&drive).filter(|known| known.incarnation == incarnation);
+    known.ok_or(MapError::NoSuchDrive)
 }
 
 /// Returns the node, unless `incarnation` has stopped or has been superseded.
-pub(super) fn running_node(
+pub(super) fn running_drive(
     map: &mut ClusterMap,
-    node: NodeId,
+    drive: DriveId,
     incarnation: u64,
-) -> Result<&mut Node, MapError> {
-    let known = node_with_incarnation(map, node, incarnation)?;
+) -> Result<&mut Drive, MapError> {
+    let known = drive_with_incarnation(map, drive, incarnation)?;
     if known.has_stopped { Err(MapError::Outdated) } else { Ok(known) }
 }
 
 /// Marks a running node up or down. A node that was out becomes active when it is up again.
-pub(super) fn set_liveness(map: &mut ClusterMap, liveness: NodeLiveness) -> Result<(), MapError> {
-    let node = running_node(map, liveness.node, liveness.incarnation)?;
-    (node.is_up, node.is_stopping) = (liveness.is_up, false);
+pub(super) fn set_liveness(map: &mut ClusterMap, liveness: DriveLiveness) -> Result<(), MapError> {
+    let drive = running_drive(map, liveness.drive, liveness.incarnation)?;
+    (drive.is_up, drive.is_stopping) = (liveness.is_up, false);
     if !liveness.is_up {
-        map.sync.mark_out_of_sync(liveness.node);
-    } else if node.state == NodeState::Out {
-        node.state = NodeState::Active;
+        map.sync.mark_out_of_sync(liveness.drive);
+    } else if drive.state == DriveState::Out {
+        drive.state = DriveState::Active;
     }
     Ok(())
 }
 
 /// Applies [`MapChange::Stopped`](super::MapChange::Stopped). It is idempotent.
-pub(super) fn stop_node(
+pub(super) fn stop_drive(
     map: &mut ClusterMap,
-    id: NodeId,
+    id: DriveId,
     incarnation: u64,
     active: &[(PgId, u32)],
 ) -> Result<(), MapError> {
-    let node = node_with_incarnation(map, id, incarnation)?;
-    (node.is_up, node.is_stopping, node.has_stopped) = (false, false, true);
+    let drive = drive_with_incarnation(map, id, incarnation)?;
+    (drive.is_up, drive.is_stopping, drive.has_stopped) = (false, false, true);
     map.sync.mark_out_of_sync(id);
     for &(pg, epoch) in active {
         let Some(mapping) = map.pgs.get_mut(usize::from(pg.0)) else { continue };
@@ -113,7 +113,7 @@ mod tests {
         topology::tests::hosts,
     };
 
-    const NODE: NodeId = NodeId(2);
+    const DRIVE: DriveId = DriveId(2);
 
     fn cluster(drives: usize) -> ClusterMap {
         let map = hosts(1, drives);
@@ -121,17 +121,17 @@ mod tests {
     }
 
     fn primaries(map: &ClusterMap) -> Vec<(PgId, u32)> {
-        let pgs = (0..).map(PgId).zip(&map.pgs).filter(|(_, mapping)| mapping.primary == NODE);
+        let pgs = (0..).map(PgId).zip(&map.pgs).filter(|(_, mapping)| mapping.primary == DRIVE);
         pgs.map(|(pg, mapping)| (pg, mapping.epoch)).collect()
     }
 
     fn stop(map: &ClusterMap, active: &[(PgId, u32)]) -> ClusterMap {
-        let change = MapChange::Stopped { node: NODE, incarnation: 0, active: active.to_vec() };
+        let change = MapChange::Stopped { drive: DRIVE, incarnation: 0, active: active.to_vec() };
         map.apply(&change).expect("accepted")
     }
 
     fn set_liveness(is_up: bool) -> MapChange {
-        MapChange::SetLiveness { node: NODE, incarnation: 0, is_up }
+        MapChange::SetLiveness { drive: DRIVE, incarnation: 0, is_up }
     }
 
     fn plan(map: &ClusterMap) -> MapChange {
@@ -157,21 +157,21 @@ mod tests {
     #[test]
     fn a_replacement_gets_exactly_the_pgs_of_its_predecessor() {
         let original = cluster(7);
-        let (mut map, mut old) = (original.clone(), NODE);
-        for new in [NodeId(98), NodeId(99)] {
-            let register = MapChange::RegisterNode(new, original.nodes[&NODE].clone());
+        let (mut map, mut old) = (original.clone(), DRIVE);
+        for new in [DriveId(98), DriveId(99)] {
+            let register = MapChange::RegisterDrive(new, original.drives[&DRIVE].clone());
             for change in [register.clone(), MapChange::Replace { old, new }, register] {
                 map = map.apply(&change).expect("accepted");
             }
             let forecast = crate::Forecast::of(&map);
-            let stored = original.pgs.iter().filter(|mapping| mapping.acting.contains(&NODE)).count();
+            let stored = original.pgs.iter().filter(|mapping| mapping.acting.contains(&DRIVE)).count();
             assert_eq!(forecast.backfills, [(new, stored)].into());
             (map, old) = (forecast.map, new);
         }
     }
 
     #[test]
-    fn only_epochs_in_which_the_node_was_active_are_recorded() {
+    fn only_epochs_in_which_the_drive_was_active_are_recorded() {
         let map = cluster(3);
         let [(active, _), (peering, _), (future, _), ..] = primaries(&map)[..] else { panic!("too few PGs") };
         let foreign = (0..).map(PgId).find(|pg| !primaries(&map).contains(&(*pg, 1))).expect("there is one");
@@ -203,19 +203,19 @@ mod tests {
     fn a_stopped_incarnation_never_participates_again() {
         let running = cluster(3);
         let map = stop(&running, &[]);
-        assert!(!map.is_participating(NODE));
+        assert!(!map.is_participating(DRIVE));
         for late in [
             set_liveness(true),
-            MapChange::Shutdown { node: NODE, incarnation: 0 },
-            MapChange::RegisterNode(NODE, running.nodes[&NODE].clone()),
+            MapChange::Shutdown { drive: DRIVE, incarnation: 0 },
+            MapChange::RegisterDrive(DRIVE, running.drives[&DRIVE].clone()),
         ] {
             assert_eq!(map.apply(&late), Err(MapError::Outdated), "{late:?}");
         }
-        let restart = MapChange::RegisterNode(NODE, Node { incarnation: 1, ..map.nodes[&NODE].clone() });
-        let up = MapChange::SetLiveness { node: NODE, incarnation: 1, is_up: true };
+        let restart = MapChange::RegisterDrive(DRIVE, Drive { incarnation: 1, ..map.drives[&DRIVE].clone() });
+        let up = MapChange::SetLiveness { drive: DRIVE, incarnation: 1, is_up: true };
         let map = map.apply(&restart).and_then(|map| map.apply(&up)).expect("a new incarnation");
-        assert!(map.is_participating(NODE));
-        let late = MapChange::Stopped { node: NODE, incarnation: 0, active: Vec::new() };
-        assert_eq!(map.apply(&late), Err(MapError::NoSuchNode));
+        assert!(map.is_participating(DRIVE));
+        let late = MapChange::Stopped { drive: DRIVE, incarnation: 0, active: Vec::new() };
+        assert_eq!(map.apply(&late), Err(MapError::NoSuchDrive));
     }
 }

@@ -22,7 +22,7 @@ fn settle(mut map: ClusterMap, cache: &mut TargetSetCache) -> ClusterMap {
         let before = map.clone();
         let planned = cache.plan_changes(&map, LIMITS, &std::collections::BTreeSet::new());
         map = map.apply(&MapChange::SetMappings(planned)).expect("accepted");
-        for report in [PgReport::CaughtUp(map.nodes.keys().copied().collect()), PgReport::Activated] {
+        for report in [PgReport::CaughtUp(map.drives.keys().copied().collect()), PgReport::Activated] {
             let pgs = (0..).map(PgId).zip(&map.pgs);
             let mappings =
                 pgs.filter_map(|(pg, mapping)| apply_report(&map, (pg, mapping.epoch, report.clone())));
@@ -55,10 +55,10 @@ fn every_change_of_the_replica_count_ends_as_forecast() {
 }
 
 #[test]
-fn backfills_are_limited_for_each_receiving_node() {
+fn backfills_are_limited_for_each_receiving_drive() {
     let map = with_replicas(&placed(6, 1, 2), 3);
     let planned = plan_changes(&map, LIMITS);
-    for id in map.nodes.keys() {
+    for id in map.drives.keys() {
         assert_eq!(planned.iter().filter(|(_, mapping)| mapping.learners.contains(id)).count(), 4);
     }
 }
@@ -66,7 +66,7 @@ fn backfills_are_limited_for_each_receiving_node() {
 #[test]
 fn nothing_moves_or_shrinks_to_one_replica_while_rebalancing_is_paused() {
     let leaving =
-        placed(3, 1, 1).apply(&MapChange::SetState(NodeId(1), NodeState::Leaving)).expect("accepted");
+        placed(3, 1, 1).apply(&MapChange::SetState(DriveId(1), DriveState::Leaving)).expect("accepted");
     for map in [leaving, with_replicas(&placed(3, 1, 3), 1)] {
         assert_eq!(plan_changes(&map, RebalanceLimits::NONE), []);
     }
@@ -74,15 +74,15 @@ fn nothing_moves_or_shrinks_to_one_replica_while_rebalancing_is_paused() {
 
 #[test]
 fn a_mirror_continues_on_one_drive_only_once_the_other_is_given_up() {
-    let node = |id| (NodeId(id), Node { is_up: true, ..Node::default() });
-    let map = ClusterMap { nodes: [1, 257].map(node).into(), ..ClusterMap::default() };
+    let drive = |id| (DriveId(id), Drive { is_up: true, ..Drive::default() });
+    let map = ClusterMap { drives: [1, 257].map(drive).into(), ..ClusterMap::default() };
     let map = map.apply(&crate::MapChange::SetMappings(initial_mappings(&map, 2))).expect("accepted");
     let acting_sizes = |map: &ClusterMap| {
         let changes = plan_changes(map, RebalanceLimits::NONE);
         let map = map.apply(&crate::MapChange::SetMappings(changes)).expect("accepted");
         Vec::from_iter(map.pgs.iter().map(|mapping| mapping.acting.len()))
     };
-    let down = crate::MapChange::SetLiveness { node: NodeId(1), incarnation: 0, is_up: false };
+    let down = crate::MapChange::SetLiveness { drive: DriveId(1), incarnation: 0, is_up: false };
     assert_eq!(acting_sizes(&map.apply(&down).expect("accepted")), [2, 2]);
-    assert_eq!(acting_sizes(&map.without_lost_nodes(&[NodeId(1)]).expect("it exists")), [1, 1]);
+    assert_eq!(acting_sizes(&map.without_lost_drives(&[DriveId(1)]).expect("it exists")), [1, 1]);
 }

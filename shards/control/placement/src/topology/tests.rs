@@ -8,8 +8,9 @@ pub(crate) fn cluster<S: AsRef<str>>(paths: impl IntoIterator<Item = S>) -> Clus
     (1..).zip(paths).fold(ClusterMap::default(), |map, (id, path)| {
         let mut names = path.as_ref().split('/').map(String::from);
         let [region, zone, rack, host] = [(); 4].map(|()| names.next().unwrap_or_default());
-        let node = Node { zone, location: Location { region, rack, host }, is_up: true, ..Node::default() };
-        map.apply(&MapChange::RegisterNode(NodeId(id), node)).expect("a new node")
+        let drive =
+            Drive { zone, location: Location { region, rack, host }, is_up: true, ..Drive::default() };
+        map.apply(&MapChange::RegisterDrive(DriveId(id), drive)).expect("a new node")
     })
 }
 
@@ -18,7 +19,7 @@ pub(crate) fn hosts(hosts: usize, drives: usize) -> ClusterMap {
     cluster((0..hosts * drives).map(|at| format!("///h{}", at / drives)))
 }
 
-fn any(map: &ClusterMap, seed: u16, count: usize) -> Vec<NodeId> {
+fn any(map: &ClusterMap, seed: u16, count: usize) -> Vec<DriveId> {
     choose(map, &seed.to_le_bytes(), count, &[], |_, _| true)
 }
 
@@ -34,8 +35,8 @@ fn locations_are_parsed_strictly() {
 #[test]
 fn the_failure_domain_is_the_highest_level_that_differs() {
     for (paths, level, count) in [
-        (&["", "", ""][..], DomainLevel::Node, 3),
-        (&["eu/a//h", "eu/a//h"], DomainLevel::Node, 2),
+        (&["", "", ""][..], DomainLevel::Drive, 3),
+        (&["eu/a//h", "eu/a//h"], DomainLevel::Drive, 2),
         (&["eu/a//h1", "eu/a//h1", "eu/a//h2"], DomainLevel::Host, 2),
         (&["/a/1", "/b/1", "/b/2"], DomainLevel::Zone, 2),
         (&["/a", "/a", "", ""], DomainLevel::Zone, 3),
@@ -47,11 +48,11 @@ fn the_failure_domain_is_the_highest_level_that_differs() {
 }
 
 #[test]
-fn closer_nodes_share_more_levels() {
+fn closer_drives_share_more_levels() {
     let map = cluster(["eu/a/1/h", "eu/a/1/h", "eu/a/1/i", "eu/a/2/j", "eu/b/1/k", "us/a/1/l", "", ""]);
-    let levels = [2, 3, 4, 5, 6, 7].map(|id| shared_levels(&map, NodeId(1), NodeId(id)));
+    let levels = [2, 3, 4, 5, 6, 7].map(|id| shared_levels(&map, DriveId(1), DriveId(id)));
     assert_eq!(levels, [4, 3, 2, 1, 0, 0]);
-    assert_eq!(shared_levels(&map, NodeId(7), NodeId(8)), 0, "nodes without a location are apart");
+    assert_eq!(shared_levels(&map, DriveId(7), DriveId(8)), 0, "nodes without a location are apart");
 }
 
 #[test]
@@ -67,21 +68,21 @@ fn picks_are_spread_evenly_at_every_level() {
             assert!((0..domains.count()).all(|domain| picks(domain) == each), "{level}: {chosen:?}");
         }
     }
-    assert_eq!(choose(&map, b"", 5, &[NodeId(9)], |id, _| id.0 == 1 || id.0 == 9), [NodeId(9), NodeId(1)]);
+    assert_eq!(choose(&map, b"", 5, &[DriveId(9)], |id, _| id.0 == 1 || id.0 == 9), [DriveId(9), DriveId(1)]);
 }
 
 #[test]
-fn zones_alone_give_the_best_node_of_each_zone_and_then_the_best_of_the_rest() {
+fn zones_alone_give_the_best_drive_of_each_zone_and_then_the_best_of_the_rest() {
     for zones in ["-----", "aaabc", "aaabb", "aaaa", "aa--b", "abcabcabc", "ab"] {
         let map = cluster(zones.chars().map(|zone| format!("/{zone}").replace('-', "")));
         for pg in 0..500_u16 {
-            let mut ranked: Vec<NodeId> = map.nodes.keys().copied().collect();
+            let mut ranked: Vec<DriveId> = map.drives.keys().copied().collect();
             ranked.sort_by_key(|id| !hash64(id.0.into(), &pg.to_le_bytes()));
-            let mut expected: Vec<NodeId> = Vec::new();
+            let mut expected: Vec<DriveId> = Vec::new();
             for any_zone in [false, true] {
                 for id in &ranked {
-                    let zone = &map.nodes[id].zone;
-                    let is_new = zone.is_empty() || expected.iter().all(|at| map.nodes[at].zone != *zone);
+                    let zone = &map.drives[id].zone;
+                    let is_new = zone.is_empty() || expected.iter().all(|at| map.drives[at].zone != *zone);
                     if (any_zone || is_new) && !expected.contains(id) && expected.len() < 3 {
                         expected.push(*id);
                     }
@@ -101,7 +102,7 @@ fn all_algorithms_balance_and_only_modulo_moves_most_data() {
             let map = hosts(count, 1).apply(&change).expect("accepted");
             (0..2_000).map(|seed| any(&map, seed, 1)[0]).collect::<Vec<_>>()
         });
-        for id in (1..=10).map(NodeId) {
+        for id in (1..=10).map(DriveId) {
             let share = before.iter().filter(|first| **first == id).count();
             assert!((140..=260).contains(&share), "{algorithm}: node {id} has {share}");
         }

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use stria_placement::NODE_ID_STRIDE;
+use stria_placement::DRIVE_ID_STRIDE;
 
 use super::*;
 use crate::Peer;
 
 const NOW: MonoTime = MonoTime::from_nanos(0);
 
-fn ids(ids: &[u16]) -> BTreeSet<NodeId> {
-    ids.iter().copied().map(NodeId).collect()
+fn ids(ids: &[u16]) -> BTreeSet<DriveId> {
+    ids.iter().copied().map(DriveId).collect()
 }
 
 fn address_of(host: u16) -> String {
@@ -19,19 +19,19 @@ fn address_of(host: u16) -> String {
 
 /// A starting node, in a cluster whose hosts all have the same number of initial drives.
 struct Scenario {
-    node: StartingNode,
+    drive: StartingDrive,
     drives: u16,
 }
 
 impl Scenario {
     /// Hosts 1 to `seeds` are the seeds.
     fn new(id: u16, drives: u16, seeds: u16) -> Self {
-        let host = id % NODE_ID_STRIDE;
-        let node = StartingNode {
-            id: NodeId(id),
-            node: Node::default(),
-            host: NodeId(host),
-            host_initial_nodes: (0..drives).map(|slot| NodeId(host + NODE_ID_STRIDE * slot)).collect(),
+        let host = id % DRIVE_ID_STRIDE;
+        let drive = StartingDrive {
+            id: DriveId(id),
+            drive: Drive::default(),
+            host: DriveId(host),
+            host_initial_drives: (0..drives).map(|slot| DriveId(host + DRIVE_ID_STRIDE * slot)).collect(),
             local_address: ([127, 0, 0, 1], 7000).into(),
             seeds: (1..=seeds).map(address_of).collect(),
             initial_hosts: None,
@@ -40,13 +40,13 @@ impl Scenario {
             bootstraps_alone: false,
             started_at: NOW,
         };
-        Self { node, drives }
+        Self { drive, drives }
     }
 
     /// Hosts 1 to 3 are initial.
     fn with_discovery(id: u16, drives: u16) -> Self {
         let mut scenario = Self::new(id, drives, 0);
-        scenario.node.initial_hosts = Some(3);
+        scenario.drive.initial_hosts = Some(3);
         scenario
     }
 
@@ -54,17 +54,17 @@ impl Scenario {
     fn table(&self, peers: &[u16]) -> PeerTable {
         let mut table = PeerTable::default();
         let hosts = Arc::make_mut(&mut table.hosts);
-        hosts.own_addresses.insert(address_of(self.node.host.0));
+        hosts.own_addresses.insert(address_of(self.drive.host.0));
         for id in peers {
-            let theirs = Self::new(*id, self.drives, 0).node;
+            let theirs = Self::new(*id, self.drives, 0).drive;
             let heartbeat = Heartbeat {
-                node: theirs.id,
+                drive: theirs.id,
                 host: theirs.host,
                 process_id: theirs.host.0.into(),
-                initial_nodes: theirs.host_initial_nodes.into(),
+                initial_drives: theirs.host_initial_drives.into(),
                 ..Heartbeat::default()
             };
-            let peer = if theirs.host == self.node.host {
+            let peer = if theirs.host == self.drive.host {
                 Peer::sibling(heartbeat, NOW)
             } else {
                 hosts.processes.insert(address_of(theirs.host.0), heartbeat.process_id);
@@ -76,7 +76,7 @@ impl Scenario {
     }
 
     fn step(&self, table: &PeerTable) -> BootstrapStep {
-        self.node.next_step(table, NOW).expect("no conflict")
+        self.drive.next_step(table, NOW).expect("no conflict")
     }
 
     fn step_with(&self, peers: &[u16]) -> BootstrapStep {
@@ -85,11 +85,11 @@ impl Scenario {
 }
 
 fn heartbeat_of(table: &mut PeerTable, id: u16) -> &mut Heartbeat {
-    Arc::make_mut(&mut table.peers.get_mut(&NodeId(id)).expect("a peer").heartbeat)
+    Arc::make_mut(&mut table.peers.get_mut(&DriveId(id)).expect("a peer").heartbeat)
 }
 
 #[test]
-fn with_discovery_only_node_1_bootstraps_and_only_with_all_initial_nodes() {
+fn with_discovery_only_drive_1_bootstraps_and_only_with_all_initial_drives() {
     let step = |id, peers: &[u16]| Scenario::with_discovery(id, 1).step_with(peers);
     let initialize = BootstrapStep::Initialize(ids(&[1, 2, 3]));
     assert_eq!(step(1, &[2, 3]), initialize);
@@ -117,15 +117,15 @@ fn bootstrap_waits_for_every_announced_drive_of_every_initial_host() {
         for missing in others {
             let table = first.table(&Vec::from_iter(others.into_iter().filter(|id| *id != missing)));
             assert_eq!(first.step(&table), BootstrapStep::WaitForPeers, "without node {missing}");
-            assert_eq!(first.node.missing_initial_nodes(&table), [NodeId(missing)]);
-            assert_eq!(first.node.initial_nodes(&table, NOW).map(|nodes| nodes.len()), Some(6));
+            assert_eq!(first.drive.missing_initial_drives(&table), [DriveId(missing)]);
+            assert_eq!(first.drive.initial_drives(&table, NOW).map(|drives| drives.len()), Some(6));
         }
-        assert_eq!(first.node.initial_nodes(&first.table(&[2, 257, 258]), NOW), None, "host 3 is silent");
+        assert_eq!(first.drive.initial_drives(&first.table(&[2, 257, 258]), NOW), None, "host 3 is silent");
     }
 }
 
 #[test]
-fn a_host_without_seeds_bootstraps_from_its_own_nodes() {
+fn a_host_without_seeds_bootstraps_from_its_own_drives() {
     assert_eq!(Scenario::new(1, 3, 0).step_with(&[257]), BootstrapStep::WaitForPeers);
     assert_eq!(Scenario::new(257, 3, 0).step_with(&[1, 513]), BootstrapStep::WaitForLeader);
     let voters = |drives, peers: &[u16]| Scenario::new(1, drives, 0).step_with(peers);
@@ -135,13 +135,13 @@ fn a_host_without_seeds_bootstraps_from_its_own_nodes() {
 
 #[test]
 fn no_host_has_a_majority_of_the_initial_voters() {
-    let nodes = [1, 257, 513, 769, 1025, 2, 3];
-    let initial = nodes.map(|id| (NodeId(id), NodeId(id % NODE_ID_STRIDE)));
+    let drives = [1, 257, 513, 769, 1025, 2, 3];
+    let initial = drives.map(|id| (DriveId(id), DriveId(id % DRIVE_ID_STRIDE)));
     assert_eq!(choose_voters(&initial.into()), ids(&[1, 2, 3]));
 }
 
 #[test]
-fn two_hosts_that_announce_the_same_node_block_the_bootstrap() {
+fn two_hosts_that_announce_the_same_drive_block_the_bootstrap() {
     let first = Scenario::new(1, 2, 3);
     let mut table = first.table(&[2, 3, 257, 258, 259]);
     heartbeat_of(&mut table, 258).process_id = 99;
@@ -149,7 +149,7 @@ fn two_hosts_that_announce_the_same_node_block_the_bootstrap() {
     let mut table = first.table(&[2, 3, 257, 258, 259]);
     table.rejections.insert(2, "a duplicate".into());
     assert_eq!(first.step(&table), BootstrapStep::WaitForPeers);
-    assert_eq!(first.node.describe_wait(&table, &[]), "10.0.0.2:7000 (a duplicate)");
+    assert_eq!(first.drive.describe_wait(&table, &[]), "10.0.0.2:7000 (a duplicate)");
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn an_older_release_that_no_member_admits_names_the_version_of_the_cluster() {
     let mut table = joining.table(&[1, 2]);
     let newer = version_max() + 1;
     let names_version = |table: &PeerTable| {
-        let text = joining.node.describe_wait(table, &[]);
+        let text = joining.drive.describe_wait(table, &[]);
         text.contains(&format!("protocol version {newer}")) && text.contains("docs/how-to/upgrade.md")
     };
     for (id, version) in [(1, newer), (2, version_max())] {
@@ -185,20 +185,20 @@ fn a_new_drive_joins_although_an_initial_drive_is_dead_unless_its_id_has_a_vote(
 }
 
 #[test]
-fn the_first_leader_adds_only_the_initial_nodes_as_learners() {
+fn the_first_leader_adds_only_the_initial_drives_as_learners() {
     let leader = Scenario::new(1, 4, 0);
     let table = leader.table(&[257, 513, 769, 1025]);
-    let next = |raft: &RaftStatus| leader.node.next_initial_learner(&table, raft, NOW);
-    let raft = RaftStatus { voters: ids(&[1, 257, 513]), leader: Some(NodeId(1)), ..RaftStatus::default() };
-    assert_eq!(next(&raft), Some(NodeId(769)));
-    assert_eq!(next(&RaftStatus { leader: Some(NodeId(257)), ..raft.clone() }), None);
+    let next = |raft: &RaftStatus| leader.drive.next_initial_learner(&table, raft, NOW);
+    let raft = RaftStatus { voters: ids(&[1, 257, 513]), leader: Some(DriveId(1)), ..RaftStatus::default() };
+    assert_eq!(next(&raft), Some(DriveId(769)));
+    assert_eq!(next(&RaftStatus { leader: Some(DriveId(257)), ..raft.clone() }), None);
     assert_eq!(next(&RaftStatus { learners: ids(&[769]), ..raft }), None);
 }
 
 #[test]
 fn a_sibling_does_not_vouch_for_a_voter_if_other_hosts_vote() {
     let voter = Scenario::new(1, 3, 0);
-    let waits = |peers, voters| voter.node.awaits_first_heartbeat(&voter.table(peers), &ids(voters), NOW);
+    let waits = |peers, voters| voter.drive.awaits_first_heartbeat(&voter.table(peers), &ids(voters), NOW);
     assert!(waits(&[257], &[1, 2, 257]) && waits(&[], &[1, 257, 513]));
     assert!(!waits(&[2], &[1, 2, 257]) && !waits(&[257], &[1, 257, 513]));
 }
@@ -206,7 +206,7 @@ fn a_sibling_does_not_vouch_for_a_voter_if_other_hosts_vote() {
 #[test]
 fn a_voter_stops_waiting_for_other_hosts_only_if_its_own_has_a_majority() {
     let voter = Scenario::new(1, 3, 0);
-    let waits = |voters| voter.node.awaits_first_heartbeat(&voter.table(&[]), &ids(voters), NOW + PEER_WAIT);
+    let waits = |voters| voter.drive.awaits_first_heartbeat(&voter.table(&[]), &ids(voters), NOW + PEER_WAIT);
     assert!(waits(&[1, 2, 3]) && waits(&[1, 257, 2, 258]) && waits(&[1, 257, 513]));
     assert!(!waits(&[1]) && !waits(&[1, 257, 2]));
 }
@@ -216,12 +216,12 @@ fn only_a_host_that_is_alone_registers_its_local_address() {
     let alone = Scenario::new(1, 3, 0);
     let (mut table, mut map) = (alone.table(&[257, 513]), ClusterMap::default());
     let address = |table: &PeerTable, map: &ClusterMap, voters: &[u16]| {
-        alone.node.address(table, map, &ids(voters)).map(|address| address.to_string())
+        alone.drive.address(table, map, &ids(voters)).map(|address| address.to_string())
     };
-    map.nodes.insert(NodeId(1), Node { address: address_of(1), ..Node::default() });
+    map.drives.insert(DriveId(1), Drive { address: address_of(1), ..Drive::default() });
     assert_eq!(address(&table, &map, &[1, 257, 513]).as_deref(), Some("127.0.0.1:7000"));
     assert_eq!(address(&table, &map, &[1, 2, 257]), None);
-    map.nodes.insert(NodeId(2), Node::default());
+    map.drives.insert(DriveId(2), Drive::default());
     assert_eq!(address(&table, &map, &[1, 257, 513]), Some(address_of(1)), "host 2 knows this address");
     Arc::make_mut(&mut table.hosts).external_address = address_of(8).parse().ok();
     assert_eq!(address(&table, &map, &[1, 257, 513]), Some(address_of(8)));

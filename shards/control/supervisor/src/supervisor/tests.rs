@@ -9,7 +9,7 @@ use crate::{Heartbeat, Peer};
 mod partial_partitions;
 
 const TICK: Duration = Duration::from_millis(250);
-const LEADER: NodeId = NodeId(1);
+const LEADER: DriveId = DriveId(1);
 
 /// A cluster led by node 1, in which map changes commit immediately.
 struct TestCluster {
@@ -20,22 +20,22 @@ struct TestCluster {
     raft: RaftStatus,
     peers: Peers,
     /// The heartbeats with which the running peers respond.
-    running: BTreeMap<NodeId, Heartbeat>,
+    running: BTreeMap<DriveId, Heartbeat>,
 }
 
 impl TestCluster {
     fn new(count: u16) -> Self {
-        let mut cluster = Self::unregistered((1..=count).map(NodeId).collect(), 16);
-        cluster.map.nodes = (1..=count).map(NodeId).map(|id| (id, new_node(id))).collect();
+        let mut cluster = Self::unregistered((1..=count).map(DriveId).collect(), 16);
+        cluster.map.drives = (1..=count).map(DriveId).map(|id| (id, new_drive(id))).collect();
         cluster.run(1);
         assert_eq!(cluster.map.pgs.len(), 16);
         cluster
     }
 
     /// Creates a cluster whose initial nodes `ids` are running, but are not in the map yet.
-    fn unregistered(ids: BTreeSet<NodeId>, pg_count: u16) -> Self {
+    fn unregistered(ids: BTreeSet<DriveId>, pg_count: u16) -> Self {
         let now = MonoTime::default();
-        let heartbeat = |id: &NodeId| {
+        let heartbeat = |id: &DriveId| {
             (
                 *id,
                 Heartbeat {
@@ -78,7 +78,7 @@ impl TestCluster {
                 raft: &self.raft,
                 peers: &self.peers,
                 clock_skew_ms: &BTreeMap::new(),
-                local_stats: NodeStats::default(),
+                local_stats: DriveStats::default(),
                 is_serving: true,
                 has_quorum: true,
                 external_address: None,
@@ -120,25 +120,25 @@ impl TestCluster {
     }
 
     fn heartbeat(&mut self, id: u16) -> &mut Heartbeat {
-        self.running.get_mut(&NodeId(id)).expect("the node is running")
+        self.running.get_mut(&DriveId(id)).expect("the node is running")
     }
 
-    fn down_nodes(&self) -> Vec<u16> {
-        self.map.nodes.iter().filter(|(_, node)| !node.is_up).map(|(id, _)| id.0).collect()
+    fn down_drives(&self) -> Vec<u16> {
+        self.map.drives.iter().filter(|(_, drive)| !drive.is_up).map(|(id, _)| id.0).collect()
     }
 
-    fn node(&self, id: u16) -> &Node {
-        &self.map.nodes[&NodeId(id)]
+    fn drive(&self, id: u16) -> &Drive {
+        &self.map.drives[&DriveId(id)]
     }
 }
 
-fn new_node(id: NodeId) -> Node {
+fn new_drive(id: DriveId) -> Drive {
     let process_id = ProcessId((id.0 % 256).into());
-    Node { process_id, cores: 1, store: id.to_string(), incarnation: 1, is_up: true, ..Node::default() }
+    Drive { process_id, cores: 1, store: id.to_string(), incarnation: 1, is_up: true, ..Drive::default() }
 }
 
-fn marking_down(node: u16, reason: DownReason) -> SupervisorCommand {
-    SupervisorCommand::Log(SupervisorEvent::MarkingDown { node: NodeId(node), reason })
+fn marking_down(drive: u16, reason: DownReason) -> SupervisorCommand {
+    SupervisorCommand::Log(SupervisorEvent::MarkingDown { drive: DriveId(drive), reason })
 }
 
 fn count_map_changes(commands: &[SupervisorCommand]) -> usize {
@@ -146,20 +146,20 @@ fn count_map_changes(commands: &[SupervisorCommand]) -> usize {
 }
 
 #[test]
-fn pgs_are_mapped_only_after_all_initial_nodes_have_registered() {
+fn pgs_are_mapped_only_after_all_initial_drives_have_registered() {
     let mut supervisor = Supervisor::new(SupervisorConfig::new(LEADER, 3, 16), MonoTime::default());
-    let map = ClusterMap { nodes: [(LEADER, Node::default())].into(), ..ClusterMap::default() };
+    let map = ClusterMap { drives: [(LEADER, Drive::default())].into(), ..ClusterMap::default() };
     assert_eq!(supervisor.mapping_change(&map, MonoTime::default()), None);
 }
 
 /// Registers the drives of new hosts one by one, and returns the cluster before its next tick.
 fn new_hosts(hosts: u16, drives: u16) -> TestCluster {
-    let ids = (0..drives).flat_map(|slot| (1..=hosts).map(move |host| NodeId(host + 256 * slot)));
+    let ids = (0..drives).flat_map(|slot| (1..=hosts).map(move |host| DriveId(host + 256 * slot)));
     let mut cluster = TestCluster::unregistered(ids.clone().collect(), 1_024);
     for id in ids {
         assert_eq!(cluster.run(1), [], "node {id} has not registered");
         let location = Location { host: format!("host-{}", id.0 % 256), ..Location::default() };
-        let register = MapChange::RegisterNode(id, Node { location, ..new_node(id) });
+        let register = MapChange::RegisterDrive(id, Drive { location, ..new_drive(id) });
         cluster.map = cluster.map.apply(&register).expect("a new node");
     }
     cluster
@@ -179,7 +179,7 @@ fn the_first_plan_of_new_hosts_is_final_and_balanced() {
         assert_first_plan_is_final(&mut cluster);
         let (pgs, mean) = (&cluster.map.pgs, 1_024 * replicas / usize::from(hosts * drives));
         assert!(pgs.iter().all(|mapping| mapping.acting.len() == replicas), "{hosts} x {drives}");
-        for id in cluster.map.nodes.keys() {
+        for id in cluster.map.drives.keys() {
             let stored = pgs.iter().filter(|mapping| mapping.acting.contains(id)).count();
             assert!(stored.abs_diff(mean) < mean / 5, "{hosts} x {drives}: node {id} has {stored} PGs");
         }
@@ -189,7 +189,7 @@ fn the_first_plan_of_new_hosts_is_final_and_balanced() {
 #[test]
 fn the_first_plan_avoids_primaries_that_would_be_moved() {
     let mut cluster = new_hosts(1, 6);
-    let drain = MapChange::SetState(NodeId(257), NodeState::Drained);
+    let drain = MapChange::SetState(DriveId(257), DriveState::Drained);
     cluster.map = cluster.map.apply(&drain).expect("the node exists");
     assert_first_plan_is_final(&mut cluster);
 }
@@ -198,21 +198,21 @@ fn the_first_plan_avoids_primaries_that_would_be_moved() {
 fn failover_is_immediate_and_rebalancing_waits_for_stable_membership() {
     let mut cluster = TestCluster::new(3);
     assert_eq!(cluster.run(20), []);
-    let heartbeat = cluster.running.remove(&NodeId(2)).expect("running");
+    let heartbeat = cluster.running.remove(&DriveId(2)).expect("running");
     assert!(cluster.run(3).contains(&marking_down(2, DownReason::HeartbeatTimeout)));
-    assert!(cluster.map.pgs.iter().all(|mapping| mapping.primary != NodeId(2)));
-    cluster.running.insert(NodeId(2), Heartbeat { is_serving: false, ..heartbeat });
+    assert!(cluster.map.pgs.iter().all(|mapping| mapping.primary != DriveId(2)));
+    cluster.running.insert(DriveId(2), Heartbeat { is_serving: false, ..heartbeat });
     assert_eq!(cluster.run(20), [], "the node is reachable but not serving yet");
     cluster.heartbeat(2).is_serving = true;
     assert_eq!(cluster.run(9).len(), 2, "the node is marked up and rejoins, and nothing moves");
-    assert!(cluster.node(2).is_up);
+    assert!(cluster.drive(2).is_up);
 }
 
 #[test]
 fn no_move_is_planned_while_rebalancing_is_paused() {
     let mut cluster = TestCluster::new(4);
-    let drain = MapChange::SetState(NodeId(2), NodeState::Drained);
-    let leave = MapChange::SetState(NodeId(4), NodeState::Leaving);
+    let drain = MapChange::SetState(DriveId(2), DriveState::Drained);
+    let leave = MapChange::SetState(DriveId(4), DriveState::Leaving);
     for change in [MapChange::PauseRebalance(true), drain, leave] {
         cluster.map = cluster.map.apply(&change).expect("accepted");
     }
@@ -244,7 +244,7 @@ fn the_hold_down_grows_while_stalls_recur_and_starts_over_after_a_quiet_hour() {
 fn a_new_leader_continues_the_hold_down_that_it_has_seen_as_a_follower() {
     let mut cluster = TestCluster::new(3);
     cluster.run(20);
-    cluster.raft.leader = Some(NodeId(2));
+    cluster.raft.leader = Some(DriveId(2));
     cluster.step_down_for_stall();
     assert_eq!(cluster.run(10), [], "only the leader logs it");
     cluster.raft.leader = Some(LEADER);
@@ -260,34 +260,34 @@ fn a_step_down_without_a_stall_causes_no_hold_down() {
 }
 
 #[test]
-fn a_drained_successor_hands_over_to_a_node_that_is_not_held_down() {
+fn a_drained_successor_hands_over_to_a_drive_that_is_not_held_down() {
     let mut cluster = TestCluster::new(3);
     cluster.run(20);
     let held_down = cluster.map.pgs[0].primary;
     cluster.step_down_for_stall();
     let successor = cluster.map.pgs[0].primary;
-    let drain = MapChange::SetState(successor, NodeState::Drained);
+    let drain = MapChange::SetState(successor, DriveState::Drained);
     cluster.map = cluster.map.apply(&drain).expect("the node exists");
     assert_eq!(cluster.seconds_until_transfer(), 0);
     assert!(![held_down, successor].contains(&cluster.map.pgs[0].primary));
 }
 
 #[test]
-fn a_stopped_node_stays_down_despite_its_heartbeats() {
+fn a_stopped_drive_stays_down_despite_its_heartbeats() {
     let mut cluster = TestCluster::new(3);
-    let stopped = MapChange::Stopped { node: NodeId(2), incarnation: 1, active: Vec::new() };
+    let stopped = MapChange::Stopped { drive: DriveId(2), incarnation: 1, active: Vec::new() };
     cluster.map = cluster.map.apply(&stopped).expect("accepted");
     assert_eq!(cluster.run(20), []);
 }
 
 #[test]
-fn a_node_with_erratic_heartbeats_gets_more_time() {
+fn a_drive_with_erratic_heartbeats_gets_more_time() {
     let mut cluster = TestCluster::new(3);
     let is_up_after = |cluster: &mut TestCluster, seconds| {
-        let heartbeat = cluster.running.remove(&NodeId(2)).expect("running");
+        let heartbeat = cluster.running.remove(&DriveId(2)).expect("running");
         cluster.run(seconds);
-        let is_up = cluster.node(2).is_up;
-        cluster.running.insert(NodeId(2), heartbeat);
+        let is_up = cluster.drive(2).is_up;
+        cluster.running.insert(DriveId(2), heartbeat);
         cluster.run(1);
         is_up
     };
@@ -297,14 +297,14 @@ fn a_node_with_erratic_heartbeats_gets_more_time() {
 }
 
 #[test]
-fn a_node_is_marked_out_after_the_interval_if_enough_nodes_remain() {
-    for (count, expected) in [(4, NodeState::Out), (3, NodeState::Active)] {
+fn a_drive_is_marked_out_after_the_interval_if_enough_drives_remain() {
+    for (count, expected) in [(4, DriveState::Out), (3, DriveState::Active)] {
         let mut cluster = TestCluster::new(count);
-        cluster.running.remove(&NodeId(2));
+        cluster.running.remove(&DriveId(2));
         cluster.run(1_790);
-        assert_eq!(cluster.node(2).state, NodeState::Active);
+        assert_eq!(cluster.drive(2).state, DriveState::Active);
         cluster.run(20);
-        assert_eq!(cluster.node(2).state, expected, "{count} nodes");
+        assert_eq!(cluster.drive(2).state, expected, "{count} nodes");
     }
 }
 
@@ -317,19 +317,19 @@ fn an_exhausted_metadata_reserve_is_not_reported_as_a_hung_drive() {
 }
 
 #[test]
-fn nodes_that_respond_but_cannot_work_are_marked_down() {
+fn drives_that_respond_but_cannot_work_are_marked_down() {
     let mut cluster = TestCluster::new(3);
     cluster.heartbeat(3).stats.flush_us = Some(12_000_000);
     assert!(cluster.run(1).contains(&marking_down(3, DownReason::HungDrive)));
 
     let mut cluster = TestCluster::new(3);
-    Arc::make_mut(&mut cluster.heartbeat(2).reachable).remove(&NodeId(3));
+    Arc::make_mut(&mut cluster.heartbeat(2).reachable).remove(&DriveId(3));
     assert!(cluster.run(3).contains(&marking_down(3, DownReason::PartialPartition)));
 
     let mut cluster = TestCluster::new(3);
     // The leader is a witness here. As a storage node, it would be reported as partially
     // partitioned.
-    cluster.map.nodes.get_mut(&LEADER).expect("exists").state = NodeState::Witness;
+    cluster.map.drives.get_mut(&LEADER).expect("exists").state = DriveState::Witness;
     cluster
         .running
         .values_mut()
@@ -346,7 +346,7 @@ fn all_drives_of_a_leader_that_no_other_host_reaches_are_marked_down() {
             Arc::make_mut(&mut heartbeat.reachable).retain(|id| !id.belongs_to(LEADER));
         }
         cluster.run(8);
-        assert_eq!(cluster.down_nodes(), expected);
+        assert_eq!(cluster.down_drives(), expected);
     }
 }
 
@@ -356,44 +356,44 @@ fn all_drives_of_a_host_are_marked_down_and_up_in_one_change() {
     let mut cluster = new_hosts(3, 24);
     cluster.run(1);
     let all = cluster.running.clone();
-    cluster.running.retain(|id, _| !id.belongs_to(NodeId(2)));
+    cluster.running.retain(|id, _| !id.belongs_to(DriveId(2)));
     let commands = cluster.run(3);
     let drives = Vec::from_iter((0..24).map(|slot| 2 + 256 * slot));
-    assert_eq!(cluster.down_nodes(), drives);
+    assert_eq!(cluster.down_drives(), drives);
     assert!(drives.iter().all(|id| commands.contains(&marking_down(*id, DownReason::HeartbeatTimeout))));
     assert_eq!(count_map_changes(&commands), 2, "the second change is the failover");
-    assert!(cluster.map.pgs.iter().all(|mapping| !mapping.primary.belongs_to(NodeId(2))));
+    assert!(cluster.map.pgs.iter().all(|mapping| !mapping.primary.belongs_to(DriveId(2))));
 
     cluster.running = all;
     assert_eq!(count_map_changes(&cluster.run(1)), 2, "the second change starts their rejoin");
-    assert!(cluster.down_nodes().is_empty());
+    assert!(cluster.down_drives().is_empty());
 }
 
 #[test]
 fn a_leader_that_no_other_host_reaches_keeps_the_last_replica_of_a_pg_up() {
     let mut cluster = new_hosts(3, 3);
     cluster.run(1);
-    let acting = vec![LEADER, NodeId(257)];
+    let acting = vec![LEADER, DriveId(257)];
     let mapping = PgMapping { epoch: 1, primary: LEADER, incarnation: 1, acting, ..PgMapping::default() };
     cluster.map.pgs[0] = Arc::new(PgMapping { last_acting: mapping.acting.clone(), ..mapping });
     for (_, heartbeat) in cluster.running.iter_mut().filter(|(id, _)| !id.belongs_to(LEADER)) {
         Arc::make_mut(&mut heartbeat.reachable).retain(|id| !id.belongs_to(LEADER));
     }
     let commands = cluster.run(4);
-    assert_eq!(cluster.down_nodes(), [1, 513]);
+    assert_eq!(cluster.down_drives(), [1, 513]);
     assert!(!commands.contains(&marking_down(257, DownReason::NoInboundConnections)));
 }
 
 #[test]
-fn a_hung_node_is_not_marked_down_together_with_a_failed_one() {
+fn a_hung_drive_is_not_marked_down_together_with_a_failed_one() {
     let mut cluster = TestCluster::new(4);
-    cluster.running.remove(&NodeId(3));
+    cluster.running.remove(&DriveId(3));
     // The leader has waited this long for a commit, which is no pause.
     cluster.supervisor.idle_since = None;
     cluster.now = cluster.now + Duration::from_secs(10);
     cluster.heartbeat(2).stats.flush_us = Some(12_000_000);
     assert!(!cluster.run(1).contains(&marking_down(2, DownReason::HungDrive)));
-    assert_eq!(cluster.down_nodes(), [3]);
+    assert_eq!(cluster.down_drives(), [3]);
 }
 
 #[test]
@@ -402,15 +402,15 @@ fn silence_during_a_pause_of_the_leader_does_not_count() {
     let running = std::mem::take(&mut cluster.running);
     cluster.now = cluster.now + Duration::from_secs(15);
     cluster.run(1);
-    assert!(cluster.down_nodes().is_empty());
+    assert!(cluster.down_drives().is_empty());
     cluster.running = running;
-    cluster.running.remove(&NodeId(3));
+    cluster.running.remove(&DriveId(3));
     cluster.run(2);
-    assert_eq!(cluster.down_nodes(), [3]);
+    assert_eq!(cluster.down_drives(), [3]);
 }
 
 #[test]
-fn a_node_is_not_slow_for_the_time_of_a_pause_of_the_leader() {
+fn a_drive_is_not_slow_for_the_time_of_a_pause_of_the_leader() {
     let mut cluster = TestCluster::new(4);
     for (id, flush_us) in [(2, 60_000), (3, 1_000), (4, 1_000)] {
         cluster.heartbeat(id).stats.flush_us = Some(flush_us);
@@ -418,16 +418,16 @@ fn a_node_is_not_slow_for_the_time_of_a_pause_of_the_leader() {
     cluster.run(1);
     cluster.now = cluster.now + Duration::from_secs(15);
     cluster.run(4);
-    assert!(!cluster.node(2).is_slow);
+    assert!(!cluster.drive(2).is_slow);
     cluster.run(2);
-    assert!(cluster.node(2).is_slow);
+    assert!(cluster.drive(2).is_slow);
 }
 
 #[test]
 fn a_follower_changes_nothing() {
     let mut cluster = TestCluster::new(3);
-    cluster.raft.leader = Some(NodeId(3));
-    cluster.running.remove(&NodeId(2));
+    cluster.raft.leader = Some(DriveId(3));
+    cluster.running.remove(&DriveId(2));
     let scans = cluster.supervisor.planner.scans;
     assert_eq!(cluster.run(20), []);
     assert_eq!(cluster.supervisor.planner.scans, scans);
@@ -459,14 +459,14 @@ fn an_abandoned_bucket_deletion_is_aborted_once() {
 
 #[test]
 fn a_loopback_address_is_replaced_with_the_external_one() {
-    let at = |address: &str| Node { address: address.into(), incarnation: 1, ..Node::default() };
+    let at = |address: &str| Drive { address: address.into(), incarnation: 1, ..Drive::default() };
     let correct = |registered, external: &str| {
-        let map = ClusterMap { nodes: [(LEADER, at(registered))].into(), ..ClusterMap::default() };
+        let map = ClusterMap { drives: [(LEADER, at(registered))].into(), ..ClusterMap::default() };
         address_correction(&map, LEADER, external.parse().ok())
     };
     assert_eq!(
         correct("127.0.1.1:7000", "10.0.0.1:7000"),
-        Some(MapChange::RegisterNode(LEADER, at("10.0.0.1:7000")))
+        Some(MapChange::RegisterDrive(LEADER, at("10.0.0.1:7000")))
     );
     assert_eq!(correct("10.0.0.9:7000", "10.0.0.1:7000"), None);
     assert_eq!(correct("127.0.0.1:7000", "127.0.0.1:7000"), None);
@@ -476,7 +476,7 @@ fn a_loopback_address_is_replaced_with_the_external_one() {
 fn only_recent_heartbeats_show_that_a_peer_reaches_the_leader() {
     let now = MonoTime::default();
     let peer = |id, reachable: &[u16], at| {
-        (NodeId(id), Peer::for_test(NodeId(id), reachable.iter().copied().map(NodeId).collect(), at))
+        (DriveId(id), Peer::for_test(DriveId(id), reachable.iter().copied().map(DriveId).collect(), at))
     };
     let later = now + HEARTBEAT_TIMEOUT;
     assert!(is_reached_by_a_peer(&[peer(2, &[3], now), peer(3, &[1, 2], now)].into(), LEADER, now));

@@ -11,7 +11,7 @@ use stria_store::{BodyRef, BodyWriter, ExtentBody, NewBody};
 use super::{CHUNK_BYTES, ReplicatedBackend, corruption_error, first_volume, new_extent_body, staging};
 use crate::{
     error::ReplicationError,
-    peering::NodeId,
+    peering::DriveId,
     rpc::{Attachment, FetchRows, RemoteBody},
 };
 
@@ -20,7 +20,7 @@ use crate::{
 struct Copies {
     /// The verified bytes, if some node stores the body inline.
     inline: Option<Bytes>,
-    extents: Vec<(NodeId, ExtentBody)>,
+    extents: Vec<(DriveId, ExtentBody)>,
 }
 
 impl<E: Env> ReplicatedBackend<E> {
@@ -45,7 +45,7 @@ impl<E: Env> ReplicatedBackend<E> {
             }
             BodyRef::Extents(local) => {
                 let mut copies = self.find_copies(pg, key, local.id, local.bytes).await;
-                copies.extents.push((self.shard.node(), (**local).clone()));
+                copies.extents.push((self.shard.drive(), (**local).clone()));
                 self.assemble(&copies, local).await.map(new_extent_body)
             }
             _ => Err(corruption_error(DataId(0), VolumeId(0))),
@@ -53,18 +53,18 @@ impl<E: Env> ReplicatedBackend<E> {
     }
 
     async fn find_copies(&self, pg: PgId, key: &[u8], id: DataId, length: u64) -> Copies {
-        let mut nodes = self.shard.replica(pg).mapping().acting.clone();
-        nodes.retain(|node| *node != self.shard.node() && self.shard.is_reachable(*node));
+        let mut drives = self.shard.replica(pg).mapping().acting.clone();
+        drives.retain(|drive| *drive != self.shard.drive() && self.shard.is_reachable(*drive));
         let mut copies = Copies::default();
-        for node in nodes {
-            let fetched = self.shard.call(node, pg, FetchRows { pg, keys: vec![key.into()] }).await;
+        for drive in drives {
+            let fetched = self.shard.call(drive, pg, FetchRows { pg, keys: vec![key.into()] }).await;
             match fetched.ok().and_then(|fetched| fetched.rows.into_iter().next()).map(|row| row.body) {
                 Some(RemoteBody::Inline(other, bytes)) if (other, bytes.len() as u64) == (id, length) => {
                     copies.inline = Some(bytes);
                     break;
                 }
                 Some(RemoteBody::Extents(body)) if (body.id, body.bytes) == (id, length) => {
-                    copies.extents.push((node, *body));
+                    copies.extents.push((drive, *body));
                 }
                 _ => {}
             }
@@ -79,10 +79,10 @@ impl<E: Env> ReplicatedBackend<E> {
             return Some(Attachment::from(bytes.slice(offset as usize..)));
         }
         for is_single_block in [false, true] {
-            for (node, body) in &copies.extents {
+            for (drive, body) in &copies.extents {
                 let to_block_end = body.block_bytes() - offset % body.block_bytes();
                 let bytes = if is_single_block { to_block_end } else { CHUNK_BYTES - offset % CHUNK_BYTES };
-                if let Ok(chunk) = self.read_chunk(*node, body, offset, bytes).await {
+                if let Ok(chunk) = self.read_chunk(*drive, body, offset, bytes).await {
                     return Some(chunk);
                 }
             }

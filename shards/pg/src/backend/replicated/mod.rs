@@ -49,7 +49,7 @@ pub(crate) use self::{
 use super::{BodyBackend, BodyLocation, BodyOwnerRow};
 use crate::{
     error::{PgError, ReplicationError, RpcError},
-    peering::{NodeId, epoch_of},
+    peering::{DriveId, epoch_of},
     replica::ConsecutiveFailures,
     rpc::{
         AbortBody, Attachment, FetchLog, FetchRows, PullBody, ReadBlocks, ReadBody, ReadDestination,
@@ -112,19 +112,20 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
         let Ok(replica) = self.shard.find_replica(pg) else { return Ok(()) };
         let tally = Rc::new(BodyPullProgress::default());
         let needed = {
-            let (replica, own) = (replica.borrow(), self.shard.node());
+            let (replica, own) = (replica.borrow(), self.shard.drive());
             let mapping = replica.mapping();
             if mapping.primary != own {
                 return Ok(());
             }
             // Lagging replicas are skipped: they would hold the body for a long time before they
             // reach the record that references it.
-            let is_target = |node: &&NodeId| **node != own && replica.peering.progress().is_caught_up(**node);
-            for node in mapping.acting.iter().filter(is_target) {
+            let is_target =
+                |drive: &&DriveId| **drive != own && replica.peering.progress().is_caught_up(**drive);
+            for drive in mapping.acting.iter().filter(is_target) {
                 tally.pending.set(tally.pending.get() + 1);
                 self.shard.env.spawn(request_pull(
                     self.shard.clone(),
-                    *node,
+                    *drive,
                     pg,
                     body.clone(),
                     tally.clone(),
@@ -146,17 +147,17 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
 
     fn free_replica_copies(&self, pg: PgId, id: DataId) {
         let acting = self.shard.replica(pg).mapping().acting.clone();
-        for node in acting.into_iter().filter(|node| *node != self.shard.node()) {
+        for drive in acting.into_iter().filter(|drive| *drive != self.shard.drive()) {
             let shard = self.shard.clone();
             // Errors are ignored: if the request is lost, the replica frees its copy after a
             // timeout.
-            self.shard.env.spawn(async move { drop(shard.call(node, pg, AbortBody { id }).await) });
+            self.shard.env.spawn(async move { drop(shard.call(drive, pg, AbortBody { id }).await) });
         }
     }
 
     async fn copy_from_previous_primary(
         &self,
-        from: NodeId,
+        from: DriveId,
         body: &ExtentBody,
     ) -> Result<ExtentBody, ReplicationError> {
         self.copy(from, body).await
@@ -200,13 +201,13 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
             return Ok(body);
         }
         let BodyOwnerRow { pg, key, .. } = row;
-        let mut others: BTreeSet<NodeId> = {
+        let mut others: BTreeSet<DriveId> = {
             let replica = self.shard.replica(pg);
             replica.mapping().acting.iter().chain(&replica.mapping().last_acting).copied().collect()
         };
-        others.retain(|node| *node != row.node && *node != self.shard.node());
-        for node in others {
-            match self.copy_current_body(BodyOwnerRow { node, ..row }, lost.id).await {
+        others.retain(|drive| *drive != row.drive && *drive != self.shard.drive());
+        for drive in others {
+            match self.copy_current_body(BodyOwnerRow { drive, ..row }, lost.id).await {
                 Ok(Some(body)) => return Ok(body),
                 Err(error @ ReplicationError::Store(StoreError::Full { .. } | StoreError::NoBuffer)) => {
                     return Err(error);
@@ -216,17 +217,17 @@ impl<E: Env> BodyBackend for ReplicatedBackend<E> {
                     error @ ReplicationError::Rpc(
                         RpcError::NotSent | RpcError::NoResponse | RpcError::Rejected(PgError::Busy),
                     ),
-                ) if self.shard.is_reachable(node) => return Err(error),
+                ) if self.shard.is_reachable(drive) => return Err(error),
                 Ok(None) | Err(_) => {}
             }
         }
         // A placeholder counts as a replica. A drive that is failing may come back intact, so the
         // body is lost only if it is unreadable between two checks that the drive passes.
-        self.check_drive(row.node, first_volume(&lost)).await?;
+        self.check_drive(row.drive, first_volume(&lost)).await?;
         if let Some(body) = self.copy_current_body(row, lost.id).await? {
             return Ok(body);
         }
-        self.check_drive(row.node, first_volume(&lost)).await?;
+        self.check_drive(row.drive, first_volume(&lost)).await?;
         self.shard.env.spawn(repair_placeholder(self.shard.clone(), pg, key.into()));
         let key = String::from_utf8_lossy(key);
         tracing::warn!(
@@ -249,14 +250,14 @@ async fn repair_placeholder<E: Env>(shard: Rc<Shard<E>>, pg: PgId, key: Box<[u8]
 
 async fn request_pull<E: Env>(
     shard: Rc<Shard<E>>,
-    node: NodeId,
+    drive: DriveId,
     pg: PgId,
     body: ExtentBody,
     tally: Rc<BodyPullProgress>,
 ) {
     let timeout = timeouts::call(body.bytes);
-    match shard.call_within(node, pg, PullBody { body: Box::new(body) }, timeout).await {
-        Ok(()) if shard.replica(pg).peering.progress().is_following(node) => {
+    match shard.call_within(drive, pg, PullBody { body: Box::new(body) }, timeout).await {
+        Ok(()) if shard.replica(pg).peering.progress().is_following(drive) => {
             tally.stored.set(tally.stored.get() + 1);
         }
         Err(RpcError::Rejected(PgError::Store(
@@ -278,7 +279,7 @@ impl<E: Env> ReplicatedBackend<E> {
     /// it until its record arrives.
     pub(crate) async fn pull_body_from_primary(
         &self,
-        from: NodeId,
+        from: DriveId,
         body: &ExtentBody,
     ) -> Result<(), PgError> {
         if !self.staging.begin_pull_if_missing(body).await? {
@@ -363,19 +364,19 @@ impl<E: Env> ReplicatedBackend<E> {
     /// Reads between 1 and `bytes` bytes at `offset` of a body on `node`, verified by that node.
     async fn read_chunk(
         &self,
-        node: NodeId,
+        drive: DriveId,
         body: &ExtentBody,
         offset: u64,
         bytes: u64,
     ) -> Result<Attachment<E::Buf>, ReplicationError> {
-        let read = if node == self.shard.node() {
+        let read = if drive == self.shard.drive() {
             // Copy the bytes to release the I/O buffer. A caller that writes them needs a second
             // buffer, and could deadlock if it waited for that while holding the first.
             let read = self.read_local(body, offset, bytes).await;
             read.map(|bytes| Attachment::from(Bytes::copy_from_slice(&bytes))).map_err(RpcError::Rejected)
         } else {
             let body = Box::new(BodyLocation::Local.applied_to(body.clone()));
-            self.read_remote(node, ReadBody { body, offset, bytes }).await
+            self.read_remote(drive, ReadBody { body, offset, bytes }).await
         };
         match read {
             Ok(chunk) if chunk.is_empty() => Err(RpcError::NoResponse.into()),
@@ -386,15 +387,15 @@ impl<E: Env> ReplicatedBackend<E> {
         }
     }
 
-    async fn read_remote(&self, node: NodeId, request: ReadBody) -> Result<Attachment<E::Buf>, RpcError> {
+    async fn read_remote(&self, drive: DriveId, request: ReadBody) -> Result<Attachment<E::Buf>, RpcError> {
         // Any core of the peer can read any volume. Using the volume id in place of a PG id spreads
         // the reads over the peer's cores.
-        let peer = self.shard.peer(node, PgId(first_volume(&request.body).0)).ok_or(RpcError::NotSent)?;
+        let peer = self.shard.peer(drive, PgId(first_volume(&request.body).0)).ok_or(RpcError::NotSent)?;
         let (read, chunk) =
             self.shard.peers.call_bulk(peer, request, Attachment::default(), timeouts::BODY_READ_RPC).await?;
         if crc32c(&chunk) != read.crc {
             tracing::warn!(
-                node = node.0,
+                drive_id = drive.0,
                 "a chunk of an object's body was corrupted in transit; discarding it"
             );
             return Err(RpcError::NoResponse);
@@ -415,12 +416,12 @@ impl<E: Env> ReplicatedBackend<E> {
     ) -> Result<Option<NewBody>, ReplicationError> {
         let mut location = body.clone();
         loop {
-            match self.copy(row.node, &location).await {
+            match self.copy(row.drive, &location).await {
                 Err(error) if error.is_corrupt() => {}
                 copied => return Ok(Some(new_extent_body(copied?))),
             }
             let request = FetchRows { pg: row.pg, keys: vec![row.key.into()] };
-            let fetched = self.shard.call(row.node, row.pg, request).await?;
+            let fetched = self.shard.call(row.drive, row.pg, request).await?;
             if fetched.as_of.ok_or(ReplicationError::UncommittedRows)? < row.seq {
                 // The sending node has not applied this record yet, so it cannot have moved or
                 // replaced the body. The checksum mismatch therefore means that the body is
@@ -442,11 +443,11 @@ impl<E: Env> ReplicatedBackend<E> {
     /// Fails if the record that has replaced `row` on its node may still be rolled back. That node
     /// may expose uncommitted rows until the PG is active, and then trims the replaced record.
     async fn check_replacement_is_committed(&self, row: BodyOwnerRow<'_>) -> Result<(), RpcError> {
-        let BodyOwnerRow { node, pg, seq, .. } = row;
+        let BodyOwnerRow { drive, pg, seq, .. } = row;
         let epoch = self.shard.replica(pg).epoch();
         let is_active = epoch_of(self.shard.replica(pg).peering.committed()) == epoch;
         // The request also fails if that node is in a newer epoch.
-        match self.shard.call(node, pg, FetchLog { pg, epoch, after: seq - 1 }).await {
+        match self.shard.call(drive, pg, FetchLog { pg, epoch, after: seq - 1 }).await {
             Err(RpcError::Rejected(PgError::LogTrimmed)) if is_active => Ok(()),
             fetched => fetched.map(drop),
         }
@@ -460,10 +461,10 @@ impl<E: Env> ReplicatedBackend<E> {
         id: DataId,
     ) -> Result<Option<NewBody>, ReplicationError> {
         let request = FetchRows { pg: row.pg, keys: vec![row.key.into()] };
-        let fetched = self.shard.call(row.node, row.pg, request).await?;
+        let fetched = self.shard.call(row.drive, row.pg, request).await?;
         match fetched.rows.into_iter().next().map(|row| row.body) {
             Some(RemoteBody::Inline(found, bytes)) if found == id => Ok(Some(NewBody::Inline { id, bytes })),
-            Some(RemoteBody::Extents(body)) if body.id == id => match self.copy(row.node, &body).await {
+            Some(RemoteBody::Extents(body)) if body.id == id => match self.copy(row.drive, &body).await {
                 Err(error) if error.is_corrupt() => Ok(None),
                 copied => Ok(Some(new_extent_body(copied?))),
             },
@@ -473,8 +474,8 @@ impl<E: Env> ReplicatedBackend<E> {
 
     /// Fails unless the drive of `volume` on `node` is reliable. Bad sectors may make some copies
     /// of its superblock unreadable, but not all of them, and none only at times.
-    async fn check_drive(&self, node: NodeId, volume: VolumeId) -> Result<(), RpcError> {
-        let peer = self.shard.peer(node, PgId(volume.0)).ok_or(RpcError::NotSent)?;
+    async fn check_drive(&self, drive: DriveId, volume: VolumeId) -> Result<(), RpcError> {
+        let peer = self.shard.peer(drive, PgId(volume.0)).ok_or(RpcError::NotSent)?;
         let mut successes = [0; SUPERBLOCK_OFFSETS.len()];
         for (offset, count) in SUPERBLOCK_OFFSETS.into_iter().zip(&mut successes) {
             for _ in 0..DRIVE_CHECK_READS {
@@ -494,7 +495,7 @@ impl<E: Env> ReplicatedBackend<E> {
     }
 
     /// Copies a body from `from`, which may be this node, into newly allocated extents.
-    async fn copy(&self, from: NodeId, body: &ExtentBody) -> Result<ExtentBody, ReplicationError> {
+    async fn copy(&self, from: DriveId, body: &ExtentBody) -> Result<ExtentBody, ReplicationError> {
         let budget = &self.copy_budgets[usize::from(body.bytes >= CHUNK_BYTES)];
         let _memory = budget.take(body.bytes.min(CHUNK_BYTES)).await;
         let mut writer = BodyWriter::new(self.shard.engine.volumes().clone(), body.id, Some(body.bytes));
@@ -534,7 +535,7 @@ impl<E: Env> ReplicatedBackend<E> {
         let mut copied = Ok(None);
         // Retry, because a drive's read errors can be transient.
         for _ in 0..READ_ATTEMPTS_MAX {
-            copied = match self.copy(self.shard.node(), &local).await {
+            copied = match self.copy(self.shard.drive(), &local).await {
                 Err(error) if error.is_corrupt() => continue,
                 copied => copied.map(|body| Some(new_extent_body(body))),
             };

@@ -11,7 +11,7 @@ use stria_engine::calls::Pin;
 use stria_env::Env;
 
 use crate::{
-    peering::NodeId,
+    peering::DriveId,
     rpc::{HoldStandbyPins, PeerShard, ReleasePins, RenewPins},
     shard::ClusterView,
     timeouts::{self, Clock},
@@ -20,7 +20,7 @@ use crate::{
 /// A pin that some incarnation of a node has granted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RemotePin {
-    pub(crate) node: NodeId,
+    pub(crate) drive: DriveId,
     pub(crate) incarnation: u64,
     pub(crate) pg: PgId,
     pub(crate) pin: Pin,
@@ -96,14 +96,15 @@ impl<E: Env> HeldPins<E> {
     pub(crate) fn hold_standby_pins(&self) {
         let map = self.view.map();
         let mut groups: BTreeMap<PeerShard, Vec<Pin>> = BTreeMap::new();
-        for RemotePin { node, incarnation, pg, pin, is_from_primary } in self.held.borrow().keys() {
+        for RemotePin { drive, incarnation, pg, pin, is_from_primary } in self.held.borrow().keys() {
             let Some(mapping) = map.mapping(*pg).filter(|_| *is_from_primary) else { continue };
-            let is_intact = map.nodes.get(node).is_some_and(|it| it.is_up && it.incarnation == *incarnation);
-            if is_intact && mapping.primary == *node {
+            let is_intact =
+                map.drives.get(drive).is_some_and(|it| it.is_up && it.incarnation == *incarnation);
+            if is_intact && mapping.primary == *drive {
                 continue;
             }
-            let replicas = mapping.acting.iter().filter(|node| self.view.is_reachable(**node));
-            for peer in replicas.filter_map(|node| self.view.peer(*node, *pg)) {
+            let replicas = mapping.acting.iter().filter(|drive| self.view.is_reachable(**drive));
+            for peer in replicas.filter_map(|drive| self.view.peer(*drive, *pg)) {
                 groups.entry(peer).or_default().push(*pin);
             }
         }
@@ -118,8 +119,8 @@ impl<E: Env> HeldPins<E> {
     /// Groups pins by the shard and the incarnation that granted them.
     fn group<'a>(&self, pins: impl Iterator<Item = &'a RemotePin>) -> BTreeMap<(PeerShard, u64), Vec<Pin>> {
         let mut groups: BTreeMap<_, Vec<Pin>> = BTreeMap::new();
-        for RemotePin { node, incarnation, pg, pin, .. } in pins {
-            if let Some(peer) = self.view.peer(*node, *pg) {
+        for RemotePin { drive, incarnation, pg, pin, .. } in pins {
+            if let Some(peer) = self.view.peer(*drive, *pg) {
                 groups.entry((peer, *incarnation)).or_default().push(*pin);
             }
         }

@@ -22,7 +22,7 @@ use stria_store::BlockChecksums;
 
 use crate::{
     error::RpcError,
-    peering::NodeId,
+    peering::DriveId,
     rpc::{
         AbortBody, Attachment, AttachmentBudget, BeginRelay, BodyHeader, FinishBody, QueuedChunk, WriteChunk,
     },
@@ -67,7 +67,12 @@ impl<B: IoBuf> PeerStream<B> {
     }
 
     /// Sends the queued chunks to the replica `to` until the stream is closed.
-    async fn send<E: Env<Buf = B>>(self: Rc<Self>, view: Rc<ClusterView<E>>, to: NodeId, header: BodyHeader) {
+    async fn send<E: Env<Buf = B>>(
+        self: Rc<Self>,
+        view: Rc<ClusterView<E>>,
+        to: DriveId,
+        header: BodyHeader,
+    ) {
         let BodyHeader { pg, id, .. } = header;
         let begun = view.call(to, pg, BeginRelay(header)).await;
         if let Err(RpcError::Rejected(_)) = begun {
@@ -119,7 +124,7 @@ impl<E: Env> BodyRelay<E> {
     pub(crate) fn start(
         view: &Rc<ClusterView<E>>,
         header: BodyHeader,
-        targets: Vec<NodeId>,
+        targets: Vec<DriveId>,
         is_needed: bool,
     ) -> Option<Self> {
         let budget = view.peers.attachments();
@@ -127,10 +132,10 @@ impl<E: Env> BodyRelay<E> {
             return None;
         }
         let changed = Rc::new(Notify::default());
-        let open = |node| {
+        let open = |drive| {
             let (queue, state) = (RefCell::default(), Cell::new(StreamState::Open));
             let stream = Rc::new(PeerStream { queue, state, changed: changed.clone() });
-            view.env.spawn(stream.clone().send(view.clone(), node, header));
+            view.env.spawn(stream.clone().send(view.clone(), drive, header));
             stream
         };
         Some(Self {

@@ -22,7 +22,7 @@ use stria_store::{BodyRef, ExtentBody, InlineRef, Store, StoreError, block_log2}
 use crate::{
     backend::BodyLocation,
     error::PgError,
-    peering::NodeId,
+    peering::DriveId,
     rpc::{FetchRows, LocateBody, Origin, RemoteBody, RemoteRow},
     shard::{ClusterView, Shard},
     timeouts::{self, Clock},
@@ -42,7 +42,7 @@ impl<E: Env> ReplicaReads<E> {
 
     /// Whether the local drives are marked slow or have an overdue read.
     pub(crate) fn are_local_drives_slow(&self) -> bool {
-        !self.shard.is_healthy(self.shard.node()) || self.overdue.get() > 0
+        !self.shard.is_healthy(self.shard.drive()) || self.overdue.get() > 0
     }
 
     /// Runs a read of the local drives, and returns `None` if it times out. The read then continues
@@ -120,8 +120,8 @@ impl<E: Env> ReplicaReads<E> {
             });
             let Some(unreadable) = unreadable else { continue };
             store.request_body_check(pg, &key);
-            for node in other_replicas(&self.shard, pg) {
-                let rows = fetch_rows(&self.shard, node, pg, std::slice::from_ref(&key)).await;
+            for drive in other_replicas(&self.shard, pg) {
+                let rows = fetch_rows(&self.shard, drive, pg, std::slice::from_ref(&key)).await;
                 if let Some(RemoteBody::Inline(id, bytes)) = rows.into_iter().next().map(|row| row.body)
                     && id == unreadable
                 {
@@ -129,7 +129,7 @@ impl<E: Env> ReplicaReads<E> {
                     tracing::warn!(
                         pg = pg.0,
                         body,
-                        replica = %node,
+                        replica = %drive,
                         "failed to read an object's body; using another replica"
                     );
                     engine.cache().borrow_mut().keep_fetched(id, bytes);
@@ -142,36 +142,39 @@ impl<E: Env> ReplicaReads<E> {
 }
 
 /// Returns the reachable nodes, other than the viewer's own, that may have the bodies of `pg`.
-pub(crate) fn other_replicas<E: Env>(view: &ClusterView<E>, pg: PgId) -> BTreeSet<NodeId> {
+pub(crate) fn other_replicas<E: Env>(view: &ClusterView<E>, pg: PgId) -> BTreeSet<DriveId> {
     let map = view.map();
-    let nodes = map.mapping(pg).into_iter().flat_map(|it| it.acting.iter().chain(&it.last_acting));
-    nodes.copied().filter(|node| Origin::Node(*node) != view.origin && view.is_reachable(*node)).collect()
+    let drives = map.mapping(pg).into_iter().flat_map(|it| it.acting.iter().chain(&it.last_acting));
+    drives
+        .copied()
+        .filter(|drive| Origin::Drive(*drive) != view.origin && view.is_reachable(*drive))
+        .collect()
 }
 
 /// Returns the location of the large body `id` on `node`, if one of the rows `keys` or a standby
 /// pin keeps it there, and the node responds in time.
 pub(crate) async fn locate_copy<E: Env>(
     view: &ClusterView<E>,
-    node: NodeId,
+    drive: DriveId,
     pg: PgId,
     keys: &[Box<[u8]>],
     id: DataId,
 ) -> Option<ExtentBody> {
     let request = LocateBody { pg, keys: keys.to_vec(), id };
-    let body = view.call_within(node, pg, request, timeouts::REPLICA_READ).await.ok()??;
-    Some(BodyLocation::Remote(node).applied_to(*body))
+    let body = view.call_within(drive, pg, request, timeouts::REPLICA_READ).await.ok()??;
+    Some(BodyLocation::Remote(drive).applied_to(*body))
 }
 
 /// Fetches rows from `node` with a short timeout, because a client is waiting. Returns an empty
 /// list on any error.
 async fn fetch_rows<E: Env>(
     view: &ClusterView<E>,
-    node: NodeId,
+    drive: DriveId,
     pg: PgId,
     keys: &[Box<[u8]>],
 ) -> Vec<RemoteRow> {
     let request = FetchRows { pg, keys: keys.to_vec() };
-    let fetched = view.call_within(node, pg, request, timeouts::REPLICA_READ).await;
+    let fetched = view.call_within(drive, pg, request, timeouts::REPLICA_READ).await;
     fetched.map(|fetched| fetched.rows).unwrap_or_default()
 }
 
@@ -205,7 +208,7 @@ pub(crate) async fn read_row_for_peer<E: Env>(
 fn inline_body_metadata(inline: &InlineRef) -> Box<ExtentBody> {
     let (bytes, crcs) = (u64::from(inline.bytes), vec![inline.crc]);
     Box::new(ExtentBody {
-        node: 0,
+        drive: 0,
         id: inline.id,
         bytes,
         block_log2: block_log2(bytes),

@@ -21,7 +21,7 @@ use stria_store::{BodyWriter, ExtentBody, StoreError};
 use super::BodyRelay;
 use crate::{
     error::PgError,
-    peering::NodeId,
+    peering::DriveId,
     rpc::{Attachment, BodyHeader, Origin, UploadBody},
     shard::Shard,
     timeouts::{self, Clock},
@@ -57,7 +57,7 @@ struct StagedBody {
 
 /// A body that the primary is relaying to this replica.
 struct InboundRelay {
-    primary: NodeId,
+    primary: DriveId,
     /// When the relay counts as abandoned unless another chunk arrives.
     idle_at: Duration,
 }
@@ -98,10 +98,10 @@ impl<E: Env> BodyStaging<E> {
     pub(crate) fn start_relay(&self, header: BodyHeader) -> Option<BodyRelay<E>> {
         let shard = &self.shard;
         let mut targets =
-            shard.map().mapping(header.pg).filter(|it| it.primary == shard.node())?.acting.clone();
+            shard.map().mapping(header.pg).filter(|it| it.primary == shard.drive())?.acting.clone();
         let is_needed = quorum::write(targets.len()) > 1 + usize::from(header.fed_by_gateway.is_some());
-        targets.retain(|node| {
-            *node != shard.node() && Some(*node) != header.fed_by_gateway && shard.is_healthy(*node)
+        targets.retain(|drive| {
+            *drive != shard.drive() && Some(*drive) != header.fed_by_gateway && shard.is_healthy(*drive)
         });
         BodyRelay::start(&shard.view, header, targets, is_needed)
     }
@@ -131,7 +131,7 @@ impl<E: Env> BodyStaging<E> {
     pub(crate) fn begin_relay(&self, sender: Origin, header: BodyHeader) -> Result<(), PgError> {
         let replica = self.shard.find_replica(header.pg)?.borrow();
         let primary = replica.mapping().primary;
-        if sender != Origin::Node(primary) && header.fed_by_gateway != Some(self.shard.node()) {
+        if sender != Origin::Drive(primary) && header.fed_by_gateway != Some(self.shard.drive()) {
             return Err(PgError::EpochMismatch);
         }
         if !replica.peering.is_complete() || replica.is_recovering() {
@@ -286,8 +286,8 @@ impl<E: Env> BodyStaging<E> {
     }
 
     /// Stops waiting for the bodies that `node` was streaming here, because it went down.
-    pub(crate) fn on_node_down(&self, node: NodeId) {
-        self.relays.borrow_mut().retain(|_, relay| relay.primary != node);
+    pub(crate) fn on_drive_down(&self, drive: DriveId) {
+        self.relays.borrow_mut().retain(|_, relay| relay.primary != drive);
         self.transfer_ended.notify_all();
     }
 

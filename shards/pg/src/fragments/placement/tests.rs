@@ -6,22 +6,22 @@ const BODY: DataId = DataId(77);
 
 /// Returns a map with one node per element of `zones`, numbered from 1.
 fn cluster(zones: &str) -> ClusterMap {
-    let node = |zone: char| Node { zone: zone.into(), is_up: true, ..Node::default() };
-    ClusterMap { nodes: (1..).map(NodeId).zip(zones.chars().map(node)).collect(), ..ClusterMap::default() }
+    let drive = |zone: char| Drive { zone: zone.into(), is_up: true, ..Drive::default() };
+    ClusterMap { drives: (1..).map(DriveId).zip(zones.chars().map(drive)).collect(), ..ClusterMap::default() }
 }
 
 /// Returns a set on these nodes, in which node 0 stands for an empty slot.
-fn set(data: u8, nodes: &[u16]) -> FragmentSet {
-    let slot = |node: &u16| (*node != 0).then_some(Fragment { node: *node, id: DataId((*node).into()) });
-    FragmentSet { data, cell_log2: 12, slots: nodes.iter().map(slot).collect() }
+fn set(data: u8, drives: &[u16]) -> FragmentSet {
+    let slot = |drive: &u16| (*drive != 0).then_some(Fragment { drive: *drive, id: DataId((*drive).into()) });
+    FragmentSet { data, cell_log2: 12, slots: drives.iter().map(slot).collect() }
 }
 
-fn fail(map: &mut ClusterMap, id: u16, state: NodeState) {
-    map.nodes.entry(NodeId(id)).and_modify(|node| (node.is_up, node.state) = (false, state));
+fn fail(map: &mut ClusterMap, id: u16, state: DriveState) {
+    map.drives.entry(DriveId(id)).and_modify(|drive| (drive.is_up, drive.state) = (false, state));
 }
 
 fn assess(map: &ClusterMap, set: &FragmentSet, damaged: &[u16]) -> Assessment {
-    let is_damaged = &|fragment: Fragment| damaged.contains(&fragment.node);
+    let is_damaged = &|fragment: Fragment| damaged.contains(&fragment.drive);
     RepairPlanner {
         map,
         domains: &FailureDomains::of(map),
@@ -33,15 +33,15 @@ fn assess(map: &ClusterMap, set: &FragmentSet, damaged: &[u16]) -> Assessment {
 }
 
 fn plan(assessment: Assessment) -> Option<(Urgency, Vec<u16>)> {
-    assessment
-        .plan
-        .map(|plan| (plan.urgency, plan.holders.iter().map(|node| node.map_or(0, |node| node.0)).collect()))
+    assessment.plan.map(|plan| {
+        (plan.urgency, plan.holders.iter().map(|drive| drive.map_or(0, |drive| drive.0)).collect())
+    })
 }
 
 #[test]
 fn write_quorum_needs_half_the_parity_and_survives_a_domain() {
     let is_quorum =
-        |zones, nodes: &[u16]| is_write_quorum(&FailureDomains::of(&cluster(zones)), &set(3, nodes));
+        |zones, drives: &[u16]| is_write_quorum(&FailureDomains::of(&cluster(zones)), &set(3, drives));
     assert!(is_quorum("abcdef", &[1, 2, 3, 4, 5, 0]));
     assert!(!is_quorum("abcdef", &[1, 2, 3, 4, 0, 0]));
     assert!(is_quorum("aaabbb", &[1, 2, 3, 4, 5, 6]));
@@ -51,21 +51,22 @@ fn write_quorum_needs_half_the_parity_and_survives_a_domain() {
 #[test]
 fn missing_holders_leave_parity_slots_empty() {
     let mut map = cluster("abcdef");
-    fail(&mut map, 2, NodeState::Active);
-    let holders = choose_holders(&map, BODY, ErasureProfile { data: 4, parity: 2 }, |node| node == NodeId(3));
+    fail(&mut map, 2, DriveState::Active);
+    let holders =
+        choose_holders(&map, BODY, ErasureProfile { data: 4, parity: 2 }, |drive| drive == DriveId(3));
     assert_eq!(holders[4..], [None, None]);
-    assert!(holders[..4].iter().all(|node| node.is_some_and(|node| ![2, 3].contains(&node.0))));
+    assert!(holders[..4].iter().all(|drive| drive.is_some_and(|drive| ![2, 3].contains(&drive.0))));
 }
 
 #[test]
 fn a_holder_that_is_down_is_replaced_only_without_redundancy() {
     let (mut map, set) = (cluster("abcde"), set(2, &[1, 2, 3, 4]));
-    fail(&mut map, 1, NodeState::Active);
+    fail(&mut map, 1, DriveState::Active);
     assert_eq!(assess(&map, &set, &[]), Assessment { margin: 1, domain_margin: 1, unplaced: 0, plan: None });
-    fail(&mut map, 2, NodeState::Active);
+    fail(&mut map, 2, DriveState::Active);
     assert_eq!(assess(&map, &set, &[]).unplaced, 1);
     assert_eq!(plan(assess(&map, &set, &[])), Some((Urgency::Rebuild(0), vec![5, 0, 0, 0])));
-    fail(&mut map, 3, NodeState::Active);
+    fail(&mut map, 3, DriveState::Active);
     assert_eq!(assess(&map, &set, &[]), Assessment { margin: -1, domain_margin: 0, unplaced: 0, plan: None });
 }
 
@@ -78,17 +79,17 @@ fn the_holder_of_a_corrupt_fragment_gets_the_same_slot_again() {
 #[test]
 fn a_repair_does_not_put_more_than_m_fragments_into_a_domain() {
     let (mut map, set) = (cluster("aaabb"), set(2, &[1, 2, 4, 5]));
-    fail(&mut map, 5, NodeState::Out);
+    fail(&mut map, 5, DriveState::Out);
     assert_eq!(assess(&map, &set, &[]), Assessment { margin: 1, domain_margin: 0, unplaced: 1, plan: None });
     // Without node 5 the cluster will never offer a better place.
-    fail(&mut map, 5, NodeState::Leaving);
+    fail(&mut map, 5, DriveState::Leaving);
     assert_eq!(plan(assess(&map, &set, &[])), Some((Urgency::Rebuild(1), vec![0, 0, 0, 3])));
 }
 
 #[test]
 fn pausing_stops_moves_but_not_rebuilds() {
     let (mut map, set) = (cluster("abcde"), set(2, &[1, 2, 3, 4]));
-    map.nodes.entry(NodeId(2)).and_modify(|node| node.state = NodeState::Leaving);
+    map.drives.entry(DriveId(2)).and_modify(|drive| drive.state = DriveState::Leaving);
     assert_eq!(plan(assess(&map, &set, &[])), Some((Urgency::Evacuate, vec![0, 5, 0, 0])));
     map.rebalance_paused = true;
     assert_eq!(plan(assess(&map, &set, &[])), None);
@@ -96,7 +97,7 @@ fn pausing_stops_moves_but_not_rebuilds() {
 }
 
 #[test]
-fn a_new_node_takes_at_most_one_fragment_of_a_body() {
+fn a_new_drive_takes_at_most_one_fragment_of_a_body() {
     let (before, after) = (cluster("abcdef"), cluster("abcdefg"));
     let planner = RepairPlanner {
         map: &after,
@@ -107,9 +108,9 @@ fn a_new_node_takes_at_most_one_fragment_of_a_body() {
     };
     let moves = (0..700).map(DataId).filter_map(|body| {
         let holders = choose_holders(&before, body, ErasureProfile { data: 2, parity: 2 }, |_| false);
-        let nodes: Vec<u16> = holders.into_iter().flatten().map(|node| node.0).collect();
-        let (_, mut new) = plan(planner.assess(body, &set(2, &nodes)))?;
-        new.retain(|node| *node != 0);
+        let drives: Vec<u16> = holders.into_iter().flatten().map(|drive| drive.0).collect();
+        let (_, mut new) = plan(planner.assess(body, &set(2, &drives)))?;
+        new.retain(|drive| *drive != 0);
         Some(new)
     });
     let moves: Vec<Vec<u16>> = moves.collect();

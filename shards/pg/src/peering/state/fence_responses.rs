@@ -2,12 +2,12 @@
 
 use stria_placement::quorum;
 
-use super::{DamagedLog, EpochHistory, NodeId, PeeringState, PgSeq, Role};
+use super::{DamagedLog, DriveId, EpochHistory, PeeringState, PgSeq, Role};
 
 /// The contents of one `Fenced` message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct FenceResponse {
-    pub(super) node: NodeId,
+    pub(super) drive: DriveId,
     pub(super) history: EpochHistory,
     pub(super) is_complete: bool,
     pub(super) is_confirmed: bool,
@@ -18,7 +18,7 @@ enum PeeringQuorum {
     TooFew,
     /// Enough replicas have replied, but some of them discarded a WAL tail and may lack records
     /// that they acknowledged. Peering must therefore also wait for the listed replicas.
-    Unconfirmed(Vec<NodeId>),
+    Unconfirmed(Vec<DriveId>),
     Reached,
 }
 
@@ -31,24 +31,24 @@ impl<'a> FenceResponses<'a> {
     /// Returns the replica with the authoritative log, and its history, if this node lacks some of
     /// its records or rows.
     #[must_use]
-    pub fn log_to_fetch(self) -> Option<(NodeId, &'a EpochHistory)> {
-        let (node, authoritative) = self.authoritative_log()?;
+    pub fn log_to_fetch(self) -> Option<(DriveId, &'a EpochHistory)> {
+        let (drive, authoritative) = self.authoritative_log()?;
         let lacks_records = self.0.history.last_common(authoritative) != authoritative.last();
-        (!self.0.is_complete || lacks_records).then_some((node, authoritative))
+        (!self.0.is_complete || lacks_records).then_some((drive, authoritative))
     }
 
     /// If this node needs a backfill, returns a replica that has the authoritative log and could be
     /// primary without one.
     #[must_use]
-    pub fn better_primary(self) -> Option<NodeId> {
-        let (node, _) = self.authoritative_log()?;
-        (!self.0.is_complete && node != self.0.node).then_some(node)
+    pub fn better_primary(self) -> Option<DriveId> {
+        let (drive, _) = self.authoritative_log()?;
+        (!self.0.is_complete && drive != self.0.drive).then_some(drive)
     }
 
     /// Returns the replicas whose replies peering needs beyond an ordinary quorum, because some
     /// replicas in that quorum discarded a WAL tail and may lack committed records.
     #[must_use]
-    pub fn awaited_replicas(self) -> Vec<NodeId> {
+    pub fn awaited_replicas(self) -> Vec<DriveId> {
         match self.quorum() {
             PeeringQuorum::Unconfirmed(awaited) => awaited,
             PeeringQuorum::TooFew | PeeringQuorum::Reached => Vec::new(),
@@ -56,10 +56,10 @@ impl<'a> FenceResponses<'a> {
     }
 
     /// Returns the other replicas of the last acting set that have not replied.
-    pub fn missing(self) -> impl Iterator<Item = NodeId> {
+    pub fn missing(self) -> impl Iterator<Item = DriveId> {
         let state = self.0;
-        let is_missing = move |node: &NodeId| {
-            *node != state.node && state.responses.iter().all(|response| response.node != *node)
+        let is_missing = move |drive: &DriveId| {
+            *drive != state.drive && state.responses.iter().all(|response| response.drive != *drive)
         };
         state.mapping.last_acting.iter().copied().filter(is_missing)
     }
@@ -77,19 +77,19 @@ impl<'a> FenceResponses<'a> {
     /// That log contains every committed record if it is at least as long as every log in the
     /// quorum, including those of incomplete replicas. This is the up-to-date check of a Raft
     /// election. The local log is a candidate even while it does not count towards the quorum.
-    pub(super) fn authoritative_log(self) -> Option<(NodeId, &'a EpochHistory)> {
+    pub(super) fn authoritative_log(self) -> Option<(DriveId, &'a EpochHistory)> {
         let state = self.0;
         if self.quorum() != PeeringQuorum::Reached {
             return None;
         }
-        let own = (state.node, &state.history, state.is_complete);
+        let own = (state.drive, &state.history, state.is_complete);
         let own = (state.is_complete || self.counts_local_replica()).then_some(own);
-        let logs = state.responses.iter().map(|other| (other.node, &other.history, other.is_complete));
+        let logs = state.responses.iter().map(|other| (other.drive, &other.history, other.is_complete));
         let logs = logs.chain(own);
         let longest = logs.clone().map(|(_, history, _)| history.last()).max()?;
         let complete = logs.filter(|(.., is_complete)| *is_complete);
-        let (node, history, _) = complete.max_by_key(|(_, history, _)| history.last())?;
-        (history.last() >= longest).then_some((node, history))
+        let (drive, history, _) = complete.max_by_key(|(_, history, _)| history.last())?;
+        (history.last() >= longest).then_some((drive, history))
     }
 
     /// Asserts that no committed record follows `kept`, before all that follow it are rolled back.
@@ -97,7 +97,7 @@ impl<'a> FenceResponses<'a> {
     pub(super) fn assert_keeps_committed(self, kept: PgSeq) {
         let state = self.0;
         let last_acting = &state.mapping.last_acting;
-        let replies = state.responses.len() + usize::from(last_acting.contains(&state.node));
+        let replies = state.responses.len() + usize::from(last_acting.contains(&state.drive));
         assert!(2 * replies >= last_acting.len(), "peering ends with {replies} replies of {last_acting:?}");
         for history in state.responses.iter().map(|response| &response.history).chain([&state.history]) {
             assert!(history.last() <= kept, "peering keeps {kept:#x}, but a log has {:#x}", history.last());
@@ -106,7 +106,7 @@ impl<'a> FenceResponses<'a> {
 
     /// Whether the local replica counts as having replied to its own `Fence`.
     fn counts_local_replica(self) -> bool {
-        self.0.mapping.last_acting.contains(&self.0.node) && self.0.is_fenced()
+        self.0.mapping.last_acting.contains(&self.0.drive) && self.0.is_fenced()
     }
 
     fn quorum(self) -> PeeringQuorum {
@@ -114,8 +114,8 @@ impl<'a> FenceResponses<'a> {
         if state.role != Role::Peering {
             return PeeringQuorum::TooFew;
         }
-        let own = self.counts_local_replica().then_some((state.node, state.is_confirmed()));
-        let replies = state.responses.iter().map(|other| (other.node, other.is_confirmed)).chain(own);
+        let own = self.counts_local_replica().then_some((state.drive, state.is_confirmed()));
+        let replies = state.responses.iter().map(|other| (other.drive, other.is_confirmed)).chain(own);
         let needed = quorum::peering(state.mapping.last_acting.len());
         if replies.clone().count() < needed {
             return PeeringQuorum::TooFew;
@@ -123,13 +123,13 @@ impl<'a> FenceResponses<'a> {
         if replies.clone().filter(|(_, is_confirmed)| *is_confirmed).count() >= needed {
             return PeeringQuorum::Reached;
         }
-        let abstains = |id: &NodeId| {
-            state.abstaining.contains(id) || *id == state.node && DamagedLog::of(state).is_some()
+        let abstains = |id: &DriveId| {
+            state.abstaining.contains(id) || *id == state.drive && DamagedLog::of(state).is_some()
         };
-        let is_awaited = |id: &NodeId| {
-            !state.lost.contains(id) && !abstains(id) && replies.clone().all(|(node, _)| node != *id)
+        let is_awaited = |id: &DriveId| {
+            !state.lost.contains(id) && !abstains(id) && replies.clone().all(|(drive, _)| drive != *id)
         };
-        let awaited: Vec<NodeId> = state.mapping.last_acting.iter().copied().filter(is_awaited).collect();
+        let awaited: Vec<DriveId> = state.mapping.last_acting.iter().copied().filter(is_awaited).collect();
         if awaited.is_empty() { PeeringQuorum::Reached } else { PeeringQuorum::Unconfirmed(awaited) }
     }
 }

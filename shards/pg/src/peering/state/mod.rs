@@ -9,7 +9,7 @@ use stria_placement::quorum;
 use self::fence_responses::FenceResponse;
 pub use self::{damage::DamagedLog, fence_responses::FenceResponses, progress::ReplicaProgress};
 use super::{
-    Epoch, EpochHistory, Flushed, NodeId, PeeringMessage, PgMapping, PgSeq, WalWrite, epoch_of, seq_of,
+    DriveId, Epoch, EpochHistory, Flushed, PeeringMessage, PgMapping, PgSeq, WalWrite, epoch_of, seq_of,
 };
 
 /// The part that a node plays in the current epoch of a PG.
@@ -60,7 +60,7 @@ enum WalTail {
 /// Methods that return [`WalWrite`]s leave it to the caller to perform them, in order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PeeringState {
-    node: NodeId,
+    drive: DriveId,
     incarnation: u64,
     /// The newest mapping that this node has seen.
     mapping: PgMapping,
@@ -88,22 +88,22 @@ pub struct PeeringState {
     /// While peering: the replies to our `Fence`, ordered by node.
     responses: Vec<FenceResponse>,
     /// While peering: the replicas that are no longer awaited, because they stay down.
-    lost: Vec<NodeId>,
+    lost: Vec<DriveId>,
     /// While peering: the replicas that have replied that their logs are damaged, in order.
-    abstaining: Vec<NodeId>,
+    abstaining: Vec<DriveId>,
     /// On the primary: the last durable record that each replica has acknowledged in this epoch.
-    matched: Vec<(NodeId, PgSeq)>,
+    matched: Vec<(DriveId, PgSeq)>,
     /// On the primary: the replicas from which it holds an unexpired lease.
-    leases: Vec<NodeId>,
+    leases: Vec<DriveId>,
 }
 
 impl PeeringState {
     /// Creates the state after a restart from the promise and the log that crash recovery found.
     /// `incarnation` must be higher than at any earlier start.
     #[must_use]
-    pub fn start(node: NodeId, incarnation: u64, promised: Epoch, history: EpochHistory) -> Self {
+    pub fn start(drive: DriveId, incarnation: u64, promised: Epoch, history: EpochHistory) -> Self {
         Self {
-            node,
+            drive,
             incarnation,
             mapping: PgMapping::default(),
             role: Role::Replica,
@@ -131,7 +131,7 @@ impl PeeringState {
     #[must_use]
     pub fn restarted(&self, history: EpochHistory) -> Self {
         let tail = if let WalTail::ConfirmedAt(_) = self.tail { WalTail::Unconfirmed } else { self.tail };
-        Self { is_complete: self.is_complete, tail, ..Self::start(self.node, self.incarnation, 0, history) }
+        Self { is_complete: self.is_complete, tail, ..Self::start(self.drive, self.incarnation, 0, history) }
     }
 
     /// Returns the newest mapping that this node has seen.
@@ -213,7 +213,7 @@ impl PeeringState {
         self.matched.clear();
         self.leases.clear();
         self.check_wal_tail_recovered();
-        let is_primary = self.mapping.primary == self.node && self.mapping.incarnation == self.incarnation;
+        let is_primary = self.mapping.primary == self.drive && self.mapping.incarnation == self.incarnation;
         if !is_primary || self.promised >= epoch {
             return Vec::new();
         }
@@ -225,7 +225,7 @@ impl PeeringState {
     /// because senders retransmit. A returned [`WalWrite::Records`] refers to the records that came
     /// with the message.
     #[must_use]
-    pub fn on_message(&mut self, from: NodeId, message: &PeeringMessage) -> Vec<WalWrite> {
+    pub fn on_message(&mut self, from: DriveId, message: &PeeringMessage) -> Vec<WalWrite> {
         let epoch = self.mapping.epoch;
         if message.epoch() != epoch {
             return Vec::new();
@@ -256,10 +256,10 @@ impl PeeringState {
                 self.previous_primary_stopped |= last_active_epoch + 1 == epoch;
                 if self.role == Role::Peering && self.mapping.last_acting.contains(&from) {
                     // A newer reply replaces the old one: the replica may have finished a backfill.
-                    self.responses.retain(|response| response.node != from);
+                    self.responses.retain(|response| response.drive != from);
                     let (history, is_complete, is_confirmed) = (history.clone(), *is_complete, *is_confirmed);
-                    self.responses.push(FenceResponse { node: from, history, is_complete, is_confirmed });
-                    self.responses.sort_unstable_by_key(|response| response.node);
+                    self.responses.push(FenceResponse { drive: from, history, is_complete, is_confirmed });
+                    self.responses.sort_unstable_by_key(|response| response.drive);
                 }
                 self.advance()
             }
@@ -270,7 +270,7 @@ impl PeeringState {
                 self.advance()
             }
             PeeringMessage::Appended { flushed, .. } => {
-                self.matched.retain(|(node, _)| *node != from);
+                self.matched.retain(|(drive, _)| *drive != from);
                 self.matched.push((from, *flushed));
                 self.matched.sort_unstable();
                 self.advance()
@@ -281,13 +281,13 @@ impl PeeringState {
 
     /// Returns the message that the current state requires this node to send to `to`, if any.
     #[must_use]
-    pub fn message_for(&self, to: NodeId) -> Option<PeeringMessage> {
+    pub fn message_for(&self, to: DriveId) -> Option<PeeringMessage> {
         let epoch = self.mapping.epoch;
         match self.role {
-            _ if to == self.node => None,
+            _ if to == self.drive => None,
             Role::Peering => {
                 let is_awaited = self.mapping.last_acting.contains(&to)
-                    && self.responses.iter().all(|response| response.node != to);
+                    && self.responses.iter().all(|response| response.drive != to);
                 let previous_primary_stopped = self.previous_primary_stopped;
                 is_awaited.then_some(PeeringMessage::Fence { epoch, previous_primary_stopped })
             }
@@ -314,9 +314,9 @@ impl PeeringState {
 
     /// Whether this node is the primary and sends its records to `to`.
     #[must_use]
-    pub fn replicates_to(&self, to: NodeId) -> bool {
+    pub fn replicates_to(&self, to: DriveId) -> bool {
         let PgMapping { acting, learners, .. } = &self.mapping;
-        self.role.is_replicating() && to != self.node && (acting.contains(&to) || learners.contains(&to))
+        self.role.is_replicating() && to != self.drive && (acting.contains(&to) || learners.contains(&to))
     }
 
     /// Records that a write has become durable. Flushes must be reported in the order of the
@@ -360,17 +360,17 @@ impl PeeringState {
 
     /// Discards the `Fenced` reply of a replica that failed before its log could be fetched.
     #[must_use]
-    pub fn discard_fence_response(&mut self, node: NodeId) -> Vec<WalWrite> {
+    pub fn discard_fence_response(&mut self, drive: DriveId) -> Vec<WalWrite> {
         if self.role != Role::Peering {
             return Vec::new();
         }
-        self.responses.retain(|response| response.node != node);
+        self.responses.retain(|response| response.drive != drive);
         self.advance()
     }
 
     /// Stops waiting for replicas that stay down. Peering still needs an ordinary quorum.
     #[must_use]
-    pub fn declare_replicas_lost(&mut self, lost: Vec<NodeId>) -> Vec<WalWrite> {
+    pub fn declare_replicas_lost(&mut self, lost: Vec<DriveId>) -> Vec<WalWrite> {
         self.lost = lost;
         self.advance()
     }
@@ -386,7 +386,7 @@ impl PeeringState {
     /// Whether this replica has replied to the `Fence` of `primary` and has not yet stored a record
     /// of the new epoch. The replica's log does not change while it waits for that record.
     #[must_use]
-    pub fn is_fenced_by(&self, primary: NodeId) -> bool {
+    pub fn is_fenced_by(&self, primary: DriveId) -> bool {
         let epoch = self.mapping.epoch;
         let has_promised =
             self.role == Role::Replica && self.mapping.primary == primary && self.promised == epoch;
@@ -428,13 +428,13 @@ impl PeeringState {
     #[must_use]
     pub fn has_lease(&self) -> bool {
         let acting = &self.mapping.acting;
-        let leases = self.leases.iter().filter(|node| acting.contains(node)).count();
+        let leases = self.leases.iter().filter(|drive| acting.contains(drive)).count();
         self.role == Role::Active && leases + 1 >= quorum::write(acting.len())
     }
 
     /// Grants a lease to `to` if it is the primary of `epoch` and that epoch is current. Returns
     /// whether the lease was granted.
-    pub fn grant_lease(&mut self, to: NodeId, epoch: Epoch) -> bool {
+    pub fn grant_lease(&mut self, to: DriveId, epoch: Epoch) -> bool {
         if DamagedLog::of(self).is_some() {
             return false;
         }
@@ -451,7 +451,7 @@ impl PeeringState {
     }
 
     /// On the primary: records a lease that `from` granted for `epoch`.
-    pub fn on_lease_granted(&mut self, from: NodeId, epoch: Epoch) {
+    pub fn on_lease_granted(&mut self, from: DriveId, epoch: Epoch) {
         if self.mapping.epoch == epoch && !self.leases.contains(&from) {
             self.leases.push(from);
             self.leases.sort_unstable();
@@ -459,8 +459,8 @@ impl PeeringState {
     }
 
     /// On the primary: records that the lease granted by `from` has expired.
-    pub fn on_lease_expired(&mut self, from: NodeId) {
-        self.leases.retain(|node| *node != from);
+    pub fn on_lease_expired(&mut self, from: DriveId) {
+        self.leases.retain(|drive| *drive != from);
     }
 
     /// Records that crash recovery discarded a corrupt WAL tail, so this replica may lack records
@@ -481,7 +481,7 @@ impl PeeringState {
     /// [`Self::log_end`], the record up to which it has to catch up.
     #[must_use]
     pub fn needs_catch_up_target(&self) -> bool {
-        self.tail == WalTail::Unconfirmed && self.role == Role::Replica && self.mapping.primary != self.node
+        self.tail == WalTail::Unconfirmed && self.role == Role::Replica && self.mapping.primary != self.drive
     }
 
     /// Returns the last record of the log if this node is a primary that has finished peering.
@@ -513,7 +513,7 @@ impl PeeringState {
             WalTail::ConfirmedAt(log_end) => self.is_complete && self.flushed >= log_end,
         };
         let PgMapping { epoch, acting, last_acting, .. } = &self.mapping;
-        let is_voter = acting.contains(&self.node) || last_acting.contains(&self.node);
+        let is_voter = acting.contains(&self.drive) || last_acting.contains(&self.drive);
         if has_caught_up || *epoch >= self.promised.max(1) && !is_voter {
             self.tail = WalTail::Confirmed;
         }

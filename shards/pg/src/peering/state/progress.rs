@@ -2,7 +2,7 @@
 
 use stria_placement::quorum;
 
-use super::{NodeId, PeeringState, PgMapping, PgSeq, Role, epoch_of, seq_of};
+use super::{DriveId, PeeringState, PgMapping, PgSeq, Role, epoch_of, seq_of};
 
 /// Number of records by which a replica may trail the primary and still count as caught up.
 const CAUGHT_UP_LAG_MAX: u64 = 256;
@@ -15,56 +15,56 @@ impl ReplicaProgress<'_> {
     /// Returns the last record known to be durable on `node`, like Raft's `matchIndex`. It is 0
     /// until the node has sent an acknowledgement in this epoch.
     #[must_use]
-    pub fn matched(self, node: NodeId) -> PgSeq {
-        if node == self.0.node {
+    pub fn matched(self, drive: DriveId) -> PgSeq {
+        if drive == self.0.drive {
             return self.0.flushed;
         }
-        self.0.matched.iter().find(|(of, _)| *of == node).map_or(0, |(_, seq)| *seq)
+        self.0.matched.iter().find(|(of, _)| *of == drive).map_or(0, |(_, seq)| *seq)
     }
 
     /// Whether `node` has acknowledged a record of the current epoch.
     #[must_use]
-    pub fn is_following(self, node: NodeId) -> bool {
-        epoch_of(self.matched(node)) == self.0.mapping.epoch
+    pub fn is_following(self, drive: DriveId) -> bool {
+        epoch_of(self.matched(drive)) == self.0.mapping.epoch
     }
 
     /// Whether `node` has acknowledged a record of this epoch and is at most `CAUGHT_UP_LAG_MAX`
     /// records behind the primary.
     #[must_use]
-    pub fn is_caught_up(self, node: NodeId) -> bool {
-        let lag = self.0.history.last().saturating_sub(self.matched(node));
-        self.is_following(node) && lag <= CAUGHT_UP_LAG_MAX
+    pub fn is_caught_up(self, drive: DriveId) -> bool {
+        let lag = self.0.history.last().saturating_sub(self.matched(drive));
+        self.is_following(drive) && lag <= CAUGHT_UP_LAG_MAX
     }
 
     /// Returns the caught-up nodes among the learners and the node that is to become primary (the
     /// transfer target).
     #[must_use]
-    pub fn promotable_nodes(self) -> Vec<NodeId> {
+    pub fn promotable_drives(self) -> Vec<DriveId> {
         if self.0.role != Role::Active {
             return Vec::new();
         }
         let PgMapping { learners, transfer_target, .. } = &self.0.mapping;
-        learners.iter().chain(transfer_target).copied().filter(|node| self.is_caught_up(*node)).collect()
+        learners.iter().chain(transfer_target).copied().filter(|drive| self.is_caught_up(*drive)).collect()
     }
 
     /// Returns how many records of this epoch `node` has not acknowledged.
     #[must_use]
-    pub fn lag(self, node: NodeId) -> u64 {
-        self.0.history.last().saturating_sub(self.matched(node).max(seq_of(self.0.mapping.epoch, 0)))
+    pub fn lag(self, drive: DriveId) -> u64 {
+        self.0.history.last().saturating_sub(self.matched(drive).max(seq_of(self.0.mapping.epoch, 0)))
     }
 
     /// Returns how many records of this epoch the slowest replica of the acting set lacks. It is 0
     /// unless this node is the active primary.
     #[must_use]
     pub fn max_lag(self) -> u64 {
-        let lags = self.0.mapping.acting.iter().map(|node| self.lag(*node));
+        let lags = self.0.mapping.acting.iter().map(|drive| self.lag(*drive));
         lags.max().filter(|_| self.0.role == Role::Active).unwrap_or(0)
     }
 
     /// Returns the last record that is durable on a write quorum of the acting set.
     pub(super) fn quorum_seq(self) -> PgSeq {
         let acting = &self.0.mapping.acting;
-        let mut matched: Vec<PgSeq> = acting.iter().map(|node| self.matched(*node)).collect();
+        let mut matched: Vec<PgSeq> = acting.iter().map(|drive| self.matched(*drive)).collect();
         matched.sort_unstable_by(|a, b| b.cmp(a));
         matched[quorum::write(acting.len()) - 1]
     }
@@ -73,7 +73,7 @@ impl ReplicaProgress<'_> {
     /// set, so a majority of that set must have the record.
     pub(super) fn assert_may_commit(self, seq: PgSeq) {
         let last_acting = &self.0.mapping.last_acting;
-        let copies = last_acting.iter().filter(|node| self.matched(**node) >= seq).count();
+        let copies = last_acting.iter().filter(|drive| self.matched(**drive) >= seq).count();
         assert!(2 * copies > last_acting.len(), "{seq:#x} commits with {copies} copies on {last_acting:?}");
     }
 

@@ -109,7 +109,7 @@ impl<E: Env> CallExecutor<E> {
                 let replica = shard.replica(*pg);
                 let acting = &replica.mapping().acting;
                 acting.len() >= min_replicas(&shard.map())
-                    && acting.iter().all(|node| replica.peering.progress().matched(*node) >= target)
+                    && acting.iter().all(|drive| replica.peering.progress().matched(*drive) >= target)
             };
             self.await_acknowledgements(|| !shard.is_current(*pg, epoch) || has_all()).await?;
             if !shard.is_current(*pg, epoch) {
@@ -140,10 +140,10 @@ impl<E: Env> CallExecutor<E> {
         let replica = shard.find_replica(pg)?;
         let is_readable = || {
             let (replica, map) = (replica.borrow(), shard.map());
-            map.mapping(pg).is_some_and(|mapping| mapping.last_acting.contains(&shard.node()))
+            map.mapping(pg).is_some_and(|mapping| mapping.last_acting.contains(&shard.drive()))
                 && replica.peering.is_complete()
                 && !shard.needs_repair(pg)
-                && (may_be_stale || map.sync.is_in_sync(shard.node()) && replica.peering.is_confirmed())
+                && (may_be_stale || map.sync.is_in_sync(shard.drive()) && replica.peering.is_confirmed())
         };
         if !call.is_client_read() || !is_readable() {
             return Err(PgError::Incomplete);

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, io, path::Path};
 
 use serde_json::json;
 use stria_bench::Random;
-use stria_harness::{cluster::NodeAddress, webhook::Webhook};
+use stria_harness::{cluster::HostAddress, webhook::Webhook};
 
 use super::{
     api::{Api, Version, ensure_identical},
@@ -21,12 +21,12 @@ use crate::{
 };
 
 pub fn run(options: &Options, home: &Path) -> io::Result<String> {
-    let mut nodes = new_cluster(options, home, NodeAddress::on_loopback(3)?)?;
-    nodes.form()?;
+    let mut hosts = new_cluster(options, home, HostAddress::on_loopback(3)?)?;
+    hosts.form()?;
     let webhook = Webhook::start();
     let second = standalone(options, home, "destination")?;
     let _second_server = start(&second)?;
-    let (mut source, mut destination) = (Api::new(nodes.endpoints()[0]), Api::new(second.listen));
+    let (mut source, mut destination) = (Api::new(hosts.endpoints()[0]), Api::new(second.listen));
     source.create_versioned_bucket(BUCKET)?;
     destination.create_versioned_bucket(BUCKET)?;
     destination.admit_replicas(BUCKET)?;
@@ -34,12 +34,12 @@ pub fn run(options: &Options, home: &Path) -> io::Result<String> {
     let url = format!("s3+http://{}", second.listen);
     source.replicate(BUCKET, &json!({"url": url, "user": ACCESS_KEY, "secret": SECRET_KEY}))?;
 
-    let writers = Vec::from_iter((0..8).map(|id| Writer::new(&nodes.endpoints(), BUCKET, id)));
+    let writers = Vec::from_iter((0..8).map(|id| Writer::new(&hosts.endpoints(), BUCKET, id)));
     let (mut random, mut kills) = (Random::new(options.seed), 0);
     let writes = under_load(&writers, options.seed, || {
         while kills < options.kills {
             pause(3);
-            let outage = outages::kill(&mut nodes, &mut random)?;
+            let outage = outages::kill(&mut hosts, &mut random)?;
             kills += outage.count;
             println!("kill {kills:<5} {}", outage.what);
         }
@@ -65,8 +65,8 @@ pub fn run(options: &Options, home: &Path) -> io::Result<String> {
             })?;
         }
     }
-    nodes.stop()?;
-    ensure(nodes.errors().is_empty(), || format!("errors were logged: {:?}", nodes.errors()))?;
+    hosts.stop()?;
+    ensure(hosts.errors().is_empty(), || format!("errors were logged: {:?}", hosts.errors()))?;
     Ok(format!(
         "{kills} kills, {} writes acknowledged, {} versions notified in order and replicated, {duplicates} redeliveries",
         writes.len(),

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use stria_api::drives::DriveState;
+use stria_api::drives::DriveCondition;
 use stria_bench::Random;
 
 use crate::{
@@ -119,7 +119,7 @@ pub(super) fn one_drive_is_rolled_back(rig: &mut Rig) -> io::Result<String> {
     rig.server.take().map_or(Ok(()), Server::kill)?;
     rig.drives[0].restore_snapshot()?;
     rig.start()?;
-    rig.subject.wait_for_drive(0, DriveState::Up)?;
+    rig.subject.wait_for_drive(0, DriveCondition::Up)?;
     rig.subject.wait_for_redundancy()?;
     for finding in ["it is older than the cluster has recorded", "the WAL has lost writes that were flushed"]
     {

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_api::{drives::DriveState, operations::FailuresTolerated};
+use stria_api::{drives::DriveCondition, operations::FailuresTolerated};
 use stria_bench::Random;
 use stria_harness::Topology;
 
@@ -88,7 +88,7 @@ pub(super) fn power_cut(rig: &mut Rig) -> io::Result<String> {
     ensure(lost == 0, || format!("{lost} objects are lost without the first drive"))?;
     let (served, torn) = (begun.elapsed(), rig.log().matches("a corrupt WAL tail was discarded").count());
     rig.drives[0].mount()?;
-    rig.subject.wait_for_drive(0, DriveState::Up)?;
+    rig.subject.wait_for_drive(0, DriveCondition::Up)?;
     rig.subject.wait_for_redundancy()?;
     Ok(format!("{torn} torn WALs; all keys were served {served:.1?} after the start"))
 }
@@ -123,11 +123,11 @@ pub(super) fn drives_die_beside_a_slow_one(rig: &mut Rig) -> io::Result<String> 
 
 /// Runs the disaster recovery, with the server stopped if Raft has lost its quorum.
 fn give_up_first_drives(rig: &mut Rig, count: usize) -> io::Result<()> {
-    let nodes = &rig.subject.nodes[..count];
-    let lost = Vec::from_iter(nodes.iter().map(u16::to_string)).join(",");
+    let drives = &rig.subject.ids[..count];
+    let lost = Vec::from_iter(drives.iter().map(u16::to_string)).join(",");
     let (setup, words) = (&rig.subject.setup, ["cluster", "recover", "--lost", &lost, "--accept-loss"]);
     let voters = rig.subject.status("status", |status| !status.voters.is_empty())?.voters;
-    if 2 * voters.iter().filter(|voter| nodes.contains(voter)).count() < voters.len() {
+    if 2 * voters.iter().filter(|voter| drives.contains(voter)).count() < voters.len() {
         return wait_for("recovery", || setup.run(&words).ok()).map(drop);
     }
     rig.server = None;

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_api::{cluster::ClusterStatus, drives::DriveState};
+use stria_api::{cluster::ClusterStatus, drives::DriveCondition};
 use stria_base::{KIB, MIB};
 use stria_bench::Random;
 
@@ -71,7 +71,7 @@ fn delete(rig: &Rig, keys: &[String]) -> io::Result<()> {
 
 /// Another program takes all free space of the first drive, while clients write.
 pub(super) fn one_drive_fills(rig: &mut Rig) -> io::Result<String> {
-    let is_bypassed = |status: &ClusterStatus| status.count_nodes(|it| it.is_bypassed) == 1;
+    let is_bypassed = |status: &ClusterStatus| status.count_drives(|it| it.is_bypassed) == 1;
     let (filled, served) = rig.workload.during(rig.subject.setup.listen, || {
         rig.workload.wait_for_writes()?;
         rig.drives[0].inject(DriveFault::Fill)?;
@@ -119,7 +119,7 @@ pub(super) fn full_store_loses_a_drive(rig: &mut Rig) -> io::Result<String> {
     rig.drives[0].inject(DriveFault::Remove)?;
     // A store that accepts no writes may not have noticed yet.
     delete(rig, &first)?;
-    rig.subject.wait_for_drive(0, DriveState::Failed)?;
+    rig.subject.wait_for_drive(0, DriveCondition::Failed)?;
     let remaining = (rig.drives.len() - 1) as f64 / rig.drives.len() as f64;
     let capacity = first.len() as f64 * remaining;
     let (begun, wanted) = (Instant::now(), 0.9 * capacity);

@@ -12,7 +12,7 @@ use std::{io, net::SocketAddr, thread, time::Duration};
 use serde::de::DeserializeOwned;
 use stria_api::{
     cluster::ClusterStatus,
-    drives::{DriveState, DriveStatus},
+    drives::{DriveCondition, LocalDriveStatus},
 };
 use stria_bench::Random;
 
@@ -85,18 +85,18 @@ impl AdminPort {
     fn wait_for_drives(
         self,
         what: &str,
-        condition: impl Fn(&[DriveStatus]) -> bool,
-    ) -> io::Result<Vec<DriveStatus>> {
+        condition: impl Fn(&[LocalDriveStatus]) -> bool,
+    ) -> io::Result<Vec<LocalDriveStatus>> {
         self.wait_for("/drives", what, |drives: &Vec<_>| condition(drives))
     }
 
     /// Waits until all drives are up and have all their replicas and fragments.
-    fn wait_for_redundancy(self) -> io::Result<Vec<DriveStatus>> {
+    fn wait_for_redundancy(self) -> io::Result<Vec<LocalDriveStatus>> {
         let drives = self.wait_for_drives("all drives", |drives| {
-            drives.iter().all(|drive| drive.state == DriveState::Up)
+            drives.iter().all(|drive| drive.state == DriveCondition::Up)
         })?;
         self.wait_for_cluster("full redundancy", |status| {
-            status.count_nodes(|node| node.is_up) == drives.len()
+            status.count_drives(|host| host.is_up) == drives.len()
                 && status.replicas_missing + status.erasure.degraded_bytes == 0
                 && status.pgs_misplaced + status.pgs_unavailable == 0
         })?;
@@ -138,7 +138,8 @@ impl<T: Testbed> Host<T> {
         let pid = pid.ok_or_else(|| io::Error::other("the drive has no metadata process"))?;
         under_load(&mut self.subject, Errors::Retryable, WARMUP, || {
             self.testbed.shell(&format!("kill -9 {pid}"))?;
-            let has_restarted = |drive: &DriveStatus| drive.state == DriveState::Up && drive.pid != Some(pid);
+            let has_restarted =
+                |drive: &LocalDriveStatus| drive.state == DriveCondition::Up && drive.pid != Some(pid);
             self.admin.wait_for_drives("the restart", |drives| has_restarted(&drives[drive])).map(drop)
         })?;
         self.verify(&format!("drive {drive} restarts alone"))
@@ -149,10 +150,11 @@ impl<T: Testbed> Host<T> {
         let before = self.admin.wait_for_redundancy()?;
         under_load(&mut self.subject, Errors::Retryable, WARMUP, || {
             self.testbed.inject(drive, fault)?;
-            self.admin
-                .wait_for_drives("the drive to stop", |drives| drives[drive].state == DriveState::Failed)?;
+            self.admin.wait_for_drives("the drive to stop", |drives| {
+                drives[drive].state == DriveCondition::Failed
+            })?;
             self.admin.wait_for_cluster("the failover", |status| {
-                status.count_nodes(|node| node.is_up) < before.len() && status.pgs_unavailable == 0
+                status.count_drives(|host| host.is_up) < before.len() && status.pgs_unavailable == 0
             })
         })?;
         self.subject[0].verify_sizes()?;

@@ -9,39 +9,39 @@ use crate::cluster::repair_tests::{checkpoint, corrupt_frame, is_damaged};
 /// The lost frame deletes a fragment whose space a later fragment has reused, so two rows claim it.
 #[test]
 fn a_holder_with_a_damaged_log_gets_its_fragments_rebuilt() {
-    on_nodes(4, async |nodes| {
-        let holder = outsiders(&nodes)[0];
+    on_drives(4, async |cluster| {
+        let holder = outsiders(&cluster)[0];
         let held = async || {
-            let fragments = Census::take(&nodes).await.fragments.into_iter();
-            let mut own = fragments.filter(|(fragment, _)| fragment.node == holder);
+            let fragments = Census::take(&cluster).await.fragments.into_iter();
+            let mut own = fragments.filter(|(fragment, _)| fragment.drive == holder);
             match own.next().map(|(fragment, row)| (fragment.id, row.body)) {
                 Some((id, BodyRef::Extents(body))) => (id, body.extents[0].offset),
                 _ => panic!("every node has a fragment"),
             }
         };
-        put_coded(&nodes).await;
-        checkpoint(&nodes, holder).await;
+        put_coded(&cluster).await;
+        checkpoint(&cluster, holder).await;
         let (deleted, old_offset) = held().await;
-        delete(&primary(&nodes), KEY).await.expect("all are up");
-        wait_until_consistent(&nodes).await;
-        put(&primary(&nodes), KEY, 2, BYTES).await.expect("all are up");
+        delete(&primary(&cluster), KEY).await.expect("all are up");
+        wait_until_consistent(&cluster).await;
+        put(&primary(&cluster), KEY, 2, BYTES).await.expect("all are up");
         let (reusing, new_offset) = held().await;
         assert_eq!(old_offset, new_offset, "the space is reused");
-        sleep(&nodes, SECOND_NS).await;
+        sleep(&cluster, SECOND_NS).await;
 
-        nodes.kill(holder, false);
+        cluster.kill(holder, false);
         let local_pg = local_pg_of(deleted, PGS);
-        corrupt_frame(&nodes, holder, local_pg, usize::from(local_pg == local_pg_of(reusing, PGS))).await;
-        nodes.start(holder).await;
-        assert!(is_damaged(&nodes, holder));
-        sleep(&nodes, 20 * SECOND_NS).await;
-        wait_until_consistent(&nodes).await;
+        corrupt_frame(&cluster, holder, local_pg, usize::from(local_pg == local_pg_of(reusing, PGS))).await;
+        cluster.start(holder).await;
+        assert!(is_damaged(&cluster, holder));
+        sleep(&cluster, 20 * SECOND_NS).await;
+        wait_until_consistent(&cluster).await;
         assert_ne!(held().await.0, reusing, "a fragment in contested space is replaced");
 
-        nodes.kill(holder, true);
-        nodes.start(holder).await;
-        assert!(!is_damaged(&nodes, holder), "the repair is durable");
-        wait_until_consistent(&nodes).await;
-        assert_eq!(get(&router(&nodes, holder), KEY).await.expect("all are up"), 2);
+        cluster.kill(holder, true);
+        cluster.start(holder).await;
+        assert!(!is_damaged(&cluster, holder), "the repair is durable");
+        wait_until_consistent(&cluster).await;
+        assert_eq!(get(&router(&cluster, holder), KEY).await.expect("all are up"), 2);
     });
 }

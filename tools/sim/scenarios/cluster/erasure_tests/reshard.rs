@@ -47,7 +47,7 @@ async fn read(router: &Router<SimEnv>, locator: ObjectLocator) -> Result<Bytes, 
 
 /// Plays the control plane: gives all cores the current state, and starts their pending tasks. A
 /// node crashes shortly afterwards in each of the first `crashes` rounds.
-async fn run_to_end(nodes: &Rc<SimCluster>, sharding: &Rc<RefCell<Sharding>>, crashes: u64, cancels: bool) {
+async fn run_to_end(cluster: &Rc<SimCluster>, sharding: &Rc<RefCell<Sharding>>, crashes: u64, cancels: bool) {
     for round in 0..200 {
         if cancels && round == 1 {
             // It may be too late for that.
@@ -56,7 +56,7 @@ async fn run_to_end(nodes: &Rc<SimCluster>, sharding: &Rc<RefCell<Sharding>>, cr
         let mut states = BucketStates::default();
         states.set_sharding(BUCKET, sharding.borrow().clone());
         let (states, routers) =
-            (Arc::new(states), Vec::from_iter((1..nodes.count()).flat_map(|id| nodes.routers(id))));
+            (Arc::new(states), Vec::from_iter((1..cluster.count()).flat_map(|id| cluster.routers(id))));
         routers.iter().for_each(|router| drop(router.engine().set_bucket_states(&states)));
         if !sharding.borrow().is_changing() {
             return;
@@ -72,29 +72,29 @@ async fn run_to_end(nodes: &Rc<SimCluster>, sharding: &Rc<RefCell<Sharding>>, cr
             }
         }
         if round < crashes {
-            sleep(nodes, nodes.world.rng(|rng| rng.below(SECOND_NS / 50))).await;
-            let pg = ids::pg_in_bucket(BUCKET, nodes.world.rng(|rng| rng.below(3)) as u16, PGS);
-            let node = nodes.primary(pg);
-            nodes.kill(node, true);
-            nodes.start(node).await;
+            sleep(cluster, cluster.world.rng(|rng| rng.below(SECOND_NS / 50))).await;
+            let pg = ids::pg_in_bucket(BUCKET, cluster.world.rng(|rng| rng.below(3)) as u16, PGS);
+            let drive = cluster.primary(pg);
+            cluster.kill(drive, true);
+            cluster.start(drive).await;
         }
-        sleep(nodes, 3 * SECOND_NS).await;
+        sleep(cluster, 3 * SECOND_NS).await;
     }
-    panic!("the resharding does not end: {:?}{}", sharding.borrow(), nodes.describe());
+    panic!("the resharding does not end: {:?}{}", sharding.borrow(), cluster.describe());
 }
 
 #[test]
 fn resharding_survives_crashes_and_leaves_one_copy_of_each_object() {
     for seed in 1..=6 {
-        on_seed(seed, 4, async move |nodes| {
+        on_seed(seed, 4, async move |cluster| {
             for key in 0..OBJECTS {
-                write(&router(&nodes, 1), locate(key, OLD_PGS), key).await.expect("all are up");
+                write(&router(&cluster, 1), locate(key, OLD_PGS), key).await.expect("all are up");
             }
             let sharding = Rc::new(RefCell::new(Sharding { pgs: OLD_PGS, ..Sharding::default() }));
             sharding.borrow_mut().apply(ReshardChange::Begin(NEW_PGS), PGS).expect("possible");
-            run_to_end(&nodes, &sharding, seed - 1, seed.is_multiple_of(3)).await;
-            wait_until_repaired(&nodes).await;
-            let (pgs, router) = (sharding.borrow().pgs, router(&nodes, 2));
+            run_to_end(&cluster, &sharding, seed - 1, seed.is_multiple_of(3)).await;
+            wait_until_repaired(&cluster).await;
+            let (pgs, router) = (sharding.borrow().pgs, router(&cluster, 2));
             for key in 0..OBJECTS {
                 assert_eq!(
                     read(&router, locate(key, pgs)).await.expect("all are up"),
@@ -106,8 +106,8 @@ fn resharding_survives_crashes_and_leaves_one_copy_of_each_object() {
                     assert!(matches!(write(&router, outdated, key).await, Err(EngineError::Resharding)));
                 }
             }
-            audit(&nodes);
-            wait_until_consistent(&nodes).await;
+            audit(&cluster);
+            wait_until_consistent(&cluster).await;
             let usage = router.gateway().bucket_usage(vec![BUCKET]).await.expect("all are up");
             assert_eq!((usage[0].objects, usage[0].body_bytes), (OBJECTS, (0..OBJECTS).map(size).sum()));
         });

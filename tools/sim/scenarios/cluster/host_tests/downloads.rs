@@ -18,7 +18,7 @@ use stria_sim::cluster::clients::{content, locator, put, write_body};
 use super::*;
 
 /// Writes [`KEY`] as an object of one part, with the content of write 1.
-async fn put_multipart(gateway: &Gateway<SimEnv>) -> Result<(), EngineError> {
+async fn put_multipart(gateway: &PgClient<SimEnv>) -> Result<(), EngineError> {
     let created = CreateUpload { locator: locator(KEY), random: 1, meta: ObjectMeta::new(0, [0; 16]) };
     let upload = UploadLocator { id: gateway.call(PG, created).await?, locator: locator(KEY) };
     let body = write_body(gateway, &locator(KEY), 1, LARGE_BYTES).await?;
@@ -33,7 +33,7 @@ async fn put_multipart(gateway: &Gateway<SimEnv>) -> Result<(), EngineError> {
 }
 
 /// Returns a reader of the object that an earlier lookup has found, or of its only part.
-async fn source_of(gateway: &Gateway<SimEnv>, found: &Found) -> Result<BodySource<SimEnv>, EngineError> {
+async fn source_of(gateway: &PgClient<SimEnv>, found: &Found) -> Result<BodySource<SimEnv>, EngineError> {
     let (body, rows) = match &found.meta.parts {
         Some(parts) => {
             let part = gateway.call(PG, FindPart { locator: locator(KEY), id: parts.id, number: 1 }).await?;
@@ -48,22 +48,23 @@ async fn source_of(gateway: &Gateway<SimEnv>, found: &Found) -> Result<BodySourc
     })
 }
 
-async fn look_up(gateway: &Gateway<SimEnv>) -> (Found, PinGuard<SimEnv>) {
+async fn look_up(gateway: &PgClient<SimEnv>) -> (Found, PinGuard<SimEnv>) {
     let lookup = Lookup { locator: locator(KEY), version: VersionSelector::Current, body: true };
     let found = gateway.call(PG, lookup).await.expect("the object exists");
     let pin = PinGuard::for_lookup(gateway, PG, &found).expect("the object is large");
     (found, pin)
 }
 
-fn is_pinned_anywhere(nodes: &SimCluster, source: &BodySource<SimEnv>) -> bool {
-    (1..=nodes.count()).any(|node| nodes.serves(node) && nodes.node(node).store_of(PG).is_pinned(source.id()))
+fn is_pinned_anywhere(cluster: &SimCluster, source: &BodySource<SimEnv>) -> bool {
+    (1..=cluster.count())
+        .any(|drive| cluster.serves(drive) && cluster.drive(drive).store_of(PG).is_pinned(source.id()))
 }
 
 fn download_across_failover(is_overwritten_first: bool) {
     for (layout, is_multipart) in all_layouts().into_iter().flat_map(|it| [(it, false), (it, true)]) {
-        on_hosts(1, layout, async move |nodes| {
-            let primary = nodes.primary(PG);
-            let gateway = gateway(&nodes, primary);
+        on_hosts(1, layout, async move |cluster| {
+            let primary = cluster.primary(PG);
+            let gateway = gateway(&cluster, primary);
             let written = match is_multipart {
                 true => put_multipart(&gateway).await,
                 false => put(&gateway, KEY, 1, LARGE_BYTES).await,
@@ -73,18 +74,18 @@ fn download_across_failover(is_overwritten_first: bool) {
             for is_first_step in [true, false] {
                 match is_first_step == is_overwritten_first {
                     true => put(&gateway, KEY, 2, 100).await.expect("the PG has a quorum"),
-                    false => assert!(nodes.stop(primary).await),
+                    false => assert!(cluster.stop(primary).await),
                 }
                 // Longer than any pin lasts without a renewal.
-                sleep(&nodes, 400 * SECOND_NS).await;
+                sleep(&cluster, 400 * SECOND_NS).await;
             }
             let case = format!("{layout:?}, multipart: {is_multipart}");
             let source = source_of(&gateway, &found).await.expect(&case);
             assert!(source.read_range(0, LARGE_BYTES).await.expect(&case) == content(1, LARGE_BYTES));
             drop(pin);
-            nodes.start(primary).await;
-            sleep(&nodes, 400 * SECOND_NS).await;
-            assert!(!is_pinned_anywhere(&nodes, &source), "{case}");
+            cluster.start(primary).await;
+            sleep(&cluster, 400 * SECOND_NS).await;
+            assert!(!is_pinned_anywhere(&cluster, &source), "{case}");
             assert!(!is_multipart || source_of(&gateway, &found).await.is_err(), "the part stays: {case}");
         });
     }
@@ -107,10 +108,11 @@ fn a_download_survives_a_crash_of_the_primary_right_after_the_write() {
         let was_uncommitted = Rc::new(Cell::new(false));
         for seed in 1..=3 {
             let was_uncommitted = was_uncommitted.clone();
-            on_hosts(seed, replicated(3, 2), async move |nodes| {
-                let primary = nodes.primary(PG);
-                let replicas = Vec::from_iter(nodes.acting(PG).into_iter().filter(|node| *node != primary));
-                let gateway = gateway(&nodes, replicas[0]);
+            on_hosts(seed, replicated(3, 2), async move |cluster| {
+                let primary = cluster.primary(PG);
+                let replicas =
+                    Vec::from_iter(cluster.acting(PG).into_iter().filter(|drive| *drive != primary));
+                let gateway = gateway(&cluster, replicas[0]);
                 let written = match is_multipart {
                     true => put_multipart(&gateway).await,
                     false => put(&gateway, KEY, 1, LARGE_BYTES).await,
@@ -118,10 +120,10 @@ fn a_download_survives_a_crash_of_the_primary_right_after_the_write() {
                 written.expect("all nodes are up");
                 let (found, _pin) = look_up(&gateway).await;
                 let source = source_of(&gateway, &found).await.expect("all nodes are up");
-                nodes.kill(primary, true);
+                cluster.kill(primary, true);
                 let read = source.read_range(0, LARGE_BYTES).await.expect("the replicas have the body");
                 assert!(read == content(1, LARGE_BYTES));
-                let store = nodes.node(replicas[0]).store_of(PG).clone();
+                let store = cluster.drive(replicas[0]).store_of(PG).clone();
                 was_uncommitted.update(|was| was || store.published_seq(PG) < store.last_record(PG));
             });
         }
@@ -131,17 +133,17 @@ fn a_download_survives_a_crash_of_the_primary_right_after_the_write() {
 
 #[test]
 fn standby_pins_end_with_the_download() {
-    on_hosts(1, replicated(1, 4), async |nodes| {
-        let gateway = gateway(&nodes, 1);
+    on_hosts(1, replicated(1, 4), async |cluster| {
+        let gateway = gateway(&cluster, 1);
         put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
         let (found, pin) = look_up(&gateway).await;
         let source = source_of(&gateway, &found).await.expect("the body is large");
         put(&gateway, KEY, 2, 100).await.expect("all nodes are up");
-        sleep(&nodes, SECOND_NS).await;
-        let holders = (1..=4).filter(|node| nodes.node(*node).store_of(PG).is_pinned(source.id()));
+        sleep(&cluster, SECOND_NS).await;
+        let holders = (1..=4).filter(|drive| cluster.drive(*drive).store_of(PG).is_pinned(source.id()));
         assert_eq!(holders.count(), 3);
         drop(pin);
-        sleep(&nodes, SECOND_NS).await;
-        assert!(!is_pinned_anywhere(&nodes, &source));
+        sleep(&cluster, SECOND_NS).await;
+        assert!(!is_pinned_anywhere(&cluster, &source));
     });
 }

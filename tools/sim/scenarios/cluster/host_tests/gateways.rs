@@ -21,12 +21,12 @@ use stria_store::BodyRef;
 use super::*;
 
 /// Stores a large object with three replicas, so that none of several hosts has two of them.
-async fn put_three_replicas(nodes: &Rc<SimCluster>) {
-    nodes.change(&MapChange::SetPolicy(PolicyChange::Replicas(Some(3))));
-    sleep(nodes, 5 * SECOND_NS).await;
-    put(&gateway(nodes, 1), KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
-    assert!(nodes.wait_until_clean(10).await);
-    assert_eq!(nodes.acting(PG).len(), 3);
+async fn put_three_replicas(cluster: &Rc<SimCluster>) {
+    cluster.change(&MapChange::SetPolicy(PolicyChange::Replicas(Some(3))));
+    sleep(cluster, 5 * SECOND_NS).await;
+    put(&gateway(cluster, 1), KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
+    assert!(cluster.wait_until_clean(10).await);
+    assert_eq!(cluster.acting(PG).len(), 3);
 }
 
 #[test]
@@ -34,15 +34,15 @@ fn a_corrupt_replica_is_detected_avoided_and_repaired() {
     for (layout, is_primary) in
         [(replicated(1, 4), true), (replicated(3, 2), true), (replicated(3, 2), false)]
     {
-        on_hosts(1, layout, async move |nodes| {
-            put_three_replicas(&nodes).await;
+        on_hosts(1, layout, async move |cluster| {
+            put_three_replicas(&cluster).await;
             // A gateway prefers the copy on its own host.
-            let has_role = |node: &u16| (*node == nodes.primary(PG)) == is_primary;
-            let corrupt = nodes.acting(PG).into_iter().find(has_role).expect("there are three");
-            assert_eq!(rows::corrupt_bodies(&nodes, corrupt, PGS).await, 1);
-            assert_eq!(get(&gateway(&nodes, corrupt), KEY).await.expect("two copies are intact"), 1);
-            sleep(&nodes, 5 * SECOND_NS).await;
-            rows::compare(&nodes, PGS).await;
+            let has_role = |drive: &u16| (*drive == cluster.primary(PG)) == is_primary;
+            let corrupt = cluster.acting(PG).into_iter().find(has_role).expect("there are three");
+            assert_eq!(rows::corrupt_bodies(&cluster, corrupt, PGS).await, 1);
+            assert_eq!(get(&gateway(&cluster, corrupt), KEY).await.expect("two copies are intact"), 1);
+            sleep(&cluster, 5 * SECOND_NS).await;
+            rows::compare(&cluster, PGS).await;
         });
     }
 }
@@ -51,28 +51,28 @@ fn a_corrupt_replica_is_detected_avoided_and_repaired() {
 #[test]
 fn a_host_without_a_replica_reads_from_the_one_in_its_zone() {
     for layout in [replicated(4, 1), replicated(4, 2)] {
-        on_hosts(1, layout, async |nodes| {
-            put_three_replicas(&nodes).await;
-            let acting = nodes.acting(PG);
-            let is_apart = |node: &u16| !nodes.nodes_on_host(*node).contains(&nodes.primary(PG));
+        on_hosts(1, layout, async |cluster| {
+            put_three_replicas(&cluster).await;
+            let acting = cluster.acting(PG);
+            let is_apart = |id: &u16| !cluster.drives_on_host(*id).contains(&cluster.primary(PG));
             let near = acting.iter().copied().find(is_apart).expect("the replicas are spread");
-            let has_none = |node: &u16| !nodes.nodes_on_host(*node).any(|drive| acting.contains(&drive));
-            let reader = (1..=nodes.count()).find(has_none).expect("there are four hosts");
-            let mut map = ClusterMap::clone(&nodes.map.borrow());
-            for (id, node) in &mut map.nodes {
-                if [near, reader].into_iter().any(|host| nodes.nodes_on_host(host).contains(&id.0)) {
-                    node.zone = "near".into();
+            let has_none = |id: &u16| !cluster.drives_on_host(*id).any(|drive| acting.contains(&drive));
+            let reader = (1..=cluster.count()).find(has_none).expect("there are four hosts");
+            let mut map = ClusterMap::clone(&cluster.map.borrow());
+            for (id, id) in &mut map.drives {
+                if [near, reader].into_iter().any(|host| cluster.drives_on_host(host).contains(&id.0)) {
+                    id.zone = "near".into();
                 }
             }
-            nodes.map.replace(Arc::new(map));
+            cluster.map.replace(Arc::new(map));
             // The change delivers the new map, and keeps the replicas where they are.
-            nodes.change(&MapChange::PauseRebalance(true));
-            sleep(&nodes, 5 * SECOND_NS).await;
+            cluster.change(&MapChange::PauseRebalance(true));
+            sleep(&cluster, 5 * SECOND_NS).await;
 
-            assert_eq!(rows::corrupt_bodies(&nodes, near, PGS).await, 1);
-            assert_eq!(get(&gateway(&nodes, reader), KEY).await.expect("two copies are intact"), 1);
-            sleep(&nodes, 5 * SECOND_NS).await;
-            rows::compare(&nodes, PGS).await;
+            assert_eq!(rows::corrupt_bodies(&cluster, near, PGS).await, 1);
+            assert_eq!(get(&gateway(&cluster, reader), KEY).await.expect("two copies are intact"), 1);
+            sleep(&cluster, 5 * SECOND_NS).await;
+            rows::compare(&cluster, PGS).await;
         });
     }
 }
@@ -80,18 +80,19 @@ fn a_host_without_a_replica_reads_from_the_one_in_its_zone() {
 #[test]
 fn a_corrupt_fragment_is_detected_decoded_and_rebuilt() {
     for layout in [coded(1, 6), coded(3, 2)] {
-        on_hosts(1, layout, async |nodes| {
-            put(&gateway(&nodes, 1), KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
-            let mut census = Census::take(&nodes).await;
+        on_hosts(1, layout, async |cluster| {
+            put(&gateway(&cluster, 1), KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
+            let mut census = Census::take(&cluster).await;
             let set = census.layouts.pop_first().and_then(|(_, layout)| layout.current);
             let corrupt = set.expect("the body is coded").slots[1].expect("all nodes are up");
             let BodyRef::Extents(body) = &census.fragments[&corrupt].body else { panic!("it is in extents") };
-            let (disk, offset) = (nodes.disk(corrupt.node, body.extents[0].volume), body.extents[0].offset);
+            let (disk, offset) =
+                (cluster.disk(corrupt.drive, body.extents[0].volume), body.extents[0].offset);
             disk.poke(offset, &[!disk.peek(offset, 1)[0]]);
-            assert_eq!(get(&gateway(&nodes, 1), KEY).await.expect("five fragments are intact"), 1);
-            erasure::wait_until_repaired(&nodes).await;
-            erasure::wait_until_consistent(&nodes).await;
-            let fragments = Census::take(&nodes).await.fragments;
+            assert_eq!(get(&gateway(&cluster, 1), KEY).await.expect("five fragments are intact"), 1);
+            erasure::wait_until_repaired(&cluster).await;
+            erasure::wait_until_consistent(&cluster).await;
+            let fragments = Census::take(&cluster).await.fragments;
             assert!(!fragments.contains_key(&corrupt), "the fragment is replaced");
             assert_eq!(fragments.keys().filter(|it| census.fragments.contains_key(it)).count(), 5);
         });
@@ -101,10 +102,10 @@ fn a_corrupt_fragment_is_detected_decoded_and_rebuilt() {
 /// Each upload once took 1 MiB at first. The gaps that this left were too small for the next ones.
 #[test]
 fn concurrent_uploads_take_no_more_space_than_their_bodies() {
-    on_hosts(1, replicated(1, 3), async |nodes| {
+    on_hosts(1, replicated(1, 3), async |cluster| {
         let volume_bytes =
-            || nodes.node(1).stores.iter().map(|store| store.stats().volume_bytes).sum::<u64>();
-        let gateway = gateway(&nodes, 1);
+            || cluster.drive(1).stores.iter().map(|store| store.stats().volume_bytes).sum::<u64>();
+        let gateway = gateway(&cluster, 1);
         let upload = async |key| put(&gateway, key, 1, 40_000).await.expect("all nodes are up");
         join_all((0..KEYS).map(upload)).await;
         let before = volume_bytes();
@@ -115,20 +116,20 @@ fn concurrent_uploads_take_no_more_space_than_their_bodies() {
 
 /// Such a gateway may have missed metadata changes, and so authorize clients by stale policies.
 #[test]
-fn a_gateway_is_refused_once_all_nodes_of_its_process_are_down() {
-    on_hosts(1, replicated(3, 2), async |nodes| {
-        let key = (0..KEYS).find(|key| nodes.primary(pg_of(*key)) > 2).expect("all hosts have primaries");
-        for (node, is_served) in [(1, true), (2, false)] {
-            nodes.set_reachability(node, Reachability { receives_maps: false, sends_heartbeats: false });
-            sleep(&nodes, 10 * SECOND_NS).await;
-            assert_eq!(get(&gateway(&nodes, 1), key).await.is_ok(), is_served);
+fn a_gateway_is_refused_once_all_drives_of_its_process_are_down() {
+    on_hosts(1, replicated(3, 2), async |cluster| {
+        let key = (0..KEYS).find(|key| cluster.primary(pg_of(*key)) > 2).expect("all hosts have primaries");
+        for (drive, is_served) in [(1, true), (2, false)] {
+            cluster.set_reachability(drive, Reachability { receives_maps: false, sends_heartbeats: false });
+            sleep(&cluster, 10 * SECOND_NS).await;
+            assert_eq!(get(&gateway(&cluster, 1), key).await.is_ok(), is_served);
         }
-        assert!(get(&gateway(&nodes, 3), key).await.is_ok());
+        assert!(get(&gateway(&cluster, 3), key).await.is_ok());
     });
 }
 
 /// Reserves quota as the S3 gateway does. Returns `None` if the quota is exceeded.
-async fn reserve(gateway: &Gateway<SimEnv>, key: u64, bytes: u64) -> Option<(QuotaShard, ReservationId)> {
+async fn reserve(gateway: &PgClient<SimEnv>, key: u64, bytes: u64) -> Option<(QuotaShard, ReservationId)> {
     let shard = gateway.quota_shard(pg_of(key)).expect("a drive is up");
     for _ in 0..100 {
         let amount = Amount { bytes, objects: 0 };
@@ -147,20 +148,20 @@ async fn reserve(gateway: &Gateway<SimEnv>, key: u64, bytes: u64) -> Option<(Quo
     panic!("the quota is neither granted nor refused");
 }
 
-fn set_quota(nodes: &SimCluster, bytes: u64) {
+fn set_quota(cluster: &SimCluster, bytes: u64) {
     let (name, limit) = (Arc::<str>::from("bucket"), Amount { bytes, objects: u64::MAX });
     let quotas =
         Arc::new(Quotas { limits: [(name.clone(), limit)].into(), of_bucket: [(BUCKET, vec![name])].into() });
-    let routers = (1..=nodes.count()).flat_map(|node| nodes.routers(node));
+    let routers = (1..=cluster.count()).flat_map(|drive| cluster.routers(drive));
     routers.for_each(|router| router.engine().set_quotas(&quotas));
 }
 
 #[test]
 fn all_gateways_together_reserve_exactly_the_quota() {
     for layout in [replicated(1, 4), replicated(3, 2)] {
-        on_hosts(1, layout, async |nodes| {
-            set_quota(&nodes, 10_500);
-            let gateways = all_gateways(&nodes);
+        on_hosts(1, layout, async |cluster| {
+            set_quota(&cluster, 10_500);
+            let gateways = all_gateways(&cluster);
             let attempts = (0..18).zip(gateways.iter().cycle()).map(async |(key, gateway)| {
                 reserve(gateway, key, 1_000).await.map(|reserved| (gateway, reserved))
             });
@@ -176,17 +177,17 @@ fn all_gateways_together_reserve_exactly_the_quota() {
 
 #[test]
 fn a_reservation_ends_with_the_incarnation_that_made_it() {
-    on_hosts(1, replicated(1, 4), async |nodes| {
-        set_quota(&nodes, 1_000);
-        let gateway = gateway(&nodes, 1);
+    on_hosts(1, replicated(1, 4), async |cluster| {
+        set_quota(&cluster, 1_000);
+        let gateway = gateway(&cluster, 1);
         let (shard, reservation) = reserve(&gateway, KEY, 1_000).await.expect("the bucket is empty");
         assert!(gateway.has_reservations(shard));
-        for node in 1..=4 {
-            nodes.stop(node).await;
-            nodes.start(node).await;
-            assert!(nodes.wait_until_clean(60).await, "{}", nodes.describe());
+        for drive in 1..=4 {
+            cluster.stop(drive).await;
+            cluster.start(drive).await;
+            assert!(cluster.wait_until_clean(60).await, "{}", cluster.describe());
         }
-        set_quota(&nodes, 1_000);
+        set_quota(&cluster, 1_000);
         assert!(!gateway.has_reservations(shard));
         assert!(reserve(&gateway, KEY, 1_000).await.is_some());
         // The new incarnation may have given the same id to another reservation.

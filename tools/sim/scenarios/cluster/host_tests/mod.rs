@@ -10,7 +10,7 @@ mod transport;
 use std::rc::Rc;
 
 use stria_base::PgId;
-use stria_pg::Gateway;
+use stria_pg::PgClient;
 use stria_sim::{
     cluster::{
         HostLayout, SimCluster,
@@ -42,30 +42,30 @@ fn all_layouts() -> [ClusterLayout; 4] {
 
 /// Starts a cluster and runs a test on it.
 fn on_hosts(seed: u64, layout: ClusterLayout, test: impl AsyncFnOnce(Rc<SimCluster>) + 'static) {
-    on_cluster(multi_drive::nodes(seed, layout), test);
+    on_cluster(multi_drive::new_cluster(seed, layout), test);
 }
 
 /// Like [`on_hosts`], for a cluster whose options the caller has changed.
-fn on_cluster(nodes: Rc<SimCluster>, test: impl AsyncFnOnce(Rc<SimCluster>) + 'static) {
+fn on_cluster(cluster: Rc<SimCluster>, test: impl AsyncFnOnce(Rc<SimCluster>) + 'static) {
     // With this budget, chunks stay in their I/O buffers.
-    nodes.log_bytes_max.set(4 << 20);
-    let world = nodes.world.clone();
+    cluster.log_bytes_max.set(4 << 20);
+    let world = cluster.world.clone();
     let all = async move {
-        erasure::start(&nodes).await;
-        assert!(nodes.wait_until_clean(10).await, "{}", nodes.describe());
-        test(nodes).await;
+        erasure::start(&cluster).await;
+        assert!(cluster.wait_until_clean(10).await, "{}", cluster.describe());
+        test(cluster).await;
     };
     world.run(all).expect("it ends");
     world.kill_all();
 }
 
 /// Returns the gateway of the first core on the host of `node`.
-fn gateway(nodes: &SimCluster, node: u16) -> Gateway<SimEnv> {
-    nodes.gateways(node).remove(0)
+fn gateway(cluster: &SimCluster, drive: u16) -> PgClient<SimEnv> {
+    cluster.gateways(drive).remove(0)
 }
 
 /// Returns the gateways of all cores of all hosts.
-fn all_gateways(nodes: &SimCluster) -> Vec<Gateway<SimEnv>> {
-    let hosts = (1..=nodes.count()).filter(|node| nodes.nodes_on_host(*node).start() == node);
-    hosts.flat_map(|node| nodes.gateways(node)).collect()
+fn all_gateways(cluster: &SimCluster) -> Vec<PgClient<SimEnv>> {
+    let hosts = (1..=cluster.count()).filter(|drive| cluster.drives_on_host(*drive).start() == drive);
+    hosts.flat_map(|drive| cluster.gateways(drive)).collect()
 }

@@ -20,15 +20,15 @@ use super::*;
 const CHUNK_BYTES: u64 = 256 << 10;
 
 /// Returns the number of attachments that `work` sends between hosts.
-async fn attachments_of(nodes: &SimCluster, work: impl Future) -> u64 {
-    let before = nodes.network.attachment_count();
+async fn attachments_of(cluster: &SimCluster, work: impl Future) -> u64 {
+    let before = cluster.network.attachment_count();
     work.await;
-    sleep(nodes, SECOND_NS).await;
-    nodes.network.attachment_count() - before
+    sleep(cluster, SECOND_NS).await;
+    cluster.network.attachment_count() - before
 }
 
 /// Returns a reader of the large body of [`KEY`].
-async fn source_of_key(gateway: &Gateway<SimEnv>) -> BodySource<SimEnv> {
+async fn source_of_key(gateway: &PgClient<SimEnv>) -> BodySource<SimEnv> {
     let lookup = Lookup { locator: locator(KEY), version: VersionSelector::Current, body: true };
     match gateway.call(PG, lookup).await.expect("the key exists").body {
         FoundBody::Extents(body) => BodySource::new(gateway, body, PG, Vec::new),
@@ -39,20 +39,20 @@ async fn source_of_key(gateway: &Gateway<SimEnv>) -> BodySource<SimEnv> {
 
 /// The simulator runs requests that arrive together in any order. With a slow primary, a relay has
 /// begun before the request to pull its body arrives, as it has on a real core.
-fn slow_down_primary(nodes: &SimCluster) {
-    nodes.reports_flush_latency.set(false);
-    nodes.slow_down(nodes.primary(PG), 100);
+fn slow_down_primary(cluster: &SimCluster) {
+    cluster.reports_flush_latency.set(false);
+    cluster.slow_down(cluster.primary(PG), 100);
 }
 
 #[test]
 fn a_replicated_body_crosses_the_network_once_for_each_other_host() {
-    on_hosts(1, replicated(3, 1), async |nodes| {
-        slow_down_primary(&nodes);
-        for (node, chunks) in [(1, 1), (2, 1), (3, 1), (1, 12), (2, 12), (3, 12)] {
+    on_hosts(1, replicated(3, 1), async |cluster| {
+        slow_down_primary(&cluster);
+        for (drive, chunks) in [(1, 1), (2, 1), (3, 1), (1, 12), (2, 12), (3, 12)] {
             let write = async {
-                put(&gateway(&nodes, node), KEY, 1, chunks * CHUNK_BYTES).await.expect("all are up")
+                put(&gateway(&cluster, drive), KEY, 1, chunks * CHUNK_BYTES).await.expect("all are up")
             };
-            assert_eq!(attachments_of(&nodes, write).await, 2 * chunks, "through node {node}");
+            assert_eq!(attachments_of(&cluster, write).await, 2 * chunks, "through node {drive}");
         }
     });
 }
@@ -60,35 +60,35 @@ fn a_replicated_body_crosses_the_network_once_for_each_other_host() {
 /// The request to pull a body and its record both wait for the end of the relay to a slow replica.
 #[test]
 fn a_replica_does_not_pull_a_body_that_its_record_has_claimed() {
-    on_hosts(1, replicated(3, 1), async |nodes| {
-        slow_down_primary(&nodes);
-        let primary = nodes.primary(PG);
-        let slow = nodes.acting(PG).into_iter().find(|node| *node != primary).expect("three replicas");
+    on_hosts(1, replicated(3, 1), async |cluster| {
+        slow_down_primary(&cluster);
+        let primary = cluster.primary(PG);
+        let slow = cluster.acting(PG).into_iter().find(|drive| *drive != primary).expect("three replicas");
         for _ in 0..10 {
             let write = async {
-                nodes.set_hung(slow, true);
-                put(&gateway(&nodes, primary), KEY, 1, CHUNK_BYTES).await.expect("two replicas work");
-                sleep(&nodes, SECOND_NS / 20).await;
-                nodes.set_hung(slow, false);
+                cluster.set_hung(slow, true);
+                put(&gateway(&cluster, primary), KEY, 1, CHUNK_BYTES).await.expect("two replicas work");
+                sleep(&cluster, SECOND_NS / 20).await;
+                cluster.set_hung(slow, false);
             };
-            assert_eq!(attachments_of(&nodes, write).await, 2);
+            assert_eq!(attachments_of(&cluster, write).await, 2);
         }
     });
 }
 
 #[test]
 fn a_coded_read_asks_each_holder_once_even_if_a_drive_is_down() {
-    on_hosts(1, coded(3, 2), async |nodes| {
-        put(&gateway(&nodes, 1), KEY, 1, 1_100_001).await.expect("all nodes are up");
+    on_hosts(1, coded(3, 2), async |cluster| {
+        put(&gateway(&cluster, 1), KEY, 1, 1_100_001).await.expect("all nodes are up");
         for stopped in [None, Some(3), Some(4)] {
-            if let Some(node) = stopped {
-                nodes.stop(node).await;
-                sleep(&nodes, 2 * SECOND_NS).await;
+            if let Some(drive) = stopped {
+                cluster.stop(drive).await;
+                sleep(&cluster, 2 * SECOND_NS).await;
             }
             let read =
-                async { assert_eq!(get(&gateway(&nodes, 1), KEY).await.expect("two hosts are up"), 1) };
+                async { assert_eq!(get(&gateway(&cluster, 1), KEY).await.expect("two hosts are up"), 1) };
             // The cells of the last stripe differ in length, so decoding it may take another round.
-            let attachments = attachments_of(&nodes, read).await;
+            let attachments = attachments_of(&cluster, read).await;
             assert!((1..=6).contains(&attachments), "{attachments} attachments");
         }
     });
@@ -100,17 +100,17 @@ fn a_coded_read_asks_each_holder_once_even_if_a_drive_is_down() {
 fn a_coded_read_takes_no_more_buffers_than_it_announces() {
     const CELL_BYTES: u64 = 64 << 10;
     const BODY_BYTES: u64 = 4 * CELL_BYTES + 40_000;
-    let nodes = multi_drive::nodes(1, coded(1, 6));
-    nodes.erasure.update(|options| ErasureOptions { cell_log2: CELL_BYTES.ilog2() as u8, ..options });
-    on_cluster(nodes, async |nodes| {
-        let gateway = gateway(&nodes, 1);
+    let cluster = multi_drive::new_cluster(1, coded(1, 6));
+    cluster.erasure.update(|options| ErasureOptions { cell_log2: CELL_BYTES.ilog2() as u8, ..options });
+    on_cluster(cluster, async |cluster| {
+        let gateway = gateway(&cluster, 1);
         put(&gateway, KEY, 1, BODY_BYTES).await.expect("all nodes are up");
         let source = source_of_key(&gateway).await;
         for stopped in [None, Some(2), Some(3)] {
-            if let Some(node) = stopped {
-                nodes.stop(node).await;
+            if let Some(drive) = stopped {
+                cluster.stop(drive).await;
             }
-            sleep(&nodes, 2 * SECOND_NS).await;
+            sleep(&cluster, 2 * SECOND_NS).await;
             for start in (0..BODY_BYTES).step_by(CELL_BYTES as usize) {
                 let range = start..BODY_BYTES.min(start + CELL_BYTES);
                 let announced = source.buffer_bytes(range.clone(), |_| 1);
@@ -134,22 +134,23 @@ fn a_hung_drive_keeps_few_of_the_buffers_that_are_sent_to_it() {
     const REQUESTS: u64 = 80;
     for is_reading in [false, true] {
         // With this seed the index stays in memory, so lookups do not need the drive.
-        on_hosts(2, replicated(1, 3), async move |nodes| {
-            nodes.reports_flush_latency.set(false);
-            let gateway = gateway(&nodes, 1);
-            let key = (0..KEYS).find(|key| nodes.primary(pg_of(*key)) == 1).expect("each node has primaries");
+        on_hosts(2, replicated(1, 3), async move |cluster| {
+            cluster.reports_flush_latency.set(false);
+            let gateway = gateway(&cluster, 1);
+            let key =
+                (0..KEYS).find(|key| cluster.primary(pg_of(*key)) == 1).expect("each node has primaries");
             // The volume grows now, so that later writes get as far as the drive.
             put(&gateway, key, 1, REQUESTS * CHUNK_BYTES).await.expect("all nodes are up");
             put(&gateway, key, 1, CHUNK_BYTES).await.expect("all nodes are up");
-            sleep(&nodes, SECOND_NS).await;
+            sleep(&cluster, SECOND_NS).await;
             let before = SimBuf::in_use();
-            nodes.set_hung(1, true);
+            cluster.set_hung(1, true);
             let request = async |_| match is_reading {
                 true => assert_eq!(get(&gateway, key).await.expect("another replica serves"), 1),
                 false => assert!(put(&gateway, key, 2, CHUNK_BYTES).await.is_err()),
             };
             join_all((0..REQUESTS).map(request)).await;
-            sleep(&nodes, 40 * SECOND_NS).await;
+            sleep(&cluster, 40 * SECOND_NS).await;
             // The budget of 4 MiB holds 16 chunks.
             let kept = SimBuf::in_use() - before;
             assert!((16..32).contains(&kept), "{kept} buffers");
@@ -161,23 +162,24 @@ fn a_hung_drive_keeps_few_of_the_buffers_that_are_sent_to_it() {
 #[test]
 fn all_shards_of_a_hung_drive_together_keep_few_buffers_of_one_gateway() {
     // With this seed the index stays in memory, so lookups do not need the drive.
-    on_hosts(2, replicated(1, 3), async |nodes| {
-        nodes.reports_flush_latency.set(false);
-        let gateway = gateway(&nodes, 1);
-        let key_on = |node, shard| {
-            let is_there = |pg: PgId| nodes.primary(pg) == node && pg.owner(nodes.cores(node)).0 == shard;
+    on_hosts(2, replicated(1, 3), async |cluster| {
+        cluster.reports_flush_latency.set(false);
+        let gateway = gateway(&cluster, 1);
+        let key_on = |drive, shard| {
+            let is_there =
+                |pg: PgId| cluster.primary(pg) == drive && pg.owner(cluster.cores(drive)).0 == shard;
             (0..KEYS).find(|key| is_there(pg_of(*key)))
         };
-        let hung = (1..=3).find_map(|node| Some((node, [key_on(node, 0)?, key_on(node, 1)?])));
+        let hung = (1..=3).find_map(|drive| Some((drive, [key_on(drive, 0)?, key_on(drive, 1)?])));
         let (hung, keys) = hung.expect("some node has primaries on two shards");
         for key in keys {
             put(&gateway, key, 1, CHUNK_BYTES).await.expect("all nodes are up");
         }
-        sleep(&nodes, SECOND_NS).await;
-        nodes.set_hung(hung, true);
+        sleep(&cluster, SECOND_NS).await;
+        cluster.set_hung(hung, true);
         let read = async |key| assert_eq!(get(&gateway, key).await.expect("another replica serves"), 1);
         join_all(keys.repeat(20).into_iter().map(read)).await;
-        sleep(&nodes, 40 * SECOND_NS).await;
+        sleep(&cluster, 40 * SECOND_NS).await;
         // The budget of 4 MiB holds 16 chunks.
         let kept = gateway.env().buffers_in_use();
         assert!((1..=16).contains(&kept), "{kept} buffers");
@@ -188,8 +190,8 @@ fn all_shards_of_a_hung_drive_together_keep_few_buffers_of_one_gateway() {
 #[test]
 fn a_reader_learns_that_its_core_has_no_buffer() {
     for layout in [replicated(1, 4), coded(1, 6)] {
-        on_hosts(1, layout, async |nodes| {
-            let gateway = gateway(&nodes, 1);
+        on_hosts(1, layout, async |cluster| {
+            let gateway = gateway(&cluster, 1);
             put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
             let source = source_of_key(&gateway).await;
             gateway.env().refuse_buffers(1);
@@ -204,13 +206,13 @@ fn a_reader_learns_that_its_core_has_no_buffer() {
 #[test]
 fn a_background_reader_waits_for_a_buffer() {
     for layout in [replicated(1, 4), coded(1, 6)] {
-        on_hosts(1, layout, async |nodes| {
-            let gateway = gateway(&nodes, 1);
+        on_hosts(1, layout, async |cluster| {
+            let gateway = gateway(&cluster, 1);
             put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
             let source = source_of_key(&gateway).await;
             gateway.env().refuse_buffers(1);
             let read = gateway.env().run(async move { source.read_range(0, LARGE_BYTES).await });
-            sleep(&nodes, SECOND_NS / 10).await;
+            sleep(&cluster, SECOND_NS / 10).await;
             gateway.env().refuse_buffers(0);
             let body = read.await.expect("the task runs").expect("buffers are free again");
             assert_eq!(body.len() as u64, LARGE_BYTES);

@@ -14,19 +14,19 @@ use super::*;
 #[test]
 fn writes_are_readable_through_every_gateway() {
     for layout in all_layouts() {
-        on_hosts(1, layout, async move |nodes| {
-            let (gateways, sizes) = (all_gateways(&nodes), [0, 100, 32_768, LARGE_BYTES, 1_100_001]);
+        on_hosts(1, layout, async move |cluster| {
+            let (gateways, sizes) = (all_gateways(&cluster), [0, 100, 32_768, LARGE_BYTES, 1_100_001]);
             for (key, gateway) in (0..10).zip(gateways.iter().cycle()) {
                 put(gateway, key, key + 1, sizes[key as usize % 5]).await.expect("all nodes are up");
             }
             for (key, gateway) in (0..10).flat_map(|key| gateways.iter().map(move |it| (key, it))) {
                 assert_eq!(get(gateway, key).await.expect("all nodes are up"), key + 1);
             }
-            let census = Census::take(&nodes).await;
+            let census = Census::take(&cluster).await;
             let expected = if layout.is_coded { (0, 4 * 6) } else { (4, 0) };
             assert_eq!((census.replicated, census.fragments.len()), expected, "{layout:?}");
-            assert!(nodes.wait_until_clean(10).await);
-            rows::compare(&nodes, 6).await;
+            assert!(cluster.wait_until_clean(10).await);
+            rows::compare(&cluster, 6).await;
         });
     }
 }
@@ -34,29 +34,29 @@ fn writes_are_readable_through_every_gateway() {
 #[test]
 fn a_host_serves_all_keys_although_it_cannot_reach_another() {
     for layout in [replicated(3, 2), coded(3, 2)] {
-        on_hosts(1, layout, async |nodes| {
-            let entry = gateway(&nodes, 1);
+        on_hosts(1, layout, async |cluster| {
+            let entry = gateway(&cluster, 1);
             for key in 0..KEYS {
                 put(&entry, key, 1, LARGE_BYTES).await.expect("all nodes are up");
             }
-            nodes.network.cut(nodes.address(1), nodes.address(3));
-            nodes.network.cut(nodes.address(3), nodes.address(1));
-            sleep(&nodes, 20 * SECOND_NS).await;
-            let map = nodes.map.borrow().clone();
-            let down = map.nodes.iter().filter(|(_, node)| !node.is_up).map(|(id, _)| id.0);
-            assert_eq!(Vec::from_iter(down), [3, 4], "{}", nodes.describe());
+            cluster.network.cut(cluster.address(1), cluster.address(3));
+            cluster.network.cut(cluster.address(3), cluster.address(1));
+            sleep(&cluster, 20 * SECOND_NS).await;
+            let map = cluster.map.borrow().clone();
+            let down = map.drives.iter().filter(|(_, drive)| !drive.is_up).map(|(id, _)| id.0);
+            assert_eq!(Vec::from_iter(down), [3, 4], "{}", cluster.describe());
             for key in 0..KEYS {
                 assert_eq!(get(&entry, key).await.expect("the PG has failed over"), 1);
                 put(&entry, key, 2, 100).await.expect("two hosts are a quorum");
             }
 
-            nodes.network.heal(nodes.address(1), nodes.address(3));
-            nodes.network.heal(nodes.address(3), nodes.address(1));
-            sleep(&nodes, 5 * SECOND_NS).await;
-            assert!(nodes.wait_until_clean(60).await, "{}", nodes.describe());
-            assert!(nodes.map.borrow().nodes.values().all(|node| node.is_up));
+            cluster.network.heal(cluster.address(1), cluster.address(3));
+            cluster.network.heal(cluster.address(3), cluster.address(1));
+            sleep(&cluster, 5 * SECOND_NS).await;
+            assert!(cluster.wait_until_clean(60).await, "{}", cluster.describe());
+            assert!(cluster.map.borrow().drives.values().all(|drive| drive.is_up));
             for key in 0..KEYS {
-                assert_eq!(get(&gateway(&nodes, 3), key).await.expect("all nodes are up"), 2);
+                assert_eq!(get(&gateway(&cluster, 3), key).await.expect("all nodes are up"), 2);
             }
         });
     }
@@ -65,13 +65,13 @@ fn a_host_serves_all_keys_although_it_cannot_reach_another() {
 #[test]
 fn connections_grow_with_hosts_and_not_with_drives() {
     for (hosts, drives) in [(1, 6), (3, 2), (3, 4)] {
-        on_hosts(1, coded(hosts, drives), async move |nodes| {
+        on_hosts(1, coded(hosts, drives), async move |cluster| {
             for (key, gateway) in
-                (0..KEYS).flat_map(|key| nodes.gateways(1).into_iter().map(move |it| (key, it)))
+                (0..KEYS).flat_map(|key| cluster.gateways(1).into_iter().map(move |it| (key, it)))
             {
                 put(&gateway, key, 1, LARGE_BYTES).await.expect("all nodes are up");
             }
-            let most = nodes.transports(1).iter().map(Transport::connection_count).max();
+            let most = cluster.transports(1).iter().map(Transport::connection_count).max();
             assert_eq!(most, Some(2 * usize::from(hosts - 1)), "{drives} drives");
         });
     }
@@ -80,20 +80,20 @@ fn connections_grow_with_hosts_and_not_with_drives() {
 /// No map tells the gateways of the stop, so only the transport can end their requests.
 #[test]
 fn a_detached_shard_fails_its_pending_requests() {
-    on_hosts(1, replicated(3, 2), async |nodes| {
-        let primary = nodes.primary(PG);
-        nodes.acting(PG).into_iter().for_each(|node| nodes.set_hung(node, true));
-        let write = |gateway: &Gateway<SimEnv>| {
+    on_hosts(1, replicated(3, 2), async |cluster| {
+        let primary = cluster.primary(PG);
+        cluster.acting(PG).into_iter().for_each(|drive| cluster.set_hung(drive, true));
+        let write = |gateway: &PgClient<SimEnv>| {
             let caller = gateway.clone();
             gateway.env().run(async move { put(&caller, KEY, 1, 100).await })
         };
-        let writes: Vec<_> = all_gateways(&nodes).iter().map(write).collect();
-        sleep(&nodes, SECOND_NS / 10).await;
+        let writes: Vec<_> = all_gateways(&cluster).iter().map(write).collect();
+        sleep(&cluster, SECOND_NS / 10).await;
         assert!(writes.iter().all(|write| write.is_expected()), "the writes wait for the drives");
-        nodes.set_reachability(primary, Reachability { receives_maps: false, sends_heartbeats: true });
-        nodes.stop(primary).await;
-        sleep(&nodes, SECOND_NS / 10).await;
-        assert!(nodes.are_all_up());
+        cluster.set_reachability(primary, Reachability { receives_maps: false, sends_heartbeats: true });
+        cluster.stop(primary).await;
+        sleep(&cluster, SECOND_NS / 10).await;
+        assert!(cluster.are_all_up());
         assert!(writes.iter().all(|write| !write.is_expected()), "a write still waits");
         assert!(join_all(writes).await.iter().all(|outcome| matches!(outcome, Some(Err(_)))));
     });
@@ -102,18 +102,18 @@ fn a_detached_shard_fails_its_pending_requests() {
 #[test]
 fn a_hung_shard_delays_no_other() {
     for layout in [replicated(1, 6), replicated(3, 2)] {
-        on_hosts(1, layout, async |nodes| {
+        on_hosts(1, layout, async |cluster| {
             // The hung drive keeps its primaries, so that requests pile up there.
-            nodes.reports_flush_latency.set(false);
-            let hung = nodes.primary(PG);
-            nodes.set_hung(hung, true);
-            let upload = |gateway: Gateway<SimEnv>| {
+            cluster.reports_flush_latency.set(false);
+            let hung = cluster.primary(PG);
+            cluster.set_hung(hung, true);
+            let upload = |gateway: PgClient<SimEnv>| {
                 gateway.env().clone().run(async move { put(&gateway, KEY, 1, LARGE_BYTES).await })
             };
-            let uploads: Vec<_> = (0..8).flat_map(|_| all_gateways(&nodes)).map(upload).collect();
-            sleep(&nodes, SECOND_NS / 10).await;
-            for key in (0..KEYS).filter(|key| nodes.primary(pg_of(*key)) != hung) {
-                for gateway in nodes.gateways(hung) {
+            let uploads: Vec<_> = (0..8).flat_map(|_| all_gateways(&cluster)).map(upload).collect();
+            sleep(&cluster, SECOND_NS / 10).await;
+            for key in (0..KEYS).filter(|key| cluster.primary(pg_of(*key)) != hung) {
+                for gateway in cluster.gateways(hung) {
                     put(&gateway, key, 2, LARGE_BYTES).await.expect("two replicas work");
                     put(&gateway, key, 3, 100).await.expect("two replicas work");
                     assert_eq!(get(&gateway, key).await.expect("the primary works"), 3);

@@ -70,7 +70,7 @@ impl LifecycleBucket for Expiry {
 impl Scenario for Expiry {
     async fn write(self: &Rc<Self>, run: &Run, key: u8) {
         let index = self.writes.borrow().len();
-        self.writes.borrow_mut().push(Write { key, begun_ms: run.nodes.world.wall_ms(), version: None });
+        self.writes.borrow_mut().push(Write { key, begun_ms: run.cluster.world.wall_ms(), version: None });
         let put = PutVersion {
             locator: locator(key),
             meta: ObjectMeta::new(0, [0; 16]),
@@ -87,18 +87,18 @@ impl Scenario for Expiry {
     }
 
     async fn serve(self: &Rc<Self>, run: &Run) -> bool {
-        let (this, now_ms) = (self.clone(), run.nodes.world.wall_ms());
+        let (this, now_ms) = (self.clone(), run.cluster.world.wall_ms());
         self.pass_ms.set(now_ms);
         let pass = async move |gateway| {
             LifecyclePass { scan: scan(&gateway), bucket: &*this, rules: &rules(), now_ms, day_ms: DAY_MS }
                 .run()
                 .await
         };
-        run.on_any_node(pass).await.is_some()
+        run.on_any_drive(pass).await.is_some()
     }
 
     async fn check(self: &Rc<Self>, run: &Run) {
-        sleep(&run.nodes, 3 * DAY_MS * 1_000_000).await;
+        sleep(&run.cluster, 3 * DAY_MS * 1_000_000).await;
         run.serve_to_the_end(self).await;
         let query = VersionQuery { entries_max: 1000, ..VersionQuery::default() };
         let list = ListVersions { bucket: BUCKET, pgs: vec![PG], query };

@@ -20,7 +20,7 @@ use stria_engine::{
     object::VersionSelector,
 };
 use stria_env::Env;
-use stria_pg::Gateway;
+use stria_pg::PgClient;
 use stria_services::BucketScan;
 
 use super::{
@@ -29,7 +29,7 @@ use super::{
     erasure::sleep,
     faults::{CLEAN_SECONDS, FaultInjector},
     rows,
-    workload::{Topology, nodes},
+    workload::{Topology, new_cluster},
 };
 use crate::{store::Outcome, world::SimEnv};
 
@@ -54,7 +54,7 @@ trait Scenario: 'static {
 
 /// The cluster of one seed.
 struct Run {
-    nodes: Rc<SimCluster>,
+    cluster: Rc<SimCluster>,
     is_over: Cell<bool>,
     acked: Cell<u64>,
 }
@@ -63,22 +63,22 @@ fn locator(key: u8) -> ObjectLocator {
     ObjectLocator { pg: PG, bucket: BUCKET, key: Bytes::copy_from_slice(&[key]) }
 }
 
-fn scan(gateway: &Gateway<SimEnv>) -> BucketScan<'_, SimEnv> {
+fn scan(gateway: &PgClient<SimEnv>) -> BucketScan<'_, SimEnv> {
     BucketScan::new(gateway, (PG, BUCKET), Throttle::time_share(50), &|| Ok(()))
 }
 
 impl Run {
     async fn pause(&self, ns_max: u64) {
-        sleep(&self.nodes, self.nodes.world.rng(|rng| rng.below(ns_max))).await;
+        sleep(&self.cluster, self.cluster.world.rng(|rng| rng.below(ns_max))).await;
     }
 
     /// Runs `work` on a random node. Returns `None` if it fails, or the node is down or crashes.
-    async fn on_any_node<T: 'static, F: Future<Output = Result<T, EngineError>> + 'static>(
+    async fn on_any_drive<T: 'static, F: Future<Output = Result<T, EngineError>> + 'static>(
         &self,
-        work: impl FnOnce(Gateway<SimEnv>) -> F,
+        work: impl FnOnce(PgClient<SimEnv>) -> F,
     ) -> Option<T> {
-        let node = self.nodes.world.rng(|rng| rng.between(1, 4)) as u16;
-        let router = self.nodes.routers(node).pop()?;
+        let drive = self.cluster.world.rng(|rng| rng.between(1, 4)) as u16;
+        let router = self.cluster.routers(drive).pop()?;
         let result = Rc::new(RefCell::new(None));
         let (slot, working) = (result.clone(), work(router.gateway()));
         router.env().spawn(async move {
@@ -87,7 +87,7 @@ impl Run {
         });
         // A crash drops the task, and with it the other reference.
         while Rc::strong_count(&result) > 1 {
-            sleep(&self.nodes, SECOND_NS / 50).await;
+            sleep(&self.cluster, SECOND_NS / 50).await;
         }
         result.take()
     }
@@ -96,7 +96,7 @@ impl Run {
     where
         O: Operation<Output = Result<T, EngineError>> + 'static,
     {
-        self.on_any_node(async move |gateway| gateway.call(PG, call).await).await
+        self.on_any_drive(async move |gateway| gateway.call(PG, call).await).await
     }
 
     async fn look_up(&self, key: u8) -> Option<ObjectMeta> {
@@ -110,9 +110,9 @@ impl Run {
             if scenario.serve(self).await {
                 return;
             }
-            sleep(&self.nodes, SECOND_NS).await;
+            sleep(&self.cluster, SECOND_NS).await;
         }
-        panic!("the service keeps failing{}", self.nodes.describe());
+        panic!("the service keeps failing{}", self.cluster.describe());
     }
 }
 
@@ -122,10 +122,10 @@ impl Run {
 /// If a guarantee is violated.
 #[must_use]
 pub fn run(seed: u64, ops: u64) -> Outcome {
-    let nodes = nodes(seed, 1, Topology::Three);
-    nodes.scrubs.set(false);
-    let (world, rounds) = (nodes.world.clone(), ops.div_ceil(OPS_PER_ROUND));
-    let run = Rc::new(Run { nodes, is_over: Cell::new(false), acked: Cell::new(0) });
+    let cluster = new_cluster(seed, 1, Topology::Three);
+    cluster.scrubs.set(false);
+    let (world, rounds) = (cluster.world.clone(), ops.div_ceil(OPS_PER_ROUND));
+    let run = Rc::new(Run { cluster, is_over: Cell::new(false), acked: Cell::new(0) });
     let acked = match seed % 3 {
         0 => world.run(run_scenario(run, lifecycle::Expiry::default(), rounds)),
         1 => world.run(run_scenario(run, tiers::Collection::default(), rounds)),
@@ -135,14 +135,14 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
 }
 
 async fn run_scenario(run: Rc<Run>, scenario: impl Scenario, rounds: u64) -> u64 {
-    let (nodes, scenario) = (&run.nodes, Rc::new(scenario));
-    for node in 1..=3 {
-        nodes.start(node).await;
+    let (cluster, scenario) = (&run.cluster, Rc::new(scenario));
+    for drive in 1..=3 {
+        cluster.start(drive).await;
     }
     let tasks = Rc::new(());
     for key in (0..KEYS).map(Some).chain([None]) {
         let (run, scenario, running) = (run.clone(), scenario.clone(), tasks.clone());
-        nodes.world.spawn(async move {
+        cluster.world.spawn(async move {
             while !run.is_over.get() {
                 match key {
                     Some(key) => scenario.write(&run, key).await,
@@ -153,28 +153,28 @@ async fn run_scenario(run: Rc<Run>, scenario: impl Scenario, rounds: u64) -> u64
             drop(running);
         });
     }
-    let clients = Clients::new(nodes.clone(), Sizes { extents_one_in: 0, relayed_one_in: 0 });
-    let injector = FaultInjector::new(nodes.clone(), clients.clone(), SECOND_NS / 5);
+    let clients = Clients::new(cluster.clone(), Sizes { extents_one_in: 0, relayed_one_in: 0 });
+    let injector = FaultInjector::new(cluster.clone(), clients.clone(), SECOND_NS / 5);
     for _ in 0..rounds {
         run.pause(6 * SECOND_NS).await;
-        match nodes.world.rng(|rng| rng.below(8)) {
+        match cluster.world.rng(|rng| rng.below(8)) {
             0 => injector.blackout().await,
             1..4 => injector.burst().await,
             _ => injector.fail_primary().await,
         }
     }
-    nodes.network.heal_all();
+    cluster.network.heal_all();
     drop(injector);
     run.is_over.set(true);
     clients.stop().await;
-    let until_ns = nodes.world.now_ns() + 300 * SECOND_NS;
+    let until_ns = cluster.world.now_ns() + 300 * SECOND_NS;
     while Rc::strong_count(&tasks) > 1 {
-        assert!(nodes.world.now_ns() < until_ns, "a call never ends{}", nodes.describe());
-        sleep(nodes, SECOND_NS).await;
+        assert!(cluster.world.now_ns() < until_ns, "a call never ends{}", cluster.describe());
+        sleep(cluster, SECOND_NS).await;
     }
-    assert!(nodes.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", nodes.describe());
+    assert!(cluster.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", cluster.describe());
     scenario.check(&run).await;
-    assert!(nodes.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", nodes.describe());
-    rows::compare(nodes, PGS).await;
+    assert!(cluster.wait_until_clean(CLEAN_SECONDS).await, "the cluster is not clean{}", cluster.describe());
+    rows::compare(cluster, PGS).await;
     run.acked.get()
 }

@@ -78,15 +78,15 @@ impl Scenario for Rotation {
         self.active.update(|version| version + 1);
         let active = self.active.get();
         let fence = KeyFence { epoch: active.into(), versions: (0..active).map(u32::to_be_bytes).collect() };
-        for router in (1..=3).flat_map(|node| run.nodes.routers(node)) {
+        for router in (1..=3).flat_map(|drive| run.cluster.routers(drive)) {
             router.engine().rewrapping().set_key_fence(fence.clone());
         }
-        run.nodes.key_fence.replace(fence);
+        run.cluster.key_fence.replace(fence);
         let this = self.clone();
-        let rewrap = async move |gateway: Gateway<SimEnv>| {
+        let rewrap = async move |gateway: PgClient<SimEnv>| {
             rewrap_pg(&scan(&gateway), active.into(), &SlowKeys(this, gateway.env().clone())).await
         };
-        run.on_any_node(rewrap).await.map(|_| self.retired_below.set(active)).is_some()
+        run.on_any_drive(rewrap).await.map(|_| self.retired_below.set(active)).is_some()
     }
 
     async fn check(self: &Rc<Self>, run: &Run) {

@@ -78,7 +78,7 @@ impl Collection {
         run.call(put).await?;
         run.acked.update(|count| count + 1);
         let this = self.clone();
-        let move_body = async move |gateway: Gateway<SimEnv>| {
+        let move_body = async move |gateway: PgClient<SimEnv>| {
             let segment =
                 OpenSegment::open(&gateway, PG, SegmentKey { bucket: BUCKET, id }, CLASS, 1).await?;
             this.stored.borrow_mut().insert(id);
@@ -91,7 +91,7 @@ impl Collection {
             };
             segment.commit(1, &[body], &mut PassOutcome::default()).await
         };
-        run.on_any_node(move_body).await?;
+        run.on_any_drive(move_body).await?;
         self.recorded.borrow_mut().insert(id);
         Some(())
     }
@@ -115,8 +115,8 @@ impl Scenario for Collection {
     }
 
     async fn serve(self: &Rc<Self>, run: &Run) -> bool {
-        let (this, world) = (self.clone(), run.nodes.world.clone());
-        let collect = async move |gateway: Gateway<SimEnv>| {
+        let (this, world) = (self.clone(), run.cluster.world.clone());
+        let collect = async move |gateway: PgClient<SimEnv>| {
             let collector = GarbageCollector { scan: scan(&gateway), tiers: &*this, grace_ms: GRACE_MS };
             for mut marked in collector.mark().await? {
                 // The requests to a tier take their time.
@@ -130,12 +130,12 @@ impl Scenario for Collection {
             }
             Ok(())
         };
-        run.on_any_node(collect).await.is_some()
+        run.on_any_drive(collect).await.is_some()
     }
 
     async fn check(self: &Rc<Self>, run: &Run) {
         for _ in 0..2 {
-            sleep(&run.nodes, SECOND_NS).await;
+            sleep(&run.cluster, SECOND_NS).await;
             run.serve_to_the_end(self).await;
         }
         let mut leaked = &*self.stored.borrow() & &*self.recorded.borrow();

@@ -14,7 +14,7 @@ use super::{
     states::{each_outcome, left},
 };
 use crate::{
-    drive::{self, Machine, Node, Starts},
+    drive::{self, Drive, Machine, Starts},
     store::clients::row_key,
     store::model::Key,
     store::value::{Value, is_body},
@@ -40,7 +40,7 @@ pub fn machine(world: &Rc<World>, disks: Vec<DiskImage>, recorder: Option<&Rc<Re
         .zip(0..)
         .map(|(image, id)| SimDisk::of_image(world.clone(), id, image, DISK_BYTES, recorder.cloned()));
     Machine {
-        node: 0,
+        drive: 0,
         joining: None,
         world: world.clone(),
         disks: disks.collect(),
@@ -56,26 +56,26 @@ pub fn machine(world: &Rc<World>, disks: Vec<DiskImage>, recorder: Option<&Rc<Re
 /// # Panics
 /// When it does not start, or finds corruption.
 #[must_use]
-pub fn up(machine: &Machine, config: StoreConfig) -> Node {
+pub fn up(machine: &Machine, config: StoreConfig) -> Drive {
     let opened = machine.world.run(drive::open(machine.clone(), config)).expect("opening ends");
-    let node = opened.unwrap_or_else(|error| panic!("the node failed to start: {error}"));
-    let (rot, damaged) = (node.report.corrupt_logs, node.report.corrupt_checkpoints);
+    let drive = opened.unwrap_or_else(|error| panic!("the node failed to start: {error}"));
+    let (rot, damaged) = (drive.report.corrupt_logs, drive.report.corrupt_checkpoints);
     assert!(
         rot == 0 && damaged == 0,
         "{rot} corrupt logs and {damaged} corrupt checkpoint parts without an injected fault"
     );
-    node
+    drive
 }
 
 /// The rows of a node. Every byte of their bodies is checked.
 ///
 /// # Panics
 /// When a body is not what its row says.
-pub async fn rows(node: &Node) -> Rows {
+pub async fn rows(drive: &Drive) -> Rows {
     let (mut found, mut bodies) = (Rows::new(), Vec::new());
-    for store in &node.stores {
+    for store in &drive.stores {
         for pg in store.pgs() {
-            assert!(!node.needs_repair(pg), "PG {} became corrupt without an injected fault", pg.0);
+            assert!(!drive.needs_repair(pg), "PG {} became corrupt without an injected fault", pg.0);
             store.scan(pg, std::ops::Bound::Unbounded, |key, row| {
                 let key = u16::from_be_bytes(key.try_into().expect("our keys have two bytes"));
                 let value =
@@ -87,15 +87,15 @@ pub async fn rows(node: &Node) -> Rows {
         }
     }
     for (pg, value, body) in bodies {
-        let core = usize::from(pg.owner(node.cores()).0);
+        let core = usize::from(pg.owner(drive.cores()).0);
         let bytes = match &body {
             BodyRef::Coded(_) => panic!("a single node has no coded bodies"),
             BodyRef::None => Ok(Default::default()),
             BodyRef::Inline(inline) => {
-                node.stores[core].read_inline(inline).await.map(|bytes| bytes.to_vec())
+                drive.stores[core].read_inline(inline).await.map(|bytes| bytes.to_vec())
             }
             BodyRef::Extents(body) => {
-                read_extents(&node.volumes[core], body, 0, body.bytes).await.map(|bytes| bytes.to_vec())
+                read_extents(&drive.volumes[core], body, 0, body.bytes).await.map(|bytes| bytes.to_vec())
             }
         };
         let bytes = bytes.unwrap_or_else(|error| panic!("reading {value:?}: {error}"));
@@ -116,9 +116,9 @@ fn stamp_high(store: &Store<SimEnv>) -> Hlc {
     high
 }
 
-fn rows_of(world: &Rc<World>, node: &Node) -> Rows {
-    let node = node.clone();
-    world.run(async move { rows(&node).await }).expect("reading ends")
+fn rows_of(world: &Rc<World>, drive: &Drive) -> Rows {
+    let drive = drive.clone();
+    world.run(async move { rows(&drive).await }).expect("reading ends")
 }
 
 /// Checks the drives left by a power cut: the recovered rows must equal one of `states`. Returns
@@ -139,16 +139,16 @@ pub fn check(
     let recorder = Recorder::new();
     let machine = machine_for(world, disks, &recorder);
     recorder.switch(true);
-    let node = up(&machine, config);
+    let drive = up(&machine, config);
     recorder.switch(false);
-    let found = rows_of(world, &node);
+    let found = rows_of(world, &drive);
     assert!(
         states.iter().any(|state| **state == found),
         "found {found:?}, acknowledged {:?}, perhaps {:?}",
         states.first(),
         &states[1..]
     );
-    for store in &node.stores {
+    for store in &drive.stores {
         let (stamp, high) = (store.next_hlc(), stamp_high(store));
         assert!(stamp > high, "the clock went back: a row has {high:?}, now {stamp:?}");
     }
@@ -157,15 +157,15 @@ pub fn check(
     recorder.switch(true);
     recorder.snap();
     cuts.extend(recorder.take());
-    drop(node);
+    drop(drive);
     let cut = &cuts[rng.below(cuts.len() as u64) as usize];
     let disks = one_of(cut, &mut rng);
     world.restart(hash ^ 1, -20_000);
     let machine = self::machine(world, disks, None);
-    let node = up(&machine, config);
-    assert_eq!(rows_of(world, &node), found, "a second start finds something else");
+    let drive = up(&machine, config);
+    assert_eq!(rows_of(world, &drive), found, "a second start finds something else");
     if rng.chance(1, PROBE_ONE_IN) {
-        probe(&machine, config, node, found);
+        probe(&machine, config, drive, found);
         return 3;
     }
     2
@@ -189,20 +189,20 @@ fn one_of(cut: &Snapshot, rng: &mut Rng) -> Vec<DiskImage> {
 
 /// Writes a row after a recovery, and checks that it is there after the next recovery, as is
 /// everything else.
-fn probe(machine: &Machine, config: StoreConfig, node: Node, mut found: BTreeMap<Key, Value>) {
+fn probe(machine: &Machine, config: StoreConfig, drive: Drive, mut found: BTreeMap<Key, Value>) {
     const BODY: u64 = 1 << 40;
     let value = Value { id: BODY, body: BODY, bytes: 700, in_extents: false };
     let put = Change::Put { key: row_key(PROBE.1), meta: value.encode(), body: inline(value) };
-    let store = node.store_of(PROBE.0).clone();
+    let store = drive.store_of(PROBE.0).clone();
     let written = machine.world.run(async move { store.commit(PROBE.0, vec![put])?.wait().await });
     if let Err(error) = written.expect("a write ends") {
         panic!("a write after the recovery: {error}");
     }
     found.insert(PROBE, value);
-    drop(node);
+    drop(drive);
     let world = &machine.world;
     let durable = machine.disks.iter().map(SimDisk::image).collect();
     world.restart(2, -30_000);
-    let node = up(&self::machine(world, durable, None), config);
-    assert_eq!(rows_of(world, &node), found, "what was written after the recovery");
+    let drive = up(&self::machine(world, durable, None), config);
+    assert_eq!(rows_of(world, &drive), found, "what was written after the recovery");
 }

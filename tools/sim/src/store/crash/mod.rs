@@ -170,9 +170,9 @@ impl Base {
         let recorder = Recorder::new();
         let empty = vec![DiskImage::default(); usize::from(config.cores)];
         let machine = check::machine(&world, empty, Some(&recorder));
-        let node = check::up(&machine, config);
+        let drive = check::up(&machine, config);
         let expectations: Rc<RefCell<Expectations>> = Rc::default();
-        let driver = Driver { node, expectations: expectations.clone(), recorder };
+        let driver = Driver { drive, expectations: expectations.clone(), recorder };
         world.run(driver.prepare()).expect("preparing ends");
         world.kill_all();
         let disks = machine.disks.iter().map(SimDisk::image).collect();
@@ -189,7 +189,7 @@ impl Base {
         let machine = check::machine(&self.world, self.disks.clone(), Some(&recorder));
         let start = self.expectations.clone();
         let mut driver = Driver {
-            node: check::up(&machine, self.config),
+            drive: check::up(&machine, self.config),
             expectations: Rc::new(RefCell::new(start)),
             recorder: recorder.clone(),
         };
@@ -252,7 +252,7 @@ fn step(driver: Driver, machine: &crate::drive::Machine, config: StoreConfig, op
     let world = &machine.world;
     match op {
         Op::Restart => {
-            let stores = driver.node.stores.clone();
+            let stores = driver.drive.stores.clone();
             let stopping = async move {
                 for store in stores {
                     store.shutdown().await.expect("there are no faults");
@@ -269,5 +269,5 @@ fn step(driver: Driver, machine: &crate::drive::Machine, config: StoreConfig, op
     }
     world.kill_all();
     machine.disks.iter().for_each(SimDisk::process_kill);
-    Driver { node: check::up(machine, config), ..driver }
+    Driver { drive: check::up(machine, config), ..driver }
 }

@@ -11,7 +11,7 @@ use stria_env::Env;
 use stria_store::{BodyRef, BodyWriter, Change, Commit, ExtentBody, NewBody, StoreError};
 
 use crate::{
-    drive::Node,
+    drive::Drive,
     store::clients::row_key,
     store::model::Key,
     store::value::{Value, fill_body},
@@ -120,7 +120,7 @@ impl Default for Expectations {
 #[derive(Clone)]
 pub struct Driver {
     /// The node.
-    pub node: Node,
+    pub drive: Drive,
     /// The writes that the node has sequenced and acknowledged so far.
     pub expectations: Rc<RefCell<Expectations>>,
     /// Takes the snapshots, each tagged with the writes acknowledged at that moment.
@@ -157,7 +157,7 @@ impl Driver {
             Op::Delete => self.commit(INLINE.0, vec![(INLINE, None)]).await,
             Op::DeleteMissing => self.commit(MISSING.0, vec![(MISSING, None)]).await,
             Op::Read => {
-                let found = super::check::rows(&self.node).await;
+                let found = super::check::rows(&self.drive).await;
                 let promised = self.expectations.borrow().states.last().cloned().expect("there is a first");
                 assert_eq!(found, *promised, "what is read");
             }
@@ -168,12 +168,12 @@ impl Driver {
                 }
             }
             Op::Clean => {
-                self.node.exchange_frees().await;
-                self.node.compact_eagerly(0, 0, None).await.expect("there are no faults");
+                self.drive.exchange_frees().await;
+                self.drive.compact_eagerly(0, 0, None).await.expect("there are no faults");
             }
-            Op::Idle => self.node.envs[0].sleep(250_000_000).await,
+            Op::Idle => self.drive.envs[0].sleep(250_000_000).await,
             Op::Flush => {
-                for store in &self.node.stores {
+                for store in &self.drive.stores {
                     store.flush().await.expect("there are no faults");
                 }
             }
@@ -182,9 +182,9 @@ impl Driver {
     }
 
     async fn checkpoint(&self) {
-        for core in 0..self.node.stores.len() {
-            self.node.exchange_progress(core).await;
-            self.node.stores[core].checkpoint().await.expect("there are no faults");
+        for core in 0..self.drive.stores.len() {
+            self.drive.exchange_progress(core).await;
+            self.drive.stores[core].checkpoint().await.expect("there are no faults");
         }
     }
 
@@ -221,9 +221,9 @@ impl Driver {
 
     async fn put_extents(&self, key: Key, bytes: u32) {
         let value = self.value(bytes, true);
-        let store = self.node.store_of(key.0);
-        let core = usize::from(key.0.owner(self.node.cores()).0);
-        let (env, volumes) = (&self.node.envs[core], self.node.volumes[core].clone());
+        let store = self.drive.store_of(key.0);
+        let core = usize::from(key.0.owner(self.drive.cores()).0);
+        let (env, volumes) = (&self.drive.envs[core], self.drive.volumes[core].clone());
         let id = DataId(u128::from(value.body));
         let mut writer = BodyWriter::new(volumes, id, Some(u64::from(bytes)));
         writer.add_extents(store.allocate(u64::from(bytes)).await.expect("there is space").extents);
@@ -238,7 +238,7 @@ impl Driver {
 
     /// The body of `from`, if it is in extents, becomes that of `to`, in one record.
     async fn rename(&self, from: Key, to: Key) {
-        let found = self.node.store_of(from.0).row(from.0, &row_key(from.1), |row| {
+        let found = self.drive.store_of(from.0).row(from.0, &row_key(from.1), |row| {
             row.and_then(|row| match row.body() {
                 BodyRef::Extents(body) => Some((Value::decode(row.meta)?, ExtentBody::clone(&body))),
                 _ => None,
@@ -273,7 +273,7 @@ impl Driver {
                 }
             });
         }
-        let commit = self.node.store_of(pg).commit(pg, list).expect("nothing is refused");
+        let commit = self.drive.store_of(pg).commit(pg, list).expect("nothing is refused");
         self.expectations.borrow_mut().states.push(Rc::new(rows));
         self.mark();
         commit

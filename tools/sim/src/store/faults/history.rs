@@ -15,7 +15,7 @@ use stria_env::Env;
 use stria_store::{BodyWriter, Change, NewBody, StoreError};
 
 use crate::{
-    drive::Node,
+    drive::Drive,
     store::clients::row_key,
     store::crash::inline,
     store::model::Key,
@@ -49,7 +49,7 @@ const GONE: Key = (PgId(1), 5);
 #[derive(Clone)]
 pub struct History {
     /// The node.
-    pub node: Node,
+    pub drive: Drive,
     /// The expected state after the next startup.
     pub promised: Rc<RefCell<Expected>>,
 }
@@ -82,13 +82,13 @@ impl History {
         }
         self.put(LAST, 300).await;
         // The log writes a marker, which proves that its last frame was durable.
-        self.node.envs[0].sleep(300_000_000).await;
+        self.drive.envs[0].sleep(300_000_000).await;
     }
 
     async fn checkpoint(&self) {
-        self.node.exchange_progress(0).await;
+        self.drive.exchange_progress(0).await;
         // If this checkpoint fails, the one before still counts.
-        let _ = self.node.stores[0].checkpoint().await;
+        let _ = self.drive.stores[0].checkpoint().await;
     }
 
     fn value(&self, key: Key, bytes: u32, in_extents: bool) -> Value {
@@ -113,11 +113,11 @@ impl History {
     }
 
     async fn write(&self, value: Value) -> Result<NewBody, StoreError> {
-        let (store, volumes) = (&self.node.stores[0], self.node.volumes[0].clone());
+        let (store, volumes) = (&self.drive.stores[0], self.drive.volumes[0].clone());
         let bytes = u64::from(value.bytes);
         let mut writer = BodyWriter::new(volumes, DataId(u128::from(value.body)), Some(bytes));
         writer.add_extents(store.allocate(bytes).await?.extents);
-        let mut buf = self.node.envs[0].buf(value.bytes as usize).ok_or(StoreError::NoBuffer)?;
+        let mut buf = self.drive.envs[0].buf(value.bytes as usize).ok_or(StoreError::NoBuffer)?;
         fill_body(value.body, 0, &mut buf);
         writer.push(buf).await?;
         let (body, unused) = writer.finish().await.map_err(|(error, _)| error)?;
@@ -131,7 +131,7 @@ impl History {
             Some((value, body)) => Change::Put { key: row_key(key.1), meta: value.encode(), body },
             None => Change::Delete { key: row_key(key.1) },
         };
-        let done = match self.node.store_of(key.0).commit(key.0, vec![change]) {
+        let done = match self.drive.store_of(key.0).commit(key.0, vec![change]) {
             Ok(commit) => commit.wait().await.map(drop),
             Err(error) => Err(error),
         };

@@ -17,7 +17,7 @@ use self::{
     structures::Structure,
 };
 use crate::{
-    drive::{self, Machine, Node},
+    drive::{self, Drive, Machine},
     oplog,
     store::crash::machine,
     store::model::Key,
@@ -120,7 +120,7 @@ pub fn table() -> String {
     text
 }
 
-fn open(machine: &Machine) -> Result<Node, StoreError> {
+fn open(machine: &Machine) -> Result<Drive, StoreError> {
     machine.world.run(drive::open(machine.clone(), config())).expect("opening ends")
 }
 
@@ -128,8 +128,8 @@ fn open(machine: &Machine) -> Result<Node, StoreError> {
 fn begun() -> (Machine, History, DiskImage) {
     let world = World::new(11);
     let machine = machine(&world, vec![DiskImage::default()], None);
-    let node = open(&machine).expect("there are no faults");
-    let history = History { node, promised: Rc::default() };
+    let drive = open(&machine).expect("there are no faults");
+    let history = History { drive, promised: Rc::default() };
     let running = history.clone();
     world.run(running.begin()).expect("the history ends");
     let older = machine.disks[0].image();
@@ -144,7 +144,7 @@ fn continue_writing(machine: &Machine, history: &History) {
 fn baseline() -> Baseline {
     let (machine, history, older) = begun();
     continue_writing(&machine, &history);
-    let places = structures::all(&history.node, &machine.disks[0]);
+    let places = structures::all(&history.drive, &machine.disks[0]);
     let promised = history.promised.take();
     assert_eq!(promised.failed, 0, "nothing fails without a fault");
     drop(history);
@@ -244,8 +244,8 @@ fn with_write_fault(place: &Structure, fault: Injected, passes: u64) -> Option<O
     if machine.disks[0].is_armed() {
         return None;
     }
-    let History { node, promised } = history;
-    drop(node);
+    let History { drive, promised } = history;
+    drop(drive);
     let image = end(&machine);
     let promised: Rc<RefCell<Expected>> = promised;
     let machine = self::machine(&World::new(3), vec![image], None);
@@ -256,8 +256,8 @@ fn with_write_fault(place: &Structure, fault: Injected, passes: u64) -> Option<O
 
 /// Starts a node, reads everything, and returns the effect of the fault.
 fn check(machine: &Machine, promised: &Expected) -> Outcome {
-    let node = match open(machine) {
-        Ok(node) => node,
+    let drive = match open(machine) {
+        Ok(drive) => drive,
         // The start is refused, with a message about the volume and what to do.
         Err(error) => {
             assert!(!error.to_string().is_empty());
@@ -265,19 +265,19 @@ fn check(machine: &Machine, promised: &Expected) -> Outcome {
         }
     };
     let found = {
-        let node = node.clone();
-        machine.world.run(async move { read_all(&node).await }).expect("reading ends")
+        let drive = drive.clone();
+        machine.world.run(async move { read_all(&drive).await }).expect("reading ends")
     };
     let mut outcome = found.iter().map(|(_, _, read)| *read).max().unwrap_or(Outcome::Tolerated);
     for pg in (0..config().pg_count).map(PgId) {
-        if node.needs_repair(pg) {
+        if drive.needs_repair(pg) {
             outcome = outcome.max(Outcome::NeedsRepair);
         }
     }
     for (key, value, _) in &found {
         assert_eq!(promised.ever.get(&value.id), Some(&(*key, *value)), "a row that was never written");
     }
-    for (key, allowed) in promised.now.iter().filter(|(key, _)| !node.needs_repair(key.0)) {
+    for (key, allowed) in promised.now.iter().filter(|(key, _)| !drive.needs_repair(key.0)) {
         let there = found.iter().find(|(of, _, _)| of == key).map(|(_, value, _)| value.id);
         assert!(
             allowed.contains(&there),
@@ -291,8 +291,8 @@ fn check(machine: &Machine, promised: &Expected) -> Outcome {
 ///
 /// # Panics
 /// At a wrong byte.
-async fn read_all(node: &Node) -> Vec<(Key, Value, Outcome)> {
-    let (store, mut rows) = (&node.stores[0], Vec::new());
+async fn read_all(drive: &Drive) -> Vec<(Key, Value, Outcome)> {
+    let (store, mut rows) = (&drive.stores[0], Vec::new());
     for pg in store.pgs() {
         store.scan(pg, std::ops::Bound::Unbounded, |key, row| {
             let key = u16::from_be_bytes(key.try_into().expect("our keys have two bytes"));
@@ -307,7 +307,7 @@ async fn read_all(node: &Node) -> Vec<(Key, Value, Outcome)> {
             BodyRef::None | BodyRef::Coded(_) => panic!("{key:?} has lost its body"),
             BodyRef::Inline(inline) => store.read_inline(inline).await.map(|bytes| bytes.to_vec()),
             BodyRef::Extents(body) => {
-                read_extents(&node.volumes[0], body, 0, body.bytes).await.map(|bytes| bytes.to_vec())
+                read_extents(&drive.volumes[0], body, 0, body.bytes).await.map(|bytes| bytes.to_vec())
             }
         };
         let outcome = match bytes {

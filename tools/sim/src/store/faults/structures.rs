@@ -9,7 +9,7 @@ use stria_store::BodyRef;
 
 use super::history::{NEW_EXTENTS, NEW_INLINE, OLD_EXTENTS, OLD_INLINE};
 use crate::{
-    drive::Node,
+    drive::Drive,
     store::clients::row_key,
     store::model::Key,
     world::{PAGE_BYTES, SimDisk},
@@ -38,15 +38,15 @@ impl Structure {
     }
 }
 
-fn inline_of(node: &Node, key: Key) -> Range<u64> {
-    node.store_of(key.0).row(key.0, &row_key(key.1), |row| match row.map(|row| row.body()) {
+fn inline_of(drive: &Drive, key: Key) -> Range<u64> {
+    drive.store_of(key.0).row(key.0, &row_key(key.1), |row| match row.map(|row| row.body()) {
         Some(BodyRef::Inline(inline)) => inline.offset..inline.offset + u64::from(inline.bytes),
         other => panic!("{key:?} is {other:?}"),
     })
 }
 
-fn extents_of(node: &Node, key: Key) -> Range<u64> {
-    node.store_of(key.0).row(key.0, &row_key(key.1), |row| match row.map(|row| row.body()) {
+fn extents_of(drive: &Drive, key: Key) -> Range<u64> {
+    drive.store_of(key.0).row(key.0, &row_key(key.1), |row| match row.map(|row| row.body()) {
         Some(BodyRef::Extents(body)) => {
             let first = body.extents.first().expect("a body has a piece");
             first.offset..first.offset + body.bytes.min(u64::from(first.bytes))
@@ -67,13 +67,13 @@ fn frame_start(disk: &SimDisk, inside: u64) -> u64 {
 
 /// All structures of the volume, after [`super::history::History::continue_writing`].
 #[must_use]
-pub fn all(node: &Node, disk: &SimDisk) -> Vec<Structure> {
+pub fn all(drive: &Drive, disk: &SimDisk) -> Vec<Structure> {
     const SLOTS: [u64; 2] = [1 << 20, 2 << 20];
     const MAP_BYTES: u64 = 64 + 4 * 16;
-    let (manifest, runs) = node.stores[0].checkpoint_extents();
+    let (manifest, runs) = drive.stores[0].checkpoint_extents();
     let (_, run) = runs[0];
     let (run_start, run_end) = (run.offset, run.offset + u64::from(run.bytes));
-    let body = inline_of(node, NEW_INLINE);
+    let body = inline_of(drive, NEW_INLINE);
     let frame = frame_start(disk, body.start);
     let copy = |nth: usize| {
         let copy = manifest[nth];
@@ -93,8 +93,8 @@ pub fn all(node: &Node, disk: &SimDisk) -> Vec<Structure> {
         Structure::new("frame header", frame..frame + 64),
         Structure::new("frame payload", frame + 64..body.start),
         Structure::new("inline body, behind the checkpoint", body),
-        Structure::new("inline body, below it", inline_of(node, OLD_INLINE)),
-        Structure::new("extents body, behind the checkpoint", extents_of(node, NEW_EXTENTS)),
-        Structure::new("extents body, below it", extents_of(node, OLD_EXTENTS)),
+        Structure::new("inline body, below it", inline_of(drive, OLD_INLINE)),
+        Structure::new("extents body, behind the checkpoint", extents_of(drive, NEW_EXTENTS)),
+        Structure::new("extents body, below it", extents_of(drive, OLD_EXTENTS)),
     ]
 }

@@ -14,27 +14,27 @@ const FIVE: [u16; 5] = [1, 2, 3, 4, 5];
 const TERM: u64 = 1_000;
 
 async fn request_vote(
-    node: &RaftNode,
-    vote: Vote<NodeId>,
-    last: Option<LogId<NodeId>>,
-) -> VoteResponse<NodeId> {
+    drive: &RaftMember,
+    vote: Vote<DriveId>,
+    last: Option<LogId<DriveId>>,
+) -> VoteResponse<DriveId> {
     let request = serde_json::to_vec(&RaftRequest::Vote(VoteRequest::new(vote, last))).expect("it encodes");
-    let response = node.handle_request(request).await.expect("the node may vote");
-    let response: Result<VoteResponse<NodeId>, RaftError<NodeId>> =
+    let response = drive.handle_request(request).await.expect("the node may vote");
+    let response: Result<VoteResponse<DriveId>, RaftError<DriveId>> =
         serde_json::from_slice(&response).expect("it decodes");
     response.expect("Raft runs")
 }
 
 /// Returns the node's vote and the end of its log, with a request that it refuses.
-pub(super) async fn state_of(node: &RaftNode) -> VoteResponse<NodeId> {
-    request_vote(node, Vote::new(0, NodeId(0)), None).await
+pub(super) async fn state_of(drive: &RaftMember) -> VoteResponse<DriveId> {
+    request_vote(drive, Vote::new(0, DriveId(0)), None).await
 }
 
 /// Makes a partitioned node grant `vote` to a candidate with the same log, and returns its end.
-async fn obtain_vote(node: &RaftNode, vote: Vote<NodeId>) -> Option<LogId<NodeId>> {
+async fn obtain_vote(drive: &RaftMember, vote: Vote<DriveId>) -> Option<LogId<DriveId>> {
     eventually(async || {
-        let last = state_of(node).await.last_log_id;
-        request_vote(node, vote, last).await.vote_granted.then_some(last)
+        let last = state_of(drive).await.last_log_id;
+        request_vote(drive, vote, last).await.vote_granted.then_some(last)
     })
     .await
 }
@@ -43,15 +43,15 @@ async fn obtain_vote(node: &RaftNode, vote: Vote<NodeId>) -> Option<LogId<NodeId
 async fn form() -> (Cluster, [u16; 5]) {
     let cluster = Cluster::form_in(Net::default(), &FIVE).await;
     let leader = cluster.leader(&FIVE).await;
-    let mut nodes = FIVE;
-    nodes.sort_by_key(|id| *id == leader);
-    (cluster, nodes)
+    let mut drives = FIVE;
+    drives.sort_by_key(|id| *id == leader);
+    (cluster, drives)
 }
 
 /// Lets a node vote for the stopped `candidate`, and stops it too. Returns the candidate's log end.
-async fn vote_and_stop(cluster: &mut Cluster, id: u16, candidate: u16) -> Option<LogId<NodeId>> {
-    cluster.net.send_modify(|net| net.partitioned = Some(NodeId(id)));
-    let last = obtain_vote(&cluster.node(id), Vote::new(TERM, NodeId(candidate))).await;
+async fn vote_and_stop(cluster: &mut Cluster, id: u16, candidate: u16) -> Option<LogId<DriveId>> {
+    cluster.net.send_modify(|net| net.partitioned = Some(DriveId(id)));
+    let last = obtain_vote(&cluster.drive(id), Vote::new(TERM, DriveId(candidate))).await;
     cluster.stop(id);
     cluster.net.send_modify(|net| net.partitioned = None);
     last
@@ -61,9 +61,9 @@ async fn vote_and_stop(cluster: &mut Cluster, id: u16, candidate: u16) -> Option
 async fn recover(cluster: &mut Cluster, id: u16) {
     cluster.folders.insert(id, tempfile::tempdir().expect("a temporary directory"));
     let empty = MetaStore::open(cluster.folders[&id].path(), |_, _, _, _| {}, SecretDecryptor::default());
-    RaftNode::prepare_recovery(&empty.expect("opens")).expect("written");
+    RaftMember::prepare_recovery(&empty.expect("opens")).expect("written");
     cluster.start(id);
-    let status = cluster.node(id).status();
+    let status = cluster.drive(id).status();
     eventually(async || (!status.borrow().is_recovering).then_some(())).await;
 }
 
@@ -73,26 +73,26 @@ async fn a_candidate_with_a_forgotten_vote_gets_no_further_vote_after_the_recove
     cluster.stop(candidate);
     let last = vote_and_stop(&mut cluster, forgetful, candidate).await;
     recover(&mut cluster, forgetful).await;
-    let others = others.map(|id| cluster.node(id));
-    cluster.net.send_modify(|net| net.nodes.clear());
-    for node in others {
+    let others = others.map(|id| cluster.drive(id));
+    cluster.net.send_modify(|net| net.drives.clear());
+    for drive in others {
         // From now on, the node does not refuse merely because it has a leader.
-        obtain_vote(&node, Vote::new(TERM / 2, NodeId(forgetful))).await;
-        let response = request_vote(&node, Vote::new(TERM, NodeId(candidate)), last).await;
+        obtain_vote(&drive, Vote::new(TERM / 2, DriveId(forgetful))).await;
+        let response = request_vote(&drive, Vote::new(TERM, DriveId(candidate)), last).await;
         assert!(!response.vote_granted && response.last_log_id > last);
     }
 }
 
 #[tokio::test]
-async fn a_node_recovers_to_a_later_term_than_that_of_an_election_which_its_vote_decides() {
+async fn a_drive_recovers_to_a_later_term_than_that_of_an_election_which_its_vote_decides() {
     let (mut cluster, [candidate, forgetful, second, ..]) = form().await;
     cluster.stop(candidate);
     vote_and_stop(&mut cluster, forgetful, candidate).await;
     vote_and_stop(&mut cluster, second, candidate).await;
     cluster.start(second);
     recover(&mut cluster, forgetful).await;
-    let vote = state_of(&cluster.node(forgetful)).await.vote;
-    assert!(vote > Vote::new(TERM, NodeId(candidate)), "{vote}");
+    let vote = state_of(&cluster.drive(forgetful)).await.vote;
+    assert!(vote > Vote::new(TERM, DriveId(candidate)), "{vote}");
 }
 
 /// The recovering node would follow every leader since the barrier's, although a later one exists.
@@ -101,22 +101,22 @@ async fn a_barrier_that_only_a_later_leader_has_committed_is_not_returned() {
     let (cluster, [followers @ .., leader]) = form().await;
     let request = serde_json::to_vec(&RaftRequest::Recover).expect("it encodes");
     let barrier = async || {
-        let response = cluster.node(leader).handle_request(request.clone()).await.expect("the node runs");
-        serde_json::from_slice::<Option<LogId<NodeId>>>(&response).expect("it decodes")
+        let response = cluster.drive(leader).handle_request(request.clone()).await.expect("the node runs");
+        serde_json::from_slice::<Option<LogId<DriveId>>>(&response).expect("it decodes")
     };
     let earlier = eventually(async || barrier().await).await;
-    cluster.net.send_modify(|net| net.without_responses = Some(NodeId(leader)));
+    cluster.net.send_modify(|net| net.without_responses = Some(DriveId(leader)));
     let replace_leader = async {
         eventually(async || {
             for id in followers {
-                if state_of(&cluster.node(id)).await.last_log_id > Some(earlier) {
+                if state_of(&cluster.drive(id)).await.last_log_id > Some(earlier) {
                     return Some(());
                 }
             }
             None
         })
         .await;
-        cluster.net.send_modify(|net| net.partitioned = Some(NodeId(leader)));
+        cluster.net.send_modify(|net| net.partitioned = Some(DriveId(leader)));
         cluster.leader(&followers).await;
         cluster.net.send_modify(|net| (net.partitioned, net.without_responses) = (None, None));
     };

@@ -17,17 +17,17 @@ async fn form_host(voters: &[u16]) -> Cluster {
 }
 
 async fn form_tuned_host(voters: &[u16], tuning: RaftTuning) -> Cluster {
-    let net = Net { local: voters.iter().copied().map(NodeId).collect(), tuning, ..Net::default() };
+    let net = Net { local: voters.iter().copied().map(DriveId).collect(), tuning, ..Net::default() };
     Cluster::form_in(net, voters).await
 }
 
-fn without(nodes: &[u16], absent: u16) -> Vec<u16> {
-    nodes.iter().copied().filter(|id| *id != absent).collect()
+fn without(drives: &[u16], absent: u16) -> Vec<u16> {
+    drives.iter().copied().filter(|id| *id != absent).collect()
 }
 
 /// A command that does not wait for the lease of a stopped node.
 fn mark_down(id: u16) -> Command {
-    Command::Cluster(MapChange::SetLiveness { node: NodeId(id), incarnation: 1, is_up: false })
+    Command::Cluster(MapChange::SetLiveness { drive: DriveId(id), incarnation: 1, is_up: false })
 }
 
 /// Counts the requests that all nodes send during `action`.
@@ -48,7 +48,7 @@ async fn change_membership(
     is_done: impl Fn(&RaftStatus) -> bool,
 ) {
     eventually(async || {
-        let leader = cluster.node(cluster.leader(&NODES).await);
+        let leader = cluster.drive(cluster.leader(&DRIVES).await);
         leader.change_membership(change.clone()).await;
         is_done(&leader.status().borrow()).then_some(())
     })
@@ -62,7 +62,7 @@ async fn an_idle_host_sends_no_messages_and_keeps_its_leader() {
     cluster.wait_for_state(&made).await;
     // This is longer than any election timeout.
     wait_for_silence(&cluster, Duration::from_secs(4)).await;
-    let leaders = FIVE.map(|id| cluster.node(id).status().borrow().leader);
+    let leaders = FIVE.map(|id| cluster.drive(id).status().borrow().leader);
     assert!(leaders[0].is_some() && leaders.iter().all(|leader| *leader == leaders[0]), "{leaders:?}");
 }
 
@@ -74,71 +74,71 @@ async fn stopped_leaders_are_replaced_without_a_timeout_while_a_quorum_runs() {
         let old = cluster.leader(&running).await;
         cluster.stop(old);
         running = without(&running, old);
-        cluster.node(cluster.leader(&running).await).propose(mark_down(old)).await.expect("a quorum runs");
+        cluster.drive(cluster.leader(&running).await).propose(mark_down(old)).await.expect("a quorum runs");
     }
     let leader = cluster.leader(&running).await;
     let follower = without(&running, leader)[0];
     cluster.stop(follower);
-    eventually(async || cluster.node(leader).status().borrow().leader.is_none().then_some(())).await;
+    eventually(async || cluster.drive(leader).status().borrow().leader.is_none().then_some(())).await;
     cluster.start(follower);
     cluster.leader(&running).await;
 }
 
 #[tokio::test]
 async fn a_cold_start_elects_the_voter_with_the_longest_log() {
-    let mut cluster = form_host(&NODES).await;
+    let mut cluster = form_host(&DRIVES).await;
     // Node 3 wins every tie, but misses a command.
     cluster.stop(3);
     let leader = cluster.leader(&[1, 2]).await;
-    let state = cluster.node(leader).propose(mark_down(3)).await.expect("a quorum runs");
+    let state = cluster.drive(leader).propose(mark_down(3)).await.expect("a quorum runs");
     let follower = 3 - leader;
     [follower, leader].into_iter().for_each(|id| cluster.stop(id));
     [3, follower].into_iter().for_each(|id| cluster.start(id));
     assert_eq!(cluster.leader(&[3, follower]).await, follower);
     // The old leader resumes its term, and has to learn that it was replaced.
     cluster.start(leader);
-    cluster.leader(&NODES).await;
+    cluster.leader(&DRIVES).await;
     cluster.wait_for_state(&state).await;
 }
 
 #[tokio::test]
 async fn a_restarted_member_learns_the_commit_index_without_an_election() {
-    let mut cluster = form_host(&NODES).await;
-    let leader = cluster.leader(&NODES).await;
+    let mut cluster = form_host(&DRIVES).await;
+    let leader = cluster.leader(&DRIVES).await;
     let follower = leader % 3 + 1;
     // The follower gets the entry, but none of the heartbeats that would commit it.
     cluster.net.send_modify(|net| net.loses_heartbeats = true);
-    let state = cluster.node(leader).propose(mark_down(follower)).await.expect("a quorum runs");
+    let state = cluster.drive(leader).propose(mark_down(follower)).await.expect("a quorum runs");
     sleep(Duration::from_millis(500)).await;
     cluster.stop(follower);
-    let term = cluster.node(leader).applied().term;
+    let term = cluster.drive(leader).applied().term;
     cluster.net.send_modify(|net| net.loses_heartbeats = false);
     cluster.start(follower);
     cluster.wait_for_state(&state).await;
     wait_for_silence(&cluster, Duration::from_secs(1)).await;
-    assert_eq!(cluster.node(leader).applied().term, term);
+    assert_eq!(cluster.drive(leader).applied().term, term);
 }
 
 #[tokio::test]
 async fn a_hung_leader_is_replaced_and_follows_when_it_resumes() {
-    let cluster = form_tuned_host(&NODES, RaftTuning::default()).await;
-    let old = cluster.leader(&NODES).await;
-    let others = without(&NODES, old);
+    let cluster = form_tuned_host(&DRIVES, RaftTuning::default()).await;
+    let old = cluster.leader(&DRIVES).await;
+    let others = without(&DRIVES, old);
     let _stopped = StoppedProcess::stop(&cluster.processes[&old]);
     // The leader's thread hangs in the scrub, and only lease renewals can reveal that.
-    let _ = timeout(Duration::ZERO, cluster.node(old).scrub()).await;
+    let _ = timeout(Duration::ZERO, cluster.drive(old).scrub()).await;
     eventually(async || (!cluster.processes[&old].stalled_for().is_zero()).then_some(())).await;
-    eventually(async || cluster.node(others[0]).confirmed_state().await).await;
+    eventually(async || cluster.drive(others[0]).confirmed_state().await).await;
     let new = cluster.leader(&others).await;
-    let state = cluster.node(new).propose(mark_down(old)).await.expect("a quorum runs");
+    let state = cluster.drive(new).propose(mark_down(old)).await.expect("a quorum runs");
     process::tests::signal(&cluster.processes[&old], Signal::CONT);
     cluster.wait_for_state(&state).await;
 }
 
 /// Makes each write of these nodes outlast an election timeout.
-fn slow_down(cluster: &Cluster, nodes: &[u16]) {
+fn slow_down(cluster: &Cluster, drives: &[u16]) {
     let delay = Duration::from_millis(RaftTuning::default().election_ms * 2);
-    nodes.iter().for_each(|id| process::tests::slow_down(&cluster.processes[id], delay));
+    drives.iter().for_each(|id| process::tests::slow_down(&cluster.processes[id], delay));
 }
 
 #[tokio::test]
@@ -148,16 +148,16 @@ async fn slow_drives_elect_a_leader() {
     let others = without(&FIVE, old);
     slow_down(&cluster, &others);
     cluster.stop(old);
-    let new = cluster.node(cluster.leader(&others).await);
+    let new = cluster.drive(cluster.leader(&others).await);
     eventually(async || new.propose(mark_down(old)).await.ok()).await;
 }
 
 #[tokio::test]
 async fn a_leader_that_writes_slowly_is_not_replaced() {
-    let cluster = form_tuned_host(&NODES, RaftTuning::default()).await;
-    let leader = cluster.leader(&NODES).await;
-    let follower = cluster.node(leader % 3 + 1);
-    let term = cluster.node(leader).applied().term;
+    let cluster = form_tuned_host(&DRIVES, RaftTuning::default()).await;
+    let leader = cluster.leader(&DRIVES).await;
+    let follower = cluster.drive(leader % 3 + 1);
+    let term = cluster.drive(leader).applied().term;
     slow_down(&cluster, &[leader]);
     // Overlapping proposals keep the leader's thread in one write after another.
     let propose = async |delay_s| {
@@ -181,9 +181,9 @@ async fn a_hung_candidate_does_not_prevent_an_election() {
 
 #[tokio::test]
 async fn a_working_leader_answers_a_probe() {
-    let cluster = form_host(&NODES).await;
-    let leader = NodeId(cluster.leader(&NODES).await);
-    let local = cluster.net.borrow().local_nodes.clone();
+    let cluster = form_host(&DRIVES).await;
+    let leader = DriveId(cluster.leader(&DRIVES).await);
+    let local = cluster.net.borrow().local_drives.clone();
     let is_trusted = async || (local.running.borrow()[&leader].role == LocalRole::Leader).then_some(());
     eventually(is_trusted).await;
     local.probe_leader();
@@ -192,10 +192,10 @@ async fn a_working_leader_answers_a_probe() {
 
 #[tokio::test]
 async fn a_leader_that_answers_every_probe_is_not_replaced() {
-    let cluster = form_tuned_host(&NODES, RaftTuning::default()).await;
-    let leader = cluster.leader(&NODES).await;
-    eventually(async || cluster.node(leader).confirmed_state().await).await;
-    let (local, term) = (cluster.net.borrow().local_nodes.clone(), cluster.node(leader).applied().term);
+    let cluster = form_tuned_host(&DRIVES, RaftTuning::default()).await;
+    let leader = cluster.leader(&DRIVES).await;
+    eventually(async || cluster.drive(leader).confirmed_state().await).await;
+    let (local, term) = (cluster.net.borrow().local_drives.clone(), cluster.drive(leader).applied().term);
     // The followers rarely see the leader without a mark.
     let mut roles = local.running.subscribe();
     let probe = async {
@@ -205,16 +205,16 @@ async fn a_leader_that_answers_every_probe_is_not_replaced() {
         }
     };
     let _ = timeout(Duration::from_secs(3), probe).await;
-    let state = cluster.node(leader).propose(mark_down(NODES[0])).await.expect("a quorum runs");
+    let state = cluster.drive(leader).propose(mark_down(DRIVES[0])).await.expect("a quorum runs");
     cluster.wait_for_state(&state).await;
-    assert_eq!(cluster.node(leader).applied().term, term);
+    assert_eq!(cluster.drive(leader).applied().term, term);
 }
 
 #[tokio::test]
 async fn leadership_is_transferred_within_a_host() {
     let cluster = form_host(&FIVE).await;
     let is_replaced = async |old| {
-        timeout(Duration::from_secs(60), cluster.node(old).transfer_leadership()).await.expect("in time");
+        timeout(Duration::from_secs(60), cluster.drive(old).transfer_leadership()).await.expect("in time");
         cluster.leader(&FIVE).await != old
     };
     for _ in 0..3 {
@@ -226,19 +226,19 @@ async fn leadership_is_transferred_within_a_host() {
 
 #[tokio::test]
 async fn a_leader_that_is_no_longer_a_voter_is_replaced() {
-    let cluster = form_host(&NODES).await;
-    let old = cluster.leader(&NODES).await;
-    let others = without(&NODES, old);
-    cluster.node(old).change_membership(MembershipChange::Remove(NodeId(old))).await;
+    let cluster = form_host(&DRIVES).await;
+    let old = cluster.leader(&DRIVES).await;
+    let others = without(&DRIVES, old);
+    cluster.drive(old).change_membership(MembershipChange::Remove(DriveId(old))).await;
     cluster.leader(&others).await;
 }
 
 #[tokio::test]
 async fn heartbeats_and_timed_elections_run_while_another_host_is_a_member() {
-    let mut cluster = form_tuned_host(&NODES, RaftTuning::default()).await;
+    let mut cluster = form_tuned_host(&DRIVES, RaftTuning::default()).await;
     cluster.folders.insert(4, tempfile::tempdir().expect("a temporary directory"));
     cluster.start(4);
-    let remote = NodeId(4);
+    let remote = DriveId(4);
     change_membership(&cluster, MembershipChange::AddLearner(remote), |it| it.learners.contains(&remote))
         .await;
     let old = cluster.leader(&[1, 2, 3, 4]).await;
@@ -253,9 +253,9 @@ async fn heartbeats_and_timed_elections_run_while_another_host_is_a_member() {
 }
 
 #[tokio::test]
-async fn the_nodes_of_a_host_share_one_read_index_for_their_leases() {
+async fn the_drives_of_a_host_share_one_read_index_for_their_leases() {
     let cluster = form_host(&FIVE).await;
-    let renew = async |id| cluster.node(id).renew_lease().await;
+    let renew = async |id| cluster.drive(id).renew_lease().await;
     // A loaded machine may delay a request for so long that the other nodes send their own.
     eventually(async || {
         wait_for_silence(&cluster, Duration::from_millis(600)).await;
@@ -270,39 +270,39 @@ async fn the_nodes_of_a_host_share_one_read_index_for_their_leases() {
 }
 
 #[tokio::test]
-async fn a_shared_read_index_backs_no_lease_on_a_stale_node() {
-    let cluster = form_host(&NODES).await;
-    let leader = cluster.leader(&NODES).await;
+async fn a_shared_read_index_backs_no_lease_on_a_stale_drive() {
+    let cluster = form_host(&DRIVES).await;
+    let leader = cluster.leader(&DRIVES).await;
     let (stale, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let _stopped = StoppedProcess::stop(&cluster.processes[&stale]);
-    let state = cluster.node(leader).propose(mark_down(other)).await.expect("a quorum runs");
-    let basis = eventually(async || cluster.node(leader).renew_lease().await).await;
+    let state = cluster.drive(leader).propose(mark_down(other)).await.expect("a quorum runs");
+    let basis = eventually(async || cluster.drive(leader).renew_lease().await).await;
     assert!(basis.state.epoch >= state.epoch);
-    let renewed = timeout(Duration::from_secs(1), cluster.node(stale).renew_lease()).await;
+    let renewed = timeout(Duration::from_secs(1), cluster.drive(stale).renew_lease()).await;
     assert!(!matches!(renewed, Ok(Some(_))), "{renewed:?}");
 }
 
 #[tokio::test]
-async fn the_death_of_its_metadata_process_stops_an_idle_node() {
-    let cluster = form_host(&NODES).await;
-    let follower = cluster.leader(&NODES).await % 3 + 1;
+async fn the_death_of_its_metadata_process_stops_an_idle_drive() {
+    let cluster = form_host(&DRIVES).await;
+    let follower = cluster.leader(&DRIVES).await % 3 + 1;
     cluster.create(follower, "a").await.expect("made");
     wait_for_silence(&cluster, Duration::from_millis(500)).await;
     process::tests::signal(&cluster.processes[&follower], Signal::KILL);
-    let failure = eventually(async || cluster.node(follower).status().borrow().failure.clone()).await;
+    let failure = eventually(async || cluster.drive(follower).status().borrow().failure.clone()).await;
     assert!(matches!(failure, RaftFailure::Storage(_)), "{failure:?}");
 }
 
 #[tokio::test]
-async fn a_node_whose_metadata_process_hangs_can_be_stopped() {
-    let mut cluster = form_host(&NODES).await;
-    let leader = cluster.leader(&NODES).await;
-    let (node, process) = (cluster.node(leader), cluster.processes[&leader].clone());
+async fn a_drive_whose_metadata_process_hangs_can_be_stopped() {
+    let mut cluster = form_host(&DRIVES).await;
+    let leader = cluster.leader(&DRIVES).await;
+    let (drive, process) = (cluster.drive(leader), cluster.processes[&leader].clone());
     let _stopped = StoppedProcess::stop(&process);
     let stop = async {
         eventually(async || (!process.stalled_for().is_zero()).then_some(())).await;
         cluster.stop(leader);
     };
-    let (outcome, ()) = tokio::join!(node.propose(Command::create("a", "o")), stop);
+    let (outcome, ()) = tokio::join!(drive.propose(Command::create("a", "o")), stop);
     assert!(outcome.is_err());
 }

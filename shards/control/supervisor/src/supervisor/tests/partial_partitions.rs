@@ -14,8 +14,8 @@ fn three_hosts() -> TestCluster {
 
 /// Breaks the connections that host `from` opens to host `to`.
 fn cut(cluster: &mut TestCluster, from: u16, to: u16) {
-    for (_, heartbeat) in cluster.running.iter_mut().filter(|(id, _)| id.belongs_to(NodeId(from))) {
-        Arc::make_mut(&mut heartbeat.reachable).retain(|id| !id.belongs_to(NodeId(to)));
+    for (_, heartbeat) in cluster.running.iter_mut().filter(|(id, _)| id.belongs_to(DriveId(from))) {
+        Arc::make_mut(&mut heartbeat.reachable).retain(|id| !id.belongs_to(DriveId(to)));
     }
 }
 
@@ -35,13 +35,13 @@ fn all_drives_of_one_host_are_down_until_the_repair() {
         }
         assert_eq!(count_map_changes(&cluster.run(1)), 0, "{links:?}: a host may have just started");
         assert_eq!(count_map_changes(&cluster.run(2)), 2, "{links:?}: the second change is the failover");
-        assert_eq!(cluster.down_nodes(), expected, "{links:?}");
+        assert_eq!(cluster.down_drives(), expected, "{links:?}");
         assert!(cluster.map.pgs.iter().all(|mapping| !expected.contains(&mapping.primary.0)), "{links:?}");
         assert_eq!(count_map_changes(&cluster.run(20)), 0, "{links:?}");
 
         cluster.running = connected;
         cluster.run(1);
-        assert!(cluster.down_nodes().is_empty(), "{links:?}");
+        assert!(cluster.down_drives().is_empty(), "{links:?}");
     }
 }
 
@@ -51,7 +51,7 @@ fn the_host_of_the_leader_is_not_excluded_in_favor_of_one_that_cannot_reach_it()
     cluster.heartbeat(257).stats.pgs_backfilling = 1;
     cut(&mut cluster, 2, 1);
     cluster.run(3);
-    assert_eq!(cluster.down_nodes(), HOST_2);
+    assert_eq!(cluster.down_drives(), HOST_2);
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn an_excluded_host_is_not_marked_out() {
     cut(&mut cluster, 2, 3);
     cluster.run(3);
     assert_eq!(count_map_changes(&cluster.run(20)), 0);
-    assert_eq!(cluster.down_nodes(), HOST_3);
+    assert_eq!(cluster.down_drives(), HOST_3);
 }
 
 #[test]
@@ -71,22 +71,22 @@ fn an_excluded_host_stays_down_under_a_new_leader_and_when_its_drives_fail() {
     cluster.run(3);
     cluster.supervisor.timers = LeaderTimers::default();
     cluster.heartbeat(259).stats.flush_us = Some(12_000_000);
-    cluster.running.remove(&NodeId(515));
+    cluster.running.remove(&DriveId(515));
     assert_eq!(count_map_changes(&cluster.run(5)), 0);
-    assert_eq!(cluster.down_nodes(), HOST_3);
+    assert_eq!(cluster.down_drives(), HOST_3);
 }
 
 #[test]
 fn a_host_that_has_restarted_with_a_dead_drive_is_excluded() {
     let mut cluster = three_hosts();
-    cluster.running.remove(&NodeId(515));
+    cluster.running.remove(&DriveId(515));
     cluster.run(10);
-    assert_eq!(cluster.down_nodes(), [515]);
-    let dead = cluster.map.nodes.get_mut(&NodeId(515)).expect("a member");
+    assert_eq!(cluster.down_drives(), [515]);
+    let dead = cluster.map.drives.get_mut(&DriveId(515)).expect("a member");
     dead.process_id = stria_placement::ProcessId(99);
     cut(&mut cluster, 2, 3);
     cluster.run(3);
-    assert_eq!(cluster.down_nodes(), HOST_3);
+    assert_eq!(cluster.down_drives(), HOST_3);
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn a_drive_that_alone_reaches_no_peer_leaves_its_siblings_up() {
     let mut cluster = three_hosts();
     cluster.heartbeat(258).reachable = Arc::default();
     cluster.run(5);
-    assert_eq!(cluster.down_nodes(), [258]);
+    assert_eq!(cluster.down_drives(), [258]);
 }
 
 #[test]
@@ -103,12 +103,12 @@ fn a_host_that_a_quorum_needs_is_not_excluded() {
     cut(&mut cluster, 2, 3);
     let mut needs_host = cluster.map.clone();
     for (pg, acting) in [[1, 3, 259], [1, 2, 258]].into_iter().enumerate() {
-        let acting = acting.map(NodeId).to_vec();
+        let acting = acting.map(DriveId).to_vec();
         let mapping = PgMapping { epoch: 1, primary: LEADER, incarnation: 1, acting, ..PgMapping::default() };
         needs_host.pgs[pg] = Arc::new(PgMapping { last_acting: mapping.acting.clone(), ..mapping });
         cluster.map = needs_host.clone();
         cluster.run(3);
-        assert_eq!(cluster.down_nodes(), if pg == 0 { HOST_2.to_vec() } else { Vec::new() });
+        assert_eq!(cluster.down_drives(), if pg == 0 { HOST_2.to_vec() } else { Vec::new() });
     }
 }
 
@@ -121,11 +121,11 @@ fn a_host_that_a_coded_body_needs_is_not_excluded() {
         erasure.domain_margin = Some(domain_margin);
         cut(&mut cluster, 2, 3);
         cluster.run(3);
-        assert_eq!(cluster.down_nodes(), expected);
+        assert_eq!(cluster.down_drives(), expected);
 
         // The margins now reflect the nodes that are down.
         cluster.heartbeat(257).stats.erasure.domain_margin = Some(0);
         cluster.run(1);
-        assert_eq!(cluster.down_nodes(), expected);
+        assert_eq!(cluster.down_drives(), expected);
     }
 }
