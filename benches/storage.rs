@@ -1,4 +1,4 @@
-//! Measures one core's storage engine: WAL appends, index lookups and listings. Run it with `cargo
+//! Measures one shard's storage engine: WAL appends, index lookups and listings. Run it with `cargo
 //! bench --workspace --bench storage`.
 //!
 //! Each case gets a new store on a volume file in Cargo's target directory. The log is written but
@@ -68,7 +68,7 @@ impl Fixture {
         let (path, new) = (directory.join("volume"), Some(Geometry::default()));
         let volumes = vec![VolumePath { id: VolumeId(0), path, base_bytes: 0, bytes: None, new }];
         let options = StoreOptions {
-            cores: 1,
+            shards: 1,
             flush: FlushChoice::Fixed(FlushMethod::Flush),
             sync: SyncPolicy::None,
             maintenance_share_percent: 100,

@@ -14,7 +14,7 @@ if [ -z "$status" ]; then
     exit 1
 fi
 echo "$status"
-if ! grep -q "^3 of 3 nodes are up; node" <<<"$status"; then
+if ! grep -q "^3 of 3 drives are up; drive" <<<"$status"; then
     echo "error: a node is down, or the cluster has no leader" >&2
     echo "hint: run cluster/start.sh, or check '$compose logs' in cluster/" >&2
     code=1

@@ -55,7 +55,7 @@ wait_for_recovery() {
     local status
     for _ in $(seq 120); do
         status=$("${STRIA:-target/release/stria}" cluster status --data "$CLUSTER_DATA/node-1") || true
-        [[ $status == "3 of 3 nodes are up"*"all replicas complete"* ]] && return
+        [[ $status == "3 of 3 drives are up"*"all replicas complete"* ]] && return
         sleep 0.5
     done
     echo "$status" >&2

@@ -54,7 +54,7 @@ fn now_ms() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
 }
 
-/// Backs up the store behind `server`, which may be any node of a cluster.
+/// Backs up the store behind `server`, which may be any host of a cluster.
 ///
 /// # Errors
 /// If the store or the repository stays unavailable, the repository belongs to another store, or a

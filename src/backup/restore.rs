@@ -31,7 +31,7 @@ const FRAME_BYTES: usize = 256 << 10;
 /// A request ends after the row at which it has this many bytes, so that a retry repeats little.
 const REQUEST_BYTES: u64 = 64 << 20;
 
-/// Restores a backup through `server`, which may be any node of a cluster. With `accepts_loss`,
+/// Restores a backup through `server`, which may be any host of a cluster. With `accepts_loss`,
 /// damaged objects are left out, and root encryption keys other than the newest may be missing.
 ///
 /// # Errors

@@ -24,7 +24,7 @@ pub enum BucketVerb {
     Erasure(OnAdmin<ErasureArgs>),
     /// Rewrite the bucket's existing objects with its erasure setting, and show the progress
     Reencode(OnAdmin<ReencodeArgs>),
-    /// Spread a bucket over more placement groups, so that it can use more cores. Writes to the
+    /// Spread a bucket over more placement groups, so that it can use more shards. Writes to the
     /// bucket get 503 meanwhile
     Reshard(OnAdmin<reshard::ReshardArgs>),
     #[command(flatten)]

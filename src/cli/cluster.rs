@@ -8,7 +8,7 @@ use stria_api::cluster::{
 };
 use stria_base::space::{BACKFILL_FULL_PERCENT, NEAR_FULL_PERCENT};
 use stria_base::units::print_size;
-use stria_placement::{DriveId, Fullness, REPLICATION_FACTOR, SyncState};
+use stria_placement::{DriveId, DriveNames, Fullness, REPLICATION_FACTOR, SyncState};
 
 use crate::status::Problem;
 use crate::{cluster_operations::render_redundancy, erasure::render_erasure, table::Table};
@@ -48,10 +48,10 @@ pub(super) fn problems(status: &ClusterStatus) -> Vec<Problem> {
 
 fn summary_line(status: &ClusterStatus) -> String {
     let up = status.count_drives(|drive| drive.is_up);
-    let describe = |id| status.drive(id).map_or_else(|| format!("node {id}"), DriveStatus::describe);
+    let describe = |id| describe_drive(&status.names(), id);
     let leader = status.leader.map_or_else(|| "NO LEADER".to_owned(), |id| describe(id) + " is the leader");
     let backfilling: u64 = status.drives.iter().map(|drive| drive.pgs_backfilling).sum();
-    let mut line = format!("{up} of {} nodes are up; {leader}; {} PGs", status.drives.len(), status.pgs);
+    let mut line = format!("{up} of {} drives are up; {leader}; {} PGs", status.drives.len(), status.pgs);
     for (count, label) in [
         (status.pgs_unavailable as u64, "UNAVAILABLE"),
         (status.pgs_degraded, "degraded"),
@@ -73,7 +73,7 @@ fn summary_line(status: &ClusterStatus) -> String {
     line
 }
 
-/// Returns a problem for each threshold that some nodes have reached.
+/// Returns a problem for each threshold that some drives have reached.
 fn space_problems(status: &ClusterStatus) -> Vec<Problem> {
     let problem = |drive: &DriveStatus| match drive.fullness {
         _ if !drive.is_up => None,
@@ -98,7 +98,7 @@ fn space_problems(status: &ClusterStatus) -> Vec<Problem> {
     drives.into_iter().map(|drives| Problem::new(describe(drives), remedy)).collect()
 }
 
-/// Names the nodes that lack acknowledged writes, and says how much they lack.
+/// Names the drives that lack acknowledged writes, and says how much they lack.
 fn sync_problem(status: &ClusterStatus) -> Option<Problem> {
     let drives = status.drives.iter().filter(|drive| drive.sync != SyncState::InSync);
     let names = Vec::from_iter(drives.map(DriveStatus::describe)).join(", ");
@@ -124,7 +124,7 @@ fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
     } else if status.leader.is_none() {
         warn(
             "no Raft quorum, so buckets and accounts cannot be changed",
-            "start or reconnect a majority of the nodes; `stria cluster read-only on` serves reads meanwhile",
+            "bring back a majority of the drives; `stria cluster read-only on` serves reads meanwhile",
         );
     }
     if status.serves_stale_reads {
@@ -141,7 +141,7 @@ fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
             let direction = if offset > 0.0 { "ahead of" } else { "behind" };
             warn(
                 &format!(
-                    "the clock of {} is {:.0} s {direction} the cluster",
+                    "the clock on the host of {} is {:.0} s {direction} the cluster",
                     drive.describe(),
                     offset.abs()
                 ),
@@ -151,7 +151,7 @@ fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
         if let Some(count @ 1..) = drive.corrupt_replicas {
             warn(
                 &format!("{} has {count} corrupt replicas", drive.describe()),
-                "run `stria scrub` on that host",
+                "run `stria scrub` on its host",
             );
         }
     }
@@ -162,18 +162,18 @@ fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
     if status.pgs_unavailable > 0 && status.count_drives(|drive| !drive.is_up) > 0 {
         warn(
             "some PGs accept no writes, and may serve no reads; their objects may be missing from the totals above",
-            "if this persists, start the nodes that are down; `stria cluster recover` says what their loss would cost",
+            "if this persists, bring back the drives that are down; `stria cluster recover` says what their loss would cost",
         );
     } else if status.pgs_unavailable > 0 {
-        warn("some PGs are unavailable although all nodes are up", "`stria cluster pg ID` shows the reason");
+        warn("some PGs are unavailable although all drives are up", "`stria cluster pg ID` shows the reason");
     } else if is_drive_leaving && storage_drives < status.min_replicas {
         warn(
-            "a node cannot finish leaving, because too few storage nodes would remain",
-            "add a node with a new id to replace it",
+            "a drive cannot finish leaving, because too few drives would remain to store its data",
+            "add a drive with `stria drive add`, or a host with `stria cluster token`",
         );
     } else if status.drives.len() < REPLICATION_FACTOR {
         warn(
-            "fewer than 3 nodes, so any failure stops the service",
+            "fewer than 3 drives, so any failure stops the service",
             "add a drive with `stria drive add`, or a host with `stria cluster token`",
         );
     }
@@ -194,7 +194,21 @@ fn affected(status: &ClusterStatus) -> String {
     text
 }
 
-/// Returns the table cell for a host or a drive, which a planned node does not have.
+/// Returns the form in which messages refer to the drive `id`.
+pub(super) fn describe_drive(names: &DriveNames, id: u16) -> String {
+    names.0.get(&DriveId(id)).cloned().unwrap_or_default().describe(DriveId(id))
+}
+
+/// Lists drives as `HOST:PATH`, separated by commas. A drive without a name appears as `drive ID`.
+pub(super) fn list_drives(names: &DriveNames, ids: &[u16]) -> String {
+    let name = |id: &u16| match names.0.get(&DriveId(*id)) {
+        Some(name) if !name.is_empty() => name.to_string(),
+        _ => describe_drive(names, *id),
+    };
+    Vec::from_iter(ids.iter().map(name)).join(", ")
+}
+
+/// Returns the table cell for a host name or a path, which a planned drive does not have.
 pub(super) fn name_cell(name: &str) -> Value {
     json!(Some(name).filter(|name| !name.is_empty()))
 }
@@ -205,7 +219,7 @@ fn drive_table(drives: &[DriveStatus]) -> String {
         "host",
         "address",
         "drive",
-        "node",
+        "id",
         "state",
         "incarnation",
         "pgs",
@@ -217,11 +231,11 @@ fn drive_table(drives: &[DriveStatus]) -> String {
         "weight",
         "location",
     ];
-    // Omit the last columns unless they tell the nodes apart.
+    // Omit the last columns unless they tell the drives apart.
     let has_locations = drives.iter().any(|drive| !location_label(drive).is_empty());
     let has_weights = drives.iter().any(|drive| drive.weight != drives[0].weight);
     let columns = COLUMNS.len() - usize::from(!has_locations) - usize::from(!has_locations && !has_weights);
-    let mut table = Table::new("nodes", &COLUMNS[..columns]);
+    let mut table = Table::new("drives", &COLUMNS[..columns]);
     let mut drives = Vec::from_iter(drives);
     drives.sort_by_key(|drive| (&drive.name.host, &drive.address, drive.drive_id));
     for of_host in
@@ -275,39 +289,37 @@ fn state_label(drive: &DriveStatus) -> String {
 /// Renders the output of `stria cluster pg`.
 #[must_use]
 pub fn render_pg(pg: &PgDetail) -> String {
-    let is_degraded = pg.replicas.iter().any(|replica| !replica.is_up && pg.acting.contains(&replica.drive_id));
+    let is_degraded =
+        pg.replicas.iter().any(|replica| !replica.is_up && pg.acting.contains(&replica.drive_id));
     let health = match (&pg.blocker, is_degraded) {
         (Some(_), _) => ", BLOCKED",
         (None, true) => ", degraded",
         (None, false) => "",
     };
-    let describe = |id| {
-        let replica = pg.replicas.iter().find(|replica| replica.drive_id == id);
-        replica.map(|replica| replica.name.clone()).unwrap_or_default().describe(DriveId(id))
-    };
+    let names = DriveNames(pg.replicas.iter().map(|it| (DriveId(it.drive_id), it.name.clone())).collect());
     let mut text = format!(
-        "PG {}: {}{health}; epoch {}; primary {}; acting set {:?}",
+        "PG {}: {}{health}; epoch {}; primary {}; acting set [{}]",
         pg.pg,
         pg.state,
         pg.epoch,
-        describe(pg.primary),
-        pg.acting
+        describe_drive(&names, pg.primary),
+        list_drives(&names, &pg.acting)
     );
     if pg.last_acting != pg.acting {
-        let _ = write!(text, "; last acting set {:?}", pg.last_acting);
+        let _ = write!(text, "; last acting set [{}]", list_drives(&names, &pg.last_acting));
     }
     if !pg.learners.is_empty() {
-        let _ = write!(text, "; learners {:?}", pg.learners);
+        let _ = write!(text, "; learners [{}]", list_drives(&names, &pg.learners));
     }
     if let Some(target) = pg.transfer_target {
-        let _ = write!(text, "; transferring the primary role to {}", describe(target));
+        let _ = write!(text, "; transferring the primary role to {}", describe_drive(&names, target));
     }
     if let Some(blocker) = &pg.blocker {
         let _ = write!(text, "\nblocked: {blocker}");
     }
     let mut table = Table::new(
         "replicas",
-        &["host", "drive", "node", "state", "epoch", "last record", "committed", "acknowledged", "caught up"],
+        &["host", "drive", "id", "state", "epoch", "last record", "committed", "acknowledged", "caught up"],
     );
     for replica in &pg.replicas {
         let reported = replica.reported.as_ref();
@@ -332,7 +344,7 @@ pub fn render_pg(pg: &PgDetail) -> String {
 #[must_use]
 pub fn render_token(response: &JoinTokenResponse) -> String {
     format!(
-        "{}\n\nThis token is valid for one hour. Keep it secret: it grants access to all data. Run this on the new machine, with an unused node id and the options that all nodes share (such as --root-access-key):\n\n{}\n",
+        "{}\n\nThis token is valid for one hour. Keep it secret: it grants access to all data. Run this on the new machine, with an unused --node-id and the options that all hosts share (such as --root-access-key):\n\n{}\n",
         response.token, response.command
     )
 }
@@ -365,8 +377,8 @@ mod tests {
                 DriveId(id),
                 Drive {
                     address: format!("10.0.0.{id}:7000"),
-                    name: DriveName { host: format!("h{id}"), drive: "/srv".into() },
-                    cores: 2,
+                    name: DriveName { host: format!("h{id}"), path: "/srv".into() },
+                    shards: 2,
                     incarnation: 1,
                     is_up: true,
                     ..Drive::default()
@@ -390,18 +402,18 @@ mod tests {
         };
         let stats = [(DriveId(1), of(812, true)), (DriveId(3), of(60_000, false))].into();
         expect![[r#"
-            2 of 3 nodes are up; node 3 (h3:/srv) is the leader; 60 PGs, 20 UNAVAILABLE, 60 degraded; 60 replicas missing
-            storage: 3 replicas, spread over nodes
-            warning: these drives are full; new objects are rejected with 507: node 1 (h1:/srv)
+            2 of 3 drives are up; drive h3:/srv (id 3) is the leader; 60 PGs, 20 UNAVAILABLE, 60 degraded; 60 replicas missing
+            storage: 3 replicas, spread over drives
+            warning: these drives are full; new objects are rejected with 507: drive h1:/srv (id 1)
             hint: free space on their file systems, delete objects and their versions, or run `stria drive add`
             warning: some PGs accept no writes, and may serve no reads; their objects may be missing from the totals above
-            hint: if this persists, start the nodes that are down; `stria cluster recover` says what their loss would cost
+            hint: if this persists, bring back the drives that are down; `stria cluster recover` says what their loss would cost
             affected PGs: 1, 2, 7, 8, 13, 14, 19, 20, 25, 26, 31, 32, 37, 38, 43, 44, ... (see --json)
-            nodes
-              host  address        drive  node  state  incarnation  pgs  primary  backfilling  used bytes  % full  flush ms
-              h1    10.0.0.1:7000  /srv      1  FULL             1   60       20            0       3 GiB  -            0.8
-              h2    10.0.0.2:7000  /srv      2  DOWN             1   60       20            0           -  -              -
-              h3    10.0.0.3:7000  /srv      3  slow             1   60       20            0       3 GiB  -           60.0
+            drives
+              host  address        drive  id  state  incarnation  pgs  primary  backfilling  used bytes  % full  flush ms
+              h1    10.0.0.1:7000  /srv    1  FULL             1   60       20            0       3 GiB  -            0.8
+              h2    10.0.0.2:7000  /srv    2  DOWN             1   60       20            0           -  -              -
+              h3    10.0.0.3:7000  /srv    3  slow             1   60       20            0       3 GiB  -           60.0
         "#]].assert_eq(&render_status(&summarize(&map, &stats, Some(DriveId(3)))));
         assert!(render_status(&summarize(&map, &stats, None)).contains("NO LEADER"));
     }
@@ -420,7 +432,7 @@ mod tests {
         assert!(render_status(&status(&map, 0)).contains("all replicas complete"));
         let text = render_status(&status(&map, 7));
         assert!(
-            !text.contains("all replicas complete") && text.contains("node 2 (h2:/srv) has 7 corrupt"),
+            !text.contains("all replicas complete") && text.contains("drive h2:/srv (id 2) has 7 corrupt"),
             "{text}"
         );
         assert_eq!(counts(status(&map, 7)), (7, 7));

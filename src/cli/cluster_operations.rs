@@ -10,11 +10,11 @@ use stria_api::{
     routes::*,
 };
 use stria_base::units::print_size;
-use stria_placement::DriveNames;
+use stria_placement::{DriveId, DriveNames};
 
 use crate::{
     admin::{call, command, parameter, rendered},
-    cluster::{self, name_cell},
+    cluster::{self, list_drives, name_cell},
     erasure,
     output::Outcome,
     recover,
@@ -22,14 +22,14 @@ use crate::{
     target::Target,
 };
 
-pub const NOTES: &str = "To add a node, run `stria cluster token` on an existing node, then run the command that it prints on the new machine.\n\n\
-    Set --data to the data directory of a local node: requests go to that node, signed with its root credentials.";
+pub const NOTES: &str = "To add a host, run `stria cluster token` on an existing host, then run the command that it prints on the new machine.\n\n\
+    Set --data to the directory of a local drive: requests go to its host, signed with its root credentials.";
 
 const SETTINGS: &str = "Settings:
   erasure         auto, off, or DATA+PARITY such as 8+4; applies to new objects
   ec-threshold    Size from which objects are erasure coded, such as 1M
   replicas        1, 2, 3, 5, or auto to follow the erasure profile
-  rebalance-rate  Bytes per second that each node may receive, or auto for its --rebalance-rate
+  rebalance-rate  Bytes per second that each drive may receive, or auto for its host's --rebalance-rate
   placement       straw2, ring or modulo";
 
 #[derive(Subcommand)]
@@ -37,7 +37,7 @@ pub enum ClusterVerb {
     /// Show the Raft leader, and the health and PG counts of each host's drives
     #[command(visible_alias = "nodes")]
     Status,
-    /// Create a join token that is valid for one hour, and print the command that starts a new node
+    /// Create a join token that is valid for one hour, and print the command that starts a new host
     #[command(visible_alias = "add-node")]
     Token,
     /// Show a placement group's state and replicas, and why it cannot serve requests
@@ -48,7 +48,7 @@ pub enum ClusterVerb {
     /// List the erasure-coded objects that cannot be read. Exit codes: 0 none; 1 the check failed
     /// or is incomplete; 3 some objects are unreadable
     Damage,
-    /// Give up nodes that are lost for good together with a quorum; without --accept-loss, only
+    /// Give up drives that are lost for good together with a quorum; without --accept-loss, only
     /// show what would be lost
     Recover(recover::RecoverArgs),
     /// Serve reads on this host without a quorum; objects and credentials may be stale
@@ -57,19 +57,19 @@ pub enum ClusterVerb {
         #[arg(value_parser = ["on", "off"])]
         mode: String,
     },
-    /// Move primaries off a node before stopping it; undo with `activate`
+    /// Move primaries off a drive before maintenance; undo with `activate`
     Drain(DriveArg),
-    /// Return a drained node to service, or cancel its removal
+    /// Return a drained drive to service, or cancel its removal
     Activate(DriveArg),
-    /// Remove a node permanently, after its data has been copied to other nodes; in a three-node
-    /// cluster, add a fourth node first
+    /// Remove a drive permanently, after its data has been copied to other drives; if the
+    /// cluster has only three, add a fourth first
     RemoveNode(DriveArg),
     /// Change a storage setting of the whole cluster
     Set(SettingArgs),
-    /// Check that the cluster keeps serving without a server and all its drives. Exit codes: 0 it
+    /// Check that the cluster keeps serving without a host and all its drives. Exit codes: 0 it
     /// does; 1 it does not, or the check failed
     OkToStop {
-        /// Host name, --node-id, or any drive of the server as HOST:PATH, path or node id
+        /// Host name, --node-id, or any drive of the host as HOST:PATH, path or id
         #[arg(value_name = "TARGET")]
         stopped: String,
     },
@@ -91,22 +91,22 @@ pub enum ClusterVerb {
 
 #[derive(Subcommand)]
 pub enum PlanVerb {
-    /// Predict the effect of adding nodes
+    /// Predict the effect of adding drives
     AddNode {
-        /// Location of the new nodes, such as zone=a,host=h4
+        /// Location of the new drives, such as zone=a,host=h4
         #[arg(value_name = "LOCATION")]
         new_location: Option<String>,
-        /// Number of new nodes [default: 1]
+        /// Number of new drives [default: 1]
         #[arg(long, value_name = "N")]
         count: Option<u16>,
-        /// Weight of each new node [default: that of the last node]
-        #[arg(long, value_name = "N")]
-        node_weight: Option<u16>,
+        /// Weight of each new drive [default: that of the last drive]
+        #[arg(long = "node-weight", value_name = "N")]
+        drive_weight: Option<u16>,
     },
-    /// Predict the effect of removing nodes
+    /// Predict the effect of removing drives
     RemoveNode {
-        /// HOST:PATH, a path or host that only one node has, or a node id
-        #[arg(value_name = "NODE", required = true)]
+        /// HOST:PATH, a path or host that only one drive has, or a drive id
+        #[arg(value_name = "DRIVE", required = true)]
         leaving: Vec<String>,
     },
     /// Predict the effect of a setting
@@ -115,7 +115,7 @@ pub enum PlanVerb {
 
 #[derive(Subcommand)]
 pub enum UpgradeVerb {
-    /// Show the protocol version of the cluster and of each node
+    /// Show the protocol version of the cluster and of each drive
     Status,
     /// Keep rollback possible: do not finalize automatically after 24 hours
     Hold,
@@ -125,13 +125,15 @@ pub enum UpgradeVerb {
 
 #[derive(Args)]
 pub struct DriveArg {
-    /// HOST:PATH, a path or host that only one node has, or a node id
-    drive: String,
+    /// HOST:PATH, a path or host that only one drive has, or a drive id
+    // Clap would confuse a field named `drive` with the option --drive.
+    #[arg(value_name = "DRIVE")]
+    member: String,
 }
 
 impl DriveArg {
     fn command<C: Call<Request = (), Response = String>>(self, target: &Target) -> Outcome {
-        command::<C>(target, &[&drive_ids(target, &[self.drive])?], &[])
+        command::<C>(target, &[&drive_ids(target, &[self.member])?], &[])
     }
 }
 
@@ -180,11 +182,11 @@ pub fn run(verb: ClusterVerb, target: &Target) -> Outcome {
 
 fn plan(verb: PlanVerb, target: &Target) -> Outcome<ChangePlan> {
     match verb {
-        PlanVerb::AddNode { new_location, count, node_weight } => {
+        PlanVerb::AddNode { new_location, count, drive_weight } => {
             let query = [
                 ("count", &*parameter(count)),
                 ("location", &*parameter(new_location)),
-                ("weight", &*parameter(node_weight)),
+                ("weight", &*parameter(drive_weight)),
             ];
             call::<PlanAddDrive>(target, &[], &query)
         }
@@ -195,7 +197,7 @@ fn plan(verb: PlanVerb, target: &Target) -> Outcome<ChangePlan> {
     }
 }
 
-/// Returns the ids of the named nodes, separated by commas.
+/// Returns the ids of the named drives, separated by commas.
 fn drive_ids(target: &Target, given: &[String]) -> Outcome<String> {
     // A user may be allowed to run a command, but not to read the status.
     let names = match given.iter().all(|text| text.parse::<u16>().is_ok()) {
@@ -244,7 +246,7 @@ pub(super) fn render_redundancy(
 #[must_use]
 pub fn render_plan(plan: &ChangePlan) -> String {
     let mut table =
-        Table::new("nodes", &["host", "drive", "node", "pgs now", "pgs after", "estimated bytes", "% full"]);
+        Table::new("drives", &["host", "drive", "id", "pgs now", "pgs after", "estimated bytes", "% full"]);
     for drive in &plan.drives {
         table.push(vec![
             name_cell(&drive.name.host),
@@ -275,20 +277,22 @@ pub fn render_plan(plan: &ChangePlan) -> String {
 #[must_use]
 pub fn render_upgrade(status: &UpgradeStatus) -> String {
     let UpgradeStatus { active_version, newest_version, waiting_for, .. } = status;
+    let names = DriveNames(status.drives.iter().map(|it| (DriveId(it.drive_id), it.name.clone())).collect());
+    let waiting_for = list_drives(&names, waiting_for);
     let phase = match status.phase {
         UpgradePhase::Complete => "nothing is left to finalize".to_owned(),
         UpgradePhase::Upgrading => {
-            format!("version {newest_version} waits for nodes {waiting_for:?} to run the new release")
+            format!("version {newest_version} waits for {waiting_for} to come up with the new release")
         }
         UpgradePhase::Ready if status.is_held => format!("version {newest_version} is ready to be finalized"),
         UpgradePhase::Ready => format!(
-            "version {newest_version} is ready, and is finalized automatically 24 hours after the last node was upgraded"
+            "version {newest_version} is ready, and is finalized automatically 24 hours after the last host was upgraded"
         ),
         UpgradePhase::Finalizing => {
-            format!("finalizing version {newest_version} waits for nodes {waiting_for:?}")
+            format!("finalizing version {newest_version} waits for {waiting_for}")
         }
     };
-    let mut table = Table::new("nodes", &["host", "drive", "node", "newest version"]);
+    let mut table = Table::new("drives", &["host", "drive", "id", "newest version"]);
     for drive in &status.drives {
         table.push(vec![
             name_cell(&drive.name.host),

@@ -67,7 +67,7 @@ pub enum Task {
     Account(IamCommand<account::AccountVerb>),
     /// Manage root keys, and SSE-KMS keys that Vault, OpenBao or AWS KMS protects
     Kms(ServiceCommand<kms::KmsVerb>),
-    /// List, add, remove and replace the drives of a server that was started with --drive
+    /// List, add, remove and replace the drives of a running server
     Drive(OnAdmin<Verbs<drive::DriveVerb>>),
     /// Inspect and manage the cluster of the running server
     #[command(after_help = cluster_operations::NOTES)]
@@ -107,7 +107,7 @@ pub enum Tool {
     Info(OnAdmin<()>),
     /// List all server options
     Options(manual::OptionsArgs),
-    /// List drives with their format and SMART health, and the back ends that can use them
+    /// List devices with their format and SMART health, and the back ends that can use them
     Devices(devices::DevicesArgs),
     /// Record a CPU flame graph or latency histograms of the running server
     #[command(subcommand)]

@@ -28,10 +28,10 @@ pub enum DriveVerb {
     /// Move the data of a drive to the others, so that it can be unplugged
     Remove {
         /// DIR, or DIR=DEVICE
-        #[arg(value_name = "DRIVE", required_unless_present = "node")]
+        #[arg(value_name = "DRIVE", required_unless_present = "drive_id")]
         spec: Option<String>,
-        /// Remove this node, whose drive is missing
-        #[arg(long, value_name = "ID")]
+        /// Remove the missing drive with this id
+        #[arg(long = "id", alias = "node", value_name = "ID")]
         drive_id: Option<u16>,
     },
     /// Format an empty drive in place of a failed one, and rebuild its data
@@ -39,8 +39,8 @@ pub enum DriveVerb {
         /// DIR, or DIR=DEVICE
         #[arg(value_name = "DRIVE")]
         spec: String,
-        /// The failed node, if the path does not identify it
-        #[arg(long, value_name = "ID")]
+        /// Id of the failed drive, if the path does not identify it
+        #[arg(long = "id", alias = "node", value_name = "ID")]
         drive_id: Option<u16>,
     },
 }
@@ -68,7 +68,7 @@ fn change<C: Call<Request = (), Response = String>>(
 
 fn render(drives: &[LocalDriveStatus]) -> String {
     let mut table =
-        Table::new("drives", &["path", "device", "node", "state", "pgs", "used bytes", "% full", "problem"]);
+        Table::new("drives", &["path", "device", "id", "state", "pgs", "used bytes", "% full", "problem"]);
     for LocalDriveStatus { path, device, drive_id, state, problem, pgs, used_bytes, used_percent, .. } in
         drives
     {

@@ -121,7 +121,7 @@ pub(super) fn render_erasure(status: &ErasureStatus, pgs_unevacuated: usize) -> 
     }
     if pgs_unevacuated > 0 && status.margin.is_some() {
         let _ =
-            writeln!(text, "removal: {pgs_unevacuated} PGs may still have fragments on the leaving nodes");
+            writeln!(text, "removal: {pgs_unevacuated} PGs may still have fragments on the leaving drives");
     }
     if status.unplaced_bytes > 0 && status.unconverted_bytes == 0 {
         let problem = format!("no drive can take {} of missing fragments", print_size(status.unplaced_bytes));
@@ -153,7 +153,7 @@ mod tests {
         expect![[r#"
             erasure-coded objects: 10 GiB, 3 GiB degraded; 1 GiB WITHOUT REDUNDANCY
             repair: 900 MiB of fragments to rebuild or move, at 10 MiB/s; about 1m 30s left
-            removal: 5 PGs may still have fragments on the leaving nodes
+            removal: 5 PGs may still have fragments on the leaving drives
             warning: no drive can take 100 MiB of missing fragments
             hint: they wait for a drive that is up, in sync and has space; see `stria drive replace` and `add`
         "#]]

@@ -40,9 +40,9 @@ pub enum OfflineError {
         /// Number of the volume.
         number: u16,
     },
-    /// An offline command would discard data that this node has acknowledged to its peers.
+    /// An offline command would discard data that this drive has acknowledged to its peers.
     #[error(
-        "this data directory belongs to node {0} of a cluster, which must not rejoin without data that it has acknowledged; restore the missing data, or start a replacement with a new node id and an empty data directory, then run `stria cluster remove-node {0}`. The objects are safe on the other nodes"
+        "this data directory is drive {0} of a cluster, which must not rejoin without data that it has acknowledged; restore the missing data, or replace the drive: mount an empty one and run `stria drive replace` if its host has other drives, and otherwise start the host with a new --node-id and an empty data directory, then run `stria cluster remove-node {0}`. The objects are safe on the other drives"
     )]
     WouldLoseAcknowledgedData(DriveId),
 }

@@ -97,9 +97,9 @@ pub struct Findings {
     pub report: ReplayReport,
     /// How many rows of each kind were found: objects, versions, uploads, parts.
     pub rows: [u64; 4],
-    /// Number of erasure-coded bodies. Their fragments are verified on the nodes that hold them.
+    /// Number of erasure-coded bodies. Their fragments are verified on the drives that hold them.
     pub layouts: u64,
-    /// Number of fragments on this node. Each also counts as a body.
+    /// Number of fragments on this drive. Each also counts as a body.
     pub fragments: u64,
     /// Number of outbox jobs, including the entries of change feeds.
     pub jobs: u64,
@@ -367,13 +367,13 @@ fn note_lost(pgs: &[RecoveredPg], options: &Options, findings: &mut Findings) {
             findings.repairable.push(line);
         } else {
             findings.add(format!(
-                "{line}; accept the loss with `stria fsck --repair --accept-loss {number}` (if the PG has other replicas, start the node instead: it recovers from them)"
+                "{line}; accept the loss with `stria fsck --repair --accept-loss {number}` (if the PG has other replicas, start the server instead: it recovers from them)"
             ));
         }
     }
     if !perhaps.is_empty() {
         findings.add(format!(
-            "PGs {} are read-only because their latest writes may be lost; accept the loss with `stria fsck --repair --accept-loss PG` (if the PG has other replicas, start the node instead: it recovers from them)",
+            "PGs {} are read-only because their latest writes may be lost; accept the loss with `stria fsck --repair --accept-loss PG` (if the PG has other replicas, start the server instead: it recovers from them)",
             perhaps.join(", ")
         ));
     }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use stria_api::{
     client::ApiClient,
     drives::LocalDriveStatus,
-    routes::{GetHealth, GetScrub, GetUsage, ListDrives},
+    routes::{GetClusterStatus, GetHealth, GetScrub, GetUsage, ListDrives},
     server::{Health, ScrubStatus, ShardScrub, Usage},
 };
 use stria_base::units::print_size;
@@ -22,9 +22,11 @@ use stria_datadir::{
     open_meta,
     volumes::{VolumePath, open_disk},
 };
+use stria_placement::DriveNames;
 use stria_store::{VolumeHead, read_head};
 
 use crate::{
+    cluster::list_drives,
     error::OfflineError,
     offline,
     output::{Outcome, Report},
@@ -243,7 +245,8 @@ fn describe_admin_port(
     };
     let mut server = json!({"admin_port": admin.admin_address(), "health": health, "scrub": scrub});
     line("state", health.status.clone());
-    causes(&health).into_iter().for_each(|cause| line("  because", cause));
+    let names = || admin.call::<GetClusterStatus>(&[]).map(|status| status.names()).unwrap_or_default();
+    causes(&health, names).into_iter().for_each(|cause| line("  because", cause));
     let details = health.details.unwrap_or_default();
     line("durability", format!("sync {}", details.sync));
     line("cores", details.cores.to_string());
@@ -269,8 +272,8 @@ fn unknown_state(error: String, line: &mut impl FnMut(&str, String)) -> Value {
 }
 
 /// Describes the problems in a health check: the flags that are set, the lists that are not empty,
-/// and the counts of what is lost.
-fn causes(health: &Health) -> Vec<String> {
+/// and the counts of what is lost. Calls `names` only if a problem lists drives by their ids.
+fn causes(health: &Health, names: impl Fn() -> DriveNames) -> Vec<String> {
     let (fields, mut causes) = (json!(health), Vec::new());
     for (name, value) in fields.as_object().into_iter().flatten() {
         let plain = |item: &Value| item.as_str().map_or_else(|| item.to_string(), str::to_owned);
@@ -279,7 +282,11 @@ fn causes(health: &Health) -> Vec<String> {
         if *value == true {
             causes.push(name);
         } else if !items.is_empty() {
-            causes.push(format!("{name}: {}", items.join(", ")));
+            let list = match serde_json::from_value::<Vec<u16>>(value.clone()) {
+                Ok(ids) if name.starts_with("drives ") => list_drives(&names(), &ids),
+                _ => items.join(", "),
+            };
+            causes.push(format!("{name}: {list}"));
         }
     }
     let counts = health.details.iter().flat_map(|details| {
@@ -310,7 +317,7 @@ fn describe_usage(
     for drive in drives {
         let path =
             drive.path.as_ref().map_or_else(|| "unknown".to_owned(), |path| path.display().to_string());
-        let id = drive.drive_id.filter(|id| *id > 0).map(|id| format!("node {id}"));
+        let id = drive.drive_id.filter(|id| *id > 0).map(|id| format!("id {id}"));
         let space = drive.used_percent.zip(drive.available_bytes);
         let fill_level =
             space.map(|(percent, bytes)| format!("{percent} % full, {} free", print_size(bytes)));
@@ -348,8 +355,8 @@ pub fn scrub_text(scrub: &ScrubStatus) -> String {
 
 fn describe_scrub(scrub: &ScrubStatus, line: &mut impl FnMut(&str, String)) {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for shard in &scrub.cores {
-        groups.entry(shard.label.drive.as_deref()).or_default().push(shard);
+    for shard in &scrub.shards {
+        groups.entry(&shard.label.drive).or_default().push(shard);
     }
     for (drive, shards) in groups {
         let values = |field: fn(&ShardScrub) -> u64| shards.iter().map(move |shard| field(shard));
@@ -367,15 +374,14 @@ fn describe_scrub(scrub: &ScrubStatus, line: &mut impl FnMut(&str, String)) {
         line(
             "scrub",
             format!(
-                "{}last deep {}, last shallow {}; {} verified since startup{found}{state}",
-                drive_prefix(drive),
+                "{drive}: last deep {}, last shallow {}; {} verified since startup{found}{state}",
                 ago(values(|it| it.deep_done_ms).min().unwrap_or(0)),
                 ago(values(|it| it.shallow_done_ms).min().unwrap_or(0)),
                 print_size(values(|it| it.bytes_verified).sum()),
             ),
         );
     }
-    let found = scrub.corruptions.iter().map(|one| drive_prefix(one.label.drive.as_deref()) + &one.text);
+    let found = scrub.corruptions.iter().map(|one| format!("{}: {}", one.label.drive, one.text));
     let lost =
         scrub.metadata_lost.then(|| "the metadata store is corrupt or lost; see the server's log".to_owned());
     let corruptions = Vec::from_iter(found.chain(lost));
@@ -384,10 +390,6 @@ fn describe_scrub(scrub: &ScrubStatus, line: &mut impl FnMut(&str, String)) {
         if corruptions.is_empty() { "none known".into() } else { corruptions.len().to_string() },
     );
     corruptions.into_iter().for_each(|one| line("", one));
-}
-
-fn drive_prefix(drive: Option<&str>) -> String {
-    drive.map(|path| format!("{path}: ")).unwrap_or_default()
 }
 
 #[expect(clippy::disallowed_methods, reason = "command output; not on a data core")]

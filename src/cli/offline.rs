@@ -61,7 +61,7 @@ impl Opened {
     }
 
     /// Records in store.json that all volumes are required until the next start has migrated rows
-    /// back to their cores. Call this before writing the index from a single core, which puts all
+    /// back to their shards. Call this before writing the index from a single core, which puts all
     /// rows on the first volume.
     ///
     /// # Errors
@@ -163,8 +163,8 @@ fn buckets(meta: &Path) -> Result<BTreeMap<u64, String>, OfflineError> {
     Ok(meta.snapshot().buckets.values().map(|bucket| (bucket.id, bucket.name.clone())).collect())
 }
 
-/// Returns the node id of a data directory that is about to be repaired, or `None` if it has no
-/// peers. A node that has lost node.json is refused, because it is not standalone.
+/// Returns the drive id of a data directory that is about to be repaired, or `None` if it has no
+/// peers. A drive that has lost node.json is refused, because it is not standalone.
 fn drive_to_repair(data: &Path) -> Result<Option<DriveId>, OfflineError> {
     if let Some(drive) = read_drive_id(data)? {
         return Ok(Some(drive));
@@ -177,7 +177,7 @@ fn drive_to_repair(data: &Path) -> Result<Option<DriveId>, OfflineError> {
 }
 
 /// Freezes the ledgers of a standalone store that this process holds, before a repair that may lose
-/// entries. A node of a cluster recovers them from its peers instead.
+/// entries. A drive of a cluster recovers them from its peers instead.
 ///
 /// # Errors
 /// If the metadata store cannot be written.
@@ -228,7 +228,7 @@ pub async fn open_disks(
 }
 
 /// Opens the store on a single core and checkpoints all PGs. The PGs in `accepted` become writable
-/// although they have lost writes. The next start migrates the PGs back to their cores.
+/// although they have lost writes. The next start migrates the PGs back to their shards.
 ///
 /// # Errors
 /// Store errors. The store is then unchanged, or recovers as after a crash.
@@ -240,7 +240,7 @@ pub async fn write_index(
     accepted: &[u16],
 ) -> Result<(), OpenError> {
     let config = StoreConfig {
-        cores: 1,
+        shards: 1,
         pg_count,
         sync: SyncPolicy::Always,
         flush_method: FlushMethod::Flush,
@@ -363,11 +363,11 @@ impl Progress {
     }
 }
 
-/// Returns those of the PGs `wanted` whose lost writes may be given up. On a cluster node, these
-/// are the PGs of which it has the only replica.
+/// Returns those of the PGs `wanted` whose lost writes may be given up. On a drive of a cluster,
+/// these are the PGs of which it has the only replica.
 ///
 /// # Errors
-/// If there is none, or if the cluster has a ledger, which one node cannot freeze.
+/// If there is none, or if the cluster has a ledger, which one drive cannot freeze.
 pub fn select_pgs_to_give_up(directory: &Path, wanted: &[u16]) -> Result<Vec<u16>, OfflineError> {
     let Some(drive) = drive_to_repair(directory)? else { return Ok(wanted.to_vec()) };
     let state = open_meta(&stria_datadir::meta_path(directory)?)?.snapshot();
@@ -383,7 +383,7 @@ pub fn select_pgs_to_give_up(directory: &Path, wanted: &[u16]) -> Result<Vec<u16
 /// Checks that an offline repair may discard data from this data directory.
 ///
 /// # Errors
-/// If the directory belongs to a cluster node. Its peers would treat the missing objects as
+/// If the directory is a drive of a cluster. Its peers would treat the missing objects as
 /// deleted.
 pub fn check_may_discard_data(directory: &Path) -> Result<(), OfflineError> {
     drive_to_repair(directory)?.map_or(Ok(()), |drive| Err(OfflineError::WouldLoseAcknowledgedData(drive)))

@@ -75,13 +75,13 @@ fn lines(report: &RebuildReport) -> Vec<String> {
     ];
     if !report.incomplete.is_empty() {
         lines.push(format!(
-            "incomplete      PGs {}: log frames are lost, so objects may be missing; they stay read-only until you run `stria fsck --repair --accept-loss PG` (in a cluster, start the node instead: it recovers from its peers)",
+            "incomplete      PGs {}: log frames are lost, so objects may be missing; they stay read-only until you run `stria fsck --repair --accept-loss PG` (in a cluster, start the server instead: the drive recovers from its peers)",
             numbers(&report.incomplete)
         ));
     }
     if !report.may_have_deleted.is_empty() {
         lines.push(format!(
-            "note            PGs {}: deleted objects may have reappeared, because the core count has changed and log compaction has dropped their deletion records",
+            "note            PGs {}: deleted objects may have reappeared, because the shard count has changed and log compaction has dropped their deletion records",
             numbers(&report.may_have_deleted)
         ));
     }

@@ -1,4 +1,4 @@
-//! `stria cluster recover` gives up nodes that are lost together with a quorum.
+//! `stria cluster recover` gives up drives that are lost together with a quorum.
 //!
 //! If the server runs, the command goes to its admin port. If it is stopped, the command resets the
 //! Raft voters in its data directory, and the leader recovers the PGs after the next start.
@@ -29,6 +29,7 @@ use stria_supervisor::{Heartbeat, disaster::pgs_without_quorum};
 
 use crate::{
     admin,
+    cluster::describe_drive,
     output::{Outcome, Report},
     target::Target,
 };
@@ -38,11 +39,11 @@ const LISTED_MAX: usize = 32;
 
 #[derive(Args)]
 pub struct RecoverArgs {
-    /// The lost nodes, as HOST:PATH, paths or ids, separated by commas [default: all that do not
+    /// The lost drives, as HOST:PATH, paths or ids, separated by commas [default: all that do not
     /// respond]
-    #[arg(long, value_name = "NODES", value_delimiter = ',')]
+    #[arg(long, value_name = "DRIVES", value_delimiter = ',')]
     lost: Option<Vec<String>>,
-    /// Remove the nodes in --lost, and accept the loss of data that only they had
+    /// Remove the drives in --lost, and accept the loss of data that only they had
     #[arg(long, requires = "lost")]
     accept_loss: bool,
     /// Let the recovered placement groups free space again
@@ -71,7 +72,7 @@ pub fn run(args: RecoverArgs, config: &Target) -> Outcome {
             false => admin.call_with::<PlanRecovery>(&[], &query, &())?,
         }
     } else {
-        reset_voters(config, &stopped, lost, commits)?
+        reset_voters(config, &stopped, &names, lost, commits)?
     };
     Ok(Report::new(render(&report, &names, !stopped.is_empty()), &report))
 }
@@ -80,7 +81,7 @@ fn join(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> Stri
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(separator)
 }
 
-/// Returns the names in the newest cluster map that the stopped nodes can read.
+/// Returns the names in the newest cluster map that the stopped drives can read.
 fn stored_names(stopped: &BTreeMap<DriveId, DataDir>) -> DriveNames {
     let read = |directory: &DataDir| Some(open_meta(&directory.meta_path().ok()?).ok()?.snapshot());
     let newest = stopped.values().filter_map(read).max_by_key(|snapshot| snapshot.epoch);
@@ -113,10 +114,12 @@ fn read_log(directory: &DataDir) -> Outcome<Option<RaftReset>> {
     Ok(RaftReset::read(open_meta(&path)?)?)
 }
 
-/// Plans a reset of the voters on the stopped node with the newest log, and commits it if asked to.
+/// Plans a reset of the voters on the stopped drive with the newest log, and commits it if asked
+/// to.
 fn reset_voters(
     config: &Target,
     stopped: &BTreeMap<DriveId, DataDir>,
+    names: &DriveNames,
     lost: Option<Vec<DriveId>>,
     commits: bool,
 ) -> Outcome<RecoveryReport> {
@@ -126,8 +129,10 @@ fn reset_voters(
     {
         match read_log(directory) {
             Ok(log) => logs.extend(log.map(|log| (*id, log))),
-            // The node recovers its metadata from the others when it starts.
-            Err(error) => eprintln!("warning: cannot read the metadata of node {id}: {error}"),
+            // The drive recovers its metadata from the others when it starts.
+            Err(error) => {
+                eprintln!("warning: cannot read the metadata of {}: {error}", describe_drive(names, id.0));
+            }
         }
     }
     let mut able_to_vote: BTreeSet<DriveId> = logs.iter().map(|(id, _)| *id).collect();
@@ -149,18 +154,19 @@ fn reset_voters(
     for id in remote.keys() {
         match (running.get(id), lost.contains(id)) {
             (None, true) => {}
-            (None, false) => return Err(RecoverError::Unreachable(*id).into()),
-            (Some(_), true) => return Err(RecoverError::Alive(*id).into()),
+            (None, false) => return Err(RecoverError::Unreachable(describe_drive(names, id.0)).into()),
+            (Some(_), true) => return Err(RecoverError::Alive(describe_drive(names, id.0)).into()),
             (Some(peer), false) if peer.applied.is_some_and(|applied| applied > newest.position()) => {
-                let hint = "start this server again, stop that one, and run the command there";
-                return Err(format!("node {id} has newer metadata than this server\nhint: {hint}").into());
+                let hint = "start this server again, stop the host of that drive, and run the command there";
+                let drive = describe_drive(names, id.0);
+                return Err(format!("{drive} has newer metadata than this server\nhint: {hint}").into());
             }
             (Some(peer), false) => able_to_vote.extend(peer.applied.map(|_| *id)),
         }
     }
     if newest.is_quorum(&able_to_vote) {
         return Err(
-            "the surviving nodes still have a Raft quorum\nhint: start the server, and run the command again"
+            "the surviving drives still have a Raft quorum\nhint: start the server, and run the command again"
                 .into(),
         );
     }
@@ -181,7 +187,7 @@ fn reset_voters(
     Ok(report)
 }
 
-/// Returns the heartbeats of the nodes that respond at `addresses`.
+/// Returns the heartbeats of the drives that respond at `addresses`.
 fn probe(
     config: &Target,
     (local, data): (DriveId, &Path),
@@ -191,7 +197,7 @@ fn probe(
         .map(|text| Secret(Vec::from_iter(text.split_ascii_whitespace()).join("\n")));
     let secret = stored.or_else(|| config.cluster.as_ref()?.secret.clone());
     let secret = secret.ok_or(
-        "the cluster secret is needed to ask the other nodes\nhint: pass the options of `stria serve`",
+        "the cluster secret is needed to ask the other hosts\nhint: pass the options of `stria serve`",
     )?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let heartbeats = runtime.block_on(fetch_heartbeats(addresses, &Identity::new(local, &secret)));
@@ -223,11 +229,11 @@ fn render_coded_losses(report: &RecoveryReport) -> String {
     if !report.exceeded_profiles.is_empty() {
         let _ = writeln!(
             text,
-            "more nodes are lost than the erasure profile {} has parity: objects with too many fragments on them are LOST",
+            "more drives are lost than the erasure profile {} has parity: objects with too many fragments on them are LOST",
             join(&report.exceeded_profiles, " and ")
         );
     } else if !report.pgs.is_empty() {
-        text += "erasure-coded objects that had all their fragments survive the loss of this many nodes\n";
+        text += "erasure-coded objects that had all their fragments survive the loss of this many drives\n";
     }
     if let Some(damage) = report.damage.as_ref().filter(|damage| damage.unreadable_bodies > 0) {
         let keys = damage.objects.iter().map(|object| format!("{}/{}", object.bucket, object.key));
@@ -246,11 +252,11 @@ fn render_coded_losses(report: &RecoveryReport) -> String {
 
 fn render(report: &RecoveryReport, names: &DriveNames, is_offline: bool) -> String {
     if report.lost_drives.is_empty() {
-        return "all nodes respond, so there is nothing to recover".to_owned();
+        return "all drives respond, so there is nothing to recover".to_owned();
     }
-    let mut text = format!("lost nodes: {}\n", join(&report.lost_drives, ", "));
-    for (id, name) in names.0.iter().filter(|(id, _)| report.lost_drives.contains(&id.0)) {
-        let _ = writeln!(text, "  {}", name.describe(*id));
+    let mut text = "lost drives:\n".to_owned();
+    for id in &report.lost_drives {
+        let _ = writeln!(text, "  {}", describe_drive(names, *id));
     }
     if is_offline {
         text +=
@@ -277,7 +283,7 @@ fn render(report: &RecoveryReport, names: &DriveNames, is_offline: bool) -> Stri
             || "at an unknown time".to_owned(),
             |ms| format!("after {}", String::from_utf8_lossy(&format_iso_ms(ms))),
         );
-        let name = names.0.get(&DriveId(*id)).cloned().unwrap_or_default().describe(DriveId(*id));
+        let name = describe_drive(names, *id);
         let _ = writeln!(
             text,
             "{name} may have gone out of sync {since}; if so, later writes are lost and later deletions undone"
@@ -291,11 +297,11 @@ fn render(report: &RecoveryReport, names: &DriveNames, is_offline: bool) -> Stri
     text + &match (report.is_committed, is_offline) {
         (false, false) if report.pgs.is_empty() && report.damage.as_ref().is_none_or(|it| it.unreadable_bodies == 0) => {
             "no recovery is needed, and nothing was changed\n\
-             hint: give up a failed drive with `stria drive replace`, or a host with `stria cluster remove-node`"
+             hint: give up a failed drive with `stria drive replace`, or the drives of a lost host with `stria cluster remove-node`"
                 .to_owned()
         }
         (false, _) => format!(
-            "nothing was changed; if these nodes are lost for good, run the command again with --lost {} --accept-loss, which cannot be undone",
+            "nothing was changed; if these drives are lost for good, run the command again with --lost {} --accept-loss, which cannot be undone",
             join(&report.lost_drives, ",")
         ),
         (true, true) => "the voters are reset; start the server, check your data, replace the lost drives, and then run `stria cluster recover --resume`".to_owned(),

@@ -70,7 +70,7 @@ pub struct Loss {
     /// The reason why the lost volume cannot be read.
     why: String,
     /// The PGs whose rows were on the lost volume; `None` if rows may be on any volume because the
-    /// core count changed recently.
+    /// shard count changed recently.
     pgs: Option<Vec<u16>>,
     /// Number of placement groups of the store.
     pg_count: u16,
@@ -183,12 +183,12 @@ async fn look(
 /// Adds to `loss` which placement groups went with the volume, and what share of each bucket.
 fn note_groups(loss: &mut Loss, record: &StoreRecord, number: u16, meta: &MetaStore) {
     loss.pg_count = record.pg_count;
-    // A core's rows are on its first volume, which has the core's number. Further volumes hold only
-    // bodies.
+    // A shard's rows are on its first volume, which has the shard's number. Further volumes hold
+    // only bodies.
     let is_lost =
-        |pg: u16, cores: u16| number < cores && stria_base::PgId(pg).owner(cores) == ShardId(number);
+        |pg: u16, shards: u16| number < shards && stria_base::PgId(pg).owner(shards) == ShardId(number);
     loss.pgs =
-        record.settled_cores.map(|cores| (0..record.pg_count).filter(|pg| is_lost(*pg, cores)).collect());
+        record.settled_cores.map(|shards| (0..record.pg_count).filter(|pg| is_lost(*pg, shards)).collect());
     for (name, bucket) in meta.snapshot().buckets.iter() {
         let pgs: Vec<u16> =
             (0..bucket.pgs).map(|nth| pg_in_bucket(bucket.bucket_id(), nth, record.pg_count).0).collect();
@@ -227,7 +227,7 @@ pub fn lines(number: u16, loss: &Loss) -> Vec<String> {
             loss.pg_count
         )),
         None => lines.push(
-            "lost            all data on the volume; the core count changed recently, so some objects may revert to older versions"
+            "lost            all data on the volume; the shard count changed recently, so some objects may revert to older versions"
                 .to_owned(),
         ),
     }

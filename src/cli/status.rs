@@ -15,6 +15,7 @@ use stria_api::{
 };
 use stria_base::units::print_size;
 use stria_bench::report::format::plural;
+use stria_placement::DriveNames;
 
 use crate::{
     cluster,
@@ -78,7 +79,8 @@ pub(super) fn run(target: &Target) -> Outcome {
         }
         Err(_) => Vec::new(),
     };
-    problems.extend(health.details.as_ref().and_then(network_problem));
+    let names = cluster.as_ref().map(ClusterStatus::names).unwrap_or_default();
+    problems.extend(health.details.as_ref().and_then(|details| network_problem(details, &names)));
     problems.extend(drives.iter().filter_map(drive_problem));
     problems.extend(cluster.iter().flat_map(|cluster| member_problems(cluster, &drives)));
     problems.extend(cluster.iter().flat_map(cluster::problems));
@@ -228,8 +230,8 @@ fn job_problem(job: &JobSummary) -> Option<Problem> {
 
 fn drive_problem(drive: &LocalDriveStatus) -> Option<Problem> {
     let id = drive.drive_id.unwrap_or_default();
-    // Only a missing drive can lack a path, and it always has a node.
-    let path = drive.path.as_ref().map_or_else(|| format!("of node {id}"), |path| path.display().to_string());
+    // Only a missing drive can lack a path, and it always has an id.
+    let path = drive.path.as_ref().map_or_else(|| id.to_string(), |path| path.display().to_string());
     let remedy = match drive.state {
         DriveCondition::Failed if drive.drive_id == Some(0) => {
             "a standalone server has no other copy; see docs/how-to/recover-from-failures.md".to_owned()
@@ -239,10 +241,10 @@ fn drive_problem(drive: &LocalDriveStatus) -> Option<Problem> {
         }
         DriveCondition::Empty => format!("mount it, or run `stria drive replace {path}` to rebuild it"),
         DriveCondition::Missing if drive.path.is_none() => {
-            format!("unless another drive is replacing it, run `stria drive remove --node {id}`")
+            format!("unless another drive is replacing it, run `stria drive remove --id {id}`")
         }
         DriveCondition::Missing => {
-            format!("name it with --drive again, or run `stria drive remove --node {id}`")
+            format!("name it with --drive again, or run `stria drive remove --id {id}`")
         }
         DriveCondition::Unavailable => "`stria drive list` shows its state".to_owned(),
         DriveCondition::Starting | DriveCondition::Up | DriveCondition::Leaving | DriveCondition::Removed => {
@@ -253,12 +255,13 @@ fn drive_problem(drive: &LocalDriveStatus) -> Option<Problem> {
     Some(Problem::new(format!("drive {path} is {}{reason}", drive.state), remedy))
 }
 
-/// Returns the nodes that are slow, and those of other hosts that are down.
+/// Returns the drives that are slow, and those of other hosts that are down.
 fn member_problems(cluster: &ClusterStatus, drives: &[LocalDriveStatus]) -> Vec<Problem> {
     let problem = |drive: &stria_api::cluster::DriveStatus| {
         let (name, id) = (drive.describe(), drive.drive_id);
-        if !drive.is_up && drives.iter().all(|drive| drive.drive_id != Some(id)) {
-            let remedy = format!("start it; if it is lost, run `stria cluster remove-node {id}`");
+        if !drive.is_up && drives.iter().all(|local| local.drive_id != Some(id)) {
+            let remedy =
+                format!("check it and its host; if it is lost, run `stria cluster remove-node {id}`");
             return Some(Problem::new(format!("{name} is down"), remedy));
         }
         let remedy = "check the drive, and replace it with `stria drive add` and `stria drive remove`";
@@ -281,10 +284,10 @@ fn erasure_problem(cluster: &ClusterStatus) -> Option<Problem> {
     Some(Problem::new(problem, "replace or add drives; `stria cluster status` shows the repair"))
 }
 
-/// Returns the problem of a host that cannot reach nodes which are up.
-fn network_problem(health: &HealthDetails) -> Option<Problem> {
-    let drives = Vec::from_iter(health.drives_unreachable.iter().map(u16::to_string));
-    let problem = format!("this host cannot reach nodes that are up: {}", drives.join(", "));
+/// Returns the problem of a host that cannot reach drives which are up.
+fn network_problem(health: &HealthDetails, names: &DriveNames) -> Option<Problem> {
+    let drives = cluster::list_drives(names, &health.drives_unreachable);
+    let problem = format!("this host cannot reach drives that are up: {drives}");
     let remedy = "check the network and its MTU; if the other hosts reach them, take this one out of the load balancer";
     (!drives.is_empty()).then(|| Problem::new(problem, remedy))
 }
@@ -319,7 +322,7 @@ fn server_problems(health: &Health, is_cluster: bool) -> Vec<Problem> {
         (it.metadata_lost, "the metadata database is corrupt or gone", "the server's log names the remedy"),
         (
             !it.drives_with_different_metadata.is_empty(),
-            "the nodes have different metadata",
+            "the drives have different metadata",
             "the server's log names the remedy",
         ),
         (
@@ -349,6 +352,7 @@ fn server_problems(health: &Health, is_cluster: bool) -> Vec<Problem> {
 #[cfg(test)]
 mod tests {
     use stria_api::cluster::DriveStatus;
+    use stria_placement::{DriveId, DriveName};
 
     use super::*;
 
@@ -394,14 +398,16 @@ mod tests {
 
     #[test]
     fn unreachable_drives_are_named() {
+        let name = DriveName { host: "h2".into(), path: "/srv".into() };
+        let names = DriveNames([(DriveId(2), name)].into());
         let problem_with = |drives_unreachable| {
-            network_problem(&HealthDetails { drives_unreachable, ..HealthDetails::default() })
+            network_problem(&HealthDetails { drives_unreachable, ..HealthDetails::default() }, &names)
                 .map(|it| it.problem)
         };
         assert_eq!(problem_with(Vec::new()), None);
         assert_eq!(
             problem_with(vec![2, 3]).as_deref(),
-            Some("this host cannot reach nodes that are up: 2, 3")
+            Some("this host cannot reach drives that are up: h2:/srv, drive 3")
         );
     }
 }

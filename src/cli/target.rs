@@ -376,7 +376,7 @@ impl Target {
     /// Returns the admin port of the server that has locked a drive or the data directory, so that
     /// no command reaches the wrong store. Without one, returns that of the option `admin-listen`.
     fn local_admin(&self) -> Result<ApiClient, String> {
-        // A node that waits for its cluster has no store yet.
+        // A host that waits for its cluster has no store yet.
         let hold = |path: &Path| path.join("lock").exists().then(|| DataDir::hold(path));
         for drive in self.drives.given().into_iter().flatten() {
             if let Some(Err(DataDirError::Held { pid, admin: Some(admin), .. })) = hold(&drive.directory) {

@@ -99,6 +99,9 @@ fn alternative_spellings_are_accepted() {
         "bucket changes follow bucket",
         "scrub --shallow --maintenance-share 5",
         "cluster nodes --cores 1",
+        "cluster plan add-node --node-weight 2",
+        "drive remove --id 257",
+        "drive remove --node 257",
         "select-worker 1 1",
     ] {
         let matches = command().try_get_matches_from(["stria"].into_iter().chain(line.split(' ')));

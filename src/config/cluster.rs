@@ -1,4 +1,4 @@
-//! The options of a cluster node.
+//! The cluster options of a host.
 //!
 //! Values that would weaken the cluster's guarantees are rejected, with the reason and a hint.
 
@@ -26,7 +26,7 @@ use super::{
     resolve::{ConfigError, DEFAULT, Reader},
 };
 
-/// The smallest cluster that tolerates a node failure.
+/// The smallest cluster that tolerates a host failure.
 const HOSTS_MIN: usize = 3;
 /// The fewest seeds of a host with `--drive`. Such hosts tolerate the failure of a drive.
 const HOSTS_WITH_DRIVES_MIN: usize = 2;
@@ -36,58 +36,58 @@ const BROADCAST: &str = "broadcast";
 const DNS: &str = "dns";
 /// Prefix of the seed `srv:N:NAME[@SERVER]`, which selects discovery by DNS SRV records.
 const SRV: &str = "srv";
-/// Minimum length of the cluster secret, in bytes. Anyone who can reach the node port can make
+/// Minimum length of the cluster secret, in bytes. Anyone who can reach the peer port can make
 /// unlimited guesses.
 const SECRET_BYTES_MIN: usize = 32;
 
-/// Settings for discovering nodes whose addresses are not listed.
+/// Settings for discovering hosts whose addresses are not listed.
 #[derive(Clone, Debug)]
 pub struct Search {
-    /// The nodes with ids from 1 to this number bootstrap the cluster.
+    /// The hosts with ids from 1 to this number bootstrap the cluster.
     pub initial_drives: u16,
     /// The discovery method.
     pub method: Discovery,
 }
 
-/// The options of a cluster node.
+/// The cluster options of a host.
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
-    /// Id of this node.
+    /// Id of this host, or of the drive in the options of a single drive.
     pub id: DriveId,
-    /// The peer addresses of the cluster's nodes, as `HOST:PORT`. Without a join token, this node
-    /// must be among them. Seeds are optional once the node has joined and its data directory has
+    /// The peer addresses of the cluster's hosts, as `HOST:PORT`. Without a join token, this host
+    /// must be among them. Seeds are optional once the host has joined and its data directory has
     /// the secret.
     pub seeds: Vec<String>,
-    /// Discovery settings; `None` if `seeds` lists the nodes.
+    /// Discovery settings; `None` if `seeds` lists the hosts.
     pub search: Option<Search>,
-    /// The address on which this node accepts peer connections.
+    /// The address on which this host accepts peer connections.
     pub listen: SocketAddr,
-    /// Whether the node joins as a witness, which votes but stores no objects. Only read at the
+    /// Whether the host joins as a witness, which votes but stores no objects. Only read at the
     /// first join.
     pub is_witness: bool,
-    /// The node's zone; empty if unknown.
+    /// The host's zone; empty if unknown.
     pub zone: String,
-    /// The node's region, rack and host.
+    /// The host's region, rack and name.
     pub location: Location,
     /// Each drive's share of the data, relative to the others; 0 to derive it from the capacity.
     pub weight: u16,
     /// Whether to bootstrap a cluster from this standalone store.
     pub bootstraps: bool,
-    /// Maximum backfill rate into this node during rebalancing, in bytes per second.
+    /// Maximum backfill rate into each drive during rebalancing, in bytes per second.
     pub rebalance_bytes_per_s: u64,
     /// The timing and batching of Raft.
     pub raft: RaftTuning,
-    /// The suspicion level at which this node, as the Raft leader, marks another node down.
+    /// The suspicion level at which a Raft leader on this host marks a drive down.
     pub phi_threshold: u8,
-    /// The consistency levels of buckets that set none, for requests that this node receives.
+    /// The consistency levels of buckets that set none, for requests that this host receives.
     pub consistency: Consistency,
     /// Replication lag from which writes at the level `replicated` wait for their commit.
     pub async_lag_max: Duration,
-    /// The cluster secret; `None` while this node has only a join token.
+    /// The cluster secret; `None` while this host has only a join token.
     pub secret: Option<Secret>,
     /// The file from which the secret was read; `None` if it was passed directly.
     pub secret_file: Option<PathBuf>,
-    /// The join token. It has no effect once the node has joined.
+    /// The join token. It has no effect once the host has joined.
     pub token: Option<JoinToken>,
 }
 
@@ -101,12 +101,12 @@ impl ClusterConfig {
         self.secret.as_ref().expect("startup redeems the token first")
     }
 
-    /// Returns the options of the node on a drive. Blocks while the drive hangs.
+    /// Returns the options of one drive. Blocks while the drive hangs.
     ///
     /// # Errors
-    /// If the node has no cluster secret, or that in `directory` contradicts the options.
+    /// If the drive has no cluster secret, or that in `directory` contradicts the options.
     pub fn for_drive(&self, drive: &DriveRecord, directory: &Path) -> Result<Self, ConfigError> {
-        // A standalone store that has become a drive is the only initial node of its cluster.
+        // A standalone store that has become a drive is the only initial drive of its cluster.
         let bootstraps = drive.initial_drives == [drive.id] && self.seeds.is_empty() && self.search.is_none();
         Self { id: DriveId(drive.id), bootstraps, ..self.clone() }
             .with_stored_secret(directory.join(SECRET_FILE))
@@ -121,13 +121,13 @@ impl ClusterConfig {
         let secret = self.secret.clone().or(found);
         let why = match (&secret, &self.token) {
             _ if are_two => {
-                "the configured cluster secret differs from the one that this node received when it joined\nhint: remove the cluster-secret option; or, if all nodes get a new secret, delete cluster.secret in the data directory"
+                "the configured cluster secret differs from the one that this host received when it joined\nhint: remove the cluster-secret option; or, if all hosts get a new secret, delete cluster.secret in the data directory"
             }
             (Some(secret), Some(token)) if !token.matches_secret(secret) => {
-                "the join token belongs to another cluster than this node's secret\nhint: remove the token; or, to join that cluster, use an empty data directory and no secret"
+                "the join token belongs to another cluster than this host's secret\nhint: remove the token; or, to join that cluster, use an empty data directory and no secret"
             }
             (None, None) => {
-                "a cluster needs a secret to keep unauthorized nodes out\nhint: generate one with `openssl rand -hex 32` and pass its file to all nodes with --cluster-secret-file, or join an existing cluster with --cluster-token"
+                "a cluster needs a secret to keep unauthorized hosts out\nhint: generate one with `openssl rand -hex 32` and pass its file to all hosts with --cluster-secret-file, or join an existing cluster with --cluster-token"
             }
             _ => return Ok(Self { secret, secret_file, ..self }),
         };
@@ -157,11 +157,11 @@ pub(super) fn read(
     }
     if number.is_none() && !(is_alone && drives.is_some()) {
         let why =
-            "seeds or a join token are set, but no node id\nhint: give each node a unique id with --node-id";
+            "seeds or a join token are set, but no host id\nhint: give each host a unique id with --node-id";
         return Err(ConfigError::Cluster(why));
     }
     if sync != Sync::Always {
-        let why = "a cluster node must make writes durable before it acknowledges them\nhint: remove --sync and --preset, or set sync = always";
+        let why = "a host in a cluster must make writes durable before it acknowledges them\nhint: remove --sync and --preset, or set sync = always";
         return Err(ConfigError::Cluster(why));
     }
     let bootstraps = read.bool("bootstrap")?;
@@ -173,10 +173,10 @@ pub(super) fn read(
         Some(drives) => drives.server_id.unwrap_or(1),
         None => read.count("node-id")? as u16,
     });
-    // The initial nodes would not wait for a node with a higher id, and would bootstrap a second
+    // The initial hosts would not wait for a host with a higher id, and would bootstrap a second
     // cluster.
     if bootstraps && search.as_ref().is_some_and(|search| id.0 > search.initial_drives) {
-        let why = "with broadcast or DNS seeds, only nodes 1 to N can bootstrap the cluster\nhint: start the server that has the objects with --node-id 1";
+        let why = "with broadcast or DNS seeds, only hosts 1 to N can bootstrap the cluster\nhint: start the server that has the objects with --node-id 1";
         return Err(ConfigError::Cluster(why));
     }
     let (secret, secret_file) = given_secret(read)?;
@@ -206,7 +206,7 @@ pub(super) fn read(
     if drives.is_some() { Ok(Some(config)) } else { config.with_stored_secret(kept).map(Some) }
 }
 
-/// Rejects the options that only a cluster node may have.
+/// Rejects the options that only a host in a cluster may have.
 fn check_standalone(read: &Reader<'_>) -> Result<(), ConfigError> {
     let number = read.text("node-id");
     let is_given = |name| read.text(name).is_some_and(|(text, _)| !text.is_empty());
@@ -214,14 +214,14 @@ fn check_standalone(read: &Reader<'_>) -> Result<(), ConfigError> {
     // Other software also sets `NODE_ID`, so that variable alone is not an error.
     match number.filter(|(_, source)| source != "NODE_ID") {
         None if is_meant => Err(ConfigError::Cluster(
-            "a cluster secret is set, but no seeds\nhint: set --seeds to the addresses of all nodes, or remove the secret to run standalone",
+            "a cluster secret is set, but no seeds\nhint: set --seeds to the addresses of all hosts, or remove the secret to run standalone",
         )),
         None if read.bool("bootstrap")? => Err(ConfigError::Cluster(
             "--bootstrap is set, but no seeds\nhint: also set --seeds, --node-id and the cluster secret, or remove --bootstrap to run standalone",
         )),
         None => Ok(()),
         Some(given) => {
-            let wanted = "a node id needs a cluster: set --seeds to the addresses of all nodes, or pass a join token with --cluster-token; if the data directory has failed and the host has other drives, pass it with --drive";
+            let wanted = "a host id needs a cluster: set --seeds to the addresses of all hosts, or pass a join token with --cluster-token; if the data directory has failed and the host has other drives, pass it with --drive";
             Reader::wrong("node-id", given, wanted.to_owned())
         }
     }
@@ -267,8 +267,8 @@ fn token(read: &Reader<'_>) -> Result<Option<JoinToken>, ConfigError> {
     JoinToken::parse(&text).map_or_else(wrong, |token| Ok(Some(token)))
 }
 
-/// Reads the address of the node port. Rejects a loopback address if the join token lists only
-/// remote nodes, or if discovery is enabled and the address is merely the default.
+/// Reads the address of the peer port. Rejects a loopback address if the join token lists only
+/// remote hosts, or if discovery is enabled and the address is merely the default.
 fn listen(
     read: &Reader<'_>,
     search: Option<&Search>,
@@ -284,7 +284,7 @@ fn listen(
     let is_here = |seed: &String| seed.parse().is_ok_and(|host: SocketAddr| host.ip().is_loopback());
     let is_apart = token.is_some_and(|token| !token.drives.iter().any(is_here));
     if address.ip().is_loopback() && (is_apart || search.is_some() && given.1 == DEFAULT) {
-        let wanted = "other nodes cannot reach a loopback address; use 0.0.0.0:7000 or another address of this machine";
+        let wanted = "other hosts cannot reach a loopback address; use 0.0.0.0:7000 or another address of this machine";
         return Reader::wrong(NAME, given, wanted.to_owned());
     }
     Ok(address)
@@ -315,7 +315,7 @@ fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
         }
         _ => {
             let wanted = format!(
-                "use {BROADCAST}:3[:IP:PORT], {DNS}:3:NAME or {SRV}:3:NAME[@IP:PORT] as the only seed, where 3 (at least {HOSTS_MIN}) is the number of nodes that bootstrap the cluster; without SRV records, the port is taken from node-listen"
+                "use {BROADCAST}:3[:IP:PORT], {DNS}:3:NAME or {SRV}:3:NAME[@IP:PORT] as the only seed, where 3 (at least {HOSTS_MIN}) is the number of hosts that bootstrap the cluster; without SRV records, the port is taken from node-listen"
             );
             Reader::wrong("seeds", (seeds.join(","), source), wanted)
         }
@@ -351,7 +351,7 @@ fn seeds(read: &Reader<'_>, token: Option<&JoinToken>, min: usize) -> Result<Vec
     };
     if let Some(wrong) = seeds.iter().find(|seed| !has_port(seed)) {
         let wanted =
-            "list the host:port of each node, such as 10.0.0.1:7000,10.0.0.2:7000,10.0.0.3:7000".to_owned();
+            "list each peer as host:port, such as 10.0.0.1:7000,10.0.0.2:7000,10.0.0.3:7000".to_owned();
         return Reader::wrong(NAME, (wrong.clone(), source), wanted);
     }
     if let Some(token) = token {
@@ -360,7 +360,7 @@ fn seeds(read: &Reader<'_>, token: Option<&JoinToken>, min: usize) -> Result<Vec
     }
     if !seeds.is_empty() && seeds.iter().collect::<BTreeSet<_>>().len() < seeds.len().max(min) {
         let wanted = format!(
-            "list {min} or more different nodes, including this one, because fewer cannot tolerate a failure; for a DNS name that resolves to all nodes, use {DNS}:{HOSTS_MIN}:NAME"
+            "list {min} or more different hosts, including this one, because fewer cannot tolerate a failure; for a DNS name that resolves to all hosts, use {DNS}:{HOSTS_MIN}:NAME"
         );
         return Reader::wrong(NAME, (seeds.join(","), source), wanted);
     }

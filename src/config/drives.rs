@@ -84,7 +84,7 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<DrivesConfig>
         ),
         (
             read.bool("witness")? || read.bool("bootstrap")?,
-            "--witness and --bootstrap cannot be combined with --drive\nhint: use --data for that node",
+            "--witness and --bootstrap cannot be combined with --drive\nhint: use --data for that host",
         ),
     ];
     if let Some((_, why)) = conflicts.into_iter().find(|(applies, _)| *applies) {

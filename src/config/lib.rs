@@ -55,7 +55,7 @@ pub enum Sync {
     Always,
     /// The log is flushed when it has `bytes` unflushed bytes.
     Threshold {
-        /// Maximum number of log bytes of a core that may be unflushed.
+        /// Maximum number of log bytes of a shard that may be unflushed.
         bytes: u64,
     },
     /// The log is flushed after at most `ms` milliseconds.
@@ -74,7 +74,7 @@ impl std::fmt::Display for Sync {
             Self::Threshold { bytes } => {
                 write!(
                     f,
-                    "threshold: a power failure may lose the last {} of writes per core",
+                    "threshold: a power failure may lose the last {} of writes per shard",
                     print_size(*bytes)
                 )
             }

@@ -44,7 +44,7 @@ pub fn memory_budget(available_bytes: u64) -> u64 {
     }
 }
 
-/// Number of file descriptors that a server needs before any client or other node connects.
+/// Number of file descriptors that a server needs before any client or other host connects.
 pub fn descriptors_needed(cores: u16, drives: usize, volumes: usize) -> u64 {
     /// For the control thread and its database, the admin port, standard streams and libraries.
     const OTHERS: u64 = 64;
@@ -59,7 +59,7 @@ pub fn descriptors_needed(cores: u16, drives: usize, volumes: usize) -> u64 {
 
 /// Raises the soft limit of file descriptors, 1,024 on many systems, to the hard one, because each
 /// connection needs a descriptor. `connections-max` is lowered to what fits, so that volumes, other
-/// nodes and the admin port find descriptors too.
+/// hosts and the admin port find descriptors too.
 pub fn limit_connections(config: &mut Config, drives: usize, volumes: usize) {
     let Ok(limit) = stria_runtime::raise_descriptor_limit() else { return };
     let mut others = descriptors_needed(config.cores, drives, volumes);

@@ -36,7 +36,7 @@ pub fn markdown() -> String {
         };
         let scope = match option.scope {
             Scope::Store => "store",
-            Scope::Host => "node",
+            Scope::Host => "host",
         };
         let default =
             if option.default.is_empty() { "–".to_owned() } else { format!("`{}`", option.default) };
@@ -98,7 +98,7 @@ fn variables() -> String {
          On every server, `ENABLE_ENCRYPTION` stands for `--encrypt-by-default`. If it is set, `ENCRYPTION_KEY` stands for `--kms-secret-key`.\n\
          The keys `enabled` and `master_key` of the file's table `[storage.encryption]` stand for the same two options, and so do\n\
          `STRIA__STORAGE__ENCRYPTION__ENABLED` and `STRIA__STORAGE__ENCRYPTION__MASTER_KEY`.\n\n\
-         A cluster node also reads these variables, which are common in deployment templates. A value that would weaken the cluster's guarantees is an error.\n\n\
+         A host in a cluster also reads these variables, which are common in deployment templates. A value that would weaken the cluster's guarantees is an error.\n\n\
          | variable | |\n|---|---|\n",
     );
     for (name, effect) in VARIABLES {

@@ -42,12 +42,12 @@ pub enum Kind {
     Secret,
 }
 
-/// Whether an option belongs to the whole store or to one node.
+/// Whether an option belongs to the whole store or to one host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
     /// The option is fixed when the store is created.
     Store,
-    /// The option belongs to this node and is read at every start.
+    /// The option belongs to this host and is read at every start.
     Host,
 }
 
@@ -63,7 +63,7 @@ pub struct OptionRow {
     pub kind: Kind,
     /// Default value, as an operator would write it; empty when the option has no fixed default.
     pub default: &'static str,
-    /// Whether the option belongs to the store or to one node.
+    /// Whether the option belongs to the store or to one host.
     pub scope: Scope,
     /// The description in `--help` and in the configuration reference.
     pub help: &'static str,

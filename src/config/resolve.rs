@@ -225,7 +225,7 @@ fn resolve_selected(
     Ok(Config { identities, setup, notes, file_with_secrets, ..build(&values)? })
 }
 
-/// Replaces a node id of the form `pod:NAME-N` by `N + 1`. Kubernetes numbers the pods of a
+/// Replaces a host id of the form `pod:NAME-N` by `N + 1`. Kubernetes numbers the pods of a
 /// StatefulSet from 0.
 fn resolve_pod_name(values: &mut Values) -> Result<(), ConfigError> {
     let Some(Raw { values, source }) = values.get_mut("node-id") else { return Ok(()) };
@@ -361,8 +361,8 @@ impl Reader<'_> {
     }
 }
 
-/// Returns the default of `index-memory`. A cluster node gets less, because it also buffers records
-/// for its replicas, and with a small budget the program itself takes a large part.
+/// Returns the default of `index-memory`. A host in a cluster gets less, because it also buffers
+/// records for its replicas, and with a small budget the program itself takes a large part.
 fn default_index_bytes(memory_bytes: u64, is_in_cluster: bool) -> u64 {
     if is_in_cluster { (memory_bytes - (64 << 20).min(memory_bytes / 4)) / 3 } else { memory_bytes / 2 }
 }

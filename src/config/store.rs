@@ -7,9 +7,10 @@ use stria_store::{FlushMethod, SyncPolicy};
 use crate::Config;
 
 impl Config {
-    /// Returns the options of one core's store, whose index may use `index_bytes_max` of memory.
+    /// Returns the options of the store of one of a drive's `shards` shards, whose index may use
+    /// `index_bytes_max` of memory.
     #[must_use]
-    pub fn store_options(&self, index_bytes_max: u64) -> StoreOptions {
+    pub fn store_options(&self, shards: u16, index_bytes_max: u64) -> StoreOptions {
         let flush = match self.flush_method {
             crate::FlushMethod::Fdatasync => FlushChoice::Fixed(FlushMethod::Flush),
             crate::FlushMethod::Dsync => FlushChoice::Fixed(FlushMethod::Durable),
@@ -22,12 +23,12 @@ impl Config {
             crate::Sync::None => SyncPolicy::None,
         };
         StoreOptions {
-            cores: self.cores,
+            shards,
             flush,
             sync,
             maintenance_share_percent: self.maintenance_share,
             index_bytes_max,
-            // A cluster node must join the cluster first, which needs a fully loaded store.
+            // A drive of a cluster must join it first, which needs a fully loaded store.
             allow_early_reads: self.cluster.is_none(),
         }
     }

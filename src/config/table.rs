@@ -110,7 +110,7 @@ const SERVER_OPTIONS: &[OptionRow] = &[
         "SIZE",
         Kind::Size { min: 4096, max: 1 << 40 },
         "8M",
-        "With --sync threshold, flush after this many log bytes per core",
+        "With --sync threshold, flush after this many log bytes per shard",
     ),
     row(
         "sync-ms",
@@ -357,7 +357,7 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "N",
         Kind::Count { min: 0, max: 256 },
         "2",
-        "Number of S3 Select queries that a node runs at a time, each in its own process; others wait up to 10 s. 0 turns S3 Select off",
+        "Number of S3 Select queries that a host runs at a time, each in its own process; others wait up to 10 s. 0 turns S3 Select off",
     ),
     row(
         "select-memory",
@@ -388,7 +388,7 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "N",
         Kind::Count { min: 0, max: 256 },
         "0",
-        "Number of PGs that a new bucket is spread over; a power of two, or 0 to derive it from the number of cores of the server or of its cluster",
+        "Number of PGs that a new bucket is spread over; a power of two, or 0 to derive it from the number of shards of the server or of its cluster",
     ),
     OptionRow {
         alias: "NODE_ID",
@@ -397,7 +397,7 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
             "N",
             Kind::Count { min: 1, max: u16::MAX as u64 },
             "",
-            "Unique and permanent id of this node in its cluster; pod:NAME-K means K + 1, for the pods of a StatefulSet",
+            "Unique and permanent id of this host in its cluster; pod:NAME-K means K + 1, for the pods of a StatefulSet",
         )
     },
     OptionRow {
@@ -407,7 +407,7 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
             "HOST:PORT,...",
             Kind::Texts,
             "",
-            "Peer addresses of all nodes, including this one. Use broadcast:N[:IP:PORT] to discover nodes 1 to N on the local network, or dns:N:NAME or srv:N:NAME to discover them by the address or SRV records of a DNS name. Without seeds the server runs standalone",
+            "Peer addresses of all hosts, including this one. Use broadcast:N[:IP:PORT] to discover hosts 1 to N on the local network, or dns:N:NAME or srv:N:NAME to discover them by the address or SRV records of a DNS name. Without seeds the server runs standalone",
         )
     },
     row(
@@ -415,7 +415,7 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "SIZE",
         Kind::Size { min: MIB, max: 1 << 40 },
         "200M",
-        "Maximum bytes per second that this node receives when rebalancing moves PGs to it, unless the cluster has a rate of its own",
+        "Maximum bytes per second that each drive of this host receives when rebalancing moves PGs to it, unless the cluster has a rate of its own",
     ),
     row(
         "read-consistency",
@@ -443,22 +443,22 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "BOOL",
         Kind::Bool,
         "false",
-        "Create a cluster from this standalone store and its objects; the other nodes must start with empty data directories",
+        "Create a cluster from this standalone store and its objects; the other hosts must start with empty data directories",
     ),
     row(
         "witness",
         "BOOL",
         Kind::Bool,
         "false",
-        "Vote in the cluster but store no objects; serves as the tie-breaker for two storage nodes",
+        "Vote in the cluster but store no objects; serves as the tie-breaker for two storage hosts",
     ),
-    row("zone", "NAME", Kind::Text, "", "Zone of this node; short for --location zone=NAME"),
+    row("zone", "NAME", Kind::Text, "", "Zone of this host; short for --location zone=NAME"),
     row(
         "location",
         "LEVELS",
         Kind::Text,
         "",
-        "Failure domains of this node, as region=NAME,zone=NAME,rack=NAME,host=NAME with every level optional; data is spread over each level as evenly as possible",
+        "Failure domains of this host, as region=NAME,zone=NAME,rack=NAME,host=NAME with every level optional; data is spread over each level as evenly as possible",
     ),
     row(
         "weight",
@@ -472,7 +472,7 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "N",
         Kind::Count { min: 1, max: 16 },
         "8",
-        "Suspicion level at which a silent node is marked down, after 2 to 10 seconds; a higher one tolerates more jitter",
+        "Suspicion level at which a silent drive is marked down, after 2 to 10 seconds; a higher one tolerates more jitter",
     ),
     row(
         "raft-heartbeat-ms",
@@ -486,16 +486,16 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "N",
         Kind::Count { min: 300, max: 1_500 },
         "800",
-        "Shortest Raft election timeout in milliseconds; a silent leader is replaced after three to four times as long. Use the same on all nodes",
+        "Shortest Raft election timeout in milliseconds; a silent leader is replaced after three to four times as long. Use the same on all hosts",
     ),
     row("raft-batch", "N", Kind::Count { min: 1, max: 16 }, "16", "Maximum Raft log entries per message"),
-    row("node-listen", "ADDR", Kind::Address, "127.0.0.1:7000", "Address for connections from other nodes"),
+    row("node-listen", "ADDR", Kind::Address, "127.0.0.1:7000", "Address for connections from other hosts"),
     row(
         "cluster-secret-file",
         "FILE",
         Kind::Path,
         "",
-        "File with the secret that all nodes share; anyone who has it can join the cluster and read all data. By default cluster.secret in the data directory, which is written when joining with a token",
+        "File with the secret that all hosts share; anyone who has it can join the cluster and read all data. By default cluster.secret in the data directory, which is written when joining with a token",
     ),
     OptionRow {
         alias: "CLUSTER_SECRET",

@@ -38,15 +38,15 @@ const DATA: &str = "STORAGE_PATH";
 const YES: &[&str] = &["true"];
 const FACTOR: &str = "REPLICATION_FACTOR";
 const REPLICAS: &str =
-    "each object has three replicas, or two if the third node is a witness; see `stria cluster set replicas`";
+    "each object has three replicas, or two if the third host is a witness; see `stria cluster set replicas`";
 const ENCRYPTS: &str = "ENABLE_ENCRYPTION";
 const ROOT_KEY: &str = "ENCRYPTION_KEY";
 const WITNESS: &str = "witness";
-const FIXED_TIMES: Effect = Effect::None("timeouts between nodes are fixed by the protocol");
+const FIXED_TIMES: Effect = Effect::None("timeouts between hosts are fixed by the protocol");
 
-/// The variables of cluster nodes, in the order of docs/reference/configuration.md.
+/// The variables of hosts in a cluster, in the order of docs/reference/configuration.md.
 pub(super) const VARIABLES: &[(&str, Effect)] = &[
-    (ENABLED, Effect::Is(YES, "seeds or a join token make this server a cluster node")),
+    (ENABLED, Effect::Is(YES, "seeds or a join token make this server part of a cluster")),
     ("CLUSTER_NODES", Effect::Sets("seeds")),
     (DATA, Effect::Sets("data")),
     ("NODE_API_PORT", Effect::SetsPort("listen")),
@@ -56,7 +56,7 @@ pub(super) const VARIABLES: &[(&str, Effect)] = &[
         ROLE,
         Effect::Is(
             &["storage", "primary", "secondary", WITNESS],
-            "a witness stores nothing; every other node is the primary of some placement groups",
+            "a witness stores nothing; every other drive is the primary of some placement groups",
         ),
     ),
     (FACTOR, Effect::Is(&["3", "2"], REPLICAS)),
@@ -71,7 +71,7 @@ pub(super) const VARIABLES: &[(&str, Effect)] = &[
     ("DEFAULT_READ_CONSISTENCY", Effect::Sets(READ_LEVEL)),
     (
         "ENABLE_TLS",
-        Effect::Is(YES, "nodes always authenticate each other with TLS; use --tls-cert for clients"),
+        Effect::Is(YES, "hosts always authenticate each other with TLS; use --tls-cert for clients"),
     ),
     (
         "METRICS_ENABLED",
@@ -119,7 +119,7 @@ pub(super) fn read(values: &mut Values, env: &Environment) -> Result<Vec<String>
         ["seeds", "cluster-token", "drive"].iter().any(|name| values.contains_key(name)) || has_joined;
     let is_named = values.contains_key("node-id") && env("CLUSTER_NODES").is_some();
     if !is_led && !is_named {
-        let why = "CLUSTER_ENABLED is set, but no seeds or join token\nhint: set CLUSTER_SEEDS to the addresses of all nodes, or set CLUSTER_TOKEN";
+        let why = "CLUSTER_ENABLED is set, but no seeds or join token\nhint: set CLUSTER_SEEDS to the addresses of all hosts, or set CLUSTER_TOKEN";
         return if is(ENABLED, YES) { Err(ConfigError::Cluster(why)) } else { Ok(notes) };
     }
     for (name, effect) in VARIABLES {

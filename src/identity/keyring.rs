@@ -32,7 +32,7 @@ const SESSION: &[&[u8]] = &[b"session"];
 const LEDGER: &[u8] = b"ledger";
 /// Longest lifetime of temporary credentials that any STS call issues, in milliseconds.
 const SESSION_MS_MAX: u64 = 7 * 24 * 3_600_000;
-/// How far the clock of the node that issued a token may be ahead, in milliseconds.
+/// How far the clock of the host that issued a token may be ahead, in milliseconds.
 const CLOCK_SKEW_MS_MAX: u64 = 15 * 60_000;
 /// Name of the key that SSE-KMS uses when a request names none, as S3 calls it.
 pub const KMS_KEY_DEFAULT: &str = "aws/s3";
@@ -102,7 +102,7 @@ impl Keyring {
         }
     }
 
-    /// Starts to use the last root key that all nodes of the cluster have. A retired one, which an
+    /// Starts to use the last root key that all drives of the cluster have. A retired one, which an
     /// operator may have put back to read a backup, is not used, even if it was until a restore
     /// brought the record of its retirement. Until the first call, the first key is used.
     pub fn activate(&self, snapshot: &Snapshot) {
@@ -125,7 +125,7 @@ impl Keyring {
     }
 
     /// Returns [`Self::ids`] with the retired keys first, wherever their lines are. A starting peer
-    /// takes the last id that all nodes have for that of the active key.
+    /// takes the last id that all drives have for that of the active key.
     pub fn ids_for_peers(&self, snapshot: &Snapshot) -> Vec<String> {
         let mut ids = self.ids();
         ids.sort_by_key(|id| !is_retired(id, snapshot));

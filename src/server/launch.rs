@@ -76,7 +76,7 @@ fn start_log(level: LogLevel, is_json: bool) {
         LogLevel::Debug => tracing::Level::DEBUG,
         LogLevel::Trace => tracing::Level::TRACE,
     };
-    // openraft logs every election and unreachable node. The cluster code logs what an operator
+    // openraft logs every election and unreachable drive. The cluster code logs what an operator
     // needs. The trace events of other libraries may contain messages with credentials.
     let shown = Targets::new()
         .with_default(level.min(tracing::Level::DEBUG))

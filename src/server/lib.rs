@@ -7,7 +7,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `drives` | the drives of the host: starts, restarts, adds and removes them |
-//! | `serve` | the host, its data cores, and the life cycle of a node |
+//! | `serve` | the host, its data cores, and the life cycle of a drive |
 //! | `admin` | the admin port: health, metrics and operator commands |
 //! | `services` | lifecycle, tiers, notifications, replication, sites, and their management API |
 //! | `task` | spawns the tasks of the control thread |

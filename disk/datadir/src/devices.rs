@@ -1,4 +1,4 @@
-//! Checks raw devices for a new store, and divides them among the cores.
+//! Checks raw devices for a new store, and divides them among the shards.
 //!
 //! A device is used only if the kernel is not using it and it has no known signature. Otherwise the
 //! error names the signature and the command that erases it. This module never writes to a device.
@@ -20,7 +20,7 @@ use crate::{DeviceReader, VolumeRecord, same_file};
 /// Slice sizes are multiples of this many bytes. A slice then holds an integral number of segments
 /// and starts on an erase block boundary, whatever the erase block size.
 const SLICE_ALIGN_BYTES: u64 = 64 << 20;
-/// Smallest slice of a device that a core can work with, in bytes.
+/// Smallest slice of a device that a shard can work with, in bytes.
 const SLICE_BYTES_MIN: u64 = 4 * SLICE_ALIGN_BYTES;
 /// First bytes of every volume of a Stria store.
 const VOLUME_MAGIC: &[u8] = b"STRIAVOL";
@@ -122,28 +122,28 @@ pub enum DeviceError {
         /// Path of the device.
         path: PathBuf,
     },
-    /// The device is too small for the cores that would share it.
-    #[error("{} has {} for {cores} cores, but each core needs at least {}\nhint: use larger or more devices, or lower --cores", path.display(), print_size(*bytes), print_size(SLICE_BYTES_MIN))]
+    /// The device is too small for the shards that would share it.
+    #[error("{} has {} for {shards} shards, but each shard needs at least {}\nhint: use larger or more devices, or lower --cores", path.display(), print_size(*bytes), print_size(SLICE_BYTES_MIN))]
     TooSmall {
         /// Path of the device.
         path: PathBuf,
         /// Size of the device, in bytes.
         bytes: u64,
-        /// Number of cores that share the device when it is divided.
-        cores: u64,
+        /// Number of shards that share the device when it is divided.
+        shards: u64,
     },
 }
 
-/// Divides the devices of a new store among `cores` cores. Each device gets as many volumes as are
-/// needed for every core to have one. Consecutive volumes are on different devices.
+/// Divides the devices of a new store among `shards` shards. Each device gets as many volumes as
+/// are needed for every shard to have one. Consecutive volumes are on different devices.
 ///
 /// # Errors
 /// See [`DeviceError`].
-pub fn divide(devices: &[PathBuf], cores: u16) -> Result<Vec<VolumeRecord>, DeviceError> {
+pub fn divide(devices: &[PathBuf], shards: u16) -> Result<Vec<VolumeRecord>, DeviceError> {
     if devices.is_empty() {
         return Ok(Vec::new());
     }
-    let per_device = usize::from(cores).div_ceil(devices.len()) as u64;
+    let per_device = usize::from(shards).div_ceil(devices.len()) as u64;
     let mut slices = Vec::new();
     for (i, given) in devices.iter().enumerate() {
         let failed = |error| DeviceError::Io { path: given.clone(), error };
@@ -162,7 +162,7 @@ pub fn divide(devices: &[PathBuf], cores: u16) -> Result<Vec<VolumeRecord>, Devi
         let bytes = check_empty(&path)?.bytes;
         let slice = bytes / per_device / SLICE_ALIGN_BYTES * SLICE_ALIGN_BYTES;
         if slice < SLICE_BYTES_MIN {
-            return Err(DeviceError::TooSmall { path, bytes, cores: per_device });
+            return Err(DeviceError::TooSmall { path, bytes, shards: per_device });
         }
         slices.push((path, slice));
     }

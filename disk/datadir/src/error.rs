@@ -36,13 +36,13 @@ pub enum DataDirError {
         admin: Option<SocketAddr>,
     },
     /// Neither a file nor an option gives a root key, and objects may be encrypted with one.
-    #[error("no option gives a root key and {path} is missing, so encrypted objects cannot be read\nhint: if the key came from MINIO_KMS_SECRET_KEY, --kms-secret-key or --encryption-keys, set that again. If it was in this file, restore it from a backup, or copy it from another node of the cluster. If it is permanently lost, create a new key, and the next start says how to abandon those objects: openssl rand -hex 32 > {path}", path = path.display())]
+    #[error("no option gives a root key and {path} is missing, so encrypted objects cannot be read\nhint: if the key came from MINIO_KMS_SECRET_KEY, --kms-secret-key or --encryption-keys, set that again. If it was in this file, restore it from a backup, or copy it from another host of the cluster. If it is permanently lost, create a new key, and the next start says how to abandon those objects: openssl rand -hex 32 > {path}", path = path.display())]
     KeysMissing {
         /// The default path of the file of root keys.
         path: PathBuf,
     },
     /// A root key that the store has used is missing, and an unknown key or none is in its place.
-    #[error("the root key {id}, which this store has used, is neither in {path} nor given by an option; the file is damaged, or the key was replaced\nhint: restore the file from a backup, another node or another drive, or set --kms-secret-key or MINIO_KMS_SECRET_KEY to its former value. If the key is permanently lost, abandon the objects that it encrypts: add the line `# lost {id}` and a new key to the file. That line also withdraws a key that was never active, such as a mistyped one, and then nothing is lost", path = path.display())]
+    #[error("the root key {id}, which this store has used, is neither in {path} nor given by an option; the file is damaged, or the key was replaced\nhint: restore the file from a backup, another host or another drive, or set --kms-secret-key or MINIO_KMS_SECRET_KEY to its former value. If the key is permanently lost, abandon the objects that it encrypts: add the line `# lost {id}` and a new key to the file. That line also withdraws a key that was never active, such as a mistyped one, and then nothing is lost", path = path.display())]
     KeyReplaced {
         /// Path of the file of root keys.
         path: PathBuf,
@@ -88,7 +88,7 @@ pub enum DataDirError {
         /// The format that this release reads.
         expected: u64,
     },
-    /// The node's cluster has been upgraded to a protocol version that this release lacks.
+    /// The drive's cluster has been upgraded to a protocol version that this release lacks.
     #[error("{} needs the cluster protocol version {found}, which this release does not support\nhint: {}", path.display(), format_hint(true))]
     NewerProtocol {
         /// Path of the data directory.
@@ -110,8 +110,8 @@ pub enum DataDirError {
         /// Path of the volume.
         volume: PathBuf,
     },
-    /// The metadata is that of a cluster node, but node.json is missing.
-    #[error("{} is missing, although the directory holds a node of a cluster\nhint: {}", path.display(), record_hint(path))]
+    /// The metadata is that of a cluster member, but node.json is missing.
+    #[error("{} is missing, although the directory belongs to a cluster\nhint: {}", path.display(), record_hint(path))]
     MemberRecordLost {
         /// The path where node.json was.
         path: PathBuf,
@@ -194,7 +194,7 @@ fn remedy(error: &io::Error) -> &'static str {
 }
 
 fn record_hint(path: &Path) -> String {
-    const REPLACE: &str = "replace the node, with `stria drive replace` if it is a --drive";
+    const REPLACE: &str = "replace the drive, with `stria drive replace` if it is a --drive";
     match path.file_name().and_then(|name| name.to_str()) {
         Some("credentials.json") => {
             "delete it, and the next start creates new root credentials; buckets and objects are kept"
@@ -224,7 +224,7 @@ fn format_hint(is_newer: bool) -> &'static str {
 #[must_use]
 pub fn metadata_hint(error: &MetaStoreError) -> &'static str {
     if error.is_corruption() {
-        "\nhint: a cluster node recovers its metadata from its peers when it starts; for a standalone server, restore meta/ from a backup of the same store (the objects stay in place)"
+        "\nhint: a drive in a cluster recovers its metadata from its peers when it starts; for a standalone server, restore meta/ from a backup of the same store (the objects stay in place)"
     } else {
         ""
     }

@@ -78,7 +78,7 @@ pub fn fence_previous_writer(
     }
     let give_up = Instant::now() + WAIT;
     for volume in volumes.iter().filter(|volume| !volume.is_new()) {
-        // The owning core reports a volume that cannot be opened.
+        // The owning shard reports a volume that cannot be opened.
         let Ok(file) = std::fs::File::open(&volume.path) else { continue };
         while let Err(std::fs::TryLockError::WouldBlock) = file.try_lock() {
             if Instant::now() >= give_up {

@@ -50,17 +50,17 @@ use stria_meta::{MetaStore, MetaStoreError};
 
 /// Name of the marker file of an incomplete copy.
 pub const INCOMPLETE: &str = "backup-is-incomplete";
-/// File of the data directory with the secret of the cluster, which a node gets for its token.
+/// File of the data directory with the secret of the cluster, which a host gets for its token.
 pub const SECRET_FILE: &str = "cluster.secret";
-/// The file that makes a data directory a node of a cluster. Copies omit it, so that a restored
-/// copy cannot impersonate the node.
+/// The file that makes a data directory a member of a cluster. Copies omit it, so that a restored
+/// copy cannot impersonate the drive.
 pub const MEMBER_FILE: &str = "node.json";
 /// Name of the directory of the metadata store.
 pub const META: &str = "meta";
 /// Name of the directory of the volumes that are files.
 pub const VOLUMES: &str = "volumes";
-/// A ballast file. It is deleted to free space for another file, so that a node can start on a full
-/// file system.
+/// A ballast file. It is deleted to free space for another file, so that a drive can start on a
+/// full file system.
 const RESERVE_FILE: &str = "reserve";
 const RESERVE_BYTES: usize = 64 << 10;
 /// Prefix of the lock file line that holds the admin address.

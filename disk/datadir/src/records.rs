@@ -58,9 +58,9 @@ pub struct StoreRecord {
     pub pg_count: u16,
     /// The volumes of the store, in order of their ids.
     pub volumes: Vec<VolumeRecord>,
-    /// The core count for which every core's rows are on its own volume; `None` while rows are
-    /// still migrating after a change of the core count. Starting with a missing volume is allowed
-    /// only with this core count.
+    /// The shard count for which every shard's rows are on its own volume; `None` while rows are
+    /// still migrating after a change of the shard count. Starting with a missing volume is allowed
+    /// only with this shard count.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub settled_cores: Option<u16>,
     /// Ids of the root keys that may have encrypted something in this store.
@@ -191,7 +191,7 @@ pub fn read_member<T: DeserializeOwned>(directory: &Path) -> Result<Option<T>, D
     MEMBER.read(directory)
 }
 
-/// Returns the node id of the data directory at `directory`, or `None` if it is standalone.
+/// Returns the drive id of the data directory at `directory`, or `None` if it is standalone.
 ///
 /// # Errors
 /// As [`read_member`].

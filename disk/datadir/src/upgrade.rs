@@ -1,4 +1,4 @@
-//! The files that a running cluster node changes during a rolling upgrade.
+//! The files that a running member of a cluster changes during a rolling upgrade.
 //!
 //! Only the process that holds the data directory may call the functions that write. They block on
 //! the drive.

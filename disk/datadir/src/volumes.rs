@@ -1,9 +1,9 @@
-//! Locates the volumes of a store, and opens them on a core.
+//! Locates the volumes of a store, and opens them for a shard.
 
 use std::{io, path::PathBuf};
 
 use stria_base::{MIB, VolumeId};
-use stria_drive::{Drives, FlushChoice, Opened, Plan, PlannedVolume, StartError};
+use stria_drive::{FlushChoice, Opened, Plan, PlannedVolume, StartError, VolumeOpener};
 use stria_env::LocalBoxFuture;
 use stria_linux::{
     data_plane,
@@ -13,7 +13,7 @@ use stria_linux::{
 use stria_nvme::NvmeError;
 use stria_store::{FlushMethod, Geometry, StoreConfig, StoreError, SyncPolicy};
 
-/// Number of log bytes per core after which a checkpoint is due: about a second of replay.
+/// Number of log bytes per shard after which a checkpoint is due: about a second of replay.
 const CHECKPOINT_LOG_BYTES: u64 = 256 * MIB;
 /// On a small volume, a checkpoint is due earlier: when the log exceeds the volume size divided by
 /// this number.
@@ -51,14 +51,14 @@ impl VolumePath {
         })
     }
 
-    /// Describes the volume for the node's startup plan.
+    /// Describes the volume for the drive's startup plan.
     #[must_use]
     pub fn planned(&self) -> PlannedVolume {
         PlannedVolume { id: self.id, new: self.new }
     }
 }
 
-/// Why a core could not open its store.
+/// Why a shard could not open its store.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The store reported an error.
@@ -82,9 +82,9 @@ pub enum OpenError {
     /// The volumes have epochs or buckets that the cluster does not know; the text names one.
     #[error("the metadata is older than the volumes: {0}")]
     OutdatedMetadata(String),
-    /// Another core failed, and reports the reason itself.
-    #[error("another core could not open its volumes")]
-    OtherCore,
+    /// Another shard failed, and reports the reason itself.
+    #[error("another shard could not open its volumes")]
+    OtherShard,
 }
 
 impl OpenError {
@@ -94,7 +94,7 @@ impl OpenError {
         match self {
             Self::Volume { error, .. } => stria_store::is_drive_failure(error),
             Self::Store(error) => error.is_drive_fault(),
-            Self::Port(..) | Self::Reactor(_) | Self::OutdatedMetadata(_) | Self::OtherCore => false,
+            Self::Port(..) | Self::Reactor(_) | Self::OutdatedMetadata(_) | Self::OtherShard => false,
         }
     }
 
@@ -107,7 +107,7 @@ impl OpenError {
                 let known = volumes.iter().find(|path| path.id == volume);
                 Self::Volume { path: known.map_or_else(PathBuf::new, |known| known.path.clone()), error }
             }
-            StartError::OtherCore => Self::OtherCore,
+            StartError::OtherShard => Self::OtherShard,
         }
     }
 }
@@ -129,7 +129,7 @@ fn store_message(error: &StoreError) -> String {
 }
 
 fn volume_hint(error: &io::Error) -> String {
-    const REPLACE: &str = "if the drive has failed permanently, see `stria tools replace-volume`, or with --drive `stria drive replace`; in a cluster, replace the node";
+    const REPLACE: &str = "if the drive has failed permanently, see `stria tools replace-volume`, or with --drive `stria drive replace`; in a cluster, replace the whole drive";
     match error.kind() {
         _ if error.get_ref().is_some_and(|inner| inner.is::<NvmeError>()) => String::new(),
         io::ErrorKind::NotFound => {
@@ -165,24 +165,24 @@ pub fn resource_hint(error: &io::Error) -> &'static str {
     }
 }
 
-/// The settings with which a core opens its store.
+/// The settings with which a shard opens its store.
 #[derive(Clone, Copy)]
 pub struct StoreOptions {
-    /// Number of data cores.
-    pub cores: u16,
+    /// Number of shards.
+    pub shards: u16,
     /// How writes are made durable.
     pub flush: FlushChoice,
     /// When writes are made durable.
     pub sync: SyncPolicy,
     /// Share of the disk time that maintenance may use, in percent.
     pub maintenance_share_percent: u32,
-    /// Memory for the index of one core, in bytes.
+    /// Memory for the index of one shard, in bytes.
     pub index_bytes_max: u64,
     /// Whether reads may be served while the index is still loading.
     pub allow_early_reads: bool,
 }
 
-/// The files of a store, as its cores open them.
+/// The files of a store, as its shards open them.
 pub struct StoreFiles {
     /// Identity of the store, and its number of placement groups.
     pub identity: (u128, u16),
@@ -193,8 +193,8 @@ pub struct StoreFiles {
 }
 
 impl StoreFiles {
-    /// Opens the part of the store that belongs to the core of `router`, together with the other
-    /// cores.
+    /// Opens the part of the store that belongs to the shard of `router`, together with the other
+    /// shards.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -212,7 +212,7 @@ impl StoreFiles {
             allow_missing_volumes: self.allow_missing_volumes,
             flush: options.flush,
             config: StoreConfig {
-                cores: options.cores,
+                shards: options.shards,
                 pg_count,
                 sync: options.sync,
                 flush_method: FlushMethod::Flush,
@@ -225,13 +225,13 @@ impl StoreFiles {
     }
 }
 
-/// Opens the volumes of the store on one core.
+/// Opens the volumes of the store for one shard.
 struct VolumePaths<'a> {
     env: &'a LinuxEnv,
     paths: &'a [VolumePath],
 }
 
-impl Drives<LinuxDisk> for VolumePaths<'_> {
+impl VolumeOpener<LinuxDisk> for VolumePaths<'_> {
     fn open(&self, volume: VolumeId) -> LocalBoxFuture<'_, io::Result<LinuxDisk>> {
         Box::pin(async move {
             let path = self.paths.iter().find(|path| path.id == volume).ok_or(io::ErrorKind::NotFound)?;

@@ -21,9 +21,9 @@ pub enum StoreError {
         #[source]
         error: io::Error,
     },
-    /// The WAL failed earlier. Writes that were in flight may or may not be durable, and this core
+    /// The WAL failed earlier. Writes that were in flight may or may not be durable, and this shard
     /// accepts no further writes until a restart.
-    #[error("the WAL of this core has failed; it is recovered when the node restarts")]
+    #[error("the WAL of this shard has failed; it is recovered when the drive restarts")]
     Failed,
     /// The volume is full. The remaining space is reserved for deletions and the log.
     #[error("volume {} is full; delete objects, or free space on its file system", .volume.0)]
@@ -50,7 +50,7 @@ pub enum StoreError {
         /// The PG that is read-only.
         pg: PgId,
     },
-    /// The record was rolled back, or was rejected because this node is not the PG's primary. The
+    /// The record was rolled back, or was rejected because this drive is not the PG's primary. The
     /// change did not take effect.
     #[error("the write was rolled back; retry it")]
     RolledBack,
@@ -139,13 +139,13 @@ pub enum StoreError {
 /// The name of an operation. The alias keeps `serde` from borrowing it from a message.
 pub type Operation = &'static str;
 
-/// The placeholder for the operation in an error received from another node, which does not send
+/// The placeholder for the operation in an error received from another drive, which does not send
 /// it.
 fn remote_operation() -> &'static str {
-    "use, on another node,"
+    "use, on another drive,"
 }
 
-/// Serializes an operating system error as text, for sending to another node.
+/// Serializes an operating system error as text, for sending to another drive.
 mod system_error {
     use std::io;
 

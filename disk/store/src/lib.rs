@@ -1,12 +1,12 @@
-//! The storage layer of one core: a transactional, ordered key-value store on raw volumes.
+//! The storage layer of one shard: a transactional, ordered key-value store on raw volumes.
 //!
-//! A store holds the rows of the placement groups (PGs) that its core owns. A row is an index
+//! A store holds the rows of the placement groups (PGs) that its shard owns. A row is an index
 //! entry: a key, opaque metadata and an optional body. The store knows nothing of buckets, objects
 //! or S3.
 //!
 //! - **Volumes** are divided into equal segments. A device map records whether each segment is
 //!   free, holds log, or holds extents (`space`).
-//! - **Writes** are appended to the core's write-ahead log as records, and many records share one
+//! - **Writes** are appended to the shard's write-ahead log as records, and many records share one
 //!   frame (group commit). Small bodies are stored inline in the log. Large bodies are written to
 //!   extents first, and the record references them (`log`, `store`).
 //! - **The index** of a PG is in memory, unless memory is short and the PG is paged out (`index`).

@@ -54,7 +54,7 @@ pub struct Allocation {
 /// The location of a body in extents, and its checksums.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExtentBody {
-    /// The node on whose volumes the extents are; 0 for this one. Not stored.
+    /// The drive on whose volumes the extents are; 0 for this one. Not stored.
     #[serde(rename = "node")]
     pub drive: u16,
     /// The id of the body.
@@ -270,7 +270,7 @@ pub enum NewBody {
 }
 
 impl NewBody {
-    /// The extents that the body occupies on this node.
+    /// The extents that the body occupies on this drive.
     #[must_use]
     pub fn extents(&self) -> &[Extent] {
         if let Self::Extents(body) = self { &body.extents } else { &[] }
@@ -301,7 +301,7 @@ pub enum BodyRef {
     Inline(InlineRef),
     /// The body is in extents.
     Extents(Arc<ExtentBody>),
-    /// The body is erasure coded. Its fragments are rows of local PGs, mostly on other nodes.
+    /// The body is erasure coded. Its fragments are rows of local PGs, mostly on other drives.
     Coded(Arc<CodedBody>),
 }
 

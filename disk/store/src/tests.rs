@@ -56,11 +56,11 @@ fn header(text: &mut String) {
         clean: true,
         hlc_high: Hlc(5),
         geometry: Geometry::new(23).expect("a valid size"),
-        writers: Writers::Cores(4),
+        writers: Writers::Shards(4),
         position: Some(Position { generation: 8, offset: 4096, next_seq: 9, prev_hash: 10 }),
         manifest: Some(ManifestRef { offsets: [1 << 22, 1 << 23], bytes: 4096, hash: 11 }),
         lost: Writers::Mixed,
-        discarded_tail: Writers::Cores(6),
+        discarded_tail: Writers::Shards(6),
         scrub: ScrubProgress {
             next: ScrubStep::Log { nth: 1, generation: 7 },
             deep_begun_ms: 12,

@@ -1,7 +1,7 @@
 //! The JSON responses of the `/cluster` routes.
 //!
 //! The server, the CLI, the metrics page and the load generator all use these types. Field names
-//! are part of the public admin API. Nodes are identified by their ids.
+//! are part of the public admin API. Drives are identified by their ids.
 
 use std::fmt;
 
@@ -13,19 +13,19 @@ use crate::{
     operations::{ClusterSettings, FailuresTolerated},
 };
 
-/// The state of the cluster as one node sees it. Response of `GET /cluster/status`.
+/// The state of the cluster as one drive sees it. Response of `GET /cluster/status`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ClusterStatus {
-    /// The node that produced this response.
+    /// The drive that produced this response.
     pub reported_by: u16,
-    /// The Raft leader; `None` if there is none, or the reporting node is partitioned from it.
+    /// The Raft leader; `None` if there is none, or the reporting drive is partitioned from it.
     pub leader: Option<u16>,
     /// The Raft voters.
     pub voters: Vec<u16>,
     /// Whether an operator has paused rebalancing. Failover still happens.
     pub is_rebalance_paused: bool,
-    /// Number of replicas that each PG must keep when a node is removed.
+    /// Number of replicas that each PG must keep when a drive is removed.
     pub min_replicas: usize,
     /// Number of placement groups (PGs).
     pub pgs: usize,
@@ -41,7 +41,7 @@ pub struct ClusterStatus {
     pub pgs_frozen: usize,
     /// Number of replicas that are down, out of sync, incomplete or corrupt.
     pub replicas_missing: u64,
-    /// A lower bound of the log records that nodes which are not in sync lack.
+    /// A lower bound of the log records that drives which are not in sync lack.
     pub records_at_risk: u64,
     /// Number of replicas with known corruption.
     pub replicas_corrupt: u64,
@@ -49,15 +49,15 @@ pub struct ClusterStatus {
     pub unavailable_pgs: Vec<u16>,
     /// The buckets that use an unavailable PG, up to 1,000 of them.
     pub unavailable_buckets: Vec<String>,
-    /// All nodes that have not been removed.
+    /// All drives that have not been removed.
     pub drives: Vec<DriveStatus>,
     /// The storage settings.
     pub settings: ClusterSettings,
     /// The further failures that the cluster survives now.
     pub failures_tolerated: Vec<FailuresTolerated>,
-    /// The state of the erasure-coded objects, summed over the reachable nodes.
+    /// The state of the erasure-coded objects, summed over the reachable drives.
     pub erasure: ErasureStatus,
-    /// Number of PGs that may still have fragments on nodes that are being removed.
+    /// Number of PGs that may still have fragments on drives that are being removed.
     pub pgs_unevacuated: usize,
     /// The bytes of large objects that still fit, after redundancy.
     pub usable_bytes: u64,
@@ -68,19 +68,19 @@ pub struct ClusterStatus {
 }
 
 impl ClusterStatus {
-    /// Returns the node with this id.
+    /// Returns the drive with this id.
     #[must_use]
     pub fn drive(&self, id: u16) -> Option<&DriveStatus> {
         self.drives.iter().find(|drive| drive.drive_id == id)
     }
 
-    /// Returns the names of all nodes.
+    /// Returns the names of all drives.
     #[must_use]
     pub fn names(&self) -> DriveNames {
         DriveNames(self.drives.iter().map(|drive| (DriveId(drive.drive_id), drive.name.clone())).collect())
     }
 
-    /// Counts the nodes that match `predicate`.
+    /// Counts the drives that match `predicate`.
     pub fn count_drives(&self, predicate: impl Fn(&DriveStatus) -> bool) -> usize {
         self.drives.iter().filter(|drive| predicate(drive)).count()
     }
@@ -92,77 +92,78 @@ impl ClusterStatus {
     }
 }
 
-/// The state of one node. Optional statistics are `None` while the node is unreachable.
+/// The state of one drive. Optional statistics are `None` while the drive is unreachable.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DriveStatus {
-    /// The node's id.
+    /// The drive's id.
     pub drive_id: u16,
-    /// The host and the drive of the node.
+    /// The drive's host and path.
     #[serde(flatten)]
     #[cfg_attr(test, schemars(with = "crate::openapi::DriveName"))]
     pub name: DriveName,
-    /// The address of its node port.
+    /// The address of its host's peer port.
     pub address: String,
-    /// The node's administrative state.
+    /// The drive's administrative state.
     pub state: DriveRole,
-    /// Whether the node is up.
+    /// Whether the drive is up.
     pub is_up: bool,
-    /// Whether the node has every acknowledged write that it should have.
+    /// Whether the drive has every acknowledged write that it should have.
     #[cfg_attr(test, schemars(with = "String"))]
     pub sync: SyncState,
-    /// Whether the node is the Raft leader.
+    /// Whether the drive is the Raft leader.
     pub is_leader: bool,
-    /// Whether the node's drives are so slow that its primaries were moved.
+    /// Whether the drive is so slow that its primaries were moved.
     pub is_slow: bool,
-    /// Whether the node is out of space.
+    /// Whether the drive is out of space.
     pub is_full: bool,
-    /// The highest threshold that the node's usage has reached.
+    /// The highest threshold that the drive's usage has reached.
     #[cfg_attr(test, schemars(with = "String"))]
     pub fullness: Fullness,
-    /// Whether writes continue without the node, because it is full and most others are not.
+    /// Whether writes continue without the drive, because it is full and most others are not.
     pub is_bypassed: bool,
-    /// The percentage by which the node's weight is lowered, because it is short of space.
+    /// The percentage by which the drive's weight is lowered, because it is short of space.
     pub weight_cut_percent: u8,
-    /// How full the node's fullest shard is. New data is refused at 95.
+    /// How full the drive's fullest shard is. New data is refused at 95.
     pub used_percent: Option<u8>,
-    /// The bytes that new data can still take on the node.
+    /// The bytes that new data can still take on the drive.
     pub available_bytes: Option<u64>,
-    /// Whether the node's wall clock is far from the cluster time.
+    /// Whether its host's wall clock is far from the cluster time.
     pub has_wrong_clock: bool,
-    /// How far the node's wall clock is ahead of the cluster time.
+    /// How far its host's wall clock is ahead of the cluster time.
     pub clock_offset_seconds: Option<f64>,
     /// Number of shards.
-    pub cores: u16,
-    /// Number of times that the node has started.
+    pub shards: u16,
+    /// Number of times that the drive has started.
     pub incarnation: u64,
-    /// The node's zone; empty if none is configured.
+    /// The drive's zone; empty if none is configured.
     pub zone: String,
-    /// The node's region, rack and host.
+    /// The drive's region, rack and host.
     #[cfg_attr(test, schemars(with = "crate::openapi::Location"))]
     pub location: Location,
-    /// The node's share of the data, relative to the weights of the other nodes.
+    /// The drive's share of the data, relative to the weights of the other drives.
     pub weight: u16,
-    /// Number of PGs of which the node holds a replica.
+    /// Number of PGs of which the drive holds a replica.
     pub pgs: usize,
-    /// Number of PGs of which the node is the primary.
+    /// Number of PGs of which the drive is the primary.
     pub primary_pgs: usize,
-    /// Number of PGs that are being backfilled to the node.
+    /// Number of PGs that are being backfilled to the drive.
     pub pgs_backfilling: u64,
-    /// Number of the node's replicas with known corruption.
+    /// Number of the drive's replicas with known corruption.
     pub corrupt_replicas: Option<u64>,
-    /// Number of log records that the node's primaries have yet to replicate.
+    /// Number of log records that the drive's primaries have yet to replicate.
     pub lag_records: Option<u64>,
-    /// Bytes in use on the node's volumes.
+    /// Bytes in use on the drive's volumes.
     pub used_bytes: Option<u64>,
-    /// WAL flush latency of the slowest core, in milliseconds. Also `None` while the node is idle.
+    /// WAL flush latency of the slowest shard, in milliseconds. Also `None` while the drive is
+    /// idle.
     pub flush_ms: Option<f64>,
-    /// The coded objects whose primary is this node, and the fragments that it holds.
+    /// The coded objects whose primary is this drive, and the fragments that it holds.
     pub erasure: Option<ErasureStatus>,
 }
 
 impl DriveStatus {
-    /// Returns the reason why the node does not take its share of new writes, if there is one.
+    /// Returns the reason why the drive does not take its share of new writes, if there is one.
     #[must_use]
     pub fn problem(&self) -> Option<&'static str> {
         let problems = [
@@ -174,30 +175,30 @@ impl DriveStatus {
         problems.into_iter().find_map(|(applies, problem)| applies.then_some(problem))
     }
 
-    /// Returns the node's id and name, for messages.
+    /// Returns the drive's id and name, for messages.
     #[must_use]
     pub fn describe(&self) -> String {
         self.name.describe(DriveId(self.drive_id))
     }
 }
 
-/// A node's [`DriveState`] in the admin API, which is independent of the stored format.
+/// A drive's [`DriveState`] in the admin API, which is independent of the stored format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum DriveRole {
-    /// The node stores PGs and can be a primary.
+    /// The drive stores PGs and can be a primary.
     #[default]
     Active,
-    /// The node stores PGs, but its primaries are moved to other nodes.
+    /// The drive stores PGs, but its primaries are moved to other drives.
     Drained,
-    /// The node takes part in Raft but stores no PGs.
+    /// The drive takes part in Raft but stores no PGs.
     Witness,
-    /// The node has been down for so long that its replicas are rebuilt elsewhere.
+    /// The drive has been down for so long that its replicas are rebuilt elsewhere.
     Out,
-    /// The node's PGs are being moved away so that it can be removed.
+    /// The drive's PGs are being moved away so that it can be removed.
     Leaving,
-    /// The node has been removed permanently.
+    /// The drive has been removed permanently.
     Removed,
 }
 
@@ -228,11 +229,11 @@ pub struct ClusterHealth {
     pub status: String,
     /// Whether the cluster has a Raft leader.
     pub has_leader: bool,
-    /// Number of nodes.
+    /// Number of drives.
     pub drives: usize,
-    /// Number of nodes that are up.
+    /// Number of drives that are up.
     pub drives_up: usize,
-    /// Number of nodes that are out of space.
+    /// Number of drives that are out of space.
     pub drives_full: usize,
     /// Number of PGs with too few usable replicas.
     pub pgs_degraded: u64,
@@ -266,7 +267,7 @@ impl From<&ClusterStatus> for ClusterHealth {
     }
 }
 
-/// The PG of an object key and the nodes that store it. Response of `GET /cluster/placement`.
+/// The PG of an object key and the drives that store it. Response of `GET /cluster/placement`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ObjectPlacement {
@@ -276,11 +277,11 @@ pub struct ObjectPlacement {
     pub epoch: u32,
     /// The PG's primary.
     pub primary: u16,
-    /// The acting set: the nodes whose replicas count towards the quorum.
+    /// The acting set: the drives whose replicas count towards the quorum.
     pub acting: Vec<u16>,
-    /// The nodes that are being backfilled in order to join the acting set.
+    /// The drives that are being backfilled in order to join the acting set.
     pub learners: Vec<u16>,
-    /// The hosts and drives of these nodes.
+    /// The hosts and paths of these drives.
     #[cfg_attr(test, schemars(with = "std::collections::BTreeMap<u16, crate::openapi::DriveName>"))]
     pub names: DriveNames,
 }
@@ -297,17 +298,17 @@ pub struct PgDetail {
     pub epoch: u32,
     /// The primary of that epoch.
     pub primary: u16,
-    /// The acting set: the nodes whose replicas count towards the quorum.
+    /// The acting set: the drives whose replicas count towards the quorum.
     pub acting: Vec<u16>,
     /// The acting set of the last epoch in which the PG was active.
     pub last_acting: Vec<u16>,
-    /// The nodes that are being backfilled in order to join the acting set.
+    /// The drives that are being backfilled in order to join the acting set.
     pub learners: Vec<u16>,
-    /// The node to which the primary role is being transferred, if any.
+    /// The drive to which the primary role is being transferred, if any.
     pub transfer_target: Option<u16>,
     /// The reason why the PG cannot serve requests; `None` if it can.
     pub blocker: Option<String>,
-    /// One entry for each node in `acting`, `last_acting` or `learners`.
+    /// One entry for each drive in `acting`, `last_acting` or `learners`.
     pub replicas: Vec<ReplicaDetail>,
 }
 
@@ -315,15 +316,15 @@ pub struct PgDetail {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ReplicaDetail {
-    /// The node that stores the replica.
+    /// The drive that stores the replica.
     pub drive_id: u16,
-    /// The host and the drive of that node.
+    /// That drive's host and path.
     #[serde(flatten)]
     #[cfg_attr(test, schemars(with = "crate::openapi::DriveName"))]
     pub name: DriveName,
-    /// Whether that node is up.
+    /// Whether that drive is up.
     pub is_up: bool,
-    /// The replica's own view; `None` if its node did not respond.
+    /// The replica's own view; `None` if its drive did not respond.
     pub reported: Option<ReplicaState>,
     /// The last record that the replica has acknowledged to the primary in this epoch. `None` if
     /// the primary is not replicating or did not respond.
@@ -372,7 +373,7 @@ pub struct JoinTokenResponse {
     pub token: String,
     /// The token's expiry time, in seconds since the Unix epoch.
     pub valid_until_s: u64,
-    /// An example command that starts a new node with this token.
+    /// An example command that starts a new host with this token.
     pub command: String,
 }
 

@@ -16,7 +16,7 @@ pub struct LocalDriveStatus {
     pub path: Option<PathBuf>,
     /// The raw device that holds the objects, if any.
     pub device: Option<PathBuf>,
-    /// The node that the drive belongs to, if that is known.
+    /// The drive's id, if that is known.
     pub drive_id: Option<u16>,
     /// The drive's condition.
     pub state: DriveCondition,
@@ -24,9 +24,9 @@ pub struct LocalDriveStatus {
     pub problem: Option<String>,
     /// The id of the drive's metadata process while it runs.
     pub pid: Option<u32>,
-    /// Number of PGs of which the node holds a replica.
+    /// Number of PGs of which the drive holds a replica.
     pub pgs: Option<usize>,
-    /// Bytes in use on the node's volumes.
+    /// Bytes in use on the drive's volumes.
     pub used_bytes: Option<u64>,
     /// How full the drive is. It refuses new data at 95.
     pub used_percent: Option<u8>,
@@ -39,23 +39,23 @@ pub struct LocalDriveStatus {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum DriveCondition {
-    /// The node is starting, or waits for a quorum.
+    /// The drive is starting, or waits for a quorum.
     #[default]
     Starting,
-    /// The node serves requests.
+    /// The drive serves requests.
     Up,
-    /// The drive works, but its node cannot serve: it reaches no Raft quorum, or has no space for
+    /// The device works, but the drive cannot serve: it reaches no Raft quorum, or has no space for
     /// its metadata.
     Unavailable,
-    /// The node has stopped, or the drive hangs or cannot be used.
+    /// The drive has stopped, or its device hangs or cannot be used.
     Failed,
     /// The directory holds no data: the drive is new, or it is not mounted.
     Empty,
-    /// The cluster expects this node on this server, but none of its drives has it.
+    /// The cluster expects this drive on this host, but none of its directories holds it.
     Missing,
-    /// The node's data is moving to the other drives.
+    /// The drive's data is moving to the other drives.
     Leaving,
-    /// The node has left the cluster, and the drive can be unplugged.
+    /// The drive has left the cluster, and can be unplugged.
     Removed,
 }
 
@@ -73,53 +73,53 @@ impl fmt::Display for DriveCondition {
     }
 }
 
-/// Every node that the cluster has ever had, from a map that the Raft leader has confirmed to be
+/// Every drive that the cluster has ever had, from a map that the Raft leader has confirmed to be
 /// current. Response of `GET /cluster/membership`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Membership {
-    /// Number of replicas that each PG must keep when a node is removed.
+    /// Number of replicas that each PG must keep when a drive is removed.
     pub min_replicas: usize,
-    /// The nodes, including removed ones.
+    /// The drives, including removed ones.
     pub drives: Vec<Member>,
 }
 
 impl Membership {
-    /// Returns the node with this id.
+    /// Returns the drive with this id.
     #[must_use]
     pub fn drive(&self, id: u16) -> Option<&Member> {
         self.drives.iter().find(|member| member.drive_id == id)
     }
 }
 
-/// A node, and the quorums that depend on it.
+/// A drive, and the quorums that depend on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Member {
-    /// The node's id.
+    /// The drive's id.
     pub drive_id: u16,
-    /// The host and the drive of the node.
+    /// The drive's host and path.
     #[serde(flatten)]
     #[cfg_attr(test, schemars(with = "crate::openapi::DriveName"))]
     pub name: DriveName,
-    /// The address of its node port.
+    /// The address of its host's peer port.
     pub address: String,
-    /// The node's administrative state.
+    /// The drive's administrative state.
     pub state: DriveRole,
-    /// Whether the node is up and responds to the reporting node.
+    /// Whether the drive is up and responds to the reporting drive.
     pub is_up: bool,
-    /// Number of PGs of which the node holds a replica.
+    /// Number of PGs of which the drive holds a replica.
     pub pgs: usize,
-    /// Bytes in use on the node's volumes; `None` while it is unreachable.
+    /// Bytes in use on the drive's volumes; `None` while it is unreachable.
     pub used_bytes: Option<u64>,
-    /// Number of the node's PGs that have no quorum without it.
+    /// Number of the drive's PGs that have no quorum without it.
     pub dependent_pgs: usize,
-    /// Whether the Raft voters that are up have no majority without this node.
+    /// Whether the Raft voters that are up have no majority without this drive.
     pub is_needed_for_raft: bool,
 }
 
 impl Member {
-    /// Returns the form in which messages refer to the node.
+    /// Returns the form in which messages refer to the drive.
     #[must_use]
     pub fn describe(&self) -> String {
         self.name.describe(DriveId(self.drive_id))

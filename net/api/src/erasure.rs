@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use stria_placement::{ErasureStats, MARGINS};
 
 /// The state of the erasure-coded objects: of the whole cluster, or of those whose primary is one
-/// node. The *margin* of an object is the number of further fragments that it can lose.
+/// drive. The *margin* of an object is the number of further fragments that it can lose.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ErasureStatus {
@@ -25,7 +25,7 @@ pub struct ErasureStatus {
     pub repair_bytes_per_second: u64,
     /// The time that `repair_bytes` take at that rate; `None` if either is 0.
     pub repair_eta_seconds: Option<u64>,
-    /// The bytes of the fragments that cannot be rebuilt or moved, because no node can take them.
+    /// The bytes of the fragments that cannot be rebuilt or moved, because no drive can take them.
     pub unplaced_bytes: u64,
     /// The bytes of the objects that are known to wait for another profile.
     pub unconverted_bytes: u64,
@@ -34,7 +34,7 @@ pub struct ErasureStatus {
     /// The bytes of the fragments that are stored.
     pub fragment_bytes: u64,
     /// The bytes that were decoded from parity. This and the next three count from the start of
-    /// each node's process.
+    /// each host's process.
     pub decoded_bytes: u64,
     /// The bytes of the fragments that were rebuilt or moved.
     pub repaired_bytes: u64,

@@ -20,7 +20,7 @@ pub struct LoadHistory {
 pub struct HistoryHost {
     /// The host's id.
     pub id: u16,
-    /// The name under which its nodes have registered.
+    /// The name under which its drives have registered.
     pub name: String,
 }
 

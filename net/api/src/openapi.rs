@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 use crate::routes::{Audit, Port, ROUTES, describe};
 
-/// The name by which operators know a node.
+/// The name by which operators know a drive.
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "it stands for the type of that name in stria-placement")]
 pub(crate) struct DriveName {
@@ -15,7 +15,7 @@ pub(crate) struct DriveName {
     drive: String,
 }
 
-/// The failure domains of a node. Each may be empty.
+/// The failure domains of a drive. Each may be empty.
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "it stands for the type of that name in stria-placement")]
 pub(crate) struct Location {

@@ -17,11 +17,11 @@ pub struct ClusterSettings {
     pub erasure_profile: Option<String>,
     /// The size from which objects are erasure coded.
     pub ec_threshold_bytes: u64,
-    /// The rate at which a node may receive data; `None` if each node has its own.
+    /// The rate at which a drive may receive data; `None` if each host has its own.
     pub rebalance_bytes_per_second: Option<u64>,
     /// The placement algorithm.
     pub placement: String,
-    /// The highest level over which data is spread: `region`, `zone`, `rack`, `host` or `node`.
+    /// The highest level over which data is spread: `region`, `zone`, `rack`, `host` or `drive`.
     pub failure_domain: String,
 }
 
@@ -43,8 +43,7 @@ impl From<&ClusterMap> for ClusterSettings {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct FailuresTolerated {
-    /// The kind: `drive`, `host`, and the cluster's failure domain if that is larger. The failure
-    /// of a drive counts as that of its node.
+    /// The kind: `drive`, `host`, and the cluster's failure domain if that is larger.
     pub domain: String,
     /// Failures after which the cluster still serves all requests.
     pub service: usize,
@@ -58,15 +57,15 @@ pub struct FailuresTolerated {
 pub struct UpgradeStatus {
     /// The protocol version that is in use.
     pub active_version: u16,
-    /// The newest protocol version that any reachable node supports.
+    /// The newest protocol version that any reachable host supports.
     pub newest_version: u16,
     /// The phase of the upgrade from the first to the second.
     pub phase: UpgradePhase,
     /// Whether the operator has suspended automatic finalization.
     pub is_held: bool,
-    /// The nodes for which the next phase waits.
+    /// The drives for which the next phase waits.
     pub waiting_for: Vec<u16>,
-    /// All nodes that have not been removed.
+    /// All drives that have not been removed.
     pub drives: Vec<DriveVersion>,
 }
 
@@ -75,27 +74,27 @@ pub struct UpgradeStatus {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum UpgradePhase {
-    /// Some nodes run an older release or are unreachable.
+    /// Some hosts run an older release, or some drives are unreachable.
     Upgrading,
-    /// All nodes run the new release, and any of them can still be rolled back.
+    /// All hosts run the new release, and any of them can still be rolled back.
     Ready,
-    /// The nodes are recording the new version in their data directories.
+    /// The drives are recording the new version in their data directories.
     Finalizing,
     /// The newest version is active.
     Complete,
 }
 
-/// The protocol version of one node.
+/// The protocol version of one drive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DriveVersion {
-    /// The node's id.
+    /// The drive's id.
     pub drive_id: u16,
-    /// The host and the drive of the node.
+    /// The drive's host and path.
     #[serde(flatten)]
     #[cfg_attr(test, schemars(with = "crate::openapi::DriveName"))]
     pub name: DriveName,
-    /// The newest version that the node supports; `None` while it is unreachable.
+    /// The newest version that its host supports; `None` while the drive is unreachable.
     pub newest_version: Option<u16>,
 }
 
@@ -109,33 +108,33 @@ pub struct ChangePlan {
     pub replicas_total: usize,
     /// The bytes to copy, estimated from the mean size of a replica.
     pub copied_bytes: u64,
-    /// The time that the busiest node needs for its share at the rebalance rate.
+    /// The time that the busiest drive needs for its share at the rebalance rate.
     pub seconds_min: u64,
     /// The settings afterwards.
     pub settings: ClusterSettings,
-    /// The fault tolerance afterwards, with all nodes up.
+    /// The fault tolerance afterwards, with all drives up.
     pub failures_tolerated: Vec<FailuresTolerated>,
-    /// The storage nodes before and after the change.
+    /// The storage drives before and after the change.
     pub drives: Vec<DrivePlan>,
 }
 
-/// The predicted effect of a change on one node.
+/// The predicted effect of a change on one drive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DrivePlan {
-    /// The node's id. A planned node gets an unused one.
+    /// The drive's id. A planned drive gets an unused one.
     pub drive_id: u16,
-    /// The host and the drive of the node; empty for a planned one.
+    /// The drive's host and path; empty for a planned one.
     #[serde(flatten)]
     #[cfg_attr(test, schemars(with = "crate::openapi::DriveName"))]
     pub name: DriveName,
-    /// Number of PGs that the node stores now.
+    /// Number of PGs that the drive stores now.
     pub pgs_before: usize,
-    /// Number of PGs that the node would store.
+    /// Number of PGs that the drive would store.
     pub pgs_after: usize,
     /// The estimated bytes of those and of its fragments.
     pub bytes_after: u64,
-    /// How full the node would be, in percent; `None` if it does not report its space.
+    /// How full the drive would be, in percent; `None` if it does not report its space.
     pub used_percent_after: Option<u8>,
 }
 

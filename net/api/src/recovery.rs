@@ -7,11 +7,11 @@ use stria_placement::{ClusterMap, DriveId};
 
 use crate::erasure::Damage;
 
-/// The consequences of giving up some nodes.
+/// The consequences of giving up some drives.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RecoveryReport {
-    /// The nodes that are given up.
+    /// The drives that are given up.
     pub lost_drives: Vec<u16>,
     /// The PGs that have no quorum without them.
     pub pgs: Vec<RecoveredPg>,
@@ -20,7 +20,7 @@ pub struct RecoveryReport {
     /// The survivors that may be out of sync, each with a time up to which it has all acknowledged
     /// writes, in milliseconds since the Unix epoch. `None` if no such time is known.
     pub outdated_survivors: BTreeMap<u16, Option<u64>>,
-    /// The erasure profiles in use that have fewer parity fragments than nodes are lost, as `K+M`.
+    /// The erasure profiles in use that have fewer parity fragments than drives are lost, as `K+M`.
     pub exceeded_profiles: Vec<String>,
     /// The coded objects that are unreadable now, as far as their PGs have a quorum. `None` if
     /// that is unknown.
@@ -30,8 +30,8 @@ pub struct RecoveryReport {
 }
 
 impl RecoveryReport {
-    /// Describes a plan that gives up the nodes `lost`, and restarts `pgs`. `before` is the map
-    /// that still has those nodes. The caller adds the buckets and the damage.
+    /// Describes a plan that gives up the drives `lost`, and restarts `pgs`. `before` is the map
+    /// that still has those drives. The caller adds the buckets and the damage.
     #[must_use]
     pub fn new(before: &ClusterMap, lost: &[DriveId], pgs: Vec<RecoveredPg>) -> Self {
         let outdated = pgs.iter().filter(|pg| pg.loss == PgLoss::LatestWrites).flat_map(|pg| {
@@ -54,13 +54,13 @@ impl RecoveryReport {
     }
 }
 
-/// A PG that restarts from a single node.
+/// A PG that restarts from a single drive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RecoveredPg {
     /// The PG's id.
     pub pg: u16,
-    /// The node from which it restarts; `None` if that is chosen when the nodes have started.
+    /// The drive from which it restarts; `None` if that is chosen when the drives have started.
     pub survivor: Option<u16>,
     /// The data that is lost.
     pub loss: PgLoss,

@@ -15,7 +15,7 @@ pub struct Health {
     pub version: String,
     /// Its process id.
     pub pid: u32,
-    /// The fields that are known once a node serves.
+    /// The fields that are known once a drive serves.
     #[serde(flatten)]
     pub details: Option<HealthDetails>,
     /// The number of working drives, if it has several.
@@ -40,15 +40,15 @@ pub struct HealthDetails {
     pub cores: u16,
     /// The cores that hang.
     pub cores_not_responding: Vec<u16>,
-    /// The cores that accept no writes yet.
+    /// The cores with a shard that accepts no writes yet.
     pub cores_loading_index: Vec<u16>,
-    /// The cores whose WAL has failed.
+    /// The cores with a shard whose WAL has failed.
     pub cores_with_failed_log: Vec<u16>,
-    /// The cores that run without their volume.
+    /// The cores with a shard that runs without its volume.
     pub cores_with_missing_volume: Vec<u16>,
-    /// The cores whose volume is full.
+    /// The cores with a shard whose volume is full.
     pub cores_with_full_volume: Vec<u16>,
-    /// The cores that refuse writes, because the index has filled its memory.
+    /// The cores with a shard that refuses writes, because the index has filled its memory.
     pub cores_with_full_index: Vec<u16>,
     /// Whether a drive hangs that cannot be left out.
     pub drive_not_responding: bool,
@@ -62,11 +62,11 @@ pub struct HealthDetails {
     pub objects_unreadable: u64,
     /// The findings of scrubs that remain.
     pub corruptions_unrepaired: u64,
-    /// The nodes that are much slower than their peers.
+    /// The drives that are much slower than their peers.
     pub drives_slow: Vec<u16>,
-    /// The nodes that are up, but that this host cannot reach over its data connections.
+    /// The drives that are up, but that this host cannot reach over its data connections.
     pub drives_unreachable: Vec<u16>,
-    /// The nodes whose metadata differs from that of the reporting node.
+    /// The drives whose metadata differs from that of the reporting drive.
     pub drives_with_different_metadata: Vec<u16>,
     /// The declared buckets, identities and remotes that could not be applied.
     pub declarations_failed: usize,
@@ -90,16 +90,14 @@ pub struct ScrubSettings {
     pub readback_one_in: u64,
 }
 
-/// The drive of an entry, on a server that has several.
+/// The drive to which an entry belongs.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DriveLabel {
     /// Its path.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub drive: Option<String>,
-    /// Its node id.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub drive_id: Option<u16>,
+    pub drive: String,
+    /// Its id; 0 on a standalone server.
+    pub drive_id: u16,
 }
 
 /// The scrub progress of one shard. Times are in milliseconds since 1970, or 0 for never.
@@ -109,7 +107,7 @@ pub struct ShardScrub {
     /// Its drive.
     #[serde(flatten)]
     pub label: DriveLabel,
-    /// Its core.
+    /// The core on which it runs.
     pub core: u16,
     /// The bytes verified since the start.
     pub bytes_verified: u64,
@@ -174,7 +172,7 @@ pub struct ScrubStatus {
     #[serde(flatten)]
     pub settings: ScrubSettings,
     /// The progress of each shard.
-    pub cores: Vec<ShardScrub>,
+    pub shards: Vec<ShardScrub>,
     /// The findings.
     pub corruptions: Vec<KnownCorruption>,
     /// Whether the metadata database is corrupt or gone.

@@ -98,24 +98,24 @@ pub struct ConflictingVersion {
     pub site: String,
 }
 
-/// Two writes of a key, neither of which knew the other.
+/// Two writes of one key at different sites, each made before the other had been replicated there.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Conflict {
     /// The key.
     pub key: String,
-    /// The time of the later one, in RFC 3339.
+    /// The time of the later write, in RFC 3339.
     pub time: String,
     /// The version that is current.
     pub winner: ConflictingVersion,
-    /// The other one.
+    /// The version that `winner` has superseded.
     pub loser: ConflictingVersion,
 }
 
-/// The concurrent writes of a bucket.
+/// The conflicts between writes that different sites have made to a bucket.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ConflictList {
-    /// The newest 1,000.
+    /// The bucket's most recent conflicts, newest first. At most 1,000 are listed.
     pub conflicts: Vec<Conflict>,
 }

@@ -14,7 +14,7 @@ use stria_supervisor::{
 
 use crate::cluster::{ClusterStatus, DriveStatus};
 
-/// Computes the parts of the status that depend only on the map and the nodes' statistics.
+/// Computes the parts of the status that depend only on the map and the drives' statistics.
 #[must_use]
 pub fn summarize(
     map: &ClusterMap,
@@ -80,7 +80,7 @@ fn drive_status(map: &ClusterMap, id: DriveId, drive: &Drive, stats: Option<&Dri
             .map(|stats| stats.used_percent.max(percent_min)),
         available_bytes: stats.and_then(|stats| stats.space).map(|space| space.available_bytes),
         has_wrong_clock: drive.has_wrong_clock,
-        cores: drive.cores,
+        shards: drive.shards,
         incarnation: drive.incarnation,
         zone: drive.zone.clone(),
         location: drive.location.clone(),

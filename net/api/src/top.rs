@@ -32,7 +32,7 @@ pub struct VolumeSample {
     pub drive: Option<String>,
     /// Number of the volume.
     pub volume: u16,
-    /// The core that owns it.
+    /// The core that runs its shard.
     pub core: u16,
     /// Its size including possible growth.
     pub bytes: u64,

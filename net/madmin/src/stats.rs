@@ -41,7 +41,7 @@ pub struct ShownName {
 pub struct PeerStats {
     /// The server's host name.
     pub name: ShownName,
-    /// Whether any of its nodes is up.
+    /// Whether any of its drives is up.
     pub is_up: bool,
     /// Its drives. A witness has none.
     pub drives: Vec<DriveStats>,

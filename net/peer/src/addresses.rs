@@ -1,6 +1,6 @@
 //! The addresses that a host dials, and what it learns about its own.
 //!
-//! A host dials the seeds, the nodes in the cluster maps of its nodes and of their peers, hosts
+//! A host dials the seeds, the drives in the cluster maps of its drives and of their peers, hosts
 //! that have connected to it, and discovered addresses.
 
 use std::{
@@ -20,9 +20,9 @@ use crate::{
 /// The addresses that the `peers` thread has learned.
 #[derive(Default)]
 pub(crate) struct AddressBook {
-    /// The part that the attached nodes see.
+    /// The part that the attached drives see.
     pub hosts: Arc<HostTable>,
-    /// The advertised addresses of the nodes that have connected to this host.
+    /// The advertised addresses of the hosts that have connected to this host.
     pub inbound_peers: BTreeMap<DriveId, String>,
     /// This host's own address, inferred from the local end of a connection to a cluster member.
     pub inferred_address: Option<String>,
@@ -32,7 +32,7 @@ impl AddressBook {
     /// Returns all addresses to which `host` should have a connection.
     pub fn addresses_to_dial(&self, host: &Host, attached: &AttachedDrives) -> BTreeSet<String> {
         let maps: Vec<_> = attached.values().map(|drive| drive.local.cluster_map()).collect();
-        // Also dial the nodes in the peers' cluster maps, because the leader may not be a seed.
+        // Also dial the drives in the peers' cluster maps, because the leader may not be a seed.
         let mut tables: BTreeMap<_, DriveTable> = BTreeMap::new();
         for drive in attached.values() {
             drive.connections.with_table(|table| {

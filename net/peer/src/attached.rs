@@ -1,6 +1,6 @@
-//! A node that is attached to its host's port, and its view of the other nodes.
+//! A drive that is attached to its host's port, and its view of the other drives.
 //!
-//! Connections belong to hosts, but admission is decided for each pair of nodes: a node records a
+//! Connections belong to hosts, but admission is decided for each pair of drives: a drive records a
 //! peer's heartbeat, sends it requests and serves its requests only while that peer passes
 //! [`check_peer`]. A drive of another cluster therefore cuts off neither its siblings nor its host.
 //!
@@ -37,10 +37,10 @@ use crate::{
 /// The response of a [`LocalDrive`] to a request; `None` declines the request.
 pub type PendingResponse<'a> = Pin<Box<dyn Future<Output = Option<Vec<u8>>> + Send + 'a>>;
 
-/// The parts of a node that the port needs. The methods run on the `peers` thread and on the
+/// The parts of a drive that the port needs. The methods run on the `peers` thread and on the
 /// threads of siblings, and must not block. The futures may stay pending while a drive hangs.
 pub trait LocalDrive: Send + Sync + 'static {
-    /// Returns a heartbeat with the node's state: incarnation, store, Raft status and statistics.
+    /// Returns a heartbeat with the drive's state: incarnation, store, Raft status and statistics.
     /// This crate fills in the identity, version, clock, connection and cluster map fields.
     fn heartbeat(&self) -> Heartbeat;
 
@@ -48,13 +48,13 @@ pub trait LocalDrive: Send + Sync + 'static {
     /// should keep its own.
     fn cluster_map(&self) -> Arc<ClusterMap>;
 
-    /// Returns the node's key.
+    /// Returns the drive's key.
     fn key(&self) -> &DriveKey;
 
     /// Returns the Raft membership and leader.
     fn raft_status(&self) -> RaftStatus;
 
-    /// Handles a peer's Raft request, unless this node cannot or may not respond.
+    /// Handles a peer's Raft request, unless this drive cannot or may not respond.
     fn handle_raft_request(&self, request: Vec<u8>) -> PendingResponse<'_>;
 
     /// Returns the encoded status of the local replica of `pg`, if it is available.
@@ -71,7 +71,7 @@ pub(crate) enum Route {
     Remote(ConnectionHandle),
 }
 
-/// One node's knowledge of its peers.
+/// One drive's knowledge of its peers.
 #[derive(Default)]
 struct PeerView {
     /// Readers take a reference, so that they do not hold the lock.
@@ -107,8 +107,8 @@ impl PeerView {
         self.peers_by_host.entry(host).or_default().insert(drive);
     }
 
-    /// Rejects a second process with the same node id. The peer table has one entry per id, and the
-    /// heartbeat that it would lose might show that this node must not join.
+    /// Rejects a second process with the same drive id. The peer table has one entry per id, and
+    /// the heartbeat that it would lose might show that this drive must not join.
     fn check_unique(
         &self,
         drive: DriveId,
@@ -128,7 +128,7 @@ impl PeerView {
     }
 }
 
-/// One node's handle to its peers, on its own host and on others. Clones share their state, and
+/// One drive's handle to its peers, on its own host and on others. Clones share their state, and
 /// work on any thread.
 #[derive(Clone)]
 pub struct PeerConnections {
@@ -143,7 +143,7 @@ impl PeerConnections {
         Self { host, drive, view: watch::Sender::default(), detached: Cancellation::default() }
     }
 
-    /// Attaches the node to the port. `bundle` is what it hands to joining nodes.
+    /// Attaches the drive to the port. `bundle` is what it hands to joining drives.
     ///
     /// # Errors
     /// See [`AttachError`].
@@ -174,11 +174,12 @@ impl PeerConnections {
         Ok(Attachment(self.clone()))
     }
 
-    /// Sends a request to `node` and waits for the response.
+    /// Sends a request to `drive` and waits for the response.
     ///
     /// # Errors
-    /// [`TransportError::NotSent`] if there is no route to the node. [`TransportError::NoResponse`]
-    /// if it declines the request or is detached, or the connection breaks.
+    /// [`TransportError::NotSent`] if there is no route to the drive.
+    /// [`TransportError::NoResponse`] if it declines the request or is detached, or the connection
+    /// breaks.
     pub async fn call(
         &self,
         drive: DriveId,
@@ -209,8 +210,8 @@ impl PeerConnections {
         read(&table)
     }
 
-    /// Whether `node` belongs to this host, whether or not it is attached. A node whose drive was
-    /// moved to another process stops being local with that process's first heartbeat.
+    /// Whether `drive` belongs to this host, whether or not it is attached. A drive that was moved
+    /// to another process stops being local with that process's first heartbeat.
     #[must_use]
     pub fn is_local(&self, drive: DriveId) -> bool {
         drive.belongs_to(self.host.options.host) && !self.host.moved_drives.borrow().contains(&drive)
@@ -231,11 +232,11 @@ impl PeerConnections {
     }
 }
 
-/// The proof that a node is attached. Dropping it detaches the node.
+/// The proof that a drive is attached. Dropping it detaches the drive.
 pub struct Attachment(PeerConnections);
 
 impl Attachment {
-    /// Runs a task on the `peers` thread until the node is detached. The task must not block.
+    /// Runs a task on the `peers` thread until the drive is detached. The task must not block.
     pub fn spawn<F: Future<Output = ()> + 'static>(&self, task: impl FnOnce() -> F + Send + 'static) {
         let detached = self.0.detached.clone();
         let spawn = move || drop(spawn_local(async move { detached.run(task()).await }));
@@ -243,7 +244,7 @@ impl Attachment {
         let _ = self.0.host.tasks.send(Box::new(spawn));
     }
 
-    /// Detaches the node without blocking. Its tasks end, requests from and to it fail, and its
+    /// Detaches the drive without blocking. Its tasks end, requests from and to it fail, and its
     /// siblings see it as unreachable on return. Other hosts do so after their next heartbeat.
     pub fn detach(&self) {
         let PeerConnections { host, drive, view, detached } = &self.0;
@@ -269,7 +270,7 @@ impl Drop for Attachment {
     }
 }
 
-/// The port's side of an attached node.
+/// The port's side of an attached drive.
 pub(crate) struct AttachedDrive {
     pub connections: PeerConnections,
     pub local: Box<dyn LocalDrive>,
@@ -282,26 +283,26 @@ impl AttachedDrive {
         self.connections.detached.is_cancelled()
     }
 
-    /// Whether this node admitted `node` in the latest heartbeat of its host.
+    /// Whether this drive admitted `drive` in the latest heartbeat of its host.
     pub fn has_route_to(&self, drive: DriveId) -> bool {
         self.connections.view.borrow().routes.contains_key(&drive)
     }
 
-    /// Returns the number of peers that this node reaches.
+    /// Returns the number of peers that this drive reaches.
     pub fn reachable_count(&self) -> usize {
         self.connections.with_table(|table| reachable_peers(&table.peers, mono_now()).count())
     }
 
-    /// Whether this node serves requests from the sender of `peer`.
+    /// Whether this drive serves requests from the sender of `peer`.
     pub fn admits(&self, peer: &Heartbeat, tables: &DriveTableCache) -> bool {
         check_peer(&self.local.cluster_map(), peer, tables).is_ok()
     }
 
-    /// Handles a request from the admitted node `source`. Returns `None` to decline it, and as soon
-    /// as this node is detached.
+    /// Handles a request from the admitted drive `source`. Returns `None` to decline it, and as
+    /// soon as this drive is detached.
     pub async fn serve(&self, source: DriveId, kind: MessageKind, body: Vec<u8>) -> Option<Vec<u8>> {
         let state = self.local.cluster_map().drives.get(&source).map(|drive| drive.state);
-        // Ignore requests of a removed node, unless it is still the Raft leader and may have to
+        // Ignore requests of a removed drive, unless it is still the Raft leader and may have to
         // finish replicating its own removal.
         if state == Some(DriveState::Removed) && self.local.raft_status().leader != Some(source) {
             return None;
@@ -317,13 +318,13 @@ impl AttachedDrive {
         self.connections.detached.run(response).await?
     }
 
-    /// Replaces the part of the peer table that all nodes of this host share.
+    /// Replaces the part of the peer table that all drives of this host share.
     pub fn set_hosts(&self, hosts: &Arc<HostTable>) {
         self.connections.view.send_modify(|view| Arc::make_mut(&mut view.table).hosts = hosts.clone());
     }
 
-    /// Records the heartbeats of all nodes that the process of `sender` runs now. Withdraws those
-    /// that it no longer runs, and those that this node rejects. A process without `trust`
+    /// Records the heartbeats of all drives that the process of `sender` runs now. Withdraws those
+    /// that it no longer runs, and those that this drive rejects. A process without `trust`
     /// withdraws nothing, because it may claim to be another one.
     pub fn record_heartbeats(
         &self,
@@ -356,7 +357,7 @@ impl AttachedDrive {
                 }
             }
             // Update the rejection under the same lock, so that bootstrap never sees a host's
-            // admitted nodes without it.
+            // admitted drives without it.
             let rejections = &mut Arc::make_mut(&mut view.table).rejections;
             let previous = match &rejection {
                 Some(error) => rejections.insert(sender.process_id, error.to_string()),
@@ -366,7 +367,7 @@ impl AttachedDrive {
         });
         let drive = self.connections.drive;
         match rejection {
-            // This is the only sign that the two nodes serve different sets of objects.
+            // This is the only sign that the two drives serve different sets of objects.
             Some(error @ PeerError::DifferentCluster(_)) => {
                 tracing::warn!(drive_id = %drive, %error, "peer is not part of this cluster and serves other data; remove it from the load balancer");
             }
@@ -375,7 +376,7 @@ impl AttachedDrive {
         }
     }
 
-    /// Forgets why this node rejected nodes of a process that is no longer connected.
+    /// Forgets why this drive rejected drives of a process that is no longer connected.
     pub fn forget_rejection(&self, process_id: u64) {
         let forget =
             |view: &mut PeerView| drop(Arc::make_mut(&mut view.table).rejections.remove(&process_id));
@@ -397,7 +398,7 @@ impl AttachedDrive {
             if hash.is_some_and(|hash| hash != self.bundle.root_credentials_hash)
                 && !self.connections.with_table(is_known)
             {
-                tracing::warn!(drive_id = %drive, "peer has different root credentials; configure the same ones on all nodes");
+                tracing::warn!(drive_id = %drive, "peer has different root credentials; configure the same ones on all hosts");
             }
         }
     }

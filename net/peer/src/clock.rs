@@ -1,6 +1,6 @@
 //! The process's wall clock, corrected by the cluster time.
 //!
-//! `stria_supervisor::clock` explains how the nodes agree on the cluster time. This module stores
+//! `stria_supervisor::clock` explains how the hosts agree on the cluster time. This module stores
 //! it for the whole process. [`now_ms`] compares the local clock with it on every call, so a jump
 //! of the local clock never affects a decision, not even before the next heartbeat. A standalone
 //! server has no cluster time and trusts its own clock.
@@ -72,7 +72,7 @@ pub(crate) struct ClockMonitor {
 }
 
 impl ClockMonitor {
-    /// Updates the cluster time from the heartbeats of the attached node that is best informed.
+    /// Updates the cluster time from the heartbeats of the attached drive that is best informed.
     pub fn update(&mut self, drives: &AttachedDrives) {
         let informed = drives
             .iter()
@@ -90,7 +90,7 @@ impl ClockMonitor {
         match (std::mem::replace(&mut self.was_wrong, is_wrong), is_wrong) {
             (false, true) => tracing::error!(
                 ahead_seconds = (ClockOffset::of(local_ms(), mono_now()).0 - time.0) / 1_000,
-                "this machine's clock is wrong; the node uses the time of the majority and fails its health check until the clock is set"
+                "this machine's clock is wrong; the host uses the time of the majority and fails its health check until the clock is set"
             ),
             (true, false) => tracing::info!("this machine's clock agrees with the cluster again"),
             _ => {}
@@ -98,7 +98,7 @@ impl ClockMonitor {
     }
 }
 
-/// Returns how far the clocks of the local node and its reachable peers are ahead of the cluster
+/// Returns how far the clocks of the local drive and its reachable peers are ahead of the cluster
 /// time, in milliseconds. Empty while the cluster time is unknown.
 #[must_use]
 pub fn skew_ms(local: DriveId, peers: &Peers) -> BTreeMap<DriveId, i64> {

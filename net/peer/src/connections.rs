@@ -2,12 +2,12 @@
 //!
 //! A host sends requests only on connections that it opened, and responds only on connections that
 //! it accepted. The handshake reveals which host is at an address, and the TLS certificate proves
-//! it. Each request names its source and target nodes, and so reaches that node or none at all.
+//! it. Each request names its source and target drives, and so reaches that drive or none at all.
 //!
 //! Each connection sends a heartbeat in every round, and records the response in the peer table of
-//! each node that the heartbeat listed. A node thus has no route over a connection before the other
-//! end knows it. If no response arrives within [`HEARTBEAT_TIMEOUT`], the connection is closed, its
-//! pending requests fail, and the address is dialed again.
+//! each drive that the heartbeat listed. A drive thus has no route over a connection before the
+//! other end knows it. If no response arrives within [`HEARTBEAT_TIMEOUT`], the connection is
+//! closed, its pending requests fail, and the address is dialed again.
 
 use std::{cell::RefCell, collections::BTreeMap, io, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
 
@@ -216,7 +216,7 @@ fn record_own_address(endpoint: &Endpoint, address: &str, resolved: SocketAddr) 
 
 /// A heartbeat that this host has sent, and its response.
 struct HeartbeatExchange {
-    /// The nodes that the request listed.
+    /// The drives that the request listed.
     senders: Arc<AttachedDrives>,
     sent_at: MonoTime,
     response: HostHeartbeat,

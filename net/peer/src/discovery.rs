@@ -3,13 +3,13 @@
 //! Discovery yields only candidate addresses. The TLS handshake of the control connection proves
 //! who is there, so a forged DNS record or a replayed datagram merely causes a failed connection.
 //!
-//! A node searches once before it creates its store. Afterwards it searches whenever it has no
+//! A host searches once before it creates its store. Afterwards it searches whenever it has no
 //! cluster or misses a peer, because that peer's address may have changed. By default, broadcasts
-//! go to the UDP port with the same number as the node port. They have this format:
+//! go to the UDP port with the same number as the peer port. They have this format:
 //!
 //! ```text
 //! 0   "stria/b1"
-//! 8   the sender's node port u16
+//! 8   the sender's peer port u16
 //! 10  1 in a probe, 0 in a response
 //! 11  HMAC-SHA256 of the preceding bytes, with a key derived from the cluster secret
 //! ```
@@ -40,34 +40,34 @@ const DISCOVERED_ADDRESSES_MAX: usize = 256;
 const MAGIC: [u8; 8] = *b"stria/b1";
 const MESSAGE_BYTES: usize = 11;
 const DATAGRAM_BYTES: usize = MESSAGE_BYTES + 32;
-/// Time between two searches of a node that misses peers.
+/// Time between two searches of a host that misses peers.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of probes that a new node broadcasts before it assumes that no cluster exists.
+/// Number of probes that a new host broadcasts before it assumes that no cluster exists.
 const INITIAL_PROBES: usize = 3;
 /// Time to collect responses after each initial probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
-/// Timeout for a new node's initial DNS lookup.
+/// Timeout for a new host's initial DNS lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A method for finding the addresses of other nodes.
+/// A method for finding the addresses of other hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Discovery {
     /// UDP broadcast on the local IPv4 network, and the address and port to use instead of
-    /// 255.255.255.255 and the node port.
+    /// 255.255.255.255 and the peer port.
     Broadcast(Option<SocketAddrV4>),
-    /// A DNS name that resolves to the addresses of all nodes.
+    /// A DNS name that resolves to the addresses of all hosts.
     Dns(String),
-    /// A DNS name whose SRV records give the host and port of each node, and the name server to ask
+    /// A DNS name whose SRV records give the host and port of each host, and the name server to ask
     /// instead of the system's.
     Srv(String, Option<SocketAddr>),
 }
 
 impl Discovery {
-    /// Searches once for running nodes, on behalf of a new node that will listen on `listen`.
+    /// Searches once for running hosts, on behalf of a new host that will listen on `listen`.
     ///
     /// # Errors
     /// If the broadcast sockets cannot be opened. A failed DNS lookup is not an error, because the
-    /// name may get its addresses only once the nodes are running.
+    /// name may get its addresses only once the hosts are running.
     pub async fn search_once(&self, listen: SocketAddr, secret: &Secret) -> io::Result<Vec<String>> {
         let Self::Broadcast(target) = self else {
             return Ok(timeout(LOOKUP_TIMEOUT, resolve(self, listen))
@@ -99,7 +99,7 @@ pub(crate) async fn run(endpoint: Rc<Endpoint>) {
             match BroadcastSockets::new(endpoint.host.listen, *target, &endpoint.credentials.secret) {
                 Ok(beacon) => run_broadcast(&beacon, &endpoint).await,
                 Err(error) => {
-                    tracing::error!(%error, "cannot start broadcast discovery; other nodes will not find this one")
+                    tracing::error!(%error, "cannot start broadcast discovery; other hosts will not find this one")
                 }
             }
         }
@@ -110,7 +110,7 @@ pub(crate) async fn run(endpoint: Rc<Endpoint>) {
     }
 }
 
-/// Whether an attached node has no cluster, reaches no other host, or cannot reach a node of the
+/// Whether an attached drive has no cluster, reaches no other host, or cannot reach a drive of the
 /// cluster map that is on another host.
 fn is_missing_peers(endpoint: &Endpoint) -> bool {
     let now = mono_now();
@@ -177,7 +177,7 @@ async fn run_dns(method: &Discovery, name: &str, endpoint: &Endpoint) {
     }
 }
 
-/// Looks up candidate addresses. All nodes use the same IP version as `listen`, and without SRV
+/// Looks up candidate addresses. All hosts use the same IP version as `listen`, and without SRV
 /// records also the same port.
 async fn resolve(method: &Discovery, listen: SocketAddr) -> io::Result<Vec<String>> {
     let all: Vec<SocketAddr> = match method {
@@ -203,13 +203,13 @@ async fn resolve(method: &Discovery, listen: SocketAddr) -> io::Result<Vec<Strin
 /// The UDP sockets that send and respond to discovery broadcasts.
 struct BroadcastSockets {
     key: hmac::Key,
-    /// The number of the node port.
+    /// The number of the peer port.
     port: u16,
-    /// The destination of probes. All nodes listen on its port.
+    /// The destination of probes. All hosts listen on its port.
     target: SocketAddrV4,
-    /// Receives probes from other nodes.
+    /// Receives probes from other hosts.
     broadcast_socket: UdpSocket,
-    /// Sends from the node port's IP address, and receives responses.
+    /// Sends from the peer port's IP address, and receives responses.
     unicast_socket: UdpSocket,
 }
 
@@ -223,7 +223,7 @@ impl BroadcastSockets {
         };
         let open = |ip: Ipv4Addr, port: u16| {
             let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
-            // Several nodes on one machine must all receive the broadcasts.
+            // Several hosts on one machine must all receive the broadcasts.
             socket.set_reuse_address(true)?;
             socket.set_broadcast(true)?;
             socket.set_nonblocking(true)?;
@@ -246,13 +246,13 @@ impl BroadcastSockets {
         let _ = self.unicast_socket.send_to(&[&message, mac.as_ref()].concat(), to).await;
     }
 
-    /// Broadcasts a probe, to which all nodes of this cluster on the local network respond.
+    /// Broadcasts a probe, to which all hosts of this cluster on the local network respond.
     async fn probe(&self) {
         self.send(self.target.into(), true).await;
     }
 
-    /// Waits for a probe or a response, and returns the sender's node port address. Responds to
-    /// probes, including this node's own.
+    /// Waits for a probe or a response, and returns the sender's peer port address. Responds to
+    /// probes, including this host's own.
     async fn next_drive(&self) -> io::Result<SocketAddr> {
         loop {
             let (mut probe, mut response) = ([0; DATAGRAM_BYTES + 1], [0; DATAGRAM_BYTES + 1]);
@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_drives_with_the_same_secret_discover_each_other() {
+    async fn only_hosts_with_the_same_secret_discover_each_other() {
         let port = std::net::UdpSocket::bind("127.0.0.1:0").and_then(|free| free.local_addr());
         let port = port.expect("a free port").port();
         let beacon = |last: u8, secret: &str| {
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn drives_with_different_ports_meet_at_a_common_target() {
+    async fn hosts_with_different_ports_meet_at_a_common_target() {
         let free = std::net::UdpSocket::bind("127.0.0.1:0").and_then(|free| free.local_addr());
         let target = SocketAddrV4::new(Ipv4Addr::BROADCAST, free.expect("a free port").port());
         let addresses = [7001, 7002].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));

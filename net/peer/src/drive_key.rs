@@ -1,7 +1,7 @@
-//! The key of a node, and the statements that it signs.
+//! The key of a drive, and the statements that it signs.
 //!
-//! A node generates an Ed25519 key at its first start, and keeps it in its data directory. The
-//! cluster map records the public key when the node registers. Each signed message starts with its
+//! A drive generates an Ed25519 key at its first start, and keeps it in its data directory. The
+//! cluster map records the public key when the drive registers. Each signed message starts with its
 //! purpose, so that no signature serves as another kind.
 
 use std::fmt;
@@ -23,18 +23,18 @@ use crate::{
 /// Size of an Ed25519 signature.
 pub(crate) const SIGNATURE_BYTES: usize = 64;
 
-/// The private key of a node.
+/// The private key of a drive.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriveKey {
     seed: String,
-    /// Present if the node was started with a join token.
+    /// Present if the drive was started with a join token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invitation: Option<Invitation>,
 }
 
 impl fmt::Debug for DriveKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "NodeKey({})", self.public())
+        write!(f, "DriveKey({})", self.public())
     }
 }
 
@@ -75,14 +75,14 @@ impl DriveKey {
         self.pair().sign(message).as_ref().try_into().expect("a signature of Ed25519")
     }
 
-    /// States that `node`, which has this key, runs in the process that has `certificate`.
+    /// States that `drive`, which has this key, runs in the process that has `certificate`.
     pub(crate) fn prove(&self, drive: DriveId, certificate: CertificateId) -> DriveProof {
         let signature = base64::encode(&self.sign(&proof_message(drive, certificate)));
         DriveProof { drive, key: self.public(), signature, invitation: self.invitation.clone() }
     }
 
-    /// Derives the seed of the join token that this node issues under the CA `authority`, to expire
-    /// at `until_s`.
+    /// Derives the seed of the join token that this drive issues under the CA `authority`, to
+    /// expire at `until_s`.
     pub(crate) fn token_seed(&self, authority: &[u8; KEY_BYTES], until_s: u64) -> Zeroizing<[u8; KEY_BYTES]> {
         derive_key(
             &Secret(self.seed.clone()),
@@ -91,7 +91,7 @@ impl DriveKey {
     }
 }
 
-/// The chain of signatures from a member over a join token to one new node with one key. It has no
+/// The chain of signatures from a member over a join token to one new drive with one key. It has no
 /// secret. Keys and signatures are in base64.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
@@ -119,14 +119,15 @@ impl Invitation {
         }
     }
 
-    /// Whether the token's key has invited `node` with the public key `key`. A member keeps
+    /// Whether the token's key has invited `drive` with the public key `key`. A member keeps
     /// presenting its invitation after the secret has changed, so the token is checked separately.
     pub(crate) fn is_signed_for(&self, drive: DriveId, key: &str) -> bool {
         is_signature(&self.token, &invitation_message(drive, key), &self.token_signature)
     }
 
-    /// Checks that a member among `nodes` has issued the token under a current secret, and that the
-    /// token is valid at `now_s`. `authorities` are the public keys of the CAs of those secrets.
+    /// Checks that a member among `drives` has issued the token under a current secret, and that
+    /// the token is valid at `now_s`. `authorities` are the public keys of the CAs of those
+    /// secrets.
     pub(crate) fn check<'a>(
         &self,
         mut drives: impl Iterator<Item = &'a Drive>,
@@ -150,18 +151,19 @@ impl Invitation {
     }
 }
 
-/// A node's signature on the certificate of the process in which it runs.
+/// A drive's signature on the certificate of the process in which it runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DriveProof {
+    #[serde(rename = "node")]
     pub drive: DriveId,
-    /// The node's public key.
+    /// The drive's public key.
     pub key: String,
     signature: String,
     pub invitation: Option<Invitation>,
 }
 
 impl DriveProof {
-    /// Whether the signatures of the node and of its token are valid for the process that has
+    /// Whether the signatures of the drive and of its token are valid for the process that has
     /// `certificate`. That does not say whether their keys belong to the cluster.
     pub fn is_valid_for(&self, certificate: CertificateId) -> bool {
         is_signature(&self.key, &proof_message(self.drive, certificate), &self.signature)
@@ -204,7 +206,7 @@ mod tests {
         let proof = key.prove(DriveId(4), ours);
         assert!(proof.is_valid_for(ours) && !proof.is_valid_for(theirs));
         assert!(!DriveProof { key: member.public(), invitation: None, ..proof }.is_valid_for(ours));
-        assert!(!key.prove(DriveId(5), ours).is_valid_for(ours), "it was invited as node 4");
+        assert!(!key.prove(DriveId(5), ours).is_valid_for(ours), "it was invited as drive 4");
         let thief = DriveKey { invitation: key.invitation, ..DriveKey::random() };
         assert!(!thief.prove(DriveId(4), theirs).is_valid_for(theirs));
     }

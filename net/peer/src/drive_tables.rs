@@ -1,7 +1,7 @@
-//! The node tables of a host's cluster maps, and their comparison with the tables of peers.
+//! The drive tables of a host's cluster maps, and their comparison with the tables of peers.
 //!
-//! A table has an entry for every node of the cluster, and admission needs a comparison for every
-//! pair of nodes in every heartbeat. But tables are immutable, siblings share theirs, and a
+//! A table has an entry for every drive of the cluster, and admission needs a comparison for every
+//! pair of drives in every heartbeat. But tables are immutable, siblings share theirs, and a
 //! connection delivers the same allocation until the peer's table changes. Results are therefore
 //! cached by address. Each entry holds [`Weak`] references to its inputs, so that their addresses
 //! cannot be reused while it exists. Runs on the `peers` thread.
@@ -30,7 +30,7 @@ struct TableComparison {
     has_conflict: bool,
 }
 
-/// Caches the work whose cost grows with the size of a node table.
+/// Caches the work whose cost grows with the size of a drive table.
 #[derive(Default)]
 pub(crate) struct DriveTableCache {
     own: RefCell<Vec<MapTable>>,
@@ -38,7 +38,7 @@ pub(crate) struct DriveTableCache {
 }
 
 impl DriveTableCache {
-    /// Returns the nodes of `map`. Maps with equal nodes share one allocation.
+    /// Returns the drives of `map`. Maps with equal drives share one allocation.
     pub fn table_of(&self, map: &Arc<ClusterMap>) -> DriveTable {
         let mut own = self.own.borrow_mut();
         if let Some(known) = own.iter().find(|known| known.map.as_ptr() == Arc::as_ptr(map)) {
@@ -53,7 +53,7 @@ impl DriveTableCache {
         table
     }
 
-    /// Whether the tables associate some node id with different data directories.
+    /// Whether the tables associate some drive id with different data directories.
     pub fn have_conflict(&self, ours: &DriveTable, theirs: &DriveTable) -> bool {
         let mut comparisons = self.comparisons.borrow_mut();
         let addresses = [ours, theirs].map(Arc::as_ptr);

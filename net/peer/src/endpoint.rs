@@ -1,8 +1,8 @@
 //! The state and the main loop of the `peers` thread.
 //!
 //! One timer drives the whole host. Every [`TICK_INTERVAL`] it updates the cluster time and wakes
-//! the tasks of the attached nodes. Every [`HEARTBEAT_INTERVAL`], and whenever a node attaches or
-//! detaches, it also starts a round of heartbeats: in memory among the attached nodes, and on each
+//! the tasks of the attached drives. Every [`HEARTBEAT_INTERVAL`], and whenever a drive attaches or
+//! detaches, it also starts a round of heartbeats: in memory among the attached drives, and on each
 //! outbound connection.
 
 use std::{
@@ -40,7 +40,7 @@ pub const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// because their receiver reads the clock from them.
 #[derive(Default)]
 pub(crate) struct HeartbeatRound {
-    /// The nodes that were attached.
+    /// The drives that were attached.
     pub senders: Arc<AttachedDrives>,
     pub request: HostHeartbeat,
 }
@@ -56,7 +56,7 @@ pub(crate) struct Endpoint {
     pub rounds: watch::Sender<Rc<HeartbeatRound>>,
     pub drive_tables: DriveTableCache,
     pub processes: PeerProcesses,
-    /// The node whose cluster map decides on trust, as of the last round.
+    /// The drive whose cluster map decides on trust, as of the last round.
     member: RefCell<Option<Arc<AttachedDrive>>>,
     reachability: RefCell<ReachabilityCache>,
     initial_drives: Arc<BTreeSet<DriveId>>,
@@ -125,7 +125,7 @@ impl Endpoint {
         self.processes.check(process, member.as_deref())
     }
 
-    /// Builds the current heartbeat of `nodes`.
+    /// Builds the current heartbeat of `drives`.
     pub fn heartbeat(&self, drives: &AttachedDrives) -> HostHeartbeat {
         let options = &self.host.options;
         let header = HostHeader {
@@ -158,7 +158,7 @@ impl Endpoint {
         HostHeartbeat { header, drives, proofs }
     }
 
-    /// Gives each attached node the heartbeats of the others.
+    /// Gives each attached drive the heartbeats of the others.
     fn exchange_among_siblings(&self, drives: &AttachedDrives, heartbeat: &HostHeartbeat) {
         let now = mono_now();
         let peers = heartbeat.drives.iter().map(|heartbeat| Peer::sibling(heartbeat.clone(), now));
@@ -187,7 +187,7 @@ impl Endpoint {
         }
     }
 
-    /// Changes the host table, and publishes it to all attached nodes.
+    /// Changes the host table, and publishes it to all attached drives.
     pub fn update_hosts(&self, update: impl FnOnce(&mut HostTable)) {
         let hosts = &mut self.addresses.borrow_mut().hosts;
         update(Arc::make_mut(hosts));

@@ -1,4 +1,4 @@
-//! Errors of control connections. Operators see them when a node waits for its peers.
+//! Errors of control connections. Operators see them when a drive waits for its peers.
 
 use std::{io, net::SocketAddr};
 
@@ -14,7 +14,7 @@ pub(crate) enum PeerError {
     Io(io::Error),
     #[error("invalid message: {0}")]
     InvalidMessage(#[from] serde_json::Error),
-    #[error("invalid message: a heartbeat refers to a node table that was not sent")]
+    #[error("invalid message: a heartbeat refers to a drive table that was not sent")]
     UnknownDriveTable,
     #[error("timed out")]
     Timeout,
@@ -26,21 +26,21 @@ pub(crate) enum PeerError {
         "the peer runs an incompatible release; install the same release on both (see docs/how-to/upgrade.md)"
     )]
     IncompatibleRelease,
-    #[error("node {0} has lost its data directory, or belongs to another cluster with the same secret")]
+    #[error("drive {0} has lost its data directory, or belongs to another cluster with the same secret")]
     DifferentCluster(DriveId),
-    #[error("node {0} was left out of a disaster recovery, or was recovered separately")]
+    #[error("drive {0} was left out of a disaster recovery, or was recovered separately")]
     DifferentGeneration(DriveId),
-    #[error("the peer also has node {0}; give each host a unique --node-id")]
+    #[error("the peer also has drive {0}; give each host a unique --node-id")]
     SameDriveId(DriveId),
-    #[error("the peer and {other_address} both have node {drive}; give each host a unique --node-id")]
+    #[error("the peer and {other_address} both have drive {drive}; give each host a unique --node-id")]
     DuplicateDriveId { drive: DriveId, other_address: String },
-    #[error("the connection is forwarded to {0}; behind NAT or a proxy, list the nodes in --seeds")]
+    #[error("the connection is forwarded to {0}; behind NAT or a proxy, list the hosts in --seeds")]
     Forwarded(SocketAddr),
-    #[error("the peer claims to be node {0}, but its certificate names another host")]
+    #[error("the peer claims to be drive {0}, but its certificate names another host")]
     CertificateMismatch(DriveId),
     #[error("it is none of the members that the token names")]
     NotInToken,
-    #[error("the signature of node {0} is invalid")]
+    #[error("the signature of drive {0} is invalid")]
     InvalidProof(DriveId),
     #[error(transparent)]
     Distrust(#[from] Distrust),

@@ -25,7 +25,7 @@ const FLAG_CONTINUED: u16 = 1;
 pub enum MessageKind {
     /// Exchanges heartbeats. It is also the first message on every control connection.
     Heartbeat = 1,
-    /// A request between the Raft instances of two nodes.
+    /// A request between the Raft instances of two drives.
     Raft = 2,
     /// Requests the join bundle. On the join channel, the request carries a token, and the response
     /// also includes the cluster secret.
@@ -55,12 +55,12 @@ pub(crate) struct Message {
     pub body: Vec<u8>,
 }
 
-/// The nodes between which a request on a control connection travels. It follows the body of every
+/// The drives between which a request on a control connection travels. It follows the body of every
 /// request but a heartbeat, as two u16 little-endian.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Envelope {
     pub source: DriveId,
-    /// Ignored in a request for the join bundle, to which any node of the host may respond.
+    /// Ignored in a request for the join bundle, to which any drive of the host may respond.
     pub target: DriveId,
 }
 

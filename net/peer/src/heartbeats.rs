@@ -1,10 +1,10 @@
-//! The encoding of a host's heartbeat, which has an entry for each attached node.
+//! The encoding of a host's heartbeat, which has an entry for each attached drive.
 //!
-//! Common fields are sent once: the [`HostHeader`], the set of reachable peers, and
-//! the node table of the cluster map. Siblings can have different tables, because one may lag or
-//! belong to another cluster, so a heartbeat lists each distinct table. A table that was in the
-//! previous heartbeat in the same direction of the connection is sent as a reference to it. The
-//! proof of a node is sent once on each connection.
+//! Common fields are sent once: the [`HostHeader`], the set of reachable peers, and the drive table
+//! of the cluster map. Siblings can have different tables, because one may lag or belong to another
+//! cluster, so a heartbeat lists each distinct table. A table that was in the previous heartbeat in
+//! the same direction of the connection is sent as a reference to it. The proof of a drive is sent
+//! once on each connection.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ use stria_supervisor::Heartbeat;
 
 use crate::{drive_key::DriveProof, error::PeerError, frames::to_json};
 
-/// The nodes of a cluster map.
+/// The drives of a cluster map.
 pub(crate) type DriveTable = Arc<BTreeMap<DriveId, Drive>>;
 
 /// The fields of a heartbeat that describe the host. [`Heartbeat`] documents those that it shares.
@@ -32,6 +32,7 @@ pub(crate) struct HostHeader {
     pub version_max: u16,
     pub clock_ms: Option<u64>,
     pub cluster_time_ms: Option<u64>,
+    #[serde(rename = "initial_nodes")]
     pub initial_drives: Arc<BTreeSet<DriveId>>,
     /// Whether the sender finds its peers by broadcast or DNS instead of a seed list.
     pub uses_discovery: bool,
@@ -48,7 +49,7 @@ impl HostHeader {
         Self { id, version_min: VERSION_MIN, version_max: version_max(), ..Self::default() }
     }
 
-    /// Copies the host's fields into the heartbeat of one of its nodes.
+    /// Copies the host's fields into the heartbeat of one of its drives.
     pub fn complete(&self, heartbeat: Heartbeat) -> Heartbeat {
         Heartbeat {
             host: self.id,
@@ -63,12 +64,12 @@ impl HostHeader {
     }
 }
 
-/// The heartbeats of all attached nodes of a host.
+/// The heartbeats of all attached drives of a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HostHeartbeat {
     pub header: HostHeader,
     pub drives: Vec<Arc<Heartbeat>>,
-    /// The proofs of the nodes. A decoded heartbeat has only those that are new on its connection.
+    /// The proofs of the drives. A decoded heartbeat has only those that are new on its connection.
     pub proofs: Vec<Arc<DriveProof>>,
 }
 
@@ -76,9 +77,10 @@ pub(crate) struct HostHeartbeat {
 #[serde(default)]
 struct EncodedHeartbeat {
     host: HostHeader,
-    /// The union of [`Heartbeat::reachable`] of all nodes of the host.
+    /// The union of [`Heartbeat::reachable`] of all drives of the host.
     reachable: Arc<BTreeSet<DriveId>>,
     tables: Vec<EncodedTable>,
+    #[serde(rename = "nodes")]
     drives: Vec<EncodedDrive>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     proofs: Vec<Arc<DriveProof>>,
@@ -94,9 +96,9 @@ enum EncodedTable {
 #[derive(Serialize, Deserialize)]
 struct EncodedDrive {
     state: Arc<Heartbeat>,
-    /// The index of the node's table.
+    /// The index of the drive's table.
     table: usize,
-    /// The nodes that a sibling reaches, but this node does not.
+    /// The drives that a sibling reaches, but this drive does not.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     unreachable: Vec<DriveId>,
 }
@@ -141,7 +143,7 @@ impl HeartbeatCodec {
         encoded
     }
 
-    /// Decodes a heartbeat, and checks that all its nodes belong to the host that it names.
+    /// Decodes a heartbeat, and checks that all its drives belong to the host that it names.
     pub fn decode(&mut self, bytes: &[u8]) -> Result<HostHeartbeat, PeerError> {
         let EncodedHeartbeat { host, reachable, tables, drives, proofs } = serde_json::from_slice(bytes)?;
         let tables = tables.into_iter().map(|table| match table {
@@ -174,7 +176,7 @@ mod tests {
         Arc::new([(DriveId(1), Drive { store: store.into(), ..Drive::default() })].into())
     }
 
-    /// Builds a heartbeat of host 1 from the id, the table and the reachable peers of each node.
+    /// Builds a heartbeat of host 1 from the id, the table and the reachable peers of each drive.
     fn heartbeat(drives: &[(u16, &DriveTable, &[u16])]) -> HostHeartbeat {
         let header = HostHeader { process_id: 7, clock_ms: Some(8), ..HostHeader::new(DriveId(1)) };
         let entry = |(id, table, reachable): &(u16, &DriveTable, &[u16])| {
@@ -206,7 +208,7 @@ mod tests {
         assert!(matches!(HeartbeatCodec::default().decode(&bytes), Err(PeerError::UnknownDriveTable)));
     }
 
-    /// A copy for each drive would make decoding proportional to drives × nodes.
+    /// A copy for each sibling would make decoding proportional to siblings × all drives.
     #[test]
     fn decoded_siblings_share_their_set_of_reachable_drives() {
         let table = table("");

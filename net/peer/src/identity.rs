@@ -2,15 +2,15 @@
 //!
 //! The key of the cluster's certificate authority (CA) is derived from the secret and never stored,
 //! so each host issues its own certificate. Connections use mutual TLS: both ends must know the
-//! secret, and each learns the other's host id from its certificate. A certificate covers all nodes
-//! that [belong to](DriveId::belongs_to) its host. Anyone who has the secret can get a certificate
-//! for any host, so it only opens the exchange of heartbeats. All else needs the key of a node
-//! ([`trust`](crate::trust)).
+//! secret, and each learns the other's host id from its certificate. A certificate covers all
+//! drives that [belong to](DriveId::belongs_to) its host. Anyone who has the secret can get a
+//! certificate for any host, so it only opens the exchange of heartbeats. All else needs the key of
+//! a drive ([`trust`](crate::trust)).
 //!
 //! An intermediate CA of the host signs its certificate, and the CA of each of its secrets signs
 //! that intermediate. Two hosts therefore connect whenever they have one secret in common.
 //!
-//! A new node that has only a join token has no certificate. It can connect only to the join
+//! A new host that has only a join token has no certificate. It can connect only to the join
 //! channel.
 
 use std::sync::Arc;
@@ -52,7 +52,7 @@ const PREAMBLE_TAG_BYTES: usize = 16;
 const ED25519_PKCS8_PREFIX: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
 
-/// A host's id and its TLS configurations for the node port. Cheap to clone.
+/// A host's id and its TLS configurations for the peer port. Cheap to clone.
 #[derive(Clone)]
 pub struct Identity {
     /// The host id in the certificate.
@@ -78,7 +78,8 @@ pub fn server_name(host: DriveId) -> ServerName<'static> {
     name.try_into().expect("letters, digits, dots and dashes make a name")
 }
 
-/// Returns the TLS server name that all nodes' certificates have, for dialing an unknown node.
+/// Returns the TLS server name that the certificates of all hosts have, for dialing an unknown
+/// host.
 #[must_use]
 pub fn any_peer_server_name() -> ServerName<'static> {
     ServerName::try_from("node.stria.internal").expect("a name")
@@ -231,7 +232,7 @@ pub fn authority_key(secret: &Secret) -> [u8; KEY_BYTES] {
     authority(secret).key().public_key_raw().try_into().expect("a key of Ed25519")
 }
 
-/// Builds the cluster's CA, which has the same key and name on every node.
+/// Builds the cluster's CA, which has the same key and name on every host.
 fn authority(secret: &Secret) -> CertifiedIssuer<'static, KeyPair> {
     let seed = derive_key(secret, b"certificate authority");
     let key = Zeroizing::new([&ED25519_PKCS8_PREFIX[..], &seed[..]].concat());
@@ -250,8 +251,8 @@ mod tests {
         Identity::new(DriveId(drive), &Secret(secret.into()))
     }
 
-    /// Performs a handshake in memory. Returns whether the client sees node 2 and the server sees
-    /// node 1.
+    /// Performs a handshake in memory. Returns whether the client sees host 2 and the server sees
+    /// host 1.
     fn handshake(
         client: Arc<ClientConfig>,
         server: &Identity,
@@ -292,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn only_drives_with_the_same_secret_authenticate_each_other() {
+    fn only_hosts_with_the_same_secret_authenticate_each_other() {
         const SECRET: &str = "0123456789abcdef0123456789abcdef";
         let (one, two) = (identity(1, SECRET), identity(2, SECRET));
         assert_eq!(handshake(one.client.clone(), &two, server_name(DriveId(2))), Ok((true, true)));
@@ -300,7 +301,7 @@ mod tests {
         let third = identity(3, SECRET);
         assert!(
             handshake(one.client.clone(), &third, server_name(DriveId(2))).is_err(),
-            "node 3 is not node 2"
+            "host 3 is not host 2"
         );
         assert_eq!(handshake(third.client.clone(), &two, any_peer_server_name()), Ok((true, false)));
         let foreign = identity(1, "another secret of a good length.");
@@ -332,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_joining_drive_verifies_its_cluster_and_can_use_only_the_join_channel() {
+    fn a_joining_host_verifies_its_cluster_and_can_use_only_the_join_channel() {
         const SECRET: &str = "0123456789abcdef0123456789abcdef";
         let (two, foreign) = (identity(2, SECRET), identity(2, "another secret of a good length."));
         let joining = join_client_config(&authority_key(&Secret(SECRET.into())));

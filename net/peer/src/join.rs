@@ -1,18 +1,18 @@
-//! The join protocol, by which a new node obtains the settings and keys of an existing cluster.
+//! The join protocol, by which a new drive obtains the settings and keys of an existing cluster.
 //!
-//! Before a new node creates its store, it needs the cluster's [`JoinBundle`]: the PG count, the
+//! Before a new drive creates its store, it needs the cluster's [`JoinBundle`]: the PG count, the
 //! root credentials and the encryption keys. It takes that of a running sibling
 //! ([`PeerPort::sibling_bundle`](crate::PeerPort::sibling_bundle)), or else asks another host:
 //!
-//! - A node that knows the cluster secret opens an ordinary control connection to each seed and
-//!   requests the bundle ([`fetch_bundle`]). If no seed has a cluster, the node is one of the
-//!   initial nodes, and derives its keys from the secret.
-//! - A node that has only a join token has no certificate. It connects to the join channel,
-//!   and presents its invitation with a proof of its key. It receives the bundle and the cluster
-//!   secret, with proofs of the server's nodes, one of which the token must name
+//! - A drive that knows the cluster secret opens an ordinary control connection to each seed and
+//!   requests the bundle ([`fetch_bundle`]). If no seed has a cluster, the drive is one of the
+//!   initial drives, and derives its keys from the secret.
+//! - A drive that has only a join token has no certificate. It connects to the join channel, and
+//!   presents its invitation with a proof of its key. It receives the bundle and the cluster
+//!   secret, with proofs of the server's drives, one of which the token must name
 //!   ([`redeem_token`]).
 //!
-//! Keys are thus sent only over TLS, only by a node that knows the secret, and only to a client
+//! Keys are thus sent only over TLS, only by a drive that knows the secret, and only to a client
 //! that has a valid token or is [trusted](crate::trust). Each release is logged. They never pass
 //! through Raft, whose log would retain them.
 
@@ -41,19 +41,20 @@ use crate::{
 /// Time to wait for a bundle from the seeds. The bootstrap of a new cluster is delayed by up to
 /// this long.
 const BUNDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Time to wait for a node's response to a join token.
+/// Time to wait for a host's response to a join token.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The largest request on the join channel, whose client is not authenticated.
 const TOKEN_REQUEST_BYTES_MAX: usize = 1024;
 
-/// The settings and key files that must be identical on all nodes, and that are not stored in Raft.
+/// The settings and key files that must be identical on all drives, and that are not stored in
+/// Raft.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct JoinBundle {
     /// The number of PGs.
     pub pg_count: u16,
     /// The ids of the root encryption keys.
     pub key_ids: Vec<String>,
-    /// A hash of this node's root credentials. It is sent in heartbeats, not with the bundle.
+    /// A hash of this drive's root credentials. It is sent in heartbeats, not with the bundle.
     #[serde(skip)]
     pub root_credentials_hash: u64,
     /// The contents of the shared files in the data directory, by file name.
@@ -63,12 +64,12 @@ pub struct JoinBundle {
 /// A failure to redeem a join token.
 #[derive(Debug, thiserror::Error)]
 pub enum RedeemError {
-    /// A node of the cluster rejected the token.
+    /// A host of the cluster rejected the token.
     #[error("the cluster rejected the join token: {0}; create a new one with `stria cluster token`")]
     Rejected(#[source] TokenError),
-    /// No node responded. The text lists each address with its error.
+    /// No host responded. The text lists each address with its error.
     #[error(
-        "no node of the cluster responded: {0}; check that the nodes are running and their node ports are reachable. If their addresses or the cluster secret have changed, create a new token with `stria cluster token`"
+        "no host of the cluster responded: {0}; check that the hosts are running and their peer ports are reachable. If their addresses or the cluster secret have changed, create a new token with `stria cluster token`"
     )]
     NoResponse(String),
 }
@@ -80,7 +81,7 @@ enum TokenResponse {
     Rejected(TokenError),
 }
 
-/// Opens a control connection outside any port, and announces `node` on it. Returns the connection
+/// Opens a control connection outside any port, and announces `drive` on it. Returns the connection
 /// and the peer's heartbeat.
 async fn handshake(
     address: &str,
@@ -98,8 +99,8 @@ async fn handshake(
     Ok((stream, codec.decode(&response)?))
 }
 
-/// Requests the join bundle for `node` from all `seeds` at once, and returns the first one. Returns
-/// `None` if no seed belongs to a cluster or responds in time.
+/// Requests the join bundle for `drive` from all `seeds` at once, and returns the first one.
+/// Returns `None` if no seed belongs to a cluster or responds in time.
 ///
 /// # Errors
 /// If no seed sends a bundle, and one refuses to.
@@ -137,8 +138,8 @@ pub async fn fetch_bundle(
     outcome
 }
 
-/// Returns the heartbeats of the nodes that respond at `addresses`. The caller need not be running
-/// as a node.
+/// Returns the heartbeats of the drives that respond at `addresses`. The caller need not be running
+/// as a drive.
 pub async fn fetch_heartbeats(addresses: Vec<String>, identity: &Identity) -> Vec<Heartbeat> {
     let mut requests = JoinSet::new();
     for address in addresses {
@@ -151,7 +152,7 @@ pub async fn fetch_heartbeats(addresses: Vec<String>, identity: &Identity) -> Ve
     responses.flatten().map(Arc::unwrap_or_clone).collect()
 }
 
-/// Presents `token` for `node` to all `seeds` at once. Returns the cluster secret and the join
+/// Presents `token` for `drive` to all `seeds` at once. Returns the cluster secret and the join
 /// bundle from the first member that accepts it.
 ///
 /// # Errors

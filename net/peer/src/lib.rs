@@ -1,20 +1,20 @@
-//! The node port: how the nodes of a cluster find, authenticate and talk to each other.
+//! The peer port: how the hosts of a cluster find, authenticate and talk to each other.
 //!
-//! Every connection to the node port starts with the preamble of `stria-rpc`, continues with a TLS
+//! Every connection to the peer port starts with the preamble of `stria-rpc`, continues with a TLS
 //! handshake, and then carries `stria-rpc` frames. The preamble selects one of three channels:
 //!
 //! | Channel | Client authentication | Handled by | Carries |
 //! |---|---|---|---|
 //! | a data core's id | certificate | that core | replication and forwarded requests |
 //! | [`CONTROL_CHANNEL`] | certificate | this crate | heartbeats, Raft, status requests |
-//! | [`JOIN_CHANNEL`] | join token | this crate | the cluster secret, for a new node |
+//! | [`JOIN_CHANNEL`] | join token | this crate | the cluster secret, for a new host |
 //!
-//! A host has one [`PeerPort`], to which its nodes attach and from which they detach at any time.
+//! A host has one [`PeerPort`], to which its drives attach and from which they detach at any time.
 //! Its `peers` thread runs the listener, discovery and one outbound control connection to each
-//! other host, and never waits for a drive. A node plugs in through the [`LocalDrive`] trait, and
-//! reaches siblings and remote nodes alike through its [`PeerConnections`]. All certificates derive
-//! from the cluster secret ([`identity`]), and each node proves its membership with a key of its
-//! own ([`trust`]).
+//! other host, and never waits for a drive. A drive plugs in through the [`LocalDrive`] trait, and
+//! reaches siblings and remote drives alike through its [`PeerConnections`]. All certificates
+//! derive from the cluster secret ([`identity`]), and each drive proves its membership with a key
+//! of its own ([`trust`]).
 
 mod addresses;
 mod attached;

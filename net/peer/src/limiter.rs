@@ -1,4 +1,4 @@
-//! Connection limits for ports that unauthenticated clients can reach: the admin port and the node
+//! Connection limits for ports that unauthenticated clients can reach: the admin port and the peer
 //! port.
 //!
 //! A new connection is always accepted. If that exceeds the limit, the client with the most

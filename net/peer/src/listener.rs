@@ -1,4 +1,4 @@
-//! The listener of the node port, which authenticates inbound connections and serves their
+//! The listener of the peer port, which authenticates inbound connections and serves their
 //! requests.
 //!
 //! Control requests are accepted only from a [trusted](crate::trust) peer whose certificate matches
@@ -39,11 +39,11 @@ use crate::{
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed `accept`, which means that the process is out of descriptors or memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Maximum number of requests in progress on one connection for one node. Further ones are
-/// declined, because waiting for a hung node would stall the requests for its siblings.
+/// Maximum number of requests in progress on one connection for one drive. Further ones are
+/// declined, because waiting for a hung drive would stall the requests for its siblings.
 pub(crate) const REQUESTS_MAX: usize = 256;
 
-/// Accepts connections on the node port. Never returns.
+/// Accepts connections on the peer port. Never returns.
 pub(crate) async fn accept_connections(listener: TcpListener, endpoint: Rc<Endpoint>) {
     let mut unauthenticated = ConnectionLimiter::default();
     loop {
@@ -94,15 +94,16 @@ struct InboundPeer {
     process: Rc<PeerProcess>,
     address: SocketAddr,
     codec: HeartbeatCodec,
-    /// The latest heartbeat on this connection. Only the nodes that it lists may send requests.
+    /// The latest heartbeat on this connection. Only the drives that it lists may send requests.
     heartbeat: HostHeartbeat,
     /// The address that the peer has dialed, unless it may be that of a relay.
     dialed: Option<SocketAddr>,
 }
 
 impl InboundPeer {
-    /// Records the addresses of both ends, if a node of this host admits one of the peer's. This is
-    /// repeated at every heartbeat, because a host that has just started may not know its address.
+    /// Records the addresses of both ends, if a drive of this host admits one of the peer's. This
+    /// is repeated at every heartbeat, because a host that has just started may not know its
+    /// address.
     fn record_addresses(&self, endpoint: &Endpoint) {
         let (header, attached) = (&self.heartbeat.header, endpoint.host.drives());
         let is_admitted = |peer: &&Arc<Heartbeat>| {
@@ -116,7 +117,7 @@ impl InboundPeer {
         if let Some(address) = &header.advertised_address {
             endpoint.addresses.borrow_mut().inbound_peers.insert(peer.drive, address.clone());
         }
-        // Keep the first address that works from elsewhere, so that all nodes register the same.
+        // Keep the first address that works from elsewhere, so that all drives register the same.
         let known = endpoint.addresses.borrow().hosts.external_address;
         let is_better = |dialed: &SocketAddr| {
             known.is_none_or(|known| known.ip().is_loopback() && !dialed.ip().is_loopback())
@@ -127,7 +128,7 @@ impl InboundPeer {
     }
 
     /// Handles a heartbeat after the handshake, and returns the response. Rejected and removed
-    /// nodes get one too, from which they learn the reason.
+    /// drives get one too, from which they learn the reason.
     fn exchange_heartbeats(&mut self, request: &[u8], endpoint: &Endpoint) -> Result<Vec<u8>, PeerError> {
         let heartbeat = self.codec.decode(request)?;
         if heartbeat.header.id != self.heartbeat.header.id {
@@ -173,8 +174,12 @@ async fn control_handshake(
     Ok((peer, stream))
 }
 
-/// Serves the requests of `peer` concurrently until the connection closes. Reading waits only for
-/// the peer to take its responses, and never for a node.
+/// Serves the requests of `peer` concurrently until the connection closes.
+///
+/// Heartbeats are answered at once. Every other request runs in its own task, so a hung drive
+/// delays neither heartbeats nor the requests for other drives. A request is declined if its drive
+/// already has [`REQUESTS_MAX`] in progress on this connection. This function stops reading
+/// requests only while the response queue is full, because the peer is not reading its responses.
 async fn serve_control_connection(
     mut peer: InboundPeer,
     stream: TlsStream<TcpStream>,
@@ -245,11 +250,11 @@ async fn handle_request(
     target.serve(source.drive.drive, kind, body).await
 }
 
-/// Returns the join bundle of any node of this host that belongs to a cluster.
+/// Returns the join bundle of any drive of this host that belongs to a cluster.
 async fn serve_bundle(endpoint: &Endpoint, source: &RequestSource) -> Option<Result<JoinBundle, Distrust>> {
     let host = &endpoint.host;
     let member = loop {
-        // A node that is still starting may turn out to have a cluster.
+        // A drive that is still starting may turn out to have a cluster.
         let is_starting = host.options.initial_drives.iter().any(|id| !host.drives().contains_key(id));
         match host.cluster_member() {
             Some(member) => break member,
@@ -267,7 +272,7 @@ async fn serve_bundle(endpoint: &Endpoint, source: &RequestSource) -> Option<Res
         return Some(Err(reason));
     }
     member.admits(&source.drive, &endpoint.drive_tables).then(|| {
-        tracing::info!(drive_id = %drive, %address, "sending the cluster's credentials and encryption keys to a new node");
+        tracing::info!(drive_id = %drive, %address, "sending the cluster's credentials and encryption keys to a new drive");
         Ok(member.bundle.clone())
     })
 }

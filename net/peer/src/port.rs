@@ -1,4 +1,4 @@
-//! The node port of a host, and the `peers` thread that serves it.
+//! The peer port of a host, and the `peers` thread that serves it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +23,7 @@ use crate::{
     join::JoinBundle,
 };
 
-/// The settings of a node port.
+/// The settings of a peer port.
 #[derive(Clone, Debug)]
 pub struct PortOptions {
     /// The host's id, which its certificate names.
@@ -34,30 +34,30 @@ pub struct PortOptions {
     pub discovery: Option<Discovery>,
     /// A random id of this process.
     pub process_id: u64,
-    /// The nodes with which this host takes part in creating a cluster, which waits for all of
-    /// them. The list must not change between starts until the cluster exists. Any other node of
+    /// The drives with which this host takes part in creating a cluster, which waits for all of
+    /// them. The list must not change between starts until the cluster exists. Any other drive of
     /// this host only ever joins an existing cluster.
     pub initial_drives: Vec<DriveId>,
 }
 
-/// The reason why a node cannot use its host's port. Each message includes the remedy.
+/// The reason why a drive cannot use its host's port. Each message includes the remedy.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AttachError {
-    /// The node has another cluster secret than the port.
+    /// The drive has another cluster secret than the port.
     #[error(
         "this drive has another cluster secret than the other drives of this host; remove it from the options, or empty it to add it to this cluster"
     )]
     DifferentSecret,
-    /// The host's certificate does not cover the node's id.
-    #[error("node {drive} belongs to another host than {host}; return its drive to that host")]
+    /// The host's certificate does not cover the drive's id.
+    #[error("drive {drive} belongs to another host than {host}; return it to that host")]
     ForeignDrive {
-        /// The node that was to be attached.
+        /// The drive that was to be attached.
         drive: DriveId,
         /// The id of this host.
         host: DriveId,
     },
-    /// A node with this id is attached.
-    #[error("node {0} is already running on this host; remove the copy of its drive from the options")]
+    /// A drive with this id is attached.
+    #[error("drive {0} is already running on this host; remove its copy from the options")]
     AlreadyAttached(DriveId),
 }
 
@@ -68,7 +68,7 @@ pub(crate) struct HostCredentials {
     pub identity: Identity,
 }
 
-/// The nodes that are attached to a port.
+/// The drives that are attached to a port.
 pub(crate) type AttachedDrives = BTreeMap<DriveId, Arc<AttachedDrive>>;
 /// A function that spawns a task on the `peers` thread.
 pub(crate) type TaskSpawner = Box<dyn FnOnce() + Send>;
@@ -81,7 +81,7 @@ pub(crate) struct Host {
     pub credentials: OnceLock<HostCredentials>,
     /// Subscribers are also notified when `credentials` is set.
     pub attached: watch::Sender<Arc<AttachedDrives>>,
-    /// The nodes with ids of this host that were last seen in another process.
+    /// The drives with ids of this host that were last seen in another process.
     pub moved_drives: watch::Sender<BTreeSet<DriveId>>,
     /// Notified at every tick of the host's timer.
     pub tick: Notify,
@@ -89,12 +89,12 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    /// Returns the nodes that are attached now.
+    /// Returns the drives that are attached now.
     pub fn drives(&self) -> Arc<AttachedDrives> {
         self.attached.borrow().clone()
     }
 
-    /// Returns an attached node that belongs to a cluster. The join bundle of any other node may
+    /// Returns an attached drive that belongs to a cluster. The join bundle of any other drive may
     /// still be replaced.
     pub fn cluster_member(&self) -> Option<Arc<AttachedDrive>> {
         let drives = self.drives();
@@ -128,8 +128,8 @@ impl Host {
     }
 }
 
-/// The node port of a host, to which any number of nodes attach. Clones share the port, and work on
-/// any thread. Dropping the last one closes all connections and joins the `peers` thread.
+/// The peer port of a host, to which any number of drives attach. Clones share the port, and work
+/// on any thread. Dropping the last one closes all connections and joins the `peers` thread.
 #[derive(Clone)]
 pub struct PeerPort {
     host: Arc<Host>,
@@ -185,7 +185,7 @@ impl PeerPort {
         self.host.local_address()
     }
 
-    /// Returns the host's TLS identity. The first call, or the first node that attaches, decides
+    /// Returns the host's TLS identity. The first call, or the first drive that attaches, decides
     /// the port's cluster secret.
     ///
     /// # Errors
@@ -194,13 +194,13 @@ impl PeerPort {
         self.host.identity(secret)
     }
 
-    /// Creates the handle for one incarnation of `node`. It reaches no peer until it is attached.
+    /// Creates the handle for one incarnation of `drive`. It reaches no peer until it is attached.
     #[must_use]
     pub fn connections(&self, drive: DriveId) -> PeerConnections {
         PeerConnections::new(self.host.clone(), drive)
     }
 
-    /// Returns the cluster secret and the join bundle, if an attached node belongs to a cluster.
+    /// Returns the cluster secret and the join bundle, if an attached drive belongs to a cluster.
     #[must_use]
     pub fn sibling_bundle(&self) -> Option<(Secret, JoinBundle)> {
         let member = self.host.cluster_member()?;

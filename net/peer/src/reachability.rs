@@ -1,10 +1,10 @@
 //! The part of a heartbeat that summarizes the sender's peer table.
 //!
 //! A host responds to one heartbeat of every other host in each round. Scanning the peer table of
-//! each of its nodes for each response would take time proportional to hosts × drives × nodes, so
-//! a summary is kept until the next round. The loss of a peer is thus reported up to one round
-//! late. A new peer is reported at once, because the leader would take its absence for a partial
-//! partition. Runs on the `peers` thread.
+//! each of its drives for each response would take time proportional to hosts × siblings × all
+//! drives, so a summary is kept until the next round. The loss of a peer is thus reported up to one
+//! round late. A new peer is reported at once, because the leader would take its absence for a
+//! partial partition. Runs on the `peers` thread.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,21 +14,21 @@ use std::{
 use stria_placement::DriveId;
 use stria_supervisor::{DriveStats, MonoTime, PeerTable};
 
-/// The summary of one node's peer table.
+/// The summary of one drive's peer table.
 #[derive(Clone)]
 pub(crate) struct Reachability {
-    /// The node and the peers that it reaches. Siblings with equal sets share the allocation.
+    /// The drive and the peers that it reaches. Siblings with equal sets share the allocation.
     pub drives: Arc<BTreeSet<DriveId>>,
     /// See [`DriveStats::round_trip_us`].
     pub round_trip_us: Option<u64>,
 }
 
-/// The summaries of the attached nodes in the current round.
+/// The summaries of the attached drives in the current round.
 #[derive(Default)]
 pub(crate) struct ReachabilityCache(BTreeMap<DriveId, Reachability>);
 
 impl ReachabilityCache {
-    /// Returns the summary of `table`, which is the peer table of `node`.
+    /// Returns the summary of `table`, which is the peer table of `drive`.
     pub fn summary(&mut self, drive: DriveId, table: &PeerTable, now: MonoTime) -> Reachability {
         if let Some(known) = self.0.get(&drive) {
             return known.clone();
@@ -44,7 +44,7 @@ impl ReachabilityCache {
         summary
     }
 
-    /// Discards the summary of `node` if it lacks one of the peers that it has just `reached`.
+    /// Discards the summary of `drive` if it lacks one of the peers that it has just `reached`.
     pub fn on_reached(&mut self, drive: DriveId, mut reached: impl Iterator<Item = DriveId>) {
         if self.0.get(&drive).is_some_and(|known| reached.any(|peer| !known.drives.contains(&peer))) {
             self.0.remove(&drive);

@@ -1,6 +1,6 @@
 //! The cluster secret: the keys that derive from it, and a check that it is strong enough.
 //!
-//! Keys are derived without stretching, and any client that reaches the node port can test guesses
+//! Keys are derived without stretching, and any client that reaches the peer port can test guesses
 //! offline. The secret must therefore be a random key, not a password. The purpose strings passed
 //! to [`derive_key`] must never change, because existing clusters depend on the resulting keys.
 //!
@@ -46,7 +46,7 @@ pub fn derive_key(secret: &Secret, purpose: &[u8]) -> Zeroizing<[u8; KEY_BYTES]>
     key
 }
 
-/// Derives the root credentials, which a node uses unless its data directory already has some.
+/// Derives the root credentials, which a host uses unless its data directory already has some.
 #[must_use]
 pub fn root_credentials(secret: &Secret) -> Credentials {
     let access = const_hex::encode_upper(&derive_key(secret, b"root access key")[..8]);
@@ -54,7 +54,7 @@ pub fn root_credentials(secret: &Secret) -> Credentials {
     Credentials { access_key: format!("STRIA{}", &access[..15]), secret_key }
 }
 
-/// Derives the cluster's first root encryption key, as a line of the key file. All nodes need the
+/// Derives the cluster's first root encryption key, as a line of the key file. All hosts need the
 /// same key in order to decrypt each other's data, such as the secrets of access keys.
 #[must_use]
 pub fn derive_root_encryption_key(secret: &Secret) -> Zeroizing<String> {

@@ -1,6 +1,6 @@
-//! The statistics that data cores publish for this node's heartbeats.
+//! The statistics that the shards of a drive publish for its heartbeats.
 //!
-//! Cores publish several times a second, so a core that stops doing so is stalled.
+//! Shards publish several times a second, so a shard that stops doing so is stalled.
 
 #![expect(clippy::disallowed_types, reason = "a data core only tries the lock, and never waits for it")]
 
@@ -14,15 +14,15 @@ use stria_supervisor::{DriveStats, MonoTime};
 
 use crate::clock::mono_now;
 
-/// A core that has not published for this long is reported as stalled. It is also the most that one
-/// reading adds to a core's silence, so that a pause of the whole process does not count.
+/// A shard that has not published for this long is reported as stalled. It is also the most that
+/// one reading adds to a shard's silence, so that a pause of the whole process does not count.
 const STALL_MIN: Duration = Duration::from_secs(1);
 
-/// The latest statistics of one core.
+/// The latest statistics of one shard.
 #[derive(Default)]
 struct Published {
     stats: DriveStats,
-    /// When a reader last saw these statistics; `None` until the core has started.
+    /// When a reader last saw these statistics; `None` until the shard has started.
     read_at: Option<MonoTime>,
     /// For how long readers have seen no newer ones.
     silence: Duration,
@@ -38,27 +38,27 @@ impl Published {
     }
 }
 
-/// The latest statistics of each data core. Each core writes its own entry without waiting, and any
+/// The latest statistics of each shard. Each shard writes its own entry without waiting, and any
 /// thread may read the total. Clones share the entries.
 #[derive(Clone)]
 pub struct LocalStats(Arc<[Mutex<Published>]>);
 
 impl LocalStats {
-    /// Creates empty statistics for this number of cores.
+    /// Creates empty statistics for this number of shards.
     #[must_use]
-    pub fn new(cores: u16) -> Self {
-        Self((0..cores).map(|_| Mutex::default()).collect())
+    pub fn new(shards: u16) -> Self {
+        Self((0..shards).map(|_| Mutex::default()).collect())
     }
 
-    /// Publishes the statistics of `core`, unless another thread is reading them at this moment.
-    /// Cores publish periodically, so a skipped update is soon made up for.
-    pub fn set(&self, core: ShardId, stats: DriveStats) {
-        if let Ok(mut entry) = self.0[usize::from(core.0)].try_lock() {
+    /// Publishes the statistics of `shard`, unless another thread is reading them at this moment.
+    /// Shards publish periodically, so a skipped update is soon made up for.
+    pub fn set(&self, shard: ShardId, stats: DriveStats) {
+        if let Ok(mut entry) = self.0[usize::from(shard.0)].try_lock() {
             *entry = Published { stats, read_at: Some(mono_now()), silence: Duration::ZERO };
         }
     }
 
-    /// Returns the combined statistics of all cores.
+    /// Returns the combined statistics of all shards.
     #[must_use]
     pub fn total(&self) -> DriveStats {
         let read =
@@ -74,10 +74,10 @@ mod tests {
     #[test]
     fn silence_counts_only_after_the_start_and_while_the_reader_runs() {
         let at = |seconds| MonoTime::default() + Duration::from_secs(seconds);
-        let mut core = Published::default();
-        assert!((0..20).all(|second| core.read(at(second)).stalled_ms.is_none()));
-        core.read_at = Some(at(20));
-        assert_eq!(core.read(at(80)).stalled_ms, None, "the process was paused");
-        assert_eq!([81, 82].map(|second| core.read(at(second)).stalled_ms), [Some(2_000), Some(3_000)]);
+        let mut shard = Published::default();
+        assert!((0..20).all(|second| shard.read(at(second)).stalled_ms.is_none()));
+        shard.read_at = Some(at(20));
+        assert_eq!(shard.read(at(80)).stalled_ms, None, "the process was paused");
+        assert_eq!([81, 82].map(|second| shard.read(at(second)).stalled_ms), [Some(2_000), Some(3_000)]);
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of hosts with several nodes, over real sockets.
+//! Tests of hosts with several drives, over real sockets.
 
 use std::{
     cell::Cell,
@@ -40,7 +40,7 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 const HANG: &[u8] = b"hang";
 
 thread_local! {
-    /// The number of times that this thread has scanned a whole node table.
+    /// The number of times that this thread has scanned a whole drive table.
     static SCANS: Cell<usize> = const { Cell::new(0) };
 }
 
@@ -56,7 +56,7 @@ fn key_of(id: u16) -> DriveKey {
     DriveKey::from_seed(id.to_string())
 }
 
-/// A node that responds to Raft requests with its id.
+/// A drive that responds to Raft requests with its id.
 #[derive(Clone)]
 struct FakeDrive {
     id: u16,
@@ -71,7 +71,7 @@ impl FakeDrive {
         Self { id, store, key: key_of(id), map: watch::Sender::default(), hung_requests: Arc::default() }
     }
 
-    /// Adds an entry for the node `id` to this node's cluster map.
+    /// Adds an entry for the drive `id` to this drive's cluster map.
     fn record(&self, id: u16, state: DriveState) {
         let keys = DriveKeys {
             public: key_of(id).public(),
@@ -273,7 +273,7 @@ async fn siblings_need_no_connection_and_see_a_detach_at_once() {
     assert_eq!(first.call(257, b"").await, Err(TransportError::NotSent));
     assert_eq!(second.call(1, b"").await, Err(TransportError::NotSent));
     assert_eq!(in_flight.await.expect("no panic"), Err(TransportError::NoResponse));
-    assert!(timeout(WAIT_MAX, task_ends).await.is_ok(), "the node's task has ended");
+    assert!(timeout(WAIT_MAX, task_ends).await.is_ok(), "the drive's task has ended");
     assert!(third.connections.is_local(DriveId(257)) && !third.connections.is_local(DriveId(2)));
 
     let _next_incarnation = TestDrive::attach(&port, 257);
@@ -319,14 +319,14 @@ async fn a_rejected_drive_does_not_cut_off_its_siblings() {
     assert_eq!(sibling.reachable(), [1, 514, 770]);
     for drive in [&member, &sibling] {
         let id = drive.drive.id;
-        assert!(drive.rejections().contains("node 258 has lost its data directory"), "node {id}");
+        assert!(drive.rejections().contains("drive 258 has lost its data directory"), "drive {id}");
         assert_eq!(drive.call(258, b"").await, Err(TransportError::NotSent));
         assert!(foreign.call(id, b"").await.is_err() && removed.call(id, b"").await.is_err());
         assert_eq!(healthy.call(id, b"").await, Ok(id.to_string()));
     }
 }
 
-/// Comparing the tables for each pair of nodes in each heartbeat takes cubic time.
+/// Comparing the tables for each pair of drives in each heartbeat takes cubic time.
 #[tokio::test]
 async fn drive_tables_are_compared_once_per_change_and_pair_of_hosts() {
     let one = start_host(1, &[]);
@@ -403,8 +403,8 @@ async fn a_host_may_be_split_between_two_processes_but_a_drive_may_not_run_twice
     assert!(!first.connections.is_local(DriveId(513)) && first.connections.is_local(DriveId(769)));
 
     let _copies = [&right, &moved].map(|port| TestDrive::attach(port, 1));
-    wait_until("the copy is rejected", || observer.rejections().contains("both have node 1")).await;
-    wait_until("the original is rejected", || third.rejections().contains("also has node 1")).await;
+    wait_until("the copy is rejected", || observer.rejections().contains("both have drive 1")).await;
+    wait_until("the original is rejected", || third.rejections().contains("also has drive 1")).await;
     assert_eq!(observer.call(257, b"").await.as_deref(), Ok("257"));
 }
 
@@ -430,7 +430,7 @@ async fn the_secret_obtains_the_bundle_only_until_a_drive_is_removed() {
     let (seeds, identity) = (vec![port.local_address().to_string()], Identity::new(DriveId(2), &secret()));
     let heartbeats = fetch_heartbeats(seeds.clone(), &identity).await;
     assert_eq!(Vec::from_iter(heartbeats.iter().map(|heartbeat| heartbeat.drive.0)), [257]);
-    assert_eq!(*heartbeats[0].initial_drives, [DriveId(1), DriveId(257)].into(), "node 1 is still starting");
+    assert_eq!(*heartbeats[0].initial_drives, [DriveId(1), DriveId(257)].into(), "drive 1 is still starting");
     let fetch = async |id, key: &DriveKey| {
         let identity = Identity::new(DriveId(2), &secret());
         fetch_bundle(seeds.clone(), &identity, DriveId(id), key).await.map(|bundle| bundle.is_some())
@@ -485,7 +485,7 @@ async fn a_removal_ends_the_trust_in_a_host_that_is_connected() {
 
     one.drive.record(2, DriveState::Removed);
     wait_until("the data connections lose their grant", || !grant.is_valid()).await;
-    // A new node id does not help the host either.
+    // A new drive id does not help the host either.
     let disguised = TestDrive::attach(&right, 258);
     disguised.wait_to_reach(&[1, 2]).await;
     assert_eq!(disguised.call(1, b"").await, Err(TransportError::NoResponse));

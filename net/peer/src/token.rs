@@ -1,21 +1,21 @@
-//! Join tokens, with which a new node obtains the cluster secret. Any node can issue one, and it is
+//! Join tokens, with which a new host obtains the cluster secret. Any host can issue one, and it is
 //! valid for an hour.
 //!
 //! ```text
 //! stria1-   prefix; the rest is base64url without padding
 //! 0   CRC32C of the following bytes u32
 //! 4   expiry time in seconds since the Unix epoch u64
-//! 12  public key of the node that issued it
-//! 44  that node's signature of the CA's key, the expiry time and the token's public key
+//! 12  public key of the drive that issued it
+//! 44  that drive's signature of the CA's key, the expiry time and the token's public key
 //! 108 seed of the token's own private key
 //! 140 public key of the cluster's certificate authority (CA)
 //! 172 number of members u8, and the first 16 bytes of the public key of each
-//!     node addresses, separated by commas
+//!     host addresses, separated by commas
 //! ```
 //!
-//! Nodes keep no record of tokens. Only a member can sign or extend one, and its removal revokes
-//! them. The token's key never leaves the new node: it signs that node's key, which makes an
-//! [`Invitation`]. A removed host still has the CA, so the new node believes only a server that has
+//! Members keep no record of tokens. Only a member can sign or extend one, and its removal revokes
+//! them. The token's key never leaves the new host: it signs the key of a drive, which makes an
+//! [`Invitation`]. A removed host still has the CA, so the new host believes only a server that has
 //! the key of one of the listed members.
 //!
 //! A server verifies the signature with the CAs of its own secrets, so a change of the secret also
@@ -40,7 +40,7 @@ pub const LIFETIME_S: u64 = 3_600;
 /// A token that expires later than this many seconds from now is rejected. Its lifetime starts at
 /// the date of a signed request, which may be 15 minutes ahead.
 pub(crate) const REMAINING_S_MAX: u64 = LIFETIME_S + 900;
-/// Maximum number of node addresses in a token. The new node needs to reach only one of them.
+/// Maximum number of host addresses in a token. The new host needs to reach only one of them.
 pub const DRIVES_MAX: usize = 5;
 /// The prefix of every token, including the format version.
 const PREFIX: &str = "stria1-";
@@ -58,7 +58,7 @@ pub struct JoinToken {
     members: Vec<[u8; MEMBER_BYTES]>,
     /// Public key of the cluster's certificate authority.
     pub authority: [u8; KEY_BYTES],
-    /// The node port addresses of some cluster members, as `HOST:PORT`.
+    /// The peer port addresses of some cluster members, as `HOST:PORT`.
     pub drives: Vec<String>,
 }
 
@@ -82,7 +82,7 @@ pub enum TokenError {
 
 impl JoinToken {
     /// Issues a token that expires at `until_s`, in seconds since the Unix epoch. `members` are the
-    /// public keys of nodes that may answer it besides the issuer, as the cluster map has them.
+    /// public keys of drives that may answer it besides the issuer, as the cluster map has them.
     #[must_use]
     pub fn new(
         secret: &Secret,
@@ -106,7 +106,7 @@ impl JoinToken {
         token
     }
 
-    /// Derives the token's key. The fields that only the new node reads are inputs, so that the
+    /// Derives the token's key. The fields that only the new host reads are inputs, so that the
     /// issuer's signature of the key covers them too.
     fn key(&self) -> DriveKey {
         let drives = self.drives.join(",");
@@ -114,13 +114,13 @@ impl JoinToken {
         DriveKey::from_seed(fields.map(const_hex::encode).join(" "))
     }
 
-    /// Returns the invitation for `node`, which has `key`.
+    /// Returns the invitation for `drive`, which has `key`.
     #[must_use]
     pub fn invite(&self, drive: DriveId, key: &DriveKey) -> Invitation {
         Invitation::new(&self.key(), self.until_s, (&self.issuer, &self.signature), (drive, key))
     }
 
-    /// Whether the node with the public key `key` was a member when the token was issued.
+    /// Whether the drive with the public key `key` was a member when the token was issued.
     pub(crate) fn names_member(&self, key: &str) -> bool {
         let key = base64::decode(key.as_bytes()).unwrap_or_default();
         key == self.issuer || self.members.iter().any(|member| key.starts_with(member))
@@ -147,7 +147,7 @@ impl JoinToken {
             "the token is truncated or modified; copy the whole output of `stria cluster token`";
         let text = text.trim().strip_prefix(PREFIX);
         let text =
-            text.ok_or("a token begins with stria1-; create one with `stria cluster token` on a node")?;
+            text.ok_or("a token begins with stria1-; create one with `stria cluster token` on a host")?;
         let padding = "=".repeat(text.len().wrapping_neg() % 4);
         let text = Zeroizing::new(text.replace('-', "+").replace('_', "/") + &padding);
         let bytes = Zeroizing::new(base64::decode(text.as_bytes()).ok_or(TRUNCATED)?);

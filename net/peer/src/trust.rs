@@ -1,13 +1,13 @@
 //! Decides which other hosts this one trusts.
 //!
 //! A TLS certificate proves only the cluster secret, which a removed host still knows. Therefore
-//! each node also signs the certificate of its process with its own key (`DriveProof`). A process
-//! is trusted while one of its nodes is
+//! each drive also signs the certificate of its process with its own key (`DriveProof`). A process
+//! is trusted while one of its drives is
 //!
 //! - in the cluster map with that key, and not removed; or
 //! - not in the map yet, and either invited by a member's join token that is still valid, or in
 //!   the map of a member or of the Raft leader, which may be newer than this host's; or
-//! - not in the map yet, and no removed node has had one of this host's secrets.
+//! - not in the map yet, and no removed drive has had one of this host's secrets.
 //!
 //! A host without a cluster trusts all that know the secret. A process that is not trusted gets
 //! heartbeats, from which it learns why, and nothing else. The decision is made for each control
@@ -59,18 +59,19 @@ impl CertificateId {
 /// The reason why a process that knows the cluster secret is not trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Distrust {
-    /// The process has presented no node.
-    #[error("the peer runs no node")]
+    /// The process has presented no drive.
+    #[error("the peer runs no drive")]
+    #[serde(rename = "NoNode")]
     NoDrive,
-    /// The node has been removed from the cluster.
-    #[error("node {0} has been removed from the cluster")]
+    /// The drive has been removed from the cluster.
+    #[error("drive {0} has been removed from the cluster")]
     Removed(DriveId),
-    /// The cluster map has another key for the node.
-    #[error("node {0} has lost its data directory, or belongs to another cluster with the same secret")]
+    /// The cluster map has another key for the drive.
+    #[error("drive {0} has lost its data directory, or belongs to another cluster with the same secret")]
     DifferentKey(DriveId),
-    /// The node is new, and the secret no longer admits new nodes.
+    /// The drive is new, and the secret no longer admits new drives.
     #[error(
-        "node {0} needs a join token, because a removed node knows the cluster secret\nhint: start it with --cluster-token and the output of `stria cluster token`, or change the secret"
+        "drive {0} needs a join token, because the host of a removed drive knows the cluster secret\nhint: start its host with --cluster-token and the output of `stria cluster token`, or change the secret"
     )]
     NeedsToken(DriveId),
 }
@@ -118,11 +119,11 @@ impl TrustedHosts {
     }
 }
 
-/// Another process, and the nodes that have proven to run in it. Its control connections share it.
+/// Another process, and the drives that have proven to run in it. Its control connections share it.
 pub(crate) struct PeerProcess {
     pub certificate: CertificateId,
     host: DriveId,
-    /// A node that stops keeps its entry, because its process may continue to serve clients.
+    /// A drive that stops keeps its entry, because its process may continue to serve clients.
     proofs: RefCell<BTreeMap<DriveId, DriveProof>>,
     /// Present while the process was trusted at the last check.
     grant: RefCell<Option<Arc<()>>>,
@@ -161,7 +162,7 @@ impl PeerProcesses {
         Self { secrets: secret::ids(secret), authorities, trusted, processes: RefCell::default() }
     }
 
-    /// Checks that the token behind `invitation` admits new nodes to the cluster of `map` now.
+    /// Checks that the token behind `invitation` admits new drives to the cluster of `map` now.
     pub fn check_invitation(&self, invitation: &Invitation, map: &ClusterMap) -> Result<(), TokenError> {
         invitation.check(map.drives.values(), &self.authorities, clock::now_ms() / 1_000)
     }
@@ -225,7 +226,7 @@ impl PeerProcesses {
     }
 }
 
-/// Whether `node` belongs to the cluster, and has the public key `key`.
+/// Whether `drive` belongs to the cluster, and has the public key `key`.
 pub(crate) fn is_member_with(drive: &Drive, key: &str) -> bool {
     drive.state != DriveState::Removed && drive.keys.public == key
 }

@@ -149,7 +149,7 @@ pub fn decode(received: &mut BytesMut) -> Result<Option<(Head, Bytes)>, LinkErro
     } else {
         let message = received.split_to(head.message_bytes).freeze();
         if received.len() <= SPARE_BYTES {
-            // Release the large buffer. Each core connects to every core of every node, so idle
+            // Release the large buffer. Each core connects to every core of every host, so idle
             // connections must not retain their last message's memory.
             *received = BytesMut::from(&received[..]);
         }
@@ -163,7 +163,7 @@ pub const PREAMBLE_BYTES: usize = 16;
 /// The first bytes of the preamble: protocol name and version.
 const MAGIC: [u8; 8] = *b"stria/01";
 
-/// Returns the first bytes of a connection to `core` on another node: magic, core u16, two zero
+/// Returns the first bytes of a connection to `core` on another host: magic, core u16, two zero
 /// bytes, and the CRC32C of these. The listener reads them and passes the connection to that core.
 #[must_use]
 pub fn preamble(core: CoreId) -> [u8; PREAMBLE_BYTES] {

@@ -1,4 +1,4 @@
-//! Framed connections between nodes, with checksums and flow control, over any byte stream.
+//! Framed connections between hosts, with checksums and flow control, over any byte stream.
 //!
 //! The real and the simulated network both run this code, and differ only in the [`Reader`] and
 //! [`Writer`] below it. Each connection belongs to one core. This crate has no sockets or clocks,

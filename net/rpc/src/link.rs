@@ -31,7 +31,7 @@ pub trait Reader<B>: 'static {
     fn read(&mut self, to: &mut BytesMut) -> impl Future<Output = io::Result<usize>>;
     /// Fills `buf` from offset `from` to its length. Fails when the stream ends before.
     fn fill(&mut self, buf: B, from: usize) -> impl Future<Output = (io::Result<()>, B)>;
-    /// Returns the authenticated id of the peer node, or `None` if the stream has no
+    /// Returns the authenticated id of the peer host, or `None` if the stream has no
     /// authentication.
     fn drive(&self) -> Option<u16> {
         None
@@ -45,7 +45,7 @@ pub trait Writer: 'static {
 }
 
 struct Connection<B> {
-    /// The authenticated id of the peer node, if any.
+    /// The authenticated id of the peer host, if any.
     drive: Option<u16>,
     outbox: RefCell<FrameQueue>,
     /// Notified when there may be something to write.

@@ -38,7 +38,7 @@ impl WriteConsistency {
 /// The replica that answers a read of an object.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReadConsistency {
-    /// The replica on the node that received the request, if it can. The result may be stale.
+    /// A replica on the host that received the request, if it can. The result may be stale.
     One,
     /// The primary, which holds leases from a quorum. The read is linearizable.
     #[default]
@@ -72,9 +72,9 @@ pub struct Consistency {
 /// The consistency settings of a bucket, which are kept in its tags.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BucketConsistency {
-    /// The level of reads, or `None` for the node's default.
+    /// The level of reads, or `None` for the host's default.
     pub read: Option<ReadConsistency>,
-    /// The level of writes, or `None` for the node's default.
+    /// The level of writes, or `None` for the host's default.
     pub write: Option<WriteConsistency>,
     /// Whether a request may ask for a level below the bucket's.
     pub allows_weaker: bool,

@@ -49,7 +49,7 @@ pub struct SkewTooLarge {
     pub ahead_ms: u64,
 }
 
-/// Generates the timestamps of one core.
+/// Generates the timestamps of one shard.
 #[derive(Clone, Debug, Default)]
 pub struct HlcClock {
     last: u64,

@@ -17,7 +17,7 @@ pub struct ShardId(pub u16);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PgId(pub u16);
 
-/// One device of the node: a preallocated file of the data directory or a raw block device.
+/// One volume of a drive: a preallocated file of the data directory or a raw block device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct VolumeId(pub u16);
 
@@ -56,7 +56,7 @@ impl VolumeId {
 }
 
 /// The PG to which a key belongs. A bucket spreads over `pgs_in_bucket` (N_b, a power of two) of
-/// the `pg_count` PGs of the store. The function is the same on every node and in every release of
+/// the `pg_count` PGs of the store. The function is the same on every host and in every release of
 /// one store format: changing it is a format change.
 ///
 /// # Panics

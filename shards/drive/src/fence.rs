@@ -5,8 +5,8 @@ use stria_env::Env;
 use stria_pg::{Router, Transport, peering::Epoch};
 use stria_placement::DriveId;
 
-/// Cuts the shards that `node` has on this core off from all other shards and gateways. Returns the
-/// PGs of which they were the active primary, with their epochs.
+/// Cuts the shards that `drive` has on this core off from all other shards and gateways. Returns
+/// the PGs of which they were the active primary, with their epochs.
 ///
 /// Every core of the host calls this, whether or not it has such `shards`. Before its next await,
 /// the caller must cancel the tasks of the shards, and must never call the shards again. Once all

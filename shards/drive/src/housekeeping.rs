@@ -1,5 +1,5 @@
-//! Small periodic tasks of one core: returning freed extents to the cores that own them, paging PGs
-//! back into memory, discarding freed space, and logging changes in the health of the store.
+//! Small periodic tasks of one shard: returning freed extents to the shards that own them, paging
+//! PGs back into memory, discarding freed space, and logging changes in the health of the store.
 
 use std::collections::BTreeMap;
 
@@ -55,15 +55,15 @@ impl<E: Env> Job for HousekeepingJob<E> {
 
     async fn run(&mut self) -> Result<(), JobError> {
         let (store, env) = (self.router.engine().store(), self.router.env());
-        let core = env.shard().0;
+        let shard = env.shard().0;
         release_foreign_extents(&self.router).await;
-        log_write_failures(store, core, &mut self.reported_log_state);
+        log_write_failures(store, shard, &mut self.reported_log_state);
         store.retry_growth().await;
         log_full_volumes(store, env.mono_ns(), &mut self.full_volumes);
         if self.router.engine().is_index_full() && env.mono_ns() >= self.next_index_warning_ns {
             self.next_index_warning_ns = env.mono_ns() + FULL_INDEX_WARNING_NS;
             tracing::warn!(
-                core,
+                shard,
                 index_bytes = store.index_bytes(),
                 "the index has filled its memory; refusing writes that add rows. If this lasts, delete objects, or raise --memory and --index-memory"
             );
@@ -78,29 +78,29 @@ impl<E: Env> Job for HousekeepingJob<E> {
     }
 }
 
-/// Returns extents that this core freed on other cores' volumes to their owners.
+/// Returns extents that this shard freed on other shards' volumes to their owners.
 pub async fn release_foreign_extents<E: Env>(router: &Router<E>) {
     let mut by_owner = BTreeMap::<_, Vec<_>>::new();
     for extent in router.engine().store().take_foreign_frees() {
         by_owner.entry(extent.volume.owner(router.shard_count())).or_default().push(extent);
     }
     for (owner, extents) in by_owner {
-        // A stopped core recomputes its free space at the next startup.
+        // A stopped shard recomputes its free space at the next startup.
         let _ = router.run_on(owner, Release { extents }).await;
     }
 }
 
 /// Logs failures of log writes. `reported` is the state as of the previous call.
-fn log_write_failures<E: Env>(store: &Store<E>, core: u16, reported: &mut (u64, bool)) {
+fn log_write_failures<E: Env>(store: &Store<E>, shard: u16, reported: &mut (u64, bool)) {
     let now = (store.log_moves(), store.is_failed());
     if now.0 > reported.0 {
         tracing::warn!(
-            "shard {core}: a write to the log failed; continuing in another segment. The failed segment is not reused until the node restarts. Check the drive"
+            "shard {shard}: a write to the log failed; continuing in another segment. The failed segment is not reused until the drive restarts. Check the device"
         );
     }
     if now.1 && !reported.1 && store.check_present().is_ok() {
         tracing::error!(
-            "shard {core}: the log failed; it accepts no writes until the node restarts. Check the drive"
+            "shard {shard}: the log failed; it accepts no writes until the drive restarts. Check the device"
         );
     }
     *reported = now;

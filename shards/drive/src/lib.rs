@@ -1,4 +1,4 @@
-//! Coordination between the cores of a node: opening the store, stopping it, and the jobs for
+//! Coordination between the shards of a drive: opening the store, stopping it, and the jobs for
 //! compaction, checkpoints and scrubbing.
 //!
 //! The server and the simulator both run this code, so it uses only `stria_env::Env` for I/O. It
@@ -17,7 +17,7 @@ pub use housekeeping::release_foreign_extents;
 pub use maintenance::{Maintenance, compact_segment, sync_migration_phase};
 pub use scrub::{Pass, describe, hex};
 pub use start::{
-    ClusterJoin, Drives, FlushChoice, Opened, Plan, PlannedVolume, StartError, accept_incomplete_pgs, begin,
-    open,
+    ClusterJoin, FlushChoice, Opened, Plan, PlannedVolume, StartError, VolumeOpener, accept_incomplete_pgs,
+    begin, open,
 };
 pub use stats::shard_stats;

@@ -1,8 +1,8 @@
-//! Starts the storage jobs of one core, and implements checkpoints, log compaction and
+//! Starts the storage jobs of one shard, and implements checkpoints, log compaction and
 //! defragmentation as jobs.
 //!
-//! Invariant: a log segment is freed only after every core has rewritten its rows out of it. A core
-//! compacts one segment and writes one checkpoint at a time. Compaction, defragmentation and
+//! Invariant: a log segment is freed only after every shard has rewritten its rows out of it. A
+//! shard compacts one segment and writes one checkpoint at a time. Compaction, defragmentation and
 //! housekeeping exclude each other. Checkpoints run alongside them, because compaction may be
 //! waiting for one.
 
@@ -29,7 +29,7 @@ pub(crate) const POLL_INTERVAL_NS: u64 = 250_000_000;
 /// Delay after a failed compaction, in nanoseconds.
 const COMPACTION_RETRY_NS: u64 = 15_000_000_000;
 
-/// The background work of one core.
+/// The background work of one shard.
 pub struct Maintenance<E: Env> {
     pub(crate) router: Router<E>,
     scheduler: Rc<Scheduler<E>>,
@@ -38,7 +38,7 @@ pub struct Maintenance<E: Env> {
 }
 
 impl<E: Env> Maintenance<E> {
-    /// Prepares the background work of the core of `router`. Nothing runs before
+    /// Prepares the background work of the shard of `router`. Nothing runs before
     /// [`Maintenance::start`].
     #[must_use]
     pub fn new(router: Router<E>) -> Rc<Self> {
@@ -46,7 +46,7 @@ impl<E: Env> Maintenance<E> {
         Rc::new(Self { router, scheduler, is_shallow_scrub_requested: Cell::new(false) })
     }
 
-    /// Starts the storage jobs. The core must already accept writes.
+    /// Starts the storage jobs. The shard must already accept writes.
     pub fn start(self: &Rc<Self>, scrubbing: ScrubConfig) {
         self.scheduler.add(HousekeepingJob::new(self.router.clone()));
         self.scheduler.add(CompactionJob(self.clone()));
@@ -55,12 +55,12 @@ impl<E: Env> Maintenance<E> {
         scrub::start(self, scrubbing);
     }
 
-    /// Stops all jobs of this core once their current runs have finished.
+    /// Stops all jobs of this shard once their current runs have finished.
     pub fn end(&self) {
         self.scheduler.stop();
     }
 
-    /// Returns the scheduler of this core, to which higher layers add their own jobs.
+    /// Returns the scheduler of this shard, to which higher layers add their own jobs.
     #[must_use]
     pub fn scheduler(&self) -> &Rc<Scheduler<E>> {
         &self.scheduler
@@ -68,7 +68,7 @@ impl<E: Env> Maintenance<E> {
 
     /// Requests an immediate scrub pass. A requested deep pass runs as fast as its share of the
     /// drive allows. If one is already running, it is sped up instead of restarted. In a cluster,
-    /// either pass also compares the replicas of this core's PGs, and their layouts and fragments.
+    /// either pass also compares the replicas of this shard's PGs, and their layouts and fragments.
     pub fn request_scrub(&self, pass: Pass) {
         match pass {
             Pass::Shallow => self.is_shallow_scrub_requested.set(true),
@@ -196,8 +196,8 @@ impl<E: Env> Job for CheckpointJob<E> {
     }
 }
 
-/// Passes the migration phase of the slowest core to this core's store. Does nothing once all rows
-/// are local.
+/// Passes the migration phase of the slowest shard to this shard's store. Does nothing once all
+/// rows are local.
 pub async fn sync_migration_phase<E: Env>(router: &Router<E>) {
     let store = router.engine().store();
     if store.rows_are_local() {
@@ -205,18 +205,18 @@ pub async fn sync_migration_phase<E: Env>(router: &Router<E>) {
     }
     let mut least = store.migration_phase();
     for shard in router.shards() {
-        // The phase of a stopped core is unknown.
+        // The phase of a stopped shard is unknown.
         let Ok(progress) = router.run_on(shard, GetMigrationPhase).await else { return };
         least = least.min(progress);
     }
     store.set_drive_migration_phase(least);
 }
 
-/// Compacts a log segment of this core: every core rewrites its live rows, and then the segment is
-/// freed.
+/// Compacts a log segment of this shard: every shard rewrites its live rows, and then the segment
+/// is freed.
 ///
 /// # Errors
-/// When a core cannot rewrite its rows: the segment stays as it is.
+/// When a shard cannot rewrite its rows: the segment stays as it is.
 pub async fn compact_segment<E: Env>(router: &Router<E>, segment: LogSegment) -> Result<(), EngineError> {
     let store = router.engine().store();
     store.set_compacting(true);

@@ -2,7 +2,7 @@
 //! corruption that they find.
 //!
 //! The store decides what counts as corruption. This module logs each finding once, together with
-//! its remedy. Runs on every data core.
+//! its remedy. Runs on every shard.
 
 use std::rc::Rc;
 
@@ -43,7 +43,7 @@ impl Pass {
     }
 }
 
-/// Starts the scrub jobs of this core, unless its volume is missing.
+/// Starts the scrub jobs of this shard, unless its volume is missing.
 pub(crate) fn start<E: Env>(maintenance: &Rc<Maintenance<E>>, config: ScrubConfig) {
     let store = maintenance.store();
     store.configure_scrub(config);
@@ -130,7 +130,7 @@ async fn shallow_pass<E: Env>(maintenance: &Maintenance<E>) -> Result<(), Engine
         for shard in router.shards() {
             match router.run_on(shard, GetReferencedSpace { window }).await? {
                 Ok(space) => named.push(space),
-                // That core cannot read all its rows, so the referenced space is unknown. Finish
+                // That shard cannot read all its rows, so the referenced space is unknown. Finish
                 // the pass without the space check.
                 Err(StoreError::VolumeMissing { .. } | StoreError::Corrupt { .. }) => {
                     return Ok(store.end_scrub_shallow().await?);

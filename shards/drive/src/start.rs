@@ -1,8 +1,8 @@
-//! Opens the store on one core at startup. The cores exchange recovered rows, so that each gets the
-//! PGs that it owns, and tell each other which extents are in use.
+//! Opens the store on one shard at startup. The shards exchange recovered rows, so that each gets
+//! the PGs that it owns, and tell each other which extents are in use.
 //!
-//! Invariant: no core accepts a write until it has marked as allocated all extents that any core's
-//! rows reference. Reads may be served earlier. Runs on every core.
+//! Invariant: no shard accepts a write until it has marked as allocated all extents that any
+//! shard's rows reference. Reads may be served earlier. Runs on every shard.
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
@@ -24,14 +24,14 @@ pub struct PlannedVolume {
     pub new: Option<Geometry>,
 }
 
-/// Opens the drives of the volumes.
-pub trait Drives<D> {
-    /// Opens the drive of an existing volume, or of one that the caller is about to format. The
-    /// owning core opens a volume first, and the others open it once it is formatted.
+/// Opens the disks that hold a drive's volumes.
+pub trait VolumeOpener<D> {
+    /// Opens the disk of an existing volume, or of one that the caller is about to format. The
+    /// owning shard opens a volume first, and the others open it once it is formatted.
     fn open(&self, volume: VolumeId) -> LocalBoxFuture<'_, io::Result<D>>;
 }
 
-/// How a core chooses the method that makes its log durable.
+/// How a shard chooses the method that makes its log durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlushChoice {
     /// Always use this method.
@@ -40,9 +40,9 @@ pub enum FlushChoice {
     Fastest,
 }
 
-/// The description of the store that all cores receive before opening it.
+/// The description of the store that all shards receive before opening it.
 pub struct Plan {
-    /// ClusterOptions of the store.
+    /// The unique id of the store.
     pub store_uuid: u128,
     /// All volumes of the store.
     pub volumes: Vec<PlannedVolume>,
@@ -51,31 +51,31 @@ pub struct Plan {
     pub allow_missing_volumes: bool,
     /// How the log is made durable; decides `config.flush_method`.
     pub flush: FlushChoice,
-    /// The configuration of each core's store.
+    /// The configuration of each shard's store.
     pub config: StoreConfig,
     /// Keeps the log from filling a small volume: a checkpoint is due at the latest when the log
-    /// reaches the size of the core's first volume divided by this number. 0 disables this limit.
+    /// reaches the size of the shard's first volume divided by this number. 0 disables this limit.
     pub checkpoint_share: u64,
 }
 
-/// Why a core could not open its store.
+/// Why a shard could not open its store.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The store reported an error.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The drive of a volume cannot be opened.
+    /// The disk of a volume cannot be opened.
     #[error("cannot open volume {}: {error}", .volume.0)]
     Drive {
         /// The volume.
         volume: VolumeId,
-        /// Why the drive cannot be opened.
+        /// Why the disk cannot be opened.
         #[source]
         error: io::Error,
     },
-    /// Another core failed, and reports the reason itself.
-    #[error("another core could not open its volumes")]
-    OtherCore,
+    /// Another shard failed, and reports the reason itself.
+    #[error("another shard could not open its volumes")]
+    OtherShard,
 }
 
 impl StartError {
@@ -85,62 +85,62 @@ impl StartError {
         match self {
             Self::Drive { error, .. } => stria_store::is_drive_failure(error),
             Self::Store(error) => error.is_drive_fault(),
-            Self::OtherCore => false,
+            Self::OtherShard => false,
         }
     }
 }
 
 impl From<DeliveryFailure> for StartError {
     fn from(_: DeliveryFailure) -> Self {
-        Self::OtherCore
+        Self::OtherShard
     }
 }
 
-/// One core's opened store. It serves reads, and accepts writes after [`begin`].
+/// One shard's opened store. It serves reads, and accepts writes after [`begin`].
 pub struct Opened<E: Env> {
-    /// The store of this core.
+    /// The store of this shard.
     pub store: Store<E>,
-    /// All volumes as this core reads them.
+    /// All volumes as this shard reads them.
     pub volumes: Volumes<E>,
-    /// How much the replay on this core read, and how long it took.
+    /// How much the replay on this shard read, and how long it took.
     pub report: ReplayReport,
-    /// How this core's log is made durable.
+    /// How this shard's log is made durable.
     pub flush_method: FlushMethod,
-    /// Whether every core's rows are on its own volume and nowhere else.
+    /// Whether every shard's rows are on its own volume and nowhere else.
     pub rows_are_local: bool,
-    /// The missing volume of this core, if any, with the cause. Requests for this core's PGs then
+    /// The missing volume of this shard, if any, with the cause. Requests for this shard's PGs then
     /// fail with 503.
     pub missing: Option<(VolumeId, StartError)>,
-    /// Whether reads are being served while some core is still loading its runs.
+    /// Whether reads are being served while some shard is still loading its runs.
     pub is_early: bool,
 }
 
-/// The state of its volumes that each core sends to the others, so that all cores open the store in
-/// the same way.
+/// The state of its volumes that each shard sends to the others, so that all shards open the store
+/// in the same way.
 #[derive(Clone, Copy)]
 struct ShardStartState {
-    /// Whether all rows on the core's volumes were written with the present number of cores.
+    /// Whether all rows on the shard's volumes were written with the present number of shards.
     rows_are_local: bool,
-    /// Whether the core can serve reads before it has read its runs.
+    /// Whether the shard can serve reads before it has read its runs.
     is_early: bool,
 }
 
-/// Opens this core's store together with all other cores. `allow_early_reads` is false when reads
+/// Opens this shard's store together with all other shards. `allow_early_reads` is false when reads
 /// have to wait until the runs are read.
 ///
 /// # Errors
-/// See [`StartError`]. When a core fails, it has to end its router; every other core then fails
-/// with `OtherCore`.
+/// See [`StartError`]. When a shard fails, it has to end its router; every other shard then fails
+/// with `OtherShard`.
 pub async fn open<E: Env>(
     router: &Router<E>,
     plan: &Plan,
-    drives: &dyn Drives<E::Disk>,
+    opener: &dyn VolumeOpener<E::Disk>,
     allow_early_reads: bool,
 ) -> Result<Opened<E>, StartError> {
-    let (env, me, cores) = (router.env(), router.env().shard(), router.shard_count());
+    let (env, me, shards) = (router.env(), router.env().shard(), router.shard_count());
     let mine: Vec<PlannedVolume> =
-        plan.volumes.iter().filter(|volume| volume.id.owner(cores) == me).copied().collect();
-    let (mut disks, mut logs, missing) = match open_own_volumes(env, plan, drives, &mine).await {
+        plan.volumes.iter().filter(|volume| volume.id.owner(shards) == me).copied().collect();
+    let (mut disks, mut logs, missing) = match open_own_volumes(env, plan, opener, &mine).await {
         Ok((disks, logs)) => (disks, Ok(logs), None),
         Err((volume, error)) if plan.allow_missing_volumes && error.is_missing() => {
             let identity =
@@ -155,7 +155,7 @@ pub async fn open<E: Env>(
     let mut replayed = match logs {
         Ok(logs) if is_early => logs.defer_runs(),
         Ok(logs) => {
-            logs.read_runs(env, IndexBudget { cores, index_bytes_max: config.index_bytes_max }).await?
+            logs.read_runs(env, IndexBudget { shards, index_bytes_max: config.index_bytes_max }).await?
         }
         Err(absent) => Replayed { volumes: vec![VolumeReplay::absent(absent)], ..Replayed::default() },
     };
@@ -169,11 +169,11 @@ pub async fn open<E: Env>(
     if !is_early {
         rows = exchange_rows(router, rows).await?;
     }
-    for PlannedVolume { id: volume, .. } in plan.volumes.iter().filter(|volume| volume.id.owner(cores) != me)
+    for PlannedVolume { id: volume, .. } in plan.volumes.iter().filter(|volume| volume.id.owner(shards) != me)
     {
-        match drives.open(*volume).await.map_err(|error| StartError::Drive { volume: *volume, error }) {
+        match opener.open(*volume).await.map_err(|error| StartError::Drive { volume: *volume, error }) {
             Ok(disk) => disks.push((*volume, disk)),
-            // The core that owns the missing volume reports the error, and fails requests for its
+            // The shard that owns the missing volume reports the error, and fails requests for its
             // rows with 503.
             Err(error) if plan.allow_missing_volumes && error.is_missing() => {}
             Err(error) => return Err(error),
@@ -186,17 +186,17 @@ pub async fn open<E: Env>(
     Ok(Opened { store, volumes, report, flush_method, rows_are_local, missing, is_early })
 }
 
-/// The inputs that a core needs to replicate its placement groups with other nodes.
+/// The inputs that a shard needs to replicate its placement groups with other drives.
 pub struct ClusterJoin<E: Env> {
-    /// The core's way to the shards of all nodes.
+    /// The transport to the shards of all drives.
     pub transport: Transport<E>,
-    /// The identity and settings of this node.
+    /// The identity and settings of this drive.
     pub me: ClusterOptions,
-    /// The last cluster map that this node has stored durably.
+    /// The last cluster map that this drive has stored durably.
     pub map: Arc<ClusterMap>,
 }
 
-/// Finishes startup: loads any deferred runs, exchanges the extents in use with the other cores,
+/// Finishes startup: loads any deferred runs, exchanges the extents in use with the other shards,
 /// and starts accepting writes. In a cluster, only the primary of a PG accepts writes. Returns the
 /// statistics of loading the runs.
 ///
@@ -212,7 +212,7 @@ pub async fn begin<E: Env>(
         let recorded = map.drives.get(&me.drive).map_or(0, |drive| drive.position.last.frames);
         me.frames_at_start = check_rollback(router, store, recorded).await?;
     }
-    // No core reports its new position before all have passed this exchange.
+    // No shard reports its new position before all have passed this exchange.
     exchange_extents(router, store).await?;
     if let Some(ClusterJoin { transport, me, map }) = joining {
         let drive = me.drive;
@@ -229,7 +229,7 @@ pub async fn begin<E: Env>(
     Ok(report)
 }
 
-/// Makes the replicas catch up before they count towards a quorum if the node's WALs have fewer
+/// Makes the replicas catch up before they count towards a quorum if the drive's WALs have fewer
 /// frames than the cluster has `recorded`. Returns their number.
 async fn check_rollback<E: Env>(
     router: &Router<E>,
@@ -250,9 +250,9 @@ async fn check_rollback<E: Env>(
     Ok(frames)
 }
 
-/// Marks all incomplete PGs as complete. A copy of a cluster node may contain PGs that were being
-/// backfilled or had been removed. If it is restored as a single node or to bootstrap a cluster, no
-/// other node can supply the missing rows.
+/// Marks all incomplete PGs as complete. A copy of a cluster member may contain PGs that were being
+/// backfilled or had been removed. If it is restored as a standalone server or to bootstrap a
+/// cluster, no other drive can supply the missing rows.
 pub async fn accept_incomplete_pgs<E: Env>(store: &Store<E>) {
     for pg in store.pgs().filter(|pg| store.is_incomplete(*pg)) {
         if let Err(error) = store.set_incomplete(pg, Some(store.last_record(pg))).await {
@@ -263,17 +263,17 @@ pub async fn accept_incomplete_pgs<E: Env>(store: &Store<E>) {
     }
 }
 
-/// Opens the volumes of this core, makes those that are new, and reads their logs.
+/// Opens the volumes of this shard, makes those that are new, and reads their logs.
 async fn open_own_volumes<E: Env>(
     env: &E,
     plan: &Plan,
-    drives: &dyn Drives<E::Disk>,
+    opener: &dyn VolumeOpener<E::Disk>,
     mine: &[PlannedVolume],
 ) -> Result<(Vec<(VolumeId, E::Disk)>, LogReplay<E>), (VolumeId, StartError)> {
     let (store_uuid, pg_count) = (plan.store_uuid, plan.config.pg_count);
     let mut disks = Vec::new();
     for PlannedVolume { id: volume, new } in mine.iter().copied() {
-        let opened = drives.open(volume).await;
+        let opened = opener.open(volume).await;
         let disk = opened.map_err(|error| (volume, StartError::Drive { volume, error }))?;
         if let Some(geometry) = new {
             let identity = VolumeIdentity { store_uuid, volume, pg_count };
@@ -287,7 +287,7 @@ async fn open_own_volumes<E: Env>(
     Ok((disks, logs))
 }
 
-/// The configuration of this core's store, whose first volume is on `disk`; `None` when it is
+/// The configuration of this shard's store, whose first volume is on `disk`; `None` when it is
 /// missing.
 async fn configure<E: Env>(env: &E, plan: &Plan, disk: Option<&E::Disk>) -> StoreConfig {
     let mut config = plan.config;
@@ -334,20 +334,20 @@ async fn fastest_flush<E: Env>(env: &E, disk: &E::Disk) -> FlushMethod {
     if ns[1] < ns[0] { FlushMethod::Durable } else { FlushMethod::Flush }
 }
 
-/// Combines the states of all cores. A flag of the result is true only if it is true on every core.
-/// A core whose volume is missing reports all flags as true.
+/// Combines the states of all shards. A flag of the result is true only if it is true on every
+/// shard. A shard whose volume is missing reports all flags as true.
 async fn agree<E: Env>(
     router: &Router<E>,
     logs: Option<&mut LogReplay<E>>,
     allow_early_reads: bool,
 ) -> Result<ShardStartState, StartError> {
-    let (env, cores) = (router.env(), router.shard_count());
+    let (env, shards) = (router.env(), router.shard_count());
     let mut state = ShardStartState { rows_are_local: true, is_early: allow_early_reads };
     if let Some(logs) = logs {
-        state.rows_are_local = logs.rows_are_local(cores);
-        state.is_early = allow_early_reads && logs.open_runs(env, cores).await?;
+        state.rows_are_local = logs.rows_are_local(shards);
+        state.is_early = allow_early_reads && logs.open_runs(env, shards).await?;
     }
-    for other in router.exchange(vec![state; usize::from(cores)]).await? {
+    for other in router.exchange(vec![state; usize::from(shards)]).await? {
         state.rows_are_local &= other.rows_are_local;
         state.is_early &= other.is_early;
     }
@@ -367,7 +367,7 @@ async fn exchange_extents<E: Env>(router: &Router<E>, store: &Store<E>) -> Resul
     for (volume, extents) in store.extents_in_use().await? {
         parts.entry(volume.owner(router.shard_count()).0).or_default().push((volume, extents));
     }
-    let parts = router.shards().map(|core| parts.remove(&core.0).unwrap_or_default()).collect();
+    let parts = router.shards().map(|shard| parts.remove(&shard.0).unwrap_or_default()).collect();
     for (volume, extents) in router.exchange(parts).await?.into_iter().flatten() {
         store.adopt(volume, &extents)?;
     }

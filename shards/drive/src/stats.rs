@@ -1,4 +1,4 @@
-//! Collects the statistics that a shard contributes to its node's heartbeats.
+//! Collects the statistics that a shard contributes to its drive's heartbeats.
 
 use stria_env::Env;
 use stria_pg::Cluster;

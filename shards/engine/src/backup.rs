@@ -12,7 +12,7 @@
 //!   copied.
 //! - Layout, retired and fragment rows name physical locations, and are left out.
 //!
-//! All other rows are copied as they are, whatever their kind. Runs on the PG's owner core.
+//! All other rows are copied as they are, whatever their kind. Runs on the PG's owner shard.
 
 use std::{
     collections::BTreeMap,

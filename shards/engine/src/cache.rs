@@ -22,7 +22,7 @@ use stria_base::{DataId, FixedMap};
 /// Bytes of bookkeeping for each cached body (map slot, queue slot, allocation headers), counted
 /// against the cache's bound. A map with constant evictions is only a quarter to half full.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
-/// The number of small bodies fetched from other nodes that are kept outside the memory limit.
+/// The number of small bodies fetched from other drives that are kept outside the memory limit.
 const FETCHED_MAX: usize = 16;
 /// The search for a victim stops after this many entries that are being sent.
 const IN_USE_PASSED_MAX: usize = 64;
@@ -140,7 +140,7 @@ pub struct BodyCache {
     ghosts: GhostQueue,
     bytes: usize,
     bytes_max: usize,
-    /// The bodies most recently fetched from another node because the local copy is unreadable.
+    /// The bodies most recently fetched from another drive because the local copy is unreadable.
     fetched: VecDeque<(DataId, Bytes)>,
     /// The number of candidates offered to the full cache since it last admitted one.
     offers: u32,
@@ -233,7 +233,7 @@ impl BodyCache {
         true
     }
 
-    /// Briefly keeps a small body fetched from another node. It does not count towards the memory
+    /// Briefly keeps a small body fetched from another drive. It does not count towards the memory
     /// limit.
     pub fn keep_fetched(&mut self, id: DataId, body: Bytes) {
         self.fetched.truncate(FETCHED_MAX - 1);

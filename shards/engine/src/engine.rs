@@ -1,4 +1,4 @@
-//! The engine of one core: its store, its body cache, the states of buckets, and the readers of
+//! The engine of one shard: its store, its body cache, the states of buckets, and the readers of
 //! multipart objects.
 //!
 //! Invariant: there is no await between checking a write and sequencing it, so writes to a key are
@@ -31,7 +31,7 @@ use crate::{
     versions::LockedKeys,
 };
 
-/// Memory bounds of one core's engine.
+/// Memory bounds of one shard's engine.
 #[derive(Clone)]
 pub struct EngineConfig {
     /// The body cache, which all engines and the gateway of a core share.
@@ -48,7 +48,7 @@ impl EngineConfig {
     }
 }
 
-/// The usage of one bucket on one core.
+/// The usage of one bucket on one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BucketUsage {
     /// The bucket.
@@ -86,7 +86,7 @@ fn by_bucket(sums: Vec<([u8; GROUP_BYTES], PrefixUsage)>) -> Vec<BucketUsage> {
     all
 }
 
-/// One core's engine. Cheap to clone; never leaves its core.
+/// One shard's engine. Cheap to clone; never leaves its core.
 ///
 /// A handle may carry the request on whose behalf it makes changes, which their events then name.
 pub struct Engine<E: Env>(pub(crate) Rc<Inner<E>>, pub(crate) Option<Rc<Cause>>);
@@ -111,9 +111,9 @@ pub(crate) struct Inner<E: Env> {
     part_readers: RefCell<FixedMap<UploadId, PartReaders>>,
     pub(crate) locked_keys: RefCell<LockedKeys>,
     pub(crate) key_unlocked: Notify,
-    /// This core's share of the quotas.
+    /// This shard's share of the quotas.
     pub(crate) quota_account: RefCell<QuotaAccount>,
-    /// Unset on a standalone node, which has no erasure-coded bodies. The reference is weak,
+    /// Unset on a standalone server, which has no erasure-coded bodies. The reference is weak,
     /// because the observer owns the engine.
     pub(crate) layout_observer: OnceCell<Weak<dyn LayoutObserver>>,
     pub(crate) outbox: Outbox,
@@ -172,25 +172,25 @@ impl<E: Env> Engine<E> {
         Self(Rc::new(inner), None)
     }
 
-    /// The store with this core's rows.
+    /// The store with this shard's rows.
     #[must_use]
     pub fn store(&self) -> &Store<E> {
         &self.0.store
     }
 
-    /// The environment of this core.
+    /// The environment of this shard.
     #[must_use]
     pub fn env(&self) -> &E {
         self.0.store.env()
     }
 
-    /// The volumes as this core reads them.
+    /// The volumes as this shard reads them.
     #[must_use]
     pub fn volumes(&self) -> &Volumes<E> {
         &self.0.volumes
     }
 
-    /// The rules and queues of this core's outbox.
+    /// The rules and queues of this shard's outbox.
     #[must_use]
     pub fn outbox(&self) -> &Outbox {
         &self.0.outbox
@@ -212,13 +212,14 @@ impl<E: Env> Engine<E> {
         self.0.index_bytes_max.set(bytes);
     }
 
-    /// The usage of each bucket on this core, in bucket id order. Buckets without rows are omitted.
+    /// The usage of each bucket on this shard, in bucket id order. Buckets without rows are
+    /// omitted.
     #[must_use]
     pub fn bucket_use(&self) -> Vec<BucketUsage> {
         by_bucket(self.0.store.usage_by_key_prefix())
     }
 
-    /// Like [`Engine::bucket_use`], for one PG of this core.
+    /// Like [`Engine::bucket_use`], for one PG of this shard.
     #[must_use]
     pub fn bucket_use_in(&self, pg: PgId) -> Vec<BucketUsage> {
         by_bucket(self.0.store.usage_in_pg(pg))

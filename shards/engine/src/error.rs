@@ -69,17 +69,17 @@ pub enum EngineError {
     /// bug.
     #[error("cannot decode an index row; a newer release may have written it")]
     UnreadableRow,
-    /// Another core owns the placement group. The call was not run.
-    #[error("another core owns the placement group")]
+    /// Another shard owns the placement group. The call was not run.
+    #[error("another shard owns the placement group")]
     WrongShard,
-    /// The core that owns the placement group has stopped. It is unknown whether the call took
+    /// The shard that owns the placement group has stopped. It is unknown whether the call took
     /// effect.
-    #[error("the core or node that owns the placement group is unreachable")]
+    #[error("the shard that owns the placement group is unreachable")]
     Unreachable,
     /// The store refused or failed.
     #[error("{0}")]
     Store(#[from] StoreError),
-    /// A compare-and-swap on the layout or the body of a row has lost, or it names a node that
+    /// A compare-and-swap on the layout or the body of a row has lost, or it names a drive that
     /// accepts no fragments.
     #[error("the layout of the erasure-coded body has changed")]
     LayoutChanged,
@@ -98,7 +98,7 @@ pub enum EngineError {
     /// A replica's version exists already, or was deleted.
     #[error("the version exists already")]
     VersionExists,
-    /// A replica has a timestamp that is too far ahead of this node's clock.
+    /// A replica has a timestamp that is too far ahead of this host's clock.
     #[error("the timestamp is {ahead_ms} ms ahead of the receiver's clock")]
     ClockSkew {
         /// The lead, in milliseconds.
@@ -130,7 +130,7 @@ pub enum EngineError {
 /// The name of a header with a condition. The alias keeps `serde` from borrowing it from a message.
 pub type Header = &'static str;
 
-/// Serializes the header of a condition, for sending to another node.
+/// Serializes the header of a condition, for sending to another drive.
 mod header {
     use serde::{Deserialize, Deserializer, Serializer};
 

@@ -108,7 +108,7 @@ impl EventKind {
     }
 }
 
-/// Receives the events of one core. It is called on that core once a change is durable, in commit
+/// Receives the events of one shard. It is called on that shard once a change is durable, in commit
 /// order per PG, and must not block.
 pub trait EventSink {
     /// Receives one event.

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a version is removed only if it is still in the state that the rule saw, so a
 //! concurrent write or deletion wins. Object Lock protects a version from rules as it does from
-//! clients. Runs on the owner core.
+//! clients. Runs on the owner shard.
 
 use serde::{Deserialize, Serialize};
 use stria_env::Env;

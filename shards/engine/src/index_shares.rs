@@ -26,7 +26,7 @@ const RECOUNT_NS: u64 = 1_000_000_000;
 /// Returns the canonical id of the account that owns a bucket.
 type BucketOwners = Box<dyn Fn(BucketId) -> Option<Arc<str>>>;
 
-/// The rows of each account on one core, as last counted.
+/// The rows of each account on one shard, as last counted.
 #[derive(Default)]
 pub(crate) struct IndexShares {
     owners: Option<BucketOwners>,

@@ -1,7 +1,7 @@
 //! The rows that describe erasure-coded bodies. Stored form: docs/internals/format/rows.md.
 //!
 //! A *layout row* lists the fragments of one coded body, and is replicated in the PG of the body's
-//! object. A *fragment row* holds one fragment, in a local PG of the node that stores it.
+//! object. A *fragment row* holds one fragment, in a local PG of the drive that stores it.
 
 use serde::{Deserialize, Serialize};
 use stria_base::{BucketId, DataId, PgId};
@@ -13,7 +13,7 @@ const CODEC: u8 = 1;
 /// Largest number of fragments of a body that this release handles.
 const SLOTS_MAX: usize = 32;
 
-/// One fragment of a body, and the node that holds it.
+/// One fragment of a body, and the drive that holds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Fragment {
     /// The id of the holder.
@@ -62,7 +62,7 @@ impl FragmentSet {
         Self { slots: slots.collect(), ..*self }
     }
 
-    /// Whether the numbers are in range and no node holds two slots.
+    /// Whether the numbers are in range and no drive holds two slots.
     pub(crate) fn is_valid(&self) -> bool {
         let is_first_of_drive = |(nth, fragment): (usize, Fragment)| {
             fragment.drive != 0 && self.fragments().take(nth).all(|other| other.drive != fragment.drive)
@@ -98,9 +98,9 @@ impl FragmentSet {
 pub struct PendingSet {
     /// The new fragments. In a repair, the slots that do not change are empty.
     pub set: FragmentSet,
-    /// The node that writes them, or 0 for the gateway of a host with several drives.
+    /// The drive that writes them, or 0 for a gateway.
     pub writer: u16,
-    /// The node's incarnation, or the id of the gateway's process. After a restart the writer can
+    /// The drive's incarnation, or the id of the gateway's process. After a restart the writer can
     /// no longer finish.
     pub incarnation: u64,
     /// When the write began, in milliseconds since 1970.

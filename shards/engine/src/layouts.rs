@@ -18,14 +18,14 @@ use crate::{
     layout::{Fragment, FragmentSet, Layout, PendingSet},
 };
 
-/// Connects the layouts of one core with the cluster, of which the engine knows nothing.
+/// Connects the layouts of one shard with the cluster, of which the engine knows nothing.
 pub trait LayoutObserver {
-    /// Whether new fragments may be placed on `node`.
+    /// Whether new fragments may be placed on `drive`.
     fn accepts_fragments(&self, drive: u16) -> bool;
     /// Whether the process that writes `pending` is still running. The primary cancels the writes
     /// of a dead process, and must refuse a delayed `OpenLayout` that arrives after that.
     fn is_writer_alive(&self, pending: &PendingSet) -> bool;
-    /// Whether a fragment that has just become durable on `node` counts.
+    /// Whether a fragment that has just become durable on `drive` counts.
     fn keeps_fragments(&self, drive: u16) -> bool;
     /// Whether the fragments of `set` are enough to acknowledge the write of a new body.
     fn is_write_quorum(&self, set: &FragmentSet) -> bool;
@@ -53,12 +53,12 @@ fn layout_change(body: DataId, layout: Option<&Layout>) -> Change {
 }
 
 impl<E: Env> Engine<E> {
-    /// Enables erasure-coded bodies on this core.
+    /// Enables erasure-coded bodies on this shard.
     ///
     /// # Panics
     /// If it is called twice.
     pub fn set_layout_observer(&self, observer: Weak<dyn LayoutObserver>) {
-        assert!(self.0.layout_observer.set(observer).is_ok(), "a core joins one cluster");
+        assert!(self.0.layout_observer.set(observer).is_ok(), "a shard joins one cluster");
     }
 
     fn layout_observer(&self) -> Result<Rc<dyn LayoutObserver>, EngineError> {
@@ -240,7 +240,7 @@ impl<E: Env> Engine<E> {
     }
 }
 
-/// Returns the fragments of `pending` that were sealed on nodes that are still in the cluster.
+/// Returns the fragments of `pending` that were sealed on drives that are still in the cluster.
 fn usable_fragments(observer: &dyn LayoutObserver, pending: &FragmentSet, sealed: u32) -> FragmentSet {
     let mut set = pending.masked(sealed);
     set.slots
@@ -249,7 +249,7 @@ fn usable_fragments(observer: &dyn LayoutObserver, pending: &FragmentSet, sealed
     set
 }
 
-/// Whether no node ends up with two slots, whichever of the `replacements` are committed.
+/// Whether no drive ends up with two slots, whichever of the `replacements` are committed.
 fn is_valid_replacement(current: &FragmentSet, replacements: &FragmentSet) -> bool {
     let has_same_profile = (current.data, current.cell_log2, current.slots.len())
         == (replacements.data, replacements.cell_log2, replacements.slots.len());

@@ -5,7 +5,7 @@
 //! in memory, and failover and rollback need no code here. There is no await between reading the
 //! newest head and sequencing its successor, so the PG's commit order is the order of the leaves.
 //!
-//! A version's id ends with the index of its entry. Runs on the PG's owner core.
+//! A version's id ends with the index of its entry. Runs on the PG's owner shard.
 
 use std::ops::{Bound, ControlFlow, Range};
 

@@ -1,8 +1,8 @@
-//! Objects, multipart uploads and listings for the PGs that one core owns.
+//! Objects, multipart uploads and listings for the PGs that one shard owns.
 //!
-//! Invariant: a write is checked, sequenced and published only on its owner core, and the store
+//! Invariant: a write is checked, sequenced and published only on its owner shard, and the store
 //! makes it visible only once it is as durable as promised. This crate knows nothing of HTTP, XML,
-//! signatures, sockets or other cores. Each operation arrives as a plain value (see `calls`), and
+//! signatures, sockets or other shards. Each operation arrives as a plain value (see `calls`), and
 //! the engine cannot tell whether it came from this core or another.
 
 pub mod backup;

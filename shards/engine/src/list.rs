@@ -1,8 +1,8 @@
-//! Listing the objects of the PGs this core owns: roll-up in each PG, k-way merge over them.
+//! Listing the objects of the PGs this shard owns: roll-up in each PG, k-way merge over them.
 //!
-//! Invariant: the page is a prefix, in byte order, of what the core's PGs hold above the marker; an
-//! entry appears once even when its common prefix is in several PGs. Runs on the owner core; the
-//! accepting core merges the pages of all cores with [`merge`].
+//! Invariant: the page is a prefix, in byte order, of what the shard's PGs hold above the marker;
+//! an entry appears once even when its common prefix is in several PGs. Runs on the owner shard;
+//! the accepting core merges the pages of all shards with [`merge`].
 
 use serde::{Deserialize, Serialize};
 use std::{
@@ -127,7 +127,7 @@ pub async fn page(
     Ok((out, false))
 }
 
-/// Merges pages of several cores, each sorted, into one of at most `entries_max` entries.
+/// Merges pages of several shards, each sorted, into one of at most `entries_max` entries.
 #[must_use]
 pub fn merge(pages: Vec<(Vec<ListEntry>, bool)>, entries_max: usize) -> (Vec<ListEntry>, bool) {
     if pages.len() == 1 && pages[0].0.len() <= entries_max {
@@ -150,7 +150,7 @@ pub fn merge(pages: Vec<(Vec<ListEntry>, bool)>, entries_max: usize) -> (Vec<Lis
         all
     };
     let mut more = false;
-    // After the last key of a truncated page, the core that sent the page may have further keys,
+    // After the last key of a truncated page, the shard that sent the page may have further keys,
     // which are unknown here.
     if let Some(bound) = truncated_at {
         let known = all.partition_point(|entry| entry.key <= bound);

@@ -91,7 +91,7 @@ proptest! {
         after in proptest::option::of(key_strategy()),
         entries_max in 1usize..20,
         pgs in 1u16..5,
-        cores in 1usize..4,
+        shards in 1usize..4,
     ) {
         let rows = rows_of(&keys_in, pgs);
         let query = ListQuery {
@@ -102,7 +102,7 @@ proptest! {
         };
         let all: Vec<PgId> = (0..pgs).map(PgId).collect();
         let pages = all
-            .chunks(all.len().div_ceil(cores))
+            .chunks(all.len().div_ceil(shards))
             .map(|mine| page(&rows, BUCKET, mine, &query))
             .collect();
         let (got, more) = merge(pages, entries_max);

@@ -1,7 +1,7 @@
 //! Object Lock. A retention protects a version until a date, and a legal hold protects it until the
 //! hold is lifted.
 //!
-//! Invariant: the owner core checks the lock on the very row that it is about to replace, so no
+//! Invariant: the owner shard checks the lock on the very row that it is about to replace, so no
 //! other request can intervene. Source: S3 user guide, "Object Lock".
 
 use serde::{Deserialize, Serialize};

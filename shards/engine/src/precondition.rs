@@ -1,4 +1,4 @@
-//! Write preconditions. The owner core evaluates them against the newest sequenced state when it
+//! Write preconditions. The owner shard evaluates them against the newest sequenced state when it
 //! sequences the write. Read preconditions are evaluated on the accepting core instead, because
 //! reads change nothing.
 

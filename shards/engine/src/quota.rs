@@ -1,8 +1,8 @@
-//! Quota reservations for writes, made on the core that owns the written row.
+//! Quota reservations for writes, made on the shard that owns the written row.
 //!
 //! Invariant: quota is reserved before a body is received, whichever core accepted the request. The
 //! reservation is held until the row is counted or the write has failed. The object count is
-//! secured between the last check of the key and its change. Runs on the owner core.
+//! secured between the last check of the key and its change. Runs on the owner shard.
 
 use serde::{Deserialize, Serialize};
 use std::{cell::RefMut, sync::Arc};
@@ -18,7 +18,7 @@ use crate::{
     quota_account::QuotaAccount,
 };
 
-/// Identifies a quota reservation. It is unique on its core and never reused.
+/// Identifies a quota reservation. It is unique on its shard and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReservationId(pub u64);
 
@@ -40,16 +40,16 @@ pub enum ReserveOutcome {
     Unlimited,
     /// The quota is reserved. Pass the id to the write, or release it with [`ReleaseQuota`].
     Reserved(ReservationId),
-    /// This core's allotment of a quota is exhausted.
+    /// This shard's allotment of a quota is exhausted.
     Exhausted(QuotaShortage),
 }
 
-/// Describes a quota for which a core needs a larger allotment.
+/// Describes a quota for which a shard needs a larger allotment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct QuotaShortage {
     /// The ARN of the bucket, user or account that has the quota.
     pub quota: Arc<str>,
-    /// The limit of the quota as known to the core.
+    /// The limit of the quota as known to the shard.
     pub limit: Amount,
     /// The amount that the write needs.
     pub needed: Amount,
@@ -62,8 +62,8 @@ pub struct ReleaseQuota {
     pub reservation: ReservationId,
 }
 
-/// Stops new reservations under a quota on the called core until [`SetAllotment`]. Returns the
-/// amount used and reserved there, or `None` if the core has a different limit.
+/// Stops new reservations under a quota on the called shard until [`SetAllotment`]. Returns the
+/// amount used and reserved there, or `None` if the shard has a different limit.
 #[derive(Clone, Debug)]
 pub struct FreezeAllotment {
     /// The ARN of the bucket, user or account that has the quota.
@@ -72,19 +72,19 @@ pub struct FreezeAllotment {
     pub limit: Amount,
 }
 
-/// Sets the called core's allotment of a quota.
+/// Sets the called shard's allotment of a quota.
 #[derive(Clone, Debug)]
 pub struct SetAllotment {
     /// The ARN of the bucket, user or account that has the quota.
     pub quota: Arc<str>,
-    /// The limit from which the allotment was computed. A core with a different limit ignores the
+    /// The limit from which the allotment was computed. A shard with a different limit ignores the
     /// call.
     pub limit: Amount,
-    /// The new allotment, including the core's current usage.
+    /// The new allotment, including the shard's current usage.
     pub allotment: Amount,
 }
 
-/// Returns the usage of each bucket on the called core.
+/// Returns the usage of each bucket on the called shard.
 #[derive(Clone, Debug)]
 pub struct GetBucketUsage;
 
@@ -133,7 +133,8 @@ impl<E: Env> Engine<E> {
         }
     }
 
-    /// Makes this core's allotments credit from a cluster's coordinators, and gives up what it has.
+    /// Makes this shard's allotments credit from a cluster's coordinators, and gives up what it
+    /// has.
     pub fn reset_quota_credit(&self) {
         self.0.quota_account.borrow_mut().reset_credit();
     }

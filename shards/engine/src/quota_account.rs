@@ -1,19 +1,19 @@
-//! Quota accounting on one core: its usage, its reservations and its allotment.
+//! Quota accounting on one shard: its usage, its reservations and its allotment.
 //!
-//! The core that coordinates a quota divides the limit into one allotment per core. A write may
-//! start if the core's usage, its existing reservations and the write itself fit into the
-//! allotment. Most writes therefore need no coordination, and a deletion frees quota on the core
+//! The shard that coordinates a quota divides the limit into one allotment per shard. A write may
+//! start if the shard's usage, its existing reservations and the write itself fit into the
+//! allotment. Most writes therefore need no coordination, and a deletion frees quota on the shard
 //! where it happens.
 //!
-//! A core that exhausts its allotment requests a redistribution. Every core then freezes its
+//! A shard that exhausts its allotment requests a redistribution. Every shard then freezes its
 //! allotment and reports its usage ([`QuotaAccount::freeze_allotment`]), and the coordinator
 //! divides the limit again ([`divide_quota`], [`QuotaAccount::set_allotment`]).
 //!
-//! In a cluster the rows of a write are on other nodes. An allotment is then *credit*: a core does
-//! not count its rows, but the reservations that have ended since it was last frozen.
+//! In a cluster the rows of a write are on other drives. An allotment is then *credit*: a shard
+//! does not count its rows, but the reservations that have ended since it was last frozen.
 //!
-//! Invariant: the allotments of all cores never add up to more than the limit. Nothing is stored,
-//! because startup recounts the rows. This module does no I/O. Owned by one core.
+//! Invariant: the allotments of all shards never add up to more than the limit. Nothing is stored,
+//! because startup recounts the rows. This module does no I/O. Owned by one shard.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -28,14 +28,14 @@ use crate::{
 /// First bytes of row keys: a bucket and a kind of row.
 type Group = [u8; GROUP_BYTES];
 
-/// One core's share of one quota.
+/// One shard's share of one quota.
 #[derive(Clone, Copy, Debug, Default)]
 struct Allotment {
     /// The limit of the whole quota, `u64::MAX` for what is not limited.
     limit: Amount,
-    /// The maximum that this core may use or reserve.
+    /// The maximum that this shard may use or reserve.
     allotment: Amount,
-    /// The usage of this core's rows, or the credit that it has used up.
+    /// The usage of this shard's rows, or the credit that it has used up.
     used: Amount,
     /// The sum of the reservations of writes in flight.
     reserved: Amount,
@@ -56,8 +56,8 @@ impl Allotment {
     }
 }
 
-/// Divides a quota among all cores, and returns their new allotments. Each core gets its current
-/// usage `taken` plus an equal share of the remainder, after `needed` is set aside for core
+/// Divides a quota among all shards, and returns their new allotments. Each shard gets its current
+/// usage `taken` plus an equal share of the remainder, after `needed` is set aside for shard
 /// `requester`. The flag is false if `needed` does not fit; the remainder is then still divided,
 /// for smaller writes.
 #[must_use]
@@ -73,12 +73,12 @@ pub fn divide_quota(
         fits(limit.bytes, all.bytes, needed.bytes) && fits(limit.objects, all.objects, needed.objects);
     let needed = if is_enough { needed } else { Amount::default() };
     let next = all.plus(needed);
-    // If usage already exceeds the limit, no core gets an allotment, not even one on which objects
+    // If usage already exceeds the limit, no shard gets an allotment, not even one on which objects
     // are deleted.
     let share = |limit: u64, next: u64| Some(limit.checked_sub(next)? / taken.len() as u64);
     let (bytes, objects) = (share(limit.bytes, next.bytes), share(limit.objects, next.objects));
-    let allotment = |(core, taken): (usize, &Amount)| {
-        let own = if core == requester { taken.plus(needed) } else { *taken };
+    let allotment = |(shard, taken): (usize, &Amount)| {
+        let own = if shard == requester { taken.plus(needed) } else { *taken };
         Amount {
             bytes: bytes.map_or(0, |share| own.bytes + share),
             objects: objects.map_or(0, |share| own.objects + share),
@@ -97,7 +97,7 @@ struct Reservation {
     is_writing: bool,
 }
 
-/// One core's share of all quotas.
+/// One shard's share of all quotas.
 #[derive(Default)]
 pub(crate) struct QuotaAccount {
     quotas: Arc<Quotas>,
@@ -148,7 +148,7 @@ impl QuotaAccount {
         names.filter_map(|name| self.quotas.limits.get(name)).any(|limit| limit.objects != u64::MAX)
     }
 
-    /// Recounts all rows for new quotas. If a limit has changed, the core must request a new
+    /// Recounts all rows for new quotas. If a limit has changed, the shard must request a new
     /// allotment.
     pub fn recount(&mut self, sums: Vec<(Group, PrefixUsage)>) {
         let before = std::mem::take(&mut self.allotments);
@@ -256,7 +256,7 @@ impl QuotaAccount {
             if let Some(part) = self.allotments.get_mut(name) {
                 part.reserved = part.reserved.minus(reservation.amount);
                 if self.uses_credit {
-                    // The write may have committed on another node even if it has failed here.
+                    // The write may have committed on another drive even if it has failed here.
                     part.used = part.used.plus(reservation.amount);
                 }
             }
@@ -264,7 +264,7 @@ impl QuotaAccount {
     }
 
     /// Stops new reservations under a quota until [`QuotaAccount::set_allotment`], and returns the
-    /// amount used and reserved. Returns `None` if this core has a different limit.
+    /// amount used and reserved. Returns `None` if this shard has a different limit.
     pub fn freeze_allotment(&mut self, quota: &str, limit: Amount) -> Option<Amount> {
         let part = self.allotments.get_mut(quota).filter(|part| part.limit == limit)?;
         part.allotment = Amount::default();
@@ -274,7 +274,7 @@ impl QuotaAccount {
         Some(part.taken())
     }
 
-    /// Sets this core's allotment of a quota, unless its limit has changed meanwhile.
+    /// Sets this shard's allotment of a quota, unless its limit has changed meanwhile.
     pub fn set_allotment(&mut self, quota: &str, limit: Amount, allotment: Amount) {
         if let Some(part) = self.allotments.get_mut(quota).filter(|part| part.limit == limit) {
             part.allotment = allotment;

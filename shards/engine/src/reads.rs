@@ -110,7 +110,7 @@ impl<E: Env> Engine<E> {
     /// if it was lost in a disaster. The client is told to retry in both cases.
     async fn with_fragments(&self, pg: PgId, body: Arc<CodedBody>) -> Result<FoundBody, EngineError> {
         if self.0.layout_observer.get().is_none() {
-            // The fragments are on the other nodes of a cluster that this node has not joined.
+            // The fragments are on the other drives of a cluster that this drive has not joined.
             return Err(EngineError::TooFewFragments);
         }
         let set = self.get_layout(GetLayout(LayoutLocator { pg, body: body.id })).await?;

@@ -3,7 +3,7 @@
 //!
 //! Invariant: the row written again is the newest sequenced one, so no write in between is undone;
 //! for a key with versions, the current row and its version row change together. Runs on the owner
-//! core.
+//! shard.
 
 use stria_base::Hlc;
 use stria_env::Env;

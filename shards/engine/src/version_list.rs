@@ -1,8 +1,8 @@
-//! Listing the versions of the PGs this core owns.
+//! Listing the versions of the PGs this shard owns.
 //!
 //! Invariant: the page is a prefix of the bucket's versions, keys in byte order, versions of a key
-//! newest first, above the marker; a common prefix appears once. Runs on the owner core; the
-//! accepting core merges the pages of all cores with [`merge`].
+//! newest first, above the marker; a common prefix appears once. Runs on the owner shard; the
+//! accepting core merges the pages of all shards with [`merge`].
 
 use serde::{Deserialize, Serialize};
 use std::{

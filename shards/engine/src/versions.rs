@@ -6,7 +6,7 @@
 //!
 //! Invariant: the current row and the version rows of a key change in one record. Changes of one
 //! key run one after the other ([`Engine::lock_key`]), each on durable rows only. Runs on the owner
-//! core.
+//! shard.
 
 use std::{
     collections::BTreeSet,

@@ -40,15 +40,16 @@ impl<E: Env> Engine<E> {
     }
 
     /// The Last-Modified time for a change with this timestamp, in milliseconds since 1970. It
-    /// never decreases for a key, provided that node clocks differ by no more than minutes.
+    /// never decreases for a key, provided that host clocks differ by no more than minutes.
     pub(crate) fn modified_ms(&self, hlc: Hlc) -> u64 {
         const AHEAD_MS_MAX: u64 = 900_000;
         let now_ms = self.0.store.wall_ms();
         if hlc.wall_ms() <= now_ms + AHEAD_MS_MAX { hlc.wall_ms() } else { now_ms }
     }
 
-    /// Orders the later events of this core after a change that another store made at `changed_ms`,
-    /// in milliseconds since 1970. Does nothing unless the local wall clock is behind that time.
+    /// Orders the later events of this shard after a change that another store made at
+    /// `changed_ms`, in milliseconds since 1970. Does nothing unless the local wall clock is behind
+    /// that time.
     pub(crate) fn observe_foreign_change(&self, changed_ms: u64) {
         /// The event of a change gets its timestamp a moment after the change does.
         const EVENT_DELAY_MS: u64 = 100;
@@ -91,7 +92,8 @@ impl<E: Env> Engine<E> {
         self.put_object_and_notify(call, None)
     }
 
-    /// Puts an object, and notifies `on_durable` when it is durable on this node but not committed.
+    /// Puts an object, and notifies `on_durable` when it is durable on this drive but not
+    /// committed.
     pub(crate) async fn put_object_and_notify(
         &self,
         call: PutObject,
@@ -158,7 +160,7 @@ impl<E: Env> Engine<E> {
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: None })
     }
 
-    /// Rejects an unversioned overwrite or deletion of a locked object. This happens if the core
+    /// Rejects an unversioned overwrite or deletion of a locked object. This happens if the shard
     /// did not yet know that the bucket is versioned when the call began.
     pub(crate) fn check_removal(&self, object: Option<&ObjectMeta>) -> Result<(), EngineError> {
         object.map_or(Ok(()), |meta| self.check_lock(meta, false))
@@ -249,7 +251,7 @@ impl<E: Env> Engine<E> {
 
     pub(crate) async fn is_empty(&self, call: IsEmpty) -> Result<bool, EngineError> {
         if call.is_final {
-            // The deletion was aborted, or this core has not learned of it yet. The bucket accepts
+            // The deletion was aborted, or this shard has not learned of it yet. The bucket accepts
             // writes, so the result cannot be final.
             if self.bucket_state(call.bucket) == BucketState::Open {
                 return Err(EngineError::BucketBeingDeleted);
@@ -325,11 +327,11 @@ impl<E: Env> Engine<E> {
         self.drop_rows(pg, &dead, &is_wanted).await
     }
 
-    /// Deletes rows of a PG whose primary is this core, in the given order. It stops early once
+    /// Deletes rows of a PG whose primary is this shard, in the given order. It stops early once
     /// `is_wanted` returns false.
     ///
     /// # Errors
-    /// When the log fails, a run cannot be read, or this core is no longer the primary.
+    /// When the log fails, a run cannot be read, or this shard is no longer the primary.
     pub async fn drop_rows(
         &self,
         pg: PgId,

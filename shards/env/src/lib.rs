@@ -1,7 +1,7 @@
 //! The `Env` trait: everything that a core needs from its environment.
 //!
 //! One type parameter `E: Env` provides the clock, randomness, task spawning, aligned buffers,
-//! disks and the network between nodes. The Linux implementation is built on `stria-runtime`. The
+//! disks and the network between hosts. The Linux implementation is built on `stria-runtime`. The
 //! simulator implements the same traits with a fake clock and with faulty disks and connections, so
 //! it runs the code that ships.
 //!
@@ -32,7 +32,7 @@ pub trait Env: Clone + 'static {
     type Buf: IoBuf;
     /// A volume as this core sees it, through its own queue.
     type Disk: Disk<Buf = Self::Buf>;
-    /// The network between nodes, as this core sees it.
+    /// The network between hosts, as this core sees it.
     type Net: Net<Buf = Self::Buf>;
     /// One endpoint of the rings between the cores of a host, or the shards of a drive.
     type Port<M: Send + 'static>: Port<M>;

@@ -1,5 +1,5 @@
-//! The framed network between nodes. A link is a connection between one core of a node and one core
-//! of another node.
+//! The framed network between hosts. A link is a connection between one core of a host and one core
+//! of another host.
 //!
 //! Invariant: the frames of a link arrive intact and in order. A broken link loses only its last
 //! frames. Each link has a flow-control window: the sender waits while too many bytes are
@@ -51,7 +51,7 @@ pub struct Received<B> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LinkError {
     /// The connection was refused, or the peer is unreachable.
-    #[error("cannot connect to the node: {0}")]
+    #[error("cannot connect to the host: {0}")]
     Refused(io::ErrorKind),
     /// One end closed the link at a frame boundary.
     #[error("the connection was closed")]
@@ -75,7 +75,7 @@ impl LinkError {
     }
 }
 
-/// One core's access to the network between nodes. A link has two halves, which two tasks can use
+/// One core's access to the network between hosts. A link has two halves, which two tasks can use
 /// concurrently. Dropping either half closes the link.
 pub trait Net: Clone + 'static {
     /// The type of the buffers for attached bytes.
@@ -85,7 +85,7 @@ pub trait Net: Clone + 'static {
     /// The half of a link that receives.
     type Receiver: LinkReceiver<Buf = Self::Buf>;
 
-    /// Opens a link to core `core` of the node that listens at `node`. Has no time limit of its
+    /// Opens a link to core `core` of the host that listens at `host`. Has no time limit of its
     /// own.
     ///
     /// # Errors
@@ -93,10 +93,10 @@ pub trait Net: Clone + 'static {
     /// closed.
     fn connect(
         &self,
-        drive: SocketAddr,
+        host: SocketAddr,
         core: CoreId,
     ) -> impl Future<Output = Result<(Self::Sender, Self::Receiver), LinkError>> + 'static;
-    /// Completes with the next link that another node opened to this core. Dropping the future
+    /// Completes with the next link that another host opened to this core. Dropping the future
     /// loses no link.
     fn accept(&self) -> impl Future<Output = (Self::Sender, Self::Receiver)> + 'static;
 }
@@ -119,7 +119,8 @@ pub trait LinkReceiver: 'static {
     /// The type of the buffers for attached bytes.
     type Buf: IoBuf;
 
-    /// The authenticated id of the peer node, or `None` if the network does not authenticate peers.
+    /// The drive id in the certificate of the peer host, or `None` if the network does not
+    /// authenticate peers.
     fn drive(&self) -> Option<u16>;
 
     /// The next frame. Frames that arrived before the link ended come first, then the error.

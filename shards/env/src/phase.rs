@@ -18,7 +18,7 @@ pub enum Phase {
     Disk,
     /// Waiting for the group commit of the WAL on a standalone server.
     Wal,
-    /// Waiting for other nodes, and for the commit of a write on a quorum.
+    /// Waiting for other drives, and for the commit of a write on a quorum.
     Replication,
     /// Waiting for the request body.
     Body,

@@ -18,13 +18,13 @@ use crate::Env;
 /// The cause of a task's suspension.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// A reply from another core of this node.
+    /// A reply from another core of this host.
     Ring,
     /// A read, write or flush of a volume.
     Disk,
     /// The group commit of the WAL.
     Wal,
-    /// Another node, or the commit of a write on a quorum.
+    /// Another drive, or the commit of a write on a quorum.
     Replication,
 }
 

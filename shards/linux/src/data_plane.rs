@@ -6,7 +6,7 @@
 
 use std::rc::Rc;
 
-use stria_drive::{ClusterJoin, Drives, Maintenance, Opened, Plan, StartError};
+use stria_drive::{ClusterJoin, Maintenance, Opened, Plan, StartError, VolumeOpener};
 use stria_env::LocalBoxFuture;
 use stria_pg::{GatewayOptions, HostMessage, RouterMessage, TransportOptions};
 use stria_runtime::{MeshPort, SlabBuf};
@@ -49,10 +49,10 @@ pub fn start_gateway(env: LinuxEnv, transport: Transport, options: GatewayOption
 pub fn open<'a>(
     router: &'a Router,
     plan: &'a Plan,
-    drives: &'a dyn Drives<LinuxDisk>,
+    opener: &'a dyn VolumeOpener<LinuxDisk>,
     allow_early_reads: bool,
 ) -> LocalBoxFuture<'a, Result<Opened<LinuxEnv>, StartError>> {
-    Box::pin(stria_drive::open(router, plan, drives, allow_early_reads))
+    Box::pin(stria_drive::open(router, plan, opener, allow_early_reads))
 }
 
 /// Calls [`stria_drive::begin`] with the store of the attached engine.

@@ -14,9 +14,10 @@ use crate::{
     phases::Stopwatch,
 };
 
-/// Executes calls, and reads and writes bodies, on whichever node has them.
+/// The handle with which a gateway or a shard calls PGs, and reads and writes bodies, on whichever
+/// drive has them.
 pub type PgClient = stria_pg::PgClient<LinuxEnv>;
-/// Delivers the requests of one core to the shards of all nodes.
+/// Delivers the requests of one core to the shards of all drives.
 pub type Transport = stria_pg::Transport<LinuxEnv>;
 /// Runs calls on the engines of one drive.
 pub type Router = stria_pg::Router<LinuxEnv>;

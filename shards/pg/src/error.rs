@@ -25,14 +25,14 @@ impl From<DeliveryFailure> for EngineError {
     }
 }
 
-/// The reason why a node rejected a request. It is sent in place of the response.
+/// The reason why a drive rejected a request. It is sent in place of the response.
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum PgError {
-    #[error("the peer considers this node down or removed")]
+    #[error("the peer considers this drive down or removed")]
     SenderExcluded,
     #[error("the peer is not the serving primary")]
     NotPrimary,
-    #[error("the peer's core does not own the placement group")]
+    #[error("the peer's shard does not own the placement group")]
     WrongShard,
     #[error("the peer is in a different epoch of the placement group")]
     EpochMismatch,
@@ -54,7 +54,7 @@ pub(crate) enum PgError {
     ChecksumMismatch,
 }
 
-/// The reason why a request to another node failed.
+/// The reason why a request to another drive failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RpcError {
     /// There is no connection. The peer has not seen the request.
@@ -80,7 +80,7 @@ pub(crate) enum ReplicationError {
     UnreadableSource(StoreError),
     #[error("the placement group entered a new epoch during the operation")]
     EpochChanged,
-    #[error("the node to backfill from has not yet applied all records of the local log")]
+    #[error("the drive to backfill from has not yet applied all records of the local log")]
     SourceBehind,
     #[error("the rows fetched from the peer may include uncommitted changes")]
     UncommittedRows,

@@ -1,7 +1,7 @@
-//! Routing and replication. Routes each operation to the core that owns its placement group (PG),
-//! and replicates PGs across nodes.
+//! Routing and replication. Routes each operation to the shard that owns its placement group (PG),
+//! and replicates PGs across drives.
 //!
-//! Callers name a PG and never a location: only this crate knows which core and node own it. All
+//! Callers name a PG and never a location: only this crate knows which shard and drive own it. All
 //! types here belong to one core, and all I/O goes through [`stria_env::Env`], so the simulator
 //! runs this code unchanged.
 //!
@@ -11,16 +11,16 @@
 //! |---|---|
 //! | [`peering`] | The replication protocol of one PG, as a pure state machine |
 //! | `rpc` | Typed requests and one-way messages to shards, within a host and between hosts |
-//! | `replica` | The in-memory state of one PG on this node |
-//! | `shard` | State shared by a core's components: cluster map, replicas, recent records |
+//! | `replica` | The in-memory state of one PG on this drive |
+//! | `shard` | State shared by a shard's components: cluster map, replicas, recent records |
 //! | `backend` | Redundancy of large bodies, which do not travel in records |
 //! | `replication` | Sending and applying records, leases, executing calls as primary |
 //! | `recovery` | Log recovery, backfill and removal of stray replicas |
 //! | `repair` | Repair of corrupt bodies and damaged replicas, and anti-entropy |
 //! | `fragments` | Storing, reading and deleting the fragments of erasure-coded bodies |
-//! | [`limits`] | Quotas and rate limits that cores and nodes share |
+//! | [`limits`] | Quotas and rate limits that all shards share |
 //! | `cluster` | [`Cluster`], which connects the components and dispatches requests |
-//! | `router` | [`Router`] and [`PgClient`], which deliver calls to the owning shard or node |
+//! | `router` | [`Router`] and [`PgClient`], which deliver calls to the owning shard |
 //! | `reshard` | [`ReshardTask`], which moves the keys of a bucket to other PGs |
 //! | `body` | [`BodySink`] and [`BodySource`], for the core that serves the client |
 //! | `erasure` | [`ErasureMaintenance`], which repairs, moves and converts coded bodies |

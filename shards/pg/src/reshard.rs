@@ -24,7 +24,7 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// Number of rows that one core copies at the same time.
+/// Number of rows that one shard copies at the same time.
 const CONCURRENT_ROWS: usize = 8;
 /// Number of times that a row is tried before the work on its PG starts again.
 const ATTEMPTS_MAX: u32 = 5;
@@ -34,7 +34,7 @@ pub struct ReshardTask<E: Env> {
     router: Router<E>,
     /// The bucket.
     pub bucket: BucketId,
-    /// The PG, of which this core was the serving primary when the task was created.
+    /// The PG, of which this shard was the serving primary when the task was created.
     pub pg: PgId,
     epoch: Epoch,
     index: u16,
@@ -42,7 +42,7 @@ pub struct ReshardTask<E: Env> {
 }
 
 impl<E: Env> ReshardTask<E> {
-    /// Returns the work that is waiting for the primaries on the core of `router`.
+    /// Returns the work that is waiting for the primaries on the shard of `router`.
     #[must_use]
     pub fn pending(router: &Router<E>) -> Vec<Self> {
         let Some(cluster) = router.cluster() else { return Vec::new() };
@@ -60,7 +60,7 @@ impl<E: Env> ReshardTask<E> {
     }
 
     /// Does the work, and returns the report to commit. A task that deletes rows may run only once
-    /// every node that serves clients has the state from which the task was created.
+    /// every host that serves clients has the state from which the task was created.
     ///
     /// # Errors
     /// `WrongShard` if the task is obsolete, and the errors of reads and writes. A task that fails
@@ -131,7 +131,7 @@ impl<E: Env> ReshardTask<E> {
             let source = PinnedBody::open(router, self.pg, row, id).await?;
             source
                 .copy_to(
-                    BodySink::for_object(&router.gateway(), locator, Some(bytes), FragmentsRequired::All)
+                    BodySink::for_object(&router.pg_client(), locator, Some(bytes), FragmentsRequired::All)
                         .await,
                 )
                 .await

@@ -20,7 +20,7 @@ pub(crate) const TICK: Duration = ms(100);
 pub(crate) const IDLE_TICK: Duration = ms(500);
 /// Interval at which all PGs are checked for work that no event has announced.
 pub(crate) const FULL_SWEEP: Duration = secs(10);
-/// For this long, a PG without a quorum may keep its core's WAL from being compacted.
+/// For this long, a PG without a quorum may keep its shard's WAL from being compacted.
 pub(crate) const STUCK_RECORDS: Duration = secs(30);
 /// Longest delay before a PG's progress is reported to the control plane.
 pub(crate) const REPORT_INTERVAL: Duration = ms(200);
@@ -29,7 +29,7 @@ pub(crate) const RETRY_LOG_INTERVAL: Duration = secs(30);
 
 // Peer connections.
 
-/// Timeout for opening a connection to another node.
+/// Timeout for opening a connection to another host.
 pub(crate) const CONNECT: Duration = secs(1);
 /// A client reconnects instead of reusing a connection that has been idle for this long.
 pub(crate) const CLIENT_IDLE: Duration = secs(30);
@@ -42,7 +42,7 @@ pub(crate) const FAST_RPC: Duration = ms(1_500);
 pub(crate) const DATA_RPC: Duration = secs(10);
 /// Timeout of remote body reads and of requests about pins.
 pub(crate) const BODY_READ_RPC: Duration = secs(30);
-/// Pause before each probe of a node to which a request has failed.
+/// Pause before each probe of a drive to which a request has failed.
 pub(crate) const PEER_PROBE: Duration = secs(1);
 
 // Leases.
@@ -54,8 +54,8 @@ pub(crate) const LEASE: Duration = secs(2);
 pub(crate) const LEASE_WAIT: Duration = secs(4);
 /// Interval at which a primary renews its leases.
 pub(crate) const LEASE_RENEWAL: Duration = ms(500);
-/// Renewal interval of a core that has had no call for [`LOAD_WINDOW`]. It is well below [`LEASE`],
-/// so the next call finds the leases valid.
+/// Renewal interval of a shard that has had no call for [`LOAD_WINDOW`]. It is well below
+/// [`LEASE`], so the next call finds the leases valid.
 pub(crate) const IDLE_LEASE_RENEWAL: Duration = secs(1);
 /// Renewal interval while a serving PG lacks a quorum of leases.
 pub(crate) const URGENT_LEASE_RENEWAL: Duration = ms(20);
@@ -66,7 +66,7 @@ pub(crate) const URGENT_LEASE_RENEWAL: Duration = ms(20);
 pub(crate) const PRIMARY_WAIT: Duration = secs(10);
 /// Delay before a call is retried if nothing has changed in the meantime.
 pub(crate) const CALL_RETRY: Duration = ms(50);
-/// Shortest delay before a call is retried. A change in any PG of the core wakes the call, so
+/// Shortest delay before a call is retried. A change in any PG of the shard wakes the call, so
 /// without this delay it could retry in a busy loop.
 pub(crate) const CALL_RETRY_MIN: Duration = ms(5);
 /// How long a client's read waits for one replica before it tries another.
@@ -82,11 +82,11 @@ pub(crate) const FULL_VERDICT: Duration = secs(4);
 
 // Replicas that are in sync.
 
-/// How long a write that enough nodes have waits for another, before it reports that as lagging.
+/// How long a write that enough drives have waits for another, before it reports that as lagging.
 pub(crate) const IN_SYNC_LAG: Duration = secs(1);
 /// How long it waits in all. That includes replacing a Raft leader whose drive hangs.
 pub(crate) const IN_SYNC_WAIT: Duration = secs(20);
-/// The time within which heartbeats carry a shard's statistics to the other nodes.
+/// The time within which heartbeats carry a shard's statistics to the other hosts.
 pub(crate) const STATUS_DELAY: Duration = secs(2);
 
 // Replication and recovery.
@@ -103,11 +103,11 @@ pub(crate) const PROGRESS_STALL: Duration = secs(30);
 /// A peer counts as unreachable for this long after a failed lease request. It is longer than the
 /// time between two such failures.
 pub(crate) const FAILED_RENEWAL: Duration = secs(4);
-/// How long requests fail before that is reported: as a stalled PG, or as an unreachable node.
+/// How long requests fail before that is reported: as a stalled PG, or as an unreachable drive.
 pub(crate) const CUT_OFF: Duration = secs(8);
 /// How long a primary reaches no quorum before another replica tries: if it is active, and if not.
 /// The former exceeds [`CUT_OFF`] by several ticks of the supervisor, which must see the stall to
-/// hold the node down. The latter limits the rate of epochs while no replica reaches a quorum.
+/// hold the drive down. The latter limits the rate of epochs while no replica reaches a quorum.
 pub(crate) const CUT_OFF_WHILE_ACTIVE: Duration = secs(9);
 pub(crate) const CUT_OFF_WHILE_PEERING: Duration = secs(30);
 /// Longest time that new records are batched while the previous batch is unacknowledged.
@@ -133,7 +133,7 @@ pub(crate) const RESERVATION_IDLE: Duration = secs(30);
 /// How long the rows of a PG that has moved away are kept, in case a newer cluster map places it
 /// here again. Also the delay after a failed attempt to delete them.
 pub(crate) const STRAY_GRACE: Duration = secs(10);
-/// Interval at which a core checks whether it may delete such rows, while it has any.
+/// Interval at which a shard checks whether it may delete such rows, while it has any.
 pub(crate) const STRAY_CHECK: Duration = ms(500);
 
 // Repair.
@@ -142,7 +142,7 @@ pub(crate) const STRAY_CHECK: Duration = ms(500);
 pub(crate) const BODY_REPAIR_RETRY: Duration = secs(1);
 /// Longest delay before the repair of a body is retried if reads of it keep failing.
 pub(crate) const BODY_REPAIR_RETRY_MAX: Duration = secs(60);
-/// Interval at which a core checks whether its damaged replicas have been recovered.
+/// Interval at which a shard checks whether its damaged replicas have been recovered.
 pub(crate) const DAMAGE_CHECK: Duration = secs(1);
 /// Delay from startup to the first comparison of replicas, and the interval of later ones.
 pub(crate) const FIRST_COMPARISON: Duration = secs(3_600);
@@ -156,10 +156,10 @@ pub(crate) const RESYNC: Duration = secs(10);
 
 // Large bodies.
 
-/// How long a node keeps a resource for a peer that may have crashed: a body pin, an unfinished
+/// How long a drive keeps a resource for a peer that may have crashed: a body pin, an unfinished
 /// upload, or a received body that no row references yet.
 pub(crate) const PEER_RESOURCE_TTL: Duration = secs(300);
-/// Interval at which readers renew the pins that they hold on other nodes.
+/// Interval at which readers renew the pins that they hold on other drives.
 pub(crate) const PIN_RENEWAL: Duration = secs(60);
 /// How long releases of pins are collected before they are sent.
 pub(crate) const PIN_RELEASE_BATCHING: Duration = ms(5);
@@ -200,7 +200,7 @@ pub(crate) const REPAIR_RETRY: Duration = secs(5);
 pub(crate) const SALVAGE_RETRY: Duration = secs(3_600);
 /// The time over which the rate of repairs is averaged.
 pub(crate) const REPAIR_RATE_WINDOW: Duration = secs(30);
-/// Age at which the primary cancels an unfinished write: in general, and if it keeps a node from
+/// Age at which the primary cancels an unfinished write: in general, and if it keeps a drive from
 /// being removed.
 pub(crate) const PENDING_MAX: Duration = secs(86_400);
 pub(crate) const PENDING_ON_LEAVING_DRIVE: Duration = secs(600);

@@ -103,7 +103,7 @@ pub(crate) fn negated_errno(result: isize) -> i32 {
 }
 
 /// The monotonic time in nanoseconds. The clock keeps running while the machine is suspended, so
-/// leases granted by other nodes expire correctly.
+/// leases granted by other hosts expire correctly.
 #[must_use]
 pub fn mono_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };

@@ -13,7 +13,7 @@ use crate::frames::decode_frames;
 /// The largest range of a segment that one request fetches.
 const BATCH_BYTES_MAX: u64 = 4 * MIB;
 
-/// Chooses the segments that one core verifies on each day.
+/// Chooses the segments that one shard verifies on each day.
 pub struct ScrubRotation {
     days: u64,
     /// The segments that were verified on the present day. A day may have many passes, of which

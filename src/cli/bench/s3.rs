@@ -27,7 +27,7 @@ const CONNECTIONS_PER_THREAD: usize = 16;
 
 const OVERWRITTEN: &str = "Overwrite this many objects at random [default: write new objects]";
 const DELETED: &str = "Prepare this many objects; the run ends when all are deleted";
-const ENDPOINTS: &str = "URL of the S3 server; repeat it to spread the connections over several nodes [default: the server that uses --data, or http://127.0.0.1:9000] [env: AWS_ENDPOINT_URL]";
+const ENDPOINTS: &str = "URL of the S3 server; repeat it to spread the connections over several hosts [default: the server that uses --data, or http://127.0.0.1:9000] [env: AWS_ENDPOINT_URL]";
 
 #[derive(Subcommand)]
 pub enum S3Benchmark {

@@ -57,7 +57,7 @@ pub fn run(args: CopyArgs, target: &Target) -> Outcome {
 }
 
 /// Files that are not copied verbatim. The lock belongs to the original, the copy gets its
-/// own store.json, and a copy is not a cluster node.
+/// own store.json, and a copy is not a member of a cluster.
 const NOT_COPIED: [&str; 8] =
     ["lock", STORE_FILE, STORE_COPY_FILE, MEMBER_FILE, SECRET_FILE, DRIVE_FILE, LIST_FILE, REMOVED_FILE];
 
@@ -122,7 +122,7 @@ pub struct CopyReport {
     pub path: PathBuf,
     /// Number of bytes that were read from the volumes.
     pub bytes: u64,
-    /// Of a node of a cluster: how many placement groups it stores, and how many there are; `None`
+    /// Of a drive of a cluster: how many placement groups it stores, and how many there are; `None`
     /// without a cluster.
     pub part: Option<(usize, usize)>,
     /// Number of bytes that the drives could not read; they are zeros in the copy.
@@ -172,7 +172,7 @@ impl CopyReport {
         }
         if let Some((stored, all)) = self.part.filter(|(stored, all)| stored < all) {
             lines.push(format!(
-                "WARNING         this node has current data for only {stored} of {all} PGs; the others are stale or missing in the copy"
+                "WARNING         this drive has current data for only {stored} of {all} PGs; the others are stale or missing in the copy"
             ));
         }
         lines.push(match self.has_keys {
@@ -218,8 +218,8 @@ fn copy_store(config: &Target, target: &Path, rate: Option<u64>) -> Result<CopyR
     crate::offline::verified_buckets(data)?;
     let target = begin(target)?;
     let part = copy_meta(&directory.meta_path()?, &target)?;
-    let is_drive = part.is_some() || data.join(MEMBER_FILE).exists();
-    if is_drive && has_coded_bodies(&record, &paths)? {
+    let is_member = part.is_some() || data.join(MEMBER_FILE).exists();
+    if is_member && has_coded_bodies(&record, &paths)? {
         return Err(CopyError::CodedBodies);
     }
     let mut copier = Copier::new(rate);
@@ -239,8 +239,8 @@ fn copy_store(config: &Target, target: &Path, rate: Option<u64>) -> Result<CopyR
     })
 }
 
-/// Copies the metadata database, converting a cluster node's to a standalone one. For a cluster
-/// node, returns the number of PGs that it stores and the total number.
+/// Copies the metadata database, converting that of a cluster to a standalone one. For a drive
+/// of a cluster, returns the number of PGs that it stores and the total number.
 fn copy_meta(from: &Path, target: &Path) -> Result<Option<(usize, usize)>, CopyError> {
     let to = target.join("meta");
     open_meta(from)?.copy_to(&to)?;
@@ -251,7 +251,7 @@ fn copy_meta(from: &Path, target: &Path) -> Result<Option<(usize, usize)>, CopyE
     if !map.has_mappings() {
         return Ok(None);
     }
-    // Without node.json, no PG is known to be current, unless the cluster has only one node.
+    // Without node.json, no PG is known to be current, unless the cluster has only one drive.
     let only_drive = map.drives.keys().next().copied().filter(|_| map.drives.len() == 1);
     let drive = read_drive_id(from.parent().unwrap_or(from))?.or(only_drive).unwrap_or_default();
     if copy.snapshot().states.reshardings().next().is_some() {

@@ -137,7 +137,7 @@ function drivesCard(drives) {
 
 /**
  * Combines the progress of the shards of each drive.
- * @param {Schemas["ScrubStatus"]["cores"]} shards
+ * @param {Schemas["ScrubStatus"]["shards"]} shards
  */
 function scrubRows(shards) {
   const sorted = shards.toSorted((a, b) => a.node - b.node || a.core - b.core);
@@ -183,7 +183,7 @@ function scrubCard(scrub, reload) {
       ? scrub.corruptions.slice(0, 20).map(corruption)
       : notice("good", "No corruption is known."),
     scrub.corruptions.length > 20 && muted(`The command stria scrub lists all ${number(scrub.corruptions.length)}.`),
-    table(columns, scrubRows(scrub.cores)),
+    table(columns, scrubRows(scrub.shards)),
   );
 }
 

@@ -22,11 +22,11 @@ const RESOURCE: &str = "arn:stria:stria:::cluster";
 ///
 /// # Errors
 /// S3's authentication errors, `SlowDown` or `AccessDenied`. `ServiceUnavailable` on a partitioned
-/// node, whose identities may be out of date.
+/// host, whose identities may be out of date.
 pub async fn authorize(state: &Rc<CoreState>, request: &AdminRequest) -> Result<Verified, S3Error> {
     let &AdminRequest { ref head, action, client, tls_version } = request;
     if !state.has_lease().await {
-        let text = "This node is partitioned from its cluster, and accepts only the root credentials.";
+        let text = "This host is partitioned from its cluster, and accepts only the root credentials.";
         return Err(S3Error::new(ErrorCode::ServiceUnavailable, text));
     }
     let identities = state.identities_with(token_of(head).as_deref());

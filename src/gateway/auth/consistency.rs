@@ -1,4 +1,4 @@
-//! Chooses the consistency level of a request from its header, its bucket and the node's default.
+//! Chooses the consistency level of a request from its header, its bucket and the host's default.
 //!
 //! A request may always ask for a stronger level than its bucket's, and for a weaker one only if
 //! the bucket allows that. A standalone server has no levels. Runs on the accepting core.

@@ -99,7 +99,7 @@ pub fn store_error(error: &StoreError) -> S3Error {
         StoreError::NoBuffer | StoreError::RolledBack => ErrorCode::SlowDown.into(),
         StoreError::Full { volume } => S3Error::new(
             ErrorCode::InsufficientStorage,
-            "A volume is full. Delete objects, or free space on its file system. In a cluster, `stria cluster status` shows which node is full.",
+            "A volume is full. Delete objects, or free space on its file system. In a cluster, `stria cluster status` shows which drive is full.",
         )
         .with("Volume", volume.0.to_string().as_bytes()),
         StoreError::Failed => S3Error::new(

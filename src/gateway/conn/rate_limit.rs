@@ -1,9 +1,9 @@
 //! Enforces the rate limits of access keys: requests per second, and bytes per second of requests
 //! and responses.
 //!
-//! Each limit is a token bucket on one coordinator core (`stria_pg::limits`), from which every core
-//! prefetches tokens. Requests over the limit are rejected; bytes over the limit are delayed. Runs
-//! on the accepting core.
+//! Each limit is a token bucket on one coordinator shard (`stria_pg::limits`), from which every
+//! core prefetches tokens. Requests over the limit are rejected; bytes over the limit are delayed.
+//! Runs on the accepting core.
 
 use std::{num::NonZeroU64, rc::Rc};
 
@@ -77,7 +77,7 @@ fn prefetch(state: &CoreState, per_second: NonZeroU64) -> u64 {
 async fn request_tokens(state: &CoreState, wanted: TokenRequest) -> TokenGrant {
     match state.gateway.request_limit(LimitRequest::Rate(wanted)).await {
         Ok(LimitResponse::Rate(given)) => given,
-        // The coordinator core has stopped, so the server is shutting down.
+        // The coordinator shard has stopped, so the server is shutting down.
         Err(_) => TokenGrant { count: 0, wait_ns: SECOND_NS },
         Ok(LimitResponse::Quota(_)) => unreachable!("a rate request gets a rate response"),
     }

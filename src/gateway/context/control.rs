@@ -33,11 +33,11 @@ pub enum ControlRequest {
         /// Receives the new state as soon as every core knows it, or the error.
         reply: oneshot::Sender<Result<Arc<Snapshot>, ControlError>>,
     },
-    /// Responds once all nodes have the current state; see [`stria_meta::Consensus::propagate`].
+    /// Responds once all drives have the current state; see [`stria_meta::Consensus::propagate`].
     Propagate(oneshot::Sender<Result<(), ControlError>>),
     /// Reports the progress of these PGs in these epochs to the cluster map.
     Progress(Vec<(PgId, u32, PgReport)>),
-    /// Reports nodes that lag or have caught up to the cluster map.
+    /// Reports drives that lag or have caught up to the cluster map.
     ReportSync(SyncReport),
     /// Checks a password with the LDAP directory.
     CheckPassword {

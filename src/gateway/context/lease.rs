@@ -1,6 +1,6 @@
-//! The metadata lease, which a cluster node must hold in order to serve requests.
+//! The metadata lease, which a host of a cluster must hold in order to serve requests.
 //!
-//! The lease guarantees that the node has every acknowledged metadata change;
+//! The lease guarantees that the host has every acknowledged metadata change;
 //! `stria_meta::raft::LEASE` describes the protocol. The control thread renews it. Cores compare
 //! its expiry with their own clock on each request, so a process that was paused cannot serve stale
 //! state.
@@ -38,16 +38,18 @@ pub struct MetadataLease(Arc<LeaseTimes>);
 
 /// Monotonic times in nanoseconds.
 struct LeaseTimes {
-    /// The node that holds the lease; `None` on a standalone server, whose lease never ends.
+    /// The id of the drive or host that holds the lease; `None` on a standalone server, whose lease
+    /// never ends.
     drive: Option<DriveId>,
     valid_until: AtomicU64,
-    /// When a quorum last confirmed this node's state, even if the node was down and got no lease.
+    /// When a quorum last confirmed this drive's state, even if the drive was down and got no
+    /// lease.
     confirmed_at: AtomicU64,
     read_only: ReadOnlySwitch,
 }
 
 impl MetadataLease {
-    /// An expired lease for a node of a cluster, or a permanent one for a standalone server.
+    /// An expired lease for a drive of a cluster, or a permanent one for a standalone server.
     #[must_use]
     pub fn new(drive: Option<DriveId>, read_only: ReadOnlySwitch) -> Self {
         let now_ns = mono_ns();
@@ -59,7 +61,7 @@ impl MetadataLease {
         }))
     }
 
-    /// The node that holds the lease; `None` on a standalone server.
+    /// The id of the drive or host that holds the lease; `None` on a standalone server.
     #[must_use]
     pub fn drive(&self) -> Option<DriveId> {
         self.0.drive
@@ -90,7 +92,7 @@ impl MetadataLease {
         self.lasts(GRACE)
     }
 
-    /// Whether a leader with a quorum has responded to this node recently.
+    /// Whether a leader with a quorum has responded to this drive recently.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
         mono_ns() < self.0.confirmed_at.load(Ordering::Relaxed) + (LEASE + GRACE).as_nanos() as u64
@@ -130,8 +132,8 @@ impl MetadataLease {
         true
     }
 
-    /// Makes this lease of a host last as long as the longest of the leases of its running `nodes`.
-    /// Each of them guarantees that all cores have every acknowledged change.
+    /// Makes this lease of a host last as long as the longest of the leases of its running
+    /// `drives`. Each of them guarantees that all cores have every acknowledged change.
     pub fn follow<'a>(&self, drives: impl Iterator<Item = &'a Self>) {
         let valid_until = drives.map(|drive| drive.0.valid_until.load(Ordering::Acquire)).max();
         self.0.valid_until.store(valid_until.unwrap_or(0), Ordering::Release);
@@ -142,7 +144,7 @@ impl MetadataLease {
         self.0.valid_until.store(mono_ns(), Ordering::Release);
     }
 
-    /// Renews the lease until the node stops, and calls `on_renewed` after each renewal.
+    /// Renews the lease until the drive stops, and calls `on_renewed` after each renewal.
     pub async fn keep_renewed(&self, consensus: &impl Consensus, on_renewed: impl Fn()) {
         let Some(drive) = self.0.drive else { return };
         let (mut published, mut states) = (consensus.published().subscribe(), consensus.snapshots());

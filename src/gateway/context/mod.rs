@@ -193,9 +193,9 @@ pub type Changed = Result<Arc<Snapshot>, ControlError>;
 pub struct CoreState {
     /// Clock, randomness, tasks, buffers and disks of this core.
     pub env: LinuxEnv,
-    /// Executes calls, and reads and writes bodies, on whichever node has them.
+    /// Executes calls, and reads and writes bodies, on whichever drive has them.
     pub gateway: PgClient,
-    /// The core's way to the shards of all nodes; `None` on a standalone server.
+    /// The core's way to the shards of all drives; `None` on a standalone server.
     pub transport: Option<Transport>,
     /// The cache of bodies, which the gateway and the core's shards share.
     pub cache: Rc<RefCell<BodyCache>>,
@@ -270,7 +270,7 @@ impl CoreState {
         self.shards.borrow().iter().filter(|shard| shard.is_open.get()).cloned().collect()
     }
 
-    /// Returns the shard of `node` on this core, if it is open.
+    /// Returns the shard of `drive` on this core, if it is open.
     fn shard(&self, drive: DriveId) -> Option<Rc<ShardState>> {
         self.shards.borrow().iter().find(|shard| shard.drive_id == drive && shard.is_open.get()).cloned()
     }
@@ -382,13 +382,13 @@ impl CoreState {
     /// Proposes a change to this store's control plane.
     ///
     /// # Errors
-    /// `SlowDown` if the control queue is full, `InsufficientStorage` if a node's file system is
+    /// `SlowDown` if the control queue is full, `InsufficientStorage` if a drive's file system is
     /// full, and `InvalidArgument` for a command that cannot be stored.
     pub async fn propose_locally(&self, command: Command) -> Result<Changed, S3Error> {
         match self.send_control(|reply| ControlRequest::Change { command, reply }).await? {
             Err(ControlError::Store(MetaStoreError::Full)) => Err(S3Error::new(
                 ErrorCode::InsufficientStorage,
-                "The file system that holds the metadata is full. Free some space. In a cluster, `stria cluster status` shows which node is full.",
+                "The file system that holds the metadata is full. Free some space. In a cluster, `stria cluster status` shows which drive is full.",
             )),
             Err(ControlError::Refused(MetaError::Invalid(why))) => {
                 Err(S3Error::new(ErrorCode::InvalidArgument, why))
@@ -401,8 +401,8 @@ impl CoreState {
         }
     }
 
-    /// Waits until all nodes have the state that this core sees. A request must call this before it
-    /// reports success for a change that it found already applied.
+    /// Waits until all drives have the state that this core sees. A request must call this before
+    /// it reports success for a change that it found already applied.
     ///
     /// # Errors
     /// `SlowDown` if the control queue is full, `ServiceUnavailable` during shutdown.
@@ -475,7 +475,7 @@ impl CoreState {
         Err(S3Error::new(ErrorCode::ServiceUnavailable, text))
     }
 
-    /// Runs a call on the owner core of `pg`. A request counts the time as spent in storage.
+    /// Runs a call on the owner shard of `pg`. A request counts the time as spent in storage.
     ///
     /// # Errors
     /// As [`stria_pg::PgClient::call`].

@@ -1,4 +1,4 @@
-//! The results of this node's polls of the other sites. One core writes them, and all read them.
+//! The results of this host's polls of the other sites. One core writes them, and all read them.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
 

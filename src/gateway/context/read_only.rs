@@ -1,8 +1,9 @@
 //! The conditions under which a host serves reads although it has no quorum.
 //!
-//! A host that runs all nodes of its cluster, and has had a quorum since it started, knows that its
-//! metadata is current. It serves reads from the replicas that are in sync without being asked. Any
-//! other host may have missed deletions and revoked keys, so its operator must turn the mode on.
+//! A host that runs all drives of its cluster, and has had a quorum since it started, knows that
+//! its metadata is current. It serves reads from the replicas that are in sync without being asked.
+//! Any other host may have missed deletions and revoked keys, so its operator must turn the mode
+//! on.
 
 use std::sync::{
     Arc,
@@ -16,7 +17,7 @@ pub struct QuorumStatus {
     pub has_lease: bool,
     /// Whether all PGs have a quorum.
     pub have_pgs_quorums: bool,
-    /// Whether all nodes of the cluster belong to this host.
+    /// Whether all drives of the cluster belong to this host.
     pub is_only_host: bool,
     /// Whether so many of the host's drives have stopped that Raft cannot have a quorum.
     pub lacks_voters: bool,

@@ -1,6 +1,6 @@
-//! The clients of remotes and other sites, and what this node knows of their health.
+//! The clients of remotes and other sites, and what this host knows of their health.
 //!
-//! A node has one client per endpoint, so that its limit on requests in flight holds across cores.
+//! A host has one client per endpoint, so that its limit on requests in flight holds across cores.
 //! The registry is locked only on the service thread; each core caches the clients that it uses.
 
 use std::{

@@ -42,10 +42,10 @@ impl CoreState {
         reply.send(latencies);
     }
 
-    /// Returns the nodes that are up, but that this core's gateway or shards cannot reach.
+    /// Returns the drives that are up, but that this core's gateway or shards cannot reach.
     pub(crate) fn unreachable_drives(&self) -> BTreeSet<DriveId> {
         let shards = self.open_shards();
-        let of_shards = shards.iter().flat_map(|shard| shard.router.gateway().unreachable_drives());
+        let of_shards = shards.iter().flat_map(|shard| shard.router.pg_client().unreachable_drives());
         of_shards.chain(self.gateway.unreachable_drives()).collect()
     }
 

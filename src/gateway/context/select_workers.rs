@@ -50,7 +50,7 @@ struct SlotHolder {
     preempt: oneshot::Sender<Successor>,
 }
 
-/// The limit on this node's workers.
+/// The limit on this host's workers.
 pub struct SelectWorkers {
     /// The options.
     pub config: SelectConfig,

@@ -14,15 +14,16 @@ use stria_meta::{Bucket, Snapshot};
 use super::{CoreState, ShardState, remotes::Remotes};
 use crate::telemetry::metrics::outbox::{OutboxReport, QueueLabels, QueueMetrics, SiteMetrics};
 
-/// The number of PGs of a new bucket unless an option sets it. `local_cores` are this node's.
+/// The number of PGs of a new bucket unless an option sets it. `local_shards` applies if the map
+/// has no storage drives.
 #[must_use]
-pub fn automatic_bucket_pgs(snapshot: &stria_meta::Snapshot, local_cores: u16) -> u16 {
-    let (cores, pgs_max) =
-        match snapshot.cluster.storage_drives().map(|(_, drive)| u32::from(drive.cores)).sum() {
-            0 => (u32::from(local_cores), 64),
-            cores => (cores, 256),
+pub fn automatic_bucket_pgs(snapshot: &stria_meta::Snapshot, local_shards: u16) -> u16 {
+    let (shards, pgs_max) =
+        match snapshot.cluster.storage_drives().map(|(_, drive)| u32::from(drive.shards)).sum() {
+            0 => (u32::from(local_shards), 64),
+            shards => (shards, 256),
         };
-    (4 * cores).next_power_of_two().clamp(8, pgs_max) as u16
+    (4 * shards).next_power_of_two().clamp(8, pgs_max) as u16
 }
 
 impl CoreState {
@@ -88,8 +89,8 @@ impl CoreState {
         linked.or(self.shared.services.config.site).unwrap_or_else(derived)
     }
 
-    /// The number of PGs of a new bucket: by default about four for each core of the cluster's
-    /// storage nodes, or of a standalone server.
+    /// The number of PGs of a new bucket: by default about four for each shard of the cluster's
+    /// storage drives, or of a standalone server.
     #[must_use]
     pub fn default_bucket_pgs(&self) -> u16 {
         let automatic = automatic_bucket_pgs(&self.snapshot.borrow(), self.shared.cores);

@@ -25,7 +25,7 @@ pub struct ShardState {
     pub router: Router,
     /// Runs the shard's maintenance, and accepts scrub requests.
     pub maintenance: Rc<Maintenance<LinuxEnv>>,
-    /// The shard's node; 0 on a standalone server.
+    /// The id of the shard's drive; 0 on a standalone server.
     pub drive_id: DriveId,
     /// The drive's id and path.
     pub drive: Arc<LocalDriveName>,

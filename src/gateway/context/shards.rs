@@ -22,9 +22,9 @@ const SLOW_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The result of waiting for the write of a receipt to become durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flushed {
-    /// The write is durable on all cores involved.
+    /// The write is durable on all shards involved.
     Durable,
-    /// A log failed, or its core has ended: it is unknown whether the write is durable.
+    /// A log failed, or its shard has ended: it is unknown whether the write is durable.
     Failed,
     /// The write is not durable yet, or too many receipts wait already.
     NotYet,
@@ -32,12 +32,12 @@ pub enum Flushed {
     Never,
 }
 
-/// The shards of one node.
+/// The shards of one drive.
 #[derive(Clone)]
 pub struct Shards {
     /// All data cores of the host.
     pub cores: Cores,
-    /// The node; 0 on a standalone server.
+    /// The drive's id; 0 on a standalone server.
     pub drive: DriveId,
     /// The core of each shard.
     pub placement: Arc<[CoreId]>,
@@ -88,7 +88,7 @@ impl Shards {
         self.cores.query(core, kind, move |state, to| spawn_on(state.shard(drive), work, |it| to.send(it)))
     }
 
-    /// Returns the status of this node's replica of `pg`, or `None` if its shard does not respond.
+    /// Returns the status of this drive's replica of `pg`, or `None` if its shard does not respond.
     pub async fn pg_status(&self, pg: PgId) -> Option<PgStatus> {
         let status = move |shard: Rc<ShardState>| async move { shard.router.cluster()?.pg_status(pg) };
         let response = self.query(pg.owner(self.placement.len() as u16), QueryKind::PgStatus, status)?;

@@ -27,14 +27,14 @@ pub(super) fn begin(request: &Request<'_>) {
 #[cold]
 fn path(request: &Request<'_>) -> String {
     let (state, router) = (request.state, request.state.gateway.router());
-    let drive = state.shared.lease.drive();
-    let mut path = drive.map(|drive| format!("node={} ", drive.0)).unwrap_or_default();
+    let host_id = state.shared.lease.drive();
+    let mut path = host_id.map(|id| format!("host_id={} ", id.0)).unwrap_or_default();
     path += &format!("core={}", state.env.core().0);
     let (Some(bucket), Some(_)) = (request.named_bucket, &request.route.key) else { return path };
     let pg = request.locator(bucket).pg;
     path += &format!(" pg={}", pg.0);
     let map = state.snapshot.borrow().cluster.clone();
-    if let Some(mapping) = map.mapping(pg).filter(|_| drive.is_some()) {
+    if let Some(mapping) = map.mapping(pg).filter(|_| host_id.is_some()) {
         path +=
             &format!(" primary={} acting={}", mapping.primary.0, list(mapping.acting.iter().map(|id| id.0)));
         let name = |id| encoded(&DriveName::of(&map, id));

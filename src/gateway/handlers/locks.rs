@@ -62,7 +62,7 @@ pub async fn authorize(
     if !state.has_lease().await {
         return Err(S3Error::new(
             ErrorCode::ServiceUnavailable,
-            "This node is partitioned from its cluster.",
+            "This host is partitioned from its cluster.",
         ));
     }
     let identities = state.identities_with(token_of(head).as_deref());

@@ -222,8 +222,8 @@ async fn refused(body: &mut Body<'_>, failure: Failure) -> Outcome {
     }
 }
 
-/// Lets writes wait after a start until every core has read its index, because only then free space
-/// is known. Reads are served at once.
+/// Lets writes wait after a start until every shard has read its index, because only then free
+/// space is known. Reads are served at once.
 async fn wait_for_index(request: &Request<'_>) -> Result<(), Failure> {
     /// Maximum wait for the index, in nanoseconds: shorter than the time after which common clients
     /// give up.

@@ -128,7 +128,7 @@ async fn reserve(
                     && taken.objects >= shortage.limit.objects
                     && exists(state, locator).await =>
             {
-                // An overwrite adds no object. In a cluster the reserving core cannot know that.
+                // An overwrite adds no object. In a cluster the reserving shard cannot know that.
                 amount.objects = 0;
             }
             LimitResponse::Quota(QuotaOutcome::Exceeded(taken)) if seems_full => {

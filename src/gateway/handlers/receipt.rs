@@ -14,7 +14,7 @@ use stria_s3::Op;
 use crate::{auth::request::Request, conn::reply::Reply};
 
 /// Response header with the durability of the write: `all` or `quorum` (durable on that many
-/// replicas), `local` (durable on one node) or `none` (not flushed yet).
+/// replicas), `local` (durable on one drive) or `none` (not flushed yet).
 const DURABLE: &str = "x-stria-durable";
 /// Response header with the receipt: a token for `GET /wait?lsn=` of the admin port.
 const LSN: &str = "x-stria-lsn";
@@ -24,7 +24,7 @@ const LSN: &str = "x-stria-lsn";
 pub struct Receipt {
     /// Id of the process that gave the receipt.
     pub process_id: String,
-    /// Cores that may have written for the request, and for each the number of the last frame that
+    /// Shards that may have written for the request, and for each the number of the last frame that
     /// its log had then.
     pub frames: Vec<(ShardId, u64)>,
 }
@@ -56,7 +56,7 @@ pub fn add(request: &Request<'_>, reply: &mut Reply) {
     // Changes of buckets are durable before the response, whatever `sync` says.
     let Some(keys) = written_keys(request.route.op()).filter(|_| reply.status < 300) else { return };
     let Some(router) = state.gateway.router() else {
-        // In a cluster the write is already durable, possibly on other nodes, so there is no flush
+        // In a cluster the write is already durable, possibly on other hosts, so there is no flush
         // to wait for.
         let durable = match reply.durability {
             WriteConsistency::Local | WriteConsistency::Replicated => "local",

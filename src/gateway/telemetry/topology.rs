@@ -14,7 +14,7 @@ pub fn topology(
     host: Option<DriveId>,
     reports: &[CoreReport],
 ) -> (Vec<DriveStats>, Vec<PeerStats>) {
-    // The nodes of a server share its address.
+    // The drives of a server share its address.
     let mut servers = BTreeMap::<&str, Vec<(DriveId, &Drive)>>::new();
     for (id, drive) in map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed) {
         servers.entry(&drive.address).or_default().push((*id, drive));
@@ -29,12 +29,12 @@ pub fn topology(
     (drives, servers.values().map(|members| peer(members)).collect())
 }
 
-/// Describes a node as a drive. Its size is known only if it has shards in `reports`.
+/// Describes a drive. Its size is known only if it has shards in `reports`.
 fn drive_stats(id: DriveId, drive: &Drive, reports: &[CoreReport]) -> DriveStats {
     let mut spaces = volume_spaces(reports);
     spaces.retain(|space| space.drive.id == id);
     DriveStats {
-        name: ShownName { real: drive.name.path.clone(), numbered: format!("node-{id}") },
+        name: ShownName { real: drive.name.path.clone(), numbered: format!("drive-{id}") },
         is_online: drive.is_up,
         total_bytes: spaces.iter().map(|space| space.bytes).sum(),
         free_bytes: spaces.iter().map(|space| space.free_bytes).sum(),
@@ -47,7 +47,7 @@ fn peer(drives: &[(DriveId, &Drive)]) -> PeerStats {
     // The port keeps apart the servers of one machine.
     let port = first.address.rsplit(':').next().unwrap_or_default();
     PeerStats {
-        name: ShownName { real: format!("{}:{port}", first.name.host), numbered: format!("node-{id}") },
+        name: ShownName { real: format!("{}:{port}", first.name.host), numbered: format!("host-{id}") },
         is_up: drives.iter().any(|(_, drive)| drive.is_up),
         drives: storage.map(|(id, drive)| drive_stats(*id, drive, &[])).collect(),
     }

@@ -41,7 +41,7 @@ use super::{
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(30 * 60);
 
 /// The error message for a request without an authorized signature.
-const UNSIGNED: &str = "this request is not signed with the root credentials of this node, or by a user who may make it\nhint: sign it with SigV4 for the service `stria`, and include x-amz-content-sha256; a user needs stria:ViewCluster or stria:ManageCluster, and no policy allows join tokens, drive commands or recovery";
+const UNSIGNED: &str = "this request is not signed with the root credentials of this host, or by a user who may make it\nhint: sign it with SigV4 for the service `stria`, and include x-amz-content-sha256; a user needs stria:ViewCluster or stria:ManageCluster, and no policy allows join tokens, drive commands or recovery";
 const NOT_LOCAL: &str = "this command is not accepted over the network\nhint: run it on the server's machine or in its container, as the server's user or as root";
 const NOT_TLS: &str = "this port requires TLS\nhint: use https://, or pass --admin-tls true to the command";
 const REPLAYED: &str = "this signature was used before\nhint: sign each request separately";
@@ -49,7 +49,7 @@ const FOREIGN_HOST: &str =
     "unexpected Host header\nhint: use HTTPS, an IP address, localhost, or the name in --admin-listen";
 
 /// Checks a request against its route. Returns its authorized signature, if it has one, or else the
-/// refusal. `state` is `None` until a node serves.
+/// refusal. `state` is `None` until a drive serves.
 pub(super) async fn admit(
     (settings, state): (&PortSettings, Option<&AdminState>),
     route: &Route,
@@ -131,7 +131,7 @@ async fn authorize_by_policy(cores: &Cores, request: AdminRequest) -> Result<Ver
         core.env
             .spawn(async move { to.send(stria_gateway::auth::cluster::authorize(&state, &request).await) });
     };
-    let text = "This node cannot check policies now, and accepts only the root credentials.";
+    let text = "This host cannot check policies now, and accepts only the root credentials.";
     cores.authorize(decide).await.unwrap_or_else(|| Err(S3Error::new(ErrorCode::ServiceUnavailable, text)))
 }
 

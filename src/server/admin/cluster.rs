@@ -1,7 +1,7 @@
 //! The `/cluster` routes of the admin port: status, admin commands and join tokens.
 //!
 //! The cluster accepts the signature of each command only once, so a captured request cannot be
-//! replayed on another node. Runs on the control thread.
+//! replayed on another host. Runs on the control thread.
 
 mod erasure;
 mod handle;
@@ -88,7 +88,7 @@ pub(super) async fn handle(call: AdminCall<'_>, cluster: Option<&ClusterHandle>)
     }
 }
 
-/// Commands name their target node, because a signature does not identify the node to which the
+/// Commands name their target drive, because a signature does not identify the host to which the
 /// request was sent.
 async fn command(
     cluster: &ClusterHandle,
@@ -100,7 +100,7 @@ async fn command(
     let (path, signature) = (&call.path, call.client.replay_key(signed));
     let set_state = |state| {
         let drive = path.optional("node").map_or_else(|| parameter(query, "node"), str::to_owned);
-        let invalid = |_| text_response(StatusCode::BAD_REQUEST, format!("invalid node id '{drive}'"));
+        let invalid = |_| text_response(StatusCode::BAD_REQUEST, format!("invalid drive id '{drive}'"));
         drive.parse().map(|id| MapChange::SetState(DriveId(id), state)).map_err(invalid)
     };
     let checked = match call.route.endpoint {
@@ -128,7 +128,7 @@ async fn page(cluster: &ClusterHandle, call: &AdminCall<'_>, query: Query<'_>) -
     let (path, ok) = (&call.path, StatusCode::OK);
     match call.route.endpoint {
         GetPg => pg::pg_page(cluster, path.get("pg")).await,
-        PlanAddDrive => plan::plan_page(cluster, PlannedChange::AddNode, query).await,
+        PlanAddDrive => plan::plan_page(cluster, PlannedChange::AddDrive, query).await,
         PlanRemoveDrive => plan::plan_page(cluster, PlannedChange::RemoveClusterDrive, query).await,
         PlanSetting => plan::plan_page(cluster, PlannedChange::Setting(path.get("name")), query).await,
         PlanRecovery => recover::recover(cluster, query, None, call.signed.is_some()).await,
@@ -186,7 +186,7 @@ async fn join_token(cluster: &ClusterHandle, signed: &Verified, signature: Strin
     json_response::<api::CreateToken>(StatusCode::OK, &cluster.create_token(signed_at_s))
 }
 
-/// Reports the PG of a key and the nodes that store it. The object need not exist.
+/// Reports the PG of a key and the drives that store it. The object need not exist.
 fn placement(state: &Snapshot, query: Query<'_>) -> AdminResponse {
     let (Ok(Some(bucket)), Ok(Some(key))) = (query.get("bucket"), query.get("key")) else {
         return text_response(
@@ -219,7 +219,7 @@ fn drive_ids(drives: &[DriveId]) -> Vec<u16> {
     drives.iter().map(|id| id.0).collect()
 }
 
-/// Returns the part of the status that `endpoint` selects. `node` is the id in the path.
+/// Returns the part of the status that `endpoint` selects. `drive` is the id in the path.
 fn status_page(status: &ClusterStatus, endpoint: Endpoint, drive: Option<&str>) -> AdminResponse {
     use Endpoint::*;
     let (ok, ok_if) =
@@ -232,7 +232,7 @@ fn status_page(status: &ClusterStatus, endpoint: Endpoint, drive: Option<&str>) 
         ListClusterDrives => json_response::<api::ListClusterDrives>(ok, &status.drives),
         GetClusterDrive => match drive.and_then(|id| status.drive(id.parse().ok()?)) {
             Some(drive) => json_response::<api::GetClusterDrive>(ok, drive),
-            None => text_response(StatusCode::NOT_FOUND, "no such node"),
+            None => text_response(StatusCode::NOT_FOUND, "no such drive"),
         },
         GetClusterHealth => {
             json_response::<api::GetClusterHealth>(ok_if(status.is_available()), &ClusterHealth::from(status))
@@ -277,16 +277,16 @@ mod tests {
             Some((code.as_u16(), body)).filter(|_| code != StatusCode::NOT_FOUND)
         };
         assert!(
-            get(&status, "leader").is_some_and(|(code, body)| code == 200 && body.contains("\"node\":2"))
+            get(&status, "leader").is_some_and(|(code, body)| code == 200 && body.contains("\"drive_id\":2"))
         );
-        assert!(get(&status, "nodes/1").is_some_and(|(_, body)| body.contains("\"node\":1")));
+        assert!(get(&status, "nodes/1").is_some_and(|(_, body)| body.contains("\"drive_id\":1")));
         assert_eq!((get(&status, "nodes/7"), get(&status, "x")), (None, None));
         assert_eq!(get(&status, "metrics/nodes/1"), get(&status, "nodes/1"));
         assert!(get(&status, "metrics/storage").is_some_and(|(_, body)| body.contains("\"used_bytes\":30")));
         assert_eq!(get(&status, "members"), get(&status, "nodes"));
         status.is_rebalance_paused = true;
         for (route, field) in [
-            ("nodes", r#""node":2"#),
+            ("nodes", r#""drive_id":2"#),
             ("metrics/replication", r#""replicas_missing":0"#),
             ("metrics/replication", r#""lag_records":"#),
             ("metrics", r#""replication":{"#),

@@ -21,11 +21,11 @@ pub(super) const RECOVERY_HINT: &str = "hint: `stria cluster read-only on` serve
 /// A change of the drives of a host.
 #[derive(Clone, Copy, Debug)]
 pub enum DriveChange {
-    /// Formats an empty drive as a new node.
+    /// Formats an empty drive and adds it to the cluster.
     Add,
-    /// Moves the data of a node to the other drives.
+    /// Moves the data of a drive to the other drives.
     Remove,
-    /// Formats an empty drive as a node that takes the place of a failed one.
+    /// Formats an empty drive that takes the place of a failed one.
     Replace,
 }
 
@@ -35,7 +35,7 @@ pub enum DriveRequest {
     LocalStatus(oneshot::Sender<Vec<LocalDriveStatus>>),
     /// Asks for the drives with their state in the cluster.
     List(oneshot::Sender<Vec<LocalDriveStatus>>),
-    /// Asks for the root credentials, before any node serves.
+    /// Asks for the root credentials, before any drive serves.
     RootCredentials(oneshot::Sender<Option<Credentials>>),
     /// Changes the drives.
     Change {
@@ -43,7 +43,7 @@ pub enum DriveRequest {
         change: DriveChange,
         /// The drive that the operator has named.
         drive: Option<DriveSpec>,
-        /// The node that the operator has named.
+        /// The id of the drive that the operator has named.
         drive_id: Option<u16>,
         /// Receives a description of the outcome, or of the refusal.
         reply: oneshot::Sender<Result<String, String>>,
@@ -75,7 +75,7 @@ impl DriveSender {
     }
 }
 
-/// The response to a request that needs a node while none runs.
+/// The response to a request that needs a drive while none runs.
 pub(super) fn none_running() -> Response {
     let message =
         format!("no drive is serving; the log shows what the server is waiting for\n{RECOVERY_HINT}");

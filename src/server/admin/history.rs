@@ -148,7 +148,7 @@ impl History {
         });
     }
 
-    /// Fetches the new samples of `host` from one of its nodes.
+    /// Fetches the new samples of `host` from one of its drives.
     async fn fetch(self, cluster: ClusterHandle, host: DriveId, drive: DriveId) -> Option<()> {
         let last_slot = self.samples.borrow().get(&host).and_then(|known| known.keys().next_back().copied());
         let request = last_slot.map_or(0, |slot| slot + 1).to_le_bytes().into();
@@ -162,7 +162,7 @@ impl History {
         Some(())
     }
 
-    /// Returns the host that runs a node. Its id implies the host, unless the drive has been moved.
+    /// Returns the host that runs a drive. Its id implies the host, unless it has been moved.
     fn host_of(&self, cluster: &ClusterHandle, drive: DriveId) -> DriveId {
         if cluster.connections.is_local(drive) {
             return self.own_host;

@@ -156,7 +156,7 @@ fn paused_services(snapshot: &Snapshot) -> Vec<JobSummary> {
     jobs
 }
 
-/// Names the nodes that refuse this host's root credentials, if there are any.
+/// Names the drives that refuse this host's root credentials, if there are any.
 fn different_credentials(cluster: &ClusterHandle) -> Option<JobSummary> {
     let map = cluster.state().cluster.clone();
     let drives = cluster.drives_with_other_credentials();

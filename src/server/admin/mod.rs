@@ -123,7 +123,7 @@ pub struct ServerInfo {
     pub root: RootAccess,
     /// The request log and the audit log.
     pub logs: Writers,
-    /// The nodes that are running.
+    /// The drives that are running.
     pub drives: watch::Receiver<Vec<RunningDrive>>,
 }
 
@@ -141,13 +141,13 @@ impl AdminState {
         self.info.drives.borrow().iter().any(|drive| drive.is_database_lost.load(Ordering::Relaxed))
     }
 
-    /// Returns the running node that is most likely to respond.
+    /// Returns the running drive that is most likely to respond.
     fn best_drive(&self) -> Option<RunningDrive> {
         self.info.drives.borrow().iter().max_by_key(|drive| drive.responsiveness()).cloned()
     }
 }
 
-/// The settings of the port that are known before any node has started.
+/// The settings of the port that are known before any drive has started.
 struct PortSettings {
     /// The host in the option `admin-listen`. Requests may use it in their `Host` header.
     name: Option<String>,
@@ -168,7 +168,7 @@ impl PortSettings {
     }
 }
 
-/// The admin port. It responds from the start, because a node may wait hours for its peers.
+/// The admin port. It responds from the start, because a drive may wait hours for its peers.
 pub struct AdminPort {
     settings: Arc<PortSettings>,
     state: watch::Sender<Option<Arc<AdminState>>>,
@@ -350,7 +350,7 @@ impl AdminService {
     }
 }
 
-/// Runs an admitted request. `state` is `None` until a node serves.
+/// Runs an admitted request. `state` is `None` until a drive serves.
 async fn run(settings: &PortSettings, state: Option<&AdminState>, call: AdminCall<'_>) -> Response {
     use Endpoint::*;
     let uri = call.request.uri();
@@ -383,7 +383,7 @@ async fn run(settings: &PortSettings, state: Option<&AdminState>, call: AdminCal
     }
 }
 
-/// Runs a route below `/cluster` on the most responsive node.
+/// Runs a route below `/cluster` on the most responsive drive.
 async fn run_on_cluster(state: &AdminState, call: AdminCall<'_>) -> Response {
     let Some(drive) = state.best_drive() else { return drives::none_running() };
     let (status, content_type, body) = if call.route.access == Access::Lock {

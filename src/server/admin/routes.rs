@@ -102,7 +102,7 @@ pub(super) async fn health(state: &AdminState) -> Response {
     health_response(is_healthy, status, Some(details), drives)
 }
 
-/// `GET /health` before any node serves.
+/// `GET /health` before any drive serves.
 pub(super) async fn health_while_starting(settings: &PortSettings) -> Response {
     let mut drives = settings.drives.local_status().await;
     drives.retain(|drive| drive.state != DriveCondition::Starting);
@@ -156,7 +156,7 @@ impl Findings {
         let stats = drive_stats(&peers, cluster.drive, cluster.stats.total(), stria_peer::clock::mono_now());
         let slow = map.storage_drives().filter(|(_, drive)| drive.is_up && drive.is_slow);
         let unreachable = reports.iter().flat_map(|report| report.unreachable_drives.iter().copied());
-        // Without a quorum, only this map shows which nodes are down.
+        // Without a quorum, only this map shows which drives are down.
         let unreachable: BTreeSet<_> = unreachable.filter(|id| map.count_up_drives(&[*id]) == 1).collect();
         let diverged_drives = cluster.diverged_peers.borrow().iter().map(|id| id.0).collect();
         Self {
@@ -196,8 +196,9 @@ pub(super) fn confirm_declarations(state: &AdminState) -> Response {
 /// `GET /wait?lsn=RECEIPT`: waits until the write of a receipt is durable.
 pub(super) async fn wait(state: &AdminState, uri: &Uri) -> Response {
     let token = uri.query().and_then(|query| query.split('&').find_map(|part| part.strip_prefix("lsn=")));
-    let has_our_cores = |receipt: &Receipt| receipt.frames.iter().all(|(core, _)| core.0 < state.info.cores);
-    let Some(receipt) = token.and_then(Receipt::parse).filter(has_our_cores) else {
+    let has_our_shards =
+        |receipt: &Receipt| receipt.frames.iter().all(|(shard, _)| shard.0 < state.info.cores);
+    let Some(receipt) = token.and_then(Receipt::parse).filter(has_our_shards) else {
         return text(
             StatusCode::BAD_REQUEST,
             "expected /wait?lsn=LSN, with the x-stria-lsn header of a write's response",
@@ -264,14 +265,14 @@ pub(super) async fn scrub_status(state: &AdminState) -> Response {
             read_only: report.store.needs_repair,
         }
     };
-    let cores = metrics::shards(&state.queries.reports().await).map(progress).collect();
+    let shards = metrics::shards(&state.queries.reports().await).map(progress).collect();
     let corruptions = state.queries.corruptions().await.iter().map(known_corruption).collect();
     let (settings, metadata_lost) = (state.info.scrub.clone(), state.is_metadata_lost());
-    reply::<GetScrub>(StatusCode::OK, &ScrubStatus { settings, cores, corruptions, metadata_lost })
+    reply::<GetScrub>(StatusCode::OK, &ScrubStatus { settings, shards, corruptions, metadata_lost })
 }
 
 fn label_of(drive: &LocalDriveName) -> DriveLabel {
-    DriveLabel { drive: Some(drive.to_string()), drive_id: Some(drive.id.0) }
+    DriveLabel { drive: drive.to_string(), drive_id: drive.id.0 }
 }
 
 fn known_corruption(CorruptionReport { drive, corruption }: &CorruptionReport) -> KnownCorruption {
@@ -332,16 +333,18 @@ pub(super) async fn metrics(state: &AdminState) -> Response {
     let family = out.gauge("stria_drive_up", "1 if the drive works, even if the server lacks a quorum.");
     for drive in drives.into_iter().filter(|drive| drive.state != DriveCondition::Removed) {
         let (Some(path), id) = (drive.path, drive.drive_id.map(|id| id.to_string())) else { continue };
-        family
-            .add(&[("drive", &path.display()), ("node", &id.unwrap_or_default())], drive.state.is_working());
+        family.add(
+            &[("drive", &path.display()), ("drive_id", &id.unwrap_or_default())],
+            drive.state.is_working(),
+        );
     }
     if let Some(cluster) = &state.best_drive().and_then(|drive| drive.cluster) {
         metrics::cluster(&mut out, &cluster::cluster_status(cluster), cluster.raft.applied());
-        let help = "Nodes whose metadata differs from that of the reporting node.";
+        let help = "Drives whose metadata differs from that of the reporting host.";
         let diverged = cluster.diverged_peers.borrow().len();
-        out.gauge("stria_metadata_diverged_nodes", help).add(&[], diverged as u64);
+        out.gauge("stria_metadata_diverged_drives", help).add(&[], diverged as u64);
     }
-    let help = "Corrupt or lost metadata stores that were replaced from the other nodes or from memory.";
+    let help = "Corrupt or lost metadata stores that were replaced from the other drives or from memory.";
     out.counter("stria_metadata_repairs_total", help).add(&[], stria_meta::repairs::count());
     // Bucket usage is correct only if every core has responded and has loaded its entire index.
     if reports.len() == usize::from(info.cores)

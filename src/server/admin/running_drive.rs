@@ -1,4 +1,4 @@
-//! The handles through which the control thread uses a node that has started.
+//! The handles through which the control thread uses a drive that has started.
 
 use std::{
     sync::{Arc, atomic::AtomicBool},
@@ -10,21 +10,21 @@ use stria_meta::MetadataProcessControl;
 
 use super::{ClusterHandle, volume_watch::FileSystemSpace};
 
-/// A node whose metadata process has been busy with one call for this long is avoided.
+/// A drive whose metadata process has been busy with one call for this long is avoided.
 const STALL_MIN: Duration = Duration::from_millis(500);
 
-/// A node whose shards run. It holds no file of the node's drive, so dropping it never blocks.
+/// A drive whose shards run. It holds no file of the drive, so dropping it never blocks.
 #[derive(Clone)]
 pub struct RunningDrive {
     /// The drive's id and path.
     pub drive: Arc<LocalDriveName>,
-    /// The node's shards.
+    /// The drive's shards.
     pub shards: Shards,
     /// `None` on a standalone server.
     pub cluster: Option<ClusterHandle>,
     /// `None` on a standalone server.
     pub metadata_process: Option<MetadataProcessControl>,
-    /// The space of the file system of each of the node's files.
+    /// The space of the file system of each of the drive's files.
     pub file_systems: Arc<[Arc<FileSystemSpace>]>,
     /// Whether the metadata database is corrupt, or was removed or unmounted.
     pub is_database_lost: Arc<AtomicBool>,
@@ -35,7 +35,7 @@ pub struct RunningDrive {
 }
 
 impl RunningDrive {
-    /// Ranks the nodes of a host by how soon they are likely to commit a change. The greatest is
+    /// Ranks the drives of a host by how soon they are likely to commit a change. The greatest is
     /// the Raft leader, unless its drive is slow or it has no lease.
     #[must_use]
     pub fn responsiveness(&self) -> impl Ord + use<> {

@@ -77,7 +77,7 @@ mod tests {
             signer(&signed(service, credentials, ("DELETE", PATH, ""), target), &key).is_some()
         };
         assert!(is_signed(SERVICE, ("ROOT", &good), PATH));
-        assert!(!is_signed(SERVICE, ("ROOT", &good), "/cluster/nodes/2"), "another node");
+        assert!(!is_signed(SERVICE, ("ROOT", &good), "/cluster/nodes/2"), "another drive");
         assert!(!is_signed(SERVICE, ("ROOT", &other), PATH));
         assert!(!is_signed(SERVICE, ("USER", &good), PATH));
         assert!(!is_signed("s3", ("ROOT", &good), PATH), "a request for S3");

@@ -2,7 +2,7 @@
 //! unmounted or unplugged keeps accepting writes while it is open, but these writes do not survive
 //! a restart.
 //!
-//! A lost file stays lost until its node restarts. A single failed check is tolerated. Runs on the
+//! A lost file stays lost until its drive restarts. A single failed check is tolerated. Runs on the
 //! control thread and on blocking threads, which may hang on a drive.
 
 use std::{
@@ -157,7 +157,7 @@ impl WatchedFile {
         let path = self.path.display();
         match self.volume {
             Some(volume) => tracing::error!(
-                "volume {} ({path}) is lost: {loss}; its core rejects writes. Copy off any data that is still readable, reattach the drive and restart",
+                "volume {} ({path}) is lost: {loss}; its shard rejects writes. Copy off any data that is still readable, reattach the drive and restart",
                 volume.0
             ),
             None => tracing::error!(
@@ -167,7 +167,7 @@ impl WatchedFile {
     }
 }
 
-/// Checks the files of `node` periodically, and reports their loss to it. Calls `on_checked` after
+/// Checks the files of `drive` periodically, and reports their loss to it. Calls `on_checked` after
 /// each round.
 pub async fn run(watched: Arc<Vec<WatchedFile>>, drive: &RunningDrive, on_checked: impl Fn()) -> Infallible {
     // The number of consecutive checks that each file has failed, up to its loss.

@@ -1,7 +1,7 @@
 //! Lists, adds, removes and replaces drives, and keeps the cluster map in step with the drives.
 //!
-//! A replacement has two steps. The new drive is formatted with a record that names the node it
-//! replaces. Once the new node is up, [`DriveManager::reconcile`] starts the removal of the old
+//! A replacement has two steps. The new drive is formatted with a record that names the drive it
+//! replaces. Once the new drive is up, [`DriveManager::reconcile`] starts the removal of the old
 //! one. A crash between the steps therefore only delays the second.
 
 use std::{
@@ -46,7 +46,7 @@ use crate::{
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time for which a command, and thus every later one, waits for a new drive.
 const FORMAT_WAIT: Duration = Duration::from_secs(25);
-/// A command waits this long for the node of a new drive to serve.
+/// A command waits this long for a new drive to serve.
 const START_WAIT: Duration = Duration::from_secs(8);
 
 pub(super) const NO_QUORUM: &str = "the cluster has no Raft quorum\nhint: bring back the drives that are down; if they are lost for good, see `stria cluster recover`";
@@ -59,7 +59,7 @@ fn stays(member: &Member) -> bool {
     !matches!(member.state, DriveRole::Leaving | DriveRole::Removed)
 }
 
-/// Refuses to give up a node without which some quorum is lost.
+/// Refuses to give up a drive without which some quorum is lost.
 fn check_not_needed(member: &Member) -> Result<(), DriveError> {
     let needed_by = match member.dependent_pgs {
         0 if !member.is_needed_for_raft => return Ok(()),
@@ -184,14 +184,14 @@ impl DriveManager {
         let mut drives = self.local_drives();
         let Some(cluster) = self.cluster() else { return drives };
         let map = cluster.state().cluster.clone();
-        // Of several nodes that were at one path, the newest comes first.
+        // Of several drives that were at one path, the newest comes first.
         for (id, entry) in map.drives.iter().rev().filter(|(id, _)| self.owns(**id)) {
             if entry.state == DriveState::Removed || drives.iter().any(|drive| drive.drive_id == Some(id.0)) {
                 continue;
             }
             let path = PathBuf::from(&entry.name.path);
             let (path, problem) = match drives.iter_mut().find(|drive| drive.path.as_ref() == Some(&path)) {
-                // An empty or unreadable directory cannot tell which node it has held.
+                // An empty or unreadable directory cannot tell which drive it has held.
                 Some(idle) if idle.drive_id.is_none() => {
                     idle.drive_id = Some(id.0);
                     continue;
@@ -243,7 +243,7 @@ impl DriveManager {
         drives
     }
 
-    /// Returns the node that a directory belongs or belonged to.
+    /// Returns the id of the drive that a directory belongs or belonged to.
     pub(super) fn drive_at(&self, spec: &DriveSpec) -> Option<u16> {
         self.drives()
             .iter()
@@ -251,7 +251,7 @@ impl DriveManager {
             .map(|drive| drive.id())
     }
 
-    /// Whether a directory is among the server's drives, with or without a node.
+    /// Whether a directory is among the server's drives, whether or not it is formatted.
     pub(super) fn is_known(&self, spec: &DriveSpec) -> bool {
         self.local_drives().iter().any(|it| it.path.as_ref() == Some(&spec.directory))
     }
@@ -266,25 +266,25 @@ impl DriveManager {
         blocking(move || paths.iter().find_map(|path| read_credentials(path).ok()?)).await
     }
 
-    /// Formats an empty drive as a new node, and starts it.
+    /// Formats an empty drive, and starts it.
     async fn add(self: &Rc<Self>, spec: DriveSpec, membership: &Membership) -> Result<String, DriveError> {
         if let Some(drive) = self.drive_at(&spec).filter(|drive| membership.drive(*drive).is_some_and(stays))
         {
             return refused(format!(
-                "this is the drive of node {drive}\nhint: if it has failed and was swapped, use `stria drive replace`"
+                "{spec} is already a drive of the cluster (id {drive})\nhint: if it has failed and was swapped, use `stria drive replace`"
             ));
         }
         self.start_new_drive(spec, membership, None).await
     }
 
-    /// Formats an empty drive as a new node that takes the place of a failed one.
+    /// Formats an empty drive that takes the place of a failed one.
     async fn replace(
         self: &Rc<Self>,
         spec: DriveSpec,
-        drive: Option<u16>,
+        drive_id: Option<u16>,
         membership: &Membership,
     ) -> Result<String, DriveError> {
-        let mut candidates = Vec::from_iter(drive.or_else(|| self.drive_at(&spec)));
+        let mut candidates = Vec::from_iter(drive_id.or_else(|| self.drive_at(&spec)));
         let is_removed = |id: &u16| membership.drive(*id).is_some_and(|old| old.state == DriveRole::Removed);
         if candidates.is_empty() {
             let is_replaced = |id| self.drives().iter().any(|drive| drive.member.record.replaces == Some(id));
@@ -297,7 +297,7 @@ impl DriveManager {
             candidates = missing.iter().map(|member| member.drive_id).collect();
         }
         if candidates.iter().all(is_removed) && self.is_known(&spec) {
-            // The failed node was removed or given up before its drive was swapped.
+            // The failed drive was removed or given up before its disk was swapped.
             return self.start_new_drive(spec, membership, None).await;
         }
         let old = match candidates[..] {
@@ -306,7 +306,7 @@ impl DriveManager {
             _ => {
                 let names = candidates.iter().filter_map(|id| membership.drive(*id)).map(Member::describe);
                 let names = Vec::from_iter(names).join(" or ");
-                return refused(format!("{names} could be meant\nhint: choose one with --node"));
+                return refused(format!("{names} could be meant\nhint: choose one with --id"));
             }
         };
         let Some(old) = old else {
@@ -321,7 +321,7 @@ impl DriveManager {
                 _ => "use `stria drive add` and `stria drive remove`",
             };
             return refused(format!(
-                "{} is up\nhint: if its drive has just failed, retry in a few seconds; to swap a working drive, {swap}",
+                "{} is up\nhint: if it has just failed, retry in a few seconds; to swap a working drive, {swap}",
                 old.describe()
             ));
         }
@@ -353,8 +353,8 @@ impl DriveManager {
         let highest = ids.filter(|id| id % DRIVE_ID_STRIDE == sibling.server_id()).max().unwrap_or_default();
         let id = highest.checked_add(DRIVE_ID_STRIDE).ok_or(InventoryError::NoSlotLeft)?;
         let drive = MemberDrive { record: DriveRecord { id, replaces, ..sibling }, spec: spec.clone() };
-        let running = drives.iter().filter(|drive| drive.condition().0 == DriveCondition::Up);
-        let running: Vec<DriveSpec> = running.map(|drive| drive.member.spec.clone()).collect();
+        let running = drives.iter().filter(|other| other.condition().0 == DriveCondition::Up);
+        let running: Vec<DriveSpec> = running.map(|other| other.member.spec.clone()).collect();
         check_budget(&self.host.config, running.len() + 1)?;
         if running.is_empty() {
             return refused("no drive is serving\nhint: see `stria drive list`");
@@ -398,7 +398,7 @@ impl DriveManager {
         Ok(blocking(move || inventory::add_drive(&config, &drive, &running)).await?)
     }
 
-    /// Formats `drive` beside the `running` ones and starts its node, however long that takes.
+    /// Formats `drive` beside the `running` ones and starts it, however long that takes.
     async fn format(self: Rc<Self>, drive: MemberDrive, running: Vec<DriveSpec>) -> Result<(), DriveError> {
         let spec = drive.spec.clone();
         let DriveRecord { id, replaces, .. } = drive.record;
@@ -423,18 +423,18 @@ impl DriveManager {
         }
     }
 
-    /// Starts moving the data of a node to the other drives.
+    /// Starts moving the data of a drive to the other drives.
     async fn remove(
         &self,
         spec: Option<&DriveSpec>,
-        drive: Option<u16>,
+        drive_id: Option<u16>,
         membership: &Membership,
     ) -> Result<String, DriveError> {
-        let member = drive.or_else(|| self.drive_at(spec?)).and_then(|drive| membership.drive(drive));
+        let member = drive_id.or_else(|| self.drive_at(spec?)).and_then(|drive| membership.drive(drive));
         let member = member.filter(|member| member.state != DriveRole::Removed);
         let Some(member) = member else {
             return refused(
-                "this is not the drive of one node\nhint: see `stria drive list`; use --node for a missing drive",
+                "this is not a drive of the cluster\nhint: see `stria drive list`; use --id for a missing drive",
             );
         };
         check_not_needed(member)?;
@@ -447,7 +447,7 @@ impl DriveManager {
         let remaining = membership.drives.iter().filter(remains).count();
         if remaining < membership.min_replicas {
             return refused(format!(
-                "only {remaining} working nodes would remain for {} replicas\nhint: add a drive first, or use `stria drive replace`",
+                "only {remaining} working drives would remain for {} replicas\nhint: add a drive first, or use `stria drive replace`",
                 membership.min_replicas
             ));
         }
@@ -457,7 +457,7 @@ impl DriveManager {
                 .or_else(refused)?;
         }
         self.set_state(member.drive_id, DriveState::Leaving).await?;
-        // Only a drive that the server has opened remains in the list once its node is removed.
+        // Only a drive that the server has opened remains in the list once it is removed.
         let is_present = self.drives().iter().any(|drive| drive.id() == member.drive_id);
         let end = match is_present {
             true => "unplug it when `stria drive list` shows it as removed",
@@ -493,7 +493,7 @@ impl DriveManager {
                     None => Ok(()),
                 };
                 if let Err(error) = outcome {
-                    tracing::warn!(drive_id = drive.id(), %error, "cannot update the cluster map; retrying");
+                    tracing::warn!(drive_id = drive.id(), drive = %drive.member.spec, %error, "cannot update the cluster map; retrying");
                 }
                 if member.state == DriveState::Removed {
                     drive.retire();

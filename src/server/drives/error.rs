@@ -12,10 +12,10 @@ pub enum DriveError {
     /// The drives cannot be used as given.
     #[error(transparent)]
     Inventory(#[from] InventoryError),
-    /// No node could start.
+    /// No drive could start.
     #[error("no drive could be started\nhint: the log above has the reason for each drive")]
     AllFailed,
-    /// The cluster accepts none of the nodes.
+    /// The cluster accepts none of the drives.
     #[error("the cluster has rejected every drive\nhint: the log above has the reason for each drive")]
     AllRejected,
     /// A drive cannot be used as requested; the text has the reason and a hint.
@@ -27,7 +27,7 @@ pub enum DriveError {
     /// A drive cannot be written.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// The host or a node cannot start, or has to stop.
+    /// The host or a drive cannot start, or has to stop.
     #[error(transparent)]
     Serve(#[from] ServeError),
 }

@@ -1,4 +1,4 @@
-//! Starts the nodes of drives that were missing at the start, and have returned since.
+//! Starts the drives that were missing at the start, and have returned since.
 
 use std::{rc::Rc, time::Duration};
 
@@ -20,7 +20,7 @@ impl DriveManager {
         !self.host.is_stopping() && self.idle.borrow().iter().any(|idle| idle.spec == *spec)
     }
 
-    /// Inspects an idle drive until a node runs on it. A drive that hangs occupies one thread.
+    /// Inspects an idle drive until it runs. A drive that hangs occupies one thread.
     pub(super) async fn await_return(self: Rc<Self>, spec: DriveSpec) {
         while self.is_idle(&spec) {
             next_period(INSPECTION_INTERVAL).await;
@@ -31,7 +31,7 @@ impl DriveManager {
         }
     }
 
-    /// Starts the node of a formatted drive if it passes the checks of a start.
+    /// Starts a formatted drive if it passes the checks of a start.
     async fn admit(&self, spec: &DriveSpec) {
         let running = self.drives().into_iter().filter(|other| other.condition().0 == DriveCondition::Up);
         let mut specs = Vec::from_iter(running.map(|other| other.member.spec.clone()));
@@ -42,11 +42,11 @@ impl DriveManager {
         if !self.is_idle(spec) {
             return;
         }
-        let Inventory { members: drives, idle } = match inventory {
+        let Inventory { members, idle } = match inventory {
             Ok(inventory) => inventory,
             Err(error) => return self.set_problem(spec, error.to_string().replace('\n', "; ")),
         };
-        let Some(drive) = drives.into_iter().find(|drive| drive.spec == *spec) else {
+        let Some(drive) = members.into_iter().find(|drive| drive.spec == *spec) else {
             let found = idle.into_iter().find(|idle| idle.spec == *spec);
             return found.into_iter().for_each(|idle| self.set_problem(spec, idle.problem));
         };

@@ -1,4 +1,4 @@
-//! Keeps the node of one drive running: starts it, and restarts it after a fault.
+//! Keeps one drive running: starts it, and restarts it after a fault.
 
 use std::{
     cell::RefCell,
@@ -37,9 +37,9 @@ use crate::{
     task,
 };
 
-/// A node that has run for this long resets the count of consecutive failures.
+/// A drive that has run for this long resets the count of consecutive failures.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
-/// A node that has failed this often in a row is marked out without the usual delay.
+/// A drive that has failed this often in a row is marked out without the usual delay.
 const FAILURES_BEFORE_OUT: u32 = 3;
 /// A drive whose I/O is still in flight this long after it was stopped counts as failed
 /// permanently.
@@ -56,7 +56,7 @@ pub struct ManagedDrive {
     /// The list of the host's drives that this process has last written to the drive.
     pub stored_list: Mutex<Vec<ListedDrive>>,
     host: Rc<Host>,
-    /// Ends the node permanently: it was removed, or the host has shut down.
+    /// Ends the drive permanently: it was removed, or the host has shut down.
     ended: Cancellation,
     state: RefCell<RunStatus>,
 }
@@ -64,20 +64,20 @@ pub struct ManagedDrive {
 #[derive(Default)]
 struct RunStatus {
     phase: DrivePhase,
-    /// Number of consecutive attempts to run the node that have failed.
+    /// Number of consecutive attempts to run the drive that have failed.
     failures: u32,
-    /// Number of starts that have hung since the node last ran.
+    /// Number of starts that have hung since the drive last ran.
     hung_starts: u32,
     /// The reason for the last failure.
     problem: Option<String>,
     is_removed: bool,
-    /// Whether the node is not restarted, because its failure is permanent or ends the host.
+    /// Whether the drive is not restarted, because its failure is permanent or ends the host.
     is_rejected: bool,
-    /// The error with which the node was rejected, or failed to close.
+    /// The error with which the drive was rejected, or failed to close.
     final_error: Option<DriveError>,
     /// The evidence that the cluster's metadata is older than this drive's volumes.
     outdated_metadata: Option<String>,
-    /// Whether the node starts although its shards have panicked repeatedly.
+    /// Whether the drive starts although its shards have panicked repeatedly.
     ignores_panics: bool,
     metadata_pid: Option<u32>,
     /// The reports of the shards' last start.
@@ -94,7 +94,7 @@ enum DrivePhase {
 }
 
 impl ManagedDrive {
-    /// Starts the task that runs the node of `drive`.
+    /// Starts the task that runs the drive `member`.
     pub fn start(member: MemberDrive, host: &Rc<Host>) -> Rc<Self> {
         let drive = Rc::new(Self {
             member,
@@ -112,23 +112,23 @@ impl ManagedDrive {
         self.member.record.id
     }
 
-    /// Returns the number of consecutive attempts to run the node that have failed.
+    /// Returns the number of consecutive attempts to run the drive that have failed.
     pub fn failures(&self) -> u32 {
         self.state.borrow().failures
     }
 
-    /// Whether the node has started and has not stopped since.
+    /// Whether the drive has started and has not stopped since.
     pub fn is_running(&self) -> bool {
         self.state.borrow().phase == DrivePhase::Running && !self.ended.is_cancelled()
     }
 
-    /// Whether the node should be marked out. One that is starting may be about to rejoin.
+    /// Whether the drive should be marked out. One that is starting may be about to rejoin.
     pub fn keeps_failing(&self) -> bool {
         let state = self.state.borrow();
         state.phase == DrivePhase::Stopped && state.failures >= FAILURES_BEFORE_OUT
     }
 
-    /// Whether the node has failed permanently, as one does that the cluster rejects.
+    /// Whether the drive has failed permanently, as one does that the cluster rejects.
     pub fn is_rejected(&self) -> bool {
         self.state.borrow().is_rejected
     }
@@ -139,17 +139,17 @@ impl ManagedDrive {
         Some(JoinError::OutdatedMetadata(self.state.borrow().outdated_metadata.clone()?).into())
     }
 
-    /// Returns the error with which the node has ended.
+    /// Returns the error with which the drive has ended.
     pub fn take_final_error(&self) -> Option<DriveError> {
         self.state.borrow_mut().final_error.take()
     }
 
-    /// Whether the node has left the cluster.
+    /// Whether the drive has left the cluster.
     pub fn is_removed(&self) -> bool {
         self.state.borrow().is_removed
     }
 
-    /// Returns the id of the process that has the node's metadata open.
+    /// Returns the id of the process that has the drive's metadata open.
     pub fn metadata_pid(&self) -> Option<u32> {
         self.state.borrow().metadata_pid
     }
@@ -186,7 +186,7 @@ impl ManagedDrive {
         }
     }
 
-    /// Ends the node permanently, because it holds nothing that the cluster needs.
+    /// Ends the drive permanently, because it holds nothing that the cluster needs.
     pub fn retire(&self) {
         self.ended.cancel();
         if !std::mem::replace(&mut self.state.borrow_mut().is_removed, true) {
@@ -196,14 +196,14 @@ impl ManagedDrive {
         }
     }
 
-    /// Stops the node unless it is running, so that it does not start during a shutdown.
+    /// Stops the drive unless it is running, so that it does not start during a shutdown.
     pub fn cancel_start(&self) {
         if self.state.borrow().phase != DrivePhase::Running {
             self.ended.cancel();
         }
     }
 
-    /// Stops the node as after a fault, and returns once it has released its drive. It is then
+    /// Stops the drive as after a fault, and returns once it has released its directory. It is then
     /// started again through a new `ManagedDrive`.
     pub async fn stop(&self) {
         self.state.borrow_mut().phase = DrivePhase::Starting;
@@ -218,7 +218,7 @@ impl ManagedDrive {
     pub async fn close(&self) {
         self.ended.cancel();
         let task = self.state.borrow_mut().task.take();
-        // Any other node has no sealed log, and its drive may hang.
+        // Any other drive has no sealed log, and may hang.
         if let Some(task) = task.filter(|_| self.state.borrow().phase == DrivePhase::Running) {
             let _ = task.await;
         }
@@ -244,7 +244,7 @@ impl ManagedDrive {
         self.is_only_drive() && (error.is_rejection() || !may_restart)
     }
 
-    /// Keeps the node running until it is retired or the host stops.
+    /// Keeps the drive running until it is retired or the host stops.
     async fn run(self: Rc<Self>) {
         while !self.host.is_stopping() && !self.ended.is_cancelled() {
             let Err(error) = self.run_once().await else { return };
@@ -401,7 +401,7 @@ fn is_data_directory(drive: &MemberDrive, config: &Config) -> bool {
     config.drives.is_data_directory && drive.record.id == config.drives.server_id.unwrap_or(0)
 }
 
-/// Checks that the drive is still in place. A node that started on an empty mount point would
+/// Checks that the drive is still in place. A drive that started on an empty mount point would
 /// create a new data directory there. Blocks while the drive hangs.
 fn check_in_place(drive: &MemberDrive, config: &Config, is_first_start: bool) -> Result<(), DriveError> {
     let needs_no_record = is_data_directory(drive, config);
@@ -411,7 +411,7 @@ fn check_in_place(drive: &MemberDrive, config: &Config, is_first_start: bool) ->
     match record::inspect(drive.spec.clone()).contents {
         DriveContents::Formatted(found) if found.record == drive.record => Ok(()),
         DriveContents::Store(_) if needs_no_record => Ok(()),
-        DriveContents::Formatted(_) => Err(DriveError::Refused("it holds another node".to_owned())),
+        DriveContents::Formatted(_) => Err(DriveError::Refused("it holds another drive".to_owned())),
         DriveContents::Empty => Err(DriveError::Refused("it is empty or not mounted".to_owned())),
         DriveContents::Store(_) => Err(DriveError::Refused(HAS_OWN_STORE.to_owned())),
         DriveContents::Unusable(problem) | DriveContents::OtherFormat(problem) => {
@@ -420,7 +420,7 @@ fn check_in_place(drive: &MemberDrive, config: &Config, is_first_start: bool) ->
     }
 }
 
-/// Locks the drive, and derives its node's options from those of a host with `drives` drives.
+/// Locks the drive, and derives its options from those of a host with `drives` drives.
 /// Blocks while the drive hangs.
 fn drive_options(
     drive: &MemberDrive,
@@ -448,7 +448,7 @@ fn drive_options(
     }
     config.data = path.clone();
     let store = directory.store()?;
-    config.cores = shards::choose_count(&config, drives, drive, store.as_ref()).map_err(ServeError::from)?;
+    let shards = shards::choose_count(&config, drives, drive, store.as_ref()).map_err(ServeError::from)?;
     let drive = Arc::new(LocalDriveName { id: DriveId(drive.record.id), path });
-    Ok(DriveOptions { config, directory, drive, watch })
+    Ok(DriveOptions { config, shards, directory, drive, watch })
 }

@@ -1,6 +1,6 @@
 //! Gives up one drive of a mirror, on the operator's command, so that the other serves alone.
 //!
-//! Both drives of a mirror vote, so the survivor cannot commit the removal. Its node is stopped
+//! Both drives of a mirror vote, so the survivor cannot commit the removal. It is stopped
 //! instead, and a [`RaftReset`] makes it the only voter of a new generation. That is one
 //! transaction, so a crash leaves either the mirror or the survivor alone. The new generation does
 //! not admit the other drive, which can therefore return only as an empty one.
@@ -27,7 +27,7 @@ use stria_datadir::{
     random_uuid,
 };
 use stria_meta::{MetaStore, MetadataProcess, raft::RaftReset};
-use stria_placement::{DriveId, DriveState, is_mirror};
+use stria_placement::{DriveId, DriveName, DriveState, is_mirror};
 use stria_s3::config::settings::compile;
 use stria_supervisor::disaster::pgs_without_quorum;
 use tokio::time::{sleep, timeout};
@@ -60,17 +60,17 @@ impl DriveManager {
             && members.iter().any(|member| !member.is_up || has_failed(member.drive_id))
     }
 
-    /// Removes or replaces the drive of a mirror that `spec` or `node` names, without a quorum.
+    /// Removes or replaces the drive of a mirror that `spec` or `drive_id` names, without a quorum.
     pub(super) async fn change_mirror(
         self: &Rc<Self>,
         change: DriveChange,
         spec: Option<DriveSpec>,
-        drive: Option<u16>,
+        drive_id: Option<u16>,
     ) -> Result<String, DriveError> {
         if self.cluster().is_some_and(|cluster| !is_mirror(&cluster.state().cluster)) {
             return refused(NO_QUORUM);
         }
-        let named = drive.or_else(|| self.drive_at(spec.as_ref()?));
+        let named = drive_id.or_else(|| self.drive_at(spec.as_ref()?));
         let survivor = self.survivor(named)?;
         let replacement = match (change, spec) {
             (DriveChange::Replace, Some(spec)) => Some(self.check_replacement(spec, &survivor).await?),
@@ -89,21 +89,23 @@ impl DriveManager {
             }
         };
         let _ = timeout(SURVIVOR_TIMEOUT, serving).await;
+        let name = self.cluster().map(|cluster| DriveName::of(&cluster.state().cluster, lost));
+        let lost = name.unwrap_or_default().describe(lost);
         match replacement {
             None => Ok(format!(
-                "removed node {lost}; {path} continues WITHOUT REDUNDANCY until you run `stria drive add`\ntake the old drive out of the server's options, or erase it"
+                "removed {lost}; {path} continues WITHOUT REDUNDANCY until you run `stria drive add`\ntake the old drive out of the server's options, or erase it"
             )),
             Some(_) if !is_up() => refused(format!(
-                "removed node {lost}, but {path} is still starting\nhint: run `stria drive add` once it is up"
+                "removed {lost}, but {path} is still starting\nhint: run `stria drive add` once it is up"
             )),
             Some(spec) => {
                 let added = self.start_new_drive(spec, &self.membership().await?, None).await?;
-                Ok(format!("replacing node {lost}: {added}"))
+                Ok(format!("replacing {lost}: {added}"))
             }
         }
     }
 
-    /// Returns the only working drive apart from the node `lost`.
+    /// Returns the only working drive apart from the drive `lost`.
     fn survivor(&self, lost: Option<u16>) -> Result<Rc<ManagedDrive>, DriveError> {
         let mut drives = self.drives();
         drives.retain(|drive| {
@@ -116,7 +118,7 @@ impl DriveManager {
                 refused("no other drive works\nhint: name the drive that has failed; see `stria drive list`")
             }
             [_, _] if lost.is_none() => {
-                refused(format!("{NO_QUORUM}; in a mirror, name the failed drive with --node"))
+                refused(format!("{NO_QUORUM}; in a mirror, name the failed drive with --id"))
             }
             _ => refused(NO_QUORUM),
         }
@@ -136,8 +138,8 @@ impl DriveManager {
         Ok(blocking(check).await?)
     }
 
-    /// Restarts `survivor` without the other node of its mirror, which must be `named` if that is
-    /// given. Returns the id of that node, and the restarted survivor.
+    /// Restarts `survivor` without the other drive of its mirror, which must be `named` if that is
+    /// given. Returns the id of that drive, and the restarted survivor.
     async fn continue_alone(
         &self,
         survivor: &Rc<ManagedDrive>,
@@ -160,7 +162,7 @@ impl DriveManager {
             }
         }
         let lost = lost?;
-        tracing::warn!(drive_id = %lost, survivor = %id, "gave up a drive of the mirror; there is no redundancy");
+        tracing::warn!(drive_id = %lost, survivor = %survivor.member.spec, "gave up a drive of the mirror; there is no redundancy");
         Ok((lost, restarted))
     }
 }
@@ -185,8 +187,8 @@ async fn reset_in_child(
     })
 }
 
-/// Makes the stopped node `survivor` in `directory` the only member of its mirror. Returns the node
-/// that it has removed. Blocks on the drive.
+/// Makes the stopped drive `survivor` in `directory` the only member of its mirror. Returns the
+/// drive that it has removed. Blocks on the drive.
 fn reset_voters(
     process: &MetadataProcess,
     directory: &Path,
@@ -224,7 +226,7 @@ fn reset_voters(
     if !log.is_voter(survivor) {
         return incomplete("the metadata".into());
     }
-    let alone = map.without_lost_drives(&[lost]).expect("the map has the node");
+    let alone = map.without_lost_drives(&[lost]).expect("the map has the drive");
     if let pgs @ 1.. = pgs_without_quorum(&alone).count() {
         return incomplete(format!("a complete copy of {pgs} placement groups"));
     }

@@ -1,12 +1,12 @@
-//! The start of every host: runs one node on each drive, in one process.
+//! The start of every host: runs all of its drives in one process.
 //!
 //! Each drive is a complete data directory. Logs, indexes, metadata and keys thus survive a drive
 //! through the cluster's protocols. The directory of `--data` is a drive like any other, except
 //! that it forms no cluster by itself. The [`DriveManager`] is not on the data path:
 //!
-//! - It starts a node on each formatted drive, and restarts those that stop (`node`). A node that
+//! - It starts each formatted drive, and restarts those that stop (`managed`). A drive that
 //!   keeps failing is marked out, so that its data is rebuilt at once.
-//! - It starts the node of a drive that returns after it was missing at the start (`idle`).
+//! - It starts a drive that returns after it was missing at the start (`idle`).
 //! - It lists, adds, removes and replaces drives (`commands`), and remembers them (`remembered`).
 //! - It lets one drive of a mirror continue without the other, on command (`mirror`).
 //! - It ends the host once no drive is left that could serve again.
@@ -56,9 +56,9 @@ use crate::{
 
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const END_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The start fails once every node has failed this often.
+/// The start fails once every drive has failed this often.
 const START_ATTEMPTS: u32 = 3;
-/// Once a node serves, the banner waits this long for the others.
+/// Once a drive serves, the banner waits this long for the others.
 const STRAGGLER_WAIT: Duration = Duration::from_secs(30);
 /// The time that the drives get to close after their logs are sealed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -71,7 +71,7 @@ struct DriveManager {
     config: DrivesConfig,
     drives: RefCell<Vec<Rc<ManagedDrive>>>,
     idle: RefCell<Vec<IdleDrive>>,
-    /// The new drives whose formatting has not ended. Their node ids are taken.
+    /// The new drives whose formatting has not ended. Their ids are taken.
     formatting: RefCell<Vec<MemberDrive>>,
     /// All drives of the host, in the order of their ids; empty unless a command has added one.
     listed: RefCell<Vec<ListedDrive>>,
@@ -89,7 +89,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Driv
     let count = found.drives.len();
     config.reserve_memory_for_drives(count);
     let ports = Ports::bind(&config, count)?;
-    let Inventory { members: members, idle } = prepare_drives(&config, &found)?;
+    let Inventory { members, idle } = prepare_drives(&config, &found)?;
     for IdleDrive { spec, problem, .. } in &idle {
         tracing::warn!(drive = %spec, problem, "starting without this drive");
     }
@@ -197,7 +197,7 @@ impl DriveManager {
         })
     }
 
-    /// Waits until a node serves, and the others have started, failed or taken too long.
+    /// Waits until a drive serves, and the others have started, failed or taken too long.
     async fn wait_for_start(&self) -> Result<(), DriveError> {
         let mut serving_since = None;
         loop {
@@ -215,7 +215,7 @@ impl DriveManager {
                 return Err(error.into());
             }
             self.final_outcome().transpose()?;
-            // A command may have stopped the last node in order to restart it.
+            // A command may have stopped the last drive in order to restart it.
             let is_hopeless =
                 |drive: &Rc<ManagedDrive>| drive.is_rejected() || drive.failures() >= START_ATTEMPTS;
             if up == 0 && drives.iter().all(is_hopeless) && self.changing.try_lock().is_ok() {

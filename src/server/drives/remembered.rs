@@ -38,7 +38,7 @@ impl DriveManager {
     /// Records the present paths of the drives, if the host has a list.
     pub(super) fn update_entries(&self) {
         if !self.listed.borrow().is_empty() {
-            self.drives().iter().for_each(|drive| self.update_entry(&drive.member));
+            self.drives().iter().for_each(|managed| self.update_entry(&managed.member));
         }
     }
 
@@ -48,10 +48,10 @@ impl DriveManager {
         if is_in_options && self.listed.borrow().is_empty() {
             return Ok(());
         }
-        self.drives().iter().for_each(|drive| self.update_entry(&drive.member));
+        self.drives().iter().for_each(|managed| self.update_entry(&managed.member));
         self.update_entry(drive);
-        let running = self.drives().into_iter().filter(|drive| drive.is_running());
-        let writes = Vec::from_iter(running.map(|drive| task::spawn_local(self.clone().store_list(drive))));
+        let running = self.drives().into_iter().filter(|other| other.is_running());
+        let writes = Vec::from_iter(running.map(|other| task::spawn_local(self.clone().store_list(other))));
         let deadline = Instant::now() + WRITE_TIMEOUT;
         let mut outcome = refused("no other drive responds\nhint: see `stria drive list`");
         for write in writes {
@@ -70,7 +70,9 @@ impl DriveManager {
             // The next start finds the other drives by this entry.
             _ if self.is_in_options(&drive.spec.directory) => false,
             Some(member) => member.state == DriveState::Removed,
-            None => self.formatting.borrow().is_empty() && drives.iter().all(|other| other.id() != drive.id),
+            None => {
+                self.formatting.borrow().is_empty() && drives.iter().all(|managed| managed.id() != drive.id)
+            }
         };
         let gone = Vec::from_iter(self.listed.borrow_mut().extract_if(.., is_gone));
         let listed = self.listed.borrow();

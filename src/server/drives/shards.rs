@@ -50,8 +50,8 @@ pub(super) fn choose_count(
     }
 }
 
-/// Raises the number of cores if one of the `nodes` cannot reduce its shards to it. A standalone
-/// server may also lower it. A drive that does not respond in time is checked when its node starts.
+/// Raises the number of cores if one of the `members` cannot reduce its shards to it. A standalone
+/// server may also lower it. A drive that does not respond in time is checked when it starts.
 ///
 /// # Errors
 /// See [`OversizedIndex::keep_cores`].
@@ -66,7 +66,7 @@ pub(super) fn ensure_cores(
         let config = config.clone();
         let sender = sender.clone();
         let check = move || {
-            // The drive's node reports a store that cannot be read.
+            // The drive reports an unreadable store when it starts.
             let Ok((record, volumes)) = load_store(&directory) else { return };
             if (config.cluster.is_none() || volumes.len() > usize::from(config.cores))
                 && let Err(index) = check_shard_change(&config, drives, &directory, &record, config.cores)

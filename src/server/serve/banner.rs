@@ -50,16 +50,17 @@ impl Banner<'_> {
     /// Prints the back ends of the volumes.
     fn storage(&self, print: &mut dyn FnMut(&str)) {
         let backends: BTreeSet<&str> =
-            self.ready.iter().filter_map(|core| core.disk_backend.as_deref()).collect();
+            self.ready.iter().filter_map(|shard| shard.disk_backend.as_deref()).collect();
         for backend in backends {
             print(&format!("  storage     {backend}"));
         }
     }
 
     fn recovered(&self, print: &mut dyn FnMut(&str)) {
-        let sum = |of: fn(&ReplayReport) -> u64| self.ready.iter().map(|core| of(&core.report)).sum::<u64>();
+        let sum =
+            |of: fn(&ReplayReport) -> u64| self.ready.iter().map(|shard| of(&shard.report)).sum::<u64>();
         let (run_rows, frames, bytes) = (sum(|r| r.run_rows), sum(|r| r.frames), sum(|r| r.bytes));
-        let ns = self.ready.iter().map(|core| core.report.ns).max().unwrap_or(0);
+        let ns = self.ready.iter().map(|shard| shard.report.ns).max().unwrap_or(0);
         if run_rows + frames > 0 {
             print(&format!(
                 "  recovered   {run_rows} index rows from checkpoints, {frames} log frames ({}) in {} ms",
@@ -67,7 +68,7 @@ impl Banner<'_> {
                 ns / 1_000_000
             ));
         }
-        if self.ready.iter().any(|core| core.is_reading) {
+        if self.ready.iter().any(|shard| shard.is_reading) {
             print("  starting    the index is still loading: reads are served, writes wait");
         }
     }
@@ -102,19 +103,19 @@ impl Banner<'_> {
 
     /// Prints warnings about corrupt or missing data.
     fn warnings(&self, print: &mut dyn FnMut(&str)) {
-        for core in self.ready.iter().filter(|core| core.report.corrupt_logs > 0) {
+        for shard in self.ready.iter().filter(|shard| shard.report.corrupt_logs > 0) {
             print(&format!(
                 "  WARNING     {} logs have a corrupt frame with acknowledged writes; their PGs are read-only",
-                core.report.corrupt_logs
+                shard.report.corrupt_logs
             ));
         }
-        for missing in self.ready.iter().filter_map(|core| core.missing.as_deref()) {
+        for missing in self.ready.iter().filter_map(|shard| shard.missing.as_deref()) {
             let missing = missing.replace('\n', "; ");
             print(&format!(
                 "  WARNING     a drive is missing; requests for its data return 503 until you reattach it and restart: {missing}"
             ));
         }
-        let damaged = self.ready.iter().map(|core| core.report.corrupt_checkpoints).sum::<u64>();
+        let damaged = self.ready.iter().map(|shard| shard.report.corrupt_checkpoints).sum::<u64>();
         if damaged > 0 {
             print(&format!(
                 "  WARNING     {damaged} parts of the index checkpoint are corrupt; PGs that cannot be recovered from the log are read-only"

@@ -34,7 +34,7 @@ async fn reshard_buckets(state: Rc<ShardState>) {
     loop {
         state.env.next_poll(POLL_INTERVAL_NS).await;
         let tasks = ReshardTask::pending(&state.router);
-        // No row may be deleted while some node still routes requests by the old number of PGs.
+        // No row may be deleted while some host still routes requests by the old number of PGs.
         if tasks.is_empty() || state.confirm_unchanged().await.is_err() {
             continue;
         }
@@ -56,8 +56,8 @@ async fn reshard_buckets(state: Rc<ShardState>) {
     }
 }
 
-/// Publishes the shard's statistics for the node's heartbeats. Ends with a fault if the log has
-/// failed, so that other nodes take over its PGs, or if the node has been removed, since it then
+/// Publishes the shard's statistics for the drive's heartbeats. Ends with a fault if the log has
+/// failed, so that other drives take over its PGs, or if the drive has been removed, since it then
 /// receives no more cluster updates.
 async fn monitor(state: Rc<ShardState>, plan: Arc<ShardPlan>) {
     let Some((cluster, handle)) = state.router.cluster().zip(plan.cluster.as_ref()) else { return };
@@ -70,7 +70,7 @@ async fn monitor(state: Rc<ShardState>, plan: Arc<ShardPlan>) {
         }
         state.gateway.report_decoded_bytes(cluster);
         handle.stats.set(state.env.shard(), stria_drive::shard_stats(state.store(), cluster));
-        // Clients get 503 until the node has stopped, and SDKs try only three times.
+        // Clients get 503 until the drive has stopped, and SDKs try only three times.
         race(state.store().next_failure(), state.env.next_poll(MONITOR_INTERVAL.as_nanos() as u64)).await;
     };
     let _ = plan.events.send(ShardEvent::Failed(fault.into()));
@@ -87,7 +87,7 @@ async fn report_to_map(state: Rc<ShardState>) {
     }
 }
 
-/// Reports the nodes that this shard's primaries find lagging or caught up to the cluster map.
+/// Reports the drives that this shard's primaries find lagging or caught up to the cluster map.
 async fn report_sync(state: Rc<ShardState>) {
     let Some(cluster) = state.router.cluster() else { return };
     loop {

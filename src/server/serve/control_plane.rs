@@ -1,7 +1,7 @@
 //! Starts the control plane: opens the metadata store, starts consensus and creates the first
 //! account.
 //!
-//! All of this completes on a blocking thread before the node's shards start.
+//! All of this completes on a blocking thread before the drive's shards start.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -50,7 +50,7 @@ pub(super) fn open(
     let keyring = keyring.clone();
     let opener = SecretDecryptor::new(move |key| keyring.open_secret(&key.id, &key.sealed));
     let has_served = directory.store()?.is_some();
-    // A node that opens an older state than it joined with has forgotten what it promised in Raft.
+    // A drive that opens an older state than it joined with has forgotten what it promised in Raft.
     let open = |path: &Path, incarnation_min: u64| {
         let meta = match process {
             Some(process) => MetaStore::open_in(process, path, compile, opener.clone())?,
@@ -65,7 +65,7 @@ pub(super) fn open(
     };
     let open_existing = || -> Result<MetaStore, ServeError> {
         let meta = open(&directory.meta_path()?, 0)?;
-        // Without its cluster, the node would serve and change an outdated part of the data.
+        // Without its cluster, the drive would serve and change an outdated part of the data.
         if has_served && meta.snapshot().cluster.has_mappings() {
             return Err(DataDirError::MemberRecordLost { path: directory.path().join(MEMBER_FILE) }.into());
         }
@@ -87,8 +87,8 @@ pub(super) fn open(
     Ok((identities, meta))
 }
 
-/// Opens the store of a node that has served before. A corrupt or missing store is replaced with an
-/// empty one, which the node fills from the other nodes before it votes or serves.
+/// Opens the store of a drive that has served before. A corrupt or missing store is replaced with
+/// an empty one, which the drive fills from the other drives before it votes or serves.
 fn open_or_recover(
     path: &Path,
     open: impl Fn() -> Result<MetaStore, MetaStoreError>,
@@ -115,7 +115,7 @@ pub(super) fn join(
     resources: DriveResources,
 ) -> Result<ClusterMember, ServeError> {
     let joined =
-        ClusterMember::join(config.cluster.as_ref().expect("only a cluster node joins"), drive, resources);
+        ClusterMember::join(config.cluster.as_ref().expect("only a cluster member joins"), drive, resources);
     if let Err(ServeError::Join(JoinError::Bootstrap(BootstrapError::ClusterExists(_)))) = &joined {
         // If this fails, the next start reports that the store belongs to a cluster.
         let _ = revert_to_standalone(directory);
@@ -146,13 +146,14 @@ fn abort_interrupted_deletions(meta: &mut MetaStore) -> Result<(), MetaStoreErro
 /// Creates the first account and the declared buckets unless they exist. Returns the account's id.
 pub(super) fn populate(
     config: &Config,
+    shards: u16,
     consensus: &ControlPlane,
     canonical_id: &str,
     pg_count: u16,
     cancellation: &Cancellation,
 ) -> Result<String, ServeError> {
     let account = cluster::join::block_on(cancellation, first_account(consensus, canonical_id))?;
-    super::declared_buckets::create(config, consensus, canonical_id, pg_count)?;
+    super::declared_buckets::create(config, shards, consensus, canonical_id, pg_count)?;
     Ok(account)
 }
 
@@ -160,7 +161,7 @@ pub(super) fn populate(
 /// necessary.
 ///
 /// The id is random, because policies in different deployments may refer to each other's accounts.
-/// In a cluster, one node creates the account and the others wait for it.
+/// In a cluster, one drive creates the account and the others wait for it.
 async fn first_account(consensus: &ControlPlane, canonical_id: &str) -> Result<String, ServeError> {
     let first = |state: &Snapshot| {
         let first = state.accounts.all().min_by_key(|account| account.record.created_ms);

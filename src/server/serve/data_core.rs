@@ -119,7 +119,7 @@ async fn live(core: Core, start: CoreStart, shares: MemoryShares) {
             let transport = start_transport(&env, network, shares);
             (host_gateway(&env, transport.clone(), cache.clone(), shares), Some(transport))
         }
-        CoreLinks::Standalone(port) => (data_plane::start_router(env.clone(), port).gateway(), None),
+        CoreLinks::Standalone(port) => (data_plane::start_router(env.clone(), port).pg_client(), None),
     };
     let identities = Identities::new(shared.identities.clone(), snapshot.accounts.clone());
     let state = Rc::new(CoreState {

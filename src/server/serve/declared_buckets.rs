@@ -1,6 +1,6 @@
 //! Creates the declared buckets that do not exist. It never changes a bucket.
 //!
-//! Runs before the node's shards start, so no client finds such a bucket without its encryption.
+//! Runs before the drive's shards start, so no client finds such a bucket without its encryption.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use stria_s3::config::settings::POLICY;
 
 use super::{ServeError, cluster::ControlPlane};
 
-/// A cluster that cannot commit gets this many attempts. The node then starts without the buckets.
+/// A cluster that cannot commit gets this many attempts. The drive then starts without the buckets.
 const ATTEMPTS: u32 = 5;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -47,9 +47,11 @@ fn skip_possibly_used_ids(next_bucket_id: u64) -> Command {
     Command::SkipBucketIds { last: BucketId(next_bucket_id.saturating_add(gap)) }
 }
 
-/// Creates the missing buckets for the canonical id `owner`, in a store with `pg_count` PGs.
+/// Creates the missing buckets for the canonical id `owner`, in a store with `shards` shards and
+/// `pg_count` PGs.
 pub(super) fn create(
     config: &Config,
+    shards: u16,
     consensus: &ControlPlane,
     owner: &str,
     pg_count: u16,
@@ -87,7 +89,7 @@ pub(super) fn create(
             name: name.clone(),
             owner: owner.to_owned(),
             region: config.region.clone(),
-            pgs: config.bucket_pgs.unwrap_or(automatic_bucket_pgs(&snapshot, config.cores)).min(pg_count),
+            pgs: config.bucket_pgs.unwrap_or(automatic_bucket_pgs(&snapshot, shards)).min(pg_count),
             configs: defaults.chain(declared).map(|(setting, text)| (setting.to_owned(), text)).collect(),
             creator: None,
             now_ms: clock::now_ms(),
@@ -102,7 +104,7 @@ pub(super) fn create(
             };
             match runtime.block_on(create) {
                 Ok(_) => tracing::info!(bucket = %name, "created a declared bucket"),
-                // Another node was faster.
+                // Another drive was faster.
                 Err(ControlError::Refused(MetaError::BucketExists { .. })) => {}
                 Err(ControlError::Unavailable | ControlError::OutcomeUnknown) if attempts < ATTEMPTS => {
                     attempts += 1;

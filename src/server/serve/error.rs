@@ -31,7 +31,7 @@ pub enum ServeError {
     /// The metadata database cannot be used.
     #[error("{}{}", .0, metadata_hint(.0))]
     Meta(#[from] MetaStoreError),
-    /// This node cannot be part of its cluster.
+    /// This drive cannot be part of its cluster.
     #[error(transparent)]
     Join(JoinError),
     /// A port cannot be bound.
@@ -71,7 +71,7 @@ pub enum ServeError {
     /// The reactor (event loop) or the thread of a core failed.
     #[error("a core could not start: {}{}", .0, resource_hint(.0))]
     Reactor(#[source] std::io::Error),
-    /// A node that was serving has to stop.
+    /// A drive that was serving has to stop.
     #[error(transparent)]
     Fault(#[from] DriveFault),
     /// The options contradict the contents of a drive.
@@ -119,13 +119,13 @@ pub enum ServeError {
     NotDurable,
 }
 
-/// The reason why a node that was serving has to stop.
+/// The reason why a drive that was serving has to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DriveFault {
     /// The WAL of this shard cannot be written.
-    #[error("the log of shard {} has failed; stopping so that the other nodes take over", .0.0)]
+    #[error("the log of shard {} has failed; stopping so that the other drives take over", .0.0)]
     LogFailed(ShardId),
-    /// The cluster map shows the node as removed.
+    /// The cluster map shows the drive as removed.
     #[error("{}", ExitReason::Removed)]
     Removed,
     /// The drive makes no progress.
@@ -137,7 +137,7 @@ pub enum DriveFault {
 }
 
 impl ServeError {
-    /// Whether the node has learned that it was removed, from its cluster map or from its peers.
+    /// Whether the drive has learned that it was removed, from its cluster map or from its peers.
     #[must_use]
     pub fn is_removal(&self) -> bool {
         matches!(
@@ -148,10 +148,10 @@ impl ServeError {
     }
 
     /// Whether a restart would fail in the same way, because the data directory is refused, the
-    /// cluster rejects this node, or their settings do not match.
+    /// cluster rejects this drive, or their settings do not match.
     #[must_use]
     pub fn is_permanent(&self) -> bool {
-        // A node that started before its cluster was bootstrapped adopts the cluster's keys at its
+        // A drive that started before its cluster was bootstrapped adopts the cluster's keys at its
         // next start.
         let may_pass = |error: &JoinError| {
             matches!(

@@ -1,8 +1,8 @@
 //! `stria serve`: one process with a pinned thread per core, for any number of drives.
 //!
-//! A [`Host`] owns the ports and the data cores. Each drive is a [`DriveIncarnation`], whose shards run on some
-//! of these cores. The module `drives` decides when each of them starts and stops. Everything
-//! runs on the control thread, which is the main thread, unless a module says otherwise.
+//! A [`Host`] owns the ports and the data cores. Each drive is a [`DriveIncarnation`], whose shards
+//! run on some of these cores. The module `drives` decides when each of them starts and stops.
+//! Everything runs on the control thread, which is the main thread, unless a module says otherwise.
 
 pub mod banner;
 mod checks;

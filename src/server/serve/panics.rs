@@ -59,7 +59,7 @@ pub fn are_repeated(directory: &Path) -> bool {
     times.filter(|time| unix_seconds().abs_diff(*time) < PERIOD.as_secs()).count() >= PANICS_MAX
 }
 
-/// Waits for as long as `node`, whose panics [are repeated](are_repeated), has to be left out.
+/// Waits for as long as `drive`, whose panics [are repeated](are_repeated), has to be left out.
 pub async fn leave_out(host: &Host, drive: DriveId) {
     host.panicked_drives.borrow_mut().insert(drive);
     let mut needed_checks = 0;

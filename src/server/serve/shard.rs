@@ -52,11 +52,13 @@ const WRITABLE_POLL_NS: u64 = 5_000_000;
 /// Pause between two checks of the progress of a shard's I/O.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The settings and channels that all shards of one incarnation of a node share.
+/// The settings and channels that all shards of one incarnation of a drive share.
 pub(super) struct ShardPlan {
-    /// The options of the node, in which `cores` is the number of its shards.
+    /// The host's options, adapted to this drive.
     pub config: Config,
-    /// The node; 0 on a standalone server.
+    /// The number of the drive's shards.
+    pub shards: u16,
+    /// The drive's id; 0 on a standalone server.
     pub drive_id: DriveId,
     /// The drive's id and path.
     pub drive: Arc<LocalDriveName>,
@@ -172,7 +174,7 @@ fn start(core: &Rc<CoreState>, plan: Arc<ShardPlan>, router: Router) {
             Err(error) => {
                 shard.router.stop().await;
                 // All shards fail together; only the one with the original error reports it.
-                if !matches!(error, OpenError::OtherCore) {
+                if !matches!(error, OpenError::OtherShard) {
                     let _ = plan
                         .events
                         .send(ShardEvent::Failed(ServeError::Shard { shard: shard.env.shard(), error }));
@@ -182,11 +184,11 @@ fn start(core: &Rc<CoreState>, plan: Arc<ShardPlan>, router: Router) {
     });
 }
 
-/// Stops this core's shard of `node` as a crash would, within one poll. Returns the PGs of which it
-/// was the active primary, with their epochs.
+/// Stops this core's shard of `drive` as a crash would, within one poll. Returns the PGs of which
+/// it was the active primary, with their epochs.
 pub(super) fn fence(core: &CoreState, drive: DriveId) -> Vec<(PgId, u32)> {
     let shard = core.shards.borrow_mut().extract_if(.., |shard| shard.drive_id == drive).next();
-    let transport = core.transport.as_ref().expect("only a cluster node is fenced");
+    let transport = core.transport.as_ref().expect("only a cluster member is fenced");
     let active = stria_drive::fence(transport, drive, shard.iter().map(|shard| &shard.router));
     shard.inspect(|shard| shard.env.cancel_tasks());
     active
@@ -194,8 +196,10 @@ pub(super) fn fence(core: &CoreState, drive: DriveId) -> Vec<(PgId, u32)> {
 
 /// Opens the store, reports the shard as ready, and returns once it accepts writes.
 async fn open(shard: &ShardState, plan: &ShardPlan) -> Result<(), OpenError> {
-    let opened =
-        plan.files.open(&shard.router, plan.config.store_options(plan.shares.store_index_bytes())).await?;
+    let opened = plan
+        .files
+        .open(&shard.router, plan.config.store_options(plan.shards, plan.shares.store_index_bytes()))
+        .await?;
     wait_until_volumes_are_listed(shard, plan).await;
     let mut ready = ShardReady {
         report: opened.report,
@@ -283,7 +287,7 @@ fn cluster_join(shard: &ShardState, plan: &ShardPlan) -> Option<ClusterJoin<Linu
         is_new: incarnation == 1,
         frames_at_start: 0,
         log_bytes_max: plan.shares.pg_log,
-        backfill_bytes_per_s: (cluster.rebalance_bytes_per_s / u64::from(plan.config.cores)).max(1),
+        backfill_bytes_per_s: (cluster.rebalance_bytes_per_s / u64::from(plan.shards)).max(1),
         backfill_page_keys: stria_pg::KEYS_PER_PAGE,
         async_lag_max: cluster.async_lag_max,
     };
@@ -315,7 +319,7 @@ fn log_index_load(state: &CoreState, report: &ReplayReport) {
 
 /// Waits until all shards of the drive accept writes, and starts this one's background tasks.
 async fn start_background_tasks(shard: &Rc<ShardState>, plan: Arc<ShardPlan>) {
-    while plan.writable.load(Ordering::Acquire) < plan.config.cores {
+    while plan.writable.load(Ordering::Acquire) < plan.shards {
         shard.env.sleep(WRITABLE_POLL_NS).await;
     }
     shard.env.spawn(stria_gateway::handlers::ledger::manifest::maintain(shard.clone()));

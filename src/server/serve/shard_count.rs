@@ -56,10 +56,15 @@ impl OversizedIndex {
     }
 }
 
-/// Returns the number of shards for one of `drives` drives that has `volumes` volume files.
+/// Returns the number of shards with which an existing drive should start. The drive has `volumes`
+/// volume files, and its host has `cores` cores and `drives` drives.
 ///
-/// The drive gets more shards only if some core would otherwise have none. A new host has at least
-/// two per core, so a start without up to half of its drives migrates no index.
+/// Changing the number migrates the index, so the drive keeps one shard per volume, up to the
+/// number of cores. Only if `drives` such drives would leave a core without a shard does it get as
+/// many shards as a new drive.
+///
+/// A host that is formatted with several drives has at least two shards per core. It can therefore
+/// start with up to half of its drives missing, and the others keep their number of shards.
 #[must_use]
 pub fn shards_of_existing_drive(cores: u16, drives: usize, volumes: u16) -> u16 {
     let uses_all_cores = drives * usize::from(volumes) >= usize::from(cores);
@@ -103,7 +108,7 @@ fn read_checkpoint(volume: &VolumePath) -> Option<CheckpointSummary> {
 /// `None`, because every number then loads the whole index.
 fn migrated_shards(checkpoints: &[Option<CheckpointSummary>]) -> Option<u16> {
     match checkpoints.first()?.as_ref()?.writers {
-        Writers::Cores(shards) => Some(shards),
+        Writers::Shards(shards) => Some(shards),
         Writers::None | Writers::Mixed => None,
     }
 }
@@ -134,8 +139,8 @@ mod tests {
     #[test]
     fn the_first_volume_tells_the_number_of_shards_after_a_migration() {
         let of = |writers| Some(CheckpointSummary { writers, run_bytes: 0 });
-        assert_eq!(migrated_shards(&[of(Writers::Cores(1)), of(Writers::None)]), Some(1));
-        assert_eq!(migrated_shards(&[of(Writers::Mixed), of(Writers::Cores(2))]), None);
-        assert_eq!(migrated_shards(&[None, of(Writers::Cores(2))]), None);
+        assert_eq!(migrated_shards(&[of(Writers::Shards(1)), of(Writers::None)]), Some(1));
+        assert_eq!(migrated_shards(&[of(Writers::Mixed), of(Writers::Shards(2))]), None);
+        assert_eq!(migrated_shards(&[None, of(Writers::Shards(2))]), None);
     }
 }

@@ -22,10 +22,11 @@ fn geometry_for_new(paths: &[VolumePath], folder: &Path) -> Geometry {
     paths[0].bytes.or_else(of_file_system).map_or_else(Geometry::default, Geometry::for_room)
 }
 
-/// The record of the store, with volumes added for cores that have none, and how every volume is
+/// The record of the store, with volumes added for shards that have none, and how every volume is
 /// opened. `DataDir::hold` has checked that no file with data is in the place of a new volume.
 pub(super) fn store_record(
     config: &Config,
+    shards: u16,
     directory: &DataDir,
     drive: Option<&MemberRecord>,
 ) -> Result<(StoreRecord, Vec<VolumePath>), ServeError> {
@@ -42,13 +43,13 @@ pub(super) fn store_record(
                 |drive| drive.store.clone(),
             ),
             pg_count: config.pg_count,
-            volumes: devices::divide(&config.devices, config.cores)?,
+            volumes: devices::divide(&config.devices, shards)?,
             settled_cores: None,
             encryption_keys: Vec::new(),
         },
     };
     let on_devices = record.volumes.iter().any(|volume| volume.bytes.is_some());
-    while record.volumes.len() < usize::from(config.cores) {
+    while record.volumes.len() < usize::from(shards) {
         if on_devices && volumes_kept > 0 {
             return Err(DataDirError::FixedOption {
                 option: "the maximum number of cores on raw devices",

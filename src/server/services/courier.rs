@@ -1,4 +1,4 @@
-//! Carries out the outbox jobs of one core.
+//! Carries out the outbox jobs of one shard.
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 

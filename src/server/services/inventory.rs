@@ -1,6 +1,6 @@
 //! Inventory reports: a bucket's listing as CSV or Parquet files, in S3's layout.
 //!
-//! The core that serves a bucket's first PG writes the report of each day or week, unless the
+//! The shard that serves a bucket's first PG writes the report of each day or week, unless the
 //! destination has it already. `manifest.json` and `manifest.checksum` are written last, so an
 //! interrupted run is invisible and starts again. Source: S3 user guide, "Amazon S3 Inventory".
 
@@ -373,7 +373,7 @@ impl<'a> InventoryRun<'a> {
     }
 }
 
-/// Writes the scheduled reports of the buckets whose first PG this core serves.
+/// Writes the scheduled reports of the buckets whose first PG this shard serves.
 pub(super) struct InventoryJob {
     state: Rc<ShardState>,
     /// The last attempt of each configuration, by bucket id and its own id.

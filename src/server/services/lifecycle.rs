@@ -174,8 +174,8 @@ fn active_rules(bucket: &Bucket) -> Option<&Lifecycle> {
     bucket.settings.lifecycle.as_ref().filter(|_| !bucket.services.is_lifecycle_paused)
 }
 
-/// Whether this node may act on lifecycle rules. Without its metadata lease the rules may have been
-/// removed, and a node with a wrong clock leaves expiry to the others.
+/// Whether this host may act on lifecycle rules. Without its metadata lease the rules may have been
+/// removed, and a host with a wrong clock leaves expiry to the others.
 fn may_expire(state: &CoreState) -> bool {
     state.shared.lease.allows_writes() && !clock::is_wrong() && !state.stopping.get()
 }

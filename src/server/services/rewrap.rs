@@ -72,21 +72,21 @@ pub(super) async fn change(request: &Request<'_>, change: RewrapChange) -> Resul
     remotes::change(request, ServiceChange::Rewrap(change)).await
 }
 
-/// The root keys that this node has and no longer uses for new data.
+/// The root keys that this host has and no longer uses for new data.
 pub(super) fn old_roots(keyring: &Keyring) -> impl Iterator<Item = KeyVersion> {
     keyring.roots.ids().take_while(|id| Some(*id) != keyring.current()).map(|id| id.0)
 }
 
-/// Refuses a step of a rotation while a new root key has not reached all nodes.
+/// Refuses a step of a rotation while a new root key has not reached all drives.
 pub(super) fn check_no_root_is_pending(state: &CoreState) -> Result<(), S3Error> {
     let snapshot = state.snapshot.borrow().clone();
     let is_new = |id: &KeyId| snapshot.services.old_keys.state(id.0) != Some(OldKeyState::Retired);
     let Some(id) = state.shared.keyring.roots.pending().filter(is_new).last() else { return Ok(()) };
     let (id, drives) = (id.to_string(), &snapshot.cluster.drives);
-    let describe = |drive| format!("{drive} ({}:{})", drives[&drive].name.host, drives[&drive].name.path);
+    let describe = |id| drives[&id].name.describe(id);
     let drives = Vec::from_iter(drives_without_root_key(drives, &id).map(describe)).join(", ");
     let message = format!(
-        "The root key {id} is not in use yet, because these nodes have not started with it: {drives}. Append it to their key files and restart them, or remove them from the cluster."
+        "The root key {id} is not in use yet, because these drives have not started with it: {drives}. Append it to their key files and restart them, or remove them from the cluster."
     );
     Err(S3Error::new(ErrorCode::InvalidRequest, message))
 }

@@ -194,7 +194,7 @@ fn commands_find_the_server_of_their_data_directory() {
     let (code, output) = stria(&["scrub", "--shallow", "--data", data]);
     assert!(code == 0 && output.contains(": last deep ") && !output.contains('{'), "{output}");
     let (code, output) = stria(&["scrub", "--json", "--data", data]);
-    assert!(code == 0 && output.contains("\"cores\": ["), "{output}");
+    assert!(code == 0 && output.contains("\"shards\": ["), "{output}");
     let other = Server::start(&folder.path().join("other"));
     let other = format!("127.0.0.1:{}", other.ports.admin);
     let (code, output) = stria(&["scrub", "--data", data, "--admin-listen", &other]);

@@ -91,7 +91,7 @@ async fn fill(env: LinuxEnv, job: Job, port: MeshPort<RouterMessage>) {
     let store =
         StoreFiles { identity: job.identity, volumes: job.volumes.clone(), allow_missing_volumes: false };
     let index = job.config.index_bytes / u64::from(job.config.cores);
-    let opened = store.open(&router, job.config.store_options(index)).await;
+    let opened = store.open(&router, job.config.store_options(job.config.cores, index)).await;
     let opened = opened.unwrap_or_else(|error| panic!("{error}"));
     stria_drive::begin(&router, &opened.store, None).await.unwrap_or_else(|error| panic!("{error}"));
     let config = EngineConfig::new(0, usize::MAX);

@@ -2,8 +2,8 @@
 //! [`World`](crate::model::World) stays the same.
 //!
 //! These are exactly the steps of [`Model::steps`] that do not change the world; a test compares
-//! the state counts of both. The algorithm is saturation (Ciardo et al., 2001): the later nodes of
-//! a state tuple reach their fixed point before an earlier node takes its next step.
+//! the state counts of both. The algorithm is saturation (Ciardo et al., 2001): the later drives of
+//! a state tuple reach their fixed point before an earlier drive takes its next step.
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -18,18 +18,18 @@ use crate::{
     step::EventId,
 };
 
-/// The part of the world and of the earlier nodes in a tuple that the later nodes can observe.
+/// The part of the world and of the earlier drives in a tuple that the later drives can observe.
 #[derive(PartialEq, Eq, Hash)]
 struct Context {
-    /// The events that are enabled, each with the node to which it applies.
+    /// The events that are enabled, each with the drive to which it applies.
     offers: Vec<(usize, EventId)>,
     /// Number of writes that clients have observed.
     seen: u32,
-    /// Bit `n` is set if the expiry of node `n`'s leases involves an earlier node.
+    /// Bit `n` is set if the expiry of drive `n`'s leases involves an earlier drive.
     grants: u8,
 }
 
-/// A step that changes several nodes.
+/// A step that changes several drives.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum JointStep {
     GrantLease { by: usize, to: usize, epoch: u32 },
@@ -40,9 +40,9 @@ enum JointStep {
 pub struct Closure {
     pub sets: Sets,
     contexts: Interner<Context>,
-    /// The context of the later nodes, given one node and its own context.
+    /// The context of the later drives, given one drive and its own context.
     behind: FixedMap<(u32, u32), u32>,
-    /// The node states that [`Closure::close_last`] has visited.
+    /// The drive states that [`Closure::close_last`] has visited.
     marks: Vec<bool>,
     closed: FixedMap<(Set, u32), Set>,
     joined: FixedMap<JointStep, FixedMap<Set, Set>>,
@@ -81,7 +81,7 @@ impl Closure {
         self.close(model, 0, set, context)
     }
 
-    /// Returns the closure of a set of tuples that start at node `at`, with the earlier nodes
+    /// Returns the closure of a set of tuples that start at drive `at`, with the earlier drives
     /// fixed.
     fn close(&mut self, model: &mut Model, at: usize, set: Set, context: u32) -> Set {
         if set <= END {
@@ -105,7 +105,7 @@ impl Closure {
         let (mut all, mut nth): (Vec<Branch>, _) = (Vec::new(), 0);
         let mut next: Vec<u32> = self.sets.branches(set).iter().map(|(drive, _)| *drive).collect();
         loop {
-            self.marks.resize(model.drives_count(), false);
+            self.marks.resize(model.drive_state_count(), false);
             let is_new = |drive: &u32| !std::mem::replace(&mut self.marks[*drive as usize], true);
             all.extend(next.drain(..).filter(is_new).map(|drive| (drive, END)));
             let Some(&(drive, _)) = all.get(nth) else { break };
@@ -145,7 +145,7 @@ impl Closure {
         self.sets.of(done.into_iter().collect())
     }
 
-    /// Returns the successors of a branch after one step of its first node.
+    /// Returns the successors of a branch after one step of its first drive.
     fn steps(&mut self, model: &mut Model, at: usize, (drive, rest): Branch, context: u32) -> Vec<Branch> {
         let (context, mut drives) = (self.contexts.get(context), Vec::new());
         if has_unobserved_writes(model, drive, context) {
@@ -167,7 +167,7 @@ impl Closure {
         next
     }
 
-    /// Returns the events that the nodes of a set enable on the earlier node `to`, each with the
+    /// Returns the events that the drives of a set enable on the earlier drive `to`, each with the
     /// tuples that enable it.
     fn offered(&mut self, model: &Model, set: Set, to: usize) -> Rc<[(EventId, Set)]> {
         if let Some(offered) = self.offered.get(&(set, to)) {
@@ -190,7 +190,7 @@ impl Closure {
         offered
     }
 
-    /// Returns the context of the nodes after `at`.
+    /// Returns the context of the drives after `at`.
     fn behind(&mut self, model: &Model, at: usize, drive: u32, number: u32) -> u32 {
         if let Some(behind) = self.behind.get(&(drive, number)) {
             return *behind;
@@ -205,7 +205,7 @@ impl Closure {
         };
         let mut all: Vec<_> = context.offers.iter().copied().filter(|(to, _)| *to > at).collect();
         for to in at + 1..model.bounds.drives {
-            // Events that no node can accept would make equal contexts look different.
+            // Events that no drive can accept would make equal contexts look different.
             let is_of_use = |offer: &EventId| match offer {
                 EventId::Fetch(source_log) => is_primary(to, model.source_log(*source_log).epoch),
                 _ => true,
@@ -219,7 +219,7 @@ impl Closure {
     }
 }
 
-/// Adds the successors of node `at` that do not involve later nodes.
+/// Adds the successors of drive `at` that do not involve later drives.
 fn alone(model: &mut Model, at: usize, drive: u32, context: &Context, next: &mut Vec<u32>) {
     let DriveSummary { is_writing, is_backfilling, is_peering, .. } = *model.summary_of(drive);
     let forgets =
@@ -246,17 +246,17 @@ fn joints(
     pairs.map(move |(by, to)| JointStep::GrantLease { by, to, epoch }).chain(ends)
 }
 
-/// Whether a node has committed writes that clients have not observed yet.
+/// Whether a drive has committed writes that clients have not observed yet.
 fn has_unobserved_writes(model: &Model, drive: u32, context: &Context) -> bool {
     model.view(drive).acknowledged.is_some_and(|writes| writes.len() > context.seen)
 }
 
-/// Bit `n` is set if this node is affected when the leases of node `n` expire.
+/// Bit `n` is set if this drive is affected when the leases of drive `n` expire.
 fn leases(model: &Model, drive: u32) -> u8 {
     if model.bounds.fault == Fault::LeasesExpireEarly { 0 } else { model.summary_of(drive).leases }
 }
 
-/// Returns the events that this node enables on the node `to`.
+/// Returns the events that this drive enables on the drive `to`.
 fn offers(model: &Model, drive: u32, to: usize) -> impl Iterator<Item = EventId> + use<> {
     let DriveSummary { envelopes, late_fence, records, rows, log_end, .. } = model.summary_of(drive);
     let receives = (envelopes[to] != NONE).then_some(EventId::Receive(envelopes[to]));
@@ -267,7 +267,7 @@ fn offers(model: &Model, drive: u32, to: usize) -> impl Iterator<Item = EventId>
     [receives, fences, fetches, copies, confirms].into_iter().flatten()
 }
 
-/// Applies an event to a node. Returns `None` if it is not enabled or changes nothing.
+/// Applies an event to a drive. Returns `None` if it is not enabled or changes nothing.
 fn take(model: &mut Model, drive: u32, event_id: EventId) -> Option<u32> {
     let summary = model.summary_of(drive);
     let can = match event_id {
@@ -283,7 +283,7 @@ fn take(model: &mut Model, drive: u32, event_id: EventId) -> Option<u32> {
     can.then(|| model.after(drive, event_id)).filter(|after| *after != NONE && *after != drive)
 }
 
-/// Applies a joint step to the node `at`. Returns `NONE` if the step is not enabled there.
+/// Applies a joint step to the drive `at`. Returns `NONE` if the step is not enabled there.
 fn join(model: &mut Model, at: usize, drive: u32, joint: JointStep) -> u32 {
     let summary = model.summary_of(drive);
     let (can, event_id) = match joint {

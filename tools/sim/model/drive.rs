@@ -1,7 +1,7 @@
-//! One node of the model: the shipped [`PeeringState`] with a simulated drive.
+//! One drive of the model: the shipped [`PeeringState`] with a simulated disk.
 //!
-//! A node changes only through an [`Event`], deterministically. Each transition is therefore
-//! computed once, however many global states contain the node.
+//! A drive changes only through an [`Event`], deterministically. Each transition is therefore
+//! computed once, however many global states contain the drive.
 
 use std::collections::VecDeque;
 
@@ -15,7 +15,7 @@ use crate::model::Bounds;
 /// A record's sequence number and the id of its client write. An epoch record has id 0.
 pub type Record = (u64, u8);
 
-/// A write that was submitted to the drive.
+/// A write that was submitted to the disk.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Item {
     Promise(u32),
@@ -61,23 +61,23 @@ impl std::fmt::Debug for Writes {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     None,
-    /// A node does not wait for its leases to expire.
+    /// A drive does not wait for its leases to expire.
     LeasesExpireEarly,
     /// The map records the new acting set as `last_acting` before it is activated.
     LastActingEarly,
     /// An epoch record becomes durable before the records that it keeps.
     EpochFirst,
-    /// A node forgets across a restart that it is incomplete.
+    /// A drive forgets across a restart that it is incomplete.
     IncompleteForgotten,
-    /// A node that discarded the tail of its WAL counts as confirmed at once.
+    /// A drive that discarded the tail of its WAL counts as confirmed at once.
     TailIgnored,
-    /// A node forgets over a further restart that it is unconfirmed.
+    /// A drive forgets over a further restart that it is unconfirmed.
     TailForgotten,
-    /// A node counts as confirmed once it has any record of the primary's epoch.
+    /// A drive counts as confirmed once it has any record of the primary's epoch.
     ConfirmedEarly,
-    /// A node with a damaged log replies to a `Fence` like any incomplete replica.
+    /// A drive with a damaged log replies to a `Fence` like any incomplete replica.
     DamageIgnored,
-    /// A node with a damaged log is backfilled without waiting for a new epoch.
+    /// A drive with a damaged log is backfilled without waiting for a new epoch.
     RepairedInOldEpoch,
     /// A host reports the epoch of a stopped primary that was not active yet.
     StoppedWhilePeering,
@@ -107,7 +107,7 @@ pub struct Envelope {
     pub records: Vec<Record>,
 }
 
-/// The log or rows that one node lets another fetch or backfill.
+/// The log or rows that one drive lets another fetch or backfill.
 #[derive(PartialEq, Eq, Hash)]
 pub struct SourceLog {
     pub from: DriveId,
@@ -117,7 +117,7 @@ pub struct SourceLog {
     records: Vec<Record>,
 }
 
-/// An event on one node.
+/// An event on one drive.
 pub enum Event<'a> {
     NewMapping(&'a PgMapping),
     Flush,
@@ -157,9 +157,9 @@ pub struct Drive {
     pub backfill_base: u64,
     /// During a backfill: the source's log when it started.
     pub backfill: Option<(EpochHistory, Vec<Record>)>,
-    /// On the primary: bit `n` is set while it holds a lease from node `n`.
+    /// On the primary: bit `n` is set while it holds a lease from drive `n`.
     pub leases: u8,
-    /// The last `Fence` that this node has sent, which may still be in flight.
+    /// The last `Fence` that this drive has sent, which may still be in flight.
     pub late_fence: Option<Envelope>,
 }
 
@@ -208,7 +208,7 @@ impl Drive {
         (log, promise)
     }
 
-    /// The writes that this node has committed.
+    /// The writes that this drive has committed.
     pub fn committed(&self) -> Writes {
         let mut writes = Writes::default();
         let upto = self.peering.committed();
@@ -238,7 +238,7 @@ impl Drive {
         parts.into_iter().fold(0, |all, part| all << 8 | part & 255)
     }
 
-    /// Returns this node's current message for `to`. The commit point is included only with
+    /// Returns this drive's current message for `to`. The commit point is included only with
     /// `with_commit_point`.
     pub fn envelope_for(&self, to: DriveId, with_commit_point: bool) -> Option<Envelope> {
         let mut message = self.peering.message_for(to)?;
@@ -336,7 +336,7 @@ impl Drive {
         true
     }
 
-    /// Submits the protocol's writes to the drive. `from` has the records of the sender.
+    /// Submits the protocol's writes to the disk. `from` has the records of the sender.
     fn write(&mut self, writes: Vec<WalWrite>, from: &[Record], fault: Fault) {
         for write in writes {
             let mut items: Vec<Item> = match write {
@@ -357,7 +357,7 @@ impl Drive {
         }
     }
 
-    /// Returns the records that `to` can fetch as the new primary of the epoch that this node has
+    /// Returns the records that `to` can fetch as the new primary of the epoch that this drive has
     /// promised.
     pub fn records_for(&self, to: DriveId) -> Option<SourceLog> {
         let ((records, promise), entry) = (self.all(), self.peering.mapping());
@@ -371,7 +371,7 @@ impl Drive {
     }
 
     fn fetch(&mut self, source_log: &SourceLog, fault: Fault) -> bool {
-        // An incomplete node needs a backfill instead, as in `recovery`.
+        // An incomplete drive needs a backfill instead, as in `recovery`.
         let wanted = self
             .peering
             .fence_responses()
@@ -442,7 +442,7 @@ impl Drive {
         self.in_flight.clear();
         (self.backfill, self.leases) = (None, 0);
         let mut log = EpochHistory::default();
-        // Crash recovery does not find records that a faulty drive wrote out of order.
+        // Crash recovery does not find records that a faulty disk wrote out of order.
         for (number, _) in &self.durable {
             if *number > log.last() {
                 log.push(*number);

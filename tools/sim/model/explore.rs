@@ -108,8 +108,11 @@ pub fn explore(bounds: Bounds, states_max: usize, liveness_nth: usize) -> Explor
         }
         at += 1;
         if at.is_multiple_of(STATES_PER_LINE) {
-            let drives = model.drives_count();
-            eprintln!("{at} states explored, {} known, of {drives} different nodes", found.states.len());
+            let drives = model.drive_state_count();
+            eprintln!(
+                "{at} states explored, {} known, of {drives} different drive states",
+                found.states.len()
+            );
         }
     }
     Explored { states: found.states.len(), is_all: at == found.states.len(), violation: None }

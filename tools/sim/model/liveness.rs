@@ -1,6 +1,6 @@
-//! The liveness check: a PG serves again once failures stop, also if one node stays dead.
+//! The liveness check: a PG serves again once failures stop, also if one drive stays dead.
 //!
-//! From the checked state on, all other nodes are up, messages arrive, leases expire, and the map
+//! From the checked state on, all other drives are up, messages arrive, leases expire, and the map
 //! follows `stria_placement`. The PG has recovered when a new write commits, the primary holds its
 //! leases, and the target number of replicas is complete.
 
@@ -26,19 +26,19 @@ const LAST_WRITE: u8 = 15;
 /// The cache of live states is cleared at this size, to bound memory.
 const KNOWN_MAX: usize = 20_000_000;
 
-/// The quiescent states from which the PG is known to recover, per dead node. The last entry is for
-/// no dead node.
+/// The quiescent states from which the PG is known to recover, per dead drive. The last entry is
+/// for no dead drive.
 #[derive(Default)]
 pub struct Liveness([FixedSet<State>; DRIVES_MAX + 1]);
 
 impl Liveness {
-    /// Checks that the PG recovers from `state`, with all nodes and without each node that it can
+    /// Checks that the PG recovers from `state`, with all drives and without each drive that it can
     /// afford to lose. The error lists the steps and the final violation.
     pub fn serves(&mut self, model: &mut Model, state: &State) -> Result<(), Vec<String>> {
         (0..=model.bounds.drives).rev().try_for_each(|dead| self.serves_without(model, state, dead))
     }
 
-    /// Checks that the PG recovers without the node `dead`. The number of nodes stands for none.
+    /// Checks that the PG recovers without the drive `dead`. The number of drives stands for none.
     pub fn serves_without(
         &mut self,
         model: &mut Model,
@@ -52,13 +52,13 @@ impl Liveness {
         let Err(error) = rest.begin(&mut self.0[dead], state) else { return Ok(()) };
         let steps = rest.steps;
         let loss =
-            if dead == model.bounds.drives { String::new() } else { format!(", and node {dead} is dead") };
+            if dead == model.bounds.drives { String::new() } else { format!(", and drive {dead} is dead") };
         let start = std::iter::once(format!("nothing fails from here on{loss}"));
         Err(start.chain(steps.iter().map(|step| model.describe(step))).chain([error]).collect())
     }
 }
 
-/// Returns the part of node `at` on which [`Liveness::serves_without`] depends: its quiescent
+/// Returns the part of drive `at` on which [`Liveness::serves_without`] depends: its quiescent
 /// state, and the inputs of `can_lose`.
 pub fn view(model: &mut Model, state: &State, at: usize, dead: usize) -> (u32, [bool; 2], u64) {
     if at == dead {
@@ -72,7 +72,7 @@ pub fn view(model: &mut Model, state: &State, at: usize, dead: usize) -> (u32, [
     (rested.drives[at], [peering.is_complete(), peering.is_confirmed()], peering.history().last())
 }
 
-/// Whether the PG should recover without the node `dead`: a peering quorum of the last acting set
+/// Whether the PG should recover without the drive `dead`: a peering quorum of the last acting set
 /// is alive, and a complete replica has the longest log. Unconfirmed replicas count only if all are
 /// alive.
 fn can_lose(model: &Model, state: &State, dead: usize) -> bool {
@@ -91,7 +91,7 @@ fn can_lose(model: &Model, state: &State, dead: usize) -> bool {
 /// A run of the model without failures.
 struct FailureFreeRun<'a> {
     model: &'a mut Model,
-    /// The node that stays dead, or the number of nodes for none.
+    /// The drive that stays dead, or the number of drives for none.
     dead: usize,
     steps: Vec<Step>,
 }
@@ -152,7 +152,7 @@ impl FailureFreeRun<'_> {
         (0..self.model.bounds.drives).filter(move |at| *at != dead)
     }
 
-    /// Returns the state after all leases have expired, all writes are durable, and every node has
+    /// Returns the state after all leases have expired, all writes are durable, and every drive has
     /// the newest mapping.
     fn rest(&mut self, state: &State, newest: u32) -> State {
         let mut state = self.model.turn(state, WorldChange::Named(newest));
@@ -162,7 +162,7 @@ impl FailureFreeRun<'_> {
         state
     }
 
-    /// Delivers messages until no node has any left to send.
+    /// Delivers messages until no drive has any left to send.
     fn settle(&mut self, mut state: State) -> Result<State, String> {
         for _ in 0..PASSES_MAX {
             let before = state;
@@ -216,7 +216,7 @@ impl FailureFreeRun<'_> {
         let drive = |at: usize| {
             let incarnation = self.model.drive(state, at).incarnation;
             let (store, is_up) = (at.to_string(), at != self.dead);
-            (DriveId(at as u16), Drive { cores: 1, store, incarnation, is_up, ..Drive::default() })
+            (DriveId(at as u16), Drive { shards: 1, store, incarnation, is_up, ..Drive::default() })
         };
         let drives: BTreeMap<DriveId, Drive> = (0..self.model.bounds.drives).map(drive).collect();
         let pgs = vec![Arc::new(PgMapping::clone(self.model.newest(state)))];
@@ -251,7 +251,7 @@ impl FailureFreeRun<'_> {
                 && drive.peering.is_confirmed()
                 && drive.peering.history().last() == last
         };
-        // A node that has just died is not replaced yet.
+        // A drive that has just died is not replaced yet.
         let is_one_dead = self.dead < self.model.bounds.drives;
         let wanted = target_replicas(&self.map(&state)) - usize::from(is_one_dead);
         let copies = entry.acting.iter().filter(has_all).count();
@@ -268,7 +268,7 @@ pub fn settle(model: &mut Model, state: State) -> State {
     FailureFreeRun { model, dead, steps: Vec::new() }.settle(state).expect("nothing is amiss yet")
 }
 
-/// Returns the events that the node `from` can cause on the node `at`.
+/// Returns the events that the drive `from` can cause on the drive `at`.
 fn due_between(model: &Model, state: &State, at: usize, from: usize) -> Vec<EventId> {
     let (summary, other) = (model.summary(state, at), model.summary(state, from));
     let envelope = other.envelopes[at];

@@ -1,7 +1,7 @@
-//! Model checker for the PG protocol. It explores every order of events within bounds on nodes,
+//! Model checker for the PG protocol. It explores every order of events within bounds on drives,
 //! epochs, writes and restarts.
 //!
-//! The model runs the shipped [`PeeringState`](stria_pg::peering::PeeringState); only drives,
+//! The model runs the shipped [`PeeringState`](stria_pg::peering::PeeringState); only disks,
 //! connections, clocks and the control plane are simulated. It checks that acknowledged writes are
 //! never lost, that no primary serves a stale read, and that the PG recovers from every state once
 //! failures stop.
@@ -38,7 +38,7 @@ fn states_max() -> usize {
     std::env::var("STRIA_PROTOCOL_STATES").ok().and_then(|text| text.parse().ok()).unwrap_or(STATES)
 }
 
-/// Three nodes, a failover to any of them, and one write.
+/// Three drives, a failover to any of them, and one write.
 const FAILOVER: Bounds = Bounds {
     drives: 3,
     epochs: 2,
@@ -92,7 +92,7 @@ const SETTINGS: [(&str, bool, Bounds); 31] = [
     ("tail-copies", false, Bounds { any_acting_set: true, copies: true, ..TAIL }),
     ("tail-takeovers", false, Bounds { epochs: 3, ..TAIL }),
     ("tail-links", false, Bounds { has_messages_in_flight: true, ..TAIL }),
-    ("four-nodes", false, Bounds { drives: 4, writes: 0, any_acting_set: true, copies: true, ..FAILOVER }),
+    ("four-drives", false, Bounds { drives: 4, writes: 0, any_acting_set: true, copies: true, ..FAILOVER }),
     ("links", false, Bounds { has_messages_in_flight: true, ..FAILOVER }),
     ("A", false, Bounds { any_acting_set: true, ..TWO }),
     ("B", false, Bounds { restarts: 1, ..TWO }),

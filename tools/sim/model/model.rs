@@ -1,4 +1,4 @@
-//! The model: nodes, the connections between them and the control plane, with the transitions of
+//! The model: drives, the connections between them and the control plane, with the transitions of
 //! each.
 //!
 //! A [`State`] is a tuple of interned ids, so equal states are equal tuples and millions fit into
@@ -7,19 +7,19 @@
 //!
 //! These reductions remove differences that cannot affect the checks:
 //!
-//! - An epoch that no node has seen has no effect, so it is created when the first node receives
+//! - An epoch that no drive has seen has no effect, so it is created when the first drive receives
 //!   it.
-//! - An epoch that every node has passed is dropped, unless a node may still restart.
+//! - An epoch that every drive has passed is dropped, unless a drive may still restart.
 //! - A primary holds a lease until its granter considers it expired. With fewer leases it could
 //!   only do less.
 //! - No leases are granted in the last epoch, where no successor waits for them. Its primary is
 //!   checked as if it held all leases.
 //! - Only the primary reads more of a mapping than the primary's id and the stopped epoch, so only
-//!   it receives the rest. The exception is discarded tails: an unconfirmed node checks whether it
+//!   it receives the rest. The exception is discarded tails: an unconfirmed drive checks whether it
 //!   is still in the acting set.
 //! - A stop is reported at once. A later report could only make the next primary wait longer.
 //! - Replicas receive the commit point only in settings with backfill.
-//! - With backfill, every node outside the acting set is a learner from the start of the epoch. A
+//! - With backfill, every drive outside the acting set is a learner from the start of the epoch. A
 //!   learner that receives nothing behaves like a non-learner. Liveness is also checked with each
 //!   learner alone, and with none.
 //! - `previous_primary_stopped` matters only during peering, so it is set on every primary that has
@@ -42,7 +42,7 @@ use crate::{
 pub const DRIVES_MAX: usize = 4;
 /// The id of an absent value.
 pub const NONE: u32 = u32::MAX;
-/// Upper bound on the number of writes in flight on one drive.
+/// Upper bound on the number of writes in flight on one disk.
 const ITEMS_MAX: usize = 32;
 
 #[derive(Clone, Copy)]
@@ -51,17 +51,17 @@ pub struct Bounds {
     pub epochs: u32,
     pub writes: u8,
     pub restarts: u8,
-    /// Whether each epoch may have any acting set. Otherwise it consists of all nodes.
+    /// Whether each epoch may have any acting set. Otherwise it consists of all drives.
     pub any_acting_set: bool,
     /// Whether the model includes learners and backfill.
     pub copies: bool,
     /// Whether messages stay in flight while other events happen. Otherwise delivery is instant,
     /// which gives fewer states.
     pub has_messages_in_flight: bool,
-    /// Whether a node's last `Fence` may arrive at any later time, and repeatedly. Unlike
+    /// Whether a drive's last `Fence` may arrive at any later time, and repeatedly. Unlike
     /// `has_messages_in_flight`, this permits the symbolic search.
     pub has_late_fences: bool,
-    /// Whether the host of a restarting node reports its stop to the control plane.
+    /// Whether the host of a restarting drive reports its stop to the control plane.
     pub reports_stops: bool,
     /// Whether a restart may discard the tail of the WAL. Any number of tails may be torn, and one
     /// may have been flushed and corrupted. Every epoch then has two members or more, because no
@@ -84,7 +84,7 @@ impl Bounds {
             .flat_map(primaries)
     }
 
-    /// The ways in which a node can restart in `world`.
+    /// The ways in which a drive can restart in `world`.
     pub fn recoveries(self, world: &World) -> &'static [Recovery] {
         const ALL: [Recovery; 4] =
             [Recovery::Clean, Recovery::Torn, Recovery::Corrupt(1), Recovery::Corrupt(2)];
@@ -97,14 +97,14 @@ impl Bounds {
         }
     }
 
-    /// Returns the epoch that the host reports if this node stops now, or 0.
+    /// Returns the epoch that the host reports if this drive stops now, or 0.
     pub fn stopped_epoch(self, drive: &DriveSummary) -> u8 {
         let is_reported = drive.is_active || drive.is_peering && self.fault == Fault::StoppedWhilePeering;
         if self.reports_stops && is_reported { drive.epoch as u8 } else { 0 }
     }
 }
 
-/// The interned ids of each node's state and of the world.
+/// The interned ids of each drive's state and of the world.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct State {
     pub drives: [u32; DRIVES_MAX],
@@ -122,27 +122,27 @@ impl State {
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct World {
-    /// The mappings of the epochs that nodes have or may still receive, oldest first.
+    /// The mappings of the epochs that drives have or may still receive, oldest first.
     pub entries: Vec<u32>,
     /// The writes that clients have observed.
     pub seen: Writes,
     pub writes: u8,
     pub restarts: u8,
     pub was_corrupted: bool,
-    /// The message from node `a` to node `b`, at `a * nodes + b`.
+    /// The message from drive `a` to drive `b`, at `a * drives + b`.
     pub links: Vec<u32>,
 }
 
-/// Cached properties of a node state.
+/// Cached properties of a drive state.
 #[derive(Clone, Copy)]
 pub struct DriveSummary {
-    /// The newest epoch that the node has seen.
+    /// The newest epoch that the drive has seen.
     pub epoch: u32,
-    /// The node's current message for each other node.
+    /// The drive's current message for each other drive.
     pub envelopes: [u32; DRIVES_MAX],
-    /// The node's last `Fence`, which any other node may still receive.
+    /// The drive's last `Fence`, which any other drive may still receive.
     pub late_fence: u32,
-    /// The records that each node can fetch from this one, and the rows that each can backfill.
+    /// The records that each drive can fetch from this one, and the rows that each can backfill.
     pub records: [u32; DRIVES_MAX],
     pub rows: [u32; DRIVES_MAX],
     pub incarnation: u8,
@@ -153,9 +153,9 @@ pub struct DriveSummary {
     pub progress: u64,
     pub committed: Writes,
     pub leases: u8,
-    /// The node whose log it must fetch, or `u8::MAX`.
+    /// The drive whose log it must fetch, or `u8::MAX`.
     pub wants: u8,
-    /// The node to which it would grant a lease, or `u8::MAX`.
+    /// The drive to which it would grant a lease, or `u8::MAX`.
     pub grants_to: u8,
     pub is_active: bool,
     pub is_activating: bool,
@@ -168,11 +168,11 @@ pub struct DriveSummary {
     pub is_backfilling: bool,
 }
 
-/// The properties of a node that [`Model::check_safety`] reads.
+/// The properties of a drive that [`Model::check_safety`] reads.
 #[derive(PartialEq, Eq, Hash)]
 pub struct View {
     epoch: u32,
-    /// The writes that the node would acknowledge to clients, if it is a primary.
+    /// The writes that the drive would acknowledge to clients, if it is a primary.
     pub acknowledged: Option<Writes>,
     lacks_rows: bool,
     is_active: bool,
@@ -189,7 +189,7 @@ pub struct Model {
     envelopes: Interner<Envelope>,
     source_log: Interner<SourceLog>,
     worlds: Interner<World>,
-    /// Cache of each node state's successor per event. `NONE` if the event is not enabled.
+    /// Cache of each drive state's successor per event. `NONE` if the event is not enabled.
     changed: Vec<FixedMap<EventId, u32>>,
     turned: FixedMap<(u32, WorldChange), u32>,
 }
@@ -282,14 +282,14 @@ impl Model {
         number
     }
 
-    /// Returns the form of a mapping that node `at` receives.
+    /// Returns the form of a mapping that drive `at` receives.
     pub fn mapping_for(&self, at: usize, entry: u32) -> u32 {
         let is_primary = usize::from(self.entries.get(entry).primary.0) == at;
         if is_primary || self.bounds.discards_tails { entry } else { self.outlines[entry as usize] }
     }
 
-    /// Returns the number of distinct node states.
-    pub fn drives_count(&self) -> usize {
+    /// Returns the number of distinct drive states.
+    pub fn drive_state_count(&self) -> usize {
         self.drives.len()
     }
 
@@ -338,14 +338,14 @@ impl Model {
         number
     }
 
-    /// Returns the state after a node has died, by replacing it with a blank node.
+    /// Returns the state after a drive has died, by replacing it with a blank drive.
     pub fn without(&mut self, state: &State, dead: usize) -> State {
         let mut without = *state;
         without.drives[dead] = self.intern(Drive::new(DriveId(dead as u16)));
         without
     }
 
-    /// Applies an event to one node. Returns `None` if it is not enabled or changes nothing.
+    /// Applies an event to one drive. Returns `None` if it is not enabled or changes nothing.
     pub fn at(&mut self, state: &State, at: usize, event_id: EventId) -> Option<State> {
         let before = state.drives[at];
         let after = self.after(before, event_id);
@@ -354,7 +354,7 @@ impl Model {
         (after != NONE && after != before).then_some(next)
     }
 
-    /// Returns a node state's successor, or `NONE` if the event is not enabled.
+    /// Returns a drive state's successor, or `NONE` if the event is not enabled.
     pub fn after(&mut self, before: u32, event_id: EventId) -> u32 {
         if let Some(after) = self.changed[before as usize].get(&event_id) {
             return *after;
@@ -483,7 +483,7 @@ impl Model {
         }
     }
 
-    /// Returns the properties of a node on which the safety checks depend.
+    /// Returns the properties of a drive on which the safety checks depend.
     pub fn view(&self, drive: u32) -> View {
         let DriveSummary { epoch, is_active, is_activating, is_incomplete, committed, has_lease, .. } =
             *self.summary_of(drive);
@@ -542,7 +542,7 @@ impl Model {
         }
     }
 
-    /// Drops the epochs that no node can receive any more.
+    /// Drops the epochs that no drive can receive any more.
     fn forget(&mut self, state: &State) -> State {
         let world = self.world(state);
         let passed = (0..self.bounds.drives).map(|at| self.summary(state, at).epoch).min().unwrap_or(0);

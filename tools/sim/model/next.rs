@@ -23,7 +23,7 @@ impl Model {
         }
     }
 
-    /// A node receives a mapping. The epoch is created now if no other node has seen it.
+    /// A drive receives a mapping. The epoch is created now if no other drive has seen it.
     fn learn(&mut self, state: &State, world: &World, at: usize, next: &mut Vec<(Step, State)>) {
         let known = self.summary(state, at).epoch;
         for epoch in known.max(1)..=self.bounds.epochs {
@@ -59,7 +59,7 @@ impl Model {
         (after, *self.world(&after).entries.iter().find(is_it).expect("it was named"))
     }
 
-    /// Returns the state after all leases that a node has granted have expired.
+    /// Returns the state after all leases that a drive has granted have expired.
     fn end_grants(&mut self, state: &State, of: usize) -> State {
         let mut state = *state;
         for primary in 0..self.bounds.drives {

@@ -1,8 +1,8 @@
 //! Sets of state tuples, as multi-valued decision diagrams (Bryant, 1986; Kam et al., 1998).
 //!
-//! A set maps each value of its first node to the set of the remaining nodes. Equal sets are stored
-//! once. Where nodes vary independently, memory grows with the sum of their values rather than the
-//! product.
+//! A set maps each value of its first drive to the set of the remaining drives. Equal sets are
+//! stored once. Where drives vary independently, memory grows with the sum of their values rather
+//! than the product.
 
 use std::rc::Rc;
 
@@ -12,7 +12,7 @@ use crate::model::NONE;
 
 /// The id of a set.
 pub type Set = u32;
-/// A value of the first node, and the set of the remaining nodes that go with it.
+/// A value of the first drive, and the set of the remaining drives that go with it.
 pub type Branch = (u32, Set);
 
 pub const EMPTY: Set = 0;
@@ -96,14 +96,14 @@ impl Sets {
         both
     }
 
-    /// Applies `change` to each position and node of every tuple. Tuples for which it returns
+    /// Applies `change` to each position and drive of every tuple. Tuples for which it returns
     /// `NONE` are dropped.
     pub fn map(&mut self, set: Set, change: &mut dyn FnMut(usize, u32) -> u32) -> Set {
         self.map_from(0, set, change, &mut FixedMap::default())
     }
 
-    /// Like [`Self::map`] for a set that starts at node `at`. `done` caches earlier results of this
-    /// change.
+    /// Like [`Self::map`] for a set that starts at drive `at`. `done` caches earlier results of
+    /// this change.
     pub fn map_from(
         &mut self,
         at: usize,

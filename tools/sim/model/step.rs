@@ -2,7 +2,7 @@
 
 use crate::drive::{Recovery, Writes};
 
-/// An [`Event`](crate::drive::Event) at one node.
+/// An [`Event`](crate::drive::Event) at one drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EventId {
     NewMapping(u32),
@@ -19,11 +19,11 @@ pub enum EventId {
     GrantLease,
     LeaseGranted(u8),
     LeaseExpired(u8),
-    /// All leases expire, all writes become durable, and the node receives this mapping.
+    /// All leases expire, all writes become durable, and the drive receives this mapping.
     Quiesce(u32),
 }
 
-/// A change of the world, that is, of everything but the nodes.
+/// A change of the world, that is, of everything but the drives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum WorldChange {
     /// A new epoch, with its acting set as a bit mask.
@@ -35,7 +35,7 @@ pub enum WorldChange {
     },
     Activated,
     Wrote,
-    /// A node restarts. Its host reports `stopped_epoch` to the control plane, unless that is 0.
+    /// A drive restarts. Its host reports `stopped_epoch` to the control plane, unless that is 0.
     Restarted {
         recovery: Recovery,
         stopped_epoch: u8,
@@ -46,7 +46,7 @@ pub enum WorldChange {
         envelope: u32,
     },
     Received(u8),
-    /// No node can receive epochs before this one any more.
+    /// No drive can receive epochs before this one any more.
     Passed(u8),
     /// The control plane commits this mapping, and the earlier ones are dropped.
     Named(u32),

@@ -3,7 +3,7 @@
 //!
 //! It finds the same states and checks the same properties as [`explore`](crate::explore::explore).
 //! Worlds form an acyclic graph, so each is processed once, after all its predecessors, and is then
-//! dropped. A property is checked on one representative of all node states that look the same to
+//! dropped. A property is checked on one representative of all drive states that look the same to
 //! it.
 
 use std::{collections::BTreeMap, hash::Hash, rc::Rc};
@@ -56,9 +56,9 @@ pub fn explore(bounds: Bounds) -> Result<u64, Violation> {
         }
         worlds += 1;
         if worlds.is_multiple_of(WORLDS_PER_LINE) {
-            let (due, drives) = (symbolic.due.len(), symbolic.model.drives_count());
+            let (due, drives) = (symbolic.due.len(), symbolic.model.drive_state_count());
             eprintln!(
-                "{states} states of {worlds} worlds explored, {due} worlds wait, {drives} different nodes"
+                "{states} states of {worlds} worlds explored, {due} worlds wait, {drives} different drive states"
             );
         }
     }
@@ -111,7 +111,7 @@ impl SymbolicSearch {
         Ok(self.closure.sets.count(stays, &mut FixedMap::default()))
     }
 
-    /// Applies [`Model::check_safety`] to the tuples that consist of the first `at` nodes of
+    /// Applies [`Model::check_safety`] to the tuples that consist of the first `at` drives of
     /// `state` and a tuple of `set`.
     fn check_safety(
         &mut self,
@@ -140,7 +140,7 @@ impl SymbolicSearch {
         Ok(parts)
     }
 
-    /// Checks liveness for the tuples that consist of the first `at` nodes of `state` and a tuple
+    /// Checks liveness for the tuples that consist of the first `at` drives of `state` and a tuple
     /// of `set`.
     fn serves(&mut self, mut state: State, at: usize, set: Set, dead: usize) -> Result<(), Violation> {
         if set == END {
@@ -152,7 +152,7 @@ impl SymbolicSearch {
         })
     }
 
-    /// Applies `change` to node `at` of every tuple. Tuples for which it returns `NONE` are
+    /// Applies `change` to drive `at` of every tuple. Tuples for which it returns `NONE` are
     /// dropped.
     fn at(&mut self, set: Set, at: usize, change: impl Fn(&mut Model, u32) -> u32) -> Set {
         let change = &mut |of, drive| if of == at { change(&mut self.model, drive) } else { drive };
@@ -199,7 +199,7 @@ impl SymbolicSearch {
         }
     }
 
-    /// Takes the steps in which a node is the first to receive an epoch.
+    /// Takes the steps in which a drive is the first to receive an epoch.
     fn name_epochs(&mut self, state: &State, set: Set) {
         let (bounds, world) = (self.model.bounds, self.model.world(state).clone());
         let named: Vec<u32> = world.entries.iter().map(|entry| self.model.entry(*entry).epoch).collect();
@@ -245,7 +245,7 @@ struct SafetyCache {
     done: FixedMap<(State, Set), Parts>,
 }
 
-/// Maps each node state to the first one at its position that has the same view.
+/// Maps each drive state to the first one at its position that has the same view.
 struct Representatives<V> {
     by_drive: FixedMap<u32, u32>,
     by_view: FixedMap<(usize, V), u32>,

@@ -1,7 +1,7 @@
 //! Directed tests on simulated machines, and a few seeds of each workload.
 //!
 //! They are a package of their own, so that they compile without optimization. The workloads and
-//! the tasks of a node come optimized from `stria-sim`.
+//! the tasks of a drive come optimized from `stria-sim`.
 
 #![allow(
     clippy::disallowed_methods,

@@ -1,14 +1,14 @@
-//! A node on simulated cores and disks, opened as the product opens it.
+//! A drive on simulated cores and disks, opened as the product opens it.
 //!
-//! Invariant: every core replays the logs of its volumes, each PG is given to the core that owns
-//! it, and the cores that own the volumes learn which extents are in use before the first write.
+//! Invariant: every shard replays the logs of its volumes, each PG is given to the shard that owns
+//! it, and the shards that own the volumes learn which extents are in use before the first write.
 //! Runs on the simulator's thread.
 
 use std::{io, rc::Rc};
 
 use stria_base::{PgId, ShardId, VolumeId};
 use stria_drive::{
-    ClusterJoin, Drives, FlushChoice, Plan, PlannedVolume, StartError, compact_segment,
+    ClusterJoin, FlushChoice, Plan, PlannedVolume, StartError, VolumeOpener, compact_segment,
     release_foreign_extents, sync_migration_phase,
 };
 use stria_engine::{Engine, EngineConfig, EngineError, events::CountingSink};
@@ -27,63 +27,63 @@ use crate::{
 /// Identity of the simulated store.
 pub const STORE_UUID: u128 = 0x5354_5249_4100_0000_0000_0000_0000_0001;
 
-/// When a node serves reads.
+/// When a drive serves reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Starts {
-    /// The node serves reads before it has read its runs in half of the starts, and only afterwards
-    /// in the others.
+    /// The drive serves reads before it has read its runs in half of the starts, and only
+    /// afterwards in the others.
     #[default]
     Either,
-    /// The node serves reads only after it has read its runs.
+    /// The drive serves reads only after it has read its runs.
     Whole,
-    /// The node serves reads before it has read its runs, if it can. What is read then is compared
+    /// The drive serves reads before it has read its runs, if it can. What is read then is compared
     /// with what is read afterwards.
     Early,
 }
 
-/// The simulated machine on which a node runs. It outlives crashes of the node.
+/// The simulated machine on which a drive runs. It outlives crashes of the drive.
 #[derive(Clone)]
 pub struct Machine {
-    /// Number of the process in which the node runs; 0 where there is only one.
-    pub drive: u16,
+    /// Number of the host on which the drive runs; 0 where there is only one.
+    pub host: u16,
     /// Clock, scheduler and random numbers.
     pub world: Rc<World>,
-    /// The machine's drives.
+    /// The machine's disks.
     pub disks: Vec<SimDisk>,
-    /// How many of the drives have a volume, from the first on.
+    /// How many of the disks have a volume, from the first on.
     pub formatted: Rc<std::cell::Cell<usize>>,
     /// The base-2 logarithm of the size of a segment in bytes.
     pub segment_log2: u32,
-    /// When a node on this machine begins to serve reads.
+    /// When a drive on this machine begins to serve reads.
     pub starts: Starts,
-    /// The multi-core operations in progress.
+    /// The multi-shard operations in progress.
     pub traffic: Rc<Traffic>,
-    /// How each core joins those of other nodes; `None` for a node that is alone.
+    /// How each shard joins those of other drives; `None` for a drive that is alone.
     pub joining: Option<Rc<dyn Fn(&SimEnv) -> ClusterJoin<SimEnv>>>,
 }
 
 impl Machine {
-    /// The number of cores of a node that has one for each drive.
+    /// The number of shards of a drive that has one for each disk.
     #[must_use]
-    pub fn cores(&self) -> u16 {
+    pub fn shards(&self) -> u16 {
         self.disks.len() as u16
     }
 }
 
-/// A node that is up.
+/// A drive that is up.
 #[derive(Clone, Default)]
 pub struct Drive {
-    /// The simulated environment of each core.
+    /// The simulated environment of each shard.
     pub envs: Vec<SimEnv>,
-    /// The volumes as each core sees them.
+    /// The volumes as each shard sees them.
     pub volumes: Vec<Volumes<SimEnv>>,
-    /// Each core's store.
+    /// Each shard's store.
     pub stores: Vec<Store<SimEnv>>,
-    /// How each core reaches the others.
+    /// How each shard reaches the others.
     pub routers: Vec<Router<SimEnv>>,
-    /// The combined replay report of all cores.
+    /// The combined replay report of all shards.
     pub report: ReplayReport,
-    /// The multi-core operations in progress.
+    /// The multi-shard operations in progress.
     pub traffic: Rc<Traffic>,
 }
 
@@ -101,19 +101,19 @@ impl Drive {
     /// The store that owns `pg`.
     #[must_use]
     pub fn store_of(&self, pg: PgId) -> &Store<SimEnv> {
-        &self.stores[usize::from(pg.owner(self.cores()).0)]
+        &self.stores[usize::from(pg.owner(self.shards()).0)]
     }
 
-    /// The number of cores of the node.
+    /// The number of shards of the drive.
     #[must_use]
-    pub fn cores(&self) -> u16 {
+    pub fn shards(&self) -> u16 {
         self.stores.len() as u16
     }
 
     /// The store that allocates on `volume`.
     #[must_use]
     pub fn owner_of(&self, volume: VolumeId) -> &Store<SimEnv> {
-        &self.stores[usize::from(volume.owner(self.cores()).0)]
+        &self.stores[usize::from(volume.owner(self.shards()).0)]
     }
 
     /// Whether `pg` is read-only.
@@ -122,43 +122,43 @@ impl Drive {
         self.store_of(pg).pg_state(pg) == PgState::NeedsRepair
     }
 
-    /// The cores that have not failed.
+    /// The shards that have not failed.
     pub fn live_shards(&self) -> impl Iterator<Item = usize> {
-        let failed = self.envs[0].world().failed().map(|core| usize::from(core.0));
-        (0..self.stores.len()).filter(move |core| failed != Some(*core))
+        let failed = self.envs[0].world().failed().map(|shard| usize::from(shard.0));
+        (0..self.stores.len()).filter(move |shard| failed != Some(*shard))
     }
 
-    /// Gives space that cores have freed on volumes of other cores back to those.
+    /// Gives space that shards have freed on volumes of other shards back to those.
     pub async fn exchange_frees(&self) {
         for router in &self.routers {
             release_foreign_extents(router).await;
         }
     }
 
-    /// Tells `core` how far all cores have come with their checkpoints.
-    pub async fn exchange_progress(&self, core: usize) {
-        sync_migration_phase(&self.routers[core]).await;
+    /// Tells `shard` how far all shards have come with their checkpoints.
+    pub async fn exchange_progress(&self, shard: usize) {
+        sync_migration_phase(&self.routers[shard]).await;
     }
 
-    /// Runs checkpoints and compaction on all cores until neither finds anything to do.
+    /// Runs checkpoints and compaction on all shards until neither finds anything to do.
     ///
     /// # Errors
-    /// An error of any core.
+    /// An error of any shard.
     ///
     /// # Panics
     /// When this never comes to an end.
     pub async fn run_maintenance(&self) -> Result<(), StoreError> {
-        // Each core needs at most three rounds to migrate its rows, plus one for each segment that
+        // Each shard needs at most three rounds to migrate its rows, plus one for each segment that
         // it can free.
         for _ in 0..256 {
             let mut idle = true;
-            for core in 0..self.stores.len() {
-                self.exchange_progress(core).await;
+            for shard in 0..self.stores.len() {
+                self.exchange_progress(shard).await;
                 // A checkpoint may be due in between, because rows that compaction rewrites count
                 // as changed.
-                idle &= !self.compact(core).await?;
-                if self.stores[core].checkpoint_due() {
-                    self.stores[core].checkpoint().await?;
+                idle &= !self.compact(shard).await?;
+                if self.stores[shard].checkpoint_due() {
+                    self.stores[shard].checkpoint().await?;
                     idle = false;
                 }
             }
@@ -173,12 +173,12 @@ impl Drive {
     /// segments, as the product does. Returns whether a segment was freed.
     ///
     /// # Errors
-    /// An error of any core.
-    pub async fn compact(&self, core: usize) -> Result<bool, StoreError> {
-        let owner = &self.stores[core];
+    /// An error of any shard.
+    pub async fn compact(&self, shard: usize) -> Result<bool, StoreError> {
+        let owner = &self.stores[shard];
         owner.discard_free_space().await?;
         match owner.compaction_candidate() {
-            Some(segment) => self.run_compaction(core, segment).await,
+            Some(segment) => self.run_compaction(shard, segment).await,
             None => owner.defragment().await,
         }
     }
@@ -187,49 +187,49 @@ impl Drive {
     /// `only`, just segments of that volume are considered.
     ///
     /// # Errors
-    /// An error of any core.
+    /// An error of any shard.
     pub async fn compact_eagerly(
         &self,
-        core: usize,
+        shard: usize,
         pick: usize,
         only: Option<u16>,
     ) -> Result<bool, StoreError> {
-        let mut oldest = self.stores[core].oldest_log_segments();
+        let mut oldest = self.stores[shard].oldest_log_segments();
         oldest.retain(|segment| only.is_none_or(|only| segment.volume.0 == only));
         match oldest.get(pick % oldest.len().max(1)) {
-            Some(segment) => self.run_compaction(core, *segment).await,
+            Some(segment) => self.run_compaction(shard, *segment).await,
             None => Ok(false),
         }
     }
 
-    async fn run_compaction(&self, core: usize, segment: LogSegment) -> Result<bool, StoreError> {
-        let router = &self.routers[core];
+    async fn run_compaction(&self, shard: usize, segment: LogSegment) -> Result<bool, StoreError> {
+        let router = &self.routers[shard];
         self.traffic.compacts(router.env().shard(), true);
         let cleaned = compact_segment(router, segment).await;
         self.traffic.compacts(router.env().shard(), false);
         match cleaned {
             Ok(()) => Ok(true),
             Err(EngineError::Store(error)) => Err(error),
-            // The segment is kept, because the failed core may still need rows in it.
+            // The segment is kept, because the failed shard may still need rows in it.
             Err(EngineError::Unreachable) if router.env().world().failed().is_some() => Ok(false),
-            Err(error) => panic!("no core has failed: {error}"),
+            Err(error) => panic!("no shard has failed: {error}"),
         }
     }
 }
 
-/// Longest time that a message between two cores takes, in nanoseconds.
+/// Longest time that a message between two shards takes, in nanoseconds.
 pub(crate) const MESSAGE_NS_MAX: u64 = 50_000;
 
-/// Opens the drives of the machine.
-struct SimDrives(Machine);
+/// Opens the disks of the machine.
+struct SimVolumeOpener(Machine);
 
-impl Drives<SimDisk> for SimDrives {
+impl VolumeOpener<SimDisk> for SimVolumeOpener {
     fn open(&self, volume: VolumeId) -> LocalBoxFuture<'_, io::Result<SimDisk>> {
         Box::pin(async move { Ok(self.0.disks[usize::from(volume.0)].reopened()) })
     }
 }
 
-/// A core that is up.
+/// A shard that is up.
 struct Up {
     env: SimEnv,
     volumes: Volumes<SimEnv>,
@@ -238,30 +238,31 @@ struct Up {
     report: ReplayReport,
 }
 
-/// A core that is starting.
+/// A shard that is starting.
 pub struct Starting {
     pub(crate) router: Router<SimEnv>,
-    /// How the start went; nothing when the core fails before it knows.
+    /// How the start went; nothing when the shard fails before it knows.
     end: Receiver<Result<Up, StartError>>,
 }
 
 impl Starting {
-    /// Whether the core has neither start nor failed.
+    /// Whether the shard has neither started nor failed.
     pub(crate) fn is_starting(&self) -> bool {
         self.end.is_expected()
     }
 
-    /// Waits for the end of a start during which another core fails. This core may have what it
+    /// Waits for the end of a start during which another shard fails. This shard may have what it
     /// needs, and start nevertheless.
     pub(crate) async fn end_beside_failure(self) {
-        match self.end.await.expect("a starting core reports its result") {
-            Ok(_) | Err(StartError::OtherCore) => {}
-            Err(error) => panic!("only another core has failed: {error}"),
+        match self.end.await.expect("a starting shard reports its result") {
+            Ok(_) | Err(StartError::OtherShard) => {}
+            Err(error) => panic!("only another shard has failed: {error}"),
         }
     }
 }
 
-/// Makes the engine of a core. As a type parameter, it would multiply the code of a node's startup.
+/// Makes the engine of a shard. As a type parameter, it would multiply the code of a drive's
+/// startup.
 type EngineFactory = Rc<dyn Fn(Store<SimEnv>, Volumes<SimEnv>) -> Engine<SimEnv>>;
 
 fn plain_engine(store: Store<SimEnv>, volumes: Volumes<SimEnv>) -> Engine<SimEnv> {
@@ -269,8 +270,8 @@ fn plain_engine(store: Store<SimEnv>, volumes: Volumes<SimEnv>) -> Engine<SimEnv
     Engine::new(store, volumes, config, Box::new(CountingSink::default()))
 }
 
-/// Starts the node on `config.cores` cores, which start at the same time; drives without a volume
-/// get one.
+/// Starts the drive with `config.shards` shards, which start at the same time; disks without a
+/// volume get one.
 ///
 /// # Errors
 /// An error of the store.
@@ -278,12 +279,12 @@ pub async fn open(machine: Machine, config: StoreConfig) -> Result<Drive, StoreE
     open_with(machine, config, plain_engine).await
 }
 
-/// Begins to start the node as [`open`] does, on all cores at the same time.
+/// Begins to start the drive as [`open`] does, on all shards at the same time.
 pub fn begin(machine: &Machine, config: StoreConfig) -> Vec<Starting> {
     begin_with(machine, config, Rc::new(plain_engine))
 }
 
-/// Starts the node as [`open`] does; `engine` makes the engine of each core.
+/// Starts the drive as [`open`] does; `engine` makes the engine of each shard.
 ///
 /// # Errors
 /// An error of the store.
@@ -294,25 +295,25 @@ pub async fn open_with(
 ) -> Result<Drive, StoreError> {
     let mut drive = Drive { traffic: machine.traffic.clone(), ..Drive::default() };
     let mut failed = None;
-    for core in begin_with(&machine, config, Rc::new(engine)) {
-        match core.end.await.expect("a starting core reports its result") {
+    for shard in begin_with(&machine, config, Rc::new(engine)) {
+        match shard.end.await.expect("a starting shard reports its result") {
             Ok(up) => drive.add(up),
             Err(StartError::Store(error)) => failed = Some(error),
-            Err(StartError::OtherCore) => {}
+            Err(StartError::OtherShard) => {}
             Err(error) => panic!("{error}"),
         }
     }
     match failed {
         Some(error) => Err(error),
         None => {
-            machine.formatted.set(machine.formatted.get().max(usize::from(config.cores)));
+            machine.formatted.set(machine.formatted.get().max(usize::from(config.shards)));
             Ok(drive)
         }
     }
 }
 
 fn begin_with(machine: &Machine, config: StoreConfig, engine: EngineFactory) -> Vec<Starting> {
-    let (made, count) = (machine.formatted.get(), machine.formatted.get().max(usize::from(config.cores)));
+    let (made, count) = (machine.formatted.get(), machine.formatted.get().max(usize::from(config.shards)));
     let geometry = Geometry::new(machine.segment_log2).expect("a plan names a size in range");
     let volume = |nth| PlannedVolume { id: VolumeId(nth as u16), new: (nth >= made).then_some(geometry) };
     let plan = Rc::new(Plan {
@@ -327,13 +328,13 @@ fn begin_with(machine: &Machine, config: StoreConfig, engine: EngineFactory) -> 
         Starts::Either => machine.world.rng(|rng| rng.chance(1, 2)),
         starts => starts == Starts::Early,
     };
-    machine.traffic.restart(config.cores);
+    machine.traffic.restart(config.shards);
     let traffic = machine.traffic.clone();
     let watch = move |from, to, message: &_| traffic.arrived(ShardId(from), ShardId(to), message);
     let mut starting = Vec::new();
-    for (core, port) in (0..).zip(mesh(&machine.world, config.cores, MESSAGE_NS_MAX, watch)) {
+    for (shard, port) in (0..).zip(mesh(&machine.world, config.shards, MESSAGE_NS_MAX, watch)) {
         let (sender, receiver) = oneshot();
-        let (env, machine) = (SimEnv::on(machine.world.clone(), machine.drive, core), machine.clone());
+        let (env, machine) = (SimEnv::on(machine.world.clone(), machine.host, shard), machine.clone());
         let (plan, engine) = (plan.clone(), engine.clone());
         let router = Router::start(env.clone(), port);
         starting.push(Starting { router: router.clone(), end: receiver });
@@ -358,7 +359,7 @@ async fn start(
     let starts = machine.starts;
     let joining = machine.joining.clone();
     let is_early = is_early && joining.is_none();
-    let opened = stria_drive::open(&router, plan, &SimDrives(machine), is_early).await?;
+    let opened = stria_drive::open(&router, plan, &SimVolumeOpener(machine), is_early).await?;
     let (store, volumes, mut report) = (opened.store, opened.volumes, opened.report);
     router.attach(engine(store.clone(), volumes.clone()));
     let begun = match joining {

@@ -1,8 +1,8 @@
-//! The deterministic simulator. It runs the product's own code with a simulated clock, drives and
+//! The deterministic simulator. It runs the product's own code with a simulated clock, disks and
 //! network, under a scheduler that is driven by a seed.
 //!
 //! `world` is the simulated machine. `store`, `engine` and the cluster modules are workloads that
-//! run nodes on it and check them against models. The directed tests are in `stria-scenarios`.
+//! run drives on it and check them against models. The directed tests are in `stria-scenarios`.
 //!
 //! Invariant: the same seed always produces the same events. The product contains no code that is
 //! specific to simulation.

@@ -27,7 +27,7 @@ stria-sim [--seeds A..B] [--ops N] [--workload store|engine|cluster|erasure|host
 
 Runs seeds A to B-1 (0..100) of a workload (store and engine) with about N operations (200) on N threads (1). At the
 first broken promise it prints the last operations and the command that repeats the run, and exits with 1.
---log prints the log of the simulated nodes on standard error.
+--log prints the log of the simulated hosts on standard error.
 ";
 
 const CRASH_HELP: &str = "\
@@ -154,7 +154,7 @@ fn main() -> ExitCode {
         let seconds = start.elapsed().as_secs_f64();
         let simulated = sum.simulated_ns as f64 / 1e9;
         println!(
-            "{}: {count} seeds in {seconds:.1} s ({:.1} seeds/s), {simulated:.0} s simulated ({:.0} x), {} writes acknowledged, {} crashes, {} torn tails, {} segments compacted, {} checkpoints, {} restarts from runs, cut in the middle: {} bodies, {} exchanges between cores, {} segments that some cores had left, {} that all had left, one core failed alone: in {} starts, beside {} bodies, beside {} compactions, trace {:016x}",
+            "{}: {count} seeds in {seconds:.1} s ({:.1} seeds/s), {simulated:.0} s simulated ({:.0} x), {} writes acknowledged, {} crashes, {} torn tails, {} segments compacted, {} checkpoints, {} restarts from runs, cut in the middle: {} bodies, {} exchanges between shards, {} segments that some shards had left, {} that all had left, one shard failed alone: in {} starts, beside {} bodies, beside {} compactions, trace {:016x}",
             workload.name(),
             count as f64 / seconds,
             simulated / seconds,

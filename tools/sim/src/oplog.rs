@@ -13,14 +13,14 @@ use tracing_subscriber::{filter::LevelFilter, fmt::format::Writer};
 
 const KEPT: usize = 60;
 
-/// An operation of a simulated client or node, as the report shows it.
+/// An operation of a simulated client or drive, as the report shows it.
 #[derive(Clone, Copy, Debug)]
 pub struct Op {
     /// When it happened, in nanoseconds of simulated time.
     pub at_ns: u64,
     /// The name of the operation.
     pub what: &'static str,
-    /// Core, PG or bucket, key, and a number whose meaning depends on the operation; 0 where there
+    /// Shard, PG or bucket, key, and a number whose meaning depends on the operation; 0 where there
     /// is none.
     pub about: [u64; 4],
 }
@@ -82,9 +82,12 @@ pub fn report() -> String {
     let mut out = String::new();
     LAST.with_borrow(|last| {
         for op in last {
-            let [core, pg, key, number] = op.about;
-            let _ =
-                writeln!(out, "  {:>12} ns  core {core} pg {pg} key {key} #{number}  {}", op.at_ns, op.what);
+            let [shard, pg, key, number] = op.about;
+            let _ = writeln!(
+                out,
+                "  {:>12} ns  shard {shard} pg {pg} key {key} #{number}  {}",
+                op.at_ns, op.what
+            );
         }
     });
     RUN.with_borrow(|run| {

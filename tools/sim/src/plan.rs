@@ -8,8 +8,8 @@ use stria_store::{FlushMethod, StoreConfig, SyncPolicy};
 
 use crate::world::{Faults, Rng};
 
-/// The largest number of cores of a simulated node.
-pub const CORES_MAX: u16 = 3;
+/// The largest number of shards of a simulated drive.
+pub const SHARDS_MAX: u16 = 3;
 
 /// The options of a simulation.
 #[derive(Clone, Debug)]
@@ -18,18 +18,18 @@ pub struct Plan {
     pub pg_count: u16,
     /// Number of different keys that the clients use.
     pub keys: u16,
-    /// Number of cores at the first start.
-    pub cores: u16,
-    /// Whether the number of cores may change at a restart.
-    pub changes_cores: bool,
-    /// Whether crashes often occur during a migration between core counts, when only some cores
-    /// have advanced their replay position. The node is then never shut down cleanly.
+    /// Number of shards at the first start.
+    pub shards: u16,
+    /// Whether the number of shards may change at a restart.
+    pub changes_shards: bool,
+    /// Whether crashes often occur during a migration between shard counts, when only some shards
+    /// have advanced their replay position. The drive is then never shut down cleanly.
     pub crashes_during_migration: bool,
     /// When a commit completes.
     pub sync: SyncPolicy,
     /// How a frame is made durable.
     pub flush_method: FlushMethod,
-    /// Number of clients on each core.
+    /// Number of clients on each shard.
     pub clients: u16,
     /// Largest inline body, in bytes.
     pub inline_bytes_max: u32,
@@ -39,32 +39,32 @@ pub struct Plan {
     pub extents_percent: u64,
     /// The base-2 logarithm of the size of a segment in bytes.
     pub segment_log2: u32,
-    /// Size each drive can grow to, in bytes.
+    /// Size each disk can grow to, in bytes.
     pub disk_bytes: u64,
-    /// Whether the drives are so small that they may run full.
+    /// Whether the disks are so small that they may run full.
     pub is_small: bool,
-    /// Factor for the pauses between operations. With long pauses, the node does what only an idle
+    /// Factor for the pauses between operations. With long pauses, the drive does what only an idle
     /// one does.
     pub pause_factor: u64,
-    /// The drive faults to inject.
+    /// The disk faults to inject.
     pub faults: Faults,
     /// One in this many requests for a buffer is refused; 0 for none.
     pub refuse_buffers: u64,
     /// The number of boots. Each ends with a crash or a clean shutdown.
     pub boots: u32,
-    /// Number of operations from each start of the node to its next end.
+    /// Number of operations from each start of the drive to its next end.
     pub ops: u64,
     /// Bytes of log after which a checkpoint is due.
     pub checkpoint_log_bytes: u64,
-    /// Whether checkpoints are written at all while the node runs.
+    /// Whether checkpoints are written at all while the drive runs.
     pub checkpoints: bool,
-    /// Memory of the index of one core, in bytes.
+    /// Memory of the index of one shard, in bytes.
     pub index_bytes_max: u64,
     /// How much of the time compaction and checkpoints may take, in percent.
     pub maintenance_share_percent: u32,
     /// Whether checkpoints are also written when none is due.
     pub checkpoints_eagerly: bool,
-    /// Whether records are delayed after they were written, as a quorum of other nodes may do.
+    /// Whether records are delayed after they were written, as a quorum of other drives may do.
     pub holds_commits: bool,
     /// Whether the log is compacted.
     pub compacts: bool,
@@ -96,8 +96,8 @@ impl Plan {
         let plan = Self {
             pg_count: rng.between(3, 12) as u16,
             keys: *rng.pick(&[6, 20, 60]),
-            cores: rng.between(1, u64::from(CORES_MAX) + 1) as u16,
-            changes_cores: rng.chance(1, 2),
+            shards: rng.between(1, u64::from(SHARDS_MAX) + 1) as u16,
+            changes_shards: rng.chance(1, 2),
             crashes_during_migration: false,
             sync,
             flush_method: *rng.pick(&[FlushMethod::Flush, FlushMethod::Durable]),
@@ -121,7 +121,7 @@ impl Plan {
             checkpoints: true,
             checkpoints_eagerly: rng.chance(2, 3),
             compacts_eagerly: rng.chance(2, 5),
-            compacts_only: rng.chance(1, 2).then(|| rng.below(u64::from(CORES_MAX)) as u16),
+            compacts_only: rng.chance(1, 2).then(|| rng.below(u64::from(SHARDS_MAX)) as u16),
             compacts: is_small || rng.chance(3, 4),
             holds_commits: rng.chance(1, 3),
         };
@@ -134,7 +134,7 @@ impl Plan {
     }
 
     /// Options without checkpoints: a start has to replay every frame of a log of many segments,
-    /// which was perhaps written by different numbers of cores.
+    /// which was perhaps written by different numbers of shards.
     fn without_checkpoints(self, rng: &mut Rng) -> Self {
         let segment_log2 = 17;
         Self {
@@ -155,14 +155,14 @@ impl Plan {
         }
     }
 
-    /// A plan in which the number of cores changes so often that migrations rarely finish. The
-    /// newest row of a key may be in the runs or the log of any core. Some keys change in every
+    /// A plan in which the number of shards changes so often that migrations rarely finish. The
+    /// newest row of a key may be in the runs or the log of any shard. Some keys change in every
     /// boot, and some never do.
     fn settling(self, rng: &mut Rng) -> Self {
         let boots = rng.between(6, 12) as u32;
         Self {
-            cores: CORES_MAX,
-            changes_cores: true,
+            shards: SHARDS_MAX,
+            changes_shards: true,
             crashes_during_migration: true,
             keys: *rng.pick(&[20, 60]),
             sync: SyncPolicy::Always,
@@ -181,13 +181,13 @@ impl Plan {
         }
     }
 
-    /// Options with which bodies fill drives of a few segments, and the node is started many times,
+    /// Options with which bodies fill disks of a few segments, and the drive is started many times,
     /// each of which may take space that is kept for the log.
     fn filling_up(self, rng: &mut Rng) -> Self {
         let (segment_log2, boots) = (17, rng.between(6, 12) as u32);
         Self {
-            cores: 1,
-            changes_cores: false,
+            shards: 1,
+            changes_shards: false,
             keys: 60,
             sync: SyncPolicy::Always,
             inline_bytes_max: 2_000,
@@ -214,11 +214,11 @@ impl Plan {
         }
     }
 
-    /// The store's configuration on `cores` cores.
+    /// The store's configuration for `shards` shards.
     #[must_use]
-    pub fn config(&self, cores: u16) -> StoreConfig {
+    pub fn config(&self, shards: u16) -> StoreConfig {
         StoreConfig {
-            cores,
+            shards,
             pg_count: self.pg_count,
             sync: self.sync,
             flush_method: self.flush_method,

@@ -26,15 +26,15 @@ pub enum Workload {
     Store,
     /// The engine above the store: clients put, upload and list objects.
     Engine,
-    /// Three nodes, of which any may die: clients put and read objects.
+    /// Three hosts, of which any may die: clients put and read objects.
     Cluster,
-    /// Up to 13 nodes that store erasure-coded objects.
+    /// Up to 13 drives that store erasure-coded objects.
     Erasure,
     /// One or three hosts with several drives each, which fail alone or together.
     Hosts,
-    /// Three nodes whose writes are notified to an unreliable receiver.
+    /// Three hosts whose writes are notified to an unreliable receiver.
     Outbox,
-    /// Three nodes on which lifecycle rules, tier collection and rewraps race with clients.
+    /// Three hosts on which lifecycle rules, tier collection and rewraps race with clients.
     Services,
     /// Three sites that replicate a bucket to each other.
     Sites,

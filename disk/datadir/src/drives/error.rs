@@ -22,14 +22,14 @@ pub enum InventoryError {
         "{} holds a standalone store, which can found a cluster but not join one\nhint: start it without seeds or a join token; other servers then join it with `stria cluster token`", .0.display()
     )]
     StoreCannotJoin(PathBuf),
-    /// The id of a node with `--data` is not a valid id of a server with several drives.
+    /// The id of a host with `--data` is not a valid id of a host with several drives.
     #[error(
-        "node {0} cannot get more drives, because its id is above 255\nhint: add a new server with a lower --node-id, and then remove this node"
+        "host {0} cannot get more drives, because its id is above 255\nhint: add a new host with a lower --node-id, and then remove this one"
     )]
     HostIdTooHigh(u16),
-    /// A node with `--data` is to get more drives, and its cluster secret is unknown.
+    /// A host with `--data` is to get more drives, and its cluster secret is unknown.
     #[error(
-        "{} holds a node of a cluster, but not its secret\nhint: keep the cluster options with which the node ran", .0.display()
+        "{} holds a member of a cluster, but not its secret\nhint: keep the cluster options with which it ran", .0.display()
     )]
     NoSecret(PathBuf),
     /// A directory or device is given twice, or one directory is inside another.
@@ -53,7 +53,7 @@ pub enum InventoryError {
     /// An older or newer build has written a drive; the text has the reason and a hint.
     #[error("{0}; or omit this directory from --drive")]
     OtherFormat(String),
-    /// Two drives claim the same node.
+    /// Two drives claim the same id.
     #[error("{} is a copy of {}\nhint: remove the copy from --drive", .0.display(), .1.display())]
     Copied(PathBuf, PathBuf),
     /// The drives disagree about a file that they all hold, and no version has a majority.
@@ -74,9 +74,9 @@ pub enum InventoryError {
         /// The reason why the drive does not count as empty.
         problem: String,
     },
-    /// The server has used up its node ids.
+    /// The server has used up its drive ids.
     #[error(
-        "this server has no node id left for another drive\nhint: a server can format 256 nodes in its lifetime; move the drives to a server with a new --node-id"
+        "this server has no id left for another drive\nhint: a server can format 256 drives in its lifetime; move the drives to a server with a new --node-id"
     )]
     NoSlotLeft,
     /// A raw device cannot be used.

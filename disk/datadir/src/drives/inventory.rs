@@ -1,11 +1,11 @@
-//! Sorts the inspected drives into nodes, and formats new ones.
+//! Sorts the inspected drives into members and idle drives, and formats new ones.
 //!
 //! An unmounted mount point looks like an empty drive. Drives are therefore formatted only when the
 //! whole server is new, when a `--data` directory becomes one of them, or by `stria drive add` and
 //! `replace`. All checks precede the first write.
 //!
 //! A `--data` directory gets its record after the empty drives. Until then it is unchanged, and the
-//! next start repeats the conversion. It is the server's only initial node, so the other drives
+//! next start repeats the conversion. It is the server's only initial drive, so the other drives
 //! never form a cluster without it.
 
 use std::{fs, os::unix::fs::MetadataExt};
@@ -28,7 +28,7 @@ use crate::{
 /// The problem of a store without a drive's record among the drives of an existing server.
 pub const HAS_OWN_STORE: &str = "it holds the store of a server with --data, or it has lost drive.json; in that case, erase the directory first, and then run `stria drive replace`";
 
-/// A drive that holds a node.
+/// A drive that is formatted as a member of a cluster.
 #[derive(Clone, Debug)]
 pub struct MemberDrive {
     /// The identity of the drive.
@@ -37,7 +37,7 @@ pub struct MemberDrive {
     pub spec: DriveSpec,
 }
 
-/// A configured drive on which no node runs.
+/// A configured drive that the host does not run.
 #[derive(Clone, Debug)]
 pub struct IdleDrive {
     /// The drive as the options name it.
@@ -51,7 +51,7 @@ pub struct IdleDrive {
 /// The drives of a server at its start.
 #[derive(Debug)]
 pub struct Inventory {
-    /// The drives that hold a node, in the order of their ids.
+    /// The drives that are formatted as members, in the order of their ids.
     pub members: Vec<MemberDrive>,
     /// All other drives.
     pub idle: Vec<IdleDrive>,
@@ -88,7 +88,7 @@ fn is_on_root_file_system(drive: &InspectedDrive) -> bool {
     drive.spec.device.is_none() && fs::metadata("/").is_ok_and(is_same)
 }
 
-/// Checks that `drives` may become the nodes of a server.
+/// Checks that `drives` may be used together by one host.
 fn check_formattable(config: &DrivesConfig, drives: &[InspectedDrive]) -> Result<(), InventoryError> {
     for (nth, drive) in drives.iter().enumerate() {
         check_independent(config, drive, &drives[..nth])?;
@@ -123,7 +123,7 @@ pub fn check_addable(
     let inspected = inspect_all(std::slice::from_ref(spec));
     let problem = match &inspected[0].contents {
         DriveContents::Formatted(found) if found.record.server == server => {
-            format!("it holds the data of node {}", found.record.id)
+            format!("it holds the data of drive {}", found.record.id)
         }
         DriveContents::Formatted(_) => "it belongs to another server or cluster".to_owned(),
         DriveContents::Store(_) => HAS_OWN_STORE.to_owned(),
@@ -136,7 +136,7 @@ pub fn check_addable(
     Err(InventoryError::NotEmpty { path: spec.directory.clone(), problem })
 }
 
-/// Formats an empty drive as a new node beside the `running` drives, with their cluster secret
+/// Formats an empty drive as a new member beside the `running` drives, with their cluster secret
 /// and their list of drives.
 pub fn add_drive(
     config: &DrivesConfig,
@@ -156,7 +156,7 @@ pub fn add_drive(
     Ok(drive.record.write(&directory, secret.as_ref())?)
 }
 
-/// Numbers the `drives` of a new server, of which the first `initial` ones are its initial nodes.
+/// Numbers the `drives` of a new server, of which the first `initial` ones are its initial drives.
 fn number_drives<'a>(
     server_id: u16,
     drives: impl ExactSizeIterator<Item = &'a InspectedDrive>,
@@ -200,8 +200,8 @@ impl Inventory {
         Self { members: vec![MemberDrive { record, spec: config.drives[0].clone() }], idle: Vec::new() }
     }
 
-    /// Sorts the `drives` of a starting server, and formats them if no node has ever started on
-    /// them. `has_secret` says whether the options give a cluster secret.
+    /// Sorts the `drives` of a starting server, and formats them if none has ever been started.
+    /// `has_secret` says whether the options give a cluster secret.
     pub fn prepare(
         config: &DrivesConfig,
         drives: Vec<InspectedDrive>,
@@ -230,7 +230,7 @@ impl Inventory {
         }
     }
 
-    /// Formats the drives of a new server. Unless it joins other servers, its nodes form a cluster
+    /// Formats the drives of a new server. Unless it joins other servers, its drives form a cluster
     /// of their own.
     pub fn format(
         config: &DrivesConfig,
@@ -245,7 +245,7 @@ impl Inventory {
     }
 
     /// Makes the `--data` directory `drives[at]` the first drive of a server, and formats the
-    /// others. `node` is its id if it belongs to a cluster.
+    /// others. `id` is its id if it belongs to a cluster.
     fn convert(
         config: &DrivesConfig,
         mut drives: Vec<InspectedDrive>,
@@ -319,8 +319,8 @@ impl Inventory {
     }
 }
 
-/// Marks a drive as unusable if no node has ever started on it, and another drive runs under its
-/// node id. The id of an addition that a crash has interrupted is given to the next one.
+/// Marks a drive as unusable if it has never been started, and another drive runs under its id. The
+/// id of an addition that a crash has interrupted is given to the next one.
 fn set_aside_unfinished_additions(drives: &mut [InspectedDrive]) {
     let started = drives.iter().filter_map(InspectedDrive::formatted).filter(|drive| drive.has_started);
     let started = Vec::from_iter(started.map(|drive| (drive.record.server.clone(), drive.record.id)));
@@ -334,8 +334,8 @@ fn set_aside_unfinished_additions(drives: &mut [InspectedDrive]) {
 }
 
 /// Marks a drive as unusable if it has lost the root credentials that at least half of the drives
-/// have. Its node would create new ones, and the server would adopt them if that node happened to
-/// start first.
+/// have. It would create new ones, and the server would adopt them if that drive happened to start
+/// first.
 fn set_aside_drives_without_credentials(drives: &mut [InspectedDrive]) {
     let has_credentials = |drive: &FormattedDrive| {
         let [_, credentials, _] = &drive.shared_files;
@@ -428,7 +428,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn drives_keep_their_drives_in_any_order_and_foreign_ones_are_refused() {
+    fn drives_keep_their_ids_in_any_order_and_foreign_ones_are_refused() {
         let folder = tempfile::tempdir().expect("a folder");
         let of = |names| config(folder.path(), names);
         format(&of("abcdef")).expect("formatted");

@@ -1,4 +1,4 @@
-//! The drives of a host: their identities, and the nodes that they form.
+//! The drives of a host: their identities, their inspection and their formatting.
 
 mod error;
 pub mod inventory;
@@ -56,7 +56,7 @@ pub struct DrivesConfig {
     pub is_data_directory: bool,
     /// Whether several drives may be on one file system.
     pub may_share_file_system: bool,
-    /// The option `node-id`, from which the ids of the nodes derive; `None` if it is not given.
+    /// The option `node-id`, from which the ids of the drives derive; `None` if it is not given.
     pub server_id: Option<u16>,
     /// Whether the options name other servers, through seeds or a join token.
     pub joins_other_servers: bool,
@@ -79,7 +79,7 @@ impl DrivesConfig {
     }
 }
 
-/// Returns the data directories of the nodes that the server would start.
+/// Returns the data directories of the drives that the server would start.
 ///
 /// # Errors
 /// If the drives do not belong together.

@@ -26,9 +26,9 @@ use crate::{
 
 /// The file that makes a data directory one of the drives of a server.
 pub const DRIVE_FILE: &str = "drive.json";
-/// An empty file on a drive whose node is known to have left the cluster.
+/// An empty file on a drive that is known to have left the cluster.
 pub const REMOVED_FILE: &str = "removed";
-/// Files that all nodes of a server have in common, so that a damaged copy can be outvoted.
+/// Files that all drives of a server have in common, so that a damaged copy can be outvoted.
 pub const SHARED_FILES: [&str; 3] = [SECRET_FILE, "credentials.json", "encryption.keys"];
 /// Entries that an interrupted formatting leaves behind.
 const LEFTOVERS: [&str; 7] = [
@@ -48,14 +48,14 @@ const INSPECTION_TIMEOUT: Duration = Duration::from_secs(20);
 pub struct DriveRecord {
     /// A random id that all drives of one server share, as 32 hex digits.
     pub server: String,
-    /// The node that the drive belongs to.
+    /// The drive's id in the cluster.
     #[serde(rename = "node")]
     pub id: u16,
-    /// The nodes with which the server was formatted, which form or join its cluster together.
-    /// A server that has grown from a single data directory has only the node of that directory.
+    /// The drives with which the server was formatted, which form or join its cluster together. A
+    /// server that has grown from a single data directory has only that directory.
     #[serde(rename = "initial_nodes")]
     pub initial_drives: Vec<u16>,
-    /// The node that must be removed once this one has joined.
+    /// The drive that must be removed once this one has joined.
     pub replaces: Option<u16>,
 }
 
@@ -93,7 +93,7 @@ pub fn mark_removed(spec: DriveSpec, expected: &DriveRecord) -> io::Result<()> {
 pub struct FormattedDrive {
     /// The contents of `drive.json`.
     pub record: DriveRecord,
-    /// Whether a node has ever started on this drive, or it has a store from before its formatting.
+    /// Whether this drive has ever been started, or has a store from before its formatting.
     pub has_started: bool,
     /// Whether the drive has a store, and so has received all files that it shares with the others.
     pub has_store: bool,
@@ -112,8 +112,8 @@ pub enum DriveContents {
     Empty,
     /// The drive belongs to some server.
     Formatted(FormattedDrive),
-    /// The drive is the data directory of a server with `--data`, and holds this node if that
-    /// server belongs to a cluster.
+    /// The drive is the data directory of a server with `--data`, and has this id if that server
+    /// belongs to a cluster.
     Store(Option<DriveId>),
     /// The drive must be neither used nor formatted, for this reason.
     Unusable(String),

@@ -1,7 +1,7 @@
 //! A cache of recently read run blocks.
 //!
 //! Invariant: every cached block was verified when it was read. A full cache evicts blocks that
-//! were not requested again (CLOCK). Owned by one core.
+//! were not requested again (CLOCK). Owned by one shard.
 
 use std::{
     collections::{BTreeMap, VecDeque},

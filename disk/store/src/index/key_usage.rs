@@ -1,7 +1,7 @@
 //! Row counts and body bytes, grouped by the first bytes of the row key.
 //!
-//! Invariant: the sums are exact for the visible rows of this core, whether they are in memory or
-//! paged out. The caller of the store decides what a key prefix means. Owned by one core.
+//! Invariant: the sums are exact for the visible rows of this shard, whether they are in memory or
+//! paged out. The caller of the store decides what a key prefix means. Owned by one shard.
 
 use std::collections::BTreeSet;
 

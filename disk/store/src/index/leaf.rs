@@ -5,7 +5,7 @@
 //! keys of a leaf share is stored once. A scan reads memory sequentially.
 //!
 //! Invariant: each leaf is stored under a fence key. Its keys are at or above its own fence and
-//! below the fence of the next leaf. Owned by one core.
+//! below the fence of the next leaf. Owned by one shard.
 
 use std::{
     collections::BTreeMap,

@@ -1,6 +1,6 @@
 //! The index of a PG: row keys in byte order, resident in memory.
 //!
-//! The index is a trait, so that tests can compare it with a plain map. Owned by one core.
+//! The index is a trait, so that tests can compare it with a plain map. Owned by one shard.
 
 use std::ops::{Bound, ControlFlow};
 

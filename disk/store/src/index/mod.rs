@@ -1,6 +1,6 @@
 //! The index: the rows of PGs, in memory and in runs on the volumes.
 //!
-//! Everything in this module concerns a single PG or run. Operations across the PGs of a core
+//! Everything in this module concerns a single PG or run. Operations across the PGs of a shard
 //! belong to the store.
 
 pub(crate) mod block_cache;

@@ -1,7 +1,7 @@
 //! The in-memory encoding of a row: one byte string with varint fields.
 //!
 //! Invariant: [`RowView::of`] decodes what [`pack`] wrote. These bytes never leave the process.
-//! Owned by one core.
+//! Owned by one shard.
 
 use std::sync::Arc;
 

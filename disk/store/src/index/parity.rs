@@ -1,7 +1,7 @@
 //! The parity pages of a run, from which a corrupt page of its blocks or index is restored.
 //!
 //! Each group of [`GROUP_PAGES`] consecutive 4 KiB pages has one parity page, their XOR. The parity
-//! pages follow the index. Only the runs of a cluster node have them.
+//! pages follow the index. Only the runs of a cluster member have them.
 //!
 //! Invariant: restored bytes are used only if they match the checksum of their block or index.
 

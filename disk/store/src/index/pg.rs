@@ -3,7 +3,7 @@
 //!
 //! Invariant: a row that is not yet in a run is in memory. A resident PG has all its rows in
 //! memory. A paged PG has only the rows changed since its last checkpoint and the rows that an
-//! operation holds (see [`crate::store::paged`]). Owned by one core.
+//! operation holds (see [`crate::store::paged`]). Owned by one shard.
 //!
 //! A row moves through the fields of [`Pg`] as follows:
 //!
@@ -106,13 +106,13 @@ pub(crate) struct Pg {
     pub(crate) may_commit: u64,
     /// Whether the PG accepts and commits no changes, because a rollback is in progress.
     pub(crate) is_closed: bool,
-    /// Whether another node is the primary and sequences the PG's changes.
+    /// Whether another drive is the primary and sequences the PG's changes.
     pub(crate) is_replica: bool,
     /// Set while the PG is incomplete (being backfilled): the last sequence number that it
     /// acknowledged before the backfill began.
     pub(crate) incomplete_since: Option<u64>,
     pub(crate) state: PgState,
-    /// Keys changed since the PG's last checkpoint; `None` when the PG has no run on this core's
+    /// Keys changed since the PG's last checkpoint; `None` when the PG has no run on this shard's
     /// volume to build on.
     pub(crate) changed: Option<Changed>,
     /// The keys that the running checkpoint is writing, or `None` if no checkpoint is running.
@@ -187,8 +187,8 @@ impl Pg {
     }
 
     /// The extent bodies that only the discarded records reference. A record may also reference the
-    /// body of an existing row, which must stay. Bodies of records that originated on this node are
-    /// freed by the operation that wrote them.
+    /// body of an existing row, which must stay. Bodies of records that originated on this drive
+    /// are freed by the operation that wrote them.
     fn bodies_released_by(&self, dropped: &VecDeque<WrittenRecord>) -> Vec<(DataId, Vec<Extent>)> {
         let extents = |body: &BodyRef| match body {
             BodyRef::Extents(body) => Some((body.id, body.extents.clone())),

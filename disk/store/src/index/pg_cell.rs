@@ -1,8 +1,8 @@
-//! Memory accounting for each PG and for all PGs of a core.
+//! Memory accounting for each PG and for all PGs of a shard.
 //!
 //! Invariant: the total is exact whenever no PG is mutably borrowed, because the borrow guard
 //! recounts the PG when it is dropped. A write can therefore be checked against the memory budget
-//! in constant time. Owned by one core.
+//! in constant time. Owned by one shard.
 
 use std::{
     cell::{Cell, Ref, RefCell, RefMut},
@@ -12,12 +12,12 @@ use std::{
 
 use crate::index::pg::Pg;
 
-/// One PG of a core, with the memory that it takes.
+/// One PG of a shard, with the memory that it takes.
 pub(crate) struct PgCell {
     pg: RefCell<Pg>,
     /// Memory of the PG when it was last changed, in bytes.
     bytes: Cell<u64>,
-    /// Memory of all PGs of the core, in bytes.
+    /// Memory of all PGs of the shard, in bytes.
     sum: Rc<Cell<u64>>,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant: memory use is bounded by a few reads per run of one PG. An I/O buffer is held only
 //! while the device fills it, so every task that waits for a buffer eventually gets one. A range
-//! that fails to read three times is treated as zeros, which fail verification. Runs on the core
+//! that fails to read three times is treated as zeros, which fail verification. Runs on the shard
 //! that owns the volume.
 
 use std::{collections::VecDeque, ops::Range, rc::Rc};

@@ -3,7 +3,7 @@
 //!
 //! Invariant: rows come only from a block that matches its checksum in the index, and the index is
 //! used only if it matches its hash in the manifest. The Bloom filter has no false negatives.
-//! Nothing here panics on malformed input. A view belongs to the core that owns the PG.
+//! Nothing here panics on malformed input. A view belongs to the shard that owns the PG.
 
 use stria_base::{DataId, Hlc, PgId, VolumeId, checksum::crc32c_seeded, hash::hash64};
 

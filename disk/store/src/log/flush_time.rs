@@ -2,7 +2,7 @@
 //!
 //! The moving average weights each frame by the time since the previous one. It therefore reflects
 //! the latency that a write sees on average, whether the log is busy or nearly idle. Owned by one
-//! core.
+//! shard.
 //!
 //! One slow frame does not make a drive slow, but would dominate the average for many seconds. A
 //! frame therefore counts in full only until the next one ends. From then on, it counts as no
@@ -14,7 +14,7 @@
 /// The time constant of the moving average, in nanoseconds.
 const AVERAGING_WINDOW_NS: u64 = 2_000_000_000;
 /// The average expires after this many nanoseconds without a frame, and a frame counts in full for
-/// at most this long after its start. This is below the five seconds that slow-node detection
+/// at most this long after its start. This is below the five seconds that slow-drive detection
 /// needs, so a single frame triggers that only by being in flight for so long.
 const STALE_NS: u64 = 4_000_000_000;
 /// The most nanoseconds that count between two calls. A core that runs asks for the latency more

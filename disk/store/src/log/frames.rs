@@ -1,4 +1,4 @@
-//! The in-memory state of one core's log: the frames being filled, their completions, and the end
+//! The in-memory state of one shard's log: the frames being filled, their completions, and the end
 //! of the log.
 //!
 //! Commits append records to the open frame and wait for that frame's completion. The writer task
@@ -6,7 +6,7 @@
 //! next frame (group commit).
 //!
 //! Invariant: frames are written one at a time and are acknowledged in sequence order. Owned by one
-//! core.
+//! shard.
 
 use std::{
     cell::{Cell, RefCell},
@@ -83,7 +83,7 @@ pub enum FlushMethod {
 pub struct CommitInfo {
     /// The sequence number of the commit's record in its PG.
     pub pg_seq: u64,
-    /// The number of the frame with this record in the core's log.
+    /// The number of the frame with this record in the shard's log.
     pub frame: u64,
 }
 
@@ -128,7 +128,7 @@ impl FrameCompletion {
 }
 
 /// The commit watermark of one PG. Records above it are neither visible nor acknowledged, even if
-/// they are durable on this node.
+/// they are durable on this drive.
 #[derive(Default)]
 pub(crate) struct Watermark {
     committed: Cell<u64>,
@@ -220,7 +220,8 @@ impl Commit {
         self.pg_seq
     }
 
-    /// Completes when the record is durable on this node. In a cluster it may still be rolled back.
+    /// Completes when the record is durable on this drive. In a cluster it may still be rolled
+    /// back.
     ///
     /// # Errors
     /// `Failed` when the log failed.
@@ -259,7 +260,7 @@ pub(crate) enum Origin {
     Replicated,
     /// Rows relocated by compaction or defragmentation. They keep their sequence numbers.
     Moved,
-    /// Rows backfilled from another node. They replace the local rows unconditionally.
+    /// Rows backfilled from another drive. They replace the local rows unconditionally.
     Backfilled,
 }
 
@@ -329,7 +330,7 @@ impl OpenFrame {
     }
 }
 
-/// Where the log of a core ended when its store was opened.
+/// Where the log of a shard ended when its store was opened.
 pub(crate) struct LogEnd {
     /// Log segments that were open, with the bytes of log in each.
     pub(crate) unsealed: Vec<(u32, u32)>,
@@ -345,7 +346,7 @@ pub(crate) struct LogEnd {
     pub(crate) segment_bytes: u64,
 }
 
-/// The state of one core's log. The store keeps it in a `RefCell`.
+/// The state of one shard's log. The store keeps it in a `RefCell`.
 pub(crate) struct Log {
     closed: VecDeque<OpenFrame>,
     open: OpenFrame,

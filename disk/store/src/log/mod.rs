@@ -1,4 +1,4 @@
-//! The write-ahead log of one core: filling frames, reading segments, and tracking live bytes per
+//! The write-ahead log of one shard: filling frames, reading segments, and tracking live bytes per
 //! segment.
 //!
 //! This layer does not depend on the index.

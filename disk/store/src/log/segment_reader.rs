@@ -1,7 +1,7 @@
 //! Reads a log segment sequentially, frame by frame, with read-ahead.
 //!
 //! Invariant: a block that fails to read three times is reported and treated as zeros. Valid frames
-//! around it are kept. Runs on any core, at startup and during compaction.
+//! around it are kept. Runs on any shard, at startup and during compaction.
 
 use std::collections::VecDeque;
 

@@ -1,9 +1,9 @@
 //! Tracks the bytes of live rows and of deletions in each log segment, for choosing what to
 //! compact.
 //!
-//! Invariant: the row bytes are exact for this core's rows. The deletion bytes cover only deletions
-//! written since startup. An underestimate costs one extra compaction, which corrects it. Owned by
-//! one core.
+//! Invariant: the row bytes are exact for this shard's rows. The deletion bytes cover only
+//! deletions written since startup. An underestimate costs one extra compaction, which corrects it.
+//! Owned by one shard.
 
 use stria_base::VolumeId;
 
@@ -79,7 +79,7 @@ fn entry(all: &mut Vec<Vec<u64>>, volume: VolumeId, segment: u32) -> &mut u64 {
     &mut segments[segment]
 }
 
-/// Identifies a sealed log segment in messages between cores.
+/// Identifies a sealed log segment in messages between shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogSegment {
     /// The volume that holds the segment.

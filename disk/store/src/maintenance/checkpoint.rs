@@ -1,4 +1,4 @@
-//! Checkpoints: writes the rows of this core's PGs as runs on its own volume, while writes
+//! Checkpoints: writes the rows of this shard's PGs as runs on its own volume, while writes
 //! continue.
 //!
 //! A checkpoint notes the current end of the log, writes one new run for each changed PG, and
@@ -7,7 +7,7 @@
 //!
 //! Invariant: the manifest and runs that the superblock references are durable. Together with the
 //! log after the replay position, they hold every visible row. The space of the previous checkpoint
-//! is reused only after the new one is installed. Runs on the PGs' owner core, one checkpoint at a
+//! is reused only after the new one is installed. Runs on the PGs' owner shard, one checkpoint at a
 //! time, and yields between bounded steps.
 
 use std::{
@@ -47,7 +47,7 @@ const REPLAY_MEMORY_MIN: u64 = 4 << 20;
 /// The decisions made for a checkpoint before it copies its first row.
 #[derive(Clone, Copy)]
 struct CheckpointPlan {
-    /// Whether all PGs of all cores are in runs, so that this checkpoint may move the replay
+    /// Whether all PGs of all shards are in runs, so that this checkpoint may move the replay
     /// position.
     moves: bool,
     /// The replay position after this checkpoint. Every earlier frame is published, so the rows
@@ -110,20 +110,20 @@ impl<E: Env> Store<E> {
         self.0.checkpoints.turn.free() == 0
     }
 
-    /// The migration phase that this core has reached since the store was opened.
+    /// The migration phase that this shard has reached since the store was opened.
     #[must_use]
     pub fn migration_phase(&self) -> MigrationPhase {
         self.0.checkpoints.progress.get()
     }
 
-    /// Whether every core has reached [`MigrationPhase::Moved`]: all rows are on the volumes of the
-    /// cores that own them.
+    /// Whether every shard has reached [`MigrationPhase::Moved`]: all rows are on the volumes of
+    /// the shards that own them.
     #[must_use]
     pub fn rows_are_local(&self) -> bool {
         self.0.checkpoints.reached.get() == MigrationPhase::Moved
     }
 
-    /// Records that every core of the node has reached `progress`.
+    /// Records that every shard of the drive has reached `progress`.
     pub fn set_drive_migration_phase(&self, progress: MigrationPhase) {
         let state = &self.0.checkpoints;
         state.reached.set(state.reached.get().max(progress));
@@ -134,7 +134,7 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Writes a checkpoint of all PGs of this core. Returns whether there was anything to write.
+    /// Writes a checkpoint of all PGs of this shard. Returns whether there was anything to write.
     ///
     /// # Errors
     /// `Full` if the volume has no space, in which case the store continues and its log grows. Also
@@ -226,7 +226,7 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// The current end of this core's log, or the start of its oldest frame with uncommitted
+    /// The current end of this shard's log, or the start of its oldest frame with uncommitted
     /// records. Every earlier frame is published, because no other task runs between the completion
     /// of a frame and its publication.
     fn log_end(&self) -> Option<Position> {
@@ -295,8 +295,8 @@ impl<E: Env> Store<E> {
         }
         let mut entries = std::mem::take(&mut draft.entries);
         if !begin.moves {
-            // The new manifest keeps the entries for PGs of other cores: their owner cores may not
-            // have written these PGs as runs yet.
+            // The new manifest keeps the entries for PGs of other shards: their owner shards may
+            // not have written these PGs as runs yet.
             let held = self.0.checkpoints.held.borrow();
             let foreign =
                 |entry: &&Entry| self.0.pgs.get(usize::from(entry.pg.0)).is_none_or(Option::is_none);
@@ -371,7 +371,7 @@ impl<E: Env> Store<E> {
     ) -> Result<(), StoreError> {
         let volume = &self.0.own_volumes[0];
         let info = volume.info();
-        let writers = if begin.moves { Writers::Cores(self.0.config.cores) } else { info.writers };
+        let writers = if begin.moves { Writers::Shards(self.0.config.shards) } else { info.writers };
         let (position, hlc_high) = (begin.position, manifest.hlc_high);
         volume
             .write_superblock(self.with_scrub_progress(VolumeInfo {
@@ -380,7 +380,7 @@ impl<E: Env> Store<E> {
                 writers,
                 hlc_high,
                 // `lost` identifies the PGs that a lost manifest may have listed. Keep it until all
-                // PGs are in runs, because other cores may still have to record which PGs need
+                // PGs are in runs, because other shards may still have to record which PGs need
                 // repair.
                 lost: if begin.moves { Writers::None } else { info.lost },
                 ..info
@@ -401,8 +401,8 @@ impl<E: Env> Store<E> {
     }
 
     /// Retires the manifests and logs of all volumes but the first, so that startup no longer reads
-    /// them. They were written by cores that no longer exist, and all their rows are now in runs on
-    /// other volumes.
+    /// them. They were written by shards that no longer exist, and all their rows are now in runs
+    /// on other volumes.
     async fn retire_other_volumes(&self) -> Result<(), StoreError> {
         for (nth, volume) in self.0.own_volumes.iter().enumerate().skip(1) {
             let (info, position) = (volume.info(), self.0.checkpoints.ends[nth]);
@@ -422,7 +422,7 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// Makes `next` the manifest of the nth volume of this core. Returns the space that only the
+    /// Makes `next` the manifest of the nth volume of this shard. Returns the space that only the
     /// previous manifest and its runs took.
     fn replace_held(&self, nth: usize, next: HeldManifest) -> Vec<Extent> {
         let (volume, mut gone) = (&self.0.own_volumes[nth], Vec::new());
@@ -505,7 +505,7 @@ impl<E: Env> Store<E> {
         state.stats.set(stats);
     }
 
-    /// The extents of the last checkpoint on each volume of this core: the manifest copies and the
+    /// The extents of the last checkpoint on each volume of this shard: the manifest copies and the
     /// runs of each PG. For tests that inspect the disk.
     #[must_use]
     pub fn checkpoint_extents(&self) -> (Vec<Extent>, Vec<(PgId, Extent)>) {
@@ -521,13 +521,13 @@ impl<E: Env> Store<E> {
         (manifests, runs)
     }
 
-    /// All space that runs and manifests of this core take.
+    /// All space that runs and manifests of this shard take.
     pub(crate) fn checkpoint_extents_all(&self) -> Vec<Extent> {
         let (manifests, runs) = self.checkpoint_extents();
         runs.into_iter().map(|(_, extent)| extent).chain(manifests).collect()
     }
 
-    /// The manifest of this core's own volume.
+    /// The manifest of this shard's own volume.
     pub(crate) fn own_manifest(&self) -> Manifest {
         self.0.checkpoints.held.borrow()[0].manifest.clone()
     }
@@ -544,7 +544,7 @@ impl<E: Env> Store<E> {
         (manifest::hash(volume.uuid, &bytes) == named.hash).then_some((named, bytes))
     }
 
-    /// The first PG, from `from` on, that any manifest of this core references, with all its runs;
+    /// The first PG, from `from` on, that any manifest of this shard references, with all its runs;
     /// `None` when there is no such PG.
     pub(crate) fn held_runs(&self, from: PgId) -> Option<(PgId, Vec<Run>)> {
         let held = self.0.checkpoints.held.borrow();
@@ -554,7 +554,7 @@ impl<E: Env> Store<E> {
         Some((pg, of.flat_map(|entry| entry.runs.iter().cloned()).collect()))
     }
 
-    /// Whether a manifest of this core references a run.
+    /// Whether a manifest of this shard references a run.
     pub(crate) fn holds_run(&self, id: u64) -> bool {
         self.0.checkpoints.held.borrow().iter().any(|held| held.manifest.runs().any(|run| run.id == id))
     }
@@ -572,7 +572,7 @@ impl<E: Env> Store<E> {
         true
     }
 
-    /// Computes the statistics of this core's checkpoints.
+    /// Computes the statistics of this shard's checkpoints.
     pub(crate) fn checkpoint_stats(&self) -> CheckpointStats {
         let state = &self.0.checkpoints;
         let mut stats = state.stats.get();

@@ -10,8 +10,8 @@
 //! index if all runs are lost. Tombstones of PGs that need repair are always rewritten. Rows in
 //! corrupt frames are found through the index (see [`crate::maintenance::compaction_salvage`]).
 //!
-//! Each core rewrites its own rows. The core that owns the volume frees the segment once all cores
-//! have finished.
+//! Each shard rewrites its own rows. The shard that owns the volume frees the segment once all
+//! shards have finished.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +64,7 @@ impl<E: Env> Default for Batch<E> {
 }
 
 impl<E: Env> Store<E> {
-    /// Rewrites this core's live rows in `segment`, which may be on any core's volume. On return,
+    /// Rewrites this shard's live rows in `segment`, which may be on any shard's volume. On return,
     /// all of them are durable elsewhere.
     ///
     /// # Errors
@@ -73,7 +73,7 @@ impl<E: Env> Store<E> {
     /// repair lacks.
     pub async fn relocate(&self, segment: LogSegment) -> Result<(), StoreError> {
         if self.0.absent.is_some() {
-            // All rows of this core are on its missing volume: none is in `segment`.
+            // All rows of this shard are on its missing volume: none is in `segment`.
             return Ok(());
         }
         loop {
@@ -135,7 +135,7 @@ impl<E: Env> Store<E> {
         self.drain_log().await?;
         self.all_committed().await?;
         self.flush_log().await?;
-        // Wait for this core's reads of the segment, because the core that owns the volume tracks
+        // Wait for this shard's reads of the segment, because the shard that owns the volume tracks
         // only its own reads.
         self.0.pins.log.wait_for_readers().await;
         Ok(())
@@ -150,7 +150,7 @@ impl<E: Env> Store<E> {
         SegmentReader::new(&self.0.env, disk, segment_id, u64::from(segment.end))
     }
 
-    /// Brings those rows of a log frame into memory that belong to this core and may have to be
+    /// Brings those rows of a log frame into memory that belong to this shard and may have to be
     /// written again.
     async fn hold_rows(&self, payload: &[u8], segment: LogSegment) -> Result<Vec<Resolved<E>>, StoreError> {
         let mut keys: BTreeMap<PgId, Vec<&[u8]>> = BTreeMap::new();
@@ -295,8 +295,8 @@ impl<E: Env> Store<E> {
         self.0.log.borrow_mut().append(record, builder.finish(), bytes)
     }
 
-    /// Frees a log segment on a volume of this core, after every core has moved its own rows out of
-    /// the segment.
+    /// Frees a log segment on a volume of this shard, after every shard has moved its own rows out
+    /// of the segment.
     ///
     /// # Errors
     /// Device errors.

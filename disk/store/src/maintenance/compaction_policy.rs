@@ -1,7 +1,7 @@
 //! Chooses the next log segment to compact.
 //!
 //! Invariant: a segment is compacted only after a checkpoint has advanced the replay position past
-//! it. Runs on the core that owns the volume.
+//! it. Runs on the shard that owns the volume.
 
 use stria_env::Env;
 
@@ -60,7 +60,7 @@ impl<E: Env> Store<E> {
         let count = volume.log_segments().len();
         let oldest = sealed.first().copied().filter(|segment| segment.is_oldest);
         if !volume.is_low() || count < 2 {
-            // The log of a volume inherited from a removed core is compacted as soon as half of it
+            // The log of a volume inherited from a removed shard is compacted as soon as half of it
             // is dead. Its size is measured in whole segments, because each restart may leave a
             // nearly empty segment that takes as much space as a full one.
             let worth_bytes = self.0.config.checkpoint_log_bytes.max(2 * live_bytes);
@@ -96,7 +96,7 @@ impl<E: Env> Store<E> {
         volume.log_segments().into_iter().enumerate().filter_map(sealed).collect()
     }
 
-    /// The oldest log segment of each volume of this core if it is before the replay position,
+    /// The oldest log segment of each volume of this shard if it is before the replay position,
     /// whether or not it is worth compacting. This serves to drain an entire volume. Empty while a
     /// compaction is running.
     #[must_use]

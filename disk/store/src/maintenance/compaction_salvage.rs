@@ -3,7 +3,7 @@
 //! Invariant: inline bodies are copied as read from disk, together with their original checksum. An
 //! intact body in a corrupt frame therefore stays valid, and a corrupt body stays detectably
 //! corrupt. This happens only before the replay position, where the runs have every row. Runs on
-//! the owner core of the rows.
+//! the owner shard of the rows.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -85,8 +85,8 @@ impl<E: Env> Store<E> {
                 yield_now().await;
             }
         }
-        // Every core gets here. Only the core that owns the volume reports the corruption, so that
-        // it is reported once.
+        // Every shard gets here. Only the shard that owns the volume reports the corruption, so
+        // that it is reported once.
         if self.0.own_volumes.iter().any(|volume| volume.id == segment.volume) {
             corruption.is_repaired = true;
             self.record_corruption(corruption);

@@ -4,7 +4,7 @@
 //! Invariant: a body is written and flushed at its new location before a row references it there.
 //! Its old extents are freed only once that row is durable and no read is in progress. The body
 //! keeps its id and checksums, and the row keeps its sequence number. Nothing is allocated in a
-//! segment that is being defragmented. Runs on the core that owns the volume and the rows.
+//! segment that is being defragmented. Runs on the shard that owns the volume and the rows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -97,7 +97,7 @@ impl<E: Env> Volume<E> {
 }
 
 impl<E: Env> Store<E> {
-    /// Whether extent segments of this core's volume are being defragmented.
+    /// Whether extent segments of this shard's volume are being defragmented.
     #[must_use]
     pub fn is_defragmenting(&self) -> bool {
         self.0.own_volumes[0].has_defrag_in_progress()
@@ -152,7 +152,7 @@ impl<E: Env> Store<E> {
     async fn defragment_segments(&self, segments: &BTreeSet<u32>) -> Result<bool, StoreError> {
         let volume = &self.0.own_volumes[0];
         // Moving bodies is unsafe in two cases. A row in a PG that needs repair may share its
-        // extents with another row. And after a change in the number of cores, another core's log
+        // extents with another row. And after a change in the number of shards, another shard's log
         // may still have a record with the same sequence number that references the old location.
         let can_move = self.rows_are_local() && !volume.has_suspects() && self.0.absent.is_none();
         if !can_move || volume.has_defrag_in_progress() {

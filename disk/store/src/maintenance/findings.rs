@@ -1,7 +1,7 @@
 //! Keeps the findings of corruption that are not repaired across restarts.
 //!
-//! They are stored once, in the header of the core's first volume. If that copy is torn or corrupt,
-//! it is ignored, and the next scrub finds them again. Runs on the owner core.
+//! They are stored once, in the header of the shard's first volume. If that copy is torn or
+//! corrupt, it is ignored, and the next scrub finds them again. Runs on the owner shard.
 
 use stria_base::checksum::crc32c_seeded;
 use stria_env::{Env, disk::BLOCK_BYTES};
@@ -97,7 +97,7 @@ impl<E: Env> Store<E> {
         while !rest.is_empty() {
             let finding: Corruption;
             (finding, rest) = postcard::take_from_bytes(rest).ok()?;
-            // A PG may have moved to another core, whose scrub then finds this again.
+            // A PG may have moved to another shard, whose scrub then finds this again.
             findings.extend(finding.pg.is_none_or(|pg| self.pgs().any(|own| own == pg)).then_some(finding));
         }
         Some(findings)

@@ -5,7 +5,7 @@
 //! backfilled, and then declared repaired.
 //!
 //! Invariant: a repair changes where a body is stored, but neither its id, its length nor its kind.
-//! Runs on the PG's owner core.
+//! Runs on the PG's owner shard.
 
 use std::{
     ops::{Bound, ControlFlow},
@@ -36,7 +36,7 @@ const DELETIONS_PER_RECORD: usize = 1_000;
 
 impl<E: Env> Store<E> {
     /// Queues the body of a row for verification and repair, after a read of it has failed. Does
-    /// nothing on a standalone node, which has no other copy.
+    /// nothing on a standalone server, which has no other copy.
     pub fn request_body_check(&self, pg: PgId, key: &[u8]) {
         let mut checks = self.0.scrub.body_checks.borrow_mut();
         if self.0.replicator.get().is_some() && checks.len() < BODY_CHECKS_MAX {
@@ -143,8 +143,8 @@ impl<E: Env> Store<E> {
         intact: &NewBody,
     ) -> Option<(Row, Vec<u8>)> {
         let state = self.pg(pg).borrow();
-        // After a change in the number of cores, another core's log may have a record with the same
-        // sequence number, and replay could prefer it.
+        // After a change in the number of shards, another shard's log may have a record with the
+        // same sequence number, and replay could prefer it.
         let is_writable = self.rows_are_local() && !self.is_failed() && !self.is_stopping();
         if !is_writable || !self.log_accepts_rows() || state.pending.contains_key(key) {
             return None;
@@ -175,7 +175,7 @@ impl<E: Env> Store<E> {
     }
 
     /// Whether a backfill must copy this row although its source has the same version. That is so
-    /// in a PG that needs repair if the row's extents may belong to something else. Only the core
+    /// in a PG that needs repair if the row's extents may belong to something else. Only the shard
     /// that owns a volume knows its contested space, so extents on other volumes always count.
     #[must_use]
     pub fn has_contested_body(&self, pg: PgId, row: &RowView<'_>) -> bool {
@@ -239,8 +239,8 @@ impl<E: Env> Store<E> {
         Ok(deleted)
     }
 
-    /// Whether compaction should free this log segment because a scrub has found a corrupt frame
-    /// in it. Only a cluster does that; on a standalone node the frame is evidence for `fsck`.
+    /// Whether compaction should free this log segment because a scrub has found a corrupt frame in
+    /// it. Only a cluster does that; on a standalone server the frame is evidence for `fsck`.
     pub(crate) fn is_due_for_salvage(&self, volume: &Volume<E>, segment: &LogSegment) -> bool {
         let known = self.0.scrub.known.borrow();
         self.0.replicator.get().is_some()

@@ -1,4 +1,4 @@
-//! Scrubbing: periodically reads back everything that this core stores, and repairs or reports
+//! Scrubbing: periodically reads back everything that this shard stores, and repairs or reports
 //! corruption.
 //!
 //! A shallow pass checks the volume headers (`scrub_header`), the runs, and the space accounting
@@ -7,7 +7,7 @@
 //!
 //! Invariant: a mismatch is corruption only if the bytes are still referenced after the read, so
 //! reused space is never misreported. A repair writes only data that is known from memory or from
-//! another copy. Runs on the owner core, throttled to its share of the device's time.
+//! another copy. Runs on the owner shard, throttled to its share of the device's time.
 
 use stria_base::VolumeId;
 use stria_env::{Env, sync::race};
@@ -61,7 +61,7 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Statistics of this core's scrubbing.
+    /// Statistics of this shard's scrubbing.
     #[must_use]
     pub fn scrub_stats(&self) -> ScrubStats {
         let state = &self.0.scrub;
@@ -143,7 +143,7 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Bytes of this core's volumes that are in use.
+    /// Bytes of this shard's volumes that are in use.
     #[must_use]
     pub fn bytes_in_use(&self) -> u64 {
         self.0.own_volumes.iter().map(|volume| volume.total_bytes() - volume.free_bytes()).sum()
@@ -161,7 +161,7 @@ impl<E: Env> Store<E> {
         let share_pause_ns = config.throttle().pause_ns(took_ns);
         let period_pause_ns = if is_deep && !state.is_expedited.get() {
             let pass_ns = u128::from(config.deep_ns) * PASS_SHARE_PERCENT / 100;
-            // Bodies may be on volumes of other cores, so a pass may read more than this core's
+            // Bodies may be on volumes of other shards, so a pass may read more than this shard's
             // volumes have in use.
             let total = self.bytes_in_use().max(state.stats.get().pass_bytes).max(1);
             let rest = pass_ns * u128::from(bytes) / u128::from(total);
@@ -207,7 +207,7 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// Adds the scrub progress to a superblock that is about to be written to this core's first
+    /// Adds the scrub progress to a superblock that is about to be written to this shard's first
     /// volume.
     pub(crate) fn with_scrub_progress(&self, info: VolumeInfo) -> VolumeInfo {
         VolumeInfo { scrub: self.0.scrub.mark.get(), ..info }

@@ -3,7 +3,7 @@
 //!
 //! Only one read is in flight at a time, and no borrow outlives a step of `ROWS_PER_STEP` rows. A
 //! failed read or a mismatching body is tried three times before it is reported. Runs as one task
-//! on the core that owns the volumes and rows.
+//! on the shard that owns the volumes and rows.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -63,7 +63,7 @@ impl<E: Env> Store<E> {
         .await
     }
 
-    /// The PG of this core with the lowest number that is not below `pg`; `None` when there is
+    /// The PG of this shard with the lowest number that is not below `pg`; `None` when there is
     /// none.
     fn pg_from(&self, pg: PgId) -> Option<PgId> {
         self.pgs().find(|own_volumes| *own_volumes >= pg)
@@ -137,7 +137,7 @@ impl<E: Env> Store<E> {
         Ok(bad)
     }
 
-    /// Verifies the runs of the first PG from `from` on that a manifest of this core references.
+    /// Verifies the runs of the first PG from `from` on that a manifest of this shard references.
     async fn scrub_runs_of(&self, from: PgId) -> Result<Option<ScrubStep>, StoreError> {
         let Some((pg, runs)) = self.held_runs(from) else {
             return Ok(Some(ScrubStep::Rows(PgId(0))));
@@ -146,7 +146,7 @@ impl<E: Env> Store<E> {
         Ok(Some(ScrubStep::Runs(PgId(pg.0 + 1))))
     }
 
-    /// Verifies all runs that manifests of this core reference.
+    /// Verifies all runs that manifests of this shard reference.
     pub(crate) async fn scrub_all_runs(&self) -> Result<(), StoreError> {
         let mut from = PgId(0);
         while let Some((pg, runs)) = self.held_runs(from) {

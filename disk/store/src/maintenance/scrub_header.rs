@@ -3,7 +3,7 @@
 //!
 //! Invariant: no copy is repaired while a new version is being written. Either the caller excludes
 //! other writers, or no server is running. Copies are rewritten and flushed one at a time. Runs on
-//! the core that owns the volume.
+//! the shard that owns the volume.
 
 use stria_base::VolumeId;
 use stria_env::Env;
@@ -93,7 +93,7 @@ pub(crate) async fn rewrite<E: Env>(
 }
 
 impl<E: Env> Store<E> {
-    /// Checks the copies of superblock, map and manifest on this core's volumes and repairs them.
+    /// Checks the copies of superblock, map and manifest on this shard's volumes and repairs them.
     pub(crate) async fn scrub_headers(&self) -> Result<(), StoreError> {
         for (nth, volume) in self.0.own_volumes.iter().enumerate() {
             let turn = self.0.checkpoints.lock_checkpoints().await;

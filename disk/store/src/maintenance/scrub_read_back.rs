@@ -3,7 +3,7 @@
 //!
 //! The bytes come from the device rather than from memory, because `Disk` bypasses the page cache
 //! where the file system allows it. At most `WAITING_MAX` samples are queued, and further ones are
-//! dropped. Runs on the owner core of the rows.
+//! dropped. Runs on the owner shard of the rows.
 
 use stria_base::PgId;
 use stria_env::Env;

@@ -3,7 +3,7 @@
 //!
 //! Space that is allocated, freed or newly referenced during the check is excluded, so concurrent
 //! writes are never misreported. The volume is checked one window at a time, which bounds memory
-//! use to 16 MiB. Runs on the core that owns the volume; every core reports which blocks its own
+//! use to 16 MiB. Runs on the shard that owns the volume; every shard reports which blocks its own
 //! rows reference.
 
 use stria_base::VolumeId;
@@ -32,16 +32,16 @@ pub struct SpaceWindow {
     pub bytes: u64,
 }
 
-/// The 4 KiB blocks in a range of a volume that the rows of one core reference.
+/// The 4 KiB blocks in a range of a volume that the rows of one shard reference.
 #[derive(Clone, Debug)]
 pub struct ReferencedSpace {
     named: Blocks,
-    /// Blocks that two rows of the core reference.
+    /// Blocks that two rows of the shard reference.
     twice: Blocks,
 }
 
 impl<E: Env> Store<E> {
-    /// All windows of this core's volumes, to be checked one after the other.
+    /// All windows of this shard's volumes, to be checked one after the other.
     #[must_use]
     pub fn space_windows(&self) -> Vec<SpaceWindow> {
         let mut windows = Vec::new();
@@ -57,8 +57,8 @@ impl<E: Env> Store<E> {
         windows
     }
 
-    /// Starts a space check of `window` on a volume of this core, and tracks changes to its space
-    /// from now on. The caller then collects [`Store::referenced_space`] from every core and calls
+    /// Starts a space check of `window` on a volume of this shard, and tracks changes to its space
+    /// from now on. The caller then collects [`Store::referenced_space`] from every shard and calls
     /// [`Store::end_space_check`].
     pub fn begin_space_check(&self, window: SpaceWindow) {
         if let Some(volume) = self.0.own_volumes.iter().find(|volume| volume.id == window.volume) {
@@ -66,10 +66,10 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// The 4 KiB blocks in a window, a range of any volume, that the rows of this core reference.
+    /// The 4 KiB blocks in a window, a range of any volume, that the rows of this shard reference.
     ///
     /// # Errors
-    /// `Failed` when the store is being shut down; `Absent` when the volume with this core's rows
+    /// `Failed` when the store is being shut down; `Absent` when the volume with this shard's rows
     /// is missing.
     pub async fn referenced_space(&self, window: SpaceWindow) -> Result<ReferencedSpace, StoreError> {
         self.check_present()?;
@@ -95,9 +95,9 @@ impl<E: Env> Store<E> {
         Ok(ReferencedSpace { named, twice })
     }
 
-    /// Finishes a space check and records the corruption found. `cores` has the blocks that each
-    /// core's rows reference in `window`.
-    pub fn end_space_check(&self, window: SpaceWindow, cores: Vec<ReferencedSpace>) {
+    /// Finishes a space check and records the corruption found. `shards` has the blocks that each
+    /// shard's rows reference in `window`.
+    pub fn end_space_check(&self, window: SpaceWindow, shards: Vec<ReferencedSpace>) {
         let Some(volume) = self.0.own_volumes.iter().find(|volume| volume.id == window.volume) else {
             return;
         };
@@ -105,12 +105,12 @@ impl<E: Env> Store<E> {
         let Some(touched) = alloc.unwatch() else { return };
         let mut named = Blocks::new(window.first, window.bytes);
         let mut shared = named.clone();
-        for core in &cores {
-            shared.combine(&core.twice, |shared, twice| shared | twice);
+        for shard in &shards {
+            shared.combine(&shard.twice, |shared, twice| shared | twice);
             let before = named.clone();
-            named.combine(&core.named, |all, one| all | one);
+            named.combine(&shard.named, |all, one| all | one);
             let mut both = before;
-            both.combine(&core.named, |all, one| all & one);
+            both.combine(&shard.named, |all, one| all & one);
             shared.combine(&both, |shared, both| shared | both);
         }
         let mut free = Blocks::new(window.first, window.bytes);
@@ -148,7 +148,7 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Runs the core-local part of a shallow scrub: verifies the runs and all copies of the
+    /// Runs the shard-local part of a shallow scrub: verifies the runs and all copies of the
     /// superblock, device map and manifest.
     ///
     /// # Errors

@@ -2,7 +2,7 @@
 //!
 //! These tasks work in steps of at most one frame or one mebibyte, and pause after each step. Steps
 //! take longer on a busy drive, and so do the pauses. There are no pauses while clients depend on
-//! the result (space or memory is short) or while a shutdown is waiting. Runs on the owner core.
+//! the result (space or memory is short) or while a shutdown is waiting. Runs on the owner shard.
 
 use stria_base::Throttle;
 use stria_env::Env;

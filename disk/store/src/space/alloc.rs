@@ -2,7 +2,7 @@
 //!
 //! Invariant: free ranges are disjoint, are never adjacent, and are inside extent segments.
 //! `by_size` holds the same ranges as `by_start`. Free space is not stored on disk: every startup
-//! recomputes it from the extents that rows reference. Owned by the core that owns the volume.
+//! recomputes it from the extents that rows reference. Owned by the shard that owns the volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 

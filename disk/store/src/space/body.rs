@@ -34,7 +34,7 @@ const OPEN_ENDED_ALLOCATION_BYTES_MAX: u64 = 4 * MIB;
 /// A body's next allocation is this multiple of the space allocated to it so far. A slow client
 /// therefore cannot reserve much more space than it has filled.
 const ALLOCATION_GROWTH: u64 = 3;
-/// A body may always have this many writes in flight. It may have more while the core has few.
+/// A body may always have this many writes in flight. It may have more while the shard has few.
 const WRITES_IN_FLIGHT_MIN: usize = 4;
 /// Bodies up to this size cause no background flushes, because their own flush follows soon.
 const SHORT_BODY_BYTES_MAX: u64 = MIB;

@@ -91,7 +91,7 @@ impl BlockChecksums {
         known
     }
 
-    /// Returns a checksum over the block checksums of all bytes so far. Two nodes that started a
+    /// Returns a checksum over the block checksums of all bytes so far. Two drives that started a
     /// body with the same id and expected size compare it to verify a transfer.
     #[must_use]
     pub fn summary(&self) -> u32 {

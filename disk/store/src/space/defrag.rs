@@ -1,7 +1,7 @@
 //! Keeps the allocator away from extent segments that are being defragmented.
 //!
 //! Invariant: free space in such a segment is held here, and returns to the allocator when
-//! defragmentation ends. Owned by the volume's core.
+//! defragmentation ends. Owned by the volume's shard.
 
 use std::{cell::Cell, collections::BTreeSet};
 

@@ -4,7 +4,7 @@
 //! the allocator could hand out, and that space is withheld until the discard has completed. Freed
 //! extents are remembered as 1 MiB granules, and a granule is discarded if all of it is still free
 //! when the job runs. Space that is reused before then costs no command. The list is not
-//! persistent, because a missed discard loses nothing. Owned by the volume's core.
+//! persistent, because a missed discard loses nothing. Owned by the volume's shard.
 
 use std::collections::BTreeSet;
 

@@ -3,7 +3,7 @@
 //! A new extent segment costs up to three flushes: one to grow the file, and one for each copy of
 //! the device map. Uploads would wait for them once per segment. A volume that has plenty of space
 //! therefore adds several segments at once, in the background, before its free extents run out.
-//! Runs on the owner core.
+//! Runs on the owner shard.
 
 use stria_base::MIB;
 use stria_env::{Disk, Env, sync::Permit};

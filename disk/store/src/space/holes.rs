@@ -3,7 +3,7 @@
 //! Writes to newly allocated space are slower, so only segments that have stayed spare for
 //! [`SPARE_NS`] are released. The reserve is never released.
 //!
-//! Invariant: a released segment is allocated again before it is used. Runs on the owner core,
+//! Invariant: a released segment is allocated again before it is used. Runs on the owner shard,
 //! under the permit to write the device map.
 
 use std::io::ErrorKind;

@@ -2,7 +2,7 @@
 //!
 //! Bodies in extents are pinned by id, so a slow reader holds only one body. Inline bodies and run
 //! blocks are read in one short I/O, so log segments and runs use a cheaper read barrier, as in
-//! RCU: their space is freed once all reads that started earlier have finished. Owned by one core.
+//! RCU: their space is freed once all reads that started earlier have finished. Owned by one shard.
 
 use std::{
     cell::{Cell, RefCell},
@@ -49,7 +49,7 @@ impl Drop for MoveGuard {
     }
 }
 
-/// The bodies, log segments and runs of one core that must not be moved or reused.
+/// The bodies, log segments and runs of one shard that must not be moved or reused.
 #[derive(Default)]
 pub struct Pins {
     kept: Kept,

@@ -49,27 +49,27 @@ pub struct VolumeInfo {
     pub hlc_high: Hlc,
     /// How the volume is divided into segments.
     pub geometry: Geometry,
-    /// The number of data cores that the node had when it wrote the manifest and the log after the
+    /// The number of shards that the drive had when it wrote the manifest and the log after the
     /// replay position.
     pub writers: Writers,
     /// The replay position: where log replay starts. `None` means the first segment of the log.
     pub position: Option<Position>,
     /// The location of the manifest of the runs on this volume; `None` when there is none.
     pub manifest: Option<ManifestRef>,
-    /// The number of data cores at the time when a now lost manifest of this volume was written. It
+    /// The number of shards at the time when a now lost manifest of this volume was written. It
     /// determines which PGs that manifest may have listed. `Writers::None` if no manifest is lost,
     /// or if other manifests now list all those PGs.
     pub lost: Writers,
-    /// The core count at the time when a log tail that recovery discarded was written. It
+    /// The shard count at the time when a log tail that recovery discarded was written. It
     /// determines which PGs may have lost records. `Writers::None` if no tail was discarded, or
     /// once peers have confirmed all those PGs.
     pub discarded_tail: Writers,
-    /// The scrub progress of a core. Only the core's first volume stores it.
+    /// The scrub progress of a shard. Only the shard's first volume stores it.
     pub scrub: ScrubProgress,
 }
 
 impl VolumeInfo {
-    /// The core counts of all lost manifests of this volume: `lost`, plus the current manifest if
+    /// The shard counts of all lost manifests of this volume: `lost`, plus the current manifest if
     /// `manifest_is_lost`.
     pub(crate) fn lost_with(&self, manifest_is_lost: bool) -> Writers {
         match (manifest_is_lost, self.lost) {
@@ -119,15 +119,15 @@ impl Position {
     }
 }
 
-/// The number of data cores that the node had while a volume's log was written. PGs map to cores,
+/// The number of shards that the drive had while a volume's log was written. PGs map to shards,
 /// so this determines which PGs a corrupt log range or a lost manifest may affect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Writers {
     /// The volume has no log and no manifest to read.
     None,
-    /// The node always had this many data cores.
-    Cores(u16),
-    /// The number of data cores changed while the log was in use.
+    /// The drive always had this many shards.
+    Shards(u16),
+    /// The number of shards changed while the log was in use.
     Mixed,
 }
 
@@ -137,7 +137,7 @@ impl Writers {
     fn to_stored(self) -> u16 {
         match self {
             Self::None => 0,
-            Self::Cores(cores) => cores,
+            Self::Shards(shards) => shards,
             Self::Mixed => Self::MIXED,
         }
     }
@@ -146,15 +146,15 @@ impl Writers {
         match stored {
             0 => Self::None,
             Self::MIXED => Self::Mixed,
-            cores => Self::Cores(cores),
+            shards => Self::Shards(shards),
         }
     }
 
-    /// The new value after a node with `cores` data cores appends to the log.
-    pub fn joined_by(self, cores: u16) -> Self {
+    /// The new value after a drive with `shards` shards appends to the log.
+    pub fn joined_by(self, shards: u16) -> Self {
         match self {
-            Self::None => Self::Cores(cores),
-            Self::Cores(before) if before == cores => self,
+            Self::None => Self::Shards(shards),
+            Self::Shards(before) if before == shards => self,
             _ => Self::Mixed,
         }
     }
@@ -163,7 +163,7 @@ impl Writers {
     pub(crate) fn union(self, other: Self) -> Self {
         match other {
             Self::None => self,
-            Self::Cores(cores) => self.joined_by(cores),
+            Self::Shards(shards) => self.joined_by(shards),
             Self::Mixed => Self::Mixed,
         }
     }
@@ -172,7 +172,7 @@ impl Writers {
     pub fn may_have_written(self, pg: PgId, volume: VolumeId) -> bool {
         match self {
             Self::None => false,
-            Self::Cores(cores) => pg.owner(cores) == volume.owner(cores),
+            Self::Shards(shards) => pg.owner(shards) == volume.owner(shards),
             Self::Mixed => true,
         }
     }
@@ -352,9 +352,9 @@ impl ManifestRef {
 /// next step always covers the least recently verified data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScrubStep {
-    /// Sealed log segments on one of this core's volumes, from a generation on.
+    /// Sealed log segments on one of this shard's volumes, from a generation on.
     Log {
-        /// The index of the volume among this core's volumes, counted from 0.
+        /// The index of the volume among this shard's volumes, counted from 0.
         nth: u16,
         /// The lowest generation of a log segment that is not verified yet.
         generation: u64,
@@ -365,7 +365,7 @@ pub enum ScrubStep {
     Rows(PgId),
 }
 
-/// The scrub progress of a core, stored in the superblock of its first volume.
+/// The scrub progress of a shard, stored in the superblock of its first volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrubProgress {
     /// The next step of the deep scrub.
@@ -402,10 +402,10 @@ mod tests {
             clean: epoch.is_multiple_of(2),
             hlc_high: Hlc(5),
             geometry: Geometry::default(),
-            writers: Writers::Cores(4),
+            writers: Writers::Shards(4),
             position: Some(Position { generation: 8, offset: 4096, next_seq: 9, prev_hash: 10 }),
-            lost: Writers::Cores(3),
-            discarded_tail: Writers::Cores(2),
+            lost: Writers::Shards(3),
+            discarded_tail: Writers::Shards(2),
             manifest: Some(ManifestRef { offsets: [1 << 22, 1 << 23], bytes: 4096, hash: 11 }),
             scrub: ScrubProgress {
                 next: ScrubStep::Rows(PgId(7)),

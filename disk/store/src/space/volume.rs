@@ -1,7 +1,7 @@
-//! A volume on which this core allocates: its device map, segments and free space.
+//! A volume on which this shard allocates: its device map, segments and free space.
 //!
 //! Invariant: the device map on disk records a segment's use before the segment is used that way.
-//! Owned by one core.
+//! Owned by one shard.
 
 use std::{
     cell::{Cell, RefCell},
@@ -39,7 +39,7 @@ const PIECE_BYTES_MIN: u64 = 64 << 10;
 /// which is too expensive per request.
 const LEN_MAX_CACHE_NS: u64 = 200_000_000;
 
-/// A volume on which this core allocates space.
+/// A volume on which this shard allocates space.
 pub struct Volume<E: Env> {
     pub(crate) id: VolumeId,
     pub(crate) uuid: u128,

@@ -1,7 +1,7 @@
-//! One core's access to all volumes of the node, through its own I/O queue.
+//! One shard's access to all volumes of the drive, through its own I/O queue.
 //!
 //! Invariant: a failed flush is never retried. The volume is marked as failed, because a later
-//! successful flush proves nothing about earlier writes. Owned by one core.
+//! successful flush proves nothing about earlier writes. Owned by one shard.
 
 use std::{
     cell::{Cell, RefCell},
@@ -19,7 +19,7 @@ use stria_env::{
 
 use crate::{error::StoreError, row::Extent};
 
-/// While a core has fewer bytes of bodies in flight, a single body may use all of them. This lets
+/// While a shard has fewer bytes of bodies in flight, a single body may use all of them. This lets
 /// one upload continue while the drive is busy with a flush.
 const BODY_BYTES_IN_FLIGHT: u64 = 4 * MIB;
 /// A volume is flushed in the background once this many bytes of long bodies were written to it
@@ -30,7 +30,7 @@ struct VolumeHandle<E: Env> {
     id: VolumeId,
     disk: E::Disk,
     failed: Cell<bool>,
-    /// Ranges of the volume in which writes of this core failed: start and end, in bytes.
+    /// Ranges of the volume in which writes of this shard failed: start and end, in bytes.
     bad: RefCell<Vec<(u64, u64)>>,
     /// The bytes of extents that are never freed because a write to them failed.
     unusable_bytes: Cell<u64>,
@@ -44,14 +44,14 @@ struct VolumeHandle<E: Env> {
     changed: Notify,
 }
 
-/// All volumes of the node, as one core reads and writes them. Cheap to clone.
+/// All volumes of the drive, as one shard reads and writes them. Cheap to clone.
 pub struct Volumes<E: Env> {
     pub(crate) env: E,
     /// Sorted by id.
     slots: Rc<Vec<VolumeHandle<E>>>,
     /// The bytes of the writes of bodies that are in flight, on all volumes.
     body_bytes_in_flight: Rc<Cell<u64>>,
-    /// Notified when a volume or the log of this core fails.
+    /// Notified when a volume or the log of this shard fails.
     pub(crate) failure: Rc<Notify>,
     flushes: bool,
 }
@@ -69,7 +69,7 @@ impl<E: Env> Clone for Volumes<E> {
 }
 
 impl<E: Env> Volumes<E> {
-    /// The volumes of the node, over this core's handles of them. `flush_bodies`: whether a body
+    /// The volumes of the drive, over this shard's handles of them. `flush_bodies`: whether a body
     /// must be durable before a row may reference it (sync = always).
     #[must_use]
     pub fn new(env: E, mut disks: Vec<(VolumeId, E::Disk)>, flush_bodies: bool) -> Self {
@@ -95,15 +95,15 @@ impl<E: Env> Volumes<E> {
         }
     }
 
-    /// This core's handle of the volume `id`.
+    /// This shard's handle of the volume `id`.
     ///
     /// # Errors
-    /// `NotAVolume` when the node has no such volume: a row referenced it, so the row is wrong.
+    /// `NotAVolume` when the drive has no such volume: a row referenced it, so the row is wrong.
     pub fn disk(&self, id: VolumeId) -> Result<&E::Disk, StoreError> {
         self.slot(id).map(|slot| &slot.disk)
     }
 
-    /// This core's handles of all volumes.
+    /// This shard's handles of all volumes.
     pub fn disks(&self) -> impl Iterator<Item = (VolumeId, &E::Disk)> {
         self.slots.iter().map(|slot| (slot.id, &slot.disk))
     }
@@ -189,12 +189,12 @@ impl<E: Env> Volumes<E> {
         outcome
     }
 
-    /// Whether this core has enough writes of bodies in flight to keep a drive busy.
+    /// Whether this shard has enough writes of bodies in flight to keep a drive busy.
     pub(crate) fn has_many_body_writes(&self) -> bool {
         self.body_bytes_in_flight.get() > BODY_BYTES_IN_FLIGHT
     }
 
-    /// Whether an extent may be freed. An extent in which a write of this core failed stays
+    /// Whether an extent may be freed. An extent in which a write of this shard failed stays
     /// allocated until a restart, because the next body would fail there too.
     pub(crate) fn is_healthy(&self, extent: &Extent) -> bool {
         let Ok(slot) = self.slot(extent.volume) else { return false };

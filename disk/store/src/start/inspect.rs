@@ -137,7 +137,7 @@ async fn read_manifests<E: Env>(
 /// The last checkpoint of a volume.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointSummary {
-    /// The number of cores that wrote the checkpoint and the log after it.
+    /// The number of shards that wrote the checkpoint and the log after it.
     pub writers: Writers,
     /// Bytes of its runs without parity; 0 when there is no valid manifest.
     pub run_bytes: u64,

@@ -2,7 +2,7 @@
 //!
 //! Until a PG is loaded, its reads go to the verified run blocks on disk and to the replayed log.
 //! No writes are accepted meanwhile, so neither changes. Afterwards the PG is in the same state as
-//! if it had been loaded before the store was opened. Runs once, on the core that owns the volume.
+//! if it had been loaded before the store was opened. Runs once, on the shard that owns the volume.
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -46,7 +46,7 @@ impl<E: Env> Store<E> {
         let volume = &self.0.own_volumes[0];
         let disk = self.0.volumes.disk(volume.id)?.clone();
         let budget =
-            IndexBudget { cores: self.0.config.cores, index_bytes_max: self.0.index_bytes_max.get() };
+            IndexBudget { shards: self.0.config.shards, index_bytes_max: self.0.index_bytes_max.get() };
         let mut reader = CheckpointReader::new((&self.0.env, &disk), volume.info(), budget);
         let mut corrupt = Vec::new();
         for entry in &manifest.entries {
@@ -97,7 +97,7 @@ impl<E: Env> Store<E> {
             });
         }
         if log.volume.is_corrupt {
-            // The lost frame may have had rows of any PG of this core.
+            // The lost frame may have had rows of any PG of this shard.
             self.0.pgs.iter().flatten().for_each(|pg| pg.borrow_mut().state = PgState::NeedsRepair);
         }
         Ok(u64::from(log.volume.is_corrupt))

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a frame is applied only if it verifies and chains to its predecessor. The frames
 //! after a bad frame determine whether it is a torn tail or corruption. A corrupt frame is restored
-//! if its successor has its outline. Used only at startup, by the core that owns the volume.
+//! if its successor has its outline. Used only at startup, by the shard that owns the volume.
 
 use std::collections::BTreeMap;
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant: nothing is guessed. A volume is rejected if it belongs to another store, has the
 //! wrong id or another format, or has no two matching superblock copies. Used only at startup, on
-//! the core that owns the volume.
+//! the shard that owns the volume.
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
@@ -160,31 +160,31 @@ fn check_pg_count(volumes: &[VolumeReplay], expected: u16) -> Result<(), StoreEr
     }
 }
 
-/// The rows that replay found, by PG number; `None` for PGs of other cores.
-fn rows_by_pg(config: &StoreConfig, core: ShardId, rows: Vec<PgRows>) -> Vec<Option<PgRows>> {
+/// The rows that replay found, by PG number; `None` for PGs of other shards.
+fn rows_by_pg(config: &StoreConfig, shard: ShardId, rows: Vec<PgRows>) -> Vec<Option<PgRows>> {
     let mut pgs: Vec<Option<PgRows>> = (0..total_pg_count(config.pg_count))
-        .map(|pg| (PgId(pg).owner(config.cores) == core).then(|| PgRows::new(PgId(pg))))
+        .map(|pg| (PgId(pg).owner(config.shards) == shard).then(|| PgRows::new(PgId(pg))))
         .collect();
     for part in rows {
         let slot = pgs.get_mut(usize::from(part.pg.0)).and_then(Option::as_mut);
-        slot.unwrap_or_else(|| panic!("PG {} does not belong to core {}", part.pg.0, core.0)).merge(part);
+        slot.unwrap_or_else(|| panic!("PG {} does not belong to shard {}", part.pg.0, shard.0)).merge(part);
     }
     pgs
 }
 
 impl<E: Env> Store<E> {
-    /// Opens this core's store. `own_volumes` are the replayed volumes that it allocates on, in id
+    /// Opens this shard's store. `own_volumes` are the replayed volumes that it allocates on, in id
     /// order. `rows` are the rows of its PGs from all volumes. `rows_are_local` must be true only
-    /// if [`crate::Replayed::rows_are_local`] is true on every core.
+    /// if [`crate::Replayed::rows_are_local`] is true on every shard.
     ///
     /// The store can be read at once. To accept writes, call [`Store::load`] if runs were deferred,
-    /// then [`Store::adopt`] with the extents of every core, then [`Store::start`].
+    /// then [`Store::adopt`] with the extents of every shard, then [`Store::start`].
     ///
     /// # Errors
     /// Device errors; `WrongPgCount`; `Corrupt` when runs share space.
     ///
     /// # Panics
-    /// When `own_volumes` is empty or `rows` has a PG of another core.
+    /// When `own_volumes` is empty or `rows` has a PG of another shard.
     pub async fn open(
         env: E,
         config: StoreConfig,
@@ -194,13 +194,13 @@ impl<E: Env> Store<E> {
         rows_are_local: bool,
     ) -> Result<Self, StoreError> {
         check_pg_count(&own_volumes, config.pg_count)?;
-        let core = env.shard();
+        let shard = env.shard();
         let has_discarded_tail = rows.iter().any(|rows| rows.has_discarded_tail);
         let replay_memory = rows.iter().map(PgRows::replay_memory).sum();
-        let mut pgs = rows_by_pg(&config, core, rows);
+        let mut pgs = rows_by_pg(&config, shard, rows);
         let mut hlc = HlcClock::default();
         own_volumes.iter().for_each(|replayed| hlc.observe(replayed.info.hlc_high));
-        let owned = claim_volumes(&volumes, &own_volumes, config.cores, has_discarded_tail).await?;
+        let owned = claim_volumes(&volumes, &own_volumes, config.shards, has_discarded_tail).await?;
         // The log allocates its segment with the first frame, not here. Used extents are unknown
         // until they are adopted, and a full volume must still open.
         let log = Log::new(own_volumes[0].log_end());
@@ -266,7 +266,7 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// The extents that this core's rows reference, by volume. At startup, the cores that own the
+    /// The extents that this shard's rows reference, by volume. At startup, the shards that own the
     /// volumes adopt them. Consistency checks also call this on a store that accepts no writes.
     ///
     /// # Errors
@@ -300,7 +300,7 @@ impl<E: Env> Store<E> {
         Ok(extents)
     }
 
-    /// Marks the extents that rows reference as allocated on a volume of this core.
+    /// Marks the extents that rows reference as allocated on a volume of this shard.
     ///
     /// # Errors
     /// `Corrupt` when two rows reference the same extent, or when an extent is in a segment that
@@ -336,14 +336,14 @@ impl<E: Env> Store<E> {
     }
 }
 
-/// Makes the replayed volumes this core's own, and marks them as in use.
+/// Makes the replayed volumes this shard's own, and marks them as in use.
 ///
 /// A discarded tail is recorded before the log is sealed or overwritten there. `has_discarded_tail`
-/// says that this core has inherited PGs with such a tail from the volume of another core.
+/// says that this shard has inherited PGs with such a tail from the volume of another shard.
 async fn claim_volumes<E: Env>(
     volumes: &Volumes<E>,
     own_volumes: &[VolumeReplay],
-    cores: u16,
+    shards: u16,
     has_discarded_tail: bool,
 ) -> Result<Vec<Volume<E>>, StoreError> {
     let mut owned = Vec::new();
@@ -353,10 +353,10 @@ async fn claim_volumes<E: Env>(
         info.lost = replayed.lost();
         info.discarded_tail = replayed.discarded_tail();
         if nth == 0 && has_discarded_tail {
-            info.discarded_tail = info.discarded_tail.joined_by(cores);
+            info.discarded_tail = info.discarded_tail.joined_by(shards);
         }
-        // From now on, only the first of a core's volumes has an active log.
-        info.writers = if nth == 0 { info.writers.joined_by(cores) } else { info.writers };
+        // From now on, only the first of a shard's volumes has an active log.
+        info.writers = if nth == 0 { info.writers.joined_by(shards) } else { info.writers };
         let volume = Volume::new(volumes.clone(), info, replayed.map.clone(), replayed.map_slot);
         volume.needs_full_replay.set(replayed.needs_full_replay);
         // A clean shutdown leaves no torn writes. The two map copies of a newly formatted volume
@@ -385,7 +385,7 @@ fn adopt_runs<E: Env>(volume: &Volume<E>, replayed: &VolumeReplay) -> Result<(),
     runs.chain(&named).try_for_each(|extent| volume.adopt(*extent))
 }
 
-/// Brings all rows of paged PGs into memory, because logs of other cores may have changes of these
+/// Brings all rows of paged PGs into memory, because logs of other shards may have changes of these
 /// rows.
 async fn load_all<E: Env>(
     env: &E,
@@ -400,7 +400,7 @@ async fn load_all<E: Env>(
 }
 
 /// Builds a PG from the rows of its runs with the log's changes applied on top. `location` is the
-/// volume that holds this core's runs. Also returns the PG's usage by log segment and by key
+/// volume that holds this shard's runs. Also returns the PG's usage by log segment and by key
 /// prefix.
 pub(crate) fn into_pg(rows: PgRows, location: VolumeId, rows_are_local: bool) -> (Pg, LogUsage, KeyUsage) {
     if rows.base.as_ref().is_some_and(|base| base.is_unread) {

@@ -38,7 +38,7 @@ pub struct RebuildReport {
     /// PGs rebuilt from the log and the valid parts of their runs. Log frames were lost, so rows
     /// may be missing, and these PGs stay read-only.
     pub incomplete: Vec<PgId>,
-    /// Rebuilt PGs that have rows in the logs of several volumes, because the number of cores has
+    /// Rebuilt PGs that have rows in the logs of several volumes, because the number of shards has
     /// changed. Deleted objects may reappear if their deletion was compacted away.
     pub may_have_deleted: Vec<PgId>,
     /// The number of rows in all rebuilt PGs.

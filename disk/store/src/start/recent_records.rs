@@ -25,11 +25,11 @@ pub struct LoggedRecord<'a> {
 }
 
 impl<E: Env> Store<E> {
-    /// Passes the replicated records in the last `bytes` of this core's log to `visit`, in log
+    /// Passes the replicated records in the last `bytes` of this shard's log to `visit`, in log
     /// order. Call it before compaction starts.
     ///
     /// Frames that are compacted, corrupt or unreadable are skipped, so the caller must look for
-    /// gaps. The records may be of PGs that another core owns now.
+    /// gaps. The records may be of PGs that another shard owns now.
     ///
     /// # Errors
     /// `NoBuffer`.

@@ -1,7 +1,7 @@
 //! Loads a checkpoint: the manifest of a volume and its runs.
 //!
 //! Invariant: every block is verified before its rows are used, and corruption is always reported.
-//! Used only at startup, by the core that owns the volume.
+//! Used only at startup, by the shard that owns the volume.
 
 use std::collections::VecDeque;
 
@@ -33,15 +33,15 @@ const INDEXES_IN_FLIGHT: usize = 4;
 /// How much of the index may be kept in memory.
 #[derive(Clone, Copy, Debug)]
 pub struct IndexBudget {
-    /// The number of data cores of the node.
-    pub cores: u16,
-    /// The memory limit for this core's rows, in bytes. PGs beyond it are paged.
+    /// The number of shards of the drive.
+    pub shards: u16,
+    /// The memory limit for this shard's rows, in bytes. PGs beyond it are paged.
     pub index_bytes_max: u64,
 }
 
 impl IndexBudget {
     /// No limit: all rows are kept in memory.
-    pub const UNLIMITED: Self = Self { cores: 1, index_bytes_max: u64::MAX };
+    pub const UNLIMITED: Self = Self { shards: 1, index_bytes_max: u64::MAX };
 }
 
 /// Reads and verifies the runs of a volume, entry after entry of its manifest.
@@ -73,8 +73,8 @@ impl<'a, E: Env> CheckpointReader<'a, E> {
         let run_bytes: u64 = entry.runs.iter().map(|run| run.bytes).sum();
         report.run_rows += entry.runs.iter().map(|run| run.rows).sum::<u64>();
         report.run_bytes += run_bytes;
-        let rows_are_local = self.info.writers == Writers::Cores(budget.cores);
-        let is_home = entry.pg.owner(budget.cores) == volume.owner(budget.cores);
+        let rows_are_local = self.info.writers == Writers::Shards(budget.shards);
+        let is_home = entry.pg.owner(budget.shards) == volume.owner(budget.shards);
         let pages = rows_are_local && is_home && !entry.needs_repair && run_bytes > budget.index_bytes_max;
         let uuid = self.info.identity.store_uuid;
         let mut base = base_of(self.medium, uuid, entry, volume, pages.then_some(log)).await?;
@@ -126,7 +126,7 @@ const ROWS_PER_STEP: usize = 2048;
 ///
 /// If the PG is to stay paged, `paged` holds its changes from the log. Rows are then only counted,
 /// except those that the log changed. The log may also hold changes older than the runs: after two
-/// changes of the core count, the replay position stays put while the runs absorb another core's
+/// changes of the shard count, the replay position stays put while the runs absorb another shard's
 /// log. Such keys are reported as [`CheckpointRows::outdated`], because no newer row in memory
 /// would override them.
 async fn base_of<E: Env>(
@@ -202,7 +202,7 @@ pub(crate) fn extents_of(row: &RowView<'_>) -> Vec<Extent> {
     }
 }
 
-/// Loads all rows of a paged PG, because the logs of other cores may contain changes to them.
+/// Loads all rows of a paged PG, because the logs of other shards may contain changes to them.
 pub(crate) async fn load_whole<E: Env>(
     medium: Medium<'_, E>,
     uuid: u128,

@@ -1,9 +1,9 @@
-//! Recovers rows from this core's volumes: the runs of the last checkpoint, then the log after the
+//! Recovers rows from this shard's volumes: the runs of the last checkpoint, then the log after the
 //! replay position.
 //!
 //! Invariant: of two changes to a row, the higher sequence number wins. Replay is therefore
-//! idempotent, and the order of logs and segments does not matter. All cores replay their own
-//! volumes in parallel. The result is `Send`, because PGs may now belong to other cores.
+//! idempotent, and the order of logs and segments does not matter. All shards replay their own
+//! volumes in parallel. The result is `Send`, because PGs may now belong to other shards.
 
 use std::collections::BTreeMap;
 
@@ -55,7 +55,7 @@ pub async fn replay_within<E: Env>(
 
 /// Like [`replay`], but ignores checkpoints and reads the log from its first segment. The log
 /// contains every live row, because compaction rewrites it before freeing a segment. However, if a
-/// PG has changed cores, rows may reappear whose deletion was compacted out of another log.
+/// PG has changed shards, rows may reappear whose deletion was compacted out of another log.
 ///
 /// # Errors
 /// The errors of [`replay`].
@@ -77,7 +77,7 @@ async fn replay_from<E: Env>(
     read_logs(env, store_uuid, volumes, from_checkpoints).await?.read_runs(env, budget).await
 }
 
-/// The manifests and replayed logs of this core's volumes, before any run is loaded.
+/// The manifests and replayed logs of this shard's volumes, before any run is loaded.
 pub struct LogReplay<E: Env> {
     logs: Vec<(E::Disk, LogRead)>,
     report: ReplayReport,
@@ -120,7 +120,7 @@ async fn read_logs<E: Env>(
             return Err(StoreError::WrongVolume { volume: id, found: info.identity.volume });
         }
         if !from_checkpoints {
-            // It is not known which cores wrote the older part of the log.
+            // It is not known which shards wrote the older part of the log.
             info = VolumeInfo { position: None, manifest: None, writers: Writers::Mixed, ..info };
         }
         let manifest = read_manifest(env, &disk, &info, &mut report).await?;
@@ -136,21 +136,21 @@ async fn read_logs<E: Env>(
 }
 
 impl<E: Env> LogReplay<E> {
-    /// Whether everything on these volumes was written by `cores` cores, each on its own volume.
+    /// Whether everything on these volumes was written by `shards` shards, each on its own volume.
     #[must_use]
-    pub fn rows_are_local(&self, cores: u16) -> bool {
-        all_rows_are_local(self.logs.iter().map(|(_, log)| &log.volume), cores)
+    pub fn rows_are_local(&self, shards: u16) -> bool {
+        all_rows_are_local(self.logs.iter().map(|(_, log)| &log.volume), shards)
     }
 
     /// Reads the indexes of all runs. Returns whether reads can be served before the runs are
-    /// loaded. That requires that no corruption is known and that all rows are on this core's own
+    /// loaded. That requires that no corruption is known and that all rows are on this shard's own
     /// volume.
     ///
     /// # Errors
     /// When the disk cannot be read.
-    pub async fn open_runs(&mut self, env: &E, cores: u16) -> Result<bool, StoreError> {
+    pub async fn open_runs(&mut self, env: &E, shards: u16) -> Result<bool, StoreError> {
         let is_healthy = |log: &LogRead| !log.volume.is_corrupt && log.volume.lost() == Writers::None;
-        if !self.rows_are_local(cores) || !self.logs.iter().all(|(_, log)| is_healthy(log)) {
+        if !self.rows_are_local(shards) || !self.logs.iter().all(|(_, log)| is_healthy(log)) {
             return Ok(false);
         }
         let mut unread = Vec::new();
@@ -236,7 +236,7 @@ fn add_parts(rows: &mut BTreeMap<PgId, PgRows>, parts: impl Iterator<Item = PgRo
 }
 
 /// Marks PGs as suspect after a frame or manifest of `volume` was lost. Its contents are unknown,
-/// so this marks every PG that may have had records or runs on the volume, whichever core owns it
+/// so this marks every PG that may have had records or runs on the volume, whichever shard owns it
 /// now. PGs affected by a discarded log tail get a separate flag.
 fn mark_suspects(rows: &mut BTreeMap<PgId, PgRows>, volume: &VolumeReplay) {
     let (info, id, lost) = (volume.info, volume.volume(), volume.lost());

@@ -1,6 +1,6 @@
-//! The results and statistics of replaying the volumes of a core.
+//! The results and statistics of replaying the volumes of a shard.
 //!
-//! Everything here is `Send`, because PGs may now belong to other cores.
+//! Everything here is `Send`, because PGs may now belong to other shards.
 
 use bytes::Bytes;
 use stria_base::VolumeId;
@@ -51,7 +51,7 @@ pub struct VolumeReplay {
 
 impl VolumeReplay {
     /// A placeholder for a volume whose drive is missing. It is valid only if all rows are local,
-    /// so that the volume holds exactly this core's PGs. Those PGs then fail with
+    /// so that the volume holds exactly this shard's PGs. Those PGs then fail with
     /// [`crate::StoreError::VolumeMissing`].
     #[must_use]
     pub fn absent(identity: VolumeIdentity) -> Self {
@@ -131,7 +131,7 @@ impl VolumeReplay {
         }
     }
 
-    /// The number of data cores at the time when the lost manifests of this volume were written. It
+    /// The number of shards at the time when the lost manifests of this volume were written. It
     /// determines which PGs they may have listed.
     pub(crate) fn lost(&self) -> Writers {
         self.info.lost_with(self.info.manifest.is_some() && self.manifest.is_none())
@@ -190,35 +190,35 @@ impl ReplayReport {
     }
 }
 
-/// The result of replaying this core's volumes.
+/// The result of replaying this shard's volumes.
 #[derive(Debug, Default)]
 pub struct Replayed {
     /// The volumes that were replayed, in the order given.
     pub volumes: Vec<VolumeReplay>,
-    /// The rows found on the volumes, by PG; the PGs may belong to any core.
+    /// The rows found on the volumes, by PG; the PGs may belong to any shard.
     pub pgs: Vec<PgRows>,
     /// Statistics of the replay.
     pub report: ReplayReport,
 }
 
 impl Replayed {
-    /// Whether everything on these volumes was written by `cores` cores, each on its own volume. A
-    /// store may be opened with `rows_are_local` only when this is so for all cores.
+    /// Whether everything on these volumes was written by `shards` shards, each on its own volume.
+    /// A store may be opened with `rows_are_local` only when this is so for all shards.
     #[must_use]
-    pub fn rows_are_local(&self, cores: u16) -> bool {
-        all_rows_are_local(self.volumes.iter(), cores)
+    pub fn rows_are_local(&self, shards: u16) -> bool {
+        all_rows_are_local(self.volumes.iter(), shards)
     }
 }
 
-pub(super) fn all_rows_are_local<'a>(volumes: impl Iterator<Item = &'a VolumeReplay>, cores: u16) -> bool {
+pub(super) fn all_rows_are_local<'a>(volumes: impl Iterator<Item = &'a VolumeReplay>, shards: u16) -> bool {
     volumes.enumerate().all(|(nth, volume)| {
-        let own_volumes = volume.volume().owner(cores);
-        let written_so = volume.info.writers == Writers::Cores(cores)
+        let own_volumes = volume.volume().owner(shards);
+        let written_so = volume.info.writers == Writers::Shards(shards)
             && volume
                 .manifest
                 .iter()
                 .flat_map(|m| &m.entries)
-                .all(|entry| entry.pg.owner(cores) == own_volumes);
+                .all(|entry| entry.pg.owner(shards) == own_volumes);
         !volume.has_content || (nth == 0 && written_so)
     })
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: every accepted write leaves space for compaction, checkpoints and deletions, in that
 //! order of priority. Rejecting new data early ensures that space can still be freed on a full
-//! volume. Runs on the owner core.
+//! volume. Runs on the owner shard.
 
 use std::io::ErrorKind;
 
@@ -122,7 +122,7 @@ fn adds_data(change: &Change) -> bool {
     matches!(change, Change::Put { key, .. } if !is_bookkeeping(key))
 }
 
-/// The kinds of write that a core has space for. Each level includes the earlier ones.
+/// The kinds of write that a shard has space for. Each level includes the earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SpaceLevel {
     /// Only changes that remove rows or bodies.
@@ -134,7 +134,7 @@ pub enum SpaceLevel {
 }
 
 impl<E: Env> Store<E> {
-    /// The kinds of write that this core currently has space for.
+    /// The kinds of write that this shard currently has space for.
     #[must_use]
     pub fn space_level(&self) -> SpaceLevel {
         match self.0.own_volumes[0].is_low() {
@@ -157,7 +157,7 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// The volumes of this core that are too full for new data. They still serve reads and
+    /// The volumes of this shard that are too full for new data. They still serve reads and
     /// deletions.
     #[must_use]
     pub fn full_volumes(&self) -> Vec<VolumeId> {

@@ -1,7 +1,7 @@
 //! The checkpoint state of a store: the current manifests, the migration phase, and whether another
 //! checkpoint is needed.
 //!
-//! Owned by one core.
+//! Owned by one shard.
 
 use std::{
     cell::{Cell, RefCell},
@@ -16,19 +16,19 @@ use crate::{
     store::stats::CheckpointStats,
 };
 
-/// The progress of a core in migrating its rows after the number of cores or the volumes changed.
+/// The progress of a shard in migrating its rows after the number of shards or the volumes changed.
 ///
-/// After such a change, a log may hold records of PGs that now belong to other cores. First, every
-/// core writes all its PGs as runs, without advancing any replay position. Then the positions
+/// After such a change, a log may hold records of PGs that now belong to other shards. First, every
+/// shard writes all its PGs as runs, without advancing any replay position. Then the positions
 /// advance. A full merge may drop tombstones only once all positions have advanced, because until
 /// then some log may still hold the rows that they hide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MigrationPhase {
-    /// Some PGs of this core are not in runs on its own volume yet.
+    /// Some PGs of this shard are not in runs on its own volume yet.
     Opened,
-    /// All PGs of this core are in runs on its own volume.
+    /// All PGs of this shard are in runs on its own volume.
     Covered,
-    /// No record of a PG of another core is replayed from this core's volumes any more.
+    /// No record of a PG of another shard is replayed from this shard's volumes any more.
     Moved,
 }
 
@@ -50,20 +50,20 @@ pub(crate) struct Checkpointed {
     pub(crate) needs_full_replay: bool,
 }
 
-/// The checkpoint state of one core.
+/// The checkpoint state of one shard.
 pub(crate) struct Checkpoints {
     pub(crate) turn: Rc<Semaphore>,
     pub(crate) progress: Cell<MigrationPhase>,
-    /// The last known migration phase of the slowest core of the node.
+    /// The last known migration phase of the slowest shard of the drive.
     pub(crate) reached: Cell<MigrationPhase>,
-    /// The current manifests, one per volume of this core.
+    /// The current manifests, one per volume of this shard.
     pub(crate) held: RefCell<Vec<HeldManifest>>,
-    /// Where the log of each volume of this core ended when the store was opened; `None` for a
+    /// Where the log of each volume of this shard ended when the store was opened; `None` for a
     /// volume without a log.
     pub(crate) ends: Vec<Option<Position>>,
     /// Bytes of log that were replayed when the store was opened; 0 after the next checkpoint.
     pub(crate) replayed_bytes: Cell<u64>,
-    /// Bytes of log that this core had written since startup, at the time when the last checkpoint
+    /// Bytes of log that this shard had written since startup, at the time when the last checkpoint
     /// began.
     pub(crate) log_bytes_at: Cell<u64>,
     /// The bytes of memory that a replay of the log after the last checkpoint would take.
@@ -88,7 +88,7 @@ pub(crate) struct Checkpoints {
 }
 
 impl Checkpoints {
-    /// Creates the state at startup from the checkpoints found on this core's volumes.
+    /// Creates the state at startup from the checkpoints found on this shard's volumes.
     pub(crate) fn new(
         own_volumes: impl Iterator<Item = Checkpointed>,
         rows_are_local: bool,

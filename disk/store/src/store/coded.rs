@@ -1,6 +1,6 @@
 //! The store's two contributions to erasure coding: local PGs and retired rows.
 //!
-//! **Local PGs** hold the fragments that this node stores. They are numbered after the replicated
+//! **Local PGs** hold the fragments that this drive stores. They are numbered after the replicated
 //! PGs and are never replicated, but otherwise they are ordinary PGs: replay, checkpoints,
 //! compaction and scrubbing cover them. A local PG leaves no trace on disk until it is first
 //! written.
@@ -53,17 +53,17 @@ impl<E: Env> Store<E> {
         pg.0 >= self.0.config.pg_count
     }
 
-    /// The PGs of this core that hold objects: all except the local ones.
+    /// The PGs of this shard that hold objects: all except the local ones.
     pub fn object_pgs(&self) -> impl Iterator<Item = PgId> + '_ {
         self.pgs().take_while(|pg| !self.is_local_pg(*pg))
     }
 
-    /// The local PGs of this core that have ever been written.
+    /// The local PGs of this shard that have ever been written.
     pub fn local_pgs(&self) -> impl Iterator<Item = PgId> + '_ {
         self.pgs().filter(|pg| self.is_local_pg(*pg))
     }
 
-    /// Returns the local PG of the fragment `id`, or `None` if another core owns it.
+    /// Returns the local PG of the fragment `id`, or `None` if another shard owns it.
     #[must_use]
     pub fn own_local_pg_of(&self, id: DataId) -> Option<PgId> {
         let pg = local_pg_of(id, self.0.config.pg_count);

@@ -1,7 +1,7 @@
 //! Scans a paged PG in key order by merging its in-memory changes with the blocks of its runs.
 //!
 //! Invariant: each step returns a key range as of the end of that step. The PG may change between
-//! steps. Memory use is bounded by a few blocks per run. Runs on the PG's owner core.
+//! steps. Memory use is bounded by a few blocks per run. Runs on the PG's owner shard.
 
 use std::{
     ops::{Bound, ControlFlow},

@@ -1,10 +1,10 @@
-//! The log writer of one core: group commit, segment rollover, markers and flush policies.
+//! The log writer of one shard: group commit, segment rollover, markers and flush policies.
 //!
 //! One frame is in flight while the next one fills. If a write fails, the writer abandons that
 //! segment and retries the frame in a new one, and only the retry is acknowledged. A failed flush
 //! is never retried, because a later success would prove nothing about earlier writes. A failed
 //! flush or a second failed write fails the log, and nothing is acknowledged after that. Runs as a
-//! single task on the owner core.
+//! single task on the owner shard.
 
 use bytes::Bytes;
 use stria_base::VolumeId;
@@ -407,7 +407,7 @@ impl<E: Env> Store<E> {
         flushed
     }
 
-    /// Flushes all volumes of this core, the log's volume last. A frame must not become durable
+    /// Flushes all volumes of this shard, the log's volume last. A frame must not become durable
     /// before the bodies that it references.
     async fn flush_all(&self) -> Result<(), StoreError> {
         for volume in self.0.own_volumes.iter().skip(1) {
@@ -441,7 +441,7 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Marks a volume of any core as failed. No further write to it is issued or acknowledged.
+    /// Marks a volume of any shard as failed. No further write to it is issued or acknowledged.
     /// Reads continue for as long as they succeed.
     pub fn lose(&self, volume: VolumeId) {
         self.0.volumes.lose(volume);

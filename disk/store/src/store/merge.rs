@@ -2,7 +2,7 @@
 //!
 //! Old and new runs coexist until the superblock switches over, so a checkpoint merges only as much
 //! as there is free space for. On a full volume it merges a few PGs at a time, starting with those
-//! that have the most runs. Runs on the owner core.
+//! that have the most runs. Runs on the owner shard.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 

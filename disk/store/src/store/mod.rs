@@ -1,8 +1,8 @@
-//! The store of one core. It sequences changes, makes rows visible, and allocates and frees space.
+//! The store of one shard. It sequences changes, makes rows visible, and allocates and frees space.
 //!
 //! Invariant: changes are ordered by the order of `commit` calls. A change is visible only once its
 //! frame is as durable as the sync policy promises. An extent is freed only once the record that
-//! releases it is durable. Owned by one core.
+//! releases it is durable. Owned by one shard.
 
 pub(crate) mod admission;
 pub(crate) mod checkpoints;
@@ -60,11 +60,11 @@ use crate::{
     },
 };
 
-/// The configuration of one core's store.
+/// The configuration of one shard's store.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreConfig {
-    /// The number of data cores of the node.
-    pub cores: u16,
+    /// The number of shards of the drive.
+    pub shards: u16,
     /// The number of placement groups of the store, not counting the local ones.
     pub pg_count: u16,
     /// When a commit completes, and when the device is flushed.
@@ -73,14 +73,14 @@ pub struct StoreConfig {
     pub flush_method: FlushMethod,
     /// A checkpoint is due after this many bytes of log.
     pub checkpoint_log_bytes: u64,
-    /// The memory limit for this core's index, in bytes. Above it, PGs are paged out.
+    /// The memory limit for this shard's index, in bytes. Above it, PGs are paged out.
     pub index_bytes_max: u64,
     /// The share of time, 1 to 100 percent, that compaction and checkpoints may each take while no
     /// write or shutdown is waiting for them.
     pub maintenance_share_percent: u32,
 }
 
-/// One core's store. Cheap to clone: all clones are the same store.
+/// One shard's store. Cheap to clone: all clones are the same store.
 pub struct Store<E: Env>(pub(crate) Rc<Inner<E>>);
 
 impl<E: Env> Clone for Store<E> {
@@ -93,11 +93,11 @@ pub(crate) struct Inner<E: Env> {
     pub(crate) env: E,
     pub(crate) config: StoreConfig,
     pub(crate) volumes: Volumes<E>,
-    /// The volumes that this core allocates on; the first one carries its log.
+    /// The volumes that this shard allocates on; the first one carries its log.
     pub(crate) own_volumes: Vec<Volume<E>>,
-    /// This core's PGs, by the number of the PG; `None` for PGs of other cores.
+    /// This shard's PGs, by the number of the PG; `None` for PGs of other shards.
     pub(crate) pgs: Vec<Option<PgCell>>,
-    /// The memory used by all PGs of this core, in bytes.
+    /// The memory used by all PGs of this shard, in bytes.
     pub(crate) pg_bytes: Rc<Cell<u64>>,
     /// The current budget of the index, which starts as [`StoreConfig::index_bytes_max`].
     pub(crate) index_bytes_max: Cell<u64>,
@@ -109,8 +109,8 @@ pub(crate) struct Inner<E: Env> {
     /// Extents to free once the frame that released them is flushed, as (frame number, body id,
     /// extents).
     pub(crate) dropped: RefCell<VecDeque<(u64, DataId, Vec<Extent>)>>,
-    /// Extents on volumes of other cores that no row references any more, to be freed by those
-    /// cores.
+    /// Extents on volumes of other shards that no row references any more, to be freed by those
+    /// shards.
     pub(crate) foreign_frees: RefCell<Vec<Extent>>,
     pub(crate) log_usage: RefCell<LogUsage>,
     pub(crate) key_usage: RefCell<KeyUsage>,
@@ -125,7 +125,7 @@ pub(crate) struct Inner<E: Env> {
     pub(crate) maintenance: Cell<MaintenanceStats>,
     pub(crate) moved_bytes: Cell<u64>,
     pub(crate) defrag_backoffs: DefragBackoffs,
-    /// Set if a volume of this core was missing at startup. The store then has no rows and accepts
+    /// Set if a volume of this shard was missing at startup. The store then has no rows and accepts
     /// no writes.
     pub(crate) absent: Option<VolumeId>,
     /// The number of frames on the volumes after the first, whose logs get no more.
@@ -137,7 +137,7 @@ pub(crate) struct Inner<E: Env> {
     pub(crate) paged_out_ns: Cell<u64>,
     /// Whether writes are accepted: all runs were read, and it is known which space is free.
     pub(crate) is_started: Cell<bool>,
-    /// Notified of the records of all PGs. Unset on a single node.
+    /// Notified of the records of all PGs. Unset on a standalone server.
     pub(crate) replicator: OnceCell<Rc<dyn Replicator>>,
 }
 
@@ -156,26 +156,26 @@ impl<E: Env> Store<E> {
             .unwrap_or_else(|| panic!("PG {} is not owned by shard {}", pg.0, self.0.env.shard().0))
     }
 
-    /// The numbers of this core's PGs, in order. Local PGs that were never written are left out.
+    /// The numbers of this shard's PGs, in order. Local PGs that were never written are left out.
     pub fn pgs(&self) -> impl Iterator<Item = PgId> + '_ {
         let own = (0..).map(PgId).zip(&self.0.pgs).filter_map(|(id, pg)| Some((id, pg.as_ref()?)));
         own.filter(|(id, pg)| !self.is_local_pg(*id) || pg.borrow().seq > 0).map(|(id, _)| id)
     }
 
-    /// The environment of this core.
+    /// The environment of this shard.
     #[must_use]
     pub fn env(&self) -> &E {
         &self.0.env
     }
 
-    /// Whether a PG of this core can be written or needs repair.
+    /// Whether a PG of this shard can be written or needs repair.
     #[must_use]
     pub fn pg_state(&self, pg: PgId) -> PgState {
         self.pg(pg).borrow().state
     }
 
-    /// Fails if the volume with this core's rows was missing at startup, so that an unavailable row
-    /// is not reported as nonexistent.
+    /// Fails if the volume with this shard's rows was missing at startup, so that an unavailable
+    /// row is not reported as nonexistent.
     ///
     /// # Errors
     /// `Absent` when the volume was missing.
@@ -270,7 +270,7 @@ impl<E: Env> Store<E> {
     /// Sequences one atomic set of changes. Changes are ordered by the order of these calls.
     ///
     /// # Errors
-    /// `Failed`, `ReadOnly` or `TooLarge`; `RolledBack` during a rollback or if this node is not
+    /// `Failed`, `ReadOnly` or `TooLarge`; `RolledBack` during a rollback or if this drive is not
     /// the primary; `Full` for changes that add data. Nothing is sequenced on error.
     pub fn commit(&self, pg: PgId, mut changes: Vec<Change>) -> Result<Commit, StoreError> {
         self.admit(pg, &changes)?;
@@ -396,7 +396,7 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Allocates space for a body of `bytes` on this core's volumes.
+    /// Allocates space for a body of `bytes` on this shard's volumes.
     ///
     /// # Errors
     /// `Full`, `Failed`, or device errors while the volume grows.
@@ -424,7 +424,7 @@ impl<E: Env> Store<E> {
         Err(last)
     }
 
-    /// Adds extent segments to one of this core's volumes in the background, if it is running out.
+    /// Adds extent segments to one of this shard's volumes in the background, if it is running out.
     fn keep_headroom(&self, index: usize) {
         let volume = &self.0.own_volumes[index];
         if volume.missing_headroom() == 0 || volume.is_adding_headroom.replace(true) {
@@ -470,7 +470,7 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Takes the extents that no row references any more on volumes of other cores. They are to be
+    /// Takes the extents that no row references any more on volumes of other shards. They are to be
     /// released there.
     #[must_use]
     pub fn take_foreign_frees(&self) -> Vec<Extent> {
@@ -504,7 +504,7 @@ impl<E: Env> Store<E> {
         read_inline(&self.0.volumes, inline).await
     }
 
-    /// The memory used by this core's index, including the block cache, in bytes.
+    /// The memory used by this shard's index, including the block cache, in bytes.
     #[must_use]
     pub fn index_bytes(&self) -> u64 {
         self.0.pg_bytes.get() + self.0.block_cache.borrow().bytes()

@@ -4,7 +4,7 @@
 //!
 //! Invariant: a row that an operation holds stays in memory, so the operation can check the row and
 //! sequence its change without an await in between. A row that is not yet in a run is never
-//! evicted. Runs on the PG's owner core.
+//! evicted. Runs on the PG's owner shard.
 
 use std::{
     ops::{Bound, ControlFlow},

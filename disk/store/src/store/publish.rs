@@ -1,12 +1,12 @@
 //! Commits and rollbacks. When a record commits, its rows become visible and its client is
 //! acknowledged.
 //!
-//! On a single node, a record commits as soon as it is durable. In a cluster it also waits for the
-//! replication layer to advance the commit limit, and a new epoch can roll back records above that
-//! limit.
+//! On a standalone server, a record commits as soon as it is durable. In a cluster it also waits
+//! for the replication layer to advance the commit limit, and a new epoch can roll back records
+//! above that limit.
 //!
 //! Invariant: the records of a PG commit in sequence order, and only once they are as durable as
-//! the sync policy promises. Owned by one core.
+//! the sync policy promises. Owned by one shard.
 
 use std::collections::BTreeSet;
 
@@ -61,7 +61,7 @@ impl<E: Env> Store<E> {
     }
 
     /// Raises the commit limit of a PG to `upto`. Records up to it commit as soon as they are
-    /// durable on this node: their rows become visible and their clients are acknowledged. With
+    /// durable on this drive: their rows become visible and their clients are acknowledged. With
     /// `u64::MAX`, local durability alone commits a record.
     pub fn advance(&self, pg: PgId, upto: u64) {
         {

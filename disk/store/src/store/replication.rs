@@ -7,7 +7,7 @@
 //!
 //! Invariant: apart from backfill, a replica's rows change only through the primary's records, in
 //! sequence order. The start mark is logged before the first backfilled row. Runs on the PG's owner
-//! core.
+//! shard.
 
 use std::rc::Rc;
 
@@ -25,13 +25,13 @@ use crate::{
     store::{Store, coded::RETIRED_KEY_PREFIX},
 };
 
-/// Receives the records of replicated PGs. It is called on the owner core, between two steps of the
-/// store.
+/// Receives the records of replicated PGs. It is called on the owner shard, between two steps of
+/// the store.
 pub trait Replicator {
     /// A record was sequenced. `pieces` are its bytes: joined, they are what
     /// [`ReplicatedRecord::decode`] reads.
     fn sequenced(&self, pg: PgId, pg_seq: u64, pieces: &[Bytes]);
-    /// These records, and all earlier ones, are durable on this node. Each is given as its PG and
+    /// These records, and all earlier ones, are durable on this drive. Each is given as its PG and
     /// sequence number, in log order.
     fn flushed(&self, records: &[(PgId, u64)]);
 }
@@ -45,7 +45,7 @@ pub struct ReplicatedRecord {
     pub hlc: Hlc,
     /// If the record starts an epoch, the sequence number of the last earlier record that is kept.
     pub kept: Option<u64>,
-    /// The changes. Extents refer to the volumes of the node that sent the record.
+    /// The changes. Extents refer to the volumes of the drive that sent the record.
     pub changes: Vec<Change>,
 }
 
@@ -115,14 +115,14 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Makes this node the primary or a replica of a PG. On a replica, [`Store::commit`] fails with
-    /// [`StoreError::RolledBack`].
+    /// Makes this drive the primary or a replica of a PG. On a replica, [`Store::commit`] fails
+    /// with [`StoreError::RolledBack`].
     pub fn set_primary(&self, pg: PgId, is_primary: bool) {
         self.pg(pg).borrow_mut().is_replica = !is_primary;
     }
 
-    /// The PGs of this core for which this node is the primary. On a single node, that is all of
-    /// them.
+    /// The PGs of this shard for which this drive is the primary. On a standalone server, that is
+    /// all of them.
     pub fn primary_pgs(&self) -> impl Iterator<Item = PgId> + '_ {
         self.object_pgs().filter(|pg| !self.pg(*pg).borrow().is_replica)
     }
@@ -134,7 +134,7 @@ impl<E: Env> Store<E> {
     }
 
     /// The commit limit of a PG, as set by [`Store::advance`]. No record up to it can be rolled
-    /// back on this node.
+    /// back on this drive.
     #[must_use]
     pub fn commit_limit(&self, pg: PgId) -> u64 {
         self.pg(pg).borrow().may_commit
@@ -146,20 +146,20 @@ impl<E: Env> Store<E> {
     }
 
     /// Whether this or an earlier start discarded a log tail that may have had acknowledged records
-    /// of this core's PGs. Stays true across restarts until [`Store::confirm_tail`].
+    /// of this shard's PGs. Stays true across restarts until [`Store::confirm_tail`].
     #[must_use]
     pub fn has_discarded_tail(&self) -> bool {
         self.0.own_volumes.iter().any(|volume| volume.info().discarded_tail != Writers::None)
     }
 
-    /// The number of flushed frames in the logs of this core's volumes. It decreases only if a
+    /// The number of flushed frames in the logs of this shard's volumes. It decreases only if a
     /// drive loses flushed writes.
     #[must_use]
     pub fn durable_frames(&self) -> u64 {
         self.0.log.borrow().flushed_seq + self.0.inactive_frames
     }
 
-    /// Durably records that any PG of this core may lack its last records, as if this start had
+    /// Durably records that any PG of this shard may lack its last records, as if this start had
     /// discarded a tail.
     ///
     /// # Errors
@@ -168,14 +168,14 @@ impl<E: Env> Store<E> {
         self.check_present()?;
         let _turn = self.0.checkpoints.lock_checkpoints().await;
         let volume = &self.0.own_volumes[0];
-        let discarded_tail = volume.info().discarded_tail.joined_by(self.0.config.cores);
+        let discarded_tail = volume.info().discarded_tail.joined_by(self.0.config.shards);
         volume
             .write_superblock(VolumeInfo { discarded_tail, ..volume.info() })
             .await
             .inspect_err(|_| self.fail_log())
     }
 
-    /// Durably records that no PG of this core is missing any record of a discarded tail.
+    /// Durably records that no PG of this shard is missing any record of a discarded tail.
     ///
     /// # Errors
     /// `Failed`, or device errors; the log has failed then.
@@ -191,13 +191,13 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// Whether a PG is incomplete: it lacks rows that other nodes have.
+    /// Whether a PG is incomplete: it lacks rows that other drives have.
     #[must_use]
     pub fn is_incomplete(&self, pg: PgId) -> bool {
         self.pg(pg).borrow().incomplete_since.is_some()
     }
 
-    /// The last sequence number of a PG that this node may have acknowledged to other nodes. Rows
+    /// The last sequence number of a PG that this drive may have acknowledged to other drives. Rows
     /// backfilled since may have higher numbers.
     #[must_use]
     pub fn acknowledged(&self, pg: PgId) -> u64 {
@@ -296,7 +296,7 @@ impl<E: Env> Store<E> {
             (state.incomplete_since, state.seq, state.may_commit) = (None, reached, reached);
         }
         let with_scrub_progress = with_scrub_progress.wait().await;
-        // This node does not know whether other nodes kept these records. A waiter frees its body
+        // This drive does not know whether other drives kept these records. A waiter frees its body
         // when it is failed, so fail it only now: until the mark is written, a restart would
         // recover the record.
         before.fail();
@@ -318,8 +318,8 @@ impl<E: Env> Store<E> {
         completion
     }
 
-    /// Overwrites rows of an incomplete PG with rows from a node that had reached sequence number
-    /// `reached`. Each change carries its row's timestamp on that node. Returns once the rows are
+    /// Overwrites rows of an incomplete PG with rows from a drive that had reached sequence number
+    /// `reached`. Each change carries its row's timestamp on that drive. Returns once the rows are
     /// durable.
     ///
     /// # Errors

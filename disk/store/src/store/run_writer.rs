@@ -1,7 +1,7 @@
 //! Writing one run: rows are copied out of the index in steps and written as blocks fill.
 //!
 //! Invariant: no borrow of a PG outlives a step of `ROWS_PER_STEP` rows, and no step writes. Runs
-//! on the PG's owner core, inside a checkpoint.
+//! on the PG's owner shard, inside a checkpoint.
 
 use std::{
     ops::{Bound, ControlFlow},

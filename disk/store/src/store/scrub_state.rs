@@ -1,6 +1,6 @@
 //! The scrub state of a store: its configuration, its progress, and the corruption found.
 //!
-//! Owned by one core.
+//! Owned by one shard.
 
 use std::{
     cell::{Cell, RefCell},
@@ -184,7 +184,7 @@ pub(crate) struct KnownCorruption {
     pub(crate) seen: u64,
 }
 
-/// The scrub state of one core.
+/// The scrub state of one shard.
 #[derive(Default)]
 pub(crate) struct ScrubState {
     pub(crate) config: Cell<ScrubConfig>,
@@ -239,7 +239,7 @@ pub(crate) struct ReadBackSample {
     pub(crate) body: BodyRef,
 }
 
-/// The committed changes of one core that wait to be read back.
+/// The committed changes of one shard that wait to be read back.
 #[derive(Default)]
 pub(crate) struct ReadBackQueue {
     pub(crate) count: Cell<u64>,

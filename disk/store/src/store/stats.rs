@@ -1,10 +1,10 @@
-//! Statistics of one core's store, computed on demand.
+//! Statistics of one shard's store, computed on demand.
 
 use stria_base::VolumeId;
 
 use crate::store::scrub_state::ScrubStats;
 
-/// Statistics of one core's store.
+/// Statistics of one shard's store.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StoreStats {
     /// The number of visible rows.
@@ -22,7 +22,7 @@ pub struct StoreStats {
     pub flush_ns: u64,
     /// Bytes of log that are not durable yet.
     pub unflushed_log_bytes: u64,
-    /// The number of log segments in use, on all volumes of this core.
+    /// The number of log segments in use, on all volumes of this shard.
     pub log_segments: u64,
     /// The bytes in the log of the changes that wrote currently visible rows.
     pub live_log_bytes: u64,
@@ -32,11 +32,11 @@ pub struct StoreStats {
     pub relocated_bytes: u64,
     /// The bytes of bodies moved by defragmentation since startup.
     pub moved_bytes: u64,
-    /// Bytes of all segments on this core's volumes.
+    /// Bytes of all segments on this shard's volumes.
     pub volume_bytes: u64,
-    /// Free bytes in the segments on this core's volumes.
+    /// Free bytes in the segments on this shard's volumes.
     pub free_bytes: u64,
-    /// Bytes that this core's volumes can still grow by.
+    /// Bytes that this shard's volumes can still grow by.
     pub growable_bytes: u64,
     /// The number of volumes that are too full to accept new data.
     pub full_volumes: u64,
@@ -44,20 +44,20 @@ pub struct StoreStats {
     pub needs_repair: u64,
     /// The number of log segments abandoned because a write failed.
     pub log_moves: u64,
-    /// The number of writes of this core that failed.
+    /// The number of writes of this shard that failed.
     pub write_errors: u64,
-    /// Bytes of volumes that this core does not use before a restart, because a write in them
+    /// Bytes of volumes that this shard does not use before a restart, because a write in them
     /// failed.
     pub unusable_bytes: u64,
-    /// Whether the volume with this core's rows was missing at startup.
+    /// Whether the volume with this shard's rows was missing at startup.
     pub absent: bool,
     /// Whether the index is still being read after a start: writes wait.
     pub is_starting: bool,
-    /// Whether the log of this core failed: it accepts no writes before a restart.
+    /// Whether the log of this shard failed: it accepts no writes before a restart.
     pub failed: bool,
-    /// Statistics of this core's checkpoints.
+    /// Statistics of this shard's checkpoints.
     pub checkpoints: CheckpointStats,
-    /// Statistics of this core's scrubbing.
+    /// Statistics of this shard's scrubbing.
     pub scrub: ScrubStats,
     /// Statistics of PGs whose rows are paged out.
     pub paged: PagedStats,
@@ -65,7 +65,7 @@ pub struct StoreStats {
     pub maintenance: MaintenanceStats,
 }
 
-/// The time that one core has spent on maintenance since startup.
+/// The time that one shard has spent on maintenance since startup.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MaintenanceStats {
     /// Time spent in steps of compaction and of checkpoints, in nanoseconds.
@@ -74,7 +74,7 @@ pub struct MaintenanceStats {
     pub throttled_ns: u64,
 }
 
-/// Statistics of one core's checkpoints since startup.
+/// Statistics of one shard's checkpoints since startup.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CheckpointStats {
     /// The number of checkpoints written.

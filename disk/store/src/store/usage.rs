@@ -1,4 +1,4 @@
-//! Statistics of one core's store, computed on demand.
+//! Statistics of one shard's store, computed on demand.
 
 use stria_base::SpaceUsage;
 use stria_env::{Disk, Env};
@@ -17,7 +17,7 @@ use crate::{
 };
 
 impl<E: Env> Store<E> {
-    /// Computes the statistics of this core's store.
+    /// Computes the statistics of this shard's store.
     #[must_use]
     pub fn stats(&self) -> StoreStats {
         let (unusable_bytes, write_errors) = self.0.volumes.unusable();
@@ -65,7 +65,7 @@ impl<E: Env> Store<E> {
         stats
     }
 
-    /// Returns the bytes of this core's live data, and those that new data could still take. The
+    /// Returns the bytes of this shard's live data, and those that new data could still take. The
     /// latter include the garbage in the log, and exclude the reserves.
     #[must_use]
     pub fn space_usage(&self) -> SpaceUsage {
@@ -74,8 +74,8 @@ impl<E: Env> Store<E> {
             let segment_bytes = volume.geometry.segment_bytes();
             // The log needs the segment that it is filling, besides the reserve.
             let reserved_bytes = (volume.reserved_segments() + 1) * segment_bytes;
-            // The volumes of all cores usually grow in the same file system.
-            let growable_bytes = usage.growable_bytes / u64::from(self.0.config.cores);
+            // The volumes of all shards usually grow in the same file system.
+            let growable_bytes = usage.growable_bytes / u64::from(self.0.config.shards);
             capacity_bytes += (usage.total_bytes + growable_bytes).saturating_sub(reserved_bytes);
             let log_bytes = volume.log_segments().len() as u64 * segment_bytes;
             used_bytes += (usage.total_bytes - usage.free_bytes).saturating_sub(log_bytes);
@@ -91,7 +91,7 @@ impl<E: Env> Store<E> {
         if self.space_usage().admits_backfill(bytes) { Ok(()) } else { Err(self.full()) }
     }
 
-    /// How full each volume of this core is.
+    /// How full each volume of this shard is.
     #[must_use]
     pub fn volume_usage(&self) -> Vec<VolumeUsage> {
         let volumes = self.0.own_volumes.iter().map(|volume| {
@@ -111,14 +111,14 @@ impl<E: Env> Store<E> {
     }
 }
 impl<E: Env> Store<E> {
-    /// The row count and body bytes on this core for each key prefix. Rows in runs that are still
+    /// The row count and body bytes on this shard for each key prefix. Rows in runs that are still
     /// loading after startup are not included.
     #[must_use]
     pub fn usage_by_key_prefix(&self) -> Vec<([u8; GROUP_BYTES], PrefixUsage)> {
         self.0.key_usage.borrow().sums.clone()
     }
 
-    /// Like [`Store::usage_by_key_prefix`], for one PG of this core.
+    /// Like [`Store::usage_by_key_prefix`], for one PG of this shard.
     #[must_use]
     pub fn usage_in_pg(&self, pg: stria_base::PgId) -> Vec<([u8; GROUP_BYTES], PrefixUsage)> {
         self.pg(pg).borrow().usage.sums.clone()

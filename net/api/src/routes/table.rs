@@ -52,7 +52,7 @@ routes! {
 
     /// Lists the drives of a server that has several.
     ListDrives: Admin GET "/drives", View, Denials, () => Vec<LocalDriveStatus>;
-    /// Formats an empty drive as a new node.
+    /// Formats an empty drive and adds it to the cluster.
     AddDrive: Admin POST "/drives/add" ? "drives" & "node", Root, Always, () => String;
     /// Moves the data of a drive to the others.
     RemoveDrive: Admin POST "/drives/remove" ? "drives" & "node", Root, Always, () => String;
@@ -63,14 +63,14 @@ routes! {
     GetClusterHealth: Admin GET "/cluster/health", Public, Denials, () => ClusterHealth;
     /// Shows the state of the cluster.
     GetClusterStatus: Admin GET "/cluster/status", View, Denials, () => ClusterStatus;
-    /// Lists the nodes.
+    /// Lists the drives of all hosts.
     ListClusterDrives: Admin GET "/cluster/nodes" | "/cluster/members", View, Denials, () => Vec<DriveStatus>;
-    /// Shows one node.
+    /// Shows one drive.
     GetClusterDrive: Admin GET "/cluster/nodes/{node}" | "/cluster/metrics/nodes/{node}",
         View, Denials, () => DriveStatus;
     /// Shows the Raft leader. The status is 503 if there is none.
     GetLeader: Admin GET "/cluster/leader", View, Denials, () => Option<DriveStatus>;
-    /// Lists all nodes with the quorums that need them.
+    /// Lists all drives with the quorums that need them.
     GetMembership: Admin GET "/cluster/membership", View, Denials, () => Membership;
     /// Says whether rebalancing is paused.
     GetMaintenance: Admin GET "/cluster/maintenance" | "/cluster/maintenance/status",
@@ -99,23 +99,23 @@ routes! {
     GetSharding: Admin GET "/cluster/reshard/{bucket}", View, Denials, () => BucketSharding;
     /// Says whether the cluster serves without a host or drive. The status is 412 if not.
     CheckOkToStop: Admin GET "/cluster/ok-to-stop" ? "target", View, Denials, () => String;
-    /// Predicts the effect of adding nodes.
+    /// Predicts the effect of adding drives.
     PlanAddDrive: Admin GET "/cluster/plan/add-node" ? "count" & "location" & "weight",
         View, Denials, () => ChangePlan;
-    /// Predicts the effect of removing nodes.
+    /// Predicts the effect of removing drives.
     PlanRemoveDrive: Admin GET "/cluster/plan/remove-node" ? "node", View, Denials, () => ChangePlan;
     /// Predicts the effect of a setting.
     PlanSetting: Admin GET "/cluster/plan/settings/{name}" ? "value", View, Denials, () => ChangePlan;
     /// Says what a disaster recovery would lose.
     PlanRecovery: Admin GET "/cluster/recover" ? "lost", View, Denials, () => RecoveryReport;
 
-    /// Moves the primaries off a node.
+    /// Moves the primaries off a drive.
     DrainDrive: Admin POST "/cluster/nodes/{node}/drain", Manage, Always, () => String;
-    /// Returns a node to service.
+    /// Returns a drive to service.
     ActivateDrive: Admin POST "/cluster/nodes/{node}/activate", Manage, Always, () => String;
-    /// Rebuilds the replicas of a node that is down, without waiting.
+    /// Rebuilds the replicas of a drive that is down, without waiting.
     MarkDriveOut: Admin POST "/cluster/nodes/{node}/out", Manage, Always, () => String;
-    /// Removes a node, after its data has been copied.
+    /// Removes a drive, after its data has been copied.
     RemoveClusterDrive: Admin DELETE "/cluster/nodes/{node}", Manage, Always, () => String;
     /// Does the same as `RemoveClusterDrive`.
     DecommissionDrive: Admin POST "/cluster/nodes/{node}/decommission" | "/cluster/leave" ? "node",
@@ -138,7 +138,7 @@ routes! {
     HoldUpgrade: Admin POST "/cluster/upgrade/hold", Manage, Always, () => String;
     /// Finalizes an upgrade.
     FinalizeUpgrade: Admin POST "/cluster/upgrade/finalize", Manage, Always, () => String;
-    /// Gives up lost nodes, and restarts the PGs that have no quorum.
+    /// Gives up lost drives, and restarts the PGs that have no quorum.
     Recover: Admin POST "/cluster/recover" ? "lost", Root, Always, () => RecoveryReport;
     /// Lets recovered PGs accept writes.
     ResumeRecovery: Admin POST "/cluster/recover/resume", Root, Always, () => String;

@@ -40,7 +40,7 @@ impl Table {
         match client.prepare(&insert).await {
             Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => {
                 let create = format!("CREATE TABLE IF NOT EXISTS {name} (id text PRIMARY KEY, event jsonb)");
-                // Another node may create the table at the same time.
+                // Another host may create the table at the same time.
                 let created = client.batch_execute(&create).await;
                 client.prepare(&insert).await.map_err(|error| created.err().unwrap_or(error))
             }

@@ -93,10 +93,12 @@ impl DeleteObjects {
         Self::parse_xml(body)
     }
 
-    /// Reads the request from its body alone.
+    /// Parses the XML body, which lists the objects to delete. Unlike [`Self::parse`], this checks
+    /// neither the headers nor the checksum of the body.
     ///
     /// # Errors
-    /// `MalformedXML`, `MissingRequestBodyError`.
+    /// `MissingRequestBodyError` if the body is empty. `MalformedXML` if it is not a valid `Delete`
+    /// document, lists no objects or more than 1,000, or has an empty key.
     pub fn parse_xml(body: &[u8]) -> Result<Self, S3Error> {
         if body.is_empty() {
             return Err(ErrorCode::MissingRequestBodyError.into());

@@ -2,7 +2,7 @@
 //! body to its fragments, and a streaming [`Encoder`].
 //!
 //! The first two are part of the disk format (docs/internals/format/rows.md). This crate does no
-//! I/O and knows nothing of nodes.
+//! I/O and knows nothing of drives.
 
 mod codec;
 mod encoder;

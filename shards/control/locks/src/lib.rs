@@ -7,7 +7,7 @@
 //! The part of a lock's name before the first `/` is its namespace, usually an account id. Limits
 //! and deadlock detection apply per namespace.
 //!
-//! Everything here is deterministic, so all nodes reach the same state. There are no clocks: the
+//! Everything here is deterministic, so all drives reach the same state. There are no clocks: the
 //! Raft leader detects expired leases and proposes [`LockChange::Expire`], which takes effect only
 //! if the lease was not renewed in the meantime. Authorization is the caller's job.
 

@@ -19,7 +19,7 @@ pub enum ControlError {
     #[error(transparent)]
     Store(MetaStoreError),
     /// The control plane is shutting down, is overloaded or has no quorum. Nothing changed.
-    #[error("the control plane is unavailable; retry when a majority of the nodes is up")]
+    #[error("the control plane is unavailable; retry when a majority of the voting drives is up")]
     Unavailable,
     /// The command timed out. It may still be committed.
     #[error("the change timed out and may still take effect; check the state before you retry")]
@@ -50,16 +50,16 @@ pub trait Consensus {
     fn snapshots(&self) -> watch::Receiver<Arc<Snapshot>>;
 
     /// Returns the channel on which the control thread reports the latest epoch that all local
-    /// cores have installed (`u64::MAX` until the cores serve). Other nodes wait for this epoch
+    /// cores have installed (`u64::MAX` until the cores serve). Other drives wait for this epoch
     /// before they acknowledge a change.
     fn published(&self) -> watch::Sender<u64>;
 
-    /// Returns a state that includes every command that any node had acknowledged when the call
+    /// Returns a state that includes every command that any drive had acknowledged when the call
     /// began; `None` if no quorum confirms one in time. See [`raft::LEASE`](crate::raft::LEASE).
     fn confirmed_state(&self) -> impl Future<Output = Option<Arc<Snapshot>>>;
 
-    /// Like [`Self::confirmed_state`], but may reuse a confirmation that a node of this host
-    /// requested up to half a second ago. Nodes that time their next renewal from
+    /// Like [`Self::confirmed_state`], but may reuse a confirmation that a drive of this host
+    /// requested up to half a second ago. Drives that time their next renewal from
     /// [`LeaseBasis::since`] therefore share one request.
     fn renew_lease(&self) -> impl Future<Output = Option<LeaseBasis>> {
         async {
@@ -68,31 +68,31 @@ pub trait Consensus {
         }
     }
 
-    /// Waits until no other node can serve a request from a state older than this node's. A request
-    /// that finds its change already made must do so before it reports success, because the request
-    /// that made the change may still be waiting.
+    /// Waits until no other drive can serve a request from a state older than this drive's. A
+    /// request that finds its change already made must do so before it reports success, because the
+    /// request that made the change may still be waiting.
     ///
     /// # Errors
-    /// `Unavailable` if this node stops first.
+    /// `Unavailable` if this drive stops first.
     fn propagate(&self) -> impl Future<Output = Result<(), ControlError>> {
         async { Ok(()) }
     }
 
     /// Verifies the stored state. A standalone server rewrites corrupt records from memory, and so
-    /// does a sole voter. Any other node stops its Raft instance, and has to recover the state from
-    /// the other nodes.
+    /// does a sole voter. Any other drive stops its Raft instance, and has to recover the state
+    /// from the other drives.
     ///
     /// # Errors
     /// [`ControlError::Store`] if the store is corrupt and was not repaired.
     fn scrub(&self) -> impl Future<Output = Result<(), ControlError>>;
 
-    /// Tells the other nodes that this process serves no more requests, so that their changes need
+    /// Tells the other drives that this process serves no more requests, so that their changes need
     /// not wait for its lease to expire.
     fn release_lease(&self) -> impl Future<Output = ()> {
         async {}
     }
 
-    /// Hands this node's primaries and Raft leadership to other nodes before a graceful shutdown.
+    /// Hands this drive's primaries and Raft leadership to other drives before a graceful shutdown.
     /// Takes a few seconds at most.
     fn step_down(&self) -> impl Future<Output = ()> {
         async {}

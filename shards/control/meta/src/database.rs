@@ -136,7 +136,8 @@ pub(crate) trait Database: Any + Send + Sync {
     /// [`MetaStoreError::Corrupt`] if either check fails or the checksums are missing.
     fn verify(&self) -> Result<(), MetaStoreError>;
 
-    /// A digest of the replicated state, equal on all nodes that have applied the same log entries.
+    /// A digest of the replicated state, equal on all drives that have applied the same log
+    /// entries.
     fn digest(&self) -> Result<u64, MetaStoreError>;
 
     /// Copies a consistent state of the database into `directory`, and syncs the copy.

@@ -8,11 +8,11 @@
 //!
 //! S3 deletes only empty buckets, but a bucket's objects are spread over many shards. The emptiness
 //! check must therefore not race with writes. `BeginDeletion` makes every core reject new writes to
-//! the bucket. The node that handles the request then waits for in-flight writes and asks every
+//! the bucket. The host that handles the request then waits for in-flight writes and asks every
 //! shard whether it holds objects of the bucket. `EndDeletion` either replaces the bucket with a
 //! tombstone or reopens it.
 //!
-//! If that node fails between the two commands, the supervisor reopens the bucket after a timeout.
+//! If that host fails between the two commands, the supervisor reopens the bucket after a timeout.
 //! A standalone server reopens it at its next start.
 
 use std::sync::Arc;

@@ -13,7 +13,7 @@ pub enum MetaStoreError {
     /// The file system failed.
     #[error("cannot access the metadata directory: {0}")]
     Io(#[from] io::Error),
-    /// The file system of this node, or of another node of the cluster, has no free space.
+    /// The file system of this drive, or of another drive of the cluster, has no free space.
     #[error("the file system with the metadata store is full")]
     Full,
     /// Another process has the store open for writing.

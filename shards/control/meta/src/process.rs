@@ -8,8 +8,8 @@
 //!
 //! The child locks the directory until it exits, so a successor cannot open the store while a write
 //! of its predecessor may still complete. It exits when its socket closes, which also covers the
-//! death of the server. The death of the child equals a crash of the node, which LMDB and Raft
-//! tolerate, provided that the node stops: every later call fails.
+//! death of the server. The death of the child equals a crash of the drive, which LMDB and Raft
+//! tolerate, provided that the drive stops: every later call fails.
 
 #![expect(clippy::disallowed_types, reason = "no data core uses these mutexes")]
 

@@ -9,8 +9,8 @@
 //!            remote/OWNER/NAME, kms/NAME, old-keys/0, tier/CLASS, sites/0, restore/0
 //! ```
 //!
-//! A command writes only the records that it changed. Nodes compare a digest of these records, so
-//! the same commands must produce the same bytes on every node.
+//! A command writes only the records that it changed. Drives compare a digest of these records, so
+//! the same commands must produce the same bytes on every drive.
 
 use std::{
     cmp::Ordering,
@@ -181,8 +181,8 @@ fn tombstones(before: &BucketStates, next: &BucketStates) -> Vec<TableWrite> {
     merged.chain(changed).map(record).collect()
 }
 
-/// Returns the writes for the records that differ between two maps. Nodes and PGs are never deleted
-/// from a map.
+/// Returns the writes for the records that differ between two maps. Drives and PGs are never
+/// deleted from a map.
 fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<TableWrite> {
     let drives = next.drives.iter().filter(|(id, drive)| before.drives.get(id) != Some(drive));
     let pgs = next.pgs.iter().enumerate().filter(|(pg, entry)| before.pgs.get(*pg) != Some(entry));

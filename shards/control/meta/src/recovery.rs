@@ -18,27 +18,27 @@ pub enum RecoverError {
         "the cluster has no Raft quorum\nhint: if a majority of the voters is lost for good, stop one surviving server and run this command with its --data or --drive options"
     )]
     NoQuorum,
-    /// A node that was declared lost does not exist.
-    #[error("node {0} does not exist\nhint: `stria cluster status` lists the nodes")]
+    /// A drive that was declared lost does not exist.
+    #[error("drive {0} does not exist\nhint: `stria cluster status` lists the drives")]
     NoSuchDrive(DriveId),
-    /// A node that was declared lost is running.
-    #[error("node {0} is running, so it is not lost\nhint: stop it, or omit it from --lost")]
-    Alive(DriveId),
-    /// A node is neither reachable nor declared lost.
-    #[error("node {0} does not respond\nhint: start it, or add it to --lost if it is lost for good")]
-    Unreachable(DriveId),
-    /// No node is left that could store a PG.
-    #[error("no storage node survives\nhint: restore a backup")]
+    /// A drive that was declared lost is running. Holds the description of the drive.
+    #[error("{0} is running, so it is not lost\nhint: stop it, or omit it from --lost")]
+    Alive(String),
+    /// A drive is neither reachable nor declared lost. Holds the description of the drive.
+    #[error("{0} does not respond\nhint: start it, or add it to --lost if it is lost for good")]
+    Unreachable(String),
+    /// No drive is left that could store a PG.
+    #[error("no storage drive survives\nhint: restore a backup")]
     NoSurvivor,
     /// Raft did not commit the change.
     #[error(transparent)]
     Control(#[from] ControlError),
 }
 
-/// Returns the map with the `lost` nodes removed.
+/// Returns the map with the `lost` drives removed.
 ///
 /// # Errors
-/// If a node does not exist.
+/// If a drive does not exist.
 pub fn without_lost_drives(map: &ClusterMap, lost: &[DriveId]) -> Result<ClusterMap, RecoverError> {
     let unknown = lost.iter().find(|id| !map.drives.contains_key(id)).copied().unwrap_or_default();
     map.without_lost_drives(lost).map_err(|_| RecoverError::NoSuchDrive(unknown))

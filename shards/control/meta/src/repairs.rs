@@ -1,7 +1,7 @@
 //! Counts the repairs of metadata stores.
 //!
-//! The count belongs to the process, because a repair from the other nodes replaces the store and
-//! restarts its node. Such a repair is counted by the start that begins the recovery.
+//! The count belongs to the process, because a repair from the other drives replaces the store and
+//! restarts its drive. Such a repair is counted by the start that begins the recovery.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

@@ -2,7 +2,7 @@
 //!
 //! A batch of commands is evaluated in memory first, and then written in one synced LMDB
 //! transaction. A command whose records could not be stored is refused during the evaluation, in
-//! the same way on every node. Only an I/O error can therefore make a committed command fail.
+//! the same way on every drive. Only an I/O error can therefore make a committed command fail.
 
 use std::{
     io::{Read, Write},
@@ -33,7 +33,7 @@ const OWNER_KEY: &str = "owner";
 pub struct StoreOwner {
     /// The UUID of the data directory's volumes.
     pub uuid: String,
-    /// The last incarnation of a cluster node that opened the store; 0 outside a cluster.
+    /// The last incarnation of a cluster member that opened the store; 0 outside a cluster.
     pub incarnation: u64,
 }
 
@@ -186,8 +186,8 @@ impl MetaStore {
         self.database.copy_to(directory)
     }
 
-    /// Turns a copy of a node's state into that of a standalone server with the same buckets and
-    /// accounts, so that the copy cannot take the node's place.
+    /// Turns a copy of a drive's state into that of a standalone server with the same buckets and
+    /// accounts, so that the copy cannot take the drive's place.
     ///
     /// # Errors
     /// When LMDB fails; nothing changed then.
@@ -198,7 +198,7 @@ impl MetaStore {
     }
 
     /// Freezes all ledgers, because the volumes that go with this store may lack entries. Returns
-    /// their names. The store must not belong to a node of a cluster.
+    /// their names. The store must not belong to a member of a cluster.
     ///
     /// # Errors
     /// When LMDB fails.
@@ -297,8 +297,8 @@ impl MetaStore {
         Ok(())
     }
 
-    /// Verifies the store, and encodes all records of the state for another node: as JSON in a gzip
-    /// stream.
+    /// Verifies the store, and encodes all records of the state for another drive: as JSON in a
+    /// gzip stream.
     ///
     /// # Errors
     /// When the store is corrupt or LMDB fails.
@@ -317,7 +317,7 @@ impl MetaStore {
         Ok(encoder.finish()?)
     }
 
-    /// Prepares a transaction that replaces the state with the output of another node's
+    /// Prepares a transaction that replaces the state with the output of another drive's
     /// [`Self::export`].
     ///
     /// # Errors

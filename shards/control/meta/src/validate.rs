@@ -1,6 +1,6 @@
 //! Validation of commands that does not depend on the state.
 //!
-//! Every node applies a committed command, and applies it again after a restart if it failed. A
+//! Every drive applies a committed command, and applies it again after a restart if it failed. A
 //! command that panics or cannot be stored would therefore stop the whole cluster permanently. The
 //! API layers validate their input; these checks keep the state machine safe even if one of them
 //! does not.
@@ -16,7 +16,7 @@ use crate::{Command, MetaError};
 const COMMAND_BYTES_MAX: usize = 7 * MIB as usize;
 
 impl Command {
-    /// Refuses a command that the state machine cannot apply. Runs on every node.
+    /// Refuses a command that the state machine cannot apply. Runs on every drive.
     pub(crate) fn validate(&self) -> Result<(), MetaError> {
         match self {
             Self::CreateBucket { pgs, .. } if !pgs.is_power_of_two() => {
@@ -35,8 +35,8 @@ impl Command {
         }
     }
 
-    /// Refuses a command that other nodes could not receive or decode, or that is too large for any
-    /// state and would only fill the log. Runs before it is proposed.
+    /// Refuses a command that other drives could not receive or decode, or that is too large for
+    /// any state and would only fill the log. Runs before it is proposed.
     pub(crate) fn check_transferable(&self) -> Result<(), MetaError> {
         if matches!(self, Self::SetConfig { value: Some(text), .. } if text.len() > BUCKET_CONFIG_BYTES_MAX) {
             return Err(MetaError::TooManyConfigs);

@@ -1,8 +1,8 @@
 //! The part of the cluster map that concerns erasure-coded bodies: the settings of single buckets,
-//! and the evacuation of fragments from nodes that are being removed.
+//! and the evacuation of fragments from drives that are being removed.
 //!
-//! The map does not know where fragments are. A leaving node is therefore removed only after the
-//! primary of every PG has reported that none of its layouts names such a node.
+//! The map does not know where fragments are. A leaving drive is therefore removed only after the
+//! primary of every PG has reported that none of its layouts names such a drive.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +22,7 @@ use crate::{
 pub struct ErasureState {
     /// The buckets that have settings of their own, by id.
     pub buckets: BTreeMap<u64, BucketErasure>,
-    /// Set while some node is leaving.
+    /// Set while some drive is leaving.
     pub evacuation: Option<Evacuation>,
 }
 
@@ -47,10 +47,10 @@ pub struct BodyForm {
     pub threshold: u64,
 }
 
-/// The progress of moving all fragments away from the leaving nodes.
+/// The progress of moving all fragments away from the leaving drives.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evacuation {
-    /// The [`ClusterMap::topology`] in which the last of these nodes began to leave.
+    /// The [`ClusterMap::topology`] in which the last of these drives began to leave.
     pub topology: u64,
     /// The PGs that have no fragments on them.
     pub pgs: BTreeSet<u16>,
@@ -72,7 +72,7 @@ pub enum ErasureChange {
         /// Deleted buckets, whose settings are dropped.
         deleted: Vec<u64>,
     },
-    /// Reports PGs whose layouts name no leaving node. A report for an earlier evacuation is
+    /// Reports PGs whose layouts name no leaving drive. A report for an earlier evacuation is
     /// ignored.
     Evacuated {
         /// The [`Evacuation::topology`] that the primary has seen.
@@ -84,7 +84,7 @@ pub enum ErasureChange {
 
 impl ClusterMap {
     /// Returns the form that `bucket` gives to new bodies. A fixed profile that has more fragments
-    /// than the cluster has nodes gives way to the automatic one.
+    /// than the cluster has drives gives way to the automatic one.
     #[must_use]
     pub fn body_form(&self, bucket: BucketId) -> BodyForm {
         let own = self.erasure.buckets.get(&bucket.0).copied().unwrap_or_default();
@@ -133,7 +133,7 @@ impl ClusterMap {
         self.erasure.buckets.keys().any(|bucket| self.is_reencoding(BucketId(*bucket)))
     }
 
-    /// Returns the number of PGs that may still have fragments on leaving nodes.
+    /// Returns the number of PGs that may still have fragments on leaving drives.
     #[must_use]
     pub fn unevacuated_pgs(&self) -> usize {
         let placed = (0..).zip(&self.pgs).filter(|(_, mapping)| !mapping.acting.is_empty());
@@ -169,8 +169,8 @@ impl ClusterMap {
         Ok(())
     }
 
-    /// Starts the evacuation again if a node has begun to leave since the map `before`, and ends it
-    /// once no node is leaving.
+    /// Starts the evacuation again if a drive has begun to leave since the map `before`, and ends
+    /// it once no drive is leaving.
     pub(crate) fn update_evacuation(&mut self, before: &Self) {
         let mut leaving =
             self.drives.iter().filter(|(_, drive)| drive.state == DriveState::Leaving).peekable();
@@ -203,7 +203,7 @@ pub struct ErasureStats {
     pub repair_bytes: u64,
     /// The recent rate of those repairs, in bytes per second.
     pub repair_bytes_per_s: u64,
-    /// The bytes of the fragments that should be rebuilt or moved, but for which there is no node.
+    /// The bytes of the fragments that should be rebuilt or moved, but for which there is no drive.
     pub unplaced_bytes: u64,
     /// The bytes of the bodies that are known to be in another form than their bucket asks for.
     pub unconverted_bytes: u64,
@@ -266,7 +266,7 @@ impl ErasureStats {
         *sum = sum.saturating_sub(bytes);
     }
 
-    /// Assumes that every body has a fragment on each of `nodes` further nodes that have failed.
+    /// Assumes that every body has a fragment on each further failed drive, `drives` in all.
     /// That is only an upper bound, so no body becomes unreadable by it.
     pub fn assume_failures(&mut self, drives: usize) {
         if drives == 0 {
@@ -306,7 +306,7 @@ impl ErasureStats {
         Some(by_drives.max(by_domains.map_or(0, usize::from)))
     }
 
-    /// Whether every body certainly stays readable without the nodes in `stopped`.
+    /// Whether every body certainly stays readable without the drives in `stopped`.
     #[must_use]
     pub fn survives_without(&self, map: &ClusterMap, stopped: &BTreeSet<DriveId>) -> bool {
         let domains = FailureDomains::of(map);

@@ -9,12 +9,12 @@ use crate::{ClusterMap, DriveId, PgMapping, plan::target_set};
 pub struct Forecast {
     /// The map once every PG is on its target set.
     pub map: ClusterMap,
-    /// Number of PGs that each node receives.
+    /// Number of PGs that each drive receives.
     pub backfills: BTreeMap<DriveId, usize>,
 }
 
 impl Forecast {
-    /// Predicts the outcome for `map`, assuming that all storage nodes are up.
+    /// Predicts the outcome for `map`, assuming that all storage drives are up.
     #[must_use]
     pub fn of(map: &ClusterMap) -> Self {
         let mut forecast = Self { map: map.clone(), backfills: BTreeMap::new() };

@@ -1,9 +1,9 @@
-//! The cluster map and the placement of placement groups (PGs) on nodes.
+//! The cluster map and the placement of placement groups (PGs) on drives.
 //!
-//! The [`ClusterMap`] lists the nodes and, for each PG, its acting set and primary. It changes only
-//! through [`MapChange`]s that Raft has committed, so all nodes see the same sequence of maps. The
-//! supervisor on the Raft leader calls [`plan_changes`] to fail over and rebalance, and primaries
-//! report their progress through [`apply_report`].
+//! The [`ClusterMap`] lists the drives and, for each PG, its acting set and primary. It changes
+//! only through [`MapChange`]s that Raft has committed, so all drives see the same sequence of
+//! maps. The supervisor on the Raft leader calls [`plan_changes`] to fail over and rebalance, and
+//! primaries report their progress through [`apply_report`].
 //!
 //! Everything here is a value or a pure function: there is no I/O and no clock. Only
 //! [`version_max`] depends on the environment of the process, and no change of the map does.

@@ -1,4 +1,4 @@
-//! The cluster map: all nodes, and the mapping of each PG to nodes.
+//! The cluster map: all drives, and the mapping of each PG to drives.
 //!
 //! Raft stores these types as JSON. The names of fields and variants are part of the on-disk format
 //! and must not change; `golden.rs` checks them.
@@ -23,7 +23,7 @@ use crate::{
     Recovery, RecoveryPhase, StoragePolicy, SyncReport, SyncTable, VersionChange, quorum, sync,
 };
 
-/// The nodes that store a PG in one epoch.
+/// The drives that store a PG in one epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PgMapping {
     /// The PG's epoch. It grows by one whenever the primary or the acting set changes, and is 0
@@ -39,8 +39,8 @@ pub struct PgMapping {
     /// The last acting set that was activated. A quorum of it holds every committed record, so a
     /// new primary peers with it. It is set to `acting` when the primary activates the epoch.
     pub last_acting: Vec<DriveId>,
-    /// Nodes that are being backfilled in order to join the acting set. They receive records but do
-    /// not count towards a quorum.
+    /// Drives that are being backfilled in order to join the acting set. They receive records but
+    /// do not count towards a quorum.
     pub learners: Vec<DriveId>,
     /// The replica that becomes primary as soon as it has caught up.
     pub transfer_target: Option<DriveId>,
@@ -52,7 +52,7 @@ pub struct PgMapping {
     /// for several seconds. It lasts until an active primary makes progress.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stalled: bool,
-    /// The last epoch whose primary was active when its node [stopped](MapChange::Stopped), or 0.
+    /// The last epoch whose primary was active when its drive [stopped](MapChange::Stopped), or 0.
     /// The epoch directly after it need not wait for leases to expire.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub stopped_epoch: u32,
@@ -63,7 +63,7 @@ fn is_zero(epoch: &u32) -> bool {
 }
 
 impl PgMapping {
-    /// Whether `node` stores the PG or may still be needed for peering.
+    /// Whether `drive` stores the PG or may still be needed for peering.
     #[must_use]
     pub fn includes(&self, drive: DriveId) -> bool {
         [&self.acting, &self.last_acting, &self.learners].iter().any(|drives| drives.contains(&drive))
@@ -76,10 +76,10 @@ impl PgMapping {
     }
 }
 
-/// The cluster's nodes and PG mappings. The map of a standalone node is empty.
+/// The cluster's drives and PG mappings. The map of a standalone server is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterMap {
-    /// All nodes, including removed ones.
+    /// All drives, including removed ones.
     pub drives: BTreeMap<DriveId, Drive>,
     /// The mapping of each PG, indexed by PG id.
     pub pgs: Vec<Arc<PgMapping>>,
@@ -92,7 +92,7 @@ pub struct ClusterMap {
     pub version: ClusterVersion,
     /// The replica count, erasure coding and placement.
     pub policy: StoragePolicy,
-    /// Counts the changes of the policy, of the set of nodes, and of their states, weights, cores
+    /// Counts the changes of the policy, of the set of drives, and of their states, weights, shards
     /// and locations. Liveness is not among them.
     pub topology: u64,
     /// The PGs that a disaster recovery has restarted from a single survivor, by PG id.
@@ -101,10 +101,10 @@ pub struct ClusterMap {
     pub generation: ClusterGeneration,
     /// The erasure settings of buckets, and the evacuation of fragments.
     pub erasure: ErasureState,
-    /// The primaries that load balancing has chosen, by PG id. Each applies for as long as its node
-    /// is in the PG's target set.
+    /// The primaries that load balancing has chosen, by PG id. Each applies for as long as its
+    /// drive is in the PG's target set.
     pub preferred_primaries: BTreeMap<u16, DriveId>,
-    /// The nodes that may lack acknowledged writes.
+    /// The drives that may lack acknowledged writes.
     pub sync: SyncTable,
 }
 
@@ -132,15 +132,15 @@ fn record_signature(map: &mut ClusterMap, signature: &str) {
     cache.push(signature.to_owned());
 }
 
-/// The supervisor's verdict on one node, in a [`MapChange::SetLivenessOfDrives`].
+/// The supervisor's verdict on one drive, in a [`MapChange::SetLivenessOfDrives`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriveLiveness {
-    /// The node.
+    /// The drive.
     #[serde(rename = "node")]
     pub drive: DriveId,
     /// The incarnation that was observed.
     pub incarnation: u64,
-    /// Whether the node is up.
+    /// Whether the drive is up.
     pub is_up: bool,
 }
 
@@ -148,23 +148,23 @@ pub struct DriveLiveness {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "changes are rare and short-lived")]
 pub enum MapChange {
-    /// Adds a node, or records its restart.
+    /// Adds a drive, or records its restart.
     #[serde(rename = "RegisterNode")]
     RegisterDrive(DriveId, Drive),
-    /// Marks a node up or down.
+    /// Marks a drive up or down.
     SetLiveness {
-        /// The node.
+        /// The drive.
         #[serde(rename = "node")]
         drive: DriveId,
-        /// The incarnation that was observed. The change is rejected if the node has restarted
+        /// The incarnation that was observed. The change is rejected if the drive has restarted
         /// since.
         incarnation: u64,
-        /// Whether the node is up.
+        /// Whether the drive is up.
         is_up: bool,
     },
-    /// Announces the graceful shutdown of a node, so that its PGs fail over at once.
+    /// Announces the graceful shutdown of a drive, so that its PGs fail over at once.
     Shutdown {
-        /// The node.
+        /// The drive.
         #[serde(rename = "node")]
         drive: DriveId,
         /// The incarnation that is shutting down.
@@ -173,7 +173,7 @@ pub enum MapChange {
     /// Reports that an incarnation can never again serve a request or send a message. It is marked
     /// down permanently, and its PGs fail over in the same change.
     Stopped {
-        /// The node.
+        /// The drive.
         #[serde(rename = "node")]
         drive: DriveId,
         /// The incarnation that has stopped.
@@ -183,18 +183,18 @@ pub enum MapChange {
     },
     /// Sets or clears [`Drive::is_slow`].
     SetSlow {
-        /// The node.
+        /// The drive.
         #[serde(rename = "node")]
         drive: DriveId,
-        /// The incarnation that was observed. The change is rejected if the node has restarted
+        /// The incarnation that was observed. The change is rejected if the drive has restarted
         /// since.
         incarnation: u64,
-        /// Whether the node is slow.
+        /// Whether the drive is slow.
         is_slow: bool,
     },
     /// Sets or clears [`Drive::has_wrong_clock`].
     SetWrongClock {
-        /// The node.
+        /// The drive.
         #[serde(rename = "node")]
         drive: DriveId,
         /// The incarnation whose clock was measured.
@@ -206,7 +206,7 @@ pub enum MapChange {
     Admin(String, Box<MapChange>),
     /// Pauses (`true`) or resumes rebalancing.
     PauseRebalance(bool),
-    /// Sets the administrative state of a node.
+    /// Sets the administrative state of a drive.
     SetState(DriveId, DriveState),
     /// Updates the mappings of PGs, given by PG id. An update that was computed from an outdated
     /// map is skipped.
@@ -215,9 +215,9 @@ pub enum MapChange {
     Version(VersionChange),
     /// Changes the storage policy.
     SetPolicy(PolicyChange),
-    /// Gives up lost nodes.
+    /// Gives up lost drives.
     Recover(Recovery),
-    /// Starts a generation without these nodes. It is applied offline, by a reset of the voters.
+    /// Starts a generation without these drives. It is applied offline, by a reset of the voters.
     StartGeneration(ClusterGeneration, Vec<DriveId>),
     /// Moves all frozen PGs to [`RecoveryPhase::Resuming`].
     ResumeRecovery,
@@ -225,25 +225,25 @@ pub enum MapChange {
     FinishRecovery(Vec<u16>),
     /// Changes the erasure state.
     Erasure(ErasureChange),
-    /// Prefers a node as the primary of a PG.
+    /// Prefers a drive as the primary of a PG.
     PreferPrimary(u16, DriveId),
-    /// Marks several nodes up or down at once, such as the drives of one host. A node that has
+    /// Marks several drives up or down at once, such as the drives of one host. A drive that has
     /// stopped or restarted since it was observed is skipped, so that it does not delay the others.
     #[serde(rename = "SetLivenessOfNodes")]
     SetLivenessOfDrives(Vec<DriveLiveness>),
-    /// Lets those of these nodes rejoin that are up and out of sync.
+    /// Lets those of these drives rejoin that are up and out of sync.
     StartRejoin(Vec<DriveId>),
-    /// Takes nodes out of sync, and records the progress of those that are rejoining.
+    /// Takes drives out of sync, and records the progress of those that are rejoining.
     ReportSync(SyncReport),
-    /// Sets [`Drive::space`] of these nodes. One that is bypassed goes out of sync.
+    /// Sets [`Drive::space`] of these drives. One that is bypassed goes out of sync.
     SetSpace(Vec<(DriveId, DriveSpace)>),
-    /// Updates [`Drive::position`] of these nodes.
+    /// Updates [`Drive::position`] of these drives.
     RecordPositions(Vec<(DriveId, crate::DurablePosition)>),
-    /// Starts the removal of a node, and gives its share of the data to another.
+    /// Starts the removal of a drive, and gives its share of the data to another.
     Replace {
-        /// The node that has failed.
+        /// The drive that has failed.
         old: DriveId,
-        /// The node that takes its place.
+        /// The drive that takes its place.
         new: DriveId,
     },
 }
@@ -251,50 +251,50 @@ pub enum MapChange {
 /// The reason why a [`MapChange`] was rejected. The map is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MapError {
-    /// The node id belongs to another data directory.
+    /// The drive id belongs to another data directory.
     #[error(
-        "this node id belongs to another data directory; start the node with its original directory. If that is lost, \
-         empty this directory, start with a new node id (see `stria cluster token`), and remove the old id with \
+        "this drive id belongs to another data directory; start the drive with its original directory. If that is lost, \
+         empty this directory, start with a new id (see `stria cluster token`), and remove the old id with \
          `stria cluster remove-node`"
     )]
     DifferentStore,
-    /// The cluster has seen a later incarnation of the node.
+    /// The cluster has seen a later incarnation of the drive.
     #[error(
-        "the cluster has seen a later restart of this node: either its data directory is an old copy, or another \
-         process uses its node id"
+        "the cluster has seen a later restart of this drive: either its data directory is an old copy, or another \
+         process uses its id"
     )]
     StaleIncarnation,
-    /// The node does not exist, or has restarted since it was observed.
-    #[error("the node does not exist or has restarted")]
+    /// The drive does not exist, or has restarted since it was observed.
+    #[error("the drive does not exist or has restarted")]
     NoSuchDrive,
-    /// The node was removed from the cluster.
+    /// The drive was removed from the cluster.
     #[error(
-        "this node was removed from the cluster; to add the machine again, use an empty data directory and a new \
-         node id"
+        "this drive was removed from the cluster; to add it again, use an empty data directory and a new \
+         id"
     )]
     Removed,
     /// The change was decided on an older map and no longer applies.
-    #[error("the state of the node has changed in the meantime")]
+    #[error("the state of the drive has changed in the meantime")]
     Outdated,
-    /// The node still stores PGs.
-    #[error("this node still stores placement groups")]
+    /// The drive still stores PGs.
+    #[error("this drive still stores placement groups")]
     HasPgs,
-    /// Some PG has not reported that it has no fragments on the node.
-    #[error("this node may still store fragments of erasure-coded objects")]
+    /// Some PG has not reported that it has no fragments on the drive.
+    #[error("this drive may still store fragments of erasure-coded objects")]
     HasFragments,
     /// The change does not apply to a witness.
-    #[error("this node is a witness and stores no data; it can be stopped at any time")]
+    #[error("this drive is a witness and stores no data; it can be stopped at any time")]
     Witness,
-    /// The cluster would tolerate no node failure without this witness.
-    #[error("without this witness the cluster would tolerate no node failure; add another node first")]
+    /// The cluster would tolerate no drive failure without this witness.
+    #[error("without this witness the cluster would tolerate no drive failure; add another drive first")]
     WitnessNeeded,
     /// An admin command with the same signature was already applied.
     #[error(
         "rejected a replayed admin request: its signature was already used; sign each request separately"
     )]
     Replayed,
-    /// Some node has not recorded the version that is to be activated in its data directory.
-    #[error("not all nodes have prepared for the new protocol version")]
+    /// Some drive has not recorded the version that is to be activated in its data directory.
+    #[error("not all drives have prepared for the new protocol version")]
     NotPrepared,
     /// A setting of the storage policy is impossible.
     #[error(transparent)]
@@ -308,7 +308,7 @@ impl ClusterMap {
         self.pgs.get(usize::from(pg.0)).filter(|mapping| !mapping.acting.is_empty())
     }
 
-    /// Returns the nodes that are [meant to store data](Node::is_storage).
+    /// Returns the drives that are [meant to store data](Drive::is_storage).
     pub fn storage_drives(&self) -> impl Iterator<Item = (DriveId, &Drive)> {
         self.drives.iter().filter(|(_, drive)| drive.is_storage()).map(|(id, drive)| (*id, drive))
     }
@@ -331,21 +331,21 @@ impl ClusterMap {
         Self { pgs: pgs.collect(), ..Self::default() }
     }
 
-    /// Whether a node may serve or forward client requests: it is up or shutting down gracefully. A
-    /// node that is down may have stale buckets and accounts.
+    /// Whether a drive may serve or forward client requests: it is up or shutting down gracefully.
+    /// A drive that is down may have stale buckets and accounts.
     #[must_use]
     pub fn is_participating(&self, id: DriveId) -> bool {
         self.drives.get(&id).is_some_and(|drive| drive.is_up || drive.is_stopping)
     }
 
-    /// Returns the process of each node that participates.
+    /// Returns the process of each drive that participates.
     pub fn participating_processes(&self) -> impl Iterator<Item = ProcessId> {
         let participates =
             |drive: &&Drive| (drive.is_up || drive.is_stopping) && drive.state != DriveState::Removed;
         self.drives.values().filter(participates).map(|drive| drive.process_id)
     }
 
-    /// Whether some PG has this node in its acting set and no other replica that is up.
+    /// Whether some PG has this drive in its acting set and no other replica that is up.
     #[must_use]
     pub fn is_last_replica(&self, id: DriveId) -> bool {
         let is_other_up =
@@ -353,7 +353,7 @@ impl ClusterMap {
         self.pgs.iter().any(|mapping| mapping.acting.contains(&id) && !mapping.acting.iter().any(is_other_up))
     }
 
-    /// Counts those of `nodes` that are up.
+    /// Counts those of `drives` that are up.
     #[must_use]
     pub fn count_up_drives(&self, drives: &[DriveId]) -> usize {
         drives.iter().filter(|id| self.drives.get(id).is_some_and(|drive| drive.is_up)).count()

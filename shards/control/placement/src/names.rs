@@ -1,4 +1,4 @@
-//! The names by which operators know nodes: a host and the path of a drive.
+//! The names by which operators know drives: a host and a path.
 //!
 //! Names are only shown and looked up. They need not be unique, and placement ignores them.
 
@@ -8,24 +8,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ClusterMap, DriveId, DriveState};
 
-/// The name of a node, which it registers at each start. Displayed as `HOST:PATH`.
+/// The name of a drive, which it registers at each start. Displayed as `HOST:PATH`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriveName {
-    /// The host of the node's location if it has one, and otherwise the machine's host name.
+    /// The host of the drive's location if it has one, and otherwise the machine's host name.
     pub host: String,
-    /// The absolute path of the node's data directory.
+    /// The absolute path of the drive's data directory.
     #[serde(rename = "drive")]
     pub path: String,
 }
 
 impl DriveName {
-    /// Returns the name of a node, which is empty if the node is unknown.
+    /// Returns the name of a drive, which is empty if the drive is unknown.
     #[must_use]
     pub fn of(map: &ClusterMap, id: DriveId) -> Self {
         map.drives.get(&id).map(|drive| drive.name.clone()).unwrap_or_default()
     }
 
-    /// Whether the node has registered no name.
+    /// Whether the drive has registered no name.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.path.is_empty()
@@ -38,10 +38,11 @@ impl DriveName {
         !text.is_empty() && (text == self.host || Path::new(path) == Path::new(&self.path))
     }
 
-    /// Returns `node ID (HOST:PATH)`, the form in which messages refer to the node with this name.
+    /// Returns `drive HOST:PATH (id ID)`, the form in which messages refer to the drive with this
+    /// name. Returns `drive ID` if the name is empty.
     #[must_use]
     pub fn describe(&self, id: DriveId) -> String {
-        if self.is_empty() { format!("node {id}") } else { format!("node {id} ({self})") }
+        if self.is_empty() { format!("drive {id}") } else { format!("drive {self} (id {id})") }
     }
 }
 
@@ -51,35 +52,35 @@ impl fmt::Display for DriveName {
     }
 }
 
-/// A text does not identify one node.
+/// A text does not identify one drive.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DriveNameError {
-    /// No node has this name.
-    #[error("no host or node is named '{0}'\nhint: `stria cluster status` lists them")]
+    /// No drive has this name.
+    #[error("no host or drive is named '{0}'\nhint: `stria cluster status` lists them")]
     Unknown(String),
-    /// Several nodes have this name.
-    #[error("'{text}' could mean {}\nhint: use HOST:PATH, or the node's id", candidates.join(" or "))]
+    /// Several drives have this name.
+    #[error("'{text}' could mean {}\nhint: use HOST:PATH, or the drive's id", candidates.join(" or "))]
     Ambiguous {
         /// The text that was given.
         text: String,
-        /// Descriptions of the nodes that it matches.
+        /// Descriptions of the drives that it matches.
         candidates: Vec<String>,
     },
 }
 
-/// The names of some nodes, by their ids.
+/// The names of some drives, by their ids.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriveNames(pub BTreeMap<DriveId, DriveName>);
 
 impl DriveNames {
-    /// Returns the names of all nodes that have not been removed.
+    /// Returns the names of all drives that have not been removed.
     #[must_use]
     pub fn of(map: &ClusterMap) -> Self {
         let members = map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
         Self(members.map(|(id, drive)| (*id, drive.name.clone())).collect())
     }
 
-    /// Returns the node that `text` identifies. A number is always an id, and need not be known.
+    /// Returns the drive that `text` identifies. A number is always an id, and need not be known.
     ///
     /// # Errors
     /// Unless exactly one name [matches](DriveName::matches).
@@ -119,7 +120,7 @@ mod tests {
         }
         for text in ["a", "/mnt/d1"] {
             let message = names.find(text).expect_err("ambiguous").to_string();
-            assert!(message.contains("could mean node 1 (a:/mnt/d1) or node 2"), "{message}");
+            assert!(message.contains("could mean drive a:/mnt/d1 (id 1) or drive "), "{message}");
         }
     }
 }

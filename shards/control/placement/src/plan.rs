@@ -1,7 +1,7 @@
 //! Placement and rebalancing: computes the next mapping of each PG.
 //!
-//! Each PG has a *target set* of nodes, chosen by weighted rendezvous hashing (CRUSH's straw2;
-//! Weil, 2006), so that adding or removing a node moves as few PGs as possible. The mapping
+//! Each PG has a *target set* of drives, chosen by weighted rendezvous hashing (CRUSH's straw2;
+//! Weil, 2006), so that adding or removing a drive moves as few PGs as possible. The mapping
 //! converges to the target set in steps that never reduce redundancy:
 //!
 //! ```text
@@ -24,23 +24,23 @@ use crate::{
 /// The default number of replicas of each PG, and the size of the smallest cluster.
 pub const REPLICATION_FACTOR: usize = 3;
 
-/// Returns the number of replicas that a PG must keep when a node leaves. Two are enough in
-/// place of three in a cluster with a witness.
+/// Returns the number of replicas that a PG must keep when a drive leaves. Two are enough in place
+/// of three in a cluster with a witness.
 #[must_use]
 pub fn min_replicas(map: &ClusterMap) -> usize {
     let has_witness = map.drives.values().any(|drive| drive.state == DriveState::Witness);
     if has_witness && map.replicas() == REPLICATION_FACTOR { 2 } else { map.replicas() }
 }
 
-/// Returns the number of replicas that each PG should have: the configured count, or the number
-/// of storage nodes if that is lower.
+/// Returns the number of replicas that each PG should have: the configured count, or the number of
+/// storage drives if that is lower.
 #[must_use]
 pub fn target_replicas(map: &ClusterMap) -> usize {
     let stays = |drive: &&Drive| matches!(drive.state, DriveState::Active | DriveState::Drained);
     map.drives.values().filter(stays).count().min(map.replicas())
 }
 
-/// Number of concurrent backfills to one node for PGs that have a single replica and need more,
+/// Number of concurrent backfills to one drive for PGs that have a single replica and need more,
 /// even while rebalancing is paused.
 const URGENT_BACKFILLS: usize = 16;
 
@@ -49,7 +49,7 @@ const URGENT_BACKFILLS: usize = 16;
 pub struct RebalanceLimits {
     /// Maximum number of primary transfers in flight in the cluster.
     pub primaries: usize,
-    /// Maximum number of PGs that are being backfilled to any one node.
+    /// Maximum number of PGs that are being backfilled to any one drive.
     pub backfills: usize,
 }
 
@@ -58,14 +58,14 @@ impl RebalanceLimits {
     pub const NONE: Self = Self { primaries: 0, backfills: 0 };
 }
 
-/// Returns the nodes that should store a PG, with the preferred primary first.
+/// Returns the drives that should store a PG, with the preferred primary first.
 ///
-/// The set has [`ClusterMap::replicas`] nodes if there are enough, spread over failure domains.
-/// A member of `acting` that is leaving or out stays in the set while no other node can replace it.
+/// The set has [`ClusterMap::replicas`] drives if there are enough, spread over failure domains. A
+/// member of `acting` that is leaving or out stays in the set while no other drive can replace it.
 ///
 /// The order rotates between consecutive PGs, because a bucket uses consecutive PGs, and between
-/// the PGs of one core, so that all cores are primary equally often. The order of the other
-/// replicas alternates too, which spreads a failed node's primaries evenly.
+/// the PGs of one shard, so that all shards are primary equally often. The order of the other
+/// replicas alternates too, which spreads a failed drive's primaries evenly.
 pub(crate) fn target_set(map: &ClusterMap, pg: u16, acting: &[DriveId]) -> Vec<DriveId> {
     complete_target_set(map, pg, acting, &staying_targets(map, pg))
 }
@@ -76,10 +76,10 @@ fn staying_targets(map: &ClusterMap, pg: u16) -> Vec<DriveId> {
     choose(map, &pg.to_le_bytes(), map.replicas(), &[], stays)
 }
 
-/// Remembers the ranking of the nodes for each PG until the topology changes.
+/// Remembers the ranking of the drives for each PG until the topology changes.
 #[derive(Debug, Default)]
 pub struct TargetSetCache {
-    /// The nodes and policy for which `staying` was computed.
+    /// The drives and policy for which `staying` was computed.
     topology: ClusterMap,
     staying: Vec<Vec<DriveId>>,
 }
@@ -93,7 +93,7 @@ impl TargetSetCache {
         }
     }
 
-    /// As [`plan_changes`], without ranking the nodes again. A node in `held_down` keeps its
+    /// As [`plan_changes`], without ranking the drives again. A drive in `held_down` keeps its
     /// primaries, but gets further ones only if no other replica is as suitable.
     #[must_use]
     pub fn plan_changes(
@@ -113,8 +113,8 @@ fn complete_target_set(map: &ClusterMap, pg: u16, acting: &[DriveId], staying: &
     };
     let mut target_set = choose(map, &pg.to_le_bytes(), min_replicas(map), staying, goes);
     target_set.sort_unstable();
-    let cores = map.drives.values().map(|drive| drive.cores).max().unwrap_or(1).max(1);
-    let (turn, count) = (usize::from(pg / cores + pg % cores), target_set.len().max(1));
+    let shards = map.drives.values().map(|drive| drive.shards).max().unwrap_or(1).max(1);
+    let (turn, count) = (usize::from(pg / shards + pg % shards), target_set.len().max(1));
     target_set.rotate_left(turn % count);
     if let Some((_, others)) = target_set.split_first_mut().filter(|_| !(turn / count).is_multiple_of(2)) {
         others.reverse();
@@ -125,13 +125,13 @@ fn complete_target_set(map: &ClusterMap, pg: u16, acting: &[DriveId], staying: &
     target_set
 }
 
-/// Whether `node` is in the target set of a PG whose acting set is `acting`.
+/// Whether `drive` is in the target set of a PG whose acting set is `acting`.
 #[must_use]
 pub fn should_store(map: &ClusterMap, pg: PgId, acting: &[DriveId], drive: DriveId) -> bool {
     target_set(map, pg.0, acting).contains(&drive)
 }
 
-/// Counts the PGs whose acting set lacks a live node of their target set, whether or not the
+/// Counts the PGs whose acting set lacks a live drive of their target set, whether or not the
 /// backfill has started.
 #[must_use]
 pub fn misplaced_pgs(map: &ClusterMap) -> usize {
@@ -141,7 +141,7 @@ pub fn misplaced_pgs(map: &ClusterMap) -> usize {
     (0..).zip(&map.pgs).filter(|(pg, mapping)| is_misplaced(*pg, mapping)).count()
 }
 
-/// Chooses the primary among the live nodes of `acting`, in the order of `target_set`. Returns
+/// Chooses the primary among the live drives of `acting`, in the order of `target_set`. Returns
 /// `None` if all are down.
 fn choose_primary(map: &ClusterMap, acting: &[DriveId], target_set: &[DriveId]) -> Option<DriveId> {
     let live =
@@ -149,8 +149,8 @@ fn choose_primary(map: &ClusterMap, acting: &[DriveId], target_set: &[DriveId]) 
     live().find(|id| map.drives[*id].is_preferred_primary()).or_else(|| live().next()).copied()
 }
 
-/// Returns `target_set` in the order in which its nodes should be primary. If the first choice is
-/// held down, the current primary takes its place, and the nodes that are held down come last.
+/// Returns `target_set` in the order in which its drives should be primary. If the first choice is
+/// held down, the current primary takes its place, and the drives that are held down come last.
 fn primary_preference(
     map: &ClusterMap,
     mapping: &PgMapping,
@@ -179,7 +179,7 @@ fn is_full(map: &ClusterMap, id: &DriveId) -> bool {
 }
 
 /// Returns the first mappings of all PGs in a new cluster. They are what [`plan_changes`] converges
-/// to, so nothing moves until a node changes.
+/// to, so nothing moves until a drive changes.
 #[must_use]
 pub fn initial_mappings(map: &ClusterMap, pg_count: u16) -> Vec<(u16, PgMapping)> {
     let first = |pg| {
@@ -206,8 +206,8 @@ pub fn initial_mappings(map: &ClusterMap, pg_count: u16) -> Vec<(u16, PgMapping)
 ///
 /// A PG whose primary is down or has restarted fails over at once. Primary transfers and backfills
 /// start only within `limits`, the least redundant PGs first. A PG without a quorum cannot move and
-/// uses none of the limits. No backfill starts towards a [`Fullness::BackfillFull`] node, and
-/// backfills that wait for such a node do not count against the limits.
+/// uses none of the limits. No backfill starts towards a [`Fullness::BackfillFull`] drive, and
+/// backfills that wait for such a drive do not count against the limits.
 #[must_use]
 pub fn plan_changes(map: &ClusterMap, limits: RebalanceLimits) -> Vec<(u16, PgMapping)> {
     TargetSetCache::default().plan_changes(map, limits, &BTreeSet::new())
@@ -217,7 +217,7 @@ pub fn plan_changes(map: &ClusterMap, limits: RebalanceLimits) -> Vec<(u16, PgMa
 struct MoveBudget {
     limits: RebalanceLimits,
     transfers: usize,
-    /// Number of PGs of which each node is a learner.
+    /// Number of PGs of which each drive is a learner.
     backfills: BTreeMap<DriveId, usize>,
 }
 
@@ -228,7 +228,7 @@ impl MoveBudget {
             |mapping: &PgMapping| mapping.transfer_target.is_some() || !mapping.learners.is_empty();
         for mapping in map.pgs.iter().filter(|mapping| is_moving(mapping) && map.has_quorum(mapping)) {
             budget.transfers += usize::from(mapping.transfer_target.is_some());
-            // Urgent backfills start even towards a full node, so they must stay limited.
+            // Urgent backfills start even towards a full drive, so they must stay limited.
             let counts = |id: &&DriveId| !is_full(map, id) || mapping.acting.len() == 1;
             mapping
                 .learners
@@ -318,7 +318,7 @@ fn plan_with_targets(
 /// others are backfilled later. With one replica, the PG
 /// [refuses new data](crate::refuses_single_copy) meanwhile.
 fn without_full_replicas(map: &ClusterMap, mapping: &PgMapping) -> Option<PgMapping> {
-    // A node that fills up while another is down is not bypassed.
+    // A drive that fills up while another is down is not bypassed.
     let is_behind = |id: &DriveId| !map.sync.is_in_sync(*id) || mapping.is_stalled && *id != mapping.primary;
     let is_usable =
         |id: &DriveId| is_up(map, id) && !(space_of(map, *id).fullness == Fullness::Full && is_behind(id));
@@ -341,8 +341,8 @@ fn replaces_slow_primary(map: &ClusterMap, mapping: &PgMapping, successor: Drive
         && !map.rebalance_paused
 }
 
-/// Returns the next epoch of a PG that cannot continue in its present one, because a node is down
-/// or has restarted. The new primary is the first suitable node of `preference`.
+/// Returns the next epoch of a PG that cannot continue in its present one, because a drive is down
+/// or has restarted. The new primary is the first suitable drive of `preference`.
 pub(crate) fn fail_over(map: &ClusterMap, mapping: &PgMapping, preference: &[DriveId]) -> Option<PgMapping> {
     let Some(primary) = choose_primary(map, &mapping.acting, preference) else {
         // The whole acting set is down. If its epoch was never activated, it committed nothing, and
@@ -369,9 +369,9 @@ pub(crate) fn fail_over(map: &ClusterMap, mapping: &PgMapping, preference: &[Dri
     })
 }
 
-/// Whether the cluster is a *mirror*: two drives of one host, and no other node. Both vote and
-/// both store every PG. Neither continues without the other until the operator gives that up,
-/// so each always has every committed write.
+/// Whether the cluster is a *mirror*: two drives of one host, and no other drive. Both vote and
+/// both store every PG. Neither continues without the other until the operator gives that up, so
+/// each always has every committed write.
 #[must_use]
 pub fn is_mirror(map: &ClusterMap) -> bool {
     let members = map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
@@ -384,7 +384,7 @@ fn waits_for_mirror(map: &ClusterMap, mapping: &PgMapping) -> bool {
     is_mirror(map) && mapping.acting.iter().all(|id| map.drives.get(id).is_some_and(Drive::is_storage))
 }
 
-/// Returns the nodes that must catch up before the acting set can become `target_set`.
+/// Returns the drives that must catch up before the acting set can become `target_set`.
 fn choose_learners(map: &ClusterMap, mapping: &PgMapping, target_set: Vec<DriveId>) -> Vec<DriveId> {
     // When the acting set shrinks, the replicas that stay are listed as learners. The others
     // are dropped only after the primary reports that these have caught up.
@@ -403,7 +403,7 @@ fn choose_learners(map: &ClusterMap, mapping: &PgMapping, target_set: Vec<DriveI
         target_set.into_iter().filter(|id| is_candidate(id) && is_up(map, id)).collect();
     let mut learners: Vec<DriveId> = candidates.iter().copied().filter(has_space).collect();
     if learners.is_empty() && (lacks_replicas || mapping.acting.len() == 1 && map.replicas() > 1) {
-        // A full node may be full of this PG's outdated rows, which only a backfill deletes.
+        // A full drive may be full of this PG's outdated rows, which only a backfill deletes.
         learners = candidates;
     }
     learners
@@ -476,7 +476,7 @@ pub fn apply_report(
         }
         PgReport::SteppedDown(Some(best)) if mapping.last_acting.contains(&best) && is_up(map, &best) => {
             // The complete replica takes the place of the incomplete primary in the acting set, and
-            // later backfills that node.
+            // later backfills that drive.
             let place = |id: &DriveId| if *id == mapping.primary { best } else { *id };
             PgMapping { acting: mapping.acting.iter().map(place).collect(), ..next_epoch(map, mapping, best) }
         }
@@ -493,7 +493,7 @@ pub fn apply_report(
     Some((pg.0, next_mapping))
 }
 
-/// Returns the next epoch of a PG after `nodes` have caught up: learners join the acting set, or
+/// Returns the next epoch of a PG after `drives` have caught up: learners join the acting set, or
 /// the transfer target becomes primary. Returns `None` while a live learner is still behind.
 fn promote(map: &ClusterMap, pg: PgId, mapping: &PgMapping, drives: &[DriveId]) -> Option<PgMapping> {
     if mapping.learners.is_empty() {
@@ -517,7 +517,7 @@ fn promote(map: &ClusterMap, pg: PgId, mapping: &PgMapping, drives: &[DriveId]) 
     if acting.len() >= mapping.acting.len() && acting.iter().all(|id| mapping.acting.contains(id)) {
         return None;
     }
-    // Only the current primary and the nodes that have caught up are known to be complete, so the
+    // Only the current primary and the drives that have caught up are known to be complete, so the
     // next primary must be one of them.
     let is_complete = |id: &DriveId| *id == mapping.primary || drives.contains(id);
     let able: Vec<DriveId> = acting.iter().copied().filter(is_complete).collect();

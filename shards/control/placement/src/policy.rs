@@ -1,8 +1,8 @@
 //! The cluster-wide storage policy: replica count, erasure coding and placement.
 //!
-//! The automatic erasure profile narrows only when the operator removes nodes, so an outage cannot
-//! lower the redundancy of new objects. It widens only as far as the nodes that are up allow,
-//! because a node that is down may be about to be replaced.
+//! The automatic erasure profile narrows only when the operator removes drives, so an outage cannot
+//! lower the redundancy of new objects. It widens only as far as the drives that are up allow,
+//! because a drive that is down may be about to be replaced.
 
 use std::{fmt, str::FromStr};
 
@@ -69,7 +69,8 @@ impl FromStr for ErasureProfile {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ErasureSetting {
-    /// Use the most efficient profile that survives the loss of a failure domain and one more node.
+    /// Use the most efficient profile that survives the loss of a failure domain and one more
+    /// drive.
     #[default]
     Auto,
     /// Replicate all bodies.
@@ -100,7 +101,7 @@ impl FromStr for ErasureSetting {
     }
 }
 
-/// The way in which [`crate::choose`] ranks the nodes.
+/// The way in which [`crate::choose`] ranks the drives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PlacementAlgorithm {
@@ -109,7 +110,7 @@ pub enum PlacementAlgorithm {
     Straw2,
     /// Consistent hashing with virtual nodes. It moves as little, but balances less evenly.
     Ring,
-    /// The hash modulo the node count. It ignores weights, and a new node moves almost all data.
+    /// The hash modulo the drive count. It ignores weights, and a new drive moves almost all data.
     Modulo,
 }
 
@@ -131,21 +132,21 @@ impl FromStr for PlacementAlgorithm {
 /// The settings that decide how the cluster stores data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoragePolicy {
-    /// Number of replicas of each PG, if the cluster has that many storage nodes.
+    /// Number of replicas of each PG, if the cluster has that many storage drives.
     pub replicas: u8,
     /// Whether `replicas` stays as it is. Otherwise it rises to what the erasure profile
     /// recommends. It never falls by itself, because bodies with the earlier profile remain.
     pub are_replicas_fixed: bool,
     /// The erasure coding of new bodies.
     pub erasure: ErasureSetting,
-    /// The profile that [`ErasureSetting::Auto`] stands for with the current nodes.
+    /// The profile that [`ErasureSetting::Auto`] stands for with the current drives.
     pub auto_profile: Option<ErasureProfile>,
     /// The size from which bodies are erasure coded, in bytes.
     pub erasure_threshold: u64,
-    /// Bytes per second that each node may receive for rebalancing and repair. `None` leaves this
-    /// to each node's `--rebalance-rate`.
+    /// Bytes per second that each drive may receive for rebalancing and repair. `None` leaves this
+    /// to each host's `--rebalance-rate`.
     pub rebalance_bytes_per_s: Option<u64>,
-    /// The ranking of nodes for PGs and fragments.
+    /// The ranking of drives for PGs and fragments.
     pub placement: PlacementAlgorithm,
 }
 
@@ -186,14 +187,14 @@ pub enum PolicyError {
         "invalid erasure profile\nhint: write DATA+PARITY, such as 8+4, with at least 2 data fragments, at least 1 parity fragment and at most {FRAGMENTS_MAX} in all"
     )]
     InvalidProfile,
-    /// Each replica or fragment needs a node of its own.
+    /// Each replica or fragment needs a drive of its own.
     #[error(
-        "this setting needs {needed} storage nodes, but the cluster has {drives}\nhint: add nodes or drives, or choose a smaller value"
+        "this setting needs {needed} storage drives, but the cluster has {drives}\nhint: add hosts or drives, or choose a smaller value"
     )]
     TooFewDrives {
         /// Number of replicas or fragments.
         needed: usize,
-        /// Number of storage nodes.
+        /// Number of storage drives.
         drives: usize,
     },
     /// Some failure domain would hold more fragments of a body than it has parity.
@@ -244,8 +245,8 @@ impl ClusterMap {
         }
     }
 
-    /// Checks that the storage nodes can hold one fragment each, such that a body survives the loss
-    /// of any failure domain. Nodes that are down count.
+    /// Checks that the storage drives can hold one fragment each, such that a body survives the
+    /// loss of any failure domain. Drives that are down count.
     ///
     /// # Errors
     /// If the profile is invalid or does not fit.
@@ -292,7 +293,7 @@ impl ClusterMap {
     pub(crate) fn update_automatic_settings(&mut self) {
         self.policy.auto_profile = best_auto_profile(self);
         if !self.policy.are_replicas_fixed {
-            // The order in which the initial nodes register must not matter.
+            // The order in which the initial drives register must not matter.
             let floor = if self.has_mappings() { self.policy.replicas } else { REPLICATION_FACTOR as u8 };
             let recommended = self.erasure_profile().map_or(0, ErasureProfile::recommended_replicas);
             self.policy.replicas = floor.max(recommended);
@@ -305,8 +306,8 @@ fn check_drive_count(map: &ClusterMap, needed: usize) -> Result<(), PolicyError>
     if drives < needed { Err(PolicyError::TooFewDrives { needed, drives }) } else { Ok(()) }
 }
 
-/// Returns the best automatic profile. One that ranks above the present one must fit the
-/// storage nodes that are up; for the others, all storage nodes count.
+/// Returns the best automatic profile. One that ranks above the present one must fit the storage
+/// drives that are up; for the others, all storage drives count.
 fn best_auto_profile(map: &ClusterMap) -> Option<ErasureProfile> {
     let all = FailureDomains::of(map);
     let up = all.restricted_to(map.storage_drives().filter(|(_, drive)| drive.is_up).map(|(id, _)| id));
@@ -319,7 +320,7 @@ fn best_auto_profile(map: &ClusterMap) -> Option<ErasureProfile> {
     })
 }
 
-/// Whether a node that has come up since the map `before` allows a wider automatic profile.
+/// Whether a drive that has come up since the map `before` allows a wider automatic profile.
 pub(crate) fn can_widen_since(map: &ClusterMap, before: &ClusterMap) -> bool {
     let mut pairs = map.drives.values().zip(before.drives.values());
     pairs.any(|(drive, was)| drive.is_up && !was.is_up) && best_auto_profile(map) != map.policy.auto_profile
@@ -374,16 +375,16 @@ mod tests {
         assert_eq!(map.replicas(), 3);
     }
 
-    /// Adds a drive to a single host, as a node that registers and then comes up.
+    /// Adds a drive to a single host. It registers and then comes up.
     fn with_new_drive(map: &ClusterMap, drive: DriveId) -> ClusterMap {
         let entry = Drive { is_up: false, ..map.drives[&DriveId(1)].clone() };
-        let joined = map.apply(&MapChange::RegisterDrive(drive, entry)).expect("a new node");
-        assert_eq!(settings(&joined), settings(map), "the node is not up yet");
+        let joined = map.apply(&MapChange::RegisterDrive(drive, entry)).expect("a new drive");
+        assert_eq!(settings(&joined), settings(map), "the drive is not up yet");
         joined.apply(&MapChange::SetLiveness { drive, incarnation: 0, is_up: true }).expect("it exists")
     }
 
-    /// The replacement joins before the dead node is removed. Counting both gave the bodies of that
-    /// moment more fragments than there are drives, and raised the replica count permanently.
+    /// The replacement joins before the dead drive is removed. Counting both gave the bodies of
+    /// that moment more fragments than there are drives, and raised the replica count permanently.
     #[test]
     fn replacing_a_dead_drive_never_changes_the_automatic_settings() {
         for drives in [3, 4, 5, 8, 11] {

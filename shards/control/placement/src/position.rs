@@ -1,8 +1,8 @@
-//! The last known position of each node's drive, which reveals a rollback.
+//! The last known position of each drive, which reveals a rollback.
 //!
 //! A drive that is restored from a snapshot has forgotten records and votes that it acknowledged.
-//! Boot ids reveal a snapshot from before the node's last start. For later ones, the leader
-//! periodically records how far each node has durably got, and a starting node compares:
+//! Boot ids reveal a snapshot from before the drive's last start. For later ones, the leader
+//! periodically records how far each drive has durably got, and a starting drive compares:
 //!
 //! - If its Raft state is behind, it recovers its metadata from its peers before it votes.
 //! - If its WALs are behind, it treats them as if their tails had been discarded.
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ClusterMap, DriveId, RaftPosition};
 
-/// The progress of a node that no crash can undo.
+/// The progress of a drive that no crash can undo.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DurablePosition {
     /// The number of flushed WAL frames on all its volumes.
@@ -24,12 +24,12 @@ pub struct DurablePosition {
     pub time_ms: u64,
 }
 
-/// The entry of the cluster map about a node's [`DurablePosition`]. It outlasts restarts.
+/// The entry of the cluster map about a drive's [`DurablePosition`]. It outlasts restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedPosition {
     /// The position that the leader has recorded last.
     pub last: DurablePosition,
-    /// A time at which the node was in sync, in milliseconds since the Unix epoch; 0 if none is
+    /// A time at which the drive was in sync, in milliseconds since the Unix epoch; 0 if none is
     /// known. It has every write that was acknowledged before then.
     pub in_sync_ms: u64,
 }

@@ -1,14 +1,14 @@
-//! Disaster recovery: the changes of the map with which an operator gives up nodes that are lost
+//! Disaster recovery: the changes of the map with which an operator gives up drives that are lost
 //! together with a quorum.
 //!
-//! [`Recovery`] removes the lost nodes, and restarts each PG that has lost its quorum from a single
-//! survivor. That survivor may lack committed records, so rows that were deleted or overwritten can
-//! return, together with their references to fragments. The PG is therefore *recovered*: nothing
-//! that its rows may have named is deleted until the operator resumes it, and its primary has
-//! recomputed what is garbage.
+//! [`Recovery`] removes the lost drives, and restarts each PG that has lost its quorum from a
+//! single survivor. That survivor may lack committed records, so rows that were deleted or
+//! overwritten can return, together with their references to fragments. The PG is therefore
+//! *recovered*: nothing that its rows may have named is deleted until the operator resumes it, and
+//! its primary has recomputed what is garbage.
 //!
 //! If the Raft voters have lost their majority too, one survivor first starts a new
-//! [`ClusterGeneration`] offline, with itself as the only voter. The lost nodes may return with a
+//! [`ClusterGeneration`] offline, with itself as the only voter. The lost drives may return with a
 //! quorum of their own, so every control connection compares generations.
 
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub struct ClusterGeneration {
     /// The last entry of the previous generation that this one includes.
     pub base: RaftPosition,
     /// Whether the PGs that lost their quorum have yet to be recovered. The leader does that once
-    /// all remaining nodes are up.
+    /// all remaining drives are up.
     pub is_pending: bool,
 }
 
@@ -59,17 +59,17 @@ pub struct PgSurvivor {
     pub pg: u16,
     /// The PG's epoch when its replicas were compared.
     pub epoch: u32,
-    /// The node that becomes the PG's only replica.
+    /// The drive that becomes the PG's only replica.
     #[serde(rename = "node")]
     pub drive: DriveId,
 }
 
-/// An operator's decision to give up nodes, and the writes that only they had.
+/// An operator's decision to give up drives, and the writes that only they had.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
-    /// The nodes to remove. They must be down.
+    /// The drives to remove. They must be down.
     pub lost: Vec<DriveId>,
-    /// The PGs that have no quorum without these nodes.
+    /// The PGs that have no quorum without these drives.
     pub survivors: Vec<PgSurvivor>,
 }
 
@@ -80,7 +80,7 @@ impl ClusterMap {
         self.recovered.contains_key(&pg.0)
     }
 
-    /// Returns this map with the `lost` nodes down and removed. PGs that still have a quorum
+    /// Returns this map with the `lost` drives down and removed. PGs that still have a quorum
     /// replace them through ordinary rebalancing.
     ///
     /// # Errors
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
     use crate::{Drive, MapChange, initial_mappings};
 
-    /// Returns a map of two PGs on three nodes, of which only the first is up.
+    /// Returns a map of two PGs on three drives, of which only the first is up.
     fn after_a_disaster() -> ClusterMap {
         let drive = |id| (DriveId(id), Drive { is_up: id == 1, incarnation: 4, ..Drive::default() });
         let map = ClusterMap { drives: (1..=3).map(drive).collect(), ..ClusterMap::default() };

@@ -1,4 +1,4 @@
-//! The part of a node's entry in the cluster map that concerns its free space.
+//! The part of a drive's entry in the cluster map that concerns its free space.
 
 use serde::{Deserialize, Serialize};
 use stria_base::{
@@ -8,18 +8,18 @@ use stria_base::{
 
 use crate::{ClusterMap, Drive, DriveId, DriveState, REPLICATION_FACTOR, min_replicas};
 
-/// The highest threshold that a node's usage has reached.
+/// The highest threshold that a drive's usage has reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fullness {
-    /// The node is below all thresholds.
+    /// The drive is below all thresholds.
     #[default]
     Normal,
-    /// The status warns about the node.
+    /// The status warns about the drive.
     NearFull,
-    /// The node receives no further PGs and rebuilt fragments.
+    /// The drive receives no further PGs and rebuilt fragments.
     BackfillFull,
-    /// The node refuses new data.
+    /// The drive refuses new data.
     Full,
 }
 
@@ -30,7 +30,7 @@ impl std::fmt::Display for Fullness {
 }
 
 impl Fullness {
-    /// Returns the fullness of a node that is `percent` full.
+    /// Returns the fullness of a drive that is `percent` full.
     #[must_use]
     pub fn of_percent(percent: u8) -> Self {
         match percent {
@@ -42,15 +42,15 @@ impl Fullness {
     }
 }
 
-/// The supervisor's decisions about the space of one node.
+/// The supervisor's decisions about the space of one drive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriveSpace {
-    /// The node's fullness.
+    /// The drive's fullness.
     pub fullness: Fullness,
-    /// Whether writes continue without the node, because it became full while most others had
-    /// space. Such a node is out of sync, and is primary only if no other replica is up.
+    /// Whether writes continue without the drive, because it became full while most others had
+    /// space. Such a drive is out of sync, and is primary only if no other replica is up.
     pub is_bypassed: bool,
-    /// The percentage by which placement lowers the node's weight, so that data moves away. It is
+    /// The percentage by which placement lowers the drive's weight, so that data moves away. It is
     /// below 100.
     pub weight_cut_percent: u8,
 }
@@ -61,16 +61,17 @@ impl DriveSpace {
     }
 }
 
-/// Returns the decisions about the space of a node. An unknown node has the defaults.
+/// Returns the decisions about the space of a drive. An unknown drive has the defaults.
 #[must_use]
 pub fn space_of(map: &ClusterMap, drive: DriveId) -> DriveSpace {
     map.drives.get(&drive).map(|drive| drive.space).unwrap_or_default()
 }
 
-/// Whether `primary` must refuse new data for `pg`, because it is the only replica and another node
-/// is full. The planner drops full replicas so that deletions can commit, not to accept new data.
+/// Whether `primary` must refuse new data for `pg`, because it is the only replica and another
+/// drive is full. The planner drops full replicas so that deletions can commit, not to accept new
+/// data.
 ///
-/// A full node that is down counts only if the PG is not meant to continue on one replica.
+/// A full drive that is down counts only if the PG is not meant to continue on one replica.
 #[must_use]
 pub fn refuses_single_copy(map: &ClusterMap, pg: PgId, primary: DriveId) -> bool {
     let counts =
@@ -81,7 +82,7 @@ pub fn refuses_single_copy(map: &ClusterMap, pg: PgId, primary: DriveId) -> bool
         && others.any(|(_, drive)| drive.space.fullness == Fullness::Full && counts(drive))
 }
 
-/// Whether a full node must stay [`Fullness::Full`] even if it has space again, because a PG that
+/// Whether a full drive must stay [`Fullness::Full`] even if it has space again, because a PG that
 /// may have dropped it still has a single replica.
 ///
 /// The map has no other record of why a PG has one replica. A PG of a store that grows from one

@@ -1,17 +1,18 @@
-//! The nodes that writes wait for, like the in-sync replicas of Kafka.
+//! The drives that writes wait for, like the in-sync replicas of Kafka.
 //!
 //! Invariant: an acknowledged write is durable on each of its replicas and fragment holders that is
-//! in sync. The stated tolerance counts only those nodes.
+//! in sync. The stated tolerance counts only those drives.
 //!
 //! ```text
-//! in sync     -> out of sync   the node is down, slow or removed, or has delayed a write
-//! out of sync -> rejoining     the supervisor lets the node try again
-//! rejoining   -> in sync       the node has stored that map, and every PG has confirmed the node
+//! in sync     -> out of sync   the drive is down, slow or removed, or has delayed a write
+//! out of sync -> rejoining     the supervisor lets the drive try again
+//! rejoining   -> in sync       the drive has stored that map, and every PG has confirmed the drive
 //! rejoining   -> out of sync   as from in sync
 //! ```
 //!
-//! A response omits a node only after the map says that it is out of sync. A primary confirms a
-//! rejoining node once it has made its writes wait for the node, and the node has all earlier ones.
+//! A response omits a drive only after the map says that it is out of sync. A primary confirms a
+//! rejoining drive once it has made its writes wait for the drive, and the drive has all earlier
+//! ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,42 +21,42 @@ use stria_base::PgId;
 
 use crate::{ClusterMap, Drive, DriveId, DriveState};
 
-/// Whether a node has every acknowledged write that it should have.
+/// Whether a drive has every acknowledged write that it should have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SyncState {
-    /// Writes wait for the node, and the tolerance counts it.
+    /// Writes wait for the drive, and the tolerance counts it.
     #[default]
     InSync,
-    /// Writes do not wait for the node. It still receives them while it is up.
+    /// Writes do not wait for the drive. It still receives them while it is up.
     OutOfSync,
-    /// The node is catching up. The writes of a PG wait for it once it is nearly there.
+    /// The drive is catching up. The writes of a PG wait for it once it is nearly there.
     Rejoining,
 }
 
-/// The progress of a node that is [rejoining](SyncState::Rejoining).
+/// The progress of a drive that is [rejoining](SyncState::Rejoining).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rejoin {
     /// Identifies this attempt, so that confirmations of an earlier one do not count.
     pub attempt: u64,
-    /// Whether the node has stored a map with this attempt, and thus all earlier metadata.
+    /// Whether the drive has stored a map with this attempt, and thus all earlier metadata.
     pub has_metadata: bool,
-    /// The PGs that have confirmed the node. Every later primary of them waits for it.
+    /// The PGs that have confirmed the drive. Every later primary of them waits for it.
     pub pgs: BTreeSet<u16>,
 }
 
-/// The nodes that are not in sync.
+/// The drives that are not in sync.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncTable {
-    /// The number of times that nodes have begun to rejoin.
+    /// The number of times that drives have begun to rejoin.
     attempts: u64,
-    /// `None` for a node that is out of sync.
+    /// `None` for a drive that is out of sync.
     #[serde(rename = "nodes")]
     drives: BTreeMap<DriveId, Option<Rejoin>>,
 }
 
 impl SyncTable {
-    /// Returns the state of a node. A new node is in sync, because it should have nothing yet.
+    /// Returns the state of a drive. A new drive is in sync, because it should have nothing yet.
     #[must_use]
     pub fn state(&self, drive: DriveId) -> SyncState {
         match self.drives.get(&drive) {
@@ -65,25 +66,25 @@ impl SyncTable {
         }
     }
 
-    /// Returns the number of times that nodes have begun to rejoin.
+    /// Returns the number of times that drives have begun to rejoin.
     #[must_use]
     pub fn attempts(&self) -> u64 {
         self.attempts
     }
 
-    /// Whether a node is [in sync](SyncState::InSync).
+    /// Whether a drive is [in sync](SyncState::InSync).
     #[must_use]
     pub fn is_in_sync(&self, drive: DriveId) -> bool {
         !self.drives.contains_key(&drive)
     }
 
-    /// Returns the progress of a node, if it is rejoining.
+    /// Returns the progress of a drive, if it is rejoining.
     #[must_use]
     pub fn rejoin(&self, drive: DriveId) -> Option<&Rejoin> {
         self.drives.get(&drive)?.as_ref()
     }
 
-    /// Returns all nodes that are rejoining.
+    /// Returns all drives that are rejoining.
     pub fn rejoins(&self) -> impl Iterator<Item = (DriveId, &Rejoin)> {
         self.drives.iter().filter_map(|(drive, rejoin)| Some((*drive, rejoin.as_ref()?)))
     }
@@ -93,25 +94,25 @@ impl SyncTable {
     }
 }
 
-/// One step of the [`Rejoin`] of a node.
+/// One step of the [`Rejoin`] of a drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RejoinConfirmation {
-    /// The rejoining node.
+    /// The rejoining drive.
     #[serde(rename = "node")]
     pub drive: DriveId,
     /// The [`Rejoin::attempt`] that the sender has seen.
     pub attempt: u64,
-    /// The PG and the epoch whose primary confirms the node. `None` is sent by the node itself, and
-    /// sets [`Rejoin::has_metadata`].
+    /// The PG and the epoch whose primary confirms the drive. `None` is sent by the drive itself,
+    /// and sets [`Rejoin::has_metadata`].
     pub pg: Option<(PgId, u32)>,
 }
 
 /// The findings of some primaries. They repeat each one until the map reflects it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncReport {
-    /// The nodes for which a write has waited too long. They go out of sync.
+    /// The drives for which a write has waited too long. They go out of sync.
     pub lagging: BTreeSet<DriveId>,
-    /// The progress of rejoining nodes. An outdated confirmation is ignored.
+    /// The progress of rejoining drives. An outdated confirmation is ignored.
     pub confirmations: BTreeSet<RejoinConfirmation>,
 }
 
@@ -129,7 +130,7 @@ impl SyncReport {
     }
 }
 
-/// Whether a node is up and in sync, which the stated tolerance requires of it.
+/// Whether a drive is up and in sync, which the stated tolerance requires of it.
 #[must_use]
 pub fn is_up_and_in_sync(map: &ClusterMap, id: DriveId) -> bool {
     map.sync.is_in_sync(id) && map.drives.get(&id).is_some_and(|drive| drive.is_up)

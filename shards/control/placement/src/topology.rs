@@ -1,9 +1,9 @@
 //! Locations, failure domains, and [`choose`], which spreads replicas and fragments over them.
 //!
-//! The hierarchy is region, zone, rack, host, node. A name is qualified by the levels above it, so
-//! two zones may each have a rack `1`. A node that has no name at some level shares that level only
-//! with the nodes with which it shares the next named level below. A node without any name is
-//! therefore a failure domain of its own.
+//! The hierarchy is region, zone, rack, host, drive. A name is qualified by the levels above it, so
+//! two zones may each have a rack `1`. A drive that has no name at some level shares that level
+//! only with the drives with which it shares the next named level below. A drive without any name
+//! is therefore a failure domain of its own.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -14,10 +14,10 @@ use crate::{ClusterMap, DEFAULT_WEIGHT, Drive, DriveId, PlacementAlgorithm};
 
 /// Number of levels that have names.
 const NAMED_LEVELS: usize = 4;
-/// Number of points that the heaviest node has on the hash ring.
+/// Number of points that the heaviest drive has on the hash ring.
 const RING_POINTS_MAX: u32 = 128;
 
-/// The place of a node in the hierarchy, apart from [`Drive::zone`]. An empty name is unknown.
+/// The place of a drive in the hierarchy, apart from [`Drive::zone`]. An empty name is unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Location {
     /// The region, which contains zones.
@@ -69,7 +69,7 @@ pub enum DomainLevel {
     Rack,
     /// A machine.
     Host,
-    /// A single node, which usually is one drive.
+    /// A single drive.
     Drive,
 }
 
@@ -79,11 +79,11 @@ impl DomainLevel {
 
 impl fmt::Display for DomainLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(["region", "zone", "rack", "host", "node"][*self as usize])
+        f.write_str(["region", "zone", "rack", "host", "drive"][*self as usize])
     }
 }
 
-/// Identifies a failure domain: by its qualified name, or by its only node.
+/// Identifies a failure domain: by its qualified name, or by its only drive.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum DomainKey<'a> {
     Named([&'a str; NAMED_LEVELS]),
@@ -105,7 +105,7 @@ fn domain_key(id: DriveId, drive: &Drive, level: DomainLevel) -> DomainKey<'_> {
     }
 }
 
-/// Returns the number of levels, from region to host, at which two nodes are in the same domain.
+/// Returns the number of levels, from region to host, at which two drives are in the same domain.
 /// The higher it is, the closer they are.
 #[must_use]
 pub fn shared_levels(map: &ClusterMap, one: DriveId, other: DriveId) -> usize {
@@ -115,18 +115,18 @@ pub fn shared_levels(map: &ClusterMap, one: DriveId, other: DriveId) -> usize {
     DomainLevel::NAMED.into_iter().filter(is_shared).count()
 }
 
-/// A partition of the nodes of a map into the failure domains of one level.
+/// A partition of the drives of a map into the failure domains of one level.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailureDomains {
     level: DomainLevel,
     domains: BTreeMap<DriveId, usize>,
-    /// Number of storage nodes in each domain that has any.
+    /// Number of storage drives in each domain that has any.
     sizes: Vec<usize>,
 }
 
 impl FailureDomains {
-    /// Returns the domains of the highest level at which the storage nodes differ. On a single
-    /// host, each node is a domain. Failures do not change the result.
+    /// Returns the domains of the highest level at which the storage drives differ. On a single
+    /// host, each drive is a domain. Failures do not change the result.
     #[must_use]
     pub fn of(map: &ClusterMap) -> Self {
         let is_named = |level: &DomainLevel| {
@@ -154,22 +154,22 @@ impl FailureDomains {
         Self { level, domains, sizes }
     }
 
-    /// Returns the same domains with only the storage nodes `members` in them.
+    /// Returns the same domains with only the storage drives `members` in them.
     pub(crate) fn restricted_to(&self, members: impl Iterator<Item = DriveId>) -> Self {
         let mut sizes = vec![0; self.sizes.len()];
         members.for_each(|drive| sizes[self.domain(drive)] += 1);
         Self { sizes, ..self.clone() }
     }
 
-    /// Returns the number of a node's domain. It is below [`Self::count`] if the domain has a
-    /// storage node; that of a witness or of a leaving node may be higher. Nodes that are not in
+    /// Returns the number of a drive's domain. It is below [`Self::count`] if the domain has a
+    /// storage drive; that of a witness or of a leaving drive may be higher. Drives that are not in
     /// the map share `usize::MAX`.
     #[must_use]
     pub fn domain(&self, drive: DriveId) -> usize {
         self.domains.get(&drive).copied().unwrap_or(usize::MAX)
     }
 
-    /// Returns the number of domains that have a storage node.
+    /// Returns the number of domains that have a storage drive.
     #[must_use]
     pub fn count(&self) -> usize {
         self.sizes.len()
@@ -181,17 +181,17 @@ impl FailureDomains {
         self.level
     }
 
-    /// Returns how many storage nodes can be chosen with at most `per_domain` in each domain.
+    /// Returns how many storage drives can be chosen with at most `per_domain` in each domain.
     #[must_use]
     pub fn capacity(&self, per_domain: usize) -> usize {
         self.sizes.iter().map(|size| per_domain.min(*size)).sum()
     }
 }
 
-/// Extends `keep` to `count` distinct nodes, or to fewer if too few are eligible.
+/// Extends `keep` to `count` distinct drives, or to fewer if too few are eligible.
 ///
-/// The eligible nodes are ranked for `seed`. Each pick is the best-ranked node among those whose
-/// region has the fewest picks so far, then whose zone has, then rack, then host. The nodes of
+/// The eligible drives are ranked for `seed`. Each pick is the best-ranked drive among those whose
+/// region has the fewest picks so far, then whose zone has, then rack, then host. The drives of
 /// `keep` count as picks whether or not they are eligible.
 #[must_use]
 pub fn choose(
@@ -229,7 +229,7 @@ pub fn choose(
     chosen
 }
 
-/// An eligible node, with the number of picks in its domain at each level.
+/// An eligible drive, with the number of picks in its domain at each level.
 struct Candidate<'a> {
     id: DriveId,
     score: f64,
@@ -245,14 +245,14 @@ impl Candidate<'_> {
     }
 }
 
-/// The order of the nodes for one seed. The highest score wins.
+/// The order of the drives for one seed. The highest score wins.
 enum Ranking<'a> {
     Straw2 { seed: &'a [u8] },
     Ring { position: u64, weight_max: u32 },
     Modulo { first: DriveId },
 }
 
-/// Returns a node's weight in hundredths, after any cut for its lack of space.
+/// Returns a drive's weight in hundredths, after any cut for its lack of space.
 fn weight(drive: &Drive) -> u32 {
     let configured = if drive.weight == 0 { DEFAULT_WEIGHT } else { drive.weight };
     u32::from(configured) * (100 - u32::from(drive.space.weight_cut_percent.min(99)))
@@ -276,7 +276,7 @@ impl<'a> Ranking<'a> {
     fn score(&self, id: DriveId, drive: &Drive) -> f64 {
         let hashed = u64::from(drive.placement_id.unwrap_or(id).0);
         match *self {
-            // This is CRUSH's straw2 (Weil, 2006): a node with twice the weight wins twice as
+            // This is CRUSH's straw2 (Weil, 2006): a drive with twice the weight wins twice as
             // often. 53 bits of the hash give a fraction in the open interval (0, 1).
             Self::Straw2 { seed } => {
                 let hash = hash64(hashed, seed);

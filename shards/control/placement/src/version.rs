@@ -1,14 +1,14 @@
 //! Cluster protocol versions, feature gates and the steps of an upgrade.
 //!
 //! A binary supports the versions from [`VERSION_MIN`] to [`version_max`]. The cluster map holds
-//! the *active* version, and a node sends or stores a new encoding only while
+//! the *active* version, and a drive sends or stores a new encoding only while
 //! [`ClusterMap::supports`] its [`Feature`]. Until then a new binary writes exactly what its
 //! predecessor writes, so the two can run side by side and either can replace the other.
 //!
-//! An upgrade is finalized in two steps. Once every node advertises the new version, the leader
-//! commits [`VersionChange::Prepare`]. Each node then records the version in its data directory, so
-//! that older binaries refuse to open it, and commits [`VersionChange::Prepared`]. Finally
-//! [`VersionChange::Activate`] opens the gates. A node may therefore receive a new encoding before
+//! An upgrade is finalized in two steps. Once every drive advertises the new version, the leader
+//! commits [`VersionChange::Prepare`]. Each drive then records the version in its data directory,
+//! so that older binaries refuse to open it, and commits [`VersionChange::Prepared`]. Finally
+//! [`VersionChange::Activate`] opens the gates. A drive may therefore receive a new encoding before
 //! its own copy of the map shows the version, but never while an older binary can open its data.
 
 use std::{collections::BTreeSet, sync::LazyLock};
@@ -67,9 +67,9 @@ impl Feature {
 pub struct ClusterVersion {
     /// The version whose features are in use.
     pub active: u16,
-    /// The version that every node must support. It exceeds `active` during finalization.
+    /// The version that every drive must support. It exceeds `active` during finalization.
     pub required: u16,
-    /// The nodes that have recorded `required` in their data directory. Empty once that is active.
+    /// The drives that have recorded `required` in their data directory. Empty once that is active.
     pub prepared: BTreeSet<DriveId>,
 }
 
@@ -90,13 +90,13 @@ impl ClusterVersion {
 /// A step towards a new protocol version. Every step is idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VersionChange {
-    /// Sets the version of a new cluster. It has no effect once a node has registered.
+    /// Sets the version of a new cluster. It has no effect once a drive has registered.
     Initialize(u16),
-    /// Requires this version of every node, which ends the possibility of a rollback.
+    /// Requires this version of every drive, which ends the possibility of a rollback.
     Prepare(u16),
-    /// Reports that a node has recorded this version in its data directory.
+    /// Reports that a drive has recorded this version in its data directory.
     Prepared(DriveId, u16),
-    /// Activates this version, if every node that is not removed has prepared for it.
+    /// Activates this version, if every drive that is not removed has prepared for it.
     Activate(u16),
 }
 
@@ -107,7 +107,7 @@ impl ClusterMap {
         self.version.active >= feature.version()
     }
 
-    /// Returns the nodes that keep the required version from being activated.
+    /// Returns the drives that keep the required version from being activated.
     #[must_use]
     pub fn unprepared_drives(&self) -> Vec<DriveId> {
         let ClusterVersion { active, required, prepared } = &self.version;
@@ -172,7 +172,7 @@ mod tests {
             map = step(&map, VersionChange::Prepared(DriveId(id), NEXT)).expect("accepted");
         }
         map = register(&map, 4);
-        assert_eq!(step(&map, VersionChange::Activate(NEXT)), Err(MapError::NotPrepared), "node 4 is new");
+        assert_eq!(step(&map, VersionChange::Activate(NEXT)), Err(MapError::NotPrepared), "drive 4 is new");
         for change in [VersionChange::Prepared(DriveId(4), NEXT), VersionChange::Prepare(NEXT)] {
             map = step(&map, change).expect("accepted");
             assert_eq!(map.apply(&gated), Err(MapError::Policy(PolicyError::RateTooLow)));

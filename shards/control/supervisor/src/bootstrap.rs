@@ -1,25 +1,25 @@
-//! Cluster bootstrap: deciding when a starting node may take part in Raft, and which node creates
+//! Cluster bootstrap: deciding when a starting drive may take part in Raft, and which drive creates
 //! the cluster.
 //!
-//! A starting node is in one of four situations:
+//! A starting drive is in one of four situations:
 //!
 //! 1. It has a Raft log, so it is a member already and simply rejoins.
-//! 2. It is empty, and so are all other initial nodes. Once all of them have responded, the one
+//! 2. It is empty, and so are all other initial drives. Once all of them have responded, the one
 //!    with the lowest id initializes Raft with an odd number of them as voters. The leader adds the
 //!    others as learners, and places the PGs once all have registered. Each *initial host*
-//!    announces its initial nodes. These hosts are the seeds, or hosts 1 to N if peers are
+//!    announces its initial drives. These hosts are the seeds, or hosts 1 to N if peers are
 //!    discovered by broadcast or DNS. A host without seeds is the only one.
 //! 3. It is empty, and the cluster exists. It waits for the leader to add it as a learner.
 //! 4. It was a standalone server with data. It initializes Raft as the only voter, and the other
-//!    nodes join as in case 3.
+//!    drives join as in case 3.
 //!
 //! The danger is a voter that lost its data directory and restarts empty under its old id. It has
 //! forgotten its votes and the entries that it acknowledged, so its vote could lose committed data.
-//! An empty node therefore responds to no Raft request until it has a heartbeat from every initial
-//! node or from the leader, and none of them associates its id with another data directory.
+//! An empty drive therefore responds to no Raft request until it has a heartbeat from every initial
+//! drive or from the leader, and none of them associates its id with another data directory.
 //!
 //! The same heartbeats reveal configuration mistakes (PG count, encryption keys), which stop the
-//! node before it writes anything.
+//! drive before it writes anything.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,69 +34,69 @@ use stria_placement::{
 
 use crate::{Heartbeat, MonoTime, PeerTable, RaftStatus, reachable_peers, settled_voters};
 
-/// How long a starting node waits for optional heartbeats before it proceeds without them.
+/// How long a starting drive waits for optional heartbeats before it proceeds without them.
 pub const PEER_WAIT: Duration = Duration::from_secs(2);
-/// Maximum number of nodes and addresses listed in a message about what a node is waiting for.
+/// Maximum number of drives and addresses listed in a message about what a drive is waiting for.
 const LISTED_MAX: usize = 16;
 
-/// A conflict between a starting node and its peers. Each message includes the remedy.
+/// A conflict between a starting drive and its peers. Each message includes the remedy.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapError {
-    /// This standalone store is to bootstrap a cluster, but the given node already belongs to one.
+    /// This standalone store is to bootstrap a cluster, but the given drive already belongs to one.
     #[error(
-        "cannot bootstrap: node {0} already belongs to a cluster; to join it, omit --bootstrap and use an empty data directory, or else change --seeds"
+        "cannot bootstrap: drive {0} already belongs to a cluster; to join it, omit --bootstrap and use an empty data directory, or else change --seeds"
     )]
     ClusterExists(DriveId),
-    /// Nodes are configured with different numbers of PGs.
+    /// Drives are configured with different numbers of PGs.
     #[error(
-        "node {drive} has {theirs} placement groups, but this node has {ours}; start all nodes of a new cluster with the same --pg-count"
+        "drive {drive} has {theirs} placement groups, but this drive has {ours}; start all hosts of a new cluster with the same --pg-count"
     )]
     PgCountMismatch {
-        /// The peer, or this node if the conflict is with the cluster map.
+        /// The peer, or this drive if the conflict is with the cluster map.
         drive: DriveId,
         /// The PG count of the peer or of the cluster map.
         theirs: usize,
-        /// The PG count of this node.
+        /// The PG count of this drive.
         ours: u16,
     },
-    /// This node is new, and its root encryption keys differ from those of the given peer.
+    /// This drive is new, and its root encryption keys differ from those of the given peer.
     #[error(
-        "node {0} has different encryption keys than this new node; delete this node's data directory (it holds no objects) and start it again. This happens if the node started before the server that holds the data, or with another cluster secret, or if --encryption-keys is set on only some nodes"
+        "drive {0} has different encryption keys than this new drive; delete this drive's data directory (it holds no objects) and start it again. This happens if the drive started before the server that holds the data, or with another cluster secret, or if --encryption-keys is set on only some hosts"
     )]
     NewDriveKeyMismatch(DriveId),
-    /// This node is a member, and lacks the root encryption key that its cluster uses.
+    /// This drive is a member, and lacks the root encryption key that its cluster uses.
     #[error(
-        "this node lacks the encryption key that its cluster uses for new data; copy encryption.keys from another node to this one"
+        "this drive lacks the encryption key that its cluster uses for new data; copy encryption.keys from another host to this one"
     )]
     KeyMismatch,
-    /// The cluster map does not accept this data directory or incarnation for this node id.
+    /// The cluster map does not accept this data directory or incarnation for this drive id.
     #[error(transparent)]
     Rejected(#[from] MapError),
 }
 
-/// The next step for a node that does not belong to a Raft cluster yet.
+/// The next step for a drive that does not belong to a Raft cluster yet.
 #[derive(Debug, PartialEq, Eq)]
 pub enum BootstrapStep {
     /// Wait for more heartbeats, and do not respond to Raft requests.
     WaitForPeers,
-    /// Respond to Raft requests, and wait for another node to bootstrap or to add this node.
+    /// Respond to Raft requests, and wait for another drive to bootstrap or to add this drive.
     WaitForLeader,
     /// Respond to Raft requests, and initialize Raft with these voters.
     Initialize(BTreeSet<DriveId>),
 }
 
-/// The identity and configuration of a node that is starting.
+/// The identity and configuration of a drive that is starting.
 #[derive(Clone, Debug)]
 pub struct StartingDrive {
-    /// The node's id.
+    /// The drive's id.
     pub id: DriveId,
-    /// The entry that the node will register in the cluster map, without its address.
+    /// The entry that the drive will register in the cluster map, without its address.
     pub drive: Drive,
-    /// The id of the node's host.
+    /// The id of the drive's host.
     pub host: DriveId,
-    /// The initial nodes of that host, which need not include this one.
+    /// The initial drives of that host, which need not include this one.
     pub host_initial_drives: BTreeSet<DriveId>,
-    /// The address at which the node's own machine reaches the node port.
+    /// The address at which the drive's host reaches its own peer port.
     pub local_address: SocketAddr,
     /// The configured seed addresses, one for each host.
     pub seeds: Vec<String>,
@@ -104,11 +104,11 @@ pub struct StartingDrive {
     pub initial_hosts: Option<u16>,
     /// The configured number of PGs.
     pub pg_count: u16,
-    /// The ids of the node's root encryption keys.
+    /// The ids of the drive's root encryption keys.
     pub key_ids: Vec<String>,
     /// Whether this is a former standalone server that bootstraps the cluster as its only voter.
     pub bootstraps_alone: bool,
-    /// When the node began to connect to its peers.
+    /// When the drive began to connect to its peers.
     pub started_at: MonoTime,
 }
 
@@ -118,10 +118,10 @@ fn common_root_keys(peer: &Heartbeat) -> impl Iterator<Item = &String> {
 }
 
 impl StartingDrive {
-    /// Decides what this node, which has no Raft log, does next.
+    /// Decides what this drive, which has no Raft log, does next.
     ///
     /// # Errors
-    /// If a peer's heartbeat conflicts with this node's identity or configuration.
+    /// If a peer's heartbeat conflicts with this drive's identity or configuration.
     pub fn next_step(&self, table: &PeerTable, now: MonoTime) -> Result<BootstrapStep, BootstrapError> {
         if self.bootstraps_alone {
             if let Some(peer) = table.find_cluster_member() {
@@ -154,9 +154,9 @@ impl StartingDrive {
         Ok(self.initial_voters(table, now).map_or(BootstrapStep::WaitForLeader, BootstrapStep::Initialize))
     }
 
-    /// Returns the nodes that must register before a new cluster places its PGs, each with the id
+    /// Returns the drives that must register before a new cluster places its PGs, each with the id
     /// of its host. Returns `None` unless all initial hosts are reachable and announce different
-    /// nodes.
+    /// drives.
     #[must_use]
     pub fn initial_drives(&self, table: &PeerTable, now: MonoTime) -> Option<BTreeMap<DriveId, DriveId>> {
         if self.bootstraps_alone {
@@ -181,7 +181,7 @@ impl StartingDrive {
         (is_complete && !drives.is_empty()).then_some(drives)
     }
 
-    /// Returns the next initial node that this node, as the leader of a cluster without PG
+    /// Returns the next initial drive that this drive, as the leader of a cluster without PG
     /// mappings, must add as a learner. The supervisor adds none before the mappings exist.
     #[must_use]
     pub fn next_initial_learner(
@@ -243,9 +243,9 @@ impl StartingDrive {
         previous.or(own_seed).or(Some(self.local_address).filter(|_| self.is_seedless()))
     }
 
-    /// Returns the newest protocol version that all initial nodes of a new cluster support. Returns
-    /// `None` unless this node is one of its `voters`, and all others report that no node has
-    /// registered.
+    /// Returns the newest protocol version that all initial drives of a new cluster support.
+    /// Returns `None` unless this drive is one of its `voters`, and all others report that no drive
+    /// has registered.
     #[must_use]
     pub fn initial_version(
         &self,
@@ -263,14 +263,14 @@ impl StartingDrive {
         version.filter(|_| voters.contains(&self.id))
     }
 
-    /// Checks this node against what its peers' cluster maps record about its id.
+    /// Checks this drive against what its peers' cluster maps record about its id.
     ///
     /// # Errors
     /// If the data directory is another one or an outdated copy, or has other encryption keys.
     pub fn check_identity(&self, table: &PeerTable) -> Result<(), BootstrapError> {
         let heartbeats = || table.peers.values().map(|peer| &*peer.heartbeat);
-        // A peer that has been down may remember only an old incarnation of this node, whose boot
-        // id this node no longer keeps. Such an entry cannot be checked.
+        // A peer that has been down may remember only an old incarnation of this drive, whose boot
+        // id this drive no longer keeps. Such an entry cannot be checked.
         let forgotten_up_to = self.drive.incarnation.saturating_sub(self.drive.boot_ids.len() as u64);
         for recorded in heartbeats().filter_map(|peer| peer.drives.get(&self.id)) {
             match recorded.check_restart(&self.drive) {
@@ -286,7 +286,7 @@ impl StartingDrive {
         Ok(())
     }
 
-    /// Whether a peer of the same `generation` has recorded that this node applied more than
+    /// Whether a peer of the same `generation` has recorded that this drive applied more than
     /// `applied`. Its metadata has then been rolled back, and may lack votes and entries.
     #[must_use]
     pub fn is_rolled_back(
@@ -304,7 +304,7 @@ impl StartingDrive {
         entries.any(|entry| is_earlier(entry) && entry.position.last.applied > applied)
     }
 
-    /// Checks that this empty node has the same encryption keys and PG count as its peers.
+    /// Checks that this empty drive has the same encryption keys and PG count as its peers.
     fn check_configuration(&self, table: &PeerTable) -> Result<(), BootstrapError> {
         let cluster_exists = table.find_cluster_member().is_some();
         for (id, peer) in &table.peers {
@@ -320,8 +320,8 @@ impl StartingDrive {
         Ok(())
     }
 
-    /// Whether this new node lacks a root key that the cluster of `peer` may have used. Before a
-    /// cluster exists, all nodes must have the same keys.
+    /// Whether this new drive lacks a root key that the cluster of `peer` may have used. Before a
+    /// cluster exists, all drives must have the same keys.
     fn has_different_root_keys(&self, peer: &Heartbeat) -> bool {
         if !peer.drives.is_empty() {
             return common_root_keys(peer).any(|id| !self.key_ids.contains(id));
@@ -329,8 +329,8 @@ impl StartingDrive {
         !peer.key_ids.is_empty() && BTreeSet::from_iter(&peer.key_ids) != BTreeSet::from_iter(&self.key_ids)
     }
 
-    /// Returns the voters of the new cluster if this node has to initialize it. Returns `None` if
-    /// that is another node's job, the cluster exists, or an initial node is unreachable.
+    /// Returns the voters of the new cluster if this drive has to initialize it. Returns `None` if
+    /// that is another drive's job, the cluster exists, or an initial drive is unreachable.
     fn initial_voters(&self, table: &PeerTable, now: MonoTime) -> Option<BTreeSet<DriveId>> {
         let initial = self.initial_drives(table, now)?;
         let reachable = table.reachable(now);
@@ -350,14 +350,14 @@ impl StartingDrive {
         self.seeds.is_empty() && self.initial_hosts.is_none()
     }
 
-    /// Whether there are `voters`, and all belong to this node's host.
+    /// Whether there are `voters`, and all belong to this drive's host.
     fn hosts_all(&self, voters: &BTreeSet<DriveId>) -> bool {
         !voters.is_empty() && voters.iter().all(|id| id.belongs_to(self.host))
     }
 
-    /// Whether every initial node has responded. With a seed list, one seed must be this host. With
-    /// discovery, every discovered address must respond too, because it may have a duplicate node
-    /// id.
+    /// Whether every initial drive has responded. With a seed list, one seed must be this host.
+    /// With discovery, every discovered address must respond too, because it may have a duplicate
+    /// drive id.
     fn have_all_responded(&self, table: &PeerTable) -> bool {
         let is_own = |address: &String| table.hosts.own_addresses.contains(address);
         let has_responded = |address: &String| is_own(address) || table.has_responded(address);
@@ -369,8 +369,8 @@ impl StartingDrive {
         have_hosts_responded && self.missing_initial_drives(table).is_empty()
     }
 
-    /// Returns the initial nodes that have never responded, as far as their ids are known. With
-    /// discovery, the id of a host stands for its nodes until it has announced them.
+    /// Returns the initial drives that have never responded, as far as their ids are known. With
+    /// discovery, the id of a host stands for its drives until it has announced them.
     #[must_use]
     pub fn missing_initial_drives(&self, table: &PeerTable) -> Vec<DriveId> {
         let heartbeats = || table.peers.values().map(|peer| &*peer.heartbeat);
@@ -387,21 +387,21 @@ impl StartingDrive {
         drives.chain(hosts).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Describes for the log what this node is waiting for: the `awaited` nodes, the addresses that
-    /// do not respond, or else the most likely misconfiguration.
+    /// Describes for the log what this drive is waiting for: the `awaited` drives, the addresses
+    /// that do not respond, or else the most likely misconfiguration.
     #[must_use]
     pub fn describe_wait(&self, table: &PeerTable, awaited: &[DriveId]) -> String {
         let missing = self.describe_missing(table, awaited);
         let Some(theirs) = self.version_of_refusing_cluster(table) else { return missing };
         format!(
-            "a newer release on this node: the cluster has protocol version {theirs}, and refuses version {} \
+            "a newer release on this host: the cluster has protocol version {theirs}, and refuses version {} \
              once its upgrade is finalized (see docs/how-to/upgrade.md); if it is not finalized, {missing}",
             version_max()
         )
     }
 
-    /// Returns the protocol version of the members on other hosts, if it is newer than this node's
-    /// and none of them admits this node. Heartbeats do not say whether that version is required.
+    /// Returns the protocol version of the members on other hosts, if it is newer than this drive's
+    /// and none of them admits this drive. Heartbeats do not say whether that version is required.
     fn version_of_refusing_cluster(&self, table: &PeerTable) -> Option<u16> {
         let remote = table.peers.values().filter(|peer| !peer.is_sibling());
         let members = remote.map(|peer| &peer.heartbeat).filter(|peer| peer.has_cluster);
@@ -418,7 +418,7 @@ impl StartingDrive {
             .keys()
             .filter(|address| !self.seeds.contains(address) && !hosts.discovered.contains_key(*address));
         let addresses = self.seeds.iter().chain(hosts.discovered.keys()).chain(of_map).filter_map(with_error);
-        let drives = awaited.iter().map(|id| format!("node {id}"));
+        let drives = awaited.iter().map(|id| format!("drive {id}"));
         let mut missing: Vec<String> =
             hosts.discovery_error.iter().cloned().chain(drives).chain(addresses).collect();
         if missing.len() > LISTED_MAX {
@@ -430,11 +430,11 @@ impl StartingDrive {
         match &hosts.own_seed {
             _ if !missing.is_empty() => missing.join(", "),
             None if !self.is_seedless() => {
-                "this node itself: none of the seeds is its address; check --node-listen".into()
+                "this host itself: none of the seeds is its address; check --node-listen".into()
             }
             Some(own) if hosts.external_address.is_none() && other_hosts > 0 => {
                 format!(
-                    "an inbound connection: no peer reaches this node at {}; check --node-listen",
+                    "an inbound connection: no peer reaches this host at {}; check --node-listen",
                     own.seed
                 )
             }
@@ -445,15 +445,15 @@ impl StartingDrive {
                 "one host per seed: two seeds address the same host, or two hosts have the same --node-id"
                     .into()
             }
-            _ => "the node with the lowest id, which bootstraps the cluster".into(),
+            _ => "the drive with the lowest id, which bootstraps the cluster".into(),
         }
     }
 }
 
-/// Chooses the voters of a new cluster from its initial nodes and their hosts. They include the
-/// lowest id. The supervisor considers zones and racks once the nodes have registered them.
+/// Chooses the voters of a new cluster from its initial drives and their hosts. They include the
+/// lowest id. The supervisor considers zones and racks once the drives have registered them.
 fn choose_voters(initial: &BTreeMap<DriveId, DriveId>) -> BTreeSet<DriveId> {
-    // Both nodes of a mirror vote, because a single voter could continue alone.
+    // Both drives of a mirror vote, because a single voter could continue alone.
     if initial.len() < REPLICATION_FACTOR {
         return initial.keys().copied().collect();
     }

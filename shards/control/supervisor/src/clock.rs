@@ -1,14 +1,15 @@
 //! Cluster time: the wall clock on which a majority of the Raft voters agree.
 //!
 //! Lifecycle expiry, object locks and timestamps depend on the wall clock, so one wrong clock could
-//! delete data on all replicas. Heartbeats therefore carry each node's clock. When more than half
+//! delete data on all replicas. Heartbeats therefore carry each host's clock. When more than half
 //! of the voters are within [`TOLERANCE_MS`] of one another, their median is the cluster time.
 //! Voters on the same host share a clock, so they count as one.
 //!
-//! A node keeps that time as an offset from its monotonic clock, so a jump of the local wall clock
-//! does not affect it. While there is no majority, the last offset stays in force. A starting node
-//! without a majority adopts the cluster time of a running node, or else waits. The supervisor
-//! marks nodes with a wrong clock in the cluster map, which moves their primaries to other nodes.
+//! A host keeps that time as an offset from its monotonic clock, so a jump of the local wall clock
+//! does not affect it. While there is no majority, the last offset stays in force. A starting host
+//! without a majority adopts the cluster time of a running host, or else waits. The supervisor
+//! marks the drives of a host with a wrong clock in the cluster map, which moves their primaries to
+//! other drives.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,7 +44,7 @@ impl ClockOffset {
     }
 }
 
-/// Returns the wall clocks of the local node and of all reachable peers.
+/// Returns the wall clocks of the local drive and of all reachable peers.
 #[must_use]
 pub fn drive_clocks(
     peers: &Peers,
@@ -77,7 +78,7 @@ pub fn majority_clock(
     agreed.get(agreed.len().checked_sub(1)? / 2).copied()
 }
 
-/// Returns the change that sets or clears a node's wrong-clock flag. The flag is cleared only at
+/// Returns the change that sets or clears a drive's wrong-clock flag. The flag is cleared only at
 /// half the tolerance, so that a clock near the limit does not move primaries back and forth.
 pub(crate) fn wrong_clock_flag_change(
     map: &ClusterMap,
@@ -107,7 +108,7 @@ mod tests {
         assert_eq!(of(&[(1, 0), (2, 5), (3, -40 * DAY)]), Some(0));
         assert_eq!(of(&[(1, 0), (2, 8_000), (3, 16_000)]), Some(8_000));
         assert_eq!(of(&[(1, 0), (3, DAY)]), None, "one of the two is wrong");
-        assert_eq!(of(&[(1, 0), (3, DAY), (4, DAY)]), None, "node 4 is not a voter");
+        assert_eq!(of(&[(1, 0), (3, DAY), (4, DAY)]), None, "drive 4 is not a voter");
     }
 
     #[test]

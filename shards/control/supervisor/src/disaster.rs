@@ -7,25 +7,25 @@ use stria_placement::{ClusterGeneration, ClusterMap, DriveId, DriveState, PgMapp
 
 use crate::Heartbeat;
 
-/// The state of one surviving node's copy of a PG.
+/// The state of one surviving drive's copy of a PG.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SurvivingCopy {
     /// The sequence number of the last record in its log; 0 if it has none.
     pub last_seq: u64,
     /// False if a backfill or the removal of the copy was interrupted, so that rows are missing.
     pub is_complete: bool,
-    /// False if the node may have lost records that it acknowledged.
+    /// False if the drive may have lost records that it acknowledged.
     pub is_confirmed: bool,
 }
 
 /// The quality of the copy from which a PG restarts, from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CopyQuality {
-    /// The node has no rows of the PG, or only remnants.
+    /// The drive has no rows of the PG, or only remnants.
     Empty,
-    /// The node was being backfilled.
+    /// The drive was being backfilled.
     Partial,
-    /// The node has all rows up to the last record of its log.
+    /// The drive has all rows up to the last record of its log.
     Complete,
 }
 
@@ -33,13 +33,13 @@ fn is_removed(map: &ClusterMap, id: DriveId) -> bool {
     map.drives.get(&id).is_some_and(|drive| drive.state == DriveState::Removed)
 }
 
-/// Whether a removed node belongs to the PG's current or last acting set.
+/// Whether a removed drive belongs to the PG's current or last acting set.
 #[must_use]
 pub fn has_lost_replica(map: &ClusterMap, mapping: &PgMapping) -> bool {
     mapping.acting.iter().chain(&mapping.last_acting).any(|id| is_removed(map, *id))
 }
 
-/// Whether a PG can peer and commit with only the nodes in `copies`, and so loses nothing.
+/// Whether a PG can peer and commit with only the drives in `copies`, and so loses nothing.
 #[must_use]
 pub fn keeps_quorum(mapping: &PgMapping, copies: &BTreeMap<DriveId, SurvivingCopy>) -> bool {
     let peers = || mapping.last_acting.iter().filter_map(|id| copies.get(id));
@@ -53,7 +53,7 @@ pub fn keeps_quorum(mapping: &PgMapping, copies: &BTreeMap<DriveId, SurvivingCop
         && mapping.acting.iter().filter(|id| copies.contains_key(id)).count() >= needed
 }
 
-/// Returns the PGs that have no quorum without the removed nodes. This is an estimate from the map
+/// Returns the PGs that have no quorum without the removed drives. This is an estimate from the map
 /// alone, which assumes that all surviving replicas are intact.
 pub fn pgs_without_quorum(map: &ClusterMap) -> impl Iterator<Item = (u16, &PgMapping)> {
     let intact = SurvivingCopy { last_seq: 1, is_complete: true, is_confirmed: true };
@@ -70,7 +70,7 @@ pub fn best_survivor(
     copies: &BTreeMap<DriveId, SurvivingCopy>,
 ) -> Option<(DriveId, CopyQuality)> {
     let quality = |id: DriveId, copy: &SurvivingCopy| match copy.is_complete {
-        // A node that has never stored the PG is complete too.
+        // A drive that has never stored the PG is complete too.
         true if copy.last_seq > 0 => CopyQuality::Complete,
         false if mapping.includes(id) => CopyQuality::Partial,
         true | false => CopyQuality::Empty,
@@ -80,7 +80,7 @@ pub fn best_survivor(
     ranked.max().map(|(quality, .., id)| (id, quality))
 }
 
-/// Whether a node with `map` may talk to `peer`, as far as their generations are concerned.
+/// Whether a drive with `map` may talk to `peer`, as far as their generations are concerned.
 ///
 /// A survivor of an older generation is admitted, so that Raft can replace its metadata. It must
 /// not have applied anything that the new generation lacks, because its replicas may have acted on
@@ -94,7 +94,7 @@ pub fn admits_generation(map: &ClusterMap, peer: &Heartbeat) -> bool {
     theirs.number > ours.number || theirs.id == ours.id
 }
 
-/// Whether `peer` belongs to a newer generation that does not admit the node `local`, which is in
+/// Whether `peer` belongs to a newer generation that does not admit the drive `local`, which is in
 /// `generation` and has applied the Raft log up to `applied`.
 #[must_use]
 pub fn is_superseded(

@@ -1,13 +1,13 @@
-//! Heartbeats: the message in which a node describes itself to its peers.
+//! Heartbeats: the message in which a drive describes itself to its peers.
 //!
 //! Every host opens a control connection to every other host, and sends the [`Heartbeat`]s of all
-//! its nodes on it each [`HEARTBEAT_INTERVAL`]. The receiver responds with those of its own nodes.
-//! *Siblings*, the nodes of one process, exchange theirs in memory. A peer is *reachable* while it
-//! has responded within [`HEARTBEAT_TIMEOUT`]. Reachability is local and directional: it says that
-//! requests from this node to the peer work. Whether a node is *up* is a cluster-wide fact in the
-//! cluster map, which only the Raft leader's supervisor changes.
+//! its drives on it each [`HEARTBEAT_INTERVAL`]. The receiver responds with those of its own
+//! drives. *Siblings*, the drives of one process, exchange theirs in memory. A peer is *reachable*
+//! while it has responded within [`HEARTBEAT_TIMEOUT`]. Reachability is local and directional: it
+//! says that requests from this drive to the peer work. Whether a drive is *up* is a cluster-wide
+//! fact in the cluster map, which only the Raft leader's supervisor changes.
 //!
-//! A node checks in each heartbeat that the peer has a compatible protocol version and belongs to
+//! A drive checks in each heartbeat that the peer has a compatible protocol version and belongs to
 //! the same cluster. Heartbeats also carry the inputs of failure detection, clock checks and
 //! metadata integrity checks, so none of these needs a message of its own. They are sent as JSON
 //! and are never stored. Unknown fields are ignored and missing ones get their default, so that
@@ -33,17 +33,18 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A peer that has not responded to a heartbeat for this long is unreachable.
 pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A node's description of itself and of its view of the cluster. The fields that serialization
-/// skips are sent once for all nodes of a host.
+/// A drive's description of itself and of its view of the cluster. The fields that serialization
+/// skips are sent once for all drives of a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Heartbeat {
-    /// The sender's node id.
+    /// The sender's drive id.
+    #[serde(rename = "node")]
     pub drive: DriveId,
     /// The id of the sender's host, which the connection's TLS certificate proves.
     #[serde(skip)]
     pub host: DriveId,
-    /// The nodes with which the sender's host takes part in a bootstrap, even if they are still
+    /// The drives with which the sender's host takes part in a bootstrap, even if they are still
     /// starting.
     #[serde(skip)]
     pub initial_drives: Arc<BTreeSet<DriveId>>,
@@ -56,7 +57,7 @@ pub struct Heartbeat {
     /// A random id of the sending process, by which a host recognizes a connection to itself.
     #[serde(skip)]
     pub process_id: u64,
-    /// The sender's incarnation, which increases with every start of the node.
+    /// The sender's incarnation, which increases with every start of the drive.
     pub incarnation: u64,
     /// The unique id of the sender's data directory; empty if it has none yet.
     pub store: String,
@@ -64,11 +65,11 @@ pub struct Heartbeat {
     pub pg_count: u16,
     /// The ids of the sender's root encryption keys.
     pub key_ids: Vec<String>,
-    /// A hash of the sender's root credentials, used to warn when nodes have different ones.
+    /// A hash of the sender's root credentials, used to warn when hosts have different ones.
     pub root_credentials_hash: Option<u64>,
     /// Whether the sender belongs to a cluster, or is about to bootstrap one on its own.
     pub has_cluster: bool,
-    /// Whether the sender's data cores are serving requests.
+    /// Whether the sender's shards are serving requests.
     pub is_serving: bool,
     /// The sender's storage and replication statistics.
     pub stats: DriveStats,
@@ -87,7 +88,7 @@ pub struct Heartbeat {
     pub reachable: Arc<BTreeSet<DriveId>>,
     /// The Raft voters. Set only if the sender is the leader and has a quorum.
     pub voters: Option<BTreeSet<DriveId>>,
-    /// The nodes in the sender's copy of the cluster map.
+    /// The drives in the sender's copy of the cluster map.
     #[serde(skip)]
     pub drives: Arc<BTreeMap<DriveId, Drive>>,
     /// The sender's generation of the cluster; `None` for the first.
@@ -108,7 +109,7 @@ impl Heartbeat {
         self.version_min <= version_max() && self.version_max >= required
     }
 
-    /// Whether `nodes` associates the sender's id with another data directory than the sender's.
+    /// Whether `drives` associates the sender's id with another data directory than the sender's.
     /// If so, the sender belongs to another cluster, or has lost its data directory.
     #[must_use]
     pub fn has_conflicting_store(&self, drives: &BTreeMap<DriveId, Drive>) -> bool {
@@ -116,47 +117,47 @@ impl Heartbeat {
     }
 }
 
-/// Storage and replication statistics of a node, or of one of its cores.
+/// Storage and replication statistics of a drive, or of one of its shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DriveStats {
-    /// WAL flush latency of the slowest core, in microseconds; `None` while the node is idle.
+    /// WAL flush latency of the slowest shard, in microseconds; `None` while the drive is idle.
     pub flush_us: Option<u64>,
-    /// For how many milliseconds a core has not run; `None` while all cores do.
+    /// For how many milliseconds a shard has not run; `None` while all shards do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stalled_ms: Option<u64>,
     /// The latest heartbeat round trip to the nearest other host, in microseconds, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub round_trip_us: Option<u64>,
-    /// Number of this node's PG replicas that are still being backfilled.
+    /// Number of this drive's PG replicas that are still being backfilled.
     pub pgs_backfilling: u64,
-    /// Number of replicas on other nodes that lag far behind a primary on this node.
+    /// Number of replicas on other drives that lag far behind a primary on this drive.
     pub lagging_replicas: u64,
-    /// Whether any core is out of space for new objects.
+    /// Whether any shard is out of space for new objects.
     pub is_full: bool,
-    /// Bytes in use on the node's volumes.
+    /// Bytes in use on the drive's volumes.
     pub used_bytes: u64,
-    /// The live data and the free space of all cores; `None` until one has reported them.
+    /// The live data and the free space of all shards; `None` until one has reported them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub space: Option<SpaceUsage>,
-    /// The [`SpaceUsage::percent`] of the fullest core.
+    /// The [`SpaceUsage::percent`] of the fullest shard.
     pub used_percent: u8,
-    /// Number of log records that primaries on this node have yet to replicate.
+    /// Number of log records that primaries on this drive have yet to replicate.
     pub lag_records: u64,
-    /// Number of this node's replicas with corruption that scrubbing could not repair.
+    /// Number of this drive's replicas with corruption that scrubbing could not repair.
     pub corrupt_replicas: u64,
-    /// The state of the coded bodies of this node's primaries, and of the fragments that it holds.
+    /// The state of the coded bodies of this drive's primaries, and of the fragments that it holds.
     #[serde(skip_serializing_if = "ErasureStats::is_empty")]
     pub erasure: ErasureStats,
-    /// The calls that this node's primaries have recently executed.
+    /// The calls that this drive's primaries have recently executed.
     #[serde(skip_serializing_if = "CallLoad::is_idle")]
     pub load: CallLoad,
-    /// How far the drive has durably got. A core reports only its frames.
+    /// How far the drive has durably got. A shard reports only its frames.
     pub position: DurablePosition,
 }
 
 impl DriveStats {
-    /// Whether the node's drive has made no progress for [`HUNG_TIMEOUT`](crate::HUNG_TIMEOUT).
+    /// Whether the drive has made no progress for [`HUNG_TIMEOUT`](crate::HUNG_TIMEOUT).
     #[must_use]
     pub fn is_drive_hung(&self) -> bool {
         self.flush_us.is_some_and(|us| Duration::from_micros(us) >= crate::HUNG_TIMEOUT)
@@ -170,7 +171,7 @@ impl DriveStats {
         Self { round_trip_us: nearest.map(|time| time.as_micros() as u64), ..self }
     }
 
-    /// Combines the statistics of two cores.
+    /// Combines the statistics of two shards.
     #[must_use]
     pub fn merge(mut self, other: Self) -> Self {
         self.erasure.merge(&other.erasure);
@@ -196,7 +197,7 @@ impl DriveStats {
     }
 }
 
-/// The latest heartbeat response from another node.
+/// The latest heartbeat response from another drive.
 #[derive(Clone, Debug)]
 pub struct Peer {
     /// The peer's latest heartbeat.
@@ -213,11 +214,11 @@ pub struct Peer {
     pub cluster_time: Option<ClockOffset>,
 }
 
-/// All peers that have responded since this node started, whether or not they still do.
+/// All peers that have responded since this drive started, whether or not they still do.
 pub type Peers = BTreeMap<DriveId, Peer>;
 
 impl Peer {
-    /// Records the response to a heartbeat that this node sent at `sent_at`.
+    /// Records the response to a heartbeat that this drive sent at `sent_at`.
     #[must_use]
     pub fn new(heartbeat: impl Into<Arc<Heartbeat>>, sent_at: MonoTime, now: MonoTime) -> Self {
         let heartbeat = heartbeat.into();
@@ -236,7 +237,7 @@ impl Peer {
         }
     }
 
-    /// Records the heartbeat of another node of this process.
+    /// Records the heartbeat of another drive of this process.
     #[must_use]
     pub fn sibling(heartbeat: impl Into<Arc<Heartbeat>>, now: MonoTime) -> Self {
         Self { round_trip: None, ..Self::new(heartbeat, now, now) }
@@ -269,7 +270,7 @@ pub fn reachable_peers(peers: &Peers, now: MonoTime) -> impl Iterator<Item = (Dr
     peers.iter().filter(move |(_, peer)| peer.is_reachable(now)).map(|(id, peer)| (*id, peer))
 }
 
-/// Returns the statistics of the local node and of all reachable peers.
+/// Returns the statistics of the local drive and of all reachable peers.
 #[must_use]
 pub fn drive_stats(
     peers: &Peers,

@@ -1,13 +1,13 @@
-//! Keeps primaries from returning to a node that has stepped down for a stall.
+//! Keeps primaries from returning to a drive that has stepped down for a stall.
 //!
-//! A node with a lasting fault, such as a wrong MTU, may acknowledge small records and so look fit
-//! to be a primary, until the next large write stalls its PG again. Such a node is therefore *held
+//! A drive with a lasting fault, such as a wrong MTU, may acknowledge small records and so look fit
+//! to be a primary, until the next large write stalls its PG again. Such a drive is therefore *held
 //! down*, for a time that grows while the stalls recur.
 //!
 //! The step-down is inferred from the map: a stalled PG gets another primary, although the former
 //! one is up and has not restarted. Followers do that too, for when they are elected. A leader that
 //! has missed a step-down knows of no hold-down, which costs only a further stall. A restart of the
-//! node ends its hold-down.
+//! drive ends its hold-down.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,12 +19,12 @@ use stria_placement::{ClusterMap, DriveId, PgMapping};
 
 use crate::{MonoTime, SupervisorEvent};
 
-/// Each hold-down of a node is this many times as long as its last.
+/// Each hold-down of a drive is this many times as long as its last.
 const BACKOFF_FACTOR: u32 = 4;
 /// The longest hold-down. The backoff also starts over this long after a hold-down has ended.
 const DURATION_MAX: Duration = Duration::from_secs(3_600);
 
-/// The last hold-down of one incarnation of a node.
+/// The last hold-down of one incarnation of a drive.
 #[derive(Clone, Copy)]
 struct HoldDown {
     incarnation: u64,
@@ -33,7 +33,7 @@ struct HoldDown {
     until: MonoTime,
 }
 
-/// Tracks the hold-downs of all nodes.
+/// Tracks the hold-downs of all drives.
 #[derive(Default)]
 pub(crate) struct HoldDownTracker {
     /// The map at the last tick.
@@ -43,7 +43,7 @@ pub(crate) struct HoldDownTracker {
 
 impl HoldDownTracker {
     /// Looks for step-downs since the last call, and returns an event for each hold-down that
-    /// begins. `first` is the duration of a node's first one.
+    /// begins. `first` is the duration of a drive's first one.
     pub(crate) fn observe(
         &mut self,
         map: &Arc<ClusterMap>,
@@ -76,13 +76,13 @@ impl HoldDownTracker {
         events
     }
 
-    /// Returns the nodes that are held down at `now`.
+    /// Returns the drives that are held down at `now`.
     pub(crate) fn held_down(&self, now: MonoTime) -> BTreeSet<DriveId> {
         self.drives.iter().filter(|(_, last)| now < last.until).map(|(id, _)| *id).collect()
     }
 }
 
-/// Whether `incarnation` is the latest one of `node`.
+/// Whether `incarnation` is the latest one of `drive`.
 fn is_current(map: &ClusterMap, drive: DriveId, incarnation: u64) -> bool {
     map.drives.get(&drive).is_some_and(|it| it.incarnation == incarnation)
 }

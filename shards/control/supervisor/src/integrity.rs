@@ -1,13 +1,13 @@
-//! Detection of diverged metadata, by comparing digests between nodes.
+//! Detection of diverged metadata, by comparing digests between drives.
 //!
-//! All nodes apply the same Raft log, so their metadata must be identical at the same log index.
+//! All drives apply the same Raft log, so their metadata must be identical at the same log index.
 //! Checksums cannot detect a state that was computed wrongly, for example after a memory error.
-//! Heartbeats therefore carry a digest of the sender's state, which each node compares with its
+//! Heartbeats therefore carry a digest of the sender's state, which each drive compares with its
 //! own.
 //!
-//! A node discards its state only if a majority of the voters agree on one other digest. With a
-//! weaker rule, several nodes could discard their state at once and leave no copy to recover from.
-//! Without such a majority, the nodes report the difference to the operator.
+//! A drive discards its state only if a majority of the voters agree on one other digest. With a
+//! weaker rule, several drives could discard their state at once and leave no copy to recover from.
+//! Without such a majority, the drives report the difference to the operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,14 +15,14 @@ use stria_placement::DriveId;
 
 use crate::StateDigests;
 
-/// The result of comparing this node's digests with those of its peers.
+/// The result of comparing this drive's digests with those of its peers.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct DigestComparison {
     /// The peers that have a different digest at the same log index.
     pub differing: BTreeSet<DriveId>,
     /// The peers that have the same digest at the latest log index that can be compared.
     pub agreeing: BTreeSet<DriveId>,
-    /// Whether more than half of the voters agree on a digest that differs from this node's.
+    /// Whether more than half of the voters agree on a digest that differs from this drive's.
     pub is_outvoted: bool,
 }
 
@@ -35,7 +35,7 @@ impl DigestComparison {
     }
 }
 
-/// Compares this node's digests with those of its peers, wherever the log indexes match.
+/// Compares this drive's digests with those of its peers, wherever the log indexes match.
 #[must_use]
 pub fn compare_digests(
     own: StateDigests,
@@ -85,7 +85,7 @@ mod tests {
             compare_digests(at(9, 1), &others, &[1, 2, 3].map(DriveId).into()).is_outvoted
         };
         assert!(outvoted(at(9, 2), at(9, 2)));
-        assert!(!outvoted(at(9, 2), at(9, 1)), "only node 2 differs, and node 4 is not a voter");
+        assert!(!outvoted(at(9, 2), at(9, 1)), "only drive 2 differs, and drive 4 is not a voter");
         assert!(!outvoted(at(9, 2), at(9, 3)), "if all three recovered, no state would be left");
         assert!(!outvoted(at(10, 2), at(10, 2)), "the others are ahead");
     }

@@ -1,8 +1,8 @@
 //! The decisions of the cluster's control plane, as pure functions and state machines.
 //!
-//! Nodes exchange [`Heartbeat`]s and keep the latest one of each peer in a [`PeerTable`]. From that
-//! table, a starting node decides whether it may bootstrap or join a cluster ([`bootstrap`]), and
-//! the Raft leader's [`Supervisor`] decides how the cluster map and the Raft membership must
+//! Drives exchange [`Heartbeat`]s and keep the latest one of each peer in a [`PeerTable`]. From
+//! that table, a starting drive decides whether it may bootstrap or join a cluster ([`bootstrap`]),
+//! and the Raft leader's [`Supervisor`] decides how the cluster map and the Raft membership must
 //! change.
 //!
 //! This crate performs no I/O and reads no clock. Callers pass in the time and their observations,

@@ -8,11 +8,11 @@
 //!
 //! Each heartbeat lists the peers that its sender reaches, which gives the leader the full
 //! connectivity matrix. The leader resolves the partition by *excluding* one host: it marks those
-//! of its nodes down that have a broken connection, so that their PGs fail over. Siblings share
+//! of its drives down that have a broken connection, so that their PGs fail over. Siblings share
 //! their connections, so that usually means all of them. They stay down until they reach the others
 //! again.
 //!
-//! The leader excludes at most one host, and only while the storage nodes of all other hosts are
+//! The leader excludes at most one host, and only while the storage drives of all other hosts are
 //! up, every PG keeps its quorums, and every coded body stays readable.
 
 use std::{
@@ -27,17 +27,17 @@ use crate::{
     tolerance::pg_quorums,
 };
 
-/// Chooses the nodes to mark down in a partial partition.
+/// Chooses the drives to mark down in a partial partition.
 #[derive(Default)]
 pub(crate) struct PartialPartitionDetector {
-    /// The nodes that would be marked down, and since when each has been the choice.
+    /// The drives that would be marked down, and since when each has been the choice.
     candidates: BTreeMap<DriveId, MonoTime>,
 }
 
 impl PartialPartitionDetector {
-    /// Returns the nodes that must be marked down or kept down. They are on one host. A partition
-    /// has to last for [`HEARTBEAT_TIMEOUT`] first, because a node that has just started reaches no
-    /// peer yet.
+    /// Returns the drives that must be marked down or kept down. They are on one host. A partition
+    /// has to last for [`HEARTBEAT_TIMEOUT`] first, because a drive that has just started reaches
+    /// no peer yet.
     pub fn detect(
         &mut self,
         map: &ClusterMap,
@@ -72,8 +72,8 @@ impl PartialPartitionDetector {
     }
 }
 
-/// Whether the cluster serves all data without `nodes`, which run on `host`. Marking them down does
-/// not change the result, so the leader does not alternate between hosts.
+/// Whether the cluster serves all data without `drives`, which run on `host`. Marking them down
+/// does not change the result, so the leader does not alternate between hosts.
 fn may_exclude(
     map: &ClusterMap,
     stats: &BTreeMap<DriveId, DriveStats>,
@@ -94,7 +94,7 @@ fn may_exclude(
         && ErasureStats::sum(stats.values().map(|stats| &stats.erasure)).survives_without(map, drives)
 }
 
-/// For the leader and each node that it reaches, the set of peers which that node reaches.
+/// For the leader and each drive that it reaches, the set of peers which that drive reaches.
 pub(crate) type Connectivity = BTreeMap<DriveId, Arc<BTreeSet<DriveId>>>;
 
 /// Builds the connectivity matrix from the heartbeats that `leader` has received.
@@ -106,10 +106,10 @@ pub(crate) fn connectivity(peers: &Peers, leader: DriveId, now: MonoTime) -> Con
         .collect()
 }
 
-/// The broken connections between the storage nodes of one host and those of others.
+/// The broken connections between the storage drives of one host and those of others.
 #[derive(Default)]
 struct BrokenConnections {
-    /// The host's own nodes that have one.
+    /// The host's own drives that have one.
     drives: BTreeSet<DriveId>,
     /// The hosts at their other ends.
     remote_hosts: BTreeSet<ProcessId>,
@@ -149,7 +149,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns hosts with one node each.
+    /// Returns hosts with one drive each.
     fn map(states: &[DriveState]) -> ClusterMap {
         let drive = |(id, state): (u16, &DriveState)| {
             let process_id = ProcessId(id.into());
@@ -166,13 +166,13 @@ mod tests {
             .expect("known")
     }
 
-    /// Returns the node that is marked down when nodes 1, 2 and so on reach these peers.
+    /// Returns the drive that is marked down when drives 1, 2 and so on reach these peers.
     fn marked_down(map: &ClusterMap, reachable: &[&[u16]]) -> Option<u16> {
         let (now, mut detector) = (MonoTime::default(), PartialPartitionDetector::default());
         let sets = reachable.iter().map(|ids| Arc::new(ids.iter().copied().map(DriveId).collect()));
         let connectivity = (1..).map(DriveId).zip(sets).collect();
         let mut detect = |at| detector.detect(map, &connectivity, &BTreeMap::new(), DriveId(9), at);
-        assert!(detect(now).iter().all(|id| !map.drives[id].is_up), "a node may have just started");
+        assert!(detect(now).iter().all(|id| !map.drives[id].is_up), "a drive may have just started");
         let down = detect(now + HEARTBEAT_TIMEOUT);
         assert!(down.len() <= 1, "{down:?}");
         down.first().map(|id| id.0)
@@ -184,8 +184,8 @@ mod tests {
         assert_eq!(marked_down(&two, &[&[2, 3], &[1, 3]]), None);
         assert_eq!(marked_down(&two, &[&[3], &[3]]), Some(2));
         assert_eq!(marked_down(&with_down(&two, 2), &[&[3], &[3]]), Some(2), "it stays down");
-        assert_eq!(marked_down(&with_down(&two, 1), &[&[3], &[3]]), Some(1), "node 2 is serving");
-        assert_eq!(marked_down(&two, &[&[2, 3], &[3]]), Some(2), "node 2 does not reach node 1");
+        assert_eq!(marked_down(&with_down(&two, 1), &[&[3], &[3]]), Some(1), "drive 2 is serving");
+        assert_eq!(marked_down(&two, &[&[2, 3], &[3]]), Some(2), "drive 2 does not reach drive 1");
         let mapping = PgMapping {
             epoch: 1,
             acting: vec![DriveId(2)],
@@ -193,7 +193,7 @@ mod tests {
             ..PgMapping::default()
         };
         let single = two.apply(&MapChange::SetMappings(vec![(0, mapping)])).expect("accepted");
-        assert_eq!(marked_down(&single, &[&[3], &[3]]), Some(1), "node 2 has the last replica");
+        assert_eq!(marked_down(&single, &[&[3], &[3]]), Some(1), "drive 2 has the last replica");
     }
 
     #[test]
@@ -221,11 +221,11 @@ mod tests {
         assert_eq!(marked_down(&four, &one_isolated), Some(1));
         let one_way = [&[2, 4][..], &[1, 3, 4], &[1, 2, 4], &[1, 2, 3]];
         assert_eq!(marked_down(&four, &one_way), Some(3), "one broken direction is enough");
-        assert_eq!(marked_down(&with_down(&four, 4), &one_isolated), None, "another node is down");
+        assert_eq!(marked_down(&with_down(&four, 4), &one_isolated), None, "another drive is down");
         assert_eq!(
             marked_down(&with_down(&four, 3), &one_isolated),
             None,
-            "a returning node is not kept down"
+            "a returning drive is not kept down"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! A node's knowledge of its peers and of their addresses.
+//! A drive's knowledge of its peers and of their addresses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,14 +19,14 @@ pub struct OwnSeedAddress {
     pub resolved: SocketAddr,
 }
 
-/// Everything that one node has learned about other nodes, on its own host and on others.
+/// Everything that one drive has learned about other drives, on its own host and on others.
 #[derive(Clone, Debug, Default)]
 pub struct PeerTable {
-    /// The latest heartbeat of each peer that this node has admitted.
+    /// The latest heartbeat of each peer that this drive has admitted.
     pub peers: Peers,
-    /// For each connected process, by its id, the reason why this node rejects one of its nodes.
+    /// For each connected process, by its id, the reason why this drive rejects one of its drives.
     pub rejections: BTreeMap<u64, String>,
-    /// The addresses of the hosts. All nodes of a host share this part.
+    /// The addresses of the hosts. All drives of a host share this part.
     pub hosts: Arc<HostTable>,
 }
 
@@ -61,7 +61,7 @@ impl PeerTable {
         reachable_peers(&self.peers, now).map(|(id, _)| id).collect()
     }
 
-    /// Returns the unreachable nodes of `map`, excluding `local` and removed nodes.
+    /// Returns the unreachable drives of `map`, excluding `local` and removed drives.
     #[must_use]
     pub fn unreachable(&self, map: &ClusterMap, local: DriveId, now: MonoTime) -> Vec<DriveId> {
         let reachable = self.reachable(now);
@@ -70,7 +70,7 @@ impl PeerTable {
         members.filter(|id| *id != local && !reachable.contains(id)).collect()
     }
 
-    /// Whether a node at `address` has responded, and this node rejects none that runs there.
+    /// Whether a drive at `address` has responded, and this drive rejects none that runs there.
     #[must_use]
     pub fn has_responded(&self, address: &str) -> bool {
         self.hosts.processes.get(address).is_some_and(|process_id| {
@@ -79,7 +79,7 @@ impl PeerTable {
         })
     }
 
-    /// Returns why `address` is not connected, or why a node that runs there is rejected.
+    /// Returns why `address` is not connected, or why a drive that runs there is rejected.
     #[must_use]
     pub fn error_at(&self, address: &str) -> Option<&String> {
         let rejection = || self.rejections.get(self.hosts.processes.get(address)?);

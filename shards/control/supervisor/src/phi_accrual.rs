@@ -1,9 +1,9 @@
 //! The phi accrual failure detector (Hayashibara et al., 2004).
 //!
-//! The detector fits a normal distribution to a node's recent heartbeat intervals. *Phi* is the
-//! negative decimal logarithm of the probability that a live node stays silent for as long as this
-//! one has. A node is suspected when phi reaches a threshold, but never before
-//! [`HEARTBEAT_TIMEOUT`] and always after [`SILENCE_MAX`]. A steady node is thus detected quickly,
+//! The detector fits a normal distribution to a drive's recent heartbeat intervals. *Phi* is the
+//! negative decimal logarithm of the probability that a live drive stays silent for as long as this
+//! one has. A drive is suspected when phi reaches a threshold, but never before
+//! [`HEARTBEAT_TIMEOUT`] and always after [`SILENCE_MAX`]. A steady drive is thus detected quickly,
 //! while one with erratic heartbeats does not fail over again and again. Safety rests on leases and
 //! epochs, never on this detector.
 
@@ -20,7 +20,7 @@ const INTERVAL_MAX: Duration = Duration::from_secs(4);
 /// The lowest standard deviation, in seconds.
 const DEVIATION_MIN_S: f64 = 0.05;
 
-/// The heartbeat history of one process of one node.
+/// The heartbeat history of one incarnation of one drive.
 pub(crate) struct PhiAccrual {
     incarnation: u64,
     last_seen: MonoTime,
@@ -34,7 +34,7 @@ impl PhiAccrual {
         Self { incarnation, last_seen, intervals: vec![HEARTBEAT_INTERVAL.as_secs_f64(); WINDOW].into() }
     }
 
-    /// Records the node's latest heartbeat, which may be the same as at the last call.
+    /// Records the drive's latest heartbeat, which may be the same as at the last call.
     pub fn observe(&mut self, incarnation: u64, last_seen: MonoTime) {
         if incarnation != self.incarnation {
             *self = Self::new(incarnation, last_seen);
@@ -46,7 +46,7 @@ impl PhiAccrual {
         }
     }
 
-    /// Whether a node with this history has failed if it is silent for `silence`.
+    /// Whether a drive with this history has failed if it is silent for `silence`.
     pub fn suspects(&self, silence: Duration, threshold: u8) -> bool {
         silence >= SILENCE_MAX || silence >= HEARTBEAT_TIMEOUT && self.phi(silence) >= f64::from(threshold)
     }

@@ -1,4 +1,4 @@
-//! Records the [`DurablePosition`](stria_placement::DurablePosition) of nodes that have written.
+//! Records the [`DurablePosition`](stria_placement::DurablePosition) of drives that have written.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,13 +8,13 @@ use crate::{DriveStats, MonoTime};
 
 /// The shortest time between two records, which bounds the rollbacks that remain undetected.
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
-/// Hosts exchange the entries of all nodes after a change, so large clusters record less often.
+/// Hosts exchange the entries of all drives after a change, so large clusters record less often.
 const INTERVAL_PER_DRIVE: Duration = Duration::from_millis(25);
 
 /// Decides when positions are recorded. An idle cluster records none.
 #[derive(Default)]
 pub(crate) struct PositionRecorder {
-    /// Since when some node has been away from its recorded position.
+    /// Since when some drive has been away from its recorded position.
     outdated_since: Option<MonoTime>,
 }
 

@@ -6,19 +6,19 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use stria_placement::DriveId;
 
-/// The reason why Raft has stopped on a node.
+/// The reason why Raft has stopped on a drive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RaftFailure {
-    /// The stored state is corrupt. The node can recover it from the others.
+    /// The stored state is corrupt. The drive can recover it from the others.
     Corrupt(String),
     /// The drive failed.
     Storage(String),
 }
 
-/// One node's view of Raft membership, leadership and health.
+/// One drive's view of Raft membership, leadership and health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// The voters. Empty while this node belongs to no cluster.
+    /// The voters. Empty while this drive belongs to no cluster.
     pub voters: BTreeSet<DriveId>,
     /// The learners, which receive the log but do not vote.
     pub learners: BTreeSet<DriveId>,
@@ -26,18 +26,18 @@ pub struct RaftStatus {
     pub is_joint: bool,
     /// The leader, if one is known. A leader that has lost contact with its quorum reports `None`.
     pub leader: Option<DriveId>,
-    /// Whether this node lost its state and has not yet recovered it from the others.
+    /// Whether this drive lost its state and has not yet recovered it from the others.
     pub is_recovering: bool,
     /// Whether the file system is so full that the metadata store is using its space reserve.
     pub is_disk_full: bool,
     /// Whether that reserve is used up too, so that Raft cannot write until space is freed.
     pub is_stalled: bool,
-    /// The reason why Raft has stopped on this node; `None` while it runs.
+    /// The reason why Raft has stopped on this drive; `None` while it runs.
     pub failure: Option<RaftFailure>,
 }
 
 impl RaftStatus {
-    /// Whether this node belongs to a cluster.
+    /// Whether this drive belongs to a cluster.
     #[must_use]
     pub fn has_cluster(&self) -> bool {
         !self.voters.is_empty() || self.is_recovering
@@ -47,7 +47,7 @@ impl RaftStatus {
 /// A change of the Raft membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// Adds a node as a learner.
+    /// Adds a drive as a learner.
     AddLearner(DriveId),
     /// Promotes learners to voters. An empty list completes a pending joint-consensus change.
     Promote(Vec<DriveId>),
@@ -57,7 +57,7 @@ pub enum MembershipChange {
     Remove(DriveId),
 }
 
-/// The digest of a node's replicated state after it applied the log up to `index`.
+/// The digest of a drive's replicated state after it applied the log up to `index`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct StateDigest {
     /// Index of the last applied log entry.
@@ -66,18 +66,18 @@ pub struct StateDigest {
     pub hash: u64,
 }
 
-/// A node's metadata digests at its last checkpoint and at its last applied Raft entry. Digests are
-/// comparable only at the same log index. Under constant load, nodes rarely have the same last
+/// A drive's metadata digests at its last checkpoint and at its last applied Raft entry. Digests
+/// are comparable only at the same log index. Under constant load, drives rarely have the same last
 /// entry, but all take checkpoints at the same indexes.
 pub type StateDigests = [Option<StateDigest>; 2];
 
-/// The reason why a request to another node got no response.
+/// The reason why a request to another drive got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
-    /// The request never left this node.
-    #[error("no connection to the node")]
+    /// The request never left this drive.
+    #[error("no connection to the drive")]
     NotSent,
-    /// The connection broke or timed out. The other node may have received the request.
-    #[error("the node did not respond")]
+    /// The connection broke or timed out. The other drive may have received the request.
+    #[error("the drive did not respond")]
     NoResponse,
 }

@@ -1,8 +1,8 @@
 //! Counts of missing replicas and of degraded and unavailable PGs, for status, metrics and the log.
 //!
-//! A replica is usable if its node is up and in sync, it has caught up, and it has no known
+//! A replica is usable if its drive is up and in sync, it has caught up, and it has no known
 //! corruption. The cluster map gives the first condition for each PG. Heartbeats carry the other
-//! two as totals per node.
+//! two as totals per drive.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::DriveStats;
 #[derive(Debug, PartialEq, Eq)]
 pub struct RedundancySummary {
     /// Number of replicas that are down, out of sync, incomplete or corrupt. This is a lower bound
-    /// while a node is out of sync, because heartbeats do not say whose replicas lag.
+    /// while a drive is out of sync, because heartbeats do not say whose replicas lag.
     pub missing_replicas: u64,
     /// Number of replicas with known corruption. They are included in `missing_replicas`.
     pub corrupt_replicas: u64,
@@ -24,10 +24,11 @@ pub struct RedundancySummary {
 }
 
 impl RedundancySummary {
-    /// Computes the summary from the cluster map and the statistics of the reachable nodes.
+    /// Computes the summary from the cluster map and the statistics of the reachable drives.
     #[must_use]
     pub fn of(map: &ClusterMap, stats: &BTreeMap<DriveId, DriveStats>) -> Self {
-        // Leaving nodes are included, because they keep their replicas until these have been moved.
+        // Leaving drives are included, because they keep their replicas until these have been
+        // moved.
         let storage_drives = map
             .drives
             .values()
@@ -36,12 +37,12 @@ impl RedundancySummary {
         let usable = |drives: &[DriveId]| drives.iter().filter(|id| is_up_and_in_sync(map, **id)).count();
         let shortfalls =
             map.pgs.iter().map(|mapping| target.saturating_sub(usable(&mapping.last_acting)) as u64);
-        // Count only nodes that are up. The replicas of the others were already counted as missing
+        // Count only drives that are up. The replicas of the others were already counted as missing
         // from their acting sets.
         let up = stats.iter().filter(|(id, _)| map.count_up_drives(&[**id]) == 1).map(|(_, stats)| stats);
         let corrupt = up.clone().map(|stats| stats.corrupt_replicas);
         let lagging: u64 = up.clone().map(|stats| stats.lagging_replicas).sum();
-        // Primaries may also report an out-of-sync node's replicas, which the shortfalls include.
+        // Primaries may also report an out-of-sync drive's replicas, which the shortfalls include.
         let is_out_of_sync = |id: &&DriveId| map.is_participating(**id) && !map.sync.is_in_sync(**id);
         let out_of_sync = map.pgs.iter().map(|mapping| mapping.acting.iter().filter(is_out_of_sync).count());
         let counted = out_of_sync.zip(shortfalls.clone()).map(|(count, missing)| missing.min(count as u64));

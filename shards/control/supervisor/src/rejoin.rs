@@ -1,6 +1,6 @@
-//! Decides when a node that is out of sync may try to rejoin.
+//! Decides when a drive that is out of sync may try to rejoin.
 //!
-//! A node that rejoins and still cannot keep up stalls writes until it is out of sync again. The
+//! A drive that rejoins and still cannot keep up stalls writes until it is out of sync again. The
 //! delay between its attempts therefore grows while they keep failing.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -12,12 +12,12 @@ use crate::{MonoTime, slow_drives::WriteLatencies};
 /// The delay before the second of consecutive attempts. Each further one doubles it.
 const DELAY_MIN: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(32);
-/// An attempt counts as successful if the node does not go out of sync again for this long.
+/// An attempt counts as successful if the drive does not go out of sync again for this long.
 const STABLE_TIME: Duration = Duration::from_secs(30);
-/// A node does not try while its writes take this long, as they do while its drive hangs.
+/// A drive does not try while its writes take this long, as they do while it hangs.
 const LATENCY_MAX: Duration = Duration::from_millis(500);
 
-/// The last attempt of one incarnation of a node.
+/// The last attempt of one incarnation of a drive.
 struct RejoinAttempt {
     incarnation: u64,
     /// The delay that has preceded it.
@@ -28,7 +28,7 @@ struct RejoinAttempt {
     proposed_after: Option<u64>,
 }
 
-/// Schedules the attempts of all nodes.
+/// Schedules the attempts of all drives.
 #[derive(Default)]
 pub(crate) struct RejoinScheduler {
     attempts: BTreeMap<DriveId, RejoinAttempt>,

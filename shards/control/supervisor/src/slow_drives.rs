@@ -1,16 +1,15 @@
-//! Detection of nodes that respond to heartbeats, but are slow or hung (gray failures).
+//! Detection of drives that respond to heartbeats, but are slow or hung (gray failures).
 //!
-//! A write waits for its primary, and for every replica that is in sync. If a node's writes stay
-//! far slower than those of the other nodes, the leader flags it as slow. That takes it out of sync
-//! and moves its primaries elsewhere.
-//! Clearing the flag takes longer and uses a lower threshold, so that primaries do not move back
-//! and forth.
+//! A write waits for its primary, and for every replica that is in sync. If a drive's writes stay
+//! far slower than those of the other drives, the leader flags it as slow. That takes it out of
+//! sync and moves its primaries elsewhere. Clearing the flag takes longer and uses a lower
+//! threshold, so that primaries do not move back and forth.
 //!
-//! A node with a hung drive or core cannot even hand over its primaries, because that requires
-//! both. The leader marks such a node down instead, as long as every PG keeps its quorums.
+//! A drive with a hung device or core cannot even hand over its primaries, because that requires
+//! both. The leader marks such a drive down instead, as long as every PG keeps its quorums.
 //!
-//! Each node is compared with the median of the others, and only a minority of them is flagged.
-//! Further slow nodes go out of sync once they delay a write by a second.
+//! Each drive is compared with the median of the others, and only a minority of them is flagged.
+//! Further slow drives go out of sync once they delay a write by a second.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,24 +17,24 @@ use stria_placement::{ClusterMap, Drive, DriveId, DriveState};
 
 use crate::{DriveStats, MonoTime, supervisor::DownReason, tolerance::pg_quorums};
 
-/// A node is slow if its write latency exceeds both this minimum and [`SLOW_FACTOR`] times the
+/// A drive is slow if its write latency exceeds both this minimum and [`SLOW_FACTOR`] times the
 /// typical latency.
 const SLOW_LATENCY_MIN: Duration = Duration::from_millis(10);
 const SLOW_FACTOR: u32 = 5;
-/// How long a node must be slow before it is flagged.
+/// How long a drive must be slow before it is flagged.
 const SET_SLOW_FLAG_DELAY: Duration = Duration::from_secs(5);
-/// How long a flagged node must stay below half the threshold before the flag is cleared.
+/// How long a flagged drive must stay below half the threshold before the flag is cleared.
 const CLEAR_SLOW_FLAG_DELAY: Duration = Duration::from_secs(60);
-/// Shorter round trips are ignored, so that a node in another zone of the region keeps its
+/// Shorter round trips are ignored, so that a drive in another zone of the region keeps its
 /// primaries.
 const SLOW_ROUND_TRIP_MIN: Duration = Duration::from_millis(50);
-/// A node is considered hung if a flush takes this long, or a core does not run for this long.
+/// A drive is considered hung if a flush takes this long, or a core does not run for this long.
 pub const HUNG_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time that a write takes at least on each node that has recently flushed.
+/// The time that a write takes at least on each drive that has recently flushed.
 pub(crate) type WriteLatencies = BTreeMap<DriveId, Duration>;
 
-/// Adds the round trip of a slow link to each node's WAL flush latency.
+/// Adds the round trip of a slow link to each drive's WAL flush latency.
 pub(crate) fn write_latencies(stats: &BTreeMap<DriveId, DriveStats>) -> WriteLatencies {
     let latency = |stats: &DriveStats| {
         let round_trip = stats.round_trip_us.map(Duration::from_micros);
@@ -45,14 +44,14 @@ pub(crate) fn write_latencies(stats: &BTreeMap<DriveId, DriveStats>) -> WriteLat
     stats.iter().filter_map(|(id, stats)| Some((*id, latency(stats)?))).collect()
 }
 
-/// A decision to set or clear a node's slow flag, with the measurements behind it.
+/// A decision to set or clear a drive's slow flag, with the measurements behind it.
 pub(crate) struct SlowFlagChange {
     pub drive: DriveId,
     pub is_slow: bool,
     pub latency: LatencyComparison,
 }
 
-/// One node's write latency, and the median latency of the other nodes.
+/// One drive's write latency, and the median latency of the other drives.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct LatencyComparison {
     pub own: Duration,
@@ -62,7 +61,7 @@ pub(crate) struct LatencyComparison {
 impl LatencyComparison {
     /// Compares `own` with the median of the other `sorted` latencies, which include it. Returns
     /// `None` unless there are at least two others. The upper median is used, so that if two of
-    /// three nodes are slow, neither is compared with the fast one.
+    /// three drives are slow, neither is compared with the fast one.
     fn of(own: Duration, sorted: &[Duration]) -> Option<Self> {
         let middle = Some(sorted.len().saturating_sub(1) / 2).filter(|_| sorted.len() > 2)?;
         Some(Self { own, typical: if own > sorted[middle] { sorted[middle] } else { sorted[middle + 1] } })
@@ -73,10 +72,10 @@ impl LatencyComparison {
     }
 }
 
-/// Decides when to set and clear the slow flag of a node in the cluster map.
+/// Decides when to set and clear the slow flag of a drive in the cluster map.
 #[derive(Default)]
 pub(crate) struct SlowDriveDetector {
-    /// The nodes whose slow flag should change according to their latency, with the new value and
+    /// The drives whose slow flag should change according to their latency, with the new value and
     /// since when that has been the case.
     pending: BTreeMap<DriveId, (bool, MonoTime)>,
 }
@@ -97,7 +96,7 @@ impl SlowDriveDetector {
         let (before, mut due) = (std::mem::take(&mut self.pending), None);
         for (id, drive) in map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed) {
             let latency = latencies.get(id).and_then(|own| LatencyComparison::of(*own, &sorted));
-            // An idle node counts as fast, or it would stay out of sync until the next writes.
+            // An idle drive counts as fast, or it would stay out of sync until the next writes.
             let is_slow = latency.is_some_and(|it| match drive.is_slow {
                 true => it.own * 2 > it.threshold(),
                 false => are_few && it.own > it.threshold() && drive.is_up && is_storage_drive(drive),
@@ -117,7 +116,7 @@ impl SlowDriveDetector {
     }
 }
 
-/// Returns the hung nodes that must be down: those that are down already, and one more that no
+/// Returns the hung drives that must be down: those that are down already, and one more that no
 /// quorum of a PG needs.
 pub(crate) fn hung_drives(
     map: &ClusterMap,
@@ -144,7 +143,7 @@ pub(crate) fn hung_drives(
     down
 }
 
-/// Whether the node is meant to store PGs, as opposed to a witness or a node that is out or
+/// Whether the drive is meant to store PGs, as opposed to a witness or a drive that is out or
 /// leaving.
 pub(crate) fn is_storage_drive(drive: &Drive) -> bool {
     matches!(drive.state, DriveState::Active | DriveState::Drained)
@@ -163,7 +162,7 @@ mod tests {
         })
     }
 
-    /// Runs the detector for `seconds`, with flush latencies `ms` on nodes 1, 2 and so on (0 means
+    /// Runs the detector for `seconds`, with flush latencies `ms` on drives 1, 2 and so on (0 means
     /// idle). Returns the resulting map, and after how many seconds it first changed.
     fn run(
         detector: &mut SlowDriveDetector,
@@ -201,7 +200,7 @@ mod tests {
         let (normal, after) = run(&slow, &[1, 2, 2], 20);
         assert!(after.is_some() && normal.drives.values().all(|drive| !drive.is_slow));
         let (slow, _) = run(&normal, &[1, 60, 2], 20);
-        assert_eq!(run(&slow, &[0, 0, 0], 70).1, Some(60), "the flag of an idle node expires");
+        assert_eq!(run(&slow, &[0, 0, 0], 70).1, Some(60), "the flag of an idle drive expires");
     }
 
     #[test]
@@ -275,6 +274,6 @@ mod tests {
         let four = gone
             .apply(&MapChange::RegisterDrive(DriveId(4), Drive { is_up: true, ..Drive::default() }))
             .expect("new");
-        assert_eq!(detected(&four, &[1, 60, 0, 1]), [2], "a slow node that was removed is ignored");
+        assert_eq!(detected(&four, &[1, 60, 0, 1]), [2], "a slow drive that was removed is ignored");
     }
 }

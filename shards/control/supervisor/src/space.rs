@@ -1,8 +1,8 @@
-//! Decides about the free space of nodes, and estimates the capacity of a cluster.
+//! Decides about the free space of drives, and estimates the capacity of a cluster.
 //!
 //! A cluster that fills up evenly refuses new data as soon as one replica is full, and so keeps its
-//! redundancy. A node that becomes full while most others have space is *bypassed* instead: writes
-//! continue without it. The weight of a node with much less free space than the others is lowered
+//! redundancy. A drive that becomes full while most others have space is *bypassed* instead: writes
+//! continue without it. The weight of a drive with much less free space than the others is lowered
 //! in steps, like Ceph's `reweight-by-utilization`, so that its PGs and fragments move away.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -17,26 +17,26 @@ use crate::{DriveStats, MonoTime, slow_drives::is_storage_drive};
 
 /// The percentage points by which usage must fall below a threshold to clear it.
 const HYSTERESIS_PERCENT: u8 = 2;
-/// A node that refuses data for this long is full, whatever its usage. Shorter refusals only show
+/// A drive that refuses data for this long is full, whatever its usage. Shorter refusals only show
 /// that compaction is catching up.
 const REFUSAL_TIME: Duration = Duration::from_secs(1);
-/// Each bypass lowers the redundancy of new data, so only one in this many nodes may have one.
+/// Each bypass lowers the redundancy of new data, so only one in this many drives may have one.
 const DRIVES_PER_BYPASS: usize = 12;
 /// The time between two changes of weights, in which the effect of the first must begin to show.
 const REWEIGHT_INTERVAL: Duration = Duration::from_secs(30);
-/// The number of bodies whose placement estimates the share of each node.
+/// The number of bodies whose placement estimates the share of each drive.
 const SAMPLED_BODIES: u64 = 512;
 
 type Stats = BTreeMap<DriveId, DriveStats>;
 
-/// Derives the [`DriveSpace`] of each node from its statistics.
+/// Derives the [`DriveSpace`] of each drive from its statistics.
 #[derive(Default)]
 pub(crate) struct SpaceMonitor {
     refusing_since: BTreeMap<DriveId, MonoTime>,
     reweighted_at: Option<MonoTime>,
 }
 
-/// Returns the nodes that are up and store data, with their statistics.
+/// Returns the drives that are up and store data, with their statistics.
 fn reporting<'a>(
     map: &'a ClusterMap,
     stats: &'a Stats,
@@ -45,14 +45,14 @@ fn reporting<'a>(
     drives.filter_map(|(id, drive)| Some((*id, drive, stats.get(id).filter(|stats| stats.space.is_some())?)))
 }
 
-/// Returns the bytes that are available on a node, for each unit of its configured weight.
+/// Returns the bytes that are available on a drive, for each unit of its configured weight.
 fn available_per_weight(drive: &Drive, stats: &DriveStats) -> f64 {
     let weight = if drive.weight == 0 { DEFAULT_WEIGHT } else { drive.weight };
     stats.space.unwrap_or_default().available_bytes as f64 / f64::from(weight)
 }
 
 impl SpaceMonitor {
-    /// Returns the change for the nodes whose entries in the map are outdated.
+    /// Returns the change for the drives whose entries in the map are outdated.
     pub fn due_change(&mut self, map: &ClusterMap, stats: &Stats, now: MonoTime) -> Option<MapChange> {
         let mut drives = Vec::new();
         for (id, drive, stats) in reporting(map, stats) {
@@ -118,7 +118,7 @@ impl SpaceMonitor {
     }
 }
 
-/// Returns the next weight cut of a node whose free space is `relative` to that of the others.
+/// Returns the next weight cut of a drive whose free space is `relative` to that of the others.
 fn next_weight_cut(space: DriveSpace, relative: f64, has_choice: bool) -> u8 {
     let weight = 100 - u32::from(space.weight_cut_percent);
     let next = match space.fullness {
@@ -149,7 +149,7 @@ pub fn usable_bytes(map: &ClusterMap, stats: &Stats) -> u64 {
     let places =
         |per_domain: &u64| available.values().map(|it| (it.len() as u64).min(*per_domain)).sum::<u64>();
     let per_domain = (1..pieces).find(|per_domain| places(per_domain) >= pieces).unwrap_or(pieces);
-    // Each node takes at most one piece of an object, and each domain `per_domain`.
+    // Each drive takes at most one piece of an object, and each domain `per_domain`.
     let fits = |piece_bytes: u64| {
         let of_domain = |drives: &Vec<u64>| drives.iter().map(|bytes| piece_bytes.min(*bytes)).sum::<u64>();
         let taken = available.values().map(|drives| of_domain(drives).min(per_domain * piece_bytes));
@@ -163,7 +163,7 @@ pub fn usable_bytes(map: &ClusterMap, stats: &Stats) -> u64 {
     low * data
 }
 
-/// Estimates the bytes on each node once the PGs and fragments of `map` have settled as in
+/// Estimates the bytes on each drive once the PGs and fragments of `map` have settled as in
 /// `forecast`. All PGs are assumed to be equally large.
 #[must_use]
 pub fn predicted_bytes(map: &ClusterMap, forecast: &Forecast, stats: &Stats) -> BTreeMap<DriveId, u64> {
@@ -177,7 +177,7 @@ pub fn predicted_bytes(map: &ClusterMap, forecast: &Forecast, stats: &Stats) -> 
     let coded_bytes = sum(|stats| stats.erasure.bytes_by_margin.iter().sum());
     let profile = settled.erasure_profile();
     match profile {
-        // Bodies with more fragments than there will be nodes are converted.
+        // Bodies with more fragments than there will be drives are converted.
         Some(it) => {
             fragment_bytes = fragment_bytes.max(coded_bytes / u64::from(it.data) * it.fragments() as u64)
         }
@@ -194,7 +194,7 @@ pub fn predicted_bytes(map: &ClusterMap, forecast: &Forecast, stats: &Stats) -> 
     bytes
 }
 
-/// Returns a node that would have to grow to the `predicted` bytes and would then be nearly full,
+/// Returns a drive that would have to grow to the `predicted` bytes and would then be nearly full,
 /// with its usage afterwards. The distance to the threshold at which moves stop is for the errors
 /// of the estimate, and for data that is stored twice while it moves.
 #[must_use]
@@ -231,7 +231,7 @@ mod tests {
         (1..).map(DriveId).zip(gigabytes.iter().map(stats)).collect()
     }
 
-    /// Returns the state of node 1 after each of `steps`, which are 30 seconds apart.
+    /// Returns the state of drive 1 after each of `steps`, which are 30 seconds apart.
     fn states(steps: &[&[u64]]) -> Vec<(Fullness, bool, u8)> {
         let (mut map, mut monitor) = (cluster(steps[0].len() as u16), SpaceMonitor::default());
         let step = |(nth, gigabytes): (u32, &&[u64])| {

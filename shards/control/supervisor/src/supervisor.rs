@@ -1,25 +1,26 @@
 //! The supervisor: failure detection, failover and rebalancing, decided by the Raft leader.
 //!
-//! Every node calls [`Supervisor::tick`] a few times per second with its current [`Observations`],
+//! Every drive calls [`Supervisor::tick`] a few times per second with its current [`Observations`],
 //! and executes the commands that it returns. On a follower, the supervisor only checks whether the
-//! node must exit or correct its own address, and tracks hold-downs. On the leader, it also expires
-//! lock leases, aborts abandoned bucket deletions, adjusts the Raft membership, and proposes at
-//! most one change to the cluster map per tick. The first change that applies is chosen:
+//! drive must stop or correct its own address, and tracks hold-downs. On the leader, it also
+//! expires lock leases, aborts abandoned bucket deletions, adjusts the Raft membership, and
+//! proposes at most one change to the cluster map per tick. The first change that applies is
+//! chosen:
 //!
-//! 1. Flag a node whose wall clock is wrong, or clear that flag.
-//! 2. Create the initial PG mappings, once all initial nodes have registered.
-//! 3. Mark nodes down or up, all in one change. A node is down if it misses heartbeats, its drive
-//!    is hung, or its host is excluded to resolve a partial partition.
-//! 4. Record how full the nodes are.
-//! 5. Remap PGs. Failover happens at once. Rebalancing waits until the set of nodes that are up has
-//!    been stable for [`SupervisorConfig::rebalance_delay`]. It returns no primary to a node
+//! 1. Flag a drive whose wall clock is wrong, or clear that flag.
+//! 2. Create the initial PG mappings, once all initial drives have registered.
+//! 3. Mark drives down or up, all in one change. A drive is down if it misses heartbeats, is hung,
+//!    or belongs to a host that is excluded to resolve a partial partition.
+//! 4. Record how full the drives are.
+//! 5. Remap PGs. Failover happens at once. Rebalancing waits until the set of drives that are up
+//!    has been stable for [`SupervisorConfig::rebalance_delay`]. It returns no primary to a drive
 //!    that has recently stepped down for a stall.
-//! 6. Let nodes that are out of sync rejoin.
-//! 7. Mark a leaving node as removed, once it stores nothing and does not vote.
-//! 8. Mark a node out after it has been down for [`SupervisorConfig::down_out_interval`], so that
+//! 6. Let drives that are out of sync rejoin.
+//! 7. Mark a leaving drive as removed, once it stores nothing and does not vote.
+//! 8. Mark a drive out after it has been down for [`SupervisorConfig::down_out_interval`], so that
 //!    its replicas are rebuilt elsewhere.
-//! 9. Flag a slow node, or clear that flag.
-//! 10. Record the positions of the nodes' drives.
+//! 9. Flag a slow drive, or clear that flag.
+//! 10. Record the positions of the drives.
 //!
 //! The supervisor keeps only timers and caches. It derives each command from the current state, so
 //! a command that fails is returned again by a later tick, and a new leader needs no handover. A
@@ -55,10 +56,10 @@ use crate::{
     voters::{next_membership_change, next_removal},
 };
 
-/// The leader aborts a bucket deletion that takes longer than this, assuming that its node has
+/// The leader aborts a bucket deletion that takes longer than this, assuming that its host has
 /// failed.
 ///
-/// A live node must give up well before then. Otherwise its outdated emptiness check could complete
+/// A live host must give up well before then. Otherwise its outdated emptiness check could complete
 /// a later deletion of the same bucket, and objects written in between would be lost.
 pub const BUCKET_DELETION_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -71,23 +72,23 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The settings of a [`Supervisor`].
 #[derive(Clone, Copy, Debug)]
 pub struct SupervisorConfig {
-    /// The node on which this supervisor runs.
+    /// The drive on which this supervisor runs.
     pub drive: DriveId,
-    /// Number of nodes that must register before a new cluster gets its first PG mappings.
+    /// Number of drives that must register before a new cluster gets its first PG mappings.
     pub initial_drives: usize,
     /// Number of PGs in a new cluster.
     pub pg_count: u16,
-    /// Rebalancing waits until no node has gone up or down for this long, so that a flapping node
+    /// Rebalancing waits until no drive has gone up or down for this long, so that a flapping drive
     /// does not cause repeated PG moves.
     pub rebalance_delay: Duration,
     /// Limits on the number of concurrent primary transfers and backfills during rebalancing.
     pub rebalance_limits: RebalanceLimits,
-    /// A node that has stepped down for a stall gets no primaries back for this long. The time
+    /// A drive that has stepped down for a stall gets no primaries back for this long. The time
     /// grows if its stalls recur.
     pub hold_down: Duration,
-    /// A node that stays down for this long is marked out, and its replicas are rebuilt elsewhere.
+    /// A drive that stays down for this long is marked out, and its replicas are rebuilt elsewhere.
     pub down_out_interval: Duration,
-    /// The suspicion level of the phi accrual detector at which a silent node is marked down.
+    /// The suspicion level of the phi accrual detector at which a silent drive is marked down.
     pub phi_threshold: u8,
 }
 
@@ -108,10 +109,10 @@ impl SupervisorConfig {
     }
 }
 
-/// The inputs of one supervisor tick: the replicated state and the local node's view of its peers.
+/// The inputs of one supervisor tick: the replicated state and the local drive's view of its peers.
 #[derive(Clone, Copy)]
 pub struct Observations<'a> {
-    /// The latest cluster map that this node has applied. An unchanged map should keep its `Arc`.
+    /// The latest cluster map that this drive has applied. An unchanged map should keep its `Arc`.
     pub map: &'a Arc<ClusterMap>,
     /// The client locks.
     pub locks: &'a Locks,
@@ -121,15 +122,15 @@ pub struct Observations<'a> {
     pub raft: &'a RaftStatus,
     /// The latest heartbeat of each peer.
     pub peers: &'a Peers,
-    /// How far each node's wall clock is ahead of the cluster time, in milliseconds.
+    /// How far each drive's wall clock is ahead of the cluster time, in milliseconds.
     pub clock_skew_ms: &'a BTreeMap<DriveId, i64>,
-    /// The local node's statistics.
+    /// The local drive's statistics.
     pub local_stats: DriveStats,
-    /// Whether the local node's data cores are serving requests.
+    /// Whether the local drive's shards are serving requests.
     pub is_serving: bool,
-    /// Whether a leader with a quorum has recently responded to the local node.
+    /// Whether a leader with a quorum has recently responded to the local drive.
     pub has_quorum: bool,
-    /// The address at which peers have connected to the local node.
+    /// The address at which peers have connected to the local drive.
     pub external_address: Option<SocketAddr>,
 }
 
@@ -141,11 +142,12 @@ pub enum SupervisorCommand {
     ChangeMap(MapChange),
     /// Start a change of the Raft membership.
     ChangeMembership(MembershipChange),
-    /// Propose a change to a client lock.
+    /// Propose to remove a holder or waiter from a client lock, because its lease has expired.
     ChangeLock {
         /// The lock's name.
         name: String,
-        /// The change, which expires one request that holds or waits for the lock.
+        /// A [`LockChange::Expire`] with the ticket of that holder or waiter. It has no effect if
+        /// the client renews its lease before the change commits.
         change: LockChange,
     },
     /// Propose to reopen a bucket whose deletion has timed out.
@@ -154,7 +156,7 @@ pub enum SupervisorCommand {
     TransferLeadership,
     /// Log an event.
     Log(SupervisorEvent),
-    /// Exit the process.
+    /// Stop the local drive.
     Exit(ExitReason),
 }
 
@@ -162,27 +164,27 @@ pub enum SupervisorCommand {
 /// record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SupervisorEvent {
-    /// The supervisor is about to mark a node down.
+    /// The supervisor is about to mark a drive down.
     MarkingDown {
-        /// The affected node.
+        /// The affected drive.
         drive: DriveId,
         /// The failure that was detected.
         reason: DownReason,
     },
-    /// The supervisor is about to set or clear a node's slow flag.
+    /// The supervisor is about to set or clear a drive's slow flag.
     ChangingSlowFlag {
-        /// The affected node.
+        /// The affected drive.
         drive: DriveId,
         /// The new value of the flag.
         is_slow: bool,
-        /// The node's WAL flush latency, plus the round trip of a slow link.
+        /// The drive's WAL flush latency, plus the round trip of a slow link.
         latency: Duration,
-        /// The median latency of the other nodes.
+        /// The median latency of the other drives.
         typical_latency: Duration,
     },
-    /// A node has stepped down for a stall, and gets no primaries back for a while.
+    /// A drive has stepped down for a stall, and gets no primaries back for a while.
     HoldingDown {
-        /// The affected node.
+        /// The affected drive.
         drive: DriveId,
         /// The length of the hold-down.
         duration: Duration,
@@ -191,58 +193,58 @@ pub enum SupervisorEvent {
     UnavailablePgs(Vec<u16>),
 }
 
-/// The failure for which the supervisor marks a node down.
+/// The failure for which the supervisor marks a drive down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DownReason {
-    /// The node has not responded to the leader's heartbeats.
+    /// The drive has not responded to the leader's heartbeats.
     #[error("heartbeat timeout")]
     HeartbeatTimeout,
-    /// A WAL flush on the node does not complete.
+    /// A WAL flush on the drive does not complete.
     #[error("hung drive")]
     HungDrive,
-    /// The node cannot write its metadata, because the file system and its reserve are full.
+    /// The drive cannot write its metadata, because the file system and its reserve are full.
     #[error("the file system with its metadata is full")]
     MetadataFull,
-    /// A data core of the node does not run.
+    /// A data core with a shard of the drive does not run.
     #[error("hung core")]
     HungCore,
-    /// The node and another storage node cannot reach each other.
+    /// The drive and another storage drive cannot reach each other.
     #[error("partial partition")]
     PartialPartition,
-    /// The node is the leader itself. It reaches its peers, but none of them can connect to it.
+    /// The drive is the leader itself. It reaches its peers, but none of them can connect to it.
     #[error("no inbound connections")]
     NoInboundConnections,
 }
 
-/// The reason why a node cannot continue to run.
+/// The reason why a drive cannot continue to run.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExitReason {
     /// The drive with the Raft log failed.
-    #[error("Raft storage failed: {0}. The node stops; check the drive with its metadata")]
+    #[error("Raft storage failed: {0}. The drive stops; check the device with its metadata")]
     RaftStorageFailed(String),
-    /// The node has been removed from the cluster.
+    /// The drive has been removed from the cluster.
     #[error(
-        "this node was removed from the cluster, and stops. Its objects are on other nodes, so its data directory can be deleted"
+        "this drive was removed from the cluster, and stops. Its objects are on other drives, so its data directory can be deleted"
     )]
     Removed,
 }
 
-/// The leader's verdict on whether a node is working.
+/// The leader's verdict on whether a drive is working.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Liveness {
     Up,
     Down(DownReason),
-    /// The node is starting or stopping, so its entry in the map stays as it is.
+    /// The drive is starting or stopping, so its entry in the map stays as it is.
     Unknown,
 }
 
 impl Liveness {
-    /// Whether the node's entry in the map must change to reflect this verdict.
+    /// Whether the drive's entry in the map must change to reflect this verdict.
     fn contradicts(self, drive: &Drive) -> bool {
         match self {
-            // The last heartbeat of a stopped node may still look recent.
+            // The last heartbeat of a stopped drive may still look recent.
             Self::Up => !drive.is_up && !drive.has_stopped,
-            // If the node has completed a graceful shutdown, peering must stop waiting for it.
+            // If the drive has completed a graceful shutdown, peering must stop waiting for it.
             Self::Down(_) => drive.is_up || drive.is_stopping,
             Self::Unknown => false,
         }
@@ -261,23 +263,23 @@ struct LeaderTimers {
     partial_partitions: PartialPartitionDetector,
     /// When the leader first saw each bucket deletion, or last tried to abort it.
     deletions: BTreeMap<BucketId, MonoTime>,
-    /// When the leader first saw each active node as down.
+    /// When the leader first saw each active drive as down.
     down_since: BTreeMap<DriveId, MonoTime>,
 }
 
 /// Decides how the cluster map and the Raft membership must change. See the module documentation.
 pub struct Supervisor {
     config: SupervisorConfig,
-    /// The start of this node, or the end of its last pause. Earlier silence does not count.
+    /// The start of this drive, or the end of its last pause. Earlier silence does not count.
     running_since: MonoTime,
     /// The time of the last tick, unless it returned commands, which may delay the next one.
     idle_since: Option<MonoTime>,
-    /// The nodes that were up at the last tick, and the time at which that set last changed.
+    /// The drives that were up at the last tick, and the time at which that set last changed.
     up: BTreeSet<DriveId>,
     up_changed_at: MonoTime,
-    /// When a peer last reported that it reaches this node. Advances on every tick on a follower.
+    /// When a peer last reported that it reaches this drive. Advances on every tick on a follower.
     reached_at: MonoTime,
-    /// When this node last tried to hand over its leadership.
+    /// When this drive last tried to hand over its leadership.
     resigned_at: Option<MonoTime>,
     /// The unavailable PGs as last logged.
     unavailable: Vec<u16>,
@@ -290,7 +292,7 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Creates the supervisor of a node that starts at `now`.
+    /// Creates the supervisor of a drive that starts at `now`.
     #[must_use]
     pub fn new(config: SupervisorConfig, now: MonoTime) -> Self {
         Self {
@@ -380,7 +382,7 @@ impl Supervisor {
         let latencies = write_latencies(&stats);
         let slow = self.timers.slow_drives.detect(map, &latencies, now);
         let mut impaired = hung_drives(map, &stats);
-        // A node that has used up its metadata reserve reports a flush that does not complete.
+        // A drive that has used up its metadata reserve reports a flush that does not complete.
         for (id, reason) in &mut impaired {
             if *reason == DownReason::HungDrive && is_metadata_full(observed, self.config.drive, *id) {
                 *reason = DownReason::MetadataFull;
@@ -420,7 +422,7 @@ impl Supervisor {
             .or_else(|| self.timers.positions.due_change(map, &stats, now).map(without_event))
     }
 
-    /// Returns one change for all nodes whose liveness in the map is outdated.
+    /// Returns one change for all drives whose liveness in the map is outdated.
     fn liveness_change(
         &self,
         observed: &Observations<'_>,
@@ -443,7 +445,7 @@ impl Supervisor {
         (!drives.is_empty()).then_some((MapChange::SetLivenessOfDrives(drives), events))
     }
 
-    /// Returns the verdicts that contradict the map. `impaired` has the nodes that must be down
+    /// Returns the verdicts that contradict the map. `impaired` has the drives that must be down
     /// although they respond to heartbeats. Those that are still up are on one host.
     fn new_verdicts(
         &self,
@@ -463,7 +465,7 @@ impl Supervisor {
                 verdicts.insert(*id, liveness);
             }
         }
-        // The impaired nodes were chosen on the premise that the others stay as they are in the
+        // The impaired drives were chosen on the premise that the others stay as they are in the
         // map. If they do not, the next tick decides again.
         if verdicts.is_empty() {
             let down = impaired.iter().map(|(id, reason)| (*id, Liveness::Down(*reason)));
@@ -472,7 +474,7 @@ impl Supervisor {
         verdicts
     }
 
-    /// Determines a node's liveness from heartbeats alone.
+    /// Determines a drive's liveness from heartbeats alone.
     fn liveness(&self, observed: &Observations<'_>, id: DriveId, drive: &Drive, now: MonoTime) -> Liveness {
         // Mark the leader and its siblings down if no other host can connect to them. Requests
         // cannot be forwarded to their primaries then, so these must fail over.
@@ -497,7 +499,7 @@ impl Supervisor {
         if is_serving { Liveness::Up } else { Liveness::Unknown }
     }
 
-    /// Whether no node has gone up or down within the rebalance delay.
+    /// Whether no drive has gone up or down within the rebalance delay.
     fn is_membership_stable(&self, now: MonoTime) -> bool {
         now.duration_since(self.up_changed_at) >= self.config.rebalance_delay
     }
@@ -528,8 +530,8 @@ impl Supervisor {
         is_due
     }
 
-    /// Returns the change that marks a node out after the down-out interval, provided that enough
-    /// nodes are up to hold all replicas and rebalancing is not paused. The nodes of an excluded
+    /// Returns the change that marks a drive out after the down-out interval, provided that enough
+    /// drives are up to hold all replicas and rebalancing is not paused. The drives of an excluded
     /// host are intact, and are not marked out.
     fn drive_to_mark_out(
         &mut self,
@@ -582,13 +584,13 @@ fn exit_reason(local: DriveId, observed: &Observations<'_>) -> Option<ExitReason
     if let Some(RaftFailure::Storage(error)) = &observed.raft.failure {
         return Some(ExitReason::RaftStorageFailed(error.clone()));
     }
-    // A removed node no longer receives the Raft log, so it learns of its removal from heartbeats.
+    // A removed drive no longer receives the Raft log, so it learns of its removal from heartbeats.
     let mut entries = observed.peers.values().filter_map(|peer| peer.heartbeat.drives.get(&local));
     (!observed.has_quorum && entries.any(|drive| drive.state == DriveState::Removed))
         .then_some(ExitReason::Removed)
 }
 
-/// Returns the change that replaces this node's loopback address in the map with the address that
+/// Returns the change that replaces this drive's loopback address in the map with the address that
 /// peers use. A machine's own host name often resolves to `127.0.1.1` locally.
 fn address_correction(map: &ClusterMap, local: DriveId, external: Option<SocketAddr>) -> Option<MapChange> {
     let (drive, external) = (map.drives.get(&local)?, external?);
@@ -598,13 +600,13 @@ fn address_correction(map: &ClusterMap, local: DriveId, external: Option<SocketA
         .then(|| MapChange::RegisterDrive(local, Drive { address: external.to_string(), ..drive.clone() }))
 }
 
-/// Whether a reachable node of another host reports that it can reach `local`.
+/// Whether a reachable drive of another host reports that it can reach `local`.
 fn is_reached_by_a_peer(peers: &Peers, local: DriveId, now: MonoTime) -> bool {
     reachable_peers(peers, now)
         .any(|(_, peer)| !peer.is_sibling() && peer.heartbeat.reachable.contains(&local))
 }
 
-/// Whether the file system with the metadata of `node` is full.
+/// Whether the file system with the metadata of `drive` is full.
 fn is_metadata_full(observed: &Observations<'_>, local: DriveId, drive: DriveId) -> bool {
     if drive == local {
         return observed.raft.is_stalled;
@@ -612,7 +614,7 @@ fn is_metadata_full(observed: &Observations<'_>, local: DriveId, drive: DriveId)
     observed.peers.get(&drive).is_some_and(|peer| peer.heartbeat.is_metadata_full)
 }
 
-/// Whether `node` runs in the process of `local`.
+/// Whether `drive` runs in the process of `local`.
 fn is_on_host(peers: &Peers, local: DriveId, drive: DriveId) -> bool {
     drive == local || peers.get(&drive).is_some_and(Peer::is_sibling)
 }

@@ -1,9 +1,9 @@
-//! How many further failures a cluster survives now, and whether given nodes may be stopped.
+//! How many further failures a cluster survives now, and whether given drives may be stopped.
 //!
 //! Both are worst cases over all PGs. *Service* continues while every PG and Raft keep a quorum.
 //! *Data* survives while every PG keeps one replica, although without a quorum the PG stays
 //! unavailable until it is recovered. Both also require that every erasure-coded body keeps enough
-//! fragments. Only nodes that are in sync count, so the numbers cover every acknowledged write.
+//! fragments. Only drives that are in sync count, so the numbers cover every acknowledged write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ pub struct Tolerance {
     pub data: usize,
 }
 
-/// The reason why some nodes must not be stopped now.
+/// The reason why some drives must not be stopped now.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StopError {
     /// Raft would lose its majority.
@@ -44,12 +44,12 @@ pub enum StopError {
     TooFewFragments,
 }
 
-/// The quorums of a cluster, and the nodes that count towards them now.
+/// The quorums of a cluster, and the drives that count towards them now.
 pub struct Quorums<'a> {
     map: &'a ClusterMap,
     voters: &'a BTreeSet<DriveId>,
-    /// The nodes that are up, in sync, and have no corrupt or incomplete replica. Heartbeats do not
-    /// say which replicas those are, so none of such a node's replicas counts.
+    /// The drives that are up, in sync, and have no corrupt or incomplete replica. Heartbeats do
+    /// not say which replicas those are, so none of such a drive's replicas counts.
     usable: BTreeSet<DriveId>,
     lagging_replicas: u64,
     /// The margins of the coded bodies, including the next one.
@@ -57,7 +57,7 @@ pub struct Quorums<'a> {
 }
 
 impl<'a> Quorums<'a> {
-    /// Combines the map and the Raft voters with the statistics of the reachable nodes.
+    /// Combines the map and the Raft voters with the statistics of the reachable drives.
     #[must_use]
     pub fn new(
         map: &'a ClusterMap,
@@ -102,7 +102,7 @@ impl<'a> Quorums<'a> {
         }
     }
 
-    /// Checks that the cluster keeps serving without the nodes in `stopped`.
+    /// Checks that the cluster keeps serving without the drives in `stopped`.
     ///
     /// # Errors
     /// See [`StopError`].
@@ -132,14 +132,14 @@ impl<'a> Quorums<'a> {
     }
 }
 
-/// Returns the sets of nodes that a PG needs in order to serve, each with its quorum.
+/// Returns the sets of drives that a PG needs in order to serve, each with its quorum.
 pub(crate) fn pg_quorums(mapping: &PgMapping) -> [(&[DriveId], usize); 2] {
     // Of two replicas, the survivor continues alone.
     let to_write = if mapping.acting.len() == 2 { 1 } else { quorum::write(mapping.acting.len()) };
     [(&mapping.acting, to_write), (&mapping.last_acting, quorum::peering(mapping.last_acting.len()))]
 }
 
-/// Returns how many domains may fail, whichever they are, such that `needed` of `nodes` remain.
+/// Returns how many domains may fail, whichever they are, such that `needed` of `drives` remain.
 pub fn spare_domains(
     domains: &FailureDomains,
     drives: impl Iterator<Item = DriveId>,
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
     use crate::{redundancy::RedundancySummary, settled_voters};
 
-    /// Each letter is the host of one node. A capital is a witness.
+    /// Each letter is the host of one drive. A capital is a witness.
     fn cluster(hosts: &str) -> ClusterMap {
         let mut map = ClusterMap::default();
         for (id, host) in (1..).map(DriveId).zip(hosts.chars()) {
@@ -176,7 +176,7 @@ mod tests {
         map.drives.keys().map(|id| (*id, DriveStats::default())).collect()
     }
 
-    /// Returns the service and data tolerance for nodes, and then for hosts.
+    /// Returns the service and data tolerance for drives, and then for hosts.
     fn tolerated(map: &ClusterMap, stats: &BTreeMap<DriveId, DriveStats>) -> [(usize, usize); 2] {
         let voters = settled_voters(map);
         let quorums = Quorums::new(map, &voters, stats);

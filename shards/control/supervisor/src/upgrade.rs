@@ -1,9 +1,9 @@
 //! The decisions that finalize a rolling upgrade. `stria_placement::VersionChange` has the steps.
 //!
-//! Finalization begins on the operator's command, or by itself once all nodes have supported a
+//! Finalization begins on the operator's command, or by itself once all drives have supported a
 //! newer version for [`AUTO_FINALIZE_DELAY`]. The operator can suspend the latter with a *hold*.
-//! Each node keeps the hold in its data directory and in its heartbeats, and adopts that of a peer.
-//! Finalization needs a current heartbeat of every node, so it cannot overlook a hold.
+//! Each drive keeps the hold in its data directory and in its heartbeats, and adopts that of a
+//! peer. Finalization needs a current heartbeat of every drive, so it cannot overlook a hold.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,10 +11,10 @@ use stria_placement::{ClusterMap, DriveId, DriveState, VersionChange};
 
 use crate::{MonoTime, Peers};
 
-/// Time during which all nodes must support a new version before it is finalized automatically.
+/// Time during which all drives must support a new version before it is finalized automatically.
 pub const AUTO_FINALIZE_DELAY: Duration = Duration::from_secs(24 * 3_600);
 
-/// Returns the newest protocol version of every node that is not removed. It is `None` for a node
+/// Returns the newest protocol version of every drive that is not removed. It is `None` for a drive
 /// whose current process has not sent a recent heartbeat. `local` supports `local_version`.
 #[must_use]
 pub fn newest_versions(
@@ -46,25 +46,25 @@ pub enum UpgradeStep {
     Propose(VersionChange),
 }
 
-/// Decides one node's part in the finalization of an upgrade. Every node runs one, so that a change
-/// of the Raft leader does not restart the delay.
+/// Decides one drive's part in the finalization of an upgrade. Every drive runs one, so that a
+/// change of the Raft leader does not restart the delay.
 pub struct Finalizer {
     drive: DriveId,
-    /// The newest protocol version that the node supports.
+    /// The newest protocol version that the drive supports.
     version: u16,
-    /// Since when no node has been seen with an older binary, starting from a moment at which all
+    /// Since when no drive has been seen with an older binary, starting from a moment at which all
     /// had the new one.
     upgraded_since: Option<MonoTime>,
 }
 
 impl Finalizer {
-    /// Creates the finalizer of a node that supports the protocol versions up to `version`.
+    /// Creates the finalizer of a drive that supports the protocol versions up to `version`.
     #[must_use]
     pub fn new(drive: DriveId, version: u16) -> Self {
         Self { drive, version, upgraded_since: None }
     }
 
-    /// Returns the next step, if any. `hold` is the version that is on hold on this node.
+    /// Returns the next step, if any. `hold` is the version that is on hold on this drive.
     pub fn next_step(
         &mut self,
         map: &ClusterMap,
@@ -74,7 +74,7 @@ impl Finalizer {
     ) -> Option<UpgradeStep> {
         let propose = |change| Some(UpgradeStep::Propose(change));
         let required = map.version.required;
-        // A node that was rolled back just before the finalization began must not confirm it.
+        // A drive that was rolled back just before the finalization began must not confirm it.
         if required > self.version {
             return None;
         }
@@ -120,7 +120,7 @@ mod tests {
         ClusterMap { drives, version: ClusterVersion::at(OLD), ..ClusterMap::default() }
     }
 
-    /// Asks node 1 at `hour`. `peer` is the version and hold of node 2, or `None` if it is down.
+    /// Asks drive 1 at `hour`. `peer` is the version and hold of drive 2, or `None` if it is down.
     fn step(
         finalizer: &mut Finalizer,
         hour: u64,
@@ -135,7 +135,7 @@ mod tests {
         finalizer.next_step(&two_drives(), &peer.into_iter().collect(), hold, now)
     }
 
-    /// Lets two nodes that support `versions` take all their steps of a finalization.
+    /// Lets two drives that support `versions` take all their steps of a finalization.
     fn finalize(versions: [u16; 2]) -> ClusterMap {
         let prepare = MapChange::Version(VersionChange::Prepare(NEW));
         let mut map = two_drives().apply(&prepare).expect("accepted");

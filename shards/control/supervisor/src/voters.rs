@@ -1,15 +1,15 @@
-//! Raft membership: which nodes receive the log, and which of them vote.
+//! Raft membership: which drives receive the log, and which of them vote.
 //!
-//! A new node is first added as a learner, so that it has the metadata before it registers in the
+//! A new drive is first added as a learner, so that it has the metadata before it registers in the
 //! cluster map. Learners are promoted so that the number of voters is odd, because an even number
 //! tolerates no more failures than the odd number below it. There are at most [`VOTERS_MAX`]
 //! voters, since every metadata change waits for a majority of them. The exception is a
-//! [mirror](is_mirror), whose two nodes both vote.
+//! [mirror](is_mirror), whose two drives both vote.
 //!
-//! If nodes share zones, voters are chosen so that a majority survives the loss of any one zone.
+//! If drives share zones, voters are chosen so that a majority survives the loss of any one zone.
 //! With an odd number `n` of voters, a zone may have at most `n / 2` of them, and the largest
-//! feasible `n` wins. For example, five nodes in zones a, a, a, b, c yield three voters and two
-//! learners. A node without a zone is a zone of its own. The same holds for regions, racks and
+//! feasible `n` wins. For example, five drives in zones a, a, a, b, c yield three voters and two
+//! learners. A drive without a zone is a zone of its own. The same holds for regions, racks and
 //! hosts: the highest level at which such a choice exists decides.
 //!
 //! A voter that is being removed keeps its vote until it stores no PG, and until the remaining
@@ -36,7 +36,7 @@ pub(crate) fn next_membership_change(
 ) -> Option<MembershipChange> {
     if !map.has_mappings() {
         // Change no membership before the initial PG mappings exist. They must name the
-        // bootstrapping nodes, which may hold existing objects.
+        // bootstrapping drives, which may hold existing objects.
         return None;
     }
     if raft.is_joint {
@@ -63,7 +63,7 @@ pub(crate) fn next_membership_change(
         }
     }
 
-    // Drop an unreachable node that is out or leaving, if that lowers the quorum or a learner can
+    // Drop an unreachable drive that is out or leaving, if that lowers the quorum or a learner can
     // take over its vote.
     let is_even = raft.voters.len().is_multiple_of(2);
     let should_drop = |id: &&DriveId| match map.drives.get(id).map(|drive| drive.state) {
@@ -95,8 +95,8 @@ pub(crate) fn next_membership_change(
 }
 
 /// Whether a learner would vote at once. The map alone cannot tell, because it may describe an
-/// earlier incarnation. A node that recovers its metadata needs a leader for that, so a quorum that
-/// depends on it would never form again.
+/// earlier incarnation. A drive that recovers its metadata needs a leader for that, so a quorum
+/// that depends on it would never form again.
 fn is_promotable(drive: &Drive, heartbeat: &Heartbeat) -> bool {
     let can_vote = heartbeat.incarnation == drive.incarnation && heartbeat.applied.is_some();
     can_vote && drive.is_up && drive.state != DriveState::Leaving
@@ -114,15 +114,15 @@ fn may_join(map: &ClusterMap, id: DriveId, peer: &Heartbeat) -> bool {
     !peer.has_cluster || map.drives.iter().any(is_known_to_peer)
 }
 
-/// Whether the node is leaving, and stores neither PGs nor fragments any more.
+/// Whether the drive is leaving, and stores neither PGs nor fragments any more.
 fn is_evacuated(map: &ClusterMap, id: DriveId) -> bool {
     map.drives.get(&id).is_some_and(|drive| drive.state == DriveState::Leaving)
         && !map.pgs.iter().any(|mapping| mapping.includes(id))
         && map.unevacuated_pgs() == 0
 }
 
-/// Returns the change that marks an evacuated node as removed. The node must no longer be a voter,
-/// because it shuts down when it learns of its removal.
+/// Returns the change that marks an evacuated drive as removed. The drive must no longer be a
+/// voter, because it shuts down when it learns of its removal.
 pub(crate) fn next_removal(map: &ClusterMap, raft: &RaftStatus) -> Option<MapChange> {
     let evacuated = map.drives.keys().find(|id| is_evacuated(map, **id) && !raft.voters.contains(id));
     evacuated.filter(|_| !raft.is_joint).map(|id| MapChange::SetState(*id, DriveState::Removed))
@@ -130,8 +130,8 @@ pub(crate) fn next_removal(map: &ClusterMap, raft: &RaftStatus) -> Option<MapCha
 
 /// Returns a set of voters whose majority survives the loss of any one failure domain.
 ///
-/// Returns `None` if at every level no two nodes share a domain, or no such set exists. The leader
-/// and the current voters are preferred, but a node that is up replaces a voter that is down.
+/// Returns `None` if at every level no two drives share a domain, or no such set exists. The leader
+/// and the current voters are preferred, but a drive that is up replaces a voter that is down.
 fn voters_across_domains(map: &ClusterMap, raft: &RaftStatus) -> Option<BTreeSet<DriveId>> {
     let is_candidate = |id: &&DriveId| {
         map.drives.get(id).is_some_and(|drive| match drive.state {
@@ -169,7 +169,7 @@ fn spread(map: &ClusterMap, candidates: &[DriveId], domains: &FailureDomains) ->
     })
 }
 
-/// Predicts the voters once the membership has settled on the nodes of `map` that are up.
+/// Predicts the voters once the membership has settled on the drives of `map` that are up.
 #[must_use]
 pub fn settled_voters(map: &ClusterMap) -> BTreeSet<DriveId> {
     let stays =
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
     use crate::Peer;
 
-    /// Each letter of `zones` is the zone of one node, numbered from 1. Capitals are down. Node 2
+    /// Each letter of `zones` is the zone of one drive, numbered from 1. Capitals are down. Drive 2
     /// leads.
     fn chosen(zones: &str, voters: &[u16]) -> Option<Vec<u16>> {
         let drive = |zone: char| Drive {

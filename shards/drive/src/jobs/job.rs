@@ -5,7 +5,7 @@ use stria_base::Throttle;
 /// The error of a failed run. The scheduler logs it and retries the job.
 pub type JobError = Box<dyn std::error::Error>;
 
-/// The importance of a job relative to the other jobs of its core.
+/// The importance of a job relative to the other jobs of its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
     /// The job frees space or memory that client writes depend on.
@@ -37,9 +37,9 @@ impl Schedule {
     }
 }
 
-/// Recurring background work of one core. All methods are called on that core.
+/// Recurring background work of one shard. All methods are called on that shard's core.
 pub trait Job: 'static {
-    /// Returns the name of the job in logs and status reports. It must be unique on its core.
+    /// Returns the name of the job in logs and status reports. It must be unique on its shard.
     fn name(&self) -> &'static str;
 
     /// Returns the priority of the job. The scheduler reads it once.

@@ -1,7 +1,7 @@
-//! The scheduler for the background work of one core.
+//! The scheduler for the background work of one shard.
 //!
 //! Checkpoints, log compaction, defragmentation, scrubbing and lifecycle expiration each implement
-//! [`Job`]. A core has one [`Scheduler`], which polls its jobs, logs their failures, retries them
+//! [`Job`]. A shard has one [`Scheduler`], which polls its jobs, logs their failures, retries them
 //! and reports their [`JobStatus`].
 //!
 //! Every job has its own task, so a deep scrub that takes days never occupies a slot that another

@@ -35,7 +35,7 @@ pub struct Conflict {
 pub struct ListConflicts {
     /// The bucket.
     pub bucket: BucketId,
-    /// The PGs, all owned by the core that runs the call.
+    /// The PGs, all owned by the shard that runs the call.
     pub pgs: Vec<PgId>,
     /// The largest number of conflicts to return.
     pub limit: usize,

@@ -15,7 +15,7 @@
 //!    version, so it cannot hide a write that is still in transit.
 //! 7. A version records the newest id that its writer saw, which reveals concurrent writes.
 //!
-//! Everything here runs on the PG's owner core, under the lock of the key.
+//! Everything here runs on the PG's owner shard, under the lock of the key.
 
 mod apply;
 mod conflicts;

@@ -7,7 +7,7 @@
 //! first record follows every write that was sequenced before the scan was requested.
 //!
 //! Each step handles one *page*, which is bounded in rows, in bytes and by the room in the queue.
-//! The pages of all scans of a core share a memory budget.
+//! The pages of all scans of a shard share a memory budget.
 //!
 //! The versions of a key must be sent oldest first, but their rows are ordered newest first and
 //! can only be read forwards. A key that does not fit into its page is therefore *split*: each of

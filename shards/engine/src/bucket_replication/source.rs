@@ -67,7 +67,7 @@ impl<E: Env> Replication<'_, E> {
         stored.map(|tombstone| tombstone.ok_or(EngineError::UnreadableRow)).transpose()
     }
 
-    /// Returns the committed state of a version in a PG of this core.
+    /// Returns the committed state of a version in a PG of this shard.
     ///
     /// # Errors
     /// If a run cannot be read, or a row cannot be decoded.
@@ -85,7 +85,7 @@ impl<E: Env> Replication<'_, E> {
         Ok(state)
     }
 
-    /// Returns the newest version of a key in a PG of this core, which may be a delete marker.
+    /// Returns the newest version of a key in a PG of this shard, which may be a delete marker.
     ///
     /// # Errors
     /// As [`Self::version_state`].

@@ -1,4 +1,4 @@
-//! The operations that run on a PG's owner core. Each call is a plain value, whether it comes from
+//! The operations that run on a PG's owner shard. Each call is a plain value, whether it comes from
 //! a task on the same core or over a ring from another core.
 //!
 //! Invariant: a call carries only descriptors and reference-counted buffers, so sending it never
@@ -67,13 +67,13 @@ pub use crate::{
     reshard::ImportRow,
 };
 
-/// A call to an owner core, with its result type and its implementation.
+/// A call to an owner shard, with its result type and its implementation.
 pub trait Operation: Into<Call> {
     /// The result of the call.
     type Output;
     /// The kind of the call.
     const KIND: CallKind;
-    /// Runs the call on the owner core.
+    /// Runs the call on the owner shard.
     fn run<E: Env>(self, engine: &Engine<E>) -> impl Future<Output = Self::Output>;
     /// Extracts this call's result from a reply received over a ring.
     ///
@@ -138,7 +138,7 @@ impl CallOutput for Result<ReferencedSpace, StoreError> {}
 impl CallOutput for Result<(), StoreError> {}
 
 /// Generates the `Call` and `Reply` enums, their conversions and the dispatch from one list. Calls
-/// that `serde` skips never leave their node.
+/// that `serde` skips never leave their drive.
 macro_rules! calls {
     ($($(#[$attribute:meta])? $name:ident => $output:ty, $first:ident $(.$method:ident)?;)*) => {
         /// Any call, as it is sent over a message ring.
@@ -175,7 +175,7 @@ macro_rules! calls {
                 match self { $(Self::$name(_) => CallOutput::from_error(error).map(Reply::$name),)* }
             }
 
-            /// Runs the call on the owner core.
+            /// Runs the call on the owner shard.
             pub async fn run<E: Env>(self, engine: &Engine<E>) -> Reply {
                 match self { $(Self::$name(call) => Reply::$name(call.run(engine).await),)* }
             }
@@ -263,7 +263,7 @@ calls! {
     RewrapRow => Result<(), EngineError>, rewrapping.rewrap_row;
     ReportRead => Result<(), EngineError>, feeds.report_read;
     ListPendingJobs => Result<Vec<Job>, EngineError>, queues.list_pending_jobs;
-    // Node-local calls must come last, because `serde` numbers the variants as if skipped ones did
+    // Drive-local calls must come last, because `serde` numbers the variants as if skipped ones did
     // not exist.
     #[serde(skip)]
     FindCopy => Result<Option<Arc<ExtentBody>>, EngineError>, find_copy;
@@ -324,13 +324,13 @@ pub struct Found {
     pub body: FoundBody,
     /// Protects the body's space until it is passed to [`Unpin`]. `None` if no pin is needed.
     pub pin: Option<Pin>,
-    /// The node that holds the pin, or 0 for this node.
+    /// The drive that holds the pin, or 0 for this drive.
     pub pin_drive: u16,
-    /// The incarnation of `pin_drive`. A restart frees all pins of a node.
+    /// The incarnation of `pin_drive`. A restart frees all pins of a drive.
     pub pin_incarnation: u64,
 }
 
-/// A body as returned by its owner core.
+/// A body as returned by its owner shard.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum FoundBody {
     /// The body was not requested, or the object is empty.
@@ -376,8 +376,8 @@ pub struct FoundPart {
     pub body: FoundBody,
 }
 
-/// Finds a large body in this node's copy of a PG, whether or not the node is the primary. The body
-/// is pinned until [`Unpin`].
+/// Finds a large body in this drive's copy of a PG, whether or not the drive is the primary. The
+/// body is pinned until [`Unpin`].
 #[derive(Clone, Debug)]
 pub struct FindCopy {
     /// The PG of the rows.
@@ -395,7 +395,7 @@ pub struct Unpin {
     pub pin: Pin,
 }
 
-/// Allocates space for a body on the volume of the core that runs the call.
+/// Allocates space for a body on the volume of the shard that runs the call.
 #[derive(Clone, Debug)]
 pub struct Allocate {
     /// Number of bytes to allocate.
@@ -470,12 +470,12 @@ pub struct DeleteVersion {
     pub owner: Box<[u8]>,
 }
 
-/// Lists the versions of a bucket in those PGs that the called core owns.
+/// Lists the versions of a bucket in those PGs that the called shard owns.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ListVersions {
     /// Id of the bucket.
     pub bucket: BucketId,
-    /// The PGs to list, all owned by the core that runs the call.
+    /// The PGs to list, all owned by the shard that runs the call.
     pub pgs: Vec<PgId>,
     /// Which versions to list.
     pub query: VersionQuery,
@@ -556,40 +556,40 @@ pub enum MetadataChange {
     },
 }
 
-/// Lists the objects of a bucket in those PGs that the called core owns.
+/// Lists the objects of a bucket in those PGs that the called shard owns.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct List {
     /// Id of the bucket.
     pub bucket: BucketId,
-    /// The PGs to list, all owned by the core that runs the call.
+    /// The PGs to list, all owned by the shard that runs the call.
     pub pgs: Vec<PgId>,
     /// Which objects to list.
     pub query: ListQuery,
 }
 
-/// Checks whether a bucket has no objects on the called core.
+/// Checks whether a bucket has no objects on the called shard.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct IsEmpty {
     /// The bucket.
     pub bucket: BucketId,
     /// Whether the result must stay valid until the bucket's deletion finishes. If so, the call
-    /// waits for writes in flight, and returns false if the core still accepts writes to the
+    /// waits for writes in flight, and returns false if the shard still accepts writes to the
     /// bucket.
     pub is_final: bool,
 }
 
-/// Rewrites the called core's live rows in a log segment that another core is compacting.
+/// Rewrites the called shard's live rows in a log segment that another shard is compacting.
 #[derive(Clone, Debug)]
 pub struct Relocate {
     /// The log segment being compacted.
     pub segment: LogSegment,
 }
 
-/// Returns the migration phase that the called core has reached since its store was opened.
+/// Returns the migration phase that the called shard has reached since its store was opened.
 #[derive(Clone, Debug)]
 pub struct GetMigrationPhase;
 
-/// Returns the blocks in a range of a volume that the called core's rows reference.
+/// Returns the blocks in a range of a volume that the called shard's rows reference.
 #[derive(Clone, Debug)]
 pub struct GetReferencedSpace {
     /// The range of the volume to check.

@@ -120,7 +120,7 @@ pub struct AbortUpload {
 pub struct ListUploads {
     /// Id of the bucket.
     pub bucket: BucketId,
-    /// The PGs to list, all owned by the core that runs the call.
+    /// The PGs to list, all owned by the shard that runs the call.
     pub pgs: Vec<PgId>,
     /// Only uploads whose key starts with this are listed.
     pub prefix: Box<[u8]>,

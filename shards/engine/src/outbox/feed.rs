@@ -33,7 +33,7 @@ pub enum FeedPosition {
 pub struct ReadChanges {
     /// The feed.
     pub queue: QueueId,
-    /// The PGs, all owned by the core that runs the call, and where to read in each.
+    /// The PGs, all owned by the shard that runs the call, and where to read in each.
     pub positions: Vec<(PgId, FeedPosition)>,
     /// Only changes of keys with this start are returned.
     pub prefix: Vec<u8>,

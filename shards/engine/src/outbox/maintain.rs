@@ -84,7 +84,7 @@ pub struct SentVersion {
 /// Returns the first failed jobs of a queue.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ListFailedJobs {
-    /// The PGs, all owned by the core that runs the call.
+    /// The PGs, all owned by the shard that runs the call.
     pub pgs: Vec<PgId>,
     /// The queue.
     pub queue: QueueId,
@@ -95,7 +95,7 @@ pub struct ListFailedJobs {
 /// Returns the first pending jobs of a queue.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ListPendingJobs {
-    /// The PGs, all owned by the core that runs the call.
+    /// The PGs, all owned by the shard that runs the call.
     pub pgs: Vec<PgId>,
     /// The queue.
     pub queue: QueueId,

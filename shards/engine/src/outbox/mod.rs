@@ -12,7 +12,7 @@
 //! notification queue is delivered as an event of its own, and that of a replication queue starts a
 //! scan for the versions that are still pending. Deletions are never refused for a backlog.
 //!
-//! Everything here runs on the PG's owner core.
+//! Everything here runs on the PG's owner shard.
 
 mod commit;
 mod event;
@@ -58,7 +58,7 @@ use crate::{bucket_replication::SCAN_STEP_BYTES, object::VersionId};
 /// The number of jobs that one step reads, completes or adds.
 pub const PAGE_JOBS: usize = 256;
 
-/// The options of one core's outbox.
+/// The options of one shard's outbox.
 #[derive(Clone, Copy, Debug)]
 pub struct OutboxConfig {
     /// The number of rows at which a queue is full, over all PGs of its bucket.
@@ -82,7 +82,7 @@ impl Default for OutboxConfig {
     }
 }
 
-/// The in-memory state of one core's outbox. All of it can be rebuilt from the rows and the rules.
+/// The in-memory state of one shard's outbox. All of it can be rebuilt from the rows and the rules.
 #[derive(Default)]
 pub struct Outbox {
     config: Cell<OutboxConfig>,
@@ -112,7 +112,7 @@ impl Outbox {
         self.config.set(config);
     }
 
-    /// The memory that the scans of this core share. It suffices for at least one step.
+    /// The memory that the scans of this shard share. It suffices for at least one step.
     pub(crate) fn scan_memory(&self) -> &Rc<Semaphore> {
         self.scan_memory.get_or_init(|| Semaphore::new(self.config().scan_memory_bytes.max(SCAN_STEP_BYTES)))
     }

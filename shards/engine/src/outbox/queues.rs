@@ -32,7 +32,7 @@ use crate::{
 pub(crate) const JOB_BYTES: u64 = 512;
 /// The size of a job's row without its value, in bytes.
 const ROW_OVERHEAD_BYTES: u64 = 128;
-/// The outbox of a core may take one part in this many of its volumes.
+/// The outbox of a shard may take one part in this many of its volumes.
 const VOLUME_SHARE: u64 = 20;
 /// The time between two checks whether a PG's rows can be counted, in nanoseconds.
 const COMMIT_POLL_NS: u64 = 10_000_000;
@@ -40,7 +40,7 @@ const COMMIT_POLL_NS: u64 = 10_000_000;
 /// Returns the statistics of the queues in some PGs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct GetQueues {
-    /// The PGs, all owned by the core that runs the call.
+    /// The PGs, all owned by the shard that runs the call.
     pub pgs: Vec<PgId>,
 }
 
@@ -113,7 +113,7 @@ pub struct QueuePart<'a> {
     pub bytes: u64,
 }
 
-/// The counters of a queue on one core since the process started.
+/// The counters of a queue on one shard since the process started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueTotals {
     /// The name of the queue's bucket.
@@ -328,7 +328,7 @@ impl<'a, E: Env> Queues<'a, E> {
         }));
     }
 
-    /// The counters of this core's queues.
+    /// The counters of this shard's queues.
     #[must_use]
     pub fn queue_totals(self) -> BTreeMap<QueueId, QueueTotals> {
         self.engine.0.outbox.totals.borrow().clone()
@@ -355,7 +355,7 @@ impl<'a, E: Env> Queues<'a, E> {
         self.update_queue(pg, queue, |state| state.has_open_gap = false);
     }
 
-    /// Whether this core has outbox rows or rules. Without them the runner has nothing to do.
+    /// Whether this shard has outbox rows or rules. Without them the runner has nothing to do.
     #[must_use]
     pub fn has_outbox_work(self) -> bool {
         let has_rows = |kind| self.engine.0.store.usage_of_prefix(RESERVED_BUCKET.0, kind).rows > 0;
@@ -542,7 +542,7 @@ impl<'a, E: Env> Queues<'a, E> {
         Ok(QueueStats::sum(parts))
     }
 
-    /// Closes the largest queues while the outbox exceeds its share of this core's volumes, and
+    /// Closes the largest queues while the outbox exceeds its share of this shard's volumes, and
     /// ends the watches that no client polls. The runner calls this every second.
     pub fn enforce_outbox_bounds(self, queue_bytes: &BTreeMap<QueueId, u64>) {
         let outbox = &self.engine.0.outbox;

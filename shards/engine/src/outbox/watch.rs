@@ -1,7 +1,7 @@
 //! Recent events in memory, for clients that watch a bucket (`mc watch`).
 //!
-//! Watching is best effort and writes nothing. A core keeps a ring of a bucket's events for as long
-//! as some client polls it, and a client notices an overrun or a failover.
+//! Watching is best effort and writes nothing. A shard keeps a ring of a bucket's events for as
+//! long as some client polls it, and a client notices an overrun or a failover.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,12 +13,12 @@ use super::ObjectEvent;
 use crate::{error::EngineError, facets::Feeds};
 
 const RING_BYTES_MAX: usize = 1 << 20;
-/// The number of buckets that may be watched on one core.
+/// The number of buckets that may be watched on one shard.
 const RINGS_MAX: usize = 64;
 /// A ring that nobody has polled for this long is dropped.
 const IDLE_NS_MAX: u64 = 10_000_000_000;
 
-/// A client's position in the ring of one core.
+/// A client's position in the ring of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchPosition {
     /// The random id of the ring.
@@ -33,9 +33,9 @@ pub struct WatchPosition {
 pub struct PollWatch {
     /// The bucket.
     pub bucket: BucketId,
-    /// The PGs of the bucket that the called core owns.
+    /// The PGs of the bucket that the called shard owns.
     pub pgs: Vec<PgId>,
-    /// The client's positions in the rings of all cores. Without one for this ring, it starts now.
+    /// The client's positions in the rings of all shards. Without one for this ring, it starts now.
     pub positions: Vec<WatchPosition>,
 }
 
@@ -63,7 +63,7 @@ fn memory_bytes(event: &ObjectEvent) -> usize {
     size_of::<ObjectEvent>() + event.key.len() + event.cause.principal.len() + 64
 }
 
-/// The rings of one core.
+/// The rings of one shard.
 #[derive(Default)]
 pub(super) struct Watches(BTreeMap<BucketId, EventRing>);
 

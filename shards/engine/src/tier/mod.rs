@@ -13,7 +13,7 @@
 //! deleted from the tier and forgotten. Safety thus rests on two complete scans and on no clock.
 //!
 //! A restore gives a row a local body again, beside its pointer. Reads fall back to the pointer
-//! when that copy is dropped. Everything here runs on the PG's owner core.
+//! when that copy is dropped. Everything here runs on the PG's owner shard.
 
 mod bodies;
 mod passes;

@@ -22,7 +22,7 @@ use crate::{
 /// An object is restored for a day once it has been read this many times within [`READ_WINDOW_MS`].
 const READS_TO_RESTORE: u64 = 3;
 const READ_WINDOW_MS: u64 = 3_600_000;
-/// The number of objects whose reads one core counts.
+/// The number of objects whose reads one shard counts.
 const COUNTED_OBJECTS_MAX: usize = 4096;
 
 /// Starts or extends the restore of a version.

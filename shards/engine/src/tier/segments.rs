@@ -54,14 +54,19 @@ impl SegmentKey {
     }
 }
 
-/// The stage of a segment on its way to deletion.
+/// The stage of a segment in garbage collection, which deletes a segment from its tier once no row
+/// has a [`TierPointer`](super::TierPointer) to a body in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SegmentState {
-    /// Rows may point to the segment, and may get pointers to it.
+    /// The segment is in use. Rows may point to it, and further rows may replace their local bodies
+    /// with pointers to it.
     Open,
-    /// A scan has found no pointer, and no row gets one.
+    /// A garbage collection scan found no row that points to the segment, so it is closed: no body
+    /// may be moved into it any more. That scan may have missed a pointer that was written while it
+    /// ran. A later scan therefore reopens the segment if it finds a pointer, and condemns it if it
+    /// finds none and the grace period has passed.
     Unreferenced {
-        /// The time of that scan, in milliseconds since 1970.
+        /// When the segment was closed and its grace period began, in milliseconds since 1970.
         since_ms: u64,
     },
     /// The segment is being deleted from its tier.
@@ -132,7 +137,7 @@ pub struct ListSegments {
 /// Adds up the segment rows of some PGs, by storage class.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SumSegments {
-    /// The PGs, all owned by the core that runs the call.
+    /// The PGs, all owned by the shard that runs the call.
     pub pgs: Vec<PgId>,
 }
 

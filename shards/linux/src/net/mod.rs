@@ -30,14 +30,14 @@ type Link = (Sender<SlabBuf>, Receiver<SlabBuf>);
 
 struct Shared {
     env: LinuxEnv,
-    /// This node's TLS identity, also used to verify peers; `None` disables TLS.
+    /// This host's TLS identity, also used to verify peers; `None` disables TLS.
     identity: Option<Identity>,
     /// Authenticated connections that wait for [`Net::accept`].
     waiting: RefCell<VecDeque<Link>>,
     changed: Notify,
 }
 
-/// One core's connections to other nodes.
+/// One core's connections to other hosts.
 #[derive(Clone)]
 pub struct TcpNet(Rc<Shared>);
 
@@ -82,8 +82,8 @@ impl Shared {
         secure(&self.env, identity, stream, TlsEndpoint::Server(session)).await
     }
 
-    async fn open(&self, drive: SocketAddr, core: CoreId) -> io::Result<Link> {
-        let mut stream = self.env.runtime().connect(drive).await?;
+    async fn open(&self, host: SocketAddr, core: CoreId) -> io::Result<Link> {
+        let mut stream = self.env.runtime().connect(host).await?;
         let preamble = preamble(core);
         let Some(identity) = &self.identity else {
             stream.send_bytes(Bytes::copy_from_slice(&preamble)).await?;
@@ -103,11 +103,11 @@ impl Net for TcpNet {
 
     fn connect(
         &self,
-        drive: SocketAddr,
+        host: SocketAddr,
         core: CoreId,
     ) -> impl Future<Output = Result<(Self::Sender, Self::Receiver), LinkError>> + 'static {
         let shared = self.0.clone();
-        async move { shared.open(drive, core).await.map_err(|error| LinkError::Refused(error.kind())) }
+        async move { shared.open(host, core).await.map_err(|error| LinkError::Refused(error.kind())) }
     }
 
     fn accept(&self) -> impl Future<Output = (Self::Sender, Self::Receiver)> + 'static {

@@ -33,7 +33,7 @@ fn address(test: u8) -> SocketAddr {
     ([127, test, high, low.clamp(1, 254)], 7000).into()
 }
 
-/// Hands each connection to the core in its preamble, like a node's listener. With TLS, it first
+/// Hands each connection to the core in its preamble, like a host's listener. With TLS, it first
 /// checks the proof of the secret.
 fn dispatch_connections(listener: &TcpListener, cores: &[Inbox<OwnedFd>], identity: Option<&Identity>) {
     while let Ok((mut stream, _)) = listener.accept() {
@@ -55,14 +55,14 @@ fn dispatch_connections(listener: &TcpListener, cores: &[Inbox<OwnedFd>], identi
 /// Named instead of a core to end [`dispatch_connections`].
 const END: u16 = u16::MAX;
 
-/// Runs `main` on each core of a node, once per back end and once under TLS.
+/// Runs `main` on each core of a host, once per back end and once under TLS.
 fn on_cores(test: u8, cores: u16, main: impl AsyncFn(LinuxEnv, TcpNet, SocketAddr) + Sync) {
-    let (main, drive) = (&main, address(test));
+    let (main, host) = (&main, address(test));
     let secret = Secret("0123456789abcdef0123456789abcdef".into());
     for (backend, is_secure) in [(Backend::Auto, false), (Backend::Epoll, false), (Backend::Auto, true)] {
         let identity = is_secure.then(|| Identity::new(DriveId(7), &secret));
         let (inboxes, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| inbox(16)).unzip();
-        let listener = TcpListener::bind(drive).expect("a free address");
+        let listener = TcpListener::bind(host).expect("a free address");
         std::thread::scope(|scope| {
             let verifier = identity.clone();
             scope.spawn(move || dispatch_connections(&listener, &inboxes, verifier.as_ref()));
@@ -73,7 +73,7 @@ fn on_cores(test: u8, cores: u16, main: impl AsyncFn(LinuxEnv, TcpNet, SocketAdd
                     let ran = run(config, async move |core| {
                         let env = LinuxEnv::new(core.clone());
                         let net = TcpNet::new(&env, identity, connections);
-                        let ended = core.timeout(60_000 * MS, main(env, net, drive)).await;
+                        let ended = core.timeout(60_000 * MS, main(env, net, host)).await;
                         ended.expect("it ends in a minute");
                     });
                     ran.expect("the core runs");
@@ -81,7 +81,7 @@ fn on_cores(test: u8, cores: u16, main: impl AsyncFn(LinuxEnv, TcpNet, SocketAdd
             };
             let running: Vec<_> = (0..).zip(receivers).map(run_core).collect();
             running.into_iter().for_each(|core| core.join().expect("the core ends"));
-            let mut last = StdStream::connect(drive).expect("it listens");
+            let mut last = StdStream::connect(host).expect("it listens");
             last.write_all(&preamble(CoreId(END))).expect("sent");
         });
     }
@@ -130,10 +130,10 @@ fn exchange(
 
 #[test]
 fn two_cores_exchange_large_and_small_frames_both_ways_at_once() {
-    on_cores(1, 2, async |env, net, drive| {
+    on_cores(1, 2, async |env, net, host| {
         let done = Rc::new(Cell::new(0));
         for _ in 0..4 {
-            let opened = net.connect(drive, CoreId(1 - env.core().0)).await;
+            let opened = net.connect(host, CoreId(1 - env.core().0)).await;
             exchange(&env, opened.expect("it listens"), &done);
             exchange(&env, net.accept().await, &done);
         }
@@ -147,8 +147,8 @@ fn two_cores_exchange_large_and_small_frames_both_ways_at_once() {
 
 #[test]
 fn a_peer_that_does_not_read_stops_the_sender_at_the_window() {
-    on_cores(2, 1, async |env, net, drive| {
-        let (sender, _receiver) = net.connect(drive, CoreId(0)).await.expect("it listens");
+    on_cores(2, 1, async |env, net, host| {
+        let (sender, _receiver) = net.connect(host, CoreId(0)).await.expect("it listens");
         let (_sender, mut receiver) = net.accept().await;
         let sent = Rc::new(Cell::new(0));
         let count = sent.clone();
@@ -172,9 +172,9 @@ fn a_peer_that_does_not_read_stops_the_sender_at_the_window() {
 }
 
 /// Sends `bytes` behind a valid preamble and closes the connection.
-fn send_raw(drive: SocketAddr, bytes: Vec<u8>) {
+fn send_raw(host: SocketAddr, bytes: Vec<u8>) {
     let sending = std::thread::Builder::new().spawn(move || {
-        let mut stream = StdStream::connect(drive).expect("it listens");
+        let mut stream = StdStream::connect(host).expect("it listens");
         stream.write_all(&[&preamble(CoreId(0))[..], &bytes].concat()).expect("sent");
         stream.shutdown(std::net::Shutdown::Write).expect("connected");
         // The server closes the connection after it has validated the bytes.
@@ -185,7 +185,7 @@ fn send_raw(drive: SocketAddr, bytes: Vec<u8>) {
 
 #[test]
 fn invalid_frame_closes_the_connection_after_earlier_frames() {
-    on_cores(3, 1, async |_env, net, drive| {
+    on_cores(3, 1, async |_env, net, host| {
         if net.is_secure() {
             return;
         }
@@ -206,7 +206,7 @@ fn invalid_frame_closes_the_connection_after_earlier_frames() {
             (too_long, LinkError::Malformed("frame length exceeds the limit")),
         ];
         for (end, expected) in cases {
-            send_raw(drive, [&bytes[..], &end].concat());
+            send_raw(host, [&bytes[..], &end].concat());
             let (_sender, mut receiver) = net.accept().await;
             let before = receiver.recv().await.expect("a whole frame");
             assert_eq!((before.number, before.attached.expect("attached").len()), (1, 300));
@@ -217,13 +217,13 @@ fn invalid_frame_closes_the_connection_after_earlier_frames() {
 
 #[test]
 fn preamble_without_a_valid_core_is_rejected() {
-    on_cores(4, 1, async |env, net, drive| {
-        let is_cut_off = match net.connect(drive, CoreId(7)).await {
+    on_cores(4, 1, async |env, net, host| {
+        let is_cut_off = match net.connect(host, CoreId(7)).await {
             Ok((_sender, mut receiver)) => receiver.recv().await.is_err(),
             Err(_) => true,
         };
         assert!(is_cut_off);
-        let mut stream = env.runtime().connect(drive).await.expect("it listens");
+        let mut stream = env.runtime().connect(host).await.expect("it listens");
         stream.send_bytes(Bytes::from_static(b"GET / HTTP/1.1\r\n\r\n")).await.expect("sent");
         assert!(stream.recv().await.map_or(true, |received| received.is_empty()));
     });

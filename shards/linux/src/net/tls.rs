@@ -1,4 +1,4 @@
-//! TLS on a data core's connection to another node.
+//! TLS on a data core's connection to another host.
 
 use std::{cell::RefCell, io, rc::Rc};
 

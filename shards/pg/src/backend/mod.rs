@@ -1,7 +1,7 @@
-//! Stores large object bodies redundantly across nodes.
+//! Stores large object bodies redundantly across drives.
 //!
 //! Rows and small bodies are replicated inside log records. A large body is stored in extents and
-//! its record only references it, so the body must be sent to the other nodes separately.
+//! its record only references it, so the body must be sent to the other drives separately.
 //! Replication and recovery do that through the [`BodyBackend`] trait. [`replicated`] implements
 //! the trait with a full copy on every replica.
 
@@ -18,17 +18,18 @@ use crate::{
 /// The back end that all PGs use.
 pub(crate) type Backend<E> = replicated::ReplicatedBackend<E>;
 
-/// The node whose drives hold the extents of an [`ExtentBody`].
+/// The drive that holds the extents of an [`ExtentBody`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum BodyLocation {
     Local,
-    /// The body is on the node with this id. That can be the local node, because a peer refers to a
-    /// body on this node by the node's id.
+    /// The body is on the drive with this id. That can be the local drive, because a peer refers to
+    /// a body on this drive by the drive's id.
     Remote(DriveId),
 }
 
 impl BodyLocation {
-    /// Decodes a node id in which 0 stands for the local node, as the store and the engine use it.
+    /// Decodes a drive id in which 0 stands for the local drive, as the store and the engine use
+    /// it.
     pub(crate) fn from_raw(drive: u16) -> Self {
         if drive == 0 { Self::Local } else { Self::Remote(DriveId(drive)) }
     }
@@ -41,14 +42,14 @@ impl BodyLocation {
         body.drive = if let Self::Remote(drive) = self { drive.0 } else { 0 };
     }
 
-    /// Returns `body` with its `node` field set to this location.
+    /// Returns `body` with its `drive` field set to this location.
     pub(crate) fn applied_to(self, mut body: ExtentBody) -> ExtentBody {
         self.assign_to(&mut body);
         body
     }
 }
 
-/// Identifies a row on the node that this replica copies from (the source), in order to fetch the
+/// Identifies a row on the drive that this replica copies from (the source), in order to fetch the
 /// row's body.
 #[derive(Clone, Copy)]
 pub(crate) struct BodyOwnerRow<'a> {
@@ -59,7 +60,7 @@ pub(crate) struct BodyOwnerRow<'a> {
     pub(crate) key: &'a [u8],
 }
 
-/// Stores large bodies redundantly. All methods run on the core that owns the PG.
+/// Stores large bodies redundantly. All methods run on the shard that owns the PG.
 ///
 /// A method that returns a body has allocated its extents. The caller must release them unless a
 /// row comes to reference them. After an error there is nothing to release.
@@ -86,27 +87,27 @@ pub(crate) trait BodyBackend {
     ) -> Result<ExtentBody, ReplicationError>;
 
     /// On a replica: obtains a local copy of the body that a replicated record references. Returns
-    /// `None` if a later record has already overwritten or deleted the row on the sending node.
+    /// `None` if a later record has already overwritten or deleted the row on the sending drive.
     async fn copy_body_for_record(
         &self,
         row: BodyOwnerRow<'_>,
         body: &ExtentBody,
     ) -> Result<Option<NewBody>, ReplicationError>;
 
-    /// Copies the body of a row from the backfill's source node. Returns `None` if the row has been
-    /// overwritten or deleted there in the meantime.
+    /// Copies the body of a row from the backfill's source drive. Returns `None` if the row has
+    /// been overwritten or deleted there in the meantime.
     async fn copy_body_for_backfill(
         &self,
         row: BodyOwnerRow<'_>,
         body: ExtentBody,
     ) -> Result<Option<NewBody>, ReplicationError>;
 
-    /// Obtains a body from this node or a third replica, because the copy on `row.node` is
+    /// Obtains a body from this drive or a third replica, because the copy on `row.drive` is
     /// unreadable.
     ///
-    /// If no node can read the body, the result is a placeholder that fails its checksums. Reads of
-    /// the object then fail, but replication or backfill can continue. If the drive of
-    /// `row.node` is failing, the result is an error instead.
+    /// If no drive can read the body, the result is a placeholder that fails its checksums. Reads
+    /// of the object then fail, but replication or backfill can continue. If
+    /// `row.drive` is failing, the result is an error instead.
     async fn copy_body_from_any_replica(
         &self,
         row: BodyOwnerRow<'_>,

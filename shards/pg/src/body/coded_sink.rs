@@ -49,7 +49,7 @@ pub(crate) struct CodedSink<E: Env> {
 
 /// Cancels an unfinished write when it is dropped.
 struct WriteGuard<E: Env> {
-    gateway: PgClient<E>,
+    pg_client: PgClient<E>,
     locator: LayoutLocator,
     streams: Rc<FragmentStreams<E>>,
     /// The outcome of the open. `None` once it has been taken.
@@ -64,19 +64,19 @@ impl<E: Env> Drop for WriteGuard<E> {
             return;
         }
         self.streams.abort();
-        let (gateway, locator, opened) = (self.gateway.clone(), self.locator, self.opened.take());
+        let (pg_client, locator, opened) = (self.pg_client.clone(), self.locator, self.opened.take());
         let was_opened = self.was_opened;
-        self.gateway.env().spawn(async move {
+        self.pg_client.env().spawn(async move {
             // A cancellation that overtook the open would find nothing to cancel.
             let is_open_known = match opened {
                 Some(opened) => !matches!(opened.await, None | Some(Err(EngineError::Unreachable))),
                 None => was_opened,
             };
-            gateway.cancel_layout(locator, None);
+            pg_client.cancel_layout(locator, None);
             if !is_open_known {
                 // The open may still be waiting at the primary, but not for longer than this.
-                gateway.env().sleep_for(timeouts::call(0)).await;
-                gateway.cancel_layout(locator, None);
+                pg_client.env().sleep_for(timeouts::call(0)).await;
+                pg_client.cancel_layout(locator, None);
             }
         });
     }
@@ -86,13 +86,13 @@ impl<E: Env> CodedSink<E> {
     /// Starts a body of `length` bytes for `object`. Returns `None` if too few holders are up, or
     /// if other coded writes keep the core's memory for them busy.
     pub(crate) async fn start(
-        gateway: &PgClient<E>,
+        pg_client: &PgClient<E>,
         object: &ObjectLocator,
         length: u64,
         profile: ErasureProfile,
         required: FragmentsRequired,
     ) -> Option<Self> {
-        let (client, env) = (&gateway.client()?.fragments, gateway.env());
+        let (client, env) = (&pg_client.client()?.fragments, pg_client.env());
         let cell_log2 = client.options.get().cell_log2;
         let memory = client.write_memory.take(FragmentStreams::<E>::memory_bytes(profile.parity, cell_log2));
         let Either::First(_memory) = race(memory, env.sleep_for(timeouts::CODED_WRITE_MEMORY)).await else {
@@ -116,12 +116,12 @@ impl<E: Env> CodedSink<E> {
             expected: None,
             pending: client.pending(set.clone()),
         };
-        let ((sender, opened), caller) = (oneshot(), gateway.clone());
+        let ((sender, opened), caller) = (oneshot(), pg_client.clone());
         env.spawn(async move { sender.send(caller.call(locator.pg, open).await) });
         let streams = FragmentStreams::new(client, locator, set, length, is_enough);
         Some(Self {
             guard: WriteGuard {
-                gateway: gateway.clone(),
+                pg_client: pg_client.clone(),
                 locator,
                 streams,
                 opened: Some(opened),
@@ -137,7 +137,7 @@ impl<E: Env> CodedSink<E> {
 
     /// Encodes and sends the next bytes. Unless they end the body, they are a multiple of 4 KiB.
     pub(crate) async fn push(&mut self, buffer: E::Buf) -> Result<(), EngineError> {
-        let client = self.guard.gateway.client().expect("only a cluster has fragments");
+        let client = self.guard.pg_client.client().expect("only a cluster has fragments");
         let mut chunk = client.view.peers.attachments().admit(buffer);
         chunk.add_to(&mut self.checksums);
         self.guard.streams.encode(&mut self.encoder, chunk).await

@@ -55,7 +55,7 @@ impl<E: Env> CodedSource<E> {
     /// Reads a range that consists of whole checksum blocks.
     pub(super) async fn read(
         &self,
-        gateway: &PgClient<E>,
+        pg_client: &PgClient<E>,
         blocks: Range<u64>,
     ) -> Result<Pieces, EngineError> {
         let mut error = EngineError::TooFewFragments;
@@ -68,7 +68,7 @@ impl<E: Env> CodedSource<E> {
             }
             let Ok(pieces) = read else {
                 // The fragments may have moved since the lookup.
-                let set = gateway
+                let set = pg_client
                     .call(self.pg, GetLayout(LayoutLocator { pg: self.pg, body: self.body.id }))
                     .await?;
                 let set = set.filter(|set| *set != reader.set).ok_or(EngineError::TooFewFragments)?;

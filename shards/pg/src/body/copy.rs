@@ -11,7 +11,7 @@ use stria_store::{BodyRef, NewBody};
 use super::{BodySink, BodySource, READ_CHUNK_BYTES};
 use crate::{PinGuard, Router};
 
-/// The body of a row of this core. It is pinned until this is dropped.
+/// The body of a row of this shard. It is pinned until this is dropped.
 pub(crate) struct PinnedBody<E: Env> {
     env: E,
     source: BodySource<E>,
@@ -31,10 +31,10 @@ impl<E: Env> PinnedBody<E> {
         let _held = store.resolve(pg, &[key]).await?;
         let source = match (store.row(pg, key, |row| row.map(|row| row.body())), set) {
             (Some(BodyRef::Extents(body)), _) if body.id == id => {
-                BodySource::new(&router.gateway(), body, pg, || vec![key.into()])
+                BodySource::new(&router.pg_client(), body, pg, || vec![key.into()])
             }
             (Some(BodyRef::Coded(body)), Some(set)) if body.id == id => {
-                BodySource::coded(&router.gateway(), body, pg, set)
+                BodySource::coded(&router.pg_client(), body, pg, set)
             }
             _ => return Err(EngineError::LayoutChanged),
         };

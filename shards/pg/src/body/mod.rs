@@ -1,8 +1,8 @@
 //! Streams large bodies to and from the drives, on the core that serves the client.
 //!
-//! The core that owns the PG allocates and pins extents, but the data does not pass through it: the
-//! client's core reads and writes the drives through its own queue. A body is durable before a row
-//! references it, and each block is verified before any of its bytes is returned.
+//! The shard that owns the PG allocates and pins extents, but the data does not pass through it:
+//! the client's core reads and writes the drives through its own queue. A body is durable before a
+//! row references it, and each block is verified before any of its bytes is returned.
 
 mod coded_sink;
 mod coded_source;

@@ -2,7 +2,7 @@
 //!
 //! A copy on this host is preferred, then one in a closer rack, zone or region than the primary's,
 //! then the primary's, then any other. The reader pins only the primary's copy and that of its own
-//! node. That is safe because block checksums include the body's id, so reused extents fail
+//! drive. That is safe because block checksums include the body's id, so reused extents fail
 //! verification instead of returning wrong bytes. The blocks are verified once, on the reader's
 //! core.
 
@@ -29,7 +29,7 @@ use crate::{
 
 struct SelectedCopy<E: Env> {
     body: Arc<ExtentBody>,
-    /// Keeps the extents allocated when this node is a non-primary replica and reads its own copy.
+    /// Keeps the extents allocated when this drive is a non-primary replica and reads its own copy.
     /// `None` for other copies.
     _pin: Option<PinGuard<E>>,
 }
@@ -61,14 +61,14 @@ impl<E: Env> ReplicaSelector<E> {
     /// Reads up to `bytes` bytes at `offset`. If all copies fail, returns the last one's error.
     pub(super) async fn read(
         &self,
-        gateway: &PgClient<E>,
+        pg_client: &PgClient<E>,
         offset: u64,
         bytes: u64,
     ) -> Result<Bytes, ReplicationError> {
         let (mut timeout, mut has_timed_out) = (timeouts::REPLICA_READ, false);
         loop {
-            let body = self.body_on_selected_replica(gateway).await;
-            let error = match self.read_copy(gateway, &body, offset, bytes, timeout).await {
+            let body = self.body_on_selected_replica(pg_client).await;
+            let error = match self.read_copy(pg_client, &body, offset, bytes, timeout).await {
                 Ok(bytes) => {
                     // Forget earlier failures. They may be transient, so those copies are worth
                     // retrying if this one fails later.
@@ -79,11 +79,11 @@ impl<E: Env> ReplicaSelector<E> {
                 Err(error) => error,
             };
             if let ReplicationError::Store(StoreError::Corrupt { .. } | StoreError::Io { .. }) = error {
-                self.request_repair(gateway, BodyLocation::of(&body));
+                self.request_repair(pg_client, BodyLocation::of(&body));
             }
             has_timed_out |= matches!(error, ReplicationError::Rpc(RpcError::NoResponse));
             self.failed.borrow_mut().insert(BodyLocation::of(&body));
-            match Box::pin(self.select_best_copy(gateway)).await {
+            match Box::pin(self.select_best_copy(pg_client)).await {
                 Some(next) => {
                     tracing::warn!(
                         pg = self.pg.0,
@@ -108,9 +108,9 @@ impl<E: Env> ReplicaSelector<E> {
 
     /// Asks the shard that owns an unreadable copy to verify and repair it. If the request is lost,
     /// the next read or scrub repeats it.
-    fn request_repair(&self, gateway: &PgClient<E>, location: BodyLocation) {
+    fn request_repair(&self, pg_client: &PgClient<E>, location: BodyLocation) {
         let (router, view, pg, keys) =
-            (gateway.router().cloned(), self.view.clone(), self.pg, self.keys.clone());
+            (pg_client.router().cloned(), self.view.clone(), self.pg, self.keys.clone());
         self.view.env.spawn(async move {
             match (location, router) {
                 (BodyLocation::Local, Some(router)) => {
@@ -133,7 +133,7 @@ impl<E: Env> ReplicaSelector<E> {
 
     async fn read_copy(
         &self,
-        gateway: &PgClient<E>,
+        pg_client: &PgClient<E>,
         body: &Arc<ExtentBody>,
         offset: u64,
         bytes: u64,
@@ -148,7 +148,7 @@ impl<E: Env> ReplicaSelector<E> {
             let ((), blocks) = self.view.peers.call_bulk(peer, request, buffer, timeout).await?;
             return Ok(read.verify(body, blocks.into())?);
         }
-        let cluster = gateway.router().and_then(Router::cluster).expect("a local copy has a local shard");
+        let cluster = pg_client.router().and_then(Router::cluster).expect("a local copy has a local shard");
         let volumes = cluster.0.shard.engine.volumes();
         if BodyLocation::of(&self.primary_copy) == BodyLocation::Local {
             return Ok(read_extents(volumes, body, offset, bytes).await?);
@@ -160,13 +160,13 @@ impl<E: Env> ReplicaSelector<E> {
         Ok(cluster.0.reads.with_timeout(read).await.ok_or(RpcError::NoResponse)??)
     }
 
-    async fn body_on_selected_replica(&self, gateway: &PgClient<E>) -> Arc<ExtentBody> {
+    async fn body_on_selected_replica(&self, pg_client: &PgClient<E>) -> Arc<ExtentBody> {
         if let Some(selected) = &*self.selected.borrow() {
             return selected.body.clone();
         }
         // Boxed, so that the search does not enlarge the future of every read.
         let first =
-            if self.is_primary_near() { None } else { Box::pin(self.select_best_copy(gateway)).await };
+            if self.is_primary_near() { None } else { Box::pin(self.select_best_copy(pg_client)).await };
         let first = first.unwrap_or_else(|| SelectedCopy { body: self.primary_copy.clone(), _pin: None });
         let body = first.body.clone();
         self.selected.replace(Some(first));
@@ -185,8 +185,8 @@ impl<E: Env> ReplicaSelector<E> {
     }
 
     /// Returns the most preferred copy that has not failed.
-    async fn select_best_copy(&self, gateway: &PgClient<E>) -> Option<SelectedCopy<E>> {
-        let near = match gateway.router() {
+    async fn select_best_copy(&self, pg_client: &PgClient<E>) -> Option<SelectedCopy<E>> {
+        let near = match pg_client.router() {
             _ if self.is_primary_near() => None,
             Some(router) => self.local_copy(router).await,
             None => async { self.copy_on(self.view.nearest_replica(self.pg)?.drive).await }.await,
@@ -211,7 +211,7 @@ impl<E: Env> ReplicaSelector<E> {
         None
     }
 
-    /// Finds the copy on another node, unless it has failed.
+    /// Finds the copy on another drive, unless it has failed.
     async fn copy_on(&self, drive: DriveId) -> Option<SelectedCopy<E>> {
         if self.has_failed(BodyLocation::Remote(drive)) {
             return None;
@@ -223,7 +223,7 @@ impl<E: Env> ReplicaSelector<E> {
         is_usable.then(|| SelectedCopy { body: Arc::new(body), _pin: None })
     }
 
-    /// Finds and pins the copy on the reader's own node. Slow local drives are used only after
+    /// Finds and pins the copy on the reader's own drive. A slow local drive is used only after
     /// another copy has failed.
     async fn local_copy(&self, router: &Router<E>) -> Option<SelectedCopy<E>> {
         let reads = &router.cluster()?.0.reads;

@@ -1,4 +1,4 @@
-//! Writes a client's large body to the drives of its PG's primary.
+//! Writes a client's large body to its PG's primary.
 
 use std::{pin::pin, rc::Rc};
 
@@ -31,7 +31,7 @@ use crate::{
 pub(super) struct ReplicatedSink<E: Env> {
     header: BodyHeader,
     target: SinkTarget<E>,
-    /// A body of one chunk for another node. It is sent with one request when it is finished.
+    /// A body of one chunk for another drive. It is sent with one request when it is finished.
     only_chunk: Option<E::Buf>,
 }
 
@@ -40,7 +40,7 @@ enum SinkTarget<E: Env> {
     Remote(RemoteUpload<E>),
 }
 
-/// The write of a body to the gateway's own node, which is standalone or the PG's primary.
+/// The write of a body to the writer's own drive, which is standalone or the PG's primary.
 struct LocalWrite<E: Env> {
     router: Router<E>,
     writer: Box<BodyWriter<E>>,
@@ -63,9 +63,9 @@ impl<E: Env> LocalWrite<E> {
     }
 }
 
-/// The stream of a body to the primary on another node.
+/// The stream of a body to the primary on another drive.
 struct RemoteUpload<E: Env> {
-    gateway: PgClient<E>,
+    pg_client: PgClient<E>,
     view: Rc<ClusterView<E>>,
     /// `None` while the map names no primary.
     primary: Option<DriveId>,
@@ -149,7 +149,7 @@ impl<E: Env> RemoteUpload<E> {
         self.view.env.spawn(async move { drop(view.call(primary, pg, AbortBody { id }).await) });
     }
 
-    /// Returns the node that receives the body, unless it is down.
+    /// Returns the drive that receives the body, unless it is down.
     fn primary(&self, pg: PgId) -> Result<DriveId, RpcError> {
         self.primary.filter(|drive| self.view.should_contact_primary(*drive, pg)).ok_or(RpcError::NotSent)
     }
@@ -157,21 +157,21 @@ impl<E: Env> RemoteUpload<E> {
 
 impl<E: Env> ReplicatedSink<E> {
     /// Starts a body in `pg`. `length` is its size in bytes, if that is known.
-    pub(super) fn new(gateway: &PgClient<E>, pg: PgId, length: Option<u64>) -> Self {
-        let header = BodyHeader { pg, id: new_data_id(gateway.env()), length, fed_by_gateway: None };
-        let view = gateway.client().map(|client| &client.view);
+    pub(super) fn new(pg_client: &PgClient<E>, pg: PgId, length: Option<u64>) -> Self {
+        let header = BodyHeader { pg, id: new_data_id(pg_client.env()), length, fed_by_gateway: None };
+        let view = pg_client.client().map(|client| &client.view);
         let primary = view.and_then(|view| Some(view.map().mapping(pg)?.primary));
         let is_remote =
             view.zip(primary).is_some_and(|(view, primary)| view.origin != Origin::Drive(primary));
-        let target = match gateway.router().filter(|_| !is_remote) {
+        let target = match pg_client.router().filter(|_| !is_remote) {
             Some(router) => SinkTarget::Local(LocalWrite {
                 router: router.clone(),
                 writer: Box::new(BodyWriter::new(router.engine().volumes().clone(), header.id, length)),
                 relay: router.cluster().and_then(|cluster| cluster.0.staging.start_relay(header)),
             }),
             None => SinkTarget::Remote(RemoteUpload {
-                gateway: gateway.clone(),
-                view: view.expect("only a cluster has remote nodes").clone(),
+                pg_client: pg_client.clone(),
+                view: view.expect("only a cluster has remote drives").clone(),
                 primary,
                 has_begun: false,
                 checksums: Box::new(BlockChecksums::new(header.id, length)),
@@ -202,7 +202,7 @@ impl<E: Env> ReplicatedSink<E> {
         }
     }
 
-    /// Opens the upload stream if the primary is another node and the stream is not open yet.
+    /// Opens the upload stream if the primary is another drive and the stream is not open yet.
     /// Retries during a failover. If the `whole` body is given, that request stores it, and the
     /// stored body is returned.
     async fn begin_remote_upload(
@@ -211,8 +211,8 @@ impl<E: Env> ReplicatedSink<E> {
     ) -> Result<Option<ExtentBody>, ReplicationError> {
         let mut deadline = None;
         while let SinkTarget::Remote(upload @ RemoteUpload { has_begun: false, .. }) = &mut self.target {
-            let gateway = upload.gateway.clone();
-            let deadline = *deadline.get_or_insert_with(|| gateway.env().now() + timeouts::PRIMARY_WAIT);
+            let pg_client = upload.pg_client.clone();
+            let deadline = *deadline.get_or_insert_with(|| pg_client.env().now() + timeouts::PRIMARY_WAIT);
             let begun = match whole {
                 Some(chunk) => upload.upload_whole(self.header, chunk.clone()).await.map(Some),
                 None => {
@@ -225,12 +225,12 @@ impl<E: Env> ReplicatedSink<E> {
                     upload.has_begun = true;
                     return Ok(stored);
                 }
-                Err(ReplicationError::Rpc(_)) if gateway.env().now() < deadline => {
+                Err(ReplicationError::Rpc(_)) if pg_client.env().now() < deadline => {
                     upload.abort_in_background(self.header);
-                    gateway.env().sleep_for(timeouts::CALL_RETRY).await;
+                    pg_client.env().sleep_for(timeouts::CALL_RETRY).await;
                     // Start over with a new body id, because the failed request may still reach the
                     // primary.
-                    *self = Self::new(&gateway, self.header.pg, self.header.length);
+                    *self = Self::new(&pg_client, self.header.pg, self.header.length);
                 }
                 Err(error) => return Err(error),
             }
@@ -249,7 +249,7 @@ impl<E: Env> ReplicatedSink<E> {
             if let Some(body) = self.begin_remote_upload(Some(&chunk)).await? {
                 return Ok(body);
             }
-            // The gateway's own node has become the primary.
+            // The writer's own drive has become the primary.
             if let Err(error) = Box::pin(self.push(chunk.into_buffer(&env).await.0)).await {
                 self.abort().await;
                 return Err(error);
@@ -290,7 +290,7 @@ impl<E: Env> ReplicatedSink<E> {
 
 async fn release<E: Env>(router: &Router<E>, pg: PgId, extents: Vec<Extent>) {
     if !extents.is_empty() {
-        // This fails only if the owning core has stopped. No space leaks, because the core
+        // This fails only if the owning shard has stopped. No space leaks, because the shard
         // recomputes its free space at the next start.
         let _ = router.run_on(router.owner(pg), Release { extents }).await;
     }

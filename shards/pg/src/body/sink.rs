@@ -26,50 +26,50 @@ enum SinkKind<E: Env> {
 impl<E: Env> BodySink<E> {
     /// Starts a replicated body in `pg`. `length` is its size in bytes, if that is known.
     #[must_use]
-    pub fn new(gateway: &PgClient<E>, pg: PgId, length: Option<u64>) -> Self {
-        Self(SinkKind::Replicated(ReplicatedSink::new(gateway, pg, length)))
+    pub fn new(pg_client: &PgClient<E>, pg: PgId, length: Option<u64>) -> Self {
+        Self(SinkKind::Replicated(ReplicatedSink::new(pg_client, pg, length)))
     }
 
     /// Starts a body in the form that the bucket of `object` asks for. The body is replicated
-    /// instead of coded if its length is unknown or too few nodes are up, and is then converted
+    /// instead of coded if its length is unknown or too few drives are up, and is then converted
     /// later.
     pub async fn for_object(
-        gateway: &PgClient<E>,
+        pg_client: &PgClient<E>,
         object: &ObjectLocator,
         length: Option<u64>,
         required: FragmentsRequired,
     ) -> Self {
-        if let (Some(client), Some(length)) = (gateway.client(), length)
+        if let (Some(client), Some(length)) = (pg_client.client(), length)
             && let Some(profile) = { client.view.map().erasure_profile_for(object.bucket, length) }
-            && let Some(sink) = Box::pin(Self::coded(gateway, object, length, profile, required)).await
+            && let Some(sink) = Box::pin(Self::coded(pg_client, object, length, profile, required)).await
         {
             return sink;
         }
-        Self::new(gateway, object.pg, length)
+        Self::new(pg_client, object.pg, length)
     }
 
     /// Starts a body that is to replace an existing one. It is replicated if `profile` is `None`,
     /// and otherwise needs all its fragments, so that redundancy never falls.
     pub(crate) async fn for_conversion(
-        gateway: &PgClient<E>,
+        pg_client: &PgClient<E>,
         object: &ObjectLocator,
         length: u64,
         profile: Option<ErasureProfile>,
     ) -> Result<Self, EngineError> {
-        let Some(profile) = profile else { return Ok(Self::new(gateway, object.pg, Some(length))) };
-        Self::coded(gateway, object, length, profile, FragmentsRequired::All)
+        let Some(profile) = profile else { return Ok(Self::new(pg_client, object.pg, Some(length))) };
+        Self::coded(pg_client, object, length, profile, FragmentsRequired::All)
             .await
             .ok_or(EngineError::TooFewFragments)
     }
 
     async fn coded(
-        gateway: &PgClient<E>,
+        pg_client: &PgClient<E>,
         object: &ObjectLocator,
         length: u64,
         profile: ErasureProfile,
         required: FragmentsRequired,
     ) -> Option<Self> {
-        let sink = CodedSink::start(gateway, object, length, profile, required).await?;
+        let sink = CodedSink::start(pg_client, object, length, profile, required).await?;
         Some(Self(SinkKind::Coded(Box::new(sink))))
     }
 
@@ -77,7 +77,7 @@ impl<E: Env> BodySink<E> {
     /// as few enough writes are in flight, which may be before this one completes.
     ///
     /// # Errors
-    /// If there is no space, a drive fails, or too many nodes are unreachable.
+    /// If there is no space, a drive fails, or too many drives are unreachable.
     pub async fn push(&mut self, buffer: E::Buf) -> Result<(), EngineError> {
         match &mut self.0 {
             SinkKind::Replicated(sink) => sink.push(buffer).await,

@@ -1,4 +1,4 @@
-//! Reads a large body for a client, from the cache, the local drives, another replica or fragments.
+//! Reads a large body for a client, from the cache, the local drive, another replica or fragments.
 
 use std::{ops::Range, rc::Rc, sync::Arc};
 
@@ -43,13 +43,13 @@ impl PlannedRead {
 /// Reads a large body. The caller must keep the body pinned. It is cheap to clone.
 #[derive(Clone)]
 pub struct BodySource<E: Env> {
-    gateway: PgClient<E>,
+    pg_client: PgClient<E>,
     kind: SourceKind<E>,
 }
 
 #[derive(Clone)]
 enum SourceKind<E: Env> {
-    /// The selector is `None` on a standalone node.
+    /// The selector is `None` on a standalone server.
     Extents(Arc<ExtentBody>, Option<Rc<ReplicaSelector<E>>>),
     Coded(Rc<CodedSource<E>>),
 }
@@ -59,27 +59,27 @@ impl<E: Env> BodySource<E> {
     /// under which that row may be stored. Other replicas look the body up by these keys.
     #[must_use]
     pub fn new(
-        gateway: &PgClient<E>,
+        pg_client: &PgClient<E>,
         body: Arc<ExtentBody>,
         pg: PgId,
         keys: impl FnOnce() -> Vec<Box<[u8]>>,
     ) -> Self {
         let selector =
             |client: &ClusterClient<E>| ReplicaSelector::new(client.view.clone(), pg, keys(), body.clone());
-        let replicas = gateway.client().map(selector).map(Rc::new);
-        Self { gateway: gateway.clone(), kind: SourceKind::Extents(body, replicas) }
+        let replicas = pg_client.client().map(selector).map(Rc::new);
+        Self { pg_client: pg_client.clone(), kind: SourceKind::Extents(body, replicas) }
     }
 
     /// Creates a reader of an erasure-coded `body` of `pg`, whose fragments were last known as
     /// `set`.
     ///
     /// # Panics
-    /// On a standalone node, whose lookups never return a coded body.
+    /// On a standalone server, whose lookups never return a coded body.
     #[must_use]
-    pub fn coded(gateway: &PgClient<E>, body: Arc<CodedBody>, pg: PgId, set: FragmentSet) -> Self {
-        let client = &gateway.client().expect("only a cluster has fragments").fragments;
+    pub fn coded(pg_client: &PgClient<E>, body: Arc<CodedBody>, pg: PgId, set: FragmentSet) -> Self {
+        let client = &pg_client.client().expect("only a cluster has fragments").fragments;
         Self {
-            gateway: gateway.clone(),
+            pg_client: pg_client.clone(),
             kind: SourceKind::Coded(Rc::new(CodedSource::new(client, pg, body, set))),
         }
     }
@@ -151,7 +151,7 @@ impl<E: Env> BodySource<E> {
     #[must_use]
     pub fn cached(&self, offset: u64) -> Option<Bytes> {
         // A miss is counted when its read is planned.
-        let mut page = self.gateway.cache().borrow_mut().hit(page_key(self.id(), offset))?;
+        let mut page = self.pg_client.cache().borrow_mut().hit(page_key(self.id(), offset))?;
         page.advance((offset % PAGE_BYTES) as usize);
         Some(page)
     }
@@ -159,7 +159,7 @@ impl<E: Env> BodySource<E> {
     /// Returns the part of `range` before its first cached byte.
     #[must_use]
     pub fn uncached_prefix(&self, range: Range<u64>) -> Range<u64> {
-        let cache = self.gateway.cache().borrow();
+        let cache = self.pg_client.cache().borrow();
         let cached = self.pages(range.clone()).find(|page| cache.contains(page_key(self.id(), page.start)));
         range.start..cached.map_or(range.end, |page| page.start.max(range.start))
     }
@@ -167,7 +167,7 @@ impl<E: Env> BodySource<E> {
     /// Tells the cache that `range` has missed, and plans to fill the pages that it then admits.
     #[must_use]
     pub fn plan_read(&self, range: Range<u64>) -> PlannedRead {
-        let mut cache = self.gateway.cache().borrow_mut();
+        let mut cache = self.pg_client.cache().borrow_mut();
         let mut read = PlannedRead::uncached(range.clone());
         for page in self.pages(range.clone()) {
             let key = page_key(self.id(), page.start);
@@ -194,11 +194,11 @@ impl<E: Env> BodySource<E> {
         }
         for page in &read.admitted_pages {
             let slices: Vec<_> = pieces.slices(page.clone()).collect();
-            let copy = match self.gateway.env().copy_for_sending(&slices) {
+            let copy = match self.pg_client.env().copy_for_sending(&slices) {
                 Some(copy) => CachedBody::Foreign(Arc::new(copy)),
                 None => CachedBody::Heap(slices.concat().into()),
             };
-            self.gateway.cache().borrow_mut().put(page_key(self.id(), page.start), copy);
+            self.pg_client.cache().borrow_mut().put(page_key(self.id(), page.start), copy);
         }
         pieces.trim_to(read.wanted.clone());
         Ok(pieces)
@@ -215,7 +215,7 @@ impl<E: Env> BodySource<E> {
             let mut pieces = match self.read_some(start + range.len() as u64..end).await {
                 Err(EngineError::Store(StoreError::NoBuffer)) => {
                     // The buffer may have been missing on another core, or be free again already.
-                    let env = self.gateway.env();
+                    let env = self.pg_client.env();
                     race(env.buf_returned(), env.sleep_for(timeouts::CALL_RETRY)).await;
                     continue;
                 }
@@ -235,16 +235,16 @@ impl<E: Env> BodySource<E> {
         let bytes = range.end - range.start;
         let piece = match &self.kind {
             SourceKind::Extents(_, Some(replicas)) => {
-                replicas.read(&self.gateway, range.start, bytes).await?
+                replicas.read(&self.pg_client, range.start, bytes).await?
             }
             SourceKind::Extents(body, None) => {
-                let router = self.gateway.router().expect("a standalone server has one drive");
+                let router = self.pg_client.router().expect("a standalone server has one drive");
                 read_extents(router.engine().volumes(), body, range.start, bytes).await?
             }
             SourceKind::Coded(source) => {
                 let blocks = self.align(range.clone(), self.block_bytes());
                 // Boxed, so that this path does not enlarge the future of every read.
-                let mut pieces = Box::pin(source.read(&self.gateway, blocks)).await?;
+                let mut pieces = Box::pin(source.read(&self.pg_client, blocks)).await?;
                 pieces.trim_to(range);
                 return Ok(pieces);
             }

@@ -1,4 +1,4 @@
-//! The client side of the data plane: what a core needs to serve clients from any node's drives.
+//! The client side of the data plane: what a core needs to serve clients from any drive.
 
 use std::{rc::Rc, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! Connects the components of one core's data plane, and feeds them the cluster map.
+//! Connects the components of one shard's data plane, and feeds them the cluster map.
 
 mod client;
 mod peer_monitor;
@@ -40,21 +40,21 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// How far the replicas of one core's PGs are behind.
+/// How far the replicas of one shard's PGs are behind.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplicationLag {
     /// Number of local replicas that are recovering, need a backfill, or have not caught up since
     /// they discarded a corrupt WAL tail.
     pub backfilling_pgs: u64,
-    /// Number of live replicas on other nodes that have not caught up with this core's primaries.
+    /// Number of live replicas on other drives that have not caught up with this shard's primaries.
     pub lagging_replicas: u64,
-    /// Number of records that the slowest replica lacks, summed over this core's primaries.
+    /// Number of records that the slowest replica lacks, summed over this shard's primaries.
     pub records: u64,
     /// Memory of the in-memory PG logs, in bytes.
     pub log_bytes: u64,
 }
 
-/// The replication and recovery components of one core. Each component owns its state and holds
+/// The replication and recovery components of one shard. Each component owns its state and holds
 /// references to the components that it calls.
 pub(crate) struct DataPlane<E: Env> {
     pub(crate) shard: Rc<Shard<E>>,
@@ -144,8 +144,8 @@ impl<E: Env> DataPlane<E> {
         }
     }
 
-    /// Cancels waits on the nodes that went down or restarted between the cluster maps `before` and
-    /// `map`.
+    /// Cancels waits on the drives that went down or restarted between the cluster maps `before`
+    /// and `map`.
     fn handle_drive_failures(&self, before: &ClusterMap, map: &ClusterMap) {
         for DriveFailure { drive, old, still_responds } in DriveFailure::between(before, map) {
             if drive == self.shard.drive() {
@@ -181,7 +181,7 @@ impl<E: Env> Replicator for StoreListener<E> {
     }
 }
 
-/// Replicates one core's PGs with the cores that own them on other nodes.
+/// Replicates one shard's PGs with the shards that own them on other drives.
 ///
 /// It is cheap to clone and never leaves its core.
 #[derive(Clone)]
@@ -217,7 +217,7 @@ impl<E: Env> Cluster<E> {
 
     /// Applies a new cluster map.
     ///
-    /// The map must already be durable on this node. A replica's promise to reject older epochs is
+    /// The map must already be durable on this drive. A replica's promise to reject older epochs is
     /// not written to the WAL, so after a restart the epochs in the stored map take its place.
     pub fn on_map(&self, map: Arc<ClusterMap>) {
         let shard = &self.0.shard;
@@ -230,7 +230,7 @@ impl<E: Env> Cluster<E> {
         self.0.handle_drive_failures(&before, &map);
         self.0.client.pins.hold_standby_pins();
         self.0.collector.on_map(&before, &map);
-        // The coordinators of quotas do not take back the credit of a node that is down.
+        // The coordinators of quotas do not take back the credit of a drive that is down.
         if !before.is_participating(shard.drive()) {
             shard.engine.reset_quota_credit();
         }
@@ -248,13 +248,13 @@ impl<E: Env> Cluster<E> {
         shard.signals.changed.notify_all();
     }
 
-    /// Whether the map has recorded this incarnation, so that the core takes part in replication.
+    /// Whether the map has recorded this incarnation, so that the shard takes part in replication.
     #[must_use]
     pub fn is_registered(&self) -> bool {
         self.0.shard.is_registered()
     }
 
-    /// Waits until this core's primaries have found nodes that lag or have caught up. The caller
+    /// Waits until this shard's primaries have found drives that lag or have caught up. The caller
     /// proposes the result as [`stria_placement::MapChange::ReportSync`].
     pub async fn next_sync_report(&self) -> SyncReport {
         self.0.in_sync.next_report().await
@@ -266,7 +266,7 @@ impl<E: Env> Cluster<E> {
         self.0.shard.map().sync.attempts()
     }
 
-    /// Waits until primaries on this core have reports for [`stria_placement::apply_report`], and
+    /// Waits until primaries on this shard have reports for [`stria_placement::apply_report`], and
     /// returns each with its PG and epoch. A report is repeated until the map reflects it.
     pub async fn next_reports(&self) -> Vec<(PgId, Epoch, PgReport)> {
         let shard = &self.0.shard;
@@ -290,11 +290,11 @@ impl<E: Env> Cluster<E> {
         }
     }
 
-    /// Returns the PGs of which this core is the active primary, with their epochs, for
+    /// Returns the PGs of which this shard is the active primary, with their epochs, for
     /// [`stria_placement::MapChange::Stopped`].
     ///
-    /// Their next primaries will not wait for this core's leases. The result may therefore be
-    /// proposed only once this core can never serve a call or send a message again.
+    /// Their next primaries will not wait for this shard's leases. The result may therefore be
+    /// proposed only once this shard can never serve a call or send a message again.
     #[must_use]
     pub fn active_pgs(&self) -> Vec<(PgId, Epoch)> {
         let replicas = self.0.shard.replicas();
@@ -302,7 +302,7 @@ impl<E: Env> Cluster<E> {
         active.map(|(pg, replica)| (pg, replica.borrow().epoch())).collect()
     }
 
-    /// Returns this node's view of a PG, or `None` if another core owns it.
+    /// Returns this drive's view of a PG, or `None` if another shard owns it.
     #[must_use]
     pub fn pg_status(&self, pg: PgId) -> Option<PgStatus> {
         let mut replica = self.0.shard.find_replica(pg).ok()?.borrow_mut();
@@ -314,20 +314,20 @@ impl<E: Env> Cluster<E> {
     /// invariants.
     ///
     /// # Panics
-    /// If another core owns the PG.
+    /// If another shard owns the PG.
     pub fn inspect<T>(&self, pg: PgId, check: impl FnOnce(&PeeringState) -> T) -> T {
         self.0.shard.may_serve(pg);
         check(&self.0.shard.replica(pg).peering)
     }
 
-    /// Changes the memory for the recent records of this core's PGs, which starts as
+    /// Changes the memory for the recent records of this shard's PGs, which starts as
     /// [`ClusterOptions::log_bytes_max`].
     pub fn set_log_bytes_max(&self, bytes: usize) {
         self.0.shard.log.borrow_mut().set_bytes_max(bytes);
         self.0.shard.signals.changed.notify_all();
     }
 
-    /// Returns how far the replicas of this core's PGs are behind.
+    /// Returns how far the replicas of this shard's PGs are behind.
     #[must_use]
     pub fn lag(&self) -> ReplicationLag {
         let (shard, own) = (&self.0.shard, self.drive());
@@ -349,7 +349,7 @@ impl<E: Env> Cluster<E> {
         lag
     }
 
-    /// Returns how many records each other node lacks, summed over this core's primaries.
+    /// Returns how many records each other drive lacks, summed over this shard's primaries.
     #[must_use]
     pub fn lag_by_drive(&self) -> BTreeMap<DriveId, u64> {
         let mut lags = BTreeMap::new();
@@ -362,7 +362,7 @@ impl<E: Env> Cluster<E> {
         lags
     }
 
-    /// Returns the ids of the PGs that this core has recently served, with their calls per second.
+    /// Returns the ids of the PGs that this shard has recently served, with their calls per second.
     #[must_use]
     pub fn call_rates(&self) -> Vec<(u16, u64)> {
         let (shard, (since, rates)) = (&self.0.shard, &mut *self.0.call_rates.borrow_mut());
@@ -381,51 +381,51 @@ impl<E: Env> Cluster<E> {
         rates.clone()
     }
 
-    /// Returns how many times this core's scans over its PGs have looked at one. The number hardly
-    /// grows while the core is idle.
+    /// Returns how many times this shard's scans over its PGs have looked at one. The number hardly
+    /// grows while the shard is idle.
     #[must_use]
     pub fn pg_visits(&self) -> u64 {
         self.0.shard.activity.visits()
     }
 
-    /// Returns the number of reads at the level `one` that this core has served as a replica.
+    /// Returns the number of reads at the level `one` that this shard has served as a replica.
     #[must_use]
     pub fn replica_reads(&self) -> u64 {
         self.0.executor.replica_reads.get()
     }
 
-    /// Has the replicas of every PG that is stored on this core compared, and repaired if they
+    /// Has the replicas of every PG that is stored on this shard compared, and repaired if they
     /// differ. The work is done in the background, by the primaries.
     pub fn compare_replicas(&self) {
         self.0.anti_entropy.request_all();
     }
 
-    /// Returns the counters of this core's repairs.
+    /// Returns the counters of this shard's repairs.
     #[must_use]
     pub fn repair_stats(&self) -> RepairStats {
         RepairStats { inconsistent_pgs: self.0.anti_entropy.inconsistent_pgs(), ..self.0.shard.repairs.get() }
     }
 
-    /// Returns this node's id.
+    /// Returns this drive's id.
     #[must_use]
     pub fn drive(&self) -> DriveId {
         self.0.shard.drive()
     }
 
-    /// Whether this node was removed from the cluster.
+    /// Whether this drive was removed from the cluster.
     #[must_use]
     pub fn is_removed(&self) -> bool {
         self.0.shard.is_removed(self.drive())
     }
 
-    /// Whether this core is the serving primary of `pg`.
+    /// Whether this shard is the serving primary of `pg`.
     #[must_use]
     pub fn is_serving(&self, pg: PgId) -> bool {
         self.0.shard.is_serving(pg)
     }
 
-    /// Whether clients of other nodes are uploading bodies to this core, reading bodies from it, or
-    /// waiting for the response to a write. A graceful shutdown waits for them.
+    /// Whether gateways or other drives are uploading bodies to this shard, reading bodies from it,
+    /// or waiting for the response to a write. A graceful shutdown waits for them.
     #[must_use]
     pub fn has_peer_transfers(&self) -> bool {
         self.0.staging.is_in_use_by_peers()

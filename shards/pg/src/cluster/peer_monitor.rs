@@ -1,7 +1,7 @@
-//! Finds the nodes that the cluster map shows as up, but that one shard or gateway cannot reach.
+//! Finds the drives that the cluster map shows as up, but that one shard or gateway cannot reach.
 //!
 //! Heartbeats use the control connections, so only the sender of a request can tell. Once a request
-//! to a node has failed, the monitor probes that node until it responds or is marked down. The
+//! to a drive has failed, the monitor probes that drive until it responds or is marked down. The
 //! result thus needs no further requests of clients, and nothing is sent while requests succeed.
 //!
 //! Probes and their responses are large, because a path with a wrong MTU passes small packets. They
@@ -24,10 +24,10 @@ use crate::{
 /// The content of a probe. It is larger than a jumbo frame.
 static PADDING: [u8; 16 << 10] = [0; 16 << 10];
 
-/// Probes the nodes to which a request of one shard or gateway has failed.
+/// Probes the drives to which a request of one shard or gateway has failed.
 pub(crate) struct PeerMonitor<E: Env> {
     view: Rc<ClusterView<E>>,
-    /// The nodes that a task probes.
+    /// The drives that a task probes.
     probed: RefCell<BTreeSet<DriveId>>,
     /// Those of them whose probes have failed for [`timeouts::CUT_OFF`].
     unreachable: RefCell<BTreeSet<DriveId>>,
@@ -68,12 +68,12 @@ impl<E: Env> PeerMonitor<E> {
                 break;
             }
             if env.now() >= since + timeouts::CUT_OFF && self.unreachable.borrow_mut().insert(drive) {
-                tracing::debug!(peer = %drive, "a node that is marked up is unreachable");
+                tracing::debug!(peer = %drive, "a drive that is marked up is unreachable");
             }
         }
         self.probed.borrow_mut().remove(&drive);
         if self.unreachable.borrow_mut().remove(&drive) {
-            tracing::debug!(peer = %drive, "an unreachable node responds again or is marked down");
+            tracing::debug!(peer = %drive, "an unreachable drive responds again or is marked down");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Dispatches the messages and requests of gateways and other nodes to the components of this
+//! Dispatches the messages and requests of gateways and other drives to the components of this
 //! shard.
 
 use std::{rc::Rc, sync::Arc, task::Context};
@@ -79,7 +79,7 @@ impl<E: Env> Service<E::Buf> for DataPlane<E> {
     }
 }
 
-/// Handles the requests with which gateways and nodes read and write bodies for their clients.
+/// Handles the requests with which gateways and drives read and write bodies for their clients.
 async fn on_body_request<E: Env>(
     plane: &DataPlane<E>,
     from: Origin,
@@ -178,7 +178,7 @@ async fn on_client_request<E: Env>(plane: &DataPlane<E>, from: Origin, request: 
     }
 }
 
-/// Handles the requests about replication, recovery, repair and limits, which only nodes send.
+/// Handles the requests about replication, recovery, repair and limits, which only drives send.
 async fn on_drive_request<E: Env>(plane: &DataPlane<E>, from: DriveId, request: Request) -> Response {
     match request {
         Request::RenewLeases(request) => {
@@ -225,7 +225,7 @@ async fn on_drive_request<E: Env>(plane: &DataPlane<E>, from: DriveId, request: 
     }
 }
 
-/// Reads a chunk of a local body for the node `from`, which copies it.
+/// Reads a chunk of a local body for the drive `from`, which copies it.
 async fn on_read_body<E: Env>(plane: &DataPlane<E>, from: DriveId, request: ReadBody) -> Response {
     plane.source.note_body_read(from);
     plane.staging.record_body_access_by_peer();
@@ -236,8 +236,8 @@ async fn on_read_body<E: Env>(plane: &DataPlane<E>, from: DriveId, request: Read
     })
 }
 
-/// Executes a call that a gateway or another node has forwarded. A large body of the call was
-/// uploaded to this node beforehand, or is still on a previous primary.
+/// Executes a call that a gateway or another drive has forwarded. A large body of the call was
+/// uploaded to this drive beforehand, or is still on a previous primary.
 async fn on_execute_call<E: Env>(
     plane: &DataPlane<E>,
     ExecuteCall { pgs, mut call }: ExecuteCall,
@@ -256,7 +256,7 @@ async fn on_execute_call<E: Env>(
     match plane.executor.execute(&pgs, *call).await {
         Ok(reply) => Ok(prepare_reply(plane, pgs[0], reply)),
         Err(DeliveryFailure::WrongShard) => {
-            // This node is not the primary any more. Keep the uploaded body, because the new
+            // This drive is not the primary any more. Keep the uploaded body, because the new
             // primary copies it from here when the call is retried.
             claimed.into_iter().for_each(|body| plane.staging.stage(body));
             Err(PgError::NotPrimary)
@@ -272,7 +272,7 @@ fn prepare_reply<E: Env>(plane: &DataPlane<E>, pg: PgId, mut reply: Reply) -> Bo
     Box::new(reply)
 }
 
-/// Marks the body and the pin in a reply as belonging to this node, which is remote to the caller.
+/// Marks the body and the pin in a reply as belonging to this drive, which is remote to the caller.
 fn mark_reply_as_remote(options: &ClusterOptions, reply: &mut Reply) {
     let body = match reply {
         Reply::Lookup(Ok(found)) | Reply::LookupOnReplica(Ok(found)) => {

@@ -1,4 +1,4 @@
-//! The periodic work of one core: retransmits messages, and expires leases, pins and abandoned
+//! The periodic work of one shard: retransmits messages, and expires leases, pins and abandoned
 //! bodies.
 //!
 //! A tick visits only the PGs that an event has marked as unsettled, and clears the marks of those
@@ -111,7 +111,7 @@ impl<E: Env> DataPlane<E> {
     }
 
     /// Applies the uncommitted records of a PG that has been without a quorum for long, as a
-    /// restart would. They keep the WAL, which all PGs of the core share, from being compacted.
+    /// restart would. They keep the WAL, which all PGs of the shard share, from being compacted.
     fn release_stuck_records(&self, pg: PgId) {
         let shard = &self.shard;
         if shard.replica(pg).peering.role() == Role::Active {

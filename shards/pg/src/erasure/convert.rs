@@ -2,8 +2,9 @@
 //!
 //! One mechanism serves three cases: a large body that was replicated because it could not be coded
 //! at the time, a bucket that is being re-encoded, and a body that has more fragments than the
-//! cluster will have nodes. The body is read, written as a new body with a new id, and swapped into
-//! its row if that still has the old one. The record of the swap frees or retires the old body.
+//! cluster will have drives. The body is read, written as a new body with a new id, and swapped
+//! into its row if that still has the old one. The record of the swap frees or retires the old
+//! body.
 
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
@@ -208,7 +209,7 @@ impl<E: Env> ErasureMaintenance<E> {
         throttle.set_rate(self.shard.rebalance_rate());
         let source = PinnedBody::open(&self.router, pg, &body.row, body.id).await?;
         let sink =
-            BodySink::for_conversion(&self.router.gateway(), &body.locator, body.bytes, profile).await?;
+            BodySink::for_conversion(&self.router.pg_client(), &body.locator, body.bytes, profile).await?;
         let (locator, row) = (body.locator.clone(), body.row.clone());
         self.router
             .call(pg, ReplaceBody { locator, row, expected: body.id, body: source.copy_to(sink).await? })

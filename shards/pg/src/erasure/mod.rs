@@ -1,6 +1,6 @@
 //! Background maintenance of erasure-coded bodies, on the primary of each PG.
 //!
-//! Three tasks run on every core, so that a long piece of work in one never delays the others:
+//! Three tasks run on every shard, so that a long piece of work in one never delays the others:
 //!
 //! | Task | Work |
 //! |---|---|
@@ -45,16 +45,16 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// The erasure maintenance of one core.
+/// The erasure maintenance of one shard.
 pub struct ErasureMaintenance<E: Env> {
     router: Router<E>,
     plane: Rc<DataPlane<E>>,
     shard: Rc<Shard<E>>,
     /// The cluster map as of the last tick.
     map: RefCell<Arc<ClusterMap>>,
-    /// The number of times that nodes or settings have changed.
+    /// The number of times that drives or settings have changed.
     drive_changes: Cell<u64>,
-    /// Since when this core has seen each node down.
+    /// Since when this shard has seen each drive down.
     down_since: RefCell<BTreeMap<DriveId, Duration>>,
     /// The bodies that could not be decoded from their corrupt fragments, and when to try again.
     /// An entry is dropped at that time, because its body may have been deleted.
@@ -64,7 +64,7 @@ pub struct ErasureMaintenance<E: Env> {
 }
 
 impl<E: Env> ErasureMaintenance<E> {
-    /// Starts the maintenance of the core of `router`. Returns `None` on a standalone node.
+    /// Starts the maintenance of the shard of `router`. Returns `None` on a standalone server.
     ///
     /// # Panics
     /// If the Reed-Solomon library computes wrong parity on this processor.
@@ -93,7 +93,7 @@ impl<E: Env> ErasureMaintenance<E> {
         Some(this)
     }
 
-    /// Waits until this core's primaries have progress to record in the cluster map. A change is
+    /// Waits until this shard's primaries have progress to record in the cluster map. A change is
     /// repeated until the map reflects it.
     pub async fn next_changes(&self) -> Vec<MapChange> {
         loop {
@@ -168,7 +168,7 @@ impl<E: Env> ErasureMaintenance<E> {
         }
     }
 
-    /// Updates the repair rate. `samples` has the repaired bytes at each recent tick. A core
+    /// Updates the repair rate. `samples` has the repaired bytes at each recent tick. A shard
     /// without repairs starts over, so that idle time does not lower the rate.
     fn measure_repair_rate(&self, samples: &mut VecDeque<(Duration, u64)>) {
         let (now, bytes) = (self.shard.env.now(), self.plane.fragments.counters.borrow().repaired_bytes);
@@ -180,7 +180,7 @@ impl<E: Env> ErasureMaintenance<E> {
         self.plane.fragments.repair_rate.set(rate as u64);
     }
 
-    /// Starts to track the PGs that this core has begun to serve, and forgets those that it has
+    /// Starts to track the PGs that this shard has begun to serve, and forgets those that it has
     /// lost.
     fn track_primaries(&self) {
         let (now, options) = (self.shard.env.now(), self.plane.fragments.options.get());
@@ -196,7 +196,7 @@ impl<E: Env> ErasureMaintenance<E> {
                 convert_at: now + options.conversion_age,
                 ..PgLayouts::default()
             });
-            // Another node may have served readers, unless this one was primary in the epoch
+            // Another drive may have served readers, unless this one was primary in the epoch
             // before.
             if known.unwrap_or(0) + 1 != epoch {
                 state.reap_at = now + options.reader_grace;
@@ -205,7 +205,7 @@ impl<E: Env> ErasureMaintenance<E> {
         }
     }
 
-    /// Schedules surveys and conversions if nodes or settings have changed.
+    /// Schedules surveys and conversions if drives or settings have changed.
     fn track_drives(&self) {
         let (map, now) = (self.shard.map().clone(), self.shard.env.now());
         let before = self.map.replace(map.clone());
@@ -253,7 +253,7 @@ impl<E: Env> ErasureMaintenance<E> {
 }
 
 impl<E: Env> Cluster<E> {
-    /// Returns the state of the coded bodies whose primary is this core, and of the fragments that
+    /// Returns the state of the coded bodies whose primary is this shard, and of the fragments that
     /// it holds.
     #[must_use]
     pub fn erasure_stats(&self) -> ErasureStats {
@@ -267,21 +267,21 @@ impl<E: Env> Cluster<E> {
         }
     }
 
-    /// Makes this core compare all its layouts and fragments with those of the other nodes, and
+    /// Makes this shard compare all its layouts and fragments with those of the other drives, and
     /// look for bodies to convert. That otherwise happens daily.
     pub fn request_erasure_audit(&self) {
         self.0.layouts.request_audit();
         self.0.collector.request_scan();
     }
 
-    /// Collects the findings of all primaries of the cluster. The PGs of a core that does not
+    /// Collects the findings of all primaries of the cluster. The PGs of a shard that does not
     /// respond are missing from [`ErasureReport::pgs`].
     pub async fn erasure_report(&self) -> ErasureReport {
         let shard = &self.0.shard;
         let requests = shard
             .live_shards()
             .into_iter()
-            .map(|(drive, core)| shard.call(drive, PgId(core.0), GetErasureReport));
+            .map(|(drive, shard_id)| shard.call(drive, PgId(shard_id.0), GetErasureReport));
         let mut report = ErasureReport::default();
         join_all(requests).await.iter().flatten().for_each(|part| report.merge(part));
         report

@@ -17,7 +17,7 @@ use crate::timeouts::Clock;
 const RECORDS_PER_TICK: usize = 4;
 
 impl<E: Env> ErasureMaintenance<E> {
-    /// Reaps in all PGs of this core. Errors are ignored, because the retired rows stay for the
+    /// Reaps in all PGs of this shard. Errors are ignored, because the retired rows stay for the
     /// next tick.
     pub(super) async fn reap(&self) {
         let store = self.shard.store();

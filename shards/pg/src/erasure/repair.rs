@@ -74,7 +74,7 @@ impl<E: Env> ErasureMaintenance<E> {
         };
         let sealed = written.await.inspect_err(|_: &EngineError| {
             streams.abort();
-            self.router.gateway().cancel_layout(locator, Some(new.clone()));
+            self.router.pg_client().cancel_layout(locator, Some(new.clone()));
         })?;
         client.counters.borrow_mut().repaired_bytes +=
             sealed.fragments().count() as u64 * body.fragment_bytes();

@@ -1,9 +1,9 @@
-//! Decides whether a core surveys or repairs next.
+//! Decides whether a shard surveys or repairs next.
 //!
-//! A PG that has not been surveyed since the nodes changed goes first, because it may need the most
-//! urgent repair. But a degraded PG also asks for surveys again and again, and on a core with many
-//! large PGs one of those is always due. Repeated surveys therefore get a bounded share of the time
-//! while repairs are waiting.
+//! A PG that has not been surveyed since the drives changed goes first, because it may need the
+//! most urgent repair. But a degraded PG also asks for surveys again and again, and on a shard with
+//! many large PGs one of those is always due. Repeated surveys therefore get a bounded share of the
+//! time while repairs are waiting.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::fragments::{PgLayouts, placement::Urgency};
 /// After a round of surveys, repairs have priority for this many times as long as it took.
 const REPAIR_TIME_PER_SURVEY_TIME: u32 = 4;
 
-/// The next work of a core's repair task.
+/// The next work of a shard's repair task.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum NextWalk {
     Idle,
@@ -29,7 +29,7 @@ pub(super) struct WalkSchedule {
 }
 
 impl WalkSchedule {
-    /// Returns the next work among the PGs that the core is `serving`.
+    /// Returns the next work among the PGs that the shard is `serving`.
     pub(super) fn next<'a>(
         &self,
         serving: impl Iterator<Item = (&'a PgId, &'a PgLayouts)> + Clone,

@@ -28,7 +28,7 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// Number of bodies that one core repairs at the same time. Each holds one stripe in memory.
+/// Number of bodies that one shard repairs at the same time. Each holds one stripe in memory.
 const CONCURRENT_REPAIRS: usize = 4;
 /// A probe that takes longer than this waits for a holder that is stalled, not busy.
 const PROBE_WORK_MAX: Duration = Duration::from_millis(100);
@@ -37,7 +37,7 @@ const PROBE_WORK_MAX: Duration = Duration::from_millis(100);
 struct Walk {
     pg: PgId,
     epoch: Epoch,
-    /// The count of node changes when the walk began.
+    /// The count of drive changes when the walk began.
     drive_changes: u64,
     /// Repairs that are at least this urgent are carried out. `None` in a survey.
     repairs: Option<Urgency>,
@@ -140,10 +140,10 @@ impl<E: Env> ErasureMaintenance<E> {
                 state.verified.extend(probed.map(|(id, drive)| (*id, drive.incarnation)));
             }
             if walk.tally.names_leaving_drive && walk.tally.stats.unplaced_bytes > 0 {
-                // Bodies that have more fragments than there will be nodes must be converted.
+                // Bodies that have more fragments than there will be drives must be converted.
                 state.convert_at = state.convert_at.min(now + timeouts::REPAIR_RETRY);
             } else if walk.tally.has_too_wide_body {
-                // No removal waits for these, and the operator may be about to add nodes.
+                // No removal waits for these, and the operator may be about to add drives.
                 state.convert_at = state.convert_at.min(now + conversion_age);
             }
             if walk.has_failed_repair {
@@ -185,7 +185,7 @@ impl<E: Env> ErasureMaintenance<E> {
         }
     }
 
-    /// Fails if the PG has lost its primary. A walk that repairs also ends when nodes have
+    /// Fails if the PG has lost its primary. A walk that repairs also ends when drives have
     /// changed, because a new survey may find more urgent work.
     fn check_continues(&self, walk: &Walk) -> Result<(), EngineError> {
         let is_preempted = walk.repairs.is_some() && self.drive_changes.get() != walk.drive_changes;
@@ -211,7 +211,7 @@ impl<E: Env> ErasureMaintenance<E> {
                 walk.tally.names_leaving_drive |= names_leaving_drive;
                 walk.needs_another_look |= names_leaving_drive;
                 if self.is_abandoned(pending, names_leaving_drive) {
-                    self.router.gateway().cancel_layout(locator, Some(pending.set.clone()));
+                    self.router.pg_client().cancel_layout(locator, Some(pending.set.clone()));
                 }
             }
             let Some(set) = layout.current.clone() else { continue };
@@ -232,7 +232,7 @@ impl<E: Env> ErasureMaintenance<E> {
         !self.plane.layouts.is_writer_alive(pending) || age >= age_max
     }
 
-    /// Whether a body must be converted because it has more slots than the cluster has nodes.
+    /// Whether a body must be converted because it has more slots than the cluster has drives.
     /// After a disaster that waits until the operator resumes, because no space is freed before.
     pub(super) fn is_too_wide(&self, set: &FragmentSet) -> bool {
         let map = self.shard.map();

@@ -106,7 +106,7 @@ pub(crate) async fn check_layouts<E: Env>(
     if has_records() { Ok(uses) } else { Err(PgError::Busy) }
 }
 
-/// Returns how this node's layout rows refer to each of `fragments`.
+/// Returns how this drive's layout rows refer to each of `fragments`.
 async fn uses_in_local_rows<E: Env>(
     shard: &Shard<E>,
     pg: PgId,

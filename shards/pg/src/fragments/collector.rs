@@ -1,10 +1,10 @@
-//! Deletes the fragments of this core that no layout names any more.
+//! Deletes the fragments of this shard that no layout names any more.
 //!
 //! Unless the WAL is damaged, a sealed fragment is deleted only when the primary has answered
 //! `CheckFragments` with `Unused`. An error or silence means that the fragment stays.
 //!
-//! The collector asks about the fragments that some node has *released*. Those messages can be
-//! lost, so it also scans for orphans: all fragments at startup, after this node was down, daily
+//! The collector asks about the fragments that some drive has *released*. Those messages can be
+//! lost, so it also scans for orphans: all fragments at startup, after this drive was down, daily
 //! and on request, and the fragments of a PG whenever that PG has a new primary.
 
 use std::{
@@ -31,12 +31,12 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// Largest number of released fragments that a core remembers. Beyond it, a scan finds them.
+/// Largest number of released fragments that a shard remembers. Beyond it, a scan finds them.
 const RELEASED_MAX: usize = 100_000;
 /// Number of fragments that are checked in one step.
 const FRAGMENTS_PER_STEP: usize = 1_024;
 
-/// Finds and deletes the unused fragments of one core.
+/// Finds and deletes the unused fragments of one shard.
 pub(crate) struct FragmentCollector<E: Env> {
     shard: Rc<Shard<E>>,
     client: Rc<FragmentClient<E>>,

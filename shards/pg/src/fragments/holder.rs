@@ -1,4 +1,4 @@
-//! Receives, stores and serves the fragments that this core holds.
+//! Receives, stores and serves the fragments that this shard holds.
 //!
 //! A fragment is a row of a local PG with an ordinary body in extents. Until it is sealed it exists
 //! only in memory and in allocated extents, so a restart or an expiry frees it.
@@ -31,7 +31,7 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// Largest number of corrupt fragments that a core remembers. Scrubbing finds the others again.
+/// Largest number of corrupt fragments that a shard remembers. Scrubbing finds the others again.
 const CORRUPT_FRAGMENTS_MAX: usize = 10_000;
 
 /// A fragment that is being received.
@@ -44,7 +44,7 @@ struct InboundFragment<E: Env> {
     last_piece_at: Duration,
 }
 
-/// The fragments of one core.
+/// The fragments of one shard.
 pub(crate) struct FragmentHolder<E: Env> {
     shard: Rc<Shard<E>>,
     backend: Rc<Backend<E>>,
@@ -265,7 +265,7 @@ impl<E: Env> FragmentHolder<E> {
         });
     }
 
-    /// Whether other nodes are writing fragments to this core or reading from it.
+    /// Whether other drives are writing fragments to this shard or reading from it.
     pub(crate) fn is_in_use_by_peers(&self) -> bool {
         let now = self.shard.env.now();
         let is_active =
@@ -274,7 +274,7 @@ impl<E: Env> FragmentHolder<E> {
             || self.inbound.borrow().values().any(is_active)
     }
 
-    /// Returns the local PG of a fragment. It fails if this core's rows are unavailable, so that a
+    /// Returns the local PG of a fragment. It fails if this shard's rows are unavailable, so that a
     /// fragment is not reported as missing then.
     pub(super) fn local_pg(&self, id: DataId) -> Result<PgId, PgError> {
         self.shard.store().check_present()?;

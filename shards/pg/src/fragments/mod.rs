@@ -1,12 +1,12 @@
 //! Stores, reads and deletes the fragments of erasure-coded bodies.
 //!
-//! A coded body has `k + m` fragments on as many nodes, its *holders*. They are chosen per body and
-//! are unrelated to the replicas of the body's PG, which only store its layout row. The protocol
-//! and its invariants are described in docs/internals/erasure.md.
+//! A coded body has `k + m` fragments on as many drives, its *holders*. They are chosen per body
+//! and are unrelated to the replicas of the body's PG, which only store its layout row. The
+//! protocol and its invariants are described in docs/internals/erasure.md.
 //!
 //! | Module | Runs on | Responsibility |
 //! |---|---|---|
-//! | [`placement`] | any node | Chooses holders and plans repairs, as pure functions |
+//! | [`placement`] | any drive | Chooses holders and plans repairs, as pure functions |
 //! | `streams`, `reader` | the gateway, or the primary in a repair | Write and read fragments |
 //! | `holder` | the holder | Stores fragments in local PGs |
 //! | `collector` | the holder | Deletes the fragments that no layout names |
@@ -48,7 +48,7 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// Bounds of the memory that one core uses for coded writes, in bytes.
+/// Bounds of the memory that one shard or gateway uses for coded writes, in bytes.
 const WRITE_MEMORY_BYTES_MIN: u64 = 32 * MIB;
 const WRITE_MEMORY_BYTES_MAX: u64 = 256 * MIB;
 
@@ -88,14 +88,14 @@ pub(crate) struct FragmentClient<E: Env> {
     /// Bytes for the parity and the queued cells of coded writes.
     pub(crate) write_memory: Rc<Semaphore>,
     pub(crate) counters: RefCell<ErasureCounters>,
-    /// The recent rate of this core's repairs, in bytes per second.
+    /// The recent rate of this shard's repairs, in bytes per second.
     pub(crate) repair_rate: Cell<u64>,
     /// The holders that have refused a fragment for lack of space, and when they last did.
     refused_at: RefCell<BTreeMap<DriveId, Duration>>,
 }
 
 impl<E: Env> FragmentClient<E> {
-    /// `incarnation` is that of a shard's node, and `memory_bytes` sizes the memory for writes.
+    /// `incarnation` is that of a shard's drive, and `memory_bytes` sizes the memory for writes.
     pub(crate) fn new(view: Rc<ClusterView<E>>, incarnation: u64, memory_bytes: usize) -> Self {
         let writer = match view.origin {
             Origin::Drive(drive) => (drive.0, incarnation),
@@ -114,7 +114,7 @@ impl<E: Env> FragmentClient<E> {
         }
     }
 
-    /// Whether `node` has recently refused a fragment for lack of space.
+    /// Whether `drive` has recently refused a fragment for lack of space.
     pub(crate) fn is_full(&self, drive: DriveId) -> bool {
         let Some(refused_at) = self.refused_at.borrow().get(&drive).copied() else { return false };
         // Replicas take more space than fragments, so a holder is used again as soon as the map,
@@ -147,13 +147,13 @@ pub fn new_data_id<E: Env>(env: &E) -> DataId {
     DataId(u128::from(env.random()) << 64 | u128::from(env.random()))
 }
 
-/// Returns the core that holds `fragment`, or `None` if its node is not in the map.
+/// Returns the shard that holds `fragment`, or `None` if its drive is not in the map.
 pub(crate) fn holder_of<E: Env>(view: &ClusterView<E>, fragment: Fragment) -> Option<PeerShard> {
     let pg_count = view.map().pgs.len() as u16;
     view.peer(DriveId(fragment.drive), local_pg_of(fragment.id, pg_count.max(1)))
 }
 
-/// Groups the ids of `fragments` by the core that holds them.
+/// Groups the ids of `fragments` by the shard that holds them.
 pub(crate) fn group_by_holder<E: Env>(
     view: &ClusterView<E>,
     fragments: impl Iterator<Item = Fragment>,

@@ -9,7 +9,7 @@ use stria_placement::{
     ClusterMap, Drive, DriveId, DriveState, ErasureProfile, FailureDomains, Fullness, choose,
 };
 
-/// Whether new fragments may be placed on a node, provided that it is up.
+/// Whether new fragments may be placed on a drive, provided that it is up.
 pub(crate) fn is_storage_drive(drive: &Drive) -> bool {
     matches!(drive.state, DriveState::Active | DriveState::Drained)
 }
@@ -42,8 +42,8 @@ pub(crate) fn is_write_quorum(domains: &FailureDomains, set: &FragmentSet) -> bo
     total >= data + usize::from(set.parity().div_ceil(2)) && total - counts[0] >= data
 }
 
-/// Chooses the holder of each slot of a new body. If too few nodes are usable, the last slots stay
-/// empty, so that reads need no decoding. Slow nodes are used only if there are no others.
+/// Chooses the holder of each slot of a new body. If too few drives are usable, the last slots stay
+/// empty, so that reads need no decoding. Slow drives are used only if there are no others.
 pub(crate) fn choose_holders(
     map: &ClusterMap,
     body: DataId,
@@ -76,9 +76,9 @@ enum SlotHealth {
 pub(crate) enum Urgency {
     /// Lost fragments are decoded, for a body with this margin.
     Rebuild(i8),
-    /// Fragments are copied away from nodes that are being removed.
+    /// Fragments are copied away from drives that are being removed.
     Evacuate,
-    /// Fragments are copied to the nodes that placement prefers.
+    /// Fragments are copied to the drives that placement prefers.
     Rebalance,
 }
 
@@ -97,7 +97,7 @@ pub(crate) struct Assessment {
     pub(crate) margin: i8,
     /// The number of whole failure domains that the body can lose.
     pub(crate) domain_margin: u8,
-    /// The number of lost or leaving fragments for which there is no node.
+    /// The number of lost or leaving fragments for which there is no drive.
     pub(crate) unplaced: usize,
     pub(crate) plan: Option<RepairPlan>,
 }
@@ -108,9 +108,9 @@ pub(crate) struct RepairPlanner<'a> {
     pub(crate) domains: &'a FailureDomains,
     /// Whether a holder has reported a fragment as missing or corrupt.
     pub(crate) is_damaged: &'a dyn Fn(Fragment) -> bool,
-    /// Whether a node has been down for so long that a body without redundancy cannot wait for it.
+    /// Whether a drive has been down for so long that a body without redundancy cannot wait for it.
     pub(crate) is_long_down: &'a dyn Fn(DriveId) -> bool,
-    /// Whether a node lacks space for new fragments.
+    /// Whether a drive lacks space for new fragments.
     pub(crate) is_full: &'a dyn Fn(DriveId) -> bool,
 }
 
@@ -176,14 +176,14 @@ impl RepairPlanner<'_> {
         }
     }
 
-    /// Whether a node may get a fragment. Only an urgent one may use the space that is kept for
+    /// Whether a drive may get a fragment. Only an urgent one may use the space that is kept for
     /// clients.
     fn is_usable(&self, id: DriveId, drive: &Drive, is_urgent: bool) -> bool {
         let limit = if is_urgent { Fullness::Full } else { Fullness::BackfillFull };
         drive.is_up && is_storage_drive(drive) && drive.space.fullness < limit && !(self.is_full)(id)
     }
 
-    /// Finds new holders for the slots `replaced`, as far as there are nodes for them.
+    /// Finds new holders for the slots `replaced`, as far as there are drives for them.
     fn replace(
         &self,
         body: DataId,
@@ -238,7 +238,7 @@ impl RepairPlanner<'_> {
         let mut missing: Vec<DriveId> =
             wanted.iter().copied().filter(|drive| !holders.contains(&Some(*drive))).collect();
         // Moving only some of the fragments could crowd a failure domain. So could following a
-        // placement that lacks a node which is out.
+        // placement that lacks a drive which is out.
         let largest_domain = |drives: &[DriveId]| count_by_domain(self.domains, drives.iter().copied())[0];
         let current: Vec<DriveId> = holders.iter().flatten().copied().collect();
         if !missing.iter().all(|id| self.is_usable(*id, &self.map.drives[id], false))

@@ -1,5 +1,5 @@
-//! Remembers, for each PG whose primary is this core, what the last survey of its layouts found and
-//! which work is due. All of it is soft state that a new primary rebuilds with a survey.
+//! Remembers, for each PG whose primary is this shard, what the last survey of its layouts found
+//! and which work is due. All of it is soft state that a new primary rebuilds with a survey.
 
 use std::{
     cell::{Cell, Ref, RefCell, RefMut},
@@ -41,9 +41,9 @@ pub(crate) struct Tally {
     pub(crate) urgency: Option<Urgency>,
     /// The first bodies with fewer than `k` readable fragments.
     pub(crate) unreadable: BTreeSet<DataId>,
-    /// Whether some layout names a node that is being removed.
+    /// Whether some layout names a drive that is being removed.
     pub(crate) names_leaving_drive: bool,
-    /// Whether some body must be converted because it has more slots than the cluster has nodes.
+    /// Whether some body must be converted because it has more slots than the cluster has drives.
     pub(crate) has_too_wide_body: bool,
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct PgLayouts {
     pub(crate) reap_at: Duration,
     /// Whether something has happened since the last survey began that may change its findings.
     pub(crate) is_stale: bool,
-    /// Whether a survey has ended since the last audit began or nodes changed.
+    /// Whether a survey has ended since the last audit began or drives changed.
     pub(crate) is_surveyed: bool,
     /// A stale PG is surveyed from this time on, and any PG from `audit_at` on.
     pub(crate) survey_at: Duration,
@@ -67,8 +67,8 @@ pub(crate) struct PgLayouts {
     pub(crate) verified: BTreeMap<DriveId, u64>,
     pub(crate) tally: Tally,
     pub(crate) unreadable: Vec<UnreadableObject>,
-    /// Set if no layout names a leaving node: the topology that the survey began with, and the PG's
-    /// last record when it ended.
+    /// Set if no layout names a leaving drive: the topology that the survey began with, and the
+    /// PG's last record when it ended.
     pub(crate) evacuated: Option<(u64, PgSeq)>,
     /// The time of the next scan for bodies to convert.
     pub(crate) convert_at: Duration,
@@ -88,7 +88,8 @@ impl PgLayouts {
     }
 }
 
-/// The findings and deadlines of all PGs of one core, which spare an idle core from visiting each.
+/// The findings and deadlines of all PGs of one shard, which spare an idle shard from visiting
+/// each.
 #[derive(Clone, Copy)]
 pub(crate) struct LayoutSummary {
     pub(crate) stats: ErasureStats,
@@ -100,7 +101,7 @@ pub(crate) struct LayoutSummary {
     pub(crate) has_repairs: bool,
 }
 
-/// Tracks the layouts of one core's PGs.
+/// Tracks the layouts of one shard's PGs.
 pub(crate) struct LayoutTracker<E: Env> {
     shard: Rc<Shard<E>>,
     pgs: RefCell<BTreeMap<PgId, PgLayouts>>,
@@ -128,7 +129,7 @@ impl<E: Env> LayoutTracker<E> {
         self.pgs.borrow_mut()
     }
 
-    /// Changes the state of `pg`, if this core tracks it.
+    /// Changes the state of `pg`, if this shard tracks it.
     pub(crate) fn update<T>(&self, pg: PgId, change: impl FnOnce(&mut PgLayouts) -> T) -> Option<T> {
         self.pgs_mut().get_mut(&pg).map(change)
     }
@@ -220,7 +221,7 @@ impl<E: Env> LayoutObserver for LayoutTracker<E> {
         if writer.0 == 0 {
             return self.shard.is_participating(Origin::Gateway(ProcessId(pending.incarnation)));
         }
-        // A removed node stays marked as up, because the leader no longer watches it.
+        // A removed drive stays marked as up, because the leader no longer watches it.
         let is_same_process =
             |drive: &Drive| drive.incarnation <= pending.incarnation && drive.state != DriveState::Removed;
         map.is_participating(writer) && is_same_process(&map.drives[&writer])

@@ -1,16 +1,16 @@
-//! Quotas and rate limits across the nodes of a cluster.
+//! Quotas and rate limits across the drives of a cluster.
 //!
-//! Each limit is coordinated by one core of the cluster, chosen by rendezvous hashing among the
-//! nodes that are up. It keeps only soft state, so any other core can take over.
+//! Each limit is coordinated by one shard of the cluster, chosen by rendezvous hashing among the
+//! drives that are up. It keeps only soft state, so any other shard can take over.
 //!
-//! In a cluster, a core's allotment of a quota is *credit*: each write that the core admits uses
-//! some up, wherever its row is stored. When a core runs out, the coordinator starts a round. It
-//! freezes the credit of all cores and collects their open reservations. Then it sums the usage of
+//! In a cluster, a shard's allotment of a quota is *credit*: each write that the shard admits uses
+//! some up, wherever its row is stored. When a shard runs out, the coordinator starts a round. It
+//! freezes the credit of all shards and collects their open reservations. Then it sums the usage of
 //! the PGs, and divides what is left. In that order, a write that ends meanwhile may be counted
 //! twice but is never missed. Space that deletions have freed returns with the next round.
 //!
-//! Two nodes may briefly both act as coordinator. Rounds therefore carry ballots, as in Paxos: a
-//! core accepts credit only from the highest round that has frozen it.
+//! Two drives may briefly both act as coordinator. Rounds therefore carry ballots, as in Paxos: a
+//! shard accepts credit only from the highest round that has frozen it.
 
 use std::{
     cell::Cell,
@@ -34,13 +34,13 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// One core's part in the limits of the cluster.
+/// One shard's part in the limits of the cluster.
 pub(crate) struct ClusterLimits<E: Env> {
     shard: Rc<Shard<E>>,
     coordinator: LimitCoordinator,
-    /// The highest round that this core has started or heard of, for any quota.
+    /// The highest round that this shard has started or heard of, for any quota.
     highest_round: Cell<u64>,
-    /// The ballot that has last frozen each quota on this core.
+    /// The ballot that has last frozen each quota on this shard.
     ballots: std::cell::RefCell<BTreeMap<Arc<str>, Ballot>>,
 }
 
@@ -55,7 +55,7 @@ impl<E: Env> ClusterLimits<E> {
         let round = async |request| {
             let outcome = self.redistribute(request).await;
             if outcome.is_none() {
-                // The usual cause is a node that is about to be marked down, so retries can wait.
+                // The usual cause is a drive that is about to be marked down, so retries can wait.
                 self.shard.env.sleep_for(timeouts::CALL_RETRY).await;
             }
             outcome.unwrap_or(QuotaOutcome::Unavailable)
@@ -65,13 +65,13 @@ impl<E: Env> ClusterLimits<E> {
 
     async fn redistribute(&self, request: QuotaRequest) -> Option<QuotaOutcome> {
         let (shard, QuotaShortage { quota, limit, needed }) = (&self.shard, request.shortage);
-        let cores = shard.live_shards();
-        let requester = cores.iter().position(|core| *core == (request.drive, request.shard))?;
+        let live_shards = shard.live_shards();
+        let requester = live_shards.iter().position(|live| *live == (request.drive, request.shard))?;
         self.highest_round.update(|round| round + 1);
         let ballot = Ballot { round: self.highest_round.get(), drive: shard.drive() };
-        let freezes = cores.iter().map(async |(drive, core)| {
+        let freezes = live_shards.iter().map(async |(drive, shard_id)| {
             let freeze = FreezeCredit { quota: quota.clone(), limit, ballot };
-            match shard.call_within(*drive, PgId(core.0), freeze, timeouts::FAST_RPC).await.ok()? {
+            match shard.call_within(*drive, PgId(shard_id.0), freeze, timeouts::FAST_RPC).await.ok()? {
                 Ok(reserved) => Some(reserved),
                 Err(seen) => {
                     self.highest_round.update(|round| round.max(seen.round));
@@ -80,21 +80,21 @@ impl<E: Env> ClusterLimits<E> {
             }
         });
         let reserved: Vec<Amount> = join_all(freezes).await.into_iter().collect::<Option<_>>()?;
-        let usage = usage_on(shard, &cores, shard.engine.buckets_under(&quota)).await?;
+        let usage = usage_on(shard, &live_shards, shard.engine.buckets_under(&quota)).await?;
         let used = usage.values().fold(Amount::default(), |sum, one| sum.plus(*one));
         let (credits, is_enough) = divide_quota(limit.minus(used), &reserved, needed, requester);
-        let grants = cores.iter().zip(credits).map(|((drive, core), credit)| {
+        let grants = live_shards.iter().zip(credits).map(|((drive, shard_id), credit)| {
             let grant = GrantCredit { quota: quota.clone(), limit, ballot, credit };
-            shard.call_within(*drive, PgId(core.0), grant, timeouts::FAST_RPC)
+            shard.call_within(*drive, PgId(shard_id.0), grant, timeouts::FAST_RPC)
         });
-        // A core that misses its credit asks for it when it needs some.
+        // A shard that misses its credit asks for it when it needs some.
         join_all(grants).await;
         let taken = reserved.iter().fold(used, |sum, one| sum.plus(*one));
         Some(if is_enough { QuotaOutcome::Redistributed } else { QuotaOutcome::Exceeded(taken) })
     }
 
-    /// Handles [`FreezeCredit`]. It fails with this core's ballot if that is higher, or if the core
-    /// knows another limit.
+    /// Handles [`FreezeCredit`]. It fails with this shard's ballot if that is higher, or if the
+    /// shard knows another limit.
     pub(crate) async fn freeze(&self, request: FreezeCredit) -> Result<Amount, Ballot> {
         let FreezeCredit { quota, limit, ballot } = request;
         let highest = {
@@ -134,7 +134,7 @@ impl<E: Env> ClusterLimits<E> {
     }
 }
 
-/// Sends a request to the coordinator of its limit among the nodes that `is_eligible`. Returns
+/// Sends a request to the coordinator of its limit among the drives that `is_eligible`. Returns
 /// `None` if that does not respond.
 pub(crate) async fn request_share<E: Env>(
     view: &ClusterView<E>,
@@ -144,7 +144,7 @@ pub(crate) async fn request_share<E: Env>(
     let name = request.name().as_bytes();
     let drives = view.live_shards().into_iter().map(|(drive, _)| drive).filter(|drive| is_eligible(*drive));
     let drive = drives.max_by_key(|drive| hash64(drive.0.into(), name))?;
-    // Any PG id selects a shard, whatever the number of shards of that node.
+    // Any PG id selects a shard, whatever the number of shards of that drive.
     let shard = PgId(hash64(0, name) as u16);
     let timeout = if let LimitRequest::Rate(_) = request { timeouts::FAST_RPC } else { timeouts::DATA_RPC };
     view.call_within(drive, shard, RequestLimit(request), timeout).await.ok()
@@ -165,11 +165,11 @@ pub(crate) async fn cluster_usage<E: Env>(
 
 async fn usage_on<E: Env>(
     view: &ClusterView<E>,
-    cores: &[(DriveId, ShardId)],
+    live_shards: &[(DriveId, ShardId)],
     buckets: Vec<BucketId>,
 ) -> Option<BTreeMap<BucketId, Amount>> {
-    let requests = cores.iter().map(|(drive, core)| {
-        view.call_within(*drive, PgId(core.0), GetUsage(buckets.clone()), timeouts::FAST_RPC)
+    let requests = live_shards.iter().map(|(drive, shard_id)| {
+        view.call_within(*drive, PgId(shard_id.0), GetUsage(buckets.clone()), timeouts::FAST_RPC)
     });
     Some(sum_usage(&join_all(requests).await.into_iter().collect::<Result<Vec<_>, _>>().ok()?))
 }
@@ -208,7 +208,7 @@ mod tests {
                 .map(|&(pg, bytes)| (PgId(pg), BucketId(7), Amount { bytes, objects: 1 }))
                 .collect(),
         };
-        // PG 1 is behind on the second node, PG 2 was emptied, and PG 3 has no primary.
+        // PG 1 is behind on the second drive, PG 2 was emptied, and PG 3 has no primary.
         let reports = [report(&[1, 2], &[(1, 10), (3, 300)]), report(&[], &[(1, 20), (2, 5), (3, 400)])];
         assert_eq!(sum_usage(&reports)[&BucketId(7)], Amount { bytes: 410, objects: 2 });
     }

@@ -1,9 +1,9 @@
-//! Limits that all cores share: quotas of buckets, users and accounts, and rate limits of
+//! Limits that all shards share: quotas of buckets, users and accounts, and rate limits of
 //! access keys.
 //!
-//! Each limit has one coordinator core, chosen by a hash of the limit's name. The coordinator hands
-//! out parts of the limit, and a core uses its part without further messages. The module `cluster`
-//! extends this to the cores of other nodes.
+//! Each limit has one coordinator shard, chosen by a hash of the limit's name. The coordinator
+//! hands out parts of the limit, and a shard uses its part without further messages. The module
+//! `cluster` extends this to the shards of other drives.
 
 mod cluster;
 mod quotas;
@@ -17,11 +17,11 @@ pub use self::{
     rates::{KEYS_MAX, TokenGrant, TokenRequest},
 };
 
-/// A core's request for a share of a quota or rate limit, sent to the core that coordinates that
+/// A shard's request for a share of a quota or rate limit, sent to the shard that coordinates that
 /// limit.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum LimitRequest {
-    /// Requests a larger share (allotment) of a quota for the sending core.
+    /// Requests a larger share (allotment) of a quota for the sending shard.
     Quota(QuotaRequest),
     /// Requests tokens from an access key's rate limit.
     Rate(TokenRequest),
@@ -42,11 +42,11 @@ impl LimitRequest {
 pub enum LimitResponse {
     /// The outcome of redistributing the quota.
     Quota(QuotaOutcome),
-    /// The tokens that the core may spend.
+    /// The tokens that the shard may spend.
     Rate(TokenGrant),
 }
 
-/// The state of the limits that one core coordinates.
+/// The state of the limits that one shard coordinates.
 #[derive(Default)]
 pub(crate) struct LimitCoordinator {
     quotas: quotas::QuotaDistributor,
@@ -54,8 +54,8 @@ pub(crate) struct LimitCoordinator {
 }
 
 impl LimitCoordinator {
-    /// Handles a request for a limit that this core coordinates. `round` redistributes a quota
-    /// among the cores that share it.
+    /// Handles a request for a limit that this shard coordinates. `round` redistributes a quota
+    /// among the shards that share it.
     pub async fn handle(
         &self,
         now_ns: u64,

@@ -1,4 +1,4 @@
-//! Redistributes a quota among the cores when one of them has used up its allotment.
+//! Redistributes a quota among the shards when one of them has used up its allotment.
 //!
 //! Only the quota's coordinator does this, one redistribution at a time. The usage itself is
 //! counted in `stria_engine::quota`.
@@ -15,12 +15,12 @@ use stria_base::{Amount, ShardId};
 use stria_engine::quota::QuotaShortage;
 use stria_env::sync::Semaphore;
 
-/// A core's request for a larger allotment of a quota.
+/// A shard's request for a larger allotment of a quota.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct QuotaRequest {
-    /// The quota, and the amount that the core needs.
+    /// The quota, and the amount that the shard needs.
     pub shortage: QuotaShortage,
-    /// The node of the requesting shard; 0 on a standalone server.
+    /// The drive of the requesting shard; 0 on a standalone server.
     pub drive: stria_placement::DriveId,
     /// The requesting shard.
     pub shard: ShardId,
@@ -29,13 +29,13 @@ pub struct QuotaRequest {
 /// The outcome of a [`QuotaRequest`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum QuotaOutcome {
-    /// The quota was redistributed among the cores. The requester should retry its write, which can
-    /// fail again if another write uses the new share first.
+    /// The quota was redistributed among the shards. The requester should retry its write, which
+    /// can fail again if another write uses the new share first.
     Redistributed,
     /// The write would exceed the quota. The value is the current usage.
     Exceeded(Amount),
-    /// The quota cannot be redistributed now: the cores have different values for its limit, or one
-    /// of them has stopped.
+    /// The quota cannot be redistributed now: the shards have different values for its limit, or
+    /// one of them has stopped.
     Unavailable,
 }
 
@@ -52,7 +52,7 @@ struct QuotaState {
 }
 
 impl QuotaDistributor {
-    /// Redistributes a quota so that the requesting core gets the amount that it needs.
+    /// Redistributes a quota so that the requesting shard gets the amount that it needs.
     pub async fn redistribute(
         &self,
         request: QuotaRequest,

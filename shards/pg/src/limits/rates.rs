@@ -1,13 +1,13 @@
 //! Token buckets for the request and byte rates of access keys.
 //!
-//! Each bucket lives on its coordinator core, and holds at most one second's worth of tokens.
+//! Each bucket lives on its coordinator shard, and holds at most one second's worth of tokens.
 
 use std::{cell::RefCell, collections::BTreeMap, num::NonZeroU64};
 
 use serde::{Deserialize, Serialize};
 
 const SECOND_NS: u64 = 1_000_000_000;
-/// Maximum number of token buckets per core. Beyond it all buckets are reset, which gives each key
+/// Maximum number of token buckets per shard. Beyond it all buckets are reset, which gives each key
 /// one extra second's worth of tokens.
 pub const KEYS_MAX: usize = 10_000;
 
@@ -18,15 +18,15 @@ pub struct TokenRequest {
     pub limit: Box<str>,
     /// The limit, in requests or bytes per second.
     pub per_second: NonZeroU64,
-    /// Number of tokens that the core needs.
+    /// Number of tokens that the shard needs.
     pub least: u64,
-    /// Number of tokens that the core takes if they are available.
+    /// Number of tokens that the shard takes if they are available.
     pub most: u64,
-    /// Longest time that the core is willing to wait, in nanoseconds.
+    /// Longest time that the shard is willing to wait, in nanoseconds.
     pub wait_ns_max: u64,
 }
 
-/// Tokens granted to a core.
+/// Tokens granted to a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenGrant {
     /// Number of tokens granted, in requests or bytes. It is 0 if the caller would have to wait
@@ -61,7 +61,7 @@ impl TokenBucket {
     }
 }
 
-/// The token buckets that one core coordinates, by the name of the limit.
+/// The token buckets that one shard coordinates, by the name of the limit.
 #[derive(Default)]
 pub struct TokenBuckets(RefCell<BTreeMap<Box<str>, TokenBucket>>);
 

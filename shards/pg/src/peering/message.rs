@@ -69,7 +69,7 @@ impl PeeringMessage {
 /// A write that the state machine requests. Writes must reach the WAL in the order of the requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WalWrite {
-    /// Flushes the WAL, so that all records accepted so far are durable before this node promises
+    /// Flushes the WAL, so that all records accepted so far are durable before this drive promises
     /// to reject epochs older than this one.
     Promise(Epoch),
     /// Appends the records received from another replica. If one of them starts a new epoch, the
@@ -78,7 +78,7 @@ pub enum WalWrite {
         /// The last record that both logs contain. Only later ones are written.
         after: PgSeq,
     },
-    /// Appends the epoch record: the first record that this node writes as primary of a new epoch.
+    /// Appends the epoch record: the first record that this drive writes as primary of a new epoch.
     Epoch {
         /// The new epoch.
         epoch: Epoch,

@@ -7,7 +7,7 @@
 //!
 //! # Peering
 //!
-//! A node that is named primary of a new epoch takes over in three steps.
+//! A drive that is named primary of a new epoch takes over in three steps.
 //!
 //! 1. **Fence.** It sends [`PeeringMessage::Fence`] to the last acting set. A replica promises to
 //!    reject older epochs, waits until the leases that it granted have expired, and replies with

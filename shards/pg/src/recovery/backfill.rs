@@ -1,4 +1,4 @@
-//! The receiving side of a backfill: makes the local rows of a PG equal to those on another node,
+//! The receiving side of a backfill: makes the local rows of a PG equal to those on another drive,
 //! the *source*.
 //!
 //! The backfill lists the source's keys page by page, deletes local rows that the source lacks, and
@@ -46,7 +46,7 @@ use crate::{
 /// Rows and their bodies are written in batches of about this many bytes.
 const BATCH_BYTES: u64 = 16 << 20;
 /// The backfill throttle counts each row as at least this many bytes, because even a tiny row costs
-/// the sending node a disk read.
+/// the sending drive a disk read.
 const ROW_BYTES_MIN: u64 = 16 << 10;
 /// A backfill follows the log at this interval while it copies a page, or is throttled.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
@@ -90,12 +90,12 @@ fn row_after(change: Change, hlc: Hlc) -> Option<RemoteRow> {
     Some(RemoteRow { key, hlc, meta, body })
 }
 
-/// Performs the backfills of one core.
+/// Performs the backfills of one shard.
 pub(super) struct Backfiller<E: Env> {
     shard: Rc<Shard<E>>,
     applier: Rc<Applier<E>>,
     backend: Rc<Backend<E>>,
-    /// Limits the combined backfill rate of all PGs for which this node is a learner.
+    /// Limits the combined backfill rate of all PGs for which this drive is a learner.
     throttle: ByteThrottle,
 }
 
@@ -254,7 +254,7 @@ impl<E: Env> Backfiller<E> {
     }
 
     /// Deletes the local rows that are within the key range of `page` but not listed in it. Returns
-    /// the listed keys whose rows are missing or different on this node.
+    /// the listed keys whose rows are missing or different on this drive.
     async fn compare_page(
         &self,
         run: BackfillRun,

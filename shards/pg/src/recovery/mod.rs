@@ -44,9 +44,9 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// Maximum number of concurrent backfills on a core.
+/// Maximum number of concurrent backfills on a shard.
 const BACKFILLS_MAX: usize = 4;
-/// Maximum number of concurrent backfills on a core when the next one is urgent, meaning that its
+/// Maximum number of concurrent backfills on a shard when the next one is urgent, meaning that its
 /// PG may be unable to commit writes without it.
 const URGENT_BACKFILLS_MAX: usize = 16;
 /// Number of keys that are compared or deleted at a time. A record that deletes this many keys fits
@@ -79,7 +79,7 @@ struct QueuedBackfill {
     committed: PgSeq,
 }
 
-/// Runs log recovery and backfill for the replicas of one core.
+/// Runs log recovery and backfill for the replicas of one shard.
 pub(crate) struct Recovery<E: Env> {
     shard: Rc<Shard<E>>,
     outbox: Rc<MessageQueues<E>>,
@@ -87,7 +87,7 @@ pub(crate) struct Recovery<E: Env> {
     backfiller: Backfiller<E>,
     queued: RefCell<BTreeMap<PgId, QueuedBackfill>>,
     running: Cell<usize>,
-    /// The outvoted replicas, each with the node to backfill from and the time to give up.
+    /// The outvoted replicas, each with the drive to backfill from and the time to give up.
     resyncs: RefCell<BTreeMap<PgId, (DriveId, Duration)>>,
 }
 
@@ -103,7 +103,7 @@ impl<E: Env> Recovery<E> {
         Self { shard, outbox, applier, backfiller, queued, running: Cell::new(0), resyncs }
     }
 
-    /// Fetches the authoritative log whenever a new primary on this core needs it. Never returns.
+    /// Fetches the authoritative log whenever a new primary on this shard needs it. Never returns.
     pub(crate) async fn run(self: Rc<Self>) {
         loop {
             let log_fetch_due = self.shard.signals.log_fetch_due.notified();
@@ -195,8 +195,8 @@ impl<E: Env> Recovery<E> {
         }
     }
 
-    /// Backfills this node, a new primary, from `source`, and returns whether that succeeded. If
-    /// `source` is in the acting set, this node instead steps down so that `source` becomes
+    /// Backfills this drive, a new primary, from `source`, and returns whether that succeeded. If
+    /// `source` is in the acting set, this drive instead steps down so that `source` becomes
     /// primary, which is faster and leaves the local rows intact.
     async fn backfill_primary(&self, pg: PgId, epoch: Epoch, source: DriveId) -> bool {
         if self.shard.is_current(pg, epoch) && self.shard.replica(pg).mapping().acting.contains(&source) {
@@ -246,7 +246,7 @@ impl<E: Env> Recovery<E> {
             if let Some(failures) = self.shard.failures_to_log(RetriedOperation::Backfill, primary) {
                 tracing::info!(pg = pg.0, peer = %primary, failures, %error, "backfill failed; retrying");
             }
-            // Wait longer after running out of space. Otherwise a node that stays full would make
+            // Wait longer after running out of space. Otherwise a drive that stays full would make
             // the primary scan the PG's keys continuously.
             let full_delay = (env.now() - started)
                 .clamp(timeouts::FULL_BACKFILL_RETRY_MIN, timeouts::FULL_BACKFILL_RETRY_MAX);

@@ -1,10 +1,10 @@
 //! The sending side (the *source*) of log recovery and backfill.
 //!
 //! A source normally sends only committed rows. There is one exception: during peering, it may be
-//! impossible to form a quorum until another node has copied rows that are not committed yet. The
+//! impossible to form a quorum until another drive has copied rows that are not committed yet. The
 //! source then *exposes* its uncommitted records, which means that it makes their rows visible. If
 //! those records are rolled back later, the source itself needs a backfill. The same is true of a
-//! node that restarts with uncommitted records.
+//! drive that restarts with uncommitted records.
 
 use std::{
     cell::RefCell,
@@ -37,10 +37,10 @@ pub(super) fn inline_bytes(row: &RemoteRow) -> usize {
     row.key.len() + row.meta.len() + body_bytes
 }
 
-/// Serves records, keys and rows of one core's PGs to recovering replicas.
+/// Serves records, keys and rows of one shard's PGs to recovering replicas.
 pub(crate) struct RecoverySource<E: Env> {
     shard: Rc<Shard<E>>,
-    /// When each node last read a body here, which shows that its backfill is making progress.
+    /// When each drive last read a body here, which shows that its backfill is making progress.
     last_body_read: RefCell<BTreeMap<DriveId, Duration>>,
 }
 
@@ -88,7 +88,7 @@ impl<E: Env> RecoverySource<E> {
             ControlFlow::Continue(())
         });
         scan.await?;
-        // Check again: if this node began to delete its replica during the scan, the page may lack
+        // Check again: if this drive began to delete its replica during the scan, the page may lack
         // keys.
         self.check_complete(pg)?;
         Ok(KeyPage { history, keys, has_more })

@@ -1,12 +1,12 @@
-//! Removes stray replicas: the rows of PGs that have moved to other nodes.
+//! Removes stray replicas: the rows of PGs that have moved to other drives.
 //!
 //! The local cluster map may be stale, so it only selects candidates. Rows are deleted after the
 //! PG's primary has confirmed that the PG is *clean*: the primary holds leases in the same epoch,
-//! its mapping does not include this node, and a write quorum of the acting set has caught up,
+//! its mapping does not include this drive, and a write quorum of the acting set has caught up,
 //! including every replica that is in sync.
 //!
 //! The replica is durably marked incomplete before its first row is deleted, so it is backfilled if
-//! the PG ever returns. A core removes one stray at a time.
+//! the PG ever returns. A shard removes one stray at a time.
 
 use std::{
     cell::RefCell,
@@ -31,7 +31,7 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// Removes the stray replicas of one core.
+/// Removes the stray replicas of one shard.
 pub(crate) struct StrayRemover<E: Env> {
     shard: Rc<Shard<E>>,
     recovery: Rc<Recovery<E>>,
@@ -79,7 +79,7 @@ impl<E: Env> StrayRemover<E> {
         self.candidate_added.notify_all();
     }
 
-    /// On the primary: handles [`IsClean`] from the node `stray`.
+    /// On the primary: handles [`IsClean`] from the drive `stray`.
     pub(crate) fn on_is_clean(
         &self,
         stray: DriveId,
@@ -109,13 +109,13 @@ impl<E: Env> StrayRemover<E> {
         let replica = self.shard.replica(pg);
         let mapping = replica.mapping();
         // Keep the rows while the PG is changing its acting set or has too few replicas. It is then
-        // likely to return to this node, and the rows would shorten that backfill.
+        // likely to return to this drive, and the rows would shorten that backfill.
         let is_stable =
             mapping.last_acting == mapping.acting && mapping.acting.len() >= min_replicas(&self.shard.map());
         if !is_stable || replica.is_recovering() {
             return false;
         }
-        // This node never receives the commit of records that were pending when the PG moved away.
+        // This drive never receives the commit of records that were pending when the PG moved away.
         // They block WAL compaction until the replica is marked incomplete.
         let blocks_compaction =
             !self.shard.store().is_incomplete(pg) && self.shard.has_uncommitted_records(pg);
@@ -124,8 +124,8 @@ impl<E: Env> StrayRemover<E> {
                 && !self.will_be_placed_here_again(pg)
     }
 
-    /// Whether placement is going to move the PG back to this node. That does not happen while the
-    /// node is short of space, which the outdated rows may well be taking.
+    /// Whether placement is going to move the PG back to this drive. That does not happen while the
+    /// drive is short of space, which the outdated rows may well be taking.
     fn will_be_placed_here_again(&self, pg: PgId) -> bool {
         let map = self.shard.map();
         space_of(&map, self.shard.drive()).fullness < Fullness::BackfillFull

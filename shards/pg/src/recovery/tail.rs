@@ -1,4 +1,4 @@
-//! Catches this core's replicas up after crash recovery has discarded a corrupt WAL tail, and
+//! Catches this shard's replicas up after crash recovery has discarded a corrupt WAL tail, and
 //! reports peering that is blocked by such replicas.
 //!
 //! The tail may have held acknowledged records, so a replica does not count towards peering quorums
@@ -31,10 +31,10 @@ pub(crate) struct DiscardedTailRecovery<E: Env> {
     shard: Rc<Shard<E>>,
     outbox: Rc<MessageQueues<E>>,
     applier: Rc<Applier<E>>,
-    /// The nodes that peering waited for at the last check. A warning is logged only when a node is
-    /// added.
+    /// The drives that peering waited for at the last check. A warning is logged only when a drive
+    /// is added.
     awaited: RefCell<BTreeSet<DriveId>>,
-    /// The epochs whose peering waits only for nodes that are down, and since when.
+    /// The epochs whose peering waits only for drives that are down, and since when.
     waiting_since: RefCell<BTreeMap<(PgId, Epoch), Duration>>,
 }
 
@@ -58,7 +58,7 @@ impl<E: Env> DiscardedTailRecovery<E> {
                 replica.borrow_mut().peering.mark_wal_tail_discarded();
             }
             shard.env.spawn(async move {
-                // If the drive fails this write, the node stops.
+                // If this write fails, the drive stops.
                 let _ = this.shard.store().mark_tail_discarded().await;
                 this.run().await;
             });
@@ -66,11 +66,11 @@ impl<E: Env> DiscardedTailRecovery<E> {
     }
 
     /// After a discarded WAL tail: asks the primaries where their logs end, and returns once every
-    /// replica on this core has caught up to that point.
+    /// replica on this shard has caught up to that point.
     async fn run(self: Rc<Self>) {
-        let (shard, core) = (&self.shard, self.shard.env.shard().0);
+        let (shard, shard_id) = (&self.shard, self.shard.env.shard().0);
         tracing::info!(
-            core,
+            shard = shard_id,
             "a corrupt WAL tail was discarded; catching up from the primaries in case it held \
              acknowledged writes (no action needed)"
         );
@@ -92,7 +92,10 @@ impl<E: Env> DiscardedTailRecovery<E> {
         // Clear the superblock's flag for a discarded WAL tail. If that fails, the next start
         // merely repeats this catch-up.
         if shard.store().confirm_tail().await.is_ok() {
-            tracing::info!(core, "all placement groups have caught up after the discarded WAL tail");
+            tracing::info!(
+                shard = shard_id,
+                "all placement groups have caught up after the discarded WAL tail"
+            );
         }
     }
 
@@ -104,7 +107,7 @@ impl<E: Env> DiscardedTailRecovery<E> {
             let Ok(replica) = self.shard.find_replica(pg) else { continue };
             replica.borrow_mut().peering.set_catch_up_target(end);
             // Ask for the missing records explicitly: the primary does not resend records that this
-            // node acknowledged before it lost them.
+            // drive acknowledged before it lost them.
             self.outbox.request_resend(pg);
             self.applier.apply(pg, Vec::new());
         }
@@ -117,7 +120,7 @@ impl<E: Env> DiscardedTailRecovery<E> {
     }
 
     /// A replica that discarded its WAL tail may lack committed records, so peering waits for the
-    /// nodes that may still have them. This logs those nodes. If all of them stay down, it lets
+    /// drives that may still have them. This logs those drives. If all of them stay down, it lets
     /// peering continue without them.
     pub(crate) fn check_blocked_peering(&self) {
         let (now, waiting_since) = (self.shard.env.now(), self.waiting_since.take());
@@ -151,8 +154,8 @@ impl<E: Env> DiscardedTailRecovery<E> {
             tracing::warn!(
                 drives = ?awaited.iter().map(|id| id.0).collect::<Vec<_>>(),
                 pgs = ?blocked,
-                "placement groups wait for these nodes, because another replica discarded a corrupt \
-                 WAL tail and may lack acknowledged writes; they wait at most a minute for a node \
+                "placement groups wait for these drives, because another replica discarded a corrupt \
+                 WAL tail and may lack acknowledged writes; they wait at most a minute for a drive \
                  that is down"
             );
         }

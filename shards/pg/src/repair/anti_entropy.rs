@@ -6,9 +6,10 @@
 //! only where a leaf differs.
 //!
 //! Writes continue meanwhile, so most differences are mere replication lag. To rule that out, a
-//! range is listed twice on every node. The second listing of each replica must reflect all records
-//! that the primary's first one did. A row counts only if it is the same in both listings of every
-//! node. No write to it can then be in flight, because each write gives a new fingerprint.
+//! range is listed twice on every drive. The second listing of each replica must reflect all
+//! records that the primary's first one did. A row counts only if it is the same in both listings
+//! of every drive. No write to it can then be in flight, because each write gives a new
+//! fingerprint.
 //!
 //! The majority decides. A replica that is outvoted is backfilled from one that never was; a
 //! primary steps down for that. The PG is only reported if some row has no majority, or if it
@@ -49,7 +50,7 @@ const LOGGED_ROWS_MAX: u64 = 10;
 struct Comparison {
     pg: PgId,
     epoch: Epoch,
-    /// The acting set, without this node.
+    /// The acting set, without this drive.
     others: Vec<DriveId>,
     rows_differing: u64,
     outvoted: BTreeSet<DriveId>,
@@ -58,7 +59,7 @@ struct Comparison {
 }
 
 impl Comparison {
-    /// Counts a row of which the nodes have these versions. `None` stands for no row.
+    /// Counts a row of which the drives have these versions. `None` stands for no row.
     fn vote(&mut self, key: &[u8], versions: &[(DriveId, Option<u64>)]) {
         let votes = |version: &Option<u64>| versions.iter().filter(|(_, other)| other == version).count();
         if votes(&versions[0].1) == versions.len() {
@@ -80,7 +81,7 @@ impl Comparison {
     }
 }
 
-/// Compares the PGs whose primary is this core, one at a time.
+/// Compares the PGs whose primary is this shard, one at a time.
 pub(crate) struct AntiEntropy<E: Env> {
     shard: Rc<Shard<E>>,
     recovery: Rc<Recovery<E>>,
@@ -97,12 +98,12 @@ impl<E: Env> AntiEntropy<E> {
         Self { shard, recovery, due, requested: Notify::default(), inconsistent }
     }
 
-    /// Returns the number of PGs of which this core is the primary and that need an operator.
+    /// Returns the number of PGs of which this shard is the primary and that need an operator.
     pub(crate) fn inconsistent_pgs(&self) -> u64 {
         self.inconsistent.borrow().iter().filter(|pg| self.is_primary(**pg)).count() as u64
     }
 
-    /// Has every PG that is stored on this core compared by its primary.
+    /// Has every PG that is stored on this shard compared by its primary.
     pub(crate) fn request_all(&self) {
         let mut remote: BTreeMap<_, Vec<PgId>> = BTreeMap::new();
         for (pg, replica) in self.shard.replicas() {
@@ -299,7 +300,7 @@ impl<E: Env> AntiEntropy<E> {
     }
 
     /// Lists the page after the key `after` on each replica, once that reflects the record
-    /// `visible`, and then on this node.
+    /// `visible`, and then on this drive.
     async fn list_everywhere(
         &self,
         comparison: &Comparison,

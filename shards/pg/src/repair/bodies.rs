@@ -2,7 +2,7 @@
 //!
 //! A failed read or a scrub queues the row in the store. The repair verifies the body itself,
 //! because a read can also fail on space that was merely reused. It changes nothing that other
-//! replicas can observe, so it needs neither the primary nor a quorum. A core repairs one body at
+//! replicas can observe, so it needs neither the primary nor a quorum. A shard repairs one body at
 //! a time.
 
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
@@ -36,7 +36,7 @@ struct Retry {
     attempts: u32,
 }
 
-/// Repairs the bodies of one core's replicas.
+/// Repairs the bodies of one shard's replicas.
 pub(crate) struct BodyRepairer<E: Env> {
     shard: Rc<Shard<E>>,
     backend: Rc<Backend<E>>,

@@ -1,4 +1,4 @@
-//! Finds and repairs corruption in the replicas of one core, without an operator.
+//! Finds and repairs corruption in the replicas of one shard, without an operator.
 //!
 //! | Corruption | Found by | Repaired by |
 //! |---|---|---|
@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Marks the replicas that crash recovery found damaged, so that they are backfilled. `map` is the
-/// last one that the node stored. A PG of which this node has the only replica stays read-only,
+/// last one that the drive stored. A PG of which this drive has the only replica stays read-only,
 /// and gets no further replica.
 pub(crate) fn mark_damaged_replicas<E: Env>(shard: &Rc<Shard<E>>, map: &ClusterMap) {
     let (mut damaged, mut sole_replicas) = (Vec::new(), Vec::new());
@@ -55,7 +55,7 @@ pub(crate) fn mark_damaged_replicas<E: Env>(shard: &Rc<Shard<E>>, map: &ClusterM
     }
 }
 
-/// Logs when the `damaged` PGs are repaired. A PG that is placed on other nodes is not backfilled,
+/// Logs when the `damaged` PGs are repaired. A PG that is placed on other drives is not backfilled,
 /// and counts as repaired once its stray rows are deleted.
 async fn await_repair<E: Env>(shard: Rc<Shard<E>>, mut damaged: Vec<PgId>) {
     while !damaged.is_empty() {

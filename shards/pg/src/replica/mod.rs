@@ -1,4 +1,4 @@
-//! The in-memory state of one PG on this node. Nothing here performs I/O.
+//! The in-memory state of one PG on this drive. Nothing here performs I/O.
 //!
 //! [`PgReplica`] combines the protocol's [`PeeringState`] with the state of the tasks that act on
 //! it. Three fields change independently of the protocol role, and their transitions are asserted:
@@ -45,13 +45,13 @@ const OUT_OF_SPACE_ATTEMPTS_MAX: u32 = 3;
 
 /// A pending write to the WAL.
 pub(crate) enum QueuedWrite {
-    /// Flushes the WAL, so that all accepted records are durable before this node promises to
+    /// Flushes the WAL, so that all accepted records are durable before this drive promises to
     /// reject epochs older than this one.
     Promise(Epoch),
-    /// Appends a record received from the node `source`. Large bodies that the record references
-    /// can be fetched from that node.
+    /// Appends a record received from the drive `source`. Large bodies that the record references
+    /// can be fetched from that drive.
     Record { source: DriveId, record: Bytes },
-    /// Appends the record `seq` that starts this node's epoch as primary, and rolls back the
+    /// Appends the record `seq` that starts this drive's epoch as primary, and rolls back the
     /// records after `kept`.
     EpochRecord { seq: PgSeq, kept: PgSeq },
 }
@@ -98,7 +98,7 @@ impl ConsecutiveFailures {
     }
 }
 
-/// Records that this node has given up being primary of `epoch`, for example after a failed write.
+/// Records that this drive has given up being primary of `epoch`, for example after a failed write.
 #[derive(Clone, Copy)]
 struct StepDown {
     epoch: Epoch,
@@ -106,7 +106,7 @@ struct StepDown {
     successor: Option<DriveId>,
 }
 
-/// The in-memory state of this node's replica of one PG.
+/// The in-memory state of this drive's replica of one PG.
 pub(crate) struct PgReplica {
     pub(crate) peering: PeeringState,
     /// The records sent to each peer in this epoch.
@@ -133,7 +133,7 @@ pub(crate) struct PgReplica {
     /// On the primary: the record that learners must reach before they are reported as caught up.
     catch_up_goal: Option<PgSeq>,
     /// The last record whose rows were made visible without waiting for its commit, either by a
-    /// restart or for another node's backfill.
+    /// restart or for another drive's backfill.
     exposed: PgSeq,
     /// The last epoch that this primary has asked to end, because it had no quorum.
     abandoned_epoch: Option<Epoch>,
@@ -184,7 +184,7 @@ impl PgReplica {
     /// in the WAL. To the protocol this looks like a restart. Running tasks are unaffected.
     pub(crate) fn reset(&mut self, last: PgSeq, was_full: bool, now: Duration) -> Vec<WalWrite> {
         assert_eq!(self.writer, WriterState::Applying, "only the applying task resets a replica");
-        // Use an incarnation (restart counter) that matches no process, so that this node does not
+        // Use an incarnation (restart counter) that matches no process, so that this drive does not
         // become primary of the same epoch again.
         let mapping = PgMapping { incarnation: u64::MAX, ..self.peering.mapping().clone() };
         let peering = self.peering.restarted(EpochHistory::ending_with(last));
@@ -224,7 +224,7 @@ impl PgReplica {
         self.peering.on_mapping(mapping)
     }
 
-    /// Stops waiting for a node that went down or restarted.
+    /// Stops waiting for a drive that went down or restarted.
     pub(crate) fn on_drive_down(&mut self, drive: DriveId) -> Vec<WalWrite> {
         self.reservation.remove(drive);
         self.peering.discard_fence_response(drive)
@@ -274,7 +274,7 @@ impl PgReplica {
         assert!(self.recovery.take().is_some(), "no recovery task is running");
     }
 
-    /// Whether this node is the primary and executes calls, provided that it has leases.
+    /// Whether this drive is the primary and executes calls, provided that it has leases.
     pub(crate) fn is_serving(&self) -> bool {
         self.is_serving
     }
@@ -302,7 +302,7 @@ impl PgReplica {
         self.calls_in_flight -= 1;
     }
 
-    /// Gives up being primary of the current epoch, if this node is the primary. The control plane
+    /// Gives up being primary of the current epoch, if this drive is the primary. The control plane
     /// then names another primary, preferably `successor`.
     pub(crate) fn step_down(&mut self, successor: Option<DriveId>) {
         if self.mapping().primary == self.drive {
@@ -335,9 +335,10 @@ impl PgReplica {
         self.taken_role.replace(role) != Some(role)
     }
 
-    /// Whether a backfill of `node` from this replica must include uncommitted rows, because
-    /// peering cannot finish otherwise. That is the case if `node` is a new primary that has fenced
-    /// this replica, or if this node is a new primary that needs `node` for its first quorum.
+    /// Whether a backfill of `drive` from this replica must include uncommitted rows, because
+    /// peering cannot finish otherwise. That is the case if `drive` is a new primary that has
+    /// fenced this replica, or if this drive is a new primary that needs `drive` for its first
+    /// quorum.
     pub(crate) fn must_send_uncommitted_rows_to(&self, drive: DriveId) -> bool {
         self.peering.is_fenced_by(drive)
             || self.peering.role() == Role::Activating && self.mapping().acting.contains(&drive)
@@ -355,13 +356,13 @@ impl PgReplica {
         self.exposed > self.peering.committed()
     }
 
-    /// Whether `node` may be backfilled from this replica: either all visible rows are committed,
-    /// or peering needs `node` to copy the uncommitted ones too.
+    /// Whether `drive` may be backfilled from this replica: either all visible rows are committed,
+    /// or peering needs `drive` to copy the uncommitted ones too.
     pub(crate) fn is_valid_backfill_source_for(&self, drive: DriveId) -> bool {
         !self.may_have_visible_uncommitted_rows() || self.must_send_uncommitted_rows_to(drive)
     }
 
-    /// Whether this node may serve calls at `now`: it is serving and holds a quorum of leases.
+    /// Whether this drive may serve calls at `now`: it is serving and holds a quorum of leases.
     pub(crate) fn may_serve(&mut self, now: Duration) -> bool {
         self.lease_expiry.retain(|drive, expiry| {
             if *expiry <= now {
@@ -410,7 +411,7 @@ impl PgReplica {
         Some(self.peering.on_granted_leases_expired())
     }
 
-    /// Measures for how long this node has been the primary without becoming active.
+    /// Measures for how long this drive has been the primary without becoming active.
     pub(crate) fn track_inactivity(&mut self, now: Duration) {
         let since = self.inactivity.map_or(now, |(since, _)| since);
         let is_inactive = matches!(self.peering.role(), Role::Peering | Role::Activating);
@@ -433,8 +434,8 @@ impl PgReplica {
         (is_stalled != self.mapping().is_stalled).then_some(PgReport::Stalled(is_stalled))
     }
 
-    /// Skips the wait for leases granted before this start to expire. Valid only on a node that has
-    /// never been part of a cluster, and so has granted none.
+    /// Skips the wait for leases granted before this start to expire. Valid only on a drive that
+    /// has never been part of a cluster, and so has granted none.
     pub(crate) fn skip_lease_expiry_wait(&mut self) {
         self.lease_granted_at = None;
         let writes = self.peering.on_granted_leases_expired();

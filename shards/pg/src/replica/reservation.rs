@@ -43,8 +43,8 @@ struct AdmittedReplica {
 }
 
 impl BackfillReservation {
-    /// Returns whether the request may proceed. `last_body_read` has the time at which each node
-    /// last read a body from this core, which also counts as progress of its backfill.
+    /// Returns whether the request may proceed. `last_body_read` has the time at which each drive
+    /// last read a body from this shard, which also counts as progress of its backfill.
     pub(crate) fn admit(
         &mut self,
         request: BackfillRequest,
@@ -84,14 +84,14 @@ impl BackfillReservation {
         is_admitted
     }
 
-    /// Extends the backfill reservation of `node`, if it is the admitted replica.
+    /// Extends the backfill reservation of `drive`, if it is the admitted replica.
     pub(crate) fn renew(&mut self, drive: DriveId, now: Duration) {
         if let Some(admitted) = self.admitted.as_mut().filter(|admitted| admitted.drive == drive) {
             admitted.last_request_at = now;
         }
     }
 
-    /// Forgets a node that went down or needs no backfill any more.
+    /// Forgets a drive that went down or needs no backfill any more.
     pub(crate) fn remove(&mut self, drive: DriveId) {
         self.admitted.take_if(|admitted| admitted.drive == drive);
         self.candidates.remove(&drive);
@@ -121,10 +121,10 @@ mod tests {
         assert!(!reservation.admit(request(2, Some(7), true, 1), &reads));
         assert!(reservation.admit(request(3, Some(5), true, 1), &reads));
         assert!(!reservation.admit(request(2, Some(7), true, 30), &reads));
-        assert!(reservation.admit(request(3, None, false, 31), &reads), "node 3 continues");
+        assert!(reservation.admit(request(3, None, false, 31), &reads), "drive 3 continues");
         reads.insert(DriveId(3), Duration::from_secs(60));
-        assert!(!reservation.admit(request(2, Some(7), true, 89), &reads), "node 3 reads large bodies");
-        assert!(reservation.admit(request(2, Some(7), true, 90), &reads), "node 3 is idle");
+        assert!(!reservation.admit(request(2, Some(7), true, 89), &reads), "drive 3 reads large bodies");
+        assert!(reservation.admit(request(2, Some(7), true, 90), &reads), "drive 3 is idle");
     }
 
     #[test]

@@ -33,7 +33,7 @@ impl SendState {
     }
 
     /// Records that `message` is being sent to `to`. Returns false if it equals the previous
-    /// message to that node, and so need not be sent.
+    /// message to that drive, and so need not be sent.
     pub(crate) fn record_message(&mut self, to: DriveId, message: &PeeringMessage) -> bool {
         let is_new = self.messages.get(&to) != Some(message);
         if is_new {

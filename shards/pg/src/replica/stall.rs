@@ -7,7 +7,7 @@
 //!
 //! A primary that reaches a quorum never steps down for this, so the PG stays with the first such
 //! replica. Rebalancing moves it back only when the supervisor's hold-down of the former primary
-//! has ended, and that node acknowledges its records.
+//! has ended, and that drive acknowledges its records.
 //!
 //! Without failing requests, the replicas may merely be slow, or copy a large body. Another primary
 //! would not help, so that is only reported, and later.

@@ -7,19 +7,19 @@ use serde::{Deserialize, Serialize};
 use super::{PgReplica, RecoveryTask};
 use crate::peering::{DriveId, Epoch, PgSeq, Role};
 
-/// The state of one node's replica of a PG.
+/// The state of one drive's replica of a PG.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PgState {
-    /// The map does not place the PG on this node.
+    /// The map does not place the PG on this drive.
     Unmapped,
-    /// The node deletes the rows of a PG that has moved away.
+    /// The drive deletes the rows of a PG that has moved away.
     RemovingStray,
-    /// The node lacks rows and copies them from the primary.
+    /// The drive lacks rows and copies them from the primary.
     Backfilling,
-    /// The node receives records, but does not count towards a quorum yet.
+    /// The drive receives records, but does not count towards a quorum yet.
     Learner,
-    /// The node applies the primary's records.
+    /// The drive applies the primary's records.
     Replica,
     /// A new primary fences the last acting set.
     Peering,
@@ -30,7 +30,7 @@ pub enum PgState {
     Activating,
     /// The primary serves requests.
     Active,
-    /// The node was named primary but cannot serve, and waits for the map to name another.
+    /// The drive was named primary but cannot serve, and waits for the map to name another.
     SteppedDown,
 }
 
@@ -97,7 +97,7 @@ pub enum PgBlocker {
     /// replied.
     #[error("waiting for a peering quorum; no reply from {}", format_drives(.0))]
     PeeringQuorum(Vec<DriveId>),
-    /// All other replicas have replied to the `Fence`. This node still waits for the expiry of a
+    /// All other replicas have replied to the `Fence`. This drive still waits for the expiry of a
     /// lease that it may have granted to the previous primary.
     #[error("waiting for the previous primary's lease to expire")]
     OldLease,
@@ -110,7 +110,7 @@ pub enum PgBlocker {
     #[error("waiting for an up-to-date replica; the reachable ones are stale or only partly backfilled")]
     NoCompleteReplica,
     /// The primary fetches records or rows from this replica.
-    #[error("recovering the log from node {0}")]
+    #[error("recovering the log from drive {0}")]
     LogRecovery(DriveId),
     /// Too few replicas have stored the first record of the new epoch. Lists those that have not.
     #[error("waiting for a write quorum; {} must catch up", format_drives(.0))]
@@ -128,7 +128,7 @@ pub enum PgBlocker {
 }
 
 fn format_drives(ids: &[DriveId]) -> String {
-    ids.iter().map(|id| format!("node {id}")).collect::<Vec<_>>().join(", ")
+    ids.iter().map(|id| format!("drive {id}")).collect::<Vec<_>>().join(", ")
 }
 
 impl PgBlocker {
@@ -159,20 +159,20 @@ impl PgBlocker {
     }
 }
 
-/// One node's view of a PG.
+/// One drive's view of a PG.
 ///
 /// A sequence number has the epoch in its upper 24 bits and the record's index in the lower 40.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PgStatus {
     /// The state of the local replica.
     pub state: PgState,
-    /// The newest epoch that the node has seen.
+    /// The newest epoch that the drive has seen.
     pub epoch: Epoch,
     /// The primary of that epoch.
     pub primary: DriveId,
     /// Sequence number of the last record in the local log.
     pub last_seq: PgSeq,
-    /// Sequence number of the last record that the node knows to be committed.
+    /// Sequence number of the last record that the drive knows to be committed.
     pub committed_seq: PgSeq,
     /// False if the replica lacks rows and needs a backfill.
     pub is_complete: bool,
@@ -183,7 +183,7 @@ pub struct PgStatus {
     pub queued_writes: usize,
     /// Number of client calls that are executing.
     pub calls_in_flight: u32,
-    /// On the primary: the progress of the acting set and the learners. Empty on other nodes.
+    /// On the primary: the progress of the acting set and the learners. Empty on other drives.
     pub replicas: Vec<ReplicaStatus>,
     /// On a primary that cannot serve: the reason.
     pub blocker: Option<PgBlocker>,
@@ -192,7 +192,8 @@ pub struct PgStatus {
 /// The primary's view of one replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaStatus {
-    /// The node that stores the replica.
+    /// The drive that stores the replica.
+    #[serde(rename = "node")]
     pub drive: DriveId,
     /// Sequence number of the last record that it has acknowledged in this epoch, or 0.
     pub matched_seq: PgSeq,

@@ -35,7 +35,7 @@ use crate::{
 /// the primary trims them before they are resent.
 const RECEIVE_WINDOW_FACTOR: usize = 4;
 
-/// Applies the protocol's decisions for all PGs of one core.
+/// Applies the protocol's decisions for all PGs of one shard.
 pub(crate) struct Applier<E: Env> {
     shard: Rc<Shard<E>>,
     outbox: Rc<MessageQueues<E>>,
@@ -93,7 +93,7 @@ impl<E: Env> Applier<E> {
         self.apply_with_records(pg, writes, self.shard.drive(), &[]);
     }
 
-    /// Like [`Self::apply`], and supplies the `records` received from the node `source`, which a
+    /// Like [`Self::apply`], and supplies the `records` received from the drive `source`, which a
     /// [`WalWrite::Records`] in `writes` appends.
     pub(crate) fn apply_with_records(
         self: &Rc<Self>,
@@ -128,7 +128,7 @@ impl<E: Env> Applier<E> {
         self.reconcile(pg);
     }
 
-    /// Returns whether this core has memory to accept another append. If not, the caller must drop
+    /// Returns whether this shard has memory to accept another append. If not, the caller must drop
     /// the append, and the records after `after` are requested again once memory is free.
     pub(crate) fn admit_append(&self, pg: PgId, primary: DriveId, epoch: Epoch, after: PgSeq) -> bool {
         let mut window = self.window.borrow_mut();
@@ -314,7 +314,7 @@ impl<E: Env> Applier<E> {
             let Change::Put { key, body: new_body, .. } = change else { continue };
             let NewBody::Extents(body) = &*new_body else { continue };
             // Look for a local copy first. If the record only changes metadata or moves a row to
-            // another key, this node already has the body.
+            // another key, this drive already has the body.
             let _resident = store.resolve(pg, &keys).await?;
             if let Some(local) = find_extent_body(store, pg, &keys, body.id) {
                 guards.push(store.prevent_move(local.id));
@@ -359,7 +359,7 @@ impl<E: Env> Applier<E> {
         while store.flush().await.is_err() {
             shard.env.sleep_for(timeouts::APPLY_RETRY).await;
         }
-        // Step down again: this node may have been named primary of a newer epoch during the wait.
+        // Step down again: this drive may have been named primary of a newer epoch during the wait.
         shard.step_down(pg, None);
         let writes = shard.replica_mut(pg).reset(store.acknowledged(pg), error.is_full(), shard.env.now());
         self.apply(pg, writes);

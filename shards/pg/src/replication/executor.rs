@@ -33,7 +33,7 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// Executes calls for the PGs whose primary is this core.
+/// Executes calls for the PGs whose primary is this shard.
 pub(crate) struct CallExecutor<E: Env> {
     shard: Rc<Shard<E>>,
     space: Rc<SpaceTracker<E>>,
@@ -46,7 +46,7 @@ pub(crate) struct CallExecutor<E: Env> {
     /// Whether a call has had to wait for memory in the PG log since the last call ended.
     has_log_waiter: Cell<bool>,
     early_writes: EarlyWriteTable,
-    /// Number of lookups that this core has served as a replica.
+    /// Number of lookups that this shard has served as a replica.
     pub(crate) replica_reads: Cell<u64>,
 }
 
@@ -97,7 +97,7 @@ impl<E: Env> CallExecutor<E> {
         }
     }
 
-    /// Executes a call if this core is the primary of all `pgs`.
+    /// Executes a call if this shard is the primary of all `pgs`.
     ///
     /// # Errors
     /// `WrongShard` if the call had no effect: the caller still owns the call's large body and may
@@ -180,8 +180,8 @@ impl<E: Env> CallExecutor<E> {
         outcome
     }
 
-    /// Executes a write whose large body, if it has one, is on the local drives. Then waits until
-    /// every node that is in sync has it.
+    /// Executes a write whose large body, if it has one, is on the local drive. Then waits until
+    /// every drive that is in sync has it.
     async fn execute_write(&self, pgs: &[PgId], mut call: Call) -> Result<Reply, DeliveryFailure> {
         // Two calls need not wait. `PutObjectEarly` has asked for a weaker consistency level.
         // `OpenLayout` is followed by the commit of its layout, which waits for both records.
@@ -207,7 +207,8 @@ impl<E: Env> CallExecutor<E> {
                 outcome = Err(failure);
             }
         }
-        // The PG may have shrunk to this node since the write was admitted, and committed it alone.
+        // The PG may have shrunk to this drive since the write was admitted, and committed it
+        // alone.
         if !is_exempt
             && pgs.iter().any(|pg| self.space.lacks_second_copy(*pg, needed))
             && outcome.as_ref().is_ok_and(|reply| reply.error().is_none())
@@ -221,7 +222,7 @@ impl<E: Env> CallExecutor<E> {
         outcome
     }
 
-    /// Executes a call whose large body, if it has one, is on the local drives.
+    /// Executes a call whose large body, if it has one, is on the local drive.
     async fn execute_local(&self, pgs: &[PgId], mut call: Call) -> Result<Reply, DeliveryFailure> {
         let (shard, body) = (&self.shard, call.extent_body_mut().cloned());
         let is_full = self.space.must_refuse(pgs[0], call.required_space()).await;
@@ -286,7 +287,7 @@ impl<E: Env> CallExecutor<E> {
         reply.pin().into_iter().for_each(|pin| self.pins.unpin_in_background(pin));
     }
 
-    /// Whether the map names this node as primary of all `pgs`. It may still be peering.
+    /// Whether the map names this drive as primary of all `pgs`. It may still be peering.
     fn is_primary_in_map(&self, pgs: &[PgId]) -> bool {
         let primary = |pg: &PgId| Some(self.shard.find_replica(*pg).ok()?.borrow().mapping().primary);
         pgs.iter().all(|pg| primary(pg) == Some(self.shard.drive()))

@@ -1,10 +1,10 @@
-//! The pins that a shard holds for readers on other nodes or gateways. Each expires unless its
+//! The pins that a shard holds for readers on other drives or gateways. Each expires unless its
 //! reader renews it.
 //!
 //! A pin is on the primary, which may fail after the object has been overwritten or deleted. The
 //! other replicas then need the old body too, and keep it under a *standby pin*. Most reads cause
 //! none. The primary shares a pin only before it announces a commit in the pin's PG, and a reader
-//! takes standby pins only once the node of its pin is no longer the primary.
+//! takes standby pins only once the drive of its pin is no longer the primary.
 
 use std::{
     cell::RefCell,

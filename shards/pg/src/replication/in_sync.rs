@@ -1,9 +1,9 @@
-//! Delays the response to a write until every node that is in sync has its part of it.
+//! Delays the response to a write until every drive that is in sync has its part of it.
 //!
 //! A record still commits at a majority. The write then waits for the other replicas, and for the
-//! holders whose fragments its body lacks. A node that delays it for [`timeouts::IN_SYNC_LAG`] is
-//! reported, and the write continues once the cluster map says that the node is out of sync. See
-//! [`stria_placement::SyncState`] for the invariant, and for how a node rejoins.
+//! holders whose fragments its body lacks. A drive that delays it for [`timeouts::IN_SYNC_LAG`] is
+//! reported, and the write continues once the cluster map says that the drive is out of sync. See
+//! [`stria_placement::SyncState`] for the invariant, and for how a drive rejoins.
 //!
 //! # Catching up in two passes
 //!
@@ -45,15 +45,15 @@ struct WaitingWrite {
     epoch: Epoch,
     /// The record that the replicas must have.
     seq: PgSeq,
-    /// The nodes that should hold a fragment of the write's body, but do not.
+    /// The drives that should hold a fragment of the write's body, but do not.
     absent_holders: Vec<DriveId>,
-    /// Each check adds one tick, so that a pause of this core does not count against other nodes.
+    /// Each check adds one tick, so that a pause of this core does not count against other drives.
     waited: Duration,
     /// It is dropped if the wait fails.
     done: Sender<()>,
 }
 
-/// A rejoining node for which the writes of one PG have begun to wait.
+/// A rejoining drive for which the writes of one PG have begun to wait.
 #[derive(Clone, Copy)]
 struct CatchUp {
     attempt: u64,
@@ -63,7 +63,7 @@ struct CatchUp {
     passes_left: u8,
 }
 
-/// Makes the writes of one shard wait for the nodes that are in sync, and confirms rejoining ones.
+/// Makes the writes of one shard wait for the drives that are in sync, and confirms rejoining ones.
 pub(crate) struct InSyncTracker<E: Env> {
     shard: Rc<Shard<E>>,
     writes: RefCell<BTreeMap<PgId, Vec<WaitingWrite>>>,
@@ -72,7 +72,7 @@ pub(crate) struct InSyncTracker<E: Env> {
     /// The epochs whose activation is waiting, and for how long; see [`WaitingWrite::waited`].
     activations: RefCell<BTreeMap<PgId, (Epoch, Duration)>>,
     catch_ups: RefCell<BTreeMap<(DriveId, PgId), CatchUp>>,
-    /// The time before which each node is not confirmed. By then, the status includes the last
+    /// The time before which each drive is not confirmed. By then, the status includes the last
     /// body that lacked a fragment on it.
     confirms_from: RefCell<BTreeMap<DriveId, Duration>>,
     work_added: Notify,
@@ -97,7 +97,7 @@ impl<E: Env> InSyncTracker<E> {
         }
     }
 
-    /// Whether the writes of `pg` wait for `node`.
+    /// Whether the writes of `pg` wait for `drive`.
     pub(crate) fn is_awaited(&self, pg: PgId, drive: DriveId) -> bool {
         let map = self.shard.map();
         let Some(rejoin) = map.sync.rejoin(drive) else { return map.sync.is_in_sync(drive) };
@@ -105,7 +105,7 @@ impl<E: Env> InSyncTracker<E> {
             || self.catch_ups.borrow().get(&(drive, pg)).is_some_and(|it| it.attempt == rejoin.attempt)
     }
 
-    /// Returns the awaited nodes that lack the record `seq`, or are among `absent_holders`.
+    /// Returns the awaited drives that lack the record `seq`, or are among `absent_holders`.
     fn lagging_drives(
         &self,
         pg: PgId,
@@ -120,8 +120,8 @@ impl<E: Env> InSyncTracker<E> {
         replicas.chain(absent_holders.iter().copied()).filter(move |drive| self.is_awaited(pg, *drive))
     }
 
-    /// Returns the nodes that should hold a fragment of the new `body`, but are not among its
-    /// `sealed` slots. A slot is empty from the start only if the writer has passed over all nodes
+    /// Returns the drives that should hold a fragment of the new `body`, but are not among its
+    /// `sealed` slots. A slot is empty from the start only if the writer has passed over all drives
     /// that have no other.
     pub(crate) async fn absent_holders(
         &self,
@@ -147,7 +147,7 @@ impl<E: Env> InSyncTracker<E> {
     /// have pinned its body, if that is replicated, since before its record.
     ///
     /// # Errors
-    /// `Unreachable` if some node neither catches up nor goes out of sync in time.
+    /// `Unreachable` if some drive neither catches up nor goes out of sync in time.
     pub(crate) async fn wait(&self, pg: PgId, absent_holders: Vec<DriveId>) -> Result<(), DeliveryFailure> {
         let (shard, deadline) = (&self.shard, self.shard.env.now() + timeouts::IN_SYNC_WAIT);
         if self.wait_as_primary(pg, &absent_holders).await {
@@ -182,7 +182,7 @@ impl<E: Env> InSyncTracker<E> {
         Ok(())
     }
 
-    /// Waits for the records that are visible now. Returns false if this node stops serving first,
+    /// Waits for the records that are visible now. Returns false if this drive stops serving first,
     /// or after [`timeouts::IN_SYNC_WAIT`].
     async fn wait_as_primary(&self, pg: PgId, absent_holders: &[DriveId]) -> bool {
         let (shard, seq) = (&self.shard, self.shard.store().published_seq(pg));
@@ -255,7 +255,7 @@ impl<E: Env> InSyncTracker<E> {
         }
     }
 
-    /// Finds the nodes that lag or have caught up. Never returns.
+    /// Finds the drives that lag or have caught up. Never returns.
     pub(crate) async fn run(self: Rc<Self>) {
         loop {
             let (work_added, mut report) = (self.work_added.notified(), SyncReport::default());
@@ -322,7 +322,7 @@ impl<E: Env> InSyncTracker<E> {
         }
     }
 
-    /// Makes the writes of `pg` wait for a rejoining node once it is nearly caught up. Returns
+    /// Makes the writes of `pg` wait for a rejoining drive once it is nearly caught up. Returns
     /// whether it also has all writes that did not wait for it.
     fn advance_catch_up(&self, pg: PgId, drive: DriveId, attempt: u64) -> bool {
         let (replica, mut catch_ups) = (self.shard.replica(pg), self.catch_ups.borrow_mut());

@@ -1,12 +1,12 @@
-//! Renews the leases of one core's primaries, and grants leases to the primaries on other nodes.
+//! Renews the leases of one shard's primaries, and grants leases to the primaries on other drives.
 //!
 //! A primary relies on a lease for [`timeouts::LEASE`] from when it *sent* the request. The replica
 //! does not reply to a new primary's `Fence` for [`timeouts::LEASE_WAIT`] from when it *granted*
 //! the lease. Network delay therefore can only shorten the time in which the primary may serve.
 //!
-//! One request covers all PGs that two cores share, and also serves as their heartbeat: without a
-//! response, the connections to the node are closed. An idle core renews less often, but never lets
-//! its leases lapse. Failing requests are also the evidence that a primary is cut off.
+//! One request covers all PGs that two shards share, and also serves as their heartbeat: without a
+//! response, the drive is disconnected. An idle shard renews less often, but never lets its leases
+//! lapse. Failing requests are also the evidence that a primary is cut off.
 
 use std::{
     cell::RefCell,
@@ -27,11 +27,12 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// The leases that one core renews. They are listed again only after a role or the map has changed.
+/// The leases that one shard renews. They are listed again only after a role or the map has
+/// changed.
 #[derive(Default)]
 struct NeededLeases {
     roles_version: u64,
-    /// The PGs of which this core is a primary that has finished peering.
+    /// The PGs of which this shard is a primary that has finished peering.
     primaries: Vec<PgId>,
     by_peer: BTreeMap<PeerShard, Vec<(PgId, Epoch)>>,
 }
@@ -49,7 +50,7 @@ impl FailedRenewals {
     }
 }
 
-/// Renews the read leases of one core's primaries, and grants leases to primaries on other nodes.
+/// Renews the read leases of one shard's primaries, and grants leases to primaries on other drives.
 pub(crate) struct LeaseRenewer<E: Env> {
     shard: Rc<Shard<E>>,
     space: Rc<SpaceTracker<E>>,
@@ -66,7 +67,7 @@ impl<E: Env> LeaseRenewer<E> {
         Self { shard, space, in_flight: RefCell::default(), failures: RefCell::default() }
     }
 
-    /// Whether a request to the core that owns `pg` on `node` has failed recently.
+    /// Whether a request to the shard that owns `pg` on `drive` has failed recently.
     pub(crate) fn is_failing(&self, drive: DriveId, pg: PgId, now: Duration) -> bool {
         let failures = self.failures.borrow();
         let failed = self.shard.peer(drive, pg).and_then(|peer| failures.get(&peer));
@@ -86,7 +87,7 @@ impl<E: Env> LeaseRenewer<E> {
         LeasesGranted { pgs, space: self.space.space_level_for_lease_response(peer) }
     }
 
-    /// Renews the leases of all PGs whose primary is this core. Never returns.
+    /// Renews the leases of all PGs whose primary is this shard. Never returns.
     pub(crate) async fn run(self: Rc<Self>) {
         let shard = &self.shard;
         let mut needed = self.needed_leases();
@@ -180,7 +181,7 @@ impl<E: Env> LeaseRenewer<E> {
                 peer = %peer.drive,
                 failures,
                 %error,
-                "lease requests keep failing for a node that is marked up; if it runs, check the network, its MTU, and the limits of open files and tracked connections"
+                "lease requests keep failing for a drive that is marked up; if its host runs, check the network, its MTU, and the limits of open files and tracked connections"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! Sends one core's PG messages to other nodes, in one batch per peer.
+//! Sends one shard's PG messages to other drives, in one batch per peer.
 //!
 //! The outbox queues PG ids rather than messages, and builds each message from the PG's state at
 //! the moment of sending. A delayed message is therefore never out of date.
@@ -49,7 +49,7 @@ struct PeerQueue {
     flush: Rc<Notify>,
 }
 
-/// The outgoing PG messages of one core.
+/// The outgoing PG messages of one shard.
 pub(crate) struct MessageQueues<E: Env> {
     shard: Rc<Shard<E>>,
     queues: RefCell<BTreeMap<PeerShard, PeerQueue>>,
@@ -60,7 +60,7 @@ impl<E: Env> MessageQueues<E> {
         Self { shard, queues: RefCell::default() }
     }
 
-    /// Schedules the PG's pending messages and records for all other nodes in its mapping.
+    /// Schedules the PG's pending messages and records for all other drives in its mapping.
     pub(crate) fn schedule_for_all_peers(self: &Rc<Self>, pg: PgId) {
         let replica = self.shard.replica(pg);
         let mapping = replica.mapping();
@@ -72,7 +72,7 @@ impl<E: Env> MessageQueues<E> {
         }
     }
 
-    /// Schedules the PG's pending message or records for `node`, without batching delay.
+    /// Schedules the PG's pending message or records for `drive`, without batching delay.
     pub(crate) fn schedule_for_peer(self: &Rc<Self>, pg: PgId, drive: DriveId) {
         self.enqueue(pg, drive, true, |queue| queue.pgs.extend([pg]));
     }
@@ -91,8 +91,8 @@ impl<E: Env> MessageQueues<E> {
         }
     }
 
-    /// Allows the next batch to be sent to the core that owns `pg` on `node`, because that core has
-    /// acknowledged records.
+    /// Allows the next batch to be sent to the shard that owns `pg` on `drive`, because that shard
+    /// has acknowledged records.
     pub(crate) fn on_acknowledged(&self, drive: DriveId, pg: PgId) {
         let Some(peer) = self.shard.peer(drive, pg) else { return };
         if let Some(queue) = self.queues.borrow().get(&peer) {
@@ -157,7 +157,7 @@ impl<E: Env> MessageQueues<E> {
         }
     }
 
-    /// Forgets what was sent to `peer`, and returns the PGs that both cores own.
+    /// Forgets what was sent to `peer`, and returns the PGs that both shards own.
     fn reset_send_state(&self, peer: PeerShard) -> Vec<PgId> {
         let shared = self.shard.replicas().filter(|(pg, _)| self.shard.peer(peer.drive, *pg) == Some(peer));
         shared

@@ -1,4 +1,4 @@
-//! Limits the memory of replicated records that a core has accepted but not yet made durable.
+//! Limits the memory of replicated records that a shard has accepted but not yet made durable.
 //!
 //! When the window is full, appends are dropped without a reply, and requested again once half of
 //! it is free. A slow drive therefore cannot exhaust memory. The primary needs no immediate reply:
@@ -19,7 +19,7 @@ pub(crate) struct DroppedAppend {
     pub(crate) after: PgSeq,
 }
 
-/// The accepted but not yet durable records of all PGs of a core.
+/// The accepted but not yet durable records of all PGs of a shard.
 pub(super) struct ReceiveWindow {
     /// The sequence number and length in bytes of each record, in log order.
     records: BTreeMap<PgId, VecDeque<(PgSeq, usize)>>,

@@ -4,7 +4,7 @@
 //! never catch up, because it must apply the record that does not fit before any later deletion
 //! that would free space. One more failure would then make the PG unavailable.
 //!
-//! The exception is a replica that the map marks as bypassed, because it is full while most nodes
+//! The exception is a replica that the map marks as bypassed, because it is full while most drives
 //! have space. The planner drops it from the acting set if the quorum comes to depend on it.
 //! A primary that is left alone accepts no new data until the PG has a second replica again.
 
@@ -23,7 +23,7 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// The free-space levels that one core has received from its peers and sent to them.
+/// The free-space levels that one shard has received from its peers and sent to them.
 pub(crate) struct SpaceTracker<E: Env> {
     shard: Rc<Shard<E>>,
     outbox: Rc<MessageQueues<E>>,
@@ -69,7 +69,7 @@ impl<E: Env> SpaceTracker<E> {
         needed != SpaceLevel::Deletions && refuses_single_copy(&self.shard.map(), pg, self.shard.drive())
     }
 
-    /// Whether a write that needs `needed` must be refused, because this core is the primary of
+    /// Whether a write that needs `needed` must be refused, because this shard is the primary of
     /// `pg` and a replica lacks the space, or was dropped for that. Deletions are always allowed.
     ///
     /// If the map does not show that replica as full yet, the write first waits a moment: the

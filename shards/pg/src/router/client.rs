@@ -1,9 +1,9 @@
-//! The entry point of the core that serves a client: it sends each call to the primary of its PG.
+//! [`PgClient`], with which a gateway or a shard sends each call to the primary of its PG.
 //!
-//! On a host with one drive, every core has a shard of that drive, and the gateway uses it: calls
-//! to it are direct, and the client's core reads and writes the drive itself. On a host with
-//! several drives, the gateway treats every node as remote. It then holds no reference to a shard,
-//! so it keeps serving when a drive stops.
+//! A shard's `PgClient` calls that shard directly, and reads and writes its drive itself. On a
+//! standalone server, each gateway uses that of its core's shard. In a cluster, a gateway has its
+//! own `PgClient`, which treats every drive as remote. It holds no reference to a shard, so it
+//! keeps serving when a drive stops.
 
 use std::{
     cell::RefCell,
@@ -38,7 +38,7 @@ use crate::{
 
 const CANCEL_ATTEMPTS_MAX: u32 = 10;
 
-/// The settings of a gateway that is independent of any shard.
+/// The settings of a gateway's [`PgClient`], which is independent of any shard.
 pub struct GatewayOptions {
     /// The core's cache of bodies.
     pub cache: Rc<RefCell<BodyCache>>,
@@ -48,7 +48,7 @@ pub struct GatewayOptions {
     pub erasure: ErasureOptions,
 }
 
-struct HostGateway<E: Env> {
+struct GatewayClient<E: Env> {
     client: ClusterClient<E>,
     transport: Transport<E>,
     cache: Rc<RefCell<BodyCache>>,
@@ -59,25 +59,25 @@ struct HostGateway<E: Env> {
 #[derive(Clone)]
 enum PgClientKind<E: Env> {
     Shard(Router<E>),
-    Host(Rc<HostGateway<E>>),
+    Host(Rc<GatewayClient<E>>),
 }
 
-/// Executes calls, and reads and writes bodies, on whichever node has them. It is cheap to clone
-/// and never leaves its core.
+/// The handle with which a gateway or a shard calls PGs, and reads and writes bodies, on whichever
+/// drive has them. It is cheap to clone and never leaves its core.
 #[derive(Clone)]
 pub struct PgClient<E: Env>(PgClientKind<E>);
 
 impl<E: Env> Router<E> {
-    /// Returns a gateway that acts as this shard. It must not outlive the shard's tasks.
+    /// Returns a [`PgClient`] that acts as this shard. It must not outlive the shard's tasks.
     #[must_use]
-    pub fn gateway(&self) -> PgClient<E> {
+    pub fn pg_client(&self) -> PgClient<E> {
         PgClient(PgClientKind::Shard(self.clone()))
     }
 }
 
 impl<E: Env> PgClient<E> {
-    /// Creates the gateway of one core of a host with several drives. It can serve clients once it
-    /// has a map in which a node of its process is up.
+    /// Creates the handle for the gateway of one core in a cluster. It can execute calls once it
+    /// has a map in which a drive of its process is up.
     #[must_use]
     pub fn for_host(env: E, transport: Transport<E>, options: GatewayOptions) -> Self {
         let origin = Origin::Gateway(transport.process());
@@ -85,7 +85,7 @@ impl<E: Env> PgClient<E> {
         let fragments = Rc::new(FragmentClient::new(view, 0, options.transfer_bytes));
         fragments.options.set(options.erasure);
         let (client, call_counts) = (ClusterClient::new(fragments), RefCell::new([0; _]));
-        Self(PgClientKind::Host(Rc::new(HostGateway {
+        Self(PgClientKind::Host(Rc::new(GatewayClient {
             client,
             transport,
             cache: options.cache,
@@ -93,7 +93,7 @@ impl<E: Env> PgClient<E> {
         })))
     }
 
-    /// Applies the newest committed cluster map that any node of the host has. A gateway that acts
+    /// Applies the newest committed cluster map that any drive of the host has. A handle that acts
     /// as a shard ignores it, and uses the shard's map.
     pub fn on_map(&self, map: &Arc<ClusterMap>) {
         if let PgClientKind::Host(host) = &self.0
@@ -103,13 +103,13 @@ impl<E: Env> PgClient<E> {
         }
     }
 
-    /// Makes the gateway ask `current` which reads it may serve without a quorum. Only the first
+    /// Makes this handle ask `current` which reads it may serve without a quorum. Only the first
     /// call has an effect.
     pub fn set_degraded_reads(&self, current: impl Fn() -> DegradedReads + 'static) {
         self.client().inspect(|client| drop(client.view.degraded_reads.set(Box::new(current))));
     }
 
-    /// Returns the shard as which this gateway acts; `None` on a host with several drives.
+    /// Returns the shard as which this handle acts; `None` if [`Self::for_host`] created it.
     #[must_use]
     pub fn router(&self) -> Option<&Router<E>> {
         if let PgClientKind::Shard(router) = &self.0 { Some(router) } else { None }
@@ -121,7 +121,7 @@ impl<E: Env> PgClient<E> {
         self.client().is_some()
     }
 
-    /// Returns the environment in which the gateway runs its tasks.
+    /// Returns the environment in which this handle runs its tasks.
     #[must_use]
     pub fn env(&self) -> &E {
         match &self.0 {
@@ -148,7 +148,7 @@ impl<E: Env> PgClient<E> {
         }
     }
 
-    /// Returns the state of the rings over which this gateway reaches the other cores.
+    /// Returns the state of the rings over which this handle reaches the other cores.
     #[must_use]
     pub fn ring_stats(&self) -> RingStats {
         match &self.0 {
@@ -157,15 +157,15 @@ impl<E: Env> PgClient<E> {
         }
     }
 
-    /// Returns the nodes that the map shows as up, but that this gateway has been unable to reach
-    /// for several seconds. A node leaves the set once it responds to the gateway's own probes.
+    /// Returns the drives that the map shows as up, but that this handle has been unable to reach
+    /// for several seconds. A drive leaves the set once it responds to the handle's own probes.
     #[must_use]
     pub fn unreachable_drives(&self) -> BTreeSet<DriveId> {
         self.client().map(|client| client.monitor.unreachable_drives()).unwrap_or_default()
     }
 
-    /// Moves the count of the bytes that this gateway has decoded to a shard of the same core,
-    /// whose node reports it to the cluster.
+    /// Moves the count of the bytes that this handle has decoded to a shard of the same core, whose
+    /// drive reports it to the cluster.
     pub fn report_decoded_bytes(&self, shard: &Cluster<E>) {
         if let PgClientKind::Host(host) = &self.0 {
             let decoded = std::mem::take(&mut host.client.fragments.counters.borrow_mut().decoded_bytes);
@@ -241,14 +241,17 @@ impl<E: Env> PgClient<E> {
     /// This is safe even if the write may have committed, because the PG's log lets only one of the
     /// two win. If no attempt reaches the primary, that cancels the write itself a day later.
     pub(crate) fn cancel_layout(&self, locator: LayoutLocator, pending: Option<FragmentSet>) {
-        let gateway = self.clone();
+        let pg_client = self.clone();
         self.env().spawn(async move {
             for _ in 0..CANCEL_ATTEMPTS_MAX {
-                if gateway.call(locator.pg, CancelLayout { locator, pending: pending.clone() }).await.is_ok()
+                if pg_client
+                    .call(locator.pg, CancelLayout { locator, pending: pending.clone() })
+                    .await
+                    .is_ok()
                 {
                     return;
                 }
-                gateway.env().sleep_for(timeouts::REPAIR_RETRY).await;
+                pg_client.env().sleep_for(timeouts::REPAIR_RETRY).await;
             }
         });
     }
@@ -261,7 +264,7 @@ impl<E: Env> PgClient<E> {
             },
             PgClientKind::Host(host) => &host.client.view,
         };
-        Route::Cluster(CallForwarder { gateway: self, view })
+        Route::Cluster(CallForwarder { pg_client: self, view })
     }
 
     /// Groups PGs by the shard that serves them. PGs without a reachable primary form one group,

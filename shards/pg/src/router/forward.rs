@@ -1,4 +1,4 @@
-//! Forwards a call to the primary of its PGs, on this node or another, and retries across
+//! Forwards a call to the primary of its PGs, on this drive or another, and retries across
 //! failovers.
 
 use std::time::Duration;
@@ -23,14 +23,14 @@ use crate::{
 /// The shard on which a PG's primary runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PrimaryLocation {
-    /// A shard of the caller's own node.
+    /// A shard of the caller's own drive.
     Local(ShardId),
     Remote(PeerShard),
 }
 
 /// Routes one core's calls within a cluster.
 pub(super) struct CallForwarder<'a, E: Env> {
-    pub(super) gateway: &'a PgClient<E>,
+    pub(super) pg_client: &'a PgClient<E>,
     pub(super) view: &'a ClusterView<E>,
 }
 
@@ -39,7 +39,7 @@ impl<E: Env> CallForwarder<'_, E> {
     pub(super) fn locate(&self, pg: PgId) -> Option<PrimaryLocation> {
         let view = self.view;
         let primary = view.map().mapping(pg)?.primary;
-        if let Some(router) = self.gateway.router().filter(|_| view.origin == Origin::Drive(primary)) {
+        if let Some(router) = self.pg_client.router().filter(|_| view.origin == Origin::Drive(primary)) {
             return Some(PrimaryLocation::Local(router.owner(pg)));
         }
         view.peer(primary, pg)
@@ -47,13 +47,13 @@ impl<E: Env> CallForwarder<'_, E> {
             .map(PrimaryLocation::Remote)
     }
 
-    /// Executes a call on the core that is the primary of all `pgs`.
+    /// Executes a call on the shard that is the primary of all `pgs`.
     ///
     /// # Errors
     /// `WrongShard` if no primary accepted the call within [`timeouts::PRIMARY_WAIT`], or at once
     /// if the PGs no longer share a primary. `Unreachable` if the outcome is unknown.
     pub(super) async fn call(self, pgs: &[PgId], mut call: Call) -> Result<Reply, DeliveryFailure> {
-        let (view, router) = (self.view, self.gateway.router());
+        let (view, router) = (self.view, self.pg_client.router());
         let deadline = view.env.now() + timeouts::PRIMARY_WAIT;
         let owns_body =
             call.extent_body_mut().is_some_and(|body| BodyLocation::of(body) == BodyLocation::Local);
@@ -74,15 +74,15 @@ impl<E: Env> CallForwarder<'_, E> {
             if let (Some(body), Origin::Drive(own)) =
                 (call.extent_body_mut().filter(|_| owns_body), view.origin)
             {
-                // The body is on this node, which was the primary during the upload. If the primary
-                // has changed since, name this node in the call so that the new primary can copy
-                // the body.
+                // The body is on this drive, which was the primary during the upload. If the
+                // primary has changed since, name this drive in the call so that the new primary
+                // can copy the body.
                 let location = if is_remote { BodyLocation::Remote(own) } else { BodyLocation::Local };
                 location.assign_to(body);
             }
             let outcome = match (primary, router) {
-                (Some(PrimaryLocation::Local(core)), Some(router)) => {
-                    router.call_primary(core, pgs, call.clone()).await
+                (Some(PrimaryLocation::Local(shard_id)), Some(router)) => {
+                    router.call_primary(shard_id, pgs, call.clone()).await
                 }
                 (Some(PrimaryLocation::Remote(peer)), _) => {
                     self.call_remote(peer, pgs, &call, deadline).await
@@ -95,9 +95,9 @@ impl<E: Env> CallForwarder<'_, E> {
                 race(changed, view.env.sleep_for(timeouts::CALL_RETRY)).await;
                 continue;
             }
-            // If the call ran on another node or not at all, the local engine has not released its
+            // If the call ran on another drive or not at all, the local engine has not released its
             // quota reservation and body, so release them here. Errors are ignored: they mean that
-            // the core has stopped, and then there is nothing to release.
+            // the shard has stopped, and then there is nothing to release.
             if let Some(router) = router {
                 let owner = router.owner(pgs[0]);
                 if let Some(reservation) = call.take_reservation().filter(|_| is_remote && outcome.is_ok()) {
@@ -113,7 +113,7 @@ impl<E: Env> CallForwarder<'_, E> {
             if let Some(body) = call.coded_body_id()
                 && !outcome.as_ref().is_ok_and(|reply| reply.error().is_none())
             {
-                self.gateway.cancel_layout(LayoutLocator { pg: pgs[0], body }, None);
+                self.pg_client.cancel_layout(LayoutLocator { pg: pgs[0], body }, None);
             }
             return outcome;
         }
@@ -153,7 +153,7 @@ impl<E: Env> CallForwarder<'_, E> {
                 pg = pgs[0].0,
                 failures,
                 %error,
-                "cannot reach the primary of a placement group; if its node is up, check the data connections to it"
+                "cannot reach the primary of a placement group; if its drive is up, check the data connections to its host"
             );
         }
         Err(failure)

@@ -20,7 +20,7 @@ use crate::{
 /// The shard of this host whose share of a quota a write uses.
 #[derive(Clone, Copy, Debug)]
 pub struct QuotaShard {
-    /// The shard's node; 0 on a standalone server.
+    /// The shard's drive; 0 on a standalone server.
     drive: DriveId,
     incarnation: u64,
     shard: ShardId,
@@ -35,7 +35,8 @@ impl QuotaShard {
 }
 
 impl<E: Env> PgClient<E> {
-    /// Returns the view of the cluster whose nodes share the limits; `None` on a standalone server.
+    /// Returns the view of the cluster whose drives share the limits; `None` on a standalone
+    /// server.
     fn shared_limits(&self) -> Option<&ClusterView<E>> {
         Some(&*self.client()?.view)
     }
@@ -130,7 +131,7 @@ impl<E: Env> PgClient<E> {
 }
 
 impl<E: Env> Router<E> {
-    /// Sends a request to the shard of this node that coordinates the limit that it names.
+    /// Sends a request to the shard of this drive that coordinates the limit that it names.
     async fn request_limit(&self, request: LimitRequest) -> Result<LimitResponse, DeliveryFailure> {
         let coordinator =
             ShardId((hash64(0, request.name().as_bytes()) % u64::from(self.shard_count())) as u16);
@@ -148,7 +149,7 @@ impl<E: Env> Router<E> {
     }
 }
 
-/// Redistributes a quota among the shards of this node.
+/// Redistributes a quota among the shards of this drive.
 async fn redistribute<E: Env>(
     router: &Router<E>,
     QuotaRequest { shortage, shard: requester, .. }: QuotaRequest,

@@ -1,4 +1,4 @@
-//! Messages between the shards of one node, and the state needed to exchange them.
+//! Messages between the shards of one drive, and the state needed to exchange them.
 
 use std::{
     any::Any,
@@ -19,7 +19,7 @@ use super::pending::{PendingReplies, UnsentRequestGuard};
 use crate::error::DeliveryFailure;
 use crate::limits::{LimitRequest, LimitResponse};
 
-/// A message from one shard to another shard of the same node.
+/// A message from one shard to another shard of the same drive.
 #[derive(Debug)]
 pub enum RouterMessage {
     /// A call for the receiver's engine.
@@ -65,7 +65,7 @@ pub enum RouterMessage {
     Stopped,
 }
 
-/// The state of the rings from one shard to all shards of the node.
+/// The state of the rings from one shard to all shards of the drive.
 #[derive(Clone, Debug, Default)]
 pub struct RingStats {
     /// Number of messages in the ring to each shard.
@@ -81,7 +81,7 @@ impl RingStats {
     }
 }
 
-/// This shard's view of one shard of the node, which may be itself.
+/// This shard's view of one shard of the drive, which may be itself.
 #[derive(Default)]
 struct SiblingState {
     /// Number of the last WAL frame that the shard has reported in a reply.
@@ -92,7 +92,7 @@ struct SiblingState {
     has_stopped: Cell<bool>,
 }
 
-/// Request/response messaging over the ring buffers between the shards of a node. Every request
+/// Request/response messaging over the ring buffers between the shards of a drive. Every request
 /// gets its reply, or fails when either shard stops.
 pub(super) struct ShardMesh<E: Env> {
     shard: ShardId,

@@ -2,7 +2,7 @@
 //!
 //! A [`Router`] connects the shards of one drive. A call to the calling shard is a plain function
 //! call. Otherwise it is a message to the owner and one back ([`mesh`]). In a cluster the owner is
-//! on the node that is the PG's primary, to which a [`PgClient`] forwards the call ([`forward`]).
+//! on the drive that is the PG's primary, to which a [`PgClient`] forwards the call ([`forward`]).
 
 mod client;
 mod consistency;
@@ -43,7 +43,7 @@ struct RouterState<E: Env> {
     /// Unset until the shard has opened its store.
     engine: OnceCell<Engine<E>>,
     engine_attached: Notify,
-    /// Unset on a standalone node.
+    /// Unset on a standalone server.
     cluster: OnceCell<Cluster<E>>,
     limits: LimitCoordinator,
     /// Number of calls of each kind that this shard has made, in the order of [`CallKind::NAMES`].
@@ -99,7 +99,7 @@ impl<E: Env> Router<E> {
         self.0.engine.get().expect("the shard has opened its store")
     }
 
-    /// Returns this shard's replication state, or `None` on a standalone node.
+    /// Returns this shard's replication state, or `None` on a standalone server.
     #[must_use]
     pub fn cluster(&self) -> Option<&Cluster<E>> {
         self.0.cluster.get()
@@ -111,12 +111,12 @@ impl<E: Env> Router<E> {
         &self.0.env
     }
 
-    /// Returns the ids of all shards of the node.
+    /// Returns the ids of all shards of the drive.
     pub fn shards(&self) -> impl Iterator<Item = ShardId> + use<E> {
         (0..self.shard_count()).map(ShardId)
     }
 
-    /// Returns the number of shards of the node.
+    /// Returns the number of shards of the drive.
     #[must_use]
     pub fn shard_count(&self) -> u16 {
         self.0.mesh.shard_count()
@@ -135,7 +135,7 @@ impl<E: Env> Router<E> {
         self.0.mesh.ring_stats()
     }
 
-    /// Returns the shard that owns `pg` on this node.
+    /// Returns the shard that owns `pg` on this drive.
     #[must_use]
     pub fn owner(&self, pg: PgId) -> ShardId {
         pg.owner(self.shard_count())
@@ -165,10 +165,10 @@ impl<E: Env> Router<E> {
     where
         O: Operation<Output = Result<T, EngineError>>,
     {
-        self.gateway().call(pg, operation).await
+        self.pg_client().call(pg, operation).await
     }
 
-    /// Executes a fallible call on a shard of this node, without replication.
+    /// Executes a fallible call on a shard of this drive, without replication.
     ///
     /// # Errors
     /// Those of the call, and `Unreachable` if the shard has stopped.
@@ -179,7 +179,7 @@ impl<E: Env> Router<E> {
         self.run(shard, None, operation).await?
     }
 
-    /// Executes any call on a shard of this node, without replication.
+    /// Executes any call on a shard of this drive, without replication.
     ///
     /// # Errors
     /// `Unreachable` if the shard has stopped.
@@ -224,7 +224,7 @@ impl<E: Env> Router<E> {
         self.0.mesh.call(shard, message).await.map(O::output)
     }
 
-    /// Executes a replicated call on a shard of this node, if that is the primary of `pgs`.
+    /// Executes a replicated call on a shard of this drive, if that is the primary of `pgs`.
     async fn call_primary(&self, shard: ShardId, pgs: &[PgId], call: Call) -> Result<Reply, DeliveryFailure> {
         if shard == self.0.env.shard() {
             return self.execute_as_primary(pgs, call).await;

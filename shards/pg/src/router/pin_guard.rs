@@ -16,7 +16,7 @@ use crate::backend::{
 pub struct PinGuard<E: Env>(HeldPin<E>);
 
 enum HeldPin<E: Env> {
-    /// A pin on the shard `owner` of the reader's own node.
+    /// A pin on the shard `owner` of the reader's own drive.
     Local {
         router: Router<E>,
         owner: ShardId,
@@ -29,19 +29,19 @@ impl<E: Env> PinGuard<E> {
     /// Takes ownership of the body pin in `found`, the result of a lookup in `pg`. Returns `None`
     /// if the lookup pinned nothing.
     #[must_use]
-    pub fn for_lookup(gateway: &PgClient<E>, pg: PgId, found: &Found) -> Option<Self> {
+    pub fn for_lookup(pg_client: &PgClient<E>, pg: PgId, found: &Found) -> Option<Self> {
         let pin = found.pin?;
         let BodyLocation::Remote(drive) = BodyLocation::from_raw(found.pin_drive) else {
-            return Some(Self::local(gateway.router()?, pg, pin));
+            return Some(Self::local(pg_client.router()?, pg, pin));
         };
-        let client = gateway.client()?;
+        let client = pg_client.client()?;
         let is_from_primary = client.view.map().mapping(pg).is_some_and(|mapping| mapping.primary == drive);
         let pin = RemotePin { drive, incarnation: found.pin_incarnation, pg, pin, is_from_primary };
         client.pins.hold(pin);
         Some(Self(HeldPin::Remote(client.pins.clone(), pin)))
     }
 
-    /// Takes ownership of a pin on the node of `router`.
+    /// Takes ownership of a pin on the drive of `router`.
     pub(crate) fn local(router: &Router<E>, pg: PgId, pin: Pin) -> Self {
         Self(HeldPin::Local { router: router.clone(), owner: router.owner(pg), pin })
     }
@@ -52,7 +52,7 @@ impl<E: Env> Drop for PinGuard<E> {
         match &self.0 {
             HeldPin::Local { router, owner, pin } => {
                 let (caller, owner, pin) = (router.clone(), *owner, *pin);
-                // This fails only if the core has stopped, and then it holds no pins.
+                // This fails only if the shard has stopped, and then it holds no pins.
                 router.env().spawn(async move {
                     let _ = caller.run_on(owner, Unpin { pin }).await;
                 });

@@ -1,7 +1,7 @@
 //! Carries chunks of bodies beside RPC messages, in I/O buffers and without copying them.
 //!
 //! Other shards decide how many chunks arrive at a core, and how long those that it sends stay
-//! queued. If chunks could occupy all I/O buffers, two nodes might wait for each other forever.
+//! queued. If chunks could occupy all I/O buffers, two hosts might wait for each other forever.
 //! Chunks therefore have a budget of buffers, beyond which they are copied to the heap.
 
 use std::{
@@ -262,8 +262,8 @@ impl AttachmentBudget {
         Scratch::Buffer(buffer, charge)
     }
 
-    /// Returns an attachment that lends `buffer` to `node` for a read. It is empty if that node has
-    /// too many already, in which case the shard reads into a buffer of its own.
+    /// Returns an attachment that lends `buffer` to `drive` for a read. It is empty if that drive
+    /// has too many already, in which case the shard reads into a buffer of its own.
     ///
     /// A hung drive never returns its buffers. The limits of its shards do not protect this core,
     /// because all of them could be filled from here.

@@ -1,7 +1,7 @@
-//! The requests and messages of one shard or gateway to the shards of other nodes.
+//! The requests and messages of one shard or gateway to the shards of other drives.
 //!
 //! Connections belong to the core, and carry the traffic of all its shards. This module keeps what
-//! concerns only one sender and one node: failing the calls to a node that is down, and noticing
+//! concerns only one sender and one drive: failing the calls to a drive that is down, and noticing
 //! that messages to it may have been lost.
 
 use std::{
@@ -37,10 +37,10 @@ use crate::{
 /// The id of the path to a shard of this host. Connections have other ids.
 const LOCAL_PATH: u64 = 0;
 
-/// A sender's traffic to one node, until the node is disconnected.
+/// A sender's traffic to one drive, until the drive is disconnected.
 #[derive(Default)]
 struct Link {
-    /// The id of the path that messages to each shard of the node have last taken.
+    /// The id of the path that messages to each shard of the drive have last taken.
     paths: RefCell<BTreeMap<PeerShard, u64>>,
     disconnected: Notify,
 }
@@ -59,9 +59,10 @@ pub(crate) struct PeerClient<E: Env> {
     links: RefCell<BTreeMap<DriveId, Rc<Link>>>,
     /// The peers whose path has changed since the last [`Self::take_reconnected_peers`].
     reconnected: RefCell<Vec<PeerShard>>,
-    /// When each node was last disconnected.
+    /// When each drive was last disconnected.
     disconnected_at: RefCell<BTreeMap<DriveId, Duration>>,
-    /// The nodes of other hosts that have not responded since the last [`Self::next_failed_drives`].
+    /// The drives of other hosts that have not responded since the last
+    /// [`Self::next_failed_drives`].
     failed: RefCell<BTreeSet<DriveId>>,
     /// Notified when `failed` grows.
     failure: Notify,
@@ -166,7 +167,7 @@ impl<E: Env> PeerClient<E> {
         wait::on(cause, pin!(call)).await.inspect_err(|_| self.record_failure(&peer))?.into_typed::<R>()
     }
 
-    /// Fails this sender's pending requests and messages to a node.
+    /// Fails this sender's pending requests and messages to a drive.
     pub(crate) fn disconnect(&self, drive: DriveId) {
         self.disconnected_at.borrow_mut().insert(drive, self.env.now());
         if let Some(link) = self.links.borrow_mut().remove(&drive) {
@@ -179,9 +180,9 @@ impl<E: Env> PeerClient<E> {
         self.transport.0.connections.close(host, |_| true);
     }
 
-    /// Disconnects a node that did not respond to a request sent at `sent_at`, unless it has been
+    /// Disconnects a drive that did not respond to a request sent at `sent_at`, unless it has been
     /// disconnected since then. Connections to its host are closed only if the host has been silent
-    /// too, since the node may merely have a hung drive.
+    /// too, since the drive may merely be hung.
     pub(crate) fn disconnect_unresponsive(&self, peer: PeerShard, sent_at: Duration) {
         if self.disconnected_at.borrow().get(&peer.drive).is_none_or(|at| *at < sent_at) {
             self.transport.0.connections.close(peer.host, |connection| connection.is_silent_since(sent_at));
@@ -195,7 +196,8 @@ impl<E: Env> PeerClient<E> {
         self.reconnected.take()
     }
 
-    /// Waits until requests to nodes of other hosts have had no response, and returns those nodes.
+    /// Waits until requests to drives of other hosts have had no response, and returns those
+    /// drives.
     pub(crate) async fn next_failed_drives(&self) -> BTreeSet<DriveId> {
         if self.failed.borrow().is_empty() {
             self.failure.notified().await;

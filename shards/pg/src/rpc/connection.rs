@@ -309,7 +309,7 @@ impl<E: Env> AcceptedConnection<E> {
         let mut reassembly = Reassembly::new(self.transport.0.attachments.clone());
         let hello = receiver.recv().await.ok().filter(|hello| hello.kind == HELLO)?;
         // The previous release supports older versions too. The heartbeats on the control
-        // connections decide whether its nodes may take part.
+        // connections decide whether its drives may take part.
         if hello.flags > version_max() {
             return None;
         }

@@ -1,7 +1,7 @@
 //! The requests about the fragments of erasure-coded bodies.
 //!
-//! A request about a fragment goes to the core that owns the fragment's local PG on its holder. A
-//! request about a layout goes to the core that owns the PG of the layout row.
+//! A request about a fragment goes to the shard that owns the fragment's local PG on its holder. A
+//! request about a layout goes to the shard that owns the PG of the layout row.
 
 use std::collections::BTreeMap;
 
@@ -119,7 +119,7 @@ pub(crate) struct ReserveRebuildRate {
     pub(crate) is_replacement: bool,
 }
 
-/// Requests the [`ErasureReport`] for the PGs whose primary is the receiving core.
+/// Requests the [`ErasureReport`] for the PGs whose primary is the receiving shard.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GetErasureReport;
 

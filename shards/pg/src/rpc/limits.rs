@@ -1,4 +1,4 @@
-//! The requests that share quotas and rate limits among the cores of a cluster. The protocol is
+//! The requests that share quotas and rate limits among the shards of a cluster. The protocol is
 //! described in `limits::cluster`.
 
 use std::sync::Arc;
@@ -17,11 +17,11 @@ pub(crate) struct RequestLimit(pub(crate) LimitRequest);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Ballot {
     pub(crate) round: u64,
-    /// The coordinator's node.
+    /// The coordinator's drive.
     pub(crate) drive: DriveId,
 }
 
-/// Takes away a core's credit under a quota. The response is the sum of its open reservations.
+/// Takes away a shard's credit under a quota. The response is the sum of its open reservations.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FreezeCredit {
     pub(crate) quota: Arc<str>,
@@ -29,24 +29,24 @@ pub(crate) struct FreezeCredit {
     pub(crate) ballot: Ballot,
 }
 
-/// Gives credit to a core that was last frozen with the same ballot.
+/// Gives credit to a shard that was last frozen with the same ballot.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GrantCredit {
     pub(crate) quota: Arc<str>,
     pub(crate) limit: Amount,
     pub(crate) ballot: Ballot,
-    /// It includes the reservations that the core reported.
+    /// It includes the reservations that the shard reported.
     pub(crate) credit: Amount,
 }
 
-/// Requests the usage of these buckets in a core's replicas.
+/// Requests the usage of these buckets in a shard's replicas.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct GetUsage(pub(crate) Vec<BucketId>);
 
 /// The response to [`GetUsage`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct UsageReport {
-    /// The PGs of which the core is the serving primary.
+    /// The PGs of which the shard is the serving primary.
     pub(crate) serving: Vec<PgId>,
     /// The usage of each bucket in each PG in which it has rows.
     pub(crate) usage: Vec<(PgId, BucketId, Amount)>,

@@ -20,7 +20,7 @@ pub(crate) enum PgMessage {
         epoch: Epoch,
         after: PgSeq,
     },
-    /// Sent by a replica when the free space of its core has changed.
+    /// Sent by a replica when the free space of its shard has changed.
     SpaceLevel(SpaceLevel),
     /// Sent by the primary when it no longer has the records that the replica needs. The replica
     /// starts a backfill.
@@ -130,17 +130,17 @@ pub(crate) struct ReadWithoutQuorum {
 }
 
 /// Asks the primary of `epoch` or a later one to finish the wait of a write that an earlier primary
-/// has committed. It responds once every node that is in sync has all committed records.
+/// has committed. It responds once every drive that is in sync has all committed records.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct AwaitInSync {
     pub(crate) pg: PgId,
     pub(crate) epoch: Epoch,
-    /// The nodes that lack a fragment of the write's body, and so must go out of sync.
+    /// The drives that lack a fragment of the write's body, and so must go out of sync.
     pub(crate) absent_holders: Vec<DriveId>,
 }
 
 /// Requests read leases for all PGs whose primary is the sender and that have a replica on the
-/// receiving core.
+/// receiving shard.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct RenewLeases {
     /// The sender's epoch of each PG, ordered by PG.
@@ -151,7 +151,7 @@ pub(crate) struct RenewLeases {
 pub(crate) struct LeasesGranted {
     /// The PGs whose lease was granted, in order.
     pub(crate) pgs: Vec<PgId>,
-    /// The free space of the replica's core.
+    /// The free space of the replica's shard.
     pub(crate) space: SpaceLevel,
 }
 
@@ -235,7 +235,7 @@ pub(crate) enum RemoteBody {
     None,
     /// A small body, with its bytes.
     Inline(DataId, Bytes),
-    /// The location of a large body on the sender's drives.
+    /// The location of a large body on the sender's drive.
     Extents(Box<ExtentBody>),
     /// The id, length and checksum of a small body that the sender failed to read.
     Unreadable(Box<ExtentBody>),
@@ -291,7 +291,7 @@ pub(crate) struct Resync {
     pub(crate) epoch: Epoch,
 }
 
-/// Reads up to `bytes` bytes of a body on the receiver's drives, starting at `offset`. They are
+/// Reads up to `bytes` bytes of a body on the receiver's drive, starting at `offset`. They are
 /// attached to the response.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReadBody {
@@ -328,7 +328,7 @@ pub(crate) struct ReleasePins {
     pub(crate) pins: Vec<Pin>,
 }
 
-/// Tests the path to a node, which responds with the same bytes.
+/// Tests the path to a drive, which responds with the same bytes.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Echo(pub(crate) Bytes);
 
@@ -344,7 +344,7 @@ pub(crate) struct HoldStandbyPins {
     pub(crate) pins: Vec<Pin>,
 }
 
-/// Requests the location of the large body `id` on the receiver's drives.
+/// Requests the location of the large body `id` on the receiver's drive.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct LocateBody {
     pub(crate) pg: PgId,
@@ -371,7 +371,7 @@ pub(crate) struct BodyHeader {
     pub(crate) fed_by_gateway: Option<DriveId>,
 }
 
-/// Starts to stream a client's body from the node that received it to the primary.
+/// Starts to stream a client's body from the gateway that received it to the primary.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct BeginUpload(pub(crate) BodyHeader);
 

@@ -1,11 +1,11 @@
-//! Requests and one-way messages to the shards of any node, on this host or another.
+//! Requests and one-way messages to the shards of any drive, on this host or another.
 //!
 //! Each request type implements [`Rpc`], which fixes its response type. The shard replies with that
 //! response or a [`PgError`].
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `client` | The calls of one shard or gateway: timeouts, and failing calls to a node that is down |
+//! | `client` | The calls of one shard or gateway: timeouts, and failing calls to a drive that is down |
 //! | `transport` | One core's delivery to shards on the same core, and over the rings to other cores |
 //! | `connection` | One core's connections to other hosts |
 //!
@@ -50,27 +50,27 @@ use crate::error::{PgError, RpcError};
 /// The sender of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Origin {
-    /// A shard of this node.
+    /// A shard of this drive.
     Drive(DriveId),
-    /// The gateway of a host with several drives. It outlives any one of the host's nodes.
+    /// The gateway of a host. It outlives any one of the host's drives.
     Gateway(ProcessId),
 }
 
-/// Identifies one shard of a node.
+/// Identifies one shard of a drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ShardAddress {
     pub(crate) drive: DriveId,
     pub(crate) shard: ShardId,
 }
 
-/// The node port of a host, and the process that the cluster map expects behind it.
+/// The peer port of a host, and the process that the cluster map expects behind it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct HostAddress {
     pub(crate) socket: SocketAddr,
     pub(crate) process: ProcessId,
 }
 
-/// A shard of some node, and the host on which it runs.
+/// A shard of some drive, and the host on which it runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PeerShard {
     pub(crate) drive: DriveId,

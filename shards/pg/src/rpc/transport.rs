@@ -45,7 +45,7 @@ enum RingMessage<B> {
 pub struct TransportOptions {
     /// The core on which the transport runs.
     pub core: CoreId,
-    /// The id of this process, as its nodes register it in the cluster map.
+    /// The id of this process, as its drives register it in the cluster map.
     pub process: ProcessId,
     /// The bytes of I/O buffers that chunks of bodies in transit may occupy, and that the core
     /// lends to each drive for reads. It must be a small part of the core's buffers.
@@ -67,7 +67,7 @@ pub(super) struct TransportState<E: Env> {
     pub(super) attachments: AttachmentBudget,
     pub(super) connections: Connections<E>,
     port: E::Port<HostMessage<E::Buf>>,
-    /// For each running node of this host, the core of each of its shards.
+    /// For each running drive of this host, the core of each of its shards.
     placements: RefCell<BTreeMap<DriveId, Vec<CoreId>>>,
     /// The shards that serve on this core.
     shards: RefCell<BTreeMap<ShardAddress, Rc<dyn Service<E::Buf>>>>,
@@ -76,7 +76,7 @@ pub(super) struct TransportState<E: Env> {
     last_id: Cell<u32>,
 }
 
-/// One core's access to the shards of all nodes. The core's shards and its gateway share it. It is
+/// One core's access to the shards of all drives. The core's shards and its gateway share it. It is
 /// cheap to clone and never leaves its core.
 #[derive(Clone)]
 pub struct Transport<E: Env>(pub(super) Rc<TransportState<E>>);
@@ -104,13 +104,13 @@ impl<E: Env> Transport<E> {
         transport
     }
 
-    /// Records that shard `n` of `node` runs on core `cores[n]` of this host. Every core must know
-    /// this before the node starts.
+    /// Records that shard `n` of `drive` runs on core `cores[n]` of this host. Every core must know
+    /// this before the drive starts.
     pub fn place(&self, drive: DriveId, cores: Vec<CoreId>) {
         self.0.placements.borrow_mut().insert(drive, cores);
     }
 
-    /// Delivers nothing more to the shards of `node`. The caller must drop their tasks without
+    /// Delivers nothing more to the shards of `drive`. The caller must drop their tasks without
     /// polling them again.
     pub fn detach(&self, drive: DriveId) {
         self.0.placements.borrow_mut().remove(&drive);
@@ -139,7 +139,7 @@ impl<E: Env> Transport<E> {
     }
 
     pub(super) fn locality(&self, peer: &PeerShard) -> Locality {
-        // The map may not show yet that a node has restarted in this process.
+        // The map may not show yet that a drive has restarted in this process.
         if peer.host.process == self.0.process || self.0.placements.borrow().contains_key(&peer.drive) {
             Locality::ThisHost
         } else {
@@ -147,7 +147,8 @@ impl<E: Env> Transport<E> {
         }
     }
 
-    /// Returns a running shard of this host whose node `is_eligible`, if possible one of this core.
+    /// Returns a running shard of this host whose drive `is_eligible`, if possible one of this
+    /// core.
     pub(crate) fn nearest_shard(&self, is_eligible: impl Fn(DriveId) -> bool) -> Option<ShardAddress> {
         let on_this_core = self.0.shards.borrow().keys().copied().find(|shard| is_eligible(shard.drive));
         on_this_core.or_else(|| {

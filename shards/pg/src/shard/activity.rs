@@ -1,4 +1,4 @@
-//! Tracks where a core has work, so that the cost of an idle core does not grow with its PGs.
+//! Tracks where a shard has work, so that the cost of an idle shard does not grow with its PGs.
 //!
 //! A PG is *settled* while it needs no tick, has nothing to report, and adds nothing to the
 //! replication lag. Every event that may end that state marks the PG as unsettled, and the tick
@@ -13,14 +13,14 @@ use std::{
 use stria_base::PgId;
 use stria_env::sync::Notify;
 
-/// The recent activity of one core's PGs.
+/// The recent activity of one shard's PGs.
 #[derive(Default)]
 pub(crate) struct PgActivity {
     unsettled: RefCell<BTreeSet<PgId>>,
     /// Notified when a PG is marked as unsettled.
     marked: Notify,
     roles_version: Cell<u64>,
-    /// When a call last reached a primary of this core.
+    /// When a call last reached a primary of this shard.
     pub(crate) last_call_at: Cell<Duration>,
     visits: Cell<u64>,
 }
@@ -55,7 +55,7 @@ impl PgActivity {
     }
 
     /// Returns a number that changes with the cluster map, with the role of any PG, and whenever
-    /// one starts or stops serving. A list of this core's primaries is valid until it does.
+    /// one starts or stops serving. A list of this shard's primaries is valid until it does.
     pub(crate) fn roles_version(&self) -> u64 {
         self.roles_version.get()
     }

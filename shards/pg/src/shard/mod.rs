@@ -1,4 +1,4 @@
-//! The state that the replication and recovery components of one core share.
+//! The state that the replication and recovery components of one shard share.
 
 mod activity;
 mod pg_log;
@@ -40,30 +40,30 @@ use crate::{
 /// The least budget of a shard for reads, and for writes, in bytes: two chunks of the largest size.
 const TRANSFER_BYTES_MIN: usize = 2 << 20;
 
-/// This node's identity in the cluster, and the replication limits of one core.
+/// This drive's identity in the cluster, and the replication limits of one shard.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterOptions {
-    /// This node's id.
+    /// This drive's id.
     pub drive: DriveId,
-    /// The node's restart counter, which is higher than at any earlier start.
+    /// The drive's restart counter, which is higher than at any earlier start.
     pub incarnation: u64,
-    /// Whether the node has never been part of a cluster, and so cannot have granted a lease.
+    /// Whether the drive has never been part of a cluster, and so cannot have granted a lease.
     pub is_new: bool,
-    /// The flushed WAL frames of the whole node at this start. `stria_drive::begin` sets it.
+    /// The flushed WAL frames of the whole drive at this start. `stria_drive::begin` sets it.
     pub frames_at_start: u64,
-    /// Memory for the recent records of the core's PGs, in bytes. A replica that needs older
+    /// Memory for the recent records of the shard's PGs, in bytes. A replica that needs older
     /// records is backfilled.
     pub log_bytes_max: usize,
-    /// Rate at which the core backfills PGs as a learner, in bytes per second. Must be positive.
+    /// Rate at which the shard backfills PGs as a learner, in bytes per second. Must be positive.
     pub backfill_bytes_per_s: u64,
-    /// The number of keys in a page that this core lists for a backfill. Must be positive, and at
+    /// The number of keys in a page that this shard lists for a backfill. Must be positive, and at
     /// most [`crate::KEYS_PER_PAGE`]. The simulator lowers it, because its PGs have few rows.
     pub backfill_page_keys: usize,
     /// Replication lag from which writes at the level `replicated` wait for their commit.
     pub async_lag_max: Duration,
 }
 
-/// Wakes the tasks that wait for a change in some PG of the core.
+/// Wakes the tasks that wait for a change in some PG of the shard.
 #[derive(Default)]
 pub(crate) struct PgSignals {
     /// The map has changed, a PG has started or stopped serving, or a lease has arrived.
@@ -92,7 +92,7 @@ pub(crate) struct Shard<E: Env> {
     pub(crate) read_budget: TransferBudget,
     pub(crate) write_budget: TransferBudget,
     is_registered: std::cell::Cell<bool>,
-    /// An entry for every PG that this core owns, whether or not the map places it on this node.
+    /// An entry for every PG that this shard owns, whether or not the map places it on this drive.
     replicas: Vec<(PgId, RefCell<PgReplica>)>,
     /// The position of each PG in `replicas`.
     positions: FixedMap<PgId, usize>,
@@ -194,12 +194,12 @@ impl<E: Env> Shard<E> {
         is_recorded && !self.is_registered.replace(true)
     }
 
-    /// Returns this core's share of the rebalance rate in bytes per second: of the cluster's rate
-    /// if the operator has set one, or else of this node's.
+    /// Returns this shard's share of the rebalance rate in bytes per second: of the cluster's rate
+    /// if the operator has set one, or else of this drive's.
     pub(crate) fn rebalance_rate(&self) -> std::num::NonZeroU64 {
         let map = self.map();
-        let cores = map.drives.get(&self.drive()).map_or(1, |drive| drive.cores.max(1));
-        let of_cluster = map.policy.rebalance_bytes_per_s.map(|rate| rate / u64::from(cores));
+        let shards = map.drives.get(&self.drive()).map_or(1, |drive| drive.shards.max(1));
+        let of_cluster = map.policy.rebalance_bytes_per_s.map(|rate| rate / u64::from(shards));
         let rate = of_cluster.unwrap_or(self.options.backfill_bytes_per_s);
         rate.try_into().unwrap_or(std::num::NonZeroU64::MIN)
     }
@@ -210,18 +210,18 @@ impl<E: Env> Shard<E> {
         self.replicas.iter().map(|(pg, replica)| (*pg, replica))
     }
 
-    /// Returns the replica of `pg`, or `WrongShard` if this core does not own that PG. Use it for
+    /// Returns the replica of `pg`, or `WrongShard` if this shard does not own that PG. Use it for
     /// PG ids received from peers.
     pub(crate) fn find_replica(&self, pg: PgId) -> Result<&RefCell<PgReplica>, PgError> {
         self.positions.get(&pg).map(|position| &self.replicas[*position].1).ok_or(PgError::WrongShard)
     }
 
-    /// Borrows a PG that this core owns.
+    /// Borrows a PG that this shard owns.
     pub(crate) fn replica(&self, pg: PgId) -> Ref<'_, PgReplica> {
         self.replicas[self.positions[&pg]].1.borrow()
     }
 
-    /// Mutably borrows a PG that this core owns.
+    /// Mutably borrows a PG that this shard owns.
     pub(crate) fn replica_mut(&self, pg: PgId) -> RefMut<'_, PgReplica> {
         self.replicas[self.positions[&pg]].1.borrow_mut()
     }
@@ -233,17 +233,17 @@ impl<E: Env> Shard<E> {
         self.signals.report_due.notify_all();
     }
 
-    /// Whether `epoch` is the newest epoch of `pg` that this core has seen.
+    /// Whether `epoch` is the newest epoch of `pg` that this shard has seen.
     pub(crate) fn is_current(&self, pg: PgId, epoch: Epoch) -> bool {
         self.find_replica(pg).is_ok_and(|replica| replica.borrow().epoch() == epoch)
     }
 
-    /// Whether this core is the serving primary of `pg`. It may still lack leases.
+    /// Whether this shard is the serving primary of `pg`. It may still lack leases.
     pub(crate) fn is_serving(&self, pg: PgId) -> bool {
         self.find_replica(pg).is_ok_and(|replica| replica.borrow().is_serving())
     }
 
-    /// Whether this core is the serving primary of `pg` and holds a quorum of leases right now.
+    /// Whether this shard is the serving primary of `pg` and holds a quorum of leases right now.
     pub(crate) fn may_serve(&self, pg: PgId) -> bool {
         self.replica_mut(pg).may_serve(self.env.now())
     }

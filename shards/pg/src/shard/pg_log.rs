@@ -1,4 +1,4 @@
-//! The recent records of a core's PGs, kept in memory to be sent to replicas that lack them.
+//! The recent records of a shard's PGs, kept in memory to be sent to replicas that lack them.
 //!
 //! All PGs share one memory limit, and the oldest committed records are trimmed first. Uncommitted
 //! records are never trimmed: their changes are not in the rows yet, so a backfill, which copies
@@ -35,7 +35,7 @@ struct LogSuffix {
     records: VecDeque<(PgSeq, Vec<Bytes>)>,
 }
 
-/// The recent records of all PGs of one core.
+/// The recent records of all PGs of one shard.
 pub(crate) struct PgLog {
     pgs: BTreeMap<PgId, LogSuffix>,
     /// All retained records, oldest first.

@@ -1,8 +1,8 @@
-//! Counters of the repairs that one core has made.
+//! Counters of the repairs that one shard has made.
 
 use std::cell::Cell;
 
-/// The repairs of one core since it started.
+/// The repairs of one shard since it started.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RepairStats {
     /// Number of corrupt bodies and fragments that were restored from the other copies.
@@ -17,7 +17,7 @@ pub struct RepairStats {
     pub comparisons: u64,
     /// Number of rows in which those comparisons found the replicas to differ.
     pub rows_differing: u64,
-    /// Number of replicas on this core that were backfilled because they were outvoted.
+    /// Number of replicas on this shard that were backfilled because they were outvoted.
     pub resyncs: u64,
     /// Number of PGs whose last comparison found a difference that needs an operator.
     pub inconsistent_pgs: u64,

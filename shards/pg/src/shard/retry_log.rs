@@ -21,7 +21,7 @@ struct UnloggedFailures {
     unlogged: u64,
 }
 
-/// Counts the failures of retried operations on one core, per operation and peer, in order to
+/// Counts the failures of retried operations on one shard, per operation and peer, in order to
 /// rate-limit their log messages.
 #[derive(Default)]
 pub(super) struct RetryLog(BTreeMap<(RetriedOperation, DriveId), UnloggedFailures>);

@@ -1,4 +1,4 @@
-//! The cluster as one shard or gateway sees it: the map, and the way to each node.
+//! The cluster as one shard or gateway sees it: the map, and the way to each drive.
 
 use std::{
     cell::{OnceCell, Ref, RefCell},
@@ -30,7 +30,7 @@ pub struct DegradedReads {
     pub is_map_frozen: bool,
 }
 
-/// The cluster map of one shard or gateway, and its requests to the nodes in that map.
+/// The cluster map of one shard or gateway, and its requests to the drives in that map.
 pub(crate) struct ClusterView<E: Env> {
     pub(crate) env: E,
     pub(crate) origin: Origin,
@@ -40,7 +40,7 @@ pub(crate) struct ClusterView<E: Env> {
     /// Says which reads the host serves without a quorum. It serves none if this is not set.
     pub(crate) degraded_reads: OnceCell<Box<dyn Fn() -> DegradedReads>>,
     map: RefCell<Arc<ClusterMap>>,
-    /// The host and the number of shards of each node in `map`.
+    /// The host and the number of shards of each drive in `map`.
     addresses: RefCell<BTreeMap<DriveId, (HostAddress, u16)>>,
     /// The processes in `map` whose gateways may serve clients.
     processes: RefCell<BTreeSet<ProcessId>>,
@@ -82,13 +82,13 @@ impl<E: Env> ClusterView<E> {
 
     /// Replaces the cluster map and returns the previous one.
     pub(crate) fn set_map(&self, map: Arc<ClusterMap>) -> Arc<ClusterMap> {
-        let address = |(id, drive): (&DriveId, &Drive)| Some((*id, (host_of(drive)?, drive.cores)));
+        let address = |(id, drive): (&DriveId, &Drive)| Some((*id, (host_of(drive)?, drive.shards)));
         self.addresses.replace(map.drives.iter().filter_map(address).collect());
         self.processes.replace(map.participating_processes().collect());
         self.map.replace(map)
     }
 
-    /// Fails the requests to a node that is down or has restarted. `old` is its previous entry.
+    /// Fails the requests to a drive that is down or has restarted. `old` is its previous entry.
     pub(crate) fn disconnect(&self, drive: DriveId, old: &Drive) {
         self.peers.disconnect(drive);
         if let Some(host) = host_of(old).filter(|host| !self.is_participating(Origin::Gateway(host.process)))
@@ -113,7 +113,7 @@ impl<E: Env> ClusterView<E> {
         }
     }
 
-    /// Whether `node` is a drive of this host.
+    /// Whether `drive` belongs to this host.
     pub(crate) fn is_on_this_host(&self, drive: DriveId) -> bool {
         self.peer(drive, PgId(0)).is_some_and(|peer| self.peers.is_on_this_host(&peer))
     }
@@ -142,20 +142,20 @@ impl<E: Env> ClusterView<E> {
         usable.max_by_key(|drive| closeness(*drive)).filter(|drive| closeness(*drive) > closeness(primary))
     }
 
-    /// Whether `node` is up or shutting down gracefully, and so should respond to requests.
+    /// Whether `drive` is up or shutting down gracefully, and so should respond to requests.
     pub(crate) fn is_reachable(&self, drive: DriveId) -> bool {
         self.map().is_participating(drive)
     }
 
-    /// Returns all cores of the nodes that may serve clients. The id of core `n` also selects it in
-    /// [`Self::call`], because it owns PG `n`.
+    /// Returns all shards of the drives that may serve clients. The id of shard `n` also selects it
+    /// in [`Self::call`], because it owns PG `n`.
     pub(crate) fn live_shards(&self) -> Vec<(DriveId, ShardId)> {
         let map = self.map();
         let live = map.drives.iter().filter(|(id, _)| self.is_reachable(**id) && !self.is_removed(**id));
-        live.flat_map(|(id, drive)| (0..drive.cores).map(|core| (*id, ShardId(core)))).collect()
+        live.flat_map(|(id, drive)| (0..drive.shards).map(|shard| (*id, ShardId(shard)))).collect()
     }
 
-    /// Whether `node` is up and not marked slow.
+    /// Whether `drive` is up and not marked slow.
     pub(crate) fn is_healthy(&self, drive: DriveId) -> bool {
         self.map().drives.get(&drive).is_some_and(|drive| drive.is_up && !drive.is_slow)
     }
@@ -168,7 +168,7 @@ impl<E: Env> ClusterView<E> {
     ///
     /// False if the primary is marked down and a failover is possible: the request would only wait
     /// for its full timeout. If all replicas are marked down there will be no failover, so the
-    /// request is worth sending in case this node can still reach the primary.
+    /// request is worth sending in case this drive can still reach the primary.
     pub(crate) fn should_contact_primary(&self, primary: DriveId, pg: PgId) -> bool {
         let can_fail_over = || {
             self.map()
@@ -178,7 +178,7 @@ impl<E: Env> ClusterView<E> {
         self.is_reachable(primary) || !can_fail_over()
     }
 
-    /// Returns the core that owns `pg` on `node`, or `None` if the node is not in the map.
+    /// Returns the shard that owns `pg` on `drive`, or `None` if the drive is not in the map.
     pub(crate) fn peer(&self, drive: DriveId, pg: PgId) -> Option<PeerShard> {
         let (host, shards) = *self.addresses.borrow().get(&drive)?;
         Some(PeerShard { drive, host, shard: pg.owner(shards) })
@@ -190,7 +190,7 @@ impl<E: Env> ClusterView<E> {
         self.retry_log.borrow_mut().failed(operation, peer, self.env.now())
     }
 
-    /// Sends a request to the core that owns `pg` on `node`, with the default timeout.
+    /// Sends a request to the shard that owns `pg` on `drive`, with the default timeout.
     pub(crate) async fn call<R: Rpc>(
         &self,
         drive: DriveId,
@@ -223,12 +223,12 @@ impl<E: Env> ClusterView<E> {
     }
 }
 
-/// A node that has gone down or restarted between two cluster maps.
+/// A drive that has gone down or restarted between two cluster maps.
 pub(crate) struct DriveFailure<'a> {
     pub(crate) drive: DriveId,
-    /// The node's entry in the earlier map.
+    /// The drive's entry in the earlier map.
     pub(crate) old: &'a Drive,
-    /// Whether the node is shutting down gracefully, and still responds to the requests in flight.
+    /// Whether the drive is shutting down gracefully, and still responds to the requests in flight.
     pub(crate) still_responds: bool,
 }
 

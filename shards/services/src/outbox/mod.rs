@@ -1,4 +1,5 @@
-//! Runs the outbox jobs of the PGs that one core serves. `stria_engine::outbox` describes the rows.
+//! Runs the outbox jobs of the PGs that one shard serves. `stria_engine::outbox` describes the
+//! rows.
 //!
 //! The [`Runner`] gives each PG's part of a queue a worker task while it has work. Workers share
 //! only spare memory and the health of their destination, so a slow destination stalls no other.

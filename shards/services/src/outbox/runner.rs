@@ -1,4 +1,4 @@
-//! Starts and wakes the workers of one core.
+//! Starts and wakes the workers of one shard.
 //!
 //! Each queue has a worker in each PG where it has jobs, up to [`WORKERS_MAX`] in all. Further ones
 //! wait in line. While any does, a worker ends as soon as it is blocked or has had its time slice,
@@ -36,7 +36,7 @@ const SURVEY_THROTTLE: Throttle = Throttle::time_share(10);
 /// The work after which a survey pauses, in nanoseconds.
 const SURVEY_STEP_NS: u64 = 1_000_000;
 
-/// The state that the workers of one queue share across the PGs of a core.
+/// The state that the workers of one queue share across the PGs of a shard.
 #[derive(Default)]
 pub(crate) struct QueueHealth {
     /// The number of deliveries that have succeeded.
@@ -54,7 +54,7 @@ struct WaitingWorkers {
     members: BTreeSet<(PgId, QueueId)>,
 }
 
-/// Runs the outbox of one core.
+/// Runs the outbox of one shard.
 pub struct Runner<E: Env, C> {
     pub(crate) router: Router<E>,
     pub(crate) courier: C,
@@ -69,7 +69,7 @@ pub struct Runner<E: Env, C> {
 }
 
 impl<E: Env, C: Courier> Runner<E, C> {
-    /// Starts running jobs, until the store stops. The core must accept writes.
+    /// Starts running jobs, until the store stops. The shard must accept writes.
     pub fn start(router: &Router<E>, courier: C) {
         let runner = Self {
             router: router.clone(),

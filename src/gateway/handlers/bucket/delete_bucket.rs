@@ -18,8 +18,8 @@ use crate::{
 
 /// Pause before another attempt to end a deletion, in nanoseconds.
 const RETRY_NS: u64 = 1_000_000_000;
-/// Time limit from the start of a deletion until all cores have confirmed that the bucket is empty,
-/// in nanoseconds. In a cluster, a deletion that takes longer is considered abandoned.
+/// Time limit from the start of a deletion until all shards have confirmed that the bucket is
+/// empty, in nanoseconds. In a cluster, a deletion that takes longer is considered abandoned.
 pub const DELETION_NS_MAX: u64 = 20_000_000_000;
 
 /// Deletes an empty bucket, including its unfinished uploads.
@@ -47,7 +47,7 @@ pub async fn delete_bucket(request: &Request<'_>) -> Result<Reply, Failure> {
     Ok(request.to.empty(204, |_| {}))
 }
 
-/// Blocks writes to the bucket on all cores, and deletes it if it is empty or `is_forced`. Returns
+/// Blocks writes to the bucket on all shards, and deletes it if it is empty or `is_forced`. Returns
 /// whether it was deleted.
 async fn delete(state: &Rc<CoreState>, bucket: &Bucket, is_forced: bool) -> Result<bool, S3Error> {
     let (name, id, begun_ns) = (bucket.name.clone(), bucket.bucket_id(), state.env.mono_ns());
@@ -88,7 +88,7 @@ pub async fn is_empty_everywhere(
     Ok(false)
 }
 
-/// Whether no core has an object of the bucket.
+/// Whether no shard has an object of the bucket.
 pub async fn is_empty(state: &CoreState, bucket: BucketId, is_final: bool) -> Result<bool, S3Error> {
     let pgs = (0..state.shared.pg_count).map(PgId);
     let all = state.gateway.call_each(pgs, |_| IsEmpty { bucket, is_final }).await;

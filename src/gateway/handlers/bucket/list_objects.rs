@@ -149,15 +149,15 @@ pub fn shorten<T>(page: &mut Page<T>, key: impl Fn(&T) -> &[u8]) {
     }
 }
 
-/// Merges one page of at most `entries_max` entries from all cores that own placement groups of the
-/// bucket. `call` builds the call for some PGs and a number of entries.
+/// Merges one page of at most `entries_max` entries from all shards that own placement groups of
+/// the bucket. `call` builds the call for some PGs and a number of entries.
 ///
-/// Each core is first asked only for its share of the page. If that leaves the page short, as when
-/// all cores return the same common prefixes, each is asked for a whole page.
+/// Each shard is first asked only for its share of the page. If that leaves the page short, as when
+/// all shards return the same common prefixes, each is asked for a whole page.
 ///
 /// # Errors
 /// Errors of the engine.
-pub async fn page_of_cores<T: 'static, O>(
+pub async fn page_of_shards<T: 'static, O>(
     request: &Request<'_>,
     bucket: &Bucket,
     entries_max: usize,
@@ -209,7 +209,7 @@ async fn entries(
         pgs,
         query: ListQuery { entries_max, ..query.clone() },
     };
-    let mut page = page_of_cores(request, bucket, query.entries_max, call, merge).await?;
+    let mut page = page_of_shards(request, bucket, query.entries_max, call, merge).await?;
     shorten(&mut page, |entry| &entry.key);
     Ok(page)
 }

@@ -1,6 +1,6 @@
 //! `GET /BUCKET?changes`: reads a bucket's change feed from a cursor.
 //!
-//! A cursor holds one position per PG, so it is valid on any node, and it yields every change
+//! A cursor holds one position per PG, so it is valid on any host, and it yields every change
 //! exactly once, in commit order per key.
 
 use serde_json::{Value, json};
@@ -94,13 +94,13 @@ pub async fn list_changes(request: &Request<'_>) -> Result<Reply, Failure> {
         (parameter(request, "prefix")?, number(request, "limit", 1000, 1..=u64::MAX)?.min(1000) as usize);
     let deadline_ns = state.env.mono_ns() + number(request, "wait", 0, 0..=300)? * 1_000_000_000;
     loop {
-        let read = |of_core: Vec<PgId>| ReadChanges {
+        let read = |of_shard: Vec<PgId>| ReadChanges {
             queue,
             positions: pgs
                 .iter()
                 .copied()
                 .zip(positions.iter().copied())
-                .filter(|it| of_core.contains(&it.0))
+                .filter(|it| of_shard.contains(&it.0))
                 .collect(),
             prefix: prefix.clone().into(),
             // Keys spread evenly, so a few times the fair share of a PG fills the page.

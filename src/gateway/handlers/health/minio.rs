@@ -1,6 +1,6 @@
 //! MinIO's cluster-wide health checks, which `mc ready` uses.
 //!
-//! They add the state of the cluster map to the node's own health. Runs on the accepting core.
+//! They add the state of the cluster map to the host's own health. Runs on the accepting core.
 
 use stria_http::{Head, Query};
 use stria_placement::{ClusterMap, DriveId, DriveState, is_up_and_in_sync, min_replicas, quorum};
@@ -10,10 +10,10 @@ pub fn is_cluster_check(path: &[u8]) -> bool {
     matches!(path, b"/minio/health/cluster" | b"/minio/health/cluster/read")
 }
 
-/// Returns the status and reason with which a cluster check fails on a healthy node, if it does.
+/// Returns the status and reason with which a cluster check fails on a healthy host, if it does.
 ///
 /// With `maintenance=true` the check asks whether this host can be stopped, and fails with 412 as
-/// in MinIO. That is safe only if all nodes are up and in sync, no PG lacks a replica, and the
+/// in MinIO. That is safe only if all drives are up and in sync, no PG lacks a replica, and the
 /// drives of the host of `local` are not needed for a quorum.
 pub fn cluster_failure(map: &ClusterMap, local: Option<DriveId>, head: &Head) -> Option<(u16, &'static str)> {
     if !is_cluster_check(head.path()) {
@@ -32,10 +32,10 @@ pub fn cluster_failure(map: &ClusterMap, local: Option<DriveId>, head: &Head) ->
             && !local.is_some_and(|drive| host_holds_a_quorum(map, drive))
     };
     let is_maintenance = Query::new(head.query()).get_raw("maintenance") == Some(b"true");
-    (is_maintenance && !can_stop()).then_some((412, "stopping this node would lose availability"))
+    (is_maintenance && !can_stop()).then_some((412, "stopping this host would lose availability"))
 }
 
-/// Whether the host of `node` has several replicas of a PG, and the other hosts have no quorum.
+/// Whether the host of `drive` has several replicas of a PG, and the other hosts have no quorum.
 fn host_holds_a_quorum(map: &ClusterMap, drive: DriveId) -> bool {
     let host_of = |id: &DriveId| map.drives.get(id).map(|drive| &drive.location.host);
     let Some(host) = host_of(&drive).filter(|host| !host.is_empty()) else { return false };

@@ -72,8 +72,9 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
         () if is_lagging(state, head) => (503, "lagging"),
         () => {
             let map = &state.snapshot.borrow().cluster;
-            // Every node would fail alike, and a load balancer would cut off the other PGs too.
-            // That includes an unreachable node: the fault may be at its end, and affect all hosts.
+            // Every host would fail alike, and a load balancer would cut off the other PGs too.
+            // That includes an unreachable drive: the fault may be at its end, and affect all
+            // hosts.
             let is_ok =
                 map.pgs.iter().all(|pg| pg.is_available(map)) && state.unreachable_drives().is_empty();
             let word = if is_ok { "ok" } else { "degraded" };

@@ -57,7 +57,7 @@ async fn set(
     Ok(change(request, command).await?.map(|()| QuotaTask::done(quota)))
 }
 
-/// Returns the selected quotas with their usage summed over all cores, ordered by ARN.
+/// Returns the selected quotas with their usage summed over all shards, ordered by ARN.
 async fn quotas(
     request: &Request<'_>,
     snapshot: &Snapshot,

@@ -129,7 +129,7 @@ async fn page(
 type After = Option<(Box<[u8]>, Option<UploadId>)>;
 
 /// A listing page that is being filled. All uploads below a common prefix form one entry. If a
-/// prefix extends past the uploads that the cores returned, they are queried again from after it.
+/// prefix extends past the uploads that the shards returned, they are queried again from after it.
 struct Page<'w> {
     wanted: &'w ListMultipartUploads,
     entries: Vec<Entry>,
@@ -147,9 +147,9 @@ impl<'w> Page<'w> {
         Self { wanted, entries: Vec::new(), after }
     }
 
-    /// Takes the uploads that follow `after`; `more` says whether the cores have others after them.
-    /// Returns whether more entries follow the page once the page is finished; `None` when the
-    /// cores have to be asked again.
+    /// Takes the uploads that follow `after`; `more` says whether the shards have others after
+    /// them. Returns whether more entries follow the page once the page is finished; `None` when
+    /// the shards have to be asked again.
     fn take(&mut self, found: Vec<UploadEntry>, more: bool) -> Option<bool> {
         let mut rolled: Option<String> = None;
         for upload in found {
@@ -217,10 +217,10 @@ mod tests {
 
     use super::*;
 
-    /// Regression test: querying the cores once per common prefix made a listing of 3,000 uploads
+    /// Regression test: querying the shards once per common prefix made a listing of 3,000 uploads
     /// take nine seconds. A page of 1,000 prefixes must need at most two queries.
     #[test]
-    fn a_page_of_prefixes_asks_the_cores_twice() {
+    fn a_page_of_prefixes_asks_the_shards_twice() {
         let upload = |nth: u128| UploadEntry {
             key: format!("p{nth:05}/x").into_bytes().into(),
             id: UploadId(nth),

@@ -116,7 +116,7 @@ impl Deletion {
         ledger::append(state, view, put, stria_tlog::sha256(&[]), cause).await
     }
 
-    /// Runs the deletion on the owner core.
+    /// Runs the deletion on the owner shard.
     ///
     /// # Errors
     /// `AccessDenied` for the object of another account, and errors of the engine.

@@ -180,8 +180,8 @@ async fn put_in(
 ) -> Result<WrittenEarly, EngineError> {
     let (state, pg, room) =
         (request.state, locator.pg, reserve.as_ref().map(QuotaReservation::id).transpose()?);
-    // Versioning may have been enabled while the body was arriving. The owning core checks too, but
-    // its node may not have the change yet.
+    // Versioning may have been enabled while the body was arriving. The owning shard checks too,
+    // but its drive may not have the change yet.
     let now = state.bucket(&bucket.name).filter(|now| now.id == bucket.id);
     // The level was validated before the body was read.
     let level = write_level(request, bucket).unwrap_or_default();

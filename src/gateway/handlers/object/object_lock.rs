@@ -2,7 +2,7 @@
 //! bucket's default.
 //!
 //! Invariant: the accepting core decides whether a caller may bypass governance retention, the
-//! owner core whether a lock protects a version. Runs on the accepting core.
+//! owner shard whether a lock protects a version. Runs on the accepting core.
 
 use stria_bucket::{LockSettings, settings::DefaultRetention};
 use stria_engine::{

@@ -1,6 +1,6 @@
 //! Stores the bodies of new objects and parts, from a request or from another object.
 //!
-//! Small bodies are sent to the owning core and stored in its log. Large ones are written by this
+//! Small bodies are sent to the owning shard and stored in its log. Large ones are written by this
 //! core into extents that the owner allocates. If a body is not stored completely, its space is
 //! freed.
 

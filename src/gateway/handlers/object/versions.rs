@@ -25,7 +25,7 @@ use crate::{
     },
     handlers::bucket::{
         list_metadata::{self, Listed},
-        list_objects::{page_of_cores, shorten},
+        list_objects::{page_of_shards, shorten},
     },
 };
 
@@ -77,7 +77,7 @@ pub async fn list_object_versions(request: &Request<'_>) -> Result<Reply, Failur
         pgs,
         query: VersionQuery { entries_max, ..query.clone() },
     };
-    let mut page = page_of_cores(request, bucket, query.entries_max, call, merge).await?;
+    let mut page = page_of_shards(request, bucket, query.entries_max, call, merge).await?;
     shorten(&mut page, |entry| &entry.key);
     let metadata = list_metadata::of_page(request, bucket, &mut page, listed).await?;
     let (entries, more) = page;

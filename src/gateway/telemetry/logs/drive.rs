@@ -1,7 +1,7 @@
 //! Adds the field `drive` to the events of the server log that concern one of several drives.
 //!
 //! The tasks of a shard have the drive's path as the label of their [`TaskScope`], which is read
-//! only when an event is logged. A node's control tasks and threads run in a [`drive_span`].
+//! only when an event is logged. A drive's control tasks and threads run in a [`drive_span`].
 
 use std::{fmt, path::Path};
 

@@ -1,6 +1,6 @@
 //! Keeps each event of the server log on one line.
 //!
-//! Events quote text from clients, providers and other nodes. Escaping it in the writer covers
+//! Events quote text from clients, providers and other hosts. Escaping it in the writer covers
 //! every call site, so such text cannot forge a line or send a terminal command.
 
 use std::io::{self, Write};

@@ -240,11 +240,11 @@ pub enum LogError {
 }
 
 impl Logs {
-    /// Opens the logs that the options ask for. `node` is the id of this node in its cluster.
+    /// Opens the logs that the options ask for. `host_id` is the id of this host in its cluster.
     ///
     /// # Errors
     /// When a file cannot be opened.
-    pub fn start(config: &TelemetryConfig, drive: Option<u16>) -> Result<Self, LogError> {
+    pub fn start(config: &TelemetryConfig, host_id: Option<u16>) -> Result<Self, LogError> {
         let mut logs = Self::default();
         let open = |option, path: &PathBuf, rotation| match LogFile::open(path, rotation) {
             Ok(file) => Ok(Box::new(file) as Box<dyn Target>),
@@ -267,7 +267,7 @@ impl Logs {
             logs.writers.audit = Some(logs.add("audit log", Format::Json, target)?);
         }
         if let Some(traces) = &config.traces {
-            let exporter = Box::new(SpanExporter::new(traces, drive));
+            let exporter = Box::new(SpanExporter::new(traces, host_id));
             logs.writers.traces = Some((logs.add("trace export", Format::Json, exporter)?, traces.one_in));
         }
         logs.writers.counts_buckets = config.bucket_metrics;

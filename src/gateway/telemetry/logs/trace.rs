@@ -152,7 +152,7 @@ pub(super) struct SpanExporter {
 }
 
 impl SpanExporter {
-    pub fn new(config: &TraceConfig, drive: Option<u16>) -> Self {
+    pub fn new(config: &TraceConfig, host_id: Option<u16>) -> Self {
         let host = stria_config::machine::host_name();
         let texts = [
             ("service.name", "stria"),
@@ -162,9 +162,9 @@ impl SpanExporter {
         let mut resource = Vec::new();
         put_message(&mut resource, 1, |out| {
             texts.iter().for_each(|(name, text)| put_attribute(out, 1, name, &Value::Text(text.as_bytes())));
-            drive
+            host_id
                 .iter()
-                .for_each(|drive| put_attribute(out, 1, "stria.node", &Value::Number((*drive).into())));
+                .for_each(|id| put_attribute(out, 1, "stria.host_id", &Value::Number((*id).into())));
         });
         Self {
             collector: Collector::new(config.url.clone(), "application/x-protobuf", config.headers.clone()),

@@ -11,9 +11,12 @@ use super::{
     exposition::{Family, Value},
 };
 
-/// Adds a series that is labelled with a node's id, host and drive.
+/// Adds a series that is labelled with a drive's id, host and path.
 fn add_for_drive(family: &mut Family, drive: &DriveStatus, value: impl Into<Value>) {
-    family.add(&[("node", &drive.drive_id), ("host", &drive.name.host), ("drive", &drive.name.path)], value);
+    family.add(
+        &[("drive_id", &drive.drive_id), ("host", &drive.name.host), ("drive", &drive.name.path)],
+        value,
+    );
 }
 
 fn failures_tolerated(out: &mut Exposition, status: &ClusterStatus) {
@@ -39,30 +42,30 @@ fn erasure(out: &mut Exposition, status: &ClusterStatus) {
             add_for_drive(family, drive, value(erasure));
         }
     };
-    let help = "Bytes of the fragments that the node holds.";
+    let help = "Bytes of the fragments that the drive holds.";
     per_drive(out.gauge("stria_erasure_fragment_bytes", help), |it| it.fragment_bytes);
-    let help = "Bytes of the fragments that the node's primaries have yet to rebuild or move.";
+    let help = "Bytes of the fragments that the drive's primaries have yet to rebuild or move.";
     per_drive(out.gauge("stria_erasure_repair_pending_bytes", help), |it| it.repair_bytes);
-    let help = "Estimated time until the node's primaries have finished their repairs, or 0.";
+    let help = "Estimated time until the drive's primaries have finished their repairs, or 0.";
     per_drive(out.gauge("stria_erasure_repair_eta_seconds", help), |it| it.repair_eta_seconds.unwrap_or(0));
-    let help = "Bytes of the missing fragments that no node can take, by the node of their primary.";
+    let help = "Bytes of the missing fragments that no drive can take, by the drive of their primary.";
     per_drive(out.gauge("stria_erasure_unplaced_bytes", help), |it| it.unplaced_bytes);
-    let help = "Bytes of the fragments that the node's primaries have rebuilt or moved.";
+    let help = "Bytes of the fragments that the drive's primaries have rebuilt or moved.";
     per_drive(out.counter("stria_erasure_repaired_bytes_total", help), |it| it.repaired_bytes);
-    let help = "Bytes that the node has decoded from parity.";
+    let help = "Bytes that the drive has decoded from parity.";
     per_drive(out.counter("stria_erasure_decoded_bytes_total", help), |it| it.decoded_bytes);
-    let help = "Bytes of the objects that the node's primaries have rewritten in another form.";
+    let help = "Bytes of the objects that the drive's primaries have rewritten in another form.";
     per_drive(out.counter("stria_erasure_converted_bytes_total", help), |it| it.converted_bytes);
 }
 
 fn raft(out: &mut Exposition, applied: RaftPosition) {
-    let help = "Index of the last committed Raft entry that the reporting node has applied.";
+    let help = "Index of the last committed Raft entry that the reporting host has applied.";
     out.gauge("stria_cluster_raft_applied_index", help).add(&[], applied.index);
-    let help = "Term of the last committed Raft entry that the reporting node has applied.";
+    let help = "Term of the last committed Raft entry that the reporting host has applied.";
     out.gauge("stria_cluster_raft_applied_term", help).add(&[], applied.term);
 }
 
-/// Appends the cluster-wide and per-node gauges. `applied` is this node's position in the Raft log.
+/// Appends the cluster-wide and per-drive gauges. `applied` is this host's Raft log position.
 pub fn cluster(out: &mut Exposition, status: &ClusterStatus, applied: RaftPosition) {
     raft(out, applied);
     failures_tolerated(out, status);
@@ -90,7 +93,7 @@ pub fn cluster(out: &mut Exposition, status: &ClusterStatus, applied: RaftPositi
         ),
         (
             "stria_cluster_records_at_risk",
-            "A lower bound of the log records that nodes which are not in sync lack.",
+            "A lower bound of the log records that drives which are not in sync lack.",
             status.records_at_risk,
         ),
         (
@@ -116,46 +119,46 @@ fn drives(out: &mut Exposition, status: &ClusterStatus) {
             add_for_drive(family, drive, value);
         }
     };
-    per_drive("stria_cluster_node_up", "1 if the node is up.", |drive| Some(drive.is_up.into()));
+    per_drive("stria_cluster_drive_up", "1 if the drive is up.", |drive| Some(drive.is_up.into()));
     per_drive(
-        "stria_cluster_node_used_ratio",
-        "How full the node is; it refuses new data at 0.95.",
+        "stria_cluster_drive_used_ratio",
+        "How full the drive is; it refuses new data at 0.95.",
         |drive| Some(f64::from(drive.used_percent?) / 100.0),
     );
-    per_drive("stria_cluster_node_in_sync", "1 if the node has every acknowledged write.", |drive| {
+    per_drive("stria_cluster_drive_in_sync", "1 if the drive has every acknowledged write.", |drive| {
         Some((drive.sync == stria_placement::SyncState::InSync).into())
     });
     per_drive(
-        "stria_cluster_node_slow",
-        "1 if the node's drives are so slow that its primaries were moved.",
+        "stria_cluster_drive_slow",
+        "1 if the drive is so slow that its primaries were moved.",
         |drive| Some(drive.is_slow.into()),
     );
     per_drive(
-        "stria_cluster_node_clock_wrong",
-        "1 if the node's wall clock is far from the cluster time.",
+        "stria_cluster_drive_clock_wrong",
+        "1 if the wall clock of the drive's host is far from the cluster time.",
         |drive| Some(drive.has_wrong_clock.into()),
     );
     per_drive(
-        "stria_cluster_node_primaries",
-        "Placement groups of which the node is the primary.",
+        "stria_cluster_drive_primaries",
+        "Placement groups of which the drive is the primary.",
         |drive| Some(drive.primary_pgs as f64),
     );
-    per_drive("stria_cluster_node_pgs", "Placement groups of which the node holds a replica.", |drive| {
+    per_drive("stria_cluster_drive_pgs", "Placement groups of which the drive holds a replica.", |drive| {
         Some(drive.pgs as f64)
     });
     per_drive(
-        "stria_cluster_node_pgs_backfilling",
-        "Placement groups that are being backfilled to the node.",
+        "stria_cluster_drive_pgs_backfilling",
+        "Placement groups that are being backfilled to the drive.",
         |drive| Some(drive.pgs_backfilling as f64),
     );
     per_drive(
-        "stria_cluster_node_corrupt_replicas",
-        "Replicas on the node with known corruption.",
+        "stria_cluster_drive_corrupt_replicas",
+        "Replicas on the drive with known corruption.",
         |drive| Some(drive.corrupt_replicas.unwrap_or(0) as f64),
     );
     per_drive(
-        "stria_cluster_node_clock_offset_seconds",
-        "How far a reachable node's wall clock is ahead of the cluster time.",
+        "stria_cluster_drive_clock_offset_seconds",
+        "How far the wall clock of a reachable drive's host is ahead of the cluster time.",
         |drive| drive.clock_offset_seconds,
     );
 }

@@ -49,7 +49,7 @@ const METRICS: &[Metric] = &[
         Counter,
         |r| r.bucket_changes as f64,
     ),
-    ("stria_unreachable_nodes", "Nodes that are up, but that the core cannot reach.", Gauge, |r| {
+    ("stria_unreachable_drives", "Drives that are up, but that the core cannot reach.", Gauge, |r| {
         r.unreachable_drives.len() as f64
     }),
     ("stria_cache_bytes", "Size of the object data cache.", Gauge, |r| r.cache.0 as f64),

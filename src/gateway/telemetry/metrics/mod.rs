@@ -179,7 +179,7 @@ pub struct CoreReport {
     pub handshakes_failed: u64,
     /// Body cache statistics: bytes in use, hits and misses.
     pub cache: (usize, u64, u64),
-    /// How many calls of each kind the core made to the engines of all cores, in the order of
+    /// How many calls of each kind the core made to the engines of all shards, in the order of
     /// [`stria_engine::calls::CallKind::NAMES`].
     pub calls: Vec<u64>,
     /// Number of changes of buckets and their configurations that requests requested.
@@ -195,7 +195,7 @@ pub struct CoreReport {
     pub shards: Vec<ShardReport>,
     /// The rings from the core to all cores.
     pub rings: RingStats,
-    /// The nodes that are up, but that the core cannot reach.
+    /// The drives that are up, but that the core cannot reach.
     pub unreachable_drives: BTreeSet<DriveId>,
     /// The queues, remotes and sites as the core sees them.
     pub outbox: outbox::OutboxReport,
@@ -218,7 +218,7 @@ pub struct ShardReport {
     pub is_index_full: bool,
     /// Replication lag in the shard's PGs.
     pub lag: ReplicationLag,
-    /// The records that each other node lacks, by node id.
+    /// The records that each other drive lacks, by drive id.
     pub lag_by_drive: Vec<(u16, u64)>,
     /// The reads that the shard has served as a replica.
     pub replica_reads: u64,

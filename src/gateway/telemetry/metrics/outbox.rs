@@ -1,6 +1,6 @@
 //! The metrics of queues, remotes, sites and access logs.
 //!
-//! A node reports the PGs whose primary it is, so dashboards sum the queues over all nodes.
+//! A host reports the PGs whose primary it is, so dashboards sum the queues over all hosts.
 
 use std::collections::BTreeMap;
 

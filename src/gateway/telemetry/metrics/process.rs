@@ -1,4 +1,4 @@
-//! The metrics of the node as a whole: build, process, file systems, bucket usage and quotas.
+//! The metrics of the host as a whole: build, process, file systems, bucket usage and quotas.
 //!
 //! Unknown values are omitted. Runs on the control thread.
 

@@ -1,7 +1,7 @@
 //! The metrics that come from the shards' reports: storage, replication and scrubbing.
 //!
-//! A series has the label `core`, and on a host with several drives also `drive`. Runs on the
-//! control thread.
+//! The labels `drive` and `core` identify a shard by its drive's path and by the thread on which it
+//! runs. `core` is not the shard's number within its drive. Runs on the control thread.
 
 use stria_store::{CorruptionKind, ScrubStats};
 
@@ -18,12 +18,12 @@ use super::{
 type Metric = (&'static str, &'static str, MetricType, fn(&ShardReport) -> f64);
 
 const METRICS: &[Metric] = &[
-    ("stria_pgs_backfilling", "PGs that this node is backfilling from other nodes.", Gauge, |r| {
+    ("stria_pgs_backfilling", "PGs that this drive is backfilling from other drives.", Gauge, |r| {
         r.lag.backfilling_pgs as f64
     }),
     (
         "stria_replication_lag_records",
-        "Log records of the current epoch that replicas are missing, in PGs whose primary is this node.",
+        "Log records of the current epoch that replicas are missing, in PGs whose primary is this drive.",
         Gauge,
         |r| r.lag.records as f64,
     ),
@@ -56,7 +56,7 @@ const METRICS: &[Metric] = &[
     ),
     (
         "stria_anti_entropy_comparisons_total",
-        "Completed comparisons of the replicas of a PG whose primary is this node.",
+        "Completed comparisons of the replicas of a PG whose primary is this drive.",
         Counter,
         |r| r.repairs.comparisons as f64,
     ),
@@ -68,7 +68,7 @@ const METRICS: &[Metric] = &[
     ),
     (
         "stria_anti_entropy_resyncs_total",
-        "Replicas on this node that were backfilled because they differed from the majority.",
+        "Replicas on this drive that were backfilled because they differed from the majority.",
         Counter,
         |r| r.repairs.resyncs as f64,
     ),
@@ -192,10 +192,10 @@ const METRICS: &[Metric] = &[
     ("stria_replay_age_seconds", "Age of the log position from which a restart would replay.", Gauge, |r| {
         r.store.checkpoints.position_age_ns as f64 / 1e9
     }),
-    ("stria_starting", "1 while the core is loading its index and writes wait.", Gauge, |r| {
+    ("stria_starting", "1 while the shard is loading its index and writes wait.", Gauge, |r| {
         f64::from(u8::from(r.store.is_starting))
     }),
-    ("stria_volume_missing", "1 if the volume with the core's index was missing at startup.", Gauge, |r| {
+    ("stria_volume_missing", "1 if the volume with the shard's index was missing at startup.", Gauge, |r| {
         f64::from(u8::from(r.store.absent))
     }),
     ("stria_scrub_bytes_total", "Bytes read and verified by scrubbing.", Counter, |r| {
@@ -231,7 +231,7 @@ const METRICS: &[Metric] = &[
     ("stria_corruptions", "Known corruptions that could not be repaired.", Gauge, |r| {
         r.store.scrub.open as f64
     }),
-    ("stria_log_failed", "1 if the core's write-ahead log has failed.", Gauge, |r| {
+    ("stria_log_failed", "1 if the shard's write-ahead log has failed.", Gauge, |r| {
         f64::from(u8::from(r.store.failed))
     }),
 ];
@@ -246,11 +246,11 @@ pub fn storage(out: &mut Exposition, reports: &[CoreReport]) {
     }
     let lag = out.gauge(
         "stria_replica_lag_records",
-        "Log records of the current epoch that a replica on this node is missing, in PGs whose primary is the reporting node.",
+        "Log records of the current epoch that the replica is missing, in PGs whose primary is this drive.",
     );
     for shard in shards(reports) {
         for (drive, records) in &shard.lag_by_drive {
-            lag.add_for_drive(&shard.drive, &[("core", &shard.core), ("node", drive)], *records);
+            lag.add_for_drive(&shard.drive, &[("core", &shard.core), ("replica_drive_id", drive)], *records);
         }
     }
     corruptions(out, reports);

@@ -14,7 +14,7 @@ use crate::telemetry::LocalDriveName;
 pub struct VolumeSpace {
     /// The drive of the volume.
     pub drive: Arc<LocalDriveName>,
-    /// Id of the core that owns the volume.
+    /// Id of the core on which the volume's shard runs.
     pub core: u16,
     /// Number of the volume.
     pub volume: u16,

@@ -20,7 +20,7 @@ use super::{AdminResponse, ClusterHandle, json_response, parameter, text_respons
 async fn report(cluster: &ClusterHandle) -> Result<(ErasureReport, usize), AdminResponse> {
     let report = async { cluster.shards.get()?.erasure_report().await }.await;
     let report = report.ok_or_else(|| {
-        text_response(StatusCode::SERVICE_UNAVAILABLE, "the node is starting or busy; try again")
+        text_response(StatusCode::SERVICE_UNAVAILABLE, "the host is starting or busy; try again")
     })?;
     let checked: BTreeSet<_> = report.pgs.iter().collect();
     let unchecked = cluster.state().cluster.pgs.len().saturating_sub(checked.len());

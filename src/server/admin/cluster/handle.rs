@@ -23,53 +23,53 @@ use tokio::sync::watch;
 use super::plan::drives_of_server;
 use crate::admin::history::History;
 
-/// Gives any thread access to this node's Raft instance and control connections. Cheap to clone.
+/// Gives any thread access to this drive's Raft instance and control connections. Cheap to clone.
 #[derive(Clone)]
 pub struct ClusterHandle {
-    /// This node's id.
+    /// This drive's id.
     pub drive: DriveId,
     /// The cluster secret, whose authority join tokens name.
     pub secret: Secret,
-    /// This node's key, which signs join tokens.
+    /// This drive's key, which signs join tokens.
     pub key: DriveKey,
-    /// This node's Raft instance.
+    /// This drive's Raft instance.
     pub raft: RaftMember,
-    /// The control connections to the other nodes.
+    /// The control connections to the other drives.
     pub connections: PeerConnections,
-    /// The lease without which this node's metadata may be stale.
+    /// The lease without which this drive's metadata may be stale.
     pub lease: MetadataLease,
-    /// The peers whose metadata differs from this node's at the same log index.
+    /// The peers whose metadata differs from this drive's at the same log index.
     pub diverged_peers: watch::Sender<BTreeSet<DriveId>>,
-    /// The statistics of this node's data cores.
+    /// The statistics of this drive's shards.
     pub stats: LocalStats,
-    /// This node's shards. The control thread sets them once they are running.
+    /// This drive's shards. The control thread sets them once they are running.
     pub shards: Arc<OnceLock<Shards>>,
-    /// The load history of this node's host. The control thread sets it together with the shards.
+    /// The load history of this drive's host. The control thread sets it together with the shards.
     pub history: Arc<OnceLock<History>>,
     /// The operator's hold on an upgrade.
     pub upgrade_hold: super::UpgradeHold,
-    /// This node's own rebalance rate, which applies unless the cluster has one.
+    /// This drive's own rebalance rate, which applies unless the cluster has one.
     pub rebalance_bytes_per_s: u64,
-    /// The hash of the root credentials that this node's heartbeats carry.
+    /// The hash of the root credentials that this drive's heartbeats carry.
     pub root_credentials_hash: u64,
 }
 
 /// The reason why an admin command failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AdminCommandError {
-    #[error("node {drive} does not exist; the nodes are {existing}")]
+    #[error("drive {drive} does not exist; the drives are {existing}")]
     NoSuchDrive { drive: DriveId, existing: String },
     #[error(transparent)]
     Control(#[from] ControlError),
 }
 
 impl ClusterHandle {
-    /// Returns the statistics that this node reports to the supervisor.
+    /// Returns the statistics that this drive reports to the supervisor.
     #[must_use]
     pub fn local_stats(&self) -> stria_supervisor::DriveStats {
         let mut stats = self.stats.total();
         if self.raft.status().borrow().is_stalled {
-            // The node can neither follow the map nor renew its lease, as if its drive hung.
+            // The drive can neither follow the map nor renew its lease, as if its disk hung.
             stats.flush_us = Some(stria_supervisor::HUNG_TIMEOUT.as_micros() as u64);
         }
         stats.position.applied = self.raft.applied();
@@ -77,26 +77,26 @@ impl ClusterHandle {
         stats
     }
 
-    /// Returns the latest metadata that this node has applied.
+    /// Returns the latest metadata that this drive has applied.
     #[must_use]
     pub fn state(&self) -> Arc<Snapshot> {
         self.raft.snapshots().borrow().clone()
     }
 
-    /// Returns this node's current view of Raft.
+    /// Returns this drive's current view of Raft.
     #[must_use]
     pub fn raft_status(&self) -> RaftStatus {
         self.raft.status().borrow().clone()
     }
 
-    /// Whether this node responds to clients with 503 because it cannot renew its metadata lease:
+    /// Whether this drive cannot serve clients because it cannot renew its metadata lease:
     /// it cannot reach a quorum, or it has been marked down.
     #[must_use]
     pub fn is_partitioned(&self) -> bool {
         !self.lease.is_worth_waiting_for()
     }
 
-    /// Returns the reachable nodes whose root credentials differ from this node's.
+    /// Returns the reachable drives whose root credentials differ from this drive's.
     #[must_use]
     pub fn drives_with_other_credentials(&self) -> Vec<DriveId> {
         let differs = |hash: u64| hash != self.root_credentials_hash;
@@ -108,8 +108,8 @@ impl ClusterHandle {
         })
     }
 
-    /// Returns the status of this node's replica of `pg`, or `None` if the cores are not running or
-    /// do not respond.
+    /// Returns the status of this drive's replica of `pg`, or `None` if the shards are not running
+    /// or do not respond.
     pub async fn local_replica_status(&self, pg: PgId) -> Option<PgStatus> {
         self.shards.get()?.pg_status(pg).await
     }
@@ -139,8 +139,8 @@ impl ClusterHandle {
         JoinTokenResponse { token, valid_until_s, command }
     }
 
-    /// Returns the address of some hosts that are up, each with the key of one of its nodes. A host
-    /// that no other has reached yet has registered a loopback address, which is of no use to
+    /// Returns the address of some hosts that are up, each with the key of one of its drives. A
+    /// host that no other has reached yet has registered a loopback address, which is of no use to
     /// another machine.
     fn token_hosts(&self, map: &ClusterMap) -> Vec<(String, String)> {
         let address_of = |(id, drive): (&DriveId, &Drive)| {
@@ -188,7 +188,7 @@ impl ClusterHandle {
         Err(error)
     }
 
-    /// Records a request's signature without changing anything else, so that no node accepts it
+    /// Records a request's signature without changing anything else, so that no host accepts it
     /// again.
     pub(super) async fn consume_signature(&self, signature: String) -> Result<(), ControlError> {
         self.propose_signed(signature, MapChange::SetMappings(Vec::new())).await
@@ -216,10 +216,10 @@ impl ClusterHandle {
             MapChange::SetState(drive, DriveState::Active) => format!("{} is active again", named(drive)),
             MapChange::ResumeRecovery => "the recovered placement groups will free space again".to_owned(),
             MapChange::SetState(drive, DriveState::Out) => {
-                format!("{} is out; its replicas are rebuilt on the other nodes", named(drive))
+                format!("{} is out; its replicas are rebuilt on the other drives", named(drive))
             }
             MapChange::SetState(drive, DriveState::Drained) if is_another_drive_down(drive) => {
-                format!("draining {}. Do NOT stop it yet: another node is down", named(drive))
+                format!("draining {}. Do NOT stop it yet: another drive is down", named(drive))
             }
             MapChange::SetState(drive, DriveState::Drained) if hint.is_some() => {
                 format!("draining {}. Do NOT stop its server yet: it has more drives", named(drive))
@@ -233,14 +233,14 @@ impl ClusterHandle {
             ),
             MapChange::SetPolicy(_) => super::settings::describe(&self.state().cluster, change),
             MapChange::Erasure(_) => "the bucket's erasure setting is saved".to_owned(),
-            MapChange::Version(_) => "finalizing the upgrade; nodes can no longer be rolled back".to_owned(),
+            MapChange::Version(_) => "finalizing the upgrade; hosts can no longer be rolled back".to_owned(),
             _ => "rebalancing is resumed".to_owned(),
         };
         effect + hint.as_deref().unwrap_or_default()
     }
 }
 
-/// Returns a line that names the drives of the same server which still lack a node's new state. A
+/// Returns a line that names the drives of the same server which still lack a drive's new state. A
 /// server's id is also that of its first drive, so the operator may have meant all of them.
 fn other_drives_hint(map: &ClusterMap, change: &MapChange) -> Option<String> {
     let MapChange::SetState(changed, state) = change else { return None };

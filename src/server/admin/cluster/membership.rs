@@ -1,6 +1,6 @@
-//! `GET /cluster/membership`: all nodes, including removed ones, and the quorums that need each.
+//! `GET /cluster/membership`: all drives, including removed ones, and the quorums that need each.
 //!
-//! A host allocates node ids and refuses removals on the basis of this page. It is
+//! A host allocates drive ids and refuses removals on the basis of this page. It is
 //! therefore built from a map that the leader has confirmed, and fails without a Raft quorum.
 
 use std::{collections::BTreeSet, time::Duration};
@@ -24,7 +24,7 @@ pub(super) async fn membership_page(cluster: &ClusterHandle) -> AdminResponse {
     }
 }
 
-/// Returns the current membership, in which the nodes for which `has_stopped` holds are down.
+/// Returns the current membership, in which the drives for which `has_stopped` holds are down.
 /// Returns `None` without a Raft quorum.
 pub async fn confirmed(cluster: &ClusterHandle, has_stopped: impl Fn(DriveId) -> bool) -> Option<Membership> {
     let state = tokio::time::timeout(CONFIRMATION_TIMEOUT, cluster.raft.confirmed_state()).await.ok()??;
@@ -55,7 +55,7 @@ fn membership(mut map: ClusterMap, voters: &BTreeSet<DriveId>) -> Membership {
             is_up: drive.is_up,
             pgs: mappings().filter(|mapping| mapping.last_acting.contains(&id)).count(),
             used_bytes: None,
-            // Giving up a node that is down ends the wait of the PGs that are blocked on it.
+            // Giving up a drive that is down ends the wait of the PGs that are blocked on it.
             dependent_pgs: mappings()
                 .map(|mapping| PgMapping {
                     is_blocked: mapping.is_blocked && drive.is_up,

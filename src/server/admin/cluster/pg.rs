@@ -1,8 +1,9 @@
-//! `GET /cluster/pgs/ID`: the state of one PG, collected from all nodes that store it.
+//! `GET /cluster/pgs/ID`: the state of one PG, collected from all drives that store it.
 //!
 //! The cluster map says where a PG should be, but only its replicas know how far they have come.
-//! This node requests each replica's status over the control connections, in parallel. A node that
-//! does not respond in time is reported without a status, so the route also works during an outage.
+//! This drive requests each replica's status over the control connections, in parallel. A drive
+//! that does not respond in time is reported without a status, so the route also works during an
+//! outage.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,7 +21,7 @@ use tokio::{task::JoinSet, time::timeout};
 
 use super::{AdminResponse, ClusterHandle, drive_ids, json_response, status::current_map, text_response};
 
-/// Time to wait for a node's replica status.
+/// Time to wait for a drive's replica status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Handles the route for the PG whose id is the text `id`.
@@ -81,7 +82,7 @@ fn pg_detail(
     let replicas = replica_drives(mapping).into_iter().map(|drive| {
         let progress =
             primary.and_then(|primary| primary.replicas.iter().find(|replica| replica.drive == drive));
-        // The primary's last knowledge of a node that is down may be outdated.
+        // The primary's last knowledge of a drive that is down may be outdated.
         let progress = progress.filter(|_| is_up(drive));
         ReplicaDetail {
             drive_id: drive.0,

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::task::blocking;
 
-/// Maximum number of nodes that one plan adds.
+/// Maximum number of drives that one plan adds.
 const ADDED_DRIVES_MAX: u16 = 128;
 
 /// Held while a plan is computed, so that plans use at most one thread.
@@ -35,9 +35,8 @@ fn reported_stats(cluster: &ClusterHandle) -> BTreeMap<DriveId, DriveStats> {
     cluster.connections.with_table(|table| drive_stats(&table.peers, cluster.drive, local, mono_now()))
 }
 
-/// Returns the members that run in the same server as node `id`, which may have been removed. They
-/// have the same server id and host. A node that is up in another process is on a drive that was
-/// moved.
+/// Returns the members that run in the same server as drive `id`, which may have been removed. They
+/// have the same server id and host. A drive that is up in another process was moved.
 pub(super) fn drives_of_server(map: &ClusterMap, id: DriveId) -> impl Iterator<Item = (DriveId, &Drive)> {
     let own = map.drives.get(&id);
     // A drive that is down keeps its name when the machine is renamed, but the location is stable.
@@ -58,7 +57,7 @@ pub(super) fn drives_of_server(map: &ClusterMap, id: DriveId) -> impl Iterator<I
     })
 }
 
-/// Returns the nodes of every server that `target` names. A server stops with all its drives, and
+/// Returns the drives of every server that `target` names. A server stops with all its drives, and
 /// keeps its id when its first drive is replaced.
 fn stopped_drives(map: &ClusterMap, target: &str) -> BTreeSet<DriveId> {
     let has_name =
@@ -84,7 +83,7 @@ pub(super) fn ok_to_stop(cluster: &ClusterHandle, query: Query<'_>) -> AdminResp
         Ok(()) if cluster.lease.has_quorum() => {
             return text_response(StatusCode::OK, format!("{drives} can be stopped"));
         }
-        Ok(()) => "this node has no contact with a Raft quorum".to_owned(),
+        Ok(()) => "this host has no contact with a Raft quorum".to_owned(),
         Err(error) => error.to_string(),
     };
     let message = format!("{drives} cannot be stopped safely: {why}\nhint: see `stria cluster status`");
@@ -94,7 +93,7 @@ pub(super) fn ok_to_stop(cluster: &ClusterHandle, query: Query<'_>) -> AdminResp
 /// A change whose effect is predicted.
 #[derive(Clone, Copy)]
 pub(super) enum PlannedChange<'a> {
-    AddNode,
+    AddDrive,
     RemoveClusterDrive,
     /// The setting with this name.
     Setting(&'a str),
@@ -108,7 +107,7 @@ pub(super) async fn plan_page(
 ) -> AdminResponse {
     let map = cluster.state().cluster.clone();
     let changes = match change {
-        PlannedChange::AddNode => {
+        PlannedChange::AddDrive => {
             new_drives(&map, query).map_err(|why| text_response(StatusCode::BAD_REQUEST, why))
         }
         PlannedChange::RemoveClusterDrive => {
@@ -134,7 +133,7 @@ pub(super) async fn plan_page(
     }
 }
 
-/// Calls `plan` with the map, the nodes' statistics and the local rebalance rate. A large plan
+/// Calls `plan` with the map, the drives' statistics and the local rebalance rate. A large plan
 /// takes seconds, for which the control thread must not stop running Raft.
 async fn compute<T: Send + 'static>(
     cluster: &ClusterHandle,
@@ -150,7 +149,7 @@ async fn compute<T: Send + 'static>(
     .await
 }
 
-/// Checks that the nodes have space for the data that `change` would move.
+/// Checks that the drives have space for the data that `change` would move.
 ///
 /// # Errors
 /// A message with a hint, if they do not.
@@ -161,8 +160,8 @@ pub async fn check_fits(cluster: &ClusterHandle, change: MapChange) -> Result<()
     compute(cluster, check).await
 }
 
-/// Refuses to add replicas or to remove working nodes if the data would not fit. Nothing is gained
-/// by keeping a node that is down.
+/// Refuses to add replicas or to remove working drives if the data would not fit. Nothing is gained
+/// by keeping a drive that is down.
 fn check_space(
     map: &ClusterMap,
     changed: &ClusterMap,
@@ -182,7 +181,7 @@ fn check_space(
     ))
 }
 
-/// Returns the registrations of `count` nodes, with the ids that join tokens would suggest.
+/// Returns the registrations of `count` drives, with the ids that join tokens would suggest.
 fn new_drives(map: &ClusterMap, query: Query<'_>) -> Result<Vec<MapChange>, String> {
     let number = |name, default: u16, max: u16| match parameter(query, name).as_str() {
         "" => Ok(default),
@@ -196,7 +195,7 @@ fn new_drives(map: &ClusterMap, query: Query<'_>) -> Result<Vec<MapChange>, Stri
         .map_err(|error| format!("invalid location\nhint: {error}"))?;
     let typical = map.storage_drives().last().map(|(_, drive)| drive.clone()).unwrap_or_default();
     let weight = number("weight", typical.weight, u16::MAX)?;
-    let drive = Drive { zone, location, weight, cores: typical.cores, is_up: true, ..Drive::default() };
+    let drive = Drive { zone, location, weight, shards: typical.shards, is_up: true, ..Drive::default() };
     let unused = (1..=u16::MAX).map(DriveId).filter(|id| !map.drives.contains_key(id));
     let count = number("count", 1, ADDED_DRIVES_MAX)?;
     Ok(unused.take(count.into()).map(|id| MapChange::RegisterDrive(id, drive.clone())).collect())
@@ -208,7 +207,7 @@ fn apply(map: &ClusterMap, changes: &[MapChange]) -> Result<ClusterMap, String> 
     let (remaining, needed) = (changed.storage_drives().count(), min_replicas(&changed));
     if remaining < needed.min(map.storage_drives().count()) {
         return Err(format!(
-            "this change could not finish: {remaining} storage nodes would remain for {needed} replicas\nhint: add a node first, or lower the replica count"
+            "this change could not finish: {remaining} storage drives would remain for {needed} replicas\nhint: add a drive first, or lower the replica count"
         ));
     }
     Ok(changed)
@@ -222,7 +221,7 @@ fn predict(map: &ClusterMap, stats: &BTreeMap<DriveId, DriveStats>, local_bytes_
     let predicted = space::predicted_bytes(map, &forecast, stats);
     let Forecast { map: settled, backfills } = forecast;
     let space_of = |id| stats.get(id).and_then(|stats| stats.space);
-    // A node receives what it gains, and at least its new PGs at its mean size.
+    // A drive receives what it gains, and at least its new PGs at its mean size.
     let received = |(id, after): (&DriveId, &u64)| {
         let by_pgs =
             after / pgs_on(&settled, id).max(1) as u64 * backfills.get(id).map_or(0, |pgs| *pgs as u64);
@@ -273,12 +272,12 @@ mod tests {
         for target in ["2", "258", "h2", "h2:/d2", "/d514"] {
             assert_eq!(stopped(&map, target), [2, 258, 514], "{target}");
         }
-        assert_eq!(stopped(&map, "1"), [1], "the drive of node 257 was moved to another process");
+        assert_eq!(stopped(&map, "1"), [1], "drive 257 was moved to another process");
         assert!(stopped(&map, "770").is_empty());
         map.drives.get_mut(&DriveId(2)).expect("exists").state = DriveState::Removed;
         assert_eq!(stopped(&map, "2"), [258, 514]);
         map.drives.get_mut(&DriveId(1)).expect("exists").is_up = false;
-        assert_eq!(stopped(&map, "1"), [1], "node 257 is on another host");
+        assert_eq!(stopped(&map, "1"), [1], "drive 257 is on another host");
         for id in [1, 257] {
             map.drives.get_mut(&DriveId(id)).expect("exists").location.host = "server-1".into();
         }
@@ -303,6 +302,6 @@ mod tests {
             (0, copied, 3_000)
         );
         let refused = apply(&three, &[MapChange::SetState(DriveId(1), DriveState::Leaving)]);
-        assert!(refused.is_err_and(|why| why.contains("2 storage nodes would remain")));
+        assert!(refused.is_err_and(|why| why.contains("2 storage drives would remain")));
     }
 }

@@ -1,8 +1,9 @@
-//! `/cluster/recover`: gives up lost nodes while Raft still has a quorum, and restarts the PGs that
-//! have lost theirs. `stria_placement::Recovery` describes the procedure.
+//! `/cluster/recover`: gives up lost drives while Raft still has a quorum, and restarts the PGs
+//! that have lost theirs. `stria_placement::Recovery` describes the procedure.
 //!
-//! A plan is made only from a map that the leader has confirmed, and only if every node that is not
-//! declared lost has reported its replicas. The map rejects the plan if a PG's epoch has changed.
+//! A plan is made only from a map that the leader has confirmed, and only if every drive that is
+//! not declared lost has reported its replicas. The map rejects the plan if a PG's epoch has
+//! changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +20,7 @@ use stria_meta::{
     recovery::{RecoverError, buckets_using, without_lost_drives},
 };
 use stria_peer::clock;
-use stria_placement::{DriveId, DriveState, MapChange, PgSurvivor, Recovery};
+use stria_placement::{DriveId, DriveName, DriveState, MapChange, PgSurvivor, Recovery};
 use stria_supervisor::disaster::{CopyQuality, SurvivingCopy, best_survivor, has_lost_replica, keeps_quorum};
 use tokio::{
     task::JoinSet,
@@ -30,7 +31,7 @@ use super::{
     AdminResponse, ClusterHandle, execute_checked, json_response, pg::replica_status, text_response,
 };
 
-/// A node whose drive has just failed can look alive for several seconds, and a new Raft leader
+/// A drive that has just failed can look alive for several seconds, and a new Raft leader
 /// takes a few more. A request waits this long for both.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -99,7 +100,7 @@ pub(super) async fn recover(
 }
 
 impl RecoveryPlan {
-    /// Plans the recovery without the `lost` nodes, or else without all nodes that are down.
+    /// Plans the recovery without the `lost` drives, or else without all drives that are down.
     ///
     /// # Errors
     /// See [`RecoverError`].
@@ -116,11 +117,11 @@ impl RecoveryPlan {
         let lost = lost.map_or_else(|| down.collect(), <[DriveId]>::to_vec);
         let map = without_lost_drives(&state.cluster, &lost)?;
         if let Some(id) = lost.iter().find(|id| state.cluster.drives[id].is_up || reachable.contains(id)) {
-            return Err(RecoverError::Alive(*id));
+            return Err(RecoverError::Alive(DriveName::of(&state.cluster, *id).describe(*id)));
         }
         let survivors = || map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
         if let Some((id, _)) = survivors().find(|(id, drive)| !drive.is_up || !reachable.contains(id)) {
-            return Err(RecoverError::Unreachable(*id));
+            return Err(RecoverError::Unreachable(DriveName::of(&state.cluster, *id).describe(*id)));
         }
         let storage: Vec<DriveId> =
             survivors().filter(|(_, drive)| drive.state != DriveState::Witness).map(|(id, _)| *id).collect();
@@ -150,7 +151,7 @@ impl RecoveryPlan {
         let damage = super::erasure::damage(cluster).await.ok();
         let mut report =
             RecoveryReport { buckets, damage, ..RecoveryReport::new(&state.cluster, &lost, pgs) };
-        // Such a node may have lost writes from a time at which it was in sync.
+        // Such a drive may have lost writes from a time at which it was in sync.
         report
             .outdated_survivors
             .iter_mut()
@@ -172,7 +173,7 @@ impl RecoveryPlan {
     }
 }
 
-/// Asks `nodes` for the state of their copies of a PG. All must respond.
+/// Asks `drives` for the state of their copies of a PG. All must respond.
 async fn copies(
     cluster: &ClusterHandle,
     pg: PgId,
@@ -188,5 +189,7 @@ async fn copies(
             Ok((drive, SurvivingCopy { last_seq: status.last_seq, is_complete, is_confirmed }))
         });
     }
-    requests.join_all().await.into_iter().collect::<Result<_, DriveId>>().map_err(RecoverError::Unreachable)
+    let unreachable =
+        |id| RecoverError::Unreachable(DriveName::of(&cluster.state().cluster, id).describe(id));
+    requests.join_all().await.into_iter().collect::<Result<_, DriveId>>().map_err(unreachable)
 }

@@ -15,7 +15,7 @@ use super::ClusterHandle;
 
 /// Returns the cluster map with the best available liveness information. A drive of this host that
 /// does not run is down before the leader says so. Without a quorum the map is not updated, so
-/// peers that this node cannot reach and hung drives are shown as down too.
+/// peers that this drive cannot reach and hung drives are shown as down too.
 pub(crate) fn current_map(cluster: &ClusterHandle) -> Arc<ClusterMap> {
     let mut map = cluster.state().cluster.clone();
     if cluster.lease.has_quorum() {
@@ -37,11 +37,11 @@ pub(crate) fn current_map(cluster: &ClusterHandle) -> Arc<ClusterMap> {
     map
 }
 
-/// Returns the state of the cluster as this node sees it now.
+/// Returns the state of the cluster as this host sees it now.
 #[must_use]
 pub fn cluster_status(cluster: &ClusterHandle) -> ClusterStatus {
     let (map, raft, peers) = (current_map(cluster), cluster.raft_status(), cluster.connections.table().peers);
-    // A partitioned node may still know a former leader.
+    // A partitioned host may still know a former leader.
     let leader = raft.leader.filter(|_| cluster.lease.has_quorum());
     let mut stats = drive_stats(&peers, cluster.drive, cluster.stats.total(), clock::mono_now());
     // Without a quorum, the primaries do not learn of failures.
@@ -69,7 +69,7 @@ pub fn cluster_status(cluster: &ClusterHandle) -> ClusterStatus {
 }
 
 /// Returns the failures that the cluster survives: of drives, of hosts, and of its failure domains
-/// if those are larger. Only the nodes in `stats` count as working.
+/// if those are larger. Only the drives in `stats` count as working.
 pub(super) fn failures_tolerated(
     map: &ClusterMap,
     voters: &BTreeSet<DriveId>,
@@ -79,7 +79,7 @@ pub(super) fn failures_tolerated(
     let larger = Some(FailureDomains::of(map).level()).filter(|level| *level < DomainLevel::Host);
     let of_level = |level| {
         let tolerance = quorums.tolerance(&FailureDomains::at(map, level));
-        let domain = if level == DomainLevel::Drive { "drive".to_owned() } else { level.to_string() };
+        let domain = level.to_string();
         FailuresTolerated { domain, service: tolerance.service, data: tolerance.data }
     };
     [DomainLevel::Drive, DomainLevel::Host].into_iter().chain(larger).map(of_level).collect()

@@ -15,7 +15,7 @@ use stria_datadir::{
     upgrade::{read_hold, write_hold},
 };
 use stria_peer::clock::mono_now;
-use stria_placement::{DriveName, MapChange, VersionChange, version_max};
+use stria_placement::{DriveId, DriveName, MapChange, VersionChange, version_max};
 use stria_supervisor::upgrade::newest_versions;
 
 use super::{AdminResponse, ClusterHandle, drive_ids, execute_checked, text_response};
@@ -62,12 +62,12 @@ impl UpgradeHold {
     }
 }
 
-/// Returns the progress of the upgrade to the newest version that any node supports.
+/// Returns the progress of the upgrade to the newest version that any host supports.
 pub(super) fn status(cluster: &ClusterHandle) -> UpgradeStatus {
     let (map, peers, now) = (cluster.state().cluster.clone(), cluster.connections.table().peers, mono_now());
     let versions = newest_versions(&map, &peers, cluster.drive, version_max(), now);
     let newest = versions.values().flatten().copied().fold(version_max().max(map.version.required), u16::max);
-    // A node of the older release does not adopt the hold of its peers.
+    // A host of the older release does not adopt the hold of its peers.
     let of_peers = peers.values().filter_map(|peer| peer.heartbeat.upgrade_hold).max();
     let held = if newest > version_max() { of_peers } else { cluster.upgrade_hold.version() };
     let outdated = versions.iter().filter(|(_, version)| **version < Some(newest));
@@ -104,16 +104,21 @@ pub(super) async fn command(cluster: &ClusterHandle, is_hold: bool, signature: S
     let conflict = |why: String| Err(text_response(StatusCode::CONFLICT, why));
     let checked = match (is_hold, phase) {
         (true, Upgrading) if newest_version > version_max() => {
-            conflict("this node runs the older release\nhint: run this on an upgraded node".to_owned())
+            conflict("this host runs the older release\nhint: run this on an upgraded host".to_owned())
         }
         (true, Upgrading | Ready) => return hold(cluster, signature).await,
         (true, _) => conflict(format!(
-            "version {newest_version} can no longer be held\nhint: to hold the next upgrade, run this on the first node that has the new release"
+            "version {newest_version} can no longer be held\nhint: to hold the next upgrade, run this on the first host that has the new release"
         )),
         (false, Ready) => Ok(MapChange::Version(VersionChange::Prepare(newest_version))),
-        (false, Upgrading) => conflict(format!(
-            "nodes {waiting_for:?} run an older release or are unreachable\nhint: upgrade and start them, or remove them from the cluster"
-        )),
+        (false, Upgrading) => {
+            let map = cluster.state().cluster.clone();
+            let names = waiting_for.into_iter().map(DriveId).map(|id| DriveName::of(&map, id).describe(id));
+            conflict(format!(
+                "these drives run an older release or are unreachable: {}\nhint: upgrade and start their hosts, or remove them from the cluster",
+                Vec::from_iter(names).join(", ")
+            ))
+        }
         (false, Finalizing) => Err(text_response(StatusCode::OK, "the upgrade is being finalized")),
         (false, Complete) => Err(text_response(StatusCode::OK, "the upgrade is complete")),
     };

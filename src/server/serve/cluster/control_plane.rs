@@ -1,4 +1,4 @@
-//! One interface to the control plane for a standalone server and for a node of a cluster.
+//! One interface to the control plane for a standalone server and for a drive of a cluster.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,14 +9,14 @@ use tokio::{sync::watch, time::timeout};
 use super::local_drive::ServerDrive;
 use crate::admin::cluster::ClusterHandle;
 
-/// Longest time that a graceful shutdown waits for other nodes to take over primaries.
+/// Longest time that a graceful shutdown waits for other drives to take over primaries.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The [`Consensus`] implementation of a standalone server or of a cluster node.
+/// The [`Consensus`] implementation of a standalone server or of a cluster member.
 pub enum ControlPlane {
     /// The server is standalone.
     Single(LocalConsensus),
-    /// The server is a node of a cluster.
+    /// The drive is a member of a cluster.
     Cluster(Box<ServerDrive>),
 }
 
@@ -39,8 +39,8 @@ impl ControlPlane {
         }
     }
 
-    /// Whether this node creates the first account. In a cluster, only the node with the lowest id
-    /// does, so that there is exactly one.
+    /// Whether this drive creates the first account. In a cluster, only the drive with the lowest
+    /// id does, so that there is exactly one.
     #[must_use]
     pub fn creates_first_account(&self) -> bool {
         match self {

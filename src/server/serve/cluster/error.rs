@@ -1,37 +1,37 @@
-//! Errors that keep a node from joining its cluster, or from staying in it.
+//! Errors that keep a drive from joining its cluster, or from staying in it.
 
 use stria_peer::{AttachError, join::RedeemError};
 use stria_placement::DriveId;
 use stria_supervisor::{ExitReason, bootstrap::BootstrapError};
 
-/// The reason why a node that has started must stop.
+/// The reason why a drive that has started must stop.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DriveFailure {
-    /// The node recovers if it is started again after [`set_aside`](super::integrity::set_aside).
-    #[error("this node's metadata is corrupt: {0}")]
+    /// The drive recovers if it is started again after [`set_aside`](super::integrity::set_aside).
+    #[error("this drive's metadata is corrupt: {0}")]
     MetadataCorrupt(String),
-    /// A newer generation of the cluster excludes this node permanently.
+    /// A newer generation of the cluster excludes this drive permanently.
     #[error(
-        "the cluster was recovered without this node, or without its latest metadata, so it cannot rejoin. Its data is untouched; to reuse the machine, start it with an empty data directory and a new node id"
+        "the cluster was recovered without this drive, or without its latest metadata, so it cannot rejoin. Its data is untouched; to reuse the machine, start it with an empty data directory and a new --node-id"
     )]
     Superseded,
-    /// The cluster has rejected a node that had started without a quorum.
+    /// The cluster has rejected a drive that had started without a quorum.
     #[error("{0}")]
     Rejected(String),
-    /// Raft has stopped after an I/O error, or the node was removed from the cluster.
+    /// Raft has stopped after an I/O error, or the drive was removed from the cluster.
     #[error(transparent)]
     Exit(ExitReason),
 }
 
-/// The reason why a node cannot be part of its cluster. Each message includes the remedy.
+/// The reason why a drive cannot be part of its cluster. Each message includes the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The data directory belongs to a standalone server, and `--bootstrap` is not set.
     #[error(
-        "this data directory belongs to a standalone server; pass --bootstrap true to start a cluster with its objects, or use an empty --data directory to join one. If it was a node of a cluster, it has lost node.json; replace the node, with `stria drive replace` if it is a --drive"
+        "this data directory belongs to a standalone server; pass --bootstrap true to start a cluster with its objects, or use an empty --data directory to join one. If it was a drive of a cluster, it has lost node.json; replace it, with `stria drive replace` if it is a --drive"
     )]
     StandaloneStore,
-    /// The cluster does not admit the new node.
+    /// The cluster does not admit the new drive.
     #[error(transparent)]
     Refused(stria_peer::trust::Distrust),
     /// The data directory is one of several drives, and is given as `--data`.
@@ -39,19 +39,19 @@ pub enum JoinError {
         "this data directory is one of the drives of a server\nhint: pass it with --drive instead of --data, and also the server's other drives"
     )]
     DriveOfServer,
-    /// The data directory belongs to a cluster node, but no cluster options are set.
+    /// The data directory belongs to a cluster member, but no cluster options are set.
     #[error(
-        "this data directory belongs to node {0} of a cluster and cannot run standalone; pass --node-id {0}, and --seeds unless the node joined with a token"
+        "this data directory belongs to drive {0} of a cluster and cannot run standalone; pass --node-id {0}, and --seeds unless the host joined with a token"
     )]
     MissingClusterOptions(DriveId),
-    /// Neither the options nor the cluster map give the address of any other node.
+    /// Neither the options nor the cluster map give the address of any other host.
     #[error(
-        "no addresses of other nodes are known; pass a join token with --cluster-token, or list all nodes with --seeds"
+        "no addresses of other hosts are known; pass a join token with --cluster-token, or list all hosts with --seeds"
     )]
     NoPeerAddresses,
-    /// The data directory was copied from a node that had not been shut down cleanly.
+    /// The data directory was copied from a drive that had not been shut down cleanly.
     #[error(
-        "this data directory is a copy of node {0}, taken while it was running or after a crash, and may lack acknowledged writes; start the original, or start a replacement with a new node id and an empty data directory, then run `stria cluster remove-node {0}`"
+        "this data directory is a copy of drive {0}, taken while it was running or after a crash, and may lack acknowledged writes; start the original, or start a replacement with a new --node-id and an empty data directory, then run `stria cluster remove-node {0}`"
     )]
     CopiedDataDirectory(DriveId),
     /// The volumes have epochs or buckets that the cluster does not know; the text names one.
@@ -59,29 +59,29 @@ pub enum JoinError {
         "the cluster's metadata is older than the volumes: {0}\nhint: put the newest directories of all drives back, or run `stria restore` on a new store; do not erase the volumes. See \"Metadata that is older than the volumes\" in docs/how-to/recover-from-failures.md"
     )]
     OutdatedMetadata(String),
-    /// The data directory belongs to another node id than `--node-id`.
+    /// The data directory belongs to another id than `--node-id`.
     #[error(
-        "this data directory belongs to node {0}; pass --node-id {0} or use another --data directory. If the cluster rejected that id at the first start, empty the directory"
+        "this data directory belongs to drive {0}; pass --node-id {0} or use another --data directory. If the cluster rejected that id at the first start, empty the directory"
     )]
     WrongDriveId(DriveId),
     /// A new cluster would be created with a secret that can be guessed.
     #[error(
-        "the secret of a new cluster must be 32 random bytes in hex or base64; generate one with `openssl rand -hex 32`. To join an existing cluster that has this secret, start its other nodes first"
+        "the secret of a new cluster must be 32 random bytes in hex or base64; generate one with `openssl rand -hex 32`. To join an existing cluster that has this secret, start its other hosts first"
     )]
     WeakSecret,
     /// The join token could not be redeemed.
     #[error(transparent)]
     Token(#[from] RedeemError),
-    /// The node conflicts with its peers or with the cluster map.
+    /// The drive conflicts with its peers or with the cluster map.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
-    /// The node conflicts with its host.
+    /// The drive conflicts with its host.
     #[error(transparent)]
     Attach(#[from] AttachError),
-    /// The node failed before it had joined.
+    /// The drive failed before it had joined.
     #[error(transparent)]
     Failed(#[from] DriveFailure),
     /// The caller cancelled the start.
-    #[error("the node was stopped before it had joined its cluster")]
+    #[error("the drive was stopped before it had joined its cluster")]
     Cancelled,
 }

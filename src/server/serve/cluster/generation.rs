@@ -1,4 +1,4 @@
-//! The tasks of a running node after an offline reset of the Raft voters.
+//! The tasks of a running drive after an offline reset of the Raft voters.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use tokio::time::Instant;
 
 use crate::admin::cluster::{ClusterHandle, recover::RecoveryPlan};
 
-/// Longer than healthy nodes need to start, so that the log does not blame them.
+/// Longer than healthy drives need to start, so that the log does not blame them.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Returns once a peer belongs to a newer generation that excludes this node. The node must then
-/// stop, because the nodes that were given up could form a quorum and serve outdated data. On the
+/// Returns once a peer belongs to a newer generation that excludes this drive. The drive must then
+/// stop, because the drives that were given up could form a quorum and serve outdated data. On the
 /// leader, completes a pending recovery.
 pub(super) async fn watch(cluster: &ClusterHandle) {
     let mut logged_at = Instant::now();
@@ -33,7 +33,7 @@ pub(super) async fn watch(cluster: &ClusterHandle) {
                     let error = error.to_string().replace('\n', "; ");
                     tracing::warn!(
                         error,
-                        "waiting for all surviving nodes to complete the disaster recovery"
+                        "waiting for all surviving drives to complete the disaster recovery"
                     );
                 }
                 Err(_) => {}

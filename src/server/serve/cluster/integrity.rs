@@ -1,16 +1,17 @@
-//! Detects that this node's metadata is corrupt, and replaces it with a copy from the other nodes.
+//! Detects that this drive's metadata is corrupt, and replaces it with a copy from the other
+//! drives.
 //!
-//! Checksums detect corruption on the drive. The digests in heartbeats also detect a state that has
+//! Checksums detect corruption on the disk. The digests in heartbeats also detect a state that has
 //! diverged although its checksums are valid (see `stria_supervisor::integrity`). In both cases the
-//! node stops, and its metadata store is renamed. It then starts with an empty store, which Raft
-//! fills using the recovery protocol in `stria_meta`. The node's objects are not affected.
+//! drive stops, and its metadata store is renamed. It then starts with an empty store, which Raft
+//! fills using the recovery protocol in `stria_meta`. The drive's objects are not affected.
 //!
 //! A difference that no majority decides remains, and is reported in `/health` and the metrics.
 
 use std::{collections::BTreeSet, fs, io, path::Path};
 
 use stria_meta::DATA_FILE;
-use stria_placement::{DriveId, DriveState};
+use stria_placement::{ClusterMap, DriveId, DriveName, DriveState};
 use stria_supervisor::{RaftFailure, integrity::compare_digests};
 
 use crate::admin::cluster::ClusterHandle;
@@ -18,7 +19,7 @@ use crate::admin::cluster::ClusterHandle;
 /// The name under which the last corrupt store is kept in the metadata directory.
 const CORRUPT_FILE: &str = "data.mdb.corrupt";
 
-/// Compares metadata digests with the peers. Returns a description of the problem once this node's
+/// Compares metadata digests with the peers. Returns a description of the problem once this drive's
 /// metadata is found to be corrupt.
 pub(super) async fn monitor(cluster: &ClusterHandle) -> String {
     loop {
@@ -32,7 +33,7 @@ pub(super) async fn monitor(cluster: &ClusterHandle) -> String {
             .with_table(|table| table.peers.iter().map(|(id, peer)| (*id, peer.heartbeat.digests)).collect());
         let comparison = compare_digests(cluster.raft.digests(), &digests, &raft.voters);
         if comparison.is_outvoted {
-            return "its digest differs from that of a majority of the nodes".to_owned();
+            return "its digest differs from that of a majority of the drives".to_owned();
         }
         let before = cluster.diverged_peers.borrow().clone();
         let mut diverged = comparison.diverged(&before);
@@ -40,18 +41,21 @@ pub(super) async fn monitor(cluster: &ClusterHandle) -> String {
             cluster.state().cluster.drives.get(id).is_some_and(|drive| drive.state != DriveState::Removed)
         });
         if diverged != before {
-            log_divergence(&diverged, &raft.voters);
+            log_divergence(&cluster.state().cluster, &diverged, &raft.voters);
             cluster.diverged_peers.send_replace(diverged);
         }
     }
 }
 
-fn log_divergence(diverged: &BTreeSet<DriveId>, voters: &BTreeSet<DriveId>) {
-    let drives = Vec::from_iter(diverged.iter().map(|drive| drive.0));
+fn log_divergence(map: &ClusterMap, diverged: &BTreeSet<DriveId>, voters: &BTreeSet<DriveId>) {
+    let drives = Vec::from_iter(diverged.iter().map(|id| DriveName::of(map, *id).describe(*id)));
     if diverged.is_empty() {
         tracing::info!("all peers have the same metadata again");
     } else if 2 * voters.difference(diverged).count() > voters.len() {
-        tracing::warn!(?drives, "peers have different metadata; a node that a majority outvotes recovers it");
+        tracing::warn!(
+            ?drives,
+            "peers have different metadata; a drive that a majority outvotes recovers it"
+        );
     } else {
         tracing::error!(
             ?drives,
@@ -66,7 +70,7 @@ fn log_divergence(diverged: &BTreeSet<DriveId>, voters: &BTreeSet<DriveId>) {
 /// If the file cannot be renamed.
 pub fn set_aside(directory: &Path, reason: &str) -> io::Result<()> {
     let kept = directory.join(CORRUPT_FILE);
-    tracing::error!(reason, kept = %kept.display(), "this node's metadata is corrupt; recovering it from the other nodes");
+    tracing::error!(reason, kept = %kept.display(), "this drive's metadata is corrupt; recovering it from the other drives");
     fs::rename(directory.join(DATA_FILE), kept)?;
     fs::File::open(directory)?.sync_all()
 }

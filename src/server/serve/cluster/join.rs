@@ -1,6 +1,6 @@
-//! Obtains the join bundle for a new node, and maps it to and from files in the data directory.
+//! Obtains the join bundle for a new drive, and maps it to and from files in the data directory.
 //!
-//! `stria_peer::join` describes the protocol. These functions run on the thread of the node's
+//! `stria_peer::join` describes the protocol. These functions run on the thread of the
 //! drive, before the store is opened.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -25,17 +25,17 @@ use zeroize::Zeroizing;
 use super::JoinError;
 use crate::serve::ServeError;
 
-/// Pause between two requests of a node that cannot start without a bundle.
+/// Pause between two requests of a drive that cannot start without a bundle.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two log messages about that wait.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 const CREDENTIALS_FILE: &str = "credentials.json";
 const KEYS_FILE: &str = "encryption.keys";
 const OWNERS_FILE: &str = "owners.json";
-/// The files of the data directory that must be identical on all nodes.
+/// The files of the data directory that must be identical on all drives.
 const SHARED_FILES: [&str; 3] = [CREDENTIALS_FILE, KEYS_FILE, OWNERS_FILE];
 
-/// Builds the bundle that this node gives to joining nodes.
+/// Builds the bundle that this drive gives to joining drives.
 ///
 /// # Errors
 /// If a shared file cannot be read.
@@ -55,8 +55,8 @@ pub fn read_bundle(
     Ok(JoinBundle { pg_count, key_ids, root_credentials_hash, files })
 }
 
-/// Writes the bundle's files into the data directory of a node that has no store yet. They replace
-/// any files that the node generated at an earlier start.
+/// Writes the bundle's files into the data directory of a drive that has no store yet. They replace
+/// any files that the drive generated at an earlier start.
 ///
 /// # Errors
 /// If a file cannot be written.
@@ -72,11 +72,11 @@ pub fn write_bundle(directory: &DataDir, bundle: &JoinBundle) -> Result<(), Data
 /// Obtains the bundle from a running sibling, or else from the seeds and from discovered hosts.
 ///
 /// Returns `None` if none of them belongs to a cluster yet, and this is one of the host's initial
-/// nodes. Any other node waits for a bundle, because its siblings may still be starting.
+/// drives. Any other drive waits for a bundle, because its siblings may still be starting.
 ///
 /// # Errors
-/// If the cluster refuses the node, the runtime cannot be created, the port for broadcast discovery
-/// is in use, or the wait is cancelled.
+/// If the cluster refuses the drive, the runtime cannot be created, the port for broadcast
+/// discovery is in use, or the wait is cancelled.
 pub fn fetch_bundle(
     config: &ClusterConfig,
     key: &DriveKey,
@@ -102,7 +102,7 @@ pub fn fetch_bundle(
             }
             if logged_at.elapsed() >= LOG_INTERVAL {
                 logged_at = Instant::now();
-                tracing::warn!(drive_id = %config.id, "waiting for a running node of the cluster to provide its keys");
+                tracing::warn!(drive_id = %config.id, "waiting for a running host of the cluster to provide its keys");
             }
             sleep(RETRY_INTERVAL).await;
         }
@@ -134,10 +134,10 @@ async fn find_hosts(config: &ClusterConfig) -> Result<Vec<String>, ServeError> {
 
 /// Obtains the cluster secret and the bundle from a running sibling, or else in exchange for the
 /// configured join token. A token may be redeemed any number of times until it expires. Returns
-/// `None` without a token, or if it fails and the node can try the secret instead.
+/// `None` without a token, or if it fails and the host can try the secret instead.
 ///
 /// # Errors
-/// If the token is rejected, no node responds, or the wait is cancelled.
+/// If the token is rejected, no host responds, or the wait is cancelled.
 pub fn redeem_token(
     config: &ClusterConfig,
     key: &DriveKey,
@@ -169,7 +169,7 @@ pub fn block_on<T>(
     block_on_and_shut_down(runtime, cancellation.run(work)).ok_or(JoinError::Cancelled)?
 }
 
-/// The ids of the keys that derive from a cluster secret. They distinguish files that the node
+/// The ids of the keys that derive from a cluster secret. They distinguish files that the drive
 /// generated from files that an operator supplied. Stored in `node.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DerivedKeyIds {
@@ -191,7 +191,7 @@ impl DerivedKeyIds {
         Ok(read_credentials(directory.path())?.is_some_and(|stored| stored.access_key == self.access_key))
     }
 
-    /// Removes the credential and key files that were derived from the cluster secret, on a node
+    /// Removes the credential and key files that were derived from the cluster secret, on a drive
     /// that has never served. This is needed after a mistyped secret was corrected, because the
     /// cluster would reject the keys derived from the wrong one.
     pub(super) fn remove_files(&self, directory: &DataDir) -> Result<(), DataDirError> {

@@ -1,4 +1,4 @@
-//! Adapters between the node port and Raft: inbound requests and heartbeat contents in one
+//! Adapters between the peer port and Raft: inbound requests and heartbeat contents in one
 //! direction, outbound Raft requests in the other.
 
 use std::sync::{
@@ -21,11 +21,11 @@ use tokio::time::sleep;
 use super::member_record::MemberRecord;
 use crate::admin::cluster::ClusterHandle;
 
-/// A node's implementation of [`LocalDrive`]. Clones share their state.
+/// A drive's implementation of [`LocalDrive`]. Clones share their state.
 #[derive(Clone)]
 pub struct ServerDrive {
     pub cluster: ClusterHandle,
-    /// Set once the bootstrap checks allow this node to respond to Raft requests.
+    /// Set once the bootstrap checks allow this drive to respond to Raft requests.
     pub is_raft_enabled: Arc<AtomicBool>,
     /// Set when a graceful shutdown begins.
     pub is_stopping: Arc<AtomicBool>,
@@ -37,14 +37,14 @@ impl ServerDrive {
         Self { cluster, is_raft_enabled: Arc::default(), is_stopping: Arc::default(), record }
     }
 
-    /// Whether the data cores have started and no shutdown has begun.
+    /// Whether the shards have started and no shutdown has begun.
     pub fn is_serving(&self) -> bool {
         *self.cluster.raft.published().borrow() != u64::MAX && !self.is_stopping.load(Ordering::Relaxed)
     }
 
-    /// Hands this node's primaries to other nodes before a graceful shutdown. The new primaries can
-    /// then peer with this node at once, instead of waiting for its leases to expire as after a
-    /// crash.
+    /// Hands this drive's primaries to other drives before a graceful shutdown. The new primaries
+    /// can then peer with this drive at once, instead of waiting for its leases to expire as after
+    /// a crash.
     pub async fn hand_over_primaries(&self) {
         let (raft, drive) = (&self.cluster.raft, self.cluster.drive);
         let has_primaries_to_move = |state: &Arc<Snapshot>| {
@@ -59,13 +59,13 @@ impl ServerDrive {
             return;
         }
         self.is_stopping.store(true, Ordering::Relaxed);
-        // Wait until the leader has seen in a heartbeat that this node stopped serving. Otherwise
-        // it would mark the node up again after the shutdown announcement.
+        // Wait until the leader has seen in a heartbeat that this drive stopped serving. Otherwise
+        // it would mark the drive up again after the shutdown announcement.
         sleep(HEARTBEAT_INTERVAL * 2).await;
         let shutdown = MapChange::Shutdown { drive, incarnation: self.record.incarnation };
         let _ = raft.propose(Command::Cluster(shutdown)).await;
         let _ = states.wait_for(|state| !has_primaries_to_move(state)).await;
-        // Stay up while the new primaries peer with this node.
+        // Stay up while the new primaries peer with this drive.
         sleep(HEARTBEAT_INTERVAL * 2).await;
     }
 }
@@ -151,7 +151,7 @@ impl RaftTransport for PeerRaftTransport {
 
     fn is_any_peer_full(&self) -> bool {
         self.connections.with_table(|table| {
-            // The cluster continues without a bypassed node, which catches up once it has space.
+            // The cluster continues without a bypassed drive, which catches up once it has space.
             let is_bypassed =
                 |id, peer: &Peer| peer.heartbeat.drives.get(&id).is_some_and(|it| it.space.is_bypassed);
             reachable_peers(&table.peers, mono_now())

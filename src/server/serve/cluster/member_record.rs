@@ -1,7 +1,7 @@
-//! `node.json`: the file that makes a data directory a node of a cluster.
+//! `node.json`: the file that makes a data directory a member of a cluster.
 //!
 //! Every start increments the incarnation, appends a random *boot id*, and syncs the file before
-//! the node contacts a peer. The cluster map records the boot id of the last incarnation that
+//! the drive contacts a peer. The cluster map records the boot id of the last incarnation that
 //! registered. A data directory whose list lacks that boot id is a diverged or outdated copy, and
 //! is rejected. After a successful registration, the list is cut back to the current boot id.
 
@@ -20,13 +20,13 @@ const BOOT_IDS_MAX: usize = 1_000;
 /// The contents of `node.json`. The serialized names are part of the on-disk format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRecord {
-    /// The node's id.
+    /// The drive's id.
     #[serde(rename = "node")]
     pub drive: DriveId,
     /// The number of the latest start, counting from 1.
     pub incarnation: u64,
-    /// The unique id of this data directory in the cluster, as 32 hex digits. A store that the node
-    /// creates uses it as its UUID.
+    /// The unique id of this data directory in the cluster, as 32 hex digits. A store that the
+    /// drive creates uses it as its UUID.
     pub store: String,
     /// Whether this was a standalone server with data, which has yet to bootstrap its cluster as
     /// the only voter.
@@ -34,9 +34,9 @@ pub struct MemberRecord {
     /// One random id per start, oldest first. The list begins with the last start that is
     /// known to be recorded in the cluster map, and ends with the current one.
     pub boot_ids: Vec<u64>,
-    /// Identifies the keys derived from the cluster secret with which the node was last started.
+    /// Identifies the keys derived from the cluster secret with which the drive was last started.
     pub derived: DerivedKeyIds,
-    /// The key by which other hosts authenticate the node.
+    /// The key by which other hosts authenticate the drive.
     pub key: DriveKey,
 }
 
@@ -50,7 +50,7 @@ impl MemberRecord {
         if oldest > 1 || !self.bootstraps_alone { oldest } else { 0 }
     }
 
-    /// Creates the record for a data directory's first start as a cluster node.
+    /// Creates the record for a data directory's first start as a cluster member.
     fn first(directory: &DataDir, config: &ClusterConfig) -> Result<Self, ServeError> {
         let bootstraps_alone = directory.store()?.is_some();
         if bootstraps_alone && !config.bootstraps {
@@ -60,7 +60,7 @@ impl MemberRecord {
             return Err(JoinError::WeakSecret.into());
         }
         // A fresh id distinguishes a restored backup that starts a new cluster from the original
-        // node.
+        // drive.
         let store = format!("{:032x}", stria_datadir::random_uuid());
         Ok(Self {
             drive: config.id,
@@ -74,7 +74,7 @@ impl MemberRecord {
     }
 }
 
-/// Returns the node's key, or a new one if the directory has none.
+/// Returns the drive's key, or a new one if the directory has none.
 ///
 /// # Errors
 /// If the file cannot be read.
@@ -107,8 +107,8 @@ pub fn start_incarnation(
     };
     outdated_metadata::check_not_refused(directory.path(), &record)?;
     record.key = key;
-    // A new node needs seeds or discovery to find its peers. A node that has served before can use
-    // the addresses in its cluster map instead.
+    // A new drive needs seeds or discovery to find its peers. A drive that has served before can
+    // use the addresses in its cluster map instead.
     let has_addresses = !config.seeds.is_empty() || config.search.is_some();
     // The drives of `--drive` form a cluster among themselves.
     let needs_peers = !directory.path().join(DRIVE_FILE).exists();
@@ -121,7 +121,7 @@ pub fn start_incarnation(
             previous.remove_files(directory)?;
         } else if previous != record.derived && previous.match_stored_credentials(directory)? {
             tracing::warn!(
-                "the cluster secret has changed, but the root credentials still derive from the old one; replace credentials.json on every node"
+                "the cluster secret has changed, but the root credentials still derive from the old one; replace credentials.json on every drive"
             );
         }
     }
@@ -137,7 +137,7 @@ pub fn start_incarnation(
 
 /// Drops all boot ids but the current one. Called once the cluster map has recorded this start,
 /// because the earlier ids are then no longer needed to prove that the directory is current. From
-/// now on, the node neither bootstraps a cluster nor reverts to a standalone server.
+/// now on, the drive neither bootstraps a cluster nor reverts to a standalone server.
 ///
 /// # Errors
 /// If the file cannot be written.

@@ -1,15 +1,15 @@
-//! A node as a member of a cluster. This module wires together Raft (`stria-meta`), the node port
+//! A drive as a member of a cluster. This module wires together Raft (`stria-meta`), the peer port
 //! (`stria-peer`) and the control plane's decisions (`stria-supervisor`).
 //!
 //! ```text
-//! "metadata" thread   one per node: Raft and LMDB; may block on the drive
+//! "metadata" thread   one per drive: Raft and LMDB; may block on the disk
 //! "peers" thread      one per host: connections, heartbeats, supervisors; never waits for a drive
 //! control thread      metadata changes from the cores, admin port; calls the other two
 //! ```
 //!
-//! Each start of a node is a new *incarnation*. The incarnation number is durable in the data
-//! directory before any peer learns of it, and the node serves requests only after the cluster map
-//! has recorded it. A node that must stop detaches itself from the port and reports a
+//! Each start of a drive is a new *incarnation*. The incarnation number is durable in the data
+//! directory before any peer learns of it, and the drive serves requests only after the cluster map
+//! has recorded it. A drive that must stop detaches itself from the port and reports a
 //! [`DriveFailure`]; it never ends the process.
 
 mod control_plane;
@@ -56,50 +56,50 @@ use crate::{
     serve::ServeError,
 };
 
-/// The values that a data core needs in order to replicate PGs with other nodes.
+/// The values that a shard needs in order to replicate PGs with other drives.
 #[derive(Clone)]
 pub struct ShardHandle {
     /// The host's id and TLS configuration.
     pub identity: Identity,
-    /// The node's incarnation.
+    /// The drive's incarnation.
     pub incarnation: u64,
-    /// The table in which the core publishes its statistics for heartbeats.
+    /// The table in which the shard publishes its statistics for heartbeats.
     pub stats: LocalStats,
     /// The Raft instance, if this start turns a standalone store into a cluster.
     pub bootstrapping_raft: Option<RaftMember>,
 }
 
-/// The state that the nodes of one host share. Clones refer to the same state.
+/// The state that the drives of one host share. Clones refer to the same state.
 #[derive(Clone, Default)]
 pub struct Siblings {
     raft: LocalDrives,
-    /// Held by the node that logs the cluster's transitions.
+    /// Held by the drive that logs the cluster's transitions.
     logger: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The resources that a node hands over when it joins its cluster.
+/// The resources that a drive hands over when it joins its cluster.
 pub struct DriveResources {
-    /// The name under which the node registers.
+    /// The name under which the drive registers.
     pub name: DriveName,
     /// The opened metadata store.
     pub meta: MetaStore,
     /// The operator's hold on an upgrade, as the data directory records it.
     pub upgrade_hold: UpgradeHold,
-    /// The host's node port.
+    /// The host's peer port.
     pub port: PeerPort,
-    /// The state that the node shares with the others of its host.
+    /// The state that the drive shares with the others of its host.
     pub siblings: Siblings,
-    /// The number of the node's shards.
+    /// The number of the drive's shards.
     pub shards: u16,
-    /// The settings and key files to give to joining nodes.
+    /// The settings and key files to give to joining drives.
     pub bundle: JoinBundle,
-    /// Ends the wait for the cluster. It has no effect once the node has joined.
+    /// Ends the wait for the cluster. It has no effect once the drive has joined.
     pub cancellation: Cancellation,
-    /// Lets a node that has served before start without a quorum.
+    /// Lets a drive that has served before start without a quorum.
     pub read_only: stria_gateway::context::read_only::ReadOnlySwitch,
 }
 
-/// A running member of a cluster. Dropping it detaches the node and waits until it has stopped
+/// A running member of a cluster. Dropping it detaches the drive and waits until it has stopped
 /// using its drive, which blocks while that drive hangs.
 pub struct ClusterMember {
     shard_handle: ShardHandle,
@@ -113,12 +113,12 @@ pub struct ClusterMember {
 }
 
 impl ClusterMember {
-    /// Starts Raft, attaches the node to its host's port, and blocks until the cluster map has
-    /// recorded this incarnation or the operator enables reads without a quorum. The nodes of a
+    /// Starts Raft, attaches the drive to its host's port, and blocks until the cluster map has
+    /// recorded this incarnation or the operator enables reads without a quorum. The drives of a
     /// host must join concurrently, because each may need the others for a quorum.
     ///
     /// # Errors
-    /// If the host or the cluster rejects this node, it fails, the wait is cancelled, or a thread
+    /// If the host or the cluster rejects this drive, it fails, the wait is cancelled, or a thread
     /// cannot be spawned.
     pub fn join(
         config: &ClusterConfig,
@@ -164,7 +164,7 @@ impl ClusterMember {
         Ok(drive)
     }
 
-    /// Completes the start of a node that serves reads meanwhile.
+    /// Completes the start of a drive that serves reads meanwhile.
     fn register_in_background(&self, starting: StartingDrive) {
         let (local, failure) = (self.local.clone(), self.failure.clone());
         self.attachment.spawn(move || async move {
@@ -189,7 +189,7 @@ impl ClusterMember {
             .is_some_and(|drive| drive.incarnation == incarnation)
     }
 
-    /// Starts Raft, attaches the node, and spawns its tasks on the `peers` thread.
+    /// Starts Raft, attaches the drive, and spawns its tasks on the `peers` thread.
     fn start(
         config: &ClusterConfig,
         record: &MemberRecord,
@@ -255,26 +255,26 @@ impl ClusterMember {
         })
     }
 
-    /// Returns the handle that reads and changes the cluster state through this node.
+    /// Returns the handle that reads and changes the cluster state through this drive.
     #[must_use]
     pub fn control_plane(&self) -> ControlPlane {
         ControlPlane::Cluster(Box::new(self.local.clone()))
     }
 
-    /// Returns the values that the node's shards need.
+    /// Returns the values that the drive's shards need.
     #[must_use]
     pub fn shard_handle(&self) -> &ShardHandle {
         &self.shard_handle
     }
 
-    /// Detaches the node from the port and ends its tasks, without blocking. Its Raft instance can
-    /// then neither send nor receive, and stops when the node is dropped.
+    /// Detaches the drive from the port and ends its tasks, without blocking. Its Raft instance can
+    /// then neither send nor receive, and stops when the drive is dropped.
     pub fn detach(&self) {
         self.attachment.detach();
     }
 
-    /// Returns a future that yields the reason why this node must stop, after it has detached
-    /// itself. The future stays pending if the node is detached or dropped without a failure.
+    /// Returns a future that yields the reason why this drive must stop, after it has detached
+    /// itself. The future stays pending if the drive is detached or dropped without a failure.
     pub fn failure(&self) -> impl Future<Output = DriveFailure> + Send + use<> {
         let mut failure = self.failure.subscribe();
         async move {
@@ -295,7 +295,7 @@ impl Drop for ClusterMember {
     }
 }
 
-/// Runs the supervisor and the checks of a node until one of them finds that it must stop.
+/// Runs the supervisor and the checks of a drive until one of them finds that it must stop.
 async fn supervise(local: &ServerDrive, starting: &StartingDrive, phi_threshold: u8) -> DriveFailure {
     tokio::select! {
         biased;
@@ -306,9 +306,9 @@ async fn supervise(local: &ServerDrive, starting: &StartingDrive, phi_threshold:
 }
 
 /// Builds this incarnation's entry for the cluster map. The address is filled in at registration.
-fn cluster_map_entry(record: &MemberRecord, config: &ClusterConfig, cores: u16) -> Drive {
+fn cluster_map_entry(record: &MemberRecord, config: &ClusterConfig, shards: u16) -> Drive {
     Drive {
-        cores,
+        shards,
         store: record.store.clone(),
         incarnation: record.incarnation,
         is_up: true,
@@ -321,7 +321,7 @@ fn cluster_map_entry(record: &MemberRecord, config: &ClusterConfig, cores: u16) 
     }
 }
 
-/// Warns if `--witness` contradicts the cluster map. The flag takes effect only at a node's first
+/// Warns if `--witness` contradicts the cluster map. The flag takes effect only at a drive's first
 /// start.
 fn warn_if_witness_flag_is_ignored(cluster: &ClusterHandle, config: &ClusterConfig) {
     let role = match cluster.state().cluster.drives.get(&config.id).map(|drive| drive.state) {
@@ -331,7 +331,7 @@ fn warn_if_witness_flag_is_ignored(cluster: &ClusterHandle, config: &ClusterConf
     };
     tracing::warn!(
         role,
-        "--witness is ignored after a node's first start; to change the role, add a new node and remove this one"
+        "--witness is ignored after a drive's first start; to change the role, add a new host and remove this one"
     );
 }
 

@@ -1,14 +1,14 @@
-//! The steps by which a node enters its cluster at every start, before it serves requests.
+//! The steps by which a drive enters its cluster at every start, before it serves requests.
 //!
-//! 1. Become a Raft member. A node without a Raft log follows `stria_supervisor::bootstrap`.
-//! 2. If the metadata store was lost, wait until Raft has recovered it from the other nodes.
+//! 1. Become a Raft member. A drive without a Raft log follows `stria_supervisor::bootstrap`.
+//! 2. If the metadata store was lost, wait until Raft has recovered it from the other drives.
 //! 3. Register this incarnation and its address in the cluster map.
 //! 4. Wait until the cluster time is known.
 //! 5. Wait until the leader has created the initial PG mappings. The leader first adds the initial
-//!    nodes that do not vote as learners, so that they can register.
+//!    drives that do not vote as learners, so that they can register.
 //!
-//! Each step waits indefinitely for other nodes, and periodically logs what it is waiting for. Runs
-//! on the thread of the node's drive.
+//! Each step waits indefinitely for other drives, and periodically logs what it is waiting for.
+//! Runs on the thread of the drive.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 use super::{JoinError, local_drive::ServerDrive};
 use crate::admin::cluster::ClusterHandle;
 
-/// Time between two checks of a condition that the node is waiting for.
+/// Time between two checks of a condition that the drive is waiting for.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time between two log messages about such a condition.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -45,15 +45,15 @@ impl Poller {
     }
 }
 
-/// The metadata with which a node has started.
+/// The metadata with which a drive has started.
 #[derive(Clone, Copy)]
 struct StoredMetadata {
     generation: ClusterGeneration,
     applied: RaftPosition,
 }
 
-/// Checks the node's data directory against what its peers have recorded about it. Never
-/// returns if the metadata was rolled back: Raft makes the node fail once a leader can replace it.
+/// Checks the drive's data directory against what its peers have recorded about it. Never
+/// returns if the metadata was rolled back: Raft makes the drive fail once a leader can replace it.
 async fn check_peers(
     starting: &StartingDrive,
     cluster: &ClusterHandle,
@@ -71,7 +71,7 @@ async fn check_peers(
     Ok(())
 }
 
-/// Performs all steps, and returns when the node may start its data cores.
+/// Performs all steps, and returns when the drive may start its shards.
 pub(super) async fn join(starting: &StartingDrive, local: &ServerDrive) -> Result<(), JoinError> {
     let (cluster, mut poller) = (&local.cluster, Poller { logged_at: Instant::now() });
     let raft = cluster.raft_status();
@@ -88,7 +88,7 @@ pub(super) async fn join(starting: &StartingDrive, local: &ServerDrive) -> Resul
         poller
             .wait(|| {
                 tracing::warn!(
-                    "waiting for the clocks of a majority of the nodes to agree; synchronize them with NTP"
+                    "waiting for the clocks of a majority of the hosts to agree; synchronize them with NTP"
                 )
             })
             .await;
@@ -105,7 +105,7 @@ pub(super) async fn join(starting: &StartingDrive, local: &ServerDrive) -> Resul
             .wait(|| {
                 tracing::warn!(
                     ?registered,
-                    "waiting for all initial nodes to register; check the logs of the others"
+                    "waiting for all initial drives to register; check the logs of the others"
                 )
             })
             .await;
@@ -119,7 +119,7 @@ pub(super) async fn join(starting: &StartingDrive, local: &ServerDrive) -> Resul
     }
 }
 
-/// Returns once the operator has enabled reads without a quorum, if the node has stored a map in
+/// Returns once the operator has enabled reads without a quorum, if the drive has stored a map in
 /// which it has served.
 pub(super) async fn wait_for_read_only_mode(cluster: &ClusterHandle) {
     let has_served = || {
@@ -158,7 +158,7 @@ async fn become_raft_member(
         poller
             .wait(|| {
                 let missing = starting.describe_wait(&table, &starting.missing_initial_drives(&table));
-                tracing::warn!(%missing, "waiting for all initial nodes to respond");
+                tracing::warn!(%missing, "waiting for all initial drives to respond");
             })
             .await;
     }
@@ -166,8 +166,8 @@ async fn become_raft_member(
     Ok(())
 }
 
-/// Gives a new cluster the newest protocol version that all its initial nodes support. Returns
-/// `false` if the attempt must be repeated before this node registers.
+/// Gives a new cluster the newest protocol version that all its initial drives support. Returns
+/// `false` if the attempt must be repeated before this drive registers.
 async fn initialize_version(starting: &StartingDrive, cluster: &ClusterHandle) -> bool {
     let (map, voters) = (cluster.state().cluster.clone(), cluster.raft_status().voters);
     match cluster.connections.with_table(|table| starting.initial_version(table, &voters, mono_now())) {
@@ -194,7 +194,7 @@ async fn register(
         // A peer may have started only now.
         check_peers(starting, cluster, stored, poller).await?;
         let table = cluster.connections.table();
-        // An attempt that timed out may have committed. Another would mark an initial node down.
+        // An attempt that timed out may have committed. Another would mark an initial drive down.
         if cluster.state().cluster.drives.get(&starting.id).is_some_and(is_this_start) {
             return Ok(());
         }
@@ -202,7 +202,7 @@ async fn register(
             starting.address(&table, &cluster.state().cluster, &cluster.raft_status().voters)
             && initialize_version(starting, cluster).await
         {
-            // In an existing cluster, the supervisor marks the node up once its cores serve.
+            // In an existing cluster, the supervisor marks the drive up once its shards serve.
             let is_up = !cluster.state().cluster.has_mappings();
             let drive = Drive { address: address.to_string(), is_up, ..starting.drive.clone() };
             match cluster.raft.propose(Command::Cluster(MapChange::RegisterDrive(starting.id, drive))).await {
@@ -220,7 +220,7 @@ async fn register(
 
 fn log_pending_recovery() {
     tracing::warn!(
-        "waiting to recover the metadata: the other nodes must elect a Raft leader, which needs a majority of all voters without this one; if this is the only node, see docs/how-to/recover-from-failures.md"
+        "waiting to recover the metadata: the other drives must elect a Raft leader, which needs a majority of all voters without this one; if this is the only drive, see docs/how-to/recover-from-failures.md"
     );
 }
 

@@ -12,11 +12,16 @@ use tokio::task::JoinSet;
 
 use super::local_drive::ServerDrive;
 
-/// Ticks the supervisor until it decides that this node must stop. Failed commands are ignored,
-/// because a later tick returns them again.
+/// Runs the supervisor of the drive `local` until it decides that the drive must stop, and returns
+/// the reason.
+///
+/// At each tick, the supervisor gets the cluster map, the state of Raft and the peers' heartbeats,
+/// and returns commands, which this function executes. A failed command is not retried here,
+/// because a later tick returns it again.
 pub(super) async fn run(local: &ServerDrive, starting: &StartingDrive, phi_threshold: u8) -> ExitReason {
     let cluster = &local.cluster;
-    // No PG is placed until the initial hosts have announced their nodes.
+    // No PG is placed until the initial hosts have announced their drives. Until then, the
+    // supervisor expects `usize::MAX` drives; the loop replaces it once the number is known.
     let mut config = SupervisorConfig {
         phi_threshold,
         ..SupervisorConfig::new(starting.id, usize::MAX, starting.pg_count)
@@ -83,16 +88,17 @@ pub(super) async fn run(local: &ServerDrive, starting: &StartingDrive, phi_thres
     }
 }
 
+/// Logs a decision of the supervisor, with the names that its drives have in `state`.
 fn log(event: &SupervisorEvent, state: &Snapshot) {
     match event {
         SupervisorEvent::MarkingDown { drive, reason } => {
             let DriveName { host, path } = DriveName::of(&state.cluster, *drive);
-            tracing::warn!(drive_id = %drive, reason = reason.to_string(), %host, drive = %path, "marking node down");
+            tracing::warn!(drive_id = %drive, reason = reason.to_string(), %host, drive = %path, "marking drive down");
         }
         SupervisorEvent::ChangingSlowFlag { drive, is_slow, latency, typical_latency } => {
             let message = match is_slow {
-                true => "the drive or link is much slower than on other nodes; marking the node slow",
-                false => "write latency is back to normal; clearing the node's slow flag",
+                true => "the disk or link is much slower than those of other drives; marking the drive slow",
+                false => "write latency is back to normal; clearing the drive's slow flag",
             };
             let DriveName { host, path } = DriveName::of(&state.cluster, *drive);
             tracing::info!(drive_id = %drive, %host, drive = %path, ?latency, ?typical_latency, "{message}");
@@ -104,7 +110,7 @@ fn log(event: &SupervisorEvent, state: &Snapshot) {
                 %host,
                 drive = %path,
                 ?duration,
-                "a stalled primary has stepped down; holding its node down; check its network and MTU"
+                "a stalled primary has stepped down; holding its drive down; check its network and MTU"
             );
         }
         SupervisorEvent::UnavailablePgs(pgs) if pgs.is_empty() => {

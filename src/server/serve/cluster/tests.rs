@@ -1,4 +1,4 @@
-//! Tests of hosts with several nodes, with real Raft, metadata stores and sockets, but no shards.
+//! Tests of hosts with several drives, with real Raft, metadata stores and sockets, but no shards.
 
 use std::{
     collections::BTreeSet,
@@ -121,7 +121,7 @@ fn bind() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").expect("a port")
 }
 
-/// Starts all initial nodes of `hosts` concurrently.
+/// Starts all initial drives of `hosts` concurrently.
 fn join_all(hosts: &[TestHost], incarnation: u64) -> Vec<ClusterMember> {
     thread::scope(|scope| {
         let drives =
@@ -136,7 +136,7 @@ fn map_of(drive: &ClusterMember) -> Arc<ClusterMap> {
     drive.local.cluster.state().cluster.clone()
 }
 
-/// Returns the number of nodes that store a PG.
+/// Returns the number of drives that store a PG.
 fn placed_drives(map: &ClusterMap) -> usize {
     map.pgs.iter().flat_map(|mapping| &mapping.acting).collect::<BTreeSet<_>>().len()
 }
@@ -174,7 +174,7 @@ fn a_single_host_bootstraps_restarts_and_adds_and_removes_a_drive() {
     let bundle = join::fetch_bundle(&host.config(id), &Default::default(), &host.port, &host.cancellation)
         .expect("a sibling runs");
     assert_eq!(bundle.map(|bundle| bundle.pg_count), Some(PG_COUNT));
-    let added = host.join(id, 1).expect("joins although node 1 is stopped");
+    let added = host.join(id, 1).expect("joins although drive 1 is stopped");
     let restarted = host.join(DriveId(1), 3).expect("rejoins");
     assert_eq!(map_of(&restarted).drives.len(), 7);
 
@@ -229,7 +229,7 @@ fn cancellation_ends_the_wait_for_a_missing_drive_and_detaches_the_drive() {
             )
         });
         let initial = scope.spawn(|| host.join(DriveId(1), 1).map(drop));
-        wait_until("the node has started", || {
+        wait_until("the drive has started", || {
             host.directory(DriveId(1)).join(stria_meta::DATA_FILE).exists()
         });
         host.cancellation.cancel();

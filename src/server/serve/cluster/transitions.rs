@@ -1,7 +1,7 @@
-//! Logs every change of a node's state, of the Raft membership and of the Raft leader.
+//! Logs every change of a drive's state, of the Raft membership and of the Raft leader.
 //!
 //! Each host derives these events from its own copy of the replicated state, so any host's log
-//! shows the history of the whole cluster. The reason why a node was marked down appears only in
+//! shows the history of the whole cluster. The reason why a drive was marked down appears only in
 //! the leader's log. A change that is reverted before this task runs may be missed. The steps of
 //! a cluster's creation are summarized in one line.
 
@@ -16,14 +16,14 @@ use tracing::{Level, field::display, info};
 
 use crate::admin::cluster::ClusterHandle;
 
-/// Logs an event about a node, with its id, host and drive before any other fields.
+/// Logs an event about a drive, with its id, host and path before any other fields.
 macro_rules! log_drive {
     ($level:ident, $id:expr, $name:expr, $($rest:tt)+) => {
-        tracing::event!(Level::$level, drive = $id.0, host = %$name.host, drive = %$name.path, $($rest)+)
+        tracing::event!(Level::$level, drive_id = $id.0, host = %$name.host, drive = %$name.path, $($rest)+)
     };
 }
 
-/// Logs transitions until Raft stops, once no other node of the host holds `logger`.
+/// Logs transitions until Raft stops, once no other drive of the host holds `logger`.
 pub(super) async fn log_transitions(cluster: ClusterHandle, logger: Arc<Mutex<()>>) {
     let _logger = logger.lock().await;
     let (mut states, mut statuses) = (cluster.raft.snapshots(), cluster.raft.status());
@@ -56,17 +56,17 @@ fn log_map_changes(before: &ClusterMap, after: &ClusterMap) {
         match before.drives.get(id) {
             Some(previous) => log_drive_changes(*id, previous, drive),
             None => {
-                log_drive!(INFO, id, drive.name, address = %drive.address, state = %DriveRole::from(drive.state), "node added")
+                log_drive!(INFO, id, drive.name, address = %drive.address, state = %DriveRole::from(drive.state), "drive added")
             }
         }
         match after.sync.state(*id) {
             state if state == before.sync.state(*id) => {}
-            SyncState::InSync => log_drive!(INFO, id, drive.name, "node is in sync"),
-            SyncState::Rejoining => log_drive!(INFO, id, drive.name, "node is rejoining"),
-            // The failure of a node that is down has been logged already.
+            SyncState::InSync => log_drive!(INFO, id, drive.name, "drive is in sync"),
+            SyncState::Rejoining => log_drive!(INFO, id, drive.name, "drive is rejoining"),
+            // The failure of a drive that is down has been logged already.
             SyncState::OutOfSync if !drive.is_up => {}
             SyncState::OutOfSync => {
-                log_drive!(WARN, id, drive.name, "node is out of sync; writes no longer wait for it")
+                log_drive!(WARN, id, drive.name, "drive is out of sync; writes no longer wait for it")
             }
         }
     }
@@ -94,27 +94,27 @@ fn log_map_changes(before: &ClusterMap, after: &ClusterMap) {
 fn log_drive_changes(drive: DriveId, before: &Drive, after: &Drive) {
     let (incarnation, name) = (after.incarnation, &after.name);
     if before.incarnation != incarnation || before.address != after.address {
-        log_drive!(INFO, drive, name, incarnation, address = %after.address, "node registered");
+        log_drive!(INFO, drive, name, incarnation, address = %after.address, "drive registered");
     }
     match (before.is_up, after.is_up) {
-        (false, true) => log_drive!(INFO, drive, name, incarnation, "node is up"),
-        // A node registers as down, and is marked up once it serves.
+        (false, true) => log_drive!(INFO, drive, name, incarnation, "drive is up"),
+        // A drive registers as down, and is marked up once it serves.
         (true, false) if before.incarnation != incarnation => {}
         (true, false) if after.is_stopping => {
-            log_drive!(INFO, drive, name, incarnation, "node is shutting down")
+            log_drive!(INFO, drive, name, incarnation, "drive is shutting down")
         }
-        (true, false) => log_drive!(WARN, drive, name, incarnation, "node is down"),
+        (true, false) => log_drive!(WARN, drive, name, incarnation, "drive is down"),
         (false, false) if before.is_stopping && !after.is_stopping => {
-            log_drive!(INFO, drive, name, "node has shut down")
+            log_drive!(INFO, drive, name, "drive has shut down")
         }
         _ => {}
     }
     if before.state != after.state {
-        log_drive!(INFO, drive, name, from = %DriveRole::from(before.state), to = %DriveRole::from(after.state), "node state changed");
+        log_drive!(INFO, drive, name, from = %DriveRole::from(before.state), to = %DriveRole::from(after.state), "drive state changed");
     }
     match (before.is_slow, after.is_slow) {
-        (false, true) => log_drive!(WARN, drive, name, "node is slow; moving its primaries"),
-        (true, false) => log_drive!(INFO, drive, name, "node is no longer slow"),
+        (false, true) => log_drive!(WARN, drive, name, "drive is slow; moving its primaries"),
+        (true, false) => log_drive!(INFO, drive, name, "drive is no longer slow"),
         _ => {}
     }
     let DriveSpace { fullness, is_bypassed, weight_cut_percent } = after.space;
@@ -126,14 +126,16 @@ fn log_drive_changes(drive: DriveId, before: &Drive, after: &Drive) {
             %fullness,
             is_bypassed,
             weight_cut_percent,
-            "node is running out of space"
+            "drive is running out of space"
         );
     } else if before.space != after.space {
-        log_drive!(INFO, drive, name, %fullness, is_bypassed, weight_cut_percent, "node's space state changed");
+        log_drive!(INFO, drive, name, %fullness, is_bypassed, weight_cut_percent, "drive's space state changed");
     }
     match (before.has_wrong_clock, after.has_wrong_clock) {
-        (false, true) => log_drive!(WARN, drive, name, "node has a wrong clock; moving its primaries"),
-        (true, false) => log_drive!(INFO, drive, name, "node has a correct clock again"),
+        (false, true) => {
+            log_drive!(WARN, drive, name, "drive's host has a wrong clock; moving its primaries")
+        }
+        (true, false) => log_drive!(INFO, drive, name, "drive's host has a correct clock again"),
         _ => {}
     }
 }
@@ -150,9 +152,12 @@ fn log_raft_changes(map: &ClusterMap, before: &RaftStatus, after: &RaftStatus) {
             let name = Some(DriveName::of(map, leader)).filter(|name| !name.is_empty());
             let host = name.as_ref().map(|name| display(&name.host));
             let drive = name.as_ref().map(|name| display(&name.path));
-            info!(%leader, host, drive, "Raft leader elected");
+            info!(drive_id = %leader, host, drive, "Raft leader elected");
         }
-        (Some(previous), None) => info!(%previous, "Raft leader lost"),
+        (Some(previous), None) => {
+            let name = DriveName::of(map, previous);
+            log_drive!(INFO, previous, name, "Raft leader lost");
+        }
         _ => {}
     }
 }

@@ -1,4 +1,4 @@
-//! Performs this node's part in finalizing an upgrade, as `stria_supervisor::upgrade` decides it.
+//! Performs this drive's part in finalizing an upgrade, as `stria_supervisor::upgrade` decides it.
 
 use std::{convert::Infallible, sync::mpsc, time::Duration};
 
@@ -21,7 +21,7 @@ pub(super) async fn run(local: ServerDrive, writer: mpsc::Sender<Infallible>) {
     let mut finalizer = Finalizer::new(cluster.drive, version_max());
     loop {
         cluster.connections.next_tick().await;
-        // Until the node serves, its drive's thread may still record the version.
+        // Until the drive serves, its thread may still record the version.
         if !local.is_serving() {
             continue;
         }

@@ -27,7 +27,7 @@ use crate::{admin::RunningDrive, serve::cluster::ControlPlane, task};
 /// Longest time between two verifications of the stored state.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Gives the gateways of all cores the newest snapshot that any node of the host has applied.
+/// Gives the gateways of all cores the newest snapshot that any drive of the host has applied.
 pub(in crate::serve) struct SnapshotPublisher {
     cores: Cores,
     /// The epoch that all cores have. It is locked while they receive a newer one.
@@ -57,13 +57,13 @@ impl SnapshotPublisher {
     }
 }
 
-/// Proposes metadata changes through one node, and keeps its shards and its lease up to date.
+/// Proposes metadata changes through one drive, and keeps its shards and its lease up to date.
 pub(in crate::serve) struct MetadataWriter {
-    /// The node.
+    /// The drive.
     pub drive: RunningDrive,
     consensus: Rc<ControlPlane>,
     publisher: Rc<SnapshotPublisher>,
-    /// The latest epoch that all cores and the node's shards have installed.
+    /// The latest epoch that all cores and the drive's shards have installed.
     published: watch::Sender<u64>,
     /// The newest epoch for which [`Self::propagate`] has returned.
     propagated: Cell<u64>,
@@ -71,8 +71,9 @@ pub(in crate::serve) struct MetadataWriter {
 }
 
 impl MetadataWriter {
-    /// Starts publishing the node's snapshots, beginning with the current one. Other nodes may have
-    /// changed the metadata since the shards started. Calls `on_renewed` when its lease changes.
+    /// Starts publishing the drive's snapshots, beginning with the current one. Other drives may
+    /// have changed the metadata since the shards started. Calls `on_renewed` when its lease
+    /// changes.
     pub fn start(
         drive: RunningDrive,
         consensus: Rc<ControlPlane>,
@@ -99,7 +100,7 @@ impl MetadataWriter {
         writer
     }
 
-    /// Ends the node's tasks, and fails the calls in progress.
+    /// Ends the drive's tasks, and fails the calls in progress.
     pub fn stop(&self) {
         self.stopped.cancel();
     }
@@ -122,7 +123,7 @@ impl MetadataWriter {
         }
     }
 
-    /// Waits until all cores and the node's shards have the state of `epoch`.
+    /// Waits until all cores and the drive's shards have the state of `epoch`.
     async fn wait_for_cores(&self, epoch: u64) {
         let _ = self.published.subscribe().wait_for(|reached| *reached >= epoch).await;
     }
@@ -138,18 +139,18 @@ impl MetadataWriter {
         }
     }
 
-    /// Stops renewing the node's lease, and tells the other nodes that it has ended.
+    /// Stops renewing the drive's lease, and tells the other drives that it has ended.
     pub async fn release_lease(&self) {
         self.stop();
         self.consensus.release_lease().await;
     }
 
-    /// Hands this node's primaries and Raft leadership to other nodes before a shutdown.
+    /// Hands this drive's primaries and Raft leadership to other drives before a shutdown.
     pub async fn step_down(&self) {
         self.stopped.run(self.consensus.step_down()).await;
     }
 
-    /// Returns the newest state that the node has applied.
+    /// Returns the newest state that the drive has applied.
     pub fn snapshot(&self) -> Arc<Snapshot> {
         self.consensus.snapshots().borrow().clone()
     }
@@ -183,7 +184,7 @@ impl MetadataWriter {
     /// Waits until every core of every host that serves clients has the state of this host's cores.
     ///
     /// # Errors
-    /// `Unavailable` if the node stops first.
+    /// `Unavailable` if the drive stops first.
     pub async fn propagate(&self) -> Result<(), ControlError> {
         let propagate = async {
             // The cores may have their state from another drive.
@@ -199,7 +200,7 @@ impl MetadataWriter {
     }
 
     /// Applies the primaries' PG reports to the cluster map. Reports from an outdated epoch are
-    /// dropped. If the proposal fails, the core sees the unchanged map and reports again.
+    /// dropped. If the proposal fails, the shard sees the unchanged map and reports again.
     pub async fn apply_pg_reports(&self, pgs: Vec<(PgId, u32, PgReport)>) {
         let map = self.consensus.snapshots().borrow().cluster.clone();
         let entries: Vec<_> = pgs.into_iter().filter_map(|report| apply_report(&map, report)).collect();
@@ -208,7 +209,7 @@ impl MetadataWriter {
         }
     }
 
-    /// Proposes a report about lagging and rejoining nodes, unless the map reflects it already.
+    /// Proposes a report about lagging and rejoining drives, unless the map reflects it already.
     pub async fn apply_sync_report(&self, report: SyncReport) {
         if report.is_empty() {
             return;

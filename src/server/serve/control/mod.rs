@@ -51,7 +51,7 @@ pub(super) async fn serve_requests(host: Rc<Host>, mut requests: mpsc::Receiver<
     }
 }
 
-/// Starts handling a request from a core. One that needs a node while none runs is dropped, which
+/// Starts handling a request from a core. One that needs a drive while none runs is dropped, which
 /// yields a 503.
 fn dispatch(
     host: &Host,

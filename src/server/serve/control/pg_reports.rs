@@ -9,7 +9,7 @@ use stria_base::PgId;
 use stria_placement::{PgReport, SyncReport};
 use tokio::{sync::Notify, time::timeout};
 
-/// The longest time that a proposal delays the next, because its node's drive may hang.
+/// The longest time that a proposal delays the next, because its drive may hang.
 const PROPOSAL_WAIT: Duration = Duration::from_secs(2);
 
 /// The reports that wait for the next proposal.

@@ -68,14 +68,14 @@ pub(in crate::serve) struct DataCores {
     pub publisher: Rc<SnapshotPublisher>,
     /// The CPU of each core, whether or not it is pinned.
     pub(super) cpus: Vec<usize>,
-    /// The cores' requests, until the first node serves them.
+    /// The cores' requests, until the first drive serves them.
     pub(super) requests: Cell<Option<mpsc::Receiver<ControlRequest>>>,
     pub(super) threads: RefCell<Vec<thread::JoinHandle<()>>>,
     pub(super) exit: Cancellation,
 }
 
 impl DataCores {
-    /// Starts the cores with the settings of the first node. A core that fails ends
+    /// Starts the cores with the settings of the first drive. A core that fails ends
     /// [`Host::run`].
     pub(super) fn start(
         host: &Host,
@@ -85,7 +85,7 @@ impl DataCores {
         nearby: &[Vec<usize>],
     ) -> Self {
         let (count, drives) = (host.config.cores, host.drive_count.get());
-        let mut config = Config { cores: count, ..plan.config.clone() };
+        let mut config = plan.config.clone();
         machine::limit_connections(&mut config, drives, drives * plan.files.volumes.len());
         let shared = Arc::new(shared(host, &config, plan, &identity, inputs.logs));
         let (config, exit) = (Arc::new(config), Cancellation::default());

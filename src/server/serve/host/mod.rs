@@ -1,7 +1,7 @@
-//! The host: the ports, logs and data cores of the process, and the nodes that run in it.
+//! The host: the ports, logs and data cores of the process, and the drives that run in it.
 //!
-//! The cores start when the first node has opened, because they need its keys and metadata. They
-//! accept S3 connections once a node serves, and keep them while nodes come and go.
+//! The cores start when the first drive has opened, because they need its keys and metadata. They
+//! accept S3 connections once a drive serves, and keep them while drives come and go.
 
 mod cores;
 mod setup;
@@ -65,7 +65,7 @@ pub struct Ports {
     started: Instant,
     admin: TcpListener,
     /// `None` on a standalone server.
-    drive: Option<TcpListener>,
+    peer: Option<TcpListener>,
     /// `None` for plain HTTP.
     tls: Option<(CertificateFiles, Arc<ServerConfig>)>,
     backend_note: Option<String>,
@@ -95,18 +95,18 @@ impl Ports {
         // Each core binds the S3 port later.
         drop(bind("listen", config.listen)?);
         let admin = bind("admin-listen", config.admin_listen)?;
-        let drive = config.cluster.as_ref().map(|cluster| bind("node-listen", cluster.listen)).transpose()?;
-        Ok(Self { started, admin, drive, tls, backend_note, drives })
+        let peer = config.cluster.as_ref().map(|cluster| bind("node-listen", cluster.listen)).transpose()?;
+        Ok(Self { started, admin, peer, tls, backend_note, drives })
     }
 
     fn release_on_drop(&self) -> io::Result<PortRelease> {
-        let listeners = std::iter::once(&self.admin).chain(&self.drive);
+        let listeners = std::iter::once(&self.admin).chain(&self.peer);
         let sockets = listeners.map(|listener| Ok(OwnedFd::from(listener.try_clone()?).into()));
         sockets.collect::<io::Result<_>>().map(PortRelease)
     }
 }
 
-/// Frees the admin port and the node port when it is dropped. The exit of the process would not: it
+/// Frees the admin port and the peer port when it is dropped. The exit of the process would not: it
 /// closes no descriptor while a thread waits for a hung drive, so the next server could not start.
 struct PortRelease(Vec<TcpStream>);
 
@@ -121,7 +121,7 @@ impl Drop for PortRelease {
 pub struct HostDrives {
     /// The host's id; 0 on a standalone server.
     pub host: DriveId,
-    /// The nodes with which the host was formatted.
+    /// The drives with which the host was formatted.
     pub initial_drives: Vec<DriveId>,
     /// Receives the admin port's requests about the drives.
     pub requests: DriveSender,
@@ -146,7 +146,7 @@ pub struct Host {
     pub(super) read_only: ReadOnlySwitch,
     /// Held while deciding whether to stop a hung drive.
     pub(super) stopping_drive: Mutex<()>,
-    /// The nodes that had panicked repeatedly when they were to start.
+    /// The drives that had panicked repeatedly when they were to start.
     pub(super) panicked_drives: RefCell<BTreeSet<DriveId>>,
     /// The error of the last check of the LDAP directory's users, if it has failed.
     pub(super) directory_error: watch::Sender<Option<String>>,
@@ -156,10 +156,10 @@ pub struct Host {
     core_failures: mpsc::UnboundedSender<ServeError>,
     /// The address of the S3 port, once the cores accept connections.
     listening: tokio::sync::OnceCell<SocketAddr>,
-    /// The shards of the nodes that are starting or running.
+    /// The shards of the drives that are starting or running.
     placed: RefCell<Vec<Shards>>,
     writers: RefCell<Vec<Rc<MetadataWriter>>>,
-    /// The nodes of `writers`, for the admin port.
+    /// The drives of `writers`, for the admin port.
     running: watch::Sender<Vec<RunningDrive>>,
     admin: AdminPort,
     history: History,
@@ -205,7 +205,7 @@ impl Host {
         let signals = StopSignals::install(logs.writers.clone()).map_err(ServeError::Reactor)?;
         let (senders, connections) = (0..config.cores).map(|_| inbox(CONNECTIONS_CAPACITY)).unzip();
         let start_port = |listener| {
-            let cluster = config.cluster.as_ref().expect("only a cluster has a node port");
+            let cluster = config.cluster.as_ref().expect("only a cluster has a peer port");
             let options = PortOptions {
                 host: host_id,
                 seeds: cluster.seeds.clone(),
@@ -224,7 +224,7 @@ impl Host {
             });
         }
         let host = Self {
-            port: ports.drive.map(start_port).transpose().map_err(ServeError::Reactor)?,
+            port: ports.peer.map(start_port).transpose().map_err(ServeError::Reactor)?,
             siblings: Siblings::default(),
             id: host_id,
             admin_address: ports.admin.local_addr().unwrap_or(config.admin_listen),
@@ -275,7 +275,7 @@ impl Host {
         let clusters = running.iter().filter_map(|drive| drive.cluster.as_ref());
         let newest = clusters.clone().max_by_key(|cluster| cluster.state().epoch);
         let Some(port) = &self.port else { return };
-        // Without any node there is nothing to read from.
+        // Without any drive there is nothing to read from.
         let Some(newest) = newest else { return self.read_only.update(QuorumStatus::default()) };
         let (map, voters) = (newest.state().cluster.clone(), newest.raft_status().voters);
         let members =
@@ -287,7 +287,7 @@ impl Host {
             has_lease,
             have_pgs_quorums: map.pgs.iter().all(|mapping| map.has_quorum(mapping)),
             is_only_host,
-            // A node that is still starting votes too.
+            // A drive that is still starting votes too.
             lacks_voters: is_only_host
                 && running_voters + self.starting_drives() < quorum::write(voters.len())
                 && self.is_ready(),
@@ -304,10 +304,10 @@ impl Host {
     }
 
     pub(super) fn cores(&self) -> &DataCores {
-        self.cores.get().expect("the first node starts the cores")
+        self.cores.get().expect("the first drive starts the cores")
     }
 
-    /// Returns the address of the S3 port; `None` before a node has served.
+    /// Returns the address of the S3 port; `None` before a drive has served.
     #[must_use]
     pub fn listen_address(&self) -> Option<SocketAddr> {
         self.listening.get().copied()
@@ -325,19 +325,19 @@ impl Host {
         self.is_stopping.load(Ordering::Relaxed)
     }
 
-    /// Returns the nodes that run, whether or not they can serve.
+    /// Returns the drives that run, whether or not they can serve.
     #[must_use]
     pub fn running_drives(&self) -> Vec<RunningDrive> {
         self.running.borrow().clone()
     }
 
-    /// Whether `node` is one of the host's drives, and does not run here.
+    /// Whether `drive` is one of the host's drives, and does not run here.
     #[must_use]
     pub fn has_stopped(&self, drive: DriveId) -> bool {
         drive.belongs_to(self.id) && self.running.borrow().iter().all(|running| running.shards.drive != drive)
     }
 
-    /// Returns the way to the cluster through the most responsive node other than `node`.
+    /// Returns the way to the cluster through the most responsive drive other than `drive`.
     #[must_use]
     pub fn cluster_without(&self, drive: DriveId) -> Option<ClusterHandle> {
         let running = self.running.borrow();
@@ -345,7 +345,7 @@ impl Host {
         others.max_by_key(|other| other.responsiveness())?.cluster.clone()
     }
 
-    /// Whether Raft and all PGs of `node` have a quorum without it.
+    /// Whether Raft and all PGs of `drive` have a quorum without it.
     pub async fn is_dispensable(&self, drive: DriveId) -> bool {
         let Some(cluster) = self.cluster_without(drive) else { return false };
         // The cluster may not know yet that another drive has just stopped.
@@ -357,12 +357,12 @@ impl Host {
             .is_some_and(|member| member.dependent_pgs == 0 && !member.is_needed_for_raft)
     }
 
-    /// Whether the shards of some node are still opening their store.
+    /// Whether the shards of some drive are still opening their store.
     pub(super) fn is_replaying(&self) -> bool {
         self.starting_drives() > 0
     }
 
-    /// Returns the writer of the most responsive node.
+    /// Returns the writer of the most responsive drive.
     pub(super) fn writer(&self) -> Option<Rc<MetadataWriter>> {
         self.writers.borrow().iter().max_by_key(|writer| writer.drive.responsiveness()).cloned()
     }
@@ -378,7 +378,7 @@ impl Host {
         self.cores().handle.run(move |core| memory::divide_among_drives(core, &config, drives)).await;
     }
 
-    /// Chooses the cores for the shards of a node, after starting the cores if necessary. `nearby`
+    /// Chooses the cores for the shards of a drive, after starting the cores if necessary. `nearby`
     /// has the CPUs near each of its volumes.
     pub(super) fn place(
         &self,
@@ -390,15 +390,10 @@ impl Host {
             self.cores.get_or_init(|| DataCores::start(self, inputs, plan, identity, nearby));
         }
         let DataCores { handle, cpus, .. } = self.cores();
-        let placement: Vec<CoreId> = if plan.config.cores < self.config.cores {
+        let placement: Vec<CoreId> = if plan.shards < self.config.cores {
             let placed = self.placed.borrow();
             let load = |core| placed.iter().filter(|shards| shards.placement.contains(&core)).count();
-            numa::place_shards(
-                plan.config.cores,
-                &nearby[0],
-                cpus,
-                &handle.ids().map(load).collect::<Vec<_>>(),
-            )
+            numa::place_shards(plan.shards, &nearby[0], cpus, &handle.ids().map(load).collect::<Vec<_>>())
         } else {
             handle.ids().collect()
         };
@@ -407,8 +402,8 @@ impl Host {
         shards
     }
 
-    /// Begins to use a node whose shards are ready, and waits briefly for its metadata lease. The
-    /// first node opens the S3 port and the admin port.
+    /// Begins to use a drive whose shards are ready, and waits briefly for its metadata lease. The
+    /// first drive opens the S3 port and the admin port.
     pub(super) async fn admit(
         self: &Rc<Self>,
         drive: RunningDrive,
@@ -424,13 +419,13 @@ impl Host {
         let writer = MetadataWriter::start(drive, consensus, self.cores().publisher.clone(), on_renewed);
         self.change_writers(|writers| writers.push(writer));
         let listen = self.listening.get_or_try_init(|| self.listen()).await?;
-        // A node that reports itself ready should not fail its first health check.
+        // A drive that reports itself ready should not fail its first health check.
         lease.wait(tokio::time::sleep).await;
         self.admin.open(|| self.server_info(*listen));
         Ok(())
     }
 
-    /// Stops using a node. Afterwards its lease no longer lets the cores serve.
+    /// Stops using a drive. Afterwards its lease no longer lets the cores serve.
     pub(super) fn withdraw(&self, shards: &Shards) {
         self.placed.borrow_mut().retain(|placed| placed.drive != shards.drive);
         self.change_writers(|writers| {

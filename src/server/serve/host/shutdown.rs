@@ -1,6 +1,6 @@
 //! Shuts a host down gracefully.
 //!
-//! The nodes hand their primaries to other hosts, if there are any. The cores then finish the
+//! The drives hand their primaries to other hosts, if there are any. The cores then finish the
 //! requests in flight, which need the shards of all drives. The logs are sealed last.
 
 use std::{cell::RefCell, rc::Rc, sync::atomic::Ordering, time::Duration};
@@ -15,7 +15,7 @@ use crate::serve::{ServeError, StopSignals, incarnation::blocking, shard};
 
 /// A load balancer is assumed to be present if a health check arrived within this time.
 const HEALTH_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(15);
-/// The time that a load balancer needs to see failing health checks and route around this node.
+/// The time that a load balancer needs to see failing health checks and route around this host.
 const LOAD_BALANCER_GRACE: Duration = Duration::from_secs(8);
 
 /// Pause between two checks whether the requests in flight have finished.
@@ -103,7 +103,7 @@ impl Host {
             .collect()
     }
 
-    /// Hands the primaries of all nodes to other hosts, if any are up.
+    /// Hands the primaries of all drives to other hosts, if any are up.
     async fn hand_over(&self) {
         let Some((port, cluster)) =
             self.port.as_ref().zip(self.writer().and_then(|it| it.drive.cluster.clone()))
@@ -122,7 +122,7 @@ impl Host {
         let until = Instant::now() + shutdown_grace(&self.cores().shared);
         step_down().await;
         sleep_until(until).await;
-        // A node may have become the primary of a PG again meanwhile.
+        // A drive may have become the primary of a PG again meanwhile.
         step_down().await;
     }
 
@@ -141,9 +141,9 @@ async fn finish_peer_transfers(shard: Rc<ShardState>) {
     }
 }
 
-/// Returns how long a cluster node keeps accepting requests after the stop signal. Health checks
-/// fail during this time, so that a load balancer can route around the node. Zero without a load
-/// balancer.
+/// Returns how long a host of a cluster keeps accepting requests after the stop signal. Health
+/// checks fail during this time, so that a load balancer can route around the host. Zero without a
+/// load balancer.
 fn shutdown_grace(shared: &Shared) -> Duration {
     let checked_at = Duration::from_millis(shared.last_health_check_ms.load(Ordering::Relaxed));
     let now = Duration::from_millis(stria_peer::clock::now_ms());

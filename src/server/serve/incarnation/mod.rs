@@ -1,10 +1,10 @@
-//! One incarnation of a node: opens its drive, starts its shards, watches it, and stops it.
+//! One incarnation of a drive: opens its directory, starts its shards, watches it, and stops it.
 //!
-//! In a cluster, a node stops while its host keeps running:
+//! In a cluster, a drive stops while its host keeps running:
 //!
-//! 1. **Withdraw.** The host no longer uses the node's metadata lease or its Raft instance.
+//! 1. **Withdraw.** The host no longer uses the drive's metadata lease or its Raft instance.
 //! 2. **Fence.** Each core cancels its shard between two polls, which equals a crash.
-//! 3. **Announce.** Another node proposes [`MapChange::Stopped`], which moves the primaries.
+//! 3. **Announce.** Another drive proposes [`MapChange::Stopped`], which moves the primaries.
 //! 4. **Drain.** Submitted I/O completes, and the metadata process exits.
 //!
 //! Only then may the next incarnation start, so no old write follows its recovery.
@@ -50,15 +50,17 @@ use super::{
 use crate::admin::{RunningDrive, volume_watch::WatchedFile};
 pub use crate::task::blocking;
 
-/// The longest time for which the host tries to tell the cluster that a node has stopped. Without
+/// The longest time for which the host tries to tell the cluster that a drive has stopped. Without
 /// that, the usual timeouts cause the failover.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The data directory of a node that is about to start.
+/// The data directory of a drive that is about to start.
 pub struct DriveOptions {
-    /// The node's options, in which `cores` is the number of its shards.
+    /// The host's options, adapted to this drive.
     pub config: Config,
+    /// The number of the drive's shards.
+    pub shards: u16,
     /// The locked directory.
     pub directory: DataDir,
     /// The drive's id and path.
@@ -74,7 +76,7 @@ struct IncarnationFiles {
     directory: Arc<DataDir>,
 }
 
-/// A node whose control plane runs.
+/// A drive whose control plane runs.
 pub struct DriveIncarnation {
     plan: Arc<ShardPlan>,
     start_watch: Arc<StartWatch>,
@@ -104,7 +106,7 @@ impl DriveIncarnation {
     /// Opens the data directory, joins the cluster, and starts the cores unless they run.
     ///
     /// # Errors
-    /// See [`ServeError`]. Nothing of the node is left running.
+    /// See [`ServeError`]. Nothing of the drive is left running.
     pub async fn open(host: &Rc<Host>, options: DriveOptions) -> Result<Self, ServeError> {
         let (drive, watch) = (options.drive.clone(), options.watch.clone());
         let spawn = || MetadataProcess::spawn(MetadataProcess::command());
@@ -137,27 +139,37 @@ impl DriveIncarnation {
     fn new(
         host: &Rc<Host>,
         opened: OpenedDrive,
-        drive_id: Arc<LocalDriveName>,
+        drive: Arc<LocalDriveName>,
         start_watch: Arc<StartWatch>,
     ) -> Self {
-        let OpenedDrive { config, directory, record, volumes, nearby_cpus, identity, consensus, member } =
-            opened;
+        let OpenedDrive {
+            config,
+            shards,
+            directory,
+            record,
+            volumes,
+            nearby_cpus,
+            identity,
+            consensus,
+            member,
+        } = opened;
         let (sender, events) = mpsc::unbounded_channel();
         let plan = Arc::new(ShardPlan {
             drive_id: config.cluster.as_ref().map(|cluster| cluster.id).unwrap_or_default(),
             drive,
             are_volumes_listed: (!volumes.iter().any(VolumePath::is_new)).into(),
-            files: store_files(&config, &record, volumes),
+            files: store_files(&config, shards, &record, volumes),
             cluster: member.as_ref().map(|member| member.shard_handle().clone()),
             snapshot: consensus.snapshots().borrow().clone(),
-            shares: ShardShares::of(&host.config, host.drive_count.get() * usize::from(config.cores)),
+            shares: ShardShares::of(&host.config, host.drive_count.get() * usize::from(shards)),
             writable: Arc::default(),
-            stalls: (0..config.cores).map(|_| 0.into()).collect(),
+            stalls: (0..shards).map(|_| 0.into()).collect(),
             events: sender,
             config,
+            shards,
         });
         start_watch.plan.get_or_init(|| plan.clone());
-        let shards = host.place(&plan, identity, &nearby_cpus);
+        let placed = host.place(&plan, identity, &nearby_cpus);
         let files = IncarnationFiles { member, watched: Arc::default(), directory: Arc::new(directory) };
         let consensus = Rc::new(consensus);
         Self {
@@ -168,7 +180,7 @@ impl DriveIncarnation {
             metadata_process: start_watch.metadata_process.get().cloned(),
             start_watch,
             events,
-            shards,
+            shards: placed,
             running: None,
             drained: None,
         }
@@ -180,10 +192,10 @@ impl DriveIncarnation {
         self.metadata_process.as_ref().map(MetadataProcessControl::pid)
     }
 
-    /// Starts the shards, and makes the node serve. Returns the reports of the shards.
+    /// Starts the shards, and makes the drive serve. Returns the reports of the shards.
     ///
     /// # Errors
-    /// If the node fails meanwhile. It must then be stopped with [`Self::stop`].
+    /// If the drive fails meanwhile. It must then be stopped with [`Self::stop`].
     pub async fn start(&mut self, host: &Rc<Host>) -> Result<Vec<ShardReady>, ServeError> {
         self.start_watch.is_waiting.store(true, Ordering::Relaxed);
         if self.plan.cluster.is_some() {
@@ -201,7 +213,7 @@ impl DriveIncarnation {
                 None => self.list_new_volumes().await?,
             }
         }
-        open::note_settled(&ready, &mut self.record, self.plan.config.cores)?;
+        open::note_settled(&ready, &mut self.record, self.plan.shards)?;
         let (directory, record, volumes) =
             (self.files.directory.clone(), self.record.clone(), self.plan.files.volumes.clone());
         let watch = move || {
@@ -243,7 +255,7 @@ impl DriveIncarnation {
         host.publish(&self.plan.snapshot).await;
         let Shards { cores, drive, placement } = self.shards.clone();
         cores.run(move |core| core.transport.iter().for_each(|it| it.place(drive, placement.to_vec()))).await;
-        let count = self.plan.config.cores;
+        let count = self.plan.shards;
         let ports = (0..count).map(ShardId).zip(mesh(count, ring_capacity(count)));
         for (core, (id, port)) in self.shards.placement.iter().zip(ports) {
             let (plan, thread) = (self.plan.clone(), thread.clone());
@@ -252,7 +264,7 @@ impl DriveIncarnation {
         Ok(())
     }
 
-    /// Waits until a shard is ready, the new volumes are formatted (`None`), or the node fails.
+    /// Waits until a shard is ready, the new volumes are formatted (`None`), or the drive fails.
     async fn next_event(&mut self) -> Result<Option<ShardReady>, ServeError> {
         let member = self.files.member.as_ref();
         match next_event(&mut self.events, member).await {
@@ -263,7 +275,7 @@ impl DriveIncarnation {
         }
     }
 
-    /// Stops the node, and returns once it may start again. That never happens if its I/O never
+    /// Stops the drive, and returns once it may start again. That never happens if its I/O never
     /// completes. The shards of a standalone server end only with the process.
     pub async fn stop(self, host: &Host) {
         let Some(incarnation) = self.plan.cluster.as_ref().map(|cluster| cluster.incarnation) else { return };
@@ -318,7 +330,7 @@ async fn next_event(
     let failure = async { Some(member?.failure().await) };
     tokio::select! {
         Some(failure) = failure => Err(JoinError::Failed(failure).into()),
-        event = events.recv() => match event.expect("the node's plan has a sender") {
+        event = events.recv() => match event.expect("the drive's plan has a sender") {
             ShardEvent::Formatted => Ok(None),
             ShardEvent::Ready(ready) => Ok(Some(ready)),
             ShardEvent::Failed(error) => Err(error),
@@ -326,7 +338,7 @@ async fn next_event(
     }
 }
 
-/// Commits the change which reports that `node` has stopped, through any other node of the host.
+/// Commits the change which reports that `drive` has stopped, through any other drive of the host.
 async fn announce(host: &Host, drive: DriveId, stopped: MapChange) {
     while let Some(cluster) = host.cluster_without(drive) {
         if cluster.raft.propose(Command::Cluster(stopped.clone())).await.is_ok() {
@@ -336,11 +348,11 @@ async fn announce(host: &Host, drive: DriveId, stopped: MapChange) {
     }
 }
 
-fn store_files(config: &Config, record: &StoreRecord, volumes: Vec<VolumePath>) -> StoreFiles {
+fn store_files(config: &Config, shards: u16, record: &StoreRecord, volumes: Vec<VolumePath>) -> StoreFiles {
     StoreFiles {
         identity: (u128::from_str_radix(&record.uuid, 16).unwrap_or_default(), record.pg_count),
         volumes,
         // In a cluster, the PGs of an unreadable volume would report empty logs in peering.
-        allow_missing_volumes: record.settled_cores == Some(config.cores) && config.cluster.is_none(),
+        allow_missing_volumes: record.settled_cores == Some(shards) && config.cluster.is_none(),
     }
 }

@@ -31,7 +31,7 @@ use crate::serve::{
 /// A drive gets one unit of placement weight for each of these.
 const BYTES_PER_WEIGHT: u64 = 10 << 30;
 
-/// The parts of its host that a node uses while it opens.
+/// The parts of its host that a drive uses while it opens.
 pub(super) struct HostAccess {
     /// `None` on a standalone server.
     pub port: Option<PeerPort>,
@@ -44,7 +44,8 @@ pub(super) struct HostAccess {
     pub keyring: Option<Arc<Keyring>>,
 }
 
-/// The settings that all nodes of a cluster have in common. A host takes them from its first node.
+/// The settings that all drives of a cluster have in common. A host takes them from its first
+/// drive.
 pub(in crate::serve) struct StoreIdentity {
     pub credentials: Credentials,
     /// Whether the root credentials were created at this start.
@@ -58,10 +59,12 @@ pub(in crate::serve) struct StoreIdentity {
     pub pg_count: u16,
 }
 
-/// A node whose control plane runs, and whose shards may start.
+/// A drive whose control plane runs, and whose shards may start.
 pub(super) struct OpenedDrive {
-    /// The node's options, in which `cores` is the number of its shards.
+    /// The host's options, adapted to this drive.
     pub config: Config,
+    /// The number of the drive's shards.
+    pub shards: u16,
     pub directory: DataDir,
     pub record: StoreRecord,
     pub volumes: Vec<VolumePath>,
@@ -74,16 +77,17 @@ pub(super) struct OpenedDrive {
 }
 
 pub(super) fn open(options: DriveOptions, host: HostAccess) -> Result<OpenedDrive, ServeError> {
-    let DriveOptions { mut config, mut directory, watch, .. } = options;
+    let DriveOptions { mut config, shards, mut directory, watch, .. } = options;
     // The survivor of a mirror waits below for a command on that port.
     directory.record_admin_address(host.admin)?;
-    let drive = begin_as_drive(&mut config, &directory, host.port.as_ref(), &watch)?;
+    let drive = begin_as_member(&mut config, &directory, host.port.as_ref(), &watch)?;
     let (credentials, are_new) = credentials(&config, &directory)?;
-    let (mut record, volumes) = store_record(&config, &directory, drive.as_ref())?;
+    let (mut record, volumes) = store_record(&config, shards, &directory, drive.as_ref())?;
     let name = drive_name(&config);
-    // A cluster node with a missing volume has lost writes that it acknowledged, and must not join.
+    // A cluster member with a missing volume has lost writes that it acknowledged, and must not
+    // join.
     if drive.is_some() {
-        check_all_there(&volumes, config.cores)?;
+        check_all_there(&volumes, shards)?;
     }
     if let Some((cluster, port)) = config.cluster.as_mut().zip(host.port.as_ref()) {
         set_placement_defaults(cluster, port.options().host, &volumes);
@@ -105,7 +109,7 @@ pub(super) fn open(options: DriveOptions, host: HostAccess) -> Result<OpenedDriv
                 upgrade_hold: UpgradeHold::load(directory.path())?,
                 port,
                 siblings: host.siblings,
-                shards: config.cores,
+                shards,
                 bundle,
                 cancellation: watch.cancellation.clone(),
                 read_only: host.read_only,
@@ -120,17 +124,17 @@ pub(super) fn open(options: DriveOptions, host: HostAccess) -> Result<OpenedDriv
     };
     let required_version = consensus.snapshots().borrow().cluster.version.required;
     keyring.activate(&consensus.snapshots().borrow());
-    // The data cores may receive records of this version as soon as they start.
+    // The shards may receive records of this version as soon as they start.
     stria_datadir::upgrade::require_version(directory.path(), required_version)?;
     let operator = identities.operator().principal.canonical_id.clone();
     identities.join(&watch.waiting(|cancellation| {
-        control_plane::populate(&config, &consensus, &operator, record.pg_count, cancellation)
+        control_plane::populate(&config, shards, &consensus, &operator, record.pg_count, cancellation)
     })?);
     warn_of_open_secrets(&config, directory.path());
     let snapshot = consensus.snapshots().borrow().clone();
     warn_of_keys_on_drive(&config, directory.path(), &keyring, &snapshot);
     let lost_keys = keyring.note(&mut record.encryption_keys, &snapshot);
-    record_core_count_change(&config, &directory, &mut record, &volumes)?;
+    record_shard_count_change(shards, &directory, &mut record, &volumes)?;
     directory.begin_serving(host.admin)?;
     let identity = StoreIdentity {
         credentials,
@@ -142,10 +146,10 @@ pub(super) fn open(options: DriveOptions, host: HostAccess) -> Result<OpenedDriv
         pg_count: record.pg_count,
     };
     let nearby_cpus = numa::nearby_cpus(&volumes);
-    Ok(OpenedDrive { config, directory, record, volumes, nearby_cpus, identity, consensus, member })
+    Ok(OpenedDrive { config, shards, directory, record, volumes, nearby_cpus, identity, consensus, member })
 }
 
-/// Returns the ids of the root keys that the node can use. Cores that are `running` keep the keys
+/// Returns the ids of the root keys that the drive can use. Cores that are `running` keep the keys
 /// with which they have started, even if the file has gained one since.
 fn usable_key_ids(keyring: &Keyring, running: Option<&Keyring>, snapshot: &Snapshot) -> Vec<String> {
     let mut ids = keyring.ids_for_peers(snapshot);
@@ -153,7 +157,7 @@ fn usable_key_ids(keyring: &Keyring, running: Option<&Keyring>, snapshot: &Snaps
     ids
 }
 
-/// Returns the name by which operators know the node. The machine's host name does not become its
+/// Returns the name by which operators know the drive. The machine's host name does not become its
 /// failure domain, because several servers may share one.
 fn drive_name(config: &Config) -> DriveName {
     let given = config.cluster.as_ref().map(|cluster| cluster.location.host.clone());
@@ -184,9 +188,9 @@ fn set_placement_defaults(cluster: &mut ClusterConfig, host: DriveId, volumes: &
     cluster.weight = u64::clamp(bytes / BYTES_PER_WEIGHT, 1, 10_000) as u16;
 }
 
-/// Loads or creates the node's identity. A new node fetches the join bundle (the settings that all
-/// nodes share), and redeems its join token for the cluster secret.
-fn begin_as_drive(
+/// Loads or creates the drive's identity. A new drive fetches the join bundle (the settings that
+/// all drives share), and redeems its join token for the cluster secret.
+fn begin_as_member(
     config: &mut Config,
     directory: &DataDir,
     port: Option<&PeerPort>,
@@ -256,7 +260,7 @@ fn credentials(config: &Config, directory: &DataDir) -> Result<(Credentials, boo
     Ok((credentials, are_made || !has_store))
 }
 
-/// Warns of a node's files with secrets that others than their owner may read.
+/// Warns of a drive's files with secrets that others than their owner may read.
 fn warn_of_open_secrets(config: &Config, data: &Path) {
     let keys = config.encryption_keys.clone().unwrap_or_else(|| data.join("encryption.keys"));
     let secret = config.cluster.as_ref().and_then(|cluster| cluster.secret_file.clone());
@@ -288,19 +292,19 @@ fn warn_of_keys_on_drive(config: &Config, data: &Path, keyring: &Keyring, snapsh
     }
 }
 
-/// If the core count has changed, records durably that rows may be on any volume.
-fn record_core_count_change(
-    config: &Config,
+/// If the shard count has changed, records durably that rows may be on any volume.
+fn record_shard_count_change(
+    shards: u16,
     directory: &DataDir,
     record: &mut StoreRecord,
     volumes: &[VolumePath],
 ) -> Result<(), ServeError> {
-    let is_settled = record.settled_cores.is_none_or(|cores| cores == config.cores);
+    let is_settled = record.settled_cores.is_none_or(|settled| settled == shards);
     if is_settled {
         return Ok(());
     }
-    check_all_there(volumes, config.cores)?;
-    // Record this before any core writes. From then on, a start with the old core count would not
+    check_all_there(volumes, shards)?;
+    // Record this before any shard writes. From then on, a start with the old shard count would not
     // find all rows.
     record.settled_cores = None;
     // Volumes that are still to be made are left out of the record: if the process were killed
@@ -310,32 +314,33 @@ fn record_core_count_change(
     Ok(directory.write_store(&StoreRecord { volumes: volumes_there, ..record.clone() })?)
 }
 
-/// Checks that all volumes are in place, because a change of the number of cores moves rows between
-/// them.
-fn check_all_there(volumes: &[VolumePath], cores: u16) -> Result<(), ServeError> {
+/// Checks that all volumes are in place, because a change of the number of shards moves rows
+/// between them.
+fn check_all_there(volumes: &[VolumePath], shards: u16) -> Result<(), ServeError> {
     for volume in volumes.iter().filter(|volume| !volume.is_new()) {
         if let Err(error) = DeviceReader::open(&volume.path) {
             let error = OpenError::Volume { path: volume.path.clone(), error };
-            return Err(ServeError::Shard { shard: volume.id.owner(cores), error });
+            return Err(ServeError::Shard { shard: volume.id.owner(shards), error });
         }
     }
     Ok(())
 }
 
-/// Records in `record` whether every core's rows are on its own volume, because only then a volume
-/// may be missing at the next start. Fails when the volumes of all cores are missing at this start.
+/// Records in `record` whether every shard's rows are on its own volume, because only then a volume
+/// may be missing at the next start. Fails when the volumes of all shards are missing at this
+/// start.
 pub(super) fn note_settled(
     ready: &[ShardReady],
     record: &mut StoreRecord,
-    cores: u16,
+    shards: u16,
 ) -> Result<(), ServeError> {
-    let missing: Vec<&String> = ready.iter().filter_map(|core| core.missing.as_ref()).collect();
+    let missing: Vec<&String> = ready.iter().filter_map(|shard| shard.missing.as_ref()).collect();
     match missing.first() {
         Some(first) if missing.len() == ready.len() => {
             return Err(DataDirError::AllMissing((*first).clone()).into());
         }
         Some(_) => {}
-        None => record.settled_cores = ready.iter().all(|core| core.rows_are_local).then_some(cores),
+        None => record.settled_cores = ready.iter().all(|shard| shard.rows_are_local).then_some(shards),
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Detects that a drive hangs while its node starts.
+//! Detects that a drive hangs while it starts.
 //!
 //! A start has no deadline, because it may wait for a quorum or replay a long log. Only the time in
 //! which the drive shows no progress counts: in blocking calls, in one call to the metadata
@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use super::watch::CHECK_INTERVAL;
 use crate::serve::shard::ShardPlan;
 
-/// The progress of one attempt to start a node, which all threads of that attempt share.
+/// The progress of one attempt to start a drive, which all threads of that attempt share.
 #[derive(Default)]
 pub struct StartWatch {
     /// Set while the start waits for something other than its own blocking calls on the drive.
@@ -52,7 +52,7 @@ impl StartWatch {
         }
     }
 
-    /// Makes a node that is still opening leave Raft now, and fail once its drive responds.
+    /// Makes a drive that is still opening leave Raft now, and fail once its disk responds.
     pub fn abort(&self) {
         self.cancellation.cancel();
         self.metadata_process.get().inspect(|process| process.kill());

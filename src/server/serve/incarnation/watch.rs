@@ -1,4 +1,4 @@
-//! Detects that a running node has to stop.
+//! Detects that a running drive has to stop.
 
 use std::{cell::Cell, sync::atomic::Ordering, time::Duration};
 
@@ -18,9 +18,9 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECKS_BEFORE_WARNING: u32 = 4;
 
 impl DriveIncarnation {
-    /// Watches a node that has started, and returns the reason why it has to stop.
+    /// Watches a drive that has started, and returns the reason why it has to stop.
     pub async fn wait_for_fault(&mut self, host: &Host) -> ServeError {
-        let running = self.running.as_ref().expect("the node has started");
+        let running = self.running.as_ref().expect("the drive has started");
         let (member, silence) = (self.files.member.as_ref(), Cell::new(Duration::ZERO));
         let is_hung = || {
             let metadata =

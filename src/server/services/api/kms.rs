@@ -99,13 +99,13 @@ async fn new_version(request: &Request<'_>, name: &str, key: &KmsKey) -> Result<
 }
 
 /// Moves the stored secrets to the newest line of the key file, which new data has had since all
-/// nodes have it. The old keys are not fenced yet, so that their uploads can be completed.
+/// drives have it. The old keys are not fenced yet, so that their uploads can be completed.
 async fn rotate_root(request: &Request<'_>) -> Result<(), S3Error> {
     rewrap::check_no_root_is_pending(request.state)?;
     let old_keys = request.state.snapshot.borrow().services.old_keys.clone();
     let old_roots = Vec::from_iter(rewrap::old_roots(&request.state.shared.keyring));
     if old_roots.iter().all(|id| old_keys.state(*id) == Some(OldKeyState::Retired)) {
-        let message = "The key file has no new root key. Append the same line on every node, and restart one at a time.";
+        let message = "The key file has no new root key. Append the same line on every host, and restart one at a time.";
         return Err(S3Error::new(ErrorCode::InvalidRequest, message));
     }
     rewrap::reseal_secrets(request).await.map(drop)

@@ -123,7 +123,7 @@ fn hello(request: &Request<'_>) -> Greeting {
     let shared = &request.state.shared;
     let (port, tls) = shared.admin_port;
     let snapshot = request.state.snapshot.borrow();
-    // The hosts of a cluster agree on its first node. The operator's account would not do, because
+    // The hosts of a cluster agree on its first drive. The operator's account would not do, because
     // other sites and restored stores share it.
     let first_drive = snapshot.cluster.drives.values().next();
     let store =

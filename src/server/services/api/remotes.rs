@@ -26,7 +26,7 @@ fn is_queue_of(stats: &QueueStats, remote: &Remote) -> bool {
     matches!(stats.destination, Destination::Remote(id) | Destination::RemoteBucket(id, _) if id == remote.id)
 }
 
-/// Describes a remote. Its state comes from the cluster's queues, or else from this node's last
+/// Describes a remote. Its state comes from the cluster's queues, or else from this host's last
 /// request to it.
 async fn describe(request: &Request<'_>, remote: &Remote, queues: &[QueueStats]) -> RemoteStatus {
     let queue_error = queues.iter().filter(|it| is_queue_of(it, remote)).find_map(|it| it.last_error.clone());

@@ -18,7 +18,7 @@ use stria_engine::{
 use stria_gateway::{
     auth::request::Request,
     conn::{failure::Failure, version_id::print_version},
-    handlers::bucket::list_objects::page_of_cores,
+    handlers::bucket::list_objects::page_of_shards,
 };
 use stria_s3::{ErrorCode, S3Error};
 
@@ -133,7 +133,7 @@ pub(super) async fn plan(request: &Request<'_>) -> Result<UndoPlan, Failure> {
             pgs,
             query: VersionQuery { entries_max, ..query.clone() },
         };
-        let (entries, has_more) = page_of_cores(request, bucket, PAGE_ENTRIES, call, merge).await?;
+        let (entries, has_more) = page_of_shards(request, bucket, PAGE_ENTRIES, call, merge).await?;
         for entry in &entries {
             let Some(dated) = DatedVersion::of(entry) else { continue };
             let key = String::from_utf8_lossy(&entry.key);

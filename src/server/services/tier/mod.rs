@@ -2,7 +2,7 @@
 //! describes the protocol.
 //!
 //! The primary of a PG makes a *pass* over each of its buckets daily, after lifecycle transitions,
-//! and on request. One task per core makes all passes, so two never work on the same rows.
+//! and on request. One task per shard makes all passes, so two never work on the same rows.
 
 mod garbage;
 mod pass;
@@ -78,7 +78,7 @@ fn grace_ms(state: &CoreState) -> u64 {
     services.config.tier_grace_s.map_or(GRACE_DAYS * services.day_ms, |seconds| seconds * 1000)
 }
 
-/// The tier of `class`, unless its remote is paused or this node's metadata may be stale. A
+/// The tier of `class`, unless its remote is paused or this host's metadata may be stale. A
 /// change also needs [`stria_gateway::context::tier::TierClient::check_owner`].
 fn writable_tier(state: &CoreState, class: StorageClass) -> Option<Arc<Tier>> {
     let is_active = |tier: &Arc<Tier>| {
@@ -87,7 +87,7 @@ fn writable_tier(state: &CoreState, class: StorageClass) -> Option<Arc<Tier>> {
     state.tier(class).filter(|tier| is_active(tier) && state.shared.lease.allows_writes())
 }
 
-/// Whether this shard stays below `percent` of its capacity with `bytes` more, and no node of the
+/// Whether this shard stays below `percent` of its capacity with `bytes` more, and no drive of the
 /// cluster is nearly full.
 fn is_below(state: &ShardState, percent: u64, bytes: u64) -> bool {
     let usage = state.router.engine().store().space_usage();
@@ -96,7 +96,7 @@ fn is_below(state: &ShardState, percent: u64, bytes: u64) -> bool {
         && snapshot.cluster.storage_drives().all(|(_, drive)| drive.space.fullness == Fullness::Normal)
 }
 
-/// Makes the passes of one core.
+/// Makes the passes of one shard.
 pub(super) struct TierJob {
     state: Rc<ShardState>,
     throttle: Throttle,

@@ -59,7 +59,7 @@ pub(super) struct TierPass<'a> {
     state: &'a Rc<ShardState>,
     pg: PgId,
     bucket_id: BucketId,
-    /// `None` if the bucket was deleted, or this node does not know it.
+    /// `None` if the bucket was deleted, or this host does not know it.
     bucket: Option<Arc<Bucket>>,
     throttle: Throttle,
     failed_tiers: &'a RefCell<FailedTiers>,

@@ -5,11 +5,11 @@ use stria_placement::{DriveId, DriveState, MapChange};
 use stria_sim::cluster::{
     clients::{KEYS, PGS, delete, pg_of, put, row_key},
     rows,
-    workload::{Topology, drives_of},
+    workload::{Topology, cluster_with_segments},
 };
 
 use super::{
-    repair_tests::{quiet_drives, sleep_ms},
+    repair_tests::{quiet_cluster, sleep_ms},
     tests::on_three,
 };
 
@@ -23,7 +23,7 @@ fn key(number: u64) -> u64 {
 
 #[test]
 fn a_backfill_that_outlasts_the_log_ends_while_writes_continue() {
-    let cluster = quiet_drives(1, 1);
+    let cluster = quiet_cluster(1, 1);
     cluster.log_bytes_max.set(32 << 10);
     on_three(cluster, async |cluster| {
         assert!(cluster.wait_until_clean(10).await);
@@ -34,7 +34,7 @@ fn a_backfill_that_outlasts_the_log_ends_while_writes_continue() {
             if number == ROWS - 200 {
                 cluster.kill(behind, false);
             }
-            put(router, key(number), 1, 100).await.expect("two nodes are up");
+            put(router, key(number), 1, 100).await.expect("two drives are up");
         }
         cluster.start(behind).await;
         let is_in_sync = || cluster.map.borrow().sync.is_in_sync(DriveId(behind));
@@ -51,7 +51,7 @@ fn a_backfill_that_outlasts_the_log_ends_while_writes_continue() {
                     () if number.is_multiple_of(41) => put(router, key(number), number + 2, 40_000).await,
                     () => put(router, key(number), number + 2, 100).await,
                 };
-                written.expect("all nodes are up");
+                written.expect("all drives are up");
             }
             panic!("the backfill does not end{}", cluster.describe());
         };
@@ -63,14 +63,14 @@ fn a_backfill_that_outlasts_the_log_ends_while_writes_continue() {
 
 #[test]
 fn a_throttled_backfill_ends_while_ascending_keys_are_written() {
-    let cluster = quiet_drives(1, 1);
+    let cluster = quiet_cluster(1, 1);
     cluster.log_bytes_max.set(256 << 10);
     on_three(cluster, async |cluster| {
         assert!(cluster.wait_until_clean(10).await);
         let router = &cluster.routers(1)[0];
         // Every PG gets these keys, because only some move.
         for key in 0..ROWS {
-            put(router, key, 1, 100).await.expect("all nodes are up");
+            put(router, key, 1, 100).await.expect("all drives are up");
         }
         cluster.start(4).await;
         let has_moved = || {
@@ -92,7 +92,7 @@ fn a_throttled_backfill_ends_while_ascending_keys_are_written() {
 #[test]
 fn a_fetched_row_does_not_replace_a_newer_one_from_the_log() {
     const LARGE_OBJECTS: u64 = 6;
-    let cluster = drives_of(1, 1, Topology::Three, [1_000; 4]);
+    let cluster = cluster_with_segments(1, 1, Topology::Three, [1_000; 4]);
     cluster.scrubs.set(false);
     cluster.log_bytes_max.set(1 << 20);
     on_three(cluster, async |cluster| {
@@ -100,12 +100,12 @@ fn a_fetched_row_does_not_replace_a_newer_one_from_the_log() {
         let router = &cluster.routers(1)[0];
         // The large objects fill the first batch. The small one waits for the throttle after it.
         for number in 0..LARGE_OBJECTS {
-            put(router, number * KEYS, 1, 3_000_000).await.expect("all nodes are up");
+            put(router, number * KEYS, 1, 3_000_000).await.expect("all drives are up");
         }
         let small = LARGE_OBJECTS * KEYS;
         // These writes trim the log, so that the new replica needs a backfill.
         for _ in 0..50 {
-            put(router, small, 1, 30_000).await.expect("all nodes are up");
+            put(router, small, 1, 30_000).await.expect("all drives are up");
         }
         cluster.start(4).await;
         cluster.change(&MapChange::SetState(DriveId(3), DriveState::Leaving));
@@ -118,7 +118,7 @@ fn a_fetched_row_does_not_replace_a_newer_one_from_the_log() {
             sleep_ms(&cluster, 10).await;
         }
         assert!(has_row(0) && !has_row(small), "the first batch is copied");
-        put(router, small, 2, 100).await.expect("all nodes are up");
+        put(router, small, 2, 100).await.expect("all drives are up");
         sleep_ms(&cluster, 500).await;
         assert!(
             has_row(small) && store.is_incomplete(pg_of(0)),

@@ -34,10 +34,10 @@ fn roles(cluster: &SimCluster) -> [u16; 3] {
     [primary, primary % 3 + 1, (primary + 1) % 3 + 1]
 }
 
-/// Returns the number of the write that the replica on `node` shows, or `None` if it declines.
+/// Returns the number of the write that the replica on `drive` shows, or `None` if it declines.
 async fn read_one(cluster: &SimCluster, drive: u16, key: u64) -> Option<u64> {
     let lookup = Lookup { locator: locator(key), version: VersionSelector::Current, body: false };
-    let found = Levels(&cluster.routers(drive).first()?.gateway()).lookup_on_replica(&lookup).await?;
+    let found = Levels(&cluster.routers(drive).first()?.pg_client()).lookup_on_replica(&lookup).await?;
     Some(found.meta.size >> 32)
 }
 
@@ -51,19 +51,19 @@ async fn put_at(cluster: &SimCluster, drive: u16, number: u64, level: WriteConsi
         condition: WriteCondition::Always,
         reservation: None,
     };
-    let written = Levels(&cluster.routers(drive)[0].gateway()).put_object(put, level).await;
+    let written = Levels(&cluster.routers(drive)[0].pg_client()).put_object(put, level).await;
     written.expect("the primary has its leases").uncommitted.is_some()
 }
 
-/// Starts three nodes with write 1 of [`KEY`], whose drives can be slowed without a failover.
+/// Starts three drives with write 1 of [`KEY`]. They can be slowed without a failover.
 fn with_one_write(seed: u64, test: impl AsyncFnOnce(Rc<SimCluster>) + 'static) {
     let cluster = new_cluster(seed, 1 + seed as u16 % 2, Topology::Three);
     cluster.scrubs.set(false);
     cluster.reports_flush_latency.set(false);
-    on_three(cluster, async |sim| {
-        put(&sim.routers(1)[0], KEY, 1, 100).await.expect("all nodes are up");
-        sleep_ms(&sim, 1_000).await;
-        test(sim).await;
+    on_three(cluster, async |cluster| {
+        put(&cluster.routers(1)[0], KEY, 1, 100).await.expect("all drives are up");
+        sleep_ms(&cluster, 1_000).await;
+        test(cluster).await;
     });
 }
 
@@ -79,7 +79,7 @@ fn read_one_needs_no_primary_but_a_recent_lease() {
     });
 }
 
-/// The two replicas commit each write long before the primary's own drive has it.
+/// The two replicas commit each write long before the primary's own disk has it.
 #[test]
 fn read_one_is_never_ahead_of_the_primary() {
     with_one_write(1, async |cluster| {
@@ -88,14 +88,14 @@ fn read_one_is_never_ahead_of_the_primary() {
         let (router, served) = (cluster.routers(primary).remove(0), Cell::new(0));
         let write = async {
             for number in 2..20 {
-                put(&router, KEY, number, 0).await.expect("all nodes are up");
+                put(&router, KEY, number, 0).await.expect("all drives are up");
                 sleep_ms(&cluster, 300).await;
             }
         };
         let read = async {
             loop {
                 if let Some(stale) = read_one(&cluster, replica, KEY).await {
-                    assert!(get(&router, KEY).await.expect("all nodes are up") >= stale);
+                    assert!(get(&router, KEY).await.expect("all drives are up") >= stale);
                     served.set(served.get() + 1);
                 }
                 sleep_ms(&cluster, 10).await;
@@ -134,20 +134,20 @@ fn write_all_waits_for_the_slowest_replica_and_read_one_sees_it() {
             cluster.slow_down(slow, 500);
             let (router, pg) = (cluster.routers(gateway).remove(0), pg_of(KEY));
             for number in 2..20 {
-                put(&router, KEY, number, 100).await.expect("all nodes are up");
-                Levels(&router.gateway())
+                put(&router, KEY, number, 100).await.expect("all drives are up");
+                Levels(&router.pg_client())
                     .await_all_replicas([pg].into_iter())
                     .await
-                    .expect("all nodes are up");
+                    .expect("all drives are up");
                 for drive in [slow, gateway] {
                     assert!(read_one(&cluster, drive, KEY).await.is_none_or(|found| found == number));
                 }
             }
-            assert!(Levels(&router.gateway()).are_all_replicas_up(pg));
+            assert!(Levels(&router.pg_client()).are_all_replicas_up(pg));
             cluster.kill(slow, false);
-            put(&router, KEY, 20, 100).await.expect("two nodes are up");
-            assert!(Levels(&router.gateway()).await_all_replicas([pg].into_iter()).await.is_err());
-            assert!(!Levels(&router.gateway()).are_all_replicas_up(pg));
+            put(&router, KEY, 20, 100).await.expect("two drives are up");
+            assert!(Levels(&router.pg_client()).await_all_replicas([pg].into_iter()).await.is_err());
+            assert!(!Levels(&router.pg_client()).are_all_replicas_up(pg));
         });
     }
 }
@@ -211,7 +211,7 @@ fn replicated_falls_back_to_quorum_when_the_replicas_lag() {
 fn failover_may_lose_a_weak_write_but_keeps_its_predecessor() {
     with_one_write(1, async |cluster| {
         let [primary, second, _] = roles(&cluster);
-        put(&cluster.routers(1)[0], KEY, 2, 300_000).await.expect("all nodes are up");
+        put(&cluster.routers(1)[0], KEY, 2, 300_000).await.expect("all drives are up");
         assert!(cluster.wait_until_clean(10).await);
         cluster.cut_links(primary, true, true);
         assert!(put_at(&cluster, primary, 3, Local).await);

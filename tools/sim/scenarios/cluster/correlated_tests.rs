@@ -12,7 +12,7 @@ use stria_store::{CorruptionKind, Store};
 
 use super::{
     repair_tests::{
-        checkpoint, compare_replicas, flip, flip_frame, is_damaged, put_objects, quiet_drives, read_objects,
+        checkpoint, compare_replicas, flip, flip_frame, is_damaged, put_objects, quiet_cluster, read_objects,
         remove_row, scrub, sleep_ms,
     },
     tests::on_three,
@@ -28,7 +28,7 @@ async fn read(cluster: &SimCluster, drive: u16) -> Option<u64> {
     get(&cluster.routers(drive)[0], KEY).await.ok()
 }
 
-/// Starts all nodes, and checks that they serve every object and repair themselves.
+/// Starts all drives, and checks that they serve every object and repair themselves.
 async fn expect_repair(cluster: &std::rc::Rc<SimCluster>) {
     for drive in 1..=3 {
         cluster.start(drive).await;
@@ -45,7 +45,7 @@ async fn expect_repair(cluster: &std::rc::Rc<SimCluster>) {
 #[test]
 fn a_corrupt_frame_on_every_replica_affects_no_key() {
     for seed in 1..=4 {
-        let cluster = quiet_drives(seed, 1);
+        let cluster = quiet_cluster(seed, 1);
         on_three(cluster, async |cluster| {
             put_objects(&cluster).await;
             sleep_ms(&cluster, 1_000).await;
@@ -61,7 +61,7 @@ fn a_corrupt_frame_on_every_replica_affects_no_key() {
 #[test]
 fn a_scrub_rewrites_a_corrupt_run_of_an_idle_drive() {
     for seed in 1..=8 {
-        on_three(quiet_drives(seed, 1), async |cluster| {
+        on_three(quiet_cluster(seed, 1), async |cluster| {
             put_objects(&cluster).await;
             sleep_ms(&cluster, 2_000).await;
             checkpoint(&cluster, 1).await;
@@ -79,7 +79,7 @@ fn a_scrub_rewrites_a_corrupt_run_of_an_idle_drive() {
 fn a_corrupt_run_on_every_replica_affects_no_key() {
     // Some of these seeds page the index out, and so read the run only on demand.
     for seed in 1..=8 {
-        on_three(quiet_drives(seed, 1), async |cluster| {
+        on_three(quiet_cluster(seed, 1), async |cluster| {
             put_objects(&cluster).await;
             for drive in 1..=3 {
                 checkpoint(&cluster, drive).await;
@@ -95,10 +95,10 @@ fn a_corrupt_run_on_every_replica_affects_no_key() {
     }
 }
 
-/// Only nodes 1 and 2 have write 2. Node 2 loses it without a trace, and returns with node 3.
+/// Only drives 1 and 2 have write 2. Drive 2 loses it without a trace, and returns with drive 3.
 #[test]
 fn a_rolled_back_replica_does_not_answer_the_fence() {
-    on_three(quiet_drives(1, 1), async |cluster| {
+    on_three(quiet_cluster(1, 1), async |cluster| {
         write(&cluster, 1, 1).await;
         cluster.kill(3, false);
         sleep_ms(&cluster, 10_000).await;
@@ -125,7 +125,7 @@ fn a_rolled_back_replica_does_not_answer_the_fence() {
 
 #[test]
 fn a_backfill_keeps_a_row_that_only_its_source_has_lost() {
-    let cluster = quiet_drives(1, 1);
+    let cluster = quiet_cluster(1, 1);
     cluster.log_bytes_max.set(4 << 10);
     on_three(cluster, async |cluster| {
         put_objects(&cluster).await;
@@ -133,7 +133,7 @@ fn a_backfill_keeps_a_row_that_only_its_source_has_lost() {
         let behind = primary % 3 + 1;
         cluster.kill(behind, false);
         for key in (10..20).map(|nth| KEY + 12 * nth) {
-            put(&cluster.routers(primary)[0], key, 1, 20_000).await.expect("two nodes are up");
+            put(&cluster.routers(primary)[0], key, 1, 20_000).await.expect("two drives are up");
         }
         sleep_ms(&cluster, 2_000).await;
         remove_row(&cluster, primary, KEY).await;
@@ -147,7 +147,7 @@ fn a_backfill_keeps_a_row_that_only_its_source_has_lost() {
 
 #[test]
 fn a_pg_without_a_quorum_stops_pinning_the_log() {
-    on_three(quiet_drives(1, 1), async |cluster| {
+    on_three(quiet_cluster(1, 1), async |cluster| {
         let (pg, primary) = (pg_of(KEY), cluster.primary(pg_of(KEY)));
         write(&cluster, primary, 1).await;
         let others = Vec::from_iter((1..=3).filter(|drive| *drive != primary));
@@ -171,7 +171,7 @@ fn a_pg_without_a_quorum_stops_pinning_the_log() {
 #[test]
 fn only_a_replica_that_is_in_sync_serves_reads_without_a_quorum_unasked() {
     for (survivor, may_be_stale, expected) in [(1, false, Some(2)), (3, false, None), (3, true, Some(1))] {
-        on_three(quiet_drives(1, 1), async move |cluster| {
+        on_three(quiet_cluster(1, 1), async move |cluster| {
             write(&cluster, 1, 1).await;
             cluster.kill(3, false);
             sleep_ms(&cluster, 10_000).await;
@@ -186,7 +186,7 @@ fn only_a_replica_that_is_in_sync_serves_reads_without_a_quorum_unasked() {
             sleep_ms(&cluster, 10_000).await;
             assert_eq!(read(&cluster, survivor).await, None);
             let reads = DegradedReads { are_allowed: true, may_be_stale, is_map_frozen: false };
-            cluster.routers(survivor)[0].gateway().set_degraded_reads(move || reads);
+            cluster.routers(survivor)[0].pg_client().set_degraded_reads(move || reads);
             assert_eq!(read(&cluster, survivor).await, expected);
             assert!(put(&cluster.routers(survivor)[0], KEY, 3, 2_000).await.is_err());
         });
@@ -195,10 +195,10 @@ fn only_a_replica_that_is_in_sync_serves_reads_without_a_quorum_unasked() {
 
 #[test]
 fn findings_of_a_scrub_survive_a_restart() {
-    on_three(quiet_drives(1, 1), async |cluster| {
-        put(&cluster.routers(1)[0], KEY, 1, 300_000).await.expect("all nodes are up");
+    on_three(quiet_cluster(1, 1), async |cluster| {
+        put(&cluster.routers(1)[0], KEY, 1, 300_000).await.expect("all drives are up");
         rows::corrupt_bodies(&cluster, 1, PGS).await;
-        // Without its peers, the node cannot repair the body.
+        // Without its peers, the drive cannot repair the body.
         [2, 3].into_iter().for_each(|drive| cluster.kill(drive, false));
         scrub(&cluster, 1).await;
         let findings = || cluster.drive(1).stores[0].corruptions();

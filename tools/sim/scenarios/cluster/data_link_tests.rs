@@ -23,10 +23,10 @@ fn with_intact_heartbeats(test: impl AsyncFnOnce(Rc<SimCluster>) + 'static) {
     cluster.scrubs.set(false);
     cluster.cuts_heartbeats.set(false);
     cluster.hold_down.set(Duration::from_secs(30));
-    on_three(cluster, async |sim| {
-        put(&sim.routers(1)[0], KEY, 1, 100).await.expect("all nodes are up");
-        assert!(sim.wait_until_clean(10).await, "{}", sim.describe());
-        test(sim).await;
+    on_three(cluster, async |cluster| {
+        put(&cluster.routers(1)[0], KEY, 1, 100).await.expect("all drives are up");
+        assert!(cluster.wait_until_clean(10).await, "{}", cluster.describe());
+        test(cluster).await;
     });
 }
 
@@ -39,10 +39,10 @@ fn unavailable_pgs(cluster: &SimCluster) -> usize {
     map.pgs.iter().filter(|mapping| !mapping.is_available(&map)).count()
 }
 
-/// Returns the nodes that some core of `node` reports as unreachable.
+/// Returns the drives that some shard of `drive` reports as unreachable.
 fn unreachable_from(cluster: &SimCluster, drive: u16) -> Vec<u16> {
     let routers = cluster.routers(drive);
-    let all = BTreeSet::from_iter(routers.iter().flat_map(|router| router.gateway().unreachable_drives()));
+    let all = BTreeSet::from_iter(routers.iter().flat_map(|router| router.pg_client().unreachable_drives()));
     all.iter().map(|id| id.0).collect()
 }
 
@@ -68,14 +68,14 @@ fn a_primary_without_data_connections_is_reported_and_replaced_once() {
         wait_until(&cluster, 15, || unavailable_pgs(&cluster) > 0).await;
         sleep(&cluster, 15 * SECOND_NS).await;
         assert!(cluster.are_all_up() && unavailable_pgs(&cluster) == 0, "{}", cluster.describe());
-        put(&gateway, KEY, 2, 100).await.expect("the other nodes are a quorum");
+        put(&gateway, KEY, 2, 100).await.expect("the other drives are a quorum");
         sleep(&cluster, 60 * SECOND_NS).await;
         assert_eq!(epochs(&cluster), expected, "{}", cluster.describe());
 
         cluster.cut_links(old, false, true);
         assert!(cluster.wait_until_clean(90).await, "{}", cluster.describe());
         assert_eq!(cluster.primary(PG), old);
-        assert_eq!(get(&gateway, KEY).await.expect("all nodes are up"), 2);
+        assert_eq!(get(&gateway, KEY).await.expect("all drives are up"), 2);
     });
 }
 
@@ -111,7 +111,7 @@ fn a_primary_that_the_others_cannot_replace_only_reports_its_stall() {
     });
 }
 
-/// While all links are broken, some PGs fail over to the node whose links stay broken.
+/// While all links are broken, some PGs fail over to the host whose links stay broken.
 #[test]
 fn a_successor_without_data_connections_is_replaced_too() {
     with_intact_heartbeats(async |cluster| {
@@ -122,7 +122,10 @@ fn a_successor_without_data_connections_is_replaced_too() {
         cluster.network.heal_all();
         cluster.cut_links(isolated, true, true);
         wait_until(&cluster, 60, || unavailable_pgs(&cluster) == 0).await;
-        assert_eq!(get(&cluster.routers(isolated % 3 + 1)[0], KEY).await.expect("two nodes are a quorum"), 1);
+        assert_eq!(
+            get(&cluster.routers(isolated % 3 + 1)[0], KEY).await.expect("two drives are a quorum"),
+            1
+        );
     });
 }
 

@@ -16,12 +16,12 @@ const SECOND_NS: u64 = 1_000_000_000;
 fn an_incomplete_survivor_becomes_the_pg_and_is_copied_to_a_new_drive() {
     on_three(new_cluster(1, 2, Topology::Three), async |cluster| {
         for key in 0..KEYS {
-            put(&cluster.routers(1)[0], key, key + 1, 100).await.expect("all nodes are up");
+            put(&cluster.routers(1)[0], key, key + 1, 100).await.expect("all drives are up");
         }
         assert!(cluster.wait_until_clean(10).await);
         cluster.kill(2, false);
         cluster.kill(3, false);
-        // This is the state of a node that crashed just before the end of its backfills.
+        // This is the state of a drive that crashed just before the end of its backfills.
         for pg in (0..PGS).map(PgId) {
             cluster.drive(1).store_of(pg).set_incomplete(pg, None).await.expect("the drive works");
         }

@@ -26,9 +26,9 @@ fn pg_visits(cluster: &SimCluster) -> u64 {
 fn an_idle_cluster_visits_its_pgs_only_for_the_full_sweep_and_keeps_its_leases() {
     on_three(new_cluster(1, 2, Topology::Three), async |cluster| {
         for key in 0..KEYS {
-            put(&cluster.routers(1)[0], key, key + 1, 100).await.expect("all nodes are up");
+            put(&cluster.routers(1)[0], key, key + 1, 100).await.expect("all drives are up");
         }
-        // The fourth node leaves stray replicas behind.
+        // The fourth drive leaves stray replicas behind.
         cluster.start(DRIVES).await;
         assert!(cluster.wait_until_clean(60).await, "the cluster rebalances{}", cluster.describe());
         sleep(&cluster, 30 * SECOND_NS).await;
@@ -39,7 +39,7 @@ fn an_idle_cluster_visits_its_pgs_only_for_the_full_sweep_and_keeps_its_leases()
             for pg in (0..PGS).map(PgId) {
                 let routers = cluster.routers(cluster.primary(pg));
                 let status = routers.iter().find_map(|router| router.cluster()?.pg_status(pg));
-                let status = status.expect("a core owns the PG");
+                let status = status.expect("a shard owns the PG");
                 assert_eq!((status.state, status.blocker), (PgState::Active, None), "a call would not wait");
             }
         }
@@ -47,7 +47,7 @@ fn an_idle_cluster_visits_its_pgs_only_for_the_full_sweep_and_keeps_its_leases()
         assert!((1..=7).contains(&per_replica), "each PG was visited {per_replica} times in a minute");
 
         for key in 0..KEYS {
-            assert_eq!(get(&cluster.routers(DRIVES)[0], key).await.expect("all nodes are up"), key + 1);
+            assert_eq!(get(&cluster.routers(DRIVES)[0], key).await.expect("all drives are up"), key + 1);
         }
     });
 }

@@ -1,4 +1,4 @@
-//! Peering while the nodes have maps of different epochs.
+//! Peering while the drives have maps of different epochs.
 
 use std::rc::Rc;
 
@@ -57,19 +57,19 @@ async fn steps_per_second(cluster: &SimCluster) -> u64 {
 fn primaries_of_different_epochs_do_not_answer_each_others_fences() {
     let cluster = new_cluster(1, 1, Topology::Three);
     cluster.scrubs.set(false);
-    on_three(cluster, async |sim| {
-        assert!(sim.wait_until_clean(10).await);
-        let first = sim.primary(PG);
-        start_epoch_on(&sim, first).await;
-        let alone = steps_per_second(&sim).await;
+    on_three(cluster, async |cluster| {
+        assert!(cluster.wait_until_clean(10).await);
+        let first = cluster.primary(PG);
+        start_epoch_on(&cluster, first).await;
+        let alone = steps_per_second(&cluster).await;
 
-        start_epoch_on(&sim, first % 3 + 1).await;
-        let together = steps_per_second(&sim).await;
-        assert!(is_peering(&sim, first), "the first primary keeps its old map");
+        start_epoch_on(&cluster, first % 3 + 1).await;
+        let together = steps_per_second(&cluster).await;
+        assert!(is_peering(&cluster, first), "the first primary keeps its old map");
         assert!(together < 2 * alone, "{together} steps with two primaries, {alone} with one");
 
-        (1..=3).for_each(|drive| sim.set_reachability(drive, Reachability::GOOD));
-        assert!(sim.wait_until_clean(30).await, "the PG recovers{}", sim.describe());
+        (1..=3).for_each(|drive| cluster.set_reachability(drive, Reachability::GOOD));
+        assert!(cluster.wait_until_clean(30).await, "the PG recovers{}", cluster.describe());
     });
 }
 

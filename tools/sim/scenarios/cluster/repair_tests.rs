@@ -25,8 +25,8 @@ const LARGE_KEY: u64 = KEY + 2 * PGS as u64;
 const OBJECTS: u64 = 24;
 
 /// Returns a cluster that scrubs only when it is asked to.
-pub(super) fn quiet_drives(seed: u64, cores: u16) -> Rc<SimCluster> {
-    let cluster = new_cluster(seed, cores, Topology::Three);
+pub(super) fn quiet_cluster(seed: u64, shards: u16) -> Rc<SimCluster> {
+    let cluster = new_cluster(seed, shards, Topology::Three);
     cluster.scrubs.set(false);
     cluster
 }
@@ -42,7 +42,7 @@ fn total(cluster: &SimCluster, drive: u16, of: fn(RepairStats) -> u64) -> u64 {
 pub(super) async fn put_objects(cluster: &SimCluster) {
     for key in 0..OBJECTS {
         let bytes = [100, 30_000, 300_000, 1_500_000, 100][key as usize % 5];
-        put(&cluster.routers(1)[0], key, key + 1, bytes).await.expect("all nodes are up");
+        put(&cluster.routers(1)[0], key, key + 1, bytes).await.expect("all drives are up");
     }
     assert!(cluster.wait_until_clean(10).await);
 }
@@ -52,12 +52,12 @@ pub(super) async fn read_objects(cluster: &SimCluster, drive: u16) {
         assert_eq!(
             get(&cluster.routers(drive)[0], key).await.ok(),
             Some(key + 1),
-            "key {key} at node {drive}"
+            "key {key} at drive {drive}"
         );
     }
 }
 
-/// Runs a deep scrub on every core of a node, and leaves time for the repairs.
+/// Runs a deep scrub on every shard of a drive, and leaves time for the repairs.
 pub(super) async fn scrub(cluster: &SimCluster, drive: u16) {
     for store in cluster.drive(drive).stores {
         let passes = async {
@@ -97,7 +97,7 @@ pub(super) fn flip(cluster: &SimCluster, drive: u16, volume: VolumeId, offset: u
 #[test]
 fn scrub_repairs_every_body_durably() {
     for seed in 1..=3 {
-        on_three(quiet_drives(seed, 2), async |cluster| {
+        on_three(quiet_cluster(seed, 2), async |cluster| {
             put_objects(&cluster).await;
             assert_eq!(rows::corrupt_bodies(&cluster, 2, PGS).await, OBJECTS);
             scrub(&cluster, 2).await;
@@ -121,7 +121,7 @@ fn scrub_repairs_every_body_durably() {
 
 #[test]
 fn reads_repair_the_copy_that_failed() {
-    on_three(quiet_drives(1, 2), async |cluster| {
+    on_three(quiet_cluster(1, 2), async |cluster| {
         put_objects(&cluster).await;
         rows::corrupt_bodies(&cluster, 2, PGS).await;
         read_objects(&cluster, 2).await;
@@ -135,8 +135,8 @@ fn reads_repair_the_copy_that_failed() {
 
 #[test]
 fn copies_that_are_corrupt_in_different_blocks_repair_each_other() {
-    on_three(quiet_drives(1, 1), async |cluster| {
-        put(&cluster.routers(1)[0], KEY, 1, 300_000).await.expect("all nodes are up");
+    on_three(quiet_cluster(1, 1), async |cluster| {
+        put(&cluster.routers(1)[0], KEY, 1, 300_000).await.expect("all drives are up");
         assert!(cluster.wait_until_clean(10).await);
         for drive in 1..=3 {
             let BodyRef::Extents(body) = body_of(&cluster, drive, KEY).await else { panic!("a large body") };
@@ -152,13 +152,13 @@ fn copies_that_are_corrupt_in_different_blocks_repair_each_other() {
 #[test]
 fn repair_races_with_overwrites() {
     for seed in 1..=4 {
-        on_three(quiet_drives(seed, 1), async |cluster| {
+        on_three(quiet_cluster(seed, 1), async |cluster| {
             put_objects(&cluster).await;
             rows::corrupt_bodies(&cluster, 2, PGS).await;
             let overwrite = async |key: u64| {
-                get(&cluster.routers(2)[0], key).await.expect("two nodes have it");
+                get(&cluster.routers(2)[0], key).await.expect("two drives have it");
                 sleep_ms(&cluster, cluster.world.rng(|rng| rng.below(30))).await;
-                put(&cluster.routers(1)[0], key, key + 1, 40_000).await.expect("all nodes are up");
+                put(&cluster.routers(1)[0], key, key + 1, 40_000).await.expect("all drives are up");
             };
             join_all((0..OBJECTS).map(overwrite)).await;
             scrub(&cluster, 2).await;
@@ -167,7 +167,7 @@ fn repair_races_with_overwrites() {
     }
 }
 
-/// Flips a bit in the frame that is `nth` from the end among those with changes of `pg`, on a node
+/// Flips a bit in the frame that is `nth` from the end among those with changes of `pg`, on a drive
 /// that is down. Returns the volume, and the frame that follows.
 pub(super) async fn flip_frame(
     cluster: &SimCluster,
@@ -175,7 +175,7 @@ pub(super) async fn flip_frame(
     pg: PgId,
     nth: usize,
 ) -> (VolumeId, Option<LogEntry>) {
-    let (volume, frames) = wal::frames(cluster, drive, pg.owner(cluster.cores(drive)).0).await;
+    let (volume, frames) = wal::frames(cluster, drive, pg.owner(cluster.shards(drive)).0).await;
     let has_changes = |at: &usize| frames[*at].records.iter().any(|it| it.pg == pg && it.pg_seq & 0xffff > 0);
     let at = (0..frames.len()).rev().filter(has_changes).nth(nth).expect("the frame exists");
     flip(cluster, drive, volume, frames[at].offset + 70);
@@ -209,23 +209,23 @@ fn damaged_log_is_recovered_from_the_other_replicas() {
     // The space is reused with about one seed in eight.
     for seed in (1..=60).take_while(|seed| *seed <= 6 || reuses.get() == 0) {
         let reuses = reuses.clone();
-        on_three(quiet_drives(seed, 1 + seed as u16 % 2), async move |cluster| {
+        on_three(quiet_cluster(seed, 1 + seed as u16 % 2), async move |cluster| {
             let (drive, router) = (seed as u16 % 3 + 1, cluster.routers(1).remove(0));
             let gone = OBJECTS;
             put_objects(&cluster).await;
-            put(&router, gone, 1, 300_000).await.expect("all nodes are up");
+            put(&router, gone, 1, 300_000).await.expect("all drives are up");
             sleep_ms(&cluster, 1_000).await;
             checkpoint(&cluster, drive).await;
             let old = body_of(&cluster, drive, gone).await;
-            delete(&router, gone).await.expect("all nodes are up");
+            delete(&router, gone).await.expect("all drives are up");
             sleep_ms(&cluster, 1_000).await;
-            put(&router, gone + 12, 2, 300_000).await.expect("all nodes are up");
+            put(&router, gone + 12, 2, 300_000).await.expect("all drives are up");
             sleep_ms(&cluster, 1_000).await;
             let new = body_of(&cluster, drive, gone + 12).await;
             cluster.kill(drive, false);
             corrupt_frame(&cluster, drive, pg_of(gone), 1).await;
             cluster.start(drive).await;
-            // A node without memory for its index has written a checkpoint, and needs no frame.
+            // A drive without memory for its index has written a checkpoint, and needs no frame.
             if let (BodyRef::Extents(old), BodyRef::Extents(new), true) =
                 (old, new, is_damaged(&cluster, drive))
             {
@@ -238,7 +238,7 @@ fn damaged_log_is_recovered_from_the_other_replicas() {
             }
             assert!(cluster.wait_until_clean(60).await, "{}", cluster.describe());
             // This would overwrite the shared space if it had been freed with the stale row.
-            put(&cluster.routers(1)[0], gone + 24, 3, 300_000).await.expect("all nodes are up");
+            put(&cluster.routers(1)[0], gone + 24, 3, 300_000).await.expect("all drives are up");
             sleep_ms(&cluster, 2_000).await;
             rows::compare(&cluster, PGS).await;
             cluster.kill(drive, true);
@@ -253,15 +253,15 @@ fn damaged_log_is_recovered_from_the_other_replicas() {
     assert!(reuses.get() > 0, "some seed must damage a log whose space was reused");
 }
 
-/// Both nodes that stored write 2 have lost it. The third node must not take over with write 1.
+/// Both drives that stored write 2 have lost it. The third drive must not take over with write 1.
 #[test]
 fn damaged_replicas_do_not_answer_the_fence() {
-    on_three(quiet_drives(1, 1), async |cluster| {
-        put(&cluster.routers(1)[0], KEY, 1, 2_000).await.expect("all nodes are up");
+    on_three(quiet_cluster(1, 1), async |cluster| {
+        put(&cluster.routers(1)[0], KEY, 1, 2_000).await.expect("all drives are up");
         assert!(cluster.wait_until_clean(10).await);
         cluster.kill(3, false);
         sleep_ms(&cluster, 10_000).await;
-        put(&cluster.routers(1)[0], KEY, 2, 2_000).await.expect("two nodes are up");
+        put(&cluster.routers(1)[0], KEY, 2, 2_000).await.expect("two drives are up");
         sleep_ms(&cluster, 1_000).await;
         for drive in [1, 2] {
             cluster.kill(drive, false);
@@ -287,11 +287,11 @@ fn a_damaged_only_replica_is_not_copied() {
         let test = async move {
             cluster.start(1).await;
             if has_checkpoint {
-                put(&cluster.routers(1)[0], KEY + 12, 1, 2_000).await.expect("the node is up");
+                put(&cluster.routers(1)[0], KEY + 12, 1, 2_000).await.expect("the drive is up");
                 checkpoint(&cluster, 1).await;
             }
             for (key, value) in [(KEY, 1), (KEY + 1, 2)] {
-                put(&cluster.routers(1)[0], key, value, 2_000).await.expect("the node is up");
+                put(&cluster.routers(1)[0], key, value, 2_000).await.expect("the drive is up");
             }
             sleep_ms(&cluster, 1_000).await;
             cluster.checks_invariants.set(false);
@@ -311,16 +311,16 @@ fn a_damaged_only_replica_is_not_copied() {
 
 #[test]
 fn damaged_replica_is_not_backfilled_in_its_old_epoch() {
-    on_three(quiet_drives(1, 1), async |cluster| {
+    on_three(quiet_cluster(1, 1), async |cluster| {
         let (pg, drive) = (pg_of(KEY), cluster.primary(pg_of(KEY)) % 3 + 1);
-        put(&cluster.routers(1)[0], KEY, 1, 2_000).await.expect("all nodes are up");
+        put(&cluster.routers(1)[0], KEY, 1, 2_000).await.expect("all drives are up");
         sleep_ms(&cluster, 1_000).await;
         cluster.kill(drive, false);
         corrupt_frame(&cluster, drive, pg, 0).await;
         cluster.start(drive).await;
-        // The node cannot ask for a new epoch, and the primary keeps sending it records.
+        // The drive cannot ask for a new epoch, and the primary keeps sending it records.
         cluster.set_reachability(drive, Reachability { receives_maps: false, sends_heartbeats: true });
-        put(&cluster.routers(cluster.primary(pg))[0], KEY, 2, 2_000).await.expect("two nodes are intact");
+        put(&cluster.routers(cluster.primary(pg))[0], KEY, 2, 2_000).await.expect("two drives are intact");
         sleep_ms(&cluster, 5_000).await;
         assert!(cluster.drive(drive).needs_repair(pg));
         cluster.set_reachability(drive, Reachability::GOOD);
@@ -350,7 +350,7 @@ pub(super) fn compare_replicas(cluster: &SimCluster, drive: u16) {
 #[test]
 fn row_removed_from_one_replica_comes_back() {
     for odd in 1..=3 {
-        on_three(quiet_drives(u64::from(odd), 2), async move |cluster| {
+        on_three(quiet_cluster(u64::from(odd), 2), async move |cluster| {
             put_objects(&cluster).await;
             let is_primary = cluster.primary(pg_of(KEY)) == odd;
             let intact_offset = offset_of(&cluster, odd, LARGE_KEY).await;
@@ -371,7 +371,7 @@ fn row_removed_from_one_replica_comes_back() {
 /// The PG has more rows than one root covers, and one of the last pages differs.
 #[test]
 fn comparison_finds_one_row_among_many() {
-    on_three(quiet_drives(1, 1), async |cluster| {
+    on_three(quiet_cluster(1, 1), async |cluster| {
         let (pg, odd) = (pg_of(KEY), cluster.primary(pg_of(KEY)) % 3 + 1);
         put_objects(&cluster).await;
         let (last, hlc) =
@@ -401,7 +401,7 @@ fn comparison_finds_one_row_among_many() {
 
 #[test]
 fn row_that_only_a_minority_has_is_reported_and_kept() {
-    on_three(quiet_drives(1, 1), async |cluster| {
+    on_three(quiet_cluster(1, 1), async |cluster| {
         put_objects(&cluster).await;
         let primary = cluster.primary(pg_of(KEY));
         let last_copy = primary % 3 + 1;
@@ -412,7 +412,7 @@ fn row_that_only_a_minority_has_is_reported_and_kept() {
         sleep_ms(&cluster, 10_000).await;
         assert_eq!(total(&cluster, primary, |stats| stats.inconsistent_pgs), 1);
         assert!(matches!(body_of(&cluster, last_copy, KEY).await, BodyRef::Inline(_)));
-        put(&cluster.routers(1)[0], KEY, 1, 100).await.expect("all nodes are up");
+        put(&cluster.routers(1)[0], KEY, 1, 100).await.expect("all drives are up");
         compare_replicas(&cluster, 1);
         sleep_ms(&cluster, 10_000).await;
         assert_eq!(total(&cluster, primary, |stats| stats.inconsistent_pgs), 0);
@@ -421,15 +421,15 @@ fn row_that_only_a_minority_has_is_reported_and_kept() {
 
 #[test]
 fn replication_lag_is_no_difference() {
-    on_three(quiet_drives(1, 1), async |cluster| {
+    on_three(quiet_cluster(1, 1), async |cluster| {
         cluster.reports_flush_latency.set(false);
         cluster.slow_down(3, 20);
         let write = async |key: u64| {
             for number in 1..=100 {
                 compare_replicas(&cluster, 1);
-                put(&cluster.routers(1)[0], key, number, 100).await.expect("all nodes are up");
+                put(&cluster.routers(1)[0], key, number, 100).await.expect("all drives are up");
                 sleep_ms(&cluster, cluster.world.rng(|rng| rng.below(20))).await;
-                delete(&cluster.routers(2)[0], key).await.expect("all nodes are up");
+                delete(&cluster.routers(2)[0], key).await.expect("all drives are up");
             }
         };
         join_all((0..12).map(write)).await;

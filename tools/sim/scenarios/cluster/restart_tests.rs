@@ -10,13 +10,13 @@ use stria_sim::cluster::{
 };
 
 use super::{
-    repair_tests::{checkpoint, quiet_drives, sleep_ms},
+    repair_tests::{checkpoint, quiet_cluster, sleep_ms},
     tests::on_three,
 };
 
 /// Returns a cluster whose PG logs are not trimmed.
-fn drives_with_long_logs(seed: u64) -> Rc<SimCluster> {
-    let cluster = quiet_drives(seed, 1);
+fn cluster_with_long_logs(seed: u64) -> Rc<SimCluster> {
+    let cluster = quiet_cluster(seed, 1);
     cluster.log_bytes_max.set(1 << 20);
     cluster
 }
@@ -26,7 +26,7 @@ async fn crash_with_uncommitted_writes(cluster: &Rc<SimCluster>, keys: &[u64], b
     assert!(cluster.wait_until_clean(10).await);
     let (pg, primary) = (pg_of(0), cluster.primary(pg_of(0)));
     let router = cluster.routers(primary).remove(0);
-    put(&router, 0, 1, bytes).await.expect("all nodes are up");
+    put(&router, 0, 1, bytes).await.expect("all drives are up");
     let store = cluster.drive(primary).store_of(pg).clone();
     let committed = store.last_record(pg);
     (1..=3).filter(|drive| *drive != primary).for_each(|drive| cluster.kill(drive, true));
@@ -39,7 +39,7 @@ async fn crash_with_uncommitted_writes(cluster: &Rc<SimCluster>, keys: &[u64], b
     cluster.kill(primary, true);
 }
 
-/// Starts all nodes and waits until they agree. Returns whether the PG of key 0 needed a backfill.
+/// Starts all drives and waits until they agree. Returns whether the PG of key 0 needed a backfill.
 async fn restart_needs_backfill(cluster: &Rc<SimCluster>) -> bool {
     for drive in 1..=3 {
         cluster.start(drive).await;
@@ -61,7 +61,7 @@ async fn restart_needs_backfill(cluster: &Rc<SimCluster>) -> bool {
 #[test]
 fn replicas_catch_up_from_the_wal_after_a_crash() {
     for (seed, bytes) in [(1, 100), (2, 100), (3, 100_000)] {
-        on_three(drives_with_long_logs(seed), async move |cluster| {
+        on_three(cluster_with_long_logs(seed), async move |cluster| {
             crash_with_uncommitted_writes(&cluster, &[0, KEYS], bytes).await;
             assert!(!restart_needs_backfill(&cluster).await);
             assert_eq!(get(&cluster.routers(2)[0], KEYS).await.ok(), Some(3));
@@ -71,13 +71,13 @@ fn replicas_catch_up_from_the_wal_after_a_crash() {
 
 #[test]
 fn the_recovered_log_reaches_back_past_a_checkpoint_and_an_epoch() {
-    on_three(drives_with_long_logs(1), async |cluster| {
+    on_three(cluster_with_long_logs(1), async |cluster| {
         assert!(cluster.wait_until_clean(10).await);
         let behind = cluster.primary(pg_of(0));
         let others = [behind % 3 + 1, (behind + 1) % 3 + 1];
         cluster.kill(behind, true);
         sleep_ms(&cluster, 10_000).await;
-        put(&cluster.routers(others[0])[0], 0, 1, 100).await.expect("two nodes are up");
+        put(&cluster.routers(others[0])[0], 0, 1, 100).await.expect("two drives are up");
         for drive in others {
             checkpoint(&cluster, drive).await;
         }
@@ -89,7 +89,7 @@ fn the_recovered_log_reaches_back_past_a_checkpoint_and_an_epoch() {
 /// The restart frees the first body, although the record that replaces it may be rolled back.
 #[test]
 fn a_record_whose_body_an_uncommitted_one_replaces_is_not_sent() {
-    on_three(drives_with_long_logs(1), async |cluster| {
+    on_three(cluster_with_long_logs(1), async |cluster| {
         crash_with_uncommitted_writes(&cluster, &[0, 0], 100_000).await;
         assert!(restart_needs_backfill(&cluster).await);
         assert_eq!(get(&cluster.routers(2)[0], 0).await.ok(), Some(3));

@@ -11,7 +11,7 @@ use stria_sim::cluster::{
     Reachability, SimCluster,
     clients::{PGS, delete, get, put},
     rows,
-    workload::{Topology, drives_of, new_cluster},
+    workload::{Topology, cluster_with_segments, new_cluster},
 };
 use stria_store::StoreError;
 
@@ -20,7 +20,7 @@ use super::{repair_tests::sleep_ms, tests::on_three};
 #[test]
 fn one_full_drive_stops_no_write_and_rejoins_once_it_has_space() {
     const BYTES: u64 = 200_000;
-    on_three(drives_of(1, 1, Topology::Three, [100, 100, 20, 100]), async |cluster| {
+    on_three(cluster_with_segments(1, 1, Topology::Three, [100, 100, 20, 100]), async |cluster| {
         let (router, key) = (cluster.routers(1).remove(0), |nth: u64| 12 * nth + nth % 3);
         // These take twice the space of the small drive.
         for nth in 0..400 {
@@ -51,7 +51,7 @@ fn a_write_that_is_refused_for_a_full_replica_leaves_no_copy_on_the_others() {
     on_three(new_cluster(1, 1, Topology::Three), async |cluster| {
         assert!(cluster.wait_until_clean(10).await, "{}", cluster.describe());
         assert_eq!(cluster.primary(PG), 1);
-        // Without new maps, the full node is not bypassed.
+        // Without new maps, the full drive is not bypassed.
         for drive in 1..=3 {
             cluster.set_reachability(drive, Reachability { receives_maps: false, ..Reachability::GOOD });
         }
@@ -75,8 +75,8 @@ fn a_write_that_is_refused_for_a_full_replica_leaves_no_copy_on_the_others() {
     });
 }
 
-/// Marks the hung node 2 as full, so that the planner drops it. Kills it as soon as the first PG is
-/// active without it, before a backfill can bring it back.
+/// Marks the hung drive 2 as full, so that the planner drops it. Kills it as soon as the first PG
+/// is active without it, before a backfill can bring it back.
 async fn drop_second_drive_as_full(cluster: Rc<SimCluster>) {
     sleep_ms(&cluster, 100).await;
     let space = DriveSpace { fullness: Fullness::Full, is_bypassed: true, weight_cut_percent: 0 };
@@ -100,10 +100,10 @@ fn a_pg_that_dropped_a_full_replica_deletes_but_acknowledges_no_single_copy() {
         assert!(cluster.wait_until_clean(10).await, "{}", cluster.describe());
         cluster.kill(3, true);
         sleep_ms(&cluster, 20_000).await;
-        put(&router, 0, 1, 100).await.expect("two nodes are up");
+        put(&router, 0, 1, 100).await.expect("two drives are up");
         assert_eq!(cluster.primary(PG), 1);
 
-        // A write waits for node 2 when the planner drops that node.
+        // A write waits for drive 2 when the planner drops that drive.
         cluster.set_hung(2, true);
         cluster.world.spawn(drop_second_drive_as_full(cluster.clone()));
         let in_flight = put(&router, 12, 2, 100).await;

@@ -1,4 +1,4 @@
-//! Failover from a node whose host reports that it has stopped.
+//! Failover from a drive whose host reports that it has stopped.
 
 use stria_base::PgId;
 use stria_sim::cluster::{
@@ -20,7 +20,7 @@ fn service_resumes_within_a_second_of_a_reported_stop() {
             let stopped = cluster.primary(PgId(0));
             let gateway = cluster.routers(stopped % 2 + 1).remove(0);
             for key in keys.clone() {
-                put(&gateway, key, 1, 100).await.expect("all nodes are up");
+                put(&gateway, key, 1, 100).await.expect("all drives are up");
             }
             // A successor that lacks records may hand the PG on, and the next one waits for leases.
             assert!(cluster.wait_until_clean(10).await);
@@ -38,9 +38,9 @@ fn service_resumes_within_a_second_of_a_reported_stop() {
             assert!(took_ns < SECOND_NS, "seed {seed}: {took_ns} ns");
 
             cluster.start(stopped).await;
-            assert!(cluster.wait_until_clean(30).await, "the node returns{}", cluster.describe());
+            assert!(cluster.wait_until_clean(30).await, "the drive returns{}", cluster.describe());
             for key in keys {
-                assert_eq!(get(&cluster.routers(stopped)[0], key).await.expect("all nodes are up"), 2);
+                assert_eq!(get(&cluster.routers(stopped)[0], key).await.expect("all drives are up"), 2);
             }
         });
     }

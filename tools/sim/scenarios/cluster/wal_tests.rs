@@ -19,13 +19,13 @@ async fn sleep(cluster: &SimCluster, seconds: u64) {
     cluster.world.sleep_until(cluster.world.now_ns() + seconds * 1_000_000_000).await;
 }
 
-/// Leaves all nodes down. Write 2 of [`KEY`] was acknowledged, and only node 2 still has it.
+/// Leaves all drives down. Write 2 of [`KEY`] was acknowledged, and only drive 2 still has it.
 async fn corrupt_acknowledged_write(cluster: &Rc<SimCluster>) {
-    put(&cluster.routers(1)[0], KEY, 1, 2_000).await.expect("all nodes are up");
+    put(&cluster.routers(1)[0], KEY, 1, 2_000).await.expect("all drives are up");
     assert!(cluster.wait_until_clean(10).await);
     cluster.kill(3, false);
     sleep(cluster, 10).await;
-    put(&cluster.routers(1)[0], KEY, 2, 2_000).await.expect("two nodes are up");
+    put(&cluster.routers(1)[0], KEY, 2, 2_000).await.expect("two drives are up");
     cluster.kill(1, false);
     cluster.kill(2, false);
     assert!(corrupt_last_frame(cluster, 1, pg_of(KEY)).await);
@@ -67,7 +67,7 @@ fn running_primary_confirms_a_replica_while_the_third_is_down() {
         let (corrupt, lagging) = (primary % 3 + 1, (primary + 1) % 3 + 1);
         cluster.kill(lagging, false);
         sleep(&cluster, 10).await;
-        put(&cluster.routers(primary)[0], KEY, 1, 2_000).await.expect("two nodes are up");
+        put(&cluster.routers(primary)[0], KEY, 1, 2_000).await.expect("two drives are up");
         cluster.kill(corrupt, false);
         assert!(corrupt_last_frame(&cluster, corrupt, pg_of(KEY)).await);
         cluster.start(corrupt).await;
@@ -81,7 +81,7 @@ fn running_primary_confirms_a_replica_while_the_third_is_down() {
 #[test]
 fn torn_tails_on_all_replicas_block_nothing() {
     on_three(new_cluster(1, 1, Topology::Three), async |cluster| {
-        put(&cluster.routers(1)[0], KEY, 1, 2_000).await.expect("all nodes are up");
+        put(&cluster.routers(1)[0], KEY, 1, 2_000).await.expect("all drives are up");
         // The last frame of each log is now a marker, which was never acknowledged.
         sleep(&cluster, 2).await;
         (1..=3).for_each(|drive| cluster.kill(drive, false));
@@ -98,7 +98,7 @@ fn torn_tails_on_all_replicas_block_nothing() {
 #[test]
 fn removing_the_lost_replica_unblocks_peering() {
     on_three(new_cluster(1, 1, Topology::Three), async |cluster| {
-        put(&cluster.routers(1)[0], KEY, 1, 2_000).await.expect("all nodes are up");
+        put(&cluster.routers(1)[0], KEY, 1, 2_000).await.expect("all drives are up");
         sleep(&cluster, 2).await;
         (1..=3).for_each(|drive| cluster.kill(drive, false));
         assert!(corrupt_last_frame(&cluster, 1, pg_of(KEY)).await);
@@ -121,14 +121,14 @@ fn leftovers_in_a_reused_segment_are_no_discarded_tail() {
         while cluster.drive(1).stores[0].stats().compacted_segments < 4 {
             number += 1;
             assert!(number < 10_000, "the log is compacted");
-            put(&cluster.routers(1)[0], KEY, number, 30_000).await.expect("all nodes are up");
+            put(&cluster.routers(1)[0], KEY, number, 30_000).await.expect("all drives are up");
         }
         for _ in 0..5 {
             cluster.kill(1, false);
             cluster.start(1).await;
             assert!(cluster.drive(1).stores.iter().all(|store| !store.has_discarded_tail()));
             assert!(cluster.wait_until_clean(30).await, "{}", cluster.describe());
-            put(&cluster.routers(1)[0], KEY, number, 30_000).await.expect("all nodes are up");
+            put(&cluster.routers(1)[0], KEY, number, 30_000).await.expect("all drives are up");
         }
     });
 }
@@ -137,7 +137,7 @@ fn leftovers_in_a_reused_segment_are_no_discarded_tail() {
 fn stray_replica_stays_until_the_primary_reports_the_pg_clean() {
     on_three(new_cluster(1, 1, Topology::Three), async |cluster| {
         for key in 0..KEYS {
-            put(&cluster.routers(1)[0], key, 1, 100).await.expect("all nodes are up");
+            put(&cluster.routers(1)[0], key, 1, 100).await.expect("all drives are up");
         }
         cluster.start(4).await;
         let stray = || {
@@ -149,9 +149,9 @@ fn stray_replica_stays_until_the_primary_reports_the_pg_clean() {
                 sleep(&cluster, 1).await;
             }
         }
-        let (pg, drive) = stray().expect("a PG has moved to node 4");
+        let (pg, drive) = stray().expect("a PG has moved to drive 4");
         sleep(&cluster, 1).await;
-        // The map still says that all nodes are up.
+        // The map still says that all drives are up.
         cluster.cut_links(drive, true, true);
         sleep(&cluster, 60).await;
         assert!(

@@ -1,4 +1,4 @@
-//! Backfill, as seen by the store of the node that receives the rows.
+//! Backfill, as seen by the store of the drive that receives the rows.
 
 use bytes::Bytes;
 use stria_base::{DataId, Hlc, PgId};
@@ -15,10 +15,10 @@ use crate::regressions::{checkpoint, config, cut, machine, put, run, stop, up};
 
 const PG: PgId = PgId(0);
 const KEY: &[u8] = b"copied";
-/// The number of the last record at the other node.
+/// The number of the last record at the other drive.
 const REACHED: u64 = 5;
 
-/// The row of [`KEY`] as another node sends it, with this body.
+/// The row of [`KEY`] as another drive sends it, with this body.
 fn row(number: u64) -> (Change, Hlc) {
     let mut body = vec![0; 5_000];
     fill_body(number, 0, &mut body);
@@ -54,7 +54,7 @@ fn a_backfill_without_rows_is_still_incomplete_after_a_restart() {
     // Nothing follows the backfill in the log that would flush it.
     put(&machine, &drive, 1, b"next", 2).expect("no faults");
     cut(&machine);
-    assert!(up(&machine, 1).stores[0].is_incomplete(PG), "rows are missing, and the node does not know");
+    assert!(up(&machine, 1).stores[0].is_incomplete(PG), "rows are missing, and the drive does not know");
 }
 
 /// A restarted backfill may deliver a row twice with the same sequence number, the second time with
@@ -89,8 +89,8 @@ fn compaction_does_not_resurrect_rows_replaced_by_backfill() {
     assert!(cleaned > 1, "the segment was freed {cleaned} times");
 }
 
-/// After a checkpoint and a restart, a node may delete backfilled rows or backfill from another
-/// node.
+/// After a checkpoint and a restart, a drive may delete backfilled rows or backfill from another
+/// drive.
 #[test]
 fn sequence_numbers_of_backfilled_rows_survive_a_restart() {
     let machine = machine(100);
@@ -108,7 +108,7 @@ fn sequence_numbers_of_backfilled_rows_survive_a_restart() {
         .expect("no faults");
 }
 
-/// A node with a removed or partly backfilled PG is shut down for maintenance.
+/// A drive with a removed or partly backfilled PG is shut down for maintenance.
 #[test]
 fn a_pg_stays_incomplete_across_a_clean_shutdown() {
     for checkpoints in 0..3 {
@@ -173,13 +173,13 @@ fn a_restored_drive_serves_alone() {
 #[test]
 fn a_restored_drive_bootstraps_a_cluster_with_its_rows() {
     let machine = machine(100);
-    let cores = machine.cores();
-    let drive = up(&machine, cores);
+    let shards = machine.shards();
+    let drive = up(&machine, shards);
     let store = drive.stores[0].clone();
     run(&machine, async move { store.set_incomplete(PG, None).await }).expect("no faults");
     cut(&machine);
     drop(drive);
-    let cluster = SimCluster::new(vec![machine.clone()], config(cores), &[DriveState::Active]);
+    let cluster = SimCluster::new(vec![machine.clone()], config(shards), &[DriveState::Active]);
     for start in 1..3 {
         let cluster = cluster.clone();
         let write = async move {

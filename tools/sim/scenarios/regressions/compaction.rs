@@ -70,7 +70,7 @@ fn bodies(machine: &Machine, drive: &Drive) -> Vec<bool> {
 fn a_corrupt_segment_is_compacted_and_its_corruption_stays_known() {
     for index_bytes_max in [0, u64::MAX] {
         let (machine, config) = (machine(100), StoreConfig { index_bytes_max, ..config(1) });
-        let up = || run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+        let up = || run(&machine, drive::open(machine.clone(), config)).expect("the drive starts");
         let drive = up();
         put_together(&machine, &drive);
         crash_behind_checkpoint(&machine, &drive);
@@ -143,7 +143,7 @@ fn crash_behind_checkpoint(machine: &Machine, drive: &Drive) {
     cut(machine);
 }
 
-/// Crashes the node and starts it again; its log continues in another segment.
+/// Crashes the drive and starts it again; its log continues in another segment.
 fn restart(machine: &Machine, drive: &Drive) -> Drive {
     crash_behind_checkpoint(machine, drive);
     let drive = up(machine, 1);
@@ -198,14 +198,14 @@ fn a_row_revived_by_a_rollback_is_rewritten() {
 #[test]
 fn restarts_of_a_full_store_leave_space_for_deletions() {
     let machine = machine(7);
-    let up = || run(&machine, drive::open(machine.clone(), config(1))).expect("the node starts");
+    let up = || run(&machine, drive::open(machine.clone(), config(1))).expect("the drive starts");
     let mut drive = up();
     let mut written: u16 = 0;
     while let Ok(()) = put_numbered(&machine, &drive, written) {
         written += 1;
     }
     for boot in 0..10 {
-        // The node runs too briefly for compaction or a checkpoint, and every boot adds something
+        // The drive runs too briefly for compaction or a checkpoint, and every boot adds something
         // to the log.
         commit(&machine, &drive, Change::Delete { key: u16::to_be_bytes(boot).into() })
             .unwrap_or_else(|error| panic!("life {boot}: {error}"));
@@ -255,7 +255,8 @@ fn commit(machine: &Machine, drive: &Drive, change: Change) -> Result<(), StoreE
 fn frames_of_a_torn_tail_are_never_replayed() {
     const STALE: [&[u8]; 6] = [b"stale-0", b"stale-1", b"stale-2", b"stale-3", b"stale-4", b"stale-5"];
     let (large, config) = (machine(100), StoreConfig { sync: SyncPolicy::None, ..config(1) });
-    let up = |machine: &Machine| run(machine, drive::open(machine.clone(), config)).expect("the node starts");
+    let up =
+        |machine: &Machine| run(machine, drive::open(machine.clone(), config)).expect("the drive starts");
     let flush = |machine: &Machine, drive: &Drive| {
         let store = drive.stores[0].clone();
         run(machine, async move { store.flush().await }).expect("no faults");
@@ -269,7 +270,7 @@ fn frames_of_a_torn_tail_are_never_replayed() {
     let first = frame_of(&large, STALE[0]);
     flush_without_drive(&large);
     large.disks[0].poke(first, &[0; 4096]);
-    // The drive has no space for another segment, so the log has to continue in the one where it
+    // The disk has no space for another segment, so the log has to continue in the one where it
     // ended.
     let full = SimDisk::of_image(large.world.clone(), 0, large.disks[0].image(), (4 + 3 * 2) * MIB, None);
     let small = Machine { disks: vec![full], ..large };
@@ -328,7 +329,7 @@ fn corruption_at_the_end_of_a_sealed_segment_is_not_a_torn_write() {
 #[test]
 fn frames_from_an_earlier_use_of_a_segment_are_ignored() {
     let (machine, config) = (machine(100), StoreConfig { sync: SyncPolicy::None, ..config(1) });
-    let up = || run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+    let up = || run(&machine, drive::open(machine.clone(), config)).expect("the drive starts");
     let drive = up();
     put(&machine, &drive, 0, b"k", 1).expect("no faults");
     let segment = place_of(&machine, &drive, b"k").1;
@@ -359,7 +360,7 @@ fn maintenance_keeps_to_its_share() {
     for (segments, rests) in [(100, true), (7, false)] {
         let (machine, config) =
             (machine(segments), StoreConfig { maintenance_share_percent: 20, ..config(1) });
-        let drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+        let drive = run(&machine, drive::open(machine.clone(), config)).expect("the drive starts");
         for number in 0..600 {
             // The same twenty keys are overwritten again and again, so most of the log can be
             // compacted.
@@ -384,7 +385,7 @@ fn maintenance_keeps_to_its_share() {
 #[test]
 fn compaction_of_small_rows_terminates() {
     let machine = machine(100);
-    let drive = run(&machine, drive::open(machine.clone(), config(1))).expect("the node starts");
+    let drive = run(&machine, drive::open(machine.clone(), config(1))).expect("the drive starts");
     for number in 0..3_000u16 {
         let body = NewBody::Inline { id: DataId(number.into()), bytes: Bytes::from(vec![7; 50]) };
         let put = Change::Put { key: number.to_be_bytes().into(), meta: Box::default(), body };
@@ -401,7 +402,7 @@ fn compaction_of_small_rows_terminates() {
 #[test]
 fn a_log_full_of_live_rows_can_be_emptied() {
     let machine = machine(7);
-    let drive = run(&machine, drive::open(machine.clone(), config(1))).expect("the node starts");
+    let drive = run(&machine, drive::open(machine.clone(), config(1))).expect("the drive starts");
     let mut written: u16 = 0;
     let put = |number: u16| {
         let body = NewBody::Inline { id: DataId(number.into()), bytes: Bytes::from(vec![7; 3_000]) };
@@ -450,7 +451,7 @@ impl Rows<'_> {
 
     fn fill_and_empty(&self) {
         let config = StoreConfig { pg_count: Self::PGS, ..config(1) };
-        let up = || run(self.machine, drive::open(self.machine.clone(), config)).expect("the node starts");
+        let up = || run(self.machine, drive::open(self.machine.clone(), config)).expect("the drive starts");
         let drive = up();
         let written = self.fill(&drive);
         let half = written / self.together / 2 * self.together;
@@ -528,7 +529,7 @@ fn run_maintenance(machine: &Machine, drive: &Drive) {
 #[test]
 fn a_full_volume_of_live_rows_is_left_alone() {
     let machine = machine(7);
-    let drive = run(&machine, drive::open(machine.clone(), config(1))).expect("the node starts");
+    let drive = run(&machine, drive::open(machine.clone(), config(1))).expect("the drive starts");
     let mut written = 0;
     while let Ok(()) = put_numbered(&machine, &drive, written) {
         written += 1;

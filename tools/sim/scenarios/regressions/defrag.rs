@@ -188,8 +188,8 @@ fn a_read_back_is_not_spread_over_the_scrub_period() {
     assert_eq!(store.scrub_stats().pass_bytes, 0, "the deep pass has paced it");
 }
 
-/// Regression: a deep scrub is paced by the space used on the core's own volumes. After a restart
-/// with more cores, a new core's volume is nearly empty and all its bodies are elsewhere, so its
+/// Regression: a deep scrub is paced by the space used on the shard's own volumes. After a restart
+/// with more shards, a new shard's volume is nearly empty and all its bodies are elsewhere, so its
 /// first pass took years.
 #[test]
 fn a_scrub_pass_over_bodies_elsewhere_ends_in_time() {
@@ -243,7 +243,7 @@ fn a_part_can_be_read_to_its_end_while_it_moves() {
     let (body, pin) = run(&machine, async move {
         let created = CreateUpload { locator: locator.clone(), random: 1, meta: ObjectMeta::new(0, [0; 16]) };
         let upload = UploadLocator { id: router.call(PG, created).await?, locator: locator.clone() };
-        let mut fan = BodySink::new(&router.gateway(), PG, Some(500_000));
+        let mut fan = BodySink::new(&router.pg_client(), PG, Some(500_000));
         let mut buf = router.env().buf(500_000).expect("none is refused");
         fill_body(1, 0, &mut buf);
         fan.push(buf).await?;
@@ -260,7 +260,7 @@ fn a_part_can_be_read_to_its_end_while_it_moves() {
         let FoundBody::Extents(body) = part.body else { panic!("it is large") };
         Ok::<_, EngineError>((
             body,
-            stria_pg::PinGuard::for_lookup(&router.gateway(), PG, &found).expect("it has parts"),
+            stria_pg::PinGuard::for_lookup(&router.pg_client(), PG, &found).expect("it has parts"),
         ))
     })
     .expect("no faults");
@@ -268,15 +268,15 @@ fn a_part_can_be_read_to_its_end_while_it_moves() {
     run(&machine, async move { defragmenting.defragment_any(0).await }).expect("no faults");
     assert!(fill(&machine, &drive, 1) > 10);
     let there = run(&machine, async move {
-        let there = BodySource::new(&reading.gateway(), body, PG, Vec::new).read_range(0, 500_000).await;
+        let there = BodySource::new(&reading.pg_client(), body, PG, Vec::new).read_range(0, 500_000).await;
         drop(pin);
         there
     });
     assert!(is_body(1, 0, &there.expect("nothing is given out again while it is read")));
 }
 
-/// Regression: after the number of cores had changed, the log of another core still had a copy of a
-/// row. The copy named the old place of a body that had been moved since, and the store did not
+/// Regression: after the number of shards had changed, the log of another shard still had a copy of
+/// a row. The copy named the old place of a body that had been moved since, and the store did not
 /// open.
 #[test]
 fn a_body_is_not_moved_while_another_log_may_reference_it() {
@@ -285,9 +285,9 @@ fn a_body_is_not_moved_while_another_log_may_reference_it() {
     let drive = up(&machine, 1);
     put_large_in(&machine, &drive, MOVING, 7).expect("there is space");
     cut(&machine);
-    // Its row goes to the log of the second core, its body stays on the first volume.
+    // Its row goes to the log of the second shard, its body stays on the first volume.
     let drive = up(&machine, 2);
-    // The log of the first core continues in another segment.
+    // The log of the first shard continues in another segment.
     put_large(&machine, &drive, 8).expect("there is space");
     let compacting = drive.clone();
     run(&machine, async move {

@@ -17,7 +17,7 @@ fn reads_during_loading_return_the_current_rows() {
     for index_bytes_max in [0, u64::MAX] {
         let machine = Machine { starts: Starts::Early, ..machine(100) };
         let config = StoreConfig { index_bytes_max, ..config(1) };
-        let mut drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+        let mut drive = run(&machine, drive::open(machine.clone(), config)).expect("the drive starts");
         for (key, number) in [(&b"kept"[..], 1), (b"changed", 2), (b"gone", 3)] {
             put(&machine, &drive, 0, key, number).expect("no faults");
         }
@@ -33,7 +33,7 @@ fn reads_during_loading_return_the_current_rows() {
         let compacting = drive.clone();
         run(&machine, async move { compacting.compact_eagerly(0, 0, None).await }).expect("no faults");
         cut(&machine);
-        drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+        drive = run(&machine, drive::open(machine.clone(), config)).expect("the drive starts");
         for (key, body) in
             [(&b"kept"[..], Some(1)), (b"changed", Some(4)), (b"gone", None), (b"new", Some(5))]
         {
@@ -48,7 +48,7 @@ fn reads_during_loading_return_the_current_rows() {
 fn a_row_held_since_the_start_does_not_come_back() {
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: 100_000, ..config(1) };
-    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the drive starts");
     put(&machine, &drive, 0, b"k", 1).expect("no faults");
     stop(&machine, &drive);
     let (env, disk) = (SimEnv::new(machine.world.clone(), 0), machine.disks[0].reopened());

@@ -42,7 +42,7 @@ pub(crate) fn machine_of(seed: u64, disk_segments: u64) -> Machine {
     let world = World::new(seed);
     let disks = (0..3).map(|i| SimDisk::new(world.clone(), i, 4 * MIB + disk_segments * 2 * MIB)).collect();
     Machine {
-        drive: 0,
+        host: 0,
         joining: None,
         world,
         disks,
@@ -53,9 +53,9 @@ pub(crate) fn machine_of(seed: u64, disk_segments: u64) -> Machine {
     }
 }
 
-pub(crate) fn config(cores: u16) -> StoreConfig {
+pub(crate) fn config(shards: u16) -> StoreConfig {
     StoreConfig {
-        cores,
+        shards,
         pg_count: 4,
         sync: SyncPolicy::Always,
         flush_method: FlushMethod::Durable,
@@ -65,8 +65,8 @@ pub(crate) fn config(cores: u16) -> StoreConfig {
     }
 }
 
-pub(crate) fn up(machine: &Machine, cores: u16) -> Drive {
-    run(machine, drive::open(machine.clone(), config(cores))).expect("the node starts")
+pub(crate) fn up(machine: &Machine, shards: u16) -> Drive {
+    run(machine, drive::open(machine.clone(), config(shards))).expect("the drive starts")
 }
 
 pub(crate) fn run<T: 'static>(machine: &Machine, future: impl Future<Output = T> + 'static) -> T {
@@ -88,7 +88,7 @@ pub(crate) fn stop(machine: &Machine, drive: &Drive) {
     cut(machine);
 }
 
-/// Writes a checkpoint of core 0.
+/// Writes a checkpoint of shard 0.
 pub(crate) fn checkpoint(machine: &Machine, drive: &Drive) {
     let store = drive.stores[0].clone();
     run(machine, async move { store.checkpoint().await }).expect("no faults");

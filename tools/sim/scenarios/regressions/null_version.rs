@@ -44,7 +44,7 @@ async fn put(engine: &Engine<SimEnv>, mode: Versioning) -> Box<[u8]> {
     keys::version(BUCKET, b"key", version.id)
 }
 
-/// Starts a node with a `null` version below `count` others. Also returns the row keys of those.
+/// Starts a drive with a `null` version below `count` others. Also returns the row keys of those.
 fn with_versions(machine: &Machine, count: usize) -> (Drive, Engine<SimEnv>, Vec<Box<[u8]>>) {
     let drive = up(machine, 1);
     let config = EngineConfig::new(0, 1 << 30);

@@ -37,7 +37,7 @@ const PG: PgId = PgId(0);
 /// A time in which every backoff ends, in seconds.
 const BACKOFF_SECONDS: u64 = 70;
 
-/// A running store with one core, and the receiver of its jobs.
+/// A running store with one shard, and the receiver of its jobs.
 #[derive(Clone)]
 struct Subject {
     machine: Machine,

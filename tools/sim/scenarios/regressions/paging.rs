@@ -52,7 +52,7 @@ fn change_long_keys(machine: &Machine, drive: &Drive, count: u32, meta: Option<&
 fn a_paged_pg_is_paged_in_when_memory_is_available() {
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: 200_000, ..config(1) };
-    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the drive starts");
     let store = &drive.stores[0];
     for first in (0..1_000).step_by(100) {
         run(&machine, change(drive.clone(), first..first + 100, Some(&[7; 300]))).expect("no faults");
@@ -96,7 +96,7 @@ fn deleting_long_keys_frees_the_memory_of_their_runs() {
     const BUDGET: u64 = 60_000;
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: BUDGET, checkpoint_log_bytes: 1 << 30, ..config(1) };
-    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the drive starts");
     let store = &drive.stores[0];
     change_long_keys(&machine, &drive, 3_000, Some(&[7; 300]));
     checkpoint(&machine, &drive);
@@ -116,7 +116,7 @@ fn few_changes_to_a_full_index_wait_for_their_checkpoint() {
     const BUDGET: u64 = 60_000;
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: BUDGET, checkpoint_log_bytes: 1 << 30, ..config(1) };
-    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the drive starts");
     let store = &drive.stores[0];
     let wait = || {
         let env = drive.envs[0].clone();
@@ -144,7 +144,7 @@ fn a_checkpoint_is_due_before_a_replay_would_exceed_the_budget() {
     const BUDGET: u64 = 8 << 20;
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: BUDGET, checkpoint_log_bytes: 1 << 30, ..config(1) };
-    let open = || run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+    let open = || run(&machine, drive::open(machine.clone(), config)).expect("the drive starts");
     let write = |drive: &Drive, thousands: std::ops::Range<u32>| {
         for first in thousands.map(|thousand| thousand * 1_000) {
             run(&machine, change(drive.clone(), first..first + 1_000, Some(b"a"))).expect("no faults");

@@ -1,4 +1,4 @@
-//! Calls and exchanges between cores, over slow rings that hold four messages. Each call gets its
+//! Calls and exchanges between shards, over slow rings that hold four messages. Each call gets its
 //! own response or an error.
 
 use std::{pin::Pin, rc::Rc};
@@ -27,18 +27,18 @@ const DELAY_NS_MAX: u64 = 50_000;
 const RING_MESSAGES: u32 = 4;
 const IS_EMPTY: IsEmpty = IsEmpty { bucket: BucketId(7), is_final: false };
 
-/// The routers of the cores from `first` on, and the ports of those before, which the test serves.
-fn cores(world: &Rc<World>, first: u16, count: u16) -> (Vec<SimPort<RouterMessage>>, Vec<Router<SimEnv>>) {
+/// The routers of the shards from `first` on, and the ports of those before, which the test serves.
+fn shards(world: &Rc<World>, first: u16, count: u16) -> (Vec<SimPort<RouterMessage>>, Vec<Router<SimEnv>>) {
     let mut ports = mesh(world, count, DELAY_NS_MAX, |_, _, _: &RouterMessage| ());
     let served = ports.split_off(usize::from(first));
-    let start = |(core, port)| Router::start(SimEnv::new(world.clone(), core), port);
+    let start = |(shard, port)| Router::start(SimEnv::new(world.clone(), shard), port);
     (ports, (first..).zip(served).map(start).collect())
 }
 
 #[test]
 fn calls_for_placement_groups_of_others_come_back() {
     let machine = machine(10);
-    let (mut ports, routers) = cores(&machine.world, 1, 2);
+    let (mut ports, routers) = shards(&machine.world, 1, 2);
     let (port, router, mine) = (ports.remove(0), routers[0].clone(), PgId(0));
     assert_eq!(router.owner(mine), ShardId(0));
     run(&machine, async move {
@@ -61,9 +61,9 @@ fn calls_for_placement_groups_of_others_come_back() {
 }
 
 #[test]
-fn pending_calls_fail_when_their_core_exits() {
+fn pending_calls_fail_when_their_shard_exits() {
     let machine = machine(10);
-    let (mut ports, routers) = cores(&machine.world, 1, 2);
+    let (mut ports, routers) = shards(&machine.world, 1, 2);
     let (port, router) = (ports.remove(0), routers[0].clone());
     run(&machine, async move {
         router.env().clone().spawn(async move {
@@ -78,7 +78,7 @@ fn pending_calls_fail_when_their_core_exits() {
                 port.recv().await;
             }
         });
-        // More calls than the ring has space for: some have not been sent yet when the core ends.
+        // More calls than the ring has space for: some have not been sent yet when the shard ends.
         let waiting = join_all((0..10).map(|_| router.run_on(ShardId(0), GetMigrationPhase))).await;
         assert!(waiting.iter().all(|answer| *answer == Err(DeliveryFailure::Unreachable)), "{waiting:?}");
         let now_ns = router.env().mono_ns();
@@ -88,14 +88,14 @@ fn pending_calls_fail_when_their_core_exits() {
 }
 
 #[test]
-fn calls_blocked_on_a_full_ring_fail_when_their_core_exits() {
+fn calls_blocked_on_a_full_ring_fail_when_their_shard_exits() {
     let machine = machine(10);
-    let (mut ports, routers) = cores(&machine.world, 1, 2);
+    let (mut ports, routers) = shards(&machine.world, 1, 2);
     let (port, router) = (ports.remove(0), routers[0].clone());
     run(&machine, async move {
         router.env().clone().spawn(async move {
             port.send(1, RouterMessage::Stopped).await;
-            // The core receives nothing any more.
+            // The shard receives nothing any more.
             std::future::pending::<()>().await;
         });
         let calls = join_all((0..10).map(|_| router.run_on(ShardId(0), GetMigrationPhase))).await;
@@ -104,9 +104,9 @@ fn calls_blocked_on_a_full_ring_fail_when_their_core_exits() {
 }
 
 #[test]
-fn a_core_that_has_ended_gets_no_answers() {
+fn a_shard_that_has_ended_gets_no_answers() {
     let machine = machine(10);
-    let (_ports, routers) = cores(&machine.world, 1, 2);
+    let (_ports, routers) = shards(&machine.world, 1, 2);
     let router = routers[0].clone();
     run(&machine, async move {
         let ending = router.clone();
@@ -128,11 +128,11 @@ fn a_core_that_has_ended_gets_no_answers() {
     });
 }
 
-/// Waits until a call to `core` waits for space or a response, and returns it.
-async fn begun(router: &Router<SimEnv>, core: ShardId) -> Pin<Box<dyn Future<Output = ()>>> {
+/// Waits until a call to `shard` waits for space or a response, and returns it.
+async fn begun(router: &Router<SimEnv>, shard: ShardId) -> Pin<Box<dyn Future<Output = ()>>> {
     let calling = router.clone();
     let mut call: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
-        let _ = calling.run_on(core, GetMigrationPhase).await;
+        let _ = calling.run_on(shard, GetMigrationPhase).await;
     });
     assert!(matches!(race(call.as_mut(), router.env().sleep(1_000_000)).await, Either::Second(())));
     call
@@ -141,7 +141,7 @@ async fn begun(router: &Router<SimEnv>, core: ShardId) -> Pin<Box<dyn Future<Out
 #[test]
 fn a_call_that_is_dropped_before_it_is_sent_gives_its_number_back() {
     let machine = machine(10);
-    let (mut ports, routers) = cores(&machine.world, 1, 2);
+    let (mut ports, routers) = shards(&machine.world, 1, 2);
     let (port, router) = (ports.remove(0), routers[0].clone());
     run(&machine, async move {
         let mut sent = Vec::new();
@@ -165,7 +165,7 @@ fn a_call_that_is_dropped_before_it_is_sent_gives_its_number_back() {
 #[test]
 fn a_number_that_was_given_back_is_that_of_its_new_call() {
     let machine = machine(10);
-    let (mut ports, routers) = cores(&machine.world, 2, 3);
+    let (mut ports, routers) = shards(&machine.world, 2, 3);
     let (other, ending, router) = (ports.remove(0), ports.remove(0), routers[0].clone());
     run(&machine, async move {
         let mut waiting = Vec::new();
@@ -196,9 +196,9 @@ fn a_number_that_was_given_back_is_that_of_its_new_call() {
 }
 
 #[test]
-fn an_exchange_fails_on_all_cores_when_one_has_ended() {
+fn an_exchange_fails_on_all_shards_when_one_has_ended() {
     let machine = machine(10);
-    let (_, routers) = cores(&machine.world, 0, 3);
+    let (_, routers) = shards(&machine.world, 0, 3);
     run(&machine, async move {
         let exchange = |router: &Router<SimEnv>, round| {
             let (router, me) = (router.clone(), router.env().shard().0);
@@ -215,7 +215,7 @@ fn an_exchange_fails_on_all_cores_when_one_has_ended() {
 }
 
 #[test]
-fn migration_does_not_finish_while_a_core_is_down() {
+fn migration_does_not_finish_while_a_shard_is_down() {
     let machine = machine(50);
     put(&machine, &up(&machine, 1), 1, b"elsewhere", 1).expect("no faults");
     cut(&machine);
@@ -233,10 +233,10 @@ fn migration_does_not_finish_while_a_core_is_down() {
 }
 
 #[test]
-fn a_call_waits_until_the_core_has_opened_its_store() {
+fn a_call_waits_until_the_shard_has_opened_its_store() {
     let machine = machine(10);
     let engine = up(&machine, 1).routers[0].engine().clone();
-    let (_, routers) = cores(&machine.world, 0, 2);
+    let (_, routers) = shards(&machine.world, 0, 2);
     run(&machine, async move {
         let opens_ns = routers[1].env().mono_ns() + 1_000_000_000;
         let opening = routers[1].clone();

@@ -54,8 +54,8 @@ fn a_full_volume_opens_again_and_again_with_its_bodies() {
     }
 }
 
-/// Regression: after the number of cores had changed, a corrupt log made only those PGs need repair
-/// that belong to the core which read the log, and not all that had been written to it.
+/// Regression: after the number of shards had changed, a corrupt log made only those PGs need
+/// repair that belong to the shard which read the log, and not all that had been written to it.
 #[test]
 fn corruption_is_reported_by_the_pgs_new_owner() {
     let machine = machine(100);
@@ -113,9 +113,9 @@ fn restarts_take_no_space() {
     put(&machine, &drive, 0, b"k", 1).expect("there is space");
 }
 
-/// Regression: when a core took over a volume and emptied its log, the next log on that volume used
-/// the same generations again. Old frames after the end of the new log were then read as part of
-/// it.
+/// Regression: when a shard took over a volume and emptied its log, the next log on that volume
+/// used the same generations again. Old frames after the end of the new log were then read as part
+/// of it.
 #[test]
 fn an_emptied_log_does_not_repeat_its_generations() {
     let machine = machine(100);
@@ -141,7 +141,7 @@ fn an_emptied_log_does_not_repeat_its_generations() {
 }
 
 /// Regression: compaction chose a log segment without a frame. Meanwhile the log continued, freed
-/// that segment itself and used it again, and the core crashed when compaction freed it once more.
+/// that segment itself and used it again, and the shard crashed when compaction freed it once more.
 #[test]
 fn a_segment_freed_during_compaction_is_not_freed_again() {
     let machine = machine(20);
@@ -178,7 +178,7 @@ fn nothing_is_replayed_after_a_clean_shutdown() {
     let drive = up(&machine, 2);
     assert_eq!((drive.report.frames, drive.report.run_rows), (0, 3));
     assert!(is_there(&drive, 1, b"a") && is_there(&drive, 2, b"b") && is_there(&drive, 3, b"c"));
-    // After a change in the number of cores, maintenance first migrates all rows. After that and a
+    // After a change in the number of shards, maintenance first migrates all rows. After that and a
     // clean shutdown, nothing is replayed either.
     stop(&machine, &drive);
     let drive = up(&machine, 3);
@@ -226,13 +226,13 @@ fn a_volume_of_another_format_is_refused_and_left_unchanged() {
     assert!(is_there(&up(&machine, 1), 0, b"k"));
 }
 
-/// Regression: one write error ended the log permanently, although the rest of the drive was sound.
+/// Regression: one write error ended the log permanently, although the rest of the disk was sound.
 #[test]
 fn a_log_leaves_a_segment_that_cannot_be_written_and_loses_nothing() {
     for method in [FlushMethod::Durable, FlushMethod::Flush] {
         let machine = machine(20);
         let config = StoreConfig { flush_method: method, ..config(1) };
-        let mut drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+        let mut drive = run(&machine, drive::open(machine.clone(), config)).expect("the drive starts");
         put(&machine, &drive, 0, b"before", 1).expect("nothing is broken");
         machine.disks[0].break_range(4 * MIB, 2 * MIB);
         put(&machine, &drive, 1, b"behind", 2).expect("the log continues in another segment");
@@ -242,12 +242,12 @@ fn a_log_leaves_a_segment_that_cannot_be_written_and_loses_nothing() {
         }
         assert_eq!(drive.stores[0].stats().log_moves, 1, "{method:?}");
         cut(&machine);
-        drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+        drive = run(&machine, drive::open(machine.clone(), config)).expect("the drive starts");
         for (pg, key) in [(0, &b"before"[..]), (1, b"behind"), (2, b"often")] {
             assert!(is_there(&drive, pg, key), "{method:?}: {key:?}");
             assert_eq!(drive.stores[0].pg_state(PgId(pg)), stria_store::PgState::Active);
         }
-        // From here on, no part of the drive can be written.
+        // From here on, no part of the disk can be written.
         machine.disks[0].break_range(0, u64::MAX / 2);
         put(&machine, &drive, 0, b"never", 3).expect_err("no segment takes it");
         assert!(drive.stores[0].is_failed());
@@ -255,8 +255,8 @@ fn a_log_leaves_a_segment_that_cannot_be_written_and_loses_nothing() {
     }
 }
 
-/// Regression: after two changes of the core count, an old log was replayed over runs with newer
-/// rows from another core's log. The newer rows were paged out, so their sequence numbers were
+/// Regression: after two changes of the shard count, an old log was replayed over runs with newer
+/// rows from another shard's log. The newer rows were paged out, so their sequence numbers were
 /// never compared.
 #[test]
 fn runs_are_not_hidden_by_an_older_log() {
@@ -266,9 +266,9 @@ fn runs_are_not_hidden_by_an_older_log() {
 }
 
 fn older_log_under_newer_runs(machine: &Machine) {
-    let up = |cores| {
-        let config = StoreConfig { index_bytes_max: 1, ..config(cores) };
-        run(machine, drive::open(machine.clone(), config)).expect("the node starts")
+    let up = |shards| {
+        let config = StoreConfig { index_bytes_max: 1, ..config(shards) };
+        run(machine, drive::open(machine.clone(), config)).expect("the drive starts")
     };
     let drive = up(3);
     put(machine, &drive, 2, b"k", 1).expect("no faults");
@@ -294,7 +294,7 @@ fn older_log_under_newer_runs(machine: &Machine) {
         for store in &stores {
             assert!(store.checkpoint().await?);
         }
-        // The power is cut before core 2 has moved the position of its log.
+        // The power is cut before shard 2 has moved the position of its log.
         stores.iter().for_each(|store| store.set_drive_migration_phase(stria_store::MigrationPhase::Covered));
         stores[0].checkpoint().await
     })
@@ -312,7 +312,7 @@ fn older_log_under_newer_runs(machine: &Machine) {
 fn runs_keep_their_space_while_a_key_is_looked_up() {
     let machine = machine(100);
     let config = StoreConfig { index_bytes_max: 0, ..config(1) };
-    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the node starts");
+    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the drive starts");
     for number in 0..6 {
         put(&machine, &drive, 0, b"k", number).expect("no faults");
         checkpoint(&machine, &drive);
@@ -384,7 +384,7 @@ fn space_reallocated_during_a_check_is_not_corruption() {
 }
 
 /// Regression: a manifest was lost, so its PGs needed repair, and some of them had moved to other
-/// cores. A new manifest replaced it before the new owners had recorded those PGs. A power cut in
+/// shards. A new manifest replaced it before the new owners had recorded those PGs. A power cut in
 /// between lost the fact that they need repair.
 #[test]
 fn a_lost_manifest_is_remembered_until_every_pg_records_it() {
@@ -400,7 +400,7 @@ fn a_lost_manifest_is_remembered_until_every_pg_records_it() {
     }
     let drive = up(&machine, 3);
     assert_eq!((0..4).map(|pg| drive.needs_repair(PgId(pg))).collect::<Vec<_>>(), [false, true, false, true]);
-    // Core 1 writes a manifest again. The power is cut before core 0, which owns PG 3 now, has
+    // Shard 1 writes a manifest again. The power is cut before shard 0, which owns PG 3 now, has
     // written one.
     let store = drive.stores[1].clone();
     assert!(run(&machine, async move { store.checkpoint().await }).expect("no faults"));
@@ -417,7 +417,7 @@ fn a_lost_manifest_is_remembered_until_every_pg_records_it() {
 }
 
 /// Regression: a process was killed while copies of the superblock that it had written were still
-/// in the drive's cache. The next process wrote the other copies, and a power cut then left four
+/// in the disk's cache. The next process wrote the other copies, and a power cut then left four
 /// copies of which no two agreed.
 #[test]
 fn a_power_cut_soon_after_a_kill_leaves_a_superblock() {
@@ -443,10 +443,10 @@ fn a_power_cut_soon_after_a_kill_leaves_a_superblock() {
 }
 
 /// Regression: a run that replaced all others omitted the tombstone of a deleted key, while the log
-/// of a core that does not exist any more still had the row. After a power cut between the writes
+/// of a shard that does not exist any more still had the row. After a power cut between the writes
 /// of the two volumes' superblocks, the row came back.
 #[test]
-fn a_deleted_row_stays_deleted_while_a_log_of_another_core_has_it() {
+fn a_deleted_row_stays_deleted_while_a_log_of_another_shard_has_it() {
     let machine = machine(100);
     let drive = up(&machine, 3);
     put(&machine, &drive, 2, b"k", 1).expect("no faults");

@@ -5,7 +5,7 @@ use stria_sim::drive::{Drive, Machine};
 
 use crate::regressions::{cut, machine, put, run, stop, up};
 
-/// Writes two frames of PG 1 with two cores, cuts the power, and overwrites a part of the second.
+/// Writes two frames of PG 1 with two shards, cuts the power, and overwrites a part of the second.
 fn crash_and_overwrite(at: u64, bytes: &[u8]) -> Machine {
     const KEY: &[u8] = b"the key of the last frame";
     let machine = machine(100);
@@ -38,11 +38,11 @@ fn any_remains_of_the_last_frame_count_as_a_discarded_tail() {
 }
 
 #[test]
-fn a_discarded_tail_is_remembered_across_restarts_and_core_counts_until_confirmed() {
+fn a_discarded_tail_is_remembered_across_restarts_and_shard_counts_until_confirmed() {
     let machine = crash_and_overwrite(100, b"XY");
-    for cores in [2, 1, 3, 2] {
-        let drive = up(&machine, cores);
-        assert!([1, 3].iter().all(|pg| is_unconfirmed(&drive, *pg)), "{cores} cores");
+    for shards in [2, 1, 3, 2] {
+        let drive = up(&machine, shards);
+        assert!([1, 3].iter().all(|pg| is_unconfirmed(&drive, *pg)), "{shards} shards");
         put(&machine, &drive, 1, b"later", 3).expect("no faults");
         stop(&machine, &drive);
     }

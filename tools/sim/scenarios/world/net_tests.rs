@@ -22,19 +22,19 @@ type Receiver = <SimNet as Net>::Receiver;
 
 const SECOND_NS: u64 = 1_000_000_000;
 
-fn address(drive: u8) -> SocketAddr {
-    ([10, 0, 0, drive], 7000).into()
+fn address(host: u8) -> SocketAddr {
+    ([10, 0, 0, host], 7000).into()
 }
 
-/// A network of two nodes of one core each.
-fn two_drives(seed: u64) -> (Rc<World>, Rc<SimNetwork>, [SimNet; 2]) {
+/// A network of two hosts of one core each.
+fn two_hosts(seed: u64) -> (Rc<World>, Rc<SimNetwork>, [SimNet; 2]) {
     let world = World::new(seed);
     let network = SimNetwork::new(world.clone());
-    let drives = [1, 2].map(|drive| network.join(&SimEnv::new(world.clone(), 0), address(drive)));
-    (world, network, drives)
+    let hosts = [1, 2].map(|host| network.join(&SimEnv::new(world.clone(), 0), address(host)));
+    (world, network, hosts)
 }
 
-/// A link from the first node to the second: the halves of each end.
+/// A link from the first host to the second: the halves of each end.
 async fn link([from, to]: &[SimNet; 2]) -> [(Sender, Receiver); 2] {
     let opened = from.connect(address(2), CoreId(0)).await.expect("it listens");
     [opened, to.accept().await]
@@ -91,15 +91,15 @@ fn exchange(env: &SimEnv, sender: Sender, mut receiver: Receiver, out: Rc<Tally>
 /// Exchanges frames over several links under `faults`, then lets the network rest. Returns the
 /// trace, and how many directions brought everything.
 fn storm(seed: u64, faults: NetFaults) -> (u64, usize) {
-    let (world, network, cluster) = two_drives(seed);
+    let (world, network, hosts) = two_hosts(seed);
     network.set_faults(faults);
     let env = SimEnv::new(world.clone(), 0);
     env.refuse_buffers(5);
     let tallies = Rc::<RefCell<Vec<Rc<Tally>>>>::default();
     for _ in 0..4 {
-        let (env, cluster, tallies) = (env.clone(), cluster.clone(), tallies.clone());
+        let (env, hosts, tallies) = (env.clone(), hosts.clone(), tallies.clone());
         world.spawn(async move {
-            let Ok((sender, receiver)) = cluster[0].connect(address(2), CoreId(0)).await else { return };
+            let Ok((sender, receiver)) = hosts[0].connect(address(2), CoreId(0)).await else { return };
             let (out, back) = (Rc::<Tally>::default(), Rc::<Tally>::default());
             tallies.borrow_mut().extend([out.clone(), back.clone()]);
             exchange(&env, sender, receiver, out, back);
@@ -111,7 +111,7 @@ fn storm(seed: u64, faults: NetFaults) -> (u64, usize) {
     let (tallies2, env2) = (accepted.clone(), env.clone());
     world.spawn(async move {
         loop {
-            let (sender, receiver) = cluster[1].accept().await;
+            let (sender, receiver) = hosts[1].accept().await;
             let (out, back) = (Rc::<Tally>::default(), Rc::<Tally>::default());
             tallies2.borrow_mut().extend([out.clone(), back.clone()]);
             exchange(&env2, sender, receiver, out, back);
@@ -150,10 +150,10 @@ fn equal_seeds_give_equal_traces_on_the_network() {
 
 #[test]
 fn a_receiver_that_stores_nothing_stops_the_sender_at_the_window() {
-    let (world, _network, cluster) = two_drives(1);
+    let (world, _network, hosts) = two_hosts(1);
     let clock = world.clone();
     let ended = world.run(async move {
-        let [(sender, _back), (_sender, mut receiver)] = link(&cluster).await;
+        let [(sender, _back), (_sender, mut receiver)] = link(&hosts).await;
         let sent = Rc::new(Cell::new(0));
         let count = sent.clone();
         clock.spawn(async move {
@@ -185,9 +185,9 @@ fn a_receiver_that_stores_nothing_stops_the_sender_at_the_window() {
 /// large frame.
 #[test]
 fn the_largest_frame_passes_whatever_is_not_granted_yet() {
-    let (world, _network, cluster) = two_drives(2);
+    let (world, _network, hosts) = two_hosts(2);
     let ended = world.run(async move {
-        let [(sender, _back), (_sender, mut receiver)] = link(&cluster).await;
+        let [(sender, _back), (_sender, mut receiver)] = link(&hosts).await;
         let small = Frame { kind: 1, attached: vec![vec![1; 60_000].into()], ..Frame::default() };
         let (message, attached) =
             (vec![2; MESSAGE_BYTES_MAX].into(), vec![vec![3; ATTACHED_BYTES_MAX].into()]);
@@ -204,10 +204,10 @@ fn the_largest_frame_passes_whatever_is_not_granted_yet() {
 
 #[test]
 fn a_one_way_partition_leaves_the_other_direction_open() {
-    let (world, network, cluster) = two_drives(3);
+    let (world, network, hosts) = two_hosts(3);
     let clock = world.clone();
     let ended = world.run(async move {
-        let [(there, mut back), (here, mut arriving)] = link(&cluster).await;
+        let [(there, mut back), (here, mut arriving)] = link(&hosts).await;
         network.cut(address(1), address(2));
         there.send(frame(1)).await.expect("the link does not know");
         here.send(frame(2)).await.expect("the other direction");
@@ -230,10 +230,10 @@ fn a_one_way_partition_leaves_the_other_direction_open() {
 
 #[test]
 fn a_half_open_end_notices_the_reset_when_it_sends() {
-    let (world, network, cluster) = two_drives(4);
+    let (world, network, hosts) = two_hosts(4);
     let clock = world.clone();
     let ended = world.run(async move {
-        let [(notified, mut notified_back), (half_open, mut half_open_back)] = link(&cluster).await;
+        let [(notified, mut notified_back), (half_open, mut half_open_back)] = link(&hosts).await;
         network.reset(address(2), true);
         assert_eq!(
             notified_back.recv().await.err(),
@@ -248,13 +248,13 @@ fn a_half_open_end_notices_the_reset_when_it_sends() {
 }
 
 #[test]
-fn links_to_a_missing_drive_are_refused_and_to_a_missing_core_reach_another() {
-    let (world, _network, cluster) = two_drives(5);
+fn links_to_a_missing_host_are_refused_and_to_a_missing_core_reach_another() {
+    let (world, _network, hosts) = two_hosts(5);
     let ended = world.run(async move {
-        let refused = cluster[0].connect(address(9), CoreId(0)).await.err();
+        let refused = hosts[0].connect(address(9), CoreId(0)).await.err();
         assert_eq!(refused, Some(LinkError::Refused(std::io::ErrorKind::ConnectionRefused)));
-        let (sender, _receiver) = cluster[0].connect(address(2), CoreId(5)).await.expect("a node");
-        let (_sender, mut receiver) = cluster[1].accept().await;
+        let (sender, _receiver) = hosts[0].connect(address(2), CoreId(5)).await.expect("a host");
+        let (_sender, mut receiver) = hosts[1].accept().await;
         sender.send(frame(1)).await.expect("the link is open");
         assert_is_frame(&receiver.recv().await.expect("the link is open"), 1);
     });

@@ -1,4 +1,4 @@
-//! Clients of a simulated cluster. They write, read and delete the same keys through any node, with
+//! Clients of a simulated cluster. They write, read and delete the same keys through any host, with
 //! timeouts.
 //!
 //! The history of each key must be linearizable. A write that timed out may take effect at any
@@ -49,7 +49,7 @@ pub trait EntryPoint {
 
 impl EntryPoint for Router<SimEnv> {
     fn gateway(&self) -> PgClient<SimEnv> {
-        Self::gateway(self)
+        self.pg_client()
     }
 }
 
@@ -239,7 +239,7 @@ impl Clients {
         }
     }
 
-    /// Returns the gateway of some core on the host of `node`, unless the host is down.
+    /// Returns the gateway of some core on the host of `drive`, unless the host is down.
     fn gateway(&self, drive: u16) -> Option<PgClient<SimEnv>> {
         let gateways = self.cluster.gateways(drive);
         (!gateways.is_empty()).then(|| self.cluster.world.rng(|rng| rng.pick(&gateways).clone()))
@@ -260,7 +260,7 @@ impl Clients {
         (operation.ended, operation.call) = (Some(self.cluster.world.now_ns()), call);
     }
 
-    /// Runs a call on a node. Returns `None` if it fails or times out.
+    /// Runs a call on the host of `drive`. Returns `None` if it fails or times out.
     async fn wait<T: 'static>(
         &self,
         env: SimEnv,
@@ -278,7 +278,7 @@ impl Clients {
         }
     }
 
-    /// Reads a key through a node. Returns whether the read succeeded.
+    /// Reads a key through the host of `drive`. Returns whether the read succeeded.
     pub(crate) async fn read(&self, drive: u16, key: u64, timeout_ns: u64) -> bool {
         let Some(gateway) = self.gateway(drive) else { return false };
         let nth = self.begin(key, Call::Read(0));
@@ -287,7 +287,7 @@ impl Clients {
         found.map(|found| self.end(key, nth, Call::Read(found))).is_some()
     }
 
-    /// Writes or deletes a key through a node. Returns whether that was acknowledged.
+    /// Writes or deletes a key through the host of `drive`. Returns whether that was acknowledged.
     pub(crate) async fn write(&self, drive: u16, key: u64, timeout_ns: u64) -> bool {
         let Some(gateway) = self.gateway(drive) else { return false };
         let (world, env) = (&self.cluster.world, gateway.env().clone());
@@ -315,7 +315,7 @@ impl Clients {
         answer.is_some()
     }
 
-    /// Reads and writes through random nodes until the clients are stopped.
+    /// Reads and writes through random hosts until the clients are stopped.
     pub(crate) async fn work(self: Rc<Self>, pause_ns_max: u64) {
         let world = self.cluster.world.clone();
         loop {

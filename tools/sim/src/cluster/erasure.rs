@@ -1,9 +1,9 @@
-//! The erasure workload: 4 to 13 nodes with tiny cells, under the faults of the cluster workload
-//! and under changes of nodes and profiles.
+//! The erasure workload: 4 to 13 drives with tiny cells, under the faults of the cluster workload
+//! and under changes of drives and profiles.
 //!
-//! Besides linearizability it checks two things. At all times, every current slot on a running node
-//! has its fragment. In the end, coded rows and layouts match one to one, and the fragments on the
-//! drives are exactly those that the layouts name.
+//! Besides linearizability it checks two things. At all times, every current slot on a running
+//! drive has its fragment. In the end, coded rows and layouts match one to one, and the fragments
+//! on the disks are exactly those that the layouts name.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -54,15 +54,15 @@ pub(crate) const OPTIONS: ErasureOptions = ErasureOptions {
     urgent_down_time: Duration::from_secs(3),
 };
 
-/// Creates a cluster of `count` stopped nodes, and one spare machine that may join.
+/// Creates a cluster of `count` stopped drives, and one spare machine that may join.
 pub fn new_cluster(seed: u64, count: u16, index_bytes_max: u64) -> Rc<SimCluster> {
     let world = World::new(seed);
     let machine = |_| Machine {
-        drive: 0,
+        host: 0,
         joining: None,
         world: world.clone(),
         disks: (0..world.rng(|rng| *rng.pick(&[1, 1, 1, 2])))
-            .map(|core| SimDisk::new(world.clone(), core, 404 * MIB))
+            .map(|shard| SimDisk::new(world.clone(), shard, 404 * MIB))
             .collect(),
         formatted: Rc::default(),
         segment_log2: 21,
@@ -70,7 +70,7 @@ pub fn new_cluster(seed: u64, count: u16, index_bytes_max: u64) -> Rc<SimCluster
         traffic: Rc::default(),
     };
     let config = StoreConfig {
-        cores: 1,
+        shards: 1,
         pg_count: PGS,
         sync: SyncPolicy::Always,
         flush_method: FlushMethod::Durable,
@@ -123,7 +123,7 @@ async fn run_faults(cluster: Rc<SimCluster>, rounds: u64) -> u64 {
     finish(&cluster, clients).await
 }
 
-/// Stops the clients, and checks their history and the final state of the drives. Returns the
+/// Stops the clients, and checks their history and the final state of the disks. Returns the
 /// number of acknowledged writes.
 pub(super) async fn finish(cluster: &SimCluster, clients: Rc<Clients>) -> u64 {
     cluster.network.heal_all();
@@ -144,7 +144,7 @@ pub(super) async fn finish(cluster: &SimCluster, clients: Rc<Clients>) -> u64 {
     clients.acked.get()
 }
 
-/// Starts all nodes but the spare one, and the continuous check of fragments.
+/// Starts all drives but the spare one, and the continuous check of fragments.
 pub async fn start(cluster: &Rc<SimCluster>) {
     for drive in 1..cluster.count() {
         cluster.start(drive).await;
@@ -169,7 +169,7 @@ async fn operate(cluster: &Rc<SimCluster>) {
     let (storage_drives, spare) = (cluster.map.borrow().storage_drives().count(), cluster.count());
     match cluster.world.rng(|rng| rng.below(6)) {
         0 if cluster.incarnations[usize::from(spare) - 1].borrow().number == 0 => {
-            note("node joins", spare);
+            note("drive joins", spare);
             cluster.start(spare).await;
         }
         choice @ (1 | 2) if storage_drives > cluster.map.borrow().replicas() => {
@@ -177,7 +177,7 @@ async fn operate(cluster: &Rc<SimCluster>) {
                 wait_until_repaired(cluster).await;
             }
             let drive = cluster.any();
-            note(if choice == 2 { "node loses its drives" } else { "node leaves" }, drive);
+            note(if choice == 2 { "drive is lost" } else { "drive leaves" }, drive);
             if choice == 2 {
                 cluster.kill(drive, true);
             }
@@ -211,7 +211,7 @@ pub fn reencode(cluster: &Rc<SimCluster>, setting: ErasureSetting) {
     }));
 }
 
-/// Makes all nodes compare their layouts and fragments.
+/// Makes all drives compare their layouts and fragments.
 pub fn audit(cluster: &SimCluster) {
     members(cluster)
         .flat_map(|drive| cluster.routers(drive))
@@ -222,7 +222,7 @@ fn members(cluster: &SimCluster) -> impl Iterator<Item = u16> + '_ {
     (1..=cluster.count()).filter(|drive| cluster.serves(*drive))
 }
 
-/// Returns the sum of the statistics of all running nodes.
+/// Returns the sum of the statistics of all running drives.
 pub fn stats(cluster: &SimCluster) -> ErasureStats {
     let mut stats = ErasureStats::default();
     members(cluster)
@@ -243,7 +243,7 @@ fn describe(cluster: &SimCluster) -> String {
     )
 }
 
-/// Waits until all nodes are up, none is leaving, and no fragment is missing or has to move.
+/// Waits until all drives are up, none is leaving, and no fragment is missing or has to move.
 pub async fn wait_until_repaired(cluster: &SimCluster) {
     let until_ns = cluster.world.now_ns() + 3 * CLEAN_SECONDS * SECOND_NS;
     let is_repaired = || {
@@ -292,17 +292,17 @@ pub async fn wait_until_consistent(cluster: &SimCluster) {
 
 /// Checks that each current slot of the serving primaries has its fragment, if its holder runs.
 /// Paged PGs cannot be read without I/O and are skipped.
-fn check_current_slots(sim: &SimCluster) {
+fn check_current_slots(cluster: &SimCluster) {
     for pg in (0..PGS).map(PgId) {
-        let mapping = sim.map.borrow().mapping(pg).expect("all have one").clone();
+        let mapping = cluster.map.borrow().mapping(pg).expect("all have one").clone();
         let is_current = |router: &stria_pg::Router<_>| {
             router.is_serving(pg)
                 && router
                     .cluster()
-                    .and_then(|cluster| cluster.pg_status(pg))
+                    .and_then(|shard| shard.pg_status(pg))
                     .is_some_and(|status| status.epoch == mapping.epoch)
         };
-        let Some(router) = sim.routers(mapping.primary.0).into_iter().find(is_current) else { continue };
+        let Some(router) = cluster.routers(mapping.primary.0).into_iter().find(is_current) else { continue };
         let store = router.engine().store();
         if !store.is_resident(pg) {
             continue;
@@ -311,9 +311,9 @@ fn check_current_slots(sim: &SimCluster) {
             let layout = keys::reserved_id(kind::LAYOUT, key).and_then(|_| Layout::decode(row.meta));
             for fragment in layout.iter().flat_map(|layout| &layout.current).flat_map(|set| set.fragments()) {
                 assert!(
-                    has_fragment(sim, fragment) != Some(false),
+                    has_fragment(cluster, fragment) != Some(false),
                     "{fragment:?} of {layout:?} is missing{}",
-                    sim.describe()
+                    cluster.describe()
                 );
             }
             ControlFlow::Continue(())
@@ -335,7 +335,7 @@ fn has_fragment(cluster: &SimCluster, fragment: Fragment) -> Option<bool> {
         .then(|| store.row(pg, &keys::reserved(kind::FRAGMENT, fragment.id), |row| row.is_some()))
 }
 
-/// The coded rows and layouts of all primaries, and the fragments of all running nodes.
+/// The coded rows and layouts of all primaries, and the fragments of all running drives.
 #[derive(Default)]
 pub struct Census {
     /// The coded bodies that object rows refer to.
@@ -345,7 +345,7 @@ pub struct Census {
     /// The layout of each coded body.
     pub layouts: BTreeMap<DataId, Layout>,
     pub(crate) retired: BTreeSet<DataId>,
-    /// The rows of the fragments that the nodes hold.
+    /// The rows of the fragments that the drives hold.
     pub fragments: BTreeMap<Fragment, Row>,
 }
 

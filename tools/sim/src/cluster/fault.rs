@@ -9,7 +9,7 @@ use crate::world::SimDisk;
 
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// A temporary fault of one node, or of its whole host.
+/// A temporary fault of one drive, or of its whole host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     /// The process is killed.
@@ -20,21 +20,21 @@ pub(super) enum Fault {
     Corruption(PgId),
     /// The process is suspended and later resumed.
     Pause,
-    /// The node can reach neither its peers nor the control plane.
+    /// The host can reach neither its peers nor the control plane.
     Isolated,
-    /// The node and the control plane cannot reach each other, but peers can reach the node.
+    /// The host and the control plane cannot reach each other, but peers can reach the host.
     NoControlPlane,
-    /// The node receives no new maps, but is considered up.
+    /// The drive receives no new maps, but is considered up.
     StaleMap,
-    /// The node is wrongly marked down, and learns of it.
+    /// The drive is wrongly marked down, and learns of it.
     FalseDown,
-    /// The node cannot reach its peers, but the control plane reaches all of them.
+    /// The host cannot reach its peers, but the control plane reaches all of them.
     NoPeers,
-    /// The node's drives are slow.
+    /// The drive is slow.
     Slow,
-    /// The host stops the node's drive, and starts it again later.
+    /// The host stops the drive, and starts it again later.
     Stop,
-    /// The node's I/O hangs. The host may stop the drive meanwhile.
+    /// The drive's I/O hangs. The host may stop it meanwhile.
     Hang,
 }
 
@@ -114,16 +114,16 @@ impl Fault {
 
     pub(super) fn name(self) -> &'static str {
         match self {
-            Self::Crash => "node crashes",
-            Self::PowerCut => "node loses power",
-            Self::Corruption(_) => "node dies with a corrupt last frame",
-            Self::Pause => "node is paused",
-            Self::Isolated => "node is isolated",
-            Self::NoControlPlane => "node loses contact with the control plane",
-            Self::StaleMap => "node receives no new maps",
-            Self::FalseDown => "node is wrongly marked down",
-            Self::NoPeers => "node cannot reach its peers",
-            Self::Slow => "node has slow drives",
+            Self::Crash => "host crashes",
+            Self::PowerCut => "host loses power",
+            Self::Corruption(_) => "host dies with a corrupt last frame",
+            Self::Pause => "host is paused",
+            Self::Isolated => "host is isolated",
+            Self::NoControlPlane => "host loses contact with the control plane",
+            Self::StaleMap => "drive receives no new maps",
+            Self::FalseDown => "drive is wrongly marked down",
+            Self::NoPeers => "host cannot reach its peers",
+            Self::Slow => "drive is slow",
             Self::Stop => "drive is stopped",
             Self::Hang => "drive hangs",
         }

@@ -1,7 +1,7 @@
 //! Injects faults into a simulated cluster: crashes, pauses, partitions and failing drives, some at
 //! the moments when the protocol is most vulnerable.
 //!
-//! Every fault ends, and leaves its node running and connected. A fault of a host may begin while
+//! Every fault ends, and leaves its drive running and connected. A fault of a host may begin while
 //! some of its drives have faults of their own.
 
 use std::{
@@ -33,7 +33,7 @@ const BURST_FAULTS: u64 = 5;
 /// How long clients probe at a high rate after a state change, in nanoseconds.
 const FAST_PROBE_NS: u64 = SECOND_NS / 5;
 
-/// Longest time that a clean cluster may take to accept all writes again after losing a node, in
+/// Longest time that a clean cluster may take to accept all writes again after losing a drive, in
 /// nanoseconds.
 const SERVICE_NS_MAX: u64 = 10 * SECOND_NS;
 /// Like [`SERVICE_NS_MAX`], after a stop that the host has confirmed. The leases of a primary that
@@ -75,9 +75,9 @@ const OUTAGES: [Fault; 4] = [Fault::Crash, Fault::PowerCut, Fault::Pause, Fault:
 pub(crate) struct FaultInjector {
     cluster: Rc<SimCluster>,
     clients: Rc<Clients>,
-    /// The nodes that currently have a fault of their own.
+    /// The drives that currently have a fault of their own.
     faulty_drives: RefCell<BTreeSet<u16>>,
-    /// The nodes whose host currently has a fault.
+    /// The drives whose host currently has a fault.
     on_faulty_hosts: RefCell<BTreeSet<u16>>,
     /// Notified to end the current faults early.
     heal: Notify,
@@ -110,7 +110,7 @@ impl FaultInjector {
         })
     }
 
-    /// Injects a fault into a node or its host for `ns` nanoseconds.
+    /// Injects a fault into a drive or its host for `ns` nanoseconds.
     async fn inject(&self, drive: u16, fault: Fault, ns: u64) {
         let (cluster, host) = (&self.cluster, self.cluster.host(drive));
         let (affected, faulty) = match fault.hits_one_drive() {
@@ -139,7 +139,7 @@ impl FaultInjector {
         if !fault.hits_one_drive() || !self.on_faulty_hosts.borrow().contains(&drive) {
             affected.clone().for_each(|drive| cluster.set_reachability(drive, Reachability::GOOD));
         }
-        oplog::record(self.world().now_ns(), "node recovers", [u64::from(drive), 0, 0, 0]);
+        oplog::record(self.world().now_ns(), "fault ends", [u64::from(drive), 0, 0, 0]);
         match fault {
             Fault::Crash | Fault::PowerCut | Fault::Corruption(_) => cluster.start_host(drive).await,
             // A new process starts all drives by itself.
@@ -163,7 +163,7 @@ impl FaultInjector {
         })
     }
 
-    /// Injects a fault into the primary of a PG, and often into a second node, while clients probe
+    /// Injects a fault into the primary of a PG, and often into a second drive, while clients probe
     /// the PG.
     pub(crate) async fn fail_primary(self: &Rc<Self>) {
         let moved = self.moving_pg().await;
@@ -184,8 +184,8 @@ impl FaultInjector {
         is_over.set(true);
     }
 
-    /// Injects a fault into the primary of a PG, and then further faults exactly when nodes enter
-    /// new protocol phases. Meanwhile the control plane may be slow, and two nodes may be
+    /// Injects a fault into the primary of a PG, and then further faults exactly when drives enter
+    /// new protocol phases. Meanwhile the control plane may be slow, and two hosts may be
     /// partitioned.
     pub(crate) async fn burst(self: &Rc<Self>) {
         let learnt = (0..PGS).map(PgId).find(|pg| self.cluster.moves(*pg));
@@ -236,7 +236,7 @@ impl FaultInjector {
         None
     }
 
-    /// Injects a fault into a second node, either at once or after it has taken over from the
+    /// Injects a fault into a second drive, either at once or after it has taken over from the
     /// first.
     async fn follow_up(&self, pg: PgId, first: u16) {
         let until_ns = self.world().now_ns() + TRIGGER_NS_MAX;
@@ -252,18 +252,18 @@ impl FaultInjector {
         let second = leader().filter(|_| self.world().rng(|rng| rng.chance(2, 3)));
         let (fault, ns) = (self.any_fault(), self.duration());
         if self.world().rng(|rng| rng.chance(1, 2)) {
-            // The first node returns as the second one fails.
+            // The first drive returns as the second one fails.
             self.heal.notify_all();
         }
         self.inject(second.unwrap_or_else(|| self.cluster.any()), fault, ns).await;
     }
 
-    /// Writes a key of `pg` through healthy nodes and reads it through faulty ones, until `is_over`
-    /// is set.
+    /// Writes a key of `pg` through healthy drives and reads it through faulty ones, until
+    /// `is_over` is set.
     async fn probe(self: Rc<Self>, pg: PgId, is_over: Rc<Cell<bool>>) {
         let key = (0..KEYS).find(|key| pg_of(*key) == pg).expect("each has keys");
         let is_faulty = |drive: u16| self.is_faulty(drive);
-        // Most bugs show right after a node fails, returns or starts to serve.
+        // Most bugs show right after a drive fails, returns or starts to serve.
         let (known, changed_ns) = (RefCell::new(Vec::new()), Cell::new(0));
         let pause = async |close_ns: u64| {
             let until_ns = self.world().now_ns() + self.world().rng(|rng| rng.below(self.probe_ns_max));
@@ -307,7 +307,7 @@ impl FaultInjector {
         both(reads, writes).await;
     }
 
-    /// Takes one node of a clean cluster down for a long time. Checks that all PGs soon accept
+    /// Takes one drive of a clean cluster down for a long time. Checks that all PGs soon accept
     /// writes again, and that PGs with another primary serve reads without interruption.
     pub(crate) async fn long_outage(&self) {
         assert!(
@@ -328,32 +328,32 @@ impl FaultInjector {
             while self.world().now_ns() < until_ns && !spared.is_empty() {
                 self.sleep(self.world().rng(|rng| rng.below(4 * READ_NS_MAX))).await;
                 let (at, key) = (self.cluster.any(), self.world().rng(|rng| *rng.pick(&spared)));
-                // A node that has lost its drives stays a member until its removal has ended.
+                // A drive that is lost stays a member until its removal has ended.
                 let is_read =
                     at == drive || !self.cluster.serves(at) || self.clients.read(at, key, READ_NS_MAX).await;
                 // A drive that has just been slow may still be flagged, which moves its primaries.
                 let was_primary = |id: &DriveId| *id == before.pgs[usize::from(pg_of(key).0)].primary;
                 let has_moved =
                     self.cluster.map.borrow().drives.iter().any(|(id, it)| it.is_slow && was_primary(id));
-                assert!(is_read || has_moved, "key {key} waits for node {drive}{}", self.cluster.describe());
+                assert!(is_read || has_moved, "key {key} waits for drive {drive}{}", self.cluster.describe());
             }
         };
         both(self.inject(drive, fault, SERVICE_NS_MAX + SECOND_NS), both(writes, reads)).await;
     }
 
-    /// Checks that every PG accepts a write before `until_ns`, although `node` is down.
+    /// Checks that every PG accepts a write before `until_ns`, although `drive` is down.
     async fn expect_writes_without(&self, drive: u16, until_ns: u64) {
         let write = async |key| {
             while self.world().now_ns() < until_ns {
                 let at = self.cluster.any();
-                // The gateway of a node that is removed during the call gets no further map.
+                // The gateway of a drive that is removed during the call gets no further map.
                 let is_usable = at != drive && !self.cluster.is_leaving(at);
                 if is_usable && self.clients.write(at, key, until_ns - self.world().now_ns()).await {
                     return;
                 }
                 self.sleep(SECOND_NS / 100).await;
             }
-            panic!("key {key} cannot be written without node {drive}{}", self.cluster.describe());
+            panic!("key {key} cannot be written without drive {drive}{}", self.cluster.describe());
         };
         join_all((0..u64::from(PGS)).map(write)).await;
     }
@@ -392,7 +392,7 @@ impl FaultInjector {
         while !(0..PGS).map(PgId).all(|pg| cluster.is_serving(cluster.primary(pg), pg)) {
             assert!(
                 self.world().now_ns() < until_ns,
-                "failover from node {drive} waits{}",
+                "failover from drive {drive} waits{}",
                 cluster.describe()
             );
             self.sleep(SECOND_NS / 100).await;
@@ -402,7 +402,7 @@ impl FaultInjector {
         for key in 0..KEYS {
             let is_served = self.clients.read(drive, key, SERVICE_NS_MAX).await
                 && self.clients.write(drive, key, SERVICE_NS_MAX).await;
-            assert!(is_served, "key {key} is not served without node {drive}{}", cluster.describe());
+            assert!(is_served, "key {key} is not served without drive {drive}{}", cluster.describe());
         }
         cluster.start(drive).await;
     }
@@ -456,7 +456,7 @@ impl FaultInjector {
         );
     }
 
-    /// Writes to a clean cluster until a drive is full, and then takes a node down. Checks that all
+    /// Writes to a clean cluster until a drive is full, and then takes a host down. Checks that all
     /// objects can be read and deleted without it.
     pub(crate) async fn fill_up(&self) {
         assert!(
@@ -489,7 +489,7 @@ impl FaultInjector {
         let other = if drive == 1 { 2 } else { 1 };
         let empty = async {
             self.sleep(SERVICE_NS_MAX).await;
-            // Without the full node the others accept more writes. It may return before these are
+            // Without the full drive the others accept more writes. It may return before these are
             // deleted, and then has no space for them.
             let more = fill(other, count, count + count / 4).await;
             if more > count && self.world().rng(|rng| rng.chance(2, 3)) {
@@ -512,7 +512,7 @@ impl FaultInjector {
         both(self.inject(drive, fault, CLEAN_SECONDS * SECOND_NS), empty).await;
     }
 
-    /// Cuts the power of all nodes at once and restarts them one by one. Often one primary keeps
+    /// Cuts the power of all hosts at once and restarts them one by one. Often one primary keeps
     /// its power, but loses contact with the control plane.
     pub(crate) async fn blackout(self: &Rc<Self>) {
         let pg = self.any_pg();
@@ -534,7 +534,7 @@ impl FaultInjector {
         is_over.set(true);
     }
 
-    /// Writes the keys of a PG while the drives of all other replicas are slow. A write that they
+    /// Writes the keys of a PG while all other replicas are slow. A write that they
     /// acknowledged prematurely is then not yet durable when this returns.
     async fn write_with_slow_replicas(&self, pg: PgId, primary: u16) {
         let others = || (1..=self.cluster.count()).filter(|drive| *drive != primary);

@@ -1,7 +1,7 @@
 //! The server process of a simulated host, and the start and the stop of its drives.
 //!
 //! Each core of a process has one `Transport`. On a host with several drives it also has a gateway
-//! that is independent of them. Each drive is a node, whose shards run in task scopes on some of
+//! that is independent of them. The shards of each drive run in task scopes on some of
 //! the cores. A drive stops alone through the shipped [`stria_drive::fence`], and starts again in
 //! the same process.
 
@@ -33,10 +33,10 @@ use crate::{
     world::{SimDisk, SimEnv, mesh},
 };
 
-/// Scrub period of nodes that should hardly scrub: one day, in nanoseconds.
+/// Scrub period of drives that should hardly scrub: one day, in nanoseconds.
 const SCRUB_NS: u64 = 86_400_000_000_000;
 /// Choices for the longest delay until a core fences a drive, in nanoseconds. The longest lets the
-/// supervisor and the other nodes react to a drive that has stopped only in part.
+/// supervisor and the other drives react to a drive that has stopped only in part.
 const FENCE_DELAYS_NS_MAX: [u64; 4] = [10_000, 1_000_000, 1_000_000, 200_000_000];
 
 /// The numbers of cores and drives of a host.
@@ -44,13 +44,13 @@ const FENCE_DELAYS_NS_MAX: [u64; 4] = [10_000, 1_000_000, 1_000_000, 200_000_000
 pub struct HostLayout {
     /// Number of cores.
     pub cores: u16,
-    /// Number of drives, each of which is a node.
+    /// Number of drives.
     pub drives: u16,
 }
 
 /// A host. It outlives its processes.
 pub(super) struct SimHost {
-    /// The host's nodes. The first one also identifies the host in the network and the scheduler.
+    /// The host's drives. The first one also identifies the host in the network and the scheduler.
     pub(super) drives: RangeInclusive<u16>,
     cores: u16,
     /// Number of processes that have been started.
@@ -60,7 +60,7 @@ pub(super) struct SimHost {
     transports: RefCell<Vec<Transport<SimEnv>>>,
 }
 
-/// A transport and its shards reference each other, and would keep the drives of every seed in
+/// A transport and its shards reference each other, and would keep the disks of every seed in
 /// memory.
 impl Drop for SimHost {
     fn drop(&mut self) {
@@ -85,7 +85,7 @@ struct HostCore {
     gateway: Option<PgClient<SimEnv>>,
 }
 
-/// One incarnation of a node.
+/// One incarnation of a drive.
 #[derive(Clone, Default)]
 pub(super) struct Incarnation {
     pub(super) number: u64,
@@ -94,7 +94,7 @@ pub(super) struct Incarnation {
 }
 
 impl SimHost {
-    /// Creates one host per layout. Their nodes are numbered consecutively from 1.
+    /// Creates one host per layout. Their drives are numbered consecutively from 1.
     pub(super) fn all(layouts: &[HostLayout]) -> Vec<Self> {
         let mut last = 0;
         let host = |layout: &HostLayout| {
@@ -119,12 +119,12 @@ impl SimHost {
         self.drives.len() > 1
     }
 
-    /// Returns the map entry with which a node of this host joins.
+    /// Returns the map entry with which a drive of this host joins.
     pub(super) fn new_drive(&self, drive: u16, shards: u16, state: DriveState) -> DriveEntry {
         let host = if self.has_several_drives() { format!("host-{}", self.id()) } else { String::new() };
         DriveEntry {
             address: address(self.id()).to_string(),
-            cores: shards,
+            shards,
             store: drive.to_string(),
             incarnation: 1,
             process_id: self.process_id(1),
@@ -161,45 +161,45 @@ impl SimHost {
 
 impl SimCluster {
     pub(super) fn host(&self, drive: u16) -> &SimHost {
-        self.hosts.iter().find(|host| host.drives.contains(&drive)).expect("every node has a host")
+        self.hosts.iter().find(|host| host.drives.contains(&drive)).expect("every drive has a host")
     }
 
-    /// Returns all nodes on the host of `node`.
+    /// Returns all drives on the host of `drive`.
     #[must_use]
     pub fn drives_on_host(&self, drive: u16) -> RangeInclusive<u16> {
         self.host(drive).drives.clone()
     }
 
-    /// Returns the peer address of the host of `node`.
+    /// Returns the peer address of the host of `drive`.
     #[must_use]
     pub fn address(&self, drive: u16) -> SocketAddr {
         address(self.host(drive).id())
     }
 
-    /// Returns the gateways through which clients reach the host of `node`, one per core. There are
-    /// none if the host is down.
+    /// Returns the gateways through which clients reach the host of `drive`, one per core. There
+    /// are none if the host is down.
     #[must_use]
     pub fn gateways(&self, drive: u16) -> Vec<PgClient<SimEnv>> {
         let host = self.host(drive);
         if host.has_several_drives() {
             return host.gateways();
         }
-        self.routers(drive).iter().map(Router::gateway).collect()
+        self.routers(drive).iter().map(Router::pg_client).collect()
     }
 
-    /// Returns the transports of the host of `node`, one per core.
+    /// Returns the transports of the host of `drive`, one per core.
     #[must_use]
     pub fn transports(&self, drive: u16) -> Vec<Transport<SimEnv>> {
         self.host(drive).process().iter().flat_map(|it| &it.cores).map(|it| it.transport.clone()).collect()
     }
 
-    /// Starts a node, and first the process of its host if that is not running. Returns early if
+    /// Starts a drive, and first the process of its host if that is not running. Returns early if
     /// the process is killed meanwhile.
     ///
     /// # Panics
     /// When its store does not open.
     pub fn start<'a>(self: &'a Rc<Self>, drive: u16) -> LocalBoxFuture<'a, ()> {
-        // With a boxed future, the tasks of a node are compiled only in this crate.
+        // With a boxed future, the tasks of a drive are compiled only in this crate.
         Box::pin(async move {
             let host = self.host(drive);
             if host.process().is_none() {
@@ -210,7 +210,7 @@ impl SimCluster {
         })
     }
 
-    /// Starts the drives on the host of `node` concurrently. A drive that has been removed, or is
+    /// Starts the drives on the host of `drive` concurrently. A drive that has been removed, or is
     /// being removed from a host that has others, stays down.
     pub async fn start_host(self: &Rc<Self>, drive: u16) {
         let host = self.host(drive);
@@ -252,11 +252,11 @@ impl SimCluster {
         self.until_receives_maps(drive).await;
         let incarnation = self.incarnations[nth].borrow().number + 1;
         if incarnation > 1 && !self.has(drive) {
-            // The node was removed while it waited for the control plane, which would now reject
+            // The drive was removed while it waited for the control plane, which would now reject
             // it.
             return;
         }
-        let shards = self.cores(drive);
+        let shards = self.shards(drive);
         let first_core =
             if host.has_several_drives() { self.world.rng(|rng| rng.below(host.cores.into())) } else { 0 };
         let core_of = |shard| CoreId((first_core as u16 + shard) % host.cores);
@@ -288,9 +288,9 @@ impl SimCluster {
             ClusterJoin { transport: core.transport.clone(), me, map: map.clone() }
         };
         let machine =
-            Machine { drive: host.id(), joining: Some(Rc::new(joining)), ..self.machines[nth].clone() };
-        let config = StoreConfig { cores: shards, ..self.config };
-        let up = drive::open(machine, config).await.expect("the node comes up");
+            Machine { host: host.id(), joining: Some(Rc::new(joining)), ..self.machines[nth].clone() };
+        let config = StoreConfig { shards, ..self.config };
+        let up = drive::open(machine, config).await.expect("the drive comes up");
         up.routers.iter().for_each(|router| self.start_jobs(drive, router));
         *self.up[nth].borrow_mut() = Some(up);
         self.deliver_map(drive);
@@ -308,10 +308,10 @@ impl SimCluster {
         router.env().spawn(self.clone().report_erasure(drive, erasure));
     }
 
-    /// Kills the process of the host of `node`, or cuts its power.
+    /// Kills the process of the host of `drive`, or cuts its power.
     pub fn kill(self: &Rc<Self>, drive: u16, is_power_cut: bool) {
         let host = self.host(drive);
-        // The checker must see what is durable on the nodes before they go down.
+        // The checker must see what is durable on the drives before they go down.
         self.check();
         host.drives.clone().for_each(|drive| drop(self.up[usize::from(drive) - 1].take()));
         host.process.take().inspect(|process| process.ended.notify_all());
@@ -321,12 +321,12 @@ impl SimCluster {
         host.drives.clone().flat_map(|drive| self.disks(drive)).for_each(end);
     }
 
-    /// Stops a running node as its host does when the drive fails, and proposes the report of that
-    /// stop. The node may be started again at once. Returns `false` if the process was killed
+    /// Stops a running drive as its host does after a failure, and proposes the report of that
+    /// stop. The drive may be started again at once. Returns `false` if the process was killed
     /// first.
     pub async fn stop(self: &Rc<Self>, drive: u16) -> bool {
         let nth = usize::from(drive) - 1;
-        let process = self.host(drive).process().expect("the node is up");
+        let process = self.host(drive).process().expect("the drive is up");
         let (shards, incarnation) = (self.drive(drive), self.incarnations[nth].borrow().clone());
         let delay_ns_max = self.world.rng(|rng| *rng.pick(&FENCE_DELAYS_NS_MAX));
         let fences = process.cores.iter().map(|core| core.fence(drive, &shards, &incarnation, delay_ns_max));
@@ -348,7 +348,7 @@ impl SimCluster {
 }
 
 impl HostCore {
-    /// Fences the shards that `node` has on this core, after a random delay.
+    /// Fences the shards that `drive` has on this core, after a random delay.
     async fn fence(
         &self,
         drive: u16,

@@ -1,7 +1,7 @@
-//! Checks the protocol's invariants on the internal state of all nodes while a cluster runs.
+//! Checks the protocol's invariants on the internal state of all drives while a cluster runs.
 //! Clients would notice a violation only if the right failure followed it.
 //!
-//! The checks run between two steps of the simulator and change nothing on the nodes.
+//! The checks run between two steps of the simulator and change nothing on the drives.
 
 use std::cell::{Cell, RefCell};
 
@@ -21,7 +21,7 @@ struct Phase {
     is_complete: bool,
 }
 
-/// The last observed state of one replica. It is kept while the node is down.
+/// The last observed state of one replica. It is kept while the drive is down.
 #[derive(Clone, Copy, Default)]
 struct Seen {
     phase: Phase,
@@ -31,9 +31,9 @@ struct Seen {
 
 /// Everything observed about one PG so far.
 struct History {
-    /// The replica on each node, starting with node 1.
+    /// The replica on each drive, starting with drive 1.
     drives: Vec<Seen>,
-    /// The highest commit point seen on any node.
+    /// The highest commit point seen on any drive.
     committed: u64,
     /// A lower bound of the last record whose write was acknowledged.
     acknowledged: u64,
@@ -44,7 +44,7 @@ struct History {
 /// Checks the invariants of all PGs of one cluster.
 pub(crate) struct InvariantChecker {
     pgs: Vec<RefCell<History>>,
-    /// For each PG: a notification of phase changes, and the node that changed last.
+    /// For each PG: a notification of phase changes, and the drive that changed last.
     turns: Vec<(Notify, Cell<u16>)>,
 }
 
@@ -62,8 +62,8 @@ impl InvariantChecker {
         }
     }
 
-    /// Waits until a node sees a new epoch of `pg`, activates it, or starts or ends a backfill.
-    /// Returns that node.
+    /// Waits until a drive sees a new epoch of `pg`, activates it, or starts or ends a backfill.
+    /// Returns that drive.
     pub(crate) async fn next_phase_change(&self, pg: PgId) -> u16 {
         let (turned, drive) = &self.turns[usize::from(pg.0)];
         turned.notified().await;
@@ -81,7 +81,7 @@ impl InvariantChecker {
         history.acknowledged = history.acknowledged.max(record);
     }
 
-    /// Checks the running nodes, of which the first is node 1.
+    /// Checks the running drives, of which the first is drive 1.
     ///
     /// # Errors
     /// A description of the violated invariant.
@@ -92,7 +92,7 @@ impl InvariantChecker {
             for (id, drive) in (1..).map(DriveId).zip(drives) {
                 let Some(drive) = &*drive.borrow() else { continue };
                 let cluster =
-                    drive.routers[usize::from(pg.owner(drive.cores()).0)].cluster().expect("it joined");
+                    drive.routers[usize::from(pg.owner(drive.shards()).0)].cluster().expect("it joined");
                 let incarnation = map.drives[&id].incarnation;
                 if cluster.inspect(pg, |group| history.see(id, incarnation, group)).map_err(broken)? {
                     last_drive.set(id.0);
@@ -113,12 +113,12 @@ impl History {
         let epoch = entry.epoch;
         if group.role() != Role::Replica && (entry.primary, entry.incarnation) != (id, incarnation) {
             return Err(format!(
-                "epoch {epoch} has a second primary: incarnation {incarnation} of node {drive}"
+                "epoch {epoch} has a second primary: incarnation {incarnation} of drive {drive}"
             ));
         }
         if group.has_lease() && epoch < self.active_epoch {
             return Err(format!(
-                "node {drive} serves epoch {epoch} after epoch {} became active",
+                "drive {drive} serves epoch {epoch} after epoch {} became active",
                 self.active_epoch
             ));
         }
@@ -127,7 +127,7 @@ impl History {
             !log.contains(record) && (0..=epoch_of(record)).any(|epoch| log.contains(seq_of(epoch, 0)))
         };
         if group.role().is_replicating() && epoch > epoch_of(self.committed) && lacks(self.committed) {
-            return Err(format!("node {drive} begins epoch {epoch} without record {:x}", self.committed));
+            return Err(format!("drive {drive} begins epoch {epoch} without record {:x}", self.committed));
         }
         self.committed = self.committed.max(group.committed());
         let is_active = group.role() == Role::Active;
@@ -140,7 +140,7 @@ impl History {
             is_active,
             is_complete: group.is_complete(),
         };
-        // An unconfirmed node may lack what it had flushed; a confirmed one has to have it back.
+        // An unconfirmed drive may lack what it had flushed; a confirmed one has to have it back.
         let acknowledged = if group.is_confirmed() { 0 } else { self.drives[usize::from(drive) - 1].flushed };
         let seen = Seen { phase, flushed: group.progress().matched(id).max(acknowledged) };
         Ok(std::mem::replace(&mut self.drives[usize::from(drive) - 1], seen).phase != phase)
@@ -151,7 +151,7 @@ impl History {
         let replicas = &map.mapping(pg).expect("all have one").last_acting;
         let lacks = |id: &&DriveId| self.drives[usize::from(id.0) - 1].flushed < self.acknowledged;
         match replicas.iter().filter(lacks).find(|id| map.sync.is_in_sync(**id)) {
-            Some(id) => Err(format!("node {id} is in sync without record {:x}", self.acknowledged)),
+            Some(id) => Err(format!("drive {id} is in sync without record {:x}", self.acknowledged)),
             None => Ok(()),
         }
     }

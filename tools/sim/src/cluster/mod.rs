@@ -1,7 +1,7 @@
 //! A simulated cluster: several hosts on one simulated clock, which can crash, pause, lose contact
-//! with the control plane and return. Each drive of a host is a node.
+//! with the control plane and return.
 //!
-//! Raft is replaced by a shared cluster map that reaches each node late, or not at all. The
+//! Raft is replaced by a shared cluster map that reaches each drive late, or not at all. The
 //! supervisor and the data plane are the shipped code.
 
 pub mod clients;
@@ -46,9 +46,9 @@ use crate::{
     world::{Faults, SimDisk, SimEnv, SimNetwork, World},
 };
 
-/// Longest delay until a node receives a new map, in nanoseconds.
+/// Longest delay until a drive receives a new map, in nanoseconds.
 const MAP_DELAY_NS_MAX: u64 = 50_000_000;
-/// Longest delay until a node receives maps again after it has regained contact, in nanoseconds.
+/// Longest delay until a drive receives maps again after it has regained contact, in nanoseconds.
 const RECONNECT_NS_MAX: u64 = 1_000_000_000;
 /// Longest delay until replicas learn the final commit point, in nanoseconds.
 const COMMIT_POINT_NS_MAX: u64 = 250_000_000;
@@ -56,7 +56,7 @@ const COMMIT_POINT_NS_MAX: u64 = 250_000_000;
 /// plane is slow.
 const COMMIT_DELAY_NS_MAX: u64 = 20_000_000;
 const SLOW_COMMIT_DELAY_NS_MAX: u64 = 1_000_000_000;
-/// Delay before a core repeats its PG reports, in nanoseconds.
+/// Delay before a shard repeats its PG reports, in nanoseconds.
 const REPORT_NS: u64 = 100_000_000;
 /// Shortest interval between two checks of the protocol's invariants, in nanoseconds.
 const CHECK_INTERVAL_NS: u64 = 200_000;
@@ -71,12 +71,12 @@ fn finish_run(world: &World, acked: u64, rounds: u64) -> Outcome {
     Outcome { trace, acked, crashes: rounds, simulated_ns, ..Outcome::default() }
 }
 
-/// The connectivity between a node and the control plane.
+/// The connectivity between a drive and the control plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reachability {
-    /// Whether the node receives new maps. Otherwise it continues with its last one.
+    /// Whether the drive receives new maps. Otherwise it continues with its last one.
     pub receives_maps: bool,
-    /// Whether the node's heartbeats arrive. Otherwise it is eventually marked down.
+    /// Whether the drive's heartbeats arrive. Otherwise it is eventually marked down.
     pub sends_heartbeats: bool,
 }
 
@@ -85,38 +85,38 @@ impl Reachability {
     pub const GOOD: Self = Self { receives_maps: true, sends_heartbeats: true };
 }
 
-/// The nodes of a simulated cluster, their machines and the network between them.
+/// The drives of a simulated cluster, their machines and the network between them.
 pub struct SimCluster {
-    /// The clock, scheduler and random numbers that all nodes share.
+    /// The clock, scheduler and random numbers that all hosts share.
     pub world: Rc<World>,
-    /// The network between the nodes.
+    /// The network between the hosts.
     pub network: Rc<SimNetwork>,
-    /// The store configuration of every node, apart from the number of cores.
+    /// The store configuration of every drive, apart from the number of shards.
     config: StoreConfig,
     hosts: Vec<SimHost>,
-    /// The volumes of each node.
+    /// The volumes of each drive.
     machines: Vec<Machine>,
     /// The latest committed cluster map.
     pub map: RefCell<Arc<ClusterMap>>,
     up: Vec<RefCell<Option<Drive>>>,
-    /// The last incarnation of each node. Its number is 0 before the first start.
+    /// The last incarnation of each drive. Its number is 0 before the first start.
     incarnations: Vec<RefCell<Incarnation>>,
     reachability: Vec<Cell<Reachability>>,
-    /// Time of each node's last heartbeat, in nanoseconds.
+    /// Time of each drive's last heartbeat, in nanoseconds.
     last_heartbeat_ns: Vec<Cell<u64>>,
-    /// Time from which each node receives maps again after it regained contact, in nanoseconds.
+    /// Time from which each drive receives maps again after it regained contact, in nanoseconds.
     reached_ns: Vec<Cell<u64>>,
-    /// Notified when a node's connectivity changes.
+    /// Notified when a drive's connectivity changes.
     reachability_changed: Notify,
-    /// Size of each core's in-memory PG log in bytes, for nodes that start from now on.
+    /// Size of each shard's in-memory PG log in bytes, for drives that start from now on.
     pub log_bytes_max: Cell<usize>,
-    /// The erasure options of nodes that start from now on.
+    /// The erasure options of drives that start from now on.
     pub erasure: Cell<ErasureOptions>,
-    /// Whether nodes that start from now on scrub continuously.
+    /// Whether drives that start from now on scrub continuously.
     pub scrubs: Cell<bool>,
     /// Whether the invariants are checked. They do not hold once a record's only copy is destroyed.
     pub checks_invariants: Cell<bool>,
-    /// A node whose WAL a test has corrupted, so that it may have lost fragments.
+    /// A drive whose WAL a test has corrupted, so that it may have lost fragments.
     pub corrupted_drive: Cell<Option<u16>>,
     /// Whether heartbeats include the WAL flush latency, from which the supervisor detects slow and
     /// hung drives.
@@ -127,14 +127,14 @@ pub struct SimCluster {
     pub hold_down: Cell<Duration>,
     /// Longest delay until a map change is committed, in nanoseconds.
     commit_delay_ns_max: Cell<u64>,
-    /// The receiver of the outbox jobs of nodes that start from now on.
+    /// The receiver of the outbox jobs of drives that start from now on.
     receiver: RefCell<Option<Rc<crate::outbox::SimReceiver>>>,
-    /// The key fence of nodes that start from now on.
+    /// The key fence of drives that start from now on.
     key_fence: RefCell<stria_engine::rewrap::KeyFence>,
     watch: InvariantChecker,
 }
 
-/// Returns the peer address of the host whose first node is `node`.
+/// Returns the peer address of the host whose first drive is `drive`.
 #[must_use]
 pub fn address(drive: u16) -> SocketAddr {
     ([10, 0, 0, drive as u8], 7000).into()
@@ -143,10 +143,10 @@ pub fn address(drive: u16) -> SocketAddr {
 impl SimCluster {
     /// Creates a cluster on the first machines, one per element of `states`, numbered from 1. The
     /// other machines join when they are started. Each is a host with one drive, and has one core
-    /// per volume. No node is running yet.
+    /// per volume. No drive is running yet.
     #[must_use]
     pub fn new(machines: Vec<Machine>, config: StoreConfig, states: &[DriveState]) -> Rc<Self> {
-        let layout = |machine: &Machine| HostLayout { cores: machine.cores(), drives: 1 };
+        let layout = |machine: &Machine| HostLayout { cores: machine.shards(), drives: 1 };
         let layouts: Vec<_> = machines.iter().map(layout).collect();
         Self::on_hosts(machines, &layouts, config, states)
     }
@@ -162,8 +162,8 @@ impl SimCluster {
         let mut map = ClusterMap::default();
         let drives = hosts.iter().flat_map(|host| host.drives.clone().map(move |drive| (host, drive)));
         for ((host, drive), state) in drives.zip(states) {
-            let new = host.new_drive(drive, machines[usize::from(drive) - 1].cores(), *state);
-            map = map.apply(&MapChange::RegisterDrive(DriveId(drive), new)).expect("a new node");
+            let new = host.new_drive(drive, machines[usize::from(drive) - 1].shards(), *state);
+            map = map.apply(&MapChange::RegisterDrive(DriveId(drive), new)).expect("a new drive");
         }
         let entries = initial_mappings(&map, config.pg_count);
         let map = map.apply(&MapChange::SetMappings(entries)).expect("never refused");
@@ -213,7 +213,7 @@ impl SimCluster {
         }
     }
 
-    /// Waits until some node enters another protocol phase in `pg`, and returns that node.
+    /// Waits until some drive enters another protocol phase in `pg`, and returns that drive.
     pub async fn next_phase_change(&self, pg: PgId) -> u16 {
         self.watch.next_phase_change(pg).await
     }
@@ -223,19 +223,19 @@ impl SimCluster {
         self.commit_delay_ns_max.set(if is_slow { SLOW_COMMIT_DELAY_NS_MAX } else { COMMIT_DELAY_NS_MAX });
     }
 
-    /// Number of nodes.
+    /// Number of drives.
     #[must_use]
     pub fn count(&self) -> u16 {
         self.machines.len() as u16
     }
 
-    /// Number of shards of a node.
+    /// Number of shards of a drive.
     #[must_use]
-    pub fn cores(&self, drive: u16) -> u16 {
-        self.machines[usize::from(drive) - 1].cores()
+    pub fn shards(&self, drive: u16) -> u16 {
+        self.machines[usize::from(drive) - 1].shards()
     }
 
-    /// Whether every PG has three members, and no node is being removed.
+    /// Whether every PG has three members, and no drive is being removed.
     #[must_use]
     pub fn is_fully_redundant(&self) -> bool {
         let map = self.map.borrow();
@@ -243,7 +243,7 @@ impl SimCluster {
             && map.drives.values().all(|drive| drive.state != DriveState::Leaving)
     }
 
-    /// Returns the routers of a node's cores, or none if it is down.
+    /// Returns the routers of a drive's shards, or none if it is down.
     #[must_use]
     pub fn routers(&self, drive: u16) -> Vec<Router<SimEnv>> {
         self.up[usize::from(drive) - 1]
@@ -253,16 +253,16 @@ impl SimCluster {
             .unwrap_or_default()
     }
 
-    /// Returns a running node.
+    /// Returns a running drive.
     ///
     /// # Panics
     /// If it is down.
     #[must_use]
     pub fn drive(&self, drive: u16) -> Drive {
-        self.up[usize::from(drive) - 1].borrow().clone().expect("the node is up")
+        self.up[usize::from(drive) - 1].borrow().clone().expect("the drive is up")
     }
 
-    /// Forwards the PG reports of one core to the control plane.
+    /// Forwards the PG reports of one shard to the control plane.
     async fn report(self: Rc<Self>, drive: u16, router: Router<SimEnv>) {
         let cluster = router.cluster().expect("it joined");
         loop {
@@ -279,7 +279,7 @@ impl SimCluster {
         }
     }
 
-    /// Forwards one core's reports about lagging and rejoining nodes to the control plane.
+    /// Forwards one shard's reports about lagging and rejoining drives to the control plane.
     async fn report_sync(self: Rc<Self>, drive: u16, router: Router<SimEnv>) {
         let cluster = router.cluster().expect("it joined");
         loop {
@@ -289,7 +289,7 @@ impl SimCluster {
         }
     }
 
-    /// Forwards the progress of one core's erasure maintenance to the control plane.
+    /// Forwards the progress of one shard's erasure maintenance to the control plane.
     async fn report_erasure(self: Rc<Self>, drive: u16, erasure: Rc<ErasureMaintenance<SimEnv>>) {
         loop {
             let changes = erasure.next_changes().await;
@@ -298,7 +298,7 @@ impl SimCluster {
         }
     }
 
-    /// Cuts or heals the inbound connections of a node's host, and with `both_ways` its outbound
+    /// Cuts or heals the inbound connections of a drive's host, and with `both_ways` its outbound
     /// ones too.
     pub fn cut_links(&self, drive: u16, is_cut: bool, both_ways: bool) {
         let (here, all) = (self.address(drive), self.hosts.iter().map(|host| address(host.id())));
@@ -310,7 +310,7 @@ impl SimCluster {
         }
     }
 
-    /// Sets the connectivity between a node and the control plane.
+    /// Sets the connectivity between a drive and the control plane.
     pub fn set_reachability(&self, drive: u16, reachability: Reachability) {
         let nth = usize::from(drive) - 1;
         if reachability.receives_maps && !self.reachability[nth].replace(reachability).receives_maps {
@@ -321,12 +321,12 @@ impl SimCluster {
         self.reachability_changed.notify_all();
     }
 
-    /// Makes the heartbeat of an unreachable node time out at once.
+    /// Makes the heartbeat of an unreachable drive time out at once.
     pub fn expire_heartbeat(&self, drive: u16) {
         self.last_heartbeat_ns[usize::from(drive) - 1].set(0);
     }
 
-    /// Waits until a node can receive maps.
+    /// Waits until a drive can receive maps.
     async fn until_receives_maps(&self, drive: u16) {
         loop {
             let reachability_changed = self.reachability_changed.notified();
@@ -346,7 +346,7 @@ impl SimCluster {
         }
     }
 
-    /// Commits a change after a random delay. It is rejected if its node has restarted by then.
+    /// Commits a change after a random delay. It is rejected if its drive has restarted by then.
     async fn commit_unless_outdated(self: &Rc<Self>, change: &MapChange) {
         let late_ns = self.world.rng(|rng| rng.below(self.commit_delay_ns_max.get()));
         self.world.sleep_until(self.world.now_ns() + late_ns).await;
@@ -355,13 +355,13 @@ impl SimCluster {
         }
     }
 
-    /// Multiplies the latency of a node's drives by `times`.
+    /// Multiplies the latency of a drive's disks by `times`.
     pub fn slow_down(&self, drive: u16, times: u64) {
         let faults = Faults { slow_times: times, ..Faults::default() };
         self.disks(drive).iter().for_each(|disk| disk.set_faults(faults));
     }
 
-    /// Makes the I/O of a node hang, or lets it complete.
+    /// Makes the I/O of a drive hang, or lets it complete.
     pub fn set_hung(&self, drive: u16, is_hung: bool) {
         self.disks(drive).iter().for_each(|disk| disk.set_hung(is_hung));
     }
@@ -370,24 +370,24 @@ impl SimCluster {
         &self.machines[usize::from(drive) - 1].disks
     }
 
-    /// Returns the drive of a node that holds `volume`.
+    /// Returns the disk of a drive that holds `volume`.
     #[must_use]
     pub fn disk(&self, drive: u16, volume: VolumeId) -> &SimDisk {
         &self.disks(drive)[usize::from(volume.0)]
     }
 
-    /// Sets or clears a node's slow flag in the map, which moves its primaries away or back.
+    /// Sets or clears a drive's slow flag in the map, which moves its primaries away or back.
     pub fn mark_slow(self: &Rc<Self>, drive: u16, is_slow: bool) {
         let drive = DriveId(drive);
         let incarnation = self.map.borrow().drives[&drive].incarnation;
         let change = MapChange::SetSlow { drive, incarnation, is_slow };
-        // The change is rejected if the node has stopped.
+        // The change is rejected if the drive has stopped.
         if self.map.borrow().apply(&change).is_ok() {
             self.change(&change);
         }
     }
 
-    /// Returns the size of the largest in-memory PG log on any running core, in bytes.
+    /// Returns the size of the largest in-memory PG log on any running shard, in bytes.
     #[must_use]
     pub fn log_bytes(&self) -> u64 {
         let routers = (1..=self.count()).flat_map(|drive| self.routers(drive));
@@ -400,7 +400,7 @@ impl SimCluster {
         let leaving =
             map.drives.iter().filter(|(_, drive)| drive.state == DriveState::Leaving).map(|(id, _)| *id);
         for id in leaving.collect::<Vec<_>>() {
-            // This is rejected while the node still stores PGs.
+            // This is rejected while the drive still stores PGs.
             if let Ok(without) = map.apply(&MapChange::SetState(id, DriveState::Removed)) {
                 map = without;
             }
@@ -409,7 +409,7 @@ impl SimCluster {
         (1..=self.count()).for_each(|drive| self.deliver_map(drive));
     }
 
-    /// Delivers the newest map to a node, and through it to its host's gateways, after a random
+    /// Delivers the newest map to a drive, and through it to its host's gateways, after a random
     /// delay.
     fn deliver_map(self: &Rc<Self>, drive: u16) {
         let cluster = self.clone();
@@ -437,25 +437,25 @@ impl SimCluster {
         self.world.rng(|rng| *rng.pick(&all))
     }
 
-    /// Whether a node is a member of the cluster. It may be down.
+    /// Whether a drive is a member of the cluster. It may be down.
     #[must_use]
     pub fn has(&self, drive: u16) -> bool {
         self.map.borrow().drives.get(&DriveId(drive)).is_some_and(|drive| drive.state != DriveState::Removed)
     }
 
-    /// Whether a node is a member of the cluster and running.
+    /// Whether a drive is a member of the cluster and running.
     #[must_use]
     pub fn serves(&self, drive: u16) -> bool {
         self.has(drive) && self.up[usize::from(drive) - 1].borrow().is_some()
     }
 
-    /// Whether the removal of a node has begun and not ended.
+    /// Whether the removal of a drive has begun and not ended.
     #[must_use]
     pub fn is_leaving(&self, drive: u16) -> bool {
         self.map.borrow().drives.get(&DriveId(drive)).is_some_and(|drive| drive.state == DriveState::Leaving)
     }
 
-    /// Whether the map marks every node as up.
+    /// Whether the map marks every drive as up.
     #[must_use]
     pub fn are_all_up(&self) -> bool {
         self.map.borrow().drives.values().all(|drive| drive.is_up)
@@ -473,7 +473,7 @@ impl SimCluster {
         self.map.borrow().mapping(pg).expect("all have one").acting.iter().map(|drive| drive.0).collect()
     }
 
-    /// Whether a node is the serving primary of a PG.
+    /// Whether a drive is the serving primary of a PG.
     #[must_use]
     pub fn is_serving(&self, drive: u16, pg: PgId) -> bool {
         let up = self.up[usize::from(drive) - 1].borrow();
@@ -486,7 +486,7 @@ impl SimCluster {
         self.map.borrow().mapping(pg).is_some_and(|entry| !entry.learners.is_empty())
     }
 
-    /// Whether every PG is on its target nodes, has a serving primary, and has replicas that are
+    /// Whether every PG is on its target drives, has a serving primary, and has replicas that are
     /// all up to date.
     #[must_use]
     pub fn is_clean(&self) -> bool {
@@ -521,16 +521,16 @@ impl SimCluster {
         })
     }
 
-    /// Describes the state of every PG on every node, for failure messages.
+    /// Describes the state of every PG on every drive, for failure messages.
     #[must_use]
     pub fn describe(&self) -> String {
         let mut text = format!("\n{:?}", self.map.borrow().sync);
         for (drive, up) in (1..).zip(&self.up) {
             let stores = up.borrow().as_ref().map(|up| up.stores.clone()).unwrap_or_default();
-            for (core, store) in stores.iter().enumerate() {
+            for (shard, store) in stores.iter().enumerate() {
                 let stats = store.stats();
                 text += &format!(
-                    "\nnode {drive}, core {core}: {} rows, {} of {} bytes free, {} WAL segments with {} live bytes",
+                    "\ndrive {drive}, shard {shard}: {} rows, {} of {} bytes free, {} WAL segments with {} live bytes",
                     stats.rows,
                     stats.free_bytes,
                     stats.volume_bytes,
@@ -543,13 +543,13 @@ impl SimCluster {
             text += &format!("\nplacement group {}: {:?}", pg.0, self.map.borrow().mapping(pg));
             for drive in 1..=self.count() {
                 let routers = self.routers(drive);
-                let cores = self.machines[usize::from(drive) - 1].cores();
-                let Some(router) = routers.get(usize::from(pg.owner(cores).0)) else { continue };
+                let shards = self.machines[usize::from(drive) - 1].shards();
+                let Some(router) = routers.get(usize::from(pg.owner(shards).0)) else { continue };
                 let state = router
                     .cluster()
                     .map(|cluster| format!("{:?}", cluster.pg_status(pg)))
                     .unwrap_or_default();
-                text += &format!("\n  node {drive}: {state}");
+                text += &format!("\n  drive {drive}: {state}");
             }
         }
         text

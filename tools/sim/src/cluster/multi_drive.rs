@@ -42,12 +42,13 @@ pub struct ClusterLayout {
     pub is_coded: bool,
 }
 
-/// Creates a cluster of stopped nodes. The last host has an additional spare drive, which may join.
+/// Creates a cluster of stopped drives. The last host has an additional spare drive, which may
+/// join.
 #[must_use]
 pub fn new_cluster(seed: u64, layout: ClusterLayout) -> Rc<SimCluster> {
     let world = World::new(seed);
     let machine = |_| Machine {
-        drive: 0,
+        host: 0,
         joining: None,
         world: world.clone(),
         disks: (0..world.rng(|rng| 1 + rng.below(layout.shards_max.into())))
@@ -59,7 +60,7 @@ pub fn new_cluster(seed: u64, layout: ClusterLayout) -> Rc<SimCluster> {
         traffic: Rc::default(),
     };
     let config = StoreConfig {
-        cores: 1,
+        shards: 1,
         pg_count: PGS,
         sync: SyncPolicy::Always,
         flush_method: FlushMethod::Durable,

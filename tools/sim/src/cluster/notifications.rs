@@ -23,7 +23,7 @@ use super::{
     erasure::sleep,
     faults::{CLEAN_SECONDS, FaultInjector},
     rows,
-    workload::{Topology, drives_of},
+    workload::{Topology, cluster_with_segments},
 };
 use crate::{
     outbox::{SimReceiver, notification_target, rules_of, versions},
@@ -47,7 +47,7 @@ enum Overflow {
     None,
     /// The queue has space for three jobs per PG.
     Rows,
-    /// One node's drives are filled before the first fault.
+    /// One drive is filled before the first fault.
     Volume,
 }
 
@@ -63,7 +63,7 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
         _ => Overflow::None,
     };
     let segments = [if overflow == Overflow::Volume { 20 } else { 200 }, 200, 200, 200];
-    let cluster = drives_of(seed, 1 + seed.is_multiple_of(3) as u16, Topology::Three, segments);
+    let cluster = cluster_with_segments(seed, 1 + seed.is_multiple_of(3) as u16, Topology::Three, segments);
     cluster.scrubs.set(false);
     let rules = BucketRules {
         pgs: PGS,
@@ -146,10 +146,10 @@ async fn run_faults(
     clients
 }
 
-/// Returns the core that owns `pg` on its primary.
+/// Returns the shard that owns `pg` on its primary.
 fn owner(cluster: &SimCluster, pg: PgId) -> Router<SimEnv> {
     let primary = cluster.primary(pg);
-    cluster.routers(primary).swap_remove(usize::from(pg.owner(cluster.cores(primary)).0))
+    cluster.routers(primary).swap_remove(usize::from(pg.owner(cluster.shards(primary)).0))
 }
 
 async fn stored_jobs(cluster: &SimCluster, pg: PgId, destination: &Destination) -> Vec<(JobOrder, Job)> {
@@ -252,7 +252,7 @@ impl<'a> Oracle<'a> {
         let (mut committed, feed) = (Vec::new(), Destination::ChangeFeed(FEED.id));
         for pg in (0..PGS).map(PgId) {
             let jobs = stored_jobs(self.cluster, pg, &feed).await;
-            // A primary may have moved just now, back to a node that is no longer slow.
+            // A primary may have moved just now, back to a drive that is no longer slow.
             let router = owner(self.cluster, pg);
             router.engine().queues().load_queues(pg).await.expect("the cluster is clean");
             let counted = router.engine().queues().pending_jobs(pg, feed.queue(BUCKET));

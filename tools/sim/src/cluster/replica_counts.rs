@@ -31,11 +31,11 @@ pub(super) fn is_chosen(seed: u64) -> bool {
     Rng::new(seed.rotate_left(32) ^ 0x5265_706c).chance(1, 10)
 }
 
-/// Runs one seed on five or six nodes, with one change and one round of faults per round.
+/// Runs one seed on five or six drives, with one change and one round of faults per round.
 pub(super) fn run(seed: u64, rounds: u64) -> Outcome {
     let world = World::new(seed);
     let machine = |_| Machine {
-        drive: 0,
+        host: 0,
         joining: None,
         world: world.clone(),
         disks: [SimDisk::new(world.clone(), 0, 404 * MIB)].into_iter().collect(),
@@ -45,7 +45,7 @@ pub(super) fn run(seed: u64, rounds: u64) -> Outcome {
         traffic: Rc::default(),
     };
     let config = StoreConfig {
-        cores: 1,
+        shards: 1,
         pg_count: PGS,
         sync: SyncPolicy::Always,
         flush_method: FlushMethod::Durable,

@@ -1,4 +1,4 @@
-//! Compares the rows and bodies on the drives of each PG's replicas. The cluster must be clean and
+//! Compares the rows and bodies on the disks of each PG's replicas. The cluster must be clean and
 //! have no clients.
 
 use std::{collections::BTreeMap, ops::Bound};
@@ -48,7 +48,7 @@ async fn first_difference(cluster: &SimCluster, pg: PgId) -> Option<String> {
             let [there, here] =
                 [expected, &rows].map(|rows| rows.get(key).map(|(hlc, meta, body)| (hlc, meta, body.len())));
             return Some(format!(
-                "placement group {}, key {key:?}: node {other} has {there:?}, node {drive} has {here:?}",
+                "placement group {}, key {key:?}: drive {other} has {there:?}, drive {drive} has {here:?}",
                 pg.0
             ));
         }
@@ -56,7 +56,7 @@ async fn first_difference(cluster: &SimCluster, pg: PgId) -> Option<String> {
     None
 }
 
-/// Corrupts one byte of every body on a node, and returns the number of bodies.
+/// Corrupts one byte of every body on a drive, and returns the number of bodies.
 pub async fn corrupt_bodies(cluster: &SimCluster, drive: u16, pg_count: u16) -> u64 {
     let mut bodies = Vec::new();
     for pg in (0..pg_count).map(PgId) {
@@ -93,7 +93,7 @@ async fn rows_of(drive: &Drive, pg: PgId) -> Result<Rows, StoreError> {
             BodyRef::Coded(body) => body.encode().into(),
             BodyRef::Inline(inline) => store.read_inline(inline).await?,
             BodyRef::Extents(body) => {
-                let volumes = &drive.volumes[usize::from(pg.owner(drive.cores()).0)];
+                let volumes = &drive.volumes[usize::from(pg.owner(drive.shards()).0)];
                 let mut whole = Vec::new();
                 while (whole.len() as u64) < body.bytes {
                     whole.extend_from_slice(&read_extents(volumes, body, whole.len() as u64, 1 << 20).await?);

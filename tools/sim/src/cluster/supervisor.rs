@@ -13,14 +13,14 @@ use stria_supervisor::{
 use super::{REBALANCE_LIMITS, SimCluster};
 use crate::world::SimEnv;
 
-/// The node id of the Raft leader, which runs the supervisor and stores no PGs.
+/// The drive id of the Raft leader, which runs the supervisor and stores no PGs.
 const RAFT_LEADER: DriveId = DriveId(0);
 /// Interval between supervisor ticks, in nanoseconds.
 pub(super) const TICK_NS: u64 = 100_000_000;
 
 impl SimCluster {
     /// Runs the server's supervisor. It runs on a Raft leader that is not one of the simulated
-    /// nodes.
+    /// drives.
     pub(super) async fn supervise(self: Rc<Self>) {
         let now = || MonoTime::from_nanos(self.world.now_ns());
         // Scenarios last only seconds and have few PGs, so rebalancing starts at once and in small
@@ -60,7 +60,7 @@ impl SimCluster {
     }
 
     /// Updates `peers` with the heartbeats that reach the leader now. `connected_at` holds the time
-    /// at which each pair of nodes could last exchange a heartbeat.
+    /// at which each pair of drives could last exchange a heartbeat.
     fn receive_heartbeats(&self, peers: &mut Peers, connected_at: &mut BTreeMap<(u16, u16), MonoTime>) {
         let now = MonoTime::from_nanos(self.world.now_ns());
         let is_cut = |from, to| {
@@ -83,12 +83,12 @@ impl SimCluster {
                 self.up[index].borrow().is_some() && self.reachability[index].get().sends_heartbeats;
             if heartbeat.is_serving {
                 self.last_heartbeat_ns[index].set(self.world.now_ns());
-                let of_core =
+                let of_shard =
                     |router: &Router<SimEnv>| Some(shard_stats(router.engine().store(), router.cluster()?));
                 heartbeat.stats = self
                     .routers(drive)
                     .iter()
-                    .filter_map(of_core)
+                    .filter_map(of_shard)
                     .fold(DriveStats::default(), DriveStats::merge);
             }
             heartbeat.stats.flush_us.take_if(|_| !self.reports_flush_latency.get());

@@ -1,4 +1,4 @@
-//! Corrupts the end of the WAL of a simulated node that is down.
+//! Corrupts the end of the WAL of a simulated drive that is down.
 
 use stria_base::{PgId, VolumeId};
 use stria_store::{LogEntry, Segment, each_frame, read_head};
@@ -17,10 +17,10 @@ pub async fn frames(cluster: &SimCluster, drive: u16, shard: u16) -> (VolumeId, 
     (volume, frames)
 }
 
-/// Flips a bit in the headers of one of the last frames of each WAL of a node. That frame has a
+/// Flips a bit in the headers of one of the last frames of each WAL of a drive. That frame has a
 /// successor, and so an outline.
 pub(super) async fn corrupt_recent_frames(cluster: &SimCluster, drive: u16) {
-    for shard in 0..cluster.cores(drive) {
+    for shard in 0..cluster.shards(drive) {
         let (volume, frames) = frames(cluster, drive, shard).await;
         let is_outlined = |pair: &&[LogEntry]| {
             !pair[0].records.is_empty() && pair[0].offset + pair[0].bytes == pair[1].offset
@@ -44,7 +44,7 @@ pub(super) async fn corrupt_recent_frames(cluster: &SimCluster, drive: u16) {
 /// corruption in the middle of the log.
 pub async fn corrupt_last_frame(cluster: &SimCluster, drive: u16, pg: PgId) -> bool {
     let env = SimEnv::new(cluster.world.clone(), 0);
-    let disk = cluster.disk(drive, VolumeId(pg.owner(cluster.cores(drive)).0)).reopened();
+    let disk = cluster.disk(drive, VolumeId(pg.owner(cluster.shards(drive)).0)).reopened();
     let head = read_head(&env, &disk).await.expect("the drive works");
     let mut last = None;
     each_frame(&env, &disk, &head, |entry| last = Some(entry)).await.expect("the drive works");

@@ -1,7 +1,7 @@
 //! The cluster workload: injects one fault after another under load, and checks the result.
 //!
 //! An acknowledged write must stay until a later write replaces it, and every read that starts
-//! after it must see it, on any node.
+//! after it must see it, on any drive.
 
 use std::{rc::Rc, sync::Arc};
 
@@ -24,53 +24,53 @@ use crate::{
 };
 
 const SECOND_NS: u64 = 1_000_000_000;
-/// Number of initial nodes, and of machines. The spare machine may join.
+/// Number of initial drives, and of machines. The spare machine may join.
 const DRIVES: u16 = 3;
 const MACHINES: u16 = 4;
-/// Number of segments on a normal drive, and on a small one.
+/// Number of segments on a normal disk, and on a small one.
 const SEGMENTS: u64 = 200;
 const SEGMENTS_FEW: u64 = 20;
 /// Number of clients.
 const CLIENTS: u64 = 12;
 /// Number of requested operations per round of faults.
 const OPS_PER_ROUND: u64 = 50;
-/// Upper bound on the in-memory PG log of a core, in bytes.
+/// Upper bound on the in-memory PG log of a shard, in bytes.
 const RECORD_BYTES_MAX: u64 = 1 << 20;
 
 /// The initial topology of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Topology {
-    /// Three storage nodes.
+    /// Three storage drives.
     Three,
-    /// Two storage nodes and a witness.
+    /// Two storage drives and a witness.
     Witness,
-    /// One node, which the others join.
+    /// One drive, which the others join.
     Alone,
 }
 
-/// As [`drives_of`], with large drives.
-pub fn new_cluster(seed: u64, cores: u16, topology: Topology) -> Rc<SimCluster> {
-    drives_of(seed, cores, topology, [SEGMENTS; MACHINES as usize])
+/// As [`cluster_with_segments`], with large disks.
+pub fn new_cluster(seed: u64, shards: u16, topology: Topology) -> Rc<SimCluster> {
+    cluster_with_segments(seed, shards, topology, [SEGMENTS; MACHINES as usize])
 }
 
-/// Creates a cluster of stopped nodes. Each has `cores` cores and drives, or in some clusters a
-/// random number up to three. `segments` gives the size of each machine's drives, in segments of 2
-/// MiB.
-pub fn drives_of(
+/// Creates a cluster of stopped drives. Each has `shards` shards and as many disks, or in some
+/// clusters a random number up to three. `segments` gives the size of each machine's disks, in
+/// segments of 2 MiB.
+pub fn cluster_with_segments(
     seed: u64,
-    cores: u16,
+    shards: u16,
     topology: Topology,
     segments: [u64; MACHINES as usize],
 ) -> Rc<SimCluster> {
     let world = World::new(seed);
     let is_mixed = world.rng(|rng| rng.chance(1, 4));
-    let disk = |core, segments| SimDisk::new(world.clone(), core, 4 * MIB + segments * 2 * MIB);
+    let disk = |shard, segments| SimDisk::new(world.clone(), shard, 4 * MIB + segments * 2 * MIB);
     let machine = |segments| Machine {
-        drive: 0,
+        host: 0,
         joining: None,
         world: world.clone(),
-        disks: (0..if is_mixed { world.rng(|rng| rng.between(1, 4)) } else { u64::from(cores) })
-            .map(|core| disk(core, segments))
+        disks: (0..if is_mixed { world.rng(|rng| rng.between(1, 4)) } else { u64::from(shards) })
+            .map(|shard| disk(shard, segments))
             .collect(),
         formatted: Rc::default(),
         segment_log2: 21,
@@ -78,7 +78,7 @@ pub fn drives_of(
         traffic: Rc::default(),
     };
     let config = StoreConfig {
-        cores,
+        shards,
         pg_count: PGS,
         sync: SyncPolicy::Always,
         flush_method: FlushMethod::Durable,
@@ -92,7 +92,7 @@ pub fn drives_of(
         Topology::Alone => &[DriveState::Active],
     };
     let cluster = SimCluster::new(segments.into_iter().map(machine).collect(), config, states);
-    // Bodies stay replicated when the fourth node joins. The erasure workload covers coded ones.
+    // Bodies stay replicated when the fourth drive joins. The erasure workload covers coded ones.
     Arc::make_mut(&mut cluster.map.borrow_mut()).policy.erasure = ErasureSetting::Off;
     cluster
 }
@@ -108,7 +108,7 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     }
     let plan = Plan::of(seed);
     let segments = std::array::from_fn(|nth| if plan.small == Some(nth) { SEGMENTS_FEW } else { SEGMENTS });
-    let cluster = drives_of(seed, plan.cores, plan.topology, segments);
+    let cluster = cluster_with_segments(seed, plan.shards, plan.topology, segments);
     cluster.scrubs.set(plan.scrubs);
     let world = cluster.world.clone();
     let rounds = ops.div_ceil(OPS_PER_ROUND);
@@ -120,9 +120,9 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Churn {
     None,
-    /// A node joins before the second round, and another leaves before the third.
+    /// A drive joins before the second round, and another leaves before the third.
     Planned,
-    /// A node permanently loses its drives before the second round, and is replaced.
+    /// A drive is permanently lost before the second round, and is replaced.
     LostDrives,
 }
 
@@ -131,14 +131,14 @@ enum Churn {
 #[derive(Clone, Copy)]
 struct Plan {
     topology: Topology,
-    cores: u16,
+    shards: u16,
     is_network_bad: bool,
     churn: Churn,
     sizes: Sizes,
     scrubs: bool,
     /// Longest pause of a client between two calls, in nanoseconds.
     pause_ns_max: u64,
-    /// The index of the machine with small drives, which are filled before the first fault.
+    /// The index of the machine with small disks, which are filled before the first fault.
     small: Option<usize>,
     /// The round after which the last frame of a WAL is corrupted.
     corruption: Option<u64>,
@@ -154,7 +154,7 @@ impl Plan {
                 1 => Topology::Alone,
                 _ => Topology::Three,
             },
-            cores: *rng.pick(&[1, 2]),
+            shards: *rng.pick(&[1, 2]),
             is_network_bad,
             churn: match rng.below(6) {
                 0 | 1 => Churn::Planned,
@@ -191,10 +191,10 @@ async fn change_drives(cluster: &Rc<SimCluster>, churn: Churn, round: u64) {
     let note = |what, drive: u16| oplog::record(cluster.world.now_ns(), what, [u64::from(drive), 0, 0, 0]);
     let mut lost = None;
     if (churn, round) == (Churn::LostDrives, 1) {
-        // In a cluster with a witness, one node has the only copy while the other is marked down.
+        // In a cluster with a witness, one drive has the only copy while the other is marked down.
         let until_ns = cluster.world.now_ns() + CLEAN_SECONDS * SECOND_NS;
         while !cluster.are_all_up() {
-            assert!(cluster.world.now_ns() < until_ns, "a node stays down{}", cluster.describe());
+            assert!(cluster.world.now_ns() < until_ns, "a drive stays down{}", cluster.describe());
             cluster.world.sleep_until(cluster.world.now_ns() + SECOND_NS / 10).await;
         }
         assert!(
@@ -203,16 +203,16 @@ async fn change_drives(cluster: &Rc<SimCluster>, churn: Churn, round: u64) {
             cluster.describe()
         );
         let drive = *lost.insert(cluster.any());
-        note("node loses its drives", drive);
+        note("drive is lost", drive);
         cluster.kill(drive, true);
     }
     if churn != Churn::None && round == 1 {
-        note("node joins", MACHINES);
+        note("drive joins", MACHINES);
         cluster.start(MACHINES).await;
     }
     let leaving = if (churn, round) == (Churn::Planned, 2) { Some(cluster.any()) } else { lost };
     if let Some(drive) = leaving {
-        note("node leaves", drive);
+        note("drive leaves", drive);
         cluster.change(&MapChange::SetState(DriveId(drive), DriveState::Leaving));
     }
 }
@@ -258,7 +258,7 @@ async fn run_faults(cluster: Rc<SimCluster>, plan: Plan, rounds: u64) -> u64 {
     cluster.network.heal_all();
     drop(injector);
     clients.stop().await;
-    // A write that is still in the network after its node has crashed may yet change rows.
+    // A write that is still in the network after its drive has crashed may yet change rows.
     env.sleep(SECOND_NS).await;
     let is_clean = cluster.wait_until_clean(CLEAN_SECONDS).await;
     assert!(is_clean, "the cluster is not clean{}", cluster.describe());
@@ -266,10 +266,10 @@ async fn run_faults(cluster: Rc<SimCluster>, plan: Plan, rounds: u64) -> u64 {
     assert!(serving.len() >= usize::from(DRIVES));
     for drive in serving {
         let corruptions: Vec<_> = cluster.drive(drive).stores.iter().flat_map(Store::corruptions).collect();
-        assert!(corruptions.is_empty(), "scrubbing found corruption on node {drive}: {corruptions:?}");
+        assert!(corruptions.is_empty(), "scrubbing found corruption on drive {drive}: {corruptions:?}");
         for key in 0..KEYS {
             let is_read = clients.read(drive, key, 10 * SECOND_NS).await;
-            assert!(is_read, "key {key} cannot be read at node {drive}{}", cluster.describe());
+            assert!(is_read, "key {key} cannot be read at drive {drive}{}", cluster.describe());
         }
     }
     clients.check_linearizable();

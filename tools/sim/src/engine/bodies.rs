@@ -1,4 +1,4 @@
-//! Engine calls and body transfers through a random core. This includes slow and aborted uploads,
+//! Engine calls and body transfers through a random shard. This includes slow and aborted uploads,
 //! and reads that race with overwrites.
 //!
 //! As in the server, a client reaches the engine through the router of the core that it is
@@ -60,8 +60,8 @@ impl Opened {
 }
 
 impl EngineBoot {
-    /// Connects a client to a random live core. The client uses that core's router, and is killed
-    /// if the core fails while the returned guard is alive.
+    /// Connects a client to a random live shard. The client uses that shard's router, and is killed
+    /// if the shard fails while the returned guard is alive.
     pub(crate) async fn connect(&self) -> (Router<SimEnv>, Visit) {
         let live_shards: Vec<usize> = self.drive.live_shards().collect();
         let router = self.drive.routers[self.rng(|rng| *rng.pick(&live_shards))].clone();
@@ -69,7 +69,7 @@ impl EngineBoot {
         (router, visit)
     }
 
-    /// Runs a call on the core that owns `pg`.
+    /// Runs a call on the shard that owns `pg`.
     pub(crate) async fn call<T, O>(&self, pg: PgId, operation: O) -> Result<T, EngineError>
     where
         O: Operation<Output = Result<T, EngineError>>,
@@ -78,16 +78,16 @@ impl EngineBoot {
         self.await_response(router.call(pg, operation)).await
     }
 
-    /// Runs a call on the core `core`.
-    pub(crate) async fn call_shard<T, O>(&self, core: ShardId, operation: O) -> Result<T, EngineError>
+    /// Runs a call on the shard `shard`.
+    pub(crate) async fn call_shard<T, O>(&self, shard: ShardId, operation: O) -> Result<T, EngineError>
     where
         O: Operation<Output = Result<T, EngineError>>,
     {
         let (router, _connected) = self.connect().await;
-        self.await_response(router.call_shard(core, operation)).await
+        self.await_response(router.call_shard(shard, operation)).await
     }
 
-    /// Waits for the result of a call. If a core has failed, the outcome is unknown and the client
+    /// Waits for the result of a call. If a shard has failed, the outcome is unknown and the client
     /// stops.
     async fn await_response<T>(
         &self,
@@ -98,13 +98,13 @@ impl EngineBoot {
             call.await
         };
         if matches!(answer, Err(EngineError::Unreachable)) {
-            assert!(self.world().failed().is_some(), "no core has failed");
+            assert!(self.world().failed().is_some(), "no shard has failed");
             std::future::pending::<()>().await;
         }
         answer
     }
 
-    /// Makes the body with this number; a large one is on the drives afterwards.
+    /// Makes the body with this number; a large one is on the disks afterwards.
     pub(crate) async fn new_body(&self, pg: PgId, body: u64, bytes: u32) -> NewBody {
         if bytes == 0 {
             return NewBody::None;
@@ -122,7 +122,7 @@ impl EngineBoot {
         let _writing = self.drive.traffic.writing([router.env().shard(), router.owner(pg)]);
         // The length is unknown when a client sends its body in chunks.
         let length = self.rng(|rng| rng.chance(3, 4)).then_some(bytes);
-        let mut fan = BodySink::new(&router.gateway(), pg, length);
+        let mut fan = BodySink::new(&router.pg_client(), pg, length);
         self.send(&mut fan, body, bytes, bytes).await;
         fan.finish().await.unwrap_or_else(|error| panic!("writing body {body}: {error}"))
     }
@@ -133,7 +133,7 @@ impl EngineBoot {
         let _writing = self.drive.traffic.writing([router.env().shard(), router.owner(pg)]);
         let (body, bytes) = (self.next_id(), self.rng(|rng| rng.between(5_001, 150_000)));
         let sent = self.rng(|rng| rng.between(1, bytes));
-        let mut fan = BodySink::new(&router.gateway(), pg, Some(bytes));
+        let mut fan = BodySink::new(&router.pg_client(), pg, Some(bytes));
         self.send(&mut fan, body, sent, bytes).await;
         fan.abort().await;
     }
@@ -167,7 +167,7 @@ impl EngineBoot {
         let (router, _connected) = self.connect().await;
         let lookup = Lookup { locator: locator.clone(), version, body: true };
         let found = self.await_response(router.call(locator.pg, lookup)).await?;
-        let _pin = stria_pg::PinGuard::for_lookup(&router.gateway(), locator.pg, &found);
+        let _pin = stria_pg::PinGuard::for_lookup(&router.pg_client(), locator.pg, &found);
         Ok(Opened { object: object_of(&found.meta), body: found.body, router, locator, _pin })
     }
 
@@ -204,9 +204,9 @@ impl EngineBoot {
                 assert!(there.len() == bytes as usize && is_body(body, 0, &there), "wrong bytes served");
                 return;
             }
-            FoundBody::Extents(extents) => BodySource::new(&router.gateway(), extents, PgId(0), Vec::new),
+            FoundBody::Extents(extents) => BodySource::new(&router.pg_client(), extents, PgId(0), Vec::new),
             FoundBody::Parts | FoundBody::Coded(..) | FoundBody::Tiered => {
-                panic!("a single node has returned {found:?}")
+                panic!("a standalone server has returned {found:?}")
             }
         };
         assert_eq!(source.bytes(), u64::from(bytes));

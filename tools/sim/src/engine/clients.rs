@@ -46,11 +46,11 @@ pub struct Object {
     pub upload: Option<UploadId>,
 }
 
-/// The state that the tasks of an engine node share during one boot.
+/// The state that the tasks of the engine workload share during one boot.
 pub struct EngineBoot {
-    /// The node that the clients use.
+    /// The drive that the clients use.
     pub drive: Drive,
-    /// An engine on each core.
+    /// An engine on each shard.
     pub engines: Vec<Engine<SimEnv>>,
     /// The events that the engines have reported.
     pub sink: CollectingSink,
@@ -66,7 +66,7 @@ pub struct EngineBoot {
     pub slow_readers: Cell<u32>,
     /// The number of client calls in flight.
     pub waiting: Cell<u32>,
-    /// Whether the next core whose background work begins a round compacts a segment, worth it or
+    /// Whether the next shard whose background work begins a round compacts a segment, worth it or
     /// not.
     pub wants_compaction: Cell<bool>,
 }
@@ -334,7 +334,7 @@ impl EngineBoot {
         let found = self.list_all(&query).await;
         assert!(found.windows(2).all(|pair| pair[0].0 < pair[1].0), "a listing out of order: {found:?}");
         let model = self.model.borrow();
-        // A listing may have to read rows from the drive. Keys that were changed meanwhile may be
+        // A listing may have to read rows from the disk. Keys that were changed meanwhile may be
         // listed or not.
         let quiet = model.quiet_keys();
         let (mut must, mut may) = (BTreeSet::new(), BTreeSet::new());
@@ -382,15 +382,15 @@ impl EngineBoot {
     }
 
     /// A client: it does random operations until none are left to do.
-    pub async fn client(self: Rc<Self>, core: u16) {
+    pub async fn client(self: Rc<Self>, shard: u16) {
         self.running.set(self.running.get() + 1);
         while self.ops_left.get() > 0 {
             self.ops_left.set(self.ops_left.get() - 1);
             let pause = self.rng(|rng| rng.below(1_500_000));
-            self.drive.envs[usize::from(core)].sleep(pause * self.plan.pause_factor).await;
+            self.drive.envs[usize::from(shard)].sleep(pause * self.plan.pause_factor).await;
             let what = self.rng(|rng| rng.below(13));
             if what >= 10 {
-                self.version_step(core).await;
+                self.version_step(shard).await;
                 continue;
             }
             if what == 9 {
@@ -402,7 +402,7 @@ impl EngineBoot {
                 continue;
             }
             self.model.borrow_mut().begin(at);
-            oplog::record(self.world().now_ns(), "call", [u64::from(core), at.0.0, at.1 as u64, what]);
+            oplog::record(self.world().now_ns(), "call", [u64::from(shard), at.0.0, at.1 as u64, what]);
             match what {
                 0..=3 if self.rng(|rng| rng.chance(1, 12)) => {
                     self.give_up_body(self.locator(at.0, at.1).pg).await
@@ -419,28 +419,28 @@ impl EngineBoot {
         self.running.set(self.running.get() - 1);
     }
 
-    /// The background work of one core: compacts its log, and gives freed space back to the cores
-    /// that own it, for as long as the core lives.
-    pub async fn housekeeping(self: Rc<Self>, core: u16) {
-        let (env, core) = (&self.drive.envs[usize::from(core)], usize::from(core));
+    /// The background work of one shard: compacts its log, and gives freed space back to the shards
+    /// that own it, for as long as the shard lives.
+    pub async fn housekeeping(self: Rc<Self>, shard: u16) {
+        let (env, shard) = (&self.drive.envs[usize::from(shard)], usize::from(shard));
         loop {
             let pause = self.rng(|rng| rng.between(500_000, 10_000_000));
-            env.sleep(pause * self.plan.pause_factor * u64::from(self.drive.cores())).await;
-            release_foreign_extents(&self.drive.routers[core]).await;
+            env.sleep(pause * self.plan.pause_factor * u64::from(self.drive.shards())).await;
+            release_foreign_extents(&self.drive.routers[shard]).await;
             let cleaned = match self.rng(|rng| rng.below(8)) as usize {
-                pick if self.wants_compaction.take() => self.drive.compact_eagerly(core, pick, None).await,
+                pick if self.wants_compaction.take() => self.drive.compact_eagerly(shard, pick, None).await,
                 0 => {
                     let any = self.rng(|rng| rng.below(64)) as usize;
-                    self.drive.stores[core].defragment_any(any).await
+                    self.drive.stores[shard].defragment_any(any).await
                 }
                 pick @ 1..=3 if self.plan.compacts_eagerly => {
-                    self.drive.compact_eagerly(core, pick, self.plan.compacts_only).await
+                    self.drive.compact_eagerly(shard, pick, self.plan.compacts_only).await
                 }
-                _ => self.drive.compact(core).await,
+                _ => self.drive.compact(shard).await,
             };
             cleaned.unwrap_or_else(|error| panic!("cleaning: {error}"));
-            self.drive.exchange_progress(core).await;
-            let store = &self.drive.stores[core];
+            self.drive.exchange_progress(shard).await;
+            let store = &self.drive.stores[shard];
             if store.checkpoint_due() || self.rng(|rng| rng.chance(1, 8)) {
                 store.checkpoint().await.unwrap_or_else(|error| panic!("checkpoint: {error}"));
             }

@@ -1,4 +1,4 @@
-//! Simulates the engine with one seed: clients put, delete, upload and list objects, and the node
+//! Simulates the engine with one seed: clients put, delete, upload and list objects, and the drive
 //! crashes again and again.
 //!
 //! Invariant: a key is written by one client at a time, so every answer is known in advance; a
@@ -7,7 +7,7 @@
 
 pub(crate) mod bodies;
 pub mod clients;
-pub(crate) mod core_failures;
+pub(crate) mod shard_failures;
 pub mod versions;
 
 use std::{
@@ -33,7 +33,7 @@ use crate::{
     engine::clients::{EngineBoot, Object},
     engine::versions::VersionModel,
     oplog,
-    plan::{CORES_MAX, Plan},
+    plan::{Plan, SHARDS_MAX},
     store::Outcome,
     store::commits,
     store::space,
@@ -46,7 +46,7 @@ pub const BUCKETS: [BucketId; 2] = [BucketId(7), BucketId(8)];
 pub const KEYS: [&str; 10] =
     ["a", "a/", "a/b", "a/b/c", "a/c", "b/x", "b/y/z", "c", "long/er/key", "z\u{ff}"];
 
-/// The scrub configuration of a lightly loaded node. Passes are frequent enough to interleave with
+/// The scrub configuration of a lightly loaded drive. Passes are frequent enough to interleave with
 /// calls.
 const SCRUBBING: ScrubConfig = ScrubConfig {
     deep_ns: 20_000_000_000,
@@ -110,9 +110,9 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     plan.refuse_buffers = 0;
     plan.pause_factor = world.rng(|rng| *rng.pick(&[1, 1, 30, 1_000]));
     oplog::describe(&format!("{plan:?}"));
-    let disks = (0..CORES_MAX).map(|i| SimDisk::new(world.clone(), u64::from(i), plan.disk_bytes)).collect();
+    let disks = (0..SHARDS_MAX).map(|i| SimDisk::new(world.clone(), u64::from(i), plan.disk_bytes)).collect();
     let machine = Machine {
-        drive: 0,
+        host: 0,
         joining: None,
         world,
         disks,
@@ -123,13 +123,13 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     };
     let model: Rc<RefCell<EngineModel>> = Rc::default();
     let mut outcome = Outcome::default();
-    let mut cores = plan.cores;
+    let mut shards = plan.shards;
     for boot in 0..plan.boots {
         while machine.world.rng(|rng| rng.chance(1, 4)) {
-            core_failures::interrupt_start(&machine, plan.config(cores));
+            shard_failures::interrupt_start(&machine, plan.config(shards));
             go_down(&machine, &plan, &mut outcome);
         }
-        let up = bring_up(&machine, &plan, cores, &model);
+        let up = bring_up(&machine, &plan, shards, &model);
         check_restart(&up);
         live(&machine, &plan, &up, boot + 1 == plan.boots);
         go_down(&machine, &plan, &mut outcome);
@@ -138,8 +138,8 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
             outcome.checkpoints += stats.checkpoints.count;
         }
         outcome.from_runs += u64::from(up.drive.report.run_rows > 0);
-        if plan.changes_cores {
-            cores = machine.world.rng(|rng| rng.between(1, u64::from(CORES_MAX) + 1)) as u16;
+        if plan.changes_shards {
+            shards = machine.world.rng(|rng| rng.between(1, u64::from(SHARDS_MAX) + 1)) as u16;
         }
     }
     outcome.trace = machine.world.trace();
@@ -148,16 +148,16 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     outcome
 }
 
-fn bring_up(machine: &Machine, plan: &Plan, cores: u16, model: &Rc<RefCell<EngineModel>>) -> Rc<EngineBoot> {
-    oplog::record(machine.world.now_ns(), "up", [0, 0, 0, u64::from(cores)]);
+fn bring_up(machine: &Machine, plan: &Plan, shards: u16, model: &Rc<RefCell<EngineModel>>) -> Rc<EngineBoot> {
+    oplog::record(machine.world.now_ns(), "up", [0, 0, 0, u64::from(shards)]);
     let cache_bytes_max = machine.world.rng(|rng| *rng.pick(&[0, 10_000, 1_000_000]));
     let config = EngineConfig::new(cache_bytes_max, 1 << 30);
     let sink = CollectingSink::default();
     let seen = sink.clone();
     let engine = move |store, volumes| Engine::new(store, volumes, config.clone(), Box::new(seen.clone()));
-    let opening = drive::open_with(machine.clone(), plan.config(cores), engine);
+    let opening = drive::open_with(machine.clone(), plan.config(shards), engine);
     let drive = machine.world.run(opening).expect("opening ends");
-    let drive = drive.unwrap_or_else(|error| panic!("the node failed to start: {error}"));
+    let drive = drive.unwrap_or_else(|error| panic!("the drive failed to start: {error}"));
     space::check(&machine.world, &drive, plan);
     let engines: Vec<Engine<SimEnv>> = drive.routers.iter().map(|router| router.engine().clone()).collect();
     model.borrow_mut().events = 0;
@@ -228,20 +228,20 @@ fn check_orphans(boot: &Rc<EngineBoot>) {
 
 fn live(machine: &Machine, plan: &Plan, boot: &Rc<EngineBoot>, last: bool) {
     let world = &machine.world;
-    for core in 0..boot.drive.cores() {
+    for shard in 0..boot.drive.shards() {
         for _ in 0..plan.clients {
-            world.spawn(boot.clone().client(core));
+            world.spawn(boot.clone().client(shard));
         }
     }
     // The product's own background jobs poll so rarely that they only get to run on a lightly
-    // loaded node.
+    // loaded drive.
     if plan.pause_factor > 1 && world.rng(|rng| rng.chance(1, 2)) {
         for router in &boot.drive.routers {
             Maintenance::new(router.clone()).start(SCRUBBING);
         }
     } else {
-        for core in 0..boot.drive.cores() {
-            boot.drive.envs[usize::from(core)].spawn(boot.clone().housekeeping(core));
+        for shard in 0..boot.drive.shards() {
+            boot.drive.envs[usize::from(shard)].spawn(boot.clone().housekeeping(shard));
         }
     }
     if plan.holds_commits {
@@ -258,8 +258,8 @@ fn live(machine: &Machine, plan: &Plan, boot: &Rc<EngineBoot>, last: bool) {
     if !all_done() && world.rng(|rng| rng.chance(1, 2)) {
         boot.wants_compaction.set(true);
         machine.traffic.run_into_one(world);
-        if boot.drive.cores() > 1 && world.rng(|rng| rng.chance(2, 3)) {
-            core_failures::fail_beside_clients(machine, boot);
+        if boot.drive.shards() > 1 && world.rng(|rng| rng.chance(2, 3)) {
+            shard_failures::fail_beside_clients(machine, boot);
         }
     }
     check_events(boot);
@@ -282,7 +282,7 @@ fn live(machine: &Machine, plan: &Plan, boot: &Rc<EngineBoot>, last: bool) {
     }
 }
 
-/// Ends the node by a kill or a power cut.
+/// Ends the process by a kill or a power cut.
 fn go_down(machine: &Machine, plan: &Plan, outcome: &mut Outcome) {
     let world = &machine.world;
     outcome.cuts.add(&machine.traffic.crash());
@@ -352,19 +352,19 @@ async fn purge(boot: &Rc<EngineBoot>) {
 }
 
 impl EngineBoot {
-    /// Lists a bucket over all cores, page by page.
+    /// Lists a bucket over all shards, page by page.
     pub(crate) async fn list_all(&self, query: &list::ListQuery) -> Vec<(Vec<u8>, bool)> {
         let mut query = query.clone();
         let mut out = Vec::new();
         loop {
             let mut pages = Vec::new();
-            for core in self.drive.routers[0].shards() {
+            for shard in self.drive.routers[0].shards() {
                 let pgs = (0..self.pgs_in_bucket())
                     .map(|nth| pg_in_bucket(BUCKETS[0], nth, self.plan.pg_count))
-                    .filter(|pg| pg.owner(self.drive.cores()) == core)
+                    .filter(|pg| pg.owner(self.drive.shards()) == shard)
                     .collect();
                 let call = List { bucket: BUCKETS[0], pgs, query: query.clone() };
-                let page = self.call_shard(core, call).await;
+                let page = self.call_shard(shard, call).await;
                 pages.push(page.unwrap_or_else(|error| panic!("listing: {error}")));
             }
             let (page, more) = list::merge(pages, query.entries_max);

@@ -89,7 +89,7 @@ fn with_newest(
 
 impl EngineBoot {
     /// Does one random operation on the bucket.
-    pub(crate) async fn version_step(&self, core: u16) {
+    pub(crate) async fn version_step(&self, shard: u16) {
         let (key, what) = self.rng(|rng| (rng.below(KEYS_USED) as usize, rng.below(10)));
         if what == 9 {
             self.check_version_listing().await;
@@ -105,7 +105,7 @@ impl EngineBoot {
             *model.versions.begun.entry(key).or_insert(0) += 1;
             now
         };
-        oplog::record(self.world().now_ns(), "version call", [u64::from(core), BUCKET.0, key as u64, what]);
+        oplog::record(self.world().now_ns(), "version call", [u64::from(shard), BUCKET.0, key as u64, what]);
         match what {
             0..=3 => self.put_new_version(key, versions).await,
             4 => self.put_delete_marker(key, versions).await,
@@ -248,7 +248,7 @@ impl EngineBoot {
         assert!(right, "{version:?} of {:?}: found {found:?}, promised {kept:?}", KEYS[key]);
     }
 
-    /// Lists the versions of the bucket over all cores, page by page. Returns them by key, and the
+    /// Lists the versions of the bucket over all shards, page by page. Returns them by key, and the
     /// keys of which another version than the first was marked as the latest, or none, which may
     /// happen when a key changes between two pages.
     async fn list_versions(&self) -> (BTreeMap<usize, Vec<Listed>>, BTreeSet<usize>) {
@@ -258,13 +258,13 @@ impl EngineBoot {
         let mut found: BTreeMap<usize, Vec<Listed>> = BTreeMap::new();
         loop {
             let mut pages = Vec::new();
-            for core in self.drive.routers[0].shards() {
+            for shard in self.drive.routers[0].shards() {
                 let pgs = (0..self.pgs_in_bucket())
                     .map(|nth| pg_in_bucket(BUCKET, nth, self.plan.pg_count))
-                    .filter(|pg| pg.owner(self.drive.cores()) == core)
+                    .filter(|pg| pg.owner(self.drive.shards()) == shard)
                     .collect();
                 let call = ListVersions { bucket: BUCKET, pgs, query: query.clone() };
-                let page = self.call_shard(core, call).await;
+                let page = self.call_shard(shard, call).await;
                 pages.push(page.unwrap_or_else(|error| panic!("listing versions: {error}")));
             }
             let (page, more) = merge(pages, entries_max);

@@ -76,7 +76,7 @@ impl Mesh {
             let drive = site as u16 + 1;
             world.set_clock(drive, Clock { faster_permille: 0, ahead_ms: world.rng(|rng| *rng.pick(skews)) });
             let machine = Machine {
-                drive,
+                host: drive,
                 joining: None,
                 world: world.clone(),
                 disks: vec![SimDisk::new(world.clone(), 0, 64 * MIB)],
@@ -86,7 +86,7 @@ impl Mesh {
                 traffic: Rc::default(),
             };
             let config = StoreConfig {
-                cores: 1,
+                shards: 1,
                 pg_count: 1,
                 sync: SyncPolicy::Always,
                 flush_method: FlushMethod::Durable,

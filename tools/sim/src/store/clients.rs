@@ -26,9 +26,10 @@ use crate::{
     world::{Rng, SimEnv, World},
 };
 
-/// The state that a node's tasks share during one boot, from startup to the next crash or shutdown.
+/// The state that a drive's tasks share during one boot, from startup to the next crash or
+/// shutdown.
 pub struct Boot {
-    /// The node that the clients use.
+    /// The drive that the clients use.
     pub drive: Drive,
     /// The reference model of the store.
     pub model: Rc<RefCell<Model>>,
@@ -40,9 +41,9 @@ pub struct Boot {
     pub running: Cell<u32>,
     /// For each key, the last acknowledged write: the value's number and the frame of the log.
     pub frames: RefCell<BTreeMap<Key, (u64, u64)>>,
-    /// For each core, the highest number of a log frame that was acknowledged.
+    /// For each shard, the highest number of a log frame that was acknowledged.
     pub frame_high: RefCell<BTreeMap<u16, u64>>,
-    /// Numbers of the bodies that were corrupt on the drive on purpose.
+    /// Numbers of the bodies that were corrupt on the disk on purpose.
     pub corrupt_bodies: BTreeSet<u64>,
 }
 
@@ -59,53 +60,53 @@ impl Boot {
         self.world().rng(f)
     }
 
-    pub(crate) fn record(&self, what: &'static str, core: u16, key: Key, number: u64) {
-        let about = [u64::from(core), u64::from(key.0.0), u64::from(key.1), number];
+    pub(crate) fn record(&self, what: &'static str, shard: u16, key: Key, number: u64) {
+        let about = [u64::from(shard), u64::from(key.0.0), u64::from(key.1), number];
         oplog::record(self.world().now_ns(), what, about);
     }
 
-    fn key_of(&self, core: u16) -> Option<Key> {
-        let (keys, pgs, cores) = (self.plan.keys, self.plan.pg_count, self.drive.cores());
+    fn key_of(&self, shard: u16) -> Option<Key> {
+        let (keys, pgs, shards) = (self.plan.keys, self.plan.pg_count, self.drive.shards());
         let start = self.rng(|rng| rng.below(u64::from(keys))) as u16;
         (0..keys)
             .map(|step| (start + step) % keys)
             .map(|key| (PgId(key % pgs), key))
-            .find(|(pg, _)| pg.owner(cores).0 == core)
+            .find(|(pg, _)| pg.owner(shards).0 == shard)
     }
 
-    fn store(&self, core: u16) -> &Store<SimEnv> {
-        &self.drive.stores[usize::from(core)]
+    fn store(&self, shard: u16) -> &Store<SimEnv> {
+        &self.drive.stores[usize::from(shard)]
     }
 
     /// Brings rows into memory, and keeps them there, for a change of them.
-    async fn hold(&self, core: u16, pg: PgId, keys: &[u16]) -> Result<Resolved<SimEnv>, StoreError> {
+    async fn hold(&self, shard: u16, pg: PgId, keys: &[u16]) -> Result<Resolved<SimEnv>, StoreError> {
         let keys: Vec<Box<[u8]>> = keys.iter().map(|key| row_key(*key)).collect();
-        self.store(core).resolve(pg, &keys).await
+        self.store(shard).resolve(pg, &keys).await
     }
 
     /// Commits `changes` to held rows and waits for the acknowledgement. Both events are recorded
     /// in the model, for which `modelled` describes the same changes.
     async fn commit(
         &self,
-        core: u16,
+        shard: u16,
         pg: PgId,
         changes: Vec<Change>,
         modelled: Vec<(Key, Option<Value>)>,
     ) -> Result<(), StoreError> {
-        let store = self.store(core);
+        let store = self.store(shard);
         let first = modelled[0];
         let commit = store.commit(pg, changes)?;
-        let index = self.model.borrow_mut().sequenced(core, commit.pg_seq(), modelled.clone());
-        self.record("sequenced", core, first.0, first.1.map_or(0, |value| value.id));
+        let index = self.model.borrow_mut().sequenced(shard, commit.pg_seq(), modelled.clone());
+        self.record("sequenced", shard, first.0, first.1.map_or(0, |value| value.id));
         let info = commit.wait().await?;
-        self.record("acknowledged", core, first.0, first.1.map_or(0, |value| value.id));
-        self.model.borrow_mut().acknowledged(core, index);
-        self.frame_high.borrow_mut().insert(core, info.frame);
+        self.record("acknowledged", shard, first.0, first.1.map_or(0, |value| value.id));
+        self.model.borrow_mut().acknowledged(shard, index);
+        self.frame_high.borrow_mut().insert(shard, info.frame);
         for (key, value) in modelled {
             let number = value.map_or(0, |value| value.id);
             self.frames.borrow_mut().insert(key, (number, info.frame));
             // Nothing can be checked if the row cannot be read now.
-            let Ok(seen) = self.see(core, key).await else { continue };
+            let Ok(seen) = self.see(shard, key).await else { continue };
             assert!(
                 seen.as_ref().is_none_or(|(_, row)| row.seq >= info.pg_seq),
                 "an acknowledged write is not visible"
@@ -115,14 +116,14 @@ impl Boot {
     }
 
     /// Reads the visible row of a key, and has the model check it.
-    pub(crate) async fn see(&self, core: u16, key: Key) -> Result<Option<(Value, Row)>, StoreError> {
-        let _held = self.hold(core, key.0, &[key.1]).await?;
-        let row = self.store(core).row(key.0, &row_key(key.1), |row| row.map(|row| row.to_row()));
+    pub(crate) async fn see(&self, shard: u16, key: Key) -> Result<Option<(Value, Row)>, StoreError> {
+        let _held = self.hold(shard, key.0, &[key.1]).await?;
+        let row = self.store(shard).row(key.0, &row_key(key.1), |row| row.map(|row| row.to_row()));
         let value = row.as_ref().map(|row| {
             Value::decode(&row.meta).unwrap_or_else(|| panic!("metadata of {key:?} is not what was put"))
         });
         let mut model = self.model.borrow_mut();
-        model.observed(core, key, value, "read");
+        model.observed(shard, key, value, "read");
         if let Some(row) = &row {
             model.stamp(key.0, row.hlc);
         }
@@ -130,15 +131,15 @@ impl Boot {
     }
 
     /// Reads a key and its body, and checks every byte.
-    pub(crate) async fn read(&self, core: u16, key: Key) {
-        let (value, row) = match self.see(core, key).await {
+    pub(crate) async fn read(&self, shard: u16, key: Key) {
+        let (value, row) = match self.see(shard, key).await {
             Ok(Some(seen)) => seen,
             Ok(None) => return,
             Err(error) => return self.assert_row_error_explained(&error),
         };
-        let store = self.store(core);
+        let store = self.store(shard);
         match &row.body {
-            BodyRef::Coded(_) => panic!("a single node has no coded bodies"),
+            BodyRef::Coded(_) => panic!("a standalone server has no coded bodies"),
             BodyRef::None => assert_eq!(value.bytes, 0, "{key:?} has lost its body"),
             BodyRef::Inline(inline) => match store.read_inline(inline).await {
                 Ok(bytes) => {
@@ -150,7 +151,7 @@ impl Boot {
             BodyRef::Extents(extents) => {
                 assert_eq!(extents.bytes, u64::from(value.bytes));
                 store.pin(extents.id);
-                let reader = self.rng(|rng| rng.below(u64::from(self.drive.cores()))) as usize;
+                let reader = self.rng(|rng| rng.below(u64::from(self.drive.shards()))) as usize;
                 if let Err(error) = self.read_body(reader, value, extents).await {
                     self.assert_explained(key, value, &error);
                 }
@@ -196,8 +197,8 @@ impl Boot {
         assert!(excused, "reading {key:?}, {value:?}: {error}");
     }
 
-    async fn put(&self, core: u16) -> Result<(), StoreError> {
-        let Some(key) = self.key_of(core) else { return Ok(()) };
+    async fn put(&self, shard: u16) -> Result<(), StoreError> {
+        let Some(key) = self.key_of(shard) else { return Ok(()) };
         let in_extents = self.rng(|rng| rng.chance(self.plan.extents_percent, 100));
         let most = if in_extents { self.plan.extent_bytes_max } else { self.plan.inline_bytes_max };
         let bytes = self.rng(|rng| match rng.below(8) {
@@ -208,7 +209,7 @@ impl Boot {
         }) as u32;
         let value = self.new_value(bytes, in_extents);
         let body = if in_extents {
-            match self.write_body(core, value).await? {
+            match self.write_body(shard, value).await? {
                 Some(body) => NewBody::Extents(Box::new(body)),
                 None => return Ok(()),
             }
@@ -220,11 +221,11 @@ impl Boot {
             _ => Vec::new(),
         };
         let put = Change::Put { key: row_key(key.1), meta: value.encode(), body };
-        let done = match self.hold(core, key.0, &[key.1]).await {
-            Ok(_held) => self.commit(core, key.0, vec![put], vec![(key, Some(value))]).await,
+        let done = match self.hold(shard, key.0, &[key.1]).await {
+            Ok(_held) => self.commit(shard, key.0, vec![put], vec![(key, Some(value))]).await,
             Err(error) => Err(error),
         };
-        self.store(core).release_if_rejected(&done, space);
+        self.store(shard).release_if_rejected(&done, space);
         done
     }
 
@@ -242,13 +243,13 @@ impl Boot {
         NewBody::Inline { id: DataId(u128::from(value.body)), bytes: Bytes::from(bytes) }
     }
 
-    /// Writes a body into extents, from a random core. `None` when the client gave up in the
+    /// Writes a body into extents, from a random shard. `None` when the client gave up in the
     /// middle.
-    async fn write_body(&self, core: u16, value: Value) -> Result<Option<ExtentBody>, StoreError> {
-        let store = self.store(core);
-        let writer_core = self.rng(|rng| rng.below(u64::from(self.drive.cores()))) as usize;
-        let (env, volumes) = (&self.drive.envs[writer_core], &self.drive.volumes[writer_core]);
-        let _writing = self.drive.traffic.writing([env.shard(), ShardId(core)]);
+    async fn write_body(&self, shard: u16, value: Value) -> Result<Option<ExtentBody>, StoreError> {
+        let store = self.store(shard);
+        let writer_shard = self.rng(|rng| rng.below(u64::from(self.drive.shards()))) as usize;
+        let (env, volumes) = (&self.drive.envs[writer_shard], &self.drive.volumes[writer_shard]);
+        let _writing = self.drive.traffic.writing([env.shard(), ShardId(shard)]);
         let total = u64::from(value.bytes);
         let expected = self.rng(|rng| rng.chance(3, 4)).then_some(total);
         let mut writer = BodyWriter::new(volumes.clone(), DataId(u128::from(value.body)), expected);
@@ -290,8 +291,8 @@ impl Boot {
 
     /// The newest body of a key, if it is in extents, and a value with a new number that has this
     /// body.
-    fn renamed_body(&self, core: u16, (pg, key): Key) -> Option<(Value, NewBody)> {
-        let (mut value, body) = self.store(core).newest(pg, &row_key(key), |row, _| {
+    fn renamed_body(&self, shard: u16, (pg, key): Key) -> Option<(Value, NewBody)> {
+        let (mut value, body) = self.store(shard).newest(pg, &row_key(key), |row, _| {
             row.and_then(|row| match row.body() {
                 BodyRef::Extents(body) => Value::decode(row.meta).map(|value| (value, body)),
                 _ => None,
@@ -302,23 +303,23 @@ impl Boot {
     }
 
     /// Changes only the metadata of a row; its body, in extents, stays.
-    async fn update_meta(&self, core: u16) -> Result<(), StoreError> {
-        let Some(key) = self.key_of(core) else { return Ok(()) };
-        let _held = self.hold(core, key.0, &[key.1]).await?;
-        let Some((value, body)) = self.renamed_body(core, key) else { return Ok(()) };
+    async fn update_meta(&self, shard: u16) -> Result<(), StoreError> {
+        let Some(key) = self.key_of(shard) else { return Ok(()) };
+        let _held = self.hold(shard, key.0, &[key.1]).await?;
+        let Some((value, body)) = self.renamed_body(shard, key) else { return Ok(()) };
         let put = Change::Put { key: row_key(key.1), meta: value.encode(), body };
-        self.commit(core, key.0, vec![put], vec![(key, Some(value))]).await
+        self.commit(shard, key.0, vec![put], vec![(key, Some(value))]).await
     }
 
     /// Moves a body in extents from one row to another, in one record: its space stays in use.
-    async fn move_body(&self, core: u16) -> Result<(), StoreError> {
-        let Some((pg, from)) = self.key_of(core) else { return Ok(()) };
+    async fn move_body(&self, shard: u16) -> Result<(), StoreError> {
+        let Some((pg, from)) = self.key_of(shard) else { return Ok(()) };
         let to = (from + self.plan.pg_count) % self.plan.keys;
         if to == from || to % self.plan.pg_count != pg.0 {
-            return self.update_meta(core).await;
+            return self.update_meta(shard).await;
         }
-        let _held = self.hold(core, pg, &[from, to]).await?;
-        let Some((value, body)) = self.renamed_body(core, (pg, from)) else { return Ok(()) };
+        let _held = self.hold(shard, pg, &[from, to]).await?;
+        let Some((value, body)) = self.renamed_body(shard, (pg, from)) else { return Ok(()) };
         let mut changes = vec![
             Change::Put { key: row_key(to), meta: value.encode(), body },
             Change::Delete { key: row_key(from) },
@@ -326,26 +327,26 @@ impl Boot {
         if self.rng(|rng| rng.chance(1, 2)) {
             changes.reverse();
         }
-        self.commit(core, pg, changes, vec![((pg, to), Some(value)), ((pg, from), None)]).await
+        self.commit(shard, pg, changes, vec![((pg, to), Some(value)), ((pg, from), None)]).await
     }
 
     pub(crate) async fn delete_key(&self, key: Key) -> Result<(), StoreError> {
-        let core = key.0.owner(self.drive.cores()).0;
-        let _held = self.hold(core, key.0, &[key.1]).await?;
+        let shard = key.0.owner(self.drive.shards()).0;
+        let _held = self.hold(shard, key.0, &[key.1]).await?;
         let delete = Change::Delete { key: row_key(key.1) };
-        self.commit(core, key.0, vec![delete], vec![(key, None)]).await
+        self.commit(shard, key.0, vec![delete], vec![(key, None)]).await
     }
 
-    async fn delete(&self, core: u16) -> Result<(), StoreError> {
-        let Some(key) = self.key_of(core) else { return Ok(()) };
-        let _held = self.hold(core, key.0, &[key.1]).await?;
+    async fn delete(&self, shard: u16) -> Result<(), StoreError> {
+        let Some(key) = self.key_of(shard) else { return Ok(()) };
+        let _held = self.hold(shard, key.0, &[key.1]).await?;
         let delete = Change::Delete { key: row_key(key.1) };
-        self.commit(core, key.0, vec![delete], vec![(key, None)]).await
+        self.commit(shard, key.0, vec![delete], vec![(key, None)]).await
     }
 
     /// Changes several rows of one PG in one record, perhaps one of them twice.
-    async fn several(&self, core: u16) -> Result<(), StoreError> {
-        let Some((pg, first)) = self.key_of(core) else { return Ok(()) };
+    async fn several(&self, shard: u16) -> Result<(), StoreError> {
+        let Some((pg, first)) = self.key_of(shard) else { return Ok(()) };
         let (mut changes, mut modelled) = (Vec::new(), Vec::new());
         for step in 0..self.rng(|rng| rng.between(2, 5)) as u16 {
             let key = (first + step * self.plan.pg_count) % self.plan.keys;
@@ -364,8 +365,8 @@ impl Boot {
             modelled.push(((pg, key), Some(value)));
         }
         let keys: Vec<u16> = modelled.iter().map(|(key, _)| key.1).collect();
-        let _held = self.hold(core, pg, &keys).await?;
-        self.commit(core, pg, changes, modelled).await
+        let _held = self.hold(shard, pg, &keys).await?;
+        self.commit(shard, pg, changes, modelled).await
     }
 
     /// The visible rows of a PG.
@@ -403,18 +404,18 @@ impl Boot {
         row.expect("reading ends").unwrap_or_else(|error| panic!("row {key:?}: {error}"))
     }
 
-    async fn scan(&self, core: u16) {
-        let pgs: Vec<PgId> = self.store(core).pgs().collect();
+    async fn scan(&self, shard: u16) {
+        let pgs: Vec<PgId> = self.store(shard).pgs().collect();
         if pgs.is_empty() {
             return;
         }
         let pg = self.rng(|rng| *rng.pick(&pgs));
-        let before = self.store(core).published_seq(pg);
+        let before = self.store(shard).published_seq(pg);
         match self.rows_of(pg).await {
             // Scanning a paged PG takes time, and the model describes a single instant. The scan is
             // therefore checked only if nothing was published meanwhile.
-            Ok(rows) if self.store(core).published_seq(pg) == before => {
-                self.model.borrow().scanned(core, pg, &rows);
+            Ok(rows) if self.store(shard).published_seq(pg) == before => {
+                self.model.borrow().scanned(shard, pg, &rows);
             }
             Ok(_) => {}
             Err(error) => self.assert_row_error_explained(&error),
@@ -422,37 +423,37 @@ impl Boot {
     }
 
     /// A client: it does random operations until none are left to do.
-    pub async fn client(self: Rc<Self>, core: u16) {
+    pub async fn client(self: Rc<Self>, shard: u16) {
         self.running.set(self.running.get() + 1);
         while self.ops_left.get() > 0 {
             self.ops_left.set(self.ops_left.get() - 1);
             let pause = self.rng(|rng| if rng.chance(1, 30) { 150_000_000 } else { rng.below(2_000_000) });
-            self.drive.envs[usize::from(core)].sleep(pause * self.plan.pause_factor).await;
+            self.drive.envs[usize::from(shard)].sleep(pause * self.plan.pause_factor).await;
             let done = match self.rng(|rng| rng.below(100)) {
-                0..=44 => self.put(core).await,
-                45..=54 => self.delete(core).await,
-                55..=64 => self.several(core).await,
-                65..=68 => self.update_meta(core).await,
-                69..=71 => self.move_body(core).await,
+                0..=44 => self.put(shard).await,
+                45..=54 => self.delete(shard).await,
+                55..=64 => self.several(shard).await,
+                65..=68 => self.update_meta(shard).await,
+                69..=71 => self.move_body(shard).await,
                 72..=76 => {
-                    self.scan(core).await;
+                    self.scan(shard).await;
                     Ok(())
                 }
                 _ => {
-                    if let Some(key) = self.key_of(core) {
-                        self.read(core, key).await;
+                    if let Some(key) = self.key_of(shard) {
+                        self.read(shard, key).await;
                     }
                     Ok(())
                 }
             };
             if let Err(error) = done {
-                self.assert_write_error_explained(core, &error);
+                self.assert_write_error_explained(shard, &error);
             }
         }
         self.running.set(self.running.get() - 1);
     }
 
-    fn assert_write_error_explained(&self, core: u16, error: &StoreError) {
+    fn assert_write_error_explained(&self, shard: u16, error: &StoreError) {
         let faults = &self.plan.faults;
         let faulty = faults.write_error_one_in > 0 || faults.flush_error_one_in > 0;
         let hard_to_read = faults.read_error_one_in > 0;
@@ -465,28 +466,28 @@ impl Boot {
             StoreError::ReadOnly { pg } => self.drive.needs_repair(*pg),
             _ => false,
         };
-        assert!(excused, "a write on core {core} failed: {error}");
+        assert!(excused, "a write on shard {shard} failed: {error}");
     }
 
-    /// Writes checkpoints, due or not, until the node stops.
+    /// Writes checkpoints, due or not, until the drive stops.
     pub async fn checkpoints(self: Rc<Self>) {
         loop {
             let pause = self.rng(|rng| rng.between(100_000, 20_000_000));
             self.drive.envs[0].sleep(pause * self.plan.pause_factor).await;
-            let core = self.rng(|rng| rng.below(u64::from(self.drive.cores()))) as usize;
+            let shard = self.rng(|rng| rng.below(u64::from(self.drive.shards()))) as usize;
             if self.rng(|rng| rng.chance(1, 2)) {
-                self.drive.exchange_progress(core).await;
+                self.drive.exchange_progress(shard).await;
             }
-            let store = &self.drive.stores[core];
+            let store = &self.drive.stores[shard];
             let eagerly = self.plan.checkpoints_eagerly && self.rng(|rng| rng.chance(1, 4));
             if !eagerly && !store.checkpoint_due() {
                 continue;
             }
-            oplog::record(self.world().now_ns(), "checkpoint", [core as u64, 0, 0, 0]);
+            oplog::record(self.world().now_ns(), "checkpoint", [shard as u64, 0, 0, 0]);
             match store.checkpoint().await {
-                Ok(_) => oplog::record(self.world().now_ns(), "checkpoint written", [core as u64, 0, 0, 0]),
+                Ok(_) => oplog::record(self.world().now_ns(), "checkpoint written", [shard as u64, 0, 0, 0]),
                 Err(StoreError::Failed) if store.is_stopping() => {}
-                Err(error) => self.assert_write_error_explained(core as u16, &error),
+                Err(error) => self.assert_write_error_explained(shard as u16, &error),
             }
         }
     }
@@ -499,18 +500,19 @@ impl Boot {
         if self.rng(|rng| rng.chance(3, 4)) {
             return;
         }
-        let core = pg.owner(self.drive.cores());
+        let shard = pg.owner(self.drive.shards());
         match self.drive.store_of(pg).page_in(pg).await {
             Ok(true) => {
-                oplog::record(self.world().now_ns(), "in memory again", [core.0.into(), pg.0.into(), 0, 0])
+                oplog::record(self.world().now_ns(), "in memory again", [shard.0.into(), pg.0.into(), 0, 0])
             }
             Ok(false) => {}
             Err(StoreError::Corrupt { .. }) if !self.corrupt_bodies.is_empty() => {}
-            Err(error) => self.assert_write_error_explained(core.0, &error),
+            Err(error) => self.assert_write_error_explained(shard.0, &error),
         }
     }
 
-    /// Compacts the log, and gives freed space back to the cores that own it, until the node stops.
+    /// Compacts the log, and gives freed space back to the shards that own it, until the drive
+    /// stops.
     pub async fn housekeeping(self: Rc<Self>) {
         loop {
             let pause = self.rng(|rng| rng.between(500_000, 30_000_000));
@@ -520,19 +522,19 @@ impl Boot {
             if !self.plan.compacts {
                 continue;
             }
-            let core = self.rng(|rng| rng.below(u64::from(self.drive.cores()))) as usize;
+            let shard = self.rng(|rng| rng.below(u64::from(self.drive.shards()))) as usize;
             let pick = self.rng(|rng| rng.below(8)) as usize;
             let cleaned = match self.plan.compacts_eagerly {
-                true if pick < 4 => self.drive.compact_eagerly(core, pick, self.plan.compacts_only).await,
+                true if pick < 4 => self.drive.compact_eagerly(shard, pick, self.plan.compacts_only).await,
                 true if pick == 4 => {
                     let any = self.rng(|rng| rng.below(64)) as usize;
-                    self.drive.stores[core].defragment_any(any).await
+                    self.drive.stores[shard].defragment_any(any).await
                 }
-                _ => self.drive.compact(core).await,
+                _ => self.drive.compact(shard).await,
             };
             match cleaned {
                 Ok(true) => {
-                    oplog::record(self.world().now_ns(), "compacted a segment", [core as u64, 0, 0, 0])
+                    oplog::record(self.world().now_ns(), "compacted a segment", [shard as u64, 0, 0, 0])
                 }
                 Ok(false) => {}
                 Err(StoreError::Corrupt { .. })
@@ -540,7 +542,7 @@ impl Boot {
                 Err(StoreError::Io { .. }) if self.plan.faults.read_error_one_in > 0 => {}
                 // A log that is being shut down takes no rewritten rows either.
                 Err(StoreError::Failed) if self.drive.stores.iter().any(stria_store::Store::is_stopping) => {}
-                Err(error) => self.assert_write_error_explained(core as u16, &error),
+                Err(error) => self.assert_write_error_explained(shard as u16, &error),
             }
         }
     }

@@ -29,8 +29,8 @@ pub async fn defer_commits(drive: Drive, world: Rc<World>, pg_count: u16, model:
         }
         drive.envs[0].sleep(world.rng(|rng| rng.between(1_000, 200_000_000))).await;
         if let Some(model) = model.as_ref().filter(|_| world.rng(|rng| rng.chance(1, 2))) {
-            let (core, kept) = (pg.owner(drive.cores()).0, upto + world.rng(|rng| rng.below(3)));
-            model.borrow_mut().begin_rollback(core, pg, kept);
+            let (shard, kept) = (pg.owner(drive.shards()).0, upto + world.rng(|rng| rng.below(3)));
+            model.borrow_mut().begin_rollback(shard, pg, kept);
             let is_over = Rc::new(Cell::new(false));
             if world.rng(|rng| rng.chance(1, 2)) {
                 // Any commit limit that is set meanwhile refers to the next epoch.
@@ -46,12 +46,16 @@ pub async fn defer_commits(drive: Drive, world: Rc<World>, pg_count: u16, model:
             let rolled_back = store.roll_back(pg, kept).await;
             is_over.set(true);
             match rolled_back {
-                Ok(()) => model.borrow_mut().rolled_back(core),
-                Err(StoreError::Full { .. }) => model.borrow_mut().cancel_rollback(core),
+                Ok(()) => model.borrow_mut().rolled_back(shard),
+                Err(StoreError::Full { .. }) => model.borrow_mut().cancel_rollback(shard),
                 Err(StoreError::Failed) => return,
                 Err(error) => panic!("the rollback failed: {error}"),
             }
-            oplog::record(world.now_ns(), "rolled back records", [u64::from(core), u64::from(pg.0), 0, kept]);
+            oplog::record(
+                world.now_ns(),
+                "rolled back records",
+                [u64::from(shard), u64::from(pg.0), 0, kept],
+            );
         }
         store.advance(pg, u64::MAX);
         oplog::record(world.now_ns(), "released commits", [0, u64::from(pg.0), 0, steps]);

@@ -1,4 +1,4 @@
-//! Corrupts the drives of a stopped node and checks the next startup. Every acknowledged write must
+//! Corrupts the disks of a stopped drive and checks the next startup. Every acknowledged write must
 //! be present or its PG marked as needing repair, and no wrong byte may be served.
 //!
 //! Each seed injects one fault, of a kind that the store guarantees to survive or report. Runs on
@@ -14,7 +14,7 @@ use stria_store::{BodyRef, Extent, StoreError, SyncPolicy};
 
 use crate::{
     drive::Drive,
-    plan::CORES_MAX,
+    plan::SHARDS_MAX,
     store::Run,
     store::clients::Boot,
     store::model::{End, Key},
@@ -55,24 +55,24 @@ pub(crate) fn run(run: &mut Run, drive: Drive) {
     };
     let places: Vec<_> = boot.drive.stores.iter().map(|store| store.checkpoint_extents()).collect();
     drop(boot);
-    let changes = run.plan.changes_cores && run.world().rng(|rng| rng.chance(1, 2));
-    let cores = if changes {
-        run.world().rng(|rng| rng.between(1, u64::from(CORES_MAX) + 1)) as u16
+    let changes = run.plan.changes_shards && run.world().rng(|rng| rng.chance(1, 2));
+    let shards = if changes {
+        run.world().rng(|rng| rng.between(1, u64::from(SHARDS_MAX) + 1)) as u16
     } else {
-        run.plan.cores
+        run.plan.shards
     };
     match (kind, victim) {
-        (3 | 4, _) => runs(run, &places, cores, &mut end),
-        (5, _) => manifests(run, &places, cores, &mut end),
+        (3 | 4, _) => runs(run, &places, shards, &mut end),
+        (5, _) => manifests(run, &places, shards, &mut end),
         (2, _) | (_, None) => {
             page(run);
-            let drive = run.bring_up(cores, &mut end);
+            let drive = run.bring_up(shards, &mut end);
             run.check_restart(&drive, end, &BTreeSet::new());
         }
         (1, Some(victim)) => {
             flip(run, victim.volume, victim.offset, victim.bytes);
             run.note("corruption in the body of key", u64::from(victim.key.1));
-            let drive = run.bring_up(cores, &mut end);
+            let drive = run.bring_up(shards, &mut end);
             run.check_restart(&drive, end, &BTreeSet::from([victim.body]));
         }
         (_, Some(victim)) => {
@@ -80,10 +80,10 @@ pub(crate) fn run(run: &mut Run, drive: Drive) {
             run.note("corruption in the log, key", u64::from(victim.key.1));
             // Corruption after the position, where replay begins, makes the PG need repair. Before
             // the position, the row is in a run as well, and only its body cannot be read.
-            let drive = run.bring_up(cores, &mut end);
+            let drive = run.bring_up(shards, &mut end);
             let corrupted = BTreeSet::from([victim.body]);
             run.check_restart(&drive, end, &corrupted);
-            stays(run, &drive, cores, &corrupted);
+            stays(run, &drive, shards, &corrupted);
         }
     }
 }
@@ -96,7 +96,7 @@ type Places = (Vec<Extent>, Vec<(PgId, Extent)>);
 
 /// Corrupts a byte of a run: its rows must come from the log, or the PG must be known to need
 /// repair.
-fn runs(run: &mut Run, places: &[Places], cores: u16, end: &mut End) {
+fn runs(run: &mut Run, places: &[Places], shards: u16, end: &mut End) {
     let all: Vec<(PgId, Extent)> = places.iter().flat_map(|(_, runs)| runs.iter().copied()).collect();
     if all.is_empty() {
         return;
@@ -104,7 +104,7 @@ fn runs(run: &mut Run, places: &[Places], cores: u16, end: &mut End) {
     let (pg, extent) = run.world().rng(|rng| *rng.pick(&all));
     flip(run, extent.volume, extent.offset, extent.bytes);
     run.note("corruption in a run of PG", u64::from(pg.0));
-    let drive = run.bring_up(cores, end);
+    let drive = run.bring_up(shards, end);
     assert!(
         drive.report.corrupt_checkpoints > 0,
         "a run of PG {} is corrupt, but this was not reported",
@@ -115,12 +115,12 @@ fn runs(run: &mut Run, places: &[Places], cores: u16, end: &mut End) {
     }
     let corrupted = BTreeSet::from([NO_BODY]);
     run.check_restart(&drive, *end, &corrupted);
-    stays(run, &drive, cores, &corrupted);
+    stays(run, &drive, shards, &corrupted);
 }
 
 /// Corrupts one copy of a manifest, which must do no harm, or both, after which every PG in it must
 /// be known to need repair.
-fn manifests(run: &mut Run, places: &[Places], cores: u16, end: &mut End) {
+fn manifests(run: &mut Run, places: &[Places], shards: u16, end: &mut End) {
     let all: Vec<&Places> = places.iter().filter(|(copies, _)| copies.len() == 2).collect();
     if all.is_empty() {
         return;
@@ -131,7 +131,7 @@ fn manifests(run: &mut Run, places: &[Places], cores: u16, end: &mut End) {
         flip(run, copy.volume, copy.offset, copy.bytes);
     }
     run.note("corruption in the manifest of volume", u64::from(copies[0].volume.0));
-    let drive = run.bring_up(cores, end);
+    let drive = run.bring_up(shards, end);
     assert_eq!(
         drive.report.corrupt_checkpoints,
         1 + u64::from(both),
@@ -142,10 +142,10 @@ fn manifests(run: &mut Run, places: &[Places], cores: u16, end: &mut End) {
     }
     let corrupted = BTreeSet::from([NO_BODY]);
     run.check_restart(&drive, *end, &corrupted);
-    stays(run, &drive, cores, &corrupted);
+    stays(run, &drive, shards, &corrupted);
 }
 
-/// Writes checkpoints on all cores until all rows have migrated.
+/// Writes checkpoints on all shards until all rows have migrated.
 pub(crate) fn checkpoint_all(run: &Run, drive: &Drive) {
     let drive = drive.clone();
     let written = async move {
@@ -157,7 +157,7 @@ pub(crate) fn checkpoint_all(run: &Run, drive: &Drive) {
     };
     match run.world().run(written).expect("checkpoints end") {
         Ok(()) => {}
-        // On a drive of five segments, half of the space may be runs, and there is no space to
+        // On a disk of five segments, half of the space may be runs, and there is no space to
         // write others beside them.
         Err(StoreError::Full { .. }) if run.plan.is_small => {}
         // Compaction stops at what was corrupt.
@@ -171,11 +171,11 @@ fn compact_all(run: &Run, drive: &Drive) {
     const SEGMENTS_MAX: usize = 8;
     let drive = drive.clone();
     let compacting = async move {
-        for core in 0..drive.stores.len() {
+        for shard in 0..drive.stores.len() {
             for pick in 0..SEGMENTS_MAX {
                 // An error is no fault: a corrupt segment stays while a PG that needs repair may
                 // lack rows of it.
-                let _ = drive.compact_eagerly(core, pick, None).await;
+                let _ = drive.compact_eagerly(shard, pick, None).await;
             }
         }
     };
@@ -185,7 +185,7 @@ fn compact_all(run: &Run, drive: &Drive) {
 /// Checks that PGs which need repair still do after compaction and another restart, with and
 /// without a checkpoint before, and that no row changes. In the other PGs every body must be right,
 /// except for `corrupted`.
-fn stays(run: &mut Run, drive: &Drive, cores: u16, corrupted: &BTreeSet<u64>) {
+fn stays(run: &mut Run, drive: &Drive, shards: u16, corrupted: &BTreeSet<u64>) {
     let pgs = || (0..).map(PgId);
     let state = |run: &Run, drive: &Drive| -> Vec<_> {
         pgs()
@@ -201,10 +201,10 @@ fn stays(run: &mut Run, drive: &Drive, cores: u16, corrupted: &BTreeSet<u64>) {
         }
         compact_all(run, &drive);
         let mut end = run.crash();
-        drive = run.bring_up(cores, &mut end);
+        drive = run.bring_up(shards, &mut end);
         // Until there is a checkpoint, more PGs may need repair after the restart: what a corrupt
-        // log has lost may also be rows of PGs that its core owns only now.
-        let spreads = !checkpoints && run.plan.changes_cores;
+        // log has lost may also be rows of PGs that its shard owns only now.
+        let spreads = !checkpoints && run.plan.changes_shards;
         for (pg, (before, after)) in pgs().zip(before.into_iter().zip(state(run, &drive))) {
             assert!(before.0 == after.0 || spreads && after.0, "PG {}: needed repair: {}", pg.0, before.0);
             assert_eq!(before.1, after.1, "rows of PG {}", pg.0);
@@ -232,8 +232,8 @@ pub(crate) fn live(run: &mut Run, drive: Drive) -> Rc<Boot> {
     let mut boot = run.new_boot(drive, BTreeSet::new());
     boot.plan.compacts = false;
     let boot = Rc::new(boot);
-    for core in 0..boot.drive.cores() {
-        run.world().spawn(boot.clone().client(core));
+    for shard in 0..boot.drive.shards() {
+        run.world().spawn(boot.clone().client(shard));
     }
     let done = run.world().run_until(|| boot.ops_left.get() == 0 && boot.running.get() == 0);
     assert!(done, "deadlock: clients never finish");
@@ -290,14 +290,14 @@ fn keep_last_of_segments(found: &mut Vec<Victim>, segment_log2: u32) {
 }
 
 fn is_proven(boot: &Rc<Boot>, key: Key, id: u64) -> bool {
-    let core = key.0.owner(boot.drive.cores()).0;
-    let high = boot.frame_high.borrow().get(&core).copied().unwrap_or(0);
+    let shard = key.0.owner(boot.drive.shards()).0;
+    let high = boot.frame_high.borrow().get(&shard).copied().unwrap_or(0);
     match boot.frames.borrow().get(&key) {
         Some((last, frame)) => *last == id && *frame < high,
         // The write is from before the last start. It is proven to be durable if its log has been
         // written to since then.
         None => boot.inline_place(key).is_some_and(|(volume, _, _)| {
-            boot.frame_high.borrow().contains_key(&volume.owner(boot.drive.cores()).0)
+            boot.frame_high.borrow().contains_key(&volume.owner(boot.drive.shards()).0)
         }),
     }
 }

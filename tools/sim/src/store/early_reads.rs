@@ -22,7 +22,7 @@ use crate::{drive::Starts, world::SimEnv};
 /// PG that could not be read.
 type Seen = BTreeMap<PgId, Option<Vec<(Box<[u8]>, Row)>>>;
 
-/// Lets writes begin on a core. If its runs are still unread, rows are read before, meanwhile and
+/// Lets writes begin on a shard. If its runs are still unread, rows are read before, meanwhile and
 /// afterwards, and compared: always with [`Starts::Early`], and otherwise every second time.
 ///
 /// # Errors

@@ -1,5 +1,5 @@
-//! The store workload. For one seed, a node is repeatedly started and then shut down, killed or cut
-//! off from power. After each startup, its rows are checked against the model.
+//! The store workload. For one seed, a drive is repeatedly started and then shut down, killed or
+//! cut off from power. After each startup, its rows are checked against the model.
 //!
 //! All events follow from the seed. An invariant violation panics, with a report that explains how
 //! to reproduce it. Runs on the simulator's thread.
@@ -28,9 +28,9 @@ use stria_store::{BodyRef, MigrationPhase, Store, StoreError, SyncPolicy};
 
 use crate::{
     drive::{self, Drive, Machine, Starts},
-    engine::core_failures,
+    engine::shard_failures,
     oplog,
-    plan::{CORES_MAX, Plan},
+    plan::{Plan, SHARDS_MAX},
     store::{
         clients::Boot,
         interruptions::Interruptions,
@@ -40,7 +40,7 @@ use crate::{
     world::{Faults, SimDisk, World},
 };
 
-/// More polls of tasks than a node needs for all its operations, so after these something hangs.
+/// More polls of tasks than a drive needs for all its operations, so after these something hangs.
 const STEPS_STUCK: u64 = 20_000_000;
 
 /// The statistics of a simulation.
@@ -50,7 +50,7 @@ pub struct Outcome {
     pub trace: u64,
     /// How many writes were acknowledged.
     pub acked: u64,
-    /// How often the node crashed or was stopped.
+    /// How often the drive crashed or was stopped.
     pub crashes: u64,
     /// Number of torn tails that were found at the ends of logs.
     pub torn: u64,
@@ -83,9 +83,9 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     let plan = world.rng(|rng| Plan::choose(rng, ops));
     oplog::describe(&format!("{plan:?}"));
     let disks =
-        (0..CORES_MAX).map(|index| SimDisk::new(world.clone(), u64::from(index), plan.disk_bytes)).collect();
+        (0..SHARDS_MAX).map(|index| SimDisk::new(world.clone(), u64::from(index), plan.disk_bytes)).collect();
     let machine = Machine {
-        drive: 0,
+        host: 0,
         joining: None,
         world,
         disks,
@@ -101,26 +101,26 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     }
     let mut run = Run { machine, plan, model: Rc::default(), outcome: Outcome::default() };
     run.model.borrow_mut().is_held_back = run.plan.holds_commits;
-    let mut cores = run.plan.cores;
+    let mut shards = run.plan.shards;
     let mut end = End::CleanShutdown;
     for _ in 0..run.plan.boots {
-        let drive = run.bring_up(cores, &mut end);
+        let drive = run.bring_up(shards, &mut end);
         run.check_restart(&drive, end, &BTreeSet::new());
         end = run.live(drive);
-        if run.plan.changes_cores {
-            // Often the first number of cores comes back: then each core has its old log again, and
-            // others have newer changes of the same rows.
+        if run.plan.changes_shards {
+            // Often the first number of shards comes back: then each shard has its old log again,
+            // and others have newer changes of the same rows.
             let back = run.plan.crashes_during_migration && run.world().rng(|rng| rng.chance(1, 2));
-            let other = run.world().rng(|rng| rng.between(1, u64::from(CORES_MAX) + 1)) as u16;
-            cores = if back { run.plan.cores } else { other };
+            let other = run.world().rng(|rng| rng.between(1, u64::from(SHARDS_MAX) + 1)) as u16;
+            shards = if back { run.plan.shards } else { other };
         }
     }
-    // Use all cores for the last boot, so that freed space has to be returned to several other
-    // cores.
-    if run.plan.changes_cores && run.world().rng(|rng| rng.chance(1, 2)) {
-        cores = CORES_MAX;
+    // Use all shards for the last boot, so that freed space has to be returned to several other
+    // shards.
+    if run.plan.changes_shards && run.world().rng(|rng| rng.chance(1, 2)) {
+        shards = SHARDS_MAX;
     }
-    run.finish(cores, end);
+    run.finish(shards, end);
     run.outcome.trace = run.world().trace();
     run.outcome.acked = run.model.borrow().acked;
     run.outcome.simulated_ns = run.world().now_ns();
@@ -136,26 +136,26 @@ impl Run {
         oplog::record(self.world().now_ns(), what, [0, 0, 0, number]);
     }
 
-    /// Starts the node. Now and then it crashes in the middle of the start first, perhaps several
+    /// Starts the drive. Now and then it crashes in the middle of the start first, perhaps several
     /// times.
-    pub(crate) fn bring_up(&mut self, cores: u16, end: &mut End) -> Drive {
-        let config = self.plan.config(cores);
+    pub(crate) fn bring_up(&mut self, shards: u16, end: &mut End) -> Drive {
+        let config = self.plan.config(shards);
         while self.world().rng(|rng| rng.chance(1, 4)) {
-            core_failures::interrupt_start(&self.machine, config);
-            self.note("down while coming up", u64::from(cores));
+            shard_failures::interrupt_start(&self.machine, config);
+            self.note("down while coming up", u64::from(shards));
             if self.go_down() && self.plan.sync != SyncPolicy::Always {
                 *end = End::MayLoseSuffix;
             }
         }
-        self.note("up", u64::from(cores));
+        self.note("up", u64::from(shards));
         let opened = self.world().run(drive::open(self.machine.clone(), config)).expect("opening ends");
         match opened {
             Ok(drive) => drive,
-            Err(error) => panic!("the node failed to start: {error}"),
+            Err(error) => panic!("the drive failed to start: {error}"),
         }
     }
 
-    /// Ends the node by a kill or a power cut. Returns whether the power was cut.
+    /// Ends the process by a kill or a power cut. Returns whether the power was cut.
     fn go_down(&mut self) -> bool {
         self.outcome.cuts.add(&self.machine.traffic.crash());
         self.world().kill_all();
@@ -196,11 +196,11 @@ impl Run {
         }
         self.check_stamps(drive);
         let keys: Vec<Key> = found.keys().copied().collect();
-        self.model.borrow_mut().restarted(found, end, drive.cores(), |pg| drive.needs_repair(pg));
-        let cores = drive.cores();
+        self.model.borrow_mut().restarted(found, end, drive.shards(), |pg| drive.needs_repair(pg));
+        let shards = drive.shards();
         let reading = async move {
             for key in keys {
-                boot.read(key.0.owner(cores).0, key).await;
+                boot.read(key.0.owner(shards).0, key).await;
             }
         };
         self.world().run(reading).expect("reading ends");
@@ -238,10 +238,10 @@ impl Run {
         for disk in &self.machine.disks {
             disk.set_faults(self.plan.faults);
         }
-        for (core, env) in boot.drive.envs.iter().enumerate() {
+        for (shard, env) in boot.drive.envs.iter().enumerate() {
             env.refuse_buffers(self.plan.refuse_buffers);
             for _ in 0..self.plan.clients {
-                self.world().spawn(boot.clone().client(core as u16));
+                self.world().spawn(boot.clone().client(shard as u16));
             }
         }
         self.world().spawn(boot.clone().housekeeping());
@@ -259,7 +259,7 @@ impl Run {
         boot
     }
 
-    /// Lets clients and maintenance use the node until it stops or crashes. Returns how it ended.
+    /// Lets clients and maintenance use the drive until it stops or crashes. Returns how it ended.
     fn live(&mut self, drive: Drive) -> End {
         let boot = self.start(drive);
         let world = self.world().clone();
@@ -314,8 +314,8 @@ impl Run {
         world.run_until(|| world.steps() >= limit);
     }
 
-    /// Advances until a random number of cores have moved the positions of their logs after the
-    /// number of cores changed.
+    /// Advances until a random number of shards have moved the positions of their logs after the
+    /// number of shards changed.
     fn run_into_migration(&self, drive: &Drive) {
         const STEPS_MAX: u64 = 20_000;
         let world = self.world();
@@ -323,7 +323,7 @@ impl Run {
             let has_moved = |store: &&Store<_>| store.migration_phase() == MigrationPhase::Moved;
             drive.stores.iter().filter(has_moved).count() as u64
         };
-        let wanted = world.rng(|rng| rng.below(u64::from(drive.cores()) + 1));
+        let wanted = world.rng(|rng| rng.below(u64::from(drive.shards()) + 1));
         let limit = world.steps() + STEPS_MAX;
         world.run_until(|| moved() >= wanted || world.steps() >= limit);
         let limit = world.steps() + world.rng(|rng| rng.below(200));
@@ -339,7 +339,7 @@ impl Run {
         if loses && self.plan.sync != SyncPolicy::Always { End::MayLoseSuffix } else { End::Crash }
     }
 
-    /// Shuts down every core. Returns whether all succeeded.
+    /// Shuts down every shard. Returns whether all succeeded.
     pub(crate) fn shut_down(&self, drive: &Drive) -> bool {
         let stores = drive.stores.clone();
         let stopping = async move {
@@ -353,12 +353,12 @@ impl Run {
         self.world().run(stopping).expect("shutting down ends")
     }
 
-    /// Starts the node a last time. Then either everything is deleted, and all space must come
-    /// back, or something on the drives is corrupt.
-    fn finish(&mut self, cores: u16, mut end: End) {
+    /// Starts the drive a last time. Then either everything is deleted, and all space must come
+    /// back, or something on the disks is corrupt.
+    fn finish(&mut self, shards: u16, mut end: End) {
         self.plan.faults = Faults::default();
         self.plan.refuse_buffers = 0;
-        let drive = self.bring_up(cores, &mut end);
+        let drive = self.bring_up(shards, &mut end);
         self.check_restart(&drive, end, &BTreeSet::new());
         match self.world().rng(|rng| rng.below(4)) {
             0 => self.empty(drive),

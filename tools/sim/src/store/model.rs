@@ -1,6 +1,6 @@
 //! The reference model of the store's durability guarantees.
 //!
-//! Invariant: on each core, a crash leaves the rows from startup plus a prefix of the records
+//! Invariant: on each shard, a crash leaves the rows from startup plus a prefix of the records
 //! sequenced since. The prefix includes every record that was acknowledged or read, unless the
 //! power was cut under a relaxed sync policy. Runs on the simulator's thread.
 
@@ -25,9 +25,9 @@ pub struct Record {
     pub pg_seq: u64,
 }
 
-/// The records that one core has sequenced since startup.
+/// The records that one shard has sequenced since startup.
 #[derive(Debug, Default)]
-pub struct CoreModel {
+pub struct ShardModel {
     records: Vec<Record>,
     /// How many of the records, from the first on, must be there after any crash.
     sure: usize,
@@ -38,7 +38,7 @@ pub struct CoreModel {
     leaving: Option<(PgId, u64)>,
 }
 
-impl CoreModel {
+impl ShardModel {
     /// Drops the records that are being rolled back.
     fn drop_leaving(&mut self) {
         let Some((pg, kept)) = self.leaving.take() else { return };
@@ -48,11 +48,11 @@ impl CoreModel {
     }
 }
 
-/// The model of all cores of a node.
+/// The model of all shards of a drive.
 #[derive(Debug, Default)]
 pub struct Model {
     base: BTreeMap<Key, Value>,
-    cores: Vec<CoreModel>,
+    shards: Vec<ShardModel>,
     /// Highest timestamp (of the hybrid clock) seen in each PG.
     hlc: BTreeMap<PgId, Hlc>,
     /// Bodies a power cut may have taken although their rows are there (sync other than `always`).
@@ -72,51 +72,51 @@ impl Model {
         self.next_id
     }
 
-    /// Records that a record was sequenced on `core`. Returns its index among the records of that
-    /// core.
-    pub fn sequenced(&mut self, core: u16, pg_seq: u64, changes: Vec<(Key, Option<Value>)>) -> usize {
-        let core = &mut self.cores[usize::from(core)];
-        core.records.push(Record { changes, acked: false, pg_seq });
-        core.records.len() - 1
+    /// Records that a record was sequenced on `shard`. Returns its index among the records of that
+    /// shard.
+    pub fn sequenced(&mut self, shard: u16, pg_seq: u64, changes: Vec<(Key, Option<Value>)>) -> usize {
+        let shard = &mut self.shards[usize::from(shard)];
+        shard.records.push(Record { changes, acked: false, pg_seq });
+        shard.records.len() - 1
     }
 
-    /// Records that the records of `pg` above the number `kept` are being rolled back on `core`.
-    pub fn begin_rollback(&mut self, core: u16, pg: PgId, kept: u64) {
-        self.cores[usize::from(core)].leaving = Some((pg, kept));
+    /// Records that the records of `pg` above the number `kept` are being rolled back on `shard`.
+    pub fn begin_rollback(&mut self, shard: u16, pg: PgId, kept: u64) {
+        self.shards[usize::from(shard)].leaving = Some((pg, kept));
     }
 
-    /// Records that the rollback on `core` is durable.
-    pub fn rolled_back(&mut self, core: u16) {
-        self.cores[usize::from(core)].drop_leaving();
+    /// Records that the rollback on `shard` is durable.
+    pub fn rolled_back(&mut self, shard: u16) {
+        self.shards[usize::from(shard)].drop_leaving();
     }
 
-    /// Records that no record is being rolled back on `core` after all.
-    pub fn cancel_rollback(&mut self, core: u16) {
-        self.cores[usize::from(core)].leaving = None;
+    /// Records that no record is being rolled back on `shard` after all.
+    pub fn cancel_rollback(&mut self, shard: u16) {
+        self.shards[usize::from(shard)].leaving = None;
     }
 
-    /// Records that record `index` of `core` was acknowledged.
-    pub fn acknowledged(&mut self, core: u16, index: usize) {
+    /// Records that record `index` of `shard` was acknowledged.
+    pub fn acknowledged(&mut self, shard: u16, index: usize) {
         self.acked += 1;
-        let core = &mut self.cores[usize::from(core)];
-        core.records[index].acked = true;
-        core.sure = core.sure.max(index + 1);
-        let (pg, _) = core.records[index].changes[0].0;
-        let shown = core.shown.entry(pg).or_default();
+        let shard = &mut self.shards[usize::from(shard)];
+        shard.records[index].acked = true;
+        shard.sure = shard.sure.max(index + 1);
+        let (pg, _) = shard.records[index].changes[0].0;
+        let shown = shard.shown.entry(pg).or_default();
         *shown = (*shown).max(index + 1);
     }
 
-    /// The length of the prefix of a core's records that must be visible in `pg`.
-    fn shown(&self, core: usize, pg: PgId) -> usize {
-        let core = &self.cores[core];
-        if self.is_held_back { core.shown.get(&pg).copied().unwrap_or(0) } else { core.sure }
+    /// The length of the prefix of a shard's records that must be visible in `pg`.
+    fn shown(&self, shard: usize, pg: PgId) -> usize {
+        let shard = &self.shards[shard];
+        if self.is_held_back { shard.shown.get(&pg).copied().unwrap_or(0) } else { shard.sure }
     }
 
     /// Checks that a reader may see `value` at `key`. It must result from the required prefix or
     /// from a later record, which then becomes required too.
-    pub fn observed(&mut self, core: u16, key: Key, value: Option<Value>, what: &str) {
-        let (base, shown) = (self.base.get(&key).copied(), self.shown(usize::from(core), key.0));
-        let model = &mut self.cores[usize::from(core)];
+    pub fn observed(&mut self, shard: u16, key: Key, value: Option<Value>, what: &str) {
+        let (base, shown) = (self.base.get(&key).copied(), self.shown(usize::from(shard), key.0));
+        let model = &mut self.shards[usize::from(shard)];
         let touches = |record: &Record| {
             record.changes.iter().rev().find(|(changed, _)| *changed == key).map(|(_, value)| *value)
         };
@@ -152,26 +152,26 @@ impl Model {
         self.hlc.clear();
     }
 
-    /// Checks the rows that are there after a restart: for each core, they must be what its first
+    /// Checks the rows that are there after a restart: for each shard, they must be what its first
     /// records leave; `end` says how many records may be missing at the end. PGs for which
     /// `is_excused` holds are not checked. Afterwards the rows found are the promised ones, on
-    /// `cores` cores.
+    /// `shards` shards.
     pub fn restarted(
         &mut self,
         found: BTreeMap<Key, Value>,
         end: End,
-        cores: u16,
+        shards: u16,
         is_excused: impl Fn(PgId) -> bool,
     ) {
-        let before = self.cores.len() as u16;
-        for index in 0..self.cores.len() {
+        let before = self.shards.len() as u16;
+        for index in 0..self.shards.len() {
             let mine = |key: &Key| key.0.owner(before).0 == index as u16;
-            let is_complete = self.fits(&self.cores[index], &found, self.cores[index].sure, &mine).is_ok();
+            let is_complete = self.fits(&self.shards[index], &found, self.shards[index].sure, &mine).is_ok();
             if !is_complete {
-                self.cores[index].drop_leaving();
+                self.shards[index].drop_leaving();
             }
         }
-        for (index, model) in self.cores.iter().enumerate() {
+        for (index, model) in self.shards.iter().enumerate() {
             let mine = |key: &Key| key.0.owner(before).0 == index as u16 && !is_excused(key.0);
             let least = match end {
                 End::Crash => model.sure,
@@ -180,7 +180,7 @@ impl Model {
             };
             if let Err(difference) = self.fits(model, &found, least, &mine) {
                 panic!(
-                    "core {index}: no prefix of {least}..={} records fits: {difference}",
+                    "shard {index}: no prefix of {least}..={} records fits: {difference}",
                     model.records.len()
                 );
             }
@@ -189,14 +189,14 @@ impl Model {
             assert!(found.is_empty(), "rows in a new store");
         }
         self.base = found;
-        self.cores = (0..cores).map(|_| CoreModel::default()).collect();
+        self.shards = (0..shards).map(|_| ShardModel::default()).collect();
     }
 
-    /// Checks that the visible rows of one PG are what the first records of its core leave, with
+    /// Checks that the visible rows of one PG are what the first records of its shard leave, with
     /// all promised ones among them.
-    pub fn scanned(&self, core: u16, pg: PgId, found: &BTreeMap<Key, Value>) {
-        let model = &self.cores[usize::from(core)];
-        let shown = self.shown(usize::from(core), pg);
+    pub fn scanned(&self, shard: u16, pg: PgId, found: &BTreeMap<Key, Value>) {
+        let model = &self.shards[usize::from(shard)];
+        let shown = self.shown(usize::from(shard), pg);
         if let Err(difference) = self.fits(model, found, shown, &|key| key.0 == pg) {
             panic!("scan of PG {}: {difference}", pg.0);
         }
@@ -204,7 +204,7 @@ impl Model {
 
     fn fits(
         &self,
-        model: &CoreModel,
+        model: &ShardModel,
         found: &BTreeMap<Key, Value>,
         least: usize,
         mine: &dyn Fn(&Key) -> bool,
@@ -242,7 +242,7 @@ impl Model {
     }
 }
 
-/// The way in which the node stopped, which determines the records that must survive.
+/// The way in which the drive stopped, which determines the records that must survive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
     /// Everything promised survives.

@@ -16,10 +16,10 @@ use crate::{drive::Drive, oplog, store::Run, store::clients::Boot, store::corrup
 const LONG_NS: u64 = 13 * 3_600_000_000_000;
 
 impl Drive {
-    /// A light and a deep pass on all cores.
+    /// A light and a deep pass on all shards.
     ///
     /// # Errors
-    /// An error of any core.
+    /// An error of any shard.
     pub async fn scrub(&self) -> Result<(), StoreError> {
         for store in &self.stores {
             store.scrub_shallow().await?;
@@ -47,7 +47,7 @@ impl Drive {
 }
 
 impl Boot {
-    /// Whether everything on the drives must verify, because no faults are simulated and bodies are
+    /// Whether everything on the disks must verify, because no faults are simulated and bodies are
     /// flushed before their rows.
     fn is_sound(&self) -> bool {
         let faults = self.plan.faults;
@@ -55,7 +55,7 @@ impl Boot {
         fails == 0 && self.plan.sync == SyncPolicy::Always
     }
 
-    /// Scrubs until the node stops.
+    /// Scrubs until the drive stops.
     pub async fn scrubs(self: Rc<Self>) {
         loop {
             // With longer pauses between operations, passes are rarer, too, so that there are about
@@ -63,7 +63,8 @@ impl Boot {
             let pause = self.rng(|rng| rng.between(1_000_000, 150_000_000)) * self.plan.pause_factor;
             self.drive.envs[0].sleep(pause).await;
             oplog::record(self.world().now_ns(), "scrub", [0; 4]);
-            // An error comes from a failed read, or because the node ends. The clients check both.
+            // An error comes from a failed read, or because the drive stops. The clients check
+            // both.
             let _ = self.drive.scrub().await;
             let found = self.drive.new_damage();
             assert!(
@@ -74,7 +75,7 @@ impl Boot {
     }
 }
 
-/// Corrupts one thing on a drive while the node runs, and expects the next pass to find it, and to
+/// Corrupts one thing on a disk while the drive runs, and expects the next pass to find it, and to
 /// repair it if that is possible.
 pub(crate) fn run(run: &mut Run, drive: Drive) {
     let boot = corruption::live(run, drive);
@@ -117,7 +118,7 @@ pub(crate) fn run(run: &mut Run, drive: Drive) {
 }
 
 fn pass(run: &Run, drive: &Drive) {
-    // Space freed on volumes of other cores waits for maintenance, which does not run here.
+    // Space freed on volumes of other shards waits for maintenance, which does not run here.
     let giving = drive.clone();
     run.world().run(async move { giving.exchange_frees().await }).expect("it ends");
     let drive = drive.clone();
@@ -133,7 +134,7 @@ fn sleep_long(run: &Run, drive: &Drive) {
 /// Corrupts one thing. Returns what it is and where, or `None` if there is nothing of this kind.
 fn inject_corruption(run: &mut Run, boot: &Rc<Boot>, kind: u64) -> Option<(CorruptionKind, VolumeId, u64)> {
     let drive = &boot.drive;
-    let volume = VolumeId(run.world().rng(|rng| rng.below(u64::from(drive.cores()))) as u16);
+    let volume = VolumeId(run.world().rng(|rng| rng.below(u64::from(drive.shards()))) as u16);
     let (manifests, runs) = drive.owner_of(volume).checkpoint_extents();
     match kind {
         0 => {

@@ -9,7 +9,7 @@ use stria_store::{StoreError, SyncPolicy};
 
 use crate::{drive::Drive, plan::Plan, world::World};
 
-/// Nanoseconds after which the messages that are on their way between cores have arrived.
+/// Nanoseconds after which the messages that are on their way between shards have arrived.
 const ROUND_NS: u64 = 1_000_000;
 /// The maximum number of rounds to wait for maintenance to become idle.
 const ROUNDS_MAX: u32 = 1_000;
@@ -33,7 +33,7 @@ pub(crate) fn check(world: &Rc<World>, drive: &Drive, plan: &Plan) {
                 let _ = store.flush().await;
             }
             giving.exchange_frees().await;
-            // Maintenance may have sent freed space on its way to other cores before.
+            // Maintenance may have sent freed space on its way to other shards before.
             giving.envs[0].sleep(ROUND_NS).await;
         };
         world.run(given).expect("it ends");
@@ -50,8 +50,8 @@ pub(crate) fn check(world: &Rc<World>, drive: &Drive, plan: &Plan) {
 
 /// Bytes of extents taken for bodies.
 pub fn used_bytes(drive: &Drive, segment_log2: u32) -> u64 {
-    // Space that a core withholds from use may be on another core's volume, so only the sums over
-    // all cores are right.
+    // Space that a shard withholds from use may be on another shard's volume, so only the sums over
+    // all shards are right.
     let (mut taken, mut others) = (0, 0);
     for stats in drive.stores.iter().map(stria_store::Store::stats) {
         taken += stats.volume_bytes - stats.free_bytes - (stats.log_segments << segment_log2);

@@ -1,6 +1,6 @@
-//! The clocks of one simulated node, which differ from those of others.
+//! The clocks of one simulated host, which differ from those of others.
 
-/// How the clocks of a node differ from those of the simulation.
+/// How the clocks of a host differ from those of the simulation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
     /// The drift of the monotonic clock, in thousandths.
@@ -14,13 +14,13 @@ impl Clock {
         1_000_u64.checked_add_signed(self.faster_permille).expect("a clock goes forward")
     }
 
-    /// The reading of the node's monotonic clock at a simulated time, in nanoseconds.
+    /// The reading of the host's monotonic clock at a simulated time, in nanoseconds.
     #[must_use]
     pub fn shown(self, now_ns: u64) -> u64 {
         now_ns * self.permille() / 1_000
     }
 
-    /// The simulated time at which the node's monotonic clock reads `shown_ns`.
+    /// The simulated time at which the host's monotonic clock reads `shown_ns`.
     #[must_use]
     pub fn real(self, shown_ns: u64) -> u64 {
         (shown_ns * 1_000).div_ceil(self.permille())

@@ -20,7 +20,7 @@ use super::{
     record::{DiskImage, Recorder},
 };
 
-/// A drive writes a sector completely or not at all.
+/// A disk writes a sector completely or not at all.
 pub const SECTOR_BYTES: usize = 512;
 /// Offset and length of every read and write are multiples of this.
 pub const PAGE_BYTES: usize = BLOCK_BYTES as usize;
@@ -29,7 +29,7 @@ const HEADER_BYTES: u64 = 4 << 20;
 /// The two superblock copies that are written first.
 const FIRST_COPIES_BYTES: u64 = 8192;
 
-/// The random faults of a drive, and their rates.
+/// The random faults of a disk, and their rates.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
     /// One in this many writes fails; 0 for none.
@@ -70,7 +70,7 @@ pub(super) struct Target {
     passes: u64,
 }
 
-/// A simulated drive. Clones are handles of the same one.
+/// A simulated disk. Clones are handles of the same one.
 #[derive(Clone)]
 pub struct SimDisk {
     world: Rc<World>,
@@ -82,7 +82,7 @@ pub struct SimDisk {
     hang: Rc<Hang>,
 }
 
-/// Holds back the completions of a drive.
+/// Holds back the completions of a disk.
 #[derive(Default)]
 struct Hang {
     is_hung: Cell<bool>,
@@ -141,7 +141,7 @@ impl SimDisk {
         }
     }
 
-    /// Makes the drive support discards, which take `ns` nanoseconds.
+    /// Makes the disk support discards, which take `ns` nanoseconds.
     pub fn enable_discard(&self, ns: u64) {
         self.media.borrow_mut().discard_ns = Some(ns);
     }
@@ -188,7 +188,7 @@ impl SimDisk {
         }
     }
 
-    /// The same drive, opened once more: the handle has a file descriptor of its own.
+    /// The same disk, opened once more: the handle has a file descriptor of its own.
     #[must_use]
     pub fn reopened(&self) -> Self {
         let seen_failed = Rc::new(Cell::new(self.media.borrow().failed_flushes));
@@ -318,7 +318,7 @@ impl SimDisk {
         let unflushed = std::mem::take(&mut media.unflushed);
         self.world.rng(|rng| {
             let general = rng.below(4);
-            // The drive may well have taken the latest writes first.
+            // The disk may well have taken the latest writes first.
             let latest = rng.below(unflushed.len().max(1) as u64) as usize;
             for (nth, write) in unflushed.into_iter().enumerate() {
                 let outcome = match general {

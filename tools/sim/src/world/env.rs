@@ -29,7 +29,7 @@ use super::{
 pub struct SimEnv {
     world: Rc<World>,
     /// The process of the core; 0 where there is only one.
-    drive: u16,
+    host: u16,
     core: ShardId,
     clock: Clock,
     scope: TaskScope,
@@ -156,13 +156,13 @@ impl SimEnv {
         Self::on(world, 0, core)
     }
 
-    /// Core number `core` of the node `node`.
+    /// Core number `core` of the host `host`.
     #[must_use]
-    pub fn on(world: Rc<World>, drive: u16, core: u16) -> Self {
-        let clock = world.clock(drive);
+    pub fn on(world: Rc<World>, host: u16, core: u16) -> Self {
+        let clock = world.clock(host);
         Self {
             world,
-            drive,
+            host,
             core: ShardId(core),
             clock,
             scope: TaskScope::default(),
@@ -232,7 +232,7 @@ impl Env for SimEnv {
         self.world.rng(super::Rng::bits)
     }
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.world.spawn_on(self.drive, self.core, &self.scope, task);
+        self.world.spawn_on(self.host, self.core, &self.scope, task);
     }
     fn sleep(&self, ns: u64) -> impl Future<Output = ()> + 'static {
         let world = self.world.clone();

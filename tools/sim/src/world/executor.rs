@@ -52,7 +52,7 @@ impl Wake for TaskWaker {
 struct Slot {
     task: Option<Task>,
     waker: Arc<TaskWaker>,
-    /// The node and the core with which the task ends; `None` for a task of neither.
+    /// The host and the shard with which the task ends; `None` for a task of neither.
     owner: Option<(u16, ShardId)>,
     scope: Option<TaskScope>,
 }
@@ -121,9 +121,9 @@ pub struct World {
     free_slots: RefCell<Vec<usize>>,
     /// The slot of the task that runs now.
     running: Cell<usize>,
-    /// The core that has failed since the node began to start.
+    /// The shard that has failed since its drive began to start.
     failed: Cell<Option<ShardId>>,
-    /// Nodes that stand still, each with its tasks that would run now.
+    /// Hosts that stand still, each with its tasks that would run now.
     paused: RefCell<BTreeMap<u16, Vec<usize>>>,
     clocks: RefCell<BTreeMap<u16, Clock>>,
     ready: RefCell<Vec<usize>>,
@@ -223,16 +223,16 @@ impl World {
         self.start(None, None, task);
     }
 
-    /// Starts a task of a core of a node. A core that has failed runs nothing.
+    /// Starts a task of a shard on a host. A shard that has failed runs nothing.
     pub fn spawn_on(
         &self,
-        drive: u16,
-        core: ShardId,
+        host: u16,
+        shard: ShardId,
         scope: &TaskScope,
         task: impl Future<Output = ()> + 'static,
     ) {
-        if self.failed.get() != Some(core) {
-            self.start(Some((drive, core)), Some(scope.clone()), task);
+        if self.failed.get() != Some(shard) {
+            self.start(Some((host, shard)), Some(scope.clone()), task);
         }
     }
 
@@ -266,14 +266,14 @@ impl World {
         self.ready.borrow_mut().push(index);
     }
 
-    /// Moves the running task to a core until the returned guard is dropped. The task is killed if
-    /// the core fails meanwhile, and waits forever if it has already failed.
-    pub async fn visit(self: &Rc<Self>, core: ShardId) -> Visit {
-        if self.failed.get() == Some(core) {
+    /// Moves the running task to a shard until the returned guard is dropped. The task is killed if
+    /// the shard fails meanwhile, and waits forever if it has already failed.
+    pub async fn visit(self: &Rc<Self>, shard: ShardId) -> Visit {
+        if self.failed.get() == Some(shard) {
             std::future::pending::<()>().await;
         }
         let index = self.running.get();
-        let before = self.move_task(index, Some((0, core)));
+        let before = self.move_task(index, Some((0, shard)));
         Visit { world: self.clone(), index, before }
     }
 
@@ -284,13 +284,13 @@ impl World {
         std::mem::replace(&mut slot.owner, owner)
     }
 
-    /// Ends all tasks of one core at once; the other cores continue.
+    /// Ends all tasks of one shard at once; the other shards continue.
     ///
     /// # Panics
-    /// When a core has failed since the node began to start.
-    pub fn fail(&self, core: ShardId) {
-        assert_eq!(self.failed.replace(Some(core)), None, "one core fails at a time");
-        self.end_tasks(|(_, of)| of == core);
+    /// When a shard has failed since its drive began to start.
+    pub fn fail(&self, shard: ShardId) {
+        assert_eq!(self.failed.replace(Some(shard)), None, "one shard fails at a time");
+        self.end_tasks(|(_, of)| of == shard);
     }
 
     /// Ends the tasks whose owner fits. Returns whether there were any.
@@ -307,7 +307,7 @@ impl World {
         were_some
     }
 
-    /// The core that has failed since the node began to start.
+    /// The shard that has failed since its drive began to start.
     #[must_use]
     pub fn failed(&self) -> Option<ShardId> {
         self.failed.get()
@@ -358,43 +358,43 @@ impl World {
         self.watcher.replace(Some(Box::new(watcher)));
     }
 
-    /// Sets the clocks of a node, before it starts.
-    pub fn set_clock(&self, drive: u16, clock: Clock) {
-        self.clocks.borrow_mut().insert(drive, clock);
+    /// Sets the clocks of a host, before it starts.
+    pub fn set_clock(&self, host: u16, clock: Clock) {
+        self.clocks.borrow_mut().insert(host, clock);
     }
 
-    /// The clocks of a node.
+    /// The clocks of a host.
     #[must_use]
-    pub fn clock(&self, drive: u16) -> Clock {
-        self.clocks.borrow().get(&drive).copied().unwrap_or_default()
+    pub fn clock(&self, host: u16) -> Clock {
+        self.clocks.borrow().get(&host).copied().unwrap_or_default()
     }
 
-    /// Lets the tasks of a node stand still until [`World::resume`], as a stopped process does.
+    /// Lets the tasks of a host stand still until [`World::resume`], as a stopped process does.
     /// Time continues for them.
-    pub fn pause(&self, drive: u16) {
-        self.paused.borrow_mut().entry(drive).or_default();
+    pub fn pause(&self, host: u16) {
+        self.paused.borrow_mut().entry(host).or_default();
     }
 
-    /// Lets a node that was paused continue.
-    pub fn resume(&self, drive: u16) {
-        let held = self.paused.borrow_mut().remove(&drive);
+    /// Lets a host that was paused continue.
+    pub fn resume(&self, host: u16) {
+        let held = self.paused.borrow_mut().remove(&host);
         self.ready.borrow_mut().extend(held.unwrap_or_default());
     }
 
-    /// Holds a task back whose node stands still. Returns whether it does.
+    /// Holds a task back whose host stands still. Returns whether it does.
     fn holds_back(&self, index: usize) -> bool {
         let tasks = self.tasks.borrow();
         let owner = tasks.get(index).and_then(|slot| slot.as_ref()?.owner);
         let mut paused = self.paused.borrow_mut();
-        let held = owner.and_then(|(drive, _)| paused.get_mut(&drive));
+        let held = owner.and_then(|(host, _)| paused.get_mut(&host));
         held.map(|held| held.push(index)).is_some()
     }
 
-    /// Ends the tasks of one node, as a death of its process does. No task of the node may call it.
-    pub fn kill(&self, drive: u16) {
-        self.paused.borrow_mut().remove(&drive);
+    /// Ends the tasks of one host, as a death of its process does. No task of the host may call it.
+    pub fn kill(&self, host: u16) {
+        self.paused.borrow_mut().remove(&host);
         // Tasks that are dropped may start others, which end as well.
-        while self.end_tasks(|(of, _)| of == drive) {}
+        while self.end_tasks(|(of, _)| of == host) {}
     }
 
     /// Ends every task and timer at once, as a power cut does.
@@ -457,7 +457,7 @@ impl World {
         self.steps.set(self.steps.get() + 1);
         self.note(index as u64, self.now_ns());
         self.running.set(index);
-        crate::oplog::set_context(self.now_ns(), owner.map(|(drive, _)| drive));
+        crate::oplog::set_context(self.now_ns(), owner.map(|(host, _)| host));
         let done =
             is_cancelled || task.as_mut().poll(&mut Context::from_waker(&Waker::from(waker))).is_ready();
         let mut tasks = self.tasks.borrow_mut();
@@ -472,7 +472,7 @@ impl World {
     }
 }
 
-/// Keeps a task attached to a core. See [`World::visit`].
+/// Keeps a task attached to a shard. See [`World::visit`].
 pub struct Visit {
     world: Rc<World>,
     index: usize,

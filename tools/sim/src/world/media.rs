@@ -1,7 +1,7 @@
-//! The content of a simulated drive: what is durable, and the writes that are not yet.
+//! The content of a simulated disk: what is durable, and the writes that are not yet.
 //!
 //! Invariant: writes count in the order in which they were begun, except for those of the same
-//! place that are in flight at the same time: which of them is last is random, as on a real drive.
+//! place that are in flight at the same time: which of them is last is random, as on a real disk.
 
 use std::rc::Rc;
 
@@ -23,7 +23,7 @@ pub struct Unflushed {
     pub is_given_up: bool,
 }
 
-/// The content of a drive, and what goes wrong on it.
+/// The content of a disk, and what goes wrong on it.
 pub struct Media {
     /// The durable contents, by page number. `None` and pages past the end read as zeros.
     pub pages: Vec<Option<Page>>,
@@ -40,7 +40,7 @@ pub struct Media {
     pub superblock_writes: u64,
     pub flushes: u64,
     pub failed_flushes: u64,
-    /// How long a discard takes, in nanoseconds; `None` if the drive does not support discards.
+    /// How long a discard takes, in nanoseconds; `None` if the disk does not support discards.
     pub discard_ns: Option<u64>,
     /// The holes of a file, as start and length in bytes; `None` if the volume cannot have any.
     pub holes: Option<std::collections::BTreeMap<u64, u64>>,

@@ -1,4 +1,4 @@
-//! The simulated network between nodes. It runs the product's links over simulated connections.
+//! The simulated network between hosts. It runs the product's links over simulated connections.
 //!
 //! Delays, resets, half-open connections and one-way partitions all follow from the seed. Order is
 //! preserved within a connection, but not between connections.
@@ -37,7 +37,7 @@ pub struct NetFaults {
     pub stall_one_in: u64,
     /// One in this many writes breaks a connection, some of them at one end only; 0 for none.
     pub reset_one_in: u64,
-    /// One in this many writes partitions one direction between two nodes for up to 10 s; 0 for
+    /// One in this many writes partitions one direction between two hosts for up to 10 s; 0 for
     /// none.
     pub cut_one_in: u64,
 }
@@ -49,7 +49,7 @@ struct Listener {
     changed: Notify,
 }
 
-/// The network that joins all nodes of a simulation.
+/// The network that joins all hosts of a simulation.
 pub struct SimNetwork {
     world: Rc<World>,
     faults: Cell<NetFaults>,
@@ -66,7 +66,7 @@ pub struct SimNetwork {
 }
 
 impl SimNetwork {
-    /// A network without nodes and faults.
+    /// A network without hosts and faults.
     #[must_use]
     pub fn new(world: Rc<World>) -> Rc<Self> {
         Rc::new(Self {
@@ -82,18 +82,18 @@ impl SimNetwork {
         })
     }
 
-    /// The network as core `env` of the node `node` sees it, which takes links from now on.
+    /// The network as core `env` of the host `host` sees it, which takes links from now on.
     #[must_use]
-    pub fn join(self: &Rc<Self>, env: &SimEnv, drive: SocketAddr) -> SimNet {
+    pub fn join(self: &Rc<Self>, env: &SimEnv, host: SocketAddr) -> SimNet {
         let listener = Rc::<Listener>::default();
-        self.listeners.borrow_mut().insert((drive, env.core()), listener.clone());
-        SimNet { network: self.clone(), env: env.clone(), drive, listener }
+        self.listeners.borrow_mut().insert((host, env.core()), listener.clone());
+        SimNet { network: self.clone(), env: env.clone(), host, listener }
     }
 
-    /// Ends the node: it takes no links any more, and all that it had are broken.
-    pub fn leave(&self, drive: SocketAddr) {
-        self.listeners.borrow_mut().retain(|(listening, _), _| *listening != drive);
-        self.reset(drive, false);
+    /// Ends the host: it takes no links any more, and all that it had are broken.
+    pub fn leave(&self, host: SocketAddr) {
+        self.listeners.borrow_mut().retain(|(listening, _), _| *listening != host);
+        self.reset(host, false);
     }
 
     /// Sets the fault rates from now on.
@@ -108,7 +108,7 @@ impl SimNetwork {
         self.changed.notify_all();
     }
 
-    /// From now on all bytes take this much longer from node to node, in nanoseconds.
+    /// From now on all bytes take this much longer from host to host, in nanoseconds.
     pub fn set_distance(&self, ns: u64) {
         self.distance_ns.set(ns);
     }
@@ -132,22 +132,22 @@ impl SimNetwork {
         intact == Some(0)
     }
 
-    /// Blocks all traffic from node `from` to node `to`. Sent data is delayed rather than lost,
+    /// Blocks all traffic from host `from` to host `to`. Sent data is delayed rather than lost,
     /// because TCP retransmits it.
     pub fn cut(&self, from: SocketAddr, to: SocketAddr) {
         self.cuts.borrow_mut().insert((from, to));
         self.changed.notify_all();
     }
 
-    /// Heals the partition from node `from` to node `to`.
+    /// Heals the partition from host `from` to host `to`.
     pub fn heal(&self, from: SocketAddr, to: SocketAddr) {
         self.cuts.borrow_mut().remove(&(from, to));
         self.changed.notify_all();
     }
 
-    /// Resets all connections of a node. If `is_half_open`, one end of each is not notified.
-    pub fn reset(&self, drive: SocketAddr, is_half_open: bool) {
-        self.wires.borrow().iter().filter(|wire| wire.is_at(drive)).for_each(|wire| wire.reset(is_half_open));
+    /// Resets all connections of a host. If `is_half_open`, one end of each is not notified.
+    pub fn reset(&self, host: SocketAddr, is_half_open: bool) {
+        self.wires.borrow().iter().filter(|wire| wire.is_at(host)).for_each(|wire| wire.reset(is_half_open));
     }
 
     pub(super) fn world(&self) -> &Rc<World> {
@@ -186,9 +186,9 @@ impl SimNetwork {
         }
         drop(wires);
         if fault_occurs(faults.cut_one_in) {
-            let drives: Vec<SocketAddr> = self.listeners.borrow().keys().map(|(drive, _)| *drive).collect();
+            let hosts: Vec<SocketAddr> = self.listeners.borrow().keys().map(|(host, _)| *host).collect();
             let (from, to, ns) =
-                self.world.rng(|rng| (*rng.pick(&drives), *rng.pick(&drives), rng.below(10_000_000_000)));
+                self.world.rng(|rng| (*rng.pick(&hosts), *rng.pick(&hosts), rng.below(10_000_000_000)));
             self.cut(from, to);
             let network = self.clone();
             self.world.spawn(async move {
@@ -199,12 +199,12 @@ impl SimNetwork {
     }
 
     /// Reads the preamble of a new connection and gives it to the core that is wanted.
-    async fn accept_preamble(self: Rc<Self>, drive: SocketAddr, (mut reader, writer): WireEnd) {
+    async fn accept_preamble(self: Rc<Self>, host: SocketAddr, (mut reader, writer): WireEnd) {
         let (filled, buf) = reader.fill(SimBuf::new(PREAMBLE_BYTES), 0).await;
         let Some(core) = filled.ok().and_then(|()| parse_preamble(buf[..].try_into().ok()?)) else { return };
         let listeners = self.listeners.borrow();
-        let cores = listeners.keys().filter(|(listening, _)| *listening == drive).count().max(1);
-        if let Some(listener) = listeners.get(&(drive, CoreId(core.0 % cores as u16))) {
+        let cores = listeners.keys().filter(|(listening, _)| *listening == host).count().max(1);
+        if let Some(listener) = listeners.get(&(host, CoreId(core.0 % cores as u16))) {
             listener.waiting.borrow_mut().push_back((reader, writer));
             listener.changed.notify_all();
         }
@@ -216,7 +216,7 @@ impl SimNetwork {
 pub struct SimNet {
     network: Rc<SimNetwork>,
     env: SimEnv,
-    drive: SocketAddr,
+    host: SocketAddr,
     listener: Rc<Listener>,
 }
 
@@ -227,25 +227,25 @@ impl Net for SimNet {
 
     fn connect(
         &self,
-        drive: SocketAddr,
+        host: SocketAddr,
         core: CoreId,
     ) -> impl Future<Output = Result<(Self::Sender, Self::Receiver), LinkError>> + 'static {
-        let (network, env, me) = (self.network.clone(), self.env.clone(), self.drive);
+        let (network, env, me) = (self.network.clone(), self.env.clone(), self.host);
         async move {
             loop {
                 let changed = network.changed();
-                if !network.is_cut(me, drive) && !network.is_cut(drive, me) {
+                if !network.is_cut(me, host) && !network.is_cut(host, me) {
                     break;
                 }
                 changed.await;
             }
             network.world.sleep_until(network.arrival_ns()).await;
-            if !network.listeners.borrow().keys().any(|(listening, _)| *listening == drive) {
+            if !network.listeners.borrow().keys().any(|(listening, _)| *listening == host) {
                 return Err(LinkError::Refused(ErrorKind::ConnectionRefused));
             }
-            let ((reader, mut writer), there, wire) = connection(&network, me, drive);
+            let ((reader, mut writer), there, wire) = connection(&network, me, host);
             network.wires.borrow_mut().push(wire);
-            network.world.spawn(network.clone().accept_preamble(drive, there));
+            network.world.spawn(network.clone().accept_preamble(host, there));
             let sent = writer.write(Bytes::copy_from_slice(&preamble(core)), Bytes::new()).await;
             sent.map_err(|error| LinkError::Refused(error.kind()))?;
             Ok(stria_rpc::open(&env, reader, writer))

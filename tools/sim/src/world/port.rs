@@ -1,4 +1,4 @@
-//! The message rings between the cores of a simulated node.
+//! The message rings between the cores of a simulated host, or the shards of a drive.
 //!
 //! Invariant: messages of a pair of cores arrive in the order in which they were sent, each after a
 //! delay of its own; those of different pairs overtake each other.
@@ -48,7 +48,7 @@ pub struct SimPort<M> {
     full_count: Cell<u64>,
 }
 
-/// Makes the rings between the cores of a node; port `n` belongs to core `n`. Messages take up to
+/// Makes the rings between the cores of a host; port `n` belongs to core `n`. Messages take up to
 /// `delay_ns_max` nanoseconds. `watch` is called when a message arrives, with its sender, its
 /// receiver and the message.
 #[must_use]

@@ -1,4 +1,4 @@
-//! Takes snapshots of the drives at the moments that matter, from which every state that a power
+//! Takes snapshots of the disks at the moments that matter, from which every state that a power
 //! cut can leave is made.
 //!
 //! Invariant: a snapshot is taken just before a write or a flush makes something durable. Since the
@@ -15,7 +15,7 @@ use super::disk::{MediaRef, Page};
 /// A write that was not flushed, so that a power cut may lose it.
 #[derive(Clone)]
 pub struct Loose {
-    /// Index of the drive to which the write goes.
+    /// Index of the disk to which the write goes.
     pub disk: usize,
     /// Number of the first page that is written.
     pub first_page: usize,
@@ -23,28 +23,28 @@ pub struct Loose {
     pub pages: Vec<Page>,
 }
 
-/// The durable contents of one drive.
+/// The durable contents of one disk.
 #[derive(Clone, Default)]
 pub struct DiskImage {
     /// Pages by number; `None` reads as zeros.
     pub pages: Vec<Option<Page>>,
-    /// Length of the drive, in bytes.
+    /// Length of the disk, in bytes.
     pub len_bytes: u64,
 }
 
-/// All drives at one instant.
+/// All disks at one instant.
 #[derive(Clone)]
 pub struct Snapshot {
     /// The expected state at that time, as passed to [`Recorder::set_mark`].
     pub mark: (usize, usize),
-    /// The contents of each drive that are certain to survive a power cut.
+    /// The contents of each disk that are certain to survive a power cut.
     pub disks: Vec<DiskImage>,
     /// Unflushed writes, of which a power cut may leave any part, in the order in which they were
     /// issued.
     pub loose: Vec<Loose>,
 }
 
-/// Takes snapshots of a group of drives.
+/// Takes snapshots of a group of disks.
 #[derive(Default)]
 pub struct Recorder {
     media: RefCell<Vec<MediaRef>>,

@@ -54,7 +54,7 @@ pub(super) type WireEnd = (WireReader, WireWriter);
 /// A handle with which the network breaks a connection.
 pub(super) struct Wire(Rc<Stream>, Rc<Stream>);
 
-/// A connection between two nodes: the end of `a`, the end of `b`, and its handle.
+/// A connection between two hosts: the end of `a`, the end of `b`, and its handle.
 pub(super) fn connection(network: &Rc<SimNetwork>, a: SocketAddr, b: SocketAddr) -> (WireEnd, WireEnd, Wire) {
     let stream = |from, to| {
         Rc::new(Stream {
@@ -153,9 +153,9 @@ impl Wire {
         self.1.tear(End::Reset);
     }
 
-    /// Whether an end of the connection is at `node`.
-    pub(super) fn is_at(&self, drive: SocketAddr) -> bool {
-        self.0.from == drive || self.0.to == drive
+    /// Whether an end of the connection is at `host`.
+    pub(super) fn is_at(&self, host: SocketAddr) -> bool {
+        self.0.from == host || self.0.to == host
     }
 
     /// Whether neither end is in use any more.

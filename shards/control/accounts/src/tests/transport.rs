@@ -1,4 +1,4 @@
-//! Commands survive being sent as JSON: a node that gets one from another node makes the same
+//! Commands survive being sent as JSON: a drive that gets one from another drive makes the same
 //! change.
 
 use super::*;

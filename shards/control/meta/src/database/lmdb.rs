@@ -4,7 +4,7 @@
 //! its records, where a record's hash covers its key and its value. Every transaction updates the
 //! sums of the tables that it changes, at a cost proportional to the change. Verification
 //! recomputes them, which detects a changed, a lost and a duplicated record alike. The sums do not
-//! depend on the order of writes, so nodes with the same records have the same
+//! depend on the order of writes, so drives with the same records have the same
 //! [`Database::digest`].
 //!
 //! LMDB also trusts its own page structure, and may crash on a corrupt one. [`pages`] checks that

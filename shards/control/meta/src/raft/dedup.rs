@@ -4,7 +4,7 @@
 //! send it again.
 //!
 //! The deduplication table is part of the replicated state. It is updated in the same transaction
-//! and included in snapshots, so all nodes skip the same entries.
+//! and included in snapshots, so all drives skip the same entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,15 +19,15 @@ use crate::{
 };
 
 const KEY: &str = "proposals";
-/// Maximum number of out-of-order sequence numbers tracked per node. This exceeds the number of
+/// Maximum number of out-of-order sequence numbers tracked per drive. This exceeds the number of
 /// proposals that can be in flight at once.
 const TRACKED_MAX: usize = 1_000;
 
-/// The sequence numbers of the applied proposals of each node.
+/// The sequence numbers of the applied proposals of each drive.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct ProposalDedup(BTreeMap<DriveId, AppliedProposals>);
 
-/// The applied proposals of one node's latest incarnation.
+/// The applied proposals of one drive's latest incarnation.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct AppliedProposals {
     incarnation: u64,

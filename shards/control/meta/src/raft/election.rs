@@ -1,19 +1,19 @@
-//! Elections without heartbeats, while all members of the Raft group are nodes of one host.
+//! Elections without heartbeats, while all members of the Raft group are drives of one host.
 //!
-//! Such nodes see each other's roles in [`LocalDrives`], so they need no timeouts to find out that
-//! the leader has stopped. openraft's timed elections are off, and its tick is paused. As soon as
-//! a node's membership includes another host, both resume on that node.
+//! Such drives see each other's roles in [`LocalDrives`], so they need no timeouts to find out that
+//! the leader has stopped. openraft's timed elections are off, and its tick is paused. As soon as a
+//! drive's membership includes another host, both resume on that drive.
 //!
-//! **Campaigns.** If no running node leads and a quorum of voters runs, every voter becomes a
+//! **Campaigns.** If no running drive leads and a quorum of voters runs, every voter becomes a
 //! candidate. openraft refuses votes for a while after a message from a leader, unless the voter
 //! has campaigned itself. Each candidate therefore first abandons the old leader, with a campaign
 //! whose requests are not sent. Then the candidate with the longest log campaigns uncontested. It
 //! retries with exponential backoff, and the others follow at longer intervals in case it fails.
 //!
 //! A vote takes as long as the drives need to store it, and a new campaign would void it. So no
-//! node campaigns while a campaign can still win, for up to [`LOCAL_RPC_TIMEOUT`].
+//! drive campaigns while a campaign can still win, for up to [`LOCAL_RPC_TIMEOUT`].
 //!
-//! **A hung leader.** A node that times out waiting for the leader marks it as suspected. The
+//! **A hung leader.** A drive that times out waiting for the leader marks it as suspected. The
 //! leader removes the mark from within openraft's main loop, and after each write. If one mark
 //! stays for three election timeouts, the voters campaign. Until then it counts as the leader.
 //!
@@ -47,42 +47,42 @@ const BACKOFFS_PER_RANK: u32 = 3;
 /// The election timeouts for which a leader may stall. Timed elections take about as long, and the
 /// metadata lease outlasts it.
 const LEADER_STALL_TIMEOUTS: u32 = 3;
-/// Time between two checks whether the transport reaches a node that has started.
+/// Time between two checks whether the transport reaches a drive that has started.
 const REACHABILITY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The part that a node may currently take in elections.
+/// The part that a drive may currently take in elections.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Eligibility {
     Eligible,
-    /// The node is transferring its leadership, and must not win it back.
+    /// The drive is transferring its leadership, and must not win it back.
     Transferring,
-    /// The node is recovering its metadata, and may neither vote nor campaign.
+    /// The drive is recovering its metadata, and may neither vote nor campaign.
     Recovering,
 }
 
-/// A node's progress towards replacing the leader.
+/// A drive's progress towards replacing the leader.
 #[derive(Clone, Copy)]
 enum ElectionStep {
-    /// A leader runs, or this node may not campaign.
+    /// A leader runs, or this drive may not campaign.
     Idle,
     /// A newly elected leader has had since this time to publish its role.
     AwaitingLeader(Instant),
     /// `last` is the end of the last campaign, or else the time at which the leader was abandoned.
     Campaigning { count: u32, last: Instant },
-    /// This node's campaign number `count`, in `term` or a later one, can still win.
+    /// This drive's campaign number `count`, in `term` or a later one, can still win.
     AwaitingVotes { count: u32, term: u64, deadline: Instant },
 }
 
-/// The state of a node's vote requests.
+/// The state of a drive's vote requests.
 #[derive(Default)]
 pub(super) struct VoteRequests {
-    /// The term for which the node sends none.
+    /// The term for which the drive sends none.
     pub muted_term: u64,
     /// The last term in which each voter has refused its vote, or could not be asked.
     pub refused_terms: BTreeMap<DriveId, u64>,
 }
 
-/// Chooses between openraft's timers and local elections for one node, and runs the latter.
+/// Chooses between openraft's timers and local elections for one drive, and runs the latter.
 pub(super) struct Elections<T> {
     raft: Raft<RaftTypes>,
     transport: T,
@@ -96,10 +96,10 @@ pub(super) struct Elections<T> {
     pub pre_vote: Rc<PreVote>,
 }
 
-/// One node's view of the Raft group on its host.
+/// One drive's view of the Raft group on its host.
 struct HostView<'v> {
     metrics: &'v RaftMetrics<DriveId, ()>,
-    /// The running nodes that the transport reaches, including the viewer.
+    /// The running drives that the transport reaches, including the viewer.
     reachable: BTreeMap<DriveId, &'v LocalDrive>,
     /// Whether all voters and learners belong to this host.
     is_one_host: bool,
@@ -203,7 +203,7 @@ impl<T: RaftTransport> Elections<T> {
         read(&HostView { metrics: &metrics, reachable, is_one_host })
     }
 
-    /// Whether this node, as leader, can expect a quorum to respond.
+    /// Whether this drive, as leader, can expect a quorum to respond.
     pub fn has_quorum(&self) -> bool {
         self.view(|view| {
             let silence_ms = view.metrics.millis_since_quorum_ack;
@@ -222,7 +222,7 @@ impl<T: RaftTransport> Elections<T> {
             && members.all(|(id, _)| self.transport.is_local(*id))
     }
 
-    /// Acts on the current state of Raft and of the host's nodes. Must be called when either has
+    /// Acts on the current state of Raft and of the host's drives. Must be called when either has
     /// changed, and at the time that it returns.
     pub async fn update(&self, eligibility: Eligibility) -> Option<Instant> {
         let now = Instant::now();
@@ -236,7 +236,7 @@ impl<T: RaftTransport> Elections<T> {
             self.step.set(ElectionStep::Idle);
             self.publish(role);
             self.local.end_campaign(self.id);
-            // The transport does not announce that it reaches a node.
+            // The transport does not announce that it reaches a drive.
             let is_any_unreachable = reachable < self.local.running.borrow().len();
             return is_any_unreachable.then_some(now + REACHABILITY_INTERVAL).or(probe_deadline);
         }
@@ -252,7 +252,7 @@ impl<T: RaftTransport> Elections<T> {
                 due = drives.values().filter_map(|drive| drive.campaign_deadline).fold(due, Instant::max);
             }
             if now < due {
-                // The other candidates take the role as a sign that this node grants votes.
+                // The other candidates take the role as a sign that this drive grants votes.
                 let is_waiting = matches!(self.step.get(), ElectionStep::AwaitingLeader(_))
                     && !self.view(|view| view.follows_winner());
                 self.publish(if is_waiting { LocalRole::Follower } else { role });
@@ -278,7 +278,7 @@ impl<T: RaftTransport> Elections<T> {
             ElectionStep::AwaitingVotes { term, deadline, .. } => {
                 if view.can_win(term, &self.votes.borrow()) { deadline } else { now }
             }
-            // A node whose own drive hangs must not keep the others from campaigning.
+            // A drive that hangs must not keep the others from campaigning.
             ElectionStep::Campaigning { last, .. } if !self.has_abandoned_leader(view) => {
                 last + LOCAL_RPC_TIMEOUT
             }
@@ -349,7 +349,7 @@ impl<T: RaftTransport> Elections<T> {
                 view.metrics.current_leader.is_some_and(|leader| !self.transport.is_local(leader));
             return if is_remote { LocalRole::RemoteFollower } else { LocalRole::Follower };
         }
-        // A node that was stopped may not know yet that another host has joined.
+        // A drive that was stopped may not know yet that another host has joined.
         let has_leader = view.has_role(LocalRole::Leader) || view.has_role(LocalRole::RemoteFollower);
         if has_leader || is_probe_pending || !view.has_quorum() {
             LocalRole::Follower

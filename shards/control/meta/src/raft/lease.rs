@@ -1,23 +1,23 @@
-//! Metadata leases, which ensure that no node serves a request from a state older than an
+//! Metadata leases, which ensure that no drive serves a request from a state older than an
 //! acknowledged change.
 //!
-//! A node serves clients only while it holds a lease. To renew it, the node records the time, asks
-//! the leader for a read index (Ongaro's thesis, section 6.4), and waits until its cores have that
-//! state. The lease then lasts for [`LEASE`] from the recorded time. It covers every command that
-//! was committed before that time.
+//! A host serves clients only while one of its drives holds a lease. To renew it, the drive records
+//! the time, asks the leader for a read index (Ongaro's thesis, section 6.4), and waits until the
+//! host's cores have that state. The lease then lasts for [`LEASE`] from the recorded time. It
+//! covers every command that was committed before that time.
 //!
-//! A read index states a fact about the log, whichever node asked for it. The nodes of one host
+//! A read index states a fact about the log, whichever drive asked for it. The drives of one host
 //! have the same clock, so they share it: each waits for that state, and its lease lasts from the
-//! time that the asking node recorded.
+//! time that the asking drive recorded.
 //!
-//! The node that proposed a change acknowledges it once every other node has either confirmed the
+//! The drive that proposed a change acknowledges it once every other drive has either confirmed the
 //! new state or must have lost every lease that began before the commit. The leader keeps no lease
 //! table, so elections do not affect the argument.
 //!
-//! Two rules keep a stopped node from delaying every change. A node that is marked down in the
+//! Two rules keep a stopped drive from delaying every change. A drive that is marked down in the
 //! cluster map does not renew its lease, so changes stop waiting for it [`LEASE_EXPIRY`] after it
-//! was marked. A node that shuts down releases its lease explicitly, and a host
-//! gives up the lease of one of its drives before it reports that drive as stopped.
+//! was marked. A drive that shuts down releases its lease explicitly, and a host gives up the lease
+//! of one of its drives before it reports that drive as stopped.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -29,32 +29,32 @@ use tokio::{
 
 use crate::{Command, Consensus, LeaseBasis, Snapshot};
 
-/// How long a node may serve after it requested a read index. It outlasts an election.
+/// How long a drive may serve after it requested a read index. It outlasts an election.
 pub const LEASE: Duration = Duration::from_secs(5);
-/// How long other nodes wait for a lease to expire. Clock rates may differ by a fifth.
+/// How long other drives wait for a lease to expire. Clock rates may differ by a fifth.
 pub(super) const LEASE_EXPIRY: Duration = Duration::from_secs(6);
-/// The greatest age at which a node uses a read index that it did not request.
+/// The greatest age at which a drive uses a read index that it did not request.
 const SHARED_AGE_MAX: Duration = Duration::from_millis(500);
-/// How long a node waits for another node's request, which may hang with that node's drive.
+/// How long a drive waits for another drive's request, because that drive may hang.
 const SHARED_REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
-/// Longest wait for other nodes to see a change to a client lock. It is short because the lock's
+/// Longest wait for other drives to see a change to a client lock. It is short because the lock's
 /// lease is already running.
 const LOCK_PROPAGATION_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Returns for how long the proposer of `command` waits until the other nodes have it. `None` means
-/// until each has it, or has lost its lease and is out of sync.
+/// Returns for how long the proposer of `command` waits until the other drives have it. `None`
+/// means until each has it, or has lost its lease and is out of sync.
 pub(super) fn propagation_wait(command: &Command) -> Option<Duration> {
     match command {
         Command::Cluster(MapChange::Admin(..)) => Some(LEASE_EXPIRY),
-        // No client waits for the changes that nodes make to the map, and a failover must not wait
-        // for the failed node.
+        // No client waits for the changes that drives make to the map, and a failover must not wait
+        // for the failed drive.
         Command::Cluster(_) => Some(Duration::ZERO),
         Command::Lock { .. } => Some(LOCK_PROPAGATION_TIMEOUT),
         _ => None,
     }
 }
 
-/// Whether `node` may renew its lease in a state with this map.
+/// Whether `drive` may renew its lease in a state with this map.
 #[must_use]
 pub fn may_hold_lease(map: &ClusterMap, drive: DriveId) -> bool {
     map.is_participating(drive) && map.drives[&drive].state != DriveState::Removed
@@ -69,17 +69,17 @@ struct ReadIndex {
 
 #[derive(Default)]
 struct ReadIndexRequests {
-    /// The time of the last request that other nodes wait for.
+    /// The time of the last request that other drives wait for.
     last_requested: Option<Instant>,
     newest: Option<ReadIndex>,
 }
 
-/// The newest read index that a node of this host has obtained.
+/// The newest read index that a drive of this host has obtained.
 #[derive(Clone, Default)]
 pub(super) struct SharedReadIndex(watch::Sender<ReadIndexRequests>);
 
 impl SharedReadIndex {
-    /// Renews the lease of `node`, with a request of its own only if no recent one is shared.
+    /// Renews the lease of `drive`, with a request of its own only if no recent one is shared.
     pub async fn renew(&self, drive: &impl Consensus) -> Option<LeaseBasis> {
         if let Some(index) = self.recent().await {
             let state = state_with_epoch(drive.snapshots(), index.epoch).await?;
@@ -116,7 +116,7 @@ impl SharedReadIndex {
     }
 }
 
-/// Waits until a node has applied the state with `epoch`, for as long as a lease could use it.
+/// Waits until a drive has applied the state with `epoch`, for as long as a lease could use it.
 pub(super) async fn state_with_epoch(
     mut states: watch::Receiver<Arc<Snapshot>>,
     epoch: u64,
@@ -125,12 +125,12 @@ pub(super) async fn state_with_epoch(
     Some(state.ok()?.ok()?.clone())
 }
 
-/// One node's view of the leases of all nodes.
+/// One drive's view of the leases of all drives.
 pub(super) struct LeaseHolders {
     map: Arc<ClusterMap>,
-    /// Since when each node has been unable to renew its lease, by this node's clock.
+    /// Since when each drive has been unable to renew its lease, by this host's clock.
     ineligible_since: BTreeMap<DriveId, Instant>,
-    /// The last incarnation of each node that released its lease.
+    /// The last incarnation of each drive that released its lease.
     released: BTreeMap<DriveId, u64>,
 }
 
@@ -155,12 +155,12 @@ impl LeaseHolders {
         }
     }
 
-    /// Records that this incarnation of `node` has released its lease.
+    /// Records that this incarnation of `drive` has released its lease.
     pub fn release(&mut self, drive: DriveId, incarnation: u64) {
         self.released.insert(drive, incarnation);
     }
 
-    /// Returns the time by which every lease that `node` acquired before `committed` has expired,
+    /// Returns the time by which every lease that `drive` acquired before `committed` has expired,
     /// or `None` if it holds no such lease.
     pub fn expiry(&self, drive: DriveId, committed: Instant) -> Option<Instant> {
         let incarnation = self.map.drives.get(&drive).filter(|drive| !drive.has_stopped)?.incarnation;
@@ -184,7 +184,7 @@ mod tests {
         let committed = Instant::now() + 10 * LEASE_EXPIRY;
         let expiry = |holders: &LeaseHolders| holders.expiry(DriveId(1), committed);
         let mut holders = LeaseHolders::new(&map(false, 1));
-        assert!(expiry(&holders) < Some(committed), "the node has been down for long");
+        assert!(expiry(&holders) < Some(committed), "the drive has been down for long");
         holders.observe(&map(true, 1));
         assert_eq!(expiry(&holders), Some(committed + LEASE_EXPIRY));
         holders.release(DriveId(1), 1);

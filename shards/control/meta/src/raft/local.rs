@@ -1,4 +1,4 @@
-//! The state that the Raft nodes of one process share in memory; see `election` and `lease`.
+//! The state that the Raft instances of one process share in memory; see `election` and `lease`.
 
 use std::collections::BTreeMap;
 
@@ -7,42 +7,42 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{RaftStatus, lease::SharedReadIndex};
 
-/// The running Raft nodes of one host. The host creates one value, and every node's
-/// [`RaftTransport`](super::RaftTransport) returns a clone of it. Nodes enter and leave it by
+/// The running Raft instances of one host. The host creates one value, and every drive's
+/// [`RaftTransport`](super::RaftTransport) returns a clone of it. Drives enter and leave it by
 /// themselves.
 #[derive(Clone, Default)]
 pub struct LocalDrives {
-    /// Subscribers are woken when a node starts, stops or changes its role.
+    /// Subscribers are woken when a drive starts, stops or changes its role.
     pub(super) running: watch::Sender<BTreeMap<DriveId, LocalDrive>>,
     pub(super) read_index: SharedReadIndex,
 }
 
-/// A running node, as the other nodes of its host see it.
+/// A running drive, as the other drives of its host see it.
 pub(super) struct LocalDrive {
     pub incarnation: u64,
     pub role: LocalRole,
-    /// Set while the node awaits votes. No other node campaigns before this time.
+    /// Set while the drive awaits votes. No other drive campaigns before this time.
     pub campaign_deadline: Option<Instant>,
     pub status: watch::Receiver<RaftStatus>,
     pub applied: watch::Receiver<RaftPosition>,
 }
 
-/// The part that a running node plays in the elections on its host.
+/// The part that a running drive plays in the elections on its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LocalRole {
-    /// The node is starting or recovering its metadata, and grants no votes.
+    /// The drive is starting or recovering its metadata, and grants no votes.
     Abstaining,
-    /// The node does not campaign.
+    /// The drive does not campaign.
     Follower,
-    /// The node follows a leader on another host, and will time out if that fails.
+    /// The drive follows a leader on another host, and will time out if that fails.
     RemoteFollower,
-    /// The node campaigns, or has won and not yet published that.
+    /// The drive campaigns, or has won and not yet published that.
     Candidate {
         term: u64,
         last_log_index: Option<u64>,
     },
     Leader,
-    /// The node was the leader, and has not yet answered the probe that was sent at this time.
+    /// The drive was the leader, and has not yet answered the probe that was sent at this time.
     SuspectedLeader(Instant),
 }
 
@@ -51,7 +51,7 @@ impl LocalDrives {
         self.running.send_modify(|drives| drop(drives.insert(id, drive)));
     }
 
-    /// Removes a node, unless a later incarnation has replaced it.
+    /// Removes a drive, unless a later incarnation has replaced it.
     pub(super) fn remove(&self, id: DriveId, incarnation: u64) {
         self.running.send_if_modified(|drives| {
             drives.get(&id).is_some_and(|drive| drive.incarnation == incarnation)
@@ -59,7 +59,7 @@ impl LocalDrives {
         });
     }
 
-    /// Changes the role of a node, if it is running. Returns the new role.
+    /// Changes the role of a drive, if it is running. Returns the new role.
     pub(super) fn change_role(
         &self,
         id: DriveId,
@@ -77,7 +77,7 @@ impl LocalDrives {
         role
     }
 
-    /// Reserves the host's elections for a node until `deadline`. Returns `false` if another node
+    /// Reserves the host's elections for a drive until `deadline`. Returns `false` if another drive
     /// has reserved them beyond `now`.
     pub(super) fn begin_campaign(&self, id: DriveId, now: Instant, deadline: Instant) -> bool {
         self.running.send_if_modified(|drives| {
@@ -89,14 +89,14 @@ impl LocalDrives {
         })
     }
 
-    /// Ends the reservation of [`Self::begin_campaign`], if the node has one.
+    /// Ends the reservation of [`Self::begin_campaign`], if the drive has one.
     pub(super) fn end_campaign(&self, id: DriveId) {
         self.running.send_if_modified(|drives| {
             drives.get_mut(&id).and_then(|drive| drive.campaign_deadline.take()).is_some()
         });
     }
 
-    /// Records that a node works, in case it is a suspected leader.
+    /// Records that a drive works, in case it is a suspected leader.
     pub(super) fn answer_probe(&self, id: DriveId, incarnation: u64) {
         self.change_role(id, incarnation, |before| match before {
             LocalRole::SuspectedLeader(_) => LocalRole::Leader,

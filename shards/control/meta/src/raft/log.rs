@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Every write is durable when the call returns. LMDB verifies nothing itself, so each record has a
-//! checksum, and a mismatch stops Raft on this node.
+//! checksum, and a mismatch stops Raft on this drive.
 
 use std::{
     cell::Cell,
@@ -74,14 +74,14 @@ pub(super) fn storage_error(error: impl Into<MetaStoreError>) -> StorageError<Dr
     StorageIOError::write(&error.into()).into()
 }
 
-/// Retries `write` while the disk is full and the space reserve is exhausted. The node stalls as it
-/// would on a hung drive, and resumes when space is freed.
+/// Retries `write` while the disk is full and the space reserve is exhausted. The drive stalls as
+/// if its device hung, and resumes when space is freed.
 pub(super) async fn retry_while_full(
     mut write: impl FnMut() -> Result<(), MetaStoreError>,
 ) -> StorageResult<()> {
     let mut written = write();
     if matches!(written, Err(MetaStoreError::Full)) {
-        tracing::error!("the file system with the metadata is full; this node pauses until space is freed");
+        tracing::error!("the file system with the metadata is full; this drive pauses until space is freed");
     }
     while matches!(written, Err(MetaStoreError::Full)) {
         super::runtime::IS_STALLED.set(true);

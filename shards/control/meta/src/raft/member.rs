@@ -1,4 +1,4 @@
-//! The handle through which other threads use a node's Raft instance.
+//! The handle through which other threads use a drive's Raft instance.
 
 use std::{collections::BTreeSet, io, sync::Arc, thread};
 
@@ -37,7 +37,7 @@ pub(super) enum WorkerRequest {
     ReleaseLease(oneshot::Sender<()>),
 }
 
-/// A handle to this node's Raft instance. Clones talk to the same worker thread.
+/// A handle to this drive's Raft instance. Clones talk to the same worker thread.
 #[derive(Clone)]
 pub struct RaftMember {
     requests: mpsc::Sender<WorkerRequest>,
@@ -59,7 +59,7 @@ pub struct RaftThread {
 
 impl Drop for RaftThread {
     fn drop(&mut self) {
-        // The other nodes elect a leader without waiting for this thread, which may be blocked.
+        // The other drives elect a leader without waiting for this thread, which may be blocked.
         self.local.remove(self.proposer.0, self.proposer.1);
         self.stop = None;
         // A panic in the thread has already aborted the process (or fails the running test).
@@ -68,9 +68,9 @@ impl Drop for RaftThread {
 }
 
 impl RaftMember {
-    /// Starts the worker thread, which takes ownership of `store`. `proposer` is this node's id and
-    /// its incarnation, which must increase with every process start. The status has the stored
-    /// membership when this returns, so no voters mean that the node belongs to no cluster.
+    /// Starts the worker thread, which takes ownership of `store`. `proposer` is this drive's id
+    /// and its incarnation, which must increase with every start of the drive. The status has the
+    /// stored membership when this returns, so no voters mean that the drive belongs to no cluster.
     ///
     /// # Errors
     /// If the thread cannot be spawned or the log is unreadable.
@@ -87,7 +87,8 @@ impl RaftMember {
         let publishers = StatePublishers { snapshots: newest, digests: new_digests, status: status_sender };
         let (stop, stopped) = oneshot::channel::<()>();
         let (started_sender, started) = std::sync::mpsc::sync_channel(1);
-        // Cores that are not serving yet cannot expose a stale state, so other nodes need not wait.
+        // Cores that are not serving yet cannot expose a stale state, so other drives need not
+        // wait.
         let published = watch::Sender::new(u64::MAX);
         let applied = watch::Sender::default();
         let local = transport.local_drives().unwrap_or_default();
@@ -125,8 +126,8 @@ impl RaftMember {
         Ok((drive, handle))
     }
 
-    /// Marks an empty store as the replacement of a lost one. A node that starts with it recovers
-    /// its state from the other nodes before it votes.
+    /// Marks an empty store as the replacement of a lost one. A drive that starts with it recovers
+    /// its state from the other drives before it votes.
     ///
     /// # Errors
     /// When the mark cannot be written.
@@ -135,7 +136,7 @@ impl RaftMember {
         MetadataRecovery::begin(store)
     }
 
-    /// Durably withdraws this node from Raft, because its store is older than the cluster has
+    /// Durably withdraws this drive from Raft, because its store is older than the cluster has
     /// recorded. The status reports the store as corrupt only once a leader can replace it.
     pub async fn report_rollback(&self) {
         self.call(WorkerRequest::ReportRollback).await;
@@ -154,39 +155,40 @@ impl RaftMember {
         *self.applied.borrow()
     }
 
-    /// The digests of this node's state, for comparison with those of the other nodes.
+    /// The digests of this drive's state, for comparison with those of the other drives.
     #[must_use]
     pub fn digests(&self) -> StateDigests {
         *self.digests.borrow()
     }
 
-    /// Hands leadership to another voter if this node leads. Takes a few seconds at most.
+    /// Hands leadership to another voter if this drive leads. Takes a few seconds at most.
     ///
-    /// The transfer can fail, and this node can win the next election. Callers therefore repeat it.
+    /// The transfer can fail, and this drive can win the next election. Callers therefore repeat
+    /// it.
     pub async fn transfer_leadership(&self) {
         self.call(WorkerRequest::TransferLeadership).await;
     }
 
-    /// Handles a request that arrived from another node's [`RaftTransport`]. Returns `None` if Raft
-    /// has stopped or this node may not respond yet.
+    /// Handles a request that arrived from another drive's [`RaftTransport`]. Returns `None` if
+    /// Raft has stopped or this drive may not respond yet.
     pub async fn handle_request(&self, request: Vec<u8>) -> Option<Vec<u8>> {
         self.call(|response| WorkerRequest::HandleRpc(request, response)).await
     }
 
     /// Initializes a new Raft cluster with these voters, which must all have empty logs. Does
-    /// nothing if this node already belongs to a cluster.
+    /// nothing if this drive already belongs to a cluster.
     pub async fn bootstrap(&self, members: BTreeSet<DriveId>) {
         // The caller watches `status` for the result.
         let _ = self.requests.send(WorkerRequest::Bootstrap(members)).await;
     }
 
-    /// Starts a membership change. Does nothing unless this node is the leader and no other change
+    /// Starts a membership change. Does nothing unless this drive is the leader and no other change
     /// is in progress. Watch [`RaftMember::status`] for the result.
     pub async fn change_membership(&self, change: MembershipChange) {
         let _ = self.requests.send(WorkerRequest::ChangeMembership(change)).await;
     }
 
-    /// Subscribes to the Raft status. The channel closes when Raft stops on this node.
+    /// Subscribes to the Raft status. The channel closes when Raft stops on this drive.
     #[must_use]
     pub fn status(&self) -> watch::Receiver<RaftStatus> {
         self.status.clone()
@@ -214,7 +216,7 @@ impl Consensus for RaftMember {
     }
 
     async fn renew_lease(&self) -> Option<LeaseBasis> {
-        // The other nodes do not wait for a recovering node, and a stopped one gets no changes.
+        // The other drives do not wait for a recovering drive, and a stopped one gets no changes.
         if self.requests.is_closed() || self.status.borrow().is_recovering {
             return None;
         }

@@ -1,6 +1,6 @@
 //! Raft consensus for the metadata, using `openraft` with LMDB as storage.
 //!
-//! A command is acknowledged after it is durable on a quorum of voters and applied on this node. A
+//! A command is acknowledged after it is durable on a quorum of voters and applied on this drive. A
 //! partitioned leader acknowledges nothing. Raft runs on the "metadata" thread, which is the only
 //! user of LMDB and blocks on its syncs. The caller supplies the network as a [`RaftTransport`].
 
@@ -43,7 +43,7 @@ type Entry = openraft::Entry<RaftTypes>;
 /// The payload of a Raft log entry: a command and the identity used to deduplicate it.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Proposal {
-    /// The node that proposed the command, and the incarnation of its process.
+    /// The drive that proposed the command, and its incarnation.
     proposer: (DriveId, u64),
     /// Sequence number, unique within the proposer's incarnation.
     sequence: u64,

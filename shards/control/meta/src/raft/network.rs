@@ -1,4 +1,4 @@
-//! RPCs between the Raft instances of different nodes, encoded as JSON over a [`RaftTransport`].
+//! RPCs between the Raft instances of different drives, encoded as JSON over a [`RaftTransport`].
 //!
 //! A request without a response may still have been executed. Only [`TransportError::NotSent`]
 //! guarantees that it was not.
@@ -31,13 +31,13 @@ const LARGE_APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 type AppendResponse = AppendEntriesResponse<DriveId>;
 type AppendResult = Result<AppendResponse, RPCError<DriveId, (), RaftError<DriveId>>>;
-/// The response of a node's Raft instance, or the reason why there is none.
+/// The response of a drive's Raft instance, or the reason why there is none.
 type CallResult<A, E> = Result<Result<A, E>, TransportError>;
 
-/// Delivers requests to other nodes, which pass them to
+/// Delivers requests to other drives, which pass them to
 /// [`RaftMember::handle_request`](crate::RaftMember::handle_request).
 pub trait RaftTransport: Clone + Send + 'static {
-    /// Sends a request to `node` and waits for the response. Dropping the future does not cancel
+    /// Sends a request to `drive` and waits for the response. Dropping the future does not cancel
     /// the request.
     ///
     /// # Errors
@@ -45,25 +45,25 @@ pub trait RaftTransport: Clone + Send + 'static {
     fn call(&self, drive: DriveId, request: Vec<u8>)
     -> impl Future<Output = Result<Vec<u8>, TransportError>>;
 
-    /// The other nodes that are reachable now.
+    /// The other drives that are reachable now.
     fn peers(&self) -> Vec<DriveId>;
 
-    /// Whether a reachable node reports that the file system with its metadata is full.
+    /// Whether a reachable drive reports that the file system with its metadata is full.
     fn is_any_peer_full(&self) -> bool;
 
-    /// The state that all nodes of this host share; `None` if the host has a single node.
+    /// The state that all drives of this host share; `None` if the host has a single drive.
     fn local_drives(&self) -> Option<LocalDrives> {
         None
     }
 
-    /// Whether `node` belongs to this host, running or not. It must not run in another process.
+    /// Whether `drive` belongs to this host, running or not. It must not run in another process.
     /// While all members of the Raft group are local, they exchange no heartbeats.
     fn is_local(&self, _drive: DriveId) -> bool {
         false
     }
 }
 
-/// A request from one node's Raft instance to another's.
+/// A request from one drive's Raft instance to another's.
 #[derive(Serialize, Deserialize)]
 pub(super) enum RaftRequest {
     /// Raft's `AppendEntries`: log entries, or a heartbeat.
@@ -74,15 +74,15 @@ pub(super) enum RaftRequest {
     InstallSnapshot(InstallSnapshotRequest<RaftTypes>),
     /// Forwards a proposal to the leader. The response is a [`ProposeResponse`].
     Propose(Proposal),
-    /// Waits until the receiving node and all its cores have the state with this epoch. The
-    /// response is false if it lacks the state but serves no clients.
+    /// Waits until the receiving drive and all cores of its host have the state with this epoch.
+    /// The response is false if it lacks the state but serves no clients.
     AwaitEpoch(u64),
     /// Asks the leader for the epoch of a state that includes every committed command. The response
-    /// is `None` if the node does not lead or no quorum confirms it.
+    /// is `None` if the drive does not lead or no quorum confirms it.
     ReadIndex,
-    /// Announces that this incarnation of a node serves no more requests.
+    /// Announces that this incarnation of a drive serves no more requests.
     ReleaseLease(DriveId, u64),
-    /// Asks the leader to commit an empty command for a recovering node. The response is its log
+    /// Asks the leader to commit an empty command for a recovering drive. The response is its log
     /// id, or `None` as for `ReadIndex`.
     Recover,
     /// Asks a voter to start an election, because the leader is shutting down.
@@ -96,9 +96,9 @@ pub(super) enum RaftRequest {
 pub(super) enum ProposeResponse {
     /// The command is committed.
     Committed,
-    /// The node is not the leader. The command is not in the log.
+    /// The drive is not the leader. The command is not in the log.
     NotLeader,
-    /// The command may or may not be in the log: Raft has stopped on the node, or no response
+    /// The command may or may not be in the log: Raft has stopped on the drive, or no response
     /// arrived.
     Unknown,
 }
@@ -126,14 +126,14 @@ async fn call_encoded<T: RaftTransport, A: DeserializeOwned>(
     serde_json::from_slice(&response).map_err(|_| TransportError::NoResponse)
 }
 
-/// Creates openraft's per-node clients.
+/// Creates openraft's per-drive clients.
 pub(super) struct RaftClientFactory<T> {
     pub transport: T,
     pub votes: watch::Sender<VoteRequests>,
     pub recovery: Rc<MetadataRecovery>,
 }
 
-/// openraft's client for one other node.
+/// openraft's client for one other drive.
 pub(super) struct RaftClient<T> {
     transport: T,
     drive: DriveId,
@@ -151,7 +151,7 @@ struct LargeAppend {
     response: Pin<Box<dyn Future<Output = AppendResult>>>,
 }
 
-/// Whether a node has accepted the entries up to `last`.
+/// Whether a drive has accepted the entries up to `last`.
 #[derive(Clone, Copy)]
 struct LateResponse {
     last: LogId<DriveId>,
@@ -240,7 +240,7 @@ impl<T: RaftTransport + Sync> RaftNetwork<RaftTypes> for RaftClient<T> {
         self.late = None;
         match response {
             AppendResponse::Success => Ok(AppendResponse::PartialSuccess(accepted)),
-            // The node has lost the entries. That says nothing about those before them.
+            // The drive has lost the entries. That says nothing about those before them.
             AppendResponse::Conflict if late.is_success => {
                 into_rpc_result(self.drive, Err(TransportError::NoResponse))
             }

@@ -39,7 +39,7 @@ pub(super) enum PreVoteResponse {
     LeadsWithoutQuorum,
 }
 
-/// Decides whether one node's election timer may start a campaign.
+/// Decides whether one drive's election timer may start a campaign.
 pub(super) struct PreVote {
     raft: Raft<RaftTypes>,
     tuning: RaftTuning,
@@ -64,7 +64,7 @@ impl PreVote {
         pre_vote
     }
 
-    /// Sets whether this node takes part in timed elections.
+    /// Sets whether this drive takes part in timed elections.
     pub fn enable(&self, is_enabled: bool) {
         if self.is_enabled.send_if_modified(|was| std::mem::replace(was, is_enabled) != is_enabled) {
             self.raft.runtime_config().elect(false);
@@ -84,7 +84,7 @@ impl PreVote {
         Ok(response)
     }
 
-    /// Returns this node's response to the pre-vote of another.
+    /// Returns this drive's response to the pre-vote of another.
     pub fn response(&self) -> PreVoteResponse {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();

@@ -1,30 +1,30 @@
-//! Recovery of a node that restarts with an empty metadata store because the old one was corrupt.
+//! Recovery of a drive that restarts with an empty metadata store because the old one was corrupt.
 //!
-//! The node has lost its vote and the log entries that it acknowledged. If it rejoined Raft at
+//! The drive has lost its vote and the log entries that it acknowledged. If it rejoined Raft at
 //! once, it could elect a leader that lacks committed entries, or help a stale leader to commit. It
 //! therefore follows the recovery protocol of Viewstamped Replication (Liskov and Cowling, 2012,
 //! section 4.3):
 //!
 //! 1. It responds to no Raft request, and asks the leader to commit an empty command. That commit
-//!    proves that a quorum without this node follows the leader. Its log id is the *barrier*.
+//!    proves that a quorum without this drive follows the leader. Its log id is the *barrier*.
 //! 2. It accepts a snapshot and entries from that leader or a later one, but does not vote.
 //! 3. Once it has applied the barrier, it has everything that it could have acknowledged before,
 //!    and votes again.
 //!
-//! A paused candidate may still count a vote that the node has forgotten. That is harmless, because
-//! the quorum that elects it shares another node with the quorum of the barrier:
+//! A paused candidate may still count a vote that the drive has forgotten. That is harmless,
+//! because the quorum that elects it shares another drive with the quorum of the barrier:
 //!
-//! - If that node voted first, the barrier is from this candidate or a later leader. The recovering
-//!   node follows no earlier leader, which is what its vote promised. For this, the leader that has
-//!   appended the barrier must also be the one that commits it.
+//! - If that drive voted first, the barrier is from this candidate or a later leader. The
+//!   recovering drive follows no earlier leader, which is what its vote promised. For this, the
+//!   leader that has appended the barrier must also be the one that commits it.
 //! - If it stored the barrier first, it refuses its vote. The candidate's log is from before the
 //!   barrier, and has no entry of a later leader, whose voters would have rejected the barrier.
 //!
-//! A durable flag makes a node that restarts during recovery begin again at step 1.
+//! A durable flag makes a drive that restarts during recovery begin again at step 1.
 //!
 //! A store that was *rolled back* has forgotten votes and entries too, but is intact. If a majority
-//! was rolled back, no leader can replace it. Its node therefore keeps it, takes no part in Raft,
-//! and performs only step 1. Once a barrier proves that the others have a quorum, the node reports
+//! was rolled back, no leader can replace it. Its drive therefore keeps it, takes no part in Raft,
+//! and performs only step 1. Once a barrier proves that the others have a quorum, the drive reports
 //! the store as corrupt, and recovers as above. A second durable flag records the rollback, because
 //! the peer that has revealed it may be absent at the next start.
 
@@ -42,7 +42,7 @@ use crate::{
 const RECOVERING_KEY: &str = "recovering";
 const ROLLED_BACK_KEY: &str = "rolled_back";
 
-/// The current step of a node's metadata recovery.
+/// The current step of a drive's metadata recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RecoveryStep {
     RolledBack,
@@ -51,16 +51,16 @@ enum RecoveryStep {
     Done,
 }
 
-/// Tracks metadata recovery, and decides which Raft requests the node may respond to.
+/// Tracks metadata recovery, and decides which Raft requests the drive may respond to.
 pub(super) struct MetadataRecovery(Cell<RecoveryStep>);
 
 impl MetadataRecovery {
-    /// Durably marks an empty store as that of a node that has lost its state.
+    /// Durably marks an empty store as that of a drive that has lost its state.
     pub fn begin(store: &MetaStore) -> Result<(), MetaStoreError> {
         store.database().write(&[log::put(RECOVERING_KEY, &true)])
     }
 
-    /// Reads whether the node is recovering.
+    /// Reads whether the drive is recovering.
     pub fn load(log: &RaftLog) -> Result<Self, MetaStoreError> {
         if log.record(ROLLED_BACK_KEY)?.unwrap_or(false) {
             return Ok(Self(Cell::new(RecoveryStep::RolledBack)));
@@ -82,12 +82,12 @@ impl MetadataRecovery {
         self.0.get() == RecoveryStep::RolledBack
     }
 
-    /// Whether the node may vote and campaign.
+    /// Whether the drive may vote and campaign.
     pub fn is_done(&self) -> bool {
         self.0.get() == RecoveryStep::Done
     }
 
-    /// Whether the node may accept entries or a snapshot from the leader with this vote.
+    /// Whether the drive may accept entries or a snapshot from the leader with this vote.
     pub fn may_follow(&self, leader: &Vote<DriveId>) -> bool {
         match self.0.get() {
             RecoveryStep::RolledBack | RecoveryStep::AwaitingBarrier => false,

@@ -25,11 +25,11 @@ use crate::{
 /// The distance by which the term and the index jump. Survivors without a quorum keep raising their
 /// terms, about once a second.
 const POSITION_GAP: u64 = 1 << 32;
-/// Number of bucket ids that are skipped. The lost nodes may have created buckets that no survivor
+/// Number of bucket ids that are skipped. The lost drives may have created buckets that no survivor
 /// knows of, and a new bucket with the same id would expose their objects.
 const BUCKET_ID_GAP: u64 = 1 << 16;
 
-/// A stopped node's metadata, with its whole Raft log applied in memory.
+/// A stopped drive's metadata, with its whole Raft log applied in memory.
 pub struct RaftReset {
     store: MetaStore,
     commands: Vec<Command>,
@@ -43,7 +43,7 @@ pub(super) fn position_of(id: LogId<DriveId>) -> RaftPosition {
 }
 
 impl RaftReset {
-    /// Reads the log. Returns `None` if the node has none, or was still recovering its metadata.
+    /// Reads the log. Returns `None` if the drive has none, or was still recovering its metadata.
     ///
     /// # Errors
     /// If the log is corrupt, or on an I/O error.
@@ -79,26 +79,26 @@ impl RaftReset {
         outcomes.into_iter().flatten().next_back().unwrap_or_else(|| self.store.snapshot())
     }
 
-    /// Whether `node` is a voter, at least in one half of a joint configuration.
+    /// Whether `drive` is a voter, at least in one half of a joint configuration.
     #[must_use]
     pub fn is_voter(&self, drive: DriveId) -> bool {
         self.membership.voter_ids().any(|voter| voter == drive)
     }
 
-    /// Whether `nodes` could elect a leader without a reset.
+    /// Whether `drives` could elect a leader without a reset.
     #[must_use]
     pub fn is_quorum(&self, drives: &BTreeSet<DriveId>) -> bool {
         self.membership.get_joint_config().iter().all(|voters| 2 * (voters & drives).len() > voters.len())
     }
 
-    /// Durably starts a generation with the random `id`, in which the node `local` is the only
-    /// voter and the `lost` nodes are removed.
+    /// Durably starts a generation with the random `id`, in which the drive `local` is the only
+    /// voter and the `lost` drives are removed.
     ///
     /// # Errors
     /// When LMDB fails; nothing changed then.
     ///
     /// # Panics
-    /// If a lost node is not in the map of [`Self::state`].
+    /// If a lost drive is not in the map of [`Self::state`].
     pub fn commit(mut self, local: DriveId, lost: &[DriveId], id: u64) -> Result<(), MetaStoreError> {
         let before = self.state();
         let number = before.cluster.generation.number + 1;
@@ -106,7 +106,7 @@ impl RaftReset {
         self.commands.push(Command::SkipBucketIds { last: BucketId(before.next_bucket_id + BUCKET_ID_GAP) });
         self.commands.push(Command::Cluster(MapChange::StartGeneration(generation, lost.to_vec())));
         let (mut transaction, mut outcomes) = self.store.evaluate(&self.commands);
-        let after = outcomes.pop().and_then(Result::ok).expect("the lost nodes exist");
+        let after = outcomes.pop().and_then(Result::ok).expect("the lost drives exist");
         let drives = after.cluster.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
         let membership =
             Membership::new(vec![[local].into()], BTreeSet::from_iter(drives.map(|(id, _)| *id)));

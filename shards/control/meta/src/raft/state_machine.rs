@@ -1,7 +1,7 @@
 //! The Raft state machine, which applies committed log entries to the metadata store.
 //!
 //! The state, the last applied log id and the proposal deduplication table are updated in one
-//! transaction, so no entry or proposal takes effect twice. A proposer on this node receives its
+//! transaction, so no entry or proposal takes effect twice. A proposer on this drive receives its
 //! outcome when the entry is applied here.
 
 use std::{
@@ -36,7 +36,7 @@ use crate::{
 type StorageResult<T> = Result<T, StorageError<DriveId>>;
 
 pub(super) const APPLIED_KEY: &str = "applied";
-/// Every node computes a digest at log indexes that are multiples of this, however it batches
+/// Every drive computes a digest at log indexes that are multiples of this, however it batches
 /// entries.
 const CHECKPOINT_ENTRIES: u64 = 64;
 
@@ -58,14 +58,14 @@ struct SharedMachineState {
     newest: watch::Sender<Arc<Snapshot>>,
     digests: watch::Sender<StateDigests>,
     lease_holders: RefCell<LeaseHolders>,
-    /// This node's id and incarnation, which identify its own proposals in the log.
+    /// This drive's id and incarnation, which identify its own proposals in the log.
     proposer: (DriveId, u64),
     waiting: RefCell<BTreeMap<u64, oneshot::Sender<CommandOutcome>>>,
     next_sequence: Cell<u64>,
 }
 
 impl StateMachine {
-    /// Wraps an opened store. `proposer` is this node's id and incarnation.
+    /// Wraps an opened store. `proposer` is this drive's id and incarnation.
     pub fn new(
         store: MetaStore,
         proposer: (DriveId, u64),
@@ -107,13 +107,13 @@ impl StateMachine {
         self.0.applied.borrow().last.map(super::reset::position_of).unwrap_or_default()
     }
 
-    /// This node's view of the other nodes' leases.
+    /// This drive's view of the other drives' leases.
     pub fn lease_holders(&self) -> &RefCell<LeaseHolders> {
         &self.0.lease_holders
     }
 
     /// Allocates a sequence number for a local proposal. The receiver gets the outcome when the
-    /// proposal is applied on this node.
+    /// proposal is applied on this drive.
     pub fn register_proposal(&self) -> (u64, oneshot::Receiver<CommandOutcome>) {
         let (sender, outcome) = oneshot::channel();
         let sequence = self.0.next_sequence.get();

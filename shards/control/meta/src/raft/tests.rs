@@ -1,4 +1,4 @@
-//! Tests of three Raft nodes in one process, connected by channels that can be partitioned.
+//! Tests of three Raft members in one process, connected by channels that can be partitioned.
 
 mod forgotten_vote;
 mod one_host;
@@ -27,14 +27,14 @@ use crate::{
 
 const DRIVES: [u16; 3] = [1, 2, 3];
 
-/// The running nodes, and the one that is partitioned from the others.
+/// The running drives, and the one that is partitioned from the others.
 #[derive(Default)]
 struct Net {
     drives: BTreeMap<DriveId, RaftMember>,
     partitioned: Option<DriveId>,
-    /// The node whose requests arrive, but get no responses.
+    /// The drive whose requests arrive, but get no responses.
     without_responses: Option<DriveId>,
-    /// The node at which no `AppendEntries` arrives, as behind a congested link.
+    /// The drive at which no `AppendEntries` arrives, as behind a congested link.
     without_appends: Option<DriveId>,
     /// How many of the next forwarded proposals get lost, as in a restart of the leader.
     proposals_to_lose: u32,
@@ -42,7 +42,7 @@ struct Net {
     loses_heartbeats: bool,
     /// The time that an `AppendEntries` request of more than 40,000 bytes takes to arrive.
     large_append_delay: Duration,
-    /// The nodes that share a host. Each has its store in a metadata process.
+    /// The drives that share a host. Each has its store in a metadata process.
     local: BTreeSet<DriveId>,
     tuning: RaftTuning,
     local_drives: LocalDrives,
@@ -52,7 +52,7 @@ struct Net {
     has_split_snapshot: bool,
 }
 
-/// One node's connections to the test network.
+/// One drive's connections to the test network.
 #[derive(Clone)]
 struct TestTransport {
     from: DriveId,
@@ -121,12 +121,13 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Forms a cluster of three hosts with one node each.
+    /// Forms a cluster of three hosts with one drive each.
     async fn form() -> Self {
         Self::form_in(Net::default(), &DRIVES).await
     }
 
-    /// Bootstraps the `voters`, which include nodes 1 and 2, and registers them in the cluster map.
+    /// Bootstraps the `voters`, which include drives 1 and 2, and registers them in the cluster
+    /// map.
     async fn form_in(net: Net, voters: &[u16]) -> Self {
         let folder = |id: &u16| (*id, tempfile::tempdir().expect("a temporary directory"));
         let mut cluster = Self {
@@ -141,7 +142,7 @@ impl Cluster {
         cluster.drive(1).bootstrap(voters.iter().copied().map(DriveId).collect()).await;
         for &id in voters {
             let (address, store) = (String::new(), id.to_string());
-            let drive = Drive { address, cores: 1, store, incarnation: 1, is_up: true, ..Drive::default() };
+            let drive = Drive { address, shards: 1, store, incarnation: 1, is_up: true, ..Drive::default() };
             let register = Command::Cluster(MapChange::RegisterDrive(DriveId(id), drive));
             cluster.drive(id).propose(register).await.expect("a majority is there");
         }
@@ -177,12 +178,12 @@ impl Cluster {
         self.net.borrow().drives[&DriveId(id)].clone()
     }
 
-    /// Creates the bucket `name` through node `id`.
+    /// Creates the bucket `name` through drive `id`.
     async fn create(&self, id: u16, name: &str) -> Result<Arc<Snapshot>, ControlError> {
         self.drive(id).propose(Command::create(name, &id.to_string())).await
     }
 
-    /// Waits until these nodes agree on a leader among them, and returns it.
+    /// Waits until these drives agree on a leader among them, and returns it.
     async fn leader(&self, of: &[u16]) -> u16 {
         eventually(async || {
             let known = of.iter().map(|id| self.drive(*id).status().borrow().leader.map(|leader| leader.0));
@@ -192,13 +193,13 @@ impl Cluster {
         .await
     }
 
-    /// Waits until all nodes have this state.
+    /// Waits until all drives have this state.
     async fn wait_for_state(&self, state: &Snapshot) {
         for id in DRIVES {
             let mut snapshots = self.drive(id).snapshots();
             let reached =
                 timeout(Duration::from_secs(20), snapshots.wait_for(|it| it.epoch >= state.epoch)).await;
-            assert_eq!(**reached.expect("in time").expect("the node runs"), *state, "node {id}");
+            assert_eq!(**reached.expect("in time").expect("the drive runs"), *state, "drive {id}");
         }
     }
 }
@@ -212,14 +213,14 @@ async fn an_acknowledged_command_is_visible_on_every_drive() {
             assert_eq!(
                 *cluster.drive(other).snapshots().borrow(),
                 made,
-                "node {other} after a change at {id}"
+                "drive {other} after a change at {id}"
             );
         }
         let again = cluster.create(id % 3 + 1, &format!("b{id}")).await;
         let exists = MetaError::BucketExists { owner: id.to_string() };
         assert!(matches!(again, Err(ControlError::Refused(why)) if why == exists));
     }
-    // The response waits for a node whose cores have not installed the new state.
+    // The response waits for a drive whose cores have not installed the new state.
     cluster.drive(3).published().send_replace(0);
     let early = timeout(Duration::from_millis(500), cluster.create(1, "late")).await;
     assert!(early.is_err());
@@ -230,7 +231,7 @@ async fn an_entry_whose_transfer_outlasts_the_heartbeat_interval_is_replicated()
     let large_append_delay = Duration::from_millis(2 * RaftTuning::default().heartbeat_ms);
     let cluster = Cluster::form_in(Net { large_append_delay, ..Net::default() }, &DRIVES).await;
     let (address, store) = ("a".repeat(50_000), "3".to_owned());
-    let drive = Drive { address, cores: 1, store, incarnation: 2, is_up: true, ..Drive::default() };
+    let drive = Drive { address, shards: 1, store, incarnation: 2, is_up: true, ..Drive::default() };
     let register = Command::Cluster(MapChange::RegisterDrive(DriveId(3), drive));
     cluster.drive(1).propose(register).await.expect("the large entry is committed");
     let state = cluster.create(2, "after").await.expect("later entries are committed");
@@ -270,7 +271,7 @@ async fn a_restarted_leader_of_a_minority_does_not_prevent_an_election() {
 #[tokio::test]
 async fn the_cluster_survives_a_leader_failure_and_the_old_leader_catches_up() {
     let mut cluster = Cluster::form().await;
-    // The stopped node catches up from the log after one command, and from a snapshot after many.
+    // The stopped drive catches up from the log after one command, and from a snapshot after many.
     for commands in [1, 60] {
         let dead = cluster.leader(&DRIVES).await;
         cluster.stop(dead);
@@ -336,7 +337,7 @@ async fn a_new_drive_replaces_a_failed_voter() {
         };
         timeout(Duration::from_secs(20), repeat).await.expect("in time");
     }
-    // The leader and node 4 now form a quorum.
+    // The leader and drive 4 now form a quorum.
     let other = survivors.into_iter().find(|id| *id != leader).expect("two live");
     cluster.stop(other);
     cluster.leader(&[leader, 4]).await;
@@ -460,8 +461,8 @@ async fn a_stopping_leader_transfers_leadership() {
 #[tokio::test]
 async fn a_drive_that_lost_its_state_votes_only_after_it_has_recovered() {
     let mut cluster = Cluster::form().await;
-    // Node 3 misses a command that only nodes 1 and 2 have. Then node 2 loses its store, and node 1
-    // stops.
+    // Drive 3 misses a command that only drives 1 and 2 have. Then drive 2 loses its store, and
+    // drive 1 stops.
     cluster.stop(3);
     let made = cluster.create(1, "a").await.expect("two of three are a majority");
     [1, 2].into_iter().for_each(|id| cluster.stop(id));
@@ -495,7 +496,7 @@ async fn eventually<T>(attempt: impl AsyncFn() -> Option<T>) -> T {
 }
 
 /// Guards against another crate enabling openraft's `single-term-leader` feature. With it, votes
-/// for different nodes in one term conflict, and after a leader failure the two survivors could
+/// for different drives in one term conflict, and after a leader failure the two survivors could
 /// split the vote repeatedly.
 #[test]
 fn a_tie_goes_to_the_higher_drive() {

@@ -1,6 +1,6 @@
-//! The timing and batching of Raft. Safety does not depend on them, so nodes may differ in them.
+//! The timing and batching of Raft. Safety does not depend on them, so hosts may differ in them.
 
-/// The adjustable settings of a node's Raft instance.
+/// The adjustable settings of a drive's Raft instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTuning {
     /// Interval of the leader's heartbeats, in milliseconds. Entries that a follower has not synced

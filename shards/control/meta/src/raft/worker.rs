@@ -1,4 +1,4 @@
-//! The task that runs Raft on the metadata thread. It handles proposals, requests from other nodes
+//! The task that runs Raft on the metadata thread. It handles proposals, requests from other drives
 //! and recovery.
 //!
 //! A proposal is resent to the current leader until one reports its commit, because a leader may
@@ -46,11 +46,11 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// The same while all members are on this host, where only events change the status.
 const QUIET_STATUS_INTERVAL: Duration = Duration::from_secs(10);
-/// Pause before a request to another node is repeated.
+/// Pause before a request to another drive is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Time that the successor of a stopping leader gets for each attempt to win an election.
 const CAMPAIGN_TIMEOUT: Duration = Duration::from_millis(400);
-/// Longest wait for another node in the last steps of a shutdown.
+/// Longest wait for another drive in the last steps of a shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn config(tuning: RaftTuning) -> Config {
@@ -76,7 +76,7 @@ pub(super) struct StatePublishers {
     pub status: watch::Sender<RaftStatus>,
 }
 
-/// A node's Raft instance, with everything that its tasks share.
+/// A drive's Raft instance, with everything that its tasks share.
 pub(super) struct RaftWorker<T> {
     raft: Raft<RaftTypes>,
     log: RaftLog,
@@ -84,11 +84,11 @@ pub(super) struct RaftWorker<T> {
     recovery: Rc<MetadataRecovery>,
     elections: Elections<T>,
     transport: T,
-    /// This node's id and the incarnation of its process.
+    /// This drive's id and its incarnation.
     proposer: (DriveId, u64),
     drive: RaftMember,
     status: watch::Sender<RaftStatus>,
-    /// Whether this node is transferring its leadership, and therefore accepts no proposals.
+    /// Whether this drive is transferring its leadership, and therefore accepts no proposals.
     is_transferring: Cell<bool>,
     tuning: RaftTuning,
 }
@@ -105,7 +105,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         let log = RaftLog::new(store.database().clone());
         let recovery = Rc::new(MetadataRecovery::load(&log)?);
         let machine = StateMachine::new(store, proposer, snapshots, digests)?;
-        // `Elections` enables timed elections when this node may take part in them.
+        // `Elections` enables timed elections when this drive may take part in them.
         let config = Config { enable_elect: false, ..config(tuning) };
         let config = Arc::new(config.validate().map_err(|error| MetaStoreError::Raft(error.to_string()))?);
         let votes = watch::Sender::default();
@@ -186,7 +186,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         let _ = timeout(SHUTDOWN_TIMEOUT, self.raft.shutdown()).await;
     }
 
-    /// Serves the requests of other nodes until any other request arrives, and returns that. Their
+    /// Serves the requests of other drives until any other request arrives, and returns that. Their
     /// effects show in Raft's metrics, so they need no update of the status themselves.
     async fn serve_rpcs(self: &Rc<Self>, queue: &mut mpsc::Receiver<WorkerRequest>) -> Option<WorkerRequest> {
         loop {
@@ -268,7 +268,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             // This fails harmlessly if the cluster is already initialized.
             WorkerRequest::Bootstrap(members) => drop(self.raft.initialize(members).await),
             WorkerRequest::ChangeMembership(MembershipChange::AddLearner(drive)) => {
-                // The supervisor repeats the request until the node is a learner.
+                // The supervisor repeats the request until the drive is a learner.
                 if self.purge_log_start().await {
                     drop(self.raft.add_learner(drive, (), false).await);
                 }
@@ -319,7 +319,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         let _ = self.raft.trigger().purge_log(index).await;
     }
 
-    /// Sends a request to another node; `None` if no response arrives within [`LEADER_TIMEOUT`].
+    /// Sends a request to another drive; `None` if no response arrives within [`LEADER_TIMEOUT`].
     async fn call<R: DeserializeOwned>(&self, drive: DriveId, request: &RaftRequest) -> Option<R> {
         timeout(LEADER_TIMEOUT, network::call(&self.transport, drive, request)).await.ok()?.ok()
     }
@@ -343,7 +343,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         let Ok(Some(outcome)) = timeout_at(deadline, applied).await else {
             return Err(if may_be_logged { ControlError::OutcomeUnknown } else { ControlError::Unavailable });
         };
-        // A rejection depends on the latest state, so other nodes must see that state too.
+        // A rejection depends on the latest state, so other drives must see that state too.
         let state = outcome.as_ref().map_or_else(|_| self.drive.snapshots.borrow().clone(), Arc::clone);
         match propagation_wait {
             Some(Duration::ZERO) => {}
@@ -395,7 +395,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         }
     }
 
-    /// Waits until another node leads. Meanwhile, `leader` is probed if it is on this host.
+    /// Waits until another drive leads. Meanwhile, `leader` is probed if it is on this host.
     async fn leader_replaced(&self, leader: DriveId) {
         let mut status = self.status.subscribe();
         let is_replaced = |status: &RaftStatus| status.leader.is_some_and(|other| other != leader);
@@ -410,12 +410,12 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         }
         match self.raft.client_write(proposal).await {
             Ok(_) => ProposeResponse::Committed,
-            // This node lost leadership, but the next leader may still commit the entry.
+            // This drive lost leadership, but the next leader may still commit the entry.
             Err(_) => ProposeResponse::Unknown,
         }
     }
 
-    /// Like [`Self::propagate`], and takes the nodes that have not stored `state` out of sync.
+    /// Like [`Self::propagate`], and takes the drives that have not stored `state` out of sync.
     async fn propagate_to_drives_in_sync(self: &Rc<Self>, state: &Snapshot) -> Result<(), ControlError> {
         let mut lagging = self.propagate(state).await;
         let map = self.drive.snapshots.borrow().cluster.clone();
@@ -428,8 +428,8 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         proposed.map(drop).map_err(|_| ControlError::OutcomeUnknown)
     }
 
-    /// Waits until no other node can serve a request from a state older than `state`; see `lease`.
-    /// Returns the nodes that have not confirmed it.
+    /// Waits until no other drive can serve a request from a state older than `state`; see `lease`.
+    /// Returns the drives that have not confirmed it.
     async fn propagate(self: &Rc<Self>, state: &Snapshot) -> BTreeSet<DriveId> {
         let (committed, request) = (Instant::now(), Rc::new(RaftRequest::AwaitEpoch(state.epoch)));
         let mut waits = JoinSet::new();
@@ -489,7 +489,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
     /// As leader, makes the most advanced reachable voter start elections until it has taken over.
     ///
     /// openraft has no leadership transfer. Followers refuse to vote shortly after a heartbeat, so
-    /// with three voters this node's vote decides at once, and with more it takes that long. The
+    /// with three voters this drive's vote decides at once, and with more it takes that long. The
     /// successor can win only with the whole log, so proposals are refused meanwhile (Ongaro's
     /// dissertation, section 3.10).
     async fn transfer_leadership(&self) {
@@ -516,7 +516,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
     }
 
     /// Takes the next step towards purging the start of the log, and returns `true` once it is
-    /// purged. This forces a snapshot transfer to an empty node, which is required because the log
+    /// purged. This forces a snapshot transfer to an empty drive, which is required because the log
     /// lacks the state that a standalone server had before it became a cluster.
     async fn purge_log_start(&self) -> bool {
         let (snapshot, purged) = {
@@ -532,7 +532,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         purged.is_some()
     }
 
-    /// As leader, commits the barrier for a recovering node; see `recovery`.
+    /// As leader, commits the barrier for a recovering drive; see `recovery`.
     async fn commit_barrier(&self) -> Option<LogId<DriveId>> {
         if self.status.borrow().leader != Some(self.proposer.0) || !self.purge_log_start().await {
             return None;
@@ -549,7 +549,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         (vote.leader_id == barrier.leader_id).then_some(barrier)
     }
 
-    /// Recovers this node's state from the leader; see `recovery`.
+    /// Recovers this drive's state from the leader; see `recovery`.
     async fn recover(self: Rc<Self>) {
         if self.recovery.is_rolled_back() {
             tracing::warn!(
@@ -574,11 +574,11 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             assert!(self.machine.applied().index >= barrier.index, "a drive votes before it has recovered");
             self.recovery.finish(&self.log).await;
             self.publish_status();
-            tracing::info!(index = barrier.index, "recovered the metadata from the other nodes");
+            tracing::info!(index = barrier.index, "recovered the metadata from the other drives");
         }
     }
 
-    /// Handles another node's request. Returns `None` if this node cannot or may not respond.
+    /// Handles another drive's request. Returns `None` if this drive cannot or may not respond.
     async fn handle_request(&self, request: &[u8]) -> Option<Vec<u8>> {
         let encoded = match serde_json::from_slice(request).ok()? {
             RaftRequest::AppendEntries(request) if self.recovery.may_follow(&request.vote) => {
@@ -587,7 +587,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             RaftRequest::InstallSnapshot(request) if self.recovery.may_follow(&request.vote) => {
                 serde_json::to_vec(&self.raft.install_snapshot(request).await)
             }
-            // A recovering node serves no clients, but has not stored the state either.
+            // A recovering drive serves no clients, but has not stored the state either.
             RaftRequest::AwaitEpoch(_) if !self.recovery.is_done() => serde_json::to_vec(&false),
             RaftRequest::AppendEntries(_) | RaftRequest::InstallSnapshot(_) => return None,
             _ if !self.recovery.is_done() => return None,

@@ -1,4 +1,4 @@
-//! Property test: every command that the control plane accepts can be sent to another node,
+//! Property test: every command that the control plane accepts can be sent to another drive,
 //! applied, stored and loaded again. Names come from a small pool, so that commands meet existing
 //! state, and the pool has the names that are hard to store.
 

@@ -100,8 +100,8 @@ fn the_map_survives_reopening_and_stays_the_same_for_other_commands() {
         assert_eq!(*store.snapshot().cluster, ClusterMap::default());
         let mut apply = |command: Command| store.apply(&command).expect("durable").expect("accepted");
         for id in [1, 12] {
-            let (address, store) = (format!("node-{id}:7000"), id.to_string());
-            let drive = Drive { address, cores: 2, store, incarnation: 1, is_up: true, ..Drive::default() };
+            let (address, store) = (format!("host-{id}:7000"), id.to_string());
+            let drive = Drive { address, shards: 2, store, incarnation: 1, is_up: true, ..Drive::default() };
             apply(Command::Cluster(MapChange::RegisterDrive(DriveId(id), drive)));
         }
         let entry = |epoch| PgMapping { epoch, acting: vec![DriveId(1)], ..PgMapping::default() };
@@ -147,7 +147,7 @@ fn refusal(format: u16, bucket_format: u16) -> MetaStoreError {
     let error = open(directory.path()).map(drop).expect_err("refused");
     let database = LmdbDatabase::open_unverified(directory.path()).expect("opens");
     assert_eq!(database.digest().expect("readable"), digest);
-    assert!(!error.is_corruption(), "a node would replace a corrupt store");
+    assert!(!error.is_corruption(), "a drive would replace a corrupt store");
     error
 }
 

@@ -1,8 +1,8 @@
-//! The start and the end of a node's incarnation.
+//! The start and the end of a drive's incarnation.
 //!
 //! A new primary normally waits until its predecessor's leases have expired. The host of a stopped
-//! node can spare it that wait, but only for the PGs in which the node was *active*. A primary that
-//! was still peering may itself have a predecessor with a valid lease.
+//! drive can spare it that wait, but only for the PGs in which the drive was *active*. A primary
+//! that was still peering may itself have a predecessor with a valid lease.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub(super) fn register_drive(map: &mut ClusterMap, id: DriveId, drive: &Drive) -
         Some(state) => state,
         None => drive.state,
     };
-    // A node that is in sync stays so, because writes have waited for it across its restart.
+    // A drive that is in sync stays so, because writes have waited for it across its restart.
     if map.sync.rejoin(id).is_some() && known.is_some_and(|known| known.incarnation != drive.incarnation) {
         map.sync.mark_out_of_sync(id);
     }
@@ -40,7 +40,7 @@ pub(super) fn replace_drive(map: &mut ClusterMap, old: DriveId, new: DriveId) ->
     map.set_state(old, DriveState::Leaving)
 }
 
-/// Returns the node, unless it has restarted since `incarnation`.
+/// Returns the drive, unless it has restarted since `incarnation`.
 pub(super) fn drive_with_incarnation(
     map: &mut ClusterMap,
     drive: DriveId,
@@ -50,7 +50,7 @@ pub(super) fn drive_with_incarnation(
     known.ok_or(MapError::NoSuchDrive)
 }
 
-/// Returns the node, unless `incarnation` has stopped or has been superseded.
+/// Returns the drive, unless `incarnation` has stopped or has been superseded.
 pub(super) fn running_drive(
     map: &mut ClusterMap,
     drive: DriveId,
@@ -60,7 +60,7 @@ pub(super) fn running_drive(
     if known.has_stopped { Err(MapError::Outdated) } else { Ok(known) }
 }
 
-/// Marks a running node up or down. A node that was out becomes active when it is up again.
+/// Marks a running drive up or down. A drive that was out becomes active when it is up again.
 pub(super) fn set_liveness(map: &mut ClusterMap, liveness: DriveLiveness) -> Result<(), MapError> {
     let drive = running_drive(map, liveness.drive, liveness.incarnation)?;
     (drive.is_up, drive.is_stopping) = (liveness.is_up, false);

@@ -4,7 +4,7 @@ use super::*;
 
 fn drive(store: &str, incarnation: u64) -> Drive {
     let (address, store) = ("127.0.0.1:7001".into(), store.into());
-    Drive { address, cores: 2, store, incarnation, is_up: true, ..Drive::default() }
+    Drive { address, shards: 2, store, incarnation, is_up: true, ..Drive::default() }
 }
 
 #[test]

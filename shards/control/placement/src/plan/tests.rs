@@ -1,4 +1,4 @@
-//! Tests of the planner with nodes that join, fail, fill up and return.
+//! Tests of the planner with drives that join, fail, fill up and return.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +17,13 @@ fn replicated() -> ClusterMap {
     ClusterMap { policy, ..ClusterMap::default() }
 }
 
-fn with_drive(map: &ClusterMap, id: u16, cores: u16) -> ClusterMap {
-    let drive = Drive { cores, store: id.to_string(), incarnation: 1, is_up: true, ..Drive::default() };
+fn with_drive(map: &ClusterMap, id: u16, shards: u16) -> ClusterMap {
+    let drive = Drive { shards, store: id.to_string(), incarnation: 1, is_up: true, ..Drive::default() };
     map.apply(&MapChange::RegisterDrive(DriveId(id), drive)).expect("new")
 }
 
-fn cluster(drives: u16, cores: u16) -> ClusterMap {
-    let map = (1..=drives).fold(replicated(), |map, id| with_drive(&map, id, cores));
+fn cluster(drives: u16, shards: u16) -> ClusterMap {
+    let map = (1..=drives).fold(replicated(), |map, id| with_drive(&map, id, shards));
     set(&map, initial_mappings(&map, 1024))
 }
 
@@ -54,17 +54,17 @@ fn converged(mut map: ClusterMap) -> ClusterMap {
     panic!("the plan does not converge");
 }
 
-/// Returns the number of primaries on each core of each node.
+/// Returns the number of primaries on each shard of each drive.
 fn load(map: &ClusterMap) -> Vec<usize> {
     let mut load = BTreeMap::new();
     for (pg, mapping) in map.pgs.iter().enumerate() {
-        *load.entry((mapping.primary, pg % usize::from(map.drives[&mapping.primary].cores))).or_insert(0) +=
+        *load.entry((mapping.primary, pg % usize::from(map.drives[&mapping.primary].shards))).or_insert(0) +=
             1;
     }
     load.into_values().collect()
 }
 
-/// Counts the PGs whose acting set includes `node`.
+/// Counts the PGs whose acting set includes `drive`.
 fn stored_by(map: &ClusterMap, drive: u16) -> usize {
     map.pgs.iter().filter(|mapping| mapping.acting.contains(&DriveId(drive))).count()
 }
@@ -120,7 +120,7 @@ fn a_single_replica_refuses_new_data_for_a_full_drive_that_is_down_unless_it_may
     let full_and_down =
         |map: &ClusterMap| with_liveness(&with_full_drives(&alone(map), &[2], true), 2, false);
     assert!(!refuses(&with_liveness(&alone(&cluster(3, 1)), 2, false)), "a store that grows");
-    assert!(!refuses(&full_and_down(&cluster(2, 1))), "two storage nodes");
+    assert!(!refuses(&full_and_down(&cluster(2, 1))), "two storage drives");
 
     let map = full_and_down(&cluster(3, 1));
     assert!(refuses(&map));
@@ -150,7 +150,7 @@ fn backfill_to_a_full_drive_does_not_block_others() {
     let waiting = backfilling(&map, 4);
     map = with_full_drives(&map, &[4], false);
     for _ in 0..3_000 {
-        // Node 4 never catches up.
+        // Drive 4 never catches up.
         let followed = (0..map.pgs.len() as u16).filter_map(|pg| {
             let report = PgReport::CaughtUp(vec![DriveId(5)]);
             let epoch = map.pgs[usize::from(pg)].epoch;
@@ -162,7 +162,7 @@ fn backfill_to_a_full_drive_does_not_block_others() {
         map = set(&map, plan_changes(&map, limits));
     }
     assert!(backfilling(&map, 4) <= waiting, "nothing more moves there");
-    assert!(stored_by(&map, 5) > 300, "{} placement groups have moved to node 5", stored_by(&map, 5));
+    assert!(stored_by(&map, 5) > 300, "{} placement groups have moved to drive 5", stored_by(&map, 5));
 }
 
 #[test]
@@ -186,16 +186,16 @@ fn full_drives_may_stay_members_when_another_leaves() {
 }
 
 #[test]
-fn primaries_load_all_cores_alike() {
-    for cores in [1, 2, 3, 4, 16] {
-        let load = load(&cluster(3, cores));
-        assert_eq!(load.len(), 3 * usize::from(cores));
+fn primaries_load_all_shards_alike() {
+    for shards in [1, 2, 3, 4, 16] {
+        let load = load(&cluster(3, shards));
+        assert_eq!(load.len(), 3 * usize::from(shards));
         let (least, most) = (load.iter().min().expect("some"), load.iter().max().expect("some"));
-        assert!(most - least <= 3, "{cores} cores: {least} to {most}");
+        assert!(most - least <= 3, "{shards} shards: {least} to {most}");
     }
     let larger = load(&cluster(5, 4));
     let (least, most) = (larger.iter().min().expect("some"), larger.iter().max().expect("some"));
-    assert!(most * 10 < least * 16, "five nodes: {least} to {most}");
+    assert!(most * 10 < least * 16, "five drives: {least} to {most}");
 }
 
 #[test]
@@ -321,7 +321,7 @@ fn only_caught_up_learners_join_and_a_down_learner_blocks_none() {
 #[test]
 fn copies_are_in_different_zones_and_a_heavier_drive_has_more() {
     let drive = |id: u16, zone: &str, weight| Drive {
-        cores: 2,
+        shards: 2,
         store: id.to_string(),
         incarnation: 1,
         is_up: true,
@@ -354,7 +354,7 @@ fn out_drive_is_replaced_if_there_is_a_spare() {
         let map = with_liveness(map, 2, false);
         converged(map.apply(&MapChange::SetState(DriveId(2), DriveState::Out)).expect("known"))
     };
-    assert_eq!(stored_by(&absent(&cluster(3, 2)), 2), 1024, "no spare node");
+    assert_eq!(stored_by(&absent(&cluster(3, 2)), 2), 1024, "no spare drive");
     let replaced = absent(&cluster(4, 2));
     assert_eq!(stored_by(&replaced, 2), 0);
     assert_eq!(
@@ -387,7 +387,7 @@ fn new_drive_is_backfilled_before_it_joins_acting_sets() {
     assert_eq!((learning(&backfilling), stored_by(&backfilling, 4)), (7, 0));
     assert_eq!(plan(&backfilling, RebalanceLimits { primaries: 0, backfills: 7 }), [], "no more at a time");
     let gone = with_liveness(&backfilling, 4, false);
-    assert_eq!(learning(&set(&gone, plan(&gone, ALL))), 0, "a dead node learns nothing");
+    assert_eq!(learning(&set(&gone, plan(&gone, ALL))), 0, "a dead drive learns nothing");
     let stable = converged(backfilling);
     let parts: Vec<usize> = (1..=4).map(|drive| stored_by(&stable, drive)).collect();
     assert_eq!(parts.iter().sum::<usize>(), 3 * 1024);
@@ -403,10 +403,10 @@ fn a_drive_leaves_when_another_takes_its_place() {
         |map: &ClusterMap| map.apply(&MapChange::SetState(DriveId(2), DriveState::Leaving)).expect("known");
     let map = leave(&with_liveness(&cluster(3, 2), 2, false));
     let alone = converged(map);
-    assert_eq!(stored_by(&alone, 2), 1024, "no spare node");
+    assert_eq!(stored_by(&alone, 2), 1024, "no spare drive");
     let replaced = converged(with_drive(&alone, 4, 2));
     assert_eq!([2, 4].map(|drive| stored_by(&replaced, drive)), [0, 1024]);
-    let topology = replaced.erasure.evacuation.as_ref().expect("a node is leaving").topology;
+    let topology = replaced.erasure.evacuation.as_ref().expect("a drive is leaving").topology;
     let evacuated = ErasureChange::Evacuated { topology, pgs: (0..1024).collect() };
     let replaced = replaced.apply(&MapChange::Erasure(evacuated)).expect("accepted");
     replaced.apply(&MapChange::SetState(DriveId(2), DriveState::Removed)).expect("it stores nothing");
@@ -415,10 +415,10 @@ fn a_drive_leaves_when_another_takes_its_place() {
     assert_eq!((load(&drained).len(), stored_by(&drained, 2)), (4, 1024), "it is no primary, and stores all");
 }
 
-/// Five nodes, of which 1 and 2 are dead and being removed, and two new ones.
+/// Five drives, of which 1 and 2 are dead and being removed, and two new ones.
 fn after_losing_two_of_five() -> ClusterMap {
     let mut map = with_drive(&with_drive(&cluster(5, 1), 6, 1), 7, 1);
-    // Backfills to the new nodes are running when the two fail.
+    // Backfills to the new drives are running when the two fail.
     map = set(&map, plan(&map, RebalanceLimits { primaries: 0, backfills: 16 }));
     for id in [1, 2] {
         map = with_liveness(&map, id, false)

@@ -3,18 +3,18 @@
 use super::*;
 use crate::{MapChange, PolicyChange};
 
-/// Returns a new cluster with one node per `region/zone/rack/host`.
+/// Returns a new cluster with one drive per `region/zone/rack/host`.
 pub(crate) fn cluster<S: AsRef<str>>(paths: impl IntoIterator<Item = S>) -> ClusterMap {
     (1..).zip(paths).fold(ClusterMap::default(), |map, (id, path)| {
         let mut names = path.as_ref().split('/').map(String::from);
         let [region, zone, rack, host] = [(); 4].map(|()| names.next().unwrap_or_default());
         let drive =
             Drive { zone, location: Location { region, rack, host }, is_up: true, ..Drive::default() };
-        map.apply(&MapChange::RegisterDrive(DriveId(id), drive)).expect("a new node")
+        map.apply(&MapChange::RegisterDrive(DriveId(id), drive)).expect("a new drive")
     })
 }
 
-/// Returns a new cluster of `hosts` machines with `drives` nodes each.
+/// Returns a new cluster of `hosts` machines, each with this many `drives`.
 pub(crate) fn hosts(hosts: usize, drives: usize) -> ClusterMap {
     cluster((0..hosts * drives).map(|at| format!("///h{}", at / drives)))
 }
@@ -52,7 +52,7 @@ fn closer_drives_share_more_levels() {
     let map = cluster(["eu/a/1/h", "eu/a/1/h", "eu/a/1/i", "eu/a/2/j", "eu/b/1/k", "us/a/1/l", "", ""]);
     let levels = [2, 3, 4, 5, 6, 7].map(|id| shared_levels(&map, DriveId(1), DriveId(id)));
     assert_eq!(levels, [4, 3, 2, 1, 0, 0]);
-    assert_eq!(shared_levels(&map, DriveId(7), DriveId(8)), 0, "nodes without a location are apart");
+    assert_eq!(shared_levels(&map, DriveId(7), DriveId(8)), 0, "drives without a location are apart");
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn all_algorithms_balance_and_only_modulo_moves_most_data() {
         });
         for id in (1..=10).map(DriveId) {
             let share = before.iter().filter(|first| **first == id).count();
-            assert!((140..=260).contains(&share), "{algorithm}: node {id} has {share}");
+            assert!((140..=260).contains(&share), "{algorithm}: drive {id} has {share}");
         }
         let moved = before.iter().zip(&after).filter(|(before, after)| before != after).count();
         assert!(moved_percent.contains(&(moved / 20)), "{algorithm} moved {moved}");

@@ -17,7 +17,7 @@ fn address_of(host: u16) -> String {
     format!("10.0.0.{host}:7000")
 }
 
-/// A starting node, in a cluster whose hosts all have the same number of initial drives.
+/// A starting drive, in a cluster whose hosts all have the same number of initial drives.
 struct Scenario {
     drive: StartingDrive,
     drives: u16,
@@ -93,14 +93,14 @@ fn with_discovery_only_drive_1_bootstraps_and_only_with_all_initial_drives() {
     let step = |id, peers: &[u16]| Scenario::with_discovery(id, 1).step_with(peers);
     let initialize = BootstrapStep::Initialize(ids(&[1, 2, 3]));
     assert_eq!(step(1, &[2, 3]), initialize);
-    assert_eq!(step(1, &[2, 3, 4, 5]), initialize, "nodes 4 and 5 join later");
+    assert_eq!(step(1, &[2, 3, 4, 5]), initialize, "drives 4 and 5 join later");
     for (id, peers) in [(1, &[2, 4, 5][..]), (2, &[3, 4, 5]), (4, &[2, 3])] {
-        assert_eq!(step(id, peers), BootstrapStep::WaitForPeers, "node {id} with {peers:?}");
+        assert_eq!(step(id, peers), BootstrapStep::WaitForPeers, "drive {id} with {peers:?}");
     }
     for (id, peers) in [(2, &[1, 3][..]), (4, &[1, 2, 3])] {
-        assert_eq!(step(id, peers), BootstrapStep::WaitForLeader, "node {id} with {peers:?}");
+        assert_eq!(step(id, peers), BootstrapStep::WaitForLeader, "drive {id} with {peers:?}");
     }
-    // A discovered address that has not responded may be a second node 1.
+    // A discovered address that has not responded may be a second drive 1.
     let first = Scenario::with_discovery(1, 1);
     for (peers, expected) in [(&[2, 3][..], BootstrapStep::WaitForPeers), (&[2, 3, 9], initialize)] {
         let mut table = first.table(peers);
@@ -116,7 +116,7 @@ fn bootstrap_waits_for_every_announced_drive_of_every_initial_host() {
         assert_eq!(first.step_with(&others), BootstrapStep::Initialize(ids(&[1, 2, 3, 257, 258])));
         for missing in others {
             let table = first.table(&Vec::from_iter(others.into_iter().filter(|id| *id != missing)));
-            assert_eq!(first.step(&table), BootstrapStep::WaitForPeers, "without node {missing}");
+            assert_eq!(first.step(&table), BootstrapStep::WaitForPeers, "without drive {missing}");
             assert_eq!(first.drive.missing_initial_drives(&table), [DriveId(missing)]);
             assert_eq!(first.drive.initial_drives(&table, NOW).map(|drives| drives.len()), Some(6));
         }
@@ -165,11 +165,11 @@ fn an_older_release_that_no_member_admits_names_the_version_of_the_cluster() {
         heartbeat_of(&mut table, id).has_cluster = true;
         heartbeat_of(&mut table, id).version_max = version;
     }
-    assert!(!names_version(&table), "node 2 has this release, so the upgrade is not finalized");
+    assert!(!names_version(&table), "drive 2 has this release, so the upgrade is not finalized");
     heartbeat_of(&mut table, 2).version_max = newer;
     assert!(names_version(&table));
     heartbeat_of(&mut table, 1).reachable = ids(&[1, 2, 3]).into();
-    assert!(!names_version(&table), "node 1 admits it");
+    assert!(!names_version(&table), "drive 1 admits it");
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn a_new_drive_joins_although_an_initial_drive_is_dead_unless_its_id_has_a_vote(
         heartbeat_of(&mut table, 1).has_cluster = true;
         assert_eq!(empty.step(&table), BootstrapStep::WaitForPeers, "no leader is known");
         heartbeat_of(&mut table, 1).voters = Some(ids(&[1, 257, 513]));
-        assert_eq!(empty.step(&table), expected, "node {id}");
+        assert_eq!(empty.step(&table), expected, "drive {id}");
     }
 }
 

@@ -11,7 +11,7 @@ mod partial_partitions;
 const TICK: Duration = Duration::from_millis(250);
 const LEADER: DriveId = DriveId(1);
 
-/// A cluster led by node 1, in which map changes commit immediately.
+/// A cluster led by drive 1, in which map changes commit immediately.
 struct TestCluster {
     supervisor: Supervisor,
     now: MonoTime,
@@ -32,7 +32,7 @@ impl TestCluster {
         cluster
     }
 
-    /// Creates a cluster whose initial nodes `ids` are running, but are not in the map yet.
+    /// Creates a cluster whose initial drives `ids` are running, but are not in the map yet.
     fn unregistered(ids: BTreeSet<DriveId>, pg_count: u16) -> Self {
         let now = MonoTime::default();
         let heartbeat = |id: &DriveId| {
@@ -120,7 +120,7 @@ impl TestCluster {
     }
 
     fn heartbeat(&mut self, id: u16) -> &mut Heartbeat {
-        self.running.get_mut(&DriveId(id)).expect("the node is running")
+        self.running.get_mut(&DriveId(id)).expect("the drive is running")
     }
 
     fn down_drives(&self) -> Vec<u16> {
@@ -134,7 +134,7 @@ impl TestCluster {
 
 fn new_drive(id: DriveId) -> Drive {
     let process_id = ProcessId((id.0 % 256).into());
-    Drive { process_id, cores: 1, store: id.to_string(), incarnation: 1, is_up: true, ..Drive::default() }
+    Drive { process_id, shards: 1, store: id.to_string(), incarnation: 1, is_up: true, ..Drive::default() }
 }
 
 fn marking_down(drive: u16, reason: DownReason) -> SupervisorCommand {
@@ -157,10 +157,10 @@ fn new_hosts(hosts: u16, drives: u16) -> TestCluster {
     let ids = (0..drives).flat_map(|slot| (1..=hosts).map(move |host| DriveId(host + 256 * slot)));
     let mut cluster = TestCluster::unregistered(ids.clone().collect(), 1_024);
     for id in ids {
-        assert_eq!(cluster.run(1), [], "node {id} has not registered");
+        assert_eq!(cluster.run(1), [], "drive {id} has not registered");
         let location = Location { host: format!("host-{}", id.0 % 256), ..Location::default() };
         let register = MapChange::RegisterDrive(id, Drive { location, ..new_drive(id) });
-        cluster.map = cluster.map.apply(&register).expect("a new node");
+        cluster.map = cluster.map.apply(&register).expect("a new drive");
     }
     cluster
 }
@@ -181,7 +181,7 @@ fn the_first_plan_of_new_hosts_is_final_and_balanced() {
         assert!(pgs.iter().all(|mapping| mapping.acting.len() == replicas), "{hosts} x {drives}");
         for id in cluster.map.drives.keys() {
             let stored = pgs.iter().filter(|mapping| mapping.acting.contains(id)).count();
-            assert!(stored.abs_diff(mean) < mean / 5, "{hosts} x {drives}: node {id} has {stored} PGs");
+            assert!(stored.abs_diff(mean) < mean / 5, "{hosts} x {drives}: drive {id} has {stored} PGs");
         }
     }
 }
@@ -190,7 +190,7 @@ fn the_first_plan_of_new_hosts_is_final_and_balanced() {
 fn the_first_plan_avoids_primaries_that_would_be_moved() {
     let mut cluster = new_hosts(1, 6);
     let drain = MapChange::SetState(DriveId(257), DriveState::Drained);
-    cluster.map = cluster.map.apply(&drain).expect("the node exists");
+    cluster.map = cluster.map.apply(&drain).expect("the drive exists");
     assert_first_plan_is_final(&mut cluster);
 }
 
@@ -202,9 +202,9 @@ fn failover_is_immediate_and_rebalancing_waits_for_stable_membership() {
     assert!(cluster.run(3).contains(&marking_down(2, DownReason::HeartbeatTimeout)));
     assert!(cluster.map.pgs.iter().all(|mapping| mapping.primary != DriveId(2)));
     cluster.running.insert(DriveId(2), Heartbeat { is_serving: false, ..heartbeat });
-    assert_eq!(cluster.run(20), [], "the node is reachable but not serving yet");
+    assert_eq!(cluster.run(20), [], "the drive is reachable but not serving yet");
     cluster.heartbeat(2).is_serving = true;
-    assert_eq!(cluster.run(9).len(), 2, "the node is marked up and rejoins, and nothing moves");
+    assert_eq!(cluster.run(9).len(), 2, "the drive is marked up and rejoins, and nothing moves");
     assert!(cluster.drive(2).is_up);
 }
 
@@ -267,7 +267,7 @@ fn a_drained_successor_hands_over_to_a_drive_that_is_not_held_down() {
     cluster.step_down_for_stall();
     let successor = cluster.map.pgs[0].primary;
     let drain = MapChange::SetState(successor, DriveState::Drained);
-    cluster.map = cluster.map.apply(&drain).expect("the node exists");
+    cluster.map = cluster.map.apply(&drain).expect("the drive exists");
     assert_eq!(cluster.seconds_until_transfer(), 0);
     assert!(![held_down, successor].contains(&cluster.map.pgs[0].primary));
 }
@@ -304,7 +304,7 @@ fn a_drive_is_marked_out_after_the_interval_if_enough_drives_remain() {
         cluster.run(1_790);
         assert_eq!(cluster.drive(2).state, DriveState::Active);
         cluster.run(20);
-        assert_eq!(cluster.drive(2).state, expected, "{count} nodes");
+        assert_eq!(cluster.drive(2).state, expected, "{count} drives");
     }
 }
 
@@ -327,7 +327,7 @@ fn drives_that_respond_but_cannot_work_are_marked_down() {
     assert!(cluster.run(3).contains(&marking_down(3, DownReason::PartialPartition)));
 
     let mut cluster = TestCluster::new(3);
-    // The leader is a witness here. As a storage node, it would be reported as partially
+    // The leader is a witness here. As a storage drive, it would be reported as partially
     // partitioned.
     cluster.map.drives.get_mut(&LEADER).expect("exists").state = DriveState::Witness;
     cluster

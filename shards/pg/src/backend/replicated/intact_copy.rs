@@ -15,10 +15,10 @@ use crate::{
     rpc::{Attachment, FetchRows, RemoteBody},
 };
 
-/// The copies of one body on other nodes.
+/// The copies of one body on other drives.
 #[derive(Default)]
 struct Copies {
-    /// The verified bytes, if some node stores the body inline.
+    /// The verified bytes, if some drive stores the body inline.
     inline: Option<Bytes>,
     extents: Vec<(DriveId, ExtentBody)>,
 }

@@ -10,9 +10,9 @@
 //! 3. **Fetch.** A replica that applies a record without having its body fetches the body then.
 //!    This stalls the later records of the PG, which is why the other two ways exist.
 //!
-//! The receiver of a streamed body compares the block checksums that it computes for its drives
-//! with the sender's. A body that is pulled or fetched is verified when the sender reads it, and
-//! each chunk has a checksum for the transfer. A body that waits for its record is *staged*
+//! The receiver of a streamed body compares the block checksums that it computes for its drive with
+//! the sender's. A body that is pulled or fetched is verified when the sender reads it, and each
+//! chunk has a checksum for the transfer. A body that waits for its record is *staged*
 //! ([`BodyStaging`]), and is freed if no record comes.
 
 mod intact_copy;
@@ -63,7 +63,7 @@ use crate::{
 pub(crate) const CHUNK_BYTES: u64 = MIB;
 /// Memory for the chunks of concurrent copies of bodies, in bytes.
 const COPY_BUDGET_BYTES: u64 = 4 * CHUNK_BYTES;
-/// Number of failed attempts to read a node's copy of a body after which that copy is treated as
+/// Number of failed attempts to read a drive's copy of a body after which that copy is treated as
 /// lost.
 const READ_ATTEMPTS_MAX: u32 = 5;
 /// The number of times that the check of a drive reads each copy of its superblock.
@@ -83,14 +83,14 @@ struct BodyPullProgress {
     changed: Notify,
 }
 
-/// Copies large bodies between the replicas of one core's PGs.
+/// Copies large bodies between the replicas of one shard's PGs.
 pub(crate) struct ReplicatedBackend<E: Env> {
     shard: Rc<Shard<E>>,
     staging: Rc<BodyStaging<E>>,
     /// One budget for bodies below [`CHUNK_BYTES`] and one for the rest, so that small bodies do
     /// not wait behind long copies.
     copy_budgets: [TransferBudget; 2],
-    /// For each PG: how often the body of the next record to apply was unreadable on the node that
+    /// For each PG: how often the body of the next record to apply was unreadable on the drive that
     /// sent the record.
     unreadable: RefCell<BTreeMap<PgId, ConsecutiveFailures>>,
 }
@@ -290,7 +290,7 @@ impl<E: Env> ReplicatedBackend<E> {
         Ok(copied.map(drop)?)
     }
 
-    /// Reads up to one chunk of a body from the local drives. Handles [`ReadBody`].
+    /// Reads up to one chunk of a body from the local drive. Handles [`ReadBody`].
     pub(crate) async fn read_local(
         &self,
         body: &ExtentBody,
@@ -361,7 +361,7 @@ impl<E: Env> ReplicatedBackend<E> {
         permit.ok_or(PgError::Busy)
     }
 
-    /// Reads between 1 and `bytes` bytes at `offset` of a body on `node`, verified by that node.
+    /// Reads between 1 and `bytes` bytes at `offset` of a body on `drive`, verified by that drive.
     async fn read_chunk(
         &self,
         drive: DriveId,
@@ -388,8 +388,8 @@ impl<E: Env> ReplicatedBackend<E> {
     }
 
     async fn read_remote(&self, drive: DriveId, request: ReadBody) -> Result<Attachment<E::Buf>, RpcError> {
-        // Any core of the peer can read any volume. Using the volume id in place of a PG id spreads
-        // the reads over the peer's cores.
+        // Any shard of the peer can read any volume. Using the volume id in place of a PG id
+        // spreads the reads over the peer's shards.
         let peer = self.shard.peer(drive, PgId(first_volume(&request.body).0)).ok_or(RpcError::NotSent)?;
         let (read, chunk) =
             self.shard.peers.call_bulk(peer, request, Attachment::default(), timeouts::BODY_READ_RPC).await?;
@@ -403,10 +403,10 @@ impl<E: Env> ReplicatedBackend<E> {
         Ok(chunk)
     }
 
-    /// Copies the body of a row from `row.node`. Returns `None` if the row has been overwritten or
+    /// Copies the body of a row from `row.drive`. Returns `None` if the row has been overwritten or
     /// deleted there.
     ///
-    /// That node does not pin the body, so it may move or free the extents during the copy, which
+    /// That drive does not pin the body, so it may move or free the extents during the copy, which
     /// causes a checksum mismatch. The row is then fetched again to find out whether the body was
     /// moved (the copy is retried), was replaced, or is really corrupt.
     async fn fetch(
@@ -423,7 +423,7 @@ impl<E: Env> ReplicatedBackend<E> {
             let request = FetchRows { pg: row.pg, keys: vec![row.key.into()] };
             let fetched = self.shard.call(row.drive, row.pg, request).await?;
             if fetched.as_of.ok_or(ReplicationError::UncommittedRows)? < row.seq {
-                // The sending node has not applied this record yet, so it cannot have moved or
+                // The sending drive has not applied this record yet, so it cannot have moved or
                 // replaced the body. The checksum mismatch therefore means that the body is
                 // corrupt.
                 return Err(corruption_error(body.id, first_volume(&location)));
@@ -440,20 +440,21 @@ impl<E: Env> ReplicatedBackend<E> {
         }
     }
 
-    /// Fails if the record that has replaced `row` on its node may still be rolled back. That node
-    /// may expose uncommitted rows until the PG is active, and then trims the replaced record.
+    /// Fails if the record that has replaced `row` on its drive may still be rolled back. That
+    /// drive may expose uncommitted rows until the PG is active, and then trims the replaced
+    /// record.
     async fn check_replacement_is_committed(&self, row: BodyOwnerRow<'_>) -> Result<(), RpcError> {
         let BodyOwnerRow { drive, pg, seq, .. } = row;
         let epoch = self.shard.replica(pg).epoch();
         let is_active = epoch_of(self.shard.replica(pg).peering.committed()) == epoch;
-        // The request also fails if that node is in a newer epoch.
+        // The request also fails if that drive is in a newer epoch.
         match self.shard.call(drive, pg, FetchLog { pg, epoch, after: seq - 1 }).await {
             Err(RpcError::Rejected(PgError::LogTrimmed)) if is_active => Ok(()),
             fetched => fetched.map(drop),
         }
     }
 
-    /// Copies the body `id` from wherever `row.node` has it now. Returns `None` if its row has
+    /// Copies the body `id` from wherever `row.drive` has it now. Returns `None` if its row has
     /// another body there, or if the body is unreadable.
     async fn copy_current_body(
         &self,
@@ -472,7 +473,7 @@ impl<E: Env> ReplicatedBackend<E> {
         }
     }
 
-    /// Fails unless the drive of `volume` on `node` is reliable. Bad sectors may make some copies
+    /// Fails unless the device of `volume` on `drive` is reliable. Bad sectors may make some copies
     /// of its superblock unreadable, but not all of them, and none only at times.
     async fn check_drive(&self, drive: DriveId, volume: VolumeId) -> Result<(), RpcError> {
         let peer = self.shard.peer(drive, PgId(volume.0)).ok_or(RpcError::NotSent)?;
@@ -494,7 +495,7 @@ impl<E: Env> ReplicatedBackend<E> {
         if is_reliable { Ok(()) } else { Err(RpcError::Rejected(PgError::Busy)) }
     }
 
-    /// Copies a body from `from`, which may be this node, into newly allocated extents.
+    /// Copies a body from `from`, which may be this drive, into newly allocated extents.
     async fn copy(&self, from: DriveId, body: &ExtentBody) -> Result<ExtentBody, ReplicationError> {
         let budget = &self.copy_budgets[usize::from(body.bytes >= CHUNK_BYTES)];
         let _memory = budget.take(body.bytes.min(CHUNK_BYTES)).await;

@@ -1,5 +1,4 @@
-//! Pins that keep a body's extents allocated while a client of another node or of a gateway reads
-//! it.
+//! Pins that keep a body's extents allocated while another drive or a gateway reads it.
 //!
 //! The reader may crash and never release its pin, so such a pin expires unless the reader renews
 //! it.
@@ -17,7 +16,7 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// A pin that some incarnation of a node has granted.
+/// A pin that some incarnation of a drive has granted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RemotePin {
     pub(crate) drive: DriveId,
@@ -28,7 +27,7 @@ pub(crate) struct RemotePin {
     pub(crate) is_from_primary: bool,
 }
 
-/// The pins that the readers of one shard or gateway hold on other nodes.
+/// The pins that the readers of one shard or gateway hold on other drives.
 pub(crate) struct HeldPins<E: Env> {
     view: Rc<ClusterView<E>>,
     /// The number of readers that hold each pin.

@@ -40,13 +40,13 @@ impl<E: Env> ReplicaReads<E> {
         Self { shard, overdue: Rc::default() }
     }
 
-    /// Whether the local drives are marked slow or have an overdue read.
+    /// Whether the local drive is marked slow or has an overdue read.
     pub(crate) fn are_local_drives_slow(&self) -> bool {
         !self.shard.is_healthy(self.shard.drive()) || self.overdue.get() > 0
     }
 
-    /// Runs a read of the local drives, and returns `None` if it times out. The read then continues
-    /// in the background, and the drives count as slow until it ends.
+    /// Runs a read of the local drive, and returns `None` if it times out. The read then continues
+    /// in the background, and the drive counts as slow until it ends.
     pub(crate) async fn with_timeout<T: 'static>(
         &self,
         read: impl Future<Output = T> + 'static,
@@ -141,7 +141,7 @@ impl<E: Env> ReplicaReads<E> {
     }
 }
 
-/// Returns the reachable nodes, other than the viewer's own, that may have the bodies of `pg`.
+/// Returns the reachable drives, other than the viewer's own, that may have the bodies of `pg`.
 pub(crate) fn other_replicas<E: Env>(view: &ClusterView<E>, pg: PgId) -> BTreeSet<DriveId> {
     let map = view.map();
     let drives = map.mapping(pg).into_iter().flat_map(|it| it.acting.iter().chain(&it.last_acting));
@@ -151,8 +151,8 @@ pub(crate) fn other_replicas<E: Env>(view: &ClusterView<E>, pg: PgId) -> BTreeSe
         .collect()
 }
 
-/// Returns the location of the large body `id` on `node`, if one of the rows `keys` or a standby
-/// pin keeps it there, and the node responds in time.
+/// Returns the location of the large body `id` on `drive`, if one of the rows `keys` or a standby
+/// pin keeps it there, and the drive responds in time.
 pub(crate) async fn locate_copy<E: Env>(
     view: &ClusterView<E>,
     drive: DriveId,
@@ -165,7 +165,7 @@ pub(crate) async fn locate_copy<E: Env>(
     Some(BodyLocation::Remote(drive).applied_to(*body))
 }
 
-/// Fetches rows from `node` with a short timeout, because a client is waiting. Returns an empty
+/// Fetches rows from `drive` with a short timeout, because a client is waiting. Returns an empty
 /// list on any error.
 async fn fetch_rows<E: Env>(
     view: &ClusterView<E>,
@@ -178,7 +178,7 @@ async fn fetch_rows<E: Env>(
     fetched.map(|fetched| fetched.rows).unwrap_or_default()
 }
 
-/// Reads a local row in the form in which it is sent to other nodes, with its body if that is
+/// Reads a local row in the form in which it is sent to other drives, with its body if that is
 /// small.
 pub(crate) async fn read_row_for_peer<E: Env>(
     store: &Store<E>,

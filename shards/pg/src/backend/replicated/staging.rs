@@ -1,4 +1,4 @@
-//! Receives bodies from other nodes and holds them until a record references them.
+//! Receives bodies from other drives and holds them until a record references them.
 //!
 //! A body is *streaming* while its chunks arrive, and *staged* once it is durable. A record claims
 //! the staged body. The sender may crash at any point, so everything held here expires.
@@ -27,7 +27,7 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// Maximum number of bodies that a core copies from primaries ahead of their records. Further
+/// Maximum number of bodies that a shard copies from primaries ahead of their records. Further
 /// bodies are fetched when their records arrive.
 const PULLS_MAX: usize = 256;
 /// A replica rejects a new body stream from a primary while this many bodies are streaming. It
@@ -62,7 +62,7 @@ struct InboundRelay {
     idle_at: Duration,
 }
 
-/// The bodies that one core holds on behalf of other nodes.
+/// The bodies that one shard holds on behalf of other drives.
 pub(crate) struct BodyStaging<E: Env> {
     shard: Rc<Shard<E>>,
     streams: RefCell<BTreeMap<DataId, StreamSlot<E>>>,
@@ -247,7 +247,7 @@ impl<E: Env> BodyStaging<E> {
             .map(|staged| staged.body)
     }
 
-    /// Like [`Self::claim`], but first waits for any transfer of the body to this node to end.
+    /// Like [`Self::claim`], but first waits for any transfer of the body to this drive to end.
     pub(super) async fn wait_for_staged_body(&self, body: &ExtentBody) -> Option<ExtentBody> {
         self.recorded.borrow_mut().truncate(PULLS_MAX - 1);
         self.recorded.borrow_mut().push_front(body.id);
@@ -285,7 +285,7 @@ impl<E: Env> BodyStaging<E> {
         self.transfer_ended.notify_all();
     }
 
-    /// Stops waiting for the bodies that `node` was streaming here, because it went down.
+    /// Stops waiting for the bodies that `drive` was streaming here, because it went down.
     pub(crate) fn on_drive_down(&self, drive: DriveId) {
         self.relays.borrow_mut().retain(|_, relay| relay.primary != drive);
         self.transfer_ended.notify_all();
@@ -297,7 +297,7 @@ impl<E: Env> BodyStaging<E> {
         self.in_use_until.set(self.shard.env.now() + timeouts::SHUTDOWN_READ_GRACE);
     }
 
-    /// Whether a client of another node is uploading to this core or reading from it.
+    /// Whether a gateway or another drive is uploading to this shard or reading from it.
     pub(crate) fn is_in_use_by_peers(&self) -> bool {
         let now = self.shard.env.now();
         let is_upload = |stream: &InboundStream<E>| {

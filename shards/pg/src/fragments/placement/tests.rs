@@ -4,13 +4,13 @@ use super::*;
 
 const BODY: DataId = DataId(77);
 
-/// Returns a map with one node per element of `zones`, numbered from 1.
+/// Returns a map with one drive per element of `zones`, numbered from 1.
 fn cluster(zones: &str) -> ClusterMap {
     let drive = |zone: char| Drive { zone: zone.into(), is_up: true, ..Drive::default() };
     ClusterMap { drives: (1..).map(DriveId).zip(zones.chars().map(drive)).collect(), ..ClusterMap::default() }
 }
 
-/// Returns a set on these nodes, in which node 0 stands for an empty slot.
+/// Returns a set on these drives, in which drive 0 stands for an empty slot.
 fn set(data: u8, drives: &[u16]) -> FragmentSet {
     let slot = |drive: &u16| (*drive != 0).then_some(Fragment { drive: *drive, id: DataId((*drive).into()) });
     FragmentSet { data, cell_log2: 12, slots: drives.iter().map(slot).collect() }
@@ -81,7 +81,7 @@ fn a_repair_does_not_put_more_than_m_fragments_into_a_domain() {
     let (mut map, set) = (cluster("aaabb"), set(2, &[1, 2, 4, 5]));
     fail(&mut map, 5, DriveState::Out);
     assert_eq!(assess(&map, &set, &[]), Assessment { margin: 1, domain_margin: 0, unplaced: 1, plan: None });
-    // Without node 5 the cluster will never offer a better place.
+    // Without drive 5 the cluster will never offer a better place.
     fail(&mut map, 5, DriveState::Leaving);
     assert_eq!(plan(assess(&map, &set, &[])), Some((Urgency::Rebuild(1), vec![0, 0, 0, 3])));
 }
@@ -117,7 +117,7 @@ fn a_new_drive_takes_at_most_one_fragment_of_a_body() {
     assert!(moves.iter().all(|new| *new == [7]));
     assert!(
         (350..450).contains(&moves.len()),
-        "four of seven bodies should use the new node, not {}",
+        "four of seven bodies should use the new drive, not {}",
         moves.len()
     );
 }

@@ -13,7 +13,7 @@ pub struct DamagedLog {
 }
 
 impl DamagedLog {
-    /// Marks a replica as damaged. `last_epoch` is the newest epoch that the node had seen before
+    /// Marks a replica as damaged. `last_epoch` is the newest epoch that the drive had seen before
     /// its restart. Call this before the first mapping, and after
     /// [`PeeringState::mark_wal_tail_discarded`] if both apply.
     pub fn mark(state: &mut PeeringState, last_epoch: Epoch) {

@@ -22,13 +22,13 @@ enum PeeringQuorum {
     Reached,
 }
 
-/// The replies to `Fence` that a new primary has collected. There are none unless the node is
+/// The replies to `Fence` that a new primary has collected. There are none unless the drive is
 /// peering.
 #[derive(Clone, Copy)]
 pub struct FenceResponses<'a>(pub(super) &'a PeeringState);
 
 impl<'a> FenceResponses<'a> {
-    /// Returns the replica with the authoritative log, and its history, if this node lacks some of
+    /// Returns the replica with the authoritative log, and its history, if this drive lacks some of
     /// its records or rows.
     #[must_use]
     pub fn log_to_fetch(self) -> Option<(DriveId, &'a EpochHistory)> {
@@ -37,8 +37,8 @@ impl<'a> FenceResponses<'a> {
         (!self.0.is_complete || lacks_records).then_some((drive, authoritative))
     }
 
-    /// If this node needs a backfill, returns a replica that has the authoritative log and could be
-    /// primary without one.
+    /// If this drive needs a backfill, returns a replica that has the authoritative log and could
+    /// be primary without one.
     #[must_use]
     pub fn better_primary(self) -> Option<DriveId> {
         let (drive, _) = self.authoritative_log()?;

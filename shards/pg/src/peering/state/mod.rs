@@ -12,7 +12,7 @@ use super::{
     DriveId, Epoch, EpochHistory, Flushed, PeeringMessage, PgMapping, PgSeq, WalWrite, epoch_of, seq_of,
 };
 
-/// The part that a node plays in the current epoch of a PG.
+/// The part that a drive plays in the current epoch of a PG.
 ///
 /// Every epoch starts in `Replica` or `Peering`. Within an epoch a primary only moves forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -29,7 +29,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// Whether the node is a primary that has finished peering, and so sends records and requests
+    /// Whether the drive is a primary that has finished peering, and so sends records and requests
     /// leases.
     ///
     /// A primary that is still peering must not request leases: a replica that granted one could
@@ -55,17 +55,17 @@ enum WalTail {
     Damaged(Epoch),
 }
 
-/// The protocol state of one PG on one node. See the [module documentation](super).
+/// The protocol state of one PG on one drive. See the [module documentation](super).
 ///
 /// Methods that return [`WalWrite`]s leave it to the caller to perform them, in order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PeeringState {
     drive: DriveId,
     incarnation: u64,
-    /// The newest mapping that this node has seen.
+    /// The newest mapping that this drive has seen.
     mapping: PgMapping,
     role: Role,
-    /// The highest epoch for which this node has promised to reject messages of older epochs.
+    /// The highest epoch for which this drive has promised to reject messages of older epochs.
     promised: Epoch,
     /// The highest value of `promised` that is durable.
     promised_durably: Epoch,
@@ -85,7 +85,7 @@ pub struct PeeringState {
     /// Whether the primary of the previous epoch is known to have been active and to have stopped
     /// serving. No lease of an earlier epoch is then in use. It is cleared with each new epoch.
     previous_primary_stopped: bool,
-    /// While peering: the replies to our `Fence`, ordered by node.
+    /// While peering: the replies to our `Fence`, ordered by drive.
     responses: Vec<FenceResponse>,
     /// While peering: the replicas that are no longer awaited, because they stay down.
     lost: Vec<DriveId>,
@@ -134,13 +134,13 @@ impl PeeringState {
         Self { is_complete: self.is_complete, tail, ..Self::start(self.drive, self.incarnation, 0, history) }
     }
 
-    /// Returns the newest mapping that this node has seen.
+    /// Returns the newest mapping that this drive has seen.
     #[must_use]
     pub fn mapping(&self) -> &PgMapping {
         &self.mapping
     }
 
-    /// Returns this node's role in the newest epoch.
+    /// Returns this drive's role in the newest epoch.
     #[must_use]
     pub fn role(&self) -> Role {
         self.role
@@ -158,7 +158,7 @@ impl PeeringState {
         self.committed
     }
 
-    /// Returns the last record that readers may see: it is committed and durable on this node.
+    /// Returns the last record that readers may see: it is committed and durable on this drive.
     #[must_use]
     pub fn visible(&self) -> PgSeq {
         self.committed.min(self.flushed)
@@ -221,9 +221,9 @@ impl PeeringState {
         vec![WalWrite::Promise(epoch)]
     }
 
-    /// Handles a message from the node `from`. A message of another epoch is ignored, which is safe
-    /// because senders retransmit. A returned [`WalWrite::Records`] refers to the records that came
-    /// with the message.
+    /// Handles a message from the drive `from`. A message of another epoch is ignored, which is
+    /// safe because senders retransmit. A returned [`WalWrite::Records`] refers to the records that
+    /// came with the message.
     #[must_use]
     pub fn on_message(&mut self, from: DriveId, message: &PeeringMessage) -> Vec<WalWrite> {
         let epoch = self.mapping.epoch;
@@ -279,7 +279,7 @@ impl PeeringState {
         }
     }
 
-    /// Returns the message that the current state requires this node to send to `to`, if any.
+    /// Returns the message that the current state requires this drive to send to `to`, if any.
     #[must_use]
     pub fn message_for(&self, to: DriveId) -> Option<PeeringMessage> {
         let epoch = self.mapping.epoch;
@@ -312,7 +312,7 @@ impl PeeringState {
         }
     }
 
-    /// Whether this node is the primary and sends its records to `to`.
+    /// Whether this drive is the primary and sends its records to `to`.
     #[must_use]
     pub fn replicates_to(&self, to: DriveId) -> bool {
         let PgMapping { acting, learners, .. } = &self.mapping;
@@ -335,7 +335,7 @@ impl PeeringState {
         self.advance()
     }
 
-    /// Assigns the sequence number of a new record. Returns `None` unless this node is the active
+    /// Assigns the sequence number of a new record. Returns `None` unless this drive is the active
     /// primary.
     pub fn next_seq(&mut self) -> Option<PgSeq> {
         (self.role == Role::Active).then(|| {
@@ -407,7 +407,7 @@ impl PeeringState {
     }
 
     /// Records that a backfill has finished: this replica durably has the rows of all records in
-    /// `history`, the log of the node that it copied from.
+    /// `history`, the log of the drive that it copied from.
     #[must_use]
     pub fn on_backfill_done(&mut self, history: EpochHistory) -> Vec<WalWrite> {
         let epoch = self.mapping.epoch;
@@ -423,7 +423,7 @@ impl PeeringState {
         writes
     }
 
-    /// Whether this node is the active primary and holds leases from a quorum, so that it may
+    /// Whether this drive is the active primary and holds leases from a quorum, so that it may
     /// serve.
     #[must_use]
     pub fn has_lease(&self) -> bool {
@@ -484,7 +484,7 @@ impl PeeringState {
         self.tail == WalTail::Unconfirmed && self.role == Role::Replica && self.mapping.primary != self.drive
     }
 
-    /// Returns the last record of the log if this node is a primary that has finished peering.
+    /// Returns the last record of the log if this drive is a primary that has finished peering.
     #[must_use]
     pub fn log_end(&self) -> Option<PgSeq> {
         self.role.is_replicating().then(|| self.history.last())
@@ -495,7 +495,7 @@ impl PeeringState {
     /// started.
     ///
     /// A value from the primary of an older epoch is ignored, because that primary may lack records
-    /// that this node acknowledged.
+    /// that this drive acknowledged.
     pub fn set_catch_up_target(&mut self, log_end: PgSeq) {
         if self.tail == WalTail::Unconfirmed && epoch_of(log_end) >= self.mapping.epoch.max(self.promised) {
             self.tail = WalTail::ConfirmedAt(log_end);

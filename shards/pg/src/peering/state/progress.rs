@@ -12,8 +12,8 @@ const CAUGHT_UP_LAG_MAX: u64 = 256;
 pub struct ReplicaProgress<'a>(pub(super) &'a PeeringState);
 
 impl ReplicaProgress<'_> {
-    /// Returns the last record known to be durable on `node`, like Raft's `matchIndex`. It is 0
-    /// until the node has sent an acknowledgement in this epoch.
+    /// Returns the last record known to be durable on `drive`, like Raft's `matchIndex`. It is 0
+    /// until the drive has sent an acknowledgement in this epoch.
     #[must_use]
     pub fn matched(self, drive: DriveId) -> PgSeq {
         if drive == self.0.drive {
@@ -22,13 +22,13 @@ impl ReplicaProgress<'_> {
         self.0.matched.iter().find(|(of, _)| *of == drive).map_or(0, |(_, seq)| *seq)
     }
 
-    /// Whether `node` has acknowledged a record of the current epoch.
+    /// Whether `drive` has acknowledged a record of the current epoch.
     #[must_use]
     pub fn is_following(self, drive: DriveId) -> bool {
         epoch_of(self.matched(drive)) == self.0.mapping.epoch
     }
 
-    /// Whether `node` has acknowledged a record of this epoch and is at most `CAUGHT_UP_LAG_MAX`
+    /// Whether `drive` has acknowledged a record of this epoch and is at most `CAUGHT_UP_LAG_MAX`
     /// records behind the primary.
     #[must_use]
     pub fn is_caught_up(self, drive: DriveId) -> bool {
@@ -36,7 +36,7 @@ impl ReplicaProgress<'_> {
         self.is_following(drive) && lag <= CAUGHT_UP_LAG_MAX
     }
 
-    /// Returns the caught-up nodes among the learners and the node that is to become primary (the
+    /// Returns the caught-up drives among the learners and the drive that is to become primary (the
     /// transfer target).
     #[must_use]
     pub fn promotable_drives(self) -> Vec<DriveId> {
@@ -47,14 +47,14 @@ impl ReplicaProgress<'_> {
         learners.iter().chain(transfer_target).copied().filter(|drive| self.is_caught_up(*drive)).collect()
     }
 
-    /// Returns how many records of this epoch `node` has not acknowledged.
+    /// Returns how many records of this epoch `drive` has not acknowledged.
     #[must_use]
     pub fn lag(self, drive: DriveId) -> u64 {
         self.0.history.last().saturating_sub(self.matched(drive).max(seq_of(self.0.mapping.epoch, 0)))
     }
 
     /// Returns how many records of this epoch the slowest replica of the acting set lacks. It is 0
-    /// unless this node is the active primary.
+    /// unless this drive is the active primary.
     #[must_use]
     pub fn max_lag(self) -> u64 {
         let lags = self.0.mapping.acting.iter().map(|drive| self.lag(*drive));

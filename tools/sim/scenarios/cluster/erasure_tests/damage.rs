@@ -16,7 +16,7 @@ fn a_holder_with_a_damaged_log_gets_its_fragments_rebuilt() {
             let mut own = fragments.filter(|(fragment, _)| fragment.drive == holder);
             match own.next().map(|(fragment, row)| (fragment.id, row.body)) {
                 Some((id, BodyRef::Extents(body))) => (id, body.extents[0].offset),
-                _ => panic!("every node has a fragment"),
+                _ => panic!("every drive has a fragment"),
             }
         };
         put_coded(&cluster).await;

@@ -38,7 +38,7 @@ const PG: PgId = PgId(0);
 /// The size of the test's bodies, which have several stripes in every profile.
 const BYTES: u64 = 100_000;
 
-/// Starts `count` nodes and runs a test on them.
+/// Starts `count` drives and runs a test on them.
 fn on_drives(count: u16, test: impl AsyncFnOnce(Rc<SimCluster>) + 'static) {
     on_seed(1, count, test);
 }
@@ -63,14 +63,14 @@ fn primary(cluster: &SimCluster) -> Router<SimEnv> {
     router(cluster, cluster.primary(PG))
 }
 
-/// Returns the nodes that are no replicas of [`PG`].
+/// Returns the drives that are no replicas of [`PG`].
 fn outsiders(cluster: &SimCluster) -> Vec<u16> {
     (1..cluster.count()).filter(|drive| !cluster.acting(PG).contains(drive)).collect()
 }
 
 /// Writes [`KEY`], and returns the locator and the fragments of its body.
 async fn put_coded(cluster: &SimCluster) -> (LayoutLocator, FragmentSet) {
-    put(&primary(cluster), KEY, 1, BYTES).await.expect("all nodes are up");
+    put(&primary(cluster), KEY, 1, BYTES).await.expect("all drives are up");
     let (body, layout) = Census::take(cluster).await.layouts.pop_first().expect("the body is coded");
     (LayoutLocator { pg: PG, body }, layout.current.expect("the write has committed"))
 }
@@ -78,7 +78,8 @@ async fn put_coded(cluster: &SimCluster) -> (LayoutLocator, FragmentSet) {
 /// Streams a body of zeros for [`KEY`], without sealing it.
 async fn stream(router: &Router<SimEnv>) -> BodySink<SimEnv> {
     let mut sink =
-        BodySink::for_object(&router.gateway(), &locator(KEY), Some(BYTES), FragmentsRequired::Quorum).await;
+        BodySink::for_object(&router.pg_client(), &locator(KEY), Some(BYTES), FragmentsRequired::Quorum)
+            .await;
     let mut buffer = router.env().buf(BYTES as usize).expect("none is refused");
     buffer.fill(0);
     sink.push(buffer).await.expect("the holders are up");
@@ -93,7 +94,7 @@ async fn put_row(router: &Router<SimEnv>, body: NewBody) -> Result<(), EngineErr
         .map(drop)
 }
 
-/// Returns a set of the shape of `like` that has only these slots, each with its node and id.
+/// Returns a set of the shape of `like` that has only these slots, each with its drive and id.
 fn slots(like: &FragmentSet, filled: &[(usize, u16, u128)]) -> FragmentSet {
     let mut set = like.masked(0);
     filled
@@ -164,7 +165,7 @@ fn a_body_that_is_deleted_before_a_survey_leaves_the_statistics_once() {
 }
 
 #[test]
-fn an_acknowledged_body_survives_a_power_cut_of_all_drives() {
+fn an_acknowledged_body_survives_a_power_cut_of_all_hosts() {
     // A power cut may spare the unflushed writes, so one seed proves little.
     for seed in 1..=8 {
         on_seed(seed, 4, async |cluster| {
@@ -252,12 +253,12 @@ fn a_read_outlives_the_deletion_of_its_object_and_the_move_of_all_fragments() {
             .call(PG, Lookup { locator: locator(KEY), version: VersionSelector::Current, body: true })
             .await
             .expect("found");
-        let pin = PinGuard::for_lookup(&gateway.gateway(), PG, &found);
+        let pin = PinGuard::for_lookup(&gateway.pg_client(), PG, &found);
         let FoundBody::Coded(body, set) = found.body else { panic!("the body is coded") };
         delete(&gateway, KEY).await.expect("all are up");
         sleep(&cluster, 10 * SECOND_NS).await;
         let outdated = slots(&set, &[(0, 1, 1), (1, 2, 2), (2, 3, 3), (3, 4, 4)]);
-        BodySource::coded(&gateway.gateway(), body, PG, outdated)
+        BodySource::coded(&gateway.pg_client(), body, PG, outdated)
             .read_range(0, BYTES)
             .await
             .expect("the layout is reloaded");
@@ -337,7 +338,7 @@ fn a_drive_with_a_pending_fragment_is_not_removed() {
         sleep(&cluster, 15 * SECOND_NS).await;
         assert!(cluster.has(leaving));
         put_row(&primary(&cluster), body).await.expect("the fragment still counts");
-        // Three nodes cannot hold 2+2, so the body is replicated before the node is removed.
+        // Three drives cannot hold 2+2, so the body is replicated before the drive is removed.
         wait_until_repaired(&cluster).await;
         let census = Census::take(&cluster).await;
         assert_eq!((cluster.has(leaving), census.coded.len(), census.replicated), (false, 0, 1));
@@ -371,7 +372,7 @@ fn layout_changes_are_compare_and_swap() {
         );
         assert!(
             is_refused(open(&cluster, locator, Some(&current), &slots(&current, &[(0, holder(1), 1)])).await),
-            "two slots on one node"
+            "two slots on one drive"
         );
         for pending in [&first, &second] {
             open(&cluster, locator, Some(&current), pending).await.expect("the second replaces the first");

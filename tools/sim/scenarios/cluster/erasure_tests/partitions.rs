@@ -5,7 +5,7 @@ use stria_store::local_pg_of;
 
 use super::*;
 
-/// Cuts the primary of [`PG`] off from all nodes except `holder`.
+/// Cuts the primary of [`PG`] off from all drives except `holder`.
 fn isolate_primary(cluster: &SimCluster, holder: u16) {
     let primary = cluster.primary(PG);
     cluster.cut_links(primary, true, true);
@@ -23,7 +23,7 @@ fn a_deposed_primary_cannot_declare_a_new_fragment_unused() {
         cluster.set_reachability(old, Reachability { receives_maps: false, sends_heartbeats: false });
         isolate_primary(&cluster, *holder);
         sleep(&cluster, 10 * SECOND_NS).await;
-        put(&router(&cluster, *gateway), KEY, 1, BYTES).await.expect("five of six nodes are up");
+        put(&router(&cluster, *gateway), KEY, 1, BYTES).await.expect("five of six drives are up");
         audit(&cluster);
         sleep(&cluster, 5 * SECOND_NS).await;
         assert!(cluster.primary(PG) != old && fragment_count(&cluster).await == 5);

@@ -1,4 +1,4 @@
-//! Scenario tests of bodies whose profile has more fragments than the cluster has nodes.
+//! Scenario tests of bodies whose profile has more fragments than the cluster has drives.
 
 use stria_engine::calls::{CompleteUpload, CreateUpload, ListParts, PickedPart, PutPart, UploadLocator};
 use stria_placement::Recovery;
@@ -15,7 +15,7 @@ async fn widths(cluster: &SimCluster) -> Vec<(usize, usize)> {
         .collect()
 }
 
-/// Kills a node that is no replica of [`PG`], and waits until the map shows it as down.
+/// Kills a drive that is no replica of [`PG`], and waits until the map shows it as down.
 async fn kill_an_outsider(cluster: &Rc<SimCluster>) -> DriveId {
     let drive = outsiders(cluster)[0];
     cluster.kill(drive, true);
@@ -35,8 +35,8 @@ fn a_body_written_during_a_replacement_fits_the_remaining_drives() {
     });
 }
 
-/// The body has an empty slot instead of a fragment on the node that leaves. Only bodies that named
-/// a leaving node used to be converted, so this one stayed degraded permanently.
+/// The body has an empty slot instead of a fragment on the drive that leaves. Only bodies that
+/// named a leaving drive used to be converted, so this one stayed degraded permanently.
 #[test]
 fn a_too_wide_body_is_converted_although_it_names_no_leaving_drive() {
     on_drives(5, async |cluster| {
@@ -51,7 +51,7 @@ fn a_too_wide_body_is_converted_although_it_names_no_leaving_drive() {
     });
 }
 
-/// A recovery removes nodes without an evacuation.
+/// A recovery removes drives without an evacuation.
 #[test]
 fn a_too_wide_body_is_converted_once_a_recovery_is_resumed() {
     on_drives(5, async |cluster| {
@@ -68,7 +68,7 @@ fn a_too_wide_body_is_converted_once_a_recovery_is_resumed() {
     });
 }
 
-/// Regression: the removal of a node waited until the upload was completed or aborted.
+/// Regression: the removal of a drive waited until the upload was completed or aborted.
 #[test]
 fn a_too_wide_part_is_converted_while_its_upload_is_open() {
     on_drives(5, async |cluster| {
@@ -99,11 +99,11 @@ fn a_body_that_its_writer_has_replicated_is_converted_without_a_change_of_the_cl
     on_drives(4, async |cluster| {
         sleep(&cluster, 20 * SECOND_NS).await;
         let router = primary(&cluster);
-        let mut sink = BodySink::new(&router.gateway(), PG, Some(BYTES));
+        let mut sink = BodySink::new(&router.pg_client(), PG, Some(BYTES));
         let mut buffer = router.env().buf(BYTES as usize).expect("none is refused");
         buffer.fill(0);
-        sink.push(buffer).await.expect("all nodes are up");
-        put_row(&router, sink.finish().await.expect("all nodes are up")).await.expect("all nodes are up");
+        sink.push(buffer).await.expect("all drives are up");
+        put_row(&router, sink.finish().await.expect("all drives are up")).await.expect("all drives are up");
         assert_eq!(widths(&cluster).await, []);
         sleep(&cluster, 10 * SECOND_NS).await;
         assert_eq!(widths(&cluster).await, [(4, 4)]);

@@ -1,4 +1,4 @@
-//! Resharding of a bucket with inline, replicated and coded bodies, while nodes crash.
+//! Resharding of a bucket with inline, replicated and coded bodies, while drives crash.
 
 use std::cell::RefCell;
 
@@ -35,18 +35,18 @@ async fn write(router: &Router<SimEnv>, locator: ObjectLocator, key: u64) -> Res
 async fn read(router: &Router<SimEnv>, locator: ObjectLocator) -> Result<Bytes, EngineError> {
     let pg = locator.pg;
     let found = router.call(pg, Lookup { locator, version: VersionSelector::Current, body: true }).await?;
-    let _pin = PinGuard::for_lookup(&router.gateway(), pg, &found);
+    let _pin = PinGuard::for_lookup(&router.pg_client(), pg, &found);
     let source = match found.body {
         FoundBody::Bytes(bytes) => return Ok(bytes),
-        FoundBody::Extents(body) => BodySource::new(&router.gateway(), body, pg, Vec::new),
-        FoundBody::Coded(body, set) => BodySource::coded(&router.gateway(), body, pg, *set),
+        FoundBody::Extents(body) => BodySource::new(&router.pg_client(), body, pg, Vec::new),
+        FoundBody::Coded(body, set) => BodySource::coded(&router.pg_client(), body, pg, *set),
         other => panic!("{other:?}"),
     };
     source.read_range(0, source.bytes()).await
 }
 
-/// Plays the control plane: gives all cores the current state, and starts their pending tasks. A
-/// node crashes shortly afterwards in each of the first `crashes` rounds.
+/// Plays the control plane: gives all shards the current state, and starts their pending tasks. A
+/// drive crashes shortly afterwards in each of the first `crashes` rounds.
 async fn run_to_end(cluster: &Rc<SimCluster>, sharding: &Rc<RefCell<Sharding>>, crashes: u64, cancels: bool) {
     for round in 0..200 {
         if cancels && round == 1 {
@@ -108,7 +108,7 @@ fn resharding_survives_crashes_and_leaves_one_copy_of_each_object() {
             }
             audit(&cluster);
             wait_until_consistent(&cluster).await;
-            let usage = router.gateway().bucket_usage(vec![BUCKET]).await.expect("all are up");
+            let usage = router.pg_client().bucket_usage(vec![BUCKET]).await.expect("all are up");
             assert_eq!((usage[0].objects, usage[0].body_bytes), (OBJECTS, (0..OBJECTS).map(size).sum()));
         });
     }

@@ -69,7 +69,7 @@ fn download_across_failover(is_overwritten_first: bool) {
                 true => put_multipart(&gateway).await,
                 false => put(&gateway, KEY, 1, LARGE_BYTES).await,
             };
-            written.expect("all nodes are up");
+            written.expect("all drives are up");
             let (found, pin) = look_up(&gateway).await;
             for is_first_step in [true, false] {
                 match is_first_step == is_overwritten_first {
@@ -117,9 +117,9 @@ fn a_download_survives_a_crash_of_the_primary_right_after_the_write() {
                     true => put_multipart(&gateway).await,
                     false => put(&gateway, KEY, 1, LARGE_BYTES).await,
                 };
-                written.expect("all nodes are up");
+                written.expect("all drives are up");
                 let (found, _pin) = look_up(&gateway).await;
-                let source = source_of(&gateway, &found).await.expect("all nodes are up");
+                let source = source_of(&gateway, &found).await.expect("all drives are up");
                 cluster.kill(primary, true);
                 let read = source.read_range(0, LARGE_BYTES).await.expect("the replicas have the body");
                 assert!(read == content(1, LARGE_BYTES));
@@ -135,10 +135,10 @@ fn a_download_survives_a_crash_of_the_primary_right_after_the_write() {
 fn standby_pins_end_with_the_download() {
     on_hosts(1, replicated(1, 4), async |cluster| {
         let gateway = gateway(&cluster, 1);
-        put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
+        put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all drives are up");
         let (found, pin) = look_up(&gateway).await;
         let source = source_of(&gateway, &found).await.expect("the body is large");
-        put(&gateway, KEY, 2, 100).await.expect("all nodes are up");
+        put(&gateway, KEY, 2, 100).await.expect("all drives are up");
         sleep(&cluster, SECOND_NS).await;
         let holders = (1..=4).filter(|drive| cluster.drive(*drive).store_of(PG).is_pinned(source.id()));
         assert_eq!(holders.count(), 3);

@@ -24,7 +24,7 @@ use super::*;
 async fn put_three_replicas(cluster: &Rc<SimCluster>) {
     cluster.change(&MapChange::SetPolicy(PolicyChange::Replicas(Some(3))));
     sleep(cluster, 5 * SECOND_NS).await;
-    put(&gateway(cluster, 1), KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
+    put(&gateway(cluster, 1), KEY, 1, LARGE_BYTES).await.expect("all drives are up");
     assert!(cluster.wait_until_clean(10).await);
     assert_eq!(cluster.acting(PG).len(), 3);
 }
@@ -59,9 +59,9 @@ fn a_host_without_a_replica_reads_from_the_one_in_its_zone() {
             let has_none = |id: &u16| !cluster.drives_on_host(*id).any(|drive| acting.contains(&drive));
             let reader = (1..=cluster.count()).find(has_none).expect("there are four hosts");
             let mut map = ClusterMap::clone(&cluster.map.borrow());
-            for (id, id) in &mut map.drives {
+            for (id, drive) in &mut map.drives {
                 if [near, reader].into_iter().any(|host| cluster.drives_on_host(host).contains(&id.0)) {
-                    id.zone = "near".into();
+                    drive.zone = "near".into();
                 }
             }
             cluster.map.replace(Arc::new(map));
@@ -81,10 +81,10 @@ fn a_host_without_a_replica_reads_from_the_one_in_its_zone() {
 fn a_corrupt_fragment_is_detected_decoded_and_rebuilt() {
     for layout in [coded(1, 6), coded(3, 2)] {
         on_hosts(1, layout, async |cluster| {
-            put(&gateway(&cluster, 1), KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
+            put(&gateway(&cluster, 1), KEY, 1, LARGE_BYTES).await.expect("all drives are up");
             let mut census = Census::take(&cluster).await;
             let set = census.layouts.pop_first().and_then(|(_, layout)| layout.current);
-            let corrupt = set.expect("the body is coded").slots[1].expect("all nodes are up");
+            let corrupt = set.expect("the body is coded").slots[1].expect("all drives are up");
             let BodyRef::Extents(body) = &census.fragments[&corrupt].body else { panic!("it is in extents") };
             let (disk, offset) =
                 (cluster.disk(corrupt.drive, body.extents[0].volume), body.extents[0].offset);
@@ -106,7 +106,7 @@ fn concurrent_uploads_take_no_more_space_than_their_bodies() {
         let volume_bytes =
             || cluster.drive(1).stores.iter().map(|store| store.stats().volume_bytes).sum::<u64>();
         let gateway = gateway(&cluster, 1);
-        let upload = async |key| put(&gateway, key, 1, 40_000).await.expect("all nodes are up");
+        let upload = async |key| put(&gateway, key, 1, 40_000).await.expect("all drives are up");
         join_all((0..KEYS).map(upload)).await;
         let before = volume_bytes();
         join_all((KEYS..KEYS + 60).map(upload)).await;

@@ -215,7 +215,7 @@ fn a_new_replica_counts_only_once_it_has_every_acknowledged_write() {
 fn deletion_frees_fragments_while_a_replica_is_down() {
     on_hosts(1, coded(1, 4), async |cluster| {
         let gateway = gateway(&cluster, 1);
-        put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
+        put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all drives are up");
         assert_eq!(Census::take(&cluster).await.fragments.len(), 4);
         cluster.stop(secondary(&cluster)).await;
         delete(&gateway, KEY).await.expect("the others are a quorum");
@@ -231,7 +231,7 @@ fn a_power_cut_that_tears_the_wals_and_kills_a_drive_needs_no_operator() {
         let has_blocked = has_blocked.clone();
         on_hosts(seed, ClusterLayout { shards_max: 1, ..replicated(1, 4) }, async move |cluster| {
             for key in 0..KEYS {
-                put(&gateway(&cluster, 1), key, 1, 2_000).await.expect("all nodes are up");
+                put(&gateway(&cluster, 1), key, 1, 2_000).await.expect("all drives are up");
             }
             // The last frame of each log is now a marker, which was never acknowledged.
             sleep(&cluster, 2 * SECOND_NS).await;
@@ -273,7 +273,7 @@ fn a_pg_that_does_not_become_active_is_unavailable_in_the_map() {
 #[test]
 fn a_drive_that_hangs_in_a_marker_frame_is_marked_down() {
     on_hosts(1, replicated(3, 1), async |cluster| {
-        put(&gateway(&cluster, 1), KEY, 1, 100).await.expect("all nodes are up");
+        put(&gateway(&cluster, 1), KEY, 1, 100).await.expect("all drives are up");
         let hung = secondary(&cluster);
         cluster.set_hung(hung, true);
         sleep(&cluster, 15 * SECOND_NS).await;

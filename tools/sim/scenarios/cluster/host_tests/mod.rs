@@ -59,7 +59,7 @@ fn on_cluster(cluster: Rc<SimCluster>, test: impl AsyncFnOnce(Rc<SimCluster>) + 
     world.kill_all();
 }
 
-/// Returns the gateway of the first core on the host of `node`.
+/// Returns the gateway of the first core on the host of `drive`.
 fn gateway(cluster: &SimCluster, drive: u16) -> PgClient<SimEnv> {
     cluster.gateways(drive).remove(0)
 }

@@ -22,7 +22,7 @@ fn gateways_serve_every_key_within_a_second_of_a_stop() {
             let stopped = cluster.primary(PG);
             let gateway = gateway(&cluster, stopped);
             for key in 0..KEYS {
-                put(&gateway, key, 1, LARGE_BYTES).await.expect("all nodes are up");
+                put(&gateway, key, 1, LARGE_BYTES).await.expect("all drives are up");
             }
             cluster.stop(stopped).await;
             let stopped_ns = cluster.world.now_ns();
@@ -34,7 +34,7 @@ fn gateways_serve_every_key_within_a_second_of_a_stop() {
             cluster.start(stopped).await;
             erasure::wait_until_repaired(&cluster).await;
             for key in 0..KEYS {
-                assert_eq!(get(&gateway, key).await.expect("all nodes are up"), 2);
+                assert_eq!(get(&gateway, key).await.expect("all drives are up"), 2);
             }
         });
     }
@@ -44,7 +44,7 @@ fn gateways_serve_every_key_within_a_second_of_a_stop() {
 fn a_late_release_does_not_free_the_pin_of_a_later_incarnation() {
     on_hosts(1, replicated(1, 4), async |cluster| {
         let (primary, gateway) = (cluster.primary(PG), gateway(&cluster, 1));
-        put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
+        put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all drives are up");
         let pin = async || {
             let lookup = Lookup { locator: locator(KEY), version: VersionSelector::Current, body: true };
             let found = gateway.call(PG, lookup).await.expect("the object exists");

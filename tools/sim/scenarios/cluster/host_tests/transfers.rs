@@ -52,7 +52,7 @@ fn a_replicated_body_crosses_the_network_once_for_each_other_host() {
             let write = async {
                 put(&gateway(&cluster, drive), KEY, 1, chunks * CHUNK_BYTES).await.expect("all are up")
             };
-            assert_eq!(attachments_of(&cluster, write).await, 2 * chunks, "through node {drive}");
+            assert_eq!(attachments_of(&cluster, write).await, 2 * chunks, "through drive {drive}");
         }
     });
 }
@@ -79,7 +79,7 @@ fn a_replica_does_not_pull_a_body_that_its_record_has_claimed() {
 #[test]
 fn a_coded_read_asks_each_holder_once_even_if_a_drive_is_down() {
     on_hosts(1, coded(3, 2), async |cluster| {
-        put(&gateway(&cluster, 1), KEY, 1, 1_100_001).await.expect("all nodes are up");
+        put(&gateway(&cluster, 1), KEY, 1, 1_100_001).await.expect("all drives are up");
         for stopped in [None, Some(3), Some(4)] {
             if let Some(drive) = stopped {
                 cluster.stop(drive).await;
@@ -104,7 +104,7 @@ fn a_coded_read_takes_no_more_buffers_than_it_announces() {
     cluster.erasure.update(|options| ErasureOptions { cell_log2: CELL_BYTES.ilog2() as u8, ..options });
     on_cluster(cluster, async |cluster| {
         let gateway = gateway(&cluster, 1);
-        put(&gateway, KEY, 1, BODY_BYTES).await.expect("all nodes are up");
+        put(&gateway, KEY, 1, BODY_BYTES).await.expect("all drives are up");
         let source = source_of_key(&gateway).await;
         for stopped in [None, Some(2), Some(3)] {
             if let Some(drive) = stopped {
@@ -138,10 +138,10 @@ fn a_hung_drive_keeps_few_of_the_buffers_that_are_sent_to_it() {
             cluster.reports_flush_latency.set(false);
             let gateway = gateway(&cluster, 1);
             let key =
-                (0..KEYS).find(|key| cluster.primary(pg_of(*key)) == 1).expect("each node has primaries");
+                (0..KEYS).find(|key| cluster.primary(pg_of(*key)) == 1).expect("each drive has primaries");
             // The volume grows now, so that later writes get as far as the drive.
-            put(&gateway, key, 1, REQUESTS * CHUNK_BYTES).await.expect("all nodes are up");
-            put(&gateway, key, 1, CHUNK_BYTES).await.expect("all nodes are up");
+            put(&gateway, key, 1, REQUESTS * CHUNK_BYTES).await.expect("all drives are up");
+            put(&gateway, key, 1, CHUNK_BYTES).await.expect("all drives are up");
             sleep(&cluster, SECOND_NS).await;
             let before = SimBuf::in_use();
             cluster.set_hung(1, true);
@@ -167,13 +167,13 @@ fn all_shards_of_a_hung_drive_together_keep_few_buffers_of_one_gateway() {
         let gateway = gateway(&cluster, 1);
         let key_on = |drive, shard| {
             let is_there =
-                |pg: PgId| cluster.primary(pg) == drive && pg.owner(cluster.cores(drive)).0 == shard;
+                |pg: PgId| cluster.primary(pg) == drive && pg.owner(cluster.shards(drive)).0 == shard;
             (0..KEYS).find(|key| is_there(pg_of(*key)))
         };
         let hung = (1..=3).find_map(|drive| Some((drive, [key_on(drive, 0)?, key_on(drive, 1)?])));
-        let (hung, keys) = hung.expect("some node has primaries on two shards");
+        let (hung, keys) = hung.expect("some drive has primaries on two shards");
         for key in keys {
-            put(&gateway, key, 1, CHUNK_BYTES).await.expect("all nodes are up");
+            put(&gateway, key, 1, CHUNK_BYTES).await.expect("all drives are up");
         }
         sleep(&cluster, SECOND_NS).await;
         cluster.set_hung(hung, true);
@@ -192,7 +192,7 @@ fn a_reader_learns_that_its_core_has_no_buffer() {
     for layout in [replicated(1, 4), coded(1, 6)] {
         on_hosts(1, layout, async |cluster| {
             let gateway = gateway(&cluster, 1);
-            put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
+            put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all drives are up");
             let source = source_of_key(&gateway).await;
             gateway.env().refuse_buffers(1);
             let read = source.read(&PlannedRead::uncached(0..LARGE_BYTES)).await;
@@ -208,7 +208,7 @@ fn a_background_reader_waits_for_a_buffer() {
     for layout in [replicated(1, 4), coded(1, 6)] {
         on_hosts(1, layout, async |cluster| {
             let gateway = gateway(&cluster, 1);
-            put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all nodes are up");
+            put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all drives are up");
             let source = source_of_key(&gateway).await;
             gateway.env().refuse_buffers(1);
             let read = gateway.env().run(async move { source.read_range(0, LARGE_BYTES).await });

@@ -17,10 +17,10 @@ fn writes_are_readable_through_every_gateway() {
         on_hosts(1, layout, async move |cluster| {
             let (gateways, sizes) = (all_gateways(&cluster), [0, 100, 32_768, LARGE_BYTES, 1_100_001]);
             for (key, gateway) in (0..10).zip(gateways.iter().cycle()) {
-                put(gateway, key, key + 1, sizes[key as usize % 5]).await.expect("all nodes are up");
+                put(gateway, key, key + 1, sizes[key as usize % 5]).await.expect("all drives are up");
             }
             for (key, gateway) in (0..10).flat_map(|key| gateways.iter().map(move |it| (key, it))) {
-                assert_eq!(get(gateway, key).await.expect("all nodes are up"), key + 1);
+                assert_eq!(get(gateway, key).await.expect("all drives are up"), key + 1);
             }
             let census = Census::take(&cluster).await;
             let expected = if layout.is_coded { (0, 4 * 6) } else { (4, 0) };
@@ -37,7 +37,7 @@ fn a_host_serves_all_keys_although_it_cannot_reach_another() {
         on_hosts(1, layout, async |cluster| {
             let entry = gateway(&cluster, 1);
             for key in 0..KEYS {
-                put(&entry, key, 1, LARGE_BYTES).await.expect("all nodes are up");
+                put(&entry, key, 1, LARGE_BYTES).await.expect("all drives are up");
             }
             cluster.network.cut(cluster.address(1), cluster.address(3));
             cluster.network.cut(cluster.address(3), cluster.address(1));
@@ -56,7 +56,7 @@ fn a_host_serves_all_keys_although_it_cannot_reach_another() {
             assert!(cluster.wait_until_clean(60).await, "{}", cluster.describe());
             assert!(cluster.map.borrow().drives.values().all(|drive| drive.is_up));
             for key in 0..KEYS {
-                assert_eq!(get(&gateway(&cluster, 3), key).await.expect("all nodes are up"), 2);
+                assert_eq!(get(&gateway(&cluster, 3), key).await.expect("all drives are up"), 2);
             }
         });
     }
@@ -69,7 +69,7 @@ fn connections_grow_with_hosts_and_not_with_drives() {
             for (key, gateway) in
                 (0..KEYS).flat_map(|key| cluster.gateways(1).into_iter().map(move |it| (key, it)))
             {
-                put(&gateway, key, 1, LARGE_BYTES).await.expect("all nodes are up");
+                put(&gateway, key, 1, LARGE_BYTES).await.expect("all drives are up");
             }
             let most = cluster.transports(1).iter().map(Transport::connection_count).max();
             assert_eq!(most, Some(2 * usize::from(hosts - 1)), "{drives} drives");

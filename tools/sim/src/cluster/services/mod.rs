@@ -1,5 +1,5 @@
 //! The services workload: lifecycle rules, the collection of tier segments and rewraps run on any
-//! node of a failing cluster, while clients change the same objects.
+//! drive of a failing cluster, while clients change the same objects.
 //!
 //! Each service has a bucket and an oracle of its own, and a seed picks one.
 
@@ -72,7 +72,7 @@ impl Run {
         sleep(&self.cluster, self.cluster.world.rng(|rng| rng.below(ns_max))).await;
     }
 
-    /// Runs `work` on a random node. Returns `None` if it fails, or the node is down or crashes.
+    /// Runs `work` on a random drive. Returns `None` if it fails, or the drive is down or crashes.
     async fn on_any_drive<T: 'static, F: Future<Output = Result<T, EngineError>> + 'static>(
         &self,
         work: impl FnOnce(PgClient<SimEnv>) -> F,
@@ -80,7 +80,7 @@ impl Run {
         let drive = self.cluster.world.rng(|rng| rng.between(1, 4)) as u16;
         let router = self.cluster.routers(drive).pop()?;
         let result = Rc::new(RefCell::new(None));
-        let (slot, working) = (result.clone(), work(router.gateway()));
+        let (slot, working) = (result.clone(), work(router.pg_client()));
         router.env().spawn(async move {
             let value = working.await;
             slot.replace(value.ok());

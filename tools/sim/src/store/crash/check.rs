@@ -1,8 +1,8 @@
 //! Checks one disk state that a power cut can leave. Recovery must find all acknowledged writes,
 //! even if the power is cut again during recovery, and a later write must be durable.
 //!
-//! The node is started only by the product's own code, and any violation panics. Runs on the thread
-//! of the simulated machine.
+//! The drive is started only by the product's own code, and any violation panics. Runs on the
+//! thread of the simulated machine.
 
 use std::{collections::BTreeMap, ops::ControlFlow, rc::Rc};
 
@@ -21,7 +21,7 @@ use crate::{
     world::{DiskImage, Recorder, Rng, SimDisk, SimEnv, Snapshot, World},
 };
 
-/// Size each drive can grow to, in bytes.
+/// Size each disk can grow to, in bytes.
 const DISK_BYTES: u64 = (4 << 20) + (64 << SEGMENT_LOG2);
 /// The base-2 logarithm of the size of a segment in bytes: the smallest that is allowed.
 const SEGMENT_LOG2: u32 = 17;
@@ -30,7 +30,7 @@ const PROBE: Key = (PgId(0), 8);
 /// For one in this many states, a write is tried after the recovery, too.
 const PROBE_ONE_IN: u64 = 4;
 
-/// A simulated machine whose drives have this content; `recorder`, if given, takes snapshots of
+/// A simulated machine whose disks have this content; `recorder`, if given, takes snapshots of
 /// them.
 #[must_use]
 pub fn machine(world: &Rc<World>, disks: Vec<DiskImage>, recorder: Option<&Rc<Recorder>>) -> Machine {
@@ -40,7 +40,7 @@ pub fn machine(world: &Rc<World>, disks: Vec<DiskImage>, recorder: Option<&Rc<Re
         .zip(0..)
         .map(|(image, id)| SimDisk::of_image(world.clone(), id, image, DISK_BYTES, recorder.cloned()));
     Machine {
-        drive: 0,
+        host: 0,
         joining: None,
         world: world.clone(),
         disks: disks.collect(),
@@ -51,14 +51,14 @@ pub fn machine(world: &Rc<World>, disks: Vec<DiskImage>, recorder: Option<&Rc<Re
     }
 }
 
-/// Starts a node.
+/// Starts a drive.
 ///
 /// # Panics
 /// When it does not start, or finds corruption.
 #[must_use]
 pub fn up(machine: &Machine, config: StoreConfig) -> Drive {
     let opened = machine.world.run(drive::open(machine.clone(), config)).expect("opening ends");
-    let drive = opened.unwrap_or_else(|error| panic!("the node failed to start: {error}"));
+    let drive = opened.unwrap_or_else(|error| panic!("the drive failed to start: {error}"));
     let (rot, damaged) = (drive.report.corrupt_logs, drive.report.corrupt_checkpoints);
     assert!(
         rot == 0 && damaged == 0,
@@ -67,7 +67,7 @@ pub fn up(machine: &Machine, config: StoreConfig) -> Drive {
     drive
 }
 
-/// The rows of a node. Every byte of their bodies is checked.
+/// The rows of a drive. Every byte of their bodies is checked.
 ///
 /// # Panics
 /// When a body is not what its row says.
@@ -87,15 +87,15 @@ pub async fn rows(drive: &Drive) -> Rows {
         }
     }
     for (pg, value, body) in bodies {
-        let core = usize::from(pg.owner(drive.cores()).0);
+        let shard = usize::from(pg.owner(drive.shards()).0);
         let bytes = match &body {
-            BodyRef::Coded(_) => panic!("a single node has no coded bodies"),
+            BodyRef::Coded(_) => panic!("a standalone server has no coded bodies"),
             BodyRef::None => Ok(Default::default()),
             BodyRef::Inline(inline) => {
-                drive.stores[core].read_inline(inline).await.map(|bytes| bytes.to_vec())
+                drive.stores[shard].read_inline(inline).await.map(|bytes| bytes.to_vec())
             }
             BodyRef::Extents(body) => {
-                read_extents(&drive.volumes[core], body, 0, body.bytes).await.map(|bytes| bytes.to_vec())
+                read_extents(&drive.volumes[shard], body, 0, body.bytes).await.map(|bytes| bytes.to_vec())
             }
         };
         let bytes = bytes.unwrap_or_else(|error| panic!("reading {value:?}: {error}"));
@@ -104,7 +104,7 @@ pub async fn rows(drive: &Drive) -> Rows {
     found
 }
 
-/// The highest timestamp of a core's visible rows.
+/// The highest timestamp of a shard's visible rows.
 fn stamp_high(store: &Store<SimEnv>) -> Hlc {
     let mut high = Hlc(0);
     for pg in store.pgs() {
@@ -121,7 +121,7 @@ fn rows_of(world: &Rc<World>, drive: &Drive) -> Rows {
     world.run(async move { rows(&drive).await }).expect("reading ends")
 }
 
-/// Checks the drives left by a power cut: the recovered rows must equal one of `states`. Returns
+/// Checks the disks left by a power cut: the recovered rows must equal one of `states`. Returns
 /// the number of startups performed.
 ///
 /// # Panics

@@ -1,5 +1,5 @@
 //! Exhaustive crash testing. For every short sequence of operations, this cuts the power at every
-//! relevant moment, with every combination of surviving writes, and starts a node on the result.
+//! relevant moment, with every combination of surviving writes, and starts a drive on the result.
 //!
 //! The power is cut only during the last operation, because earlier cuts belong to a shorter
 //! sequence. Identical states are checked once. The threads share only the set of states already
@@ -56,9 +56,9 @@ pub struct Tally {
     pub sequences: u64,
     /// Number of states that power cuts can leave; equal states count each time.
     pub reached: u64,
-    /// Number of distinct states; a node was started on each, and what it served was checked.
+    /// Number of distinct states; a drive was started on each, and what it served was checked.
     pub checked: u64,
-    /// How often a node was started on a state that a power cut can leave.
+    /// How often a drive was started on a state that a power cut can leave.
     pub recoveries: u64,
 }
 
@@ -71,7 +71,7 @@ impl Tally {
     }
 }
 
-/// The nodes that are tried: number of cores, and how a frame becomes durable.
+/// The configurations that are tried: number of shards, and how a frame becomes durable.
 const SETUPS: [(u16, FlushMethod); 3] =
     [(1, FlushMethod::Flush), (1, FlushMethod::Durable), (2, FlushMethod::Flush)];
 /// Progress is printed each time this many states were checked.
@@ -80,9 +80,9 @@ const STATES_PER_LINE: u64 = 1_000_000;
 /// for each other.
 const SHARDS: usize = 64;
 
-fn config(cores: u16, flush_method: FlushMethod) -> StoreConfig {
+fn config(shards: u16, flush_method: FlushMethod) -> StoreConfig {
     StoreConfig {
-        cores,
+        shards,
         pg_count: 4,
         sync: SyncPolicy::Always,
         flush_method,
@@ -113,7 +113,8 @@ pub fn run(bounds: SearchBounds) -> Tally {
     };
     let one = || {
         let mut tally = Tally::default();
-        let bases: Vec<_> = SETUPS.iter().map(|(cores, method)| Base::new(config(*cores, *method))).collect();
+        let bases: Vec<_> =
+            SETUPS.iter().map(|(shards, method)| Base::new(config(*shards, *method))).collect();
         while let Some((setup, sequence)) = work.get(shared.next.fetch_add(1, Ordering::Relaxed)) {
             tally.add(bases[*setup].check_sequence(sequence, bounds.tears, &shared));
         }
@@ -168,7 +169,7 @@ impl Base {
     fn new(config: StoreConfig) -> Self {
         let (world, checking) = (World::new(1), World::new(2));
         let recorder = Recorder::new();
-        let empty = vec![DiskImage::default(); usize::from(config.cores)];
+        let empty = vec![DiskImage::default(); usize::from(config.shards)];
         let machine = check::machine(&world, empty, Some(&recorder));
         let drive = check::up(&machine, config);
         let expectations: Rc<RefCell<Expectations>> = Rc::default();
@@ -182,7 +183,7 @@ impl Base {
 
     /// Runs a sequence, and checks all states that a power cut during its last operation can leave.
     fn check_sequence(&self, sequence: &[Op], tears: u64, shared: &Shared) -> Tally {
-        let name = format!("{} cores, {:?}, {sequence:?}", self.config.cores, self.config.flush_method);
+        let name = format!("{} shards, {:?}, {sequence:?}", self.config.shards, self.config.flush_method);
         oplog::begin(format!("stria-sim --crash-states: {name}"));
         self.world.restart(7, 0);
         let recorder = Recorder::new();
@@ -227,7 +228,7 @@ impl Base {
         states::each_outcome(&snapshot.loose, tears, nth as u64, |outcomes| {
             tally.reached += 1;
             let disks = states::left(snapshot, outcomes);
-            // Identical drive contents are a different state if different rows are expected.
+            // Identical disk contents are a different state if different rows are expected.
             let promised = (acked as u64) << 32 | issued as u64;
             let hash = hasher.hash(snapshot, outcomes, &disks) ^ promised.wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let mut seen = shared.seen[hash as usize % SHARDS].lock().expect("no one panics holding it");

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// A step of the sequences that are tried: a change of the store, or something that happens to the
-/// node.
+/// drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
     /// A new key is written, with its body in the log.
@@ -44,7 +44,7 @@ pub enum Op {
     DeleteMissing,
     /// All rows and bodies are read.
     Read,
-    /// Every core writes a checkpoint.
+    /// Every shard writes a checkpoint.
     Checkpoint,
     /// So much is written that the log continues in another segment.
     Roll,
@@ -54,7 +54,7 @@ pub enum Op {
     Idle,
     /// The log is flushed.
     Flush,
-    /// The node is shut down cleanly and started again.
+    /// The drive is shut down cleanly and started again.
     Restart,
     /// The process is killed and started again.
     Kill,
@@ -84,14 +84,14 @@ impl Op {
     ];
 }
 
-/// Keys by what they are for; those of one PG are on one core.
+/// Keys by what they are for; those of one PG are on one shard.
 const INLINE: Key = (PgId(0), 0);
 const NEW: Key = (PgId(0), 2);
 const EXTENT: Key = (PgId(1), 1);
 const OTHER: Key = (PgId(1), 3);
-/// A key of another PG than `NEW`, but on the same core, so that the log keeps the order of their
+/// A key of another PG than `NEW`, but on the same shard, so that the log keeps the order of their
 /// changes.
-const SAME_CORE: Key = (PgId(2), 10);
+const SAME_SHARD: Key = (PgId(2), 10);
 const FILL: Key = (PgId(0), 4);
 const MISSING: Key = (PgId(0), 6);
 /// Two bodies of this size do not fit into one log segment.
@@ -116,12 +116,12 @@ impl Default for Expectations {
     }
 }
 
-/// A running node and its expected state.
+/// A running drive and its expected state.
 #[derive(Clone)]
 pub struct Driver {
-    /// The node.
+    /// The drive.
     pub drive: Drive,
-    /// The writes that the node has sequenced and acknowledged so far.
+    /// The writes that the drive has sequenced and acknowledged so far.
     pub expectations: Rc<RefCell<Expectations>>,
     /// Takes the snapshots, each tagged with the writes acknowledged at that moment.
     pub recorder: Rc<Recorder>,
@@ -182,9 +182,9 @@ impl Driver {
     }
 
     async fn checkpoint(&self) {
-        for core in 0..self.drive.stores.len() {
-            self.drive.exchange_progress(core).await;
-            self.drive.stores[core].checkpoint().await.expect("there are no faults");
+        for shard in 0..self.drive.stores.len() {
+            self.drive.exchange_progress(shard).await;
+            self.drive.stores[shard].checkpoint().await.expect("there are no faults");
         }
     }
 
@@ -213,7 +213,7 @@ impl Driver {
     async fn put_together(&self) {
         let (first, second) = (self.value(4_500, false), self.value(800, false));
         let first = self.sequence(NEW.0, vec![(NEW, Some((first, inline(first))))]);
-        let second = self.sequence(SAME_CORE.0, vec![(SAME_CORE, Some((second, inline(second))))]);
+        let second = self.sequence(SAME_SHARD.0, vec![(SAME_SHARD, Some((second, inline(second))))]);
         for commit in [first, second] {
             self.acknowledged(commit).await;
         }
@@ -222,8 +222,8 @@ impl Driver {
     async fn put_extents(&self, key: Key, bytes: u32) {
         let value = self.value(bytes, true);
         let store = self.drive.store_of(key.0);
-        let core = usize::from(key.0.owner(self.drive.cores()).0);
-        let (env, volumes) = (&self.drive.envs[core], self.drive.volumes[core].clone());
+        let shard = usize::from(key.0.owner(self.drive.shards()).0);
+        let (env, volumes) = (&self.drive.envs[shard], self.drive.volumes[shard].clone());
         let id = DataId(u128::from(value.body));
         let mut writer = BodyWriter::new(volumes, id, Some(u64::from(bytes)));
         writer.add_extents(store.allocate(u64::from(bytes)).await.expect("there is space").extents);

@@ -99,7 +99,7 @@ fn chosen_subsets(outcomes: &mut [WriteOutcome], seed: u64, each: &mut impl FnMu
     }
 }
 
-/// The drive contents after a power cut, given the outcome of each unflushed write in the snapshot.
+/// The disk contents after a power cut, given the outcome of each unflushed write in the snapshot.
 #[must_use]
 pub fn left(snapshot: &Snapshot, outcomes: &[WriteOutcome]) -> Vec<DiskImage> {
     let mut disks = snapshot.disks.clone();

@@ -45,10 +45,10 @@ pub const NEW_EXTENTS: Key = (PgId(1), 3);
 const LAST: Key = (PgId(0), 4);
 const GONE: Key = (PgId(1), 5);
 
-/// A node, and what must be found of its rows.
+/// A drive, and what must be found of its rows.
 #[derive(Clone)]
 pub struct History {
-    /// The node.
+    /// The drive.
     pub drive: Drive,
     /// The expected state after the next startup.
     pub promised: Rc<RefCell<Expected>>,

@@ -77,7 +77,7 @@ impl Outcome {
 
 fn config() -> StoreConfig {
     StoreConfig {
-        cores: 1,
+        shards: 1,
         pg_count: 2,
         sync: SyncPolicy::Always,
         flush_method: FlushMethod::Flush,
@@ -87,7 +87,7 @@ fn config() -> StoreConfig {
     }
 }
 
-/// The fault-free result of the history, and an older image of the drive.
+/// The fault-free result of the history, and an older image of the disk.
 struct Baseline {
     places: Vec<Structure>,
     image: DiskImage,
@@ -152,7 +152,7 @@ fn baseline() -> Baseline {
     Baseline { places, image, older, promised }
 }
 
-/// Kills the process, and returns what the drive holds when everything that it wrote is durable.
+/// Kills the process, and returns what the disk holds when everything that it wrote is durable.
 fn end(machine: &Machine) -> DiskImage {
     machine.world.kill_all();
     machine.disks[0].process_kill();
@@ -228,7 +228,7 @@ fn replace(disk: &SimDisk, place: &Structure, mut with: impl FnMut(&mut u8, u64)
     disk.poke(place.bytes.start, &bytes);
 }
 
-/// Applies `corrupt` to the drive of a stopped node, starts the node, and returns the effect.
+/// Applies `corrupt` to the disk of a stopped drive, starts the drive, and returns the effect.
 fn at_rest(baseline: &Baseline, corrupt: impl FnOnce(&SimDisk)) -> Outcome {
     let machine = machine(&World::new(3), vec![baseline.image.clone()], None);
     corrupt(&machine.disks[0]);
@@ -254,7 +254,7 @@ fn with_write_fault(place: &Structure, fault: Injected, passes: u64) -> Option<O
     Some(if failed { outcome.max(Outcome::WriteError) } else { outcome })
 }
 
-/// Starts a node, reads everything, and returns the effect of the fault.
+/// Starts a drive, reads everything, and returns the effect of the fault.
 fn check(machine: &Machine, promised: &Expected) -> Outcome {
     let drive = match open(machine) {
         Ok(drive) => drive,

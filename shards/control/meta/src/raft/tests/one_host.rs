@@ -1,4 +1,4 @@
-//! Tests of Raft nodes that are the drives of one host.
+//! Tests of Raft members that are the drives of one host.
 
 use rustix::process::Signal;
 
@@ -25,12 +25,12 @@ fn without(drives: &[u16], absent: u16) -> Vec<u16> {
     drives.iter().copied().filter(|id| *id != absent).collect()
 }
 
-/// A command that does not wait for the lease of a stopped node.
+/// A command that does not wait for the lease of a stopped drive.
 fn mark_down(id: u16) -> Command {
     Command::Cluster(MapChange::SetLiveness { drive: DriveId(id), incarnation: 1, is_up: false })
 }
 
-/// Counts the requests that all nodes send during `action`.
+/// Counts the requests that all drives send during `action`.
 async fn requests_during(cluster: &Cluster, action: impl Future) -> u64 {
     let before = cluster.net.borrow().requests;
     action.await;
@@ -87,7 +87,7 @@ async fn stopped_leaders_are_replaced_without_a_timeout_while_a_quorum_runs() {
 #[tokio::test]
 async fn a_cold_start_elects_the_voter_with_the_longest_log() {
     let mut cluster = form_host(&DRIVES).await;
-    // Node 3 wins every tie, but misses a command.
+    // Drive 3 wins every tie, but misses a command.
     cluster.stop(3);
     let leader = cluster.leader(&[1, 2]).await;
     let state = cluster.drive(leader).propose(mark_down(3)).await.expect("a quorum runs");
@@ -135,7 +135,7 @@ async fn a_hung_leader_is_replaced_and_follows_when_it_resumes() {
     cluster.wait_for_state(&state).await;
 }
 
-/// Makes each write of these nodes outlast an election timeout.
+/// Makes each write of these drives outlast an election timeout.
 fn slow_down(cluster: &Cluster, drives: &[u16]) {
     let delay = Duration::from_millis(RaftTuning::default().election_ms * 2);
     drives.iter().for_each(|id| process::tests::slow_down(&cluster.processes[id], delay));
@@ -220,7 +220,7 @@ async fn leadership_is_transferred_within_a_host() {
     for _ in 0..3 {
         let old = cluster.leader(&FIVE).await;
         // A delayed campaign can depose the successor, so a transfer may have to be repeated.
-        assert!(is_replaced(old).await || is_replaced(old).await, "node {old} still leads");
+        assert!(is_replaced(old).await || is_replaced(old).await, "drive {old} still leads");
     }
 }
 
@@ -256,7 +256,7 @@ async fn heartbeats_and_timed_elections_run_while_another_host_is_a_member() {
 async fn the_drives_of_a_host_share_one_read_index_for_their_leases() {
     let cluster = form_host(&FIVE).await;
     let renew = async |id| cluster.drive(id).renew_lease().await;
-    // A loaded machine may delay a request for so long that the other nodes send their own.
+    // A loaded machine may delay a request for so long that the other drives send their own.
     eventually(async || {
         wait_for_silence(&cluster, Duration::from_millis(600)).await;
         let before = cluster.net.borrow().requests;

@@ -123,7 +123,7 @@ fn a_host_that_a_coded_body_needs_is_not_excluded() {
         cluster.run(3);
         assert_eq!(cluster.down_drives(), expected);
 
-        // The margins now reflect the nodes that are down.
+        // The margins now reflect the drives that are down.
         cluster.heartbeat(257).stats.erasure.domain_margin = Some(0);
         cluster.run(1);
         assert_eq!(cluster.down_drives(), expected);
