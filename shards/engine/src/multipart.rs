@@ -140,15 +140,17 @@ impl<E: Env> Engine<E> {
         self.drain_part_writes(id).await;
         // Checked before the parts, because a rewrap changes them through no fault of the client.
         self.rewrapping().check_key_fence(&meta.seal)?;
-        let mode = self.versioning(locator.bucket, mode);
-        if mode != Versioning::Off {
-            return self.complete_version(&locator, id, parts, meta, (condition, mode), &reservation).await;
-        }
-        self.assert_unversioned(locator.bucket);
         let checked = self.check_picked(&locator, id, &parts).await;
         let gone = unpicked_keys(&locator, id, &checked);
         let _parts_held = self.0.store.resolve(locator.pg, &gone).await?;
         let _held = self.0.store.resolve(locator.pg, &[&object_key, &upload_key]).await?;
+        let mode = self.versioning(locator.bucket, mode);
+        if mode != Versioning::Off {
+            let upload = UploadLocator { locator: locator.clone(), id };
+            return self
+                .complete_version(&upload, parts, checked, meta, (condition, mode), &reservation)
+                .await;
+        }
         let Some(upload) = self.newest(locator.pg, &upload_key)?.meta else {
             return self.completed_before(&locator, id, &meta).await;
         };
@@ -158,6 +160,7 @@ impl<E: Env> Engine<E> {
         checked?;
         self.check_removal(newest.meta.as_ref())?;
         reservation.claim(newest.meta.is_none())?;
+        self.assert_unversioned(locator.bucket);
         let hlc = self.0.store.next_hlc();
         self.date_object(&mut meta, hlc);
         meta.parts = Some(PartTable::new(id, parts.iter().map(|part| (part.number, part.bytes))));
@@ -170,21 +173,22 @@ impl<E: Env> Engine<E> {
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: None })
     }
 
-    /// Completes an upload in a bucket with versions.
+    /// Completes an upload in a bucket with versions. `checked` comes from [`Self::check_picked`],
+    /// and the caller holds the rows of the object and the upload.
     async fn complete_version(
         &self,
-        locator: &ObjectLocator,
-        id: UploadId,
+        upload: &UploadLocator,
         parts: Vec<PickedPart>,
+        checked: Result<Vec<u16>, EngineError>,
         mut meta: ObjectMeta,
         (condition, mode): (WriteCondition, Versioning),
         reservation: &ReservationGuard<'_, E>,
     ) -> Result<Written, EngineError> {
+        let locator = &upload.locator;
+        let id = upload.id;
         let object_key = keys::object(locator.bucket, &locator.key);
         let _lock = self.lock_key(&object_key).await;
         let upload_key = keys::upload(locator.bucket, &locator.key, id);
-        let _held = self.0.store.resolve(locator.pg, &[&object_key, &upload_key]).await?;
-        let checked = self.check_picked(locator, id, &parts).await;
         let gone = unpicked_keys(locator, id, &checked);
         let (hlc, retired) = loop {
             let mut current = self.current_of(locator, mode).await?;

@@ -346,7 +346,7 @@ impl<E: Env> Engine<E> {
         written
     }
 
-    async fn put_version_reserved(
+    pub(crate) async fn put_version_reserved(
         &self,
         locator: &ObjectLocator,
         mut meta: ObjectMeta,

@@ -11,7 +11,7 @@ use stria_store::{
 use crate::{
     calls::{
         Allocate, DeleteObject, DeleteVersion, Deleted, GetMigrationPhase, GetReferencedSpace, IsEmpty,
-        ObjectLocator, PutObject, PutVersion, Release, Relocate, Written, WrittenEarly,
+        ObjectLocator, PutObject, Release, Relocate, Written, WrittenEarly,
     },
     codec,
     engine::Engine,
@@ -100,19 +100,6 @@ impl<E: Env> Engine<E> {
         on_durable: Option<Sender<WrittenEarly>>,
     ) -> Result<Written, EngineError> {
         let PutObject { locator, meta, body, condition, reservation } = call;
-        let mode = self.versioning(locator.bucket, Versioning::Off);
-        if mode != Versioning::Off {
-            return Box::pin(self.put_version(PutVersion {
-                locator,
-                meta,
-                body,
-                condition,
-                mode,
-                reservation,
-            }))
-            .await;
-        }
-        self.assert_unversioned(locator.bucket);
         let reservation = self.begin_reserved_write(reservation);
         let extents = body.extents().to_vec();
         let written = self.put_reserved(&locator, meta, body, condition, &reservation, on_durable).await;
@@ -134,10 +121,16 @@ impl<E: Env> Engine<E> {
         let row_key = keys::object(locator.bucket, &locator.key);
         let _layout_held = self.hold_layout_of(locator.pg, &body).await?;
         let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;
+        let mode = self.versioning(locator.bucket, Versioning::Off);
+        if mode != Versioning::Off {
+            return Box::pin(self.put_version_reserved(locator, meta, body, (condition, mode), reservation))
+                .await;
+        }
         let mut newest = self.newest(locator.pg, &row_key)?;
         Self::evaluate(&mut newest, condition).await?;
         self.check_removal(newest.meta.as_ref())?;
         reservation.claim(newest.meta.is_none())?;
+        self.assert_unversioned(locator.bucket);
         let hlc = self.0.store.next_hlc();
         self.date_object(&mut meta, hlc);
         let cached = match &body {
@@ -192,16 +185,15 @@ impl<E: Env> Engine<E> {
 
     pub(crate) async fn delete_object(&self, call: DeleteObject) -> Result<Deleted, EngineError> {
         let DeleteObject { locator, condition } = call;
+        let _in_flight = self.begin_write(&locator)?;
+        let row_key = keys::object(locator.bucket, &locator.key);
+        let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;
         let mode = self.versioning(locator.bucket, Versioning::Off);
         if mode != Versioning::Off {
             let (version, owner) = (VersionSelector::Current, Box::default());
             let call = DeleteVersion { locator, condition, version, mode, bypass: false, owner };
             return Box::pin(self.delete_version(call)).await;
         }
-        self.assert_unversioned(locator.bucket);
-        let _in_flight = self.begin_write(&locator)?;
-        let row_key = keys::object(locator.bucket, &locator.key);
-        let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;
         let mut newest = self.newest(locator.pg, &row_key)?;
         Self::evaluate(&mut newest, condition).await?;
         self.check_removal(newest.meta.as_ref())?;
@@ -216,6 +208,7 @@ impl<E: Env> Engine<E> {
             }
             return Ok(Deleted { existed: false, version: None, is_delete_marker: false });
         };
+        self.assert_unversioned(locator.bucket);
         let hlc = self.0.store.next_hlc();
         let removal = ObjectChange::new(&locator, &meta, ChangeKind::Removed(None));
         self.commit_change(vec![Change::Delete { key: row_key }], &[removal])?.wait().await?;

@@ -1,7 +1,7 @@
 //! Cases in which the evidence for an irreversible action is almost there, and which no workload
 //! produces. The data must stay.
 
-use std::sync::Arc;
+use std::{future::poll_fn, pin::pin, sync::Arc, task::Poll};
 
 use bytes::Bytes;
 use stria_accounts::{AccessKey, Accounts, Change, Command};
@@ -9,8 +9,8 @@ use stria_base::{BucketId, BucketState, BucketStates, DataId, PgId};
 use stria_engine::{
     Engine, EngineConfig, EngineError, ObjectMeta,
     calls::{
-        CreateUpload, DeleteObject, FindUpload, Lookup, ObjectLocator, Operation, PutObject, PutPart,
-        UploadLocator,
+        CompleteUpload, CreateUpload, DeleteObject, FindUpload, Lookup, ObjectLocator, Operation, PutObject,
+        PutPart, UploadLocator,
     },
     events::CollectingSink,
     object::{VersionSelector, Versioning},
@@ -19,11 +19,11 @@ use stria_engine::{
     tier::{BodyMove, MoveBody},
 };
 use stria_placement::DriveId;
-use stria_sim::world::SimEnv;
-use stria_store::NewBody;
+use stria_sim::{drive, world::SimEnv};
+use stria_store::{NewBody, StoreConfig};
 use stria_supervisor::{StateDigest, integrity::compare_digests};
 
-use crate::regressions::{machine, run, up};
+use crate::regressions::{config, machine, run};
 
 const BUCKET: BucketId = BucketId(7);
 
@@ -46,8 +46,15 @@ fn put(number: u8) -> PutObject {
 
 /// Runs `test` on an engine that has the object of `put(1)`.
 fn with_object(test: impl AsyncFnOnce(&Engine<SimEnv>) -> Result<(), EngineError> + 'static) {
+    with_object_in(config(1), test);
+}
+
+fn with_object_in(
+    config: StoreConfig,
+    test: impl AsyncFnOnce(&Engine<SimEnv>) -> Result<(), EngineError> + 'static,
+) {
     let machine = machine(100);
-    let drive = up(&machine, 1);
+    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the drive starts");
     let config = EngineConfig::new(0, 1 << 30);
     let sink = Box::new(CollectingSink::default());
     let engine = Engine::new(drive.stores[0].clone(), drive.volumes[0].clone(), config, sink);
@@ -104,6 +111,48 @@ fn a_put_that_was_prepared_before_versioning_keeps_the_old_object() {
         assert_eq!(number_of(engine, VersionSelector::Null).await?, 1);
         Ok(())
     });
+}
+
+/// Enables versioning while `write` waits for rows from the disk.
+async fn enable_versioning_during(
+    engine: &Engine<SimEnv>,
+    write: impl Future<Output = Result<(), EngineError>>,
+) -> Result<(), EngineError> {
+    engine.store().checkpoint().await?;
+    let mut write = pin!(write);
+    assert!(poll_fn(|context| Poll::Ready(write.as_mut().poll(context).is_pending())).await);
+    let mut states = BucketStates::default();
+    states.set_versioning(BUCKET, Versioning::Enabled);
+    drop(engine.set_bucket_states(&Arc::new(states)));
+    write.await
+}
+
+#[test]
+fn a_write_that_waits_while_versioning_is_enabled_keeps_the_old_object() {
+    for operation in ["put", "delete", "complete"] {
+        with_object_in(StoreConfig { index_bytes_max: 0, ..config(1) }, async move |engine| {
+            let id = CreateUpload { locator: locator(), random: 0, meta: meta(2) }.run(engine).await?;
+            let condition = WriteCondition::Always;
+            let complete = CompleteUpload {
+                upload: UploadLocator { locator: locator(), id },
+                parts: Vec::new(),
+                meta: ObjectMeta::new(0, [2; 16]),
+                condition,
+                mode: Versioning::Off,
+                reservation: None,
+            };
+            let write = async {
+                match operation {
+                    "put" => put(2).run(engine).await.map(drop),
+                    "delete" => DeleteObject { locator: locator(), condition }.run(engine).await.map(drop),
+                    _ => complete.run(engine).await.map(drop),
+                }
+            };
+            enable_versioning_during(engine, write).await?;
+            assert_eq!(number_of(engine, VersionSelector::Null).await?, 1, "{operation}");
+            Ok(())
+        });
+    }
 }
 
 #[test]
