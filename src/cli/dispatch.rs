@@ -139,14 +139,14 @@ pub enum Tool {
 
 /// Runs the command line of this process, and returns its exit status. The caller provides `serve`,
 /// so that this crate does not depend on the server.
-pub fn run(serve: fn(Config) -> Result<ExitCode, String>) -> ExitCode {
+pub fn run(serve: fn(Config) -> !) -> ExitCode {
     try_run(serve).unwrap_or_else(|error| {
         eprintln!("error: {error}");
         ExitCode::FAILURE
     })
 }
 
-fn try_run(serve: fn(Config) -> Result<ExitCode, String>) -> Outcome<ExitCode> {
+fn try_run(serve: fn(Config) -> !) -> Outcome<ExitCode> {
     // A server runs this once per drive, so it does without the memory of the argument parser.
     if std::env::args_os().nth(1).is_some_and(|name| name == stria_meta::process::SUBCOMMAND) {
         stria_meta::process::serve_parent()?;
@@ -165,7 +165,7 @@ fn try_run(serve: fn(Config) -> Result<ExitCode, String>) -> Outcome<ExitCode> {
         let mut config = stria_config::load_server(flags.subcommand().map_or(flags, |(_, flags)| flags))?;
         container::give_up_root(Some(&config));
         config.setup.applier = Some(apply::at_start);
-        return Ok(serve(config)?);
+        serve(config);
     }
     container::give_up_root(None);
     Task::from_arg_matches(&matches)?.run()

@@ -1,9 +1,6 @@
 //! The entry point of `stria serve`: sets up the log, and starts the host.
 
-use std::{
-    io::{IsTerminal, Write},
-    process::ExitCode,
-};
+use std::io::{IsTerminal, Write};
 
 use stria_api::histogram::Histogram;
 use stria_config::{Config, Format, LogLevel};
@@ -20,11 +17,15 @@ use crate::drives;
 /// does not restart on it; see cluster/stria.service.
 const EXIT_CONFIG: u8 = 78;
 
-/// Serves until a signal stops the process, and returns its exit status. Runs on the main thread.
-///
-/// # Errors
-/// The message of an error that has not been printed or logged yet.
-pub fn run(config: Config) -> Result<ExitCode, String> {
+/// Serves until a signal or an error ends the process. Runs on the main thread.
+pub fn run(config: Config) -> ! {
+    let status = serve(config);
+    stria_nvme::spdk::detach_all();
+    stria_runtime::exit_without_handlers(status)
+}
+
+/// Runs the host, reports its error, and returns the exit status.
+fn serve(config: Config) -> u8 {
     let is_json = config.telemetry.log_format == Format::Json;
     start_log(config.log_level, is_json);
     Histogram::configure(&config.telemetry.histogram_bounds_us);
@@ -40,15 +41,13 @@ pub fn run(config: Config) -> Result<ExitCode, String> {
         () if config.telemetry.takes_output() => complain,
         () => show,
     };
-    let Err(error) = drives::serve(config, &mut say) else { return Ok(ExitCode::SUCCESS) };
-    let is_permanent = error.is_permanent();
-    let message = error.to_string();
-    match (is_json, is_permanent) {
-        (true, _) => tracing::error!("{}", message.replace('\n', "; ")),
-        (false, true) => complain(&format!("error: {message}")),
-        (false, false) => return Err(message),
+    let Err(error) = drives::serve(config, &mut say) else { return 0 };
+    if is_json {
+        tracing::error!("{}", error.to_string().replace('\n', "; "));
+    } else {
+        complain(&format!("error: {error}"));
     }
-    Ok(if is_permanent { ExitCode::from(EXIT_CONFIG) } else { ExitCode::FAILURE })
+    if error.is_permanent() { EXIT_CONFIG } else { 1 }
 }
 
 /// Prints a line. Ignores a closed standard output, which must not stop the server.

@@ -15,6 +15,7 @@ mod core;
 mod descriptors;
 mod epoll;
 mod executor;
+mod exit;
 mod file;
 mod file_handle;
 mod inbox;
@@ -45,6 +46,7 @@ pub use config::{ActiveBackend, Backend, CoreConfig, RecvBufferConfig, SlabConfi
 pub use core::{Core, Elapsed, Sleep};
 pub use descriptors::raise_descriptor_limit;
 pub use executor::TaskScope;
+pub use exit::exit_without_handlers;
 pub use file::File;
 pub use file_handle::{FileHandle, OpenOptions, WeakFileHandle, file_system_bytes};
 pub use inbox::{Inbox, InboxFull, InboxReceiver, inbox};

@@ -209,9 +209,6 @@ impl DriveManager {
             );
             // The other drives have the same metadata, and might wait forever for a quorum.
             if let Some(error) = drives.iter().find_map(|drive| drive.outdated_metadata()) {
-                // The process must not run its exit handlers while other threads open their drives.
-                let stopping = stria_env::sync::join_all(drives.iter().map(|drive| drive.stop()));
-                let _ = tokio::time::timeout(CLOSE_TIMEOUT, stopping).await;
                 return Err(error.into());
             }
             self.final_outcome().transpose()?;

@@ -46,6 +46,16 @@ fn a_restart_keeps_everything() {
 }
 
 #[test]
+fn the_server_runs_no_exit_handlers_beside_its_threads() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let library = faults::build_library(folder.path(), "fatal_exit_handler");
+    let preload = format!("LD_PRELOAD={}", library.display());
+    let mut server = Server::start_through(&["env", &preload], &folder.path().join("data"), &[]);
+    server.signal("TERM");
+    assert_eq!(server.wait().code(), Some(0));
+}
+
+#[test]
 fn acknowledged_writes_survive_a_kill() {
     let folder = tempfile::tempdir().expect("a directory");
     let mut server = Server::start(folder.path());

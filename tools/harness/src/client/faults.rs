@@ -60,7 +60,7 @@ impl Drop for HungCore {
 }
 
 /// Compiles the fixture `name` into a shared library in `folder`, and returns its path.
-fn build_library(folder: &Path, name: &str) -> PathBuf {
+pub fn build_library(folder: &Path, name: &str) -> PathBuf {
     let library = folder.join(format!("{name}.so"));
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../e2e/fixtures/{name}.c"));
     let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
