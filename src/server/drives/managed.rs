@@ -54,7 +54,7 @@ const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
 pub struct ManagedDrive {
     pub member: MemberDrive,
     /// The list of the host's drives that this process has last written to the drive.
-    pub stored_list: Mutex<Vec<ListedDrive>>,
+    pub stored_list: Mutex<Rc<[ListedDrive]>>,
     host: Rc<Host>,
     /// Ends the drive permanently: it was removed, or the host has shut down.
     ended: Cancellation,

@@ -74,7 +74,8 @@ struct DriveManager {
     /// The new drives whose formatting has not ended. Their ids are taken.
     formatting: RefCell<Vec<MemberDrive>>,
     /// All drives of the host, in the order of their ids; empty unless a command has added one.
-    listed: RefCell<Vec<ListedDrive>>,
+    /// A change replaces the allocation, so a comparison of pointers finds the outdated copies.
+    listed: RefCell<Rc<[ListedDrive]>>,
     /// Held during a change of the drives.
     changing: Mutex<()>,
 }
@@ -108,7 +109,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Driv
             drives: RefCell::new(members.into_iter().map(|drive| ManagedDrive::start(drive, host)).collect()),
             idle: RefCell::new(idle),
             formatting: RefCell::default(),
-            listed: RefCell::new(found.listed),
+            listed: RefCell::new(found.listed.into()),
             changing: Mutex::new(()),
         });
         manager.update_entries();

@@ -3,7 +3,7 @@
 //! A new drive is listed before it is formatted. It may become a Raft voter as soon as it starts,
 //! and a host that had forgotten it after a crash would have no quorum.
 
-use std::{rc::Rc, time::Duration};
+use std::{collections::BTreeSet, rc::Rc, time::Duration};
 
 use stria_datadir::drives::{
     inventory::MemberDrive,
@@ -19,37 +19,28 @@ use crate::{serve::blocking, task};
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl DriveManager {
-    fn is_in_options(&self, directory: &std::path::Path) -> bool {
-        self.config.drives.iter().any(|spec| spec.directory == directory)
-    }
-
-    /// Enters `drive` into the list in memory, in place of any other with its id or path.
-    fn update_entry(&self, drive: &MemberDrive) {
-        let id = drive.record.id;
-        let mut listed = self.listed.borrow_mut();
-        let is_same =
-            |other: &mut ListedDrive| other.id == id || other.spec.directory == drive.spec.directory;
-        let was_added = listed.extract_if(.., is_same).filter(|other| other.is_added).count() > 0;
-        let is_added = was_added || !self.is_in_options(&drive.spec.directory);
-        let at = listed.partition_point(|other| other.id < id);
-        listed.insert(at, ListedDrive { id, spec: drive.spec.clone(), is_added });
+    /// Enters the host's drives and `new` into the list in memory.
+    fn enter_drives(&self, new: Option<&MemberDrive>) {
+        let drives = self.drives();
+        let members = drives.iter().map(|managed| &managed.member).chain(new);
+        let updated = list::updated(&self.listed.borrow(), members, &self.config.drives);
+        self.listed.replace(updated.into());
     }
 
     /// Records the present paths of the drives, if the host has a list.
     pub(super) fn update_entries(&self) {
         if !self.listed.borrow().is_empty() {
-            self.drives().iter().for_each(|managed| self.update_entry(&managed.member));
+            self.enter_drives(None);
         }
     }
 
     /// Durably lists a drive that is about to be formatted.
     pub(super) async fn remember(self: &Rc<Self>, drive: &MemberDrive) -> Result<(), DriveError> {
-        let is_in_options = self.is_in_options(&drive.spec.directory);
+        let is_in_options = self.config.drives.iter().any(|spec| spec.directory == drive.spec.directory);
         if is_in_options && self.listed.borrow().is_empty() {
             return Ok(());
         }
-        self.drives().iter().for_each(|managed| self.update_entry(&managed.member));
-        self.update_entry(drive);
+        self.enter_drives(Some(drive));
         let running = self.drives().into_iter().filter(|other| other.is_running());
         let writes = Vec::from_iter(running.map(|other| task::spawn_local(self.clone().store_list(other))));
         let deadline = Instant::now() + WRITE_TIMEOUT;
@@ -63,37 +54,48 @@ impl DriveManager {
     }
 
     /// Forgets the drives that have left the cluster or have never joined it, and updates the
-    /// outdated copies of the list in the background.
+    /// outdated copies of the list in the background. An idle round visits each drive once.
     pub(super) fn reconcile_list(self: &Rc<Self>, map: &ClusterMap) {
-        let drives = self.drives();
-        let is_gone = |drive: &mut ListedDrive| match map.drives.get(&DriveId(drive.id)) {
-            // The next start finds the other drives by this entry.
-            _ if self.is_in_options(&drive.spec.directory) => false,
-            Some(member) => member.state == DriveState::Removed,
-            None => {
-                self.formatting.borrow().is_empty() && drives.iter().all(|managed| managed.id() != drive.id)
-            }
-        };
-        let gone = Vec::from_iter(self.listed.borrow_mut().extract_if(.., is_gone));
-        let listed = self.listed.borrow();
-        for path in gone.iter().map(|drive| &drive.spec.directory) {
-            if listed.iter().all(|drive| drive.spec.directory != *path) {
-                self.idle.borrow_mut().retain(|idle| idle.spec.directory != *path);
-            }
+        if self.listed.borrow().is_empty() {
+            return;
         }
-        for drive in drives.iter().filter(|drive| drive.is_running()) {
+        self.forget_departed_drives(map);
+        let listed = self.listed.borrow().clone();
+        for drive in self.drives().iter().filter(|drive| drive.is_running()) {
             // A write that hangs keeps the lock, so it occupies only one thread.
-            if drive.stored_list.try_lock().is_ok_and(|stored| *stored != *listed) {
+            if drive.stored_list.try_lock().is_ok_and(|stored| !Rc::ptr_eq(&*stored, &listed)) {
                 task::spawn_local(self.clone().store_list(drive.clone()));
             }
         }
+    }
+
+    fn forget_departed_drives(&self, map: &ClusterMap) {
+        let named: BTreeSet<_> = self.config.drives.iter().map(|spec| &spec.directory).collect();
+        let managed: BTreeSet<_> = self.drives().iter().map(|drive| drive.id()).collect();
+        let is_gone = |drive: &ListedDrive| match map.drives.get(&DriveId(drive.id)) {
+            // The next start finds the other drives by this entry.
+            _ if named.contains(&drive.spec.directory) => false,
+            Some(member) => member.state == DriveState::Removed,
+            None => self.formatting.borrow().is_empty() && !managed.contains(&drive.id),
+        };
+        let listed = self.listed.borrow().clone();
+        let (gone, kept): (Vec<&ListedDrive>, Vec<_>) = listed.iter().partition(|drive| is_gone(drive));
+        if gone.is_empty() {
+            return;
+        }
+        for path in gone.iter().map(|drive| &drive.spec.directory) {
+            if kept.iter().all(|drive| drive.spec.directory != *path) {
+                self.idle.borrow_mut().retain(|idle| idle.spec.directory != *path);
+            }
+        }
+        self.listed.replace(kept.into_iter().cloned().collect());
     }
 
     async fn store_list(self: Rc<Self>, drive: Rc<ManagedDrive>) -> Result<(), DriveError> {
         let mut stored = drive.stored_list.lock().await;
         let listed = self.listed.borrow().clone();
         let member = drive.member.clone();
-        let to_write = listed.clone();
+        let to_write = listed.to_vec();
         blocking(move || list::write(&member, to_write)).await?;
         *stored = listed;
         Ok(())

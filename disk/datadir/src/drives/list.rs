@@ -66,7 +66,8 @@ pub(super) fn read(directory: &Path, owner: &DriveRecord) -> Option<Vec<ListedDr
 }
 
 /// Durably replaces the list on `drive`, which this process is running. The directory of `--data`
-/// then gets its record, if it has none. Blocks while the drive hangs.
+/// then gets its record, if it has none. An identical list is not written again. Blocks while the
+/// drive hangs.
 ///
 /// # Errors
 /// If the drive cannot be written, or is no longer mounted.
@@ -75,7 +76,12 @@ pub fn write(drive: &MemberDrive, drives: Vec<ListedDrive>) -> Result<(), DataDi
     if read_drive_id(directory)? != Some(DriveId(drive.record.id)) {
         return Err(failed("find the drive at", directory)(std::io::ErrorKind::NotFound.into()));
     }
-    replace(drive, drives)?;
+    if read(directory, &drive.record).as_ref() == Some(&drives) {
+        // An earlier write may have ended between its rename and the sync of the directory.
+        fs::File::open(directory).and_then(|file| file.sync_all()).map_err(failed("sync", directory))?;
+    } else {
+        replace(drive, drives)?;
+    }
     if records::DRIVE.read::<DriveRecord>(directory)?.is_none() {
         records::DRIVE.write(directory, &drive.record)?;
     }
@@ -91,6 +97,33 @@ pub(super) fn replace(drive: &MemberDrive, drives: Vec<ListedDrive>) -> Result<(
 pub(super) fn union(drives: &[InspectedDrive]) -> Vec<ListedDrive> {
     let lists = drives.iter().filter_map(|drive| drive.formatted()?.listed.as_ref());
     BTreeMap::from_iter(lists.flatten().map(|drive| (drive.id, drive.clone()))).into_values().collect()
+}
+
+/// Returns `listed` with each of `members` in place of any entry with its id or path, in the order
+/// of the ids. `named` are the drives of the options.
+#[must_use]
+pub fn updated<'a>(
+    listed: &[ListedDrive],
+    members: impl IntoIterator<Item = &'a MemberDrive>,
+    named: &[DriveSpec],
+) -> Vec<ListedDrive> {
+    let named = BTreeSet::from_iter(named.iter().map(|spec| &spec.directory));
+    let added = || listed.iter().filter(|drive| drive.is_added);
+    let added_ids = BTreeSet::from_iter(added().map(|drive| drive.id));
+    let added_paths = BTreeSet::from_iter(added().map(|drive| &drive.spec.directory));
+    // Of several members at one path, the last one replaces the others.
+    let mut by_path = BTreeMap::new();
+    for member in members {
+        by_path.insert(member.spec.directory.clone(), member);
+    }
+    let kept = listed.iter().filter(|drive| !by_path.contains_key(&drive.spec.directory));
+    let mut by_id = BTreeMap::from_iter(kept.map(|drive| (drive.id, drive.clone())));
+    for (path, member) in &by_path {
+        let id = member.record.id;
+        let is_added = added_ids.contains(&id) || added_paths.contains(path) || !named.contains(path);
+        by_id.insert(id, ListedDrive { id, spec: member.spec.clone(), is_added });
+    }
+    by_id.into_values().collect()
 }
 
 /// The drives with which a host starts.
@@ -213,7 +246,7 @@ mod tests {
     /// Creates a host with the drive `a`, to which `b` and then `c` were added. `a` has missed `c`.
     fn grown_host() -> tempfile::TempDir {
         let folder = tempfile::tempdir().expect("a folder");
-        let drives = format(&config(folder.path(), "abc")).expect("formatted").drives;
+        let drives = format(&config(folder.path(), "abc")).expect("formatted").members;
         let entry = |drive: &MemberDrive| ListedDrive {
             id: drive.record.id,
             spec: drive.spec.clone(),
@@ -265,6 +298,34 @@ mod tests {
         fs::remove_dir_all(folder.path().join("c")).expect("removed");
         format(&config(folder.path(), "xyc")).expect("formatted");
         assert_eq!(found_ids(folder.path(), "a"), [1, 257].into());
+    }
+
+    #[test]
+    fn only_a_changed_list_is_written() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let members = format(&config(folder.path(), "ab")).expect("formatted").members;
+        let first = &members[0];
+        create_member(&first.spec.directory, first.record.id);
+        let inode_after_write = |count: usize| {
+            write(first, updated(&[], &members[..count], &[])).expect("written");
+            fs::metadata(first.spec.directory.join(LIST_FILE)).expect("a list").ino()
+        };
+        let inode = inode_after_write(1);
+        assert_eq!(inode_after_write(1), inode);
+        assert_ne!(inode_after_write(2), inode);
+    }
+
+    #[test]
+    fn a_member_replaces_the_entries_with_its_id_or_path() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let named = config(folder.path(), "abcx").drives;
+        let mut members = format(&config(folder.path(), "abc")).expect("formatted").members;
+        let listed = updated(&[], &members, &named[..1]);
+        members[1].record.id = 769;
+        members[2].spec = named[3].clone();
+        let entry = |id, nth: usize, is_added| ListedDrive { id, spec: named[nth].clone(), is_added };
+        let expected = [entry(1, 0, false), entry(513, 3, true), entry(769, 1, true)];
+        assert_eq!(updated(&listed, &members[1..], &named), expected);
     }
 
     #[test]
