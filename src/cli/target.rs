@@ -33,7 +33,7 @@ use stria_api::{
 use stria_base::{Credentials, Secret};
 use stria_client::S3Client;
 use stria_config::Config;
-use stria_datadir::{DataDir, DataDirError, read_credentials};
+use stria_datadir::{DataDir, DataDirError, drives::DriveSpec, read_credentials};
 
 const ENDPOINT_VARIABLE: &str = "AWS_ENDPOINT_URL";
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -268,14 +268,17 @@ impl Target {
         if let Some(given) = self.given_root_credentials() {
             return Ok(given);
         }
-        let kept = read_credentials(&self.data).map_err(|error| error.to_string())?;
         let is_running =
             |drive: &LocalDriveStatus| drive.pid.is_some() || drive.state == DriveCondition::Starting;
         let on_drives = || {
             let mut running = self.served_drives().into_iter().filter(is_running);
             running.find_map(|drive| read_credentials(&drive.path?).ok()?)
         };
-        match kept.or_else(on_drives) {
+        let kept = match read_credentials(&self.data) {
+            Ok(kept) => kept.or_else(on_drives),
+            Err(error) => Some(on_drives().ok_or_else(|| error.to_string())?),
+        };
+        match kept {
             Some(kept) if self.is_refused_as_root(&kept) => Err(format!(
                 "no credentials: the server does not use the root credentials in credentials.json\nhint: {ROOT_OPTIONS_HINT}"
             )),
@@ -377,11 +380,13 @@ impl Target {
     /// no command reaches the wrong store. Without one, returns that of the option `admin-listen`.
     fn local_admin(&self) -> Result<ApiClient, String> {
         // A host that waits for its cluster has no store yet.
-        let hold = |path: &Path| path.join("lock").exists().then(|| DataDir::hold(path));
-        for drive in self.drives.given().into_iter().flatten() {
-            if let Some(Err(DataDirError::Held { pid, admin: Some(admin), .. })) = hold(&drive.directory) {
-                return self.admin_of(pid, Some(admin));
-            }
+        let hold = |path: &Path| path.join("lock").exists().then(|| DataDir::hold(path).map(drop));
+        let admin_on = |drive: &DriveSpec| match hold(&drive.directory)? {
+            Err(DataDirError::Held { pid, admin: Some(admin), .. }) => Some(self.admin_of(pid, Some(admin))),
+            _ => None,
+        };
+        if let Some(admin) = self.drives.given().into_iter().flatten().find_map(admin_on) {
+            return admin;
         }
         // Any user of the machine can create a socket with such a name.
         let search = || stria_api::only_local_port().map(|it| self.client_of(it)).filter(ApiClient::is_local);
@@ -395,10 +400,17 @@ impl Target {
         let has_only_data = self.given.contains("data")
             && self.drives.given().is_none()
             && !self.given.contains("admin-listen");
+        // The directory may have failed, while its host serves from drives that were added to it.
+        if has_only_data
+            && !matches!(held, Some(Err(DataDirError::Held { .. })))
+            && let Some(admin) = self.drives.with_added().iter().find_map(admin_on)
+        {
+            return admin;
+        }
         match held {
             Some(Err(DataDirError::Held { pid, admin, .. })) => self.admin_of(pid, admin),
-            None | Some(Ok(_)) if has_only_data => Err(format!(
-                "no server is running on {}\nhint: start it, set --data to the directory of a running server (one whose drive works), or set --admin-listen",
+            None | Some(Ok(())) if has_only_data => Err(format!(
+                "no server is running on {}\nhint: start it, set --data to the directory of a running server, or set --admin-listen; if this drive has failed, set --data to another drive of its host",
                 self.data.display()
             )),
             _ => Ok(self.client_of(self.admin_listen)),

@@ -221,8 +221,11 @@ fn check_standalone(read: &Reader<'_>) -> Result<(), ConfigError> {
         )),
         None => Ok(()),
         Some(given) => {
-            let wanted = "a host id needs a cluster: set --seeds to the addresses of all hosts, or pass a join token with --cluster-token; if the data directory has failed and the host has other drives, pass it with --drive";
-            Reader::wrong("node-id", given, wanted.to_owned())
+            let (data, _) = read.text("data").expect("it has a default");
+            let wanted = format!(
+                "a host id needs a cluster: set --seeds to the addresses of all hosts, or pass a join token with --cluster-token; if the data directory has failed and the host has other drives, replace --data with `--drive {data}` and keep the other options"
+            );
+            Reader::wrong("node-id", given, wanted)
         }
     }
 }

@@ -234,3 +234,35 @@ fn a_member_with_a_data_directory_gets_a_second_drive_and_keeps_its_options() {
     let _first = start(1);
     wait_for_start(2);
 }
+
+#[test]
+#[ignore = "slow: faults of a cluster"]
+fn a_member_that_joined_with_a_token_outlives_its_data_directory() {
+    let first = DriveServer::start(3, &["--pg-count=8"]);
+    first.send(&put("/kept", "")).expect(200);
+    let output = first.run(&["cluster", "token"]).expect("a token");
+    let token = format!("--cluster-token={}", output.lines().next().expect("a line"));
+    let mut member = DriveServer::new(1, &["--node-id=2"]);
+    let data = member.path(0);
+    let added = member.path(1);
+    let with_drive = member.setup.clone();
+    let with_data = Setup { topology: Topology::Drive, data: data.clone(), ..with_drive.clone() }
+        .with_env("STRIA_ALLOW_SHARED_DRIVES", "true")
+        .with_env("STRIA_NODE_LISTEN", &with_drive.peer_address(0).to_string());
+    member.setup = with_data.clone().with_flags(&[token]);
+    member.restart();
+    member.run(&["drive", "add", &added.display().to_string()]).expect("added");
+    first.wait_for_status("five drives", |status| is_settled(status, 5));
+
+    member.destroy(&[0]);
+    let listed =
+        server::stria_command().args(["drive", "list", "--data"]).arg(&data).output().expect("it runs");
+    assert!(String::from_utf8_lossy(&listed.stdout).contains(&added.display().to_string()), "{listed:?}");
+
+    member.stop();
+    let refusal = refused(&with_data);
+    assert!(refusal.contains(&format!("`--drive {}`", data.display())), "{refusal}");
+    member.setup = with_drive;
+    member.restart();
+    member.send(&get("/kept")).expect(200);
+}

@@ -191,7 +191,7 @@ impl Setup {
     }
 
     /// The hosts of a cluster use consecutive ports, so each server gets its own IP address.
-    fn peer_address(&self, nth: u8) -> SocketAddr {
+    pub fn peer_address(&self, nth: u8) -> SocketAddr {
         let [high, low] = self.listen.port().to_be_bytes();
         ([127, 77, high, low], FIRST_PEER_PORT + u16::from(nth)).into()
     }
