@@ -99,6 +99,7 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<DrivesConfig>
     Ok(Some(DrivesConfig {
         drives,
         is_data_directory: false,
+        may_have_grown: true,
         may_share_file_system: read.bool("allow-shared-drives")?,
         server_id: server_id.transpose()?,
         joins_other_servers: joins_other_servers(read),
@@ -120,6 +121,8 @@ pub(super) fn of_data_directory(
     Ok(DrivesConfig {
         drives: vec![DriveSpec { directory, device }],
         is_data_directory: true,
+        // A member with only `NODE_ID` looks standalone once it has lost its stored secret.
+        may_have_grown: read.text("node-id").is_some(),
         may_share_file_system: read.bool("allow-shared-drives")?,
         server_id: cluster.map(|cluster| cluster.id.0),
         joins_other_servers: joins_other_servers(read),

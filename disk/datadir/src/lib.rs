@@ -136,8 +136,8 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
 }
 
 /// Entries that file systems and version control put into directories that are meant to be empty.
-pub const PLACEHOLDERS: [&str; 6] =
-    ["lost+found", ".DS_Store", ".gitignore", ".gitkeep", ".keep", ".snapshot"];
+pub const PLACEHOLDERS: [&str; 7] =
+    [drives::list::NEW_HOST_FILE, "lost+found", ".DS_Store", ".gitignore", ".gitkeep", ".keep", ".snapshot"];
 /// The entry that every drive of MinIO has.
 const MINIO_DIRECTORY: &str = ".minio.sys";
 

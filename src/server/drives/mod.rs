@@ -86,7 +86,7 @@ struct DriveManager {
 /// See [`DriveError`].
 pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), DriveError> {
     let drives = config.drives.clone();
-    let found = FoundDrives::find(&drives);
+    let found = FoundDrives::find_at_start(&drives);
     let count = found.drives.len();
     config.reserve_memory_for_drives(count);
     let ports = Ports::bind(&config, count)?;
@@ -126,11 +126,11 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Driv
 
 /// Sorts the drives of a starting host, and formats those of a new one.
 fn prepare_drives(config: &Config, found: &FoundDrives) -> Result<Inventory, DriveError> {
+    found.check_complete()?;
     let has_added_drives = !found.listed.is_empty();
     if let Some(cluster) = &config.cluster
         && (has_added_drives || !config.drives.is_data_directory)
     {
-        found.check_complete()?;
         return Ok(Inventory::prepare(&config.drives, found.drives.clone(), cluster.secret.is_some())?);
     }
     // `hold` creates the directory, in which the host may open its logs.

@@ -9,9 +9,14 @@ use crate::{DataDirError, devices::DeviceError};
 pub enum InventoryError {
     /// The drives look new, but a directory that might hold an added drive does not respond.
     #[error(
-        "cannot check whether these drives are new, because {} does not respond\nhint: repair or unmount it; if this host has served before, name its other drives with --drive", .0.display()
+        "cannot check whether these drives are new, because {} does not respond\nhint: repair or unmount it; if this host has served before, name its other drives with --drive; if it is new, create the empty file {}", path.display(), marker.display()
     )]
-    SearchTimedOut(PathBuf),
+    SearchTimedOut {
+        /// The directory that does not respond.
+        path: PathBuf,
+        /// The file that overrides this check.
+        marker: PathBuf,
+    },
     /// Two drives each hold the store of a server with `--data`.
     #[error(
         "{} and {} both hold a store, and stores cannot be merged\nhint: list one of them with empty drives, and copy the other with `stria migrate`", .0.display(), .1.display()

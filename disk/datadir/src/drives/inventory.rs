@@ -389,6 +389,7 @@ pub(super) mod tests {
         DrivesConfig {
             drives: names.chars().map(spec).collect(),
             is_data_directory: false,
+            may_have_grown: true,
             may_share_file_system: true,
             server_id: None,
             joins_other_servers: false,

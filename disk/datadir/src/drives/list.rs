@@ -8,6 +8,9 @@
 //! If every drive that the options name has been lost, the host looks new, and would format an
 //! empty store. It first searches the neighboring directories and the mounted file systems for a
 //! list that names one of those drives. So does a host whose named drives have no usable list.
+//!
+//! A directory that hangs might be an added drive, so it keeps such a host from starting. Hosts
+//! that are known to be new search only briefly, to catch wrong options, and then start anyway.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +19,7 @@ use std::{
     path::{Path, PathBuf},
     sync::mpsc::{self, RecvTimeoutError},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use serde::{Deserialize, Serialize};
@@ -31,6 +34,10 @@ use crate::{DataDirError, failed, read_drive_id, records};
 
 /// The name of the list in a drive's directory.
 pub const LIST_FILE: &str = "host-drives.json";
+/// A file by which the operator declares that the host of an empty drive is new.
+pub const NEW_HOST_FILE: &str = ".new-host";
+/// The time for the whole search of a host that is known to be new.
+const BRIEF_SEARCH_TIMEOUT: Duration = Duration::from_millis(100);
 /// The search for a list gives up if one directory does not respond for this long.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The search looks at this many neighbors of a directory at most.
@@ -140,9 +147,30 @@ impl FoundDrives {
     /// Inspects the drives of `config` and those that they remember, without writing to them.
     #[must_use]
     pub fn find(config: &DrivesConfig) -> Self {
-        let mut found = Self { drives: inspect_all(&config.drives), listed: Vec::new(), unresponsive: None };
+        Self::complete(config, inspect_all(&config.drives), || SEARCH_TIMEOUT)
+    }
+
+    /// Like [`Self::find`], but other directories cannot hold up a host that is known to be new.
+    #[must_use]
+    pub fn find_at_start(config: &DrivesConfig) -> Self {
+        let named = inspect_all(&config.drives);
+        let is_declared_new = |drive: &InspectedDrive| {
+            matches!(drive.contents, DriveContents::Empty)
+                && drive.spec.directory.join(NEW_HOST_FILE).exists()
+        };
+        if config.may_have_grown && !named.iter().any(is_declared_new) {
+            return Self::complete(config, named, || SEARCH_TIMEOUT);
+        }
+        let start = Instant::now();
+        let found = Self::complete(config, named, || BRIEF_SEARCH_TIMEOUT.saturating_sub(start.elapsed()));
+        Self { unresponsive: None, ..found }
+    }
+
+    /// Adds the remembered drives to the `named` ones. `timeout` is that of [`search`].
+    fn complete(config: &DrivesConfig, named: Vec<InspectedDrive>, timeout: impl Fn() -> Duration) -> Self {
+        let mut found = Self { drives: named, listed: Vec::new(), unresponsive: None };
         if !found.drives.iter().any(|drive| drive.knows_added_drives) {
-            match search(config.drives.clone()) {
+            match search(config.drives.clone(), timeout) {
                 Ok(added) => found.inspect_added(added.as_slice()),
                 Err(path) => found.unresponsive = Some(path),
             }
@@ -158,7 +186,11 @@ impl FoundDrives {
     /// If the search for added drives has not reached every directory.
     pub fn check_complete(&self) -> Result<(), InventoryError> {
         let path = self.unresponsive.clone().filter(|_| self.records().next().is_none());
-        path.map_or(Ok(()), |path| Err(InventoryError::SearchTimedOut(path)))
+        let Some(path) = path else { return Ok(()) };
+        Err(InventoryError::SearchTimedOut {
+            path,
+            marker: self.drives[0].spec.directory.join(NEW_HOST_FILE),
+        })
     }
 
     fn records(&self) -> impl Iterator<Item = &DriveRecord> {
@@ -194,8 +226,8 @@ impl FoundDrives {
 }
 
 /// Returns an added drive whose list names one of the `lost` drives. The error is a directory that
-/// does not respond.
-fn search(lost: Vec<DriveSpec>) -> Result<Option<DriveSpec>, PathBuf> {
+/// does not respond. `timeout` returns the time to wait for the next directory.
+fn search(lost: Vec<DriveSpec>, timeout: impl Fn() -> Duration) -> Result<Option<DriveSpec>, PathBuf> {
     let mut current = lost[0].directory.clone();
     let (sender, visited) = mpsc::channel();
     let run = move || {
@@ -213,7 +245,7 @@ fn search(lost: Vec<DriveSpec>) -> Result<Option<DriveSpec>, PathBuf> {
     };
     let Ok(thread) = thread::Builder::new().name("inspect".into()).spawn(run) else { return Err(current) };
     loop {
-        match visited.recv_timeout(SEARCH_TIMEOUT) {
+        match visited.recv_timeout(timeout()) {
             Ok(path) => current = path,
             Err(RecvTimeoutError::Timeout) => return Err(current),
             Err(RecvTimeoutError::Disconnected) => return thread.join().or(Err(current)),
@@ -326,6 +358,40 @@ mod tests {
         let entry = |id, nth: usize, is_added| ListedDrive { id, spec: named[nth].clone(), is_added };
         let expected = [entry(1, 0, false), entry(513, 3, true), entry(769, 1, true)];
         assert_eq!(updated(&listed, &members[1..], &named), expected);
+    }
+
+    #[test]
+    fn a_hung_neighbor_stops_only_a_host_that_may_have_grown() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let hung = folder.path().join("hung");
+        fs::create_dir(&hung).expect("created");
+        fs::write(hung.join(LIST_FILE), "").expect("written");
+        // Opening a FIFO blocks for as long as it has no writer.
+        let created = std::process::Command::new("mkfifo").arg(hung.join("drive.json")).status();
+        assert!(created.expect("mkfifo").success());
+
+        let host = config(folder.path(), "a");
+        let standalone = DrivesConfig { may_have_grown: false, ..host.clone() };
+        FoundDrives::find_at_start(&standalone).check_complete().expect("a new server");
+
+        let found = FoundDrives::complete(&host, inspect_all(&host.drives), || BRIEF_SEARCH_TIMEOUT);
+        let Err(InventoryError::SearchTimedOut { marker, .. }) = found.check_complete() else {
+            panic!("the host counts as new");
+        };
+        fs::create_dir(folder.path().join("a")).expect("created");
+        fs::write(marker, "").expect("written");
+        FoundDrives::find_at_start(&host).check_complete().expect("declared new");
+        format(&host).expect("formatted");
+    }
+
+    #[test]
+    fn the_search_visits_a_bounded_number_of_neighbors() {
+        let folder = tempfile::tempdir().expect("a folder");
+        for name in 0..=NEIGHBORS_MAX {
+            fs::create_dir(folder.path().join(name.to_string())).expect("created");
+        }
+        let paths = search_paths(&config(folder.path(), "a").drives);
+        assert_eq!(paths.iter().filter(|path| path.starts_with(folder.path())).count(), NEIGHBORS_MAX);
     }
 
     #[test]

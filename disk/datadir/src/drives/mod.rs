@@ -54,6 +54,9 @@ pub struct DrivesConfig {
     /// Whether the only entry of `drives` is the directory of `--data`. That needs no mount of its
     /// own, and gets a [`record::DriveRecord`] only when a second drive is added.
     pub is_data_directory: bool,
+    /// Whether a host with these options may have accepted `stria drive add`. A standalone server
+    /// does not.
+    pub may_have_grown: bool,
     /// Whether several drives may be on one file system.
     pub may_share_file_system: bool,
     /// The option `node-id`, from which the ids of the drives derive; `None` if it is not given.
