@@ -381,6 +381,11 @@ impl DriveManager {
     }
 
     /// Checks, lists and then formats a new drive.
+    ///
+    /// The drive is checked twice. The check here protects the list: an entry displaces any other
+    /// at its path, and the first one turns the directory of `--data` into a drive for good. The
+    /// check in [`inventory::add_drive`] protects the directory, which may have been mounted or
+    /// unmounted during the wait for the other drives to store the list.
     async fn write_records(
         self: &Rc<Self>,
         drive: MemberDrive,

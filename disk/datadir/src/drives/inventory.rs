@@ -410,6 +410,19 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn a_drive_that_appears_after_the_first_check_is_not_formatted() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let host = config(folder.path(), "a");
+        let other = config(folder.path(), "b");
+        let first = format(&host).expect("formatted").members.remove(0);
+        let new =
+            MemberDrive { record: DriveRecord { id: 257, ..first.record }, spec: other.drives[0].clone() };
+        check_addable(&host, &new.record.server, &new.spec, &[]).expect("empty");
+        format(&other).expect("formatted");
+        assert!(matches!(add_drive(&host, &new, &host.drives), Err(InventoryError::NotEmpty { .. })));
+    }
+
+    #[test]
     fn impossible_sets_of_drives_are_refused_before_anything_is_written() {
         let folder = tempfile::tempdir().expect("a folder");
         let of = |names| config(folder.path(), names);
