@@ -266,3 +266,64 @@ fn a_member_that_joined_with_a_token_outlives_its_data_directory() {
     member.restart();
     member.send(&get("/kept")).expect(200);
 }
+
+fn upload_in_two_parts(server: &DriveServer, target: &str, data: &[u8]) {
+    let created = server.send(&post(&format!("{target}?uploads"), "")).expect(200);
+    let id = created.element("UploadId").expect("an upload id");
+    let upload = |number: u32, part: &[u8]| {
+        let request = put(&format!("{target}?partNumber={number}&uploadId={id}"), part);
+        server.send(&request.payload(Payload::Unsigned)).expect(200).must("etag").to_owned()
+    };
+    let first = upload(1, &data[..multipart::PART_BYTES]);
+    let second = upload(2, &data[multipart::PART_BYTES..]);
+    server.send(&multipart::complete(target, &id, &[(1, &first), (2, &second)])).expect(200);
+}
+
+#[test]
+#[ignore = "slow: faults of a cluster"]
+fn versions_locks_keys_parts_and_users_outlive_the_drive_from_which_the_host_grew() {
+    const ENCRYPTION: &str = "x-amz-server-side-encryption";
+    let mut server = DriveServer::start(1, &["--pg-count=8"]);
+    server.send(&put("/kept", "").with("x-amz-bucket-object-lock-enabled", "true")).expect(200);
+    let write = |request: Request| server.send(&request).expect(200).must("x-amz-version-id").to_owned();
+    let versions = [0, 1, 8].map(|key| (key, write(put("/kept/versioned", content(key)))));
+    server.send(&delete("/kept/versioned")).expect(204);
+    let held = write(put("/kept/locked", "held").with("x-amz-object-lock-legal-hold", "ON"));
+    write(put(ENCRYPTED, content(2)).with(ENCRYPTION, "AES256"));
+    let large = body(multipart::PART_BYTES + 77, 1);
+    upload_in_two_parts(&server, "/kept/parts", &large);
+    let user = server.run(&["user", "add", "ann", "--can", "read:kept", "--json"]).expect("a user");
+    let user: serde_json::Value = serde_json::from_str(&user).expect("JSON");
+    let field = |name: &str| -> &'static str { user[name].as_str().expect("a text").to_owned().leak() };
+    let as_user = |request: Request| request.by(field("access_key"), field("secret_key"));
+
+    let expect_everything = |server: &DriveServer| {
+        for (key, id) in &versions {
+            server
+                .send(&get(&format!("/kept/versioned?versionId={id}")))
+                .expect(200)
+                .expect_body(&content(*key));
+        }
+        server.send(&get("/kept/versioned")).expect_error(404, "NoSuchKey");
+        server.send(&delete(&format!("/kept/locked?versionId={held}"))).expect(403);
+        let decrypted = server.send(&get(ENCRYPTED)).expect(200).expect_body(&content(2));
+        assert_eq!(decrypted.must(ENCRYPTION), "AES256");
+        server.send(&get("/kept/parts")).expect(200).expect_body(&large);
+        server
+            .send(&get("/kept/parts?partNumber=2"))
+            .expect(206)
+            .expect_body(&large[multipart::PART_BYTES..]);
+        server.send(&as_user(get("/kept/locked"))).expect(200).expect_body(b"held");
+        server.send(&as_user(put("/kept/denied", ""))).expect_error(403, "AccessDenied");
+    };
+    (1..4).for_each(|nth| change_drive(&server, "add", nth));
+    server.wait_for_status("four drives", |status| is_settled(status, 4) && status.voters.len() == 3);
+    server.destroy(&[0]);
+    expect_everything(&server);
+
+    // After a restart, no key or user can come from memory.
+    server.stop();
+    server.restart();
+    assert_eq!(server.drives_down(), [server.path(0)]);
+    expect_everything(&server);
+}
