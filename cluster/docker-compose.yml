@@ -1,10 +1,10 @@
-# Two storage nodes, a witness and nginx on one machine. Start them with start.sh; see
+# Two storage hosts, a witness and nginx on one machine. Start them with start.sh; see
 # docs/how-to/deploy-docker.md. The published ports are:
 #
 #   S3     http://localhost:9000 through nginx, :9001 and :9002 directly
-#   admin  http://localhost:8080 through nginx to node 1, :8001 and :8002 directly
+#   admin  http://localhost:8080 through nginx to host 1, :8001 and :8002 directly
 
-x-node: &node
+x-host: &host
   image: stria
   build: ..
   restart: unless-stopped
@@ -23,20 +23,20 @@ x-options: &options
 
 services:
   node1:
-    <<: *node
+    <<: *host
     environment: { <<: *options, STRIA_NODE_ID: 1 }
     ports: ["127.0.0.1:9001:9000", "127.0.0.1:8001:8080"]
     volumes: ["node1:/data"]
     networks: { stria: { ipv4_address: 10.5.0.5 } }
   node2:
-    <<: *node
+    <<: *host
     environment: { <<: *options, STRIA_NODE_ID: 2 }
     ports: ["127.0.0.1:9002:9000", "127.0.0.1:8002:8080"]
     volumes: ["node2:/data"]
     networks: { stria: { ipv4_address: 10.5.0.6 } }
-  # For three storage nodes, remove STRIA_WITNESS before the first start and add this node to nginx.conf.
+  # For three storage hosts, remove STRIA_WITNESS before the first start and add this host to nginx.conf.
   witness:
-    <<: *node
+    <<: *host
     environment: { <<: *options, STRIA_NODE_ID: 3, STRIA_WITNESS: "true" }
     volumes: ["witness:/data"]
     networks: { stria: { ipv4_address: 10.5.0.7 } }

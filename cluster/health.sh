@@ -1,25 +1,25 @@
 #!/usr/bin/env bash
-# Shows the status of the Compose cluster. Exits with 0 if S3 responds and all nodes are up, else with 1.
+# Shows the status of the Compose cluster. Exits with 0 if S3 responds and all drives are up, else with 1.
 set -euo pipefail
 cd "$(dirname "$0")"
 
 docker compose version >/dev/null 2>&1 && compose="docker compose" || compose=docker-compose
 code=0
-for node in node1 node2 witness; do
-    status=$($compose exec -T "$node" stria cluster status 2>/dev/null) && break
+for service in node1 node2 witness; do
+    status=$($compose exec -T "$service" stria cluster status 2>/dev/null) && break
 done
 if [ -z "$status" ]; then
-    echo "error: no node responds" >&2
+    echo "error: no host responds" >&2
     echo "hint: run cluster/start.sh, or check '$compose logs' in cluster/" >&2
     exit 1
 fi
 echo "$status"
 if ! grep -q "^3 of 3 drives are up; drive" <<<"$status"; then
-    echo "error: a node is down, or the cluster has no leader" >&2
+    echo "error: a drive is down, or the cluster has no leader" >&2
     echo "hint: run cluster/start.sh, or check '$compose logs' in cluster/" >&2
     code=1
 elif ! grep -q "all replicas complete" <<<"$status"; then
-    echo "warning: a node is still recovering its replicas; do not stop another node until it has finished" >&2
+    echo "warning: a drive is still recovering its replicas; do not stop another host until it has finished" >&2
 fi
 
 address=$($compose port nginx 9000 2>/dev/null) || address=

@@ -3,7 +3,7 @@
 #
 #   cluster/start.sh [node1|node2|witness|nginx]...
 #
-# S3_PORT and ADMIN_PORT set the ports of nginx (default 9000 and 8080), and STRIA_MEMORY each node's
+# S3_PORT and ADMIN_PORT set the ports of nginx (default 9000 and 8080), and STRIA_MEMORY each host's
 # memory budget (default 512M). The first start builds the image.
 set -euo pipefail
 cd "$(dirname "$0")"
@@ -14,7 +14,7 @@ if ! docker info >/dev/null 2>&1; then
     echo "hint: start Docker, or add your user to the docker group" >&2
     exit 1
 fi
-# Compose reads .env. Keep the file: the nodes need this secret for as long as their volumes exist.
+# Compose reads .env. Keep the file: the hosts need this secret for as long as their volumes exist.
 if [ ! -e .env ]; then
     (umask 077 && echo "CLUSTER_SECRET=$(head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n')" >.env)
 fi

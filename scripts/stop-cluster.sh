@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Stops the nodes that scripts/start-cluster.sh started, or only node N. The data stays in cluster-data/.
+# Stops the hosts that scripts/start-cluster.sh started, or only host N. The data stays in cluster-data/.
 #
 #   scripts/stop-cluster.sh [N]
 set -euo pipefail
@@ -11,19 +11,19 @@ is_running() {
     grep -qsa -e --node-id "/proc/$1/cmdline"
 }
 
-nodes=
+hosts=
 for n in ${1:-1 2 3}; do
     file="$data/node-$n.pid"
     if [ -s "$file" ]; then
-        nodes="$nodes $n"
+        hosts="$hosts $n"
         if is_running "$(cat "$file")"; then kill "$(cat "$file")"; fi
     else
-        echo "node $n is not running"
+        echo "host $n is not running"
     fi
 done
-for n in $nodes; do
+for n in $hosts; do
     file="$data/node-$n.pid"
     while is_running "$(cat "$file")"; do sleep 0.1; done
     rm -f "$file"
-    echo "node $n has stopped"
+    echo "host $n has stopped"
 done

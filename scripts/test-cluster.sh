@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests a three-node cluster on this machine: replication, the crash of each node, and a full restart.
+# Tests a three-host cluster on this machine: replication, the crash of each host, and a full restart.
 #
 #   scripts/test-cluster.sh
 #
@@ -27,14 +27,14 @@ finish() {
 }
 trap finish EXIT
 
-# Sends a request for key $2 to node $1. Like S3 clients, it retries while the cluster fails over.
+# Sends a request for key $2 to host $1. Like S3 clients, it retries while the cluster fails over.
 s3() {
     curl -fsS -m 30 --retry 10 --retry-delay 1 --aws-sigv4 aws:amz:us-east-1:s3 \
         -u "$STRIA_ROOT_ACCESS_KEY:$STRIA_ROOT_SECRET_KEY" -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' \
         "${@:3}" "http://127.0.0.1:900$1/test/$2"
 }
 
-# Writes small and large objects through node $1.
+# Writes small and large objects through host $1.
 write() {
     for bytes in 1 1000 20000 300000 3000000; do
         keys+=("object-${#keys[@]}")
@@ -43,7 +43,7 @@ write() {
     done
 }
 
-# Reads all objects through node $1.
+# Reads all objects through host $1.
 check() {
     for key in "${keys[@]}"; do
         s3 "$1" "$key" -o "$CLUSTER_DATA/read"
@@ -66,7 +66,7 @@ scripts/start-cluster.sh >/dev/null
 wait_for_recovery
 write 1
 for n in 1 2 3; do check "$n"; done
-echo "ok: every node serves what one node wrote"
+echo "ok: every host serves what one host wrote"
 
 for n in 1 2 3; do
     kill -9 "$(cat "$CLUSTER_DATA/node-$n.pid")"
@@ -75,10 +75,10 @@ for n in 1 2 3; do
     scripts/start-cluster.sh "$n" >/dev/null
     wait_for_recovery
     check "$n"
-    echo "ok: the cluster served without node $n, which then caught up"
+    echo "ok: the cluster served without host $n, which then caught up"
 done
 
 scripts/stop-cluster.sh >/dev/null
 scripts/start-cluster.sh >/dev/null
 check 1
-echo "ok: all ${#keys[@]} objects survived a restart of all nodes"
+echo "ok: all ${#keys[@]} objects survived a restart of all hosts"

@@ -1,6 +1,6 @@
 # shellcheck shell=bash disable=SC2034,SC2154 # The parts of run-benchmarks.sh share variables.
 #
-# Stria as a kind of server; see servers.sh. Each host has three ports: S3, admin and node.
+# Stria as a kind of server; see servers.sh. Each host has three ports: S3, admin and peer.
 
 cluster_secret=$(od -An -N32 -tx1 /dev/urandom | tr -d ' \n')
 
@@ -34,12 +34,12 @@ stria_status() {
 stria_is_healthy() {
     stria_status ".settings.erasure_profile == \"$((drives - parity))+$parity\"
         and ($hosts == 1 or .settings.failure_domain == \"host\")
-        and ([.nodes[] | select(.is_up and .pgs > 0)] | length) == $drives
+        and ([.drives[] | select(.is_up and .pgs > 0)] | length) == $drives
         and .pgs_unavailable + .pgs_degraded + .pgs_misplaced + .erasure.degraded_bytes == 0"
 }
 
 stria_is_degraded() {
-    stria_status "([.nodes[] | select(.is_up)] | length) == $drives - 1
+    stria_status "([.drives[] | select(.is_up)] | length) == $drives - 1
         and .pgs_unavailable == 0 and .erasure.margin == $parity - 1
         and .erasure.bytes_by_margin[\"$parity\"] == 0"
 }
@@ -47,7 +47,7 @@ stria_is_degraded() {
 stria_fragment_bytes() {
     # shellcheck disable=SC2016 # The variable is jq's.
     stria_status --arg drive "${1:-}" \
-        '[.nodes[] | select(.is_up and ($drive == "" or .drive == $drive)) | .erasure.fragment_bytes] | add // 0'
+        '[.drives[] | select(.is_up and ($drive == "" or .drive == $drive)) | .erasure.fragment_bytes] | add // 0'
 }
 
 stria_replace_drive() {

@@ -1,7 +1,7 @@
 // The console's frame and router.
 //
-// A page is a function of `{ path, query, signal }` that returns nodes; `signal` aborts when the
-// user leaves. Opening a URL never changes anything on the server. Hiding a page is only a
+// A page is a function of `{ path, query, signal }` that returns DOM nodes; `signal` aborts when
+// the user leaves. Opening a URL never changes anything on the server. Hiding a page is only a
 // convenience, because the server authorizes each request.
 
 import { ApiError } from "./lib/api.js";
@@ -14,11 +14,11 @@ import { accessCheckPage } from "./pages/access-check.js";
 import { bucketRulesPage } from "./pages/bucket-rules.js";
 import { bucketSettingsPage } from "./pages/bucket-settings.js";
 import { bucketsPage } from "./pages/buckets.js";
+import { hostsPage } from "./pages/hosts.js";
 import { identityPage } from "./pages/identities.js";
 import { jobsPage } from "./pages/jobs.js";
 import { keysPage } from "./pages/keys.js";
 import { ledgersPage } from "./pages/ledgers.js";
-import { nodesPage } from "./pages/nodes.js";
 import { objectPage } from "./pages/object.js";
 import { objectsPage } from "./pages/objects.js";
 import { overviewPage } from "./pages/overview.js";
@@ -68,12 +68,15 @@ const MENU = [
   {
     heading: "System",
     pages: [
-      ["nodes", "Nodes and drives", "nodes", nodesPage, "operator"],
+      ["hosts", "Hosts and drives", "hosts", hostsPage, "operator"],
       ["jobs", "Background jobs", "replication", jobsPage, "operator"],
       ["performance", "Performance", "activity", performancePage, "operator"],
     ],
   },
 ];
+
+/** Other names by which a URL may refer to a page. */
+const PAGE_ALIASES = new Map([["nodes", "hosts"]]);
 
 const isVisible = ([, , , , access]) => !access || session.access[access];
 
@@ -109,7 +112,7 @@ function sidebar() {
 function render(hash, signal) {
   const [, pathText, search] = hash.match(/^#?\/?([^?]*)\??(.*)$/);
   const [first, ...path] = pathText.split("/").map(decodeURIComponent);
-  const name = first || (session.access.operator ? "overview" : "buckets");
+  const name = PAGE_ALIASES.get(first) || first || (session.access.operator ? "overview" : "buckets");
   for (const entry of document.querySelectorAll("[data-page]")) {
     entry.ariaCurrent = entry.getAttribute("data-page") === name ? "page" : null;
   }

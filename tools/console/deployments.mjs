@@ -89,7 +89,7 @@ describe("deployments", { timeout: 600_000 }, () => {
     await tab.close();
   });
 
-  it("manages the nodes of a server with several drives", async () => {
+  it("manages a host with several drives", async () => {
     const server = await start({ drives: 3 });
     const tab = await (await Tab.open(browser, server.url)).signIn(ROOT);
     await tab.see("3 of 3");
@@ -102,10 +102,10 @@ describe("deployments", { timeout: 600_000 }, () => {
     await tab.see("deep-scrub");
     await tab.go("performance");
     await tab.see("drive3", tab.card("Drives"));
-    await tab.go("nodes");
+    await tab.go("hosts");
     await tab.see("drive3", tab.card("Drives"));
-    await tab.see("drive3", tab.card("Nodes"));
-    await tab.click("Drain", tab.card("Nodes").getByRole("row").last());
+    await tab.see("drive3", tab.card("Hosts"));
+    await tab.click("Drain", tab.card("Hosts").getByRole("row").last());
     await tab.submit();
     await tab.see("Drained");
     await tab.click("Pause rebalancing");

@@ -453,7 +453,8 @@ describe("console", { timeout: 600_000 }, () => {
       isLoaded = false;
       await load;
     }
-    await root.go("nodes");
+    await root.go("hosts");
+    await root.see("on cores 0, 1", root.card("Drives"));
     await root.click("Deep scrub");
     await root.see("Started a deep scrub");
   });
@@ -466,6 +467,7 @@ describe("console", { timeout: 600_000 }, () => {
     const tab = await (await Tab.open(browser, server.url)).signIn(credentials);
     await tab.go("performance");
     await tab.see(/\d%/, tab.card("Cores"));
+    // The page also opens under its alias.
     await tab.go("nodes");
     await tab.click("Deep scrub");
     await tab.see(/needs stria:ManageCluster/);
@@ -494,7 +496,7 @@ describe("console", { timeout: 600_000 }, () => {
       "groups/writers",
       "roles",
       "policies",
-      "nodes",
+      "hosts",
       "performance",
     ];
     const bucketPages = ["", "/settings", "/rules", "/object?key=salaries.txt"].map(
@@ -554,7 +556,7 @@ describe("console", { timeout: 600_000 }, () => {
     assert.equal(await read("phone.txt"), "from a phone");
     for (const route of [
       "overview",
-      "nodes",
+      "hosts",
       "users/nobody",
       `buckets/${Bucket}/rules`,
       objectRoute("salaries.txt"),

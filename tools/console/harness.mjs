@@ -18,8 +18,8 @@ const { chromium } = require("playwright-core");
 
 const TIMEOUT_MS = 30_000;
 
-/** Nodes need consecutive ports, so they get a loopback address that no other program uses. */
-const nodeAddress = (host) => `127.77.${(process.pid >> 8) & 255}.${process.pid & 255}:${17000 + host}`;
+/** Peer ports are fixed, so hosts get a loopback address that no other program uses. */
+const peerAddress = (host) => `127.77.${(process.pid >> 8) & 255}.${process.pid & 255}:${17000 + host}`;
 
 /** The browser logs error statuses that the console handles, and ignores one header on plain HTTP. */
 const EXPECTED_MESSAGES = /the server responded with a status|Opener-Policy header has been ignored/;
@@ -46,14 +46,14 @@ export async function freePorts(count) {
   return ports;
 }
 
-/** Starts a server with one store, or with `drives` nodes. `directory` keeps an earlier store. */
+/** Starts a server on one directory, or on `drives` drives. `directory` keeps an earlier store. */
 export async function startServer({ name, directory = scratch(name), drives = 0, options = () => [], env = {} }) {
   const [s3Port, adminPort] = await freePorts(2);
   const drivePaths = Array.from({ length: drives }, (_, i) => join(directory, `drive${i + 1}`));
   drivePaths.forEach((path) => mkdirSync(path, { recursive: true }));
   const storage =
     drives > 0
-      ? [...drivePaths.map((path) => `--drive=${path}`), "--allow-shared-drives=true", `--node-listen=${nodeAddress(0)}`]
+      ? [...drivePaths.map((path) => `--drive=${path}`), "--allow-shared-drives=true", `--node-listen=${peerAddress(0)}`]
       : [`--data=${directory}`];
   const addresses = [`--listen=127.0.0.1:${s3Port}`, `--admin-listen=127.0.0.1:${adminPort}`];
   const resources = ["--cores=2", "--memory=1G", "--pin=false", "--pg-count=16"];
@@ -111,7 +111,7 @@ export async function startServer({ name, directory = scratch(name), drives = 0,
 export function startCluster() {
   const ids = [1, 2, 3];
   const env = { STRIA_CLUSTER_SECRET: randomBytes(32).toString("hex") };
-  const options = (id) => [`--node-id=${id}`, `--node-listen=${nodeAddress(id)}`, `--seeds=${ids.map(nodeAddress)}`];
+  const options = (id) => [`--node-id=${id}`, `--node-listen=${peerAddress(id)}`, `--seeds=${ids.map(peerAddress)}`];
   return Promise.all(ids.map((id) => startServer({ name: `host${id}`, options: () => options(id), env })));
 }
 

@@ -100,7 +100,7 @@ export async function useThroughOneOrigin(browser, url, { s3 }, Bucket) {
   }
   await recipient.close();
 
-  await tab.go("nodes");
+  await tab.go("hosts");
   await tab.click("Deep scrub");
   await tab.see("Started a deep scrub");
   await tab.close();

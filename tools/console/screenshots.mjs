@@ -43,7 +43,7 @@ const STANDALONE_PAGES = [
   ["policy", `policies/${encodeURIComponent("arn:aws:iam::aws:policy/AmazonS3ReadOnlyAccess")}`],
   ["check", "check?name=ann", (tab) => tab.save("Request", { Action: "s3:GetObject", Resource: "media/notes.md" })],
   ["keys", "keys"],
-  ["nodes", "nodes"],
+  ["hosts", "hosts"],
   ["jobs", "jobs"],
   ["performance", "performance", (tab) => tab.save("CPU profile", { Seconds: "3" })],
   [
@@ -56,7 +56,7 @@ const STANDALONE_PAGES = [
 
 const DRIVE_PAGES = [
   ["drives-overview", "overview"],
-  ["drives-nodes", "nodes"],
+  ["drives-hosts", "hosts"],
   ["drives-jobs", "jobs"],
 ];
 

@@ -46,13 +46,13 @@ groups:
 
   - name: stria-cluster
     rules:
-      - alert: StriaNodeDown
-        expr: max by (job, node, host, drive) (stria_cluster_node_up) == 0
+      - alert: StriaClusterDriveDown
+        expr: max by (job, drive_id, host, drive) (stria_cluster_drive_up) == 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.host }}:{{ $labels.drive }} (node {{ $labels.node }}) is down"
-          runbook: docs/how-to/runbook.md#strianodedown
+          summary: "{{ $labels.host }}:{{ $labels.drive }} (id {{ $labels.drive_id }}) is down"
+          runbook: docs/how-to/runbook.md#striaclusterdrivedown
       - alert: StriaDriveDown
         expr: stria_drive_up == 0
         for: 5m
@@ -74,14 +74,14 @@ groups:
         annotations:
           summary: "{{ $value }} placement groups cannot serve requests"
           runbook: docs/how-to/runbook.md#striapgsunavailable
-      - alert: StriaNodeUnreachable
-        # Without a leader, nodes that have stopped are not marked down.
-        expr: max by (job, instance) (stria_unreachable_nodes) > 0 and on (job, instance) stria_cluster_has_leader == 1
+      - alert: StriaDriveUnreachable
+        # Without a leader, drives that have stopped are not marked down.
+        expr: max by (job, instance) (stria_unreachable_drives) > 0 and on (job, instance) stria_cluster_has_leader == 1
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} cannot reach nodes that are up"
-          runbook: docs/how-to/runbook.md#strianodeunreachable
+          summary: "{{ $labels.instance }} cannot reach drives that are up"
+          runbook: docs/how-to/runbook.md#striadriveunreachable
       - alert: StriaPgsDegraded
         expr: min by (job) (stria_cluster_pgs_degraded) > 0
         for: 30m
@@ -103,15 +103,15 @@ groups:
         annotations:
           summary: "Erasure-coded objects have no spare fragment (margin {{ $labels.margin }})"
           runbook: docs/how-to/runbook.md#striaerasureatrisk
-      - alert: StriaNodeSlow
-        expr: max by (job, node, host, drive) (stria_cluster_node_slow) == 1
+      - alert: StriaDriveSlow
+        expr: max by (job, drive_id, host, drive) (stria_cluster_drive_slow) == 1
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.host }}:{{ $labels.drive }} (node {{ $labels.node }}) is slow"
-          runbook: docs/how-to/runbook.md#strianodeslow
+          summary: "{{ $labels.host }}:{{ $labels.drive }} (id {{ $labels.drive_id }}) is slow"
+          runbook: docs/how-to/runbook.md#striadriveslow
       - alert: StriaClockWrong
-        expr: max by (job, host) (stria_cluster_node_clock_wrong) == 1
+        expr: max by (job, host) (stria_cluster_drive_clock_wrong) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -123,7 +123,7 @@ groups:
       - alert: StriaCorruption
         expr: >-
           sum by (job, instance, drive) (stria_corruptions + stria_pgs_needing_repair + stria_anti_entropy_inconsistent_pgs) > 0
-          or sum by (job, instance) (stria_metadata_diverged_nodes) > 0
+          or sum by (job, instance) (stria_metadata_diverged_drives) > 0
         for: 5m
         labels: { severity: critical }
         annotations:

@@ -40,39 +40,39 @@ tests:
     interval: 1m
     input_series:
       # A difference that remains, and one that a majority repairs.
-      - { series: 'stria_metadata_diverged_nodes{job="stria", instance="mirror"}', values: "1x20" }
-      - { series: 'stria_metadata_diverged_nodes{job="stria", instance="cluster"}', values: "0 1 0x18" }
+      - { series: 'stria_metadata_diverged_drives{job="stria", instance="mirror"}', values: "1x20" }
+      - { series: 'stria_metadata_diverged_drives{job="stria", instance="cluster"}', values: "0 1 0x18" }
     promql_expr_test:
       - expr: count by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[20m]))
         eval_time: 20m
         exp_samples: [{ labels: '{alertname="StriaCorruption", instance="mirror"}', value: 1 }]
 
-  - name: unreachable nodes
+  - name: unreachable drives
     interval: 1m
     input_series:
       # A link that stays broken, one that heals, and a host without a quorum.
-      - { series: 'stria_unreachable_nodes{job="stria", instance="broken", core="0"}', values: "1x10" }
-      - { series: 'stria_unreachable_nodes{job="stria", instance="healed", core="0"}', values: "0 1 0x8" }
-      - { series: 'stria_unreachable_nodes{job="stria", instance="alone", core="0"}', values: "2x10" }
+      - { series: 'stria_unreachable_drives{job="stria", instance="broken", core="0"}', values: "1x10" }
+      - { series: 'stria_unreachable_drives{job="stria", instance="healed", core="0"}', values: "0 1 0x8" }
+      - { series: 'stria_unreachable_drives{job="stria", instance="alone", core="0"}', values: "2x10" }
       - { series: 'stria_cluster_has_leader{job="stria", instance="broken"}', values: "1x10" }
       - { series: 'stria_cluster_has_leader{job="stria", instance="healed"}', values: "1x10" }
       - { series: 'stria_cluster_has_leader{job="stria", instance="alone"}', values: "0x10" }
     promql_expr_test:
       - expr: count by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[10m]))
         eval_time: 10m
-        exp_samples: [{ labels: '{alertname="StriaNodeUnreachable", instance="broken"}', value: 1 }]
+        exp_samples: [{ labels: '{alertname="StriaDriveUnreachable", instance="broken"}', value: 1 }]
 
-  - name: saturated cores and slow nodes
+  - name: saturated cores and slow drives
     interval: 1m
     input_series:
       - { series: 'stria_core_cpu_seconds_total{job="stria", instance="busy", core="0"}', values: "0+57x60" }
       - { series: 'stria_core_cpu_seconds_total{job="stria", instance="half", core="0"}', values: "0+60x60" }
       - { series: 'stria_core_cpu_seconds_total{job="stria", instance="half", core="1"}', values: "0+6x60" }
-      - { series: 'stria_cluster_node_slow{job="stria", instance="busy", node="1"}', values: "1x60" }
-      - { series: 'stria_cluster_node_slow{job="stria", instance="busy", node="2"}', values: "1x5 0x55" }
+      - { series: 'stria_cluster_drive_slow{job="stria", instance="busy", drive_id="1"}', values: "1x60" }
+      - { series: 'stria_cluster_drive_slow{job="stria", instance="busy", drive_id="2"}', values: "1x5 0x55" }
     promql_expr_test:
-      - expr: count by (alertname, instance, node) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+      - expr: count by (alertname, instance, drive_id) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 1h
         exp_samples:
           - { labels: '{alertname="StriaCoresSaturated", instance="busy"}', value: 1 }
-          - { labels: '{alertname="StriaNodeSlow", node="1"}', value: 1 }
+          - { labels: '{alertname="StriaDriveSlow", drive_id="1"}', value: 1 }

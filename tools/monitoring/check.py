@@ -41,7 +41,7 @@ STRIA = os.path.abspath(sys.argv[1])
 KEY, SECRET = "monitoring-root", "monitoring-secret"
 PROMETHEUS = "127.0.62.250:19690"
 # These faults cannot be caused reliably on a shared machine. alerts_test.yml covers them.
-ONLY_IN_UNIT_TESTS = {"StriaCoresSaturated", "StriaNodeSlow", "StriaNodeUnreachable"}
+ONLY_IN_UNIT_TESTS = {"StriaCoresSaturated", "StriaDriveSlow", "StriaDriveUnreachable"}
 TIMEOUT_S = 240
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 HOSTS = itertools.count(1)
@@ -315,9 +315,9 @@ def cluster(scenario):
     seeds = ",".join(f"{host}:19602" for host in hosts)
     clock = {"LD_PRELOAD": str(library), "CLOCK_SHIFT_FILE": str(shift)}
     one, two, three = (
-        Server(scenario, f"--node-id={node}", f"--node-listen={host}:19602", f"--seeds={seeds}",
-               f"--cluster-secret={secret}", host=host, env=clock if node == 3 else {})
-        for node, host in enumerate(hosts, 1))
+        Server(scenario, f"--node-id={host_id}", f"--node-listen={host}:19602", f"--seeds={seeds}",
+               f"--cluster-secret={secret}", host=host, env=clock if host_id == 3 else {})
+        for host_id, host in enumerate(hosts, 1))
     scenario.begin()
     numbers = itertools.count()
     writers = [scenario.repeat(lambda: one.put(str(next(numbers) % 50)), pause_s=0.2) for _ in range(3)]
@@ -339,12 +339,13 @@ def cluster(scenario):
             os.pwrite(file.fileno(), struct.pack("q", seconds), 0)
             scenario.expect(step, wanted)
     three.kill()
-    scenario.expect("one node killed", "Down NodeDown PgsDegraded NoFailureMargin")
+    scenario.expect("one host killed", "Down ClusterDriveDown PgsDegraded NoFailureMargin")
     two.kill()
-    scenario.expect("two nodes killed", "Down NodeDown NoLeader PgsUnavailable", allowed="PgsDegraded NoFailureMargin")
+    scenario.expect("two hosts killed", "Down ClusterDriveDown NoLeader PgsUnavailable",
+                    allowed="PgsDegraded NoFailureMargin")
     two.start()
     three.start()
-    scenario.expect("nodes restarted")
+    scenario.expect("hosts restarted")
 
 
 def drives(scenario):
@@ -371,10 +372,11 @@ def drives(scenario):
             os.kill(pid, signal.SIGKILL)
 
     destroy(folders[4])
-    scenario.expect("one drive lost", "DriveDown NodeDown", allowed="PgsDegraded")
+    scenario.expect("one drive lost", "DriveDown ClusterDriveDown", allowed="PgsDegraded")
     wait_for("new replicas", is_recovered)
     destroy(folders[3])
-    scenario.expect("two drives lost", "DriveDown NodeDown ErasureAtRisk NoFailureMargin", allowed="PgsDegraded")
+    scenario.expect("two drives lost", "DriveDown ClusterDriveDown ErasureAtRisk NoFailureMargin",
+                    allowed="PgsDegraded")
 
 
 def traces(scenario):

@@ -139,7 +139,7 @@ pub struct AppendEntry {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CloseSegment(pub LedgerLocator);
 
-/// Reads a ledger's head. It is committed and flushed, so it can never be taken back.
+/// Reads a ledger's head. It is committed and flushed, so it can never be rolled back.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct GetLedgerHead(pub LedgerLocator);
 

@@ -1,7 +1,7 @@
 //! Carries out a primary's part in resharding a bucket, whose steps `stria_base::reshard`
 //! describes.
 //!
-//! A moved body is written anew, like a client's. Its layout and fragments therefore never change
+//! A moved body is rewritten, like a client's. Its layout and fragments therefore never change
 //! their PG, and the deletion of the old row retires the old ones as usual.
 
 use stria_base::{

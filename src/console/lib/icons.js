@@ -21,7 +21,7 @@ const PATHS = {
   ledger: "M5 3h14v18H5zM9 8h6M9 12h6M9 16h3",
   lock: "M5.5 11h13v9.5h-13zM8 11V8a4 4 0 0 1 8 0v3",
   menu: "M4 7h16M4 12h16M4 17h16",
-  nodes: "M4 4h16v6.5H4zM4 13.5h16V20H4zM7.5 7.3h.1M7.5 16.8h.1",
+  hosts: "M4 4h16v6.5H4zM4 13.5h16V20H4zM7.5 7.3h.1M7.5 16.8h.1",
   overview: "M4 4h6.5v9H4zM13.5 4H20v5h-6.5zM13.5 12H20v8h-6.5zM4 16h6.5v4H4z",
   plus: "M12 5v14M5 12h14",
   policy: "M12 3l7.5 3v6q0 6-7.5 9-7.5-3-7.5-9V6z",

@@ -20,7 +20,7 @@ import {
   tile,
 } from "../lib/widgets.js";
 import { historyCharts } from "./history.js";
-import { isNearlyFull, nodeName } from "./nodes.js";
+import { driveName, isNearlyFull } from "./hosts.js";
 
 const INTERVAL_MS = 2000;
 /** Listing the jobs reads the segment rows of all tiers. */
@@ -37,7 +37,7 @@ const QUEUE_AGE_WARNING_SECONDS = 300;
 function clusterProblems(cluster) {
   const pgs = (value) => count(value, "placement group");
   const { unreadable_bodies: unreadable, degraded_bytes: degraded } = cluster.erasure ?? {};
-  const fullEffect = (node) => (node.is_bypassed ? "writes continue with less redundancy" : "uploads are rejected");
+  const fullEffect = (drive) => (drive.is_bypassed ? "writes continue with less redundancy" : "uploads are rejected");
   return [
     [cluster.leader === null, "bad", "The cluster has no leader, so buckets and users cannot be changed."],
     [cluster.is_read_only, "bad", "This host serves only reads, because it has no quorum."],
@@ -47,19 +47,19 @@ function clusterProblems(cluster) {
     [cluster.pgs_degraded, "warning", `Replicas are missing in ${pgs(cluster.pgs_degraded)}.`],
     [degraded, "warning", `${bytes(degraded)} of erasure-coded objects lack fragments.`],
     [cluster.is_rebalance_paused, "warning", "Rebalancing is paused."],
-    ...cluster.nodes.flatMap((node) => [
-      [!node.is_up, "bad", `${nodeName(node)} is down.`],
-      [node.is_full, "bad", `${nodeName(node)} is full, so ${fullEffect(node)}. Free space or add a drive.`],
-      [isNearlyFull(node), "warning", `${nodeName(node)} is ${node.used_percent} % full.`],
-      [node.is_up && node.sync === "out_of_sync", "warning", `${nodeName(node)} is out of sync.`],
-      [node.is_slow, "warning", `${nodeName(node)} is slow.`],
-      [node.has_wrong_clock, "warning", `The clock of ${node.host} is wrong.`],
+    ...cluster.drives.flatMap((drive) => [
+      [!drive.is_up, "bad", `${driveName(drive)} is down.`],
+      [drive.is_full, "bad", `${driveName(drive)} is full, so ${fullEffect(drive)}. Free space or add a drive.`],
+      [isNearlyFull(drive), "warning", `${driveName(drive)} is ${drive.used_percent} % full.`],
+      [drive.is_up && drive.sync === "out_of_sync", "warning", `${driveName(drive)} is out of sync.`],
+      [drive.is_slow, "warning", `${driveName(drive)} is slow.`],
+      [drive.has_wrong_clock, "warning", `The clock of ${drive.host} is wrong.`],
     ]),
   ];
 }
 
 /**
- * Returns the problems of this server, except for those of its space, which a cluster reports by node.
+ * Returns the problems of this host, except for lack of space, which a cluster reports by drive.
  * @param {Schemas["Health"]} health
  */
 function serverProblems(health, sample) {
@@ -71,8 +71,8 @@ function serverProblems(health, sample) {
     [!EXPLAINED_STATES.includes(health.status), "warning", `The server reports the state “${health.status}”.`],
     [health.drive_not_responding, "bad", "A drive that the server needs does not respond."],
     [health.metadata_lost, "bad", "The metadata database is corrupt or missing."],
-    [health.nodes_with_different_metadata?.length, "bad", "The nodes have different metadata; see the server's log."],
-    [health.nodes_unreachable?.length, "bad", "This server cannot reach some nodes that are up; check the network."],
+    [health.drives_with_different_metadata?.length, "bad", "The drives have different metadata; see the server's log."],
+    [health.drives_unreachable?.length, "bad", "This host cannot reach some drives that are up; check the network."],
     [health.root_keys_missing?.length, "bad", "A root key is missing from the key file; its objects cannot be read."],
     cores("cores_not_responding", "A core does not respond"),
     cores("cores_with_failed_log", "A write-ahead log has failed"),
@@ -96,8 +96,8 @@ function standaloneProblems(health, usedFraction) {
  * Shows the space that new objects can take in a cluster, and the usage of its fullest drive.
  * @param {Schemas["ClusterStatus"]} cluster
  */
-function usableSpaceTile({ nodes, usable_bytes: usable }) {
-  const fullest = Math.max(...nodes.map((node) => node.used_percent ?? 0)) / 100;
+function usableSpaceTile({ drives, usable_bytes: usable }) {
+  const fullest = Math.max(...drives.map((drive) => drive.used_percent ?? 0)) / 100;
   return tile(
     "Usable space",
     bytes(usable),
@@ -162,20 +162,20 @@ function attention(byPage) {
 }
 
 /** @param {Schemas["ClusterStatus"]} cluster */
-function clusterTiles({ nodes, failures_tolerated: tolerated }) {
-  const hosts = tolerated.find(({ domain }) => domain === "host");
-  const drives = tolerated.find(({ domain }) => domain === "drive");
+function clusterTiles({ drives, failures_tolerated: tolerated }) {
+  const ofHosts = tolerated.find(({ domain }) => domain === "host");
+  const ofDrives = tolerated.find(({ domain }) => domain === "drive");
   return [
     tile(
-      "Nodes up",
-      `${nodes.filter((node) => node.is_up).length} of ${nodes.length}`,
-      link("Nodes and drives", ["nodes"]),
+      "Drives up",
+      `${drives.filter((drive) => drive.is_up).length} of ${drives.length}`,
+      link("Hosts and drives", ["hosts"]),
     ),
-    drives &&
+    ofDrives &&
       tile(
         "Can lose",
-        count(drives.service, "drive"),
-        muted(hosts?.service ? `or ${count(hosts.service, "host")}, and keep serving` : "and keep serving"),
+        count(ofDrives.service, "drive"),
+        muted(ofHosts?.service ? `or ${count(ofHosts.service, "host")}, and keep serving` : "and keep serving"),
       ),
   ];
 }
@@ -240,7 +240,7 @@ function overview(health, cluster, sample, charts, ofJobs) {
       contentTiles(sample),
     ),
     attention({
-      nodes: [
+      hosts: [
         ...serverProblems(health, sample),
         ...(cluster ? clusterProblems(cluster) : standaloneProblems(health, usedFraction)),
       ],

@@ -62,7 +62,7 @@ pub async fn admit<'a>(
 ) -> Result<Option<Admitted<'a>>, S3Error> {
     state.counters.hot_spots.note_tenant(state.env.runtime().now_ns(), signer.map(|it| &it.principal));
     if let Some(to) = to {
-        // The operator's own programs are told apart by their addresses.
+        // The operator's own programs are distinguished by their addresses.
         let operator = &state.shared.identities.operator().principal.canonical_id;
         let tenant = signer.map(|it| &it.principal.canonical_id).filter(|account| *account != operator);
         let tenant = tenant.map(|it| stria_base::hash::hash64(0, it.as_bytes()));

@@ -12,7 +12,7 @@ use crate::target::Target;
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// Addresses of a running server to test, as `http://host:port`: of a cluster those of all
-    /// nodes. None to start a server.
+    /// hosts. None to start a server.
     pub endpoints: Vec<String>,
     /// The topology of the server to start.
     pub topology: Topology,

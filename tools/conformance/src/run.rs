@@ -102,12 +102,12 @@ fn one(target: &Target, case: &Case, bucket: &str, account: &str) -> Outcome {
 /// locked in governance mode.
 const BYPASS: &str = "x-amz-bypass-governance-retention: true";
 
-/// Requests to an endpoint, one after the other. Of a cluster each goes to the next node.
+/// Requests to an endpoint, one after the other. Of a cluster each goes to the next host.
 pub struct Session<'a> {
     target: &'a Target,
-    /// A connection to each node, in the order of `Target::addresses`.
+    /// A connection to each host, in the order of `Target::addresses`.
     connections: Vec<Option<Connection>>,
-    /// The node that received the last request.
+    /// The host that received the last request.
     host: usize,
 }
 

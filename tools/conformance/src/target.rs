@@ -7,7 +7,7 @@ use crate::{date, sign::Signer};
 /// Where requests go and in whose name.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// Addresses of the endpoint, as `host:port`: one, or those of all nodes of a cluster.
+    /// Addresses of the endpoint, as `host:port`: one, or those of all hosts of a cluster.
     pub addresses: Vec<String>,
     pub access_key: String,
     pub secret: String,

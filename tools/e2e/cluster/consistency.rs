@@ -1,4 +1,4 @@
-//! Consistency levels, chosen by a node's options, by bucket tags and by a request header.
+//! Consistency levels, chosen by a host's options, by bucket tags and by a request header.
 
 use stria_harness::{hosts::Hosts, server::Server, *};
 
@@ -15,12 +15,12 @@ fn tag_bucket(host: &Server, tags: &[(&str, &str)]) -> Response {
 
 #[test]
 fn levels_come_from_the_host_the_bucket_and_the_request() {
-    let members = Hosts::new();
-    let [one, two, three] = members.start_three_with(|id| {
-        let mut flags = members.flags(id).to_vec();
+    let hosts = Hosts::new();
+    let [one, two, three] = hosts.start_three_with(|id| {
+        let mut flags = hosts.flags(id).to_vec();
         flags.extend((id == 2).then(|| "--write-consistency=all".to_owned()));
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-        Server::start_with(&members.folder.path().join(id.to_string()), &flags)
+        Server::start_with(&hosts.folder.path().join(id.to_string()), &flags)
     });
     put("/levels", "").send_to(one.ports.s3).expect(200);
     let durable =
@@ -46,7 +46,7 @@ fn levels_come_from_the_host_the_bucket_and_the_request() {
 
     let placement = stria_harness::hosts::ask(&one, "GET", "/cluster/placement?bucket=levels&key=large").1;
     let all = [one, two, three];
-    let primary = placement["primary"].as_u64().expect("a node") as usize - 1;
+    let primary = placement["primary"].as_u64().expect("a drive id") as usize - 1;
     let replica = &all[(primary + 1) % 3];
     let read_one = |key: &str| get(&format!("/levels/{key}")).with(LEVEL, "one").send_to(replica.ports.s3);
     read_one("missing").expect_error(404, "NoSuchKey");

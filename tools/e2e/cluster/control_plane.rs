@@ -1,11 +1,11 @@
-//! One node with corrupt metadata, stale settings, a wrong clock or a full disk must not harm the
+//! One host with corrupt metadata, stale settings, a wrong clock or a full disk must not harm the
 //! rest.
 
 use std::{fs, os::unix::fs::FileExt, path::Path, thread};
 
 use stria_harness::{
     faults::ShiftedClock,
-    hosts::{Hosts, ask, cluster, host},
+    hosts::{Hosts, ask, cluster, drive_status},
     iam::iam,
     server::{Server, admin, metric, refused_with, stria_command},
     *,
@@ -54,12 +54,12 @@ fn start_scrub(server: &Server) {
 }
 
 fn wait_for_primaries(id: usize, asked: &Server) {
-    wait_for("primaries", || (host(id, asked)["primary_pgs"].as_u64() >= Some(10)).then_some(()));
+    wait_for("primaries", || (drive_status(id, asked)["primary_pgs"].as_u64() >= Some(10)).then_some(()));
 }
 
 /// The id of the Raft leader, if `server` knows one.
 fn leader_of(server: &Server) -> Option<u64> {
-    ask(server, "GET", "/cluster/leader").1["node"].as_u64()
+    ask(server, "GET", "/cluster/leader").1["drive_id"].as_u64()
 }
 
 fn wait_for_leader(server: &Server) -> usize {
@@ -84,17 +84,17 @@ fn a_host_with_corrupt_metadata_recovers_it_from_the_others() {
     wait_for_primaries(1, &two);
     expect_keys("photos", &one);
 
-    // A scrub finds corruption while the node runs.
+    // A scrub finds corruption while the host runs.
     corrupt_bucket_id(three.data());
     start_scrub(&three);
     wait_for("restart", || {
-        (host(3, &two)["incarnation"] == 2 && host(3, &two)["is_up"] == true).then_some(())
+        (drive_status(3, &two)["incarnation"] == 2 && drive_status(3, &two)["is_up"] == true).then_some(())
     });
     assert!(three.data().join("meta/data.mdb.corrupt").exists());
     let repairs = |server: &Server| metric(server.setup(), "stria_metadata_repairs_total", "");
     assert_eq!([&one, &two].map(repairs), [1, 0]);
 
-    // The two recovered nodes are a quorum.
+    // The two recovered hosts are a quorum.
     wait_for("backfill", || cluster(&one, &["status"]).contains("all replicas complete").then_some(()));
     drop(two);
     expect_keys("photos", &three);
@@ -143,7 +143,7 @@ fn a_host_with_an_old_copy_of_its_metadata_or_none_recovers() {
     one.stop();
     fs::copy(&old, meta.join("data.mdb")).expect("restored");
     hosts.start(1).stop();
-    assert!(meta.join("data.mdb.corrupt").exists(), "the node voted with the old copy");
+    assert!(meta.join("data.mdb.corrupt").exists(), "the host voted with the old copy");
     fs::remove_dir_all(&meta).expect("removed");
     available(&head("/photos"), &hosts.start(1)).expect(200);
 }
@@ -218,7 +218,7 @@ fn a_repeated_change_is_acknowledged_only_when_it_holds_on_every_host() {
     paused.signal("STOP");
     first.write(&delete("/tagged?tagging").bytes());
     wait_for("the commit", || (get("/tagged?tagging").send_to(leader.ports.s3).status == 404).then_some(()));
-    // The first request still waits for the paused node. This one finds nothing left to do.
+    // The first request still waits for the paused host. This one finds nothing left to do.
     delete("/tagged?tagging").send_to(leader.ports.s3).expect(204);
     reader.write(&get("/tagged?tagging").bytes());
     paused.signal("CONT");
@@ -335,18 +335,19 @@ fn a_wrong_clock_on_one_host_expires_nothing_and_releases_no_lock() {
     assert_eq!(health(&three), "wrong clock\n");
     clock.set(0);
     expect_locked(&versions);
-    wait_for("right clock", || (host(3, &one)["has_wrong_clock"] == false).then_some(()));
+    wait_for("right clock", || (drive_status(3, &one)["has_wrong_clock"] == false).then_some(()));
     wait_for_primaries(3, &one);
 
     clock.set(40 * DAY_S);
     expect_locked(&versions);
-    wait_for("other primaries", || (host(3, &one)["primary_pgs"] == 0).then_some(()));
+    wait_for("other primaries", || (drive_status(3, &one)["primary_pgs"] == 0).then_some(()));
     assert_eq!((&*health(&one), &*health(&three)), ("ok\n", "wrong clock\n"));
     let output = cluster(&one, &["status"]);
-    assert!(output.contains("WRONG CLOCK") && output.contains("the clock of node 3 ("), "{output}");
-    assert!(output.contains(") is 345"), "{output}");
-    let is_flagged =
-        |line: &str| line.starts_with("stria_cluster_node_clock_wrong{node=\"3\",") && line.ends_with("} 1");
+    assert!(output.contains("WRONG CLOCK") && output.contains("the clock on the host of drive "), "{output}");
+    assert!(output.contains("(id 3) is 345"), "{output}");
+    let is_flagged = |line: &str| {
+        line.starts_with("stria_cluster_drive_clock_wrong{drive_id=\"3\",") && line.ends_with("} 1")
+    };
     assert!(admin(one.ports, "/metrics").text().lines().any(is_flagged));
 
     drop(three);
@@ -407,7 +408,7 @@ fn changes_continue_while_the_leader_restarts() {
             put(&format!("/bucket-{nth}"), "").send_to(servers[0].ports.s3).expect(200);
         }
         let (leaders, _restarted) = restart.join().expect("restarted");
-        // The election may still be running, or one node may not know its result yet. Without a
+        // The election may still be running, or one host may not know its result yet. Without a
         // transfer it would not have begun.
         assert!(leaders.iter().any(|leader| *leader != Some(id as u64)), "{leaders:?}");
     });

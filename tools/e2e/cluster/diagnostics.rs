@@ -1,4 +1,4 @@
-//! Diagnosing a cluster: `stria cluster pg` and the log of node transitions.
+//! Diagnosing a cluster: `stria cluster pg` and the log of drive transitions.
 
 use stria_api::cluster::{ObjectPlacement, PgDetail};
 use stria_harness::{
@@ -48,12 +48,12 @@ fn cluster_pg_shows_replica_progress_and_what_blocks_the_pg() {
         degraded.replicas.iter().map(|replica| replica.reported.is_some()).collect::<Vec<_>>(),
         [true, true, false]
     );
-    assert_eq!(degraded.replicas[2].is_caught_up, None, "the progress of a dead node is unknown");
+    assert_eq!(degraded.replicas[2].is_caught_up, None, "the progress of a dead drive is unknown");
     let log = |id: usize| std::fs::read_to_string(path(format!("{id}.log"))).expect("a log");
     wait_for("the transition in both logs", || {
-        [1, 2].iter().all(|id| log(*id).contains("node is down node=3")).then_some(())
+        [1, 2].iter().all(|id| log(*id).contains("drive is down drive_id=3 ")).then_some(())
     });
-    assert!((log(1) + &log(2)).contains("marking node down node=3 reason=\"heartbeat timeout\""));
+    assert!((log(1) + &log(2)).contains("marking drive down drive_id=3 reason=\"heartbeat timeout\""));
     assert!(log(1).contains("Raft leader elected"));
 
     drop(two);

@@ -1,9 +1,9 @@
-//! `stria cluster recover`, after nodes were lost together with a quorum.
+//! `stria cluster recover`, after drives were lost together with a quorum.
 
 use stria_api::{client, cluster::ObjectPlacement};
 use stria_harness::{
     drives::DriveServer,
-    hosts::{Hosts, cluster, host},
+    hosts::{Hosts, cluster, drive_status},
     server::{refused_with, stria_command},
     *,
 };
@@ -23,7 +23,7 @@ fn objects_with_a_surviving_replica_are_readable_after_recovery() {
         server.send(&put(&format!("/kept/{key}"), body(100, key))).expect(200);
     }
     server.wait_for_status("settled replicas", |status| {
-        status.hosts.iter().all(|host| host.lag_records == Some(0))
+        status.drives.iter().all(|drive| drive.lag_records == Some(0))
     });
     let expect_objects = |server: &DriveServer, survives: &dyn Fn(u64) -> bool| {
         for key in 0..KEYS {
@@ -55,7 +55,7 @@ fn objects_with_a_surviving_replica_are_readable_after_recovery() {
     };
     assert!(recover(&[]).expect("a plan").contains("--lost 513,769 --accept-loss"));
     assert!(
-        recover(&["--lost=513", "--accept-loss"]).expect_err("refused").contains("node 769 does not respond")
+        recover(&["--lost=513", "--accept-loss"]).expect_err("refused").contains("(id 769) does not respond")
     );
     recover(&["--lost=513,769", "--accept-loss"]).expect("recovered");
     server.restart();
@@ -75,8 +75,8 @@ fn survivors_follow_a_reset_of_the_voters_and_lost_hosts_cannot_return() {
     put("/-/ledger/log", "").send_to(one.ports.s3).expect(200);
     put("/-/ledger/log/key", "settled").send_to(one.ports.s3).expect(200);
     let four = hosts.start(4);
-    wait_for("the fourth node", || (host(4, &one)["is_up"] == true).then_some(()));
-    // A change that the fourth node has applied is in the first node's log too.
+    wait_for("the fourth host", || (drive_status(4, &one)["is_up"] == true).then_some(()));
+    // A change that the fourth drive has applied is in the first drive's log too.
     assert!(cluster(&one, &["pause"]).contains("paused"));
     let (data, lost_data) = (one.data().to_owned(), two.data().to_owned());
     drop((two, three, one));
@@ -94,5 +94,5 @@ fn survivors_follow_a_reset_of_the_voters_and_lost_hosts_cannot_return() {
     let sign = || Some(get("/-/ledger/log/checkpoint").send_to(four.ports.s3).expect(503).text());
     wait_for("a frozen ledger", || sign().filter(|error| error.contains("LedgerFrozen")));
     let output = refused_with(&lost_data, &hosts.flags(2));
-    assert!(output.contains("recovered without this node") || output.contains("was removed"), "{output}");
+    assert!(output.contains("recovered without this drive") || output.contains("was removed"), "{output}");
 }

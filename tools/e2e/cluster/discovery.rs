@@ -1,31 +1,31 @@
-//! Peer discovery without a list of addresses. Each node has its own loopback address, and all use
+//! Peer discovery without a list of addresses. Each host has its own loopback address, and all use
 //! the same port.
 
 use std::{path::Path, thread, time::Duration};
 
 use stria_harness::{
     discovery::{FakeDns, flags},
-    hosts::host,
+    hosts::drive_status,
     relay::Relay,
     server::{Ports, Server, setup},
     *,
 };
 
-/// Starts four nodes with these seeds, by `start`: they have to form one cluster, into which a node
+/// Starts four hosts with these seeds, by `start`: they have to form one cluster, into which a host
 /// returns.
 fn form_a_cluster(seeds: &str, start: impl Fn(&Path, &[&str]) -> Server + Sync) {
     let (folder, port) = (tempfile::tempdir().expect("a directory"), Ports::free().s3);
     let start = |id: usize| {
-        // The fourth node meets the others before they have a cluster.
+        // The fourth host meets the others before they have a cluster.
         thread::sleep(Duration::from_secs(if id == 3 { 2 } else { 0 }));
         let flags = flags(id, (id, port), seeds);
         start(&folder.path().join(id.to_string()), &flags.each_ref().map(String::as_str))
     };
-    // The fourth node is none of those that found the cluster, and waits for them.
+    // The fourth host is none of those that found the cluster, and waits for them.
     let [one, two, three, four] = thread::scope(|scope| {
         let start = &start;
         let starting = [4, 3, 2, 1].map(|id| scope.spawn(move || start(id)));
-        let mut started = starting.map(|started| started.join().expect("a node"));
+        let mut started = starting.map(|started| started.join().expect("a host"));
         started.reverse();
         started
     });
@@ -35,7 +35,7 @@ fn form_a_cluster(seeds: &str, start: impl Fn(&Path, &[&str]) -> Server + Sync) 
     drop(four);
     three.stop();
     let three = start(3);
-    wait_for("its return", || (host(3, &one)["is_up"] == true).then_some(()));
+    wait_for("its return", || (drive_status(3, &one)["is_up"] == true).then_some(()));
     assert_eq!(get("/discovered/all").send_to(three.ports.s3).expect(200).text(), "by all");
 }
 
@@ -45,7 +45,7 @@ fn hosts_find_each_other_by_broadcast() {
     form_a_cluster("broadcast:3", Server::start_with);
 }
 
-/// The name does not have the address of the fourth node.
+/// The name does not have the address of the fourth host.
 #[test]
 #[ignore = "needs a mount namespace (root)"]
 fn hosts_find_each_other_by_dns() {
@@ -89,14 +89,14 @@ fn host_joins_after_its_wrong_secret_is_corrected() {
     let data = |id: usize| folder.path().join(id.to_string());
     let mut wrong = flags(3, (3, port), "broadcast:3");
     wrong[3].push('0');
-    let waiting = stria_harness::Server::spawn(&setup(&data(3)).with_flags(&wrong)).expect("a node");
+    let waiting = stria_harness::Server::spawn(&setup(&data(3)).with_flags(&wrong)).expect("a host");
     wait_for("its keys", || data(3).join("encryption.keys").exists().then_some(()));
     drop(waiting);
     let start = |id| {
         Server::start_with(&data(id), &flags(id, (id, port), "broadcast:3").each_ref().map(String::as_str))
     };
     let hosts = thread::scope(|scope| {
-        [1, 2, 3].map(|id| scope.spawn(move || start(id))).map(|started| started.join().expect("a node"))
+        [1, 2, 3].map(|id| scope.spawn(move || start(id))).map(|started| started.join().expect("a host"))
     });
     put("/corrected", "").send_to(hosts[2].ports.s3).expect(200);
 }

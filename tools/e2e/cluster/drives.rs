@@ -1,4 +1,4 @@
-//! A server with one node per drive.
+//! A server with several drives.
 
 use std::{fs, path::Path, process::Command};
 
@@ -82,10 +82,11 @@ fn a_destroyed_drive_is_replaced_while_the_server_keeps_serving() {
     let refusal = |words: &[&str], wanted: &str| {
         wait_for(wanted, || server.run(words).expect_err("refused").contains(wanted).then_some(()));
     };
-    refusal(&["drive", "remove", &second], "no quorum without node 257 (");
+    refusal(&["drive", "remove", &second], "no quorum without drive ");
+    refusal(&["drive", "remove", &second], &format!("{second} (id 257)"));
     refusal(&["drive", "add", &first], "stria drive replace");
     wait_for("replacement", || server.run(&["drive", "replace", &first]).ok());
-    assert_eq!(server.wait_for_drive(0, DriveCondition::Up).drive, Some(769));
+    assert_eq!(server.wait_for_drive(0, DriveCondition::Up).drive_id, Some(769));
     server.wait_for_status("full redundancy", |status| {
         status.drive(1).is_none() && status.replicas_missing == 0
     });
@@ -216,7 +217,7 @@ fn a_hung_drive_is_restarted() {
 #[ignore = "slow: real timeouts"]
 fn a_hung_drive_that_a_quorum_needs_resumes() {
     let server = start_with_objects(3, &[]);
-    // The node notices the removal although its files stay open.
+    // The drive notices the removal although its files stay open.
     fs::remove_dir_all(server.path(0)).expect("removed");
     server.wait_for_drive(0, DriveCondition::Failed);
     write_objects(&server);
@@ -318,7 +319,7 @@ fn a_new_drive_that_hangs_does_not_block_later_commands() {
     }
     add(4).expect("added");
     // The hung drive may yet store the id 769.
-    assert_eq!(server.wait_for_drive(4, DriveCondition::Up).drive, Some(1025));
+    assert_eq!(server.wait_for_drive(4, DriveCondition::Up).drive_id, Some(1025));
 }
 
 /// Regression: an epoch record that arrived while the log wrote its last marker was never written,
@@ -339,7 +340,7 @@ fn a_drive_that_the_options_omit_is_reported_as_down() {
     server.restart();
     let path = server.path(2).display().to_string();
     assert!(server.log().contains(&format!("WARNING     {path} is not in use")), "{}", server.log());
-    assert_eq!(server.wait_for_drive(2, DriveCondition::Missing).drive, Some(513));
+    assert_eq!(server.wait_for_drive(2, DriveCondition::Missing).drive_id, Some(513));
     assert_eq!(server.drives_down(), [server.path(2)]);
 }
 
@@ -362,7 +363,7 @@ fn the_removal_of_a_missing_drive_says_how_its_end_shows() {
     server.stop();
     server.setup.drive_count = 3;
     server.restart();
-    let message = wait_for("the removal", || server.run(&["drive", "remove", "--node=769"]).ok());
+    let message = wait_for("the removal", || server.run(&["drive", "remove", "--id=769"]).ok());
     assert!(message.contains("`stria cluster status` no longer lists it"), "{message}");
 }
 
@@ -373,7 +374,7 @@ fn a_drive_that_is_not_mounted_is_reported_once() {
     server.stop();
     fs::rename(server.path(1), server.path(1).with_extension("moved")).expect("moved");
     server.restart();
-    assert_eq!(server.wait_for_drive(1, DriveCondition::Empty).drive, Some(257));
+    assert_eq!(server.wait_for_drive(1, DriveCondition::Empty).drive_id, Some(257));
     let status = server.run(&["status"]).expect_err("it needs attention");
     assert!(status.contains("mount it") && !status.contains("drive remove"), "{status}");
 }

@@ -1,4 +1,4 @@
-//! Regression tests for clusters: paused and stopping nodes, admin commands, and locks.
+//! Regression tests for clusters: paused and stopping hosts, admin commands, and locks.
 
 use std::{
     io::{Read, Write},
@@ -11,12 +11,12 @@ use stria_api::client;
 use stria_base::{Credentials, Secret};
 use stria_harness::{
     faults::HungCore,
-    hosts::{Hosts, ask, cluster, host},
+    hosts::{Hosts, ask, cluster, drive_status},
     iam::{Key, allowing, do_all},
     *,
 };
 
-/// Requests that queued up while a node was paused reach it before the metadata changes do.
+/// Requests that queued up while a host was paused reach it before the metadata changes do.
 #[test]
 #[ignore = "slow: real timeouts"]
 fn resumed_host_does_not_use_stale_metadata() {
@@ -57,7 +57,7 @@ fn uploads_through_other_hosts_survive_a_graceful_shutdown() {
     });
     let uploads: Vec<Connection> = uploads.collect();
     two.signal("TERM");
-    wait_for("other primaries", || (host(2, &one)["primary_pgs"] == 0).then_some(()));
+    wait_for("other primaries", || (drive_status(2, &one)["primary_pgs"] == 0).then_some(()));
     // By now it would have ended.
     thread::sleep(Duration::from_secs(2));
     let finish = |mut connection: Connection| {
@@ -85,10 +85,11 @@ fn rejected_admin_command_cannot_be_replayed() {
     let mut order = delete("/cluster/nodes/4");
     order.signer.service = "stria";
     let overheard = order.bytes();
-    assert_eq!(status_of(one.ports.admin, &overheard), "409", "there is no such node");
+    assert_eq!(status_of(one.ports.admin, &overheard), "409", "there is no such drive");
     let _four = hosts.start(4);
     assert_eq!(status_of(one.ports.admin, &overheard), "409");
-    assert!(cluster(&one, &["remove-node", "4"]).contains("removing node 4"));
+    let output = cluster(&one, &["remove-node", "4"]);
+    assert!(output.contains("removing drive ") && output.contains("(id 4) once"), "{output}");
 }
 
 #[test]
@@ -131,20 +132,21 @@ fn host_with_a_hung_core_is_marked_down_until_the_core_runs_again() {
     let servers = hosts.start_three();
     put("/docs", "").send_to(servers[0].ports.s3).expect(200);
     // The leader is the hardest case, because it must notice its own failure.
-    let leader = ask(&servers[0], "GET", "/cluster/leader").1["node"].as_u64().expect("a leader") as usize;
+    let leader =
+        ask(&servers[0], "GET", "/cluster/leader").1["drive_id"].as_u64().expect("a leader") as usize;
     let other = &servers[leader % 3];
     let hung = HungCore::core(&servers[leader - 1], 1).expect("this test needs permission to use ptrace");
-    wait_for("the failover", || (host(leader, other)["primary_pgs"] == 0).then_some(()));
-    assert_eq!(host(leader, other)["is_up"], false);
+    wait_for("the failover", || (drive_status(leader, other)["primary_pgs"] == 0).then_some(()));
+    assert_eq!(drive_status(leader, other)["is_up"], false);
     for key in 0..32 {
         put(&format!("/docs/{key}"), "text").send_to(other.ports.s3).expect(200);
     }
     put("/more", "").send_to(other.ports.s3).expect(200);
     drop(hung);
-    wait_for("the node's return", || (host(leader, other)["is_up"] == true).then_some(()));
+    wait_for("the host's return", || (drive_status(leader, other)["is_up"] == true).then_some(()));
     // The others see its heartbeats before it has renewed its lease with the new leader.
     let port = servers[leader - 1].ports.s3;
-    wait_for("the node's lease", || (get("/-/health").send_to(port).status == 200).then_some(()));
+    wait_for("the host's lease", || (get("/-/health").send_to(port).status == 200).then_some(()));
     get("/docs/0").send_to(port).expect(200).expect_body(b"text");
 }
 

@@ -74,7 +74,7 @@ fn coded_objects_outlive_a_drive_and_change_their_profile() {
     let drive = server.path(1).display().to_string();
     wait_for("replacement", || server.run(&["drive", "replace", &drive]).ok());
     server.wait_for_status("rebuilt fragments", |status| {
-        has(4 * 5, Some(2))(status) && status.host(257).is_none()
+        has(4 * 5, Some(2))(status) && status.drive(257).is_none()
     });
 
     let etag = server.send(&head("/coded/parts")).must("etag").to_owned();
@@ -129,6 +129,6 @@ fn objects_with_too_few_fragments_are_listed_and_deleted_ones_free_their_space()
     let is_listed =
         |text: &String| text.lines().any(|line| line.split_whitespace().take(2).eq(["coded", "0"]));
     wait_for("listing", || server.run(&["cluster", "damage"]).err().filter(is_listed));
-    server.wait_for_status("both down", |status| status.count_drives(|host| host.is_up) == 3);
+    server.wait_for_status("both down", |status| status.count_drives(|drive| drive.is_up) == 3);
     get("/coded/0").send_to(server.ports.s3).expect_error(503, "ServiceUnavailable");
 }

@@ -4,7 +4,7 @@ use std::{fs::File, os::unix::fs::FileExt, path::Path, thread};
 
 use serde_json::{Value, json};
 use stria_harness::{
-    hosts::{Hosts, SECRET, cluster, host},
+    hosts::{Hosts, SECRET, cluster, drive_status},
     server::{Ports, Server, admin},
     *,
 };
@@ -40,11 +40,11 @@ fn a_corrupt_last_frame_rolls_back_no_acknowledged_write() {
     let [one, two, three] = hosts.start_three();
     put("/kept", "").send_to(one.ports.s3).expect(200);
     drop(three);
-    wait_for("failover", || (host(3, &one)["primary_pgs"] == 0).then_some(()));
+    wait_for("failover", || (drive_status(3, &one)["primary_pgs"] == 0).then_some(()));
     // Until their next heartbeat, primaries also report the lost replicas as behind.
     let counts = || ["replicas_missing", "pgs_degraded"].map(|name| status(&one)[name].clone());
     wait_for("one missing replica in each PG", || (counts() == [64, 64]).then_some(()));
-    let body = "acknowledged by two nodes. ".repeat(70);
+    let body = "acknowledged by two hosts. ".repeat(70);
     wait_for("peering", || (get("/kept").send_to(one.ports.s3).status == 200).then_some(()));
     put("/kept/key", body.as_str()).send_to(one.ports.s3).expect(200);
     let data = one.data().to_owned();
@@ -55,9 +55,9 @@ fn a_corrupt_last_frame_rolls_back_no_acknowledged_write() {
     let (one, three) = thread::scope(|scope| {
         let three = scope.spawn(|| hosts.start(3));
         let one = Server::start_logged_with(&data, &log, &hosts.flags(1).each_ref().map(String::as_str));
-        (one, three.join().expect("a node"))
+        (one, three.join().expect("a host"))
     });
-    wait_for("failover", || (host(2, &one)["primary_pgs"] == 0).then_some(()));
+    wait_for("failover", || (drive_status(2, &one)["primary_pgs"] == 0).then_some(()));
     wait_for("blocked peering", || (status(&one)["unavailable_buckets"] == json!(["kept"])).then_some(()));
     get("/kept/key").send_to(three.ports.s3).expect(503);
     assert!(std::fs::read_to_string(&log).expect("a log").contains("discarded the tail of the WAL"));
@@ -86,7 +86,7 @@ fn five_hosts_survive_the_loss_of_the_zone_that_has_three() {
     };
     let [a1, a2, a3, b, c] = thread::scope(|scope| {
         let zones = [(1, "a"), (2, "a"), (3, "a"), (4, "b"), (5, "c")];
-        zones.map(|(id, zone)| scope.spawn(move || start(id, zone))).map(|host| host.join().expect("a node"))
+        zones.map(|(id, zone)| scope.spawn(move || start(id, zone))).map(|host| host.join().expect("a host"))
     });
     put("/zones", "").send_to(b.ports.s3).expect(200);
     put("/zones/before", "text").send_to(b.ports.s3).expect(200);
@@ -95,7 +95,7 @@ fn five_hosts_survive_the_loss_of_the_zone_that_has_three() {
         (has_three(&b) && has_three(&c)).then_some(())
     });
     drop((a1, a2, a3));
-    wait_for("failover", || (1..=3).all(|id| host(id, &b)["primary_pgs"] == 0).then_some(()));
+    wait_for("failover", || (1..=3).all(|id| drive_status(id, &b)["primary_pgs"] == 0).then_some(()));
     assert_eq!(get("/zones/before").send_to(c.ports.s3).expect(200).text(), "text");
     put("/without-zone-a", "").send_to(c.ports.s3).expect(200);
     put("/without-zone-a/after", "text").send_to(b.ports.s3).expect(200);

@@ -70,9 +70,9 @@ impl Load {
     }
 }
 
-fn is_settled(status: &ClusterStatus, hosts: usize) -> bool {
+fn is_settled(status: &ClusterStatus, drives: usize) -> bool {
     let pending = (status.replicas_missing, status.pgs_misplaced, status.pgs_moving);
-    status.count_drives(|host| host.is_up) == hosts && pending == (0, 0, 0)
+    status.count_drives(|drive| drive.is_up) == drives && pending == (0, 0, 0)
 }
 
 fn join(first: &DriveServer, id: u16) -> DriveServer {
@@ -104,7 +104,7 @@ fn growth_to_two_drives_four_drives_and_three_hosts_loses_nothing() {
     server.restart();
     server.wait_for_status("mirror", |status| is_settled(status, 2) && status.voters.len() == 2);
     load.wait_for_writes();
-    // The first node restarts as a member, although its sibling already belongs to a cluster.
+    // The first drive restarts as a member, although its sibling already belongs to a cluster.
     for _ in 0..3 {
         crash_and_restart(&server, 0);
     }
@@ -225,7 +225,7 @@ fn a_member_with_a_data_directory_gets_a_second_drive_and_keeps_its_options() {
     assert_eq!(status, 202, "{message}");
     let wait_for_start = |incarnation: u64| {
         wait_for("the added drive", || {
-            let drive = hosts::host(257, &second);
+            let drive = hosts::drive_status(257, &second);
             (drive["is_up"] == true && drive["incarnation"].as_u64() >= Some(incarnation)).then_some(())
         });
     };

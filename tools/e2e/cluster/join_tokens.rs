@@ -12,7 +12,7 @@ use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use stria_api::client;
 use stria_base::{CoreId, Secret, checksum::crc32c};
 use stria_harness::{
-    hosts::{Hosts, SECRET, cluster, host},
+    hosts::{Hosts, SECRET, cluster, drive_status},
     server::{Server, refused_with},
     *,
 };
@@ -29,7 +29,7 @@ fn now_s() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().expect("after 1970").as_secs()
 }
 
-/// Connects to `core` of a node with a join token and sends a message. Returns all bytes received.
+/// Connects to `core` of a host with a join token and sends a message. Returns all bytes received.
 fn response(
     port: u16,
     core: CoreId,
@@ -86,21 +86,21 @@ fn a_new_host_joins_with_a_token_alone_and_needs_none_afterwards() {
         |flags: &[String]| Server::start_with(&data, &flags.iter().map(String::as_str).collect::<Vec<_>>());
     let four = start(&first);
     assert_eq!(get("/joined/before").send_to(four.ports.s3).expect(200).text(), "written before");
-    put("/joined/after", "written at the new node").send_to(four.ports.s3).expect(200);
-    wait_for("its part", || (host(4, &one)["pgs"].as_u64() > Some(0)).then_some(()));
+    put("/joined/after", "written at the new host").send_to(four.ports.s3).expect(200);
+    wait_for("its part", || (drive_status(4, &one)["pgs"].as_u64() > Some(0)).then_some(()));
     let kept = data.join("cluster.secret");
     assert_eq!(std::fs::read_to_string(&kept).expect("kept"), format!("{SECRET}\n"));
     assert_eq!(std::fs::metadata(&kept).expect("kept").permissions().mode() & 0o777, 0o600);
     four.stop();
 
-    // Without the node that gave the token, and with nothing but its own number and port.
+    // Without the host that gave the token, and with nothing but its own number and port.
     one.signal("KILL");
     drop(one);
     let four = start(&always);
-    assert_eq!(get("/joined/after").send_to(four.ports.s3).expect(200).text(), "written at the new node");
-    wait_for("its return", || (host(4, &three)["is_up"] == true).then_some(()));
+    assert_eq!(get("/joined/after").send_to(four.ports.s3).expect(200).text(), "written at the new host");
+    wait_for("its return", || (drive_status(4, &three)["is_up"] == true).then_some(()));
     four.stop();
-    // A service unit may keep passing the token after the node has joined.
+    // A service unit may keep passing the token after the host has joined.
     let four = start(&first);
     assert_eq!(get("/joined/before").send_to(four.ports.s3).expect(200).text(), "written before");
 }
@@ -110,7 +110,7 @@ fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
     let hosts = Hosts::new();
     let _servers = hosts.start_three();
     let (port, secret) = (hosts.links[0], Secret(SECRET.into()));
-    let record = std::fs::read(hosts.folder.path().join("1/node.json")).expect("a node");
+    let record = std::fs::read(hosts.folder.path().join("1/node.json")).expect("a member record");
     let mut record: serde_json::Value = serde_json::from_slice(&record).expect("JSON");
     let issuer: DriveKey = serde_json::from_value(record["key"].take()).expect("a key");
     let token = |secret: &Secret, until_s| {
@@ -129,21 +129,24 @@ fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
     assert!(over.contains("it has expired") && over.contains("stria cluster token"), "{over}");
     assert!(refused(&prolonged(&good.to_text())).contains("it was modified"));
     assert!(refused(&token(&secret, now_s() + 7_200).to_text()).contains("it lasts too long"));
-    let forged = JoinToken::new(&secret, &DriveKey::random(), now_s() + 600, good.addresses.clone(), &[]);
+    let forged = JoinToken::new(&secret, &DriveKey::random(), now_s() + 600, good.drives.clone(), &[]);
     assert!(refused(&forged.to_text()).contains("is no member"), "the secret alone issues no token");
     let foreign = token(&Secret("the secret of some other cluster".replace(' ', "-")), now_s() + 600);
     let output = refused(&foreign.to_text());
     assert!(
-        output.contains("no node of the cluster responded") && output.contains("another cluster"),
+        output.contains("no host of the cluster responded") && output.contains("another cluster"),
         "{output}"
     );
-    assert!(!hosts.folder.path().join("4/node.json").exists(), "a refused start leaves no node behind");
+    assert!(
+        !hosts.folder.path().join("4/node.json").exists(),
+        "a refused start leaves no member record behind"
+    );
 
     let join_config = join_client_config(&good.authority);
     let answered = |kind, body: &[u8]| response(port, JOIN_CHANNEL, &join_config, (kind, body));
     // The key of this proof has signed nothing, as if the proof came from another session.
-    let (key, host) = (DriveKey::random(), stria_placement::DriveId(4));
-    let proof = serde_json::json!({"node": 4, "key": key.public(), "signature": "", "invitation": good.invite(host, &key)});
+    let (key, drive) = (DriveKey::random(), stria_placement::DriveId(4));
+    let proof = serde_json::json!({"node": 4, "key": key.public(), "signature": "", "invitation": good.invite(drive, &key)});
     let request = proof.to_string().into_bytes();
     assert!(
         String::from_utf8_lossy(&answered(MessageKind::Join, &request))
@@ -157,7 +160,7 @@ fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
     ] {
         assert_eq!(answered(kind, body), b"", "{kind:?}, {} bytes", body.len());
     }
-    // Peer connections need a node certificate, whichever protocol the client speaks.
+    // Peer connections need a host certificate, whichever protocol the client speaks.
     let mut link = ClientConfig::clone(&join_config);
     link.alpn_protocols = vec![b"stria-node/5".to_vec()];
     for settings in [join_config, Arc::new(link)] {

@@ -1,4 +1,4 @@
-//! Quotas and rate limits apply to a cluster as a whole, whichever nodes the clients use.
+//! Quotas and rate limits apply to a cluster as a whole, whichever hosts the clients use.
 
 use std::{
     thread::scope,
@@ -19,7 +19,7 @@ fn writers_on_all_hosts_fill_one_quota() {
     const BYTES: usize = 200_000;
     let hosts = Hosts::new();
     let three = hosts.start_three();
-    // With four nodes, none has all rows.
+    // With four hosts, none has all rows.
     let fourth = hosts.start(4);
     let ports: Vec<u16> = three.iter().chain([&fourth]).map(|host| host.ports.s3).collect();
     let resource = "arn:aws:s3:::shared";

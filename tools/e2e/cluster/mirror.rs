@@ -60,7 +60,7 @@ fn either_drive_of_a_running_mirror_is_replaced_with_one_command() {
         expect_objects(&server);
         server.send(&put(&format!("/made-{lost}"), "")).expect(200);
         server.wait_for_status("a new mirror", |status| {
-            status.voters.len() == 2 && status.hosts.len() == 2 && status.replicas_missing == 0
+            status.voters.len() == 2 && status.drives.len() == 2 && status.replicas_missing == 0
         });
     }
     server.send(&head("/made-0")).expect(200);
@@ -82,6 +82,7 @@ fn a_mirror_starts_on_one_drive_on_command_and_does_not_readmit_the_other() {
     });
     let mut stranger = server.setup.clone();
     stranger.secret_key += "-wrong";
+    // `--node` is an alias of `--id`.
     let refusal = stranger.run(&["drive", "remove", "--node=1"]).expect_err("it is not root");
     assert!(refusal.to_string().contains("not signed"), "{refusal}");
     assert!(change(&server, "remove", 0).expect("removed").contains("WITHOUT REDUNDANCY"));
@@ -94,7 +95,7 @@ fn a_mirror_starts_on_one_drive_on_command_and_does_not_readmit_the_other() {
     server.wait_for_drive(0, DriveCondition::Removed);
     server.send(&get("/kept/later")).expect(200).expect_body(b"new");
     let refusal = change(&server, "add", 0).expect_err("it is not empty");
-    assert!(refusal.contains("holds the data of node 1"), "{refusal}");
+    assert!(refusal.contains("holds the data of drive 1"), "{refusal}");
 
     wait_for("marker", || server.path(0).join("removed").exists().then_some(()));
     server.stop();

@@ -1,4 +1,4 @@
-//! Clusters of several nodes.
+//! Clusters of several hosts.
 
 pub mod consistency;
 pub mod control_plane;

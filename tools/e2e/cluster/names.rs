@@ -37,14 +37,14 @@ fn commands_and_metrics_name_every_drive() {
     let (_, info) = run_alone(&server, &["tools", "info", "--data", &paths[0]]);
     let top: Value = serde_json::from_str(&run(&["top", "--json"])).expect("JSON");
     for (nth, path) in paths.iter().enumerate() {
-        let host = 1 + 256 * nth;
-        expect_line(&status, &[path, &format!(" {host}  up")]);
+        let id = 1 + 256 * nth;
+        expect_line(&status, &[path, &format!(" {id}  up")]);
         expect_line(&pg, &["alpha  ", path]);
         expect_line(&scrub, &[path, "last deep"]);
-        expect_line(&info, &[&format!("{path}: up, node {host}"), "% full"]);
+        expect_line(&info, &[&format!("{path}: up, id {id}"), "% full"]);
         expect_line(explained.must("x-stria-path"), &[&format!("alpha:{path}")]);
-        let labels = format!("node=\"{host}\",host=\"alpha\",drive=\"{path}\"");
-        expect_line(&metrics, &[&format!("stria_cluster_node_up{{{labels}}} 1")]);
+        let labels = format!("drive_id=\"{id}\",host=\"alpha\",drive=\"{path}\"");
+        expect_line(&metrics, &[&format!("stria_cluster_drive_up{{{labels}}} 1")]);
         let writes = format!("stria_drive_io_duration_seconds_count{{drive=\"{path}\",kind=\"write\"}} ");
         assert!(metrics.lines().filter_map(|line| line.strip_prefix(&writes)).any(|count| count != "0"));
         assert_eq!(top["drives"][nth]["drive"], **path);
@@ -53,24 +53,26 @@ fn commands_and_metrics_name_every_drive() {
 }
 
 #[test]
-fn commands_accept_a_drive_instead_of_a_host_id() {
+fn commands_accept_the_name_of_a_drive_instead_of_its_id() {
     let (server, paths) = start();
     let wait_for_state = |state| {
         server
-            .wait_for_status("the new state", |status| status.host(257).is_some_and(|it| it.state == state));
+            .wait_for_status("the new state", |status| status.drive(257).is_some_and(|it| it.state == state));
     };
+    let [first, second, third] =
+        [0, 1, 2].map(|nth| format!("drive alpha:{} (id {})", paths[nth], 1 + 256 * nth));
     let drained = server.run(&["cluster", "drain", &format!("alpha:{}", paths[1])]).expect("accepted");
-    expect_line(&drained, &[&format!("draining node 257 (alpha:{})", paths[1])]);
+    expect_line(&drained, &[&format!("draining {second}")]);
     expect_line(&drained, &["Do NOT stop"]);
-    expect_line(&drained, &["repeat the command for node 1 (", "node 513 ("]);
+    expect_line(&drained, &[&format!("repeat the command for {first}, {third}")]);
     wait_for_state(DriveRole::Drained);
     let refused = server.run(&["cluster", "ok-to-stop", "1"]).expect_err("it is the only server");
-    expect_line(&refused, &["node 1 (", "node 257 (", "node 513 (", "cannot be stopped"]);
+    expect_line(&refused, &[&first, &second, &third, "cannot be stopped"]);
     server.run(&["cluster", "activate", &paths[1]]).expect("accepted");
     wait_for_state(DriveRole::Active);
     let refusal = |name| server.run(&["cluster", "remove-node", name]).expect_err("refused");
-    expect_line(&refusal("alpha"), &["could mean node 1", "or node 513"]);
-    expect_line(&refusal("/nowhere"), &["no host or node is named"]);
+    expect_line(&refusal("alpha"), &[&format!("could mean {first} or {second} or {third}")]);
+    expect_line(&refusal("/nowhere"), &["no host or drive is named"]);
 }
 
 #[test]
@@ -82,7 +84,7 @@ fn the_log_names_the_drive_that_an_event_is_about() {
         wait_for(message, || server.log().lines().any(is_meant).then_some(()));
     };
     signal(server.wait_for_drive(1, DriveCondition::Up).pid.expect("a process"), "KILL");
-    wait_for_line("node is down node=257 host=alpha");
+    wait_for_line("drive is down drive_id=257 host=alpha");
     wait_for_line("drive is in service again");
 }
 

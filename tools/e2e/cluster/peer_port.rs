@@ -1,4 +1,4 @@
-//! The peer port accepts only nodes of the cluster, and each only under its own node id.
+//! The peer port accepts only hosts of the cluster, and each only under its own id.
 
 use std::{
     io::{Read, Write},
@@ -43,7 +43,7 @@ fn the_secret_opens_only_heartbeats_and_only_under_the_id_of_the_certificate() {
     let _servers = hosts.start_three();
     let (port, secret) = (hosts.links[0], Secret(SECRET.into()));
     let two = Identity::new(DriveId(2), &secret);
-    // Whether the control thread and a data core respond to a peer that claims this node id. The
+    // Whether the control thread and a data core respond to a peer that claims this drive id. The
     // proof sent before TLS is a valid one, as if captured from the network.
     let accepts = |settings: &Arc<ClientConfig>, claimed_id: u16| {
         let heartbeat = frame(
@@ -52,20 +52,20 @@ fn the_secret_opens_only_heartbeats_and_only_under_the_id_of_the_certificate() {
             0,
             format!("{{\"host\":{{\"id\":{claimed_id}}}}}").as_bytes(),
         );
-        // A handshake, and a lease renewal for no PGs from that node to shard 0 of node 1.
+        // A handshake, and a lease renewal for no PGs from that drive to shard 0 of drive 1.
         let request = [0, claimed_id as u8, 1, 0, 1, 0];
         let renewal = [frame(1, VERSION_MIN, 0, b""), frame(2, 0, 1, &request)].concat();
         let to_core = [&preamble(CoreId(0))[..], &two.sign_preamble(&preamble(CoreId(0)))].concat();
         [(preamble(CoreId(u16::MAX)).to_vec(), heartbeat), (to_core, renewal)]
             .map(|(clear, hidden)| gets_response(port, &clear, Some((settings, &hidden))))
     };
-    assert_eq!(accepts(&two.client, 2), [true, false], "without the key of node 2, only heartbeats");
-    assert_eq!(accepts(&two.client, 3), [false; 2], "node 3 with the certificate of node 2");
-    // These trust the node, so that it is the node that refuses.
+    assert_eq!(accepts(&two.client, 2), [true, false], "without the key of drive 2, only heartbeats");
+    assert_eq!(accepts(&two.client, 3), [false; 2], "drive 3 with the certificate of host 2");
+    // These trust the host, so that it is the host that refuses.
     let with_certificate_of = |other: &ClientConfig| {
         let mut settings = ClientConfig::clone(&two.client);
         settings.client_auth_cert_resolver = other.client_auth_cert_resolver.clone();
-        // A session that is taken up again would count as that of node 2.
+        // A session that is taken up again would count as that of host 2.
         settings.resumption = rustls::client::Resumption::disabled();
         Arc::new(settings)
     };

@@ -14,7 +14,7 @@ use stria_harness::{
 const OBJECTS: [(&str, usize); 4] =
     [("small", 2_000), ("large", 500_000), ("loses-its-row", 3_000), ("sound", 900)];
 
-/// Returns the sum of a metric over a node's cores.
+/// Returns the sum of a metric over a host's cores.
 pub fn metric(host: &Server, name: &str) -> f64 {
     let text = admin(host.ports, "/metrics").expect(200).text();
     let values =
@@ -22,7 +22,7 @@ pub fn metric(host: &Server, name: &str) -> f64 {
     values.map(|line| line.rsplit(' ').next().and_then(|it| it.parse::<f64>().ok()).expect("a number")).sum()
 }
 
-/// Flips a bit in every copy of `bytes` on a node's volumes.
+/// Flips a bit in every copy of `bytes` on a drive's volumes.
 fn corrupt(data: &Path, bytes: &[u8]) {
     places(data, bytes).into_iter().for_each(|(volume, at)| flip_at(&volume, at + 5));
 }
@@ -60,7 +60,7 @@ fn corrupt_bodies_rows_and_wal_are_repaired_from_other_replicas() {
         put.with("x-stria-consistency", "all").send_to(one.ports.s3).expect(200);
     }
 
-    // The key is in the index run and in the WAL, so the node loses the row.
+    // The key is in the index run and in the WAL, so the drive loses the row.
     let data = three.data().to_owned();
     three.stop();
     corrupt(&data, b"loses-its-row");
@@ -82,10 +82,10 @@ fn corrupt_bodies_rows_and_wal_are_repaired_from_other_replicas() {
     });
     wait_for("the last repair", || (metric(&three, "stria_corruptions") == 0.0).then_some(()));
 
-    // Accepting the loss hides it from the node, as a bug would. All nodes restart together, so
+    // Accepting the loss hides it from the drive, as a bug would. All hosts restart together, so
     // that the primaries stay where they are.
     let placement = "/cluster/placement?bucket=healed&key=loses-its-row";
-    let primary = ask(&one, "GET", placement).1["primary"].as_u64().expect("a node");
+    let primary = ask(&one, "GET", placement).1["primary"].as_u64().expect("a drive id");
     let data = hosts.folder.path().join(primary.to_string());
     stop_and_check([one, two, three]);
     corrupt(&data, b"loses-its-row");
@@ -100,11 +100,11 @@ fn corrupt_bodies_rows_and_wal_are_repaired_from_other_replicas() {
     stop_and_check(all);
 }
 
-/// Accepts the loss of a row on a node, whose identity and cluster map are in `away` meanwhile.
+/// Accepts the loss of a row on a drive, whose identity and cluster map are in `away` meanwhile.
 fn accept_loss_as_standalone(data: &Path, away: &Path) {
     let accept = || fsck(data, &["--repair", "--accept-loss", "all"]);
     std::fs::rename(data.join("node.json"), away.join("node.json")).expect("renamed");
-    assert!(!accept().0, "a node without node.json is not standalone");
+    assert!(!accept().0, "a drive without node.json is not standalone");
     let mut replace = stria_command();
     let replaced =
         replace.args(["tools", "replace-volume", "0", "--data"]).arg(data).output().expect("it runs");
@@ -150,7 +150,7 @@ fn a_damaged_store_is_mirrored_only_after_its_loss_is_accepted() {
     let (is_clean, output) = fsck(&data, &["--repair", "--accept-loss", "all"]);
     assert!(is_clean && output.contains("is writable again"), "{output}");
     server.restart();
-    server.wait_for_status("a mirror", |status| status.hosts.len() == 2 && status.replicas_missing == 0);
+    server.wait_for_status("a mirror", |status| status.drives.len() == 2 && status.replicas_missing == 0);
     server.send(&get("/healed/sound")).expect(200).expect_body(b"sound");
     server.send(&put("/healed/loses-its-row", "again")).expect(200);
     server.stop();
@@ -158,7 +158,7 @@ fn a_damaged_store_is_mirrored_only_after_its_loss_is_accepted() {
     assert!(!is_clean && output.contains("must not rejoin"), "{output}");
 }
 
-/// Stops the nodes, and checks that each has all objects and no corruption.
+/// Stops the hosts, and checks that each has all objects and no corruption.
 fn stop_and_check(hosts: [Server; 3]) {
     std::thread::scope(|scope| {
         for host in hosts {

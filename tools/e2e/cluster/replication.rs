@@ -1,18 +1,18 @@
-//! Replication and failover in a three-node cluster.
+//! Replication and failover in a three-host cluster.
 
 use std::{process::Command, thread};
 
 use stria_harness::{
-    hosts::{Hosts, ask, cluster, host},
+    hosts::{Hosts, ask, cluster, drive_status},
     multipart::complete,
     server::{Server, refused_with, stria_command},
     *,
 };
 
-/// Whether the node `id` is up, and how many PGs it is primary of, as `asked` sees it.
+/// Whether drive `id` is up, and how many PGs it is primary of, as `asked` sees it.
 fn state_of(id: usize, asked: &Server) -> (bool, u64) {
-    let host = host(id, asked);
-    (host["is_up"] == true, host["primary_pgs"].as_u64().expect("a number"))
+    let drive = drive_status(id, asked);
+    (drive["is_up"] == true, drive["primary_pgs"].as_u64().expect("a number"))
 }
 
 /// The primary of a key of the bucket `made-0`, as `asked` sees it.
@@ -22,7 +22,7 @@ fn primary_of(key: u32, asked: &Server) -> u64 {
     place(&format!("bucket=made-0&key={key}")).1["primary"].as_u64().expect("a number")
 }
 
-/// Begins an upload of two parts, each through another node. Returns its id.
+/// Begins an upload of two parts, each through another host. Returns its id.
 fn begin_upload(target: &str, hosts: [&Server; 2]) -> String {
     let begun = post(&format!("{target}?uploads"), "").send_to(hosts[0].ports.s3).expect(200);
     let id = begun.element("UploadId").expect("an id");
@@ -57,7 +57,8 @@ fn any_two_of_three_hosts_keep_serving() {
     put("/made-0/small", "some bytes").send_to(two.ports.s3).expect(200);
     put("/made-0/large", large.as_str()).send_to(two.ports.s3).expect(200);
     assert!(matches!(state_of(2, &one), (true, 10..)));
-    let of_two = (0..100).find(|key| primary_of(*key, &one) == 2).expect("each node answers for some keys");
+    let of_two =
+        (0..100).find(|key| primary_of(*key, &one) == 2).expect("each drive is the primary of some keys");
     let upload = begin_upload(&format!("/made-0/{of_two}"), [&one, &two]);
     two.signal("KILL");
     drop(two);
@@ -66,7 +67,7 @@ fn any_two_of_three_hosts_keep_serving() {
         assert_eq!(get("/made-0/large").send_to(host.ports.s3).expect(200).text(), large);
     }
     for key in 0..20 {
-        put(&format!("/made-0/{key}"), "written without the second node").send_to(one.ports.s3).expect(200);
+        put(&format!("/made-0/{key}"), "written without the second host").send_to(one.ports.s3).expect(200);
     }
     put("/without-two", "").send_to(three.ports.s3).expect(200);
     head("/without-two").send_to(one.ports.s3).expect(200);
@@ -74,20 +75,20 @@ fn any_two_of_three_hosts_keep_serving() {
     assert_ne!(primary_of(of_two, &one), 2);
     finish_upload(&format!("/made-0/{of_two}"), &upload, &three);
     let output = cluster(&one, &["status"]);
-    assert!(output.contains("2 of 3 nodes are up") && output.contains("DOWN"), "{output}");
+    assert!(output.contains("2 of 3 drives are up") && output.contains("DOWN"), "{output}");
 
     let two = hosts.start(2);
     wait_for("the third", || head("/without-two").send_to(two.ports.s3).status.eq(&200).then_some(()));
     wait_for("its return", || state_of(2, &one).0.then_some(()));
     assert_eq!(get("/made-0/large").send_to(two.ports.s3).expect(200).text(), large);
 
-    // A node that loses its drive stops, and the others keep serving.
+    // A host that loses its drive stops, and the others keep serving.
     std::fs::remove_file(three.data().join("volumes/0000")).expect("removed");
     wait_for("the end of the third", || (!state_of(3, &one).0).then_some(()));
     for key in 0..20 {
-        put(&format!("/made-0/{key}"), "written without the third node").send_to(two.ports.s3).expect(200);
+        put(&format!("/made-0/{key}"), "written without the third host").send_to(two.ports.s3).expect(200);
     }
-    // The node must not rejoin without the data that it acknowledged.
+    // The drive must not rejoin without the data that it acknowledged.
     assert!(refused_with(three.data(), &hosts.flags(3)).contains("volumes/0000"));
     let replaced = stria_command()
         .args(["tools", "replace-volume", "0", "--accept-loss", "--data"])
@@ -96,19 +97,20 @@ fn any_two_of_three_hosts_keep_serving() {
     let output = String::from_utf8(replaced.expect("it runs").stderr).expect("text");
     assert!(output.contains("must not rejoin without data that it has acknowledged"), "{output}");
 
-    // Another node takes its place.
-    assert!(cluster(&one, &["remove-node", "3"]).contains("removing node 3"));
+    // Another host takes its place.
+    let output = cluster(&one, &["remove-node", "3"]);
+    assert!(output.contains("removing drive ") && output.contains("(id 3) once"), "{output}");
     wait_for("the need for another", || {
         cluster(&one, &["status"]).contains("cannot finish leaving").then_some(())
     });
     let four = hosts.start(4);
-    put("/made-0/later", "written while the fourth node backfills").send_to(four.ports.s3).expect(200);
-    wait_for("the end of the replacement", || host(3, &one).is_null().then_some(()));
-    wait_for("node 2 to see the new replicas", || (host(4, &two)["pgs"] == 64).then_some(()));
+    put("/made-0/later", "written while the fourth host backfills").send_to(four.ports.s3).expect(200);
+    wait_for("the end of the replacement", || drive_status(3, &one).is_null().then_some(()));
+    wait_for("host 2 to see the new replicas", || (drive_status(4, &two)["pgs"] == 64).then_some(()));
     one.signal("KILL");
     drop(one);
     for (key, text) in
-        [("small", "some bytes"), ("large", &large), ("later", "written while the fourth node backfills")]
+        [("small", "some bytes"), ("large", &large), ("later", "written while the fourth host backfills")]
     {
         assert_eq!(get(&format!("/made-0/{key}")).send_to(four.ports.s3).expect(200).text(), text);
     }
@@ -130,7 +132,7 @@ fn graceful_shutdown_hands_over_and_partitioned_host_reports_it() {
     let health = || get("/-/health").send_to(one.ports.s3);
     wait_for("the cut", || (health().text() == "partitioned\n").then_some(()));
     assert_eq!(health().status, 503);
-    // A partitioned node may have missed changes, such as the revocation of an access key.
+    // A partitioned host may have missed changes, such as the revocation of an access key.
     let refused = get("/").send_to(one.ports.s3).expect(503).text();
     assert!(refused.contains("too few drives for a quorum"), "{refused}");
     three.signal("CONT");
@@ -152,20 +154,20 @@ fn one_of_two_hosts_keeps_serving_with_a_witness() {
         let starting = [(1, "--witness=false"), (2, "--witness=false"), (3, "--witness=true")];
         starting
             .map(|(id, more)| scope.spawn(move || start(id, more)))
-            .map(|started| started.join().expect("a node"))
+            .map(|started| started.join().expect("a host"))
     });
     put("/pair", "").send_to(witness.ports.s3).expect(200);
-    put("/pair/both", "at two nodes").send_to(witness.ports.s3).expect(200);
-    assert_eq!([1, 2, 3].map(|id| host(id, &one)["pgs"].as_u64()), [Some(64), Some(64), Some(0)]);
+    put("/pair/both", "at two hosts").send_to(witness.ports.s3).expect(200);
+    assert_eq!([1, 2, 3].map(|id| drive_status(id, &one)["pgs"].as_u64()), [Some(64), Some(64), Some(0)]);
     one.signal("KILL");
     drop(one);
-    assert_eq!(get("/pair/both").send_to(two.ports.s3).expect(200).text(), "at two nodes");
-    put("/pair/alone", "at one node").send_to(witness.ports.s3).expect(200);
+    assert_eq!(get("/pair/both").send_to(two.ports.s3).expect(200).text(), "at two hosts");
+    put("/pair/alone", "at one host").send_to(witness.ports.s3).expect(200);
     let one = start(1, "--witness=false");
-    wait_for("both copies", || (host(1, &two)["pgs"] == 64).then_some(()));
+    wait_for("both copies", || (drive_status(1, &two)["pgs"] == 64).then_some(()));
     two.signal("KILL");
     drop(two);
-    assert_eq!(get("/pair/alone").send_to(one.ports.s3).expect(200).text(), "at one node");
+    assert_eq!(get("/pair/alone").send_to(one.ports.s3).expect(200).text(), "at one host");
 }
 
 #[test]
@@ -187,7 +189,9 @@ fn a_store_with_objects_becomes_a_cluster() {
     let (two, three) = (hosts.start(2), hosts.start(3));
     put("/before/1", "written while others backfill").send_to(three.ports.s3).expect(200);
     put("/after", "").send_to(two.ports.s3).expect(200);
-    wait_for("all copies", || (host(2, &one)["pgs"] == 32 && host(3, &one)["pgs"] == 32).then_some(()));
+    wait_for("all copies", || {
+        (drive_status(2, &one)["pgs"] == 32 && drive_status(3, &one)["pgs"] == 32).then_some(())
+    });
     one.signal("KILL");
     drop(one);
     assert_eq!(get("/before/0").send_to(two.ports.s3).expect(200).text(), "written alone");
@@ -209,7 +213,7 @@ fn locks_survive_the_failure_of_a_holder_or_host() {
     let (status, second) = ask(&two, "POST", "/cluster/locks/job?owner=b&lease=60");
     assert_eq!((status, &second["ahead"]), (202, &0.into()));
     // The first lock is not renewed, and the leader that would expire it may die too.
-    let (leader, others) = match ask(&one, "GET", "/cluster/leader").1["node"].as_u64() {
+    let (leader, others) = match ask(&one, "GET", "/cluster/leader").1["drive_id"].as_u64() {
         Some(1) => (one, [two, three]),
         Some(2) => (two, [one, three]),
         _ => (three, [one, two]),
@@ -219,7 +223,7 @@ fn locks_survive_the_failure_of_a_holder_or_host() {
     let held =
         wait_for("its turn", || Some(ask(&others[0], "PUT", &path)).filter(|(status, _)| *status == 200));
     assert!(held.1["fence"].as_u64() > first["fence"].as_u64(), "{held:?}");
-    wait_for("the other node", || cluster(&others[1], &["locks"]).contains("job").then_some(()));
+    wait_for("the other host", || cluster(&others[1], &["locks"]).contains("job").then_some(()));
     let released = ask(&others[1], "DELETE", &format!("/cluster/locks/job/{}", second["ticket"]));
     assert_eq!(released.0, 200);
     wait_for("the release", || {
@@ -229,10 +233,10 @@ fn locks_survive_the_failure_of_a_holder_or_host() {
     assert!(cluster(&others[1], &["status"]).contains("PAUSED"));
 }
 
-/// A copy that replaced its node would lack the writes that the node acknowledged after the copy.
+/// A copy that replaced its drive would lack the writes that the drive has acknowledged since.
 #[test]
 #[ignore = "slow: faults of a cluster"]
-fn copy_of_a_host_cannot_rejoin_but_serves_standalone() {
+fn copy_of_a_drive_cannot_rejoin_but_serves_standalone() {
     let hosts = Hosts::new();
     let [one, two, three] = hosts.start_three();
     put("/copied", "").send_to(one.ports.s3).expect(200);
@@ -255,8 +259,8 @@ fn copy_of_a_host_cannot_rejoin_but_serves_standalone() {
     let copied = Command::new("cp").arg("-a").args([&stopped, &folder("stopped")]).status();
     assert!(copied.expect("it runs").success());
     drop(start_again());
-    assert!(refused_with(&folder("while-it-ran"), &hosts.flags(3)).contains("is a copy of node 3"));
-    assert!(refused_with(&folder("stopped"), &hosts.flags(3)).contains("later restart of this node"));
+    assert!(refused_with(&folder("while-it-ran"), &hosts.flags(3)).contains("is a copy of drive 3"));
+    assert!(refused_with(&folder("stopped"), &hosts.flags(3)).contains("later restart of this drive"));
 
     let alone = Server::start(&folder("backup"));
     assert_eq!(get("/copied/before").send_to(alone.ports.s3).expect(200).text(), "in the copy");

@@ -39,7 +39,7 @@ fn rolled_back_metadata_is_kept_until_a_leader_can_replace_it() {
         std::thread::sleep(std::time::Duration::from_secs(1));
         snapshot_metadata(&servers[1], &path("peer"));
         let map = stria_datadir::open_meta(&path("peer")).ok()?.snapshot().cluster.clone();
-        (map.hosts[&DriveId(1)].position.last.applied > old_position).then_some(())
+        (map.drives[&DriveId(1)].position.last.applied > old_position).then_some(())
     });
     drop(servers);
     copy_without_volumes(&path("old"), &path("1/meta"));

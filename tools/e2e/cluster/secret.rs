@@ -1,10 +1,10 @@
-//! Validation and rotation of the cluster secret, and revocation after the removal of a node.
+//! Validation and rotation of the cluster secret, and revocation after the removal of a host.
 
 use std::{fs, thread};
 
 use stria_base::Secret;
 use stria_harness::{
-    hosts::{Hosts, SECRET, cluster, host},
+    hosts::{Hosts, SECRET, cluster, drive_status},
     iam::iam,
     server::{Server, Setup, admin, refused_with, setup},
     *,
@@ -19,14 +19,14 @@ fn flags_with(hosts: &Hosts, id: usize, secret: &str) -> [String; 5] {
     hosts.flags(id).map(|flag| flag.replace(SECRET, secret))
 }
 
-/// Starts three nodes with `secret`. Each logs to the file `N.log`.
+/// Starts three hosts with `secret`. Each logs to the file `N.log`.
 fn start_three_with(hosts: &Hosts, secret: &str) -> [Server; 3] {
     let start = |id: usize| {
         let (data, flags) = (hosts.folder.path().join(id.to_string()), flags_with(hosts, id, secret));
         Server::start_logged_with(&data, &data.with_extension("log"), &flags.each_ref().map(String::as_str))
     };
     thread::scope(|scope| {
-        [1, 2, 3].map(|id| scope.spawn(move || start(id))).map(|host| host.join().expect("a node"))
+        [1, 2, 3].map(|id| scope.spawn(move || start(id))).map(|host| host.join().expect("a host"))
     })
 }
 
@@ -70,12 +70,13 @@ fn different_root_credentials_are_reported_on_both_sides() {
         let secret_key = usual.secret_key.clone() + if id == 3 { "-other" } else { "" };
         Server::launch(&Setup { secret_key, ..usual })
     });
-    for (server, other) in [(&one, "node 3 ("), (&three, "node 1 (")] {
-        let expected = format!("root credentials of this host differ from those of {other}");
-        wait_for(&expected, || {
+    for (server, other) in [(&one, "(id 3)"), (&three, "(id 1)")] {
+        let expected = "root credentials of this host differ from those of drive ";
+        let names_other = |line: &str| line.contains(expected) && line.contains(other);
+        wait_for(expected, || {
             let status = server.setup().run(&["status"]).err()?.to_string();
             let health = admin(server.ports, "/health").text();
-            (status.contains(&expected) && health.contains("\"degraded\"")).then_some(())
+            (status.lines().any(names_other) && health.contains("\"degraded\"")).then_some(())
         });
     }
 }
@@ -113,7 +114,7 @@ fn a_removed_host_gets_no_keys() {
     );
     let notice = cluster(&one, &["remove-node", "4"]);
     wait_for("the removal", || {
-        [&one, &two, &three].iter().all(|asked| host(4, asked).is_null()).then_some(())
+        [&one, &two, &three].iter().all(|asked| drive_status(4, asked).is_null()).then_some(())
     });
     assert!(four.wait().success(), "a requested removal is not an error");
     drop(four);
@@ -123,7 +124,7 @@ fn a_removed_host_gets_no_keys() {
     for (id, expected) in [(2, "data directory"), (4, "removed"), (5, "needs a join token")] {
         let again = hosts.folder.path().join(format!("again-{id}"));
         let refusal = refused_with(&again, &flags_as(id));
-        assert!(!again.join("credentials.json").exists(), "node {id} has received the keys");
+        assert!(!again.join("credentials.json").exists(), "host {id} has received the keys");
         assert!(refusal.contains(expected), "{refusal}");
     }
     assert!(notice.contains("Its key is then revoked"), "{notice}");
@@ -135,9 +136,12 @@ fn a_removed_host_gets_no_keys() {
         &hosts.folder.path().join("again-5"),
         &Vec::from_iter(flags.iter().map(String::as_str)),
     );
-    assert!(!host(5, &one).is_null());
+    assert!(!drive_status(5, &one).is_null());
     let log = [&one, &two, &three].map(|server| server.running.log()).concat();
-    assert!(log.lines().any(|line| line.contains("keys to a new node") && line.contains("node=4")), "{log}");
+    assert!(
+        log.lines().any(|line| line.contains("keys to a new drive") && line.contains("drive_id=4")),
+        "{log}"
+    );
 }
 
 #[test]
@@ -151,7 +155,7 @@ fn the_secret_and_the_root_key_rotate_while_the_cluster_serves() {
     put("/vault", "").send_to(servers[0].ports.s3).expect(200);
     let mut keys = vec!["first".to_owned()];
     write(&servers[0], &keys[0]);
-    // Restarts a node with other keys. Every node must then read what it writes, and all before.
+    // Restarts a host with other keys. Every host must then read what it writes, and all before.
     let mut restart =
         |servers: &mut Vec<Server>, id: usize, secret: &str, edit: &dyn Fn(String) -> String| {
             servers.remove(id - 1).stop();
@@ -190,7 +194,8 @@ fn the_secret_and_the_root_key_rotate_while_the_cluster_serves() {
     for id in 1..=3 {
         if id == 3 {
             let refusal = kms(&servers[0], "POST", "/rewrap").expect(400).text();
-            assert!(refusal.contains("have not started with it: 3 ("), "{refusal}");
+            assert!(refusal.contains("have not started with it: drive "), "{refusal}");
+            assert!(refusal.contains("(id 3)") && refusal.matches("(id ").count() == 1, "{refusal}");
         }
         restart(&mut servers, id, &both, &|keys| format!("{keys}\n{new_key}\n"));
     }
@@ -204,7 +209,7 @@ fn the_secret_and_the_root_key_rotate_while_the_cluster_serves() {
 
     servers.remove(2).stop();
     let data = hosts.folder.path().join("3");
-    // One node cannot give up a key that its peers still use.
+    // One host cannot give up a key that its peers still use.
     let replaced = format!("# lost {old}\n# lost {new}\n{}", "6b".repeat(32));
     fs::write(data.join("encryption.keys"), replaced).expect("written");
     assert!(refused_with(&data, &flags_with(&hosts, 3, OTHER_SECRET)).contains("lacks the encryption key"));

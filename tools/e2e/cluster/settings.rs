@@ -3,7 +3,7 @@
 
 use serde_json::json;
 use stria_harness::{
-    hosts::{Hosts, ask, cluster, host},
+    hosts::{Hosts, ask, cluster, drive_status},
     server::{Server, admin},
     *,
 };
@@ -37,21 +37,21 @@ fn a_new_cluster_has_the_newest_version_and_changes_its_replica_count() {
         metrics.contains("\nstria_cluster_raft_applied_index ") && !metrics.contains("_applied_index 0\n")
     );
     assert!(metrics.contains("\nstria_cluster_raft_applied_term ") && !metrics.contains("_applied_term 0\n"));
-    for name in ["stria_anti_entropy_inconsistent_pgs{", "stria_cluster_node_primaries{"] {
+    for name in ["stria_anti_entropy_inconsistent_pgs{", "stria_cluster_drive_primaries{"] {
         assert!(metrics.contains(name), "{name} in {metrics}");
     }
-    wait_for("the used space of every node", || {
+    wait_for("the used space of every drive", || {
         let page = admin(one.ports, "/metrics").text();
-        (page.matches("\nstria_cluster_node_used_ratio{").count() == 3).then_some(())
+        (page.matches("\nstria_cluster_drive_used_ratio{").count() == 3).then_some(())
     });
-    wait_for_output(&one, &["ok-to-stop", "h2"], ") can be stopped");
-    expect_output(&one, &["ok-to-stop", "h2"], "node 2 (h2:/");
-    expect_output(&one, &["ok-to-stop", "h4"], "no host or node is named 'h4'");
+    wait_for_output(&one, &["ok-to-stop", "h2"], "(id 2) can be stopped");
+    expect_output(&one, &["ok-to-stop", "h2"], "drive h2:/");
+    expect_output(&one, &["ok-to-stop", "h4"], "no host or drive is named 'h4'");
     expect_output(&one, &["plan", "add-node", "rack=r,host=h4", "--count", "2"], "of 192 replicas");
-    expect_output(&one, &["plan", "remove-node", "3"], "2 storage nodes would remain");
+    expect_output(&one, &["plan", "remove-node", "3"], "2 storage drives would remain");
     expect_output(&one, &["plan", "set", "replicas", "1"], "would copy 0 of 64 replicas");
 
-    expect_output(&one, &["set", "erasure", "8+4"], "needs 12 storage nodes, but the cluster has 3");
+    expect_output(&one, &["set", "erasure", "8+4"], "needs 12 storage drives, but the cluster has 3");
     expect_output(&one, &["set", "replicas", "4"], "use 1, 2, 3, 5 or auto");
     expect_output(&one, &["set", "rebalance-rate", "50M"], "the setting is saved");
     put("/kept", "").send_to(one.ports.s3).expect(200);
@@ -81,8 +81,9 @@ fn aliases_of_routes_and_commands_do_what_their_originals_do() {
         let status = || ask(&one, "GET", "/cluster/rebalance/status").1;
         wait_for("the switch", || (status()["is_rebalance_paused"] == is_paused).then_some(()));
     };
-    let wait_for_state = |state: &str| wait_for(state, || (host(3, &one)["state"] == state).then_some(()));
-    wait_for_output(&one, &["nodes"], "3 of 3 nodes are up");
+    let wait_for_state =
+        |state: &str| wait_for(state, || (drive_status(3, &one)["state"] == state).then_some(()));
+    wait_for_output(&one, &["nodes"], "3 of 3 drives are up");
     for path in ["/cluster/nodes", "/cluster/members"] {
         assert_eq!(ask(&one, "GET", path).1.as_array().map(Vec::len), Some(3), "{path}");
     }
@@ -91,7 +92,7 @@ fn aliases_of_routes_and_commands_do_what_their_originals_do() {
 
     accept("/cluster/rebalance/cancel");
     wait_for_pause(true);
-    // The node cannot finish leaving, because no other can take its replicas.
+    // The drive cannot finish leaving, because no other can take its replicas.
     for path in ["/cluster/nodes/3/decommission", "/cluster/leave?node=3"] {
         accept(path);
         wait_for_state("leaving");
@@ -106,8 +107,8 @@ fn aliases_of_routes_and_commands_do_what_their_originals_do() {
     wait_for_pause(false);
 }
 
-/// Each core is first asked for its share of a page. That is too little if all cores have the same
-/// common prefixes, or if one has all versions of a key.
+/// Each shard is first asked for its share of a page. That is too little if all shards have the
+/// same common prefixes, or if one has all versions of a key.
 #[test]
 #[ignore = "slow: load"]
 fn pages_are_full_when_entries_are_not_spread_evenly() {

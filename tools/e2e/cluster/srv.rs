@@ -1,4 +1,4 @@
-//! Discovery through DNS SRV records, with node ids from pod names.
+//! Discovery through DNS SRV records, with host ids from pod names.
 
 use std::{
     io::{Read, Write},
@@ -7,7 +7,7 @@ use std::{
 };
 
 use stria_harness::{
-    hosts::{Hosts, SECRET, host},
+    hosts::{Hosts, SECRET, drive_status},
     server::Server,
 };
 
@@ -41,5 +41,5 @@ fn pods_find_each_other_by_srv_records() {
         let flags = [&name, &listen, &seeds, "--cluster-secret", SECRET, "--pg-count=8"];
         Server::start_with(&hosts.folder.path().join(id.to_string()), &flags)
     });
-    assert_eq!(host(3, &one)["address"], format!("127.0.0.1:{}", links[2]));
+    assert_eq!(drive_status(3, &one)["address"], format!("127.0.0.1:{}", links[2]));
 }

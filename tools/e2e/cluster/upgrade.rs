@@ -133,7 +133,7 @@ fn a_cluster_is_upgraded_and_rolled_back_under_writes_until_it_is_finalized() {
         status.phase == UpgradePhase::Upgrading && status.waiting_for == [3, 259] && status.is_held
     });
     hosts.wait_for_output(2, &["upgrade", "finalize"], "run an older release");
-    hosts.wait_for_output(2, &["upgrade", "hold"], "run this on an upgraded node");
+    hosts.wait_for_output(2, &["upgrade", "hold"], "run this on an upgraded host");
 
     hosts.restart(0, Release::Current);
     hosts.restart(2, Release::Next);

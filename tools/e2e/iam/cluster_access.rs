@@ -94,7 +94,7 @@ fn drive_supervisor_applies_the_same_policies() {
     }
     let refused = remote(viewer, "POST", "/scrub/shallow").send_to(port).expect(403);
     assert!(refused.text().contains("The caller needs stria:ManageCluster"), "{}", refused.text());
-    // A client cannot make a node skip a command and report success.
+    // A client cannot make a host skip a command and report success.
     let skipped = remote(admin, "POST", "/cluster/maintenance/disable");
     skipped.unsigned("x-stria-authorize-only", "1").send_to(port).expect(202);
     assert_eq!(send_twice(port, &remote(admin, "POST", "/scrub/shallow")), [202, 409]);
@@ -107,7 +107,7 @@ fn drive_supervisor_applies_the_same_policies() {
     let policy: String = policy.split_whitespace().collect();
     send(iam(&format!("Action=PutUserPolicy&UserName=viewer&PolicyName=tls&PolicyDocument={policy}")))
         .expect(200);
-    wait_for("every node has the policy", || {
+    wait_for("every host has the policy", || {
         let request = remote(viewer, "GET", "/drives").unsigned("x-stria-client-tls", "1.3");
         (request.send_to(port).status == 403).then_some(())
     });

@@ -94,14 +94,14 @@ fn rolled_back_volumes_contradict_the_manifest_and_a_fork_fails_the_audit() {
     assert!(ledger.audit(&state).unwrap_err().contains("entries have changed"));
 }
 
-/// Sends a request, and returns its response unless the node is down or refuses it.
+/// Sends a request, and returns its response unless the host is down or refuses it.
 fn try_send(port: u16, request: &Request) -> Option<Response> {
     let mut connection = Connection::try_open_to(port)?;
     connection.write(&request.bytes());
     connection.try_response(request.method).filter(|response| response.status == 200)
 }
 
-/// Returns the leaves of the ledger `log`, as the node at `port` serves them.
+/// Returns the leaves of the ledger `log`, as the host at `port` serves them.
 fn leaves(port: u16) -> Vec<Vec<u8>> {
     let fetch = |path: &str| wait_for(path, || try_send(port, &get(&format!("/-/ledger/log/{path}"))));
     let size = json(fetch("metrics"))["size"].as_u64().expect("a size");

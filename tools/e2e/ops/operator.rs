@@ -278,6 +278,6 @@ fn restarts_use_no_space() {
         }
         server.stop();
         let (code, output) = stria(&["tools", "inspect", data, "map", "--json"]);
-        assert!(code == 0 && output.matches("\"use\": \"log\"").count() == 2, "one for each core: {output}");
+        assert!(code == 0 && output.matches("\"use\": \"log\"").count() == 2, "one for each shard: {output}");
     }
 }

@@ -239,7 +239,7 @@ fn repair_waits_for_the_last_writes_of_a_killed_process() {
 fn repaired_store_needs_all_volumes_until_migration_ends() {
     let folder = stopped("settled");
     let record = || std::fs::read_to_string(folder.path().join("store.json")).expect("a record");
-    // The second start records in `store.json` that all rows are on the volumes of their cores
+    // The second start records in `store.json` that all rows are on the volumes of their shards
     // (`settled_cores`).
     Server::start(folder.path()).stop();
     assert!(record().contains("settled_cores"), "{}", record());

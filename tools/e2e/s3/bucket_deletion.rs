@@ -89,7 +89,7 @@ fn interrupted_bucket_deletion_completes_or_rolls_back() {
         let server = Server::start_in(topology(), folder.path(), &[]);
         for nth in 0..BUCKETS {
             let write = put(&format!("{}/key", name(nth)), "x");
-            // In a cluster another node could still be deleting, so the rollback awaits a timeout.
+            // In a cluster another host could still be deleting, so the rollback awaits a timeout.
             let is_final = |status: &u16| *status != 503 || topology() == Topology::Drive;
             let status =
                 wait_for("rollback", || Some(write.send_to(server.ports.s3).status).filter(is_final));

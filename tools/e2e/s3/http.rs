@@ -33,7 +33,7 @@ fn pipelined_requests_get_responses_in_order() {
     let bucket = bucket("pipelined");
     let mut all = Vec::new();
     for i in 0..20usize {
-        // The keys belong to both cores, and the first bodies are the largest, so that later
+        // The keys belong to both shards, and the first bodies are the largest, so that later
         // requests could be finished earlier.
         all.extend(put(&format!("{bucket}/{i}"), body((20 - i) * 10_000, i as u64)).bytes());
     }

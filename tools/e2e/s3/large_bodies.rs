@@ -11,7 +11,7 @@ const MIB: usize = 1 << 20;
 #[test]
 fn ranges_are_exact_while_the_cache_fills_page_by_page() {
     let folder = tempfile::tempdir().expect("a directory");
-    // A cluster node with the smallest budget has no memory for whole pages.
+    // A host of a cluster with the smallest budget has no memory for whole pages.
     let server = Server::start_in(topology(), folder.path(), &["--memory=512M"]);
     let port = server.ports.s3;
     let data = body(4 * MIB + 300_001, 1);

@@ -9,7 +9,7 @@ fn wait(server: &Server, query: &str) -> Response {
     get(&format!("/wait{query}")).for_admin().send_to(server.ports.admin)
 }
 
-/// Bytes that are in the logs of all cores and not flushed yet.
+/// Bytes that are in the logs of all shards and not flushed yet.
 fn unflushed_bytes(server: &Server) -> u64 {
     let page = get("/metrics").send_to(server.ports.admin).expect(200).text();
     let lines = page.lines().filter(|line| line.starts_with("stria_log_unflushed_bytes"));
@@ -70,7 +70,7 @@ fn client_can_wait_for_a_receipt() {
     assert_eq!(unflushed_bytes(&server), 0);
     wait(&server, "").expect(400);
     wait(&server, "?lsn=1-2").expect(400);
-    // The server refuses tokens of a core that does not exist, of a frame that was never written,
+    // The server refuses tokens of a shard that does not exist, of a frame that was never written,
     // and of an earlier process.
     let life = small.must("x-stria-lsn").split('-').next().expect("a part").to_owned();
     wait(&server, &format!("?lsn={life}-99.1")).expect(400);

@@ -11,7 +11,7 @@ use stria_api::{client::ApiClient, routes::ListJobs, server::REWRAP_JOB};
 use stria_harness::{
     drives::DriveServer,
     external::ExternalServer,
-    hosts::{Hosts, host},
+    hosts::{Hosts, drive_status},
     server::{metric, read_root_keys, signal, write_root_keys},
     store::{ROOT, Store, document, json_of},
     *,
@@ -460,7 +460,7 @@ fn replica_that_missed_a_rewrap_serves_every_object_after_the_retirement() {
         let hosts = &hosts;
         let [two, three] = [2, 3].map(|id| scope.spawn(move || hosts.start(id)));
         let first = Store::start(&hosts.flags(1).each_ref().map(String::as_str));
-        (first, two.join().expect("a node"), three.join().expect("a node"))
+        (first, two.join().expect("a host"), three.join().expect("a host"))
     });
     let (_vault, mut store) = with_vault(first);
     store.create_versioned("books");
@@ -480,7 +480,7 @@ fn replica_that_missed_a_rewrap_serves_every_object_after_the_retirement() {
         for round in 0..2 {
             let old = versions(&store, "finance").pop().expect("a version").0;
             store.run("kms rotate finance");
-            // The node is killed between the rotation and the second rewrap.
+            // The host is killed between the rotation and the second rewrap.
             drop(three.take_if(|_| round == 1));
             retry("kms rewrap");
             retry(&format!("kms retire finance {old} --yes"));
@@ -489,8 +489,8 @@ fn replica_that_missed_a_rewrap_serves_every_object_after_the_retirement() {
         written.extend(writer.join().expect("it ends"));
     });
     let three = hosts.start(3);
-    wait_for("the node's recovery", || {
-        let status = host(3, &two);
+    wait_for("the host's recovery", || {
+        let status = drive_status(3, &two);
         (status["is_up"] == true && status["pgs_backfilling"] == 0).then_some(())
     });
     assert_eq!(versions(&store, "finance").len(), 1);

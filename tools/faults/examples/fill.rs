@@ -118,7 +118,7 @@ async fn fill(env: LinuxEnv, job: Job, port: MeshPort<RouterMessage>) {
     store.shutdown().await.unwrap_or_else(|error| panic!("{error}"));
 }
 
-/// The write of the next object whose PG this core owns, or `None` when no object is left.
+/// The write of the next object whose PG this shard owns, or `None` when no object is left.
 fn next_of(env: &LinuxEnv, job: &Job, next: &Cell<u64>) -> Option<PutObject> {
     loop {
         let nth = next.replace(next.get() + 1);

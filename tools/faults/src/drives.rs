@@ -50,7 +50,7 @@ const WAIT_MAX: Duration = Duration::from_secs(300);
 struct Subject {
     setup: Setup,
     drives: Vec<PathBuf>,
-    /// The id of the first node of each drive.
+    /// The id that each drive had at the start.
     ids: Vec<u16>,
 }
 
@@ -193,7 +193,7 @@ impl Subject {
         Ok(())
     }
 
-    /// Deletes a drive's files under its running node, and replaces the drive. Its replicas are
+    /// Deletes a drive's files while it runs, and replaces the drive. Its replicas are
     /// not rebuilt yet when this returns.
     fn destroy_and_replace(&self, nth: usize) -> io::Result<()> {
         let (path, begun) = (&self.drives[nth], Instant::now());

@@ -40,11 +40,11 @@ stria-faults COMMAND [--binary PATH] [--data DIR] [--seed S]
 
   crash [--kills N]   kill under load, restart, audit every acknowledged operation; with --nodes N as `cluster`
   cluster [--nodes N] [--kills N | --cuts N | --slow | --grow [--objects N] [--rebalance-rate SIZE]] [--small]
-                      kill nodes under load, partition them (needs root), slow down one disk (needs FUSE), or grow
+                      kill hosts under load, partition them (needs root), slow down one disk (needs FUSE), or grow
                       a store into a cluster and shrink it; acknowledged writes must be readable through every
-                      node, and no read may be stale; --small writes more and smaller objects
+                      host, and no read may be stale; --small writes more and smaller objects
   cluster --cost      measure CPU time and latency of a 1 KiB PUT, in a cluster and standalone
-  cluster --far       check that a 1 KiB PUT adds one round trip, with up to 10 ms between nodes (needs root)
+  cluster --far       check that a 1 KiB PUT adds one round trip, with up to 10 ms between hosts (needs root)
   drives              hang one of a server's four drives, then destroy and replace each drive under load
   drive-faults [--only FAULT]
                       check that a drive fails alone, on ext4 over FUSE (needs root). FAULT: shutdown, freeze,
@@ -59,7 +59,7 @@ stria-faults COMMAND [--binary PATH] [--data DIR] [--seed S]
                       under load, upgrade a cluster from that binary, roll it back, upgrade again and finalize;
                       by default from this release to a next one that exists only for tests
   services [--only PART] [--kills N]
-                      check that no event or replica is lost. PART: kills (of three nodes), minio, sites, or a
+                      check that no event or replica is lost. PART: kills (of three hosts), minio, sites, or a
                       broker that is restarted: amqp, aws, jetstream, kafka, mqtt, nats, postgres, redis
   restart             fill a log with 200 MiB, kill, time the replay
   index [--objects N] [--before PATH]

@@ -35,19 +35,19 @@ pub struct Options {
     pub kills: u64,
     /// Number of servers under test; more than one make a cluster.
     pub hosts: u8,
-    /// Number of network partitions that `cluster` injects; with 0 it kills nodes instead.
+    /// Number of network partitions that `cluster` injects; with 0 it kills hosts instead.
     pub cuts: u64,
-    /// Whether `cluster` gives one node a slow disk instead.
+    /// Whether `cluster` gives one host a slow disk instead.
     pub has_slow_member: bool,
     /// Whether clients of `cluster` write many small objects, and no large ones.
     pub has_small_objects: bool,
-    /// Whether `cluster` adds and removes nodes instead.
+    /// Whether `cluster` adds and removes hosts instead.
     pub grows: bool,
-    /// Backfill rate of the nodes of `cluster`; `None` uses their default.
+    /// Backfill rate of the hosts of `cluster`; `None` uses their default.
     pub rebalance_rate: Option<String>,
     /// Whether `cluster` measures the cost of requests instead.
     pub measures_cost: bool,
-    /// Whether `cluster` measures write latency with network delay between the nodes.
+    /// Whether `cluster` measures write latency with network delay between the hosts.
     pub is_far: bool,
     /// How long `churn`, `container` and `soak` put load on the server.
     pub seconds: u64,

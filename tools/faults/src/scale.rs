@@ -84,7 +84,7 @@ fn start(what: &str, setup: &Setup, options: &Options, log: &std::path::Path) ->
     Ok(server)
 }
 
-/// Prints the index metrics, summed over the cores.
+/// Prints the index metrics, summed over the shards.
 fn print_index_metrics(setup: &Setup) -> io::Result<()> {
     let metrics = Metrics::read(setup)?;
     for name in [

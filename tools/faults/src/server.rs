@@ -94,7 +94,7 @@ impl Metrics {
         Ok(Self(String::from_utf8_lossy(&page).into_owned()))
     }
 
-    /// Returns a metric, summed over the cores.
+    /// Returns a metric, summed over its series.
     #[must_use]
     pub fn sum(&self, name: &str) -> f64 {
         self.values(name).sum()

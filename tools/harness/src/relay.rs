@@ -1,4 +1,4 @@
-//! A TCP relay that adds network delay between nodes, or partitions them, and an HTTP proxy.
+//! A TCP relay that adds network delay between hosts, or partitions them, and an HTTP proxy.
 //!
 //! Invariant: bytes keep their order, and the delay does not limit how many are in flight. Each
 //! connection has four threads; listeners last as long as the process.

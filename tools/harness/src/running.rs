@@ -49,9 +49,9 @@ impl Server {
             .try_for_each(|host| host.wait_until("banner", |host| host.log().contains(READY)))
     }
 
-    /// Waits until every host is healthy and sees all nodes up, with complete replicas.
+    /// Waits until every host is healthy and sees all drives up, with complete replicas.
     pub(crate) fn wait_for_redundancy(&mut self) -> io::Result<()> {
-        let drives_up = format!(r#""nodes_up":{},"#, self.setup.drives().len());
+        let drives_up = format!(r#""drives_up":{},"#, self.setup.drives().len());
         let is_complete = |page: String| page.contains(&drives_up) && page.contains(r#""pgs_degraded":0,"#);
         for (host, setup) in self.hosts.iter_mut().zip(self.setup.hosts()) {
             host.wait_until("passed health check", |_| get(setup.admin, "/health").is_some())?;

@@ -17,7 +17,7 @@ use crate::{Process, Server, free_address, isolated_command, process::TIMEOUT};
 pub const ACCESS_KEY: &str = "e2e-root";
 /// The default root secret key.
 pub const SECRET_KEY: &str = "e2e-secret-of-the-test-server";
-/// A secret with which the nodes of a cluster authenticate each other.
+/// A secret with which the hosts of a cluster authenticate each other.
 pub const CLUSTER_SECRET: &str = "194b7a37989a38693323ddd8b467264eeccb0e58683d010220fea6e0b65b67be";
 const FIRST_PEER_PORT: u16 = 11_000;
 
@@ -273,7 +273,7 @@ impl Setup {
     }
 }
 
-/// Returns the flags of node `id` in a cluster whose nodes 1, 2, ... have these peer addresses.
+/// Returns the flags of host `id` in a cluster whose hosts 1, 2, ... have these peer addresses.
 pub fn cluster_flags(id: usize, peers: &[SocketAddr], secret: &str) -> [String; 4] {
     let seeds: Vec<String> = peers.iter().map(SocketAddr::to_string).collect();
     [

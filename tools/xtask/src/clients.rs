@@ -159,7 +159,7 @@ struct Options {
     write: bool,
     /// Whether the clients use HTTPS, with the certificate of the end-to-end tests.
     tls: bool,
-    /// Whether the server is a cluster of three nodes, of which each request goes to the next.
+    /// Whether the server is a cluster of three hosts, of which each request goes to the next.
     cluster: bool,
     /// Whether the clients are only installed, and nothing is tested.
     install: bool,
@@ -208,7 +208,7 @@ fn parse(arguments: &[String]) -> Result<Options, String> {
     }
     if options.cluster && (options.tls || options.endpoint.is_some()) {
         return Err(
-            "--cluster starts its own nodes, with plain HTTP: it goes without --tls and --endpoint".into()
+            "--cluster starts its own hosts, with plain HTTP: it goes without --tls and --endpoint".into()
         );
     }
     Ok(options)

@@ -78,17 +78,17 @@ S3 behavior:
 
 A real server under load (all take --binary PATH):
   crash              Kill the server, restart it, and audit acknowledged writes [--kills N] [--seed S]
-                     [--data DIR]. With --nodes 3: kill nodes, partition them [--cuts N] (needs root),
-                     slow a disk [--slow] (needs FUSE), add and remove nodes [--grow], or measure
+                     [--data DIR]. With --nodes 3: kill hosts, partition them [--cuts N] (needs root),
+                     slow a disk [--slow] (needs FUSE), add and remove hosts [--grow], or measure
                      writes [--cost | --far]
   drives             Destroy and replace each of four drives under load
   drive-faults       Freeze, suspend and remove drives under load (needs root)
   fault-matrix       Check the stated tolerance on several layouts of drives (needs root)
   large-host         Serve with 64 cores and 24 drives
   erasure            On twelve drives with 8+4: measure space, re-encode, lose four drives, rebuild
-  upgrade            Upgrade a cluster node by node, roll it back, upgrade again and finalize
+  upgrade            Upgrade a cluster host by host, roll it back, upgrade again and finalize
                      [--from BINARY] [--nodes N]
-  services           Check that no event or replica is lost: with nodes killed, brokers restarted, MinIO
+  services           Check that no event or replica is lost: with hosts killed, brokers restarted, MinIO
                      as the destination, and three partitioned sites [--only PART] [--kills N]
   restart            Time the replay of 200 MiB of WAL (use a release build)
   index              Time the start of a store with 1,000,000 objects [--objects N]

@@ -21,7 +21,7 @@ use crate::{
 
 /// Number of seeds within which the simulator must catch a mutant.
 const SEEDS_MAX: u32 = 600;
-/// Number of seeds of a workload of several nodes that run before its scenarios.
+/// Number of seeds of a workload of several drives that run before its scenarios.
 const SEEDS_FIRST: u32 = 100;
 /// Number of seeds that run at the same time.
 const JOBS: &str = "2";
@@ -283,7 +283,7 @@ impl Mutant<'_> {
     }
 
     /// Returns the probes for a new mutant, cheap ones first. Mutants whose names start with that
-    /// of a workload of several nodes run it, and all others the single-node workloads.
+    /// of a workload of several drives run it, and all others the single-drive workloads.
     fn search_order(self) -> [Probe<'static>; 4] {
         let workloads = ["cluster", "erasure", "hosts", "outbox", "services", "sites"];
         match workloads.into_iter().find(|workload| self.0.starts_with(workload)) {

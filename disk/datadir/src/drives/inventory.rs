@@ -184,7 +184,7 @@ fn write_records(members: &[MemberDrive], secret: Option<&Secret>) -> Result<(),
     Ok(members.iter().try_for_each(write)?)
 }
 
-/// Returns a random secret for a cluster that a server founds, unless the options have one.
+/// Returns a random secret for a cluster that a host bootstraps, unless the options have one.
 fn new_secret(has_secret: bool) -> Option<Secret> {
     (!has_secret).then(|| Secret(format!("{:032x}{:032x}", random_uuid(), random_uuid())))
 }

@@ -100,7 +100,7 @@ mod tests {
     const MS: u64 = 1_000_000;
     const POLL_MS: u64 = 250;
 
-    /// A drive whose latency is polled, and judged as by the supervisor.
+    /// A drive whose latency is polled, and evaluated as by the supervisor.
     #[derive(Default)]
     struct PolledDrive {
         times: FlushTime,

@@ -69,7 +69,7 @@ pub struct Volume<E: Env> {
     withdrawn: RefCell<BTreeSet<u32>>,
     /// The segments being defragmented, and their free space, which is withheld from allocation.
     pub(crate) defrag: RefCell<DefragState>,
-    /// Freed space that the drive has not been told about; `None` if it does not support discards.
+    /// Freed space that is not discarded yet; `None` if the device does not support discards.
     pub(crate) discards: Option<RefCell<PendingDiscards>>,
     /// The total size of the live runs on this volume, in bytes.
     pub(crate) run_bytes: Cell<u64>,

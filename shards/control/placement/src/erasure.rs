@@ -84,7 +84,7 @@ pub enum ErasureChange {
 
 impl ClusterMap {
     /// Returns the form that `bucket` gives to new bodies. A fixed profile that has more fragments
-    /// than the cluster has drives gives way to the automatic one.
+    /// than the cluster has drives is replaced by the automatic one.
     #[must_use]
     pub fn body_form(&self, bucket: BucketId) -> BodyForm {
         let own = self.erasure.buckets.get(&bucket.0).copied().unwrap_or_default();
@@ -260,7 +260,7 @@ impl ErasureStats {
         *self.bytes_with_margin(margin) += bytes;
     }
 
-    /// Takes back [`Self::add_body`].
+    /// Reverts [`Self::add_body`].
     pub fn remove_body(&mut self, margin: i8, bytes: u64) {
         let sum = self.bytes_with_margin(margin);
         *sum = sum.saturating_sub(bytes);

@@ -72,7 +72,7 @@ pub fn is_deleted_by(stamps: &Stamps, tombstone: &Tombstone) -> bool {
     tombstone.stamp > stamps.existence
 }
 
-/// The fate of a version that meets a tombstone from another site.
+/// The outcome for a version that meets a tombstone from another site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeletionVerdict {
     /// The version is removed.

@@ -230,7 +230,7 @@ impl<E: Env> Cluster<E> {
         self.0.handle_drive_failures(&before, &map);
         self.0.client.pins.hold_standby_pins();
         self.0.collector.on_map(&before, &map);
-        // The coordinators of quotas do not take back the credit of a drive that is down.
+        // The coordinators of quotas do not reclaim the credit of a drive that is down.
         if !before.is_participating(shard.drive()) {
             shard.engine.reset_quota_credit();
         }

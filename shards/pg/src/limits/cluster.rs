@@ -38,7 +38,7 @@ use crate::{
 pub(crate) struct ClusterLimits<E: Env> {
     shard: Rc<Shard<E>>,
     coordinator: LimitCoordinator,
-    /// The highest round that this shard has started or heard of, for any quota.
+    /// The highest round that this shard has started or received, for any quota.
     highest_round: Cell<u64>,
     /// The ballot that has last frozen each quota on this shard.
     ballots: std::cell::RefCell<BTreeMap<Arc<str>, Ballot>>,

@@ -91,7 +91,7 @@ impl<E: Env> SpaceTracker<E> {
         true
     }
 
-    /// Returns a replica without which a write to `pg` cannot go on, and that lacks the space for
+    /// Returns a replica without which a write to `pg` cannot proceed, and that lacks the space for
     /// it. The local one comes last.
     fn full_replica(&self, pg: PgId, needed: SpaceLevel) -> Option<DriveId> {
         if needed == SpaceLevel::Deletions || !self.shard.is_serving(pg) {

@@ -33,7 +33,7 @@ pub(crate) struct SealFragment {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReadFragment {
     pub(crate) id: DataId,
-    /// The PG of the layout, whose primary is told if the fragment is missing or corrupt.
+    /// The PG of the layout, whose primary is notified if the fragment is missing or corrupt.
     pub(crate) pg: PgId,
     pub(crate) offset: u64,
     pub(crate) bytes: u64,

@@ -228,7 +228,7 @@ impl ClusterHandle {
                 format!("draining {}; it can be stopped once it has no primary PGs", named(drive))
             }
             MapChange::SetState(drive, _) => format!(
-                "removing {} once its PGs have been moved; follow the progress with `stria cluster status`. Its key is then revoked, and new hosts need a join token. Its drive still has the root credentials and keys: if it leaves your control, change them (docs/how-to/manage-hosts.md)",
+                "removing {} once its PGs have been moved; follow the progress with `stria cluster status`. Its key is then revoked, and new hosts need a join token. It still has the root credentials and keys: if it leaves your control, change them (docs/how-to/manage-hosts.md)",
                 named(drive)
             ),
             MapChange::SetPolicy(_) => super::settings::describe(&self.state().cluster, change),

@@ -28,7 +28,7 @@ fn pack(folder: &Path, members: &[&str], facts: &Value, archive: &Path) {
     let mut cp = Command::new("cp");
     cp.args(["-a", "--sparse=always", "--reflink=never"]).args(members).arg(copy.path());
     assert!(must(cp.current_dir(folder).status()).success());
-    // A node refuses to start from a copy of a crashed server's lock file.
+    // A drive refuses to start from a copy of a crashed server's lock file.
     let mut tar = Command::new("tar");
     tar.args(["--sparse", "--exclude=lock", "--exclude=lock.mdb"]);
     tar.args(["--sort=name", "--owner=0", "--group=0", "--numeric-owner", "-czf"]).arg(archive);

@@ -33,7 +33,7 @@ fn expect_identical(left: &Path, right: &Path) {
     assert!(diff.status.success(), "{}", String::from_utf8_lossy(&diff.stdout));
 }
 
-/// Runs the server, also with a core that needs a new volume, and every offline command.
+/// Runs the server, also with a shard that needs a new volume, and every offline command.
 fn expect_refusals(store: &Store) {
     for flag in ["--cores=2", "--cores=3"] {
         expect_hint(flag, &refused(&store.setup.clone().with_flags(&[flag])));

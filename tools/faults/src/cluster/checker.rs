@@ -1,5 +1,5 @@
 //! Classifies consistency violations in the history of a key, which ends with a read through every
-//! node.
+//! host.
 //!
 //! Invariant: a linearizable history is never reported as a violation.
 
@@ -13,9 +13,9 @@ use crate::journal::describe;
 /// Why no order explains the history of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// A node returned bytes that no client wrote.
+    /// A host returned bytes that no client wrote.
     Torn,
-    /// At the end, a node lacked an acknowledged write or returned an overwritten one.
+    /// At the end, a host lacked an acknowledged write or returned an overwritten one.
     Lost,
     /// A read during the load returned a value that an acknowledged write had replaced, or an older
     /// value than an earlier read.

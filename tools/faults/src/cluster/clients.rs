@@ -1,4 +1,4 @@
-//! Cluster clients that write and read the same keys, switch to the next node after an error, and
+//! Cluster clients that write and read the same keys, switch to the next host after an error, and
 //! record all operations in one history.
 //!
 //! Invariant: every request of which any bytes were sent is in the history, except reads without a
@@ -40,11 +40,11 @@ const SIZES: [usize; 12] =
 const SMALL: usize = 7;
 /// Half of the clients abandon a request after this time or after an error, and continue with
 /// another key. The others retry until they succeed, as most SDKs do, so they all end up waiting
-/// for the same few PGs when a node dies.
+/// for the same few PGs when a host dies.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 /// A call that takes longer is reported with all its attempts.
 const LONG_NS: u64 = 15_000_000_000;
-/// Attempts that fail sooner are not reported, because a dead node causes many of them.
+/// Attempts that fail sooner are not reported, because a dead host causes many of them.
 const SOON_NS: u64 = 500_000_000;
 /// Pause of a client after an error.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -111,10 +111,10 @@ impl Record {
     }
 }
 
-/// A client, and the nodes that it knows.
+/// A client, and the hosts that it knows.
 pub struct Caller<'a> {
     hosts: Vec<Client>,
-    /// The node that receives the next request.
+    /// The host that receives the next request.
     at: usize,
     /// Whether the client retries until it succeeds.
     retries: bool,
@@ -127,7 +127,7 @@ pub struct Caller<'a> {
 }
 
 impl<'a> Caller<'a> {
-    /// Creates a client that starts with the first of these nodes. `seed` determines its random
+    /// Creates a client that starts with the first of these hosts. `seed` determines its random
     /// choices.
     #[must_use]
     pub fn new(hosts: &[SocketAddr], seed: u64, record: &'a Record) -> Self {
@@ -167,13 +167,13 @@ impl<'a> Caller<'a> {
                 }
             }
             if self.random.below(20) == 0 {
-                // Without this, no client would return to a node that has restarted.
+                // Without this, no client would return to a host that has restarted.
                 self.at = self.random.below(self.hosts.len() as u64) as usize;
             }
         }
     }
 
-    /// Writes a new body of `bytes` bytes, or deletes the object. Retries until a node acknowledges
+    /// Writes a new body of `bytes` bytes, or deletes the object. Retries until a host acknowledges
     /// or `should_try` returns false.
     fn write(&mut self, key: &str, bytes: Option<usize>, should_try: &dyn Fn() -> bool) {
         let first = self.record.now();
@@ -201,7 +201,7 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// Reads a key, retrying until a node responds or `should_try` returns false. Returns `None`
+    /// Reads a key, retrying until a host responds or `should_try` returns false. Returns `None`
     /// without a response.
     pub fn read(&mut self, key: &str, should_try: &dyn Fn() -> bool) -> Option<KeyContent> {
         let first = self.record.now();
@@ -243,13 +243,13 @@ impl<'a> Caller<'a> {
         if ended - begun >= LONG_NS {
             let [from, to] = [begun, ended].map(|ns| ns as f64 / 1e9);
             let text =
-                format!("{key} from {from:.1} to {to:.1} s, by node {} ({})", self.at + 1, self.failed());
+                format!("{key} from {from:.1} to {to:.1} s, by host {} ({})", self.at + 1, self.failed());
             self.record.history().long.push(text);
         }
         Wait { begun, ended }
     }
 
-    /// Switches to the next node after a failed attempt.
+    /// Switches to the next host after a failed attempt.
     fn turn(&mut self, key: &str, begun: u64, outcome: io::Result<Response>) {
         let took = self.record.now() - begun;
         self.failures += 1;
@@ -259,7 +259,7 @@ impl<'a> Caller<'a> {
                 Ok(response) => response.status.to_string(),
                 Err(error) => error.kind().to_string(),
             };
-            self.failed.push(format!("node {} {:.1} s {why}", self.at + 1, took as f64 / 1e9));
+            self.failed.push(format!("host {} {:.1} s {why}", self.at + 1, took as f64 / 1e9));
         }
         if let Ok(response) = outcome {
             unexpected(&response, key, &mut self.record.history().findings);

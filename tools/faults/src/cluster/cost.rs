@@ -31,7 +31,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Writes through the node that is the primary of all PGs, alternating with a standalone server.
+/// Writes through the host that has the primaries of all PGs, alternating with a standalone server.
 fn in_cluster(options: &Options, home: &Path, report: &mut Report) -> io::Result<()> {
     let places = HostAddress::on_loopback(3)?;
     let mut hosts = form_with_one_primary(new_cluster(options, home, places)?, report)?;

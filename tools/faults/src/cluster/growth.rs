@@ -1,7 +1,7 @@
-//! A store with objects becomes a cluster of three nodes while clients write; then a fourth node
+//! A store with objects becomes a cluster of three hosts while clients write; then a fourth host
 //! joins, and one leaves.
 //!
-//! Invariant: passes only when every object is found as it was put, in the end at nodes that have
+//! Invariant: passes only when every object is found as it was put, in the end at hosts that have
 //! it as a copy, and all histories are linearizable. One thread drives.
 
 use std::{
@@ -44,7 +44,7 @@ const COPIES_MAX: Duration = Duration::from_secs(3_600);
 /// The command `cluster --grow --objects N`. Returns whether nothing was found to be wrong.
 ///
 /// # Errors
-/// When a node does not start, or an object is not what was put.
+/// When a host does not start, or an object is not what was put.
 pub fn run(options: &Options) -> io::Result<bool> {
     let home = options.data.join(format!("cluster-grows-{}", options.seed));
     std::fs::create_dir_all(&home)?;
@@ -73,12 +73,12 @@ pub fn run(options: &Options) -> io::Result<bool> {
         ));
         io::Result::Ok(())
     };
-    phase(&mut hosts, "one node", &|_| Ok(()))?;
+    phase(&mut hosts, "one host", &|_| Ok(()))?;
     phase(&mut hosts, "two join", &|hosts| {
         (1..3).try_for_each(|nth| hosts.start(nth).and_then(|()| hosts.wait(nth)))?;
         complete(hosts, 3)
     })?;
-    phase(&mut hosts, "three nodes", &|_| Ok(()))?;
+    phase(&mut hosts, "three hosts", &|_| Ok(()))?;
     phase(&mut hosts, "a fourth joins", &|hosts| {
         hosts.start(3)?;
         hosts.wait(3)?;
@@ -89,9 +89,9 @@ pub fn run(options: &Options) -> io::Result<bool> {
         hosts.wait_for_end(1)?;
         complete(hosts, 3)
     })?;
-    compare(&hosts.live_hosts(), count, "all nodes", &mut report)?;
+    compare(&hosts.live_hosts(), count, "all hosts", &mut report)?;
     hosts.kill(0)?;
-    compare(&hosts.live_hosts(), count, "nodes that got copies", &mut report)?;
+    compare(&hosts.live_hosts(), count, "hosts that got copies", &mut report)?;
     hosts.start(0)?;
     hosts.wait(0)?;
     let is_good = end(&mut hosts, &record, &home, &mut report)?;
@@ -179,14 +179,16 @@ fn compare(endpoints: &[SocketAddr], count: u64, at: &str, report: &mut Report) 
     Ok(())
 }
 
-/// Waits until a cluster of `count` nodes has reported for a while that all replicas are complete
+/// Waits until a cluster of `count` hosts has reported for a while that all replicas are complete
 /// and the PGs are balanced.
 fn complete(hosts: &mut Cluster, count: usize) -> io::Result<()> {
     let (begun, mut since) = (Instant::now(), Instant::now());
     loop {
         let status = hosts.status(0).unwrap_or_default();
-        let is_balanced = status.drives.iter().all(|host| host.pgs_backfilling == 0 && host.primary_pgs > 0);
-        if !(is_balanced && status.count_drives(|host| host.is_up) == count && status.replicas_missing == 0) {
+        let is_balanced =
+            status.drives.iter().all(|drive| drive.pgs_backfilling == 0 && drive.primary_pgs > 0);
+        if !(is_balanced && status.count_drives(|drive| drive.is_up) == count && status.replicas_missing == 0)
+        {
             since = Instant::now();
         }
         if since.elapsed() >= STABLE_PERIOD {

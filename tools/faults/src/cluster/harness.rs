@@ -1,8 +1,8 @@
 //! The harness of a cluster test: forms a cluster, runs clients while faults are injected, and
-//! finally reads every key through every node.
+//! finally reads every key through every host.
 //!
-//! Invariant: a run passes only when all histories are linearizable, each node's listing matches
-//! its reads, and each node stayed within its memory budget.
+//! Invariant: a run passes only when all histories are linearizable, each host's listing matches
+//! its reads, and each host stayed within its memory budget.
 
 use std::{
     collections::BTreeMap,
@@ -30,7 +30,7 @@ use crate::{
     worker::{BUCKET, Findings, audit_list},
 };
 
-/// Timeout for the final reads of all keys through one node.
+/// Timeout for the final reads of all keys through one host.
 const SETTLE_MAX: Duration = Duration::from_secs(60);
 /// After this time on one key, the other keys are read first.
 const KEY_MAX: Duration = Duration::from_secs(2);
@@ -57,7 +57,7 @@ impl Report {
 /// Forms the cluster and makes the bucket.
 ///
 /// # Errors
-/// When a node does not start, or the bucket cannot be made.
+/// When a host does not start, or the bucket cannot be made.
 pub fn form(hosts: &mut Cluster, report: &mut Report) -> io::Result<()> {
     let took = hosts.form()?;
     report.line(&format!("formed        {:.1} s after the first start", took.as_secs_f64()));
@@ -99,7 +99,7 @@ pub fn waits(waits: &[Wait]) -> String {
     format!("p50 {p50:.1}, p99 {p99:.1}, longest {longest:.0} ms")
 }
 
-/// Reads every key through every node, stops the nodes, checks each key's history and reports.
+/// Reads every key through every host, stops the hosts, checks each key's history and reports.
 /// Leaves the files needed for debugging in `home`. Returns whether the run passed.
 ///
 /// # Errors
@@ -139,17 +139,17 @@ pub fn end(hosts: &mut Cluster, record: &Record, home: &Path, report: &mut Repor
 fn read_all(hosts: &[SocketAddr], record: &Record) -> Findings {
     let keys: Vec<String> = record.history().keys.keys().cloned().collect();
     thread::scope(|scope| {
-        let reading = hosts.iter().map(|host| scope.spawn(|| read_member(*host, &keys, record)));
+        let reading = hosts.iter().map(|host| scope.spawn(|| read_through_host(*host, &keys, record)));
         let mut all = Findings::default();
         reading.collect::<Vec<_>>().into_iter().for_each(|one| all.add(one.join().expect("no panic")));
         all
     })
 }
 
-/// Reads every key through one node and compares its listing with the results. Repeats until they
+/// Reads every key through one host and compares its listing with the results. Repeats until they
 /// match or [`SETTLE_MAX`] has passed, because a PG may still be changing its primary, and an
 /// abandoned write may take effect in between.
-fn read_member(host: SocketAddr, keys: &[String], record: &Record) -> Findings {
+fn read_through_host(host: SocketAddr, keys: &[String], record: &Record) -> Findings {
     let begun = Instant::now();
     loop {
         let findings = read_once(host, keys, record);

@@ -1,4 +1,4 @@
-//! How long a small write waits when the nodes are far from each other, beside a server on its own
+//! How long a small write waits when the hosts are far from each other, beside a server on its own
 //! and a round trip of the same distance.
 //!
 //! Invariant: passes only when at the largest distance a write waits one round trip longer than

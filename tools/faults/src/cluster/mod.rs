@@ -1,8 +1,8 @@
-//! `cluster` kills nodes under load, partitions them, or slows down a disk. The cluster must still
+//! `cluster` kills hosts under load, partitions them, or slows down a disk. The cluster must still
 //! behave as a single store.
 //!
-//! Invariant: passes only when every acknowledged write is readable through every node and every
-//! history is linearizable. It observes the nodes only from outside.
+//! Invariant: passes only when every acknowledged write is readable through every host and every
+//! history is linearizable. It observes the hosts only from outside.
 
 mod checker;
 mod clients;
@@ -72,7 +72,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     if is_good {
         std::fs::remove_dir_all(&home)?;
     } else {
-        println!("KEPT  {} (histories of keys, stores, logs of the nodes)", home.display());
+        println!("KEPT  {} (histories of keys, stores, logs of the hosts)", home.display());
     }
     Ok(is_good)
 }
@@ -89,7 +89,7 @@ fn run_outages(
     let binary = options.binary.display();
     let unix_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     report.line(&format!(
-        "cluster: seed {seed}, {} nodes, {wanted} {kind}s, {binary}, begun {unix_s}",
+        "cluster: seed {seed}, {} hosts, {wanted} {kind}s, {binary}, begun {unix_s}",
         hosts.count()
     ));
     form(hosts, &mut report)?;

@@ -1,9 +1,9 @@
-//! A network of namespaces, one for each node, whose packets can be dropped or delayed.
+//! A network of namespaces, one for each host, whose packets can be dropped or delayed.
 //!
 //! ```text
-//! clients ── bridge ──┬── node 1   10.77.0.1
-//!  10.77.0.254        ├── node 2   10.77.0.2     a cut drops what the bridge forwards from one node to another
-//!                     └── node 3   10.77.0.3
+//! clients ── bridge ──┬── host 1   10.77.0.1
+//!  10.77.0.254        ├── host 2   10.77.0.2     a cut drops what the bridge forwards from one host to another
+//!                     └── host 3   10.77.0.3
 //! ```
 //!
 //! Invariant: nothing of it is in the namespace of the machine, and nothing is left when the value
@@ -24,12 +24,12 @@ use stria_harness::{cluster::HostAddress, relay::Relay, skip};
 /// The address of the clients.
 pub const CLIENTS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 
-/// Packets from the first node to the second one, both by their numbers from 0.
+/// Packets from the first host to the second one, both by their numbers from 0.
 pub type Way = (usize, usize);
 
 /// The namespaces of a cluster.
 pub struct Network {
-    /// Names of the namespaces: of the clients and their bridge, then of each node.
+    /// Names of the namespaces: of the clients and their bridge, then of each host.
     names: Vec<String>,
 }
 
@@ -67,8 +67,8 @@ impl Network {
         run("ip", "link set lo up")?;
         run("ip", "link set bridge up")?;
         for (nth, name) in network.names[1..].iter().enumerate() {
-            run("ip", &format!("link add node{nth} type veth peer name bridge netns {name}"))?;
-            run("ip", &format!("link set node{nth} master bridge up"))?;
+            run("ip", &format!("link add host{nth} type veth peer name bridge netns {name}"))?;
+            run("ip", &format!("link set host{nth} master bridge up"))?;
             run("ip", &format!("-netns {name} address add {}/24 dev bridge", address(nth)))?;
             run("ip", &format!("-netns {name} link set bridge up"))?;
             run("ip", &format!("-netns {name} link set lo up"))?;
@@ -77,7 +77,7 @@ impl Network {
         Ok(network)
     }
 
-    /// The places of the nodes.
+    /// The places of the hosts.
     #[must_use]
     pub fn places(&self) -> Vec<HostAddress> {
         let place = |(nth, name): (usize, &String)| {
@@ -88,7 +88,7 @@ impl Network {
         self.names[1..].iter().enumerate().map(place).collect()
     }
 
-    /// Leads all links that nodes open from now on through a relay. Clients reach the nodes without
+    /// Leads all links that hosts open from now on through a relay. Clients reach the hosts without
     /// it.
     ///
     /// # Errors

@@ -1,6 +1,6 @@
-//! Faults injected into a cluster under load: node crashes and network partitions.
+//! Faults injected into a cluster under load: host crashes and network partitions.
 //!
-//! Invariant: after an outage, all nodes serve again and no packets are dropped.
+//! Invariant: after an outage, all hosts serve again and no packets are dropped.
 
 use std::{
     io, thread,
@@ -13,14 +13,14 @@ use stria_harness::cluster::Cluster;
 use super::network::{Network, Way};
 use crate::{client::Client, worker::BUCKET};
 
-/// Maximum time for which a node stays down, and for which a partition lasts.
+/// Maximum time for which a host stays down, and for which a partition lasts.
 const DEAD_MS_MAX: u64 = 12_000;
 const CUT_MS_MAX: u64 = 20_000;
-/// A node that is killed while it starts lives at most so long.
+/// A host that is killed while it starts lives at most so long.
 const START_MS_MAX: u64 = 500;
-/// Minimum time from a node's death to the end of the failover.
+/// Minimum time from a host's death to the end of the failover.
 const FAILOVER_MIN: Duration = Duration::from_secs(1);
-/// Number of keys that are read while one node is dead, and the pause between two reads of each.
+/// Number of keys that are read while one host is dead, and the pause between two reads of each.
 const WATCHED_KEYS: usize = 16;
 const WATCH_PAUSE_MS: u64 = 50;
 
@@ -36,15 +36,15 @@ fn pause(ms: u64) {
     thread::sleep(Duration::from_millis(ms));
 }
 
-/// Formats the id of a node, and marks the leader.
+/// Formats the id of a host, and marks the leader.
 fn name(nth: usize, leader: Option<usize>) -> String {
-    format!("node {}{}", nth + 1, if leader == Some(nth) { " (leader)" } else { "" })
+    format!("host {}{}", nth + 1, if leader == Some(nth) { " (leader)" } else { "" })
 }
 
-/// Kills a node, now and then several at once, and starts each again after a random time.
+/// Kills a host, now and then several at once, and starts each again after a random time.
 ///
 /// # Errors
-/// When a node had ended by itself, or does not come back.
+/// When a host had ended by itself, or does not come back.
 pub fn kill(hosts: &mut Cluster, random: &mut Random) -> io::Result<Outage> {
     let count = match random.below(12) {
         0 => hosts.count(),
@@ -78,7 +78,7 @@ pub fn kill(hosts: &mut Cluster, random: &mut Random) -> io::Result<Outage> {
     Ok(Outage { what: dead.iter().map(describe).collect::<Vec<_>>().join(", ") + &reads, count: kills })
 }
 
-/// Reads keys repeatedly and independently while the node `dead` is down, but only keys with
+/// Reads keys repeatedly and independently while the host `dead` is down, but only keys with
 /// another primary. Reports how many never waited for a failover, and their maximum latency.
 fn watch_reads(hosts: &Cluster, dead: usize, time: Duration) -> String {
     let (begun, at) = (Instant::now(), hosts.live_hosts()[0]);
@@ -109,7 +109,7 @@ fn watch_reads(hosts: &Cluster, dead: usize, time: Duration) -> String {
     }
 }
 
-/// Drops packets between a node and another one or all others for a random time: in both directions
+/// Drops packets between a host and another one or all others for a random time: in both directions
 /// or in one.
 ///
 /// # Errors

@@ -22,12 +22,12 @@ pub const ROUNDS: usize = 5;
 /// How long requests are sent in each round.
 pub const ROUND: Duration = Duration::from_secs(1);
 
-/// Forms a cluster of three nodes with one data core each, of which the first is the primary of all
+/// Forms a cluster of three hosts with one data core each, of which the first is the primary of all
 /// placement groups.
 pub fn form_with_one_primary(hosts: Cluster, report: &mut Report) -> io::Result<Cluster> {
     let mut hosts = hosts.with_cores(1);
     form(&mut hosts, report)?;
-    (2..=3).try_for_each(|host| hosts.order("drain", host))?;
+    (2..=3).try_for_each(|id| hosts.order("drain", id))?;
     hosts.wait_for_replicas(2)?;
     make_bucket(hosts.endpoints()[0])?;
     Ok(hosts)

@@ -1,6 +1,6 @@
 //! Compares a cluster in which one replica has a slow disk with the same cluster at normal speed.
 //!
-//! Invariant: passes only when the slow node stays within its memory budget and all histories are
+//! Invariant: passes only when the slow host stays within its memory budget and all histories are
 //! linearizable. Without FUSE, the test is reported as skipped.
 
 use std::{
@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Minimum latency of each disk call in the successive phases, in milliseconds. With the last value
-/// the replica cannot keep up: the other nodes must not depend on it, and the records queued for it
+/// the replica cannot keep up: the other hosts must not depend on it, and the records queued for it
 /// must not fill its memory or theirs.
 const CALLS_MS: [u64; 3] = [0, 30, 500];
 /// Duration of the load at each disk speed.
@@ -37,7 +37,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
         let mut hosts = new_cluster(options, home, places)?;
         hosts.move_first(home.join("data"));
         let (record, mut report) = (Record::new(options), Report::default());
-        report.line(&format!("cluster: seed {}, node 1 slow, {}", options.seed, options.binary.display()));
+        report.line(&format!("cluster: seed {}, host 1 slow, {}", options.seed, options.binary.display()));
         form(&mut hosts, &mut report)?;
         under_load(&mut hosts, &record, options.seed, |hosts| {
             let mut measure = |what: &str, wait: &dyn Fn() -> io::Result<()>| {

@@ -1,5 +1,5 @@
 //! `upgrade` takes a cluster under load from the previous release to this one, back, and forward
-//! again, one node at a time. It then finalizes the upgrade and changes the replica count.
+//! again, one host at a time. It then finalizes the upgrade and changes the replica count.
 //! Without `--from`, this binary is the previous release, and also acts as the next one.
 //!
 //! Invariant: passes only when all histories are linearizable, no call needs more attempts than an
@@ -88,7 +88,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     if is_good {
         std::fs::remove_dir_all(&home)?;
     } else {
-        println!("KEPT  {} (histories of keys, stores, logs of the nodes)", home.display());
+        println!("KEPT  {} (histories of keys, stores, logs of the hosts)", home.display());
     }
     Ok(is_good)
 }
@@ -102,12 +102,12 @@ fn wait_until(what: &str, mut holds: impl FnMut() -> bool) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits until every node reports that all nodes are up and all replicas are complete.
+/// Waits until every host reports that all drives are up and all replicas are complete.
 fn wait_until_healthy(hosts: &Cluster) -> io::Result<()> {
     let is_healthy = |nth| {
         hosts.status(nth).is_ok_and(|status| {
             status.is_available()
-                && status.drives.iter().all(|host| host.is_up && host.used_bytes.is_some())
+                && status.drives.iter().all(|drive| drive.is_up && drive.used_bytes.is_some())
                 && status.replicas_missing == 0
                 && status.pgs_moving == 0
         })
@@ -115,7 +115,7 @@ fn wait_until_healthy(hosts: &Cluster) -> io::Result<()> {
     wait_until("a healthy cluster", || (0..hosts.count()).all(is_healthy))
 }
 
-/// Restarts one node with `release`, and changes the metadata through it while releases are mixed.
+/// Restarts one host with `release`, and changes the metadata through it while releases are mixed.
 fn restart(hosts: &mut Cluster, nth: usize, release: Release<'_>) -> io::Result<()> {
     release.start_on(hosts, nth)?;
     wait_until_healthy(hosts)?;
@@ -136,7 +136,7 @@ fn expect_refusal(hosts: &Cluster, words: &[&str], reason: &str) -> io::Result<(
     })
 }
 
-/// Upgrades the nodes after the first, which has been upgraded, rolls all back and upgrades them.
+/// Upgrades the hosts after the first, which has been upgraded, rolls all back and upgrades them.
 fn upgrade_and_roll_back(
     hosts: &mut Cluster,
     old: Release<'_>,
@@ -146,7 +146,7 @@ fn upgrade_and_roll_back(
     for (name, release, first) in [("upgraded", new, 1), ("rolled back", old, 0), ("upgraded", new, 0)] {
         let begun = Instant::now();
         (first..hosts.count()).try_for_each(|nth| restart(hosts, nth, release))?;
-        report.line(&format!("{name:<13} all nodes in {:.1} s", begun.elapsed().as_secs_f64()));
+        report.line(&format!("{name:<13} all hosts in {:.1} s", begun.elapsed().as_secs_f64()));
     }
     Ok(())
 }
@@ -166,17 +166,17 @@ fn finalize(hosts: &Cluster, report: &mut Report) -> io::Result<()> {
         wait_until("the new replica count", || {
             let status = hosts.status(0);
             status.is_ok_and(|status| {
-                status.drives.iter().map(|host| host.pgs).sum::<usize>() == replicas * status.pgs
+                status.drives.iter().map(|drive| drive.pgs).sum::<usize>() == replicas * status.pgs
             })
         })?;
     }
     wait_until_healthy(hosts)
 }
 
-/// Checks that the previous release refuses a stopped node's data directory.
+/// Checks that the previous release refuses a stopped host's data directory.
 fn check_refused(hosts: &mut Cluster, nth: usize, old: Release<'_>, home: &Path) -> io::Result<()> {
     let started = old.start_on(hosts, nth);
-    let log = std::fs::read_to_string(home.join(format!("node-{}.log", nth + 1)))?;
+    let log = std::fs::read_to_string(home.join(format!("host-{}.log", nth + 1)))?;
     let is_refused = started.is_err() && log.contains("use the newer release");
-    ensure(is_refused, || format!("the previous release does not refuse node {}: {started:?}", nth + 1))
+    ensure(is_refused, || format!("the previous release does not refuse host {}: {started:?}", nth + 1))
 }

@@ -83,18 +83,18 @@ impl Subject {
         Ok(keys)
     }
 
-    /// Deletes the files of drives under their running nodes, and returns the nodes' ids.
+    /// Deletes the files of running drives, and returns their ids.
     fn destroy(&self, drives: &[usize]) -> io::Result<Vec<u16>> {
-        let members = drives
+        let ids = drives
             .iter()
             .map(|nth| Ok(self.wait_for_drive(*nth, DriveCondition::Up)?.drive_id.unwrap_or_default()));
-        let members = members.collect::<io::Result<Vec<u16>>>()?;
+        let ids = ids.collect::<io::Result<Vec<u16>>>()?;
         for nth in drives {
             wait_for("removal of the files", || fs::remove_dir_all(&self.drives[*nth]).ok())?;
             fs::create_dir(&self.drives[*nth])?;
         }
         drives.iter().try_for_each(|nth| self.wait_for_drive(*nth, DriveCondition::Failed).map(drop))?;
-        Ok(members)
+        Ok(ids)
     }
 
     /// Replaces drives, and waits until their fragments are rebuilt. Returns how many bytes the new

@@ -1,4 +1,4 @@
-//! Nodes that find each other by name, each on a loopback address of its own.
+//! Hosts that find each other by name, each on a loopback address of its own.
 
 use std::{path::Path, thread, time::Duration};
 
@@ -7,7 +7,7 @@ use crate::{
     server::{Ports, Server},
 };
 
-/// The options of a node that takes links on `127.0.0.last:port`.
+/// The options of a host that takes links on `127.0.0.last:port`.
 pub fn flags(id: usize, (last, port): (usize, u16), seeds: &str) -> [String; 5] {
     [
         format!("--node-id={id}"),
@@ -18,7 +18,7 @@ pub fn flags(id: usize, (last, port): (usize, u16), seeds: &str) -> [String; 5] 
     ]
 }
 
-/// Nodes with mounts of their own, in which files of the test stand for DNS: it has the name `all`.
+/// Hosts with mounts of their own, in which files of the test stand for DNS: it has the name `all`.
 pub struct FakeDns {
     pub folder: tempfile::TempDir,
     pub port: u16,
@@ -30,7 +30,7 @@ impl FakeDns {
         Self { folder: tempfile::tempdir().expect("a directory"), port: Ports::free().s3 }
     }
 
-    /// Makes the name resolve to the addresses `127.0.0.N` for all nodes that use the hosts file
+    /// Makes the name resolve to the addresses `127.0.0.N` for all hosts that use the hosts file
     /// `view`.
     pub fn show(&self, view: &str, addresses: &[usize]) {
         let lines: String = addresses.iter().map(|last| format!("127.0.0.{last} all\n")).collect();
@@ -47,7 +47,7 @@ impl FakeDns {
         )
     }
 
-    /// Starts nodes at the same time, each by its number, address and view, and waits until they
+    /// Starts hosts at the same time, each by its number, address and view, and waits until they
     /// serve. `meanwhile` is called when they have looked for each other for some seconds.
     pub fn start<const N: usize>(
         &self,
@@ -66,7 +66,7 @@ impl FakeDns {
             let starting = hosts.map(|host| scope.spawn(move || start(host)));
             thread::sleep(Duration::from_secs(4));
             meanwhile();
-            starting.map(|started| started.join().expect("a node"))
+            starting.map(|started| started.join().expect("a host"))
         })
     }
 }

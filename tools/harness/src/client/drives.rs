@@ -40,7 +40,7 @@ impl DriveServer {
         server
     }
 
-    /// The directory of a drive, counting from 0. Drive `nth` of a new server is node
+    /// The directory of a drive, counting from 0. Drive `nth` of a new server has the id
     /// `1 + 256 * nth`.
     pub fn path(&self, nth: usize) -> PathBuf {
         self.setup.drive(nth)

@@ -1,11 +1,11 @@
-//! A cluster of up to four nodes with one drive each, and calls to their admin ports.
+//! A cluster of up to four hosts with one drive each, and calls to their admin ports.
 
 use std::thread;
 
 pub use crate::CLUSTER_SECRET as SECRET;
 use crate::server::{ACCESS_KEY, Ports, SECRET_KEY, Server, admin, stria_command};
 
-/// The data directories of up to four nodes, and the ports of their links.
+/// The data directories of up to four hosts, and the ports of their links.
 pub struct Hosts {
     pub folder: tempfile::TempDir,
     pub links: [u16; 4],
@@ -17,35 +17,35 @@ impl Hosts {
         Self { folder: tempfile::tempdir().expect("a directory"), links }
     }
 
-    /// Starts a node, and waits until it serves.
+    /// Starts a host, and waits until it serves.
     pub fn start(&self, id: usize) -> Server {
         let flags = self.flags(id);
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
         Server::start_with(&self.folder.path().join(id.to_string()), &flags)
     }
 
-    /// Starts the first three nodes, and waits until they serve.
+    /// Starts the first three hosts, and waits until they serve.
     pub fn start_three(&self) -> [Server; 3] {
         self.start_three_with(|id| self.start(id))
     }
 
-    /// Starts a node through a command that becomes the server after it has prepared its process.
+    /// Starts a host through a command that becomes the server after it has prepared its process.
     pub fn start_through(&self, through: &[&str], id: usize) -> Server {
         let flags = self.flags(id);
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
         Server::start_through(through, &self.folder.path().join(id.to_string()), &flags)
     }
 
-    /// Starts the first three nodes at the same time, each by calling `start` with its id.
+    /// Starts the first three hosts at the same time, each by calling `start` with its id.
     pub fn start_three_with(&self, start: impl Fn(usize) -> Server + Sync) -> [Server; 3] {
         thread::scope(|scope| {
             let start = &start;
             let starting = [1, 2, 3].map(|id| scope.spawn(move || start(id)));
-            starting.map(|started| started.join().expect("a node"))
+            starting.map(|started| started.join().expect("a host"))
         })
     }
 
-    /// The first three nodes bootstrap the cluster. Any other node lists itself and the nodes it
+    /// The first three hosts bootstrap the cluster. Any other host lists itself and the hosts it
     /// knows.
     pub fn flags(&self, id: usize) -> [String; 5] {
         let peers = self.links.map(|port| ([127, 0, 0, 1], port).into());
@@ -54,12 +54,12 @@ impl Hosts {
     }
 }
 
-/// Returns the status of node `id` as reported by `asked`; null if it is not in the cluster.
-pub fn host(id: usize, asked: &Server) -> serde_json::Value {
+/// Returns the status of drive `id` as reported by `asked`; null if it is not in the cluster.
+pub fn drive_status(id: usize, asked: &Server) -> serde_json::Value {
     let status: serde_json::Value =
         serde_json::from_str(&admin(asked.ports, "/cluster/status").expect(200).text()).expect("JSON");
-    let hosts = status["nodes"].as_array().expect("a list");
-    hosts.iter().find(|host| host["node"] == id).cloned().unwrap_or_default()
+    let drives = status["drives"].as_array().expect("a list");
+    drives.iter().find(|drive| drive["drive_id"] == id).cloned().unwrap_or_default()
 }
 
 /// Runs `stria cluster` on the data directory of a running server. Returns its output.
@@ -70,7 +70,7 @@ pub fn cluster(of: &Server, words: &[&str]) -> String {
     String::from_utf8([ended.stdout, ended.stderr].concat()).expect("text")
 }
 
-/// Sends a request to a node's admin port as root. Returns the status and the JSON body.
+/// Sends a request to a host's admin port as root. Returns the status and the JSON body.
 pub fn ask(host: &Server, method: &'static str, path: &str) -> (u16, serde_json::Value) {
     let (status, text) = crate::cluster::ask(host.setup(), method, path).expect("a response");
     (status, serde_json::from_str(&text).unwrap_or_else(|_| text.into()))

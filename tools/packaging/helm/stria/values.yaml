@@ -53,7 +53,7 @@ service:
   type: ClusterIP
   annotations: {}
 
-# Allow only the release's own pods on the node port.
+# Allow only the release's own pods on the peer port.
 networkPolicy: true
 
 # "required" puts every pod on its own machine. "preferred" lets pods share one, for tests.
@@ -66,7 +66,7 @@ podAnnotations: {}
 # cluster/seccomp.json on every machine, and set { type: Localhost, localhostProfile: PATH }.
 seccompProfile: { type: RuntimeDefault }
 
-# The pause between two pods of a rolling update, in which the restarted node catches up.
+# The pause between two pods of a rolling update, in which the restarted host catches up.
 minReadySeconds: 30
 # "OnDelete" lets you restart each pod yourself, after `stria cluster ok-to-stop`.
 updateStrategy: RollingUpdate

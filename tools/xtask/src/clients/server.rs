@@ -1,4 +1,4 @@
-//! The server that the clients are tested with, or three nodes behind nginx.
+//! The server that the clients are tested with, or three hosts behind nginx.
 //!
 //! Invariant: it has an empty store and ports of its own; the tests pass only if it
 //! stops in time and has logged no error.
@@ -149,7 +149,7 @@ fn setup(binary: &Path, folder: &Path) -> io::Result<Setup> {
 /// Starts nginx at `front`, as docs/how-to/tls-and-proxies.md configures it.
 fn nginx(folder: &Path, front: SocketAddr, hosts: &[Setup]) -> io::Result<Process> {
     let site = std::fs::read_to_string(top().join("docs/how-to/proxies/nginx.conf")).unwrap_or_default();
-    // A node that fails is not passed over: the clients have to see it.
+    // A host that fails is not passed over: the clients have to see it.
     let servers: String = hosts.iter().map(|host| format!("server {} max_fails=0;", host.listen)).collect();
     let site = site.replace("server 127.0.0.1:9000;", &servers);
     let site = site.replace("listen 8000;", &format!("listen {front}; proxy_next_upstream off;"));

@@ -21,7 +21,7 @@ const SEEDS: u64 = 100_000;
 /// Number of kills in one unit of work, which uses one store, of [`KILLS`] in all.
 const KILLS_PER_UNIT: u64 = 25;
 const KILLS: u64 = 5_000;
-/// Number of units of work that kill nodes of a cluster, and of those that cut its network.
+/// Number of units of work that kill hosts of a cluster, and of those that cut its network.
 const CLUSTERS: u64 = 40;
 const CRASH_PARTS: u64 = 20;
 /// The rows of `stria-faults fault-matrix`.
@@ -216,7 +216,7 @@ pub const PARTS: &[Part] = &[
         ..SERVER
     },
     Part {
-        name: "three nodes through the scripts",
+        name: "three hosts through the scripts",
         folders: &["scripts"],
         work: Work::Alone(|_| {
             succeeds(command("bash", &["scripts/test-cluster.sh"]).env("STRIA", RELEASED.path("stria")))

@@ -200,7 +200,7 @@ fn wide_comments_and_pronoun_openings_are_reported() {
     assert_eq!(complaints("/// Returns the name.\nfn name() {}"), 0);
     assert_eq!(complaints(&format!("/// {wide}")), 1);
     assert_eq!(complaints(&format!("/// | {wide}\n/// ```\n/// {wide}\n/// ```")), 0);
-    assert_eq!(complaints("fn a() {}\n/// What a node knows."), 1);
+    assert_eq!(complaints("fn a() {}\n/// What a host knows."), 1);
 }
 
 #[test]

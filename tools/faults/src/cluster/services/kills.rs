@@ -1,4 +1,4 @@
-//! Kills the nodes of a cluster that notifies a webhook and replicates to a second Stria.
+//! Kills the hosts of a cluster that notifies a webhook and replicates to a second Stria.
 
 use std::{collections::BTreeMap, io, path::Path};
 

@@ -123,11 +123,11 @@ pub(super) fn drives_die_beside_a_slow_one(rig: &mut Rig) -> io::Result<String> 
 
 /// Runs the disaster recovery, with the server stopped if Raft has lost its quorum.
 fn give_up_first_drives(rig: &mut Rig, count: usize) -> io::Result<()> {
-    let drives = &rig.subject.ids[..count];
-    let lost = Vec::from_iter(drives.iter().map(u16::to_string)).join(",");
+    let ids = &rig.subject.ids[..count];
+    let lost = Vec::from_iter(ids.iter().map(u16::to_string)).join(",");
     let (setup, words) = (&rig.subject.setup, ["cluster", "recover", "--lost", &lost, "--accept-loss"]);
     let voters = rig.subject.status("status", |status| !status.voters.is_empty())?.voters;
-    if 2 * voters.iter().filter(|voter| drives.contains(voter)).count() < voters.len() {
+    if 2 * voters.iter().filter(|voter| ids.contains(voter)).count() < voters.len() {
         return wait_for("recovery", || setup.run(&words).ok()).map(drop);
     }
     rig.server = None;

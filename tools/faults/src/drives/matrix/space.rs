@@ -101,8 +101,8 @@ fn shared_drive_bytes(rig: &Rig) -> io::Result<Vec<u64>> {
 /// Waits until the drives with several volumes have got back two thirds of what they lost between
 /// the [`shared_drive_bytes`] `empty` and `full`.
 ///
-/// A volume keeps its spare segments for a minute or two, and only its own core can use them.
-/// Fragments go to random cores, so an earlier fill would end when the first volume reaches its
+/// A volume keeps its spare segments for a minute or two, and only its own shard can use them.
+/// Fragments go to random shards, so an earlier fill would end when the first volume reaches its
 /// former size, however much space the others have.
 fn wait_for_released_segments(rig: &Rig, empty: &[u64], full: &[u64]) -> io::Result<()> {
     let limits = Vec::from_iter(empty.iter().zip(full).map(|(empty, full)| (2 * empty + full) / 3));

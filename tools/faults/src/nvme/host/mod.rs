@@ -96,7 +96,7 @@ impl AdminPort {
             drives.iter().all(|drive| drive.state == DriveCondition::Up)
         })?;
         self.wait_for_cluster("full redundancy", |status| {
-            status.count_drives(|host| host.is_up) == drives.len()
+            status.count_drives(|drive| drive.is_up) == drives.len()
                 && status.replicas_missing + status.erasure.degraded_bytes == 0
                 && status.pgs_misplaced + status.pgs_unavailable == 0
         })?;
@@ -154,7 +154,7 @@ impl<T: Testbed> Host<T> {
                 drives[drive].state == DriveCondition::Failed
             })?;
             self.admin.wait_for_cluster("the failover", |status| {
-                status.count_drives(|host| host.is_up) < before.len() && status.pgs_unavailable == 0
+                status.count_drives(|drive| drive.is_up) < before.len() && status.pgs_unavailable == 0
             })
         })?;
         self.subject[0].verify_sizes()?;

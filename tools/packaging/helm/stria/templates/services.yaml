@@ -10,7 +10,7 @@ spec:
   ports:
     - { name: s3, port: 9000, targetPort: s3 }
 ---
-# The nodes find each other through this name before they are ready.
+# The hosts find each other through this name before they are ready.
 apiVersion: v1
 kind: Service
 metadata:

@@ -15,7 +15,7 @@ metadata:
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ .Values.replicas }}
-  # The first three nodes wait for each other.
+  # The first three hosts wait for each other.
   podManagementPolicy: Parallel
   minReadySeconds: {{ .Values.minReadySeconds }}
   updateStrategy:
@@ -114,7 +114,7 @@ spec:
             - { name: s3, containerPort: 9000 }
             - { name: admin, containerPort: 8080 }
             - { name: node, containerPort: 7000 }
-          # There is no liveness probe, because a restart does not help a node that waits for others.
+          # There is no liveness probe, because a restart does not help a host that waits for others.
           readinessProbe:
             httpGet:
               path: /-/health

@@ -1,4 +1,4 @@
-// Hosts, drives, volumes, and the progress of repair and scrubbing.
+// Hosts, drives, shards, and the progress of repair and scrubbing.
 
 import { admin, unless } from "../lib/api.js";
 import { h } from "../lib/dom.js";
@@ -24,43 +24,43 @@ const DRIVE_TONES = { up: "good", failed: "bad", missing: "bad", unavailable: "b
 const gauge = (label, fraction, options) => h("div.gauge", meter(label, fraction, options), percent(fraction));
 
 /**
- * Returns the name by which operators know a node.
- * @param {{ host: string, drive: string }} node
+ * Returns the name by which operators know a drive.
+ * @param {{ host: string, drive: string }} name
  */
-export const nodeName = ({ host, drive }) => `${host}:${drive}`;
+export const driveName = ({ host, drive }) => `${host}:${drive}`;
 
-/** @param {Schemas["NodeStatus"]} node */
-export const isNearlyFull = (node) => !node.is_full && node.fullness !== "normal";
+/** @param {Schemas["DriveStatus"]} drive */
+export const isNearlyFull = (drive) => !drive.is_full && drive.fullness !== "normal";
 
-/** @param {Schemas["NodeStatus"]} node */
-function nodeState(node) {
+/** @param {Schemas["DriveStatus"]} drive */
+function driveState(drive) {
   const conditions = [
-    [node.state !== "active", capitalize(node.state), "neutral"],
-    [node.is_leader, "Leader", "neutral"],
-    [node.is_up && node.sync === "out_of_sync", "Out of sync", "warning"],
-    [node.sync === "rejoining", "Rejoining", "neutral"],
-    [node.is_slow, "Slow", "warning"],
-    [node.is_full, "Full", "bad"],
-    [isNearlyFull(node), "Nearly full", "warning"],
-    [node.has_wrong_clock, "Wrong clock", "warning"],
-    [node.corrupt_replicas, "Corruption", "bad"],
-    [node.pgs_backfilling, "Backfilling", "neutral"],
+    [drive.state !== "active", capitalize(drive.state), "neutral"],
+    [drive.is_leader, "Leader", "neutral"],
+    [drive.is_up && drive.sync === "out_of_sync", "Out of sync", "warning"],
+    [drive.sync === "rejoining", "Rejoining", "neutral"],
+    [drive.is_slow, "Slow", "warning"],
+    [drive.is_full, "Full", "bad"],
+    [isNearlyFull(drive), "Nearly full", "warning"],
+    [drive.has_wrong_clock, "Wrong clock", "warning"],
+    [drive.corrupt_replicas, "Corruption", "bad"],
+    [drive.pgs_backfilling, "Backfilling", "neutral"],
   ];
   const present = conditions.filter(([applies]) => applies).map(([, text, tone]) => badge(text, tone));
-  return h("div.inline", node.is_up ? badge("Up", "good") : badge("Down", "bad"), present);
+  return h("div.inline", drive.is_up ? badge("Up", "good") : badge("Down", "bad"), present);
 }
 
 /** @param {Schemas["ClusterStatus"]} cluster */
-function nodesCard(cluster, reload) {
-  /** @param {Schemas["NodeStatus"]} status */
-  const control = ({ node, state, ...name }) => {
+function hostsCard(cluster, reload) {
+  /** @param {Schemas["DriveStatus"]} status */
+  const control = ({ drive_id: id, state, ...name }) => {
     /** @param {"drain" | "activate"} name */
-    const command = (name) => admin("POST", `/cluster/nodes/{node}/${name}`, { params: { node } });
+    const command = (name) => admin("POST", `/cluster/nodes/{node}/${name}`, { params: { node: id } });
     const text =
       "It gives up its primaries, and its replicas are not rebuilt elsewhere while it is down for maintenance.";
     const drain = () =>
       confirmDialog({
-        title: `Drain ${nodeName(name)}?`,
+        title: `Drain ${driveName(name)}?`,
         label: "Drain",
         text,
         submit: () => command("drain"),
@@ -69,20 +69,21 @@ function nodesCard(cluster, reload) {
     if (state === "active") return button("Drain", drain);
     return name.is_up && ["drained", "out"].includes(state) && button("Activate", () => command("activate").then(reload));
   };
-  /** @type {Columns<Schemas["NodeStatus"] & { isFirst: boolean }>} */
+  /** @type {Columns<Schemas["DriveStatus"] & { isFirst: boolean }>} */
   const columns = [
-    ["Host", (node) => node.isFirst && [h("div", node.host), h("small", node.address)]],
-    ["Drive", (node) => [h("div", h("code", node.drive)), h("small", `Node ${node.node}`)]],
-    ["State", nodeState],
-    ["PGs", (node) => number(node.pgs), "number optional"],
-    ["Primary of", (node) => number(node.primary_pgs), "number optional"],
-    ["Used", (node) => bytes(node.used_bytes), "number optional"],
-    ["Log flush", (node) => duration(node.flush_ms && node.flush_ms / 1000), "number optional"],
+    ["Host", (drive) => drive.isFirst && [h("div", drive.host), h("small", drive.address)]],
+    ["Drive", (drive) => [h("div", h("code", drive.drive)), h("small", `id ${drive.drive_id}`)]],
+    ["State", driveState],
+    ["Shards", (drive) => number(drive.shards), "number optional"],
+    ["PGs", (drive) => number(drive.pgs), "number optional"],
+    ["Primary of", (drive) => number(drive.primary_pgs), "number optional"],
+    ["Used", (drive) => bytes(drive.used_bytes), "number optional"],
+    ["Log flush", (drive) => duration(drive.flush_ms && drive.flush_ms / 1000), "number optional"],
     ["", control, "controls"],
   ];
-  const hosts = Map.groupBy(cluster.nodes, ({ host, address }) => `${host} ${address}`);
-  const rows = [...hosts.values()].flatMap((nodes) => nodes.map((node, nth) => ({ ...node, isFirst: nth === 0 })));
-  return card({ title: "Nodes" }, table(columns, rows));
+  const hosts = Map.groupBy(cluster.drives, ({ host, address }) => `${host} ${address}`);
+  const rows = [...hosts.values()].flatMap((drives) => drives.map((drive, nth) => ({ ...drive, isFirst: nth === 0 })));
+  return card({ title: "Hosts" }, table(columns, rows));
 }
 
 /** @param {Schemas["ClusterStatus"]} cluster */
@@ -116,21 +117,35 @@ function repairCard(cluster, reload) {
   );
 }
 
-/** @param {Schemas["DriveStatus"][]} drives */
-function drivesCard(drives) {
-  const nameOf = (drive) => drive.path ?? `Node ${drive.node}`;
+function standaloneCard() {
+  const text = "This standalone server is one host with one drive, so it keeps one copy of each object.";
+  return card({ title: "Hosts" }, notice("neutral", text, " More drives or hosts add redundancy."));
+}
+
+/**
+ * @param {Schemas["LocalDriveStatus"][]} drives
+ * @param {Schemas["ScrubStatus"]["shards"]} shards
+ */
+function drivesCard(drives, shards) {
+  const nameOf = (drive) => drive.path ?? `Drive ${drive.drive_id}`;
   const toneOf = ({ state, problem }) => (state === "up" && problem ? "warning" : DRIVE_TONES[state]);
   const ifKnown = (cell) => (drive) => drive.used_percent !== null && cell(drive);
   const used = (drive) => gauge(`Space used on ${nameOf(drive)}`, drive.used_percent / 100, { warns: true });
-  /** @type {Columns<Schemas["DriveStatus"]>} */
+  const shardsOf = ({ drive_id: id }) => {
+    const cores = shards.filter((shard) => shard.drive_id === id).map(({ core }) => core);
+    const where = `on ${cores.length === 1 ? "core" : "cores"} ${cores.toSorted((a, b) => a - b).join(", ")}`;
+    return cores.length > 0 && [h("div", number(cores.length)), h("small", where)];
+  };
+  /** @type {Columns<Schemas["LocalDriveStatus"]>} */
   const columns = [
     ["Drive", (drive) => [h("div", h("code", nameOf(drive))), h("small", drive.problem ?? drive.device)]],
     ["State", (drive) => badge(capitalize(drive.state), toneOf(drive))],
+    ["Shards", shardsOf, "optional"],
     ["Used", ifKnown(used)],
     ["Free", ifKnown((drive) => bytes(drive.available_bytes)), "number"],
   ];
   return card(
-    { title: "Drives", subtitle: "The drives of this server. Add, replace and remove them with stria drive." },
+    { title: "Drives", subtitle: "The drives of this host. Add, replace and remove them with stria drive." },
     table(columns, drives),
   );
 }
@@ -140,7 +155,7 @@ function drivesCard(drives) {
  * @param {Schemas["ScrubStatus"]["shards"]} shards
  */
 function scrubRows(shards) {
-  const sorted = shards.toSorted((a, b) => a.node - b.node || a.core - b.core);
+  const sorted = shards.toSorted((a, b) => a.drive_id - b.drive_id || a.core - b.core);
   const groups = Map.groupBy(sorted, ({ drive }) => drive);
   return Array.from(groups, ([name, group]) => {
     const isActive = (shard) => shard.deep_begun_ms > shard.deep_done_ms;
@@ -187,7 +202,7 @@ function scrubCard(scrub, reload) {
   );
 }
 
-export function nodesPage({ signal }) {
+export function hostsPage({ signal }) {
   const load = async (reload) => {
     const [cluster, drives, scrub] = await Promise.all([
       unless([404], admin("GET", "/cluster/status")),
@@ -195,15 +210,10 @@ export function nodesPage({ signal }) {
       admin("GET", "/scrub"),
     ]);
     return [
-      cluster
-        ? [nodesCard(cluster, reload), repairCard(cluster, reload)]
-        : notice(
-            "neutral",
-            "This is a standalone server, which keeps one copy of each object. Several drives or nodes add redundancy.",
-          ),
-      drivesCard(drives),
+      cluster ? [hostsCard(cluster, reload), repairCard(cluster, reload)] : standaloneCard(),
+      drivesCard(drives, scrub.shards),
       scrubCard(scrub, reload),
     ];
   };
-  return [pageHeader({ title: "Nodes and drives" }), livePanel(signal, INTERVAL_MS, load)];
+  return [pageHeader({ title: "Hosts and drives" }), livePanel(signal, INTERVAL_MS, load)];
 }
