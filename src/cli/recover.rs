@@ -24,7 +24,7 @@ use stria_meta::{
     recovery::{RecoverError, buckets_using, without_lost_drives},
 };
 use stria_peer::{identity::Identity, join::fetch_heartbeats};
-use stria_placement::{ClusterMap, DriveId, DriveNames, DriveState};
+use stria_placement::{ClusterMap, DriveId, DriveNames, DriveState, HostId};
 use stria_supervisor::{Heartbeat, disaster::pgs_without_quorum};
 
 use crate::{
@@ -200,7 +200,7 @@ fn probe(
         "the cluster secret is needed to ask the other hosts\nhint: pass the options of `stria serve`",
     )?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let heartbeats = runtime.block_on(fetch_heartbeats(addresses, &Identity::new(local, &secret)));
+    let heartbeats = runtime.block_on(fetch_heartbeats(addresses, &Identity::new(HostId(local.0), &secret)));
     runtime.shutdown_background();
     Ok(heartbeats.into_iter().map(|heartbeat| (heartbeat.drive, heartbeat)).collect())
 }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use stria_base::{PgId, Secret};
-use stria_placement::{ClusterMap, DriveId, DriveState};
+use stria_placement::{ClusterMap, DriveId, DriveState, HostId};
 use stria_supervisor::{
     Heartbeat, HostTable, Peer, PeerTable, RaftStatus, TransportError, disaster::admits_generation,
     reachable_peers,
@@ -79,7 +79,7 @@ struct PeerView {
     /// The routes to the peers that were admitted in the latest heartbeat of their host.
     routes: BTreeMap<DriveId, Route>,
     /// The peers in `table`, by the id of their host.
-    peers_by_host: BTreeMap<DriveId, BTreeSet<DriveId>>,
+    peers_by_host: BTreeMap<HostId, BTreeSet<DriveId>>,
 }
 
 impl PeerView {

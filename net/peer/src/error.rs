@@ -3,7 +3,7 @@
 use std::{io, net::SocketAddr};
 
 use rustls::{AlertDescription, CertificateError};
-use stria_placement::DriveId;
+use stria_placement::{DriveId, HostId};
 
 use crate::trust::Distrust;
 
@@ -37,7 +37,9 @@ pub(crate) enum PeerError {
     #[error("the connection is forwarded to {0}; behind NAT or a proxy, list the hosts in --seeds")]
     Forwarded(SocketAddr),
     #[error("the peer claims to be drive {0}, but its certificate names another host")]
-    CertificateMismatch(DriveId),
+    ForeignDrive(DriveId),
+    #[error("the peer claims to be host {0}, but its certificate names another host")]
+    CertificateMismatch(HostId),
     #[error("it is none of the members that the token names")]
     NotInToken,
     #[error("the signature of drive {0} is invalid")]

@@ -13,7 +13,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use stria_placement::{Drive, DriveId, VERSION_MIN, version_max};
+use stria_placement::{Drive, DriveId, HostId, VERSION_MIN, version_max};
 use stria_supervisor::Heartbeat;
 
 use crate::{drive_key::DriveProof, error::PeerError, frames::to_json};
@@ -26,7 +26,7 @@ pub(crate) type DriveTable = Arc<BTreeMap<DriveId, Drive>>;
 #[serde(default)]
 pub(crate) struct HostHeader {
     /// The receiver checks the id against the connection's TLS certificate.
-    pub id: DriveId,
+    pub id: HostId,
     pub process_id: u64,
     pub version_min: u16,
     pub version_max: u16,
@@ -45,7 +45,7 @@ pub(crate) struct HostHeader {
 
 impl HostHeader {
     /// Returns a header with only the host's id and this binary's protocol versions.
-    pub fn new(id: DriveId) -> Self {
+    pub fn new(id: HostId) -> Self {
         Self { id, version_min: VERSION_MIN, version_max: version_max(), ..Self::default() }
     }
 
@@ -154,7 +154,7 @@ impl HeartbeatCodec {
         let decode_drive = |EncodedDrive { state, table, unreachable }| {
             let state = Arc::unwrap_or_clone(state);
             if !state.drive.belongs_to(host.id) {
-                return Err(PeerError::CertificateMismatch(state.drive));
+                return Err(PeerError::ForeignDrive(state.drive));
             }
             let drives = self.received_tables.get(table).ok_or(PeerError::UnknownDriveTable)?.clone();
             let mut reachable = reachable.clone();
@@ -178,7 +178,7 @@ mod tests {
 
     /// Builds a heartbeat of host 1 from the id, the table and the reachable peers of each drive.
     fn heartbeat(drives: &[(u16, &DriveTable, &[u16])]) -> HostHeartbeat {
-        let header = HostHeader { process_id: 7, clock_ms: Some(8), ..HostHeader::new(DriveId(1)) };
+        let header = HostHeader { process_id: 7, clock_ms: Some(8), ..HostHeader::new(HostId(1)) };
         let entry = |(id, table, reachable): &(u16, &DriveTable, &[u16])| {
             Arc::new(header.complete(Heartbeat {
                 drive: DriveId(*id),
@@ -228,6 +228,6 @@ mod tests {
     fn a_host_cannot_speak_for_the_drives_of_another() {
         let bytes = HeartbeatCodec::default().encode(&heartbeat(&[(258, &table(""), &[])]));
         let decoded = HeartbeatCodec::default().decode(&bytes);
-        assert!(matches!(decoded, Err(PeerError::CertificateMismatch(DriveId(258)))));
+        assert!(matches!(decoded, Err(PeerError::ForeignDrive(DriveId(258)))));
     }
 }

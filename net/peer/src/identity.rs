@@ -3,9 +3,9 @@
 //! The key of the cluster's certificate authority (CA) is derived from the secret and never stored,
 //! so each host issues its own certificate. Connections use mutual TLS: both ends must know the
 //! secret, and each learns the other's host id from its certificate. A certificate covers all
-//! drives that [belong to](DriveId::belongs_to) its host. Anyone who has the secret can get a
-//! certificate for any host, so it only opens the exchange of heartbeats. All else needs the key of
-//! a drive ([`trust`](crate::trust)).
+//! drives that [belong to](stria_placement::DriveId::belongs_to) its host. Anyone who has the
+//! secret can get a certificate for any host, so it only opens the exchange of heartbeats. All else
+//! needs the key of a drive ([`trust`](crate::trust)).
 //!
 //! An intermediate CA of the host signs its certificate, and the CA of each of its secrets signs
 //! that intermediate. Two hosts therefore connect whenever they have one secret in common.
@@ -29,7 +29,7 @@ use rustls::{
     version::TLS13,
 };
 use stria_base::Secret;
-use stria_placement::DriveId;
+use stria_placement::HostId;
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
@@ -56,7 +56,7 @@ const ED25519_PKCS8_PREFIX: [u8; 16] =
 #[derive(Clone)]
 pub struct Identity {
     /// The host id in the certificate.
-    pub host: DriveId,
+    pub host: HostId,
     /// The configuration for outbound connections.
     pub client: Arc<ClientConfig>,
     /// The configuration for inbound connections, which requires a client certificate.
@@ -73,7 +73,7 @@ pub struct Identity {
 
 /// Returns the TLS server name that only this host's certificate has.
 #[must_use]
-pub fn server_name(host: DriveId) -> ServerName<'static> {
+pub fn server_name(host: HostId) -> ServerName<'static> {
     let name = format!("node-{host}.stria.internal");
     name.try_into().expect("letters, digits, dots and dashes make a name")
 }
@@ -88,7 +88,7 @@ pub fn any_peer_server_name() -> ServerName<'static> {
 /// Returns the id of a peer's verified certificate, if it belongs to `host`.
 pub(crate) fn certificate_of_host(
     certificates: Option<&[CertificateDer<'_>]>,
-    host: DriveId,
+    host: HostId,
 ) -> Option<CertificateId> {
     let first = ParsedCertificate::try_from(certificates?.first()?).ok()?;
     verify_server_name(&first, &server_name(host)).ok()?;
@@ -97,10 +97,10 @@ pub(crate) fn certificate_of_host(
 
 /// Returns the host id in a peer's verified certificate chain, if it has one.
 #[must_use]
-pub fn certified_drive(certificates: &[CertificateDer<'_>]) -> Option<DriveId> {
+pub fn certified_host(certificates: &[CertificateDer<'_>]) -> Option<HostId> {
     let certificate = ParsedCertificate::try_from(certificates.first()?).ok()?;
-    let mut drives = (1..=u16::MAX).map(DriveId);
-    drives.find(|drive| verify_server_name(&certificate, &server_name(*drive)).is_ok())
+    let mut hosts = (1..=u16::MAX).map(HostId);
+    hosts.find(|host| verify_server_name(&certificate, &server_name(*host)).is_ok())
 }
 
 impl Identity {
@@ -109,7 +109,7 @@ impl Identity {
     /// # Panics
     /// If the kernel provides no random bytes.
     #[must_use]
-    pub fn new(host: DriveId, secret: &Secret) -> Self {
+    pub fn new(host: HostId, secret: &Secret) -> Self {
         let authorities = Vec::from_iter(secret::each(secret).map(|secret| authority(&secret)));
         let (key, chain) = issue_certificate(host, &authorities);
         let key = || PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
@@ -182,7 +182,7 @@ impl Identity {
 /// Generates a key for `host`. Returns it with its certificate, which is followed by a certificate
 /// of the host's intermediate CA from each of `authorities`.
 fn issue_certificate(
-    host: DriveId,
+    host: HostId,
     authorities: &[CertifiedIssuer<'static, KeyPair>],
 ) -> (KeyPair, Vec<CertificateDer<'static>>) {
     const SIGNS: &str = "a valid key signs";
@@ -247,8 +247,8 @@ mod tests {
 
     use super::*;
 
-    fn identity(drive: u16, secret: &str) -> Identity {
-        Identity::new(DriveId(drive), &Secret(secret.into()))
+    fn identity(host: u16, secret: &str) -> Identity {
+        Identity::new(HostId(host), &Secret(secret.into()))
     }
 
     /// Performs a handshake in memory. Returns whether the client sees host 2 and the server sees
@@ -273,8 +273,8 @@ mod tests {
             deliver(&mut server, &mut client)?;
         }
         Ok((
-            certificate_of_host(client.peer_certificates(), DriveId(2)).is_some(),
-            certificate_of_host(server.peer_certificates(), DriveId(1)).is_some(),
+            certificate_of_host(client.peer_certificates(), HostId(2)).is_some(),
+            certificate_of_host(server.peer_certificates(), HostId(1)).is_some(),
         ))
     }
 
@@ -296,11 +296,11 @@ mod tests {
     fn only_hosts_with_the_same_secret_authenticate_each_other() {
         const SECRET: &str = "0123456789abcdef0123456789abcdef";
         let (one, two) = (identity(1, SECRET), identity(2, SECRET));
-        assert_eq!(handshake(one.client.clone(), &two, server_name(DriveId(2))), Ok((true, true)));
+        assert_eq!(handshake(one.client.clone(), &two, server_name(HostId(2))), Ok((true, true)));
         assert_eq!(handshake(one.client.clone(), &two, any_peer_server_name()), Ok((true, true)));
         let third = identity(3, SECRET);
         assert!(
-            handshake(one.client.clone(), &third, server_name(DriveId(2))).is_err(),
+            handshake(one.client.clone(), &third, server_name(HostId(2))).is_err(),
             "host 3 is not host 2"
         );
         assert_eq!(handshake(third.client.clone(), &two, any_peer_server_name()), Ok((true, false)));

@@ -115,7 +115,7 @@ pub async fn fetch_bundle(
         let (identity, key) = (identity.clone(), key.clone());
         requests.spawn(async move {
             let (mut stream, peer) = handshake(&seed, &identity, Some((drive, &key))).await.ok()?;
-            let request = Envelope { source: drive, target: peer.header.id }.seal(Vec::new());
+            let request = Envelope { source: drive, target: peer.header.id.first_drive() }.seal(Vec::new());
             let response = frames::round_trip(&mut stream, MessageKind::Join, request).await.ok()?;
             serde_json::from_slice(&response).ok()
         });

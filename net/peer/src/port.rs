@@ -10,7 +10,7 @@ use std::{
 };
 
 use stria_base::Secret;
-use stria_placement::DriveId;
+use stria_placement::{DriveId, HostId};
 use stria_runtime::Inbox;
 use tokio::{
     runtime::{Builder, Runtime},
@@ -27,7 +27,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct PortOptions {
     /// The host's id, which its certificate names.
-    pub host: DriveId,
+    pub host: HostId,
     /// The addresses of hosts to connect to, as `HOST:PORT`.
     pub seeds: Vec<String>,
     /// The method for finding further hosts, if any.
@@ -54,7 +54,7 @@ pub enum AttachError {
         /// The drive that was to be attached.
         drive: DriveId,
         /// The id of this host.
-        host: DriveId,
+        host: HostId,
     },
     /// A drive with this id is attached.
     #[error("drive {0} is already running on this host; remove its copy from the options")]

@@ -12,7 +12,7 @@ use std::{
 };
 
 use stria_base::{PgId, Secret};
-use stria_placement::{ClusterMap, Drive, DriveId, DriveKeys, DriveState};
+use stria_placement::{ClusterMap, Drive, DriveId, DriveKeys, DriveState, HostId};
 use stria_supervisor::{Heartbeat, RaftStatus, TransportError};
 use tokio::{
     io::copy_bidirectional,
@@ -193,7 +193,7 @@ async fn wait_until(what: &str, condition: impl Fn() -> bool) {
 fn start_host(host: u16, seeds: &[SocketAddr]) -> PeerPort {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let options = PortOptions {
-        host: DriveId(host),
+        host: HostId(host),
         seeds: seeds.iter().map(SocketAddr::to_string).collect(),
         discovery: None,
         process_id: listener.local_addr().expect("bound").port().into(),
@@ -414,7 +414,7 @@ fn a_port_refuses_a_drive_of_another_host_or_secret_and_a_second_copy() {
     let _first = TestDrive::attach(&port, 1);
     let error = |id, secret: &Secret| TestDrive::try_attach(&port, FakeDrive::new(id, "ours"), secret).err();
     assert_eq!(error(1, &secret()), Some(AttachError::AlreadyAttached(DriveId(1))));
-    assert_eq!(error(2, &secret()), Some(AttachError::ForeignDrive { drive: DriveId(2), host: DriveId(1) }));
+    assert_eq!(error(2, &secret()), Some(AttachError::ForeignDrive { drive: DriveId(2), host: HostId(1) }));
     assert_eq!(error(257, &Secret("another".into())), Some(AttachError::DifferentSecret));
 }
 
@@ -427,12 +427,12 @@ async fn the_secret_obtains_the_bundle_only_until_a_drive_is_removed() {
     member.drive.record(258, DriveState::Active);
     assert_eq!(port.sibling_bundle().map(|(_, bundle)| bundle.pg_count), Some(8));
 
-    let (seeds, identity) = (vec![port.local_address().to_string()], Identity::new(DriveId(2), &secret()));
+    let (seeds, identity) = (vec![port.local_address().to_string()], Identity::new(HostId(2), &secret()));
     let heartbeats = fetch_heartbeats(seeds.clone(), &identity).await;
     assert_eq!(Vec::from_iter(heartbeats.iter().map(|heartbeat| heartbeat.drive.0)), [257]);
     assert_eq!(*heartbeats[0].initial_drives, [DriveId(1), DriveId(257)].into(), "drive 1 is still starting");
     let fetch = async |id, key: &DriveKey| {
-        let identity = Identity::new(DriveId(2), &secret());
+        let identity = Identity::new(HostId(2), &secret());
         fetch_bundle(seeds.clone(), &identity, DriveId(id), key).await.map(|bundle| bundle.is_some())
     };
     let mut new = DriveKey::random();

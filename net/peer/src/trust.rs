@@ -24,7 +24,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use stria_base::Secret;
-use stria_placement::{ClusterMap, Drive, DriveId, DriveState};
+use stria_placement::{ClusterMap, Drive, DriveId, DriveState, HostId};
 use stria_supervisor::reachable_peers;
 use tokio::sync::watch;
 
@@ -122,7 +122,7 @@ impl TrustedHosts {
 /// Another process, and the drives that have proven to run in it. Its control connections share it.
 pub(crate) struct PeerProcess {
     pub certificate: CertificateId,
-    host: DriveId,
+    host: HostId,
     /// A drive that stops keeps its entry, because its process may continue to serve clients.
     proofs: RefCell<BTreeMap<DriveId, DriveProof>>,
     /// Present while the process was trusted at the last check.
@@ -169,7 +169,7 @@ impl PeerProcesses {
 
     /// Returns the process of `host` that has `certificate`. A new one replaces those of that host
     /// that have no control connection.
-    pub fn get(&self, host: DriveId, certificate: CertificateId) -> Rc<PeerProcess> {
+    pub fn get(&self, host: HostId, certificate: CertificateId) -> Rc<PeerProcess> {
         let mut processes = self.processes.borrow_mut();
         processes.retain(|id, it| *id == certificate || it.host != host || Rc::strong_count(it) > 1);
         let new = || PeerProcess { certificate, host, proofs: RefCell::default(), grant: RefCell::default() };

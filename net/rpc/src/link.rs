@@ -33,7 +33,7 @@ pub trait Reader<B>: 'static {
     fn fill(&mut self, buf: B, from: usize) -> impl Future<Output = (io::Result<()>, B)>;
     /// Returns the authenticated id of the peer host, or `None` if the stream has no
     /// authentication.
-    fn drive(&self) -> Option<u16> {
+    fn host(&self) -> Option<u16> {
         None
     }
 }
@@ -46,7 +46,7 @@ pub trait Writer: 'static {
 
 struct Connection<B> {
     /// The authenticated id of the peer host, if any.
-    drive: Option<u16>,
+    host: Option<u16>,
     outbox: RefCell<FrameQueue>,
     /// Notified when there may be something to write.
     output_ready: Notify,
@@ -80,7 +80,7 @@ pub fn open<E: Env>(
     writer: impl Writer,
 ) -> (Sender<E::Buf>, Receiver<E::Buf>) {
     let link = Rc::new(Connection {
-        drive: reader.drive(),
+        host: reader.host(),
         outbox: RefCell::default(),
         output_ready: Notify::default(),
         send_credit: Semaphore::new(WINDOW_BYTES),
@@ -251,8 +251,8 @@ impl<B: IoBuf> LinkSender for Sender<B> {
 impl<B: IoBuf> LinkReceiver for Receiver<B> {
     type Buf = B;
 
-    fn drive(&self) -> Option<u16> {
-        self.0.drive
+    fn host(&self) -> Option<u16> {
+        self.0.host
     }
 
     async fn recv(&mut self) -> Result<Received<B>, LinkError> {

@@ -119,9 +119,9 @@ pub trait LinkReceiver: 'static {
     /// The type of the buffers for attached bytes.
     type Buf: IoBuf;
 
-    /// The drive id in the certificate of the peer host, or `None` if the network does not
+    /// The host id in the certificate of the peer, or `None` if the network does not
     /// authenticate peers.
-    fn drive(&self) -> Option<u16>;
+    fn host(&self) -> Option<u16>;
 
     /// The next frame. Frames that arrived before the link ended come first, then the error.
     /// Dropping the future loses no frame.

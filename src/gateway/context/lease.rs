@@ -18,7 +18,7 @@ use stria_meta::{
     raft::{LEASE, may_hold_lease},
 };
 use stria_pg::DegradedReads;
-use stria_placement::DriveId;
+use stria_placement::{DriveId, HostId};
 use stria_runtime::mono_ns;
 use tokio::time::{sleep, sleep_until, timeout};
 
@@ -36,11 +36,20 @@ const GRACE: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 pub struct MetadataLease(Arc<LeaseTimes>);
 
+/// The holder of a [`MetadataLease`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseHolder {
+    /// A standalone server, whose lease never ends.
+    Standalone,
+    /// A drive of a cluster, which renews its lease with the Raft leader.
+    Drive(DriveId),
+    /// The gateways of a host, whose lease [follows](MetadataLease::follow) those of its drives.
+    Host(HostId),
+}
+
 /// Monotonic times in nanoseconds.
 struct LeaseTimes {
-    /// The id of the drive or host that holds the lease; `None` on a standalone server, whose lease
-    /// never ends.
-    drive: Option<DriveId>,
+    holder: LeaseHolder,
     valid_until: AtomicU64,
     /// When a quorum last confirmed this drive's state, even if the drive was down and got no
     /// lease.
@@ -49,27 +58,27 @@ struct LeaseTimes {
 }
 
 impl MetadataLease {
-    /// An expired lease for a drive of a cluster, or a permanent one for a standalone server.
+    /// An expired lease in a cluster, or a permanent one for a standalone server.
     #[must_use]
-    pub fn new(drive: Option<DriveId>, read_only: ReadOnlySwitch) -> Self {
+    pub fn new(holder: LeaseHolder, read_only: ReadOnlySwitch) -> Self {
         let now_ns = mono_ns();
         Self(Arc::new(LeaseTimes {
-            drive,
+            holder,
             valid_until: now_ns.into(),
             confirmed_at: now_ns.into(),
             read_only,
         }))
     }
 
-    /// The id of the drive or host that holds the lease; `None` on a standalone server.
+    /// The host whose gateways hold the lease; `None` for a drive or a standalone server.
     #[must_use]
-    pub fn drive(&self) -> Option<DriveId> {
-        self.0.drive
+    pub fn host(&self) -> Option<HostId> {
+        if let LeaseHolder::Host(host) = self.0.holder { Some(host) } else { None }
     }
 
     fn lasts(&self, beyond: Duration) -> bool {
         // Acquire: a core that sees the new end has handled the snapshot that came before it.
-        self.0.drive.is_none()
+        self.0.holder == LeaseHolder::Standalone
             || mono_ns() < self.0.valid_until.load(Ordering::Acquire) + beyond.as_nanos() as u64
     }
 
@@ -146,7 +155,7 @@ impl MetadataLease {
 
     /// Renews the lease until the drive stops, and calls `on_renewed` after each renewal.
     pub async fn keep_renewed(&self, consensus: &impl Consensus, on_renewed: impl Fn()) {
-        let Some(drive) = self.0.drive else { return };
+        let LeaseHolder::Drive(drive) = self.0.holder else { return };
         let (mut published, mut states) = (consensus.published().subscribe(), consensus.snapshots());
         let mut was_serving = true;
         loop {

@@ -27,7 +27,7 @@ pub(super) fn begin(request: &Request<'_>) {
 #[cold]
 fn path(request: &Request<'_>) -> String {
     let (state, router) = (request.state, request.state.gateway.router());
-    let host_id = state.shared.lease.drive();
+    let host_id = state.shared.lease.host();
     let mut path = host_id.map(|id| format!("host_id={} ", id.0)).unwrap_or_default();
     path += &format!("core={}", state.env.core().0);
     let (Some(bucket), Some(_)) = (request.named_bucket, &request.route.key) else { return path };

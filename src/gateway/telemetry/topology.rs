@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use stria_madmin::{DriveStats, PeerStats, ShownName};
-use stria_placement::{ClusterMap, Drive, DriveId, DriveState};
+use stria_placement::{ClusterMap, Drive, DriveId, DriveState, HostId};
 
 use super::metrics::{CoreReport, shards, volume_spaces};
 
@@ -11,7 +11,7 @@ use super::metrics::{CoreReport, shards, volume_spaces};
 #[must_use]
 pub fn topology(
     map: &ClusterMap,
-    host: Option<DriveId>,
+    host: Option<HostId>,
     reports: &[CoreReport],
 ) -> (Vec<DriveStats>, Vec<PeerStats>) {
     // The drives of a server share its address.
@@ -20,7 +20,8 @@ pub fn topology(
         servers.entry(&drive.address).or_default().push((*id, drive));
     }
     let running = shards(reports).next().map(|shard| shard.drive.id);
-    let own_address = running.or(host).and_then(|id| Some(map.drives.get(&id)?.address.as_str()));
+    let own_address =
+        running.or(host.map(HostId::first_drive)).and_then(|id| Some(map.drives.get(&id)?.address.as_str()));
     let own_drives = own_address.and_then(|address| servers.remove(address)).unwrap_or_default();
     let drives = match host {
         Some(_) => own_drives.iter().map(|(id, drive)| drive_stats(*id, drive, reports)).collect(),

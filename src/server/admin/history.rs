@@ -24,7 +24,7 @@ use stria_api::{
 use stria_gateway::telemetry::metrics::CoreReport;
 use stria_linux::io_queue::IoKind;
 use stria_peer::{MessageKind, clock};
-use stria_placement::{DRIVE_ID_STRIDE, DriveId, DriveNames};
+use stria_placement::{DRIVE_ID_STRIDE, DriveId, DriveNames, HostId};
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -114,14 +114,14 @@ struct SharedSamples {
 /// The samples of all hosts. Clones share them, and work on any thread.
 #[derive(Clone)]
 pub struct History {
-    own_host: DriveId,
-    samples: watch::Sender<BTreeMap<DriveId, HostSamples>>,
+    own_host: HostId,
+    samples: watch::Sender<BTreeMap<HostId, HostSamples>>,
 }
 
 impl History {
     /// Creates the empty history of a host.
     #[must_use]
-    pub fn new(own_host: DriveId) -> Self {
+    pub fn new(own_host: HostId) -> Self {
         Self { own_host, samples: watch::Sender::default() }
     }
 
@@ -137,7 +137,7 @@ impl History {
     }
 
     /// Adds samples of `host`, and drops all that are too old or that lie in the future.
-    fn add(&self, host: DriveId, samples: HostSamples, now_slot: u64) {
+    fn add(&self, host: HostId, samples: HostSamples, now_slot: u64) {
         let kept = now_slot.saturating_sub(SLOTS_SHOWN + SLOTS_PENDING)..=now_slot + 1;
         self.samples.send_modify(|all| {
             all.entry(host).or_default().extend(samples.into_iter().filter(|(slot, _)| kept.contains(slot)));
@@ -149,7 +149,7 @@ impl History {
     }
 
     /// Fetches the new samples of `host` from one of its drives.
-    async fn fetch(self, cluster: ClusterHandle, host: DriveId, drive: DriveId) -> Option<()> {
+    async fn fetch(self, cluster: ClusterHandle, host: HostId, drive: DriveId) -> Option<()> {
         let last_slot = self.samples.borrow().get(&host).and_then(|known| known.keys().next_back().copied());
         let request = last_slot.map_or(0, |slot| slot + 1).to_le_bytes().into();
         let call = cluster.connections.call(drive, MessageKind::LoadSamples, request);
@@ -163,19 +163,19 @@ impl History {
     }
 
     /// Returns the host that runs a drive. Its id implies the host, unless it has been moved.
-    fn host_of(&self, cluster: &ClusterHandle, drive: DriveId) -> DriveId {
+    fn host_of(&self, cluster: &ClusterHandle, drive: DriveId) -> HostId {
         if cluster.connections.is_local(drive) {
             return self.own_host;
         }
         let seen =
             cluster.connections.with_table(|table| table.peers.get(&drive).map(|it| it.heartbeat.host));
-        seen.unwrap_or(DriveId(drive.0 % DRIVE_ID_STRIDE))
+        seen.unwrap_or(HostId(drive.0 % DRIVE_ID_STRIDE))
     }
 
     fn points(&self, hosts: &[HistoryHost], now_slot: u64) -> Vec<HistoryPoint> {
         let all = self.samples.borrow();
         let missing_hosts = |slot: u64| {
-            let lacks = |id: &u16| all.get(&DriveId(*id)).is_none_or(|samples| !samples.contains_key(&slot));
+            let lacks = |id: &u16| all.get(&HostId(*id)).is_none_or(|samples| !samples.contains_key(&slot));
             Vec::from_iter(hosts.iter().map(|host| host.id).filter(lacks))
         };
         let settled = now_slot.saturating_sub(SLOTS_PENDING);
@@ -284,9 +284,9 @@ mod tests {
     #[test]
     fn points_add_up_the_hosts_and_name_those_without_a_sample() {
         let (history, hosts) =
-            (History::new(DriveId(1)), [1, 2].map(|id| HistoryHost { id, name: "".into() }));
-        history.add(DriveId(1), samples(996..=1000, 10, SLOT_MS), 1000);
-        history.add(DriveId(2), samples([997], 40, 2 * SLOT_MS), 1000);
+            (History::new(HostId(1)), [1, 2].map(|id| HistoryHost { id, name: "".into() }));
+        history.add(HostId(1), samples(996..=1000, 10, SLOT_MS), 1000);
+        history.add(HostId(2), samples([997], 40, 2 * SLOT_MS), 1000);
         let newest = |count: usize| {
             let points = history.points(&hosts, 1000);
             assert_eq!(points[points.len() - 1].time_ms - points[0].time_ms, 3_600_000);
@@ -300,16 +300,16 @@ mod tests {
             newest(4),
             [(998, vec![2], alone), (997, vec![], both), (996, vec![2], alone), (995, vec![1, 2], None)]
         );
-        history.add(DriveId(2), samples([1000], 0, SLOT_MS), 1000);
+        history.add(HostId(2), samples([1000], 0, SLOT_MS), 1000);
         assert_eq!(newest(1), [(1000, vec![], alone)]);
     }
 
     #[test]
     fn only_the_samples_of_the_last_hour_are_kept() {
-        let history = History::new(DriveId(1));
-        history.add(DriveId(2), samples(0..5_000, 1, SLOT_MS), 1000);
-        assert_eq!(history.samples.borrow()[&DriveId(2)].len() as u64, SLOTS_SHOWN + SLOTS_PENDING + 2);
-        history.add(DriveId(1), samples([2000], 1, SLOT_MS), 2000);
-        assert_eq!(Vec::from_iter(history.samples.borrow().keys().copied()), [DriveId(1)]);
+        let history = History::new(HostId(1));
+        history.add(HostId(2), samples(0..5_000, 1, SLOT_MS), 1000);
+        assert_eq!(history.samples.borrow()[&HostId(2)].len() as u64, SLOTS_SHOWN + SLOTS_PENDING + 2);
+        history.add(HostId(1), samples([2000], 1, SLOT_MS), 2000);
+        assert_eq!(Vec::from_iter(history.samples.borrow().keys().copied()), [HostId(1)]);
     }
 }

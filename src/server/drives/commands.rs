@@ -176,7 +176,7 @@ impl DriveManager {
     /// such as 1 and 257.
     fn owns(&self, id: DriveId) -> bool {
         let has_one_id = self.config.is_data_directory && self.listed.borrow().is_empty();
-        if has_one_id { id == self.host.id } else { id.belongs_to(self.host.id) }
+        if has_one_id { id == self.host.id.first_drive() } else { id.belongs_to(self.host.id) }
     }
 
     /// Returns the drives of the options, and those that only the host's latest cluster map has.

@@ -38,7 +38,7 @@ use stria_datadir::{
         record::DRIVE_FILE,
     },
 };
-use stria_placement::DriveId;
+use stria_placement::{DriveId, HostId};
 use tokio::{
     sync::{Mutex, mpsc},
     time::sleep,
@@ -98,7 +98,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Driv
     let (first, (sender, requests)) =
         (&members.first().ok_or(DriveError::AllFailed)?.record, mpsc::channel(REQUESTS_MAX));
     let host_drives = HostDrives {
-        host: DriveId(drives.server_id.unwrap_or(first.server_id())),
+        host: HostId(drives.server_id.unwrap_or(first.server_id())),
         initial_drives: first.initial_drives.iter().copied().map(DriveId).collect(),
         requests: DriveSender(sender),
     };

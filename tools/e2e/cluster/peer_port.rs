@@ -16,7 +16,7 @@ use stria_harness::{
 };
 use stria_peer::MessageKind;
 use stria_peer::identity::{Identity, any_peer_server_name, authority_key, join_client_config};
-use stria_placement::{DriveId, VERSION_MIN};
+use stria_placement::{HostId, VERSION_MIN};
 use stria_rpc::frame::{Head, preamble};
 
 /// Sends `clear` and then, under TLS if there are settings, `hidden`. Returns whether the server
@@ -42,8 +42,8 @@ fn the_secret_opens_only_heartbeats_and_only_under_the_id_of_the_certificate() {
     let hosts = Hosts::new();
     let _servers = hosts.start_three();
     let (port, secret) = (hosts.links[0], Secret(SECRET.into()));
-    let two = Identity::new(DriveId(2), &secret);
-    // Whether the control thread and a data core respond to a peer that claims this drive id. The
+    let two = Identity::new(HostId(2), &secret);
+    // Whether the control thread and a data core respond to a peer that claims this node id. The
     // proof sent before TLS is a valid one, as if captured from the network.
     let accepts = |settings: &Arc<ClientConfig>, claimed_id: u16| {
         let heartbeat = frame(
@@ -69,7 +69,7 @@ fn the_secret_opens_only_heartbeats_and_only_under_the_id_of_the_certificate() {
         settings.resumption = rustls::client::Resumption::disabled();
         Arc::new(settings)
     };
-    let foreign = Identity::new(DriveId(2), &Secret("the-secret-of-some-other-cluster!".into()));
+    let foreign = Identity::new(HostId(2), &Secret("the-secret-of-some-other-cluster!".into()));
     assert_eq!(accepts(&with_certificate_of(&foreign.client), 2), [false; 2], "another authority");
     assert_eq!(
         accepts(&with_certificate_of(&join_client_config(&authority_key(&secret))), 2),

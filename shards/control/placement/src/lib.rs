@@ -30,7 +30,7 @@ pub use erasure::{
 pub use forecast::Forecast;
 pub use map::{
     ClusterMap, DEFAULT_WEIGHT, DELEGATED_PREFIX, DRIVE_ID_STRIDE, Drive, DriveId, DriveKeys, DriveLiveness,
-    DriveState, MapChange, MapError, PgMapping, ProcessId, drives_without_root_key,
+    DriveState, HostId, MapChange, MapError, PgMapping, ProcessId, drives_without_root_key,
 };
 pub use names::{DriveName, DriveNameError, DriveNames};
 pub use plan::{

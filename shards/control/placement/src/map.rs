@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use stria_base::PgId;
 
 pub use self::drive::{
-    DEFAULT_WEIGHT, DRIVE_ID_STRIDE, Drive, DriveId, DriveKeys, DriveState, ProcessId,
+    DEFAULT_WEIGHT, DRIVE_ID_STRIDE, Drive, DriveId, DriveKeys, DriveState, HostId, ProcessId,
     drives_without_root_key,
 };
 use self::incarnation::{

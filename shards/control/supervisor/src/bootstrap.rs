@@ -28,8 +28,8 @@ use std::{
 };
 
 use stria_placement::{
-    ClusterGeneration, ClusterMap, Drive, DriveId, DriveState, Location, MapError, REPLICATION_FACTOR,
-    RaftPosition, drives_without_root_key, version_max,
+    ClusterGeneration, ClusterMap, Drive, DriveId, DriveState, HostId, Location, MapError,
+    REPLICATION_FACTOR, RaftPosition, drives_without_root_key, version_max,
 };
 
 use crate::{Heartbeat, MonoTime, PeerTable, RaftStatus, reachable_peers, settled_voters};
@@ -93,7 +93,7 @@ pub struct StartingDrive {
     /// The entry that the drive will register in the cluster map, without its address.
     pub drive: Drive,
     /// The id of the drive's host.
-    pub host: DriveId,
+    pub host: HostId,
     /// The initial drives of that host, which need not include this one.
     pub host_initial_drives: BTreeSet<DriveId>,
     /// The address at which the drive's host reaches its own peer port.
@@ -158,7 +158,7 @@ impl StartingDrive {
     /// of its host. Returns `None` unless all initial hosts are reachable and announce different
     /// drives.
     #[must_use]
-    pub fn initial_drives(&self, table: &PeerTable, now: MonoTime) -> Option<BTreeMap<DriveId, DriveId>> {
+    pub fn initial_drives(&self, table: &PeerTable, now: MonoTime) -> Option<BTreeMap<DriveId, HostId>> {
         if self.bootstraps_alone {
             return Some([(self.id, self.host)].into());
         }
@@ -341,7 +341,7 @@ impl StartingDrive {
 
     /// With discovery, only hosts 1 to N are initial. A fixed set ensures that two sides of a
     /// partition cannot both bootstrap.
-    fn is_initial_host(&self, host: DriveId) -> bool {
+    fn is_initial_host(&self, host: HostId) -> bool {
         self.initial_hosts.is_none_or(|last| host.0 <= last)
     }
 
@@ -382,9 +382,9 @@ impl StartingDrive {
         let own = self.host_initial_drives.iter().filter(|_| self.is_initial_host(self.host));
         let drives =
             announced.chain(own).copied().filter(|id| *id != self.id && !table.peers.contains_key(id));
-        let hosts = (1..=self.initial_hosts.unwrap_or(0)).map(DriveId);
+        let hosts = (1..=self.initial_hosts.unwrap_or(0)).map(HostId);
         let hosts = hosts.filter(|host| *host != self.host && heartbeats().all(|peer| peer.host != *host));
-        drives.chain(hosts).collect::<BTreeSet<_>>().into_iter().collect()
+        drives.chain(hosts.map(HostId::first_drive)).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Describes for the log what this drive is waiting for: the `awaited` drives, the addresses
@@ -452,12 +452,12 @@ impl StartingDrive {
 
 /// Chooses the voters of a new cluster from its initial drives and their hosts. They include the
 /// lowest id. The supervisor considers zones and racks once the drives have registered them.
-fn choose_voters(initial: &BTreeMap<DriveId, DriveId>) -> BTreeSet<DriveId> {
+fn choose_voters(initial: &BTreeMap<DriveId, HostId>) -> BTreeSet<DriveId> {
     // Both drives of a mirror vote, because a single voter could continue alone.
     if initial.len() < REPLICATION_FACTOR {
         return initial.keys().copied().collect();
     }
-    let entry = |(id, host): (&DriveId, &DriveId)| {
+    let entry = |(id, host): (&DriveId, &HostId)| {
         let location = Location { host: host.to_string(), ..Location::default() };
         (*id, Drive { location, is_up: true, ..Drive::default() })
     };

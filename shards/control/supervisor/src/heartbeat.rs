@@ -23,7 +23,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use stria_base::SpaceUsage;
 use stria_placement::{
-    ClusterGeneration, Drive, DriveId, DurablePosition, ErasureStats, RaftPosition, version_max,
+    ClusterGeneration, Drive, DriveId, DurablePosition, ErasureStats, HostId, RaftPosition, version_max,
 };
 
 use crate::{CallLoad, MonoTime, StateDigests, clock::ClockOffset};
@@ -43,7 +43,7 @@ pub struct Heartbeat {
     pub drive: DriveId,
     /// The id of the sender's host, which the connection's TLS certificate proves.
     #[serde(skip)]
-    pub host: DriveId,
+    pub host: HostId,
     /// The drives with which the sender's host takes part in a bootstrap, even if they are still
     /// starting.
     #[serde(skip)]

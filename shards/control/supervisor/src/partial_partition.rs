@@ -20,7 +20,7 @@ use std::{
     sync::Arc,
 };
 
-use stria_placement::{ClusterMap, DRIVE_ID_STRIDE, DriveId, ErasureStats, ProcessId};
+use stria_placement::{ClusterMap, DRIVE_ID_STRIDE, DriveId, ErasureStats, HostId, ProcessId};
 
 use crate::{
     DriveStats, HEARTBEAT_TIMEOUT, MonoTime, Peers, reachable_peers, slow_drives::is_storage_drive,
@@ -81,7 +81,7 @@ fn may_exclude(
     drives: &BTreeSet<DriveId>,
 ) -> bool {
     // A drive that has been down since before its host restarted still names the former process.
-    let is_sibling = |id: &DriveId| drives.iter().any(|own| id.belongs_to(DriveId(own.0 % DRIVE_ID_STRIDE)));
+    let is_sibling = |id: &DriveId| drives.iter().any(|own| id.belongs_to(HostId(own.0 % DRIVE_ID_STRIDE)));
     let mut down = map.drives.iter().filter(|(_, drive)| is_storage_drive(drive) && !drive.is_up);
     let are_others_up = down.all(|(id, drive)| drive.process_id == host || is_sibling(id));
     let remains = |id: &&DriveId| !drives.contains(*id) && map.count_up_drives(&[**id]) == 1;

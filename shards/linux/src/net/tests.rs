@@ -16,7 +16,7 @@ use stria_env::{
     net::{Frame, LinkError, LinkReceiver, LinkSender},
 };
 use stria_peer::identity::{Identity, PREAMBLE_MAC_BYTES};
-use stria_placement::DriveId;
+use stria_placement::HostId;
 use stria_rpc::frame::{
     ATTACHED_BYTES_MAX, Head, MESSAGE_BYTES_MAX, PREAMBLE_BYTES, WINDOW_BYTES, parse_preamble, preamble,
 };
@@ -60,7 +60,7 @@ fn on_cores(test: u8, cores: u16, main: impl AsyncFn(LinuxEnv, TcpNet, SocketAdd
     let (main, host) = (&main, address(test));
     let secret = Secret("0123456789abcdef0123456789abcdef".into());
     for (backend, is_secure) in [(Backend::Auto, false), (Backend::Epoll, false), (Backend::Auto, true)] {
-        let identity = is_secure.then(|| Identity::new(DriveId(7), &secret));
+        let identity = is_secure.then(|| Identity::new(HostId(7), &secret));
         let (inboxes, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| inbox(16)).unzip();
         let listener = TcpListener::bind(host).expect("a free address");
         std::thread::scope(|scope| {

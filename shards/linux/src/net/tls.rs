@@ -41,14 +41,14 @@ pub(super) async fn secure(
         }
         session.decrypt(&received)?;
     }
-    let drive = session.state().peer_certificates().and_then(identity::certified_drive);
-    let drive = drive.ok_or(io::ErrorKind::PermissionDenied)?.0;
+    let host = session.state().peer_certificates().and_then(identity::certified_host);
+    let host = host.ok_or(io::ErrorKind::PermissionDenied)?.0;
     let certificate = CertificateId::of(session.state().peer_certificates());
     let grant =
         certificate.and_then(|it| identity.trusted.grant_of(it)).ok_or(io::ErrorKind::PermissionDenied)?;
     let (sender, receiver) = stream.into_halves();
     let session = Rc::new(RefCell::new(session));
-    let reader = TlsReader { env: env.clone(), receiver, session: session.clone(), drive, grant };
+    let reader = TlsReader { env: env.clone(), receiver, session: session.clone(), host, grant };
     Ok(stria_rpc::open(env, reader, TlsWriter { sender, session }))
 }
 
@@ -56,7 +56,7 @@ struct TlsReader {
     env: LinuxEnv,
     receiver: TcpReceiver,
     session: Rc<RefCell<TlsSession>>,
-    drive: u16,
+    host: u16,
     grant: TrustGrant,
 }
 
@@ -127,8 +127,8 @@ impl Reader<SlabBuf> for TlsReader {
         (self.read_exact(&mut buf[from..]).await, buf)
     }
 
-    fn drive(&self) -> Option<u16> {
-        Some(self.drive)
+    fn host(&self) -> Option<u16> {
+        Some(self.host)
     }
 }
 

@@ -194,7 +194,7 @@ mod tests {
     use rustls::{CipherSuite, ClientConnection};
     use stria_base::Secret;
     use stria_peer::identity::{Identity, any_peer_server_name};
-    use stria_placement::DriveId;
+    use stria_placement::HostId;
 
     use super::*;
 
@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn split_records_and_key_updates_lose_nothing_and_a_flipped_bit_is_refused() {
-        let identity = Identity::new(DriveId(7), &Secret("secret".into()));
+        let identity = Identity::new(HostId(7), &Secret("secret".into()));
         let message: Vec<u8> = (0..40_000u32).map(|at| (at % 251) as u8).collect();
         for piece_bytes in [7, 1_000, 1 << 20] {
             let mut client = ClientConnection::new(identity.client.clone(), any_peer_server_name()).unwrap();

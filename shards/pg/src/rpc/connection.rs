@@ -23,14 +23,13 @@ use stria_env::{
     net::{Frame, LinkReceiver, LinkSender, Received},
     sync::{Either, Notify, Semaphore, Sender, oneshot, race},
 };
-use stria_placement::{VERSION_MIN, version_max};
+use stria_placement::{HostId, VERSION_MIN, version_max};
 
 use super::{
     Attachment, AttachmentBudget, Envelope, HostAddress, MessageBatch, Origin, Transport, decode, encode,
 };
 use crate::{
     error::RpcError,
-    peering::DriveId,
     timeouts::{self, Clock},
 };
 
@@ -314,7 +313,7 @@ impl<E: Env> AcceptedConnection<E> {
             return None;
         }
         drop(hello);
-        let (host, own_process) = (receiver.drive().map(DriveId), self.transport.process());
+        let (host, own_process) = (receiver.host().map(HostId), self.transport.process());
         let may_send = |sender| match sender {
             Origin::Drive(drive) => host.is_none_or(|host| drive.belongs_to(host)),
             // This host's own gateways may do more than others, and use no connection.

@@ -3,7 +3,7 @@
 //! They add the state of the cluster map to the host's own health. Runs on the accepting core.
 
 use stria_http::{Head, Query};
-use stria_placement::{ClusterMap, DriveId, DriveState, is_up_and_in_sync, min_replicas, quorum};
+use stria_placement::{ClusterMap, DriveId, DriveState, HostId, is_up_and_in_sync, min_replicas, quorum};
 
 /// Returns whether `path` asks about the whole cluster.
 pub fn is_cluster_check(path: &[u8]) -> bool {
@@ -14,8 +14,8 @@ pub fn is_cluster_check(path: &[u8]) -> bool {
 ///
 /// With `maintenance=true` the check asks whether this host can be stopped, and fails with 412 as
 /// in MinIO. That is safe only if all drives are up and in sync, no PG lacks a replica, and the
-/// drives of the host of `local` are not needed for a quorum.
-pub fn cluster_failure(map: &ClusterMap, local: Option<DriveId>, head: &Head) -> Option<(u16, &'static str)> {
+/// drives of the host `local` are not needed for a quorum.
+pub fn cluster_failure(map: &ClusterMap, local: Option<HostId>, head: &Head) -> Option<(u16, &'static str)> {
     if !is_cluster_check(head.path()) {
         return None;
     }
@@ -29,7 +29,7 @@ pub fn cluster_failure(map: &ClusterMap, local: Option<DriveId>, head: &Head) ->
                 .iter()
                 .all(|(id, drive)| is_up_and_in_sync(map, *id) || drive.state == DriveState::Removed)
             && map.pgs.iter().all(|pg| pg.last_acting.len() >= min_replicas(map).max(2))
-            && !local.is_some_and(|drive| host_holds_a_quorum(map, drive))
+            && !local.is_some_and(|host| host_holds_a_quorum(map, host.first_drive()))
     };
     let is_maintenance = Query::new(head.query()).get_raw("maintenance") == Some(b"true");
     (is_maintenance && !can_stop()).then_some((412, "stopping this host would lose availability"))

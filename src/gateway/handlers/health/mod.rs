@@ -78,7 +78,7 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
             let is_ok =
                 map.pgs.iter().all(|pg| pg.is_available(map)) && state.unreachable_drives().is_empty();
             let word = if is_ok { "ok" } else { "degraded" };
-            minio::cluster_failure(map, state.shared.lease.drive(), head).unwrap_or((200, word))
+            minio::cluster_failure(map, state.shared.lease.host(), head).unwrap_or((200, word))
         }
     };
     Some(to.bytes(status, Some("text/plain; charset=utf-8"), format!("{word}\n").into_bytes().into(), |_| {}))

@@ -291,7 +291,7 @@ impl AdminRequest<'_> {
             BucketStats { name: bucket.name.clone(), owner: bucket.owner.clone(), objects, bytes }
         });
         let map = self.state.snapshot.borrow().cluster.clone();
-        let (drives, peers) = topology(&map, self.state.shared.lease.drive(), &found.cores);
+        let (drives, peers) = topology(&map, self.state.shared.lease.host(), &found.cores);
         Ok(ServerStats {
             parity: parity(&map),
             drives,

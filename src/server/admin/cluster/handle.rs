@@ -16,7 +16,7 @@ use stria_peer::{
     token::{self, JoinToken},
 };
 use stria_pg::PgStatus;
-use stria_placement::{ClusterMap, Drive, DriveId, DriveName, DriveState, MapChange, MapError};
+use stria_placement::{ClusterMap, Drive, DriveId, DriveName, DriveState, HostId, MapChange, MapError};
 use stria_supervisor::{RaftStatus, reachable_peers};
 use tokio::sync::watch;
 
@@ -121,7 +121,7 @@ impl ClusterHandle {
         let (addresses, members): (_, Vec<_>) = self.token_hosts(&map).into_iter().unzip();
         let token = JoinToken::new(&self.secret, &self.key, valid_until_s, addresses, &members);
         let token = token.to_text().to_string();
-        let is_free = |id: &u16| map.drives.keys().all(|drive| !drive.belongs_to(DriveId(*id)));
+        let is_free = |id: &u16| map.drives.keys().all(|drive| !drive.belongs_to(HostId(*id)));
         let free_id = (1..=u16::MAX).find(is_free).unwrap_or(u16::MAX);
         let drives = map.storage_drives().filter(|(id, _)| self.connections.is_local(*id)).count();
         let storage = match drives {

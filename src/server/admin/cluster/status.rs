@@ -8,7 +8,9 @@ use std::{
 use stria_api::{cluster::ClusterStatus, operations::FailuresTolerated, summary::summarize};
 use stria_meta::recovery::buckets_using;
 use stria_peer::clock;
-use stria_placement::{ClusterMap, DRIVE_ID_STRIDE, DomainLevel, DriveId, DriveState, FailureDomains};
+use stria_placement::{
+    ClusterMap, DRIVE_ID_STRIDE, DomainLevel, DriveId, DriveState, FailureDomains, HostId,
+};
 use stria_supervisor::{DriveStats, drive_stats, tolerance::Quorums};
 
 use super::ClusterHandle;
@@ -20,7 +22,7 @@ pub(crate) fn current_map(cluster: &ClusterHandle) -> Arc<ClusterMap> {
     let mut map = cluster.state().cluster.clone();
     if cluster.lease.has_quorum() {
         let reachable = cluster.connections.with_table(|table| table.reachable(clock::mono_now()));
-        let host = DriveId(cluster.drive.0 % DRIVE_ID_STRIDE);
+        let host = HostId(cluster.drive.0 % DRIVE_ID_STRIDE);
         let is_absent = |id: &DriveId| id.belongs_to(host) && *id != cluster.drive && !reachable.contains(id);
         let up = map.drives.iter().filter(|(_, drive)| drive.is_up && drive.state != DriveState::Removed);
         for id in Vec::from_iter(up.map(|(id, _)| *id).filter(is_absent)) {

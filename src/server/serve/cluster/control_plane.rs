@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use stria_gateway::context::lease::MetadataLease;
+use stria_gateway::context::lease::{LeaseHolder, MetadataLease};
 use stria_meta::{Command, Consensus, ControlError, LeaseBasis, LocalConsensus, Snapshot};
 use tokio::{sync::watch, time::timeout};
 
@@ -34,7 +34,7 @@ impl ControlPlane {
     #[must_use]
     pub fn lease(&self) -> MetadataLease {
         match self {
-            Self::Single(_) => MetadataLease::new(None, Default::default()),
+            Self::Single(_) => MetadataLease::new(LeaseHolder::Standalone, Default::default()),
             Self::Cluster(drive) => drive.cluster.lease.clone(),
         }
     }

@@ -30,7 +30,7 @@ use std::{
 };
 
 use stria_config::ClusterConfig;
-use stria_gateway::context::lease::MetadataLease;
+use stria_gateway::context::lease::{LeaseHolder, MetadataLease};
 use stria_meta::{
     MetaStore, RaftMember,
     raft::{LocalDrives, RaftThread},
@@ -219,7 +219,7 @@ impl ClusterMember {
             key: record.key.clone(),
             raft,
             connections: connections.clone(),
-            lease: MetadataLease::new(Some(id), read_only),
+            lease: MetadataLease::new(LeaseHolder::Drive(id), read_only),
             diverged_peers: watch::Sender::default(),
             stats,
             shards: Arc::default(),

@@ -12,7 +12,7 @@ use stria_accounts::SecretDecryptor;
 use stria_base::Secret;
 use stria_meta::{Command, Consensus};
 use stria_peer::PortOptions;
-use stria_placement::{ClusterMap, DRIVE_ID_STRIDE, Location};
+use stria_placement::{ClusterMap, DRIVE_ID_STRIDE, HostId, Location};
 use stria_placement::{DriveId, MapChange, Recovery};
 use stria_supervisor::ExitReason;
 use tempfile::TempDir;
@@ -35,7 +35,7 @@ struct TestHost {
 impl TestHost {
     fn start(listener: TcpListener, host: u16, drives: u16, seeds: Vec<String>) -> Self {
         let options = PortOptions {
-            host: DriveId(host),
+            host: HostId(host),
             seeds,
             discovery: None,
             process_id: host.into(),

@@ -24,7 +24,7 @@ use stria_gateway::{
         Shared,
         control::{CONTROL_QUEUE, ControlRequest},
         cores::Cores,
-        lease::MetadataLease,
+        lease::{LeaseHolder, MetadataLease},
         proxies::Proxies,
     },
     telemetry::logs::Writers,
@@ -201,7 +201,10 @@ fn shared(host: &Host, config: &Config, plan: &ShardPlan, identity: &StoreIdenti
         },
         is_stopping: host.is_stopping.clone(),
         last_health_check_ms: AtomicU64::new(0),
-        lease: MetadataLease::new(host.port.as_ref().map(|port| port.options().host), host.read_only.clone()),
+        lease: MetadataLease::new(
+            if host.port.is_some() { LeaseHolder::Host(host.id) } else { LeaseHolder::Standalone },
+            host.read_only.clone(),
+        ),
         services: stria_gateway::context::remotes::SharedServices::new(config),
     }
 }

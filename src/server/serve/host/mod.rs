@@ -34,7 +34,7 @@ use stria_gateway::{
 };
 use stria_meta::Snapshot;
 use stria_peer::{PeerPort, PortOptions, block_on_and_shut_down};
-use stria_placement::{DriveId, DriveState, quorum};
+use stria_placement::{DriveId, DriveState, HostId, quorum};
 use stria_runtime::inbox;
 use tokio::sync::{Mutex, mpsc, watch};
 
@@ -120,7 +120,7 @@ impl Drop for PortRelease {
 /// The parts of a host's identity that its drives determine, and the way to their manager.
 pub struct HostDrives {
     /// The host's id; 0 on a standalone server.
-    pub host: DriveId,
+    pub host: HostId,
     /// The drives with which the host was formatted.
     pub initial_drives: Vec<DriveId>,
     /// Receives the admin port's requests about the drives.
@@ -132,7 +132,7 @@ pub struct Host {
     /// The options of the process.
     pub config: Config,
     /// The id of the host; 0 on a standalone server.
-    pub id: DriveId,
+    pub id: HostId,
     /// When the process started.
     pub started: Instant,
     /// The number of drives among which the memory for indexes is divided.

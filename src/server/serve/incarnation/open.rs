@@ -17,7 +17,7 @@ use stria_datadir::{
 use stria_identity::{StaticIdentities, keyring::Keyring};
 use stria_meta::{Consensus, MetadataProcess, Snapshot};
 use stria_peer::PeerPort;
-use stria_placement::{DriveId, DriveName};
+use stria_placement::{DriveName, HostId};
 
 use super::{DriveOptions, StartWatch};
 use crate::admin::cluster::UpgradeHold;
@@ -170,7 +170,7 @@ fn drive_name(config: &Config) -> DriveName {
 
 /// Sets the defaults for the placement of a drive. Its failure domain is `host`, and its weight is
 /// proportional to its capacity.
-fn set_placement_defaults(cluster: &mut ClusterConfig, host: DriveId, volumes: &[VolumePath]) {
+fn set_placement_defaults(cluster: &mut ClusterConfig, host: HostId, volumes: &[VolumePath]) {
     if cluster.location.host.is_empty() {
         cluster.location.host = format!("server-{host}");
     }

@@ -21,12 +21,30 @@ impl DriveId {
     /// Whether the host with the id `host` may run this drive. A host whose id is not below
     /// [`DRIVE_ID_STRIDE`] has only the drive with that id.
     #[must_use]
-    pub fn belongs_to(self, host: Self) -> bool {
-        self == host || self.0 % DRIVE_ID_STRIDE == host.0
+    pub fn belongs_to(self, host: HostId) -> bool {
+        self == host.first_drive() || self.0 % DRIVE_ID_STRIDE == host.0
     }
 }
 
 impl fmt::Display for DriveId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Identifies a host within its cluster. Ids start at 1; a standalone server has 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct HostId(pub u16);
+
+impl HostId {
+    /// Returns the id of the drive in this host's first slot. That drive may have been removed.
+    #[must_use]
+    pub fn first_drive(self) -> DriveId {
+        DriveId(self.0)
+    }
+}
+
+impl fmt::Display for HostId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }

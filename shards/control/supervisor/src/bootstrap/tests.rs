@@ -30,7 +30,7 @@ impl Scenario {
         let drive = StartingDrive {
             id: DriveId(id),
             drive: Drive::default(),
-            host: DriveId(host),
+            host: HostId(host),
             host_initial_drives: (0..drives).map(|slot| DriveId(host + DRIVE_ID_STRIDE * slot)).collect(),
             local_address: ([127, 0, 0, 1], 7000).into(),
             seeds: (1..=seeds).map(address_of).collect(),
@@ -136,7 +136,7 @@ fn a_host_without_seeds_bootstraps_from_its_own_drives() {
 #[test]
 fn no_host_has_a_majority_of_the_initial_voters() {
     let drives = [1, 257, 513, 769, 1025, 2, 3];
-    let initial = drives.map(|id| (DriveId(id), DriveId(id % DRIVE_ID_STRIDE)));
+    let initial = drives.map(|id| (DriveId(id), HostId(id % DRIVE_ID_STRIDE)));
     assert_eq!(choose_voters(&initial.into()), ids(&[1, 2, 3]));
 }
 

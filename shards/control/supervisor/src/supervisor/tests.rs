@@ -1,7 +1,7 @@
 //! Tests that drive the supervisor through `tick` against a model of the cluster.
 
 use stria_base::PgId;
-use stria_placement::{Location, PgMapping, PgReport, ProcessId, apply_report};
+use stria_placement::{HostId, Location, PgMapping, PgReport, ProcessId, apply_report};
 
 use super::*;
 use crate::{Heartbeat, Peer};
@@ -10,6 +10,7 @@ mod partial_partitions;
 
 const TICK: Duration = Duration::from_millis(250);
 const LEADER: DriveId = DriveId(1);
+const LEADER_HOST: HostId = HostId(1);
 
 /// A cluster led by drive 1, in which map changes commit immediately.
 struct TestCluster {
@@ -64,7 +65,7 @@ impl TestCluster {
             self.now = self.now + TICK;
             let now = self.now;
             for (id, heartbeat) in self.running.clone() {
-                let peer = if id.belongs_to(LEADER) {
+                let peer = if id.belongs_to(LEADER_HOST) {
                     Peer::sibling(heartbeat, now)
                 } else {
                     Peer::new(heartbeat, now, now)
@@ -342,8 +343,8 @@ fn all_drives_of_a_leader_that_no_other_host_reaches_are_marked_down() {
     for (hosts, expected) in [(3, vec![1, 257, 513]), (1, vec![])] {
         let mut cluster = new_hosts(hosts, 3);
         cluster.run(1);
-        for (_, heartbeat) in cluster.running.iter_mut().filter(|(id, _)| !id.belongs_to(LEADER)) {
-            Arc::make_mut(&mut heartbeat.reachable).retain(|id| !id.belongs_to(LEADER));
+        for (_, heartbeat) in cluster.running.iter_mut().filter(|(id, _)| !id.belongs_to(LEADER_HOST)) {
+            Arc::make_mut(&mut heartbeat.reachable).retain(|id| !id.belongs_to(LEADER_HOST));
         }
         cluster.run(8);
         assert_eq!(cluster.down_drives(), expected);
@@ -356,13 +357,13 @@ fn all_drives_of_a_host_are_marked_down_and_up_in_one_change() {
     let mut cluster = new_hosts(3, 24);
     cluster.run(1);
     let all = cluster.running.clone();
-    cluster.running.retain(|id, _| !id.belongs_to(DriveId(2)));
+    cluster.running.retain(|id, _| !id.belongs_to(HostId(2)));
     let commands = cluster.run(3);
     let drives = Vec::from_iter((0..24).map(|slot| 2 + 256 * slot));
     assert_eq!(cluster.down_drives(), drives);
     assert!(drives.iter().all(|id| commands.contains(&marking_down(*id, DownReason::HeartbeatTimeout))));
     assert_eq!(count_map_changes(&commands), 2, "the second change is the failover");
-    assert!(cluster.map.pgs.iter().all(|mapping| !mapping.primary.belongs_to(DriveId(2))));
+    assert!(cluster.map.pgs.iter().all(|mapping| !mapping.primary.belongs_to(HostId(2))));
 
     cluster.running = all;
     assert_eq!(count_map_changes(&cluster.run(1)), 2, "the second change starts their rejoin");
@@ -376,8 +377,8 @@ fn a_leader_that_no_other_host_reaches_keeps_the_last_replica_of_a_pg_up() {
     let acting = vec![LEADER, DriveId(257)];
     let mapping = PgMapping { epoch: 1, primary: LEADER, incarnation: 1, acting, ..PgMapping::default() };
     cluster.map.pgs[0] = Arc::new(PgMapping { last_acting: mapping.acting.clone(), ..mapping });
-    for (_, heartbeat) in cluster.running.iter_mut().filter(|(id, _)| !id.belongs_to(LEADER)) {
-        Arc::make_mut(&mut heartbeat.reachable).retain(|id| !id.belongs_to(LEADER));
+    for (_, heartbeat) in cluster.running.iter_mut().filter(|(id, _)| !id.belongs_to(LEADER_HOST)) {
+        Arc::make_mut(&mut heartbeat.reachable).retain(|id| !id.belongs_to(LEADER_HOST));
     }
     let commands = cluster.run(4);
     assert_eq!(cluster.down_drives(), [1, 513]);

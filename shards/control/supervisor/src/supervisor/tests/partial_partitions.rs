@@ -14,8 +14,8 @@ fn three_hosts() -> TestCluster {
 
 /// Breaks the connections that host `from` opens to host `to`.
 fn cut(cluster: &mut TestCluster, from: u16, to: u16) {
-    for (_, heartbeat) in cluster.running.iter_mut().filter(|(id, _)| id.belongs_to(DriveId(from))) {
-        Arc::make_mut(&mut heartbeat.reachable).retain(|id| !id.belongs_to(DriveId(to)));
+    for (_, heartbeat) in cluster.running.iter_mut().filter(|(id, _)| id.belongs_to(HostId(from))) {
+        Arc::make_mut(&mut heartbeat.reachable).retain(|id| !id.belongs_to(HostId(to)));
     }
 }
 
