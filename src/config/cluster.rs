@@ -170,7 +170,7 @@ pub(super) fn read(
         return Err(ConfigError::Cluster(why));
     }
     let id = DriveId(match drives {
-        Some(drives) => drives.server_id.unwrap_or(1),
+        Some(drives) => drives.host_id.unwrap_or(1),
         None => read.count("node-id")? as u16,
     });
     // The initial hosts would not wait for a host with a higher id, and would bootstrap a second

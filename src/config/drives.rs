@@ -92,7 +92,7 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<DrivesConfig>
     }
     // Other software also sets `NODE_ID`, so it counts only for a server that joins others.
     let given = read.text("node-id").filter(|(_, source)| source != "NODE_ID" || joins_other_servers(read));
-    let server_id = given.map(|given| match given.0.parse() {
+    let host_id = given.map(|given| match given.0.parse() {
         Ok(id @ 1..DRIVE_ID_STRIDE) => Ok(id),
         _ => Reader::wrong("node-id", given, "with --drive, use an id from 1 to 255".to_owned()),
     });
@@ -101,7 +101,7 @@ pub(super) fn read(read: &Reader<'_>, sync: Sync) -> Result<Option<DrivesConfig>
         is_data_directory: false,
         may_have_grown: true,
         may_share_file_system: read.bool("allow-shared-drives")?,
-        server_id: server_id.transpose()?,
+        host_id: host_id.transpose()?,
         joins_other_servers: joins_other_servers(read),
         has_root_credentials: read.text("root-access-key").is_some(),
     }))
@@ -124,7 +124,7 @@ pub(super) fn of_data_directory(
         // A member with only `NODE_ID` looks standalone once it has lost its stored secret.
         may_have_grown: read.text("node-id").is_some(),
         may_share_file_system: read.bool("allow-shared-drives")?,
-        server_id: cluster.map(|cluster| cluster.id.0),
+        host_id: cluster.map(|cluster| cluster.id.0),
         joins_other_servers: joins_other_servers(read),
         has_root_credentials: read.text("root-access-key").is_some(),
     })

@@ -350,7 +350,7 @@ impl DriveManager {
             .map(|member| member.drive_id)
             .chain(drives.iter().map(|drive| drive.id()));
         let ids = ids.chain(formatting.iter().map(|drive| drive.record.id));
-        let highest = ids.filter(|id| id % DRIVE_ID_STRIDE == sibling.server_id()).max().unwrap_or_default();
+        let highest = ids.filter(|id| id % DRIVE_ID_STRIDE == sibling.host_id()).max().unwrap_or_default();
         let id = highest.checked_add(DRIVE_ID_STRIDE).ok_or(InventoryError::NoSlotLeft)?;
         let drive = MemberDrive { record: DriveRecord { id, replaces, ..sibling }, spec: spec.clone() };
         let running = drives.iter().filter(|other| other.condition().0 == DriveCondition::Up);

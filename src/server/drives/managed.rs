@@ -398,7 +398,7 @@ impl ManagedDrive {
 /// Whether `drive` is the one that `--data` has created, to which `--device` and `--bootstrap`
 /// apply.
 fn is_data_directory(drive: &MemberDrive, config: &Config) -> bool {
-    config.drives.is_data_directory && drive.record.id == config.drives.server_id.unwrap_or(0)
+    config.drives.is_data_directory && drive.record.id == config.drives.host_id.unwrap_or(0)
 }
 
 /// Checks that the drive is still in place. A drive that started on an empty mount point would

@@ -98,7 +98,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Driv
     let (first, (sender, requests)) =
         (&members.first().ok_or(DriveError::AllFailed)?.record, mpsc::channel(REQUESTS_MAX));
     let host_drives = HostDrives {
-        host: HostId(drives.server_id.unwrap_or(first.server_id())),
+        host: HostId(drives.host_id.unwrap_or(first.host_id())),
         initial_drives: first.initial_drives.iter().copied().map(DriveId).collect(),
         requests: DriveSender(sender),
     };

@@ -70,7 +70,7 @@ pub enum InventoryError {
     #[error(
         "these drives belong to the server with --node-id {0}\nhint: pass that id, or omit the option; to change the id of a server that has never joined, erase its drives"
     )]
-    WrongServerId(u16),
+    WrongHostId(u16),
     /// A drive that must be empty is not.
     #[error("cannot format {}: {problem}\nhint: use an empty directory on a working drive", path.display())]
     NotEmpty {

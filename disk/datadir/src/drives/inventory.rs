@@ -158,11 +158,11 @@ pub fn add_drive(
 
 /// Numbers the `drives` of a new server, of which the first `initial` ones are its initial drives.
 fn number_drives<'a>(
-    server_id: u16,
+    host_id: u16,
     drives: impl ExactSizeIterator<Item = &'a InspectedDrive>,
     initial: usize,
 ) -> Result<Vec<MemberDrive>, InventoryError> {
-    let ids: Vec<u16> = (server_id..=u16::MAX).step_by(DRIVE_ID_STRIDE.into()).take(drives.len()).collect();
+    let ids: Vec<u16> = (host_id..=u16::MAX).step_by(DRIVE_ID_STRIDE.into()).take(drives.len()).collect();
     if ids.len() < drives.len() {
         return Err(InventoryError::NoSlotLeft);
     }
@@ -194,7 +194,7 @@ impl Inventory {
     /// drive of a standalone host has the id 0.
     #[must_use]
     pub fn of_data_directory(config: &DrivesConfig) -> Self {
-        let id = config.server_id.unwrap_or(0);
+        let id = config.host_id.unwrap_or(0);
         let server = format!("{:032x}", random_uuid());
         let record = DriveRecord { server, id, initial_drives: vec![id], replaces: None };
         Self { members: vec![MemberDrive { record, spec: config.drives[0].clone() }], idle: Vec::new() }
@@ -239,7 +239,7 @@ impl Inventory {
     ) -> Result<Self, InventoryError> {
         let secret = if config.joins_other_servers { None } else { new_secret(has_secret) };
         check_formattable(config, drives)?;
-        let members = number_drives(config.server_id.unwrap_or(1), drives.iter(), drives.len())?;
+        let members = number_drives(config.host_id.unwrap_or(1), drives.iter(), drives.len())?;
         write_records(&members, secret.as_ref())?;
         Ok(Self { members, idle: Vec::new() })
     }
@@ -257,19 +257,19 @@ impl Inventory {
         check_formattable(config, &drives)?;
         let path = drives[0].spec.directory.clone();
         let directory = DataDir::hold(&path)?;
-        let (server_id, secret) = match id {
+        let (host_id, secret) = match id {
             None if config.joins_other_servers => return Err(InventoryError::StoreCannotJoin(path)),
-            None => (config.server_id.unwrap_or(1), new_secret(has_secret)),
+            None => (config.host_id.unwrap_or(1), new_secret(has_secret)),
             Some(DriveId(id @ DRIVE_ID_STRIDE..)) => return Err(InventoryError::HostIdTooHigh(id)),
-            Some(DriveId(id)) if config.server_id.is_some_and(|given| given != id) => {
-                return Err(InventoryError::WrongServerId(id));
+            Some(DriveId(id)) if config.host_id.is_some_and(|given| given != id) => {
+                return Err(InventoryError::WrongHostId(id));
             }
             Some(DriveId(id)) => match read_file(&path.join(SECRET_FILE))? {
                 None if !has_secret => return Err(InventoryError::NoSecret(path)),
                 stored => (id, stored.map(Secret)),
             },
         };
-        let members = number_drives(server_id, drives.iter(), 1)?;
+        let members = number_drives(host_id, drives.iter(), 1)?;
         write_records(&members[1..], secret.as_ref())?;
         members[0].record.write(&directory, secret.as_ref())?;
         Ok(Self { members, idle: Vec::new() })
@@ -372,8 +372,8 @@ fn check_one_server(config: &DrivesConfig, drives: &[InspectedDrive]) -> Result<
             return Err(InventoryError::Copied(path(), original.spec.directory.clone()));
         }
     }
-    match config.server_id {
-        Some(given) if given != ours.server_id() => Err(InventoryError::WrongServerId(ours.server_id())),
+    match config.host_id {
+        Some(given) if given != ours.host_id() => Err(InventoryError::WrongHostId(ours.host_id())),
         _ => Ok(()),
     }
 }
@@ -391,7 +391,7 @@ pub(super) mod tests {
             is_data_directory: false,
             may_have_grown: true,
             may_share_file_system: true,
-            server_id: None,
+            host_id: None,
             joins_other_servers: false,
             has_root_credentials: false,
         }
@@ -603,7 +603,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_damaged_secret_or_server_id_idles_only_its_drive() {
+    fn a_damaged_secret_or_host_id_idles_only_its_drive() {
         let folder = tempfile::tempdir().expect("a folder");
         let config = config(folder.path(), "abcde");
         let formatted = format(&config).expect("formatted");

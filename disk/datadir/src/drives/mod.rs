@@ -60,7 +60,7 @@ pub struct DrivesConfig {
     /// Whether several drives may be on one file system.
     pub may_share_file_system: bool,
     /// The option `node-id`, from which the ids of the drives derive; `None` if it is not given.
-    pub server_id: Option<u16>,
+    pub host_id: Option<u16>,
     /// Whether the options name other servers, through seeds or a join token.
     pub joins_other_servers: bool,
     /// Whether the options give the root credentials, so that no drive needs credentials.json.

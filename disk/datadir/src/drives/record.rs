@@ -61,7 +61,7 @@ pub struct DriveRecord {
 
 impl DriveRecord {
     /// The `--node-id` of the drive's server.
-    pub fn server_id(&self) -> u16 {
+    pub fn host_id(&self) -> u16 {
         self.id % DRIVE_ID_STRIDE
     }
 
