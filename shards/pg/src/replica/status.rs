@@ -3,6 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use stria_placement::{ClusterMap, DriveName};
 
 use super::{PgReplica, RecoveryTask};
 use crate::peering::{DriveId, Epoch, PgSeq, Role};
@@ -89,49 +90,65 @@ impl fmt::Display for PgState {
     }
 }
 
-/// The reason why a primary does not serve its PG. `Display` gives a phrase for operators.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+/// The reason why a primary does not serve its PG.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind", content = "nodes")]
 pub enum PgBlocker {
     /// Too few replicas have replied to the new primary's `Fence`. Lists those that have not
     /// replied.
-    #[error("waiting for a peering quorum; no reply from {}", format_drives(.0))]
     PeeringQuorum(Vec<DriveId>),
     /// All other replicas have replied to the `Fence`. This drive still waits for the expiry of a
     /// lease that it may have granted to the previous primary.
-    #[error("waiting for the previous primary's lease to expire")]
     OldLease,
     /// A replica discarded a corrupt WAL tail and may lack committed records, so an ordinary quorum
     /// is not enough. Lists the replicas that must also reply.
-    #[error("a replica may have lost writes with a corrupt WAL tail; waiting for {}", format_drives(.0))]
     UnconfirmedReplicas(Vec<DriveId>),
     /// The longest log belongs to a replica whose backfill is unfinished, so no replica that has
     /// replied is known to have all committed data.
-    #[error("waiting for an up-to-date replica; the reachable ones are stale or only partly backfilled")]
     NoCompleteReplica,
     /// The primary fetches records or rows from this replica.
-    #[error("recovering the log from drive {0}")]
     LogRecovery(DriveId),
     /// Too few replicas have stored the first record of the new epoch. Lists those that have not.
-    #[error("waiting for a write quorum; {} must catch up", format_drives(.0))]
     WriteQuorum(Vec<DriveId>),
     /// The control plane has yet to record the activation, or to name another primary.
-    #[error("waiting for the cluster map to be updated")]
     MapUpdate,
     /// The new primary waits for the calls of earlier epochs to end, then deletes the rows that
     /// interrupted deletions have orphaned.
-    #[error("deleting orphaned rows after a change of primary; the PG will serve requests when that is done")]
     Sweep,
     /// The primary lacks a quorum of leases. These replicas have not granted one.
-    #[error("waiting for leases from {}", format_drives(.0))]
     Leases(Vec<DriveId>),
 }
 
-fn format_drives(ids: &[DriveId]) -> String {
-    ids.iter().map(|id| format!("drive {id}")).collect::<Vec<_>>().join(", ")
-}
-
 impl PgBlocker {
+    /// Returns a phrase for operators, which calls the drives by their names in `map`.
+    #[must_use]
+    pub fn describe(&self, map: &ClusterMap) -> String {
+        let name = |drive: &DriveId| DriveName::of(map, *drive).describe(*drive);
+        let list = |drives: &[DriveId]| Vec::from_iter(drives.iter().map(name)).join(", ");
+        match self {
+            Self::PeeringQuorum(drives) => {
+                format!("waiting for a peering quorum; no reply from {}", list(drives))
+            }
+            Self::OldLease => "waiting for the previous primary's lease to expire".into(),
+            Self::UnconfirmedReplicas(drives) => format!(
+                "a replica may have lost writes with a corrupt WAL tail; waiting for {}",
+                list(drives)
+            ),
+            Self::NoCompleteReplica => "waiting for an up-to-date replica; \
+                 the reachable ones are stale or only partly backfilled"
+                .into(),
+            Self::LogRecovery(drive) => format!("recovering the log from {}", name(drive)),
+            Self::WriteQuorum(drives) => {
+                format!("waiting for a write quorum; {} must catch up", list(drives))
+            }
+            Self::MapUpdate => "waiting for the cluster map to be updated".into(),
+            Self::Sweep => "deleting orphaned rows after a change of primary; \
+                 the PG will serve requests when that is done"
+                .into(),
+            Self::Leases(drives) => format!("waiting for leases from {}", list(drives)),
+        }
+    }
+
     fn of(replica: &PgReplica) -> Option<Self> {
         let peering = &replica.peering;
         let (responses, progress) = (peering.fence_responses(), peering.progress());
@@ -237,6 +254,15 @@ mod tests {
         peering::{EpochHistory, Flushed, PeeringMessage, PeeringState, PgMapping, seq_of},
         replica::WriterState,
     };
+
+    #[test]
+    fn a_blocker_calls_drives_by_their_names() {
+        let name = DriveName { host: "a".into(), path: "/mnt/d2".into() };
+        let drive = stria_placement::Drive { name, ..Default::default() };
+        let map = ClusterMap { drives: [(DriveId(257), drive)].into(), ..ClusterMap::default() };
+        let blocker = PgBlocker::Leases(vec![DriveId(257), DriveId(2)]);
+        assert_eq!(blocker.describe(&map), "waiting for leases from drive a:/mnt/d2 (id 257), drive 2");
+    }
 
     #[test]
     fn status_names_the_blocker_at_each_step_of_a_failover() {

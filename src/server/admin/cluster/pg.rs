@@ -71,7 +71,7 @@ fn pg_detail(
     // A status from another epoch says nothing about the current primary's progress.
     let primary = statuses.get(&mapping.primary).filter(|status| status.epoch == mapping.epoch);
     let blocker = match primary {
-        Some(status) => status.blocker.as_ref().map(ToString::to_string),
+        Some(status) => status.blocker.as_ref().map(|blocker| blocker.describe(map)),
         None if !map.has_quorum(mapping) => Some("too few replicas are up to form a quorum".to_owned()),
         None if !is_up(mapping.primary) => Some("the primary is down; waiting for failover".to_owned()),
         None if statuses.contains_key(&mapping.primary) => {
