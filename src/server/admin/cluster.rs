@@ -129,7 +129,7 @@ async fn page(cluster: &ClusterHandle, call: &AdminCall<'_>, query: Query<'_>) -
     match call.route.endpoint {
         GetPg => pg::pg_page(cluster, path.get("pg")).await,
         PlanAddDrive => plan::plan_page(cluster, PlannedChange::AddDrive, query).await,
-        PlanRemoveDrive => plan::plan_page(cluster, PlannedChange::RemoveClusterDrive, query).await,
+        PlanRemoveDrive => plan::plan_page(cluster, PlannedChange::RemoveDrive, query).await,
         PlanSetting => plan::plan_page(cluster, PlannedChange::Setting(path.get("name")), query).await,
         PlanRecovery => recover::recover(cluster, query, None, call.signed.is_some()).await,
         GetBucketErasure => erasure::bucket_page(cluster, path.get("bucket")).await.unwrap_or_else(identity),

@@ -94,7 +94,7 @@ pub(super) fn ok_to_stop(cluster: &ClusterHandle, query: Query<'_>) -> AdminResp
 #[derive(Clone, Copy)]
 pub(super) enum PlannedChange<'a> {
     AddDrive,
-    RemoveClusterDrive,
+    RemoveDrive,
     /// The setting with this name.
     Setting(&'a str),
 }
@@ -110,7 +110,7 @@ pub(super) async fn plan_page(
         PlannedChange::AddDrive => {
             new_drives(&map, query).map_err(|why| text_response(StatusCode::BAD_REQUEST, why))
         }
-        PlannedChange::RemoveClusterDrive => {
+        PlannedChange::RemoveDrive => {
             let ids = parameter(query, "node");
             let ids: Result<BTreeSet<u16>, _> = ids.split(',').map(str::parse).collect();
             let leave = |id| MapChange::SetState(DriveId(id), DriveState::Leaving);
