@@ -137,8 +137,8 @@ impl RaftTransport for PeerRaftTransport {
         self.connections.call(drive, MessageKind::Raft, request).await
     }
 
-    fn local_drives(&self) -> Option<LocalDrives> {
-        Some(self.local_drives.clone())
+    fn local_drives(&self) -> LocalDrives {
+        self.local_drives.clone()
     }
 
     fn is_local(&self, drive: DriveId) -> bool {

@@ -217,9 +217,7 @@ impl<T: RaftTransport> Elections<T> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let mut members = metrics.membership_config.nodes().peekable();
-        self.transport.local_drives().is_some()
-            && members.peek().is_some()
-            && members.all(|(id, _)| self.transport.is_local(*id))
+        members.peek().is_some() && members.all(|(id, _)| self.transport.is_local(*id))
     }
 
     /// Acts on the current state of Raft and of the host's drives. Must be called when either has

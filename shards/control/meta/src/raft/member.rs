@@ -91,7 +91,7 @@ impl RaftMember {
         // wait.
         let published = watch::Sender::new(u64::MAX);
         let applied = watch::Sender::default();
-        let local = transport.local_drives().unwrap_or_default();
+        let local = transport.local_drives();
         let entry = LocalDrive {
             incarnation: proposer.1,
             role: LocalRole::Abstaining,

@@ -51,16 +51,12 @@ pub trait RaftTransport: Clone + Send + 'static {
     /// Whether a reachable drive reports that the file system with its metadata is full.
     fn is_any_peer_full(&self) -> bool;
 
-    /// The state that all drives of this host share; `None` if the host has a single drive.
-    fn local_drives(&self) -> Option<LocalDrives> {
-        None
-    }
+    /// The state that all drives of this host share.
+    fn local_drives(&self) -> LocalDrives;
 
     /// Whether `drive` belongs to this host, running or not. It must not run in another process.
     /// While all members of the Raft group are local, they exchange no heartbeats.
-    fn is_local(&self, _drive: DriveId) -> bool {
-        false
-    }
+    fn is_local(&self, drive: DriveId) -> bool;
 }
 
 /// A request from one drive's Raft instance to another's.

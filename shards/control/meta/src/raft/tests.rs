@@ -102,8 +102,8 @@ impl RaftTransport for TestTransport {
         false
     }
 
-    fn local_drives(&self) -> Option<LocalDrives> {
-        self.is_local(self.from).then(|| self.net.borrow().local_drives.clone())
+    fn local_drives(&self) -> LocalDrives {
+        if self.is_local(self.from) { self.net.borrow().local_drives.clone() } else { LocalDrives::default() }
     }
 
     fn is_local(&self, drive: DriveId) -> bool {
