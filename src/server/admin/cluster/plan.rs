@@ -261,7 +261,7 @@ mod tests {
     #[test]
     fn a_server_stops_with_all_its_drives() {
         let drive = |id: u16, process: u64| {
-            let name = DriveName { host: format!("h{process}"), drive: format!("/d{id}") };
+            let name = DriveName { host: format!("h{process}"), path: format!("/d{id}") };
             (DriveId(id), Drive { name, process_id: ProcessId(process), is_up: true, ..Drive::default() })
         };
         let drives = [drive(1, 1), drive(2, 2), drive(258, 2), drive(514, 2), drive(257, 3)];
