@@ -44,7 +44,7 @@ const SECRET_BYTES_MIN: usize = 32;
 #[derive(Clone, Debug)]
 pub struct Search {
     /// The hosts with ids from 1 to this number bootstrap the cluster.
-    pub initial_drives: u16,
+    pub initial_hosts: u16,
     /// The discovery method.
     pub method: Discovery,
 }
@@ -175,7 +175,7 @@ pub(super) fn read(
     });
     // The initial hosts would not wait for a host with a higher id, and would bootstrap a second
     // cluster.
-    if bootstraps && search.as_ref().is_some_and(|search| id.0 > search.initial_drives) {
+    if bootstraps && search.as_ref().is_some_and(|search| id.0 > search.initial_hosts) {
         let why = "with broadcast or DNS seeds, only hosts 1 to N can bootstrap the cluster\nhint: start the server that has the objects with --node-id 1";
         return Err(ConfigError::Cluster(why));
     }
@@ -285,7 +285,7 @@ fn listen(
         return Reader::wrong(NAME, given, "use an IPv4 address, because IPv6 has no broadcast".to_owned());
     }
     let is_here = |seed: &String| seed.parse().is_ok_and(|host: SocketAddr| host.ip().is_loopback());
-    let is_apart = token.is_some_and(|token| !token.drives.iter().any(is_here));
+    let is_apart = token.is_some_and(|token| !token.addresses.iter().any(is_here));
     if address.ip().is_loopback() && (is_apart || search.is_some() && given.1 == DEFAULT) {
         let wanted = "other hosts cannot reach a loopback address; use 0.0.0.0:7000 or another address of this machine";
         return Reader::wrong(NAME, given, wanted.to_owned());
@@ -313,7 +313,7 @@ fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
         return Ok(None);
     }
     match parse_search(&seeds[0]) {
-        Some(search) if seeds.len() == 1 && usize::from(search.initial_drives) >= HOSTS_MIN => {
+        Some(search) if seeds.len() == 1 && usize::from(search.initial_hosts) >= HOSTS_MIN => {
             Ok(Some(search))
         }
         _ => {
@@ -327,22 +327,22 @@ fn search(read: &Reader<'_>) -> Result<Option<Search>, ConfigError> {
 
 /// Reads `broadcast:N[:IP:PORT]`, `dns:N:NAME` or `srv:N:NAME[@SERVER]`.
 fn parse_search(seed: &str) -> Option<Search> {
-    let (initial_drives, method) = match seed.splitn(3, ':').collect::<Vec<_>>()[..] {
-        [BROADCAST, initial_drives] => (initial_drives, Discovery::Broadcast(None)),
-        [BROADCAST, initial_drives, target] => {
+    let (initial_hosts, method) = match seed.splitn(3, ':').collect::<Vec<_>>()[..] {
+        [BROADCAST, initial_hosts] => (initial_hosts, Discovery::Broadcast(None)),
+        [BROADCAST, initial_hosts, target] => {
             let target = target.parse::<SocketAddrV4>().ok().filter(|target| target.port() != 0)?;
-            (initial_drives, Discovery::Broadcast(Some(target)))
+            (initial_hosts, Discovery::Broadcast(Some(target)))
         }
-        [DNS, initial_drives, name] if !name.is_empty() && !name.contains(':') => {
-            (initial_drives, Discovery::Dns(name.into()))
+        [DNS, initial_hosts, name] if !name.is_empty() && !name.contains(':') => {
+            (initial_hosts, Discovery::Dns(name.into()))
         }
-        [SRV, initial_drives, name] if !name.is_empty() => match name.split_once('@') {
-            Some((name, server)) => (initial_drives, Discovery::Srv(name.into(), Some(server.parse().ok()?))),
-            None => (initial_drives, Discovery::Srv(name.into(), None)),
+        [SRV, initial_hosts, name] if !name.is_empty() => match name.split_once('@') {
+            Some((name, server)) => (initial_hosts, Discovery::Srv(name.into(), Some(server.parse().ok()?))),
+            None => (initial_hosts, Discovery::Srv(name.into(), None)),
         },
         _ => return None,
     };
-    Some(Search { initial_drives: initial_drives.parse().ok()?, method })
+    Some(Search { initial_hosts: initial_hosts.parse().ok()?, method })
 }
 
 /// The seeds of the options, and those of a token. Without a token, at least `min` are needed.
@@ -358,7 +358,7 @@ fn seeds(read: &Reader<'_>, token: Option<&JoinToken>, min: usize) -> Result<Vec
         return Reader::wrong(NAME, (wrong.clone(), source), wanted);
     }
     if let Some(token) = token {
-        seeds.extend(token.drives.iter().filter(|seed| !seeds.contains(seed)).cloned().collect::<Vec<_>>());
+        seeds.extend(token.addresses.iter().filter(|seed| !seeds.contains(seed)).cloned().collect::<Vec<_>>());
         return Ok(seeds);
     }
     if !seeds.is_empty() && seeds.iter().collect::<BTreeSet<_>>().len() < seeds.len().max(min) {

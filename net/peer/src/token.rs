@@ -59,7 +59,7 @@ pub struct JoinToken {
     /// Public key of the cluster's certificate authority.
     pub authority: [u8; KEY_BYTES],
     /// The peer port addresses of some cluster members, as `HOST:PORT`.
-    pub drives: Vec<String>,
+    pub addresses: Vec<String>,
 }
 
 impl fmt::Debug for JoinToken {
@@ -88,7 +88,7 @@ impl JoinToken {
         secret: &Secret,
         issuer: &DriveKey,
         until_s: u64,
-        drives: Vec<String>,
+        addresses: Vec<String>,
         members: &[String],
     ) -> Self {
         let authority = identity::authority_key(secret);
@@ -100,7 +100,7 @@ impl JoinToken {
             seed: issuer.token_seed(&authority, until_s),
             members: members.iter().take(DRIVES_MAX).filter_map(prefix).collect(),
             authority,
-            drives,
+            addresses,
         };
         token.signature = issuer.sign(&token_message(&authority, until_s, &token.key().public()));
         token
@@ -109,8 +109,8 @@ impl JoinToken {
     /// Derives the token's key. The fields that only the new host reads are inputs, so that the
     /// issuer's signature of the key covers them too.
     fn key(&self) -> DriveKey {
-        let drives = self.drives.join(",");
-        let fields = [&self.seed[..], &self.authority, self.members.as_flattened(), drives.as_bytes()];
+        let addresses = self.addresses.join(",");
+        let fields = [&self.seed[..], &self.authority, self.members.as_flattened(), addresses.as_bytes()];
         DriveKey::from_seed(fields.map(const_hex::encode).join(" "))
     }
 
@@ -129,9 +129,9 @@ impl JoinToken {
     /// Encodes the token as text that an operator can copy.
     #[must_use]
     pub fn to_text(&self) -> Zeroizing<String> {
-        let (until, drives) = (self.until_s.to_le_bytes(), self.drives.join(","));
+        let (until, addresses) = (self.until_s.to_le_bytes(), self.addresses.join(","));
         let keys = [&self.issuer[..], &self.signature, &self.seed[..], &self.authority];
-        let lists = [&[self.members.len() as u8][..], self.members.as_flattened(), drives.as_bytes()];
+        let lists = [&[self.members.len() as u8][..], self.members.as_flattened(), addresses.as_bytes()];
         let rest = Zeroizing::new([&[&until[..]][..], &keys, &lists].concat().concat());
         let bytes = Zeroizing::new([&crc32c(&rest).to_le_bytes()[..], &rest].concat());
         let text = Zeroizing::new(base64::encode(&bytes));
@@ -165,8 +165,8 @@ impl JoinToken {
         let (seed, rest) = rest.split_first_chunk()?;
         let (authority, rest) = rest.split_first_chunk()?;
         let (count, rest) = rest.split_first()?;
-        let (members, drives) = rest.split_at_checked(usize::from(*count) * MEMBER_BYTES)?;
-        let drives = str::from_utf8(drives).ok()?.split(',').filter(|drive| !drive.is_empty());
+        let (members, addresses) = rest.split_at_checked(usize::from(*count) * MEMBER_BYTES)?;
+        let addresses = str::from_utf8(addresses).ok()?.split(',').filter(|address| !address.is_empty());
         Some(Self {
             until_s: u64::from_le_bytes(*until),
             issuer: *issuer,
@@ -174,7 +174,7 @@ impl JoinToken {
             seed: Zeroizing::new(*seed),
             members: members.as_chunks().0.to_vec(),
             authority: *authority,
-            drives: drives.map(str::to_owned).collect(),
+            addresses: addresses.map(str::to_owned).collect(),
         })
     }
 
@@ -198,12 +198,12 @@ mod tests {
     }
 
     fn token() -> JoinToken {
-        let drives = ["10.0.0.1:7000", "10.0.0.2:7000"].map(str::to_owned).to_vec();
+        let addresses = ["10.0.0.1:7000", "10.0.0.2:7000"].map(str::to_owned).to_vec();
         JoinToken::new(
             &secret("ours"),
             &DriveKey::from_seed("issuer".into()),
             NOW_S + LIFETIME_S,
-            drives,
+            addresses,
             &[DriveKey::from_seed("other".into()).public()],
         )
     }
@@ -224,7 +224,7 @@ mod tests {
         let (token, text) = (token(), token().to_text());
         assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)), "{}", *text);
         let read = JoinToken::parse(&format!(" {}\n", *text)).expect("complete");
-        assert_eq!((read.to_text(), &read.drives), (token.to_text(), &token.drives));
+        assert_eq!((read.to_text(), &read.addresses), (token.to_text(), &token.addresses));
         let names = |seed: &str| read.names_member(&DriveKey::from_seed(seed.into()).public());
         assert!(names("issuer") && names("other") && !names("stranger"));
         assert!(read.matches_secret(&secret("ours")) && !read.matches_secret(&secret("theirs")));
@@ -274,7 +274,7 @@ mod tests {
         for edited in [
             JoinToken { authority: new, ..token() },
             JoinToken { members: Vec::new(), ..token() },
-            JoinToken { drives: Vec::new(), ..token() },
+            JoinToken { addresses: Vec::new(), ..token() },
             JoinToken { seed: [1; KEY_BYTES].into(), ..token() },
         ] {
             assert!(!holds(edited, &[new, old]));

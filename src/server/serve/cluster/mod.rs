@@ -142,7 +142,7 @@ impl ClusterMember {
             host_initial_drives: options.initial_drives.iter().copied().collect(),
             local_address: resources.port.local_address(),
             seeds: options.seeds.clone(),
-            initial_hosts: config.search.as_ref().map(|search| search.initial_drives),
+            initial_hosts: config.search.as_ref().map(|search| search.initial_hosts),
             pg_count: resources.bundle.pg_count,
             key_ids: resources.bundle.key_ids.clone(),
             bootstraps_alone: record.bootstraps_alone,
