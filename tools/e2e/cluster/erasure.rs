@@ -130,5 +130,5 @@ fn objects_with_too_few_fragments_are_listed_and_deleted_ones_free_their_space()
         |text: &String| text.lines().any(|line| line.split_whitespace().take(2).eq(["coded", "0"]));
     wait_for("listing", || server.run(&["cluster", "damage"]).err().filter(is_listed));
     server.wait_for_status("both down", |status| status.count_drives(|drive| drive.is_up) == 3);
-    get("/coded/0").send_to(server.ports.s3).expect_error(503, "ServiceUnavailable");
+    get("/coded/0").send_once_to(server.ports.s3).expect_error(503, "ServiceUnavailable");
 }

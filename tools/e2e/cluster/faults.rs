@@ -59,7 +59,7 @@ fn a_corrupt_last_frame_rolls_back_no_acknowledged_write() {
     });
     wait_for("failover", || (drive_status(2, &one)["primary_pgs"] == 0).then_some(()));
     wait_for("blocked peering", || (status(&one)["unavailable_buckets"] == json!(["kept"])).then_some(()));
-    get("/kept/key").send_to(three.ports.s3).expect(503);
+    get("/kept/key").send_once_to(three.ports.s3).expect(503);
     assert!(std::fs::read_to_string(&log).expect("a log").contains("discarded the tail of the WAL"));
 
     let _two = hosts.start(2);

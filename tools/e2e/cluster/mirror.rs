@@ -46,7 +46,7 @@ fn either_drive_of_a_running_mirror_is_replaced_with_one_command() {
         server.wait_for_drive(lost, DriveCondition::Failed);
         server.wait_for_drive(survivor, DriveCondition::Unavailable);
         assert_eq!(server.drives_down(), [server.path(lost)]);
-        put("/kept/refused", "").send_to(server.ports.s3).expect(503);
+        put("/kept/refused", "").send_once_to(server.ports.s3).expect(503);
         expect_objects(&server);
         server.wait_for_status("unavailable PGs", |status| status.pgs_unavailable > 0);
         for command in [&["bucket", "list"][..], &["status"]] {

@@ -36,7 +36,7 @@ fn expect_only_reads(server: &DriveServer) {
     let health = server.run(&["health"]).expect("an orchestrator must not restart it");
     assert!(health.contains(r#""status":"read-only""#), "{health}");
     for write in [put("/kept/new", "refused"), delete("/kept/0"), put("/other", "")] {
-        write.send_to(server.ports.s3).expect(503);
+        write.send_once_to(server.ports.s3).expect(503);
     }
 }
 
@@ -69,6 +69,6 @@ fn a_server_that_starts_without_a_quorum_serves_reads_on_command() {
     assert!(warning.contains("may be outdated"), "{warning}");
     expect_only_reads(&server);
     server.run(&["cluster", "read-only", "off"]).expect("it is reversible");
-    get("/kept/0").send_to(server.ports.s3).expect(503);
+    get("/kept/0").send_once_to(server.ports.s3).expect(503);
     expect_recovery_after_return(&server);
 }

@@ -133,7 +133,7 @@ fn graceful_shutdown_hands_over_and_partitioned_host_reports_it() {
     wait_for("the cut", || (health().text() == "partitioned\n").then_some(()));
     assert_eq!(health().status, 503);
     // A partitioned host may have missed changes, such as the revocation of an access key.
-    let refused = get("/").send_to(one.ports.s3).expect(503).text();
+    let refused = get("/").send_once_to(one.ports.s3).expect(503).text();
     assert!(refused.contains("too few drives for a quorum"), "{refused}");
     three.signal("CONT");
     wait_for("the end of the cut", || (health().status == 200).then_some(()));

@@ -72,6 +72,10 @@ pub fn cluster(of: &Server, words: &[&str]) -> String {
 
 /// Sends a request to a host's admin port as root. Returns the status and the JSON body.
 pub fn ask(host: &Server, method: &'static str, path: &str) -> (u16, serde_json::Value) {
-    let (status, text) = crate::cluster::ask(host.setup(), method, path).expect("a response");
+    let (status, text) = crate::wait_for("metadata lease", || {
+        let (status, text) = crate::cluster::ask(host.setup(), method, path).expect("a response");
+        let is_refused = status == 503 && text.contains("partitioned from its cluster");
+        (!is_refused).then_some((status, text))
+    });
     (status, serde_json::from_str(&text).unwrap_or_else(|_| text.into()))
 }

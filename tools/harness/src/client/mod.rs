@@ -303,9 +303,24 @@ impl Request {
         self.with("x-stria-nonce", &now.as_nanos().to_string())
     }
 
-    /// Sends the request to the server on this port over a new connection.
+    /// Sends the request to the server on this port over a new connection. Repeats it while the
+    /// host has no metadata lease, which a busy machine can cause at any time.
     pub fn send_to(&self, port: u16) -> Response {
-        let mut connection = Connection::open_to(port);
+        self.send_when_leased(|| Connection::open_to(port))
+    }
+
+    /// Like [`Self::send_to`], but also returns the refusal of a host without a lease.
+    pub fn send_once_to(&self, port: u16) -> Response {
+        self.exchange(Connection::open_to(port))
+    }
+
+    fn send_when_leased(&self, connect: impl Fn() -> Connection) -> Response {
+        wait_for("metadata lease", || {
+            Some(self.exchange(connect())).filter(|response| !response.is_lease_refusal(self.method))
+        })
+    }
+
+    fn exchange(&self, mut connection: Connection) -> Response {
         connection.write(&self.bytes());
         connection.response(self.method)
     }
@@ -339,6 +354,19 @@ pub struct Response {
 }
 
 impl Response {
+    /// Whether a host without a metadata lease has refused the request before executing it.
+    fn is_lease_refusal(&self, method: &str) -> bool {
+        const REASONS: [&str; 2] = ["This server reaches too few drives", "This server has no quorum"];
+        if self.status != 503 {
+            return false;
+        }
+        if method == "HEAD" {
+            // There is no message, but a refusal closes the connection.
+            return self.header("connection") == Some("close");
+        }
+        REASONS.into_iter().any(|reason| self.text().contains(reason))
+    }
+
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers
             .iter()

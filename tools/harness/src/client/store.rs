@@ -67,9 +67,7 @@ impl Store {
 
     pub fn send(&self, request: Request) -> Response {
         let open = if self.url().starts_with("https:") { tls::connect } else { Connection::open_to };
-        let mut connection = open(self.ports.s3);
-        connection.write(&request.bytes());
-        connection.response(request.method)
+        request.send_when_leased(|| open(self.ports.s3))
     }
 
     /// Sends a request that must succeed.
