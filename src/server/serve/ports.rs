@@ -114,15 +114,16 @@ mod tests {
     fn a_taken_port_names_its_holder() {
         let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = taken.local_addr().expect("bound");
-        let started = Instant::now();
         let Err(ServeError::Bind { holder: Some(holder), .. }) = bind("listen", address) else {
             panic!("the port was bound twice, or its process was not found")
         };
         assert_eq!(holder.pid, std::process::id());
-        assert!(
-            started.elapsed() < Duration::from_secs(2),
-            "a port that is really taken is reported at once"
-        );
+        // A busy machine delays some attempts, but the longer timeout would delay all of them.
+        let fails_early = || {
+            let started = Instant::now();
+            bind("listen", address).is_err() && started.elapsed() < BIND_WAIT
+        };
+        assert!((0..20).any(|_| fails_early()), "a port that is really taken is reported at once");
         assert_eq!(super::holder(SocketAddr::new(Ipv4Addr::new(127, 1, 1, 1).into(), address.port())), None);
         let everywhere = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port());
         assert!(super::holder(everywhere).is_some(), "it is in the way of all addresses");

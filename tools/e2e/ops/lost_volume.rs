@@ -1,16 +1,11 @@
 //! A volume that disappears while the server runs: the health page, the server's messages and its
 //! responses report that within seconds.
 
-use std::{
-    fs,
-    path::Path,
-    process::Command,
-    thread::sleep,
-    time::{Duration, Instant},
-};
+use std::{fs, path::Path, process::Command, time::Duration};
 
 use stria_harness::{
-    server::{Ports, Server},
+    deadline::within,
+    server::{Server, admin},
     *,
 };
 
@@ -18,18 +13,9 @@ const KEYS: usize = 40;
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Waits until the health page contains `words`, and checks that its status is 503 then.
-fn wait_for(ports: Ports, words: &str) {
-    let begun = Instant::now();
-    loop {
-        let response = stria_harness::server::admin(ports, "/health");
-        let health = String::from_utf8_lossy(&response.body).into_owned();
-        if health.contains(words) {
-            drop(response.expect(503));
-            return;
-        }
-        assert!(begun.elapsed() < DETECTION_TIMEOUT, "after {DETECTION_TIMEOUT:?}: {health}");
-        sleep(Duration::from_millis(100));
-    }
+fn wait_for_health(server: &Server, words: &str) {
+    let report = || Some(admin(server.ports, "/health")).filter(|response| response.text().contains(words));
+    within(DETECTION_TIMEOUT, server, || wait_for(words, report)).expect(503);
 }
 
 /// Starts a server that writes its messages into the file `log`, and puts objects into a bucket.
@@ -56,7 +42,7 @@ fn a_volume_that_vanishes_is_noticed_within_seconds() {
     let server = filled(folder.path());
     let port = server.ports.s3;
     fs::remove_file(server.data().join("volumes/0001")).expect("removed");
-    wait_for(server.ports, "\"cores_with_failed_log\":[1]");
+    wait_for_health(&server, "\"cores_with_failed_log\":[1]");
     let statuses: Vec<u16> = (0..KEYS)
         .map(|nth| {
             let key = format!("/lost/{nth}");
@@ -77,7 +63,7 @@ fn bucket_changes_fail_after_the_metadata_store_vanishes() {
     let server = filled(folder.path());
     let port = server.ports.s3;
     fs::rename(server.data().join("meta"), folder.path().join("away")).expect("moved");
-    wait_for(server.ports, "\"metadata_lost\":true");
+    wait_for_health(&server, "\"metadata_lost\":true");
     put("/lost-too", "").send_to(port).expect(503);
     put("/lost/more", "x").send_to(port).expect(200);
     let log = stopped(server, folder.path());

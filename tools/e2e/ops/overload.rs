@@ -5,10 +5,11 @@ use std::{
     io::{Read, Write},
     net::{IpAddr, Ipv4Addr, TcpStream},
     thread::sleep,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use stria_harness::{
+    deadline::within,
     faults::FlushGate,
     iam::{Key, do_all, iam, key_in},
     server::{Server, admin, setup},
@@ -17,7 +18,8 @@ use stria_harness::{
 use stria_s3::checksum::{Algorithm, Hasher};
 use tempfile::TempDir;
 
-/// A test fails when a well-behaved client waits longer than this for a response.
+/// A test fails when a well-behaved client waits longer than this for a response. It is shorter
+/// than the timeouts after which the server would drop the hostile clients anyway.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 fn start(flags: &[&str]) -> (TempDir, Server) {
@@ -41,10 +43,7 @@ fn stalled_readers(server: &Server, count: usize, bytes: &[u8]) -> Vec<TcpStream
 /// takes longer than [`RESPONSE_TIMEOUT`].
 #[track_caller]
 fn send_as_neighbour(server: &Server, request: &Request) -> Response {
-    let begun = Instant::now();
-    let response = from(2, server, request);
-    assert!(begun.elapsed() < RESPONSE_TIMEOUT, "a neighbour waited {:?}", begun.elapsed());
-    response
+    within(RESPONSE_TIMEOUT, server, || from(2, server, request))
 }
 
 /// Sends a request from 127.0.0.`last`.
@@ -374,11 +373,10 @@ fn response_does_not_wait_for_a_missing_body() {
     for (request, status) in
         [(get("/hub/k"), 200), (head("/hub/k"), 200), (delete("/hub/k"), 204), (get("/hub/k"), 404)]
     {
-        let begun = Instant::now();
         let mut connection = Connection::open_to(server.ports.s3);
         connection.write(&request.clone().unsigned("content-length", "5").bytes());
-        let response = connection.response(request.method).expect(status);
-        assert!(begun.elapsed() < RESPONSE_TIMEOUT, "{} after {:?}", request.method, begun.elapsed());
+        let response =
+            within(RESPONSE_TIMEOUT, &server, || connection.response(request.method)).expect(status);
         assert_eq!(response.must("connection"), "close", "the start of the next request is unknown");
     }
     // A request that fails is answered before its body has come; then the body may follow, and the
@@ -419,9 +417,7 @@ fn admin_port_responds_despite_hostile_connections() {
     };
     let _held: Vec<TcpStream> = (0..80).map(connect).collect();
     for _ in 0..5 {
-        let begun = Instant::now();
-        admin(server.ports, "/health").expect(200);
-        assert!(begun.elapsed() < RESPONSE_TIMEOUT, "{:?}", begun.elapsed());
+        within(RESPONSE_TIMEOUT, &server, || admin(server.ports, "/health")).expect(200);
     }
 }
 

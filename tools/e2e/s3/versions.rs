@@ -412,12 +412,17 @@ fn object_lock_expires() {
     let server = Server::start_in(topology(), &data, &[]);
     let made = put("/locked", "").with("x-amz-bucket-object-lock-enabled", "true");
     made.send_to(server.ports.s3).expect(200);
-    let until =
-        String::from_utf8(stria_http::date::format_iso_ms((now() + 4) * 1000).to_vec()).expect("ASCII");
-    let stored = put("/locked/k", "text")
-        .with("x-amz-object-lock-mode", "COMPLIANCE")
-        .with("x-amz-object-lock-retain-until-date", &until);
-    let id = stored.send_to(server.ports.s3).expect(200).must("x-amz-version-id").to_owned();
+    let (until, stored) = wait_for("a write before the end of its retention", || {
+        let until_s = now() + 4;
+        let until =
+            String::from_utf8(stria_http::date::format_iso_ms(until_s * 1000).to_vec()).expect("ASCII");
+        let stored = put("/locked/k", "text")
+            .with("x-amz-object-lock-mode", "COMPLIANCE")
+            .with("x-amz-object-lock-retain-until-date", &until)
+            .send_to(server.ports.s3);
+        (stored.status != 400 || now() < until_s).then_some((until, stored))
+    });
+    let id = stored.expect(200).must("x-amz-version-id").to_owned();
     server.stop();
     let server = Server::start_in(topology(), &data, &[]);
     loop {

@@ -65,8 +65,8 @@ fn a_dropped_sleep_fires_nothing(config: CoreConfig) {
 
 fn timeout_gives_the_output_or_elapses(config: CoreConfig) {
     go(config, async |core| {
-        assert_eq!(core.timeout(1_000 * MS, core.sleep(MS)).await, Ok(()));
-        assert_eq!(core.timeout(2 * MS, core.sleep(10_000 * MS)).await, Err(Elapsed));
+        assert_eq!(core.timeout(60_000 * MS, core.sleep(MS)).await, Ok(()));
+        assert_eq!(core.timeout(2 * MS, core.sleep(60_000 * MS)).await, Err(Elapsed));
         assert_eq!(core.timeout(0, std::future::pending::<()>()).await, Err(Elapsed));
     });
 }

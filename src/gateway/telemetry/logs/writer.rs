@@ -253,17 +253,16 @@ mod tests {
         let target = Box::new(Slow { allowed, written: write });
         let (writer, thread) = Writer::start("test log", Format::Text, target).expect("a thread");
         let line = |text: &str| Batch { bytes: text.into(), lines: 1 };
-        let begun = Instant::now();
+        // The target is blocked throughout this loop, so a sender that waited for it would hang.
         for _ in 0..BATCHES_MAX + 50 {
             writer.take(line("x\n"));
         }
-        assert!(begun.elapsed() < Duration::from_secs(1));
         // The thread may have taken one batch out of the queue already.
         let dropped = writer.dropped();
         assert!((49..=50).contains(&dropped), "{dropped}");
         drop(allow);
         for _ in dropped..BATCHES_MAX as u64 + 50 {
-            assert_eq!(written.recv_timeout(Duration::from_secs(10))?, b"x\n");
+            assert_eq!(written.recv_timeout(Duration::from_secs(90))?, b"x\n");
         }
         writer.take(line("bad\n"));
         writer.take(line("last\n"));

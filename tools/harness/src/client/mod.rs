@@ -7,6 +7,7 @@
 #![allow(clippy::new_without_default, reason = "these constructors reserve ports and directories")]
 
 pub mod cluster;
+pub mod deadline;
 pub mod discovery;
 pub mod drives;
 pub mod external;

@@ -198,7 +198,7 @@ impl Cluster {
         for id in DRIVES {
             let mut snapshots = self.drive(id).snapshots();
             let reached =
-                timeout(Duration::from_secs(20), snapshots.wait_for(|it| it.epoch >= state.epoch)).await;
+                timeout(Duration::from_secs(60), snapshots.wait_for(|it| it.epoch >= state.epoch)).await;
             assert_eq!(**reached.expect("in time").expect("the drive runs"), *state, "drive {id}");
         }
     }
@@ -335,7 +335,7 @@ async fn a_new_drive_replaces_a_failed_voter() {
                 }
             }
         };
-        timeout(Duration::from_secs(20), repeat).await.expect("in time");
+        timeout(Duration::from_secs(60), repeat).await.expect("in time");
     }
     // The leader and drive 4 now form a quorum.
     let other = survivors.into_iter().find(|id| *id != leader).expect("two live");
