@@ -206,10 +206,10 @@ mod tests {
         }
     }
 
-    fn seen(index: &impl MetaIndex, from: Bound<&[u8]>, most: usize) -> Vec<String> {
+    fn seen(index: &impl MetaIndex, from: Bound<&[u8]>, most: usize) -> Vec<(Vec<u8>, Row)> {
         let mut found = Vec::new();
         index.scan(from, &mut |key, row| {
-            found.push(format!("{key:?} {:?}", row.to_row()));
+            found.push((key.to_vec(), row.to_row()));
             if found.len() < most { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         found
@@ -229,12 +229,12 @@ mod tests {
                 } else {
                     (index.put(key.as_bytes(), &row), model.put(key.as_bytes(), &row))
                 };
-                prop_assert_eq!(format!("{one:?}"), format!("{other:?}"));
+                prop_assert_eq!(one, other);
             }
             prop_assert_eq!(index.rows(), model.rows());
             for number in 0..200u8 {
                 let key = format!("some/folder/{number}").into_bytes();
-                let rows = [index.get(&key), model.get(&key)].map(|row| format!("{:?}", row.map(|row| row.to_row())));
+                let rows = [index.get(&key), model.get(&key)].map(|row| row.map(|row| row.to_row()));
                 prop_assert_eq!(&rows[0], &rows[1]);
                 prop_assert_eq!(seen(&index, Bound::Excluded(&key), 9), seen(&model, Bound::Excluded(&key), 9));
             }

@@ -150,6 +150,7 @@ fn backfill_to_a_full_drive_does_not_block_others() {
     let waiting = backfilling(&map, 4);
     map = with_full_drives(&map, &[4], false);
     for _ in 0..3_000 {
+        let before = map.clone();
         // Drive 4 never catches up.
         let followed = (0..map.pgs.len() as u16).filter_map(|pg| {
             let report = PgReport::CaughtUp(vec![DriveId(5)]);
@@ -160,6 +161,9 @@ fn backfill_to_a_full_drive_does_not_block_others() {
         let followed = followed.collect();
         map = set(&map, followed);
         map = set(&map, plan_changes(&map, limits));
+        if map == before {
+            break;
+        }
     }
     assert!(backfilling(&map, 4) <= waiting, "nothing more moves there");
     assert!(stored_by(&map, 5) > 300, "{} placement groups have moved to drive 5", stored_by(&map, 5));
@@ -433,6 +437,7 @@ fn pgs_without_a_quorum_hold_up_no_backfill() {
     let mut map = after_losing_two_of_five();
     let without_quorum = map.pgs.iter().filter(|mapping| map.count_up_drives(&mapping.acting) < 2).count();
     for _ in 0..400 {
+        let before = map.clone();
         let with_quorum =
             (0..).zip(&map.pgs).filter(|(_, mapping)| map.count_up_drives(&mapping.acting) >= 2);
         let reports = with_quorum.filter_map(|(pg, mapping)| {
@@ -441,6 +446,9 @@ fn pgs_without_a_quorum_hold_up_no_backfill() {
         });
         map = set(&map, reports.collect());
         map = set(&map, plan(&map, RebalanceLimits { primaries: 0, backfills: 16 }));
+        if map == before {
+            break;
+        }
     }
     let degraded = map.pgs.iter().filter(|mapping| map.count_up_drives(&mapping.acting) < REPLICATION_FACTOR);
     assert!(without_quorum > 0 && degraded.clone().all(|mapping| mapping.learners.is_empty()));
