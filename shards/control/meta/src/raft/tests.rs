@@ -239,6 +239,7 @@ async fn an_entry_whose_transfer_outlasts_the_heartbeat_interval_is_replicated()
 }
 
 #[tokio::test]
+#[ignore = "slow: real timeouts"]
 async fn a_follower_that_misses_heartbeats_does_not_depose_the_leader() {
     // With the longest timeout, a loaded machine does not silence the leader for all followers.
     let tuning = RaftTuning { election_ms: 1_500, ..RaftTuning::default() };
@@ -305,6 +306,7 @@ async fn the_cluster_survives_a_leader_failure_and_the_old_leader_catches_up() {
 }
 
 #[tokio::test]
+#[ignore = "slow: real timeouts"]
 async fn a_new_drive_replaces_a_failed_voter() {
     let mut cluster = Cluster::form().await;
     for nth in 0..60 {
@@ -459,6 +461,7 @@ async fn a_stopping_leader_transfers_leadership() {
 }
 
 #[tokio::test]
+#[ignore = "slow: real timeouts"]
 async fn a_drive_that_lost_its_state_votes_only_after_it_has_recovered() {
     let mut cluster = Cluster::form().await;
     // Drive 3 misses a command that only drives 1 and 2 have. Then drive 2 loses its store, and

@@ -182,11 +182,20 @@ fn command() -> impl Strategy<Value = Command> {
     ]
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+#[test]
+fn every_accepted_command_can_be_stored_reloaded_and_applied() {
+    store_and_reload(24);
+}
 
-    #[test]
-    fn every_accepted_command_can_be_stored_reloaded_and_applied(commands in vec(command(), 1..120)) {
+#[test]
+#[ignore = "slow: many cases"]
+fn many_accepted_commands_can_be_stored_reloaded_and_applied() {
+    store_and_reload(ProptestConfig::default().cases);
+}
+
+fn store_and_reload(cases: u32) {
+    let config = ProptestConfig { cases, failure_persistence: None, ..ProptestConfig::default() };
+    proptest!(config, |(commands in vec(command(), 1..120))| {
         let directory = scratch();
         let mut store = open(directory.path())?;
         for command in commands.iter().filter(|command| command.check_transferable().is_ok()) {
@@ -198,5 +207,5 @@ proptest! {
         prop_assert_eq!(&store.import(&store.export()?)?.state, &state);
         drop(store);
         prop_assert_eq!(open(directory.path())?.snapshot(), state);
-    }
+    });
 }

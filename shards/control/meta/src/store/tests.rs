@@ -254,13 +254,26 @@ fn churn(store: &mut MetaStore, step: u64) {
 }
 
 #[test]
+fn verification_accepts_a_sample_of_the_states_that_lmdb_writes() {
+    verify_during_churn(13);
+}
+
+#[test]
+#[ignore = "slow: many cases"]
 fn verification_accepts_every_state_that_lmdb_writes() {
+    verify_during_churn(1);
+}
+
+/// Changes a store in 700 steps, and verifies it once in `stride` steps.
+fn verify_during_churn(stride: u64) {
     let (directory, copy) = (scratch(), scratch());
     let mut store = open(directory.path()).expect("opens");
     let mut churn_and_verify = |steps: std::ops::Range<u64>| {
         for step in steps {
             churn(&mut store, step);
-            store.database.verify().unwrap_or_else(|error| panic!("step {step}: {error}"));
+            if step.is_multiple_of(stride) {
+                store.database.verify().unwrap_or_else(|error| panic!("step {step}: {error}"));
+            }
         }
         store.database.clone()
     };

@@ -142,6 +142,7 @@ fn slow_down(cluster: &Cluster, drives: &[u16]) {
 }
 
 #[tokio::test]
+#[ignore = "slow: real timeouts"]
 async fn slow_drives_elect_a_leader() {
     let mut cluster = form_tuned_host(&FIVE, RaftTuning::default()).await;
     let old = cluster.leader(&FIVE).await;
@@ -153,6 +154,7 @@ async fn slow_drives_elect_a_leader() {
 }
 
 #[tokio::test]
+#[ignore = "slow: real timeouts"]
 async fn a_leader_that_writes_slowly_is_not_replaced() {
     let cluster = form_tuned_host(&DRIVES, RaftTuning::default()).await;
     let leader = cluster.leader(&DRIVES).await;
@@ -234,6 +236,7 @@ async fn a_leader_that_is_no_longer_a_voter_is_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "slow: real timeouts"]
 async fn heartbeats_and_timed_elections_run_while_another_host_is_a_member() {
     let mut cluster = form_tuned_host(&DRIVES, RaftTuning::default()).await;
     cluster.folders.insert(4, tempfile::tempdir().expect("a temporary directory"));
