@@ -126,7 +126,7 @@ fn graceful_shutdown_hands_over_and_partitioned_host_reports_it() {
     assert!(matches!(state_of(2, &one), (true, 10..)));
     two.stop();
     assert_eq!(state_of(2, &one), (false, 0), "others took over before it ended");
-    put("/bucket/key", "some bytes").send_to(one.ports.s3).expect(200);
+    put("/bucket/key", "some bytes").send_once_to(one.ports.s3).expect(200);
 
     three.signal("STOP");
     let health = || get("/-/health").send_to(one.ports.s3);
@@ -161,13 +161,13 @@ fn one_of_two_hosts_keeps_serving_with_a_witness() {
     assert_eq!([1, 2, 3].map(|id| drive_status(id, &one)["pgs"].as_u64()), [Some(64), Some(64), Some(0)]);
     one.signal("KILL");
     drop(one);
-    assert_eq!(get("/pair/both").send_to(two.ports.s3).expect(200).text(), "at two hosts");
-    put("/pair/alone", "at one host").send_to(witness.ports.s3).expect(200);
+    assert_eq!(get("/pair/both").send_once_to(two.ports.s3).expect(200).text(), "at two hosts");
+    put("/pair/alone", "at one host").send_once_to(witness.ports.s3).expect(200);
     let one = start(1, "--witness=false");
     wait_for("both copies", || (drive_status(1, &two)["pgs"] == 64).then_some(()));
     two.signal("KILL");
     drop(two);
-    assert_eq!(get("/pair/alone").send_to(one.ports.s3).expect(200).text(), "at one host");
+    assert_eq!(get("/pair/alone").send_once_to(one.ports.s3).expect(200).text(), "at one host");
 }
 
 #[test]
