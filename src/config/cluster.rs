@@ -358,7 +358,8 @@ fn seeds(read: &Reader<'_>, token: Option<&JoinToken>, min: usize) -> Result<Vec
         return Reader::wrong(NAME, (wrong.clone(), source), wanted);
     }
     if let Some(token) = token {
-        seeds.extend(token.addresses.iter().filter(|seed| !seeds.contains(seed)).cloned().collect::<Vec<_>>());
+        seeds
+            .extend(token.addresses.iter().filter(|seed| !seeds.contains(seed)).cloned().collect::<Vec<_>>());
         return Ok(seeds);
     }
     if !seeds.is_empty() && seeds.iter().collect::<BTreeSet<_>>().len() < seeds.len().max(min) {
