@@ -13,10 +13,7 @@ use stria_placement::min_replicas;
 use stria_store::NewBody;
 
 use super::PgClient;
-use crate::{
-    rpc::{ExecuteCall, Origin},
-    timeouts,
-};
+use crate::{rpc::ExecuteCall, timeouts};
 
 /// Executes calls at a chosen consistency level. Where a weak level is not possible, they run at
 /// `quorum`.
@@ -33,17 +30,9 @@ impl<E: Env> Levels<'_, E> {
             return None;
         }
         let call = LookupOnReplica(lookup.clone()).into();
-        let reply = match (self.0.router(), view.origin) {
-            (Some(router), Origin::Drive(own)) if mapping.acting.contains(&own) => {
-                router.call_primary(router.owner(pg), &[pg], call).await.ok()?
-            }
-            (Some(_), _) => return None,
-            (None, _) => {
-                let request = ExecuteCall { pgs: vec![pg], call: Box::new(call) };
-                *view.peers.call(view.nearest_replica(pg)?, request, timeouts::REPLICA_READ).await.ok()?
-            }
-        };
-        LookupOnReplica::output(reply).ok()
+        let request = ExecuteCall { pgs: vec![pg], call: Box::new(call) };
+        let reply = view.peers.call(view.nearest_replica(pg)?, request, timeouts::REPLICA_READ).await.ok()?;
+        LookupOnReplica::output(*reply).ok()
     }
 
     /// Puts an object at `level`. Only an unconditional write without an object lock is ever

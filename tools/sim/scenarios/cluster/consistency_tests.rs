@@ -37,7 +37,7 @@ fn roles(cluster: &SimCluster) -> [u16; 3] {
 /// Returns the number of the write that the replica on `drive` shows, or `None` if it declines.
 async fn read_one(cluster: &SimCluster, drive: u16, key: u64) -> Option<u64> {
     let lookup = Lookup { locator: locator(key), version: VersionSelector::Current, body: false };
-    let found = Levels(&cluster.routers(drive).first()?.pg_client()).lookup_on_replica(&lookup).await?;
+    let found = Levels(cluster.gateways(drive).first()?).lookup_on_replica(&lookup).await?;
     Some(found.meta.size >> 32)
 }
 
@@ -51,7 +51,7 @@ async fn put_at(cluster: &SimCluster, drive: u16, number: u64, level: WriteConsi
         condition: WriteCondition::Always,
         reservation: None,
     };
-    let written = Levels(&cluster.routers(drive)[0].pg_client()).put_object(put, level).await;
+    let written = Levels(&cluster.gateways(drive)[0]).put_object(put, level).await;
     written.expect("the primary has its leases").uncommitted.is_some()
 }
 
@@ -132,22 +132,20 @@ fn write_all_waits_for_the_slowest_replica_and_read_one_sees_it() {
         with_one_write(seed, async |cluster| {
             let [_, gateway, slow] = roles(&cluster);
             cluster.slow_down(slow, 500);
-            let (router, pg) = (cluster.routers(gateway).remove(0), pg_of(KEY));
+            let client = cluster.gateways(gateway).remove(0);
+            let pg = pg_of(KEY);
             for number in 2..20 {
-                put(&router, KEY, number, 100).await.expect("all drives are up");
-                Levels(&router.pg_client())
-                    .await_all_replicas([pg].into_iter())
-                    .await
-                    .expect("all drives are up");
+                put(&client, KEY, number, 100).await.expect("all drives are up");
+                Levels(&client).await_all_replicas([pg].into_iter()).await.expect("all drives are up");
                 for drive in [slow, gateway] {
                     assert!(read_one(&cluster, drive, KEY).await.is_none_or(|found| found == number));
                 }
             }
-            assert!(Levels(&router.pg_client()).are_all_replicas_up(pg));
+            assert!(Levels(&client).are_all_replicas_up(pg));
             cluster.kill(slow, false);
-            put(&router, KEY, 20, 100).await.expect("two drives are up");
-            assert!(Levels(&router.pg_client()).await_all_replicas([pg].into_iter()).await.is_err());
-            assert!(!Levels(&router.pg_client()).are_all_replicas_up(pg));
+            put(&client, KEY, 20, 100).await.expect("two drives are up");
+            assert!(Levels(&client).await_all_replicas([pg].into_iter()).await.is_err());
+            assert!(!Levels(&client).are_all_replicas_up(pg));
         });
     }
 }

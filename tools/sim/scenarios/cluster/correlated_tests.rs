@@ -25,7 +25,7 @@ async fn write(cluster: &SimCluster, drive: u16, number: u64) {
 }
 
 async fn read(cluster: &SimCluster, drive: u16) -> Option<u64> {
-    get(&cluster.routers(drive)[0], KEY).await.ok()
+    get(&cluster.gateways(drive)[0], KEY).await.ok()
 }
 
 /// Starts all drives, and checks that they serve every object and repair themselves.
@@ -186,9 +186,9 @@ fn only_a_replica_that_is_in_sync_serves_reads_without_a_quorum_unasked() {
             sleep_ms(&cluster, 10_000).await;
             assert_eq!(read(&cluster, survivor).await, None);
             let reads = DegradedReads { are_allowed: true, may_be_stale, is_map_frozen: false };
-            cluster.routers(survivor)[0].pg_client().set_degraded_reads(move || reads);
+            cluster.gateways(survivor)[0].set_degraded_reads(move || reads);
             assert_eq!(read(&cluster, survivor).await, expected);
-            assert!(put(&cluster.routers(survivor)[0], KEY, 3, 2_000).await.is_err());
+            assert!(put(&cluster.gateways(survivor)[0], KEY, 3, 2_000).await.is_err());
         });
     }
 }

@@ -1,9 +1,8 @@
 //! The server process of a simulated host, and the start and the stop of its drives.
 //!
-//! Each core of a process has one `Transport`. On a host with several drives it also has a gateway
-//! that is independent of them. The shards of each drive run in task scopes on some of
-//! the cores. A drive stops alone through the shipped [`stria_drive::fence`], and starts again in
-//! the same process.
+//! Each core of a process has one `Transport`, and a gateway that is independent of the drives. The
+//! shards of each drive run in task scopes on some of the cores. A drive stops alone through the
+//! shipped [`stria_drive::fence`], and starts again in the same process.
 
 use std::{
     cell::{Cell, RefCell},
@@ -81,8 +80,7 @@ struct Process {
 struct HostCore {
     env: SimEnv,
     transport: Transport<SimEnv>,
-    /// `None` on a host with one drive, whose shards are the gateways.
-    gateway: Option<PgClient<SimEnv>>,
+    gateway: PgClient<SimEnv>,
 }
 
 /// One incarnation of a drive.
@@ -152,11 +150,6 @@ impl SimHost {
     fn process(&self) -> Option<Rc<Process>> {
         self.process.borrow().clone()
     }
-
-    /// Returns the gateways that are independent of the drives.
-    pub(super) fn gateways(&self) -> Vec<PgClient<SimEnv>> {
-        self.process().iter().flat_map(|it| &it.cores).filter_map(|core| core.gateway.clone()).collect()
-    }
 }
 
 impl SimCluster {
@@ -180,11 +173,7 @@ impl SimCluster {
     /// are none if the host is down.
     #[must_use]
     pub fn gateways(&self, drive: u16) -> Vec<PgClient<SimEnv>> {
-        let host = self.host(drive);
-        if host.has_several_drives() {
-            return host.gateways();
-        }
-        self.routers(drive).iter().map(Router::pg_client).collect()
+        self.host(drive).process().iter().flat_map(|it| &it.cores).map(|it| it.gateway.clone()).collect()
     }
 
     /// Returns the transports of the host of `drive`, one per core.
@@ -232,12 +221,9 @@ impl SimCluster {
                 TransportOptions { core: env.core(), process: id, attachment_bytes_max: memory_bytes };
             let transport = Transport::start(env.clone(), net, port, options);
             host.transports.borrow_mut().push(transport.clone());
-            let gateway = host.has_several_drives().then(|| {
-                let cache = Rc::new(RefCell::new(BodyCache::new(0)));
-                let options =
-                    GatewayOptions { cache, transfer_bytes: memory_bytes, erasure: self.erasure.get() };
-                PgClient::for_host(env.clone(), transport.clone(), options)
-            });
+            let cache = Rc::new(RefCell::new(BodyCache::new(0)));
+            let options = GatewayOptions { cache, transfer_bytes: memory_bytes, erasure: self.erasure.get() };
+            let gateway = PgClient::for_host(env.clone(), transport.clone(), options);
             HostCore { env, transport, gateway }
         };
         let ports = mesh(&self.world, host.cores, drive::MESSAGE_NS_MAX, |_, _, _| {});

@@ -425,7 +425,7 @@ impl SimCluster {
             let map = cluster.map.borrow().clone();
             for router in cluster.routers(drive).iter().filter(|it| !it.env().scope().is_cancelled()) {
                 router.cluster().expect("it joined").on_map(map.clone());
-                cluster.host(drive).gateways().iter().for_each(|gateway| gateway.on_map(&map));
+                cluster.gateways(drive).iter().for_each(|gateway| gateway.on_map(&map));
             }
         });
     }

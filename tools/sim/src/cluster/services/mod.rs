@@ -78,10 +78,10 @@ impl Run {
         work: impl FnOnce(PgClient<SimEnv>) -> F,
     ) -> Option<T> {
         let drive = self.cluster.world.rng(|rng| rng.between(1, 4)) as u16;
-        let router = self.cluster.routers(drive).pop()?;
+        let gateway = self.cluster.gateways(drive).pop()?;
         let result = Rc::new(RefCell::new(None));
-        let (slot, working) = (result.clone(), work(router.pg_client()));
-        router.env().spawn(async move {
+        let (slot, working) = (result.clone(), work(gateway.clone()));
+        gateway.env().spawn(async move {
             let value = working.await;
             slot.replace(value.ok());
         });
