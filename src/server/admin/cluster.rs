@@ -262,7 +262,7 @@ mod tests {
     #[test]
     fn parts_of_the_status_have_their_own_routes() {
         let drive = |drive: u16| DriveStatus {
-            drive,
+            drive_id: drive,
             is_up: true,
             is_leader: drive == 2,
             used_bytes: Some(10 * u64::from(drive)),

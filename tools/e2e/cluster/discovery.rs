@@ -65,7 +65,7 @@ fn relay_address_from_dns_stays_out_of_the_cluster_map() {
     names.show("dns", &[11, 12, 13]);
     let hosts = names.start([1, 2, 3].map(|id| (id, id, "dns")), || names.show("dns", &[1, 2, 3]));
     for id in 1..=3 {
-        assert_eq!(member(id, &hosts[0])["address"], format!("127.0.0.{id}:{}", names.port));
+        assert_eq!(drive_status(id, &hosts[0])["address"], format!("127.0.0.{id}:{}", names.port));
     }
 }
 

@@ -102,7 +102,7 @@ mod tests {
         let used = RootKeys::parse(&key_file(used)).expect("keys");
         let formatted = FormattedDrive {
             listed: None,
-            record: DriveRecord { server: String::new(), drive: 1, initial_drives: vec![1], replaces: None },
+            record: DriveRecord { server: String::new(), id: 1, initial_drives: vec![1], replaces: None },
             has_started: true,
             has_store: true,
             used_key_ids: used.ids().map(|id| id.to_string()).collect(),

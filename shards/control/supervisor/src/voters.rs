@@ -234,7 +234,7 @@ mod tests {
                 Drive { zone: (at / drives % 2).to_string(), location, is_up: true, ..Drive::default() }
             };
             let members = (1..).map(DriveId).zip((0..hosts * drives).map(drive)).collect();
-            let map = ClusterMap { members, ..ClusterMap::default() };
+            let map = ClusterMap { drives: members, ..ClusterMap::default() };
             let voters = settled_voters(&map);
             let on_host = |host| voters.iter().filter(|id| usize::from(id.0 - 1) / drives == host).count();
             assert_eq!((0..hosts).map(on_host).collect::<Vec<_>>(), expected);

@@ -58,7 +58,7 @@ impl TestHost {
 
     fn config(&self, drive: DriveId) -> ClusterConfig {
         ClusterConfig {
-            drive,
+            id: drive,
             seeds: self.port.options().seeds.clone(),
             search: None,
             listen: self.port.local_address(),
