@@ -129,7 +129,7 @@ fn token_opens_only_the_join_channel_and_expires_after_an_hour() {
     assert!(over.contains("it has expired") && over.contains("stria cluster token"), "{over}");
     assert!(refused(&prolonged(&good.to_text())).contains("it was modified"));
     assert!(refused(&token(&secret, now_s() + 7_200).to_text()).contains("it lasts too long"));
-    let forged = JoinToken::new(&secret, &DriveKey::random(), now_s() + 600, good.drives.clone(), &[]);
+    let forged = JoinToken::new(&secret, &DriveKey::random(), now_s() + 600, good.addresses.clone(), &[]);
     assert!(refused(&forged.to_text()).contains("is no member"), "the secret alone issues no token");
     let foreign = token(&Secret("the secret of some other cluster".replace(' ', "-")), now_s() + 600);
     let output = refused(&foreign.to_text());
