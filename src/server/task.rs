@@ -3,7 +3,7 @@
 //! tokio generates up to four copies of its task code for each type that it spawns. These functions
 //! erase the type, which costs one allocation per task.
 
-use std::pin::Pin;
+use std::{any::Any, pin::Pin};
 
 use stria_env::LocalBoxFuture;
 use tokio::task::JoinHandle;
@@ -23,6 +23,7 @@ pub fn spawn_local<T: 'static>(future: impl Future<Output = T> + 'static) -> Joi
 /// Runs `work` on a thread that may wait for a drive, in the caller's span.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let span = tracing::Span::current();
-    let work: Box<dyn FnOnce() -> T + Send> = Box::new(move || span.in_scope(work));
-    tokio::task::spawn_blocking(work).await.expect("a panic aborts the process")
+    let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(move || Box::new(span.in_scope(work)));
+    let result = tokio::task::spawn_blocking(work).await.expect("a panic aborts the process");
+    *result.downcast().expect("it is the result of the work")
 }

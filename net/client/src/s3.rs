@@ -69,10 +69,9 @@ impl Response {
     /// If it is not a `T`.
     pub fn parse<T: DeserializeOwned>(&self) -> Result<T, RequestError> {
         let is_text = header(&self.headers, "content-type").is_some_and(|it| it.starts_with("text/plain"));
-        let parsed = match is_text {
-            true => serde_json::from_value(self.text().into()),
-            false => serde_json::from_slice(&self.body),
-        };
+        // Text becomes a JSON string, so that only one deserializer is generated for each `T`.
+        let quoted = is_text.then(|| serde_json::Value::from(self.text()).to_string());
+        let parsed = serde_json::from_slice(quoted.as_ref().map_or(&self.body[..], String::as_bytes));
         let unexpected = "the endpoint does not respond like a Stria server of this release";
         parsed.map_err(|_| RequestError::Unexpected(unexpected))
     }

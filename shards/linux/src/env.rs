@@ -118,6 +118,8 @@ impl Env for LinuxEnv {
         self.core.random()
     }
 
+    // Higher crates then reuse the code of a task, as with `OutOfLine`.
+    #[inline(never)]
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         self.core.spawn_in(self.drive.as_ref().map(|drive| &drive.scope), task);
     }

@@ -173,10 +173,12 @@ pub(crate) trait Service<B> {
 }
 
 /// Encodes a message; `None` if it contains a call that is valid only within a host.
+#[inline(never)]
 fn encode(message: &impl Serialize) -> Option<Bytes> {
     postcard::to_stdvec(message).ok().map(Bytes::from)
 }
 
+#[inline(never)]
 fn decode<T: DeserializeOwned>(message: &[u8]) -> Option<T> {
     postcard::from_bytes(message).ok()
 }

@@ -85,6 +85,8 @@ impl AsyncRuntime for RaftRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
+        // tokio generates its task code for each type that it spawns.
+        let future: Pin<Box<dyn Future<Output = T::Output>>> = Box::pin(future);
         TokioRuntime::spawn(future)
     }
 
