@@ -73,6 +73,8 @@ fn an_irreversible_action_names_a_real_assertion_and_mutant() {
     };
     assert_eq!(complaints("`free()` | `early`"), 0);
     assert_eq!(complaints("None: a library decides |"), 0);
+    assert_eq!(complaints("`free()` | None: it is not simulated"), 0);
+    assert_eq!(complaints("| None: it is not simulated"), 1);
     for cells in ["`keep()` | `early`", "`gone()` | `early`", "`free()` | `late`", "`free()` |", "| `early`"]
     {
         assert_eq!(complaints(cells), 1, "{cells}");

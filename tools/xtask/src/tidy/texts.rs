@@ -49,8 +49,8 @@ pub fn data_path(tree: &[Source]) -> Vec<String> {
 }
 
 /// Checks the table of irreversible actions in docs/internals/storage-engine.md. Each row names
-/// functions that contain an assertion, and mutants that exist. A row without an assertion must say
-/// "None: " and give the reason.
+/// functions that contain an assertion, and mutants that exist. A row without an assertion or a
+/// mutant must say "None: " in that cell and give the reason.
 pub fn irreversible_actions(tree: &[Source]) -> Vec<String> {
     const PAGE: &str = "docs/internals/storage-engine.md";
     const HEADER: &str = "| Action | Evidence | Assertion | Mutant |";
@@ -64,7 +64,8 @@ pub fn irreversible_actions(tree: &[Source]) -> Vec<String> {
         let cell = |index| row.split('|').nth(index).unwrap_or_default().trim();
         let quoted = |index| cell(index).split('`').skip(1).step_by(2);
         let functions: Vec<&str> = quoted(3).filter_map(|name| name.strip_suffix("()")).collect();
-        if (functions.is_empty() || quoted(4).next().is_none()) && !cell(3).starts_with("None: ") {
+        let lacks_mutant = quoted(4).next().is_none() && !cell(4).starts_with("None: ");
+        if (functions.is_empty() || lacks_mutant) && !cell(3).starts_with("None: ") {
             complaints.push(format!("{PAGE}: '{}' needs an assertion and a mutant", cell(1)));
         }
         for path in functions {
