@@ -7,6 +7,12 @@
 //!
 //! Every write is durable when the call returns. LMDB verifies nothing itself, so each record has a
 //! checksum, and a mismatch stops Raft on this drive.
+//!
+//! The log always has the entries that follow the stored state. openraft does not ensure this: it
+//! hands a received snapshot to the state machine's task, and purges the log without waiting. A
+//! power cut or a rejected snapshot would then leave a gap that no leader fills. Such a purge is
+//! therefore left to the transaction that installs the snapshot. openraft writes nothing else to
+//! the log until that has committed.
 
 use std::{
     cell::Cell,
@@ -25,7 +31,10 @@ use serde::{Serialize, de::DeserializeOwned};
 use stria_base::checksum::crc32c;
 use stria_placement::DriveId;
 
-use super::{Entry, RaftTypes};
+use super::{
+    Entry, RaftTypes,
+    state_machine::{APPLIED_KEY, AppliedPosition},
+};
 use crate::{
     MetaStoreError,
     database::{Database, Table, TableRecord, TableScan, TableWrite},
@@ -96,6 +105,20 @@ pub(super) async fn retry_while_full(
 /// Returns the write that stores `record` under `key` in the Raft table.
 pub(super) fn put(key: &str, record: &impl Serialize) -> TableWrite {
     TableWrite::Record(Table::Raft, key.into(), Some(encode_record(record)))
+}
+
+/// Returns the writes that purge the log through `upto`. The state at `applied` must be durable, or
+/// be written in the same transaction.
+///
+/// # Panics
+/// If that state lacks a purged entry.
+pub(super) fn purge_writes(upto: LogId<DriveId>, applied: &AppliedPosition) -> [TableWrite; 2] {
+    assert!(
+        applied.last.is_some_and(|last| upto.index <= last.index),
+        "Raft entry {upto} is purged before it is applied"
+    );
+    let delete = TableWrite::DeleteRange(Table::Log, Bound::Unbounded, Bound::Included(key_of(upto.index)));
+    [put(PURGED_KEY, &upto), delete]
 }
 
 fn key_of(index: u64) -> Vec<u8> {
@@ -228,8 +251,11 @@ impl RaftLogStorage<RaftTypes> for RaftLog {
     }
 
     async fn purge(&mut self, upto: LogId<DriveId>) -> StorageResult<()> {
-        let delete =
-            TableWrite::DeleteRange(Table::Log, Bound::Unbounded, Bound::Included(key_of(upto.index)));
-        self.write(&[put(PURGED_KEY, &upto), delete]).await
+        let applied: AppliedPosition = self.record(APPLIED_KEY).map_err(storage_error)?.unwrap_or_default();
+        if applied.last.is_none_or(|last| last.index < upto.index) {
+            // A snapshot is being installed, and its transaction purges these entries.
+            return Ok(());
+        }
+        self.write(&purge_writes(upto, &applied)).await
     }
 }

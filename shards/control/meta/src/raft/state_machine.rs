@@ -242,7 +242,10 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> StorageResult<()> {
         let applied = AppliedPosition { last: meta.last_log_id, members: meta.last_membership.clone() };
-        let transaction = self.0.store.borrow().import(snapshot.get_ref()).map_err(storage_error)?;
+        let mut transaction = self.0.store.borrow().import(snapshot.get_ref()).map_err(storage_error)?;
+        if let Some(last) = applied.last {
+            transaction.writes.extend(log::purge_writes(last, &applied));
+        }
         self.commit(transaction, applied).await?;
         let store = self.0.store.borrow();
         self.0.dedup.replace(ProposalDedup::read(store.database().as_ref()).map_err(storage_error)?);

@@ -2,6 +2,7 @@
 
 mod forgotten_vote;
 mod one_host;
+mod purge;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
