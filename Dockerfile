@@ -21,7 +21,7 @@ ENV STRIA_CONTAINER_UID=9000
 WORKDIR /data
 VOLUME /data
 ENV STRIA_DATA=/data STRIA_LISTEN=0.0.0.0:9000 STRIA_ADMIN_LISTEN=0.0.0.0:8080 STRIA_NODE_LISTEN=0.0.0.0:7000
-# The S3, admin and node ports.
+# The S3, admin and peer ports.
 EXPOSE 9000 8080 7000
 
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["stria", "health"]

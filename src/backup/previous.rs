@@ -28,7 +28,7 @@ fn identify(key: &[u8], meta: &[u8]) -> Option<(Fingerprint, Box<[u8]>)> {
 }
 
 struct KnownBody {
-    /// An envelope with the key of the stored ciphertext; empty if that is not encrypted.
+    /// The wrapped data key of the body in `chunks`; empty if the body is not encrypted.
     envelope: Box<[u8]>,
     chunks: Vec<Chunk>,
 }

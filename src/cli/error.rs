@@ -42,7 +42,7 @@ pub enum OfflineError {
     },
     /// An offline command would discard data that this drive has acknowledged to its peers.
     #[error(
-        "this data directory is drive {0} of a cluster, which must not rejoin without data that it has acknowledged; restore the missing data, or replace the drive: mount an empty one and run `stria drive replace` if its host has other drives, and otherwise start the host with a new --node-id and an empty data directory, then run `stria cluster remove-node {0}`. The objects are safe on the other drives"
+        "this data directory is drive {0} of a cluster, and must not rejoin without data that it has acknowledged; restore the missing data, or replace the drive: mount an empty device and run `stria drive replace` if its host has other drives, and otherwise start the host with a new --node-id and an empty data directory, then run `stria cluster remove-node {0}`. The objects are safe on the other drives"
     )]
     WouldLoseAcknowledgedData(DriveId),
 }

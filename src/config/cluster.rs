@@ -52,7 +52,7 @@ pub struct Search {
 /// The cluster options of a host.
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
-    /// Id of this host, or of the drive in the options of a single drive.
+    /// The host's id. In the copy of the options that each drive gets, it is that drive's id.
     pub id: DriveId,
     /// The peer addresses of the cluster's hosts, as `HOST:PORT`. Without a join token, this host
     /// must be among them. Seeds are optional once the host has joined and its data directory has

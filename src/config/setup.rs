@@ -164,7 +164,7 @@ pub struct DeclaredUser {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeclaredKey {
-    /// The access key.
+    /// The access key id.
     pub name: String,
     /// The name of its user.
     pub user: String,

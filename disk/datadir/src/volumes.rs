@@ -129,7 +129,7 @@ fn store_message(error: &StoreError) -> String {
 }
 
 fn volume_hint(error: &io::Error) -> String {
-    const REPLACE: &str = "if the drive has failed permanently, see `stria tools replace-volume`, or with --drive `stria drive replace`; in a cluster, replace the whole drive";
+    const REPLACE: &str = "if the volume's device has failed permanently, see `stria tools replace-volume`, or with --drive `stria drive replace`; in a cluster, replace the drive with all its volumes";
     match error.kind() {
         _ if error.get_ref().is_some_and(|inner| inner.is::<NvmeError>()) => String::new(),
         io::ErrorKind::NotFound => {

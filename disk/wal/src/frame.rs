@@ -112,8 +112,9 @@ impl FrameHeader {
         })
     }
 
-    /// Whether `bytes` are the remains of a header with these fields: two of the three are intact.
-    /// Leftovers from an earlier use of the segment have another generation and an older number.
+    /// Whether `bytes` look like the expected header, even if it is damaged: at least two of
+    /// `generation`, `seq` and `prev_hash` match. A header from an earlier use of the segment does
+    /// not qualify, because both its generation and its sequence number differ.
     #[must_use]
     pub fn is_remnant(bytes: &[u8], generation: u64, seq: u64, prev_hash: u64) -> bool {
         let is_intact = |(at, field): &(usize, u64)| bytes.get(*at..at + 8) == Some(&field.to_le_bytes());

@@ -279,7 +279,7 @@ pub struct JobSummary {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct JobList {
-    /// The work.
+    /// One summary for each background job.
     pub jobs: Vec<JobSummary>,
 }
 

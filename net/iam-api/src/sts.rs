@@ -62,8 +62,8 @@ pub struct SessionRequest<'a> {
 }
 
 impl Request<'_> {
-    /// Makes temporary credentials. Also returns what the response shows of them, and the size of
-    /// their token in percent of the limit.
+    /// Issues temporary credentials, and returns the response fields `Credentials` and
+    /// `PackedPolicySize`. The latter is the session token's size as a percentage of its limit.
     pub fn temporary(
         &self,
         form: &Form<'_>,

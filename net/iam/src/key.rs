@@ -278,8 +278,8 @@ impl Key {
         }
     }
 
-    /// A condition key that belongs neither to S3 nor to all services; `None` for the names of
-    /// those.
+    /// Parses a condition key of the form `SERVICE:NAME`. Returns `None` if it has another form, or
+    /// if the service is `s3` or `aws`.
     #[must_use]
     pub fn of_other_service(name: &str) -> Option<Self> {
         let (service, rest) = name.split_once(':')?;

@@ -104,8 +104,8 @@ pub fn error_body(code: &str, message: &str, request_id: &str) -> Vec<u8> {
 }
 
 impl From<AccountError> for ApiError {
-    /// A plan references only existing resources, so a failure means a limit or a concurrent
-    /// change.
+    /// Reports a refused account change as a conflict. Handlers have already checked that its
+    /// resources exist, so it has either exceeded a limit or raced with another change.
     fn from(refusal: AccountError) -> Self {
         Self::new(Code::Conflict, refusal.message())
     }

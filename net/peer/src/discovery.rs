@@ -57,7 +57,7 @@ pub enum Discovery {
     Broadcast(Option<SocketAddrV4>),
     /// A DNS name that resolves to the addresses of all hosts.
     Dns(String),
-    /// A DNS name whose SRV records give the host and port of each host, and the name server to ask
+    /// A DNS name whose SRV records give the name and port of each host, and the name server to ask
     /// instead of the system's.
     Srv(String, Option<SocketAddr>),
 }

@@ -138,8 +138,8 @@ pub async fn fetch_bundle(
     outcome
 }
 
-/// Returns the heartbeats of the drives that respond at `addresses`. The caller need not be running
-/// as a drive.
+/// Returns the heartbeats of the drives that respond at `addresses`. The caller need not be a
+/// member of the cluster.
 pub async fn fetch_heartbeats(addresses: Vec<String>, identity: &Identity) -> Vec<Heartbeat> {
     let mut requests = JoinSet::new();
     for address in addresses {

@@ -462,7 +462,8 @@ impl<E: Env> Engine<E> {
     }
 
     /// Removes one version of a key permanently. If it was the newest, the next older one becomes
-    /// current. `None` when a write intervened.
+    /// current. Returns `None`, and removes nothing, if the key was written after the caller read
+    /// `current`.
     pub(crate) async fn remove_version(
         &self,
         locator: &ObjectLocator,

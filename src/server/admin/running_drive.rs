@@ -13,7 +13,7 @@ use super::{ClusterHandle, volume_watch::FileSystemSpace};
 /// A drive whose metadata process has been busy with one call for this long is avoided.
 const STALL_MIN: Duration = Duration::from_millis(500);
 
-/// A drive whose shards run. It holds no file of the drive, so dropping it never blocks.
+/// A handle to a running drive. It holds no open file, so dropping it never blocks.
 #[derive(Clone)]
 pub struct RunningDrive {
     /// The drive's id and path.

@@ -157,7 +157,7 @@ impl WatchedFile {
         let path = self.path.display();
         match self.volume {
             Some(volume) => tracing::error!(
-                "volume {} ({path}) is lost: {loss}; its shard rejects writes. Copy off any data that is still readable, reattach the drive and restart",
+                "volume {} ({path}) is lost: {loss}; its shard rejects writes. Copy off any data that is still readable, reattach the device and restart",
                 volume.0
             ),
             None => tracing::error!(

@@ -401,7 +401,7 @@ fn is_data_directory(drive: &MemberDrive, config: &Config) -> bool {
     config.drives.is_data_directory && drive.record.id == config.drives.host_id.unwrap_or(0)
 }
 
-/// Checks that the drive is still in place. A drive that started on an empty mount point would
+/// Checks that the device is still mounted. A drive that started on an empty mount point would
 /// create a new data directory there. Blocks while the drive hangs.
 fn check_in_place(drive: &MemberDrive, config: &Config, is_first_start: bool) -> Result<(), DriveError> {
     let needs_no_record = is_data_directory(drive, config);

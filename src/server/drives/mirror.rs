@@ -188,7 +188,7 @@ async fn reset_in_child(
 }
 
 /// Makes the stopped drive `survivor` in `directory` the only member of its mirror. Returns the
-/// drive that it has removed. Blocks on the drive.
+/// drive that it has removed. Blocks on disk I/O.
 fn reset_voters(
     process: &MetadataProcess,
     directory: &Path,

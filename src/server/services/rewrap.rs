@@ -86,7 +86,7 @@ pub(super) fn check_no_root_is_pending(state: &CoreState) -> Result<(), S3Error>
     let describe = |id| drives[&id].name.describe(id);
     let drives = Vec::from_iter(drives_without_root_key(drives, &id).map(describe)).join(", ");
     let message = format!(
-        "The root key {id} is not in use yet, because these drives have not started with it: {drives}. Append it to their key files and restart them, or remove them from the cluster."
+        "The root key {id} is not in use yet, because these drives have not started with it: {drives}. Append it to their key files and restart their hosts, or remove the drives from the cluster."
     );
     Err(S3Error::new(ErrorCode::InvalidRequest, message))
 }

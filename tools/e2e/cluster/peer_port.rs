@@ -43,7 +43,7 @@ fn the_secret_opens_only_heartbeats_and_only_under_the_id_of_the_certificate() {
     let _servers = hosts.start_three();
     let (port, secret) = (hosts.links[0], Secret(SECRET.into()));
     let two = Identity::new(HostId(2), &secret);
-    // Whether the control thread and a data core respond to a peer that claims this node id. The
+    // Whether the control thread and a data core respond to a peer that claims this drive id. The
     // proof sent before TLS is a valid one, as if captured from the network.
     let accepts = |settings: &Arc<ClientConfig>, claimed_id: u16| {
         let heartbeat = frame(

@@ -189,7 +189,7 @@ impl<E: Env> Volumes<E> {
         outcome
     }
 
-    /// Whether this shard has enough writes of bodies in flight to keep a drive busy.
+    /// Whether this shard has enough writes of bodies in flight to keep a device busy.
     pub(crate) fn has_many_body_writes(&self) -> bool {
         self.body_bytes_in_flight.get() > BODY_BYTES_IN_FLIGHT
     }

@@ -111,7 +111,8 @@ impl TemporaryKey {
 }
 
 impl Accounts {
-    /// The identity of a company login, or `None` if its user was removed or disabled.
+    /// Returns the identity of a session from a company login (OpenID Connect or LDAP), or `None`
+    /// if its user was removed or disabled.
     #[must_use]
     pub fn of_login(&self, key: &TemporaryKey) -> Option<Identity> {
         let account = self.account(&key.account)?;

@@ -70,7 +70,8 @@ pub enum QueueKind {
     ChangeFeed = 2,
     /// Versions to replicate.
     Replication = 3,
-    /// Delayed comparisons with an S3 destination, after a request whose outcome is unknown.
+    /// Jobs that check a replicated key at its S3 destination again after a delay, because an
+    /// earlier request with an unknown outcome may still take effect there.
     Verification = 4,
     /// Restores from a cold tier.
     Tier = 5,

@@ -86,7 +86,7 @@ pub trait Consensus {
     /// [`ControlError::Store`] if the store is corrupt and was not repaired.
     fn scrub(&self) -> impl Future<Output = Result<(), ControlError>>;
 
-    /// Tells the other drives that this process serves no more requests, so that their changes need
+    /// Tells the other drives that this drive serves no more requests, so that their changes need
     /// not wait for its lease to expire.
     fn release_lease(&self) -> impl Future<Output = ()> {
         async {}

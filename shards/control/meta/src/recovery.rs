@@ -22,10 +22,10 @@ pub enum RecoverError {
     #[error("drive {0} does not exist\nhint: `stria cluster status` lists the drives")]
     NoSuchDrive(DriveId),
     /// A drive that was declared lost is running. Holds the description of the drive.
-    #[error("{0} is running, so it is not lost\nhint: stop it, or omit it from --lost")]
+    #[error("{0} is running, so it is not lost\nhint: stop its host, or omit it from --lost")]
     Alive(String),
     /// A drive is neither reachable nor declared lost. Holds the description of the drive.
-    #[error("{0} does not respond\nhint: start it, or add it to --lost if it is lost for good")]
+    #[error("{0} does not respond\nhint: start its host, or add the drive to --lost if it is lost for good")]
     Unreachable(String),
     /// No drive is left that could store a PG.
     #[error("no storage drive survives\nhint: restore a backup")]

@@ -253,7 +253,7 @@ pub enum MapChange {
 pub enum MapError {
     /// The drive id belongs to another data directory.
     #[error(
-        "this drive id belongs to another data directory; start the drive with its original directory. If that is lost, \
+        "this drive id belongs to another data directory; start the host with the original directory. If that is lost, \
          empty this directory, start with a new id (see `stria cluster token`), and remove the old id with \
          `stria cluster remove-node`"
     )]

@@ -11,7 +11,7 @@ use crate::{ClusterMap, DriveId, DriveState};
 /// The name of a drive, which it registers at each start. Displayed as `HOST:PATH`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriveName {
-    /// The host of the drive's location if it has one, and otherwise the machine's host name.
+    /// The `host` level of `--location` if that is set, and otherwise the machine's host name.
     pub host: String,
     /// The absolute path of the drive's data directory.
     #[serde(rename = "drive")]

@@ -61,7 +61,7 @@ pub enum BootstrapError {
     },
     /// This drive is new, and its root encryption keys differ from those of the given peer.
     #[error(
-        "drive {0} has different encryption keys than this new drive; delete this drive's data directory (it holds no objects) and start it again. This happens if the drive started before the server that holds the data, or with another cluster secret, or if --encryption-keys is set on only some hosts"
+        "drive {0} has different encryption keys than this new drive; delete this drive's data directory (it holds no objects) and start its host again. This happens if the drive started before the server that holds the data, or with another cluster secret, or if --encryption-keys is set on only some hosts"
     )]
     NewDriveKeyMismatch(DriveId),
     /// This drive is a member, and lacks the root encryption key that its cluster uses.

@@ -109,7 +109,7 @@ pub(crate) fn connectivity(peers: &Peers, leader: DriveId, now: MonoTime) -> Con
 /// The broken connections between the storage drives of one host and those of others.
 #[derive(Default)]
 struct BrokenConnections {
-    /// The host's own drives that have one.
+    /// The host's own drives that have a broken connection.
     drives: BTreeSet<DriveId>,
     /// The hosts at their other ends.
     remote_hosts: BTreeSet<ProcessId>,

@@ -50,7 +50,7 @@ use crate::error::{PgError, RpcError};
 /// The sender of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Origin {
-    /// A shard of this drive.
+    /// A shard of the drive with this id.
     Drive(DriveId),
     /// The gateway of a host. It outlives any one of the host's drives.
     Gateway(ProcessId),

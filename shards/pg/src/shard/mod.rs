@@ -195,7 +195,7 @@ impl<E: Env> Shard<E> {
     }
 
     /// Returns this shard's share of the rebalance rate in bytes per second: of the cluster's rate
-    /// if the operator has set one, or else of this drive's.
+    /// if the operator has set one, or else of the host's `--rebalance-rate`.
     pub(crate) fn rebalance_rate(&self) -> std::num::NonZeroU64 {
         let map = self.map();
         let shards = map.drives.get(&self.drive()).map_or(1, |drive| drive.shards.max(1));

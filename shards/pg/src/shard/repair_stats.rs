@@ -9,7 +9,7 @@ pub struct RepairStats {
     pub bodies_repaired: u64,
     /// Total length of those bodies, in bytes.
     pub body_bytes_repaired: u64,
-    /// Number of attempts to repair a body that failed.
+    /// Number of failed attempts to repair a body.
     pub body_repair_failures: u64,
     /// Number of replicas that were backfilled because their WAL or index was damaged.
     pub damaged_pgs_repaired: u64,

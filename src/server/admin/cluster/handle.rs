@@ -48,7 +48,7 @@ pub struct ClusterHandle {
     pub history: Arc<OnceLock<History>>,
     /// The operator's hold on an upgrade.
     pub upgrade_hold: super::UpgradeHold,
-    /// This drive's own rebalance rate, which applies unless the cluster has one.
+    /// The host's `--rebalance-rate`, which applies to each drive unless the cluster has a rate.
     pub rebalance_bytes_per_s: u64,
     /// The hash of the root credentials that this drive's heartbeats carry.
     pub root_credentials_hash: u64,
@@ -139,7 +139,7 @@ impl ClusterHandle {
         JoinTokenResponse { token, valid_until_s, command }
     }
 
-    /// Returns the address of some hosts that are up, each with the key of one of its drives. A
+    /// Returns the addresses of some hosts that are up, each with the key of one of its drives. A
     /// host that no other has reached yet has registered a loopback address, which is of no use to
     /// another machine.
     fn token_hosts(&self, map: &ClusterMap) -> Vec<(String, String)> {

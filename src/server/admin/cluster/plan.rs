@@ -36,7 +36,7 @@ fn reported_stats(cluster: &ClusterHandle) -> BTreeMap<DriveId, DriveStats> {
 }
 
 /// Returns the members that run in the same server as drive `id`, which may have been removed. They
-/// have the same host id and host. A drive that is up in another process was moved.
+/// have the same host id and host name. A drive that is up in another process was moved.
 pub(super) fn drives_of_server(map: &ClusterMap, id: DriveId) -> impl Iterator<Item = (DriveId, &Drive)> {
     let own = map.drives.get(&id);
     // A drive that is down keeps its name when the machine is renamed, but the location is stable.

@@ -1,7 +1,7 @@
 //! Golden tests for the JSON that the control plane stores in LMDB, in the Raft log and in Raft
 //! snapshots.
 //!
-//! Existing data directories contain these exact bytes, and nodes compare digests of them. If a
+//! Existing data directories contain these exact bytes, and drives compare digests of them. If a
 //! test here fails after a rename, keep the stored name with `#[serde(rename)]`. The cluster map
 //! has its own golden test in `stria-placement`.
 
