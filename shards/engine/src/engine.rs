@@ -291,8 +291,8 @@ impl<E: Env> Engine<E> {
     }
 
     /// Asserts that `bucket` has no versioning, for a write that will replace or delete an object
-    /// without keeping it. No wait may separate [`Engine::versioning`], this and the commit, because
-    /// a client may enable versioning at any time.
+    /// without keeping it. No wait may separate [`Engine::versioning`], this and the commit,
+    /// because a client may enable versioning at any time.
     pub(crate) fn assert_unversioned(&self, bucket: BucketId) {
         let mode = self.0.bucket_states.borrow().versioning(bucket);
         assert_eq!(mode, Versioning::Off, "a write to bucket {} keeps no version", bucket.0);

@@ -52,7 +52,6 @@ impl<E: Env> Expiration<'_, E> {
 
     async fn expire_version(self, call: Expire) -> Result<bool, EngineError> {
         let Expire { locator, version, state, mode } = call;
-        let mode = self.engine.versioning(locator.bucket, mode);
         let _in_flight = self.engine.begin_write(&locator)?;
         let row_key = keys::object(locator.bucket, &locator.key);
         let _lock = self.engine.lock_key(&row_key).await;
@@ -60,6 +59,7 @@ impl<E: Env> Expiration<'_, E> {
             return Ok(false);
         }
         loop {
+            let mode = self.engine.versioning(locator.bucket, mode);
             let mut current = self.engine.current_of(&locator, mode).await?;
             if !self.has_state(&locator, current.as_ref(), version, state).await? {
                 return Ok(false);
@@ -117,7 +117,8 @@ impl<E: Env> Expiration<'_, E> {
         })
     }
 
-    /// Removes the object of a key without versions; false when a write intervened.
+    /// Removes the object of a key without versions. Returns false if a write intervened or
+    /// versioning was enabled.
     async fn remove_plain(
         self,
         locator: &ObjectLocator,
@@ -128,7 +129,8 @@ impl<E: Env> Expiration<'_, E> {
         let removal = Change::Delete { key: keys::object(locator.bucket, &locator.key) };
         let hlc = self.engine.0.store.next_hlc();
         let change = ObjectChange::new(locator, &row.meta, ChangeKind::Removed(None));
-        let Some(commit) = self.engine.commit_on(change, current, vec![removal]).await? else {
+        let commit = self.engine.commit_in_mode(Versioning::Off, change, current, vec![removal]).await?;
+        let Some(commit) = commit else {
             return Ok(false);
         };
         commit.wait().await?;

@@ -191,6 +191,7 @@ impl<E: Env> Engine<E> {
         let upload_key = keys::upload(locator.bucket, &locator.key, id);
         let gone = unpicked_keys(locator, id, &checked);
         let (hlc, retired) = loop {
+            let mode = self.versioning(locator.bucket, mode);
             let mut current = self.current_of(locator, mode).await?;
             let Some(upload) = self.newest(locator.pg, &upload_key)?.meta else {
                 // A concurrent Complete or Abort of the same upload finished first.
@@ -206,9 +207,8 @@ impl<E: Env> Engine<E> {
                 self.version_changes(locator, &mut meta, NewBody::None, current.as_mut(), mode).await?;
             changes.push(Change::Delete { key: upload_key.clone() });
             changes.extend(gone.iter().map(|key| Change::Delete { key: key.clone() }));
-            if let Some(commit) =
-                self.commit_on(ObjectChange::created(locator, &meta), current.as_ref(), changes).await?
-            {
+            let change = ObjectChange::created(locator, &meta);
+            if let Some(commit) = self.commit_in_mode(mode, change, current.as_ref(), changes).await? {
                 commit.wait().await?;
                 break (hlc, retired);
             }

@@ -338,7 +338,6 @@ impl<E: Env> Engine<E> {
 
     pub(crate) async fn put_version(&self, call: PutVersion) -> Result<Written, EngineError> {
         let PutVersion { locator, meta, body, condition, mode, reservation } = call;
-        let mode = self.versioning(locator.bucket, mode);
         let reservation = self.begin_reserved_write(reservation);
         let extents = body.extents().to_vec();
         let written = self.put_version_reserved(&locator, meta, body, (condition, mode), &reservation).await;
@@ -364,14 +363,14 @@ impl<E: Env> Engine<E> {
             _ => None,
         };
         let (hlc, retired) = loop {
+            let mode = self.versioning(locator.bucket, mode);
             let mut current = self.current_of(locator, mode).await?;
             condition.evaluate(current.as_ref().map(|row| &row.meta))?;
             reservation.claim(current.is_none())?;
             let changes = self.version_changes(locator, &mut meta, body.clone(), current.as_mut(), mode);
             let (hlc, changes, retired) = changes.await?;
-            if let Some(commit) =
-                self.commit_on(ObjectChange::created(locator, &meta), current.as_ref(), changes).await?
-            {
+            let change = ObjectChange::created(locator, &meta);
+            if let Some(commit) = self.commit_in_mode(mode, change, current.as_ref(), changes).await? {
                 commit.wait().await?;
                 break (hlc, retired);
             }
@@ -386,12 +385,12 @@ impl<E: Env> Engine<E> {
 
     pub(crate) async fn delete_version(&self, call: DeleteVersion) -> Result<Deleted, EngineError> {
         let DeleteVersion { locator, condition, version, mode, bypass, owner } = call;
-        let mode = self.versioning(locator.bucket, mode);
         let _in_flight = self.begin_write(&locator)?;
         let row_key = keys::object(locator.bucket, &locator.key);
         let _lock = self.lock_key(&row_key).await;
         match version {
             VersionSelector::Current => loop {
+                let mode = self.versioning(locator.bucket, mode);
                 let mut current = self.current_of(&locator, mode).await?;
                 let is_marker = current.is_none()
                     && condition != WriteCondition::Always
@@ -419,11 +418,30 @@ impl<E: Env> Engine<E> {
         current: Option<&StableRow>,
         changes: Vec<Change>,
     ) -> Result<Option<ChangeCommit<'_>>, EngineError> {
+        // No mode keeps more data than `Enabled`, so it is never outdated.
+        self.commit_in_mode(Versioning::Enabled, change, current, changes).await
+    }
+
+    /// Like [`Engine::commit_on`], for changes that depend on the versioning `mode`. Also returns
+    /// `None` if the bucket now keeps more data; the caller then repeats [`Engine::versioning`].
+    pub(crate) async fn commit_in_mode(
+        &self,
+        mode: Versioning,
+        change: ObjectChange<'_>,
+        current: Option<&StableRow>,
+        changes: Vec<Change>,
+    ) -> Result<Option<ChangeCommit<'_>>, EngineError> {
         let locator = change.locator;
         let row_key = keys::object(locator.bucket, &locator.key);
         let mut keys: Vec<&[u8]> = changes.iter().map(Change::key).collect();
         keys.push(&row_key);
         let _held = self.0.store.resolve(locator.pg, &keys).await?;
+        if self.versioning(locator.bucket, mode) != mode {
+            return Ok(None);
+        }
+        if mode == Versioning::Off {
+            self.assert_unversioned(locator.bucket);
+        }
         let seq = current.map(|row| row.seq);
         let is_newest = |row: Option<RowView<'_>>, pending: bool| !pending && row.map(|row| row.seq) == seq;
         if !self.0.store.newest(locator.pg, &row_key, |row, pending| is_newest(row, pending.is_some())) {
@@ -432,7 +450,8 @@ impl<E: Env> Engine<E> {
         Ok(Some(self.commit_change(changes, &[change])?))
     }
 
-    /// Covers the key with a delete marker that belongs to `owner`; `None` when a write intervened.
+    /// Covers the key with a delete marker that belongs to `owner`. Returns `None` if `current` or
+    /// `mode` is outdated.
     pub(crate) async fn put_marker(
         &self,
         locator: &ObjectLocator,
@@ -450,9 +469,8 @@ impl<E: Env> Engine<E> {
         let mut current = current;
         let changes = self.version_changes(locator, &mut meta, NewBody::None, current.as_deref_mut(), mode);
         let (hlc, changes, retired) = changes.await?;
-        let Some(commit) =
-            self.commit_on(ObjectChange::created(locator, &meta), current.as_deref(), changes).await?
-        else {
+        let change = ObjectChange::created(locator, &meta);
+        let Some(commit) = self.commit_in_mode(mode, change, current.as_deref(), changes).await? else {
             return Ok(None);
         };
         commit.wait().await?;

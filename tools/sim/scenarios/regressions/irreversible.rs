@@ -9,11 +9,12 @@ use stria_base::{BucketId, BucketState, BucketStates, DataId, PgId};
 use stria_engine::{
     Engine, EngineConfig, EngineError, ObjectMeta,
     calls::{
-        CompleteUpload, CreateUpload, DeleteObject, FindUpload, Lookup, ObjectLocator, Operation, PutObject,
-        PutPart, UploadLocator,
+        CompleteUpload, CreateUpload, DeleteObject, DeleteVersion, FindUpload, Lookup, ObjectLocator,
+        Operation, PutObject, PutPart, PutVersion, UploadLocator,
     },
     events::CollectingSink,
-    object::{VersionSelector, Versioning},
+    expire::{Expire, VersionState},
+    object::{Version, VersionId, VersionSelector, Versioning},
     precondition::WriteCondition,
     rewrite::RowLocator,
     tier::{BodyMove, MoveBody},
@@ -153,6 +154,47 @@ fn a_write_that_waits_while_versioning_is_enabled_keeps_the_old_object() {
             Ok(())
         });
     }
+}
+
+#[test]
+fn a_write_that_waits_while_versioning_is_resumed_keeps_the_null_version() {
+    for is_put in [true, false] {
+        with_object_in(StoreConfig { index_bytes_max: 0, ..config(1) }, async move |engine| {
+            let mode = Versioning::Suspended;
+            let PutObject { locator, meta, body, condition, reservation } = put(2);
+            let write = async move {
+                if is_put {
+                    PutVersion { locator, meta, body, condition, mode, reservation }
+                        .run(engine)
+                        .await
+                        .map(drop)
+                } else {
+                    let version = VersionSelector::Current;
+                    let owner = Box::default();
+                    let delete = DeleteVersion { locator, condition, version, mode, bypass: false, owner };
+                    delete.run(engine).await.map(drop)
+                }
+            };
+            enable_versioning_during(engine, write).await?;
+            assert_eq!(number_of(engine, VersionSelector::Null).await?, 1);
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn an_expiration_that_waits_while_versioning_is_enabled_keeps_the_object() {
+    with_object_in(StoreConfig { index_bytes_max: 0, ..config(1) }, async |engine| {
+        let lookup = Lookup { locator: locator(), version: VersionSelector::Current, body: false };
+        let found = lookup.run(engine).await?;
+        let version = Version { id: VersionId::of_plain(found.meta.modified_ms, found.hlc), is_null: true };
+        let expire =
+            Expire { locator: locator(), version, state: VersionState::Current, mode: Versioning::Off };
+        let write = async { expire.run(engine).await.map(|is_expired| assert!(is_expired)) };
+        enable_versioning_during(engine, write).await?;
+        assert_eq!(number_of(engine, VersionSelector::Null).await?, 1);
+        Ok(())
+    });
 }
 
 #[test]
