@@ -23,7 +23,8 @@ pub fn spawn_local<T: 'static>(future: impl Future<Output = T> + 'static) -> Joi
 /// Runs `work` on a thread that may wait for a drive, in the caller's span.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let span = tracing::Span::current();
-    let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(move || Box::new(span.in_scope(work)));
+    let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> =
+        Box::new(move || Box::new(span.in_scope(work)));
     let result = tokio::task::spawn_blocking(work).await.expect("a panic aborts the process");
     *result.downcast().expect("it is the result of the work")
 }
