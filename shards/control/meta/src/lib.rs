@@ -2,8 +2,8 @@
 //!
 //! [`state`] is a pure state machine: it applies a [`Command`] to a [`Snapshot`] and returns the
 //! next snapshot or an error. [`store`] persists the state in LMDB. A [`Consensus`] implementation
-//! orders the commands: [`LocalConsensus`] on a standalone server, [`RaftMember`] in a cluster. Data
-//! cores only read immutable snapshots, each identified by an epoch.
+//! orders the commands: [`LocalConsensus`] on a standalone server, [`RaftMember`] in a cluster.
+//! Data cores only read immutable snapshots, each identified by an epoch.
 //!
 //! A command is durable in LMDB before its snapshot is published. This crate runs on the control
 //! thread and the metadata thread, and in the metadata [`process`] of each drive. It stores no
