@@ -160,6 +160,9 @@ pub fn divide(devices: &[PathBuf], shards: u16) -> Result<Vec<VolumeRecord>, Dev
             None => std::path::absolute(given).map_err(failed)?,
         };
         let bytes = check_empty(&path)?.bytes;
+        if is_read_only(&path) {
+            return Err(failed(io::Error::other("it is read-only")));
+        }
         let slice = bytes / per_device / SLICE_ALIGN_BYTES * SLICE_ALIGN_BYTES;
         if slice < SLICE_BYTES_MIN {
             return Err(DeviceError::TooSmall { path, bytes, shards: per_device });
@@ -174,6 +177,13 @@ pub fn divide(devices: &[PathBuf], shards: u16) -> Result<Vec<VolumeRecord>, Dev
         }
     };
     Ok((0..per_device).flat_map(|nth| slices.iter().map(volume(nth))).collect())
+}
+
+/// Whether the kernel rejects writes to a device. Opening it for writing succeeds nevertheless.
+fn is_read_only(path: &Path) -> bool {
+    let Some(device) = BlockDevice::of(path) else { return false };
+    let directory = Path::new("/sys/class/block").join(device.path().file_name().unwrap_or_default());
+    std::fs::read_to_string(directory.join("ro")).is_ok_and(|flag| flag.trim() == "1")
 }
 
 /// Whether two paths name the same device, through any back end. Equal paths do even while the

@@ -30,7 +30,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{DriveError, DriveManager, START_POLL_INTERVAL, managed::ManagedDrive};
+use super::{DriveError, DriveManager, START_POLL_INTERVAL, managed::ManagedDrive, shards};
 use crate::{
     admin::cluster::cluster_status,
     admin::{
@@ -284,7 +284,7 @@ impl DriveManager {
         drive_id: Option<u16>,
         membership: &Membership,
     ) -> Result<String, DriveError> {
-        let mut candidates = Vec::from_iter(drive_id.or_else(|| self.drive_at(&spec)));
+        let mut candidates = Vec::from_iter(drive_id.or_else(|| self.replaced_at(&spec, membership)));
         let is_removed = |id: &u16| membership.drive(*id).is_some_and(|old| old.state == DriveRole::Removed);
         if candidates.is_empty() {
             let is_replaced = |id| self.drives().iter().any(|drive| drive.member.record.replaces == Some(id));
@@ -368,16 +368,34 @@ impl DriveManager {
             ));
         };
         formatted.expect("a panic aborts the process")?;
-        let is_starting =
-            |drive: &Rc<ManagedDrive>| drive.id() == id && drive.condition().0 == DriveCondition::Starting;
+        self.wait_for_start(id).await?;
+        Ok(format!("added {spec}; follow its progress with `stria cluster status`"))
+    }
+
+    /// Waits for a new drive, which the health check counts as down until it runs. A start that is
+    /// only slow, or that succeeds when it is retried, is not an error.
+    async fn wait_for_start(&self, id: u16) -> Result<(), DriveError> {
+        let Some(drive) = self.drives().into_iter().find(|drive| drive.id() == id) else { return Ok(()) };
         let started = async {
-            while self.drives().iter().any(is_starting) {
+            while !drive.is_running() {
                 sleep(START_POLL_INTERVAL).await;
             }
         };
-        // Until then, the health check counts the drive as down.
-        let _ = timeout(START_WAIT, started).await;
-        Ok(format!("added {spec}; follow its progress with `stria cluster status`"))
+        let has_started = timeout(START_WAIT, started).await.is_ok();
+        match drive.last_problem() {
+            Some(problem) if !has_started => refused(format!(
+                "{} was formatted, but cannot start: {problem}\nhint: if `stria drive list` keeps showing it as failed, empty its directory and run `stria drive replace` with a working drive",
+                drive.member.spec
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the member that a new drive at `spec` replaces. A drive there that has never joined
+    /// stands for the one that it was to replace.
+    fn replaced_at(&self, spec: &DriveSpec, membership: &Membership) -> Option<u16> {
+        let drive = self.drives().into_iter().find(|drive| drive.member.spec.directory == spec.directory)?;
+        membership.drive(drive.id()).map(|member| member.drive_id).or(drive.member.record.replaces)
     }
 
     /// Checks, lists and then formats a new drive.
@@ -394,8 +412,19 @@ impl DriveManager {
         let config = self.config.clone();
         let to_check = drive.clone();
         let others = running.clone();
+        let cores = self.host.config.cores;
+        let remains = |other: &LocalDriveStatus| {
+            other.state != DriveCondition::Removed && other.path.as_ref() != Some(&drive.spec.directory)
+        };
+        let drive_count = self.local_drives().into_iter().filter(remains).count() + 1;
         blocking(move || {
-            inventory::check_addable(&config, &to_check.record.server, &to_check.spec, &inspect_all(&others))
+            inventory::check_addable(
+                &config,
+                &to_check.record.server,
+                &to_check.spec,
+                &inspect_all(&others),
+            )?;
+            shards::check_device(&to_check.spec, cores, drive_count)
         })
         .await?;
         self.remember(&drive).await?;
@@ -435,7 +464,14 @@ impl DriveManager {
         drive_id: Option<u16>,
         membership: &Membership,
     ) -> Result<String, DriveError> {
-        let member = drive_id.or_else(|| self.drive_at(spec?)).and_then(|drive| membership.drive(drive));
+        let named = drive_id.or_else(|| self.drive_at(spec?));
+        let member = named.and_then(|drive| membership.drive(drive));
+        if member.is_none() && self.drives().iter().any(|drive| Some(drive.id()) == named) {
+            // Its request to join may be in flight, so it must not simply be forgotten.
+            return refused(
+                "this drive has not joined the cluster\nhint: if it keeps failing, empty its directory; then run `stria drive replace` with a working drive, or restart the server without an option that names it",
+            );
+        }
         let member = member.filter(|member| member.state != DriveRole::Removed);
         let Some(member) = member else {
             return refused(

@@ -117,6 +117,11 @@ impl ManagedDrive {
         self.state.borrow().failures
     }
 
+    /// Returns the reason for the last failure, even if the drive is starting again.
+    pub fn last_problem(&self) -> Option<String> {
+        self.state.borrow().problem.clone()
+    }
+
     /// Whether the drive has started and has not stopped since.
     pub fn is_running(&self) -> bool {
         self.state.borrow().phase == DrivePhase::Running && !self.ended.is_cancelled()

@@ -36,6 +36,7 @@ use super::{
     DriveError, DriveManager, START_POLL_INTERVAL,
     commands::{NO_QUORUM, refused},
     managed::ManagedDrive,
+    shards,
 };
 use crate::{
     admin::drives::DriveChange,
@@ -131,9 +132,11 @@ impl DriveManager {
         survivor: &ManagedDrive,
     ) -> Result<DriveSpec, DriveError> {
         let (config, survivor) = (self.config.clone(), survivor.member.clone());
+        let cores = self.host.config.cores;
         let check = move || {
             let running = inspect_all(&[survivor.spec]);
-            inventory::check_addable(&config, &survivor.record.server, &spec, &running).map(|()| spec)
+            inventory::check_addable(&config, &survivor.record.server, &spec, &running)?;
+            shards::check_device(&spec, cores, 2).map(|()| spec)
         };
         Ok(blocking(check).await?)
     }

@@ -7,7 +7,11 @@ use std::{
 };
 
 use stria_config::Config;
-use stria_datadir::{StoreRecord, drives::inventory::MemberDrive, layout::load_store};
+use stria_datadir::{
+    StoreRecord, devices,
+    drives::{DriveSpec, InventoryError, inventory::MemberDrive},
+    layout::load_store,
+};
 
 use crate::serve::{
     OversizedIndex, ServeError, check_shard_change, shards_of_existing_drive, shards_per_drive,
@@ -48,6 +52,13 @@ pub(super) fn choose_count(
             Ok(index.shards)
         }
     }
+}
+
+/// Checks that the device of a new drive, if it has one, can hold its shards on a host with `cores`
+/// cores and `drives` drives. Blocks while the device hangs.
+pub(super) fn check_device(spec: &DriveSpec, cores: u16, drives: usize) -> Result<(), InventoryError> {
+    devices::divide(spec.device.as_slice(), shards_per_drive(cores, drives))?;
+    Ok(())
 }
 
 /// Raises the number of cores if one of the `members` cannot reduce its shards to it. A standalone

@@ -1,6 +1,6 @@
 //! A server with two drives loses one of them.
 
-use std::fs;
+use std::{fs, process::Command};
 
 use stria_api::{client, drives::DriveCondition};
 use stria_harness::Server;
@@ -104,4 +104,49 @@ fn a_mirror_starts_on_one_drive_on_command_and_does_not_readmit_the_other() {
     wait_for("admin port", || client::call(server.admin(), "GET", "/drives").ok());
     let refusal = change(&server, "remove", 1).expect_err("it would lose the later write");
     assert!(refusal.contains("was given up earlier"), "{refusal}");
+}
+
+/// A loop device on a sparse file beside the drives of a server.
+struct ScratchDevice(String);
+
+impl ScratchDevice {
+    fn attach(server: &DriveServer, bytes: u64, flags: &[&str]) -> Self {
+        let image = server.path(0).with_extension(format!("{bytes}.img"));
+        fs::File::create(&image).expect("created").set_len(bytes).expect("resized");
+        let attached =
+            must(Command::new("losetup").args(["--find", "--show"]).args(flags).arg(&image).output());
+        assert!(attached.status.success(), "{attached:?}");
+        Self(String::from_utf8_lossy(&attached.stdout).trim().to_owned())
+    }
+
+    fn replace_first_drive(&self, server: &DriveServer) -> Result<String, String> {
+        server.run(&["drive", "replace", &format!("{}={}", server.path(0).display(), self.0)])
+    }
+}
+
+impl Drop for ScratchDevice {
+    fn drop(&mut self) {
+        let _ = Command::new("losetup").arg("--detach").arg(&self.0).status();
+    }
+}
+
+fn start_broken_mirror() -> DriveServer {
+    let server = start_mirror();
+    server.destroy(&[0]);
+    server.wait_for_drive(0, DriveCondition::Failed);
+    server.wait_for_drive(1, DriveCondition::Unavailable);
+    server
+}
+
+#[test]
+#[ignore = "needs loop devices (root)"]
+fn a_mirror_gives_up_no_drive_for_an_unusable_device() {
+    let server = start_broken_mirror();
+    let small = ScratchDevice::attach(&server, 32 << 20, &[]);
+    let refusal = small.replace_first_drive(&server).expect_err("too small");
+    assert!(refusal.contains("each shard needs at least"), "{refusal}");
+    let read_only = ScratchDevice::attach(&server, 8 << 30, &["--read-only"]);
+    let refusal = read_only.replace_first_drive(&server).expect_err("read-only");
+    assert!(refusal.contains("can read and write"), "{refusal}");
+    assert!(!server.log().contains("gave up a drive"));
 }
