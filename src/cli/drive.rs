@@ -85,8 +85,11 @@ fn render(drives: &[LocalDriveStatus]) -> String {
     }
     let is_lost =
         |drive: &LocalDriveStatus| matches!(drive.state, DriveCondition::Failed | DriveCondition::Empty);
-    let hint =
-        "\nhint: if a drive is lost, mount an empty one in its place and run `stria drive replace DIR`";
+    let hint = if drives.iter().any(|drive| is_lost(drive) && drive.device.is_some()) {
+        "\nhint: if a raw drive is lost, empty its directory and run `stria drive replace DIR=DEVICE`"
+    } else {
+        "\nhint: if a drive is lost, mount an empty one in its place and run `stria drive replace DIR`"
+    };
     table.to_text().trim_end().to_owned()
         + if drives.len() > 1 && drives.iter().any(is_lost) { hint } else { "" }
 }

@@ -236,6 +236,9 @@ fn drive_problem(drive: &LocalDriveStatus) -> Option<Problem> {
         DriveCondition::Failed if drive.drive_id == Some(0) => {
             "a standalone server has no other copy; see docs/how-to/recover-from-failures.md".to_owned()
         }
+        DriveCondition::Failed | DriveCondition::Empty if drive.device.is_some() => {
+            format!("repair or mount it, or empty the directory and run `stria drive replace {path}=DEVICE`")
+        }
         DriveCondition::Failed => {
             format!("repair it, or mount an empty one and run `stria drive replace {path}`")
         }

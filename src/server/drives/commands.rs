@@ -108,6 +108,9 @@ impl DriveManager {
             return refused("a witness stores no objects\nhint: change the drives of another host");
         }
         let _changing = self.changing.lock().await;
+        if let (DriveChange::Replace, Some(spec)) = (&change, &drive) {
+            self.check_keeps_device(spec)?;
+        }
         let is_addition = matches!(change, DriveChange::Add);
         let membership = match self.membership().await {
             Ok(membership) if is_addition || !self.is_broken_mirror(&membership) => membership,
@@ -119,6 +122,18 @@ impl DriveManager {
             (DriveChange::Add, Some(drive)) => self.add(drive, &membership).await,
             (DriveChange::Replace, Some(drive)) => self.replace(drive, drive_id, &membership).await,
             (_, None) => refused("no drive is given\nhint: name its directory"),
+        }
+    }
+
+    /// Refuses a replacement that would store objects in the metadata directory of a raw drive.
+    fn check_keeps_device(&self, spec: &DriveSpec) -> Result<(), DriveError> {
+        let old = self.local_drives().into_iter().find(|old| old.path.as_ref() == Some(&spec.directory));
+        match old.and_then(|old| old.device) {
+            Some(device) if spec.device.is_none() => refused(format!(
+                "{spec} had its objects on the raw device {}\nhint: empty the directory and run `stria drive replace {spec}=DEVICE`; to store objects in files instead, run `stria drive replace OTHER_DIR --id ID`, or `stria drive add {spec}` once the old drive is removed",
+                device.display()
+            )),
+            _ => Ok(()),
         }
     }
 
@@ -369,7 +384,13 @@ impl DriveManager {
         };
         formatted.expect("a panic aborts the process")?;
         self.wait_for_start(id).await?;
-        Ok(format!("added {spec}; follow its progress with `stria cluster status`"))
+        let outdated = self
+            .config
+            .drives
+            .iter()
+            .find(|old| old.directory == spec.directory && old.device != spec.device);
+        let hint = outdated.map(|old| format!("\nhint: the server's options name {old}; change them to `--drive {spec}` before its next start")).unwrap_or_default();
+        Ok(format!("added {spec}; follow its progress with `stria cluster status`{hint}"))
     }
 
     /// Waits for a new drive, which the health check counts as down until it runs. A start that is

@@ -150,3 +150,14 @@ fn a_mirror_gives_up_no_drive_for_an_unusable_device() {
     assert!(refusal.contains("can read and write"), "{refusal}");
     assert!(!server.log().contains("gave up a drive"));
 }
+
+#[test]
+#[ignore = "needs loop devices (root)"]
+fn a_raw_drive_is_not_replaced_by_its_directory() {
+    let server = start_broken_mirror();
+    let device = ScratchDevice::attach(&server, 8 << 30, &[]);
+    let replaced = device.replace_first_drive(&server).expect("replaced");
+    assert!(replaced.contains("before its next start"), "{replaced}");
+    let refusal = change(&server, "replace", 0).expect_err("it names no device");
+    assert!(refusal.contains("=DEVICE"), "{refusal}");
+}
