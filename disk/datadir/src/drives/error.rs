@@ -37,9 +37,12 @@ pub enum InventoryError {
         "{} holds a member of a cluster, but not its secret\nhint: keep the cluster options with which it ran", .0.display()
     )]
     NoSecret(PathBuf),
-    /// A directory or device is given twice, or one directory is inside another.
-    #[error("{} overlaps with another drive\nhint: list each drive once", .0.display())]
-    Duplicate(PathBuf),
+    /// A directory is given twice, or one directory is inside another.
+    #[error("{} overlaps with the drive {}\nhint: list each drive once", .0.display(), .1.display())]
+    Duplicate(PathBuf, PathBuf),
+    /// The drives in the first two paths have the same device, which is the third.
+    #[error("{} and {} both use the device {}\nhint: give each drive a device of its own", .0.display(), .1.display(), .2.display())]
+    SharedDevice(PathBuf, PathBuf, PathBuf),
     /// Two drives would fail together.
     #[error(
         "{} and {} are on the same file system, so they would fail together\nhint: check that each drive is mounted; for a test, pass --allow-shared-drives true", .0.display(), .1.display()

@@ -58,7 +58,7 @@ pub struct Inventory {
 }
 
 /// Checks that `drive` fails independently of the `others`.
-fn check_independent<'a>(
+pub(super) fn check_independent<'a>(
     config: &DrivesConfig,
     drive: &InspectedDrive,
     others: impl IntoIterator<Item = &'a InspectedDrive>,
@@ -67,11 +67,11 @@ fn check_independent<'a>(
     for other in others {
         let other_path = &other.spec.directory;
         let devices = drive.spec.device.as_ref().zip(other.spec.device.as_ref());
-        if path.starts_with(other_path)
-            || other_path.starts_with(path)
-            || devices.is_some_and(|(one, two)| devices::same_device(one, two))
-        {
-            return Err(InventoryError::Duplicate(path.clone()));
+        if path.starts_with(other_path) || other_path.starts_with(path) {
+            return Err(InventoryError::Duplicate(path.clone(), other_path.clone()));
+        }
+        if let Some((device, _)) = devices.filter(|(one, two)| devices::same_device(one, two)) {
+            return Err(InventoryError::SharedDevice(path.clone(), other_path.clone(), device.clone()));
         }
         if !config.may_share_file_system && drive.file_system.is_some_and(|id| other.file_system == Some(id))
         {
@@ -426,7 +426,7 @@ pub(super) mod tests {
     fn impossible_sets_of_drives_are_refused_before_anything_is_written() {
         let folder = tempfile::tempdir().expect("a folder");
         let of = |names| config(folder.path(), names);
-        assert!(matches!(format(&of("abca")), Err(InventoryError::Duplicate(_))));
+        assert!(matches!(format(&of("abca")), Err(InventoryError::Duplicate(..))));
         let strict = DrivesConfig { may_share_file_system: false, ..of("abc") };
         assert!(matches!(format(&strict), Err(InventoryError::SharedFileSystem(..))));
         fs::write(folder.path().join("c"), "a file").expect("written");

@@ -27,7 +27,7 @@ use stria_placement::DriveId;
 
 use super::{
     DriveSpec, DrivesConfig, InventoryError,
-    inventory::MemberDrive,
+    inventory::{MemberDrive, check_independent},
     record::{DriveContents, DriveRecord, InspectedDrive, REMOVED_FILE, inspect_all},
 };
 use crate::{DataDirError, failed, read_drive_id, records};
@@ -177,6 +177,7 @@ impl FoundDrives {
         }
         // A remembered drive may know of later ones, which were added while the first was down.
         while found.inspect_listed() {}
+        found.set_aside_overlapping(config);
         found
     }
 
@@ -191,6 +192,24 @@ impl FoundDrives {
             path,
             marker: self.drives[0].spec.directory.join(NEW_HOST_FILE),
         })
+    }
+
+    /// Marks a remembered drive as unusable if it is not independent of a named or a newer drive.
+    /// No option could omit it, so it must not keep the host from starting.
+    fn set_aside_overlapping(&mut self, config: &DrivesConfig) {
+        let (named, remembered) = self.drives.split_at_mut(config.drives.len());
+        let mut kept: Vec<&InspectedDrive> =
+            named.iter().filter(|drive| drive.formatted().is_some()).collect();
+        let mut remembered: Vec<&mut InspectedDrive> =
+            remembered.iter_mut().filter(|drive| drive.formatted().is_some()).collect();
+        remembered.sort_by_key(|drive| drive.formatted().map(|found| found.record.id));
+        for drive in remembered.into_iter().rev() {
+            let checked = check_independent(config, drive, kept.iter().copied());
+            match checked {
+                Ok(()) => kept.push(drive),
+                Err(error) => drive.contents = DriveContents::Unusable(error.to_string().replace('\n', "; ")),
+            }
+        }
     }
 
     fn records(&self) -> impl Iterator<Item = &DriveRecord> {
@@ -273,7 +292,10 @@ fn search_paths(lost: &[DriveSpec]) -> Vec<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::drives::inventory::tests::{config, create_member, format};
+    use crate::drives::inventory::{
+        Inventory,
+        tests::{config, create_member, format},
+    };
 
     /// Creates a host with the drive `a`, to which `b` and then `c` were added. `a` has missed `c`.
     fn grown_host() -> tempfile::TempDir {
@@ -330,6 +352,22 @@ mod tests {
         fs::remove_dir_all(folder.path().join("c")).expect("removed");
         format(&config(folder.path(), "xyc")).expect("formatted");
         assert_eq!(found_ids(folder.path(), "a"), [1, 257].into());
+    }
+
+    #[test]
+    fn a_shared_device_goes_to_the_named_drive_and_then_to_the_newer_one() {
+        let folder = grown_host();
+        for (names, expected) in [("a", [1, 513]), ("ab", [1, 257])] {
+            let host = config(folder.path(), names);
+            let mut found = FoundDrives::find(&host);
+            for drive in &mut found.drives[1..] {
+                drive.spec.device = Some("/dev/x".into());
+            }
+            found.set_aside_overlapping(&host);
+            let inventory = Inventory::read(&host, found.drives).expect("the host starts");
+            assert_eq!(Vec::from_iter(inventory.members.iter().map(|drive| drive.record.id)), expected);
+            assert!(inventory.idle[0].problem.contains("both use the device /dev/x"));
+        }
     }
 
     #[test]
