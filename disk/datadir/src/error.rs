@@ -148,6 +148,16 @@ pub enum DataDirError {
         /// Path of the volume.
         path: PathBuf,
     },
+    /// The option `drive` gives a device that the drive's store does not use.
+    #[error(
+        "the device of a drive is fixed, and this one was created with {made_with}\nhint: use `--drive {recorded}`"
+    )]
+    WrongDevice {
+        /// The devices at store creation.
+        made_with: String,
+        /// The drive as its store records it.
+        recorded: crate::drives::DriveSpec,
+    },
     /// An option that is fixed at store creation has been changed.
     #[error(
         "{option} is fixed when a store is created, and this one was created with {made_with}\nhint: omit the option, or create a new store with another --data"

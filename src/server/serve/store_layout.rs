@@ -95,6 +95,11 @@ fn check_fixed(config: &Config, record: &StoreRecord) -> Result<(), ServeError> 
             let paths: BTreeSet<String> = devices.iter().map(|path| path.display().to_string()).collect();
             Vec::from_iter(paths).join(", ")
         };
+        if !config.drives.is_data_directory {
+            let device = devices.first().copied().cloned();
+            let recorded = stria_datadir::drives::DriveSpec { directory: config.data.clone(), device };
+            return Err(DataDirError::WrongDevice { made_with, recorded }.into());
+        }
         return Err(DataDirError::FixedOption { option: "device", made_with }.into());
     }
     Ok(())

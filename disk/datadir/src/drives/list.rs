@@ -30,7 +30,7 @@ use super::{
     inventory::{MemberDrive, check_independent},
     record::{DriveContents, DriveRecord, InspectedDrive, REMOVED_FILE, inspect_all},
 };
-use crate::{DataDirError, failed, read_drive_id, records};
+use crate::{DataDirError, devices::same_device, failed, read_drive_id, records};
 
 /// The name of the list in a drive's directory.
 pub const LIST_FILE: &str = "host-drives.json";
@@ -177,6 +177,7 @@ impl FoundDrives {
         }
         // A remembered drive may know of later ones, which were added while the first was down.
         while found.inspect_listed() {}
+        found.use_recorded_devices(config);
         found.set_aside_overlapping(config);
         found
     }
@@ -209,6 +210,26 @@ impl FoundDrives {
                 Ok(()) => kept.push(drive),
                 Err(error) => drive.contents = DriveContents::Unusable(error.to_string().replace('\n', "; ")),
             }
+        }
+    }
+
+    /// Takes the device of each drive from its store, unless an option gives one. The device in the
+    /// list may be outdated or mistyped, so it counts only until the drive has a store.
+    fn use_recorded_devices(&mut self, config: &DrivesConfig) {
+        // The remembered drives come first, because the named ones are compared with them.
+        for nth in (0..self.drives.len()).rev() {
+            let Some(drive) = self.drives[nth].formatted().filter(|drive| drive.has_store) else { continue };
+            let recorded = drive.devices.first().filter(|_| drive.devices.len() == 1).cloned();
+            if let Some(named) = config.drives.get(nth) {
+                // A device that no option gives must not make a named drive overlap with another.
+                let mut used = self.drives.iter().filter_map(|other| other.spec.device.as_deref());
+                let is_used =
+                    recorded.as_deref().is_some_and(|ours| used.any(|other| same_device(ours, other)));
+                if named.device.is_some() || is_used {
+                    continue;
+                }
+            }
+            self.drives[nth].spec.device = recorded;
         }
     }
 
@@ -368,6 +389,23 @@ mod tests {
             assert_eq!(Vec::from_iter(inventory.members.iter().map(|drive| drive.record.id)), expected);
             assert!(inventory.idle[0].problem.contains("both use the device /dev/x"));
         }
+    }
+
+    #[test]
+    fn the_store_decides_the_device_unless_an_option_gives_one() {
+        let folder = grown_host();
+        let mut host = config(folder.path(), "ab");
+        host.drives[1].device = Some("/dev/given".into());
+        let mut found = FoundDrives::find(&host);
+        found.drives[2].spec.device = Some("/dev/mistyped".into());
+        for (drive, device) in found.drives.iter_mut().zip(["/dev/a", "/dev/b", "/dev/c"]) {
+            let DriveContents::Formatted(formatted) = &mut drive.contents else { panic!("not formatted") };
+            formatted.has_store = true;
+            formatted.devices.insert(device.into());
+        }
+        found.use_recorded_devices(&host);
+        let devices = Vec::from_iter(found.drives.into_iter().filter_map(|drive| drive.spec.device));
+        assert_eq!(devices, ["/dev/a", "/dev/given", "/dev/c"].map(PathBuf::from));
     }
 
     #[test]

@@ -3,9 +3,10 @@
 //! These functions block for as long as a drive hangs. [`inspect_all`] bounds the wait.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     os::unix::fs::MetadataExt,
-    path::Path,
+    path::{Path, PathBuf},
     sync::mpsc,
     thread,
     time::{Duration, Instant},
@@ -97,6 +98,8 @@ pub struct FormattedDrive {
     pub has_started: bool,
     /// Whether the drive has a store, and so has received all files that it shares with the others.
     pub has_store: bool,
+    /// The raw devices that the drive's store records.
+    pub devices: BTreeSet<PathBuf>,
     /// The ids of the root keys that the drive's store has used.
     pub used_key_ids: Vec<String>,
     /// The drives that this one remembers; `None` if it has no valid list.
@@ -203,7 +206,10 @@ fn read_contents(directory: &Path) -> Result<DriveContents, DataDirError> {
         let path = directory.join(name);
         if_exists(fs::read(&path)).map_err(failed("read", &path))
     });
+    let volumes = store.iter().flat_map(|store| &store.volumes);
+    let devices = volumes.filter(|volume| volume.bytes.is_some()).map(|volume| volume.path.clone()).collect();
     Ok(DriveContents::Formatted(FormattedDrive {
+        devices,
         listed: list::read(directory, &record),
         record,
         has_started: has_store || drive.is_some(),

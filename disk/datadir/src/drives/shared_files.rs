@@ -105,6 +105,7 @@ mod tests {
             record: DriveRecord { server: String::new(), id: 1, initial_drives: vec![1], replaces: None },
             has_started: true,
             has_store: true,
+            devices: [].into(),
             used_key_ids: used.ids().map(|id| id.to_string()).collect(),
             shared_files: [None, None, Some(key_file(present).into_bytes())],
         };
