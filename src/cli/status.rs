@@ -109,7 +109,8 @@ pub(super) fn run(target: &Target) -> Outcome {
         version: health.version,
         problems,
     };
-    Ok(Report::new(render(&status, cluster.as_ref()), &status).with_problem(!status.problems.is_empty()))
+    Ok(Report::new(render(&status, cluster.as_ref(), &drives), &status)
+        .with_problem(!status.problems.is_empty()))
 }
 
 /// Returns the health of the store. That of a host covers neither other hosts' drives nor tiers.
@@ -137,11 +138,20 @@ fn job_remedy(job: &JobSummary) -> String {
     }
 }
 
-fn render(status: &StoreStatus, cluster: Option<&ClusterStatus>) -> String {
+/// Describes the redundancy of a host that reports no cluster status.
+fn local_redundancy(drives: &[LocalDriveStatus]) -> &'static str {
+    // Only the drive of a standalone server has the id 0.
+    if drives.iter().any(|drive| drive.drive_id == Some(0)) {
+        "storage: one copy, which survives no drive failure\n"
+    } else {
+        "storage: unknown, because the status of the cluster is unavailable\n"
+    }
+}
+
+fn render(status: &StoreStatus, cluster: Option<&ClusterStatus>, local: &[LocalDriveStatus]) -> String {
     let StoreStatus { health, version, drives_up, drives, .. } = status;
     let mut text = format!("health: {health} (Stria {version})\ndrives: {drives_up} of {drives} up\n");
-    text += &cluster
-        .map_or_else(|| "storage: one copy, which survives no drive failure\n".into(), cluster::redundancy);
+    text += &cluster.map_or_else(|| local_redundancy(local).into(), cluster::redundancy);
     if let (Some(buckets), Some(objects), Some(stored), Some(usable)) =
         (status.buckets, status.objects, status.stored_bytes, status.usable_bytes)
     {
@@ -358,6 +368,13 @@ mod tests {
     use stria_placement::{DriveId, DriveName};
 
     use super::*;
+
+    #[test]
+    fn the_redundancy_of_a_cluster_without_status_is_unknown() {
+        let of = |id| local_redundancy(&[LocalDriveStatus { drive_id: Some(id), ..Default::default() }]);
+        assert!(of(0).starts_with("storage: one copy"));
+        assert!(of(1).starts_with("storage: unknown"));
+    }
 
     #[test]
     fn a_store_is_degraded_while_a_drive_of_another_host_is_down() {

@@ -91,6 +91,9 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Driv
     config.reserve_memory_for_drives(count);
     let ports = Ports::bind(&config, count)?;
     let Inventory { members, idle } = prepare_drives(&config, &found)?;
+    for spec in found.ignored() {
+        tracing::warn!(drive = %spec, "starting without this drive, because the drive that lists it was moved or copied; if it was moved, pass this one with --drive too");
+    }
     for IdleDrive { spec, problem, .. } in &idle {
         tracing::warn!(drive = %spec, problem, "starting without this drive");
     }

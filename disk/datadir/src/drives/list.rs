@@ -233,6 +233,20 @@ impl FoundDrives {
         }
     }
 
+    /// Returns the added drives that do not start because only a moved or copied drive lists them.
+    #[must_use]
+    pub fn ignored(&self) -> Vec<DriveSpec> {
+        let ignored_list = |drive: &InspectedDrive| {
+            let formatted = drive.formatted().filter(|found| found.listed.is_none())?;
+            let list: DriveList = records::DRIVE_LIST.read(&drive.spec.directory).ok()??;
+            (list.server == formatted.record.server).then_some(list.drives)
+        };
+        let mut known = BTreeSet::from_iter(self.records().map(|record| record.id));
+        known.extend(self.listed.iter().map(|drive| drive.id));
+        let listed = self.drives.iter().filter_map(ignored_list).flatten();
+        listed.filter(|drive| drive.is_added && known.insert(drive.id)).map(|drive| drive.spec).collect()
+    }
+
     fn records(&self) -> impl Iterator<Item = &DriveRecord> {
         self.drives.iter().filter_map(|drive| Some(&drive.formatted()?.record))
     }
@@ -365,6 +379,9 @@ mod tests {
         let folder = grown_host();
         fs::rename(folder.path().join("a"), folder.path().join("x")).expect("moved");
         assert_eq!(found_ids(folder.path(), "x"), [1].into());
+        let ignored = |names: &str| FoundDrives::find(&config(folder.path(), names)).ignored();
+        assert_eq!(ignored("x"), config(folder.path(), "b").drives);
+        assert!(ignored("xb").is_empty());
     }
 
     #[test]
