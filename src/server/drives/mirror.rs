@@ -27,7 +27,7 @@ use stria_datadir::{
     random_uuid,
 };
 use stria_meta::{MetaStore, MetadataProcess, raft::RaftReset};
-use stria_placement::{DriveId, DriveName, DriveState, is_mirror};
+use stria_placement::{ClusterMap, DriveId, DriveName, DriveState, is_mirror};
 use stria_s3::config::settings::compile;
 use stria_supervisor::disaster::pgs_without_quorum;
 use tokio::time::{sleep, timeout};
@@ -82,6 +82,10 @@ impl DriveManager {
             }
             _ => return refused(NO_QUORUM),
         };
+        if let Some(cluster) = self.cluster() {
+            // The reset checks this again in the log, but only after it has stopped the survivor.
+            other_drive(&cluster.state().cluster, DriveId(survivor.id()), named.map(DriveId))?;
+        }
         let (lost, survivor) = self.continue_alone(&survivor, named).await?;
         let (path, is_up) = (&survivor.member.spec, || survivor.condition().0 == DriveCondition::Up);
         let serving = async {
@@ -215,17 +219,7 @@ fn reset_voters(
     };
     let Some(log) = read().map_err(ServeError::from)? else { return incomplete("the metadata".into()) };
     let map = log.state().cluster.clone();
-    let members = map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
-    let lost = match Vec::from_iter(members.map(|(id, _)| *id).filter(|id| *id != survivor))[..] {
-        [lost] if is_mirror(&map) && named.is_none_or(|named| named == lost) => lost,
-        [lost] if is_mirror(&map) => {
-            return refused(format!(
-                "the other drive of the mirror is {}",
-                map.drives[&lost].name.describe(lost)
-            ));
-        }
-        _ => return refused(NO_QUORUM),
-    };
+    let lost = other_drive(&map, survivor, named)?;
     if !log.is_voter(survivor) {
         return incomplete("the metadata".into());
     }
@@ -235,4 +229,16 @@ fn reset_voters(
     }
     log.commit(survivor, &[lost], random_uuid() as u64).map_err(ServeError::from)?;
     Ok(lost)
+}
+
+/// Returns the drive that forms a mirror with `survivor`, which must be `named` if that is given.
+fn other_drive(map: &ClusterMap, survivor: DriveId, named: Option<DriveId>) -> Result<DriveId, DriveError> {
+    let members = map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
+    match Vec::from_iter(members.map(|(id, _)| *id).filter(|id| *id != survivor))[..] {
+        [lost] if is_mirror(map) && named.is_none_or(|named| named == lost) => Ok(lost),
+        [lost] if is_mirror(map) => {
+            refused(format!("the other drive of the mirror is {}", map.drives[&lost].name.describe(lost)))
+        }
+        _ => refused(NO_QUORUM),
+    }
 }

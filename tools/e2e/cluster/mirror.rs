@@ -161,3 +161,13 @@ fn a_raw_drive_is_not_replaced_by_its_directory() {
     let refusal = change(&server, "replace", 0).expect_err("it names no device");
     assert!(refusal.contains("=DEVICE"), "{refusal}");
 }
+
+#[test]
+#[ignore = "slow: faults of a cluster"]
+fn a_refused_removal_does_not_restart_the_survivor() {
+    let server = start_broken_mirror();
+    let pid = server.wait_for_drive(1, DriveCondition::Unavailable).pid;
+    let refusal = server.run(&["drive", "remove", "--id=999"]).expect_err("no such drive");
+    assert!(refusal.contains("the other drive of the mirror is"), "{refusal}");
+    assert_eq!(server.wait_for_drive(1, DriveCondition::Unavailable).pid, pid);
+}
