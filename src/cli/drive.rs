@@ -62,8 +62,18 @@ fn change<C: Call<Request = (), Response = String>>(
     spec: Option<String>,
     drive_id: Option<u16>,
 ) -> Outcome {
-    let spec = admin::parameter(spec.map(|text| text.parse::<DriveSpec>()).transpose()?);
+    let spec = admin::parameter(spec.as_deref().map(parse_spec).transpose()?);
     admin::command::<C>(target, &[], &[("drives", &spec), ("node", &admin::parameter(drive_id))])
+}
+
+/// Parses `DIR[=DEVICE]`. Refuses `HOST:PATH`, which would otherwise count as a relative path.
+fn parse_spec(text: &str) -> Result<DriveSpec, &'static str> {
+    if text.split_once(":/").is_some_and(|(host, _)| !host.contains(['/', '='])) {
+        return Err(
+            "`stria drive` takes a directory, not HOST:PATH\nhint: run it on that host with only the path, or use `stria drive remove --id ID`",
+        );
+    }
+    text.parse()
 }
 
 fn render(drives: &[LocalDriveStatus]) -> String {
@@ -92,4 +102,17 @@ fn render(drives: &[LocalDriveStatus]) -> String {
     };
     table.to_text().trim_end().to_owned()
         + if drives.len() > 1 && drives.iter().any(is_lost) { hint } else { "" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_spec;
+
+    #[test]
+    fn a_host_name_is_not_taken_for_a_directory() {
+        assert!(parse_spec("host:/mnt/d1").is_err());
+        for text in ["d1", "/mnt/a:/d1", "d1=spdk:0000:01:00.0"] {
+            assert!(parse_spec(text).is_ok(), "{text}");
+        }
+    }
 }
