@@ -78,7 +78,7 @@ pub(super) async fn handle(call: AdminCall<'_>, cluster: Option<&ClusterHandle>)
     let Some(cluster) = cluster else {
         return text_response(
             StatusCode::NOT_FOUND,
-            "this is a standalone server; start it with --seeds to form a cluster (see docs/tutorial/three-host-cluster.md)",
+            "this is a standalone server\nhint: to convert it permanently, run it with --drive instead of --data; see docs/how-to/grow.md",
         );
     };
     let query = Query::new(call.request.uri().query().unwrap_or_default().as_bytes());

@@ -199,7 +199,7 @@ impl Console {
         let content = match std::fs::read_to_string(content) {
             Ok(content) => content,
             Err(error) => {
-                return text(StatusCode::INTERNAL_SERVER_ERROR, &format!("cannot read {name}: {error}"));
+                return text(StatusCode::INTERNAL_SERVER_ERROR, &format!("cannot read {content}: {error}"));
             }
         };
         let content_type = match name.rsplit('.').next() {

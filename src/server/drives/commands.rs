@@ -110,7 +110,7 @@ impl DriveManager {
     ) -> Result<String, DriveError> {
         let Some(cluster) = &self.host.config.cluster else {
             return refused(format!(
-                "a standalone server has exactly one drive\nhint: restart it once with `--drive {}` instead of --data; see docs/how-to/grow.md",
+                "a standalone server has exactly one drive\nhint: to convert it permanently, run it with `--drive {}` instead of --data; see docs/how-to/grow.md",
                 self.config.drives[0]
             ));
         };

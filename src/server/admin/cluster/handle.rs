@@ -57,8 +57,8 @@ pub struct ClusterHandle {
 /// The reason why an admin command failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AdminCommandError {
-    #[error("drive {drive} does not exist; the drives are {existing}")]
-    NoSuchDrive { drive: DriveId, existing: String },
+    #[error("drive {drive} does not exist\nhint: `stria cluster status` lists the drives")]
+    NoSuchDrive { drive: DriveId },
     #[error(transparent)]
     Control(#[from] ControlError),
 }
@@ -169,8 +169,7 @@ impl ClusterHandle {
             || map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed).map(|(id, _)| *id);
         let error = match change {
             MapChange::SetState(drive, _) if !members().any(|id| id == drive) => {
-                let existing = members().map(|id| id.to_string()).collect::<Vec<_>>().join(", ");
-                AdminCommandError::NoSuchDrive { drive, existing }
+                AdminCommandError::NoSuchDrive { drive }
             }
             change => match self.propose_signed(signature.clone(), change).await {
                 Ok(()) => {
@@ -222,10 +221,13 @@ impl ClusterHandle {
                 format!("draining {}. Do NOT stop it yet: another drive is down", named(drive))
             }
             MapChange::SetState(drive, DriveState::Drained) if hint.is_some() => {
-                format!("draining {}. Do NOT stop its server yet: it has more drives", named(drive))
+                format!("draining {}. Do NOT stop its host yet: it has more drives", named(drive))
             }
             MapChange::SetState(drive, DriveState::Drained) => {
-                format!("draining {}; it can be stopped once it has no primary PGs", named(drive))
+                format!(
+                    "draining {}; before you stop its host, check with `stria cluster ok-to-stop {drive}`",
+                    named(drive)
+                )
             }
             MapChange::SetState(drive, _) => format!(
                 "removing {} once its PGs have been moved; follow the progress with `stria cluster status`. Its key is then revoked, and new hosts need a join token. It still has the root credentials and keys: if it leaves your control, change them (docs/how-to/manage-hosts.md)",

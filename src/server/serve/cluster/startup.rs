@@ -14,7 +14,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use stria_meta::{Command, Consensus, ControlError, MetaError};
 use stria_peer::clock::{self, mono_now};
-use stria_placement::{ClusterGeneration, Drive, MapChange, RaftPosition, VersionChange};
+use stria_placement::{ClusterGeneration, Drive, DriveName, MapChange, RaftPosition, VersionChange};
 use stria_supervisor::{
     MembershipChange,
     bootstrap::{BootstrapError, BootstrapStep, StartingDrive},
@@ -227,6 +227,11 @@ fn log_pending_recovery() {
 fn log_missing_quorum(starting: &StartingDrive, cluster: &ClusterHandle) {
     let table = cluster.connections.table();
     let unreachable = table.unreachable(&cluster.state().cluster, starting.id, mono_now());
-    let missing = starting.describe_wait(&table, &unreachable);
+    let described = starting.describe_wait(&table, &unreachable);
+    let with_name = |item: &str| match unreachable.iter().find(|id| item == format!("drive {id}")) {
+        Some(id) => DriveName::of(&cluster.state().cluster, *id).describe(*id),
+        None => item.to_owned(),
+    };
+    let missing = Vec::from_iter(described.split(", ").map(with_name)).join(", ");
     tracing::warn!(%missing, "waiting for a majority of the cluster to respond; `stria cluster read-only on` serves reads meanwhile");
 }
