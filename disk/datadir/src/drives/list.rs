@@ -195,7 +195,7 @@ impl FoundDrives {
         })
     }
 
-    /// Marks a remembered drive as unusable if it is not independent of a named or a newer drive.
+    /// Marks a remembered drive as unusable if it overlaps with a named or a newer drive.
     /// No option could omit it, so it must not keep the host from starting.
     fn set_aside_overlapping(&mut self, config: &DrivesConfig) {
         let (named, remembered) = self.drives.split_at_mut(config.drives.len());
@@ -207,7 +207,8 @@ impl FoundDrives {
         for drive in remembered.into_iter().rev() {
             let checked = check_independent(config, drive, kept.iter().copied());
             match checked {
-                Ok(()) => kept.push(drive),
+                // An option allows a shared file system, and the refusal to start names it.
+                Ok(()) | Err(InventoryError::SharedFileSystem(..)) => kept.push(drive),
                 Err(error) => drive.contents = DriveContents::Unusable(error.to_string().replace('\n', "; ")),
             }
         }
