@@ -393,7 +393,7 @@ impl DriveManager {
             ));
         };
         formatted.expect("a panic aborts the process")?;
-        self.wait_for_start(id).await?;
+        self.wait_for_new_drive(id).await?;
         let outdated = self
             .config
             .drives
@@ -405,7 +405,7 @@ impl DriveManager {
 
     /// Waits for a new drive, which the health check counts as down until it runs. A start that is
     /// only slow, or that succeeds when it is retried, is not an error.
-    async fn wait_for_start(&self, id: u16) -> Result<(), DriveError> {
+    async fn wait_for_new_drive(&self, id: u16) -> Result<(), DriveError> {
         let Some(drive) = self.drives().into_iter().find(|drive| drive.id() == id) else { return Ok(()) };
         let started = async {
             while !drive.is_running() {
