@@ -227,11 +227,8 @@ fn log_pending_recovery() {
 fn log_missing_quorum(starting: &StartingDrive, cluster: &ClusterHandle) {
     let table = cluster.connections.table();
     let unreachable = table.unreachable(&cluster.state().cluster, starting.id, mono_now());
-    let described = starting.describe_wait(&table, &unreachable);
-    let with_name = |item: &str| match unreachable.iter().find(|id| item == format!("drive {id}")) {
-        Some(id) => DriveName::of(&cluster.state().cluster, *id).describe(*id),
-        None => item.to_owned(),
-    };
-    let missing = Vec::from_iter(described.split(", ").map(with_name)).join(", ");
-    tracing::warn!(%missing, "waiting for a majority of the cluster to respond; `stria cluster read-only on` serves reads meanwhile");
+    let missing = starting.describe_wait(&table, &unreachable);
+    let describe = |id: &_| DriveName::of(&cluster.state().cluster, *id).describe(*id);
+    let names = Vec::from_iter(unreachable.iter().map(describe)).join(", ");
+    tracing::warn!(%missing, unreachable = names, "waiting for a majority of the cluster to respond; `stria cluster read-only on` serves reads meanwhile");
 }
