@@ -242,7 +242,7 @@ fn a_member_that_joined_with_a_token_outlives_its_data_directory() {
     first.send(&put("/kept", "")).expect(200);
     let output = first.run(&["cluster", "token"]).expect("a token");
     let token = format!("--cluster-token={}", output.lines().next().expect("a line"));
-    let mut member = DriveServer::new(1, &["--node-id=2"]);
+    let mut member = DriveServer::new(1, &["--node-id=2", "--pg-count=8"]);
     let data = member.path(0);
     let added = member.path(1);
     let with_drive = member.setup.clone();
