@@ -454,7 +454,7 @@ describe("console", { timeout: 600_000 }, () => {
       await load;
     }
     await root.go("hosts");
-    await root.see("on cores 0, 1", root.card("Drives"));
+    await root.see("on cores 0–1", root.card("Drives"));
     await root.click("Deep scrub");
     await root.see("Started a deep scrub");
   });

@@ -117,6 +117,17 @@ function repairCard(cluster, reload) {
   );
 }
 
+/**
+ * Lists numbers with consecutive ones combined, such as "0–7, 12".
+ * @param {number[]} numbers
+ */
+function ranges(numbers) {
+  const sorted = numbers.toSorted((a, b) => a - b);
+  const firsts = sorted.filter((value, nth) => sorted[nth - 1] !== value - 1);
+  const lasts = sorted.filter((value, nth) => sorted[nth + 1] !== value + 1);
+  return firsts.map((first, nth) => (first === lasts[nth] ? first : `${first}–${lasts[nth]}`)).join(", ");
+}
+
 function standaloneCard() {
   const text = "This standalone server is one host with one drive, so it keeps one copy of each object.";
   return card({ title: "Hosts" }, notice("neutral", text, " More drives or hosts add redundancy."));
@@ -133,7 +144,7 @@ function drivesCard(drives, shards) {
   const used = (drive) => gauge(`Space used on ${nameOf(drive)}`, drive.used_percent / 100, { warns: true });
   const shardsOf = ({ drive_id: id }) => {
     const cores = shards.filter((shard) => shard.drive_id === id).map(({ core }) => core);
-    const where = `on ${cores.length === 1 ? "core" : "cores"} ${cores.toSorted((a, b) => a - b).join(", ")}`;
+    const where = `on ${cores.length === 1 ? "core" : "cores"} ${ranges(cores)}`;
     return cores.length > 0 && [h("div", number(cores.length)), h("small", where)];
   };
   /** @type {Columns<Schemas["LocalDriveStatus"]>} */
@@ -145,7 +156,7 @@ function drivesCard(drives, shards) {
     ["Free", ifKnown((drive) => bytes(drive.available_bytes)), "number"],
   ];
   return card(
-    { title: "Drives", subtitle: "The drives of this host. Add, replace and remove them with stria drive." },
+    { title: "Drives", subtitle: "The drives of this host. In a cluster, change them with stria drive." },
     table(columns, drives),
   );
 }
