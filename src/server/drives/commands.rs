@@ -415,7 +415,7 @@ impl DriveManager {
         let has_started = timeout(START_WAIT, started).await.is_ok();
         match drive.last_problem() {
             Some(problem) if !has_started => refused(format!(
-                "{} was formatted, but cannot start: {problem}\nhint: if `stria drive list` keeps showing it as failed, empty its directory and run `stria drive replace` with a working drive",
+                "{} was formatted, but cannot start: {problem}\nhint: correct the cause, and check `stria drive list`; only if the drive is unusable, empty its directory and run `stria drive replace` with a working drive",
                 drive.member.spec
             )),
             _ => Ok(()),
@@ -500,7 +500,7 @@ impl DriveManager {
         if member.is_none() && self.drives().iter().any(|drive| Some(drive.id()) == named) {
             // Its request to join may be in flight, so it must not simply be forgotten.
             return refused(
-                "this drive has not joined the cluster\nhint: if it keeps failing, empty its directory; then run `stria drive replace` with a working drive, or restart the server without an option that names it",
+                "this drive has not joined the cluster\nhint: correct the problem that `stria drive list` shows; only if the drive is unusable, empty its directory; then run `stria drive replace` with a working drive, or restart the server without an option that names it",
             );
         }
         let member = member.filter(|member| member.state != DriveRole::Removed);
