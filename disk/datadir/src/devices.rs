@@ -8,14 +8,14 @@ use std::{
     fmt::Display,
     fs::{File, OpenOptions},
     io,
-    os::unix::fs::{FileTypeExt, OpenOptionsExt},
+    os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
 use stria_base::units::print_size;
 use stria_nvme::{Namespace, NvmeError, is_nvme_path, spdk, sysfs::BlockDevice};
 
-use crate::{DeviceReader, VolumeRecord, same_file};
+use crate::{DeviceReader, VolumeRecord};
 
 /// Slice sizes are multiples of this many bytes. A slice then holds an integral number of segments
 /// and starts on an erase block boundary, whatever the erase block size.
@@ -160,7 +160,7 @@ pub fn divide(devices: &[PathBuf], shards: u16) -> Result<Vec<VolumeRecord>, Dev
             None => std::path::absolute(given).map_err(failed)?,
         };
         let bytes = check_empty(&path)?.bytes;
-        if is_read_only(&path) {
+        if BlockDevice::of(&path).is_some_and(|device| device.is_read_only()) {
             return Err(failed(io::Error::other("it is read-only")));
         }
         let slice = bytes / per_device / SLICE_ALIGN_BYTES * SLICE_ALIGN_BYTES;
@@ -179,25 +179,36 @@ pub fn divide(devices: &[PathBuf], shards: u16) -> Result<Vec<VolumeRecord>, Dev
     Ok((0..per_device).flat_map(|nth| slices.iter().map(volume(nth))).collect())
 }
 
-/// Whether the kernel rejects writes to a device. Opening it for writing succeeds nevertheless.
-fn is_read_only(path: &Path) -> bool {
-    let Some(device) = BlockDevice::of(path) else { return false };
-    let directory = Path::new("/sys/class/block").join(device.path().file_name().unwrap_or_default());
-    std::fs::read_to_string(directory.join("ro")).is_ok_and(|flag| flag.trim() == "1")
+/// The device that a path named when it was resolved. Comparisons need no system call.
+#[derive(Clone, Debug)]
+pub(crate) struct ResolvedDevice {
+    pub path: PathBuf,
+    /// The file system and inode of the block device; `None` if it is unplugged or belongs to SPDK.
+    inode: Option<(u64, u64)>,
+}
+
+impl ResolvedDevice {
+    pub fn of(path: &Path) -> Self {
+        let block_device = is_nvme_path(path).then(|| BlockDevice::of(path)).flatten();
+        let file = block_device.map_or_else(|| path.to_owned(), |device| device.path());
+        let inode = std::fs::metadata(file).ok().map(|found| (found.dev(), found.ino()));
+        Self { path: path.to_owned(), inode }
+    }
+
+    /// See [`same_device`].
+    pub fn is_same(&self, other: &Self) -> bool {
+        match (spdk::transport_id(&self.path), spdk::transport_id(&other.path)) {
+            (Some(ours), Some(theirs)) => spdk::same_namespace(ours, theirs),
+            _ => self.path == other.path || (self.inode.is_some() && self.inode == other.inode),
+        }
+    }
 }
 
 /// Whether two paths name the same device, through any back end. Equal paths do even while the
 /// device is unplugged.
 #[must_use]
 pub fn same_device(a: &Path, b: &Path) -> bool {
-    if let (Some(a), Some(b)) = (spdk::transport_id(a), spdk::transport_id(b)) {
-        return spdk::same_namespace(a, b);
-    }
-    let block_device = |path: &Path| match is_nvme_path(path) {
-        true => BlockDevice::of(path).map_or_else(|| path.to_owned(), |device| device.path()),
-        false => path.to_owned(),
-    };
-    a == b || same_file(&block_device(a), &block_device(b)).unwrap_or(false)
+    ResolvedDevice::of(a).is_same(&ResolvedDevice::of(b))
 }
 
 /// A device that may be overwritten.

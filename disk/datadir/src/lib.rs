@@ -476,16 +476,6 @@ pub fn random_uuid() -> u128 {
     u128::from_le_bytes(bytes)
 }
 
-/// Whether two paths lead to the same file or device; used to refuse a device that is given twice.
-///
-/// # Errors
-/// When nothing is found at one of the paths.
-pub fn same_file(a: &Path, b: &Path) -> io::Result<bool> {
-    use std::os::unix::fs::MetadataExt;
-    let (a, b) = (fs::metadata(a)?, fs::metadata(b)?);
-    Ok((a.dev(), a.ino(), a.rdev()) == (b.dev(), b.ino(), b.rdev()))
-}
-
 /// Opens the metadata database for a command. Owners of buckets are not looked up, because no
 /// command needs them.
 ///

@@ -87,6 +87,12 @@ impl BlockDevice {
         Some(format!("/dev/ng{instance}").into())
     }
 
+    /// Whether the kernel rejects writes. Opening the device for writing succeeds nevertheless.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.number("ro") == Some(1)
+    }
+
     /// Returns the capacity in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {

@@ -66,12 +66,12 @@ pub(super) fn check_independent<'a>(
     let path = &drive.spec.directory;
     for other in others {
         let other_path = &other.spec.directory;
-        let devices = drive.spec.device.as_ref().zip(other.spec.device.as_ref());
+        let devices = drive.device.as_ref().zip(other.device.as_ref());
         if path.starts_with(other_path) || other_path.starts_with(path) {
             return Err(InventoryError::Duplicate(path.clone(), other_path.clone()));
         }
-        if let Some((device, _)) = devices.filter(|(one, two)| devices::same_device(one, two)) {
-            return Err(InventoryError::SharedDevice(path.clone(), other_path.clone(), device.clone()));
+        if let Some((device, _)) = devices.filter(|(one, two)| one.is_same(two)) {
+            return Err(InventoryError::SharedDevice(path.clone(), other_path.clone(), device.path.clone()));
         }
         if !config.may_share_file_system && drive.file_system.is_some_and(|id| other.file_system == Some(id))
         {

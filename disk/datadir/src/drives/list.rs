@@ -230,7 +230,7 @@ impl FoundDrives {
                     continue;
                 }
             }
-            self.drives[nth].spec.device = recorded;
+            self.drives[nth].set_device(recorded);
         }
     }
 
@@ -400,7 +400,7 @@ mod tests {
             let host = config(folder.path(), names);
             let mut found = FoundDrives::find(&host);
             for drive in &mut found.drives[1..] {
-                drive.spec.device = Some("/dev/x".into());
+                drive.set_device(Some("/dev/x".into()));
             }
             found.set_aside_overlapping(&host);
             let inventory = Inventory::read(&host, found.drives).expect("the host starts");

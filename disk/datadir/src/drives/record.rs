@@ -18,6 +18,7 @@ use stria_placement::DriveId;
 
 use crate::{
     DataDir, DataDirError, MINIO_DIRECTORY, PLACEHOLDERS, SECRET_FILE, check_directory,
+    devices::ResolvedDevice,
     drives::{
         DRIVE_ID_STRIDE, DriveSpec,
         list::{self, LIST_FILE, ListedDrive},
@@ -129,6 +130,8 @@ pub enum DriveContents {
 pub struct InspectedDrive {
     /// The drive as the options name it.
     pub spec: DriveSpec,
+    /// The device of `spec`.
+    pub(super) device: Option<ResolvedDevice>,
     /// The device number of the file system that holds the directory, or would hold it.
     pub file_system: Option<u64>,
     /// The contents of its directory.
@@ -138,6 +141,11 @@ pub struct InspectedDrive {
 }
 
 impl InspectedDrive {
+    pub(super) fn set_device(&mut self, device: Option<PathBuf>) {
+        self.device = device.as_deref().map(ResolvedDevice::of);
+        self.spec.device = device;
+    }
+
     /// Returns `None` if the drive has no valid record.
     pub fn formatted(&self) -> Option<&FormattedDrive> {
         match &self.contents {
@@ -166,7 +174,13 @@ pub fn inspect_all(drives: &[DriveSpec]) -> Vec<InspectedDrive> {
     let collect = |(receiver, spec): (mpsc::Receiver<InspectedDrive>, &DriveSpec)| {
         receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).unwrap_or_else(|_| {
             let contents = DriveContents::Unusable("the drive does not respond".to_owned());
-            InspectedDrive { spec: spec.clone(), file_system: None, contents, knows_added_drives: false }
+            InspectedDrive {
+                spec: spec.clone(),
+                device: None,
+                file_system: None,
+                contents,
+                knows_added_drives: false,
+            }
         })
     };
     receivers.into_iter().zip(drives).map(collect).collect()
@@ -189,7 +203,14 @@ pub fn inspect(spec: DriveSpec) -> InspectedDrive {
         DriveContents::Formatted(drive) if drive.listed.is_some() => !has(REMOVED_FILE),
         _ => !has(LIST_FILE),
     };
-    InspectedDrive { spec, file_system: existing.map(|found| found.dev()), contents, knows_added_drives }
+    let device = spec.device.as_deref().map(ResolvedDevice::of);
+    InspectedDrive {
+        spec,
+        device,
+        file_system: existing.map(|found| found.dev()),
+        contents,
+        knows_added_drives,
+    }
 }
 
 fn read_contents(directory: &Path) -> Result<DriveContents, DataDirError> {

@@ -112,6 +112,7 @@ mod tests {
         let spec = DriveSpec { directory: name.into(), device: None };
         InspectedDrive {
             spec,
+            device: None,
             file_system: None,
             knows_added_drives: true,
             contents: DriveContents::Formatted(formatted),
