@@ -33,7 +33,9 @@ impl DriveManager {
 
     /// Starts a formatted drive if it passes the checks of a start.
     async fn admit(&self, spec: &DriveSpec) {
-        let running = self.drives().into_iter().filter(|other| other.condition().0 == DriveCondition::Up);
+        // A drive that is still starting needs its device too.
+        let is_in_use = |state: DriveCondition| state.is_working() || state == DriveCondition::Starting;
+        let running = self.drives().into_iter().filter(|other| is_in_use(other.condition().0));
         let mut specs = Vec::from_iter(running.map(|other| other.member.spec.clone()));
         specs.push(spec.clone());
         let config = self.config.clone();

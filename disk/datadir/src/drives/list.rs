@@ -13,6 +13,7 @@
 //! that are known to be new search only briefly, to catch wrong options, and then start anyway.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     fs,
     os::unix::fs::MetadataExt,
@@ -195,21 +196,37 @@ impl FoundDrives {
         })
     }
 
-    /// Marks a remembered drive as unusable if it overlaps with a named or a newer drive.
-    /// No option could omit it, so it must not keep the host from starting.
+    /// Of two drives that overlap, marks one as unusable, so that the host starts with the other.
+    /// An overlap that the options spell out remains an error.
+    ///
+    /// A store is created only on an empty device. The device therefore belongs to the newest drive
+    /// whose store records it. Otherwise a named drive comes first, and then the newer one.
     fn set_aside_overlapping(&mut self, config: &DrivesConfig) {
-        let (named, remembered) = self.drives.split_at_mut(config.drives.len());
-        let mut kept: Vec<&InspectedDrive> =
-            named.iter().filter(|drive| drive.formatted().is_some()).collect();
-        let mut remembered: Vec<&mut InspectedDrive> =
-            remembered.iter_mut().filter(|drive| drive.formatted().is_some()).collect();
-        remembered.sort_by_key(|drive| drive.formatted().map(|found| found.record.id));
-        for drive in remembered.into_iter().rev() {
-            let checked = check_independent(config, drive, kept.iter().copied());
-            match checked {
-                // An option allows a shared file system, and the refusal to start names it.
-                Ok(()) | Err(InventoryError::SharedFileSystem(..)) => kept.push(drive),
-                Err(error) => drive.contents = DriveContents::Unusable(error.to_string().replace('\n', "; ")),
+        let mut order = Vec::from_iter(0..self.drives.len());
+        order.retain(|nth| self.drives[*nth].formatted().is_some());
+        order.sort_by_cached_key(|nth| {
+            let drive = &self.drives[*nth];
+            let id = drive.formatted().map(|found| found.record.id);
+            Reverse((id.filter(|_| has_recorded_device(drive)), *nth < config.drives.len(), id))
+        });
+        let mut kept: Vec<usize> = Vec::new();
+        for nth in order {
+            let overlap_with = |other: &usize| {
+                let error = check_independent(config, &self.drives[nth], [&self.drives[*other]]).err()?;
+                let options = config.drives.get(nth).zip(config.drives.get(*other));
+                let is_error_of_options = match error {
+                    // An option allows this, and the refusal to start names it.
+                    InventoryError::SharedFileSystem(..) => true,
+                    InventoryError::SharedDevice(..) => {
+                        options.is_some_and(|(ours, theirs)| ours.device.is_some() && theirs.device.is_some())
+                    }
+                    _ => options.is_some(),
+                };
+                (!is_error_of_options).then(|| error.to_string().replace('\n', "; "))
+            };
+            match kept.iter().find_map(overlap_with) {
+                Some(problem) => self.drives[nth].contents = DriveContents::Unusable(problem),
+                None => kept.push(nth),
             }
         }
     }
@@ -217,20 +234,11 @@ impl FoundDrives {
     /// Takes the device of each drive from its store, unless an option gives one. The device in the
     /// list may be outdated or mistyped, so it counts only until the drive has a store.
     fn use_recorded_devices(&mut self, config: &DrivesConfig) {
-        // The remembered drives come first, because the named ones are compared with them.
-        for nth in (0..self.drives.len()).rev() {
-            let Some(drive) = self.drives[nth].formatted().filter(|drive| drive.has_store) else { continue };
-            let recorded = drive.devices.first().filter(|_| drive.devices.len() == 1).cloned();
-            if let Some(named) = config.drives.get(nth) {
-                // A device that no option gives must not make a named drive overlap with another.
-                let mut used = self.drives.iter().filter_map(|other| other.spec.device.as_deref());
-                let is_used =
-                    recorded.as_deref().is_some_and(|ours| used.any(|other| same_device(ours, other)));
-                if named.device.is_some() || is_used {
-                    continue;
-                }
+        for (nth, drive) in self.drives.iter_mut().enumerate() {
+            let Some(found) = drive.formatted().filter(|found| found.has_store) else { continue };
+            if config.drives.get(nth).is_none_or(|named| named.device.is_none()) {
+                drive.set_device(found.devices.first().filter(|_| found.devices.len() == 1).cloned());
             }
-            self.drives[nth].set_device(recorded);
         }
     }
 
@@ -278,6 +286,12 @@ impl FoundDrives {
             self.drives.push(drive);
         }
     }
+}
+
+/// Whether the store of `drive` was created on the device with which it would start.
+fn has_recorded_device(drive: &InspectedDrive) -> bool {
+    let mut recorded = drive.formatted().into_iter().flat_map(|found| &found.devices);
+    drive.spec.device.as_ref().is_some_and(|device| recorded.any(|other| same_device(device, other)))
 }
 
 /// Returns an added drive whose list names one of the `lost` drives. The error is a directory that
@@ -394,19 +408,27 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_device_goes_to_the_named_drive_and_then_to_the_newer_one() {
+    fn a_shared_device_goes_to_the_newest_drive_that_was_created_on_it() {
         let folder = grown_host();
-        for (names, expected) in [("a", [1, 513]), ("ab", [1, 257])] {
-            let host = config(folder.path(), names);
+        // The drives that start if `b` and `c` both use /dev/x, and their stores have `recorded`.
+        let started = |names: &str, recorded: [&str; 2]| {
+            let mut host = config(folder.path(), names);
+            host.drives[1..].iter_mut().for_each(|named| named.device = Some("/dev/x".into()));
             let mut found = FoundDrives::find(&host);
-            for drive in &mut found.drives[1..] {
+            for (drive, recorded) in found.drives[1..].iter_mut().zip(recorded) {
                 drive.set_device(Some("/dev/x".into()));
+                let DriveContents::Formatted(formatted) = &mut drive.contents else { panic!("set aside") };
+                formatted.devices.insert(recorded.into());
             }
             found.set_aside_overlapping(&host);
-            let inventory = Inventory::read(&host, found.drives).expect("the host starts");
-            assert_eq!(Vec::from_iter(inventory.members.iter().map(|drive| drive.record.id)), expected);
+            let inventory = Inventory::read(&host, found.drives).ok()?;
             assert!(inventory.idle[0].problem.contains("both use the device /dev/x"));
-        }
+            Some(Vec::from_iter(inventory.members.iter().map(|drive| drive.record.id)))
+        };
+        assert_eq!(started("a", ["/dev/x", "/dev/x"]), Some(vec![1, 513]));
+        assert_eq!(started("ab", ["/dev/x", "/dev/x"]), Some(vec![1, 513]));
+        assert_eq!(started("ab", ["/dev/x", "/dev/y"]), Some(vec![1, 257]));
+        assert_eq!(started("abc", ["/dev/x", "/dev/x"]), None);
     }
 
     #[test]
