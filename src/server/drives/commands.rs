@@ -19,6 +19,7 @@ use stria_datadir::{
     drives::{
         DRIVE_ID_STRIDE, DriveSpec, InventoryError,
         inventory::{self, MemberDrive},
+        list,
         record::{DriveRecord, inspect_all},
     },
     read_credentials,
@@ -394,13 +395,26 @@ impl DriveManager {
         };
         formatted.expect("a panic aborts the process")?;
         self.wait_for_new_drive(id).await?;
-        let outdated = self
-            .config
-            .drives
-            .iter()
-            .find(|old| old.directory == spec.directory && old.device != spec.device);
-        let hint = outdated.map(|old| format!("\nhint: the server's options name {old}; change them to `--drive {spec}` before its next start")).unwrap_or_default();
+        let hint =
+            self.hint_for_options(&spec).await.map(|hint| format!("\nhint: {hint}")).unwrap_or_default();
         Ok(format!("added {spec}; follow its progress with `stria cluster status`{hint}"))
+    }
+
+    /// Returns the change that the host's options need after the addition of `spec`, if any.
+    async fn hint_for_options(&self, spec: &DriveSpec) -> Option<String> {
+        let named = self.config.drives.clone();
+        if let Some(old) = named.iter().find(|old| old.directory == spec.directory) {
+            return (old.device != spec.device).then(|| {
+                format!(
+                    "the server's options name {old}; change them to `--drive {spec}` before its next start"
+                )
+            });
+        }
+        let added = spec.directory.clone();
+        let is_searched = timeout(START_WAIT, blocking(move || list::is_searched(&named, &added))).await;
+        (is_searched != Ok(true)).then(|| {
+            format!("add `--drive {spec}` to the server's options; if the drives that they name fail, it cannot find this path by itself")
+        })
     }
 
     /// Waits for a new drive, which the health check counts as down until it runs. A start that is

@@ -8,6 +8,7 @@
 //! If every drive that the options name has been lost, the host looks new, and would format an
 //! empty store. It first searches the neighboring directories and the mounted file systems for a
 //! list that names one of those drives. So does a host whose named drives have no usable list.
+//! `stria drive add` asks the operator to name a drive that this search would not visit.
 //!
 //! A directory that hangs might be an added drive, so it keeps such a host from starting. Hosts
 //! that are known to be new search only briefly, to catch wrong options, and then start anyway.
@@ -41,8 +42,8 @@ pub const NEW_HOST_FILE: &str = ".new-host";
 const BRIEF_SEARCH_TIMEOUT: Duration = Duration::from_millis(100);
 /// The search for a list gives up if one directory does not respond for this long.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// The search looks at this many neighbors of a directory at most.
-const NEIGHBORS_MAX: usize = 4096;
+/// The search looks at this many entries of a directory at most.
+const ENTRIES_MAX: usize = 4096;
 
 /// One drive of a host. The names are part of the on-disk format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -302,7 +303,11 @@ fn search(lost: Vec<DriveSpec>, timeout: impl Fn() -> Duration) -> Result<Option
     let run = move || {
         let is_lost = |path: &Path| lost.iter().any(|spec| spec.directory == path);
         let user = rustix::process::geteuid().as_raw();
-        search_paths(&lost).into_iter().filter(|path| !is_lost(path)).find_map(|path| {
+        let mount_points = mount_points();
+        let parents = search_parents(&lost, &mount_points).into_iter();
+        let children =
+            parents.take_while(|parent| sender.send(parent.to_path_buf()).is_ok()).flat_map(children);
+        children.chain(mount_points.iter().cloned()).filter(|path| !is_lost(path)).find_map(|path| {
             sender.send(path.clone()).ok()?;
             // Another user must not be able to plant a store.
             fs::symlink_metadata(path.join(LIST_FILE)).ok().filter(|file| file.uid() == user)?;
@@ -322,21 +327,40 @@ fn search(lost: Vec<DriveSpec>, timeout: impl Fn() -> Duration) -> Result<Option
     }
 }
 
-/// Returns the neighbors of the `lost` drives, the mount points of block devices, and the
-/// directories in these that are named like the first lost drive.
-fn search_paths(lost: &[DriveSpec]) -> Vec<PathBuf> {
-    let parents = BTreeSet::from_iter(lost.iter().filter_map(|spec| spec.directory.parent()));
-    let entries =
-        parents.into_iter().flat_map(fs::read_dir).flat_map(|all| all.take(NEIGHBORS_MAX).flatten());
-    let mut paths = Vec::from_iter(entries.map(|entry| entry.path()));
-    let name = lost.first().and_then(|spec| spec.directory.file_name());
-    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    for mount in mounts.lines().filter_map(|line| line.strip_prefix("/dev/")?.split(' ').nth(1)) {
-        let mount = PathBuf::from(mount.replace(r"\040", " "));
-        paths.extend(name.map(|name| mount.join(name)));
-        paths.push(mount);
-    }
-    paths
+/// Whether a host would find its drive `added` after the loss of all `named` drives. Blocks while
+/// that drive hangs.
+#[must_use]
+pub fn is_searched(named: &[DriveSpec], added: &Path) -> bool {
+    let mount_points = mount_points();
+    let parents = search_parents(named, &mount_points);
+    let is_visited = |path: &Path| {
+        mount_points.contains(path) || path.parent().is_some_and(|parent| parents.contains(&parent))
+    };
+    is_visited(added) || added.canonicalize().is_ok_and(|path| is_visited(&path))
+}
+
+/// Returns the directories whose entries the search visits, with the most likely ones first.
+fn search_parents<'a>(lost: &'a [DriveSpec], mount_points: &'a BTreeSet<PathBuf>) -> Vec<&'a Path> {
+    let of_lost = BTreeSet::from_iter(lost.iter().filter_map(|spec| spec.directory.parent()));
+    let others = mount_points.iter().map(PathBuf::as_path).filter(|path| !of_lost.contains(path));
+    of_lost.iter().copied().chain(others).collect()
+}
+
+fn children(parent: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(parent).into_iter().flatten().take(ENTRIES_MAX).flatten().map(|entry| entry.path())
+}
+
+/// Returns the mount points of local drives, other than the root.
+fn mount_points() -> BTreeSet<PathBuf> {
+    let table = fs::read("/proc/self/mounts").unwrap_or_default();
+    String::from_utf8_lossy(&table).lines().filter_map(parse_mount_point).collect()
+}
+
+/// Parses a line in the format of fstab(5). Network file systems are left out, as they may hang.
+fn parse_mount_point(line: &str) -> Option<PathBuf> {
+    let [source, path, kind, ..] = Vec::from_iter(line.split(' '))[..] else { return None };
+    let is_local = source.starts_with("/dev/") || kind == "zfs";
+    (is_local && path != "/").then(|| path.replace(r"\040", " ").into())
 }
 
 #[cfg(test)]
@@ -503,11 +527,20 @@ mod tests {
     #[test]
     fn the_search_visits_a_bounded_number_of_neighbors() {
         let folder = tempfile::tempdir().expect("a folder");
-        for name in 0..=NEIGHBORS_MAX {
+        for name in 0..=ENTRIES_MAX {
             fs::create_dir(folder.path().join(name.to_string())).expect("created");
         }
-        let paths = search_paths(&config(folder.path(), "a").drives);
-        assert_eq!(paths.iter().filter(|path| path.starts_with(folder.path())).count(), NEIGHBORS_MAX);
+        assert_eq!(children(folder.path()).count(), ENTRIES_MAX);
+    }
+
+    #[test]
+    fn the_search_covers_the_neighbors_and_the_top_of_local_file_systems() {
+        let table = ["/dev/a / ext4", r"/dev/b /b\040c xfs", "tank /tank zfs", "far:/x /far nfs"];
+        let mount_points = table.into_iter().filter_map(parse_mount_point).collect();
+        let named = config(Path::new("/stria"), "ab").drives;
+        assert_eq!(search_parents(&named, &mount_points), ["/stria", "/b c", "/tank"].map(Path::new));
+        assert!(is_searched(&named, Path::new("/stria/c")));
+        assert!(!is_searched(&named, Path::new("/stria/deeper/c")));
     }
 
     #[test]
