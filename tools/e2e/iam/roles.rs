@@ -1,6 +1,7 @@
 //! Roles, temporary credentials and accounts through the APIs of IAM and STS.
 
 use std::{
+    sync::{Arc, OnceLock},
     thread,
     time::{Duration, Instant},
 };
@@ -215,12 +216,17 @@ fn client_with_a_full_queue_is_rejected_after_a_delay() {
     const REQUESTS: usize = 80;
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start_on_cores(folder.path(), "1");
-    let role = WebRole::new(server.ports.s3, || thread::sleep(Duration::from_secs(2)));
+    // The provider stalls until the server has responded to one request, so the queue fills up.
+    let first_response = Arc::new(OnceLock::new());
+    let awaited = first_response.clone();
+    let role = WebRole::new(server.ports.s3, move || *awaited.wait());
     role.make();
     let token = role.token("ann", "app", 600);
     let ask = || {
         let begun = Instant::now();
-        (role.ask(&token).status, begun.elapsed())
+        let status = role.ask(&token).status;
+        let _ = first_response.set(());
+        (status, begun.elapsed())
     };
     let responses: Vec<(u16, Duration)> = thread::scope(|threads| {
         let asking: Vec<_> = (0..REQUESTS).map(|_| threads.spawn(ask)).collect();

@@ -43,9 +43,11 @@ fn request_phases_add_up_to_the_total_duration() {
     let (head, whole) = put("/timed/slow", body(100_000, 1)).parts();
     let mut connection = Connection::open_to(port);
     connection.write(&head[..20]);
+    connection.wait_until_read();
     sleep(PAUSE);
     connection.write(&head[20..]);
     connection.write(&whole[..50_000]);
+    connection.wait_until_read();
     sleep(PAUSE);
     connection.write(&whole[50_000..]);
     connection.response("PUT").expect(200);

@@ -453,6 +453,22 @@ impl Connection {
         Self { stream, tls: None, buffer: Vec::new() }
     }
 
+    /// Waits until the server has read all bytes that were written.
+    pub fn wait_until_read(&self) {
+        let [ours, theirs] = [self.stream.local_addr(), self.stream.peer_addr()]
+            .map(|address| format!(":{:04X}", address.expect("connected").port()));
+        wait_for("empty socket queues", || {
+            let table = std::fs::read_to_string("/proc/net/tcp").expect("the table of sockets");
+            let is_empty = |local: &str, remote: &str| {
+                let mut rows = table.lines().map(|line| Vec::from_iter(line.split_whitespace()));
+                rows.any(|row| {
+                    row[1].ends_with(local) && row[2].ends_with(remote) && row[4] == "00000000:00000000"
+                })
+            };
+            (is_empty(&ours, &theirs) && is_empty(&theirs, &ours)).then_some(())
+        });
+    }
+
     /// Opens a connection with TLS.
     pub fn open_tls(port: u16, tls: ClientConnection) -> Self {
         Self { tls: Some(tls), ..Self::open_to(port) }
