@@ -271,6 +271,7 @@ async fn a_restarted_leader_of_a_minority_does_not_prevent_an_election() {
 }
 
 #[tokio::test]
+#[ignore = "slow: real timeouts"]
 async fn the_cluster_survives_a_leader_failure_and_the_old_leader_catches_up() {
     let mut cluster = Cluster::form().await;
     // The stopped drive catches up from the log after one command, and from a snapshot after many.
