@@ -19,9 +19,10 @@ use stria_engine::{
 };
 
 use crate::{
-    BackupError, KeyHolder, Storage, checkpoint,
+    BackupError, KeyHolder, Storage, TransferOptions, checkpoint,
     pack::{Chunk, PACKS, PackId, PackReader, encode, sha256},
     tiers::ReferencedSegments,
+    verify::count_damage,
 };
 
 const BACKUPS: &str = "backups";
@@ -273,14 +274,18 @@ impl Repository {
     /// authenticate it. One that does not count keeps its packs, because it may only need another
     /// key. Without `keys`, every manifest is trusted.
     ///
+    /// An authentic manifest does not prove that its packs are intact. With `verification`, the
+    /// newest complete backup is therefore read in full before any backup is deleted.
+    ///
     /// # Errors
-    /// If the repository has no authentic backup or has those of several stores, or a remaining
-    /// backup is unreadable. Nothing is deleted then.
+    /// If the repository has no authentic backup or has those of several stores, a remaining
+    /// backup is unreadable, or the verification finds damage. Nothing is deleted then.
     pub fn prune(
         &self,
         keep: usize,
         counts_incomplete: bool,
         keys: Option<KeyHolder<'_>>,
+        verification: Option<TransferOptions>,
     ) -> Result<Pruned, BackupError> {
         let mut backups = self.ids()?;
         let existing = self.packs()?;
@@ -288,12 +293,12 @@ impl Repository {
             return Err(BackupError::Invalid(NO_BACKUP.into()));
         }
         let mut unused = existing.clone();
-        let mut complete = 0;
+        let mut complete: Vec<Manifest> = Vec::new();
         let mut incomplete = Vec::new();
         let mut unauthenticated = Vec::new();
         let mut newest_ms = 0;
         let mut stores = BTreeSet::new();
-        while let Some(id) = backups.pop_if(|_| complete < keep.max(1)) {
+        while let Some(id) = backups.pop_if(|_| complete.len() < keep.max(1)) {
             let manifest = self.manifest(&id)?;
             let needed = self.packs_of(&manifest)?;
             unused.retain(|pack| !needed.contains(pack));
@@ -307,9 +312,9 @@ impl Repository {
                 Err(error) => return Err(error),
             };
             newest_ms = manifest.started_ms.max(newest_ms);
-            stores.insert(manifest.store);
+            stores.insert(manifest.store.clone());
             if is_readable && needed.is_subset(&existing) && (manifest.unreadable == 0 || counts_incomplete) {
-                complete += 1;
+                complete.push(manifest);
             } else {
                 incomplete.push(id);
             }
@@ -323,6 +328,17 @@ impl Repository {
         }
         if stores.len() > 1 {
             return Err(BackupError::Invalid(SEVERAL_STORES.into()));
+        }
+        if !backups.is_empty()
+            && let Some(options) = verification
+            && let Some(newest) = complete.first()
+            && count_damage(self, newest, keys, options)? > 0
+        {
+            return Err(BackupError::Invalid(format!(
+                "backup {} is damaged, so no older one was deleted\n\
+                 hint: run `stria backup add --full`, and prune again",
+                newest.id
+            )));
         }
         unused.retain(|pack| pack.started_ms <= newest_ms);
         backups.iter().try_for_each(|id| self.0.delete(&format!("{BACKUPS}/{id}")))?;

@@ -5,7 +5,7 @@ use stria_api::backup::StoreInfo;
 use crate::{
     BackupError, KeyHolder, Manifest, Outcome, Repository, Totals, TransferOptions,
     pack::{Chunk, PackReader},
-    repository::{StoredObject, describe},
+    repository::{Contents, StoredObject, describe},
     transfer::Transfer,
 };
 
@@ -80,17 +80,7 @@ pub fn verify(
     keys.check_has_keys_of(&manifest)?;
     let store = &metadata.store;
     let transfer = &Transfer::new("verify", (manifest.pg_count.into(), "PGs"), options);
-    transfer.run(|pgs| {
-        let mut reader =
-            ObjectReader { packs: PackReader::new(&repository.0), store, transfer, skips_damage: true };
-        for pg in pgs {
-            reader.walk((pg, contents.index(pg)), |reader, objects| {
-                reader.without_damaged(objects)?.iter().for_each(|it| transfer.count(Totals::of(it)));
-                Ok(())
-            })?;
-        }
-        Ok(())
-    })?;
+    read_objects(repository, &contents, store, transfer)?;
     match keys {
         KeyHolder::Server(server) => contents.segments.check(server, store, transfer)?,
         KeyHolder::Local(_) => report_unchecked_tiers(&manifest, transfer),
@@ -108,8 +98,64 @@ pub fn verify_checksums(
     manifest: Manifest,
     options: TransferOptions,
 ) -> Result<Outcome, BackupError> {
-    let packs = Vec::from_iter(repository.packs_of(&manifest)?);
-    let transfer = &Transfer::new("verify", (packs.len(), "packs"), options);
+    let transfer = &read_packs(repository, &manifest, options)?;
+    report_unchecked_tiers(&manifest, transfer);
+    let totals = manifest.totals;
+    Ok(Outcome { totals, ..transfer.outcome(manifest, &StoreInfo::default()) })
+}
+
+/// Reads a whole backup as [`verify`] does, or as [`verify_checksums`] does without `keys`, and
+/// returns the number of damaged parts. Tiers that cannot be checked do not count as damage.
+pub(crate) fn count_damage(
+    repository: &Repository,
+    manifest: &Manifest,
+    keys: Option<KeyHolder<'_>>,
+    options: TransferOptions,
+) -> Result<u64, BackupError> {
+    let Some(keys) = keys else { return Ok(read_packs(repository, manifest, options)?.problems()) };
+    let transfer = &Transfer::new("verify", (manifest.pg_count.into(), "PGs"), options);
+    match repository.open(manifest, keys) {
+        Ok((contents, metadata)) => {
+            read_objects(repository, &contents, &metadata.store, transfer)?;
+            if let KeyHolder::Server(server) = keys {
+                contents.segments.check(server, &metadata.store, transfer)?;
+            }
+        }
+        Err(error @ BackupError::Damaged(_)) => transfer.problem(&error.to_string()),
+        Err(error) => return Err(error),
+    }
+    Ok(transfer.problems())
+}
+
+/// Authenticates every object of a backup, and reports the damaged ones to `transfer`.
+fn read_objects(
+    repository: &Repository,
+    contents: &Contents,
+    store: &StoreInfo,
+    transfer: &Transfer,
+) -> Result<(), BackupError> {
+    transfer.run(|pgs| {
+        let mut reader =
+            ObjectReader { packs: PackReader::new(&repository.0), store, transfer, skips_damage: true };
+        for pg in pgs {
+            reader.walk((pg, contents.index(pg)), |reader, objects| {
+                reader.without_damaged(objects)?.iter().for_each(|it| transfer.count(Totals::of(it)));
+                Ok(())
+            })?;
+        }
+        Ok(())
+    })?;
+    Ok(())
+}
+
+/// Verifies the checksum of every pack of a backup. The returned transfer counts the damaged ones.
+fn read_packs(
+    repository: &Repository,
+    manifest: &Manifest,
+    options: TransferOptions,
+) -> Result<Transfer, BackupError> {
+    let packs = Vec::from_iter(repository.packs_of(manifest)?);
+    let transfer = Transfer::new("verify", (packs.len(), "packs"), options);
     transfer.run(|indexes| {
         for index in indexes {
             match packs[index].check(&repository.0) {
@@ -119,9 +165,7 @@ pub fn verify_checksums(
         }
         Ok(())
     })?;
-    report_unchecked_tiers(&manifest, transfer);
-    let totals = manifest.totals;
-    Ok(Outcome { totals, ..transfer.outcome(manifest, &StoreInfo::default()) })
+    Ok(transfer)
 }
 
 fn report_unchecked_tiers(manifest: &Manifest, transfer: &Transfer) {

@@ -67,6 +67,11 @@ pub struct PruneArgs {
     /// Use no keys; anyone who can add a file to the repository can then have all backups deleted
     #[arg(long, conflicts_with = "encryption_keys")]
     unauthenticated: bool,
+    /// Do not read the newest complete backup first; if it is damaged, no intact one may remain
+    #[arg(long, conflicts_with_all = ["jobs", "rate"])]
+    no_verify: bool,
+    #[command(flatten)]
+    transfer: TransferArgs,
     #[command(flatten)]
     confirmation: Confirmation,
     #[command(flatten)]
@@ -168,14 +173,16 @@ fn prune(args: &PruneArgs) -> Outcome {
         without it, pass --encryption-keys";
     let repository = args.location.open()?;
     let keep = args.keep as usize;
+    let verification = if args.no_verify { None } else { Some(args.transfer.options()?) };
     args.confirmation.ask(&format!("This deletes the backups that precede the last {keep} complete ones"))?;
     let pruned = if let Some(path) = &args.encryption_keys {
-        repository.prune(keep, args.accept_loss, Some(KeyHolder::Local(&read_root_keys(path)?)))?
+        let roots = read_root_keys(path)?;
+        repository.prune(keep, args.accept_loss, Some(KeyHolder::Local(&roots)), verification)?
     } else if args.unauthenticated {
-        repository.prune(keep, args.accept_loss, None)?
+        repository.prune(keep, args.accept_loss, None, verification)?
     } else {
         let server = endpoint(&args.server.target()?).map_err(|error| format!("{error}\n{HINT}"))?;
-        match repository.prune(keep, args.accept_loss, Some(KeyHolder::Server(&server))) {
+        match repository.prune(keep, args.accept_loss, Some(KeyHolder::Server(&server)), verification) {
             Err(error @ BackupError::Request(_)) => return Err(format!("{error}\n{HINT}").into()),
             pruned => pruned?,
         }

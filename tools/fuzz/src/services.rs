@@ -106,7 +106,7 @@ pub fn backup_pack(bytes: &[u8]) {
         fs::write(path(name), content).expect("written");
     }
 
-    let pruned = Repository(Storage::Directory(folder.path().to_owned())).prune(1, false, None);
+    let pruned = Repository(Storage::Directory(folder.path().to_owned())).prune(1, false, None, None);
     let listed = postcard::from_bytes::<BTreeSet<(u64, u32)>>(list).ok().filter(|_| *alteration == [0; 8]);
     assert_eq!(pruned.is_ok(), listed.is_some(), "{pruned:?}");
     assert_eq!(path("packs/1-1").exists(), listed.is_none_or(|listed| listed.contains(&(1, 1))));

@@ -80,6 +80,31 @@ fn pruning_counts_no_forged_or_foreign_backup() {
     expect_message(0, &format!("{prune} {keys}"), 1, "authenticate no backup");
 }
 
+/// A backup with a corrupt body counted as complete, and the only intact one was deleted.
+#[test]
+fn pruning_deletes_nothing_if_the_newest_backup_is_damaged() {
+    let store = Store::start(&["--pg-count=8", "--create-bucket=docs"]);
+    let port = store.ports.s3;
+    let repository = repository_of(&store);
+    let add = format!("backup add {repository}");
+    let intact = run(port, &add)["id"].take();
+    store.ok(put("/docs/fragile", body(200_000, 1)));
+    run(port, &add);
+    // The body takes up the middle of the largest pack.
+    let packs = files(repository.as_ref(), "packs");
+    let (file, mut content) = packs.into_iter().max_by_key(|(_, it)| it.len()).unwrap();
+    content[100_000] ^= 1;
+    fs::write(file, content).unwrap();
+
+    let prune = format!("backup prune {repository} --keep 1 --yes");
+    let keys = save_keys(&store.setup.drive(0), store.folder.path());
+    for line in [prune.clone(), format!("{prune} {keys}"), format!("{prune} --unauthenticated")] {
+        expect_message(port, &line, 1, "no older one was deleted");
+    }
+    run(0, &format!("backup verify {repository} {keys} --backup {}", intact.as_str().unwrap()));
+    assert_eq!(run(port, &format!("{prune} --no-verify"))["backups"], Value::from([intact]));
+}
+
 /// A store that has had one encrypted object, a user, a backup, and then a new root key.
 struct RotatedStore {
     store: Store,
