@@ -12,7 +12,7 @@ use super::{PgClient, Router};
 use crate::{
     error::DeliveryFailure,
     limits::{self, LimitRequest, LimitResponse, QuotaOutcome, QuotaRequest},
-    rpc::{Origin, RunOnShard, ShardAddress},
+    rpc::{RunOnShard, ShardAddress},
     shard::ClusterView,
     timeouts,
 };
@@ -51,13 +51,16 @@ impl<E: Env> PgClient<E> {
     }
 
     /// Chooses the shard that reserves quota for a write to `pg`; `None` if no drive of this host
-    /// is up. With one drive it is the PG's owner, whose engine ends the reservation with the
-    /// write.
+    /// is up. On a standalone server it is the PG's owner, whose engine ends the reservation with
+    /// the write.
+    ///
+    /// # Panics
+    /// If this handle acts as a shard of a cluster, in which only gateways reserve quota.
     #[must_use]
     pub fn quota_shard(&self, pg: PgId) -> Option<QuotaShard> {
         if let Some(router) = self.router() {
-            let drive = router.cluster().map(crate::Cluster::drive).unwrap_or_default();
-            return Some(QuotaShard { drive, incarnation: 0, shard: router.owner(pg) });
+            assert!(router.cluster().is_none(), "a shard of a cluster reserves quota for a client");
+            return Some(QuotaShard { drive: DriveId::default(), incarnation: 0, shard: router.owner(pg) });
         }
         let view = &self.client()?.view;
         let transport = view.peers.transport();
@@ -70,7 +73,7 @@ impl<E: Env> PgClient<E> {
     /// Whether the reservations of `shard` still count. Those of a drive that has stopped do not.
     #[must_use]
     pub fn has_reservations(&self, shard: QuotaShard) -> bool {
-        let Some(client) = self.client().filter(|it| matches!(it.view.origin, Origin::Gateway(_))) else {
+        let Some(client) = self.client() else {
             return true;
         };
         let map = client.view.map();
