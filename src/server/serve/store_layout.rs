@@ -11,7 +11,10 @@ use stria_datadir::{
 };
 use stria_store::Geometry;
 
-use crate::serve::{ServeError, cluster::member_record::MemberRecord};
+use crate::serve::{
+    ServeError,
+    cluster::{JoinError, member_record::MemberRecord},
+};
 
 /// Chooses the segment layout of a new store from the size of its device or file system.
 fn geometry_for_new(paths: &[VolumePath], folder: &Path) -> Geometry {
@@ -80,11 +83,19 @@ pub(super) fn store_record(
     Ok((record, paths))
 }
 
-fn check_fixed(config: &Config, record: &StoreRecord) -> Result<(), ServeError> {
-    if config.given.contains("pg-count") && config.pg_count != record.pg_count {
-        let made_with = record.pg_count.to_string();
-        return Err(DataDirError::FixedOption { option: "pg-count", made_with }.into());
+/// Refuses a `--pg-count` that differs from the `actual` one of the store or of its cluster.
+pub(super) fn check_pg_count(config: &Config, actual: u16) -> Result<(), ServeError> {
+    if !config.given.contains("pg-count") || config.pg_count == actual {
+        return Ok(());
     }
+    Err(match config.cluster {
+        Some(_) => JoinError::WrongPgCount { given: config.pg_count, actual }.into(),
+        None => DataDirError::FixedOption { option: "pg-count", made_with: actual.to_string() }.into(),
+    })
+}
+
+fn check_fixed(config: &Config, record: &StoreRecord) -> Result<(), ServeError> {
+    check_pg_count(config, record.pg_count)?;
     let devices: Vec<_> =
         record.volumes.iter().filter(|volume| volume.bytes.is_some()).map(|v| &v.path).collect();
     let same = |device: &Path| devices.iter().any(|known| devices::same_device(device, known));

@@ -79,7 +79,7 @@ fn join(first: &DriveServer, id: u16) -> DriveServer {
     let output = first.run(&["cluster", "token"]).expect("a token");
     assert!(output.contains(&format!("--drive /mnt/d4 --node-id {id} ")), "{output}");
     let token = output.lines().next().expect("a line");
-    DriveServer::start(2, &[&format!("--cluster-token={token}"), &format!("--node-id={id}")])
+    DriveServer::start(2, &[&format!("--cluster-token={token}"), &format!("--node-id={id}"), "--pg-count=8"])
 }
 
 #[test]

@@ -82,8 +82,13 @@ fn a_new_host_joins_with_a_token_alone_and_needs_none_afterwards() {
     let data = hosts.folder.path().join("4");
     let always = ["--node-id=4".to_owned(), format!("--node-listen=127.0.0.1:{}", hosts.links[3])];
     let first = [always.to_vec(), vec![format!("--cluster-token={token}")]].concat();
-    let start =
-        |flags: &[String]| Server::start_with(&data, &flags.iter().map(String::as_str).collect::<Vec<_>>());
+    let refusal = refused_with(&data, &[first.clone(), vec!["--pg-count=16".to_owned()]].concat());
+    assert!(refusal.contains("--pg-count is 16, but the cluster has 64"), "{refusal}");
+    let start = |flags: &[String]| {
+        let mut setup = stria_harness::server::setup(&data).with_flags(flags);
+        setup.env.remove("STRIA_PG_COUNT");
+        Server::launch(&setup)
+    };
     let four = start(&first);
     assert_eq!(get("/joined/before").send_to(four.ports.s3).expect(200).text(), "written before");
     put("/joined/after", "written at the new host").send_to(four.ports.s3).expect(200);

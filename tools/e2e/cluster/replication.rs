@@ -174,7 +174,7 @@ fn one_of_two_hosts_keeps_serving_with_a_witness() {
 fn a_store_with_objects_becomes_a_cluster() {
     let hosts = Hosts::new();
     let data = hosts.folder.path().join("1");
-    let alone = Server::start_with(&data, &["--pg-count=32"]);
+    let alone = Server::start_with(&data, &["--pg-count=64"]);
     put("/before", "").send_to(alone.ports.s3).expect(200);
     for key in 0..40 {
         put(&format!("/before/{key}"), "x".repeat(key * 3_000)).send_to(alone.ports.s3).expect(200);
@@ -190,7 +190,7 @@ fn a_store_with_objects_becomes_a_cluster() {
     put("/before/1", "written while others backfill").send_to(three.ports.s3).expect(200);
     put("/after", "").send_to(two.ports.s3).expect(200);
     wait_for("all copies", || {
-        (drive_status(2, &one)["pgs"] == 32 && drive_status(3, &one)["pgs"] == 32).then_some(())
+        (drive_status(2, &one)["pgs"] == 64 && drive_status(3, &one)["pgs"] == 64).then_some(())
     });
     one.signal("KILL");
     drop(one);

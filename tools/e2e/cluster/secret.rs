@@ -52,7 +52,8 @@ fn a_new_secret_revokes_join_tokens() {
     };
     let data = hosts.folder.path().join("4");
     let flags = |token: &JoinToken| {
-        [&hosts.flags(4)[..2], &[format!("--cluster-token={}", *token.to_text())]].concat()
+        [&hosts.flags(4)[..2], &hosts.flags(4)[4..], &[format!("--cluster-token={}", *token.to_text())]]
+            .concat()
     };
     let mut old = issue(&hosts.start_three()[0]);
     let after = start_three_with(&hosts, OTHER_SECRET);

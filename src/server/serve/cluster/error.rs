@@ -69,6 +69,16 @@ pub enum JoinError {
         "the secret of a new cluster must be 32 random bytes in hex or base64; generate one with `openssl rand -hex 32`. To join an existing cluster that has this secret, start its other hosts first"
     )]
     WeakSecret,
+    /// `--pg-count` contradicts the cluster.
+    #[error(
+        "--pg-count is {given}, but the cluster has {actual} placement groups, which cannot be changed\nhint: omit the option, or pass --pg-count {actual}"
+    )]
+    WrongPgCount {
+        /// The value of the option.
+        given: u16,
+        /// The number of the cluster's PGs.
+        actual: u16,
+    },
     /// The join token could not be redeemed.
     #[error(transparent)]
     Token(#[from] RedeemError),

@@ -25,7 +25,7 @@ use crate::serve::{
     ServeError, ShardReady, checks,
     cluster::{self, ClusterMember, ControlPlane, DriveResources, Siblings, member_record::MemberRecord},
     control_plane, numa,
-    store_layout::store_record,
+    store_layout::{check_pg_count, store_record},
 };
 
 /// A drive gets one unit of placement weight for each of these.
@@ -222,6 +222,7 @@ fn begin_as_member(
             return Err(cluster::JoinError::WeakSecret.into());
         }
         if let Some(bundle) = bundle {
+            check_pg_count(config, bundle.pg_count)?;
             cluster::join::write_bundle(directory, &bundle)?;
             config.pg_count = bundle.pg_count;
         }
