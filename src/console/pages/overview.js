@@ -53,7 +53,7 @@ function clusterProblems(cluster) {
       [isNearlyFull(drive), "warning", `${driveName(drive)} is ${drive.used_percent} % full.`],
       [drive.is_up && drive.sync === "out_of_sync", "warning", `${driveName(drive)} is out of sync.`],
       [drive.is_slow, "warning", `${driveName(drive)} is slow.`],
-      [drive.has_wrong_clock, "warning", `The clock of ${drive.host} is wrong.`],
+      [drive.has_wrong_clock, "warning", `The clock of ${drive.host} at ${drive.address} is wrong.`],
     ]),
   ];
 }

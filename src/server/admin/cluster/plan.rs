@@ -68,6 +68,27 @@ fn stopped_drives(map: &ClusterMap, target: &str) -> BTreeSet<DriveId> {
     named.flat_map(|(id, _)| drives_of_server(map, *id)).map(|(id, _)| id).collect()
 }
 
+/// Returns the lines which say that the `stopped` drives belong to several hosts, if they do. The
+/// hosts of one machine have the same name, and those of different machines may have equal paths.
+fn several_hosts_note(map: &ClusterMap, target: &str, stopped: &BTreeSet<DriveId>) -> Option<String> {
+    let mut remaining = stopped.clone();
+    let mut hosts = Vec::new();
+    while let Some(id) = remaining.pop_first() {
+        for (sibling, _) in drives_of_server(map, id) {
+            remaining.remove(&sibling);
+        }
+        let drive = &map.drives[&id];
+        hosts.push(format!("{} at {} (id {id})", drive.name.host, drive.address));
+    }
+    (hosts.len() > 1).then(|| {
+        format!(
+            "\nnote: '{target}' means {} hosts, which were checked together: {}\nhint: to check only one of them, pass its id",
+            hosts.len(),
+            hosts.join(", ")
+        )
+    })
+}
+
 /// Responds with 200 if the cluster keeps serving without the servers that `target` names, else
 /// with 412.
 pub(super) fn ok_to_stop(cluster: &ClusterHandle, query: Query<'_>) -> AdminResponse {
@@ -79,14 +100,15 @@ pub(super) fn ok_to_stop(cluster: &ClusterHandle, query: Query<'_>) -> AdminResp
     let checked =
         Quorums::new(&map, &cluster.raft_status().voters, &reported_stats(cluster)).check_stop(&stopped);
     let drives = Vec::from_iter(stopped.iter().map(|id| map.drives[id].name.describe(*id))).join(", ");
+    let note = several_hosts_note(&map, &target, &stopped).unwrap_or_default();
     let why = match checked {
         Ok(()) if cluster.lease.has_quorum() => {
-            return text_response(StatusCode::OK, format!("{drives} can be stopped"));
+            return text_response(StatusCode::OK, format!("{drives} can be stopped{note}"));
         }
         Ok(()) => "this host has no contact with a Raft quorum".to_owned(),
         Err(error) => error.to_string(),
     };
-    let message = format!("{drives} cannot be stopped safely: {why}\nhint: see `stria cluster status`");
+    let message = format!("{drives} cannot be stopped safely: {why}\nhint: see `stria cluster status`{note}");
     text_response(StatusCode::PRECONDITION_FAILED, message)
 }
 
@@ -282,6 +304,21 @@ mod tests {
             map.drives.get_mut(&DriveId(id)).expect("exists").location.host = "server-1".into();
         }
         assert_eq!(stopped(&map, "1"), [1, 257], "the machine was renamed");
+    }
+
+    #[test]
+    fn a_name_of_several_hosts_is_reported_as_such() {
+        let drive = |id: u16| {
+            let name = DriveName { host: "vm".into(), path: format!("/d{id}") };
+            let address = format!("127.0.0.1:700{}", id % DRIVE_ID_STRIDE);
+            (DriveId(id), Drive { name, address, ..Drive::default() })
+        };
+        let map = ClusterMap { drives: [1, 2, 257, 258].map(drive).into(), ..ClusterMap::default() };
+        let note = |target: &str| several_hosts_note(&map, target, &stopped_drives(&map, target));
+        let both = note("vm").expect("two hosts");
+        assert!(both.contains(": vm at 127.0.0.1:7001 (id 1), vm at 127.0.0.1:7002 (id 2)\n"), "{both}");
+        assert_eq!(note("2"), None);
+        assert_eq!(note("vm:/d257"), None);
     }
 
     #[test]
