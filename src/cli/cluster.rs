@@ -157,8 +157,8 @@ fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
     }
     let storage_drives =
         status.count_drives(|drive| matches!(drive.state, DriveRole::Active | DriveRole::Drained));
-    let is_drive_leaving =
-        status.count_drives(|drive| drive.state == DriveRole::Leaving && drive.pgs > 0) > 0;
+    let leaving = status.drives.iter().filter(|drive| drive.state == DriveRole::Leaving && drive.pgs > 0);
+    let leaving = Vec::from_iter(leaving.map(DriveStatus::describe)).join(", ");
     if status.pgs_unavailable > 0 && status.count_drives(|drive| !drive.is_up) > 0 {
         warn(
             "some PGs accept no writes, and may serve no reads; their objects may be missing from the totals above",
@@ -166,9 +166,11 @@ fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
         );
     } else if status.pgs_unavailable > 0 {
         warn("some PGs are unavailable although all drives are up", "`stria cluster pg ID` shows the reason");
-    } else if is_drive_leaving && storage_drives < status.min_replicas {
+    } else if !leaving.is_empty() && storage_drives < status.min_replicas {
         warn(
-            "a drive cannot finish leaving, because too few drives would remain to store its data",
+            &format!(
+                "{leaving} cannot finish leaving, because too few drives would remain to store the data"
+            ),
             "add a drive with `stria drive add`, or a host with `stria cluster token`",
         );
     } else if status.drives.len() < REPLICATION_FACTOR {

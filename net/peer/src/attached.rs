@@ -13,7 +13,7 @@ use std::{
 };
 
 use stria_base::{PgId, Secret};
-use stria_placement::{ClusterMap, DriveId, DriveState, HostId};
+use stria_placement::{ClusterMap, DriveId, DriveName, DriveState, HostId};
 use stria_supervisor::{
     Heartbeat, HostTable, Peer, PeerTable, RaftStatus, TransportError, disaster::admits_generation,
     reachable_peers,
@@ -353,25 +353,28 @@ impl AttachedDrive {
                     .and_then(|()| Ok(trust?))
                 {
                     Ok(()) => view.admit(peer, route),
-                    Err(error) => drop(rejection.get_or_insert(error)),
+                    Err(error) => drop(rejection.get_or_insert((id, error))),
                 }
             }
             // Update the rejection under the same lock, so that bootstrap never sees a host's
             // admitted drives without it.
             let rejections = &mut Arc::make_mut(&mut view.table).rejections;
             let previous = match &rejection {
-                Some(error) => rejections.insert(sender.process_id, error.to_string()),
+                Some((_, error)) => rejections.insert(sender.process_id, error.to_string()),
                 None => rejections.remove(&sender.process_id),
             };
-            rejection.take_if(|error| previous == Some(error.to_string()));
+            rejection.take_if(|(_, error)| previous == Some(error.to_string()));
         });
         let drive = self.connections.drive;
+        let describe = |id| DriveName::of(&map, id).describe(id);
         match rejection {
             // This is the only sign that the two drives serve different sets of objects.
-            Some(error @ PeerError::DifferentCluster(_)) => {
-                tracing::warn!(drive_id = %drive, %error, "peer is not part of this cluster and serves other data; remove it from the load balancer");
+            Some((id, error @ PeerError::DifferentCluster(_))) => {
+                tracing::warn!(rejected_by = describe(drive), claims_to_be = describe(id), %error, "peer is not part of this cluster and serves other data; remove it from the load balancer");
             }
-            Some(error) => tracing::warn!(drive_id = %drive, %error, "rejected a peer"),
+            Some((id, error)) => {
+                tracing::warn!(rejected_by = describe(drive), claims_to_be = describe(id), %error, "rejected a peer");
+            }
             None => {}
         }
     }
@@ -398,7 +401,11 @@ impl AttachedDrive {
             if hash.is_some_and(|hash| hash != self.bundle.root_credentials_hash)
                 && !self.connections.with_table(is_known)
             {
-                tracing::warn!(drive_id = %drive, "peer has different root credentials; configure the same ones on all hosts");
+                let name = DriveName::of(&self.local.cluster_map(), drive);
+                tracing::warn!(
+                    peer = name.describe(drive),
+                    "peer has different root credentials; configure the same ones on all hosts"
+                );
             }
         }
     }

@@ -101,7 +101,7 @@ fn any_two_of_three_hosts_keep_serving() {
     let output = cluster(&one, &["remove-node", "3"]);
     assert!(output.contains("removing drive ") && output.contains("(id 3) once"), "{output}");
     wait_for("the need for another", || {
-        cluster(&one, &["status"]).contains("cannot finish leaving").then_some(())
+        cluster(&one, &["status"]).contains(") cannot finish leaving").then_some(())
     });
     let four = hosts.start(4);
     put("/made-0/later", "written while the fourth host backfills").send_to(four.ports.s3).expect(200);

@@ -89,7 +89,8 @@ impl<E: Env> ReplicaSelector<E> {
                         pg = self.pg.0,
                         body = format_args!("{:032x}", body.id.0),
                         drive_id = self.drive_of(&body),
-                        replica = self.drive_of(&next.body),
+                        source = self.view.describe_drive(DriveId(self.drive_of(&body))),
+                        replica = self.view.describe_drive(DriveId(self.drive_of(&next.body))),
                         %error,
                         "failed to read an object's body; using another replica"
                     );

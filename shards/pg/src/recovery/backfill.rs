@@ -335,7 +335,12 @@ impl<E: Env> Backfiller<E> {
         }
         if obsolete.len() < before {
             let rows = before - obsolete.len();
-            tracing::warn!(pg = pg.0, %source, rows, "a backfill keeps rows that only its source lacks; `stria scrub` repairs the source if it has lost them");
+            tracing::warn!(
+                pg = pg.0,
+                source = shard.describe_drive(source),
+                rows,
+                "a backfill keeps rows that only its source lacks; `stria scrub` repairs the source if it has lost them"
+            );
         }
     }
 

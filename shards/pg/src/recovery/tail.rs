@@ -152,7 +152,7 @@ impl<E: Env> DiscardedTailRecovery<E> {
         }
         if !awaited.is_subset(&self.awaited.borrow()) {
             tracing::warn!(
-                drives = ?awaited.iter().map(|id| id.0).collect::<Vec<_>>(),
+                drives = ?awaited.iter().map(|id| self.shard.describe_drive(*id)).collect::<Vec<_>>(),
                 pgs = ?blocked,
                 "placement groups wait for these drives, because another replica discarded a corrupt \
                  WAL tail and may lack acknowledged writes; they wait at most a minute for a drive \

@@ -206,7 +206,13 @@ impl<E: Env> AntiEntropy<E> {
         self.inconsistent.borrow_mut().remove(&pg);
         // Only one replica is backfilled at a time, so that the PG keeps its quorum.
         let Some(&drive) = outvoted.get(&own).or(outvoted.first()) else { return true };
-        tracing::warn!(pg = pg.0, rows_differing, drive_id = %drive, source = %intact, "backfilling an outvoted replica");
+        tracing::warn!(
+            pg = pg.0,
+            rows_differing,
+            replica = self.shard.describe_drive(drive),
+            source = self.shard.describe_drive(intact),
+            "backfilling an outvoted replica"
+        );
         if drive == own {
             self.recovery.resync_from(pg, intact);
             self.shard.step_down(pg, Some(intact));

@@ -347,7 +347,7 @@ impl<E: Env> Applier<E> {
         {
             tracing::warn!(
                 pg = pg.0,
-                %primary,
+                primary = shard.describe_drive(primary),
                 failures,
                 %error,
                 "failed to apply replicated record; retrying"

@@ -178,7 +178,7 @@ impl<E: Env> LeaseRenewer<E> {
             && let Some(failures) = shard.failures_to_log(RetriedOperation::LeaseRenewal, peer.drive)
         {
             tracing::warn!(
-                peer = %peer.drive,
+                peer = shard.describe_drive(peer.drive),
                 failures,
                 %error,
                 "lease requests keep failing for a drive that is marked up; if its host runs, check the network, its MTU, and the limits of open files and tracked connections"

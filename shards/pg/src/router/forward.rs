@@ -149,7 +149,7 @@ impl<E: Env> CallForwarder<'_, E> {
             && let Some(failures) = self.view.failures_to_log(RetriedOperation::Call, peer.drive)
         {
             tracing::warn!(
-                peer = %peer.drive,
+                peer = self.view.describe_drive(peer.drive),
                 pg = pgs[0].0,
                 failures,
                 %error,

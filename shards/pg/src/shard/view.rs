@@ -10,7 +10,9 @@ use std::{
 
 use stria_base::{PgId, ShardId};
 use stria_env::{Env, sync::Notify};
-use stria_placement::{ClusterMap, Drive, DriveId, DriveState, FailureDomains, ProcessId, shared_levels};
+use stria_placement::{
+    ClusterMap, Drive, DriveId, DriveName, DriveState, FailureDomains, ProcessId, shared_levels,
+};
 
 use super::retry_log::{RetriedOperation, RetryLog};
 use crate::{
@@ -74,6 +76,12 @@ impl<E: Env> ClusterView<E> {
 
     pub(crate) fn map(&self) -> Ref<'_, Arc<ClusterMap>> {
         self.map.borrow()
+    }
+
+    /// Returns the form in which logs refer to `drive`. It allocates, so call it only in the
+    /// fields of an event.
+    pub(crate) fn describe_drive(&self, drive: DriveId) -> String {
+        DriveName::of(&self.map(), drive).describe(drive)
     }
 
     pub(crate) fn degraded_reads(&self) -> DegradedReads {

@@ -100,9 +100,11 @@ pub(super) async fn join(starting: &StartingDrive, local: &ServerDrive) -> Resul
         if let Some(learner) = learner {
             cluster.raft.change_membership(MembershipChange::AddLearner(learner)).await;
         }
-        let registered: Vec<u16> = cluster.state().cluster.drives.keys().map(|id| id.0).collect();
         poller
             .wait(|| {
+                let map = cluster.state().cluster.clone();
+                let registered =
+                    Vec::from_iter(map.drives.iter().map(|(id, drive)| drive.name.describe(*id)));
                 tracing::warn!(
                     ?registered,
                     "waiting for all initial drives to register; check the logs of the others"

@@ -147,17 +147,16 @@ fn log_raft_changes(map: &ClusterMap, before: &RaftStatus, after: &RaftStatus) {
         };
         info!(voters = ?names(&after.voters), learners = ?names(&after.learners), "Raft membership changed");
     }
+    let log_leader = |leader: DriveId, event: &str| {
+        // A drive may lead before it has registered its name.
+        let name = Some(DriveName::of(map, leader)).filter(|name| !name.is_empty());
+        let host = name.as_ref().map(|name| display(&name.host));
+        let drive = name.as_ref().map(|name| display(&name.path));
+        info!(drive_id = %leader, host, drive, "{event}");
+    };
     match (before.leader, after.leader) {
-        (previous, Some(leader)) if previous != after.leader => {
-            let name = Some(DriveName::of(map, leader)).filter(|name| !name.is_empty());
-            let host = name.as_ref().map(|name| display(&name.host));
-            let drive = name.as_ref().map(|name| display(&name.path));
-            info!(drive_id = %leader, host, drive, "Raft leader elected");
-        }
-        (Some(previous), None) => {
-            let name = DriveName::of(map, previous);
-            log_drive!(INFO, previous, name, "Raft leader lost");
-        }
+        (previous, Some(leader)) if previous != after.leader => log_leader(leader, "Raft leader elected"),
+        (Some(previous), None) => log_leader(previous, "Raft leader lost"),
         _ => {}
     }
 }

@@ -395,7 +395,7 @@ impl<E: Env> ReplicatedBackend<E> {
             self.shard.peers.call_bulk(peer, request, Attachment::default(), timeouts::BODY_READ_RPC).await?;
         if crc32c(&chunk) != read.crc {
             tracing::warn!(
-                drive_id = drive.0,
+                peer = self.shard.describe_drive(drive),
                 "a chunk of an object's body was corrupted in transit; discarding it"
             );
             return Err(RpcError::NoResponse);

@@ -129,7 +129,7 @@ impl<E: Env> ReplicaReads<E> {
                     tracing::warn!(
                         pg = pg.0,
                         body,
-                        replica = %drive,
+                        replica = self.shard.describe_drive(drive),
                         "failed to read an object's body; using another replica"
                     );
                     engine.cache().borrow_mut().keep_fetched(id, bytes);
