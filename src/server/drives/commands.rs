@@ -56,16 +56,6 @@ pub(super) fn refused<T>(message: impl Into<String>) -> Result<T, DriveError> {
     Err(DriveError::Refused(message.into()))
 }
 
-/// Returns the message with which a command fails.
-fn explain(error: &DriveError) -> String {
-    match error {
-        DriveError::Inventory(InventoryError::SharedFileSystem(..)) => {
-            format!("{error}\nhint: --allow-shared-drives is an option of `stria serve`")
-        }
-        _ => error.to_string(),
-    }
-}
-
 fn stays(member: &Member) -> bool {
     !matches!(member.state, DriveRole::Leaving | DriveRole::Removed)
 }
@@ -95,7 +85,7 @@ impl DriveManager {
                     DriveRequest::RootCredentials(reply) => drop(reply.send(this.root_credentials().await)),
                     DriveRequest::Change { change, drive, drive_id, reply } => {
                         drop(reply.send(
-                            this.change(change, drive, drive_id).await.map_err(|error| explain(&error)),
+                            this.change(change, drive, drive_id).await.map_err(|error| error.to_string()),
                         ));
                     }
                 }

@@ -45,7 +45,7 @@ pub enum InventoryError {
     SharedDevice(PathBuf, PathBuf, PathBuf),
     /// Two drives would fail together.
     #[error(
-        "{} and {} are on the same file system, so they would fail together\nhint: check that each drive is mounted; for a test, pass --allow-shared-drives true", .0.display(), .1.display()
+        "{} and {} are on the same file system, so they would fail together\nhint: check that each drive is mounted; for a test, start the server with --allow-shared-drives true", .0.display(), .1.display()
     )]
     SharedFileSystem(PathBuf, PathBuf),
     /// An empty drive is a directory of the root file system.
