@@ -7,6 +7,7 @@ use stria_api::{
     routes::{AddDrive, Call, ListDrives, RemoveDrive, ReplaceDrive},
 };
 use stria_datadir::drives::DriveSpec;
+use stria_placement::DriveName;
 
 use crate::{
     admin,
@@ -21,13 +22,13 @@ pub enum DriveVerb {
     List,
     /// Format an empty drive and move a share of the data to it
     Add {
-        /// DIR, or DIR=DEVICE
+        /// DIR or DIR=DEVICE, where DIR may be HOST:PATH
         #[arg(value_name = "DRIVE")]
         spec: String,
     },
     /// Move the data of a drive to the others, so that it can be unplugged
     Remove {
-        /// DIR, or DIR=DEVICE
+        /// DIR or DIR=DEVICE, where DIR may be HOST:PATH
         #[arg(value_name = "DRIVE", required_unless_present = "drive_id")]
         spec: Option<String>,
         /// Remove the missing drive with this id
@@ -36,7 +37,7 @@ pub enum DriveVerb {
     },
     /// Format an empty drive in place of a failed one, and rebuild its data
     Replace {
-        /// DIR, or DIR=DEVICE
+        /// DIR or DIR=DEVICE, where DIR may be HOST:PATH
         #[arg(value_name = "DRIVE")]
         spec: String,
         /// Id of the failed drive, if the path does not identify it
@@ -62,18 +63,15 @@ fn change<C: Call<Request = (), Response = String>>(
     spec: Option<String>,
     drive_id: Option<u16>,
 ) -> Outcome {
-    let spec = admin::parameter(spec.as_deref().map(parse_spec).transpose()?);
+    let spec = admin::parameter(spec.as_deref().map(make_absolute).transpose()?);
     admin::command::<C>(target, &[], &[("drives", &spec), ("node", &admin::parameter(drive_id))])
 }
 
-/// Parses `DIR[=DEVICE]`. Refuses `HOST:PATH`, which would otherwise count as a relative path.
-fn parse_spec(text: &str) -> Result<DriveSpec, &'static str> {
-    if text.split_once(":/").is_some_and(|(host, _)| !host.contains(['/', '='])) {
-        return Err(
-            "`stria drive` takes a directory, not HOST:PATH\nhint: run it on that host with only the path, or use `stria drive remove --id ID`",
-        );
-    }
-    text.parse()
+/// Returns `[HOST:]DIR[=DEVICE]` with absolute paths.
+fn make_absolute(text: &str) -> Result<String, &'static str> {
+    let (host, spec) = DriveName::split_host(text);
+    let spec: DriveSpec = spec.parse()?;
+    Ok(host.map_or_else(|| spec.to_string(), |host| format!("{host}:{spec}")))
 }
 
 fn render(drives: &[LocalDriveStatus]) -> String {
@@ -102,17 +100,4 @@ fn render(drives: &[LocalDriveStatus]) -> String {
     };
     table.to_text().trim_end().to_owned()
         + if drives.len() > 1 && drives.iter().any(is_lost) { hint } else { "" }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::parse_spec;
-
-    #[test]
-    fn a_host_name_is_not_taken_for_a_directory() {
-        assert!(parse_spec("host:/mnt/d1").is_err());
-        for text in ["d1", "/mnt/a:/d1", "d1=spdk:0000:01:00.0"] {
-            assert!(parse_spec(text).is_ok(), "{text}");
-        }
-    }
 }

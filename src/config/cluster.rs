@@ -92,6 +92,12 @@ pub struct ClusterConfig {
 }
 
 impl ClusterConfig {
+    /// Returns the host in `--location`, or else the machine's host name.
+    #[must_use]
+    pub fn host_name(&self) -> String {
+        if self.location.host.is_empty() { crate::machine::host_name() } else { self.location.host.clone() }
+    }
+
     /// Returns the cluster secret.
     ///
     /// # Panics

@@ -12,6 +12,7 @@ use stria_base::{Credentials, SpaceUsage};
 use stria_datadir::drives::DriveSpec;
 use stria_gateway::telemetry::metrics::{CoreReport, shards};
 use stria_http::Query;
+use stria_placement::DriveName;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{AdminState, PortSettings, reply, text};
@@ -41,6 +42,8 @@ pub enum DriveRequest {
     Change {
         /// The kind of change.
         change: DriveChange,
+        /// The host, if the operator has named the drive as `HOST:PATH`.
+        host: Option<String>,
         /// The drive that the operator has named.
         drive: Option<DriveSpec>,
         /// The id of the drive that the operator has named.
@@ -120,14 +123,20 @@ pub(super) async fn list(settings: &PortSettings, state: Option<&AdminState>) ->
     reply::<ListDrives>(StatusCode::OK, &drives)
 }
 
-/// `POST /drives/add|remove|replace?drives=DIR[=DEVICE]&node=ID`
+/// `POST /drives/add|remove|replace?drives=[HOST:]DIR[=DEVICE]&node=ID`
 pub(super) async fn change(settings: &PortSettings, change: DriveChange, uri: &Uri) -> Response {
-    let parse = |spec: String| spec.parse::<DriveSpec>().ok().filter(|_| spec.starts_with('/')).ok_or(());
-    let drive = parameter(uri, "drives").filter(|spec| !spec.is_empty()).map(parse).transpose();
+    let parse = |spec: &str| spec.parse::<DriveSpec>().ok().filter(|_| spec.starts_with('/')).ok_or(());
+    let named = parameter(uri, "drives").unwrap_or_default();
+    let (host, spec) = DriveName::split_host(&named);
+    let host = host.map(str::to_owned);
+    let drive = Some(spec).filter(|spec| !spec.is_empty()).map(parse).transpose();
     let (Ok(drive), Ok(drive_id)) = (drive, parameter(uri, "node").map(|id| id.parse()).transpose()) else {
-        return text(StatusCode::BAD_REQUEST, "expected ?drives=DIR[=DEVICE]&node=ID, with absolute paths");
+        return text(
+            StatusCode::BAD_REQUEST,
+            "expected ?drives=[HOST:]DIR[=DEVICE]&node=ID, with absolute paths",
+        );
     };
-    match settings.drives.call(|reply| DriveRequest::Change { change, drive, drive_id, reply }).await {
+    match settings.drives.call(|reply| DriveRequest::Change { change, host, drive, drive_id, reply }).await {
         Some(Ok(message)) => text(StatusCode::ACCEPTED, &message),
         Some(Err(refusal)) => text(StatusCode::CONFLICT, &refusal),
         None => none_running(),

@@ -25,7 +25,7 @@ use stria_datadir::{
     read_credentials,
 };
 use stria_meta::{Command, Consensus};
-use stria_placement::{DriveId, DriveState, MapChange};
+use stria_placement::{DriveId, DriveName, DriveState, MapChange};
 use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
@@ -83,10 +83,14 @@ impl DriveManager {
                     DriveRequest::LocalStatus(reply) => drop(reply.send(this.expected_drives())),
                     DriveRequest::List(reply) => drop(reply.send(this.list().await)),
                     DriveRequest::RootCredentials(reply) => drop(reply.send(this.root_credentials().await)),
-                    DriveRequest::Change { change, drive, drive_id, reply } => {
-                        drop(reply.send(
-                            this.change(change, drive, drive_id).await.map_err(|error| error.to_string()),
-                        ));
+                    DriveRequest::Change { change, host, drive, drive_id, reply } => {
+                        drop(
+                            reply.send(
+                                this.change(change, host, drive, drive_id)
+                                    .await
+                                    .map_err(|error| error.to_string()),
+                            ),
+                        );
                     }
                 }
             });
@@ -96,8 +100,9 @@ impl DriveManager {
     async fn change(
         self: &Rc<Self>,
         change: DriveChange,
+        host: Option<String>,
         drive: Option<DriveSpec>,
-        drive_id: Option<u16>,
+        mut drive_id: Option<u16>,
     ) -> Result<String, DriveError> {
         let Some(cluster) = &self.host.config.cluster else {
             return refused(format!(
@@ -109,6 +114,10 @@ impl DriveManager {
             return refused("a witness stores no objects\nhint: change the drives of another host");
         }
         let _changing = self.changing.lock().await;
+        if let (Some(host), Some(spec)) = (host, &drive) {
+            let name = DriveName { host, path: spec.directory.display().to_string() };
+            drive_id = self.resolve_name(change, &name, &cluster.host_name(), drive_id)?;
+        }
         if let (DriveChange::Replace, Some(spec)) = (&change, &drive) {
             self.check_keeps_device(spec)?;
         }
@@ -190,7 +199,7 @@ impl DriveManager {
 
     /// Whether the drive `id` belongs to this host. Hosts with only `--data` may have any ids, also
     /// such as 1 and 257.
-    fn owns(&self, id: DriveId) -> bool {
+    pub(super) fn owns(&self, id: DriveId) -> bool {
         let has_one_id = self.config.is_data_directory && self.listed.borrow().is_empty();
         if has_one_id { id == self.host.id.first_drive() } else { id.belongs_to(self.host.id) }
     }

@@ -18,6 +18,7 @@ mod error;
 mod idle;
 mod managed;
 mod mirror;
+mod names;
 mod remembered;
 mod shards;
 

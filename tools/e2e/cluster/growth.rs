@@ -169,10 +169,10 @@ fn one_drive_grows_to_four_without_a_restart_and_the_host_remembers_them() {
 
 #[test]
 fn a_removed_drive_is_forgotten() {
-    let mut server = DriveServer::start(3, &["--pg-count=8"]);
+    let mut server = DriveServer::start(3, &["--pg-count=8", "--location=host=alpha"]);
     change_drive(&server, "add", 3);
     server.wait_for_status("four drives", |status| is_settled(status, 4));
-    change_drive(&server, "remove", 3);
+    server.run(&["drive", "remove", &format!("alpha:{}", server.path(3).display())]).expect("accepted");
     server.wait_for_drive(3, DriveCondition::Removed);
     server.stop();
     fs::remove_dir_all(server.path(3)).expect("unplugged");

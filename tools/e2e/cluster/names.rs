@@ -70,6 +70,12 @@ fn commands_accept_the_name_of_a_drive_instead_of_its_id() {
     expect_line(&refused, &[&first, &second, &third, "cannot be stopped"]);
     server.run(&["cluster", "activate", &paths[1]]).expect("accepted");
     wait_for_state(DriveRole::Active);
+    let refusal = |verb: &str, host: &str| {
+        server.run(&["drive", verb, &format!("{host}:{}", paths[1])]).expect_err("refused")
+    };
+    expect_line(&refusal("add", "alpha"), &["already a drive of the cluster (id 257)"]);
+    expect_line(&refusal("replace", "beta"), &["does not belong to this host, which is alpha"]);
+    expect_line(&refusal("remove", "beta"), &["no host or drive is named"]);
     let refusal = |name| server.run(&["cluster", "remove-node", name]).expect_err("refused");
     expect_line(&refusal("alpha"), &[&format!("could mean {first} or {second} or {third}")]);
     expect_line(&refusal("/nowhere"), &["no host or drive is named"]);

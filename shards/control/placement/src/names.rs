@@ -25,6 +25,15 @@ impl DriveName {
         map.drives.get(&id).map(|drive| drive.name.clone()).unwrap_or_default()
     }
 
+    /// Splits `HOST:PATH`, whose path is absolute. Any other text is returned without a host.
+    #[must_use]
+    pub fn split_host(text: &str) -> (Option<&str>, &str) {
+        match text.split_once(":/") {
+            Some((host, _)) if !host.contains(['/', '=']) => (Some(host), &text[host.len() + 1..]),
+            _ => (None, text),
+        }
+    }
+
     /// Whether the drive has registered no name.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -103,6 +112,14 @@ impl DriveNames {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_host_name_is_not_taken_for_a_directory() {
+        assert_eq!(DriveName::split_host("a:/mnt/d1=/dev/sda"), (Some("a"), "/mnt/d1=/dev/sda"));
+        for text in ["d1", "/mnt/a:/d1", "d1=spdk:0000:01:00.0"] {
+            assert_eq!(DriveName::split_host(text), (None, text));
+        }
+    }
 
     #[test]
     fn a_drive_is_found_only_by_a_name_that_no_other_has() {

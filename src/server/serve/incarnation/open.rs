@@ -160,10 +160,9 @@ fn usable_key_ids(keyring: &Keyring, running: Option<&Keyring>, snapshot: &Snaps
 /// Returns the name by which operators know the drive. The machine's host name does not become its
 /// failure domain, because several servers may share one.
 fn drive_name(config: &Config) -> DriveName {
-    let given = config.cluster.as_ref().map(|cluster| cluster.location.host.clone());
     let path = std::path::absolute(&config.data).unwrap_or_else(|_| config.data.clone());
     DriveName {
-        host: given.filter(|host| !host.is_empty()).unwrap_or_else(machine::host_name),
+        host: config.cluster.as_ref().map_or_else(machine::host_name, ClusterConfig::host_name),
         path: path.display().to_string(),
     }
 }
