@@ -162,7 +162,7 @@ impl DriveManager {
         self.change_map(MapChange::SetState(DriveId(drive), state)).await
     }
 
-    async fn change_map(&self, change: MapChange) -> Result<(), DriveError> {
+    pub(super) async fn change_map(&self, change: MapChange) -> Result<(), DriveError> {
         let Some(cluster) = self.cluster() else {
             return refused("no drive is serving\nhint: see `stria drive list`");
         };
@@ -233,6 +233,7 @@ impl DriveManager {
                 ..LocalDriveStatus::default()
             });
         }
+        self.mark_erased(&map, &mut drives);
         drives
     }
 
@@ -312,7 +313,11 @@ impl DriveManager {
         let mut candidates = Vec::from_iter(drive_id.or_else(|| self.replaced_at(&spec, membership)));
         let is_removed = |id: &u16| membership.drive(*id).is_some_and(|old| old.state == DriveRole::Removed);
         if candidates.is_empty() {
-            let is_replaced = |id| self.drives().iter().any(|drive| drive.member.record.replaces == Some(id));
+            let is_replaced = |id| {
+                self.drives()
+                    .iter()
+                    .any(|drive| !drive.is_removed() && drive.member.record.replaces == Some(id))
+            };
             let missing = self.missing_members(membership).into_iter().filter(|member| stays(member));
             let mut missing = Vec::from_iter(missing.filter(|member| !is_replaced(member.drive_id)));
             let was_here = |member: &&Member| spec.directory == Path::new(&member.name.path);
@@ -428,18 +433,21 @@ impl DriveManager {
         let has_started = timeout(START_WAIT, started).await.is_ok();
         match drive.last_problem() {
             Some(problem) if !has_started => refused(format!(
-                "{} was formatted, but cannot start: {problem}\nhint: correct the cause, and check `stria drive list`; only if the drive is unusable, empty its directory and run `stria drive replace` with a working drive",
+                "{} was formatted, but cannot start: {problem}\nhint: correct the cause, and check `stria drive list`; to give the drive up, run `stria drive remove --id {id}`",
                 drive.member.spec
             )),
             _ => Ok(()),
         }
     }
 
-    /// Returns the member that a new drive at `spec` replaces. A drive there that has never joined
-    /// stands for the one that it was to replace.
+    /// Returns the member that a new drive at `spec` replaces. A drive there that has never joined,
+    /// or was removed, stands for the one that it was to replace.
     fn replaced_at(&self, spec: &DriveSpec, membership: &Membership) -> Option<u16> {
         let drive = self.drives().into_iter().find(|drive| drive.member.spec.directory == spec.directory)?;
-        membership.drive(drive.id()).map(|member| member.drive_id).or(drive.member.record.replaces)
+        let member = membership.drive(drive.id());
+        let staying =
+            member.filter(|member| member.state != DriveRole::Removed).map(|member| member.drive_id);
+        staying.or(drive.member.record.replaces).or(member.map(|member| member.drive_id))
     }
 
     /// Checks, lists and then formats a new drive.
@@ -508,18 +516,20 @@ impl DriveManager {
         drive_id: Option<u16>,
         membership: &Membership,
     ) -> Result<String, DriveError> {
-        let named = drive_id.or_else(|| self.drive_at(spec?));
+        let expected_at = |spec: &DriveSpec| {
+            self.expected_drives().into_iter().find(|it| it.path.as_ref() == Some(&spec.directory))?.drive_id
+        };
+        let named = drive_id.or_else(|| expected_at(spec?));
         let member = named.and_then(|drive| membership.drive(drive));
-        if member.is_none() && self.drives().iter().any(|drive| Some(drive.id()) == named) {
-            // Its request to join may be in flight, so it must not simply be forgotten.
-            return refused(
-                "this drive has not joined the cluster\nhint: correct the problem that `stria drive list` shows; only if the drive is unusable, empty its directory; then run `stria drive replace` with a working drive, or restart the server without an option that names it",
-            );
+        if member.is_none()
+            && let Some(drive) = self.drives().into_iter().find(|drive| Some(drive.id()) == named)
+        {
+            return self.remove_unjoined(&drive).await;
         }
         let member = member.filter(|member| member.state != DriveRole::Removed);
         let Some(member) = member else {
             return refused(
-                "this is not a drive of the cluster\nhint: see `stria drive list`; use --id for a missing drive",
+                "this is not a drive of the cluster\nhint: see `stria drive list`; name a drive of another host as HOST:PATH",
             );
         };
         check_not_needed(member)?;

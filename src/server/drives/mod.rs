@@ -20,6 +20,7 @@ mod managed;
 mod mirror;
 mod names;
 mod remembered;
+mod removal;
 mod shards;
 
 use std::{

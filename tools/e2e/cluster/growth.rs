@@ -180,6 +180,36 @@ fn a_removed_drive_is_forgotten() {
     wait_for("no drive that is down", || server.drives_down().is_empty().then_some(()));
 }
 
+#[test]
+#[ignore = "slow: waits for a drive that cannot start"]
+fn an_added_drive_that_cannot_start_is_reported_and_can_be_removed() {
+    let folder = Scratch::new().expect("a folder");
+    let keys = folder.path().join("keys");
+    let mut server = DriveServer::start(1, &["--pg-count=8"]);
+    server.stop();
+    fs::rename(server.path(0).join("encryption.keys"), &keys).expect("moved");
+    server.setup.flags.push(format!("--encryption-keys={}", keys.display()));
+    server.restart();
+
+    // Each drive reads the keys before it joins.
+    let intact = fs::read(&keys).expect("read");
+    fs::write(&keys, "not a key").expect("written");
+    let path = server.path(1).display().to_string();
+    let refusal = server.run(&["drive", "add", &path]).expect_err("it cannot start");
+    assert!(refusal.contains("was formatted, but cannot start"), "{refusal}");
+    assert!(refusal.contains("stria drive remove --id 257"), "{refusal}");
+    let removed = server.run(&["drive", "remove", &path]).expect("removed");
+    assert!(removed.contains("had never joined"), "{removed}");
+
+    fs::write(&keys, intact).expect("written");
+    server.stop();
+    server.restart();
+    wait_for("no drive that is down", || server.drives_down().is_empty().then_some(()));
+    change_drive(&server, "add", 2);
+    let status = server.wait_for_status("a mirror", |status| is_settled(status, 2));
+    assert!(status.drive(257).is_none() && status.drive(513).is_some());
+}
+
 /// Without an entry for the removed drive, the host would take it for a new one and format it.
 #[test]
 fn a_host_finds_its_store_after_the_only_named_drive_was_removed_and_erased() {
@@ -195,6 +225,9 @@ fn a_host_finds_its_store_after_the_only_named_drive_was_removed_and_erased() {
     fs::remove_dir_all(server.path(0)).expect("erased");
     server.restart();
     server.send(&get("/kept")).expect(200);
+    server.wait_for_drive(0, DriveCondition::Removed);
+    let listed = server.run(&["drive", "list"]).expect("listed");
+    assert!(listed.contains("out of the server's options") && !listed.contains("drive replace"), "{listed}");
 }
 
 #[test]
