@@ -134,6 +134,9 @@ pub enum StoreError {
         /// The PG count with which the store was to be opened.
         expected: u16,
     },
+    /// The store is shutting down cleanly, and has refused or abandoned the operation.
+    #[error("the drive is shutting down")]
+    Stopping,
 }
 
 /// The name of an operation. The alias keeps `serde` from borrowing it from a message.
@@ -188,7 +191,8 @@ impl StoreError {
             | Self::NoBuffer
             | Self::RolledBack
             | Self::VolumeMissing { .. }
-            | Self::Starting => ErrorClass::Retry,
+            | Self::Starting
+            | Self::Stopping => ErrorClass::Retry,
             Self::Full { .. } => ErrorClass::Full,
             Self::Corrupt { .. }
             | Self::NoSuperblock { .. }

@@ -118,6 +118,9 @@ pub fn store_error(error: &StoreError) -> S3Error {
             ErrorCode::SlowDown,
             "This server is still loading its index. Reads are served; retry the write.",
         ),
+        StoreError::Stopping => {
+            S3Error::new(ErrorCode::ServiceUnavailable, "A drive is shutting down. Retry the request.")
+        }
         StoreError::Io { .. } => {
             tracing::error!("{error}");
             ErrorCode::ServiceUnavailable.into()

@@ -138,12 +138,10 @@ impl<E: Env> Store<E> {
     ///
     /// # Errors
     /// `Full` if the volume has no space, in which case the store continues and its log grows. Also
-    /// `Failed` or device errors.
+    /// `Failed`, `Stopping` or device errors.
     pub async fn checkpoint(&self) -> Result<bool, StoreError> {
         let _turn = self.0.checkpoints.turn.take(1).await;
-        if self.is_stopping() {
-            return Err(StoreError::Failed);
-        }
+        self.check_running()?;
         let was_low_on_space = self.0.checkpoints.is_low_on_space.get();
         match self.write_checkpoint().await {
             // There was no space to merge runs, so write only the changed rows. They are small, and
@@ -289,7 +287,7 @@ impl<E: Env> Store<E> {
         self.drain_log().await?;
         for pg in self.pgs() {
             if self.0.checkpoints.is_expedited.get() {
-                return Err(StoreError::Failed);
+                return Err(StoreError::Stopping);
             }
             self.write_pg(pg, draft).await?;
         }

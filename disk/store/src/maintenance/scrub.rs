@@ -215,7 +215,7 @@ impl<E: Env> Store<E> {
 
     /// Fails if the store is shutting down, which ends any running maintenance.
     pub(crate) fn check_running(&self) -> Result<(), StoreError> {
-        if self.is_stopping() { Err(StoreError::Failed) } else { Ok(()) }
+        if self.is_stopping() { Err(StoreError::Stopping) } else { Ok(()) }
     }
 }
 

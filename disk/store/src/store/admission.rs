@@ -168,6 +168,11 @@ impl<E: Env> Store<E> {
         if self.is_started() { Ok(()) } else { Err(StoreError::Starting) }
     }
 
+    /// Fails if the WAL accepts no more records, because it has failed or is shutting down.
+    pub(crate) fn check_log_open(&self) -> Result<(), StoreError> {
+        if self.is_failed() { Err(StoreError::Failed) } else { self.check_running() }
+    }
+
     /// Refuses changes when the store is not started, has failed or has no space, or when the PG
     /// needs repair.
     pub(crate) fn admit(&self, pg: PgId, changes: &[Change]) -> Result<(), StoreError> {
@@ -176,9 +181,7 @@ impl<E: Env> Store<E> {
             // The request is retried on the next primary.
             return Err(StoreError::RolledBack);
         }
-        if self.is_failed() || self.is_stopping() {
-            return Err(StoreError::Failed);
-        }
+        self.check_log_open()?;
         if self.pg(pg).borrow().state == PgState::NeedsRepair {
             return Err(StoreError::ReadOnly { pg });
         }

@@ -244,11 +244,8 @@ impl<E: Env> Store<E> {
 
     pub(crate) fn check_replica(&self) -> Result<(), StoreError> {
         self.check_started()?;
-        match self.is_failed() || self.is_stopping() {
-            true => Err(StoreError::Failed),
-            false if self.log_accepts_deletions() => Ok(()),
-            false => Err(self.full()),
-        }
+        self.check_log_open()?;
+        if self.log_accepts_deletions() { Ok(()) } else { Err(self.full()) }
     }
 
     /// Rejects a backfill mark if the log has no space even for that. A mark may use the space
@@ -257,11 +254,8 @@ impl<E: Env> Store<E> {
     fn check_mark(&self) -> Result<(), StoreError> {
         self.check_started()?;
         let least_bytes = self.0.own_volumes[0].geometry.segment_bytes() / 16;
-        match self.is_failed() || self.is_stopping() {
-            true => Err(StoreError::Failed),
-            false if self.log_free_bytes() >= least_bytes => Ok(()),
-            false => Err(self.full()),
-        }
+        self.check_log_open()?;
+        if self.log_free_bytes() >= least_bytes { Ok(()) } else { Err(self.full()) }
     }
 
     /// Logs the start or the end of a backfill. With `reached` set to `None`, the PG becomes
@@ -270,7 +264,7 @@ impl<E: Env> Store<E> {
     /// across restarts.
     ///
     /// # Errors
-    /// `Full` or `Failed`.
+    /// `Full`, `Failed` or `Stopping`.
     pub async fn set_incomplete(&self, pg: PgId, reached: Option<u64>) -> Result<(), StoreError> {
         self.check_mark()?;
         if reached.is_none() && self.is_incomplete(pg) {

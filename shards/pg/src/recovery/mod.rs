@@ -243,7 +243,9 @@ impl<E: Env> Recovery<E> {
     async fn backfill_replica(self: Rc<Self>, pg: PgId, primary: DriveId) {
         let (env, started) = (&self.shard.env, self.shard.env.now());
         if let Err(error) = self.backfiller.run(pg, primary).await {
-            if let Some(failures) = self.shard.failures_to_log(RetriedOperation::Backfill, primary) {
+            if !self.shard.store().is_stopping()
+                && let Some(failures) = self.shard.failures_to_log(RetriedOperation::Backfill, primary)
+            {
                 tracing::info!(pg = pg.0, peer = self.shard.describe_drive(primary), failures, %error, "backfill failed; retrying");
             }
             // Wait longer after running out of space. Otherwise a drive that stays full would make

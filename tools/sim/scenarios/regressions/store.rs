@@ -21,6 +21,20 @@ fn a_store_does_not_open_with_another_pg_count() {
     assert!(matches!(opened, Err(StoreError::WrongPgCount { found: 4, expected: 8, .. })));
 }
 
+/// Regression: a clean shutdown refused work with the error of a failed WAL.
+#[test]
+fn a_shutdown_is_not_reported_as_a_failed_wal() {
+    let machine = machine(6);
+    let drive = up(&machine, 1);
+    let store = drive.stores[0].clone();
+    run(&machine, async move {
+        store.shutdown().await.expect("no faults");
+        assert!(matches!(store.checkpoint().await, Err(StoreError::Stopping)));
+        assert!(matches!(store.set_incomplete(PgId(0), None).await, Err(StoreError::Stopping)));
+    });
+    assert!(matches!(put(&machine, &drive, 0, b"k", 1), Err(StoreError::Stopping)));
+}
+
 /// Regression: a start took a segment for the log before it knew which extents are in use. On a
 /// full volume, that segment was full of bodies.
 #[test]

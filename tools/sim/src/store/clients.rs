@@ -486,7 +486,7 @@ impl Boot {
             oplog::record(self.world().now_ns(), "checkpoint", [shard as u64, 0, 0, 0]);
             match store.checkpoint().await {
                 Ok(_) => oplog::record(self.world().now_ns(), "checkpoint written", [shard as u64, 0, 0, 0]),
-                Err(StoreError::Failed) if store.is_stopping() => {}
+                Err(StoreError::Failed | StoreError::Stopping) if store.is_stopping() => {}
                 Err(error) => self.assert_write_error_explained(shard as u16, &error),
             }
         }
@@ -541,7 +541,8 @@ impl Boot {
                     if !self.corrupt_bodies.is_empty() || self.plan.faults.read_error_one_in > 0 => {}
                 Err(StoreError::Io { .. }) if self.plan.faults.read_error_one_in > 0 => {}
                 // A log that is being shut down takes no rewritten rows either.
-                Err(StoreError::Failed) if self.drive.stores.iter().any(stria_store::Store::is_stopping) => {}
+                Err(StoreError::Failed | StoreError::Stopping)
+                    if self.drive.stores.iter().any(stria_store::Store::is_stopping) => {}
                 Err(error) => self.assert_write_error_explained(shard as u16, &error),
             }
         }

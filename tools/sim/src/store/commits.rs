@@ -48,7 +48,7 @@ pub async fn defer_commits(drive: Drive, world: Rc<World>, pg_count: u16, model:
             match rolled_back {
                 Ok(()) => model.borrow_mut().rolled_back(shard),
                 Err(StoreError::Full { .. }) => model.borrow_mut().cancel_rollback(shard),
-                Err(StoreError::Failed) => return,
+                Err(StoreError::Failed | StoreError::Stopping) => return,
                 Err(error) => panic!("the rollback failed: {error}"),
             }
             oplog::record(
