@@ -112,6 +112,9 @@ impl OpenError {
     }
 }
 
+/// The remedy for a volume that cannot be read, for every kind of server.
+pub const LOST_VOLUME_REMEDY: &str = "if the volume's device has failed permanently, see `stria tools replace-volume`, or with --drive `stria drive replace`; in a cluster, replace the drive with all its volumes";
+
 fn store_message(error: &StoreError) -> String {
     match error {
         StoreError::NoBuffer => {
@@ -124,19 +127,23 @@ fn store_message(error: &StoreError) -> String {
                  directory on another disk"
             )
         }
+        StoreError::Io { .. } | StoreError::NoSuperblock { .. } | StoreError::NoMap { .. }
+            if error.is_drive_fault() =>
+        {
+            format!("{error}\nhint: {LOST_VOLUME_REMEDY}")
+        }
         _ => error.to_string(),
     }
 }
 
 fn volume_hint(error: &io::Error) -> String {
-    const REPLACE: &str = "if the volume's device has failed permanently, see `stria tools replace-volume`, or with --drive `stria drive replace`; in a cluster, replace the drive with all its volumes";
     match error.kind() {
         _ if error.get_ref().is_some_and(|inner| inner.is::<NvmeError>()) => String::new(),
         io::ErrorKind::NotFound => {
-            format!("\nhint: if a drive is missing, attach it and start again; {REPLACE}")
+            format!("\nhint: if a drive is missing, attach it and start again; {LOST_VOLUME_REMEDY}")
         }
         io::ErrorKind::PermissionDenied => "\nhint: give this user access to it".to_owned(),
-        _ if stria_store::is_drive_failure(error) => format!("\nhint: {REPLACE}"),
+        _ if stria_store::is_drive_failure(error) => format!("\nhint: {LOST_VOLUME_REMEDY}"),
         _ => resource_hint(error).to_owned(),
     }
 }
@@ -271,5 +278,17 @@ mod tests {
             assert!(!of(code).is_missing() && !of(code).to_string().contains("replace-volume"), "{code}");
         }
         assert!(of(libc::EMFILE).to_string().contains("ulimit -n"));
+    }
+
+    #[test]
+    fn a_dead_device_is_to_be_replaced_and_not_restored() {
+        let volume = VolumeId(1);
+        let unreadable =
+            StoreError::Io { doing: "read", volume, error: io::Error::from_raw_os_error(libc::EIO) };
+        for error in [unreadable, StoreError::NoSuperblock { volume, valid: 0 }, StoreError::NoMap { volume }]
+        {
+            let text = OpenError::Store(error).to_string();
+            assert!(text.contains("stria drive replace") && !text.contains("restore"), "{text}");
+        }
     }
 }

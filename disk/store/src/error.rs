@@ -61,7 +61,7 @@ pub enum StoreError {
         volume: VolumeId,
     },
     /// No two of the four superblock copies are valid and have the same epoch (version number).
-    #[error("volume {}: {valid} of 4 superblock copies are valid and no two match; restore it from a replica or a backup", .volume.0)]
+    #[error("volume {}: the superblock is unreadable or corrupt ({valid} of 4 copies are valid, and two must match)", .volume.0)]
     NoSuperblock {
         /// The volume whose superblock is corrupt.
         volume: VolumeId,
@@ -69,7 +69,7 @@ pub enum StoreError {
         valid: u8,
     },
     /// Neither of the two copies of the device map verifies.
-    #[error("volume {}: both copies of the device map are corrupt; restore it from a replica or a backup", .volume.0)]
+    #[error("volume {}: both copies of the device map are unreadable or corrupt", .volume.0)]
     NoMap {
         /// The volume whose device map is corrupt.
         volume: VolumeId,
