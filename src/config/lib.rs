@@ -250,6 +250,13 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns the name by which operators know this host: the one in `--location`, or else the
+    /// machine's.
+    #[must_use]
+    pub fn host_name(&self) -> String {
+        self.cluster.as_ref().map_or_else(machine::host_name, ClusterConfig::host_name)
+    }
+
     /// Returns the root credentials if the options give them.
     #[must_use]
     pub fn given_root_credentials(&self) -> Option<Credentials> {

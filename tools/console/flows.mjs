@@ -8,6 +8,7 @@ import { execFileSync } from "node:child_process";
 import { createHash, createHmac, randomBytes } from "node:crypto";
 import { readFileSync, rmSync, writeFileSync } from "node:fs";
 import { get } from "node:http";
+import { hostname } from "node:os";
 import { join } from "node:path";
 import { after, afterEach, before, describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -455,6 +456,7 @@ describe("console", { timeout: 600_000 }, () => {
     }
     await root.go("hosts");
     await root.see("on cores 0–1", root.card("Drives"));
+    await root.see(`${hostname()}:/`, root.card("Drives"));
     await root.click("Deep scrub");
     await root.see("Started a deep scrub");
   });

@@ -11,6 +11,8 @@ use crate::cluster::DriveRole;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct LocalDriveStatus {
+    /// The name of the drive's host.
+    pub host: String,
     /// The drive's directory. For a missing drive it is the last one that the cluster has recorded,
     /// or `None` if another drive is at that path now.
     pub path: Option<PathBuf>,

@@ -138,7 +138,7 @@ function standaloneCard() {
  * @param {Schemas["ScrubStatus"]["shards"]} shards
  */
 function drivesCard(drives, shards) {
-  const nameOf = (drive) => drive.path ?? `Drive ${drive.drive_id}`;
+  const nameOf = ({ host, path, drive_id: id }) => (path ? driveName({ host, drive: path }) : `Drive ${id}`);
   const toneOf = ({ state, problem }) => (state === "up" && problem ? "warning" : DRIVE_TONES[state]);
   const ifKnown = (cell) => (drive) => drive.used_percent !== null && cell(drive);
   const used = (drive) => gauge(`Space used on ${nameOf(drive)}`, drive.used_percent / 100, { warns: true });

@@ -172,7 +172,9 @@ impl DriveManager {
 
     /// Returns the drives as the host alone knows them.
     pub(super) fn local_drives(&self) -> Vec<LocalDriveStatus> {
+        let host = self.host.config.host_name();
         let status = |spec: &DriveSpec, (state, problem)| LocalDriveStatus {
+            host: host.clone(),
             path: Some(spec.directory.clone()),
             device: spec.device.clone(),
             state,
@@ -226,6 +228,7 @@ impl DriveManager {
             };
             let (drive_id, state) = (Some(id.0), DriveCondition::Missing);
             drives.push(LocalDriveStatus {
+                host: entry.name.host.clone(),
                 path,
                 drive_id,
                 state,

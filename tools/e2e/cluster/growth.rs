@@ -239,7 +239,7 @@ fn a_standalone_server_lists_its_drive_and_explains_how_to_add_one() {
     let listed: Vec<stria_api::drives::LocalDriveStatus> = serde_json::from_str(&listed).expect("JSON");
     let [drive] = &listed[..] else { panic!("{listed:?}") };
     assert_eq!((drive.path.as_ref(), drive.state), (Some(&server.setup.data), DriveCondition::Up));
-    assert!(drive.available_bytes > Some(0), "{drive:?}");
+    assert!(drive.available_bytes > Some(0) && !drive.host.is_empty(), "{drive:?}");
     let refusal = server.run(&["drive", "add", "/mnt/other"]).expect_err("refused");
     assert!(refusal.contains(&format!("--drive {}", server.setup.data.display())), "{refusal}");
 }

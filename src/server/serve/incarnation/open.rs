@@ -8,7 +8,7 @@ use std::{
 };
 
 use stria_base::Credentials;
-use stria_config::{ClusterConfig, Config, machine};
+use stria_config::{ClusterConfig, Config};
 use stria_datadir::{
     DataDir, DataDirError, DeviceReader, SECRET_FILE, StoreRecord,
     layout::fence_previous_writer,
@@ -161,10 +161,7 @@ fn usable_key_ids(keyring: &Keyring, running: Option<&Keyring>, snapshot: &Snaps
 /// failure domain, because several servers may share one.
 fn drive_name(config: &Config) -> DriveName {
     let path = std::path::absolute(&config.data).unwrap_or_else(|_| config.data.clone());
-    DriveName {
-        host: config.cluster.as_ref().map_or_else(machine::host_name, ClusterConfig::host_name),
-        path: path.display().to_string(),
-    }
+    DriveName { host: config.host_name(), path: path.display().to_string() }
 }
 
 /// Sets the defaults for the placement of a drive. Its failure domain is `host`, and its weight is
