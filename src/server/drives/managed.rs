@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_api::drives::DriveCondition;
+use stria_api::drives::{DriveCondition, LocalDriveStatus};
 use stria_config::Config;
 use stria_datadir::{
     DataDir, SECRET_FILE,
@@ -49,6 +49,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 const START_HANG_TIMEOUT: Duration = Duration::from_secs(20);
 const RESTART_DELAY_MIN: Duration = Duration::from_millis(500);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(30);
+/// The problem of a running drive that has no metadata lease.
+const NO_LEASE: &str = "it works, but reaches no Raft quorum";
 
 /// A formatted drive of the host.
 pub struct ManagedDrive {
@@ -183,9 +185,7 @@ impl ManagedDrive {
             DrivePhase::Running if is_metadata_full => {
                 (DriveCondition::Unavailable, Some("its file system is full; free space on it".to_owned()))
             }
-            DrivePhase::Running if is_partitioned => {
-                (DriveCondition::Unavailable, Some("it works, but reaches no Raft quorum".to_owned()))
-            }
+            DrivePhase::Running if is_partitioned => (DriveCondition::Unavailable, Some(NO_LEASE.to_owned())),
             DrivePhase::Running => (DriveCondition::Up, None),
             DrivePhase::Stopped => (DriveCondition::Failed, state.problem.clone()),
         }
@@ -456,4 +456,30 @@ fn drive_options(
     let shards = shards::choose_count(&config, drives, drive, store.as_ref()).map_err(ServeError::from)?;
     let drive = Arc::new(LocalDriveName { id: DriveId(drive.record.id), path });
     Ok(DriveOptions { config, shards, directory, drive, watch })
+}
+
+/// Returns the banner's line about a drive that does not serve.
+pub(super) fn banner_remark(drive: &LocalDriveStatus) -> Option<String> {
+    let path = drive.path.as_ref()?.display();
+    Some(match drive.problem.as_deref()? {
+        // The banner does not wait until every drive has received its first lease.
+        NO_LEASE => format!("note        {path} is still joining the Raft quorum; see `stria drive list`"),
+        problem => format!("WARNING     {path} is not in use: {problem}; see `stria drive list`"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_banner_does_not_warn_of_a_drive_that_waits_for_its_lease() {
+        let remark = |problem: &str| {
+            let problem = Some(problem.to_owned());
+            let drive = LocalDriveStatus { path: Some("/d".into()), problem, ..Default::default() };
+            banner_remark(&drive).expect("a remark")
+        };
+        assert!(remark(NO_LEASE).starts_with("note        /d is still joining"));
+        assert!(remark("it is empty").starts_with("WARNING     /d is not in use"));
+    }
 }

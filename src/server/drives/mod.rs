@@ -242,14 +242,7 @@ impl DriveManager {
         if self.config.may_share_file_system {
             remarks.push("note        drives may share a file system; use this only for testing".to_owned());
         }
-        for drive in self.expected_drives() {
-            if let Some((path, problem)) = drive.path.zip(drive.problem) {
-                remarks.push(format!(
-                    "WARNING     {} is not in use: {problem}; see `stria drive list`",
-                    path.display()
-                ));
-            }
-        }
+        remarks.extend(self.expected_drives().iter().filter_map(managed::banner_remark));
         let ready: Vec<_> = drives.iter().flat_map(|drive| drive.take_start_reports()).collect();
         Banner { host: &self.host, ready: &ready }.print(
             &Vec::from_iter(drives.iter().map(describe)),
