@@ -8,7 +8,7 @@ use stria_api::cluster::{
 };
 use stria_base::space::{BACKFILL_FULL_PERCENT, NEAR_FULL_PERCENT};
 use stria_base::units::print_size;
-use stria_placement::{DriveId, DriveNames, Fullness, REPLICATION_FACTOR, SyncState};
+use stria_placement::{DriveId, DriveNames, Fullness, SyncState};
 
 use crate::status::Problem;
 use crate::{cluster_operations::render_redundancy, erasure::render_erasure, table::Table};
@@ -38,7 +38,11 @@ pub fn render_status(status: &ClusterStatus) -> String {
 /// Renders how objects are stored, and which failures they survive.
 pub(super) fn redundancy(status: &ClusterStatus) -> String {
     let drives = status.count_drives(|drive| !matches!(drive.state, DriveRole::Witness | DriveRole::Removed));
-    render_redundancy(&status.settings, drives, &status.failures_tolerated)
+    let mut text = render_redundancy(&status.settings, drives, &status.failures_tolerated);
+    if status.drives.len() == 2 {
+        text += "note: writes stop while either drive is down; with a third drive they continue\n";
+    }
+    text
 }
 
 /// Returns the problems of the cluster that need an operator.
@@ -171,11 +175,6 @@ fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
             &format!(
                 "{leaving} cannot finish leaving, because too few drives would remain to store the data"
             ),
-            "add a drive with `stria drive add`, or a host with `stria cluster token`",
-        );
-    } else if status.drives.len() < REPLICATION_FACTOR {
-        warn(
-            "fewer than 3 drives, so any failure stops the service",
             "add a drive with `stria drive add`, or a host with `stria cluster token`",
         );
     }
@@ -440,5 +439,16 @@ mod tests {
         assert_eq!(counts(status(&map, 7)), (7, 7));
         map.drives.get_mut(&DriveId(3)).expect("exists").is_up = false;
         assert_eq!(counts(status(&map, 7)), (67, 60));
+    }
+
+    #[test]
+    fn one_drive_or_a_mirror_is_not_a_problem() {
+        for count in 1..=3 {
+            let drives = vec![DriveStatus { is_up: true, ..DriveStatus::default() }; count];
+            let status =
+                ClusterStatus { drives, ..summarize(&three_drives(), &BTreeMap::new(), Some(DriveId(1))) };
+            assert!(problems(&status).is_empty(), "{count}");
+            assert_eq!(redundancy(&status).contains("writes stop"), count == 2);
+        }
     }
 }

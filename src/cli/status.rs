@@ -1,10 +1,10 @@
 //! `stria status`: the state of the whole store on one screen.
 
-use std::fmt;
+use std::{fmt, path::Path};
 
 use serde::Serialize;
 use stria_api::{
-    cluster::ClusterStatus,
+    cluster::{ClusterStatus, DriveRole},
     drives::{DriveCondition, LocalDriveStatus},
     routes::{GetClusterStatus, GetHealth, GetUsage, ListDrives, ListJobs},
     server::{
@@ -15,13 +15,18 @@ use stria_api::{
 };
 use stria_base::units::print_size;
 use stria_bench::report::format::plural;
-use stria_placement::DriveNames;
+use stria_datadir::volumes::LOST_VOLUME_REMEDY;
+use stria_placement::{DriveId, DriveName, DriveNames};
 
 use crate::{
     cluster,
     output::{Outcome, Report},
     target::Target,
 };
+
+/// The remedy for missing redundancy that the cluster restores by itself.
+const AWAIT_RECOVERY: &str =
+    "keep the working drives running; `stria cluster status` shows the progress of the recovery";
 
 /// Something that needs an operator.
 #[derive(Serialize)]
@@ -71,7 +76,7 @@ pub(super) fn run(target: &Target) -> Outcome {
 
     let mut problems = server_problems(&health, cluster.is_some());
     let jobs = match admin.call::<ListJobs>(&[]) {
-        Ok(list) => list.jobs,
+        Ok(list) => name_and_sort(list.jobs, &drives),
         Err(error) if serves => {
             let problem = format!("the state of tiers, queues and background work is unknown: {error}");
             problems.push(Problem::new(problem, "try `stria jobs`"));
@@ -84,6 +89,7 @@ pub(super) fn run(target: &Target) -> Outcome {
     problems.extend(drives.iter().filter_map(drive_problem));
     problems.extend(cluster.iter().flat_map(|cluster| member_problems(cluster, &drives)));
     problems.extend(cluster.iter().flat_map(cluster::problems));
+    problems.extend(cluster.as_ref().and_then(replica_problem));
     problems.extend(cluster.as_ref().and_then(erasure_problem));
     problems.extend(jobs.iter().filter_map(job_problem));
     if problems.is_empty() && health.status != "ok" {
@@ -115,9 +121,31 @@ pub(super) fn run(target: &Target) -> Outcome {
 
 /// Returns the health of the store. That of a host covers neither other hosts' drives nor tiers.
 fn store_health(of_host: String, cluster: Option<&ClusterStatus>, jobs: &[JobSummary]) -> String {
-    let is_drive_down = cluster.is_some_and(|cluster| cluster.drives.iter().any(|drive| !drive.is_up));
+    let is_degraded = cluster.is_some_and(|cluster| {
+        cluster.pgs_degraded > 0
+            || cluster.erasure.degraded_bytes > 0
+            || cluster.drives.iter().any(|drive| !drive.is_up)
+    });
     let has_lost_segments = jobs.iter().any(|job| job.name == TIER_SEGMENTS_JOB);
-    if of_host == "ok" && (is_drive_down || has_lost_segments) { "degraded".to_owned() } else { of_host }
+    if of_host == "ok" && (is_degraded || has_lost_segments) { "degraded".to_owned() } else { of_host }
+}
+
+fn name_of(drive: &LocalDriveStatus) -> DriveName {
+    let path = drive.path.as_ref().map(|path| path.display().to_string());
+    DriveName { host: drive.host.clone(), path: path.unwrap_or_default() }
+}
+
+/// Adds the host to each subject that is the path of one of the `drives`, and sorts the jobs.
+fn name_and_sort(mut jobs: Vec<JobSummary>, drives: &[LocalDriveStatus]) -> Vec<JobSummary> {
+    for subject in jobs.iter_mut().filter_map(|job| job.subject.as_mut()) {
+        let path = Path::new(subject.as_str());
+        let drive = drives.iter().find(|drive| drive.path.as_deref() == Some(path));
+        if let Some(drive) = drive {
+            *subject = name_of(drive).to_string();
+        }
+    }
+    jobs.sort_by_cached_key(describe);
+    jobs
 }
 
 fn describe(job: &JobSummary) -> String {
@@ -182,13 +210,17 @@ fn pause_problem(job: &JobSummary, jobs: &[JobSummary]) -> Option<Problem> {
         REMOTE_JOB => {
             let queues = jobs.iter().filter(|queue| queue.state == "paused" && queue.remote == job.subject);
             let entries: u64 = queues.filter_map(|queue| queue.remaining).sum();
+            let wait = if entries == 1 { "entry waits" } else { "entries wait" };
             Problem::new(
-                format!("remote {subject} is paused, and {entries} entries wait for it on this host"),
+                format!("remote {subject} is paused, and {entries} {wait} for it on this host"),
                 unless_copy(&format!("`stria remote resume {subject}`")),
             )
         }
         LIFECYCLE_RULES_JOB => Problem::new(
-            format!("the lifecycle rules of {} buckets are paused", job.remaining.unwrap_or_default()),
+            format!(
+                "the lifecycle rules of {} are paused",
+                plural(job.remaining.unwrap_or_default(), "bucket")
+            ),
             unless_copy("`stria bucket lifecycle resume`"),
         ),
         TIER_OWNERSHIP_JOB => Problem::new(
@@ -264,11 +296,22 @@ fn drive_problem(drive: &LocalDriveStatus) -> Option<Problem> {
             return None;
         }
     };
+    let name = match id {
+        0 => format!("drive {}", name_of(drive)),
+        _ => name_of(drive).describe(DriveId(id)),
+    };
+    let state = match drive.state {
+        DriveCondition::Failed => "has failed".to_owned(),
+        DriveCondition::Empty => "is not in use".to_owned(),
+        state => format!("is {state}"),
+    };
     let reason = drive.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
-    Some(Problem::new(format!("drive {path} is {}{reason}", drive.state), remedy))
+    // The remedy for this kind of drive takes the place of the general one.
+    let reason = reason.replace(&format!("; hint: {LOST_VOLUME_REMEDY}"), "");
+    Some(Problem::new(format!("{name} {state}{reason}"), remedy))
 }
 
-/// Returns the drives that are slow, and those of other hosts that are down.
+/// Returns the drives that are drained or slow, and those of other hosts that are down.
 fn member_problems(cluster: &ClusterStatus, drives: &[LocalDriveStatus]) -> Vec<Problem> {
     let problem = |drive: &stria_api::cluster::DriveStatus| {
         let (name, id) = (drive.describe(), drive.drive_id);
@@ -277,6 +320,10 @@ fn member_problems(cluster: &ClusterStatus, drives: &[LocalDriveStatus]) -> Vec<
                 format!("check it and its host; if it is lost, run `stria cluster remove-node {id}`");
             return Some(Problem::new(format!("{name} is down"), remedy));
         }
+        if drive.state == DriveRole::Drained {
+            let remedy = format!("after its maintenance, run `stria cluster activate {id}`");
+            return Some(Problem::new(format!("{name} is drained"), remedy));
+        }
         let remedy = "check the drive, and replace it with `stria drive add` and `stria drive remove`";
         (drive.is_up && drive.is_slow)
             .then(|| Problem::new(format!("{name} is much slower than its peers"), remedy))
@@ -284,13 +331,24 @@ fn member_problems(cluster: &ClusterStatus, drives: &[LocalDriveStatus]) -> Vec<
     cluster.drives.iter().filter_map(problem).collect()
 }
 
-/// Returns the problem of coded objects that have no redundancy left, or that cannot be repaired.
+/// Returns the problem of PGs that lack replicas, after a failure or while the store grows.
+fn replica_problem(cluster: &ClusterStatus) -> Option<Problem> {
+    let problem = format!("replicas are missing in {} of {} PGs", cluster.pgs_degraded, cluster.pgs);
+    (cluster.pgs_degraded > 0).then(|| Problem::new(problem, AWAIT_RECOVERY))
+}
+
+/// Returns the problem of coded objects that lack fragments or have no redundancy left.
 fn erasure_problem(cluster: &ClusterStatus) -> Option<Problem> {
     let erasure = &cluster.erasure;
     let problem = match erasure.bytes_by_margin.get("0") {
         Some(&bytes @ 1..) => format!("{} of erasure-coded objects have no redundancy", print_size(bytes)),
         _ if erasure.unplaced_bytes > 0 && erasure.degraded_bytes > 0 => {
             format!("no drive can take {} of missing fragments", print_size(erasure.unplaced_bytes))
+        }
+        _ if erasure.degraded_bytes > 0 => {
+            let size = print_size(erasure.degraded_bytes);
+            let problem = format!("{size} of erasure-coded objects lack fragments");
+            return Some(Problem::new(problem, AWAIT_RECOVERY));
         }
         _ => return None,
     };
@@ -365,7 +423,6 @@ fn server_problems(health: &Health, is_cluster: bool) -> Vec<Problem> {
 #[cfg(test)]
 mod tests {
     use stria_api::cluster::DriveStatus;
-    use stria_placement::{DriveId, DriveName};
 
     use super::*;
 
@@ -429,5 +486,48 @@ mod tests {
             problem_with(vec![2, 3]).as_deref(),
             Some("this host cannot reach drives that are up: h2:/srv, drive 3")
         );
+    }
+
+    #[test]
+    fn missing_redundancy_is_a_problem_although_all_drives_are_up() {
+        let mut cluster = ClusterStatus { pgs: 8, ..ClusterStatus::default() };
+        assert!(replica_problem(&cluster).is_none());
+        cluster.pgs_degraded = 3;
+        assert_eq!(
+            replica_problem(&cluster).expect("a problem").problem,
+            "replicas are missing in 3 of 8 PGs"
+        );
+        assert_eq!(store_health("ok".to_owned(), Some(&cluster), &[]), "degraded");
+        cluster.erasure.degraded_bytes = 1024;
+        assert!(erasure_problem(&cluster).is_some());
+    }
+
+    #[test]
+    fn a_drained_drive_is_a_problem() {
+        let drive = DriveStatus { drive_id: 2, is_up: true, state: DriveRole::Drained, ..Default::default() };
+        let problems = member_problems(&ClusterStatus { drives: vec![drive], ..Default::default() }, &[]);
+        assert_eq!(problems[0].problem, "drive 2 is drained");
+    }
+
+    #[test]
+    fn local_drives_are_named_by_host_and_path() {
+        let drives = ["/b", "/a"].map(|path| LocalDriveStatus {
+            host: "h1".to_owned(),
+            path: Some(path.into()),
+            drive_id: Some(1),
+            state: DriveCondition::Failed,
+            problem: Some(format!("it is unreadable; hint: {LOST_VOLUME_REMEDY}")),
+            ..Default::default()
+        });
+        let found = drive_problem(&drives[0]).expect("a problem");
+        assert_eq!(found.problem, "drive h1:/b (id 1) has failed: it is unreadable");
+        assert!(found.remedy.ends_with("`stria drive replace /b`"));
+        let scrub = |path: &str| JobSummary {
+            name: "scrub".to_owned(),
+            subject: Some(path.to_owned()),
+            ..Default::default()
+        };
+        let jobs = name_and_sort(vec![scrub("/b"), scrub("/a")], &drives);
+        assert_eq!(Vec::from_iter(jobs.iter().map(describe)), ["scrub of h1:/a", "scrub of h1:/b"]);
     }
 }
