@@ -14,6 +14,7 @@ use stria_api::{
     server::{Health, ScrubStatus, ShardScrub, Usage},
 };
 use stria_base::units::print_size;
+use stria_bench::report::format::plural;
 use stria_config::{BuildInfo, print_duration};
 use stria_datadir::{
     DataDir, DataDirError, STORE_FORMAT,
@@ -338,7 +339,8 @@ fn describe_usage(
         let of = |limit: String| format!(" (quota {limit})");
         let bytes = bucket.quota.bytes.map(|bytes| of(print_size(bytes))).unwrap_or_default();
         let objects = bucket.quota.objects.map(|objects| of(objects.to_string())).unwrap_or_default();
-        let text = format!("{} objects{objects}, {}{bytes}", bucket.objects, print_size(bucket.bytes));
+        let text =
+            format!("{}{objects}, {}{bytes}", plural(bucket.objects, "object"), print_size(bucket.bytes));
         line(&format!("  {}", bucket.name), text);
     }
 }

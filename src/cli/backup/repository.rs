@@ -10,6 +10,7 @@ use stria_backup::{
     TransferOptions,
 };
 use stria_base::units::print_size;
+use stria_bench::report::format::plural;
 use stria_sse::RootKeys;
 
 use super::selection::{self, SelectionArgs};
@@ -331,7 +332,8 @@ fn list(repository: &Repository) -> Result<Table, BackupError> {
 
 fn render(work: Work, outcome: &Transferred) -> String {
     let Transferred { manifest, totals, problems, buckets_elsewhere } = outcome;
-    let (id, size) = (&manifest.id, format!("{} objects, {}", totals.objects, print_size(totals.bytes)));
+    let (id, size) =
+        (&manifest.id, format!("{}, {}", plural(totals.objects, "object"), print_size(totals.bytes)));
     let mut text = match work {
         Work::Backup => format!(
             "backup          {id}: {size}; {} written in {:.1} s\n\
@@ -373,8 +375,8 @@ fn render(work: Work, outcome: &Transferred) -> String {
     if work != Work::Backup && manifest.unreadable > 0 {
         let _ = writeln!(
             text,
-            "WARNING         the backup lacks {} objects that were unreadable",
-            manifest.unreadable
+            "WARNING         the backup lacks {}",
+            plural(manifest.unreadable, "unreadable object")
         );
     }
     text

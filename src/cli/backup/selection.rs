@@ -6,6 +6,7 @@ use clap::Args;
 use serde_json::json;
 use stria_backup::{ObjectsOutcome, SelectedKeys, Selection};
 use stria_base::units::print_size;
+use stria_bench::report::format::plural;
 use stria_engine::object::{VersionId, VersionSelector};
 
 use crate::output::{Outcome, Report};
@@ -75,7 +76,8 @@ pub(super) fn report(selection: &Selection, done: &ObjectsOutcome) -> Report {
         "unreadable": manifest.unreadable,
     });
     let (id, size) = (&manifest.id, print_size(totals.bytes));
-    let mut text = format!("restored        {id}: {} objects, {size}, into bucket {name}\n", totals.objects);
+    let mut text =
+        format!("restored        {id}: {}, {size}, into bucket {name}\n", plural(totals.objects, "object"));
     let mut add = |applies: bool, line: String| {
         if applies {
             let _ = writeln!(text, "{line}");
@@ -86,19 +88,20 @@ pub(super) fn report(selection: &Selection, done: &ObjectsOutcome) -> Report {
     add(!omitted.is_empty(), format!("not restored    these settings: {omitted}"));
     add(
         *unchanged > 0,
-        format!("unchanged       {unchanged} objects have the content of the backup already"),
+        format!("unchanged       {} with the content of the backup", plural(*unchanged, "object")),
     );
     add(
         *differing > 0,
         format!(
-            "not restored    {differing} objects have other content or metadata, or are unreadable; --overwrite replaces them"
+            "not restored    {} with other content or metadata, or unreadable; --overwrite replaces them",
+            plural(*differing, "object")
         ),
     );
     let (problems, unreadable) = (outcome.problems, manifest.unreadable);
     add(problems > 0, format!("WARNING         objects were left out; see the {problems} warnings above"));
     add(
         unreadable > 0,
-        format!("WARNING         the backup lacks {unreadable} objects that were unreadable"),
+        format!("WARNING         the backup lacks {}", plural(unreadable, "unreadable object")),
     );
     Report::new(text, document).with_problem(differing + problems + unreadable > 0)
 }
