@@ -4,10 +4,9 @@
 
 use std::time::Duration;
 
-use stria_base::BucketId;
 use stria_config::{BucketFeature, Config, public_policy};
 use stria_gateway::{context::services::automatic_bucket_pgs, handlers::object::object_lock};
-use stria_meta::{CLOSED_CONFIGS, Command, Consensus, ControlError, MetaError};
+use stria_meta::{CLOSED_CONFIGS, Command, Consensus, ControlError, MetaError, bucket_ids};
 use stria_peer::clock;
 use stria_s3::config::settings::POLICY;
 
@@ -36,17 +35,6 @@ fn settings_of(bucket: &str, features: &[BucketFeature]) -> Vec<(&'static str, S
     settings
 }
 
-/// Returns the command that must precede the first new bucket of an existing store.
-///
-/// The volumes have not been compared with the metadata yet. If that is an old copy, they may have
-/// objects under its next ids. The gap is random, because an earlier start from the same copy may
-/// have left one too.
-fn skip_possibly_used_ids(next_bucket_id: u64) -> Command {
-    const GAP_MIN: u64 = 1 << 13;
-    let gap = GAP_MIN + stria_datadir::random_uuid() as u64 % GAP_MIN;
-    Command::SkipBucketIds { last: BucketId(next_bucket_id.saturating_add(gap)) }
-}
-
 /// Creates the missing buckets for the canonical id `owner`, in a store with `shards` shards and
 /// `pg_count` PGs.
 pub(super) fn create(
@@ -59,6 +47,7 @@ pub(super) fn create(
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().build().map_err(ServeError::Reactor)?;
     let mut attempts = 0;
+    // The volumes have not been compared with the metadata yet, which may be an old copy.
     let mut needs_gap = stria_datadir::has_store(&config.data);
     let of_tables = config.setup.bucket.iter().map(|bucket| (bucket.name.clone(), bucket.features()));
     for (name, features) in &Vec::from_iter(of_tables.chain(config.declared_buckets.clone())) {
@@ -97,7 +86,8 @@ pub(super) fn create(
         loop {
             let create = async {
                 if needs_gap {
-                    consensus.propose(skip_possibly_used_ids(snapshot.next_bucket_id)).await?;
+                    let last = bucket_ids::end_of_gap(&snapshot, stria_datadir::random_uuid() as u64);
+                    consensus.propose(Command::SkipBucketIds { last }).await?;
                     needs_gap = false;
                 }
                 consensus.propose(command.clone()).await

@@ -29,7 +29,7 @@ use stria_linux::{
     drive::{DriveThread, IoLimits},
     env::{LinuxEnv, Router},
 };
-use stria_meta::{Command, Snapshot};
+use stria_meta::{Command, Snapshot, bucket_ids};
 use stria_pg::{ClusterOptions, RouterMessage};
 use stria_placement::DriveId;
 use stria_runtime::{ActiveBackend, MeshPort};
@@ -212,7 +212,7 @@ async fn open(shard: &ShardState, plan: &ShardPlan) -> Result<(), OpenError> {
     shard.router.attach(Engine::new(opened.store, opened.volumes, config, Box::new(shard.events.clone())));
     shard.install_durable_snapshot(&plan.snapshot);
     shard.is_open.set(true);
-    let mut loading = std::pin::pin!(begin_writes(shard, plan));
+    let mut loading = std::pin::pin!(begin_writes(shard, plan, ready.missing.is_some()));
     let load_timeout = async {
         if opened.is_early { shard.env.sleep(LOAD_WAIT_NS).await } else { std::future::pending().await }
     };
@@ -242,7 +242,11 @@ async fn wait_until_volumes_are_listed(shard: &ShardState, plan: &ShardPlan) {
 
 /// Reads the runs that are still unread, joins the cluster, and removes the rows of buckets whose
 /// deletion was interrupted.
-async fn begin_writes(shard: &ShardState, plan: &ShardPlan) -> Result<ReplayReport, OpenError> {
+async fn begin_writes(
+    shard: &ShardState,
+    plan: &ShardPlan,
+    is_volume_missing: bool,
+) -> Result<ReplayReport, OpenError> {
     let engine = shard.router.engine();
     let map = outdated_metadata::check(shard, plan).await?;
     let joining = cluster_join(shard, plan).map(|joining| ClusterJoin { map, ..joining });
@@ -252,11 +256,16 @@ async fn begin_writes(shard: &ShardState, plan: &ShardPlan) -> Result<ReplayRepo
         stria_drive::accept_incomplete_pgs(engine.store()).await;
     }
     engine.sweep().await?;
-    if let Some(last) = outdated_metadata::last_unknown_bucket(shard, &plan.snapshot).await {
+    let unknown = outdated_metadata::last_unknown_bucket(shard, &plan.snapshot).await;
+    if let Some(last) = unknown {
         tracing::warn!(
             bucket_id = last.0,
             "the volumes have objects of a bucket that is newer than the metadata; keeping them"
         );
+    }
+    // A missing volume may return with the rows of such a bucket.
+    let gap = is_volume_missing.then(|| bucket_ids::end_of_gap(&plan.snapshot, shard.env.random()));
+    if let Some(last) = unknown.max(gap) {
         // With one drive this precedes every CreateBucket, because writes wait for all shards.
         let (command, reply) = (Command::SkipBucketIds { last }, oneshot::channel().0);
         let _ = shard.control.send(ControlRequest::Change { command, reply }).await;

@@ -9,6 +9,7 @@
 //! thread and the metadata thread, and in the metadata [`process`] of each drive. It stores no
 //! object rows and opens no network sockets, and object requests never wait for it.
 
+pub mod bucket_ids;
 mod consensus;
 mod database;
 mod deletion;

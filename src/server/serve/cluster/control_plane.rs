@@ -57,7 +57,7 @@ impl Consensus for ControlPlane {
     async fn propose(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
         match self {
             Self::Single(drive) => drive.propose(command).await,
-            Self::Cluster(drive) => drive.cluster.raft.propose(command).await,
+            Self::Cluster(drive) => drive.propose(command).await,
         }
     }
 

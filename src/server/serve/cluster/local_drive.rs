@@ -3,11 +3,11 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, Ordering},
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use stria_base::PgId;
-use stria_meta::{Command, Snapshot, raft::LocalDrives};
+use stria_meta::{Command, ControlError, Snapshot, bucket_ids, raft::LocalDrives};
 use stria_meta::{Consensus, raft::RaftTransport};
 use stria_peer::{
     LocalDrive, MessageKind, PeerConnections, PendingResponse, clock::mono_now, drive_key::DriveKey,
@@ -29,12 +29,37 @@ pub struct ServerDrive {
     pub is_raft_enabled: Arc<AtomicBool>,
     /// Set when a graceful shutdown begins.
     pub is_stopping: Arc<AtomicBool>,
+    /// The number of restarts in the cluster when this drive last left a gap in the bucket ids.
+    restarts_at_gap: Arc<AtomicU64>,
     record: MemberRecord,
 }
 
 impl ServerDrive {
     pub fn new(cluster: ClusterHandle, record: MemberRecord) -> Self {
-        Self { cluster, is_raft_enabled: Arc::default(), is_stopping: Arc::default(), record }
+        Self {
+            cluster,
+            is_raft_enabled: Arc::default(),
+            is_stopping: Arc::default(),
+            restarts_at_gap: Arc::default(),
+            record,
+        }
+    }
+
+    /// Proposes a command. Any restart may have been one from restored metadata, so a gap precedes
+    /// the first bucket after it. See [`bucket_ids`].
+    pub(super) async fn propose(&self, command: Command) -> Result<Arc<Snapshot>, ControlError> {
+        let raft = &self.cluster.raft;
+        if bucket_ids::may_allocate(&command) {
+            let state = raft.snapshots().borrow().clone();
+            let drives = state.cluster.drives.values();
+            let restarts: u64 = drives.map(|drive| drive.incarnation.saturating_sub(1)).sum();
+            if restarts != self.restarts_at_gap.load(Ordering::Relaxed) {
+                let last = bucket_ids::end_of_gap(&state, stria_datadir::random_uuid() as u64);
+                raft.propose(Command::SkipBucketIds { last }).await?;
+                self.restarts_at_gap.store(restarts, Ordering::Relaxed);
+            }
+        }
+        raft.propose(command).await
     }
 
     /// Whether the shards have started and no shutdown has begun.

@@ -145,6 +145,22 @@ fn addresses(map: &ClusterMap) -> BTreeSet<String> {
     map.drives.values().map(|drive| drive.address.clone()).collect()
 }
 
+/// Creates a bucket through `drive`, and returns its id.
+fn create_bucket(host: &TestHost, drive: &ClusterMember, name: &str) -> u64 {
+    let create = Command::CreateBucket {
+        name: name.into(),
+        owner: "o".into(),
+        region: String::new(),
+        pgs: 4,
+        configs: Default::default(),
+        creator: None,
+        now_ms: 5,
+    };
+    let consensus = drive.control_plane();
+    let outcome = join::block_on(&host.cancellation, async { Ok(consensus.propose(create).await) });
+    outcome.expect("it ends in time").expect("commits").buckets[name].bucket_id().0
+}
+
 fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + WAIT_MAX;
     while !condition() {
@@ -166,9 +182,15 @@ fn a_single_host_bootstraps_restarts_and_adds_and_removes_a_drive() {
         drives[0].local.cluster.connections.table().hosts.own_addresses.is_empty(),
         "it never dials itself"
     );
+    assert_eq!(create_bucket(host, &drives[1], "a"), 0);
     drop(drives);
 
     let mut drives = join_all(&hosts, 2);
+    let after_gap = create_bucket(host, &drives[1], "b");
+    assert!(after_gap > 1, "the metadata may be a copy that has forgotten bucket 1");
+    // The drive may have learned of the last restarts only while it created that bucket.
+    let next = create_bucket(host, &drives[1], "c");
+    assert_eq!(create_bucket(host, &drives[1], "d"), next + 1);
     drop(drives.remove(0));
     let id = DriveId(1 + DRIVE_ID_STRIDE * 6);
     let bundle = join::fetch_bundle(&host.config(id), &Default::default(), &host.port, &host.cancellation)

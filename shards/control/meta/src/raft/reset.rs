@@ -26,8 +26,9 @@ use crate::{
 /// terms, about once a second.
 const POSITION_GAP: u64 = 1 << 32;
 /// Number of bucket ids that are skipped. The lost drives may have created buckets that no survivor
-/// knows of, and a new bucket with the same id would expose their objects.
-const BUCKET_ID_GAP: u64 = 1 << 16;
+/// knows of, and a new bucket with the same id would expose their objects. The forgotten changes
+/// may include gaps.
+const BUCKET_ID_GAP: u64 = 256 * crate::bucket_ids::GAP_MAX;
 
 /// A stopped drive's metadata, with its whole Raft log applied in memory.
 pub struct RaftReset {
