@@ -84,13 +84,8 @@ impl DriveManager {
                     DriveRequest::List(reply) => drop(reply.send(this.list().await)),
                     DriveRequest::RootCredentials(reply) => drop(reply.send(this.root_credentials().await)),
                     DriveRequest::Change { change, host, drive, drive_id, reply } => {
-                        drop(
-                            reply.send(
-                                this.change(change, host, drive, drive_id)
-                                    .await
-                                    .map_err(|error| error.to_string()),
-                            ),
-                        );
+                        let outcome = this.change(change, host, drive, drive_id).await;
+                        drop(reply.send(outcome.map_err(|error| error.to_string())));
                     }
                 }
             });
