@@ -52,12 +52,6 @@ fn measure(packages: &[String], runs_all: bool) -> Result<bool, String> {
     for old in [&counters, &html] {
         let _ = fs::remove_dir_all(old);
     }
-    let suites = Vec::from_iter(built.lines().filter_map(suites::parse));
-    let select = |tests: suites::Tests| if runs_all { tests.all() } else { tests.quick };
-    let passed = suites::pass_selected(&suites, &[], &[("LLVM_PROFILE_FILE", &counter_files)], select);
-    if !succeeds(Command::new(profdata).args(["merge", "--sparse"]).arg(&counters).arg("-o").arg(&merged)) {
-        return Err("cannot merge the counters".into());
-    }
     let report = |arguments: &[&str]| {
         let mut report = Command::new(&cov);
         report.args(arguments).arg("--instr-profile").arg(&merged);
@@ -66,28 +60,51 @@ fn measure(packages: &[String], runs_all: bool) -> Result<bool, String> {
         report.arg("--ignore-filename-regex").arg(ignored);
         report
     };
+    let merge_and_check = |tests: &str, percent_min: f64| {
+        if !succeeds(
+            Command::new(&profdata).args(["merge", "--sparse"]).arg(&counters).arg("-o").arg(&merged),
+        ) {
+            return Err("cannot merge the counters".to_owned());
+        }
+        // The report of a package includes its dependencies, which its own tests need not cover.
+        if packages.is_empty() {
+            let export =
+                output(&mut report(&["export", "--summary-only"])).ok_or("cannot export the totals")?;
+            println!("{tests} execute {:.1}% of the lines", check_total(&export, percent_min)?);
+        }
+        Ok(())
+    };
+    let environment = [("LLVM_PROFILE_FILE", counter_files.as_str())];
+    let suites = built.lines().filter_map(suites::parse);
+    let (tools, product): (Vec<_>, Vec<_>) =
+        suites.partition(|suite| packages.is_empty() && suite.is_of_tool());
+    let mut passed = suites::pass_selected(&product, &[], &environment, |tests| tests.quick);
+    let mut checked = merge_and_check("the quick tests", QUICK_PERCENT_MIN);
+    if runs_all {
+        let has_slow_tests =
+            |suite: &suites::Suite| suite.tests().is_some_and(|tests| !tests.slow.is_empty());
+        let slow = Vec::from_iter(product.into_iter().filter(has_slow_tests));
+        passed &= slow.is_empty() || suites::pass_selected(&slow, &[], &environment, |tests| tests.slow);
+        passed &= tools.is_empty() || suites::pass(&tools, &[], &environment);
+        checked = checked.and(merge_and_check("all tests", ALL_PERCENT_MIN));
+    }
     let mut table = report(&["report", "--show-region-summary=false", "--show-branch-summary=false"]);
     let mut pages = report(&["show", "--format=html", &format!("--output-dir={}", html.display())]);
     let is_reported = succeeds(&mut table) && succeeds(&mut pages);
     if is_reported {
         println!("\nannotated sources: {}", html.join("index.html").display());
     }
-    // The report of a package includes its dependencies, which its own tests need not cover.
-    if packages.is_empty() {
-        let export = output(&mut report(&["export", "--summary-only"])).ok_or("cannot export the totals")?;
-        check_total(&export, if runs_all { ALL_PERCENT_MIN } else { QUICK_PERCENT_MIN })?;
-    }
-    Ok(passed && is_reported)
+    checked.map(|()| passed && is_reported)
 }
 
-/// Compares the total in the output of `llvm-cov export` with `percent_min`.
-fn check_total(export: &str, percent_min: f64) -> Result<(), String> {
+/// Returns the total in the output of `llvm-cov export`, if it is at least `percent_min`.
+fn check_total(export: &str, percent_min: f64) -> Result<f64, String> {
     let export: Value = serde_json::from_str(export).map_err(|error| format!("llvm-cov: {error}"))?;
     let percent = export["data"][0]["totals"]["lines"]["percent"].as_f64().ok_or("llvm-cov gave no total")?;
     if percent < percent_min {
         return Err(format!("the tests execute {percent:.1}% of the lines, but need {percent_min}%"));
     }
-    Ok(())
+    Ok(percent)
 }
 
 /// Returns the program that a JSON message of Cargo announces.
@@ -117,7 +134,7 @@ mod tests {
     #[test]
     fn a_low_or_missing_total_fails() {
         let export = |percent| format!(r#"{{"data":[{{"totals":{{"lines":{{"percent":{percent}}}}}}}]}}"#);
-        assert_eq!(check_total(&export("80"), 80.0), Ok(()));
+        assert_eq!(check_total(&export("80"), 80.0), Ok(80.0));
         assert!(check_total(&export("79.9"), 80.0).is_err_and(|error| error.contains("79.9%")));
         assert!(check_total(&export("null"), 80.0).is_err());
     }
