@@ -108,6 +108,9 @@ impl Drop for DataDir {
         // which matters only for copies of the directory. The file is never emptied, so that it
         // keeps its disk block.
         let _ = write_lock(&self.lock, self.unclean_lock_id.as_deref().unwrap_or("\n"));
+        // Closing the file is not enough: a child process that another thread is starting shares
+        // the lock until it calls `exec`.
+        let _ = self.lock.unlock();
     }
 }
 
@@ -499,6 +502,15 @@ mod tests {
             panic!("it was held twice")
         };
         assert_eq!(pid, Some(std::process::id()));
+        drop(held);
+        DataDir::hold(directory.path()).expect("the lock was released");
+    }
+
+    #[test]
+    fn an_inherited_descriptor_does_not_keep_the_directory_locked() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let held = DataDir::hold(directory.path()).expect("the directory is unlocked");
+        let _inherited = held.lock.try_clone().expect("a descriptor");
         drop(held);
         DataDir::hold(directory.path()).expect("the lock was released");
     }
