@@ -127,7 +127,7 @@ fn copies_in_flight(server: &Server, count: usize, served_min: usize) -> (Vec<(S
 fn shutdown_waits_for_copies() {
     use stria_harness::multipart::complete;
     let folder = tempfile::tempdir().expect("a directory");
-    let mut server = Server::start(folder.path());
+    let mut server = Server::start_with(folder.path(), &["--shutdown-timeout", "10m"]);
     let data = body(COPIED_BYTES, 1);
     put("/kept", "").send_to(server.ports.s3).expect(200);
     put("/kept/from", data.clone()).send_to(server.ports.s3).expect(200);
