@@ -136,15 +136,24 @@ pub fn start_incarnation(
 }
 
 /// Drops all boot ids but the current one. Called once the cluster map has recorded this start,
-/// because the earlier ids are then no longer needed to prove that the directory is current. From
-/// now on, the drive neither bootstraps a cluster nor reverts to a standalone server.
+/// because the earlier ids are then no longer needed to prove that the directory is current.
 ///
 /// # Errors
 /// If the file cannot be written.
 pub fn record_joined(directory: &DataDir, mut record: MemberRecord) -> Result<(), DataDirError> {
-    record.bootstraps_alone = false;
     record.boot_ids.drain(..record.boot_ids.len() - 1);
     directory.write_member(&record)
+}
+
+/// Ends the bootstrap of a former standalone server. Called once all shards have advanced the
+/// metadata beyond their volumes, because any later start refuses [`outdated_metadata`].
+///
+/// # Errors
+/// If the file cannot be read or written.
+pub fn record_bootstrapped(directory: &DataDir) -> Result<(), DataDirError> {
+    let stored: Option<MemberRecord> = read_member(directory.path())?;
+    let Some(record) = stored else { return Ok(()) };
+    directory.write_member(&MemberRecord { bootstraps_alone: false, ..record })
 }
 
 /// Makes a data directory standalone again after it failed to bootstrap a cluster.
@@ -158,6 +167,26 @@ pub fn revert_to_standalone(directory: &DataDir) -> Result<(), DataDirError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_bootstrap_resumes_until_the_shards_have_started() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let directory = DataDir::hold(folder.path()).expect("held");
+        let stored = || read_member::<MemberRecord>(directory.path()).expect("readable").expect("exists");
+        let record = MemberRecord {
+            drive: DriveId(1),
+            incarnation: 1,
+            store: "s".into(),
+            bootstraps_alone: true,
+            boot_ids: vec![4],
+            derived: DerivedKeyIds::default(),
+            key: DriveKey::random(),
+        };
+        record_joined(&directory, record.clone()).expect("written");
+        assert_eq!(stored(), record);
+        record_bootstrapped(&directory).expect("written");
+        assert_eq!(stored(), MemberRecord { bootstraps_alone: false, ..record });
+    }
 
     #[test]
     fn node_json_keeps_its_stored_names() {

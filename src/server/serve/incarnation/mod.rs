@@ -42,7 +42,7 @@ use self::open::{HostAccess, OpenedDrive};
 pub use self::start_watch::StartWatch;
 use super::{
     Host, ServeError,
-    cluster::{ClusterMember, ControlPlane, JoinError},
+    cluster::{ClusterMember, ControlPlane, JoinError, member_record},
     memory::ShardShares,
     outdated_metadata,
     shard::{self, ShardEvent, ShardPlan, ShardReady},
@@ -216,8 +216,12 @@ impl DriveIncarnation {
         open::note_settled(&ready, &mut self.record, self.plan.shards)?;
         let (directory, record, volumes) =
             (self.files.directory.clone(), self.record.clone(), self.plan.files.volumes.clone());
+        let has_bootstrapped = self.plan.cluster.as_ref().is_some_and(|it| it.bootstrapping_raft.is_some());
         let watch = move || {
             directory.write_store(&record)?;
+            if has_bootstrapped {
+                member_record::record_bootstrapped(&directory)?;
+            }
             directory.meta_path().map(|meta| WatchedFile::all(&volumes, &meta))
         };
         self.start_watch.is_waiting.store(false, Ordering::Relaxed);
