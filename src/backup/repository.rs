@@ -161,6 +161,17 @@ fn check_format(id: &str, found: u64) -> Result<(), BackupError> {
     Err(BackupError::Invalid(format!("backup {id} has format {found}, which {advice}")))
 }
 
+/// Adds the remedy if damage hides which packs the backup `id` needs, which stops pruning.
+fn explain_unknown_packs(id: &str, error: BackupError) -> BackupError {
+    match error {
+        BackupError::Damaged(_) => BackupError::Invalid(format!(
+            "{error}, so nothing was deleted\n\
+             hint: put an intact copy back, or delete {BACKUPS}/{id} to give up that backup; then prune again"
+        )),
+        error => error,
+    }
+}
+
 const NO_BACKUP: &str = "the repository has no backup\nhint: check its path, or run `stria backup add`";
 const NO_AUTHENTIC_BACKUP: &str = "these root keys authenticate no backup of the repository\n\
     hint: use the store that was backed up, or pass its keys with --encryption-keys";
@@ -299,8 +310,8 @@ impl Repository {
         let mut newest_ms = 0;
         let mut stores = BTreeSet::new();
         while let Some(id) = backups.pop_if(|_| complete.len() < keep.max(1)) {
-            let manifest = self.manifest(&id)?;
-            let needed = self.packs_of(&manifest)?;
+            let manifest = self.manifest(&id).map_err(|error| explain_unknown_packs(&id, error))?;
+            let needed = self.packs_of(&manifest).map_err(|error| explain_unknown_packs(&id, error))?;
             unused.retain(|pack| !needed.contains(pack));
             let is_readable = match keys.map(|keys| self.contents(&manifest, keys)).transpose() {
                 Ok(_) => true,

@@ -61,6 +61,10 @@ fn pruning_counts_no_forged_or_foreign_backup() {
         manifest["contents"] = "00".repeat(80).into();
     }
     let prune = format!("backup prune {repository} --keep 1 --yes");
+    let junk = "backups/29990101T000000Z";
+    fs::write(format!("{repository}/{junk}"), "junk").unwrap();
+    expect_message(port, &prune, 1, &format!("or delete {junk}"));
+    fs::remove_file(format!("{repository}/{junk}")).unwrap();
     let pruned = run(port, &prune);
     assert_eq!(pruned["backups"], Value::from([first]));
     assert_eq!(pruned["unauthenticated"], Value::from(FORGED_IDS));
