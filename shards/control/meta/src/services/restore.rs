@@ -111,7 +111,8 @@ fn is_unused(state: &Snapshot) -> bool {
     let has_users = state.accounts.all().any(|account| {
         account.entities.len() + account.keys.len() + account.policies.len() + account.providers.len() > 0
     });
-    // The tombstone of a deleted bucket would remove the restored rows with the same id.
+    // The tombstone of a deleted bucket would remove the restored rows with the same id. Skipped
+    // ids count as used, because the volumes may have rows of forgotten buckets with those ids.
     state.next_bucket_id == Snapshot::default().next_bucket_id
         && !has_users
         && state.accounts.all().count() <= 1
@@ -132,7 +133,8 @@ pub(super) fn change_restore(
         }
         (RestoreChange::Begin(_), _) => {
             return Err(MetaError::Invalid(
-                "The store is not new: it has or had buckets, users or remotes, or a part of another backup.",
+                "The store is not new: it has or may have had buckets, users or remotes, or a part of another \
+                 backup. Restore into a store on empty drives.",
             ));
         }
         (_, Some(restore)) => restore.clone(),
@@ -225,6 +227,14 @@ mod tests {
         assert!(state.buckets == original.buckets && state.epoch > original.epoch);
         assert!(state.services.remote_by_id(original.epoch).unwrap().is_paused);
         assert!(apply(&state, begin("one")).is_err() && apply(&state, Command::create("c", "o")).is_ok());
+    }
+
+    #[test]
+    fn a_store_that_may_have_forgotten_buckets_is_not_new() {
+        let skip = Command::SkipBucketIds { last: stria_base::BucketId(0) };
+        let state = apply(&Snapshot::default(), skip).unwrap();
+        let refused = apply(&state, begin("one"));
+        assert!(matches!(refused, Err(MetaError::Invalid(text)) if text.contains("empty drives")));
     }
 
     #[test]
