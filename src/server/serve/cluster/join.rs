@@ -3,7 +3,7 @@
 //! `stria_peer::join` describes the protocol. These functions run on the thread of the
 //! drive, before the store is opened.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use stria_base::{Credentials, Secret, hash::hash64};
@@ -79,6 +79,7 @@ pub fn write_bundle(directory: &DataDir, bundle: &JoinBundle) -> Result<(), Data
 /// discovery is in use, or the wait is cancelled.
 pub fn fetch_bundle(
     config: &ClusterConfig,
+    directory: &Path,
     key: &DriveKey,
     port: &PeerPort,
     cancellation: &Cancellation,
@@ -102,7 +103,12 @@ pub fn fetch_bundle(
             }
             if logged_at.elapsed() >= LOG_INTERVAL {
                 logged_at = Instant::now();
-                tracing::warn!(drive_id = %config.id, "waiting for a running host of the cluster to provide its keys");
+                tracing::warn!(
+                    drive_id = %config.id,
+                    host = %config.host_name(),
+                    drive = %directory.display(),
+                    "waiting for a running host of the cluster to provide its keys"
+                );
             }
             sleep(RETRY_INTERVAL).await;
         }

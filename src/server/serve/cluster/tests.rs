@@ -193,8 +193,14 @@ fn a_single_host_bootstraps_restarts_and_adds_and_removes_a_drive() {
     assert_eq!(create_bucket(host, &drives[1], "d"), next + 1);
     drop(drives.remove(0));
     let id = DriveId(1 + DRIVE_ID_STRIDE * 6);
-    let bundle = join::fetch_bundle(&host.config(id), &Default::default(), &host.port, &host.cancellation)
-        .expect("a sibling runs");
+    let bundle = join::fetch_bundle(
+        &host.config(id),
+        host.folder.path(),
+        &Default::default(),
+        &host.port,
+        &host.cancellation,
+    )
+    .expect("a sibling runs");
     assert_eq!(bundle.map(|bundle| bundle.pg_count), Some(PG_COUNT));
     let added = host.join(id, 1).expect("joins although drive 1 is stopped");
     let restarted = host.join(DriveId(1), 3).expect("rejoins");
@@ -245,6 +251,7 @@ fn cancellation_ends_the_wait_for_a_missing_drive_and_detaches_the_drive() {
         let late = scope.spawn(|| {
             join::fetch_bundle(
                 &host.config(DriveId(769)),
+                host.folder.path(),
                 &Default::default(),
                 &host.port,
                 &host.cancellation,

@@ -211,8 +211,9 @@ fn begin_as_member(
     let is_weak = stria_peer::secret::is_weak(cluster.secret());
     if directory.store()?.is_none() {
         if bundle.is_none() {
-            bundle = watch
-                .waiting(|cancellation| cluster::join::fetch_bundle(cluster, &key, port, cancellation))?;
+            bundle = watch.waiting(|cancellation| {
+                cluster::join::fetch_bundle(cluster, directory.path(), &key, port, cancellation)
+            })?;
         }
         if bundle.is_none() && is_weak {
             return Err(cluster::JoinError::WeakSecret.into());
