@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use stria_api::{
     backup::{SEGMENT_PROBES_MAX, SegmentProbe, StoreInfo},
+    counted,
     routes::ProbeSegments,
 };
 use stria_engine::{
@@ -91,8 +92,8 @@ impl ReferencedSegments {
             let exist = server.call::<ProbeSegments>(&[], &probes)?;
             for (((class, key), used), _) in batch.iter().zip(exist).filter(|(_, exists)| !exists) {
                 transfer.problem(&format!(
-                    "lost {} objects or parts of bucket {}: the tier of {} lacks segment {}",
-                    used.bodies,
+                    "lost {} of bucket {}: the tier of {} lacks segment {}",
+                    counted(used.bodies, "object or part", "objects or parts"),
                     store.bucket_name(key.bucket),
                     class.name(),
                     key.id

@@ -9,7 +9,7 @@ use std::{
 };
 
 use indicatif::{ProgressBar, ProgressStyle};
-use stria_api::backup::StoreInfo;
+use stria_api::{backup::StoreInfo, counted};
 use stria_base::units::print_size;
 
 use crate::{BackupError, Manifest, Totals};
@@ -152,7 +152,12 @@ impl Transfer {
         let text = || {
             let (Totals { objects, bytes }, moved) = (self.totals(), self.moved_bytes.load(Relaxed));
             let rate = print_size((moved as f64 / self.started.elapsed().as_secs_f64()) as u64);
-            format!("{objects} objects, {}; {} transferred at {rate}/s", print_size(bytes), print_size(moved))
+            format!(
+                "{}, {}; {} transferred at {rate}/s",
+                counted(objects, "object", "objects"),
+                print_size(bytes),
+                print_size(moved)
+            )
         };
         let due = self.started.elapsed().as_secs() / LINE_INTERVAL_S;
         if !self.bar.is_hidden() {

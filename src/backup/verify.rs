@@ -1,6 +1,6 @@
 //! Walks the objects of a backup, and verifies a backup.
 
-use stria_api::backup::StoreInfo;
+use stria_api::{backup::StoreInfo, counted};
 
 use crate::{
     BackupError, KeyHolder, Manifest, Outcome, Repository, Totals, TransferOptions,
@@ -171,6 +171,9 @@ fn read_packs(
 fn report_unchecked_tiers(manifest: &Manifest, transfer: &Transfer) {
     if manifest.tier_pointers > 0 {
         let count = manifest.tier_pointers;
-        transfer.problem(&format!("{count} objects or parts are only in tiers, which --online would check"));
+        transfer.problem(&format!(
+            "{} only in tiers, which --online would check",
+            counted(count, "object or part is", "objects or parts are")
+        ));
     }
 }

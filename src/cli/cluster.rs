@@ -3,8 +3,11 @@
 use std::{collections::BTreeMap, fmt::Write};
 
 use serde_json::{Value, json};
-use stria_api::cluster::{
-    ClusterStatus, DriveRole, DriveStatus, JoinTokenResponse, LockRequestStatus, LockStatus, PgDetail,
+use stria_api::{
+    cluster::{
+        ClusterStatus, DriveRole, DriveStatus, JoinTokenResponse, LockRequestStatus, LockStatus, PgDetail,
+    },
+    counted,
 };
 use stria_base::space::{BACKFILL_FULL_PERCENT, NEAR_FULL_PERCENT};
 use stria_base::units::print_size;
@@ -69,7 +72,7 @@ fn summary_line(status: &ClusterStatus) -> String {
         0 if up == status.drives.len() => line.push_str("; all replicas complete"),
         0 => {}
         1 => line.push_str("; 1 replica missing"),
-        missing => line.push_str(&format!("; {missing} replicas missing")),
+        missing => line.push_str(&format!("; {} missing", counted(missing, "replica", "replicas"))),
     }
     if status.is_rebalance_paused {
         line.push_str("; rebalancing PAUSED");
@@ -110,7 +113,8 @@ fn sync_problem(status: &ClusterStatus) -> Option<Problem> {
         let count = status.records_at_risk;
         Problem::new(
             format!(
-                "at least {count} log records have less redundancy than configured; out of sync: {names}"
+                "at least {} less redundancy than configured; out of sync: {names}",
+                counted(count, "log record has", "log records have")
             ),
             "a drive catches up by itself once it is up and as fast as the others",
         )
@@ -154,7 +158,11 @@ fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
         }
         if let Some(count @ 1..) = drive.corrupt_replicas {
             warn(
-                &format!("{} has {count} corrupt replicas", drive.describe()),
+                &format!(
+                    "{} has {}",
+                    drive.describe(),
+                    counted(count, "corrupt replica", "corrupt replicas")
+                ),
                 "run `stria scrub` on its host",
             );
         }

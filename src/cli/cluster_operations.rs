@@ -6,6 +6,7 @@ use std::{fmt::Write, time::Duration};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use stria_api::{
+    counted,
     operations::{ChangePlan, ClusterSettings, FailuresTolerated, UpgradePhase, UpgradeStatus},
     routes::*,
 };
@@ -215,7 +216,7 @@ pub(super) fn render_redundancy(
     tolerated: &[FailuresTolerated],
 ) -> String {
     let replicas = match settings.replicas {
-        wanted if drives >= wanted => format!("{wanted} replicas"),
+        wanted if drives >= wanted => counted(wanted, "replica", "replicas"),
         wanted => {
             format!("{drives} replica{} ({wanted} with more drives)", if drives == 1 { "" } else { "s" })
         }

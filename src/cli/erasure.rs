@@ -3,7 +3,10 @@
 use std::{fmt::Write, time::Duration};
 
 use serde_json::json;
-use stria_api::erasure::{BucketErasureStatus, Damage, ErasureStatus, ReencodeProgress};
+use stria_api::{
+    counted,
+    erasure::{BucketErasureStatus, Damage, ErasureStatus, ReencodeProgress},
+};
 use stria_base::units::print_size;
 
 use crate::{offline::Progress, output::Outcome, table::Table};
@@ -70,7 +73,11 @@ pub fn render_damage(damage: &Damage) -> String {
                 .iter()
                 .for_each(|it| table.push(vec![json!(it.bucket), json!(it.key), json!(it.version_id)]));
             let hint = "hint: bring back their drives, or restore the objects from elsewhere";
-            format!("{}{count} objects or parts have too few readable fragments\n{hint}\n", table.to_text())
+            format!(
+                "{}{} too few readable fragments\n{hint}\n",
+                table.to_text(),
+                counted(count, "object or part has", "objects or parts have")
+            )
         }
     };
     if damage.pgs_unchecked > 0 {
@@ -94,8 +101,8 @@ pub(super) fn render_erasure(status: &ErasureStatus, pgs_unevacuated: usize) -> 
         let _ = match margin {
             ..0 => writeln!(
                 text,
-                "\nwarning: {} objects or parts are UNREADABLE\nhint: list them with `stria cluster damage`",
-                status.unreadable_bodies
+                "\nwarning: {} UNREADABLE\nhint: list them with `stria cluster damage`",
+                counted(status.unreadable_bodies, "object or part is", "objects or parts are")
             ),
             0 => writeln!(
                 text,

@@ -10,6 +10,7 @@ use std::{
 
 use clap::Args;
 use serde_json::{Value, json};
+use stria_api::counted;
 use stria_datadir::volumes::{OpenError, VolumePath};
 use stria_engine::{
     keys,
@@ -264,7 +265,7 @@ async fn repair(
         let head = read_head(env, disk).await?;
         if head.needs_repair() && head.info.is_some() && head.map.is_some() {
             let count = repair_header(&volumes, *id, &head).await?;
-            done.push(format!("volume {}: rewrote {count} header copies", id.0));
+            done.push(format!("volume {}: rewrote {}", id.0, counted(count, "header copy", "header copies")));
         }
     }
     if found.needs_index || found.read_only.iter().any(|pg| options.accept_loss.contains(pg)) {
@@ -471,16 +472,30 @@ pub fn lines(found: &Findings) -> Vec<String> {
     let mut lines: Vec<String> =
         found.repaired.iter().map(|line| format!("repaired        {line}")).collect();
     lines.extend([
-        format!("runs            {} rows in {}", report.run_rows, size(report.run_bytes)),
-        format!("log             {} frames, {}", report.frames, size(report.bytes)),
-        format!("rows            {objects} objects, {versions} versions, {uploads} uploads, {parts} parts"),
+        format!("runs            {} in {}", counted(report.run_rows, "row", "rows"), size(report.run_bytes)),
+        format!("log             {}, {}", counted(report.frames, "frame", "frames"), size(report.bytes)),
+        format!(
+            "rows            {}, {}, {}, {}",
+            counted(objects, "object", "objects"),
+            counted(versions, "version", "versions"),
+            counted(uploads, "upload", "uploads"),
+            counted(parts, "part", "parts")
+        ),
         format!("bodies          {} read and verified, {}", found.bodies, size(found.bytes)),
     ]);
     if found.layouts + found.fragments > 0 {
-        lines.push(format!("erasure coding  {} layouts, {} fragments", found.layouts, found.fragments));
+        lines.push(format!(
+            "erasure coding  {}, {}",
+            counted(found.layouts, "layout", "layouts"),
+            counted(found.fragments, "fragment", "fragments")
+        ));
     }
     if found.jobs + found.failed_jobs > 0 {
-        lines.push(format!("outbox          {} jobs, {} failed", found.jobs, found.failed_jobs));
+        lines.push(format!(
+            "outbox          {}, {} failed",
+            counted(found.jobs, "job", "jobs"),
+            found.failed_jobs
+        ));
     }
     if report.torn > 0 {
         lines.push(format!(

@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, fmt::Write, net::SocketAddr};
 use serde_json::{Value, json};
 use stria_api::{
     client::ApiClient,
+    counted,
     drives::LocalDriveStatus,
     routes::{GetClusterStatus, GetHealth, GetScrub, GetUsage, ListDrives},
     server::{Health, ScrubStatus, ShardScrub, Usage},
@@ -157,7 +158,14 @@ fn scrubbing(config: &Target) -> String {
 fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<Value, OfflineError> {
     let (record, paths) = load_store(directory.path())?;
     line("store", format!("{} (format {STORE_FORMAT})", record.uuid));
-    line("placement", format!("{} PGs on {} volumes", record.pg_count, record.volumes.len()));
+    line(
+        "placement",
+        format!(
+            "{} on {}",
+            counted(record.pg_count, "PG", "PGs"),
+            counted(record.volumes.len(), "volume", "volumes")
+        ),
+    );
     for path in &paths {
         let bytes = path.bytes.or_else(|| std::fs::metadata(&path.path).ok().map(|m| m.len())).unwrap_or(0);
         line(&format!("  volume {}", path.id.0), format!("{} ({})", path.path.display(), print_size(bytes)));

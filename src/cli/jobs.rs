@@ -2,7 +2,7 @@
 
 use clap::Args;
 use serde_json::json;
-use stria_api::{routes::ListJobs, server::JobSummary};
+use stria_api::{counted, routes::ListJobs, server::JobSummary};
 use stria_base::units::print_size;
 
 use crate::{
@@ -33,13 +33,17 @@ pub fn run(args: JobsArgs, target: &Target) -> Outcome {
             json!(error),
         ]);
     }
-    let note = (!idle.is_empty()).then(|| format!("{} jobs are idle; --all shows them.", idle.len()));
+    let note = (!idle.is_empty())
+        .then(|| format!("{} idle; --all shows every job.", counted(idle.len(), "job is", "jobs are")));
     Ok(Report::new(table.to_text() + &note.unwrap_or_default(), &list))
 }
 
 fn progress(job: &JobSummary) -> Option<String> {
     let (remaining, unit) = (job.remaining?, job.unit.as_deref()?);
-    let amount = |count| if unit == "bytes" { print_size(count) } else { format!("{count} {unit}") };
+    let singular = unit
+        .strip_suffix("ies")
+        .map_or_else(|| unit.trim_end_matches('s').to_owned(), |stem| format!("{stem}y"));
+    let amount = |count| if unit == "bytes" { print_size(count) } else { counted(count, &singular, unit) };
     Some(match job.done {
         Some(done) => {
             format!("{} % of {}", (100 * done).checked_div(done + remaining)?, amount(done + remaining))

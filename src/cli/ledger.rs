@@ -12,7 +12,7 @@ use std::{
 use aws_lc_rs::digest::{Context, SHA256};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use stria_api::client::ApiClient;
+use stria_api::{client::ApiClient, counted};
 use stria_client::Request;
 use stria_config::{parse_duration, parse_size};
 use stria_tlog::{
@@ -316,7 +316,12 @@ fn audit(args: &AuditArgs) -> Result<Report, LedgerCommandError> {
     reader.replay(old, new)?;
     replace_file(path, &note).map_err(in_file(path))?;
     let added = new.size - old.map_or(0, |old| old.size);
-    let text = format!("audited {} entries of {}; {added} are new", new.size, key.origin());
+    let text = format!(
+        "audited {} of {}; {} new",
+        counted(new.size, "entry", "entries"),
+        key.origin(),
+        counted(added, "is", "are")
+    );
     Ok(Report::new(text, json!({"origin": key.origin(), "entries": new.size, "new_entries": added})))
 }
 

@@ -5,6 +5,7 @@
 
 use clap::Args;
 use serde_json::json;
+use stria_api::counted;
 use stria_config::Config;
 use stria_store::{RebuildReport, rebuild};
 
@@ -71,7 +72,11 @@ fn lines(report: &RebuildReport) -> Vec<String> {
     };
     let mut lines = vec![
         format!("kept            {} PGs with a valid checkpoint", report.kept.len()),
-        format!("rebuilt         {} PGs from the log, {} rows", report.rebuilt.len(), report.rows),
+        format!(
+            "rebuilt         {} from the log, {}",
+            counted(report.rebuilt.len(), "PG", "PGs"),
+            counted(report.rows, "row", "rows")
+        ),
     ];
     if !report.incomplete.is_empty() {
         lines.push(format!(

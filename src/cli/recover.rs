@@ -11,6 +11,7 @@ use std::{
 
 use clap::Args;
 use stria_api::{
+    counted,
     recovery::{PgLoss, RecoveredPg, RecoveryReport},
     routes::{GetClusterStatus, PlanRecovery, Recover, ResumeRecovery},
 };
@@ -239,8 +240,12 @@ fn render_coded_losses(report: &RecoveryReport) -> String {
         let keys = damage.objects.iter().map(|object| format!("{}/{}", object.bucket, object.key));
         let _ = writeln!(
             text,
-            "{} erasure-coded objects and parts are known to be LOST: {}",
-            damage.unreadable_bodies,
+            "{} known to be LOST: {}",
+            counted(
+                damage.unreadable_bodies,
+                "erasure-coded object or part is",
+                "erasure-coded objects and parts are"
+            ),
             list(keys.collect())
         );
     }

@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use clap::Args;
 use serde_json::json;
+use stria_api::counted;
 use stria_base::{ShardId, VolumeId, ids::pg_in_bucket};
 use stria_config::Config;
 use stria_datadir::{
@@ -232,12 +233,20 @@ pub fn lines(number: u16, loss: &Loss) -> Vec<String> {
         ),
     }
     for (name, lost, pgs, left) in &loss.buckets {
-        lines.push(format!("  {name}: {left} objects are left, {}", lost_of_bucket(*left, *lost, *pgs)));
+        lines.push(format!(
+            "  {name}: {} left, {}",
+            counted(left, "object is", "objects are"),
+            lost_of_bucket(*left, *lost, *pgs)
+        ));
     }
     if loss.bodies_count > 0 {
         lines.push(format!(
-            "data lost       {} objects, which stay listed until they are deleted:",
-            loss.bodies_count
+            "data lost       {} deleted:",
+            counted(
+                loss.bodies_count,
+                "object, which stays listed until it is",
+                "objects, which stay listed until they are"
+            )
         ));
         lines.extend(loss.bodies.iter().map(|name| format!("  {name}")));
     }

@@ -5,6 +5,7 @@ use std::fmt::Write;
 
 use clap::{Args, Subcommand, value_parser};
 use serde_json::{Value, json};
+use stria_api::counted;
 use stria_backup::{
     BackupError, CreateOptions, Endpoint, KeyHolder, Manifest, Outcome as Transferred, Repository, Storage,
     TransferOptions,
@@ -175,7 +176,10 @@ fn prune(args: &PruneArgs) -> Outcome {
     let repository = args.location.open()?;
     let keep = args.keep as usize;
     let verification = if args.no_verify { None } else { Some(args.transfer.options()?) };
-    args.confirmation.ask(&format!("This deletes the backups that precede the last {keep} complete ones"))?;
+    args.confirmation.ask(&format!(
+        "This deletes the backups that precede the last {}",
+        counted(keep, "complete one", "complete ones")
+    ))?;
     let pruned = if let Some(path) = &args.encryption_keys {
         let roots = read_root_keys(path)?;
         repository.prune(keep, args.accept_loss, Some(KeyHolder::Local(&roots)), verification)?
@@ -197,7 +201,14 @@ fn prune(args: &PruneArgs) -> Outcome {
              hint: `stria backup verify --online --backup {id}` says which; delete backups/{id} if it is forged"
         );
     }
-    Ok(Report::new(format!("deleted {} backups and {} packs", pruned.backups.len(), pruned.packs), &pruned))
+    Ok(Report::new(
+        format!(
+            "deleted {} and {}",
+            counted(pruned.backups.len(), "backup", "backups"),
+            counted(pruned.packs, "pack", "packs")
+        ),
+        &pruned,
+    ))
 }
 
 fn read_root_keys(path: &str) -> Outcome<RootKeys> {
@@ -360,7 +371,8 @@ fn render(work: Work, outcome: &Transferred) -> String {
         let count = manifest.tier_pointers;
         let _ = writeln!(
             text,
-            "not included    the data of {count} objects or parts, which only their tiers have"
+            "not included    the data of {}, which only their tiers have",
+            counted(count, "object or part", "objects or parts")
         );
     }
     for (bucket, site) in buckets_elsewhere {
@@ -369,7 +381,8 @@ fn render(work: Work, outcome: &Transferred) -> String {
     if *problems > 0 {
         let _ = writeln!(
             text,
-            "WARNING         objects are missing, damaged or unchecked; see the {problems} warnings above"
+            "WARNING         objects are missing, damaged or unchecked; see the {} above",
+            counted(problems, "warning", "warnings")
         );
     }
     if work != Work::Backup && manifest.unreadable > 0 {

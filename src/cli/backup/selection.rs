@@ -4,6 +4,7 @@ use std::fmt::Write;
 
 use clap::Args;
 use serde_json::json;
+use stria_api::counted;
 use stria_backup::{ObjectsOutcome, SelectedKeys, Selection};
 use stria_base::units::print_size;
 use stria_bench::report::format::plural;
@@ -98,7 +99,13 @@ pub(super) fn report(selection: &Selection, done: &ObjectsOutcome) -> Report {
         ),
     );
     let (problems, unreadable) = (outcome.problems, manifest.unreadable);
-    add(problems > 0, format!("WARNING         objects were left out; see the {problems} warnings above"));
+    add(
+        problems > 0,
+        format!(
+            "WARNING         objects were left out; see the {} above",
+            counted(problems, "warning", "warnings")
+        ),
+    );
     add(
         unreadable > 0,
         format!("WARNING         the backup lacks {}", plural(unreadable, "unreadable object")),

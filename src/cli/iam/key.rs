@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use stria_api::counted;
 use stria_config::parse_duration;
 
 use super::{
@@ -315,7 +316,7 @@ fn limit(client: &Client, id: &str, requests: Option<&str>, bytes: Option<&str>)
     ];
     client.call("PutAccessKeyLimit", &fields)?;
     let words = [
-        (requests > 0).then(|| format!("{requests} requests")),
+        (requests > 0).then(|| counted(requests, "request", "requests")),
         (bytes > 0).then(|| stria_base::units::print_size(bytes)),
     ];
     let words: Vec<String> = words.into_iter().flatten().collect();

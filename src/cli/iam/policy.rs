@@ -5,6 +5,7 @@ use std::io::Read;
 
 use clap::Subcommand;
 use serde_json::{Value, json};
+use stria_api::counted;
 
 use super::{
     client::{Client, IamError, text},
@@ -193,7 +194,10 @@ pub fn set(client: &Client, name: &str, document: &str) -> Result<Report, IamErr
         client.call("CreatePolicyVersion", &fields)?;
     }
     let count = text(known, "AttachmentCount");
-    let line = format!("Updated policy {name}, which is attached to {count} users, groups and roles.");
+    let line = format!(
+        "Updated policy {name}, which is attached to {}.",
+        counted(count, "user, group or role", "users, groups and roles")
+    );
     Ok(Report::lines(vec![line], json!({"policy": name, "is_new": false})))
 }
 

@@ -3,6 +3,7 @@
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use stria_api::counted;
 use stria_config::parse_size;
 
 use super::{
@@ -185,7 +186,10 @@ fn set(
     let mut fields = vec![("Resource", target)];
     fields.extend(numbers.iter().filter_map(|(name, number)| Some((*name, number.as_deref()?))));
     client.call("PutQuota", &fields)?;
-    let most = [bytes.map(stria_base::units::print_size), objects.map(|number| format!("{number} objects"))];
+    let most = [
+        bytes.map(stria_base::units::print_size),
+        objects.map(|number| counted(number, "object", "objects")),
+    ];
     let most: Vec<String> = most.into_iter().flatten().collect();
     let lines = vec![
         format!("{} may hold up to {}. Existing data is kept.", name(target), most.join(" and ")),

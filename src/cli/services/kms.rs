@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use stria_api::{
+    counted,
     routes::*,
     tiers::{KeyList, KeySettings, RewrapResult},
 };
@@ -95,7 +96,14 @@ pub fn run(verb: KmsVerb, services: &mut Services) -> Result<Report, IamError> {
             let result @ RewrapResult { rows, secrets } =
                 with_spinner("Rewrapping", || services.wait_for::<Rewrap>(&[]))?;
             let next = "Old versions can be retired; see `stria kms list`.";
-            Report::new(format!("Rewrapped {rows} rows and {secrets} secrets. {next}"), result)
+            Report::new(
+                format!(
+                    "Rewrapped {} and {}. {next}",
+                    counted(rows, "row", "rows"),
+                    counted(secrets, "secret", "secrets")
+                ),
+                result,
+            )
         }
         KmsVerb::Retire { name, id, confirmation } => {
             confirmation.ask(&match name == ROOT_KEY_NAME {

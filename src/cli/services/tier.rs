@@ -2,6 +2,7 @@
 
 use clap::{Subcommand, value_parser};
 use stria_api::{
+    counted,
     routes::*,
     tiers::{TierList, TierSettings},
 };
@@ -81,10 +82,10 @@ pub fn run(verb: TierVerb, services: &mut Services) -> Result<Report, IamError> 
                 services.wait_with_flag::<RunTiering>("verify", verify, &[&bucket])
             })?;
             let shown = format!(
-                "Moved {} objects and parts ({}), deleted {} unused segments, and verified {}.",
-                result.moved_bodies,
+                "Moved {} ({}), deleted {}, and verified {}.",
+                counted(result.moved_bodies, "object or part", "objects and parts"),
                 indicatif::BinaryBytes(result.moved_bytes),
-                result.deleted_segments,
+                counted(result.deleted_segments, "unused segment", "unused segments"),
                 indicatif::BinaryBytes(result.verified_bytes)
             );
             Report::new(shown, result)
@@ -97,8 +98,9 @@ fn status(TierList { tiers, .. }: &TierList) -> String {
         table!("tiers", tiers; class, remote, bucket, state, segments, objects, live_bytes, stored_bytes);
     if let missing @ 1.. = tiers.iter().map(|tier| tier.missing_segments).sum::<u64>() {
         shown += &format!(
-            "warning: {missing} segments are MISSING or corrupt, and objects in them are unreadable\n\
-             hint: the log names them; put them back, or use `stria restore --bucket NAME --overwrite`"
+            "warning: {} MISSING or corrupt, and the objects there are unreadable\n\
+             hint: the log names them; put them back, or use `stria restore --bucket NAME --overwrite`",
+            counted(missing, "segment is", "segments are")
         );
     }
     shown

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 use axum::{http::StatusCode, response::Response};
 use stria_api::{
+    counted,
     routes::ListJobs,
     server::{
         CREDENTIALS_JOB, DIRECTORY_JOB, FAILED_ENTRIES_JOB, JobList, JobSummary, LEDGER_APPENDS_JOB,
@@ -120,13 +121,19 @@ async fn count_losses(core: &CoreState, failed_here: u64) -> Result<Vec<JobSumma
     for (class, usage) in tier_usage(core).await? {
         if usage.missing_segments > 0 {
             let (class, count) = (class.name(), usage.missing_segments);
-            let error = format!("{count} segments in the tier of {class} are missing or corrupt");
+            let error = format!(
+                "{} missing or corrupt in the tier of {class}",
+                counted(count, "segment is", "segments are")
+            );
             jobs.push(failing(TIER_SEGMENTS_JOB, Some(class), error));
         }
     }
     let failed: u64 = core.all_queues().await?.iter().map(|queue| queue.failed).sum();
     if failed > failed_here {
-        let error = format!("{failed} queue entries of all hosts are in the failed lists");
+        let error = format!(
+            "{} in the failed lists",
+            counted(failed, "queue entry of all hosts is", "queue entries of all hosts are")
+        );
         jobs.push(failing(FAILED_ENTRIES_JOB, None, error));
     }
     Ok(jobs)
@@ -266,7 +273,8 @@ fn queues(reports: &[CoreReport], snapshot: Option<&Snapshot>) -> impl Iterator<
             remote: Some(labels.remote.clone()),
             ..backlog(labels.kind, Some(subject), sum.pending, "entries")
         };
-        let failed = (sum.failed > 0).then(|| format!("{} entries are in the failed list", sum.failed));
+        let failed = (sum.failed > 0)
+            .then(|| format!("{} in the failed list", counted(sum.failed, "entry is", "entries are")));
         let remote = snapshot.and_then(|snapshot| {
             snapshot.services.remote(&snapshot.buckets.get(&labels.bucket)?.owner, &labels.remote)
         });

@@ -12,6 +12,7 @@ use std::{
 
 use stria_api::{
     cluster::DriveRole,
+    counted,
     drives::{DriveCondition, LocalDriveStatus, Member, Membership},
 };
 use stria_base::Credentials;
@@ -540,8 +541,9 @@ impl DriveManager {
         let remaining = membership.drives.iter().filter(remains).count();
         if remaining < membership.min_replicas {
             return refused(format!(
-                "only {remaining} working drives would remain for {} replicas\nhint: add a drive first, or use `stria drive replace`",
-                membership.min_replicas
+                "only {} would remain for {}\nhint: add a drive first, or use `stria drive replace`",
+                counted(remaining, "working drive", "working drives"),
+                counted(membership.min_replicas, "replica", "replicas")
             ));
         }
         if let Some(cluster) = self.cluster() {

@@ -16,6 +16,7 @@ use std::{
 
 use stria_api::{
     cluster::DriveRole,
+    counted,
     drives::{DriveCondition, Membership},
 };
 use stria_datadir::{
@@ -225,7 +226,10 @@ fn reset_voters(
     }
     let alone = map.without_lost_drives(&[lost]).expect("the map has the drive");
     if let pgs @ 1.. = pgs_without_quorum(&alone).count() {
-        return incomplete(format!("a complete copy of {pgs} placement groups"));
+        return incomplete(format!(
+            "a complete copy of {}",
+            counted(pgs, "placement group", "placement groups")
+        ));
     }
     log.commit(survivor, &[lost], random_uuid() as u64).map_err(ServeError::from)?;
     Ok(lost)

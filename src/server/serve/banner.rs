@@ -9,6 +9,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
+use stria_api::counted;
 use stria_base::{Credentials, units::print_size};
 use stria_config::{BuildInfo, Config, IoBackend, machine, table::DAY_SECONDS};
 use stria_peer::reachable_address;
@@ -63,7 +64,9 @@ impl Banner<'_> {
         let ns = self.ready.iter().map(|shard| shard.report.ns).max().unwrap_or(0);
         if run_rows + frames > 0 {
             print(&format!(
-                "  recovered   {run_rows} index rows from checkpoints, {frames} log frames ({}) in {} ms",
+                "  recovered   {} from checkpoints, {} ({}) in {} ms",
+                counted(run_rows, "index row", "index rows"),
+                counted(frames, "log frame", "log frames"),
                 print_size(bytes),
                 ns / 1_000_000
             ));
@@ -105,8 +108,8 @@ impl Banner<'_> {
     fn warnings(&self, print: &mut dyn FnMut(&str)) {
         for shard in self.ready.iter().filter(|shard| shard.report.corrupt_logs > 0) {
             print(&format!(
-                "  WARNING     {} logs have a corrupt frame with acknowledged writes; their PGs are read-only",
-                shard.report.corrupt_logs
+                "  WARNING     {} a corrupt frame with acknowledged writes; their PGs are read-only",
+                counted(shard.report.corrupt_logs, "log has", "logs have")
             ));
         }
         for missing in self.ready.iter().filter_map(|shard| shard.missing.as_deref()) {
@@ -118,7 +121,8 @@ impl Banner<'_> {
         let damaged = self.ready.iter().map(|shard| shard.report.corrupt_checkpoints).sum::<u64>();
         if damaged > 0 {
             print(&format!(
-                "  WARNING     {damaged} parts of the index checkpoint are corrupt; PGs that cannot be recovered from the log are read-only"
+                "  WARNING     {} corrupt; PGs that cannot be recovered from the log are read-only",
+                counted(damaged, "part of the index checkpoint is", "parts of the index checkpoint are")
             ));
         }
         for key in &self.host.cores().identity.lost_keys {

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use stria_api::counted;
 use stria_base::{BucketId, PgId, ShardId, VolumeId};
 use stria_config::Config;
 use stria_datadir::volumes::{OpenError, StoreFiles};
@@ -307,9 +308,9 @@ fn log_index_load(state: &CoreState, report: &ReplayReport) {
     let core = state.env.core().0;
     if report.corrupt_checkpoints + report.corrupt_logs > 0 {
         tracing::warn!(
-            "core {core}: {} PGs have a corrupt checkpoint and {} logs have a corrupt frame; PGs that cannot be recovered from the log are read-only",
-            report.corrupt_checkpoints,
-            report.corrupt_logs
+            "core {core}: {} a corrupt checkpoint and {} a corrupt frame; PGs that cannot be recovered from the log are read-only",
+            counted(report.corrupt_checkpoints, "PG has", "PGs have"),
+            counted(report.corrupt_logs, "log has", "logs have")
         );
     }
     if report.restored_checkpoints > 0 {

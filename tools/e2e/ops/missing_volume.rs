@@ -234,7 +234,7 @@ fn replacing_a_lost_drive_reports_the_loss_and_keeps_the_rest() {
     let port = server.ports.s3;
     let left = left(port);
     assert!(!left.is_empty() && left.len() < KEYS, "{left:?}");
-    assert!(output.contains(&format!("half: {} objects are left", left.len())), "{output}");
+    assert!(output.contains(&format!("half: {} object", left.len())), "{output}");
     let listed = get("/half?list-type=2").send_to(port).expect(200).text();
     assert_eq!(listed.matches("<Key>").count(), left.len(), "{listed}");
     assert_eq!(put_all(port), (KEYS, 0));

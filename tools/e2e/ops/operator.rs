@@ -66,7 +66,7 @@ fn shutdown_reports_progress_and_fails_health_checks() {
     put("/kept", "").send_to(server.ports.s3).expect(200);
     let (mut slow, rest) = half_sent(&server, &put("/kept/slow", body(200_000, 1)));
     server.signal("INT");
-    wait_for(&log, "stopping: 1 requests in flight; press Ctrl-C again to stop immediately");
+    wait_for(&log, "stopping: 1 request in flight; press Ctrl-C again to stop immediately");
     assert!(admin(server.ports, "/health").expect(503).text().contains("\"status\":\"stopping\""));
     let mut check = Connection::open_to(server.ports.s3);
     check.write(b"GET /-/health HTTP/1.1\r\nhost: x\r\n\r\n");
@@ -88,7 +88,7 @@ fn second_signal_stops_immediately_without_data_loss() {
     }
     let _slow = half_sent(&server, &put("/kept/slow", body(200_000, 1)));
     server.signal("TERM");
-    wait_for(&log, "stopping: 1 requests in flight");
+    wait_for(&log, "stopping: 1 request in flight");
     server.signal("TERM");
     assert!(server.wait().success());
     wait_for(&log, "stopping now");

@@ -91,7 +91,7 @@ fn the_status_of_every_host_reports_a_failed_entry() {
         wait_for("the failed entry", || {
             let status = host.run(&["status"]).err()?.to_string();
             // The host with the entry names its queue, and the others count the entries.
-            ["queue failed docs", "1 queue entries"].iter().any(|it| status.contains(it)).then_some(())
+            ["queue failed docs", "1 queue entry"].iter().any(|it| status.contains(it)).then_some(())
         });
     }
 }

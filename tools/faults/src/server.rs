@@ -112,7 +112,7 @@ impl Metrics {
 fn recovered(text: &str) -> (f64, f64) {
     let words: Vec<&str> = text.split([' ', '(', ')', ',']).filter(|word| !word.is_empty()).collect();
     let number = |i: usize| words.get(i).and_then(|word| word.parse::<f64>().ok()).unwrap_or(0.0);
-    let size = words.iter().position(|word| *word == "frames").map_or(0, |i| i + 1);
+    let size = words.iter().position(|word| word.starts_with("frame")).map_or(0, |i| i + 1);
     let unit = match words.get(size + 1).copied() {
         Some("KiB") => 1024.0,
         Some("MiB") => 1048576.0,

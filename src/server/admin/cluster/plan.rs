@@ -4,8 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
-use stria_api::operations::{ChangePlan, DrivePlan};
 use stria_api::routes;
+use stria_api::{
+    counted,
+    operations::{ChangePlan, DrivePlan},
+};
 use stria_base::space::NEAR_FULL_PERCENT;
 use stria_base::units::print_size;
 use stria_http::Query;
@@ -229,7 +232,9 @@ fn apply(map: &ClusterMap, changes: &[MapChange]) -> Result<ClusterMap, String> 
     let (remaining, needed) = (changed.storage_drives().count(), min_replicas(&changed));
     if remaining < needed.min(map.storage_drives().count()) {
         return Err(format!(
-            "this change could not finish: {remaining} storage drives would remain for {needed} replicas\nhint: add a drive first, or lower the replica count"
+            "this change could not finish: {} would remain for {}\nhint: add a drive first, or lower the replica count",
+            counted(remaining, "storage drive", "storage drives"),
+            counted(needed, "replica", "replicas")
         ));
     }
     Ok(changed)

@@ -1,6 +1,7 @@
 //! `POST /cluster/settings/NAME?value=VALUE`: changes one setting of the storage policy.
 
 use hyper::StatusCode;
+use stria_api::counted;
 use stria_config::parse_size;
 use stria_http::Query;
 use stria_placement::{ClusterMap, MapChange, PolicyChange, PolicyError};
@@ -42,8 +43,10 @@ pub(super) fn describe(map: &ClusterMap, change: &MapChange) -> String {
     let next = map.apply(change).unwrap_or_else(|_| map.clone());
     let (replicas, profile) = (next.replicas(), next.erasure_profile());
     let coding = profile.map_or("replicated".to_owned(), |profile| format!("erasure coded with {profile}"));
-    let mut text =
-        format!("the setting is saved; PGs have {replicas} replicas, and new large objects are {coding}");
+    let mut text = format!(
+        "the setting is saved; PGs have {}, and new large objects are {coding}",
+        counted(replicas, "replica", "replicas")
+    );
     if (map.replicas(), map.policy.placement) != (replicas, next.policy.placement) {
         text.push_str("; follow the rebalancing with `stria cluster status`");
     }

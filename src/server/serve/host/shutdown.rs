@@ -5,6 +5,7 @@
 
 use std::{cell::RefCell, rc::Rc, sync::atomic::Ordering, time::Duration};
 
+use stria_api::counted;
 use stria_env::{Env, sync::join_all};
 use stria_gateway::context::{ShardState, Shared};
 use stria_peer::Cancellation;
@@ -44,7 +45,8 @@ impl Host {
         };
         let report = |count| {
             print.borrow_mut()(&format!(
-                "stopping: {count} requests in flight; press Ctrl-C again to stop immediately"
+                "stopping: {} in flight; press Ctrl-C again to stop immediately",
+                counted(count, "request", "requests")
             ))
         };
         tokio::select! {

@@ -4,7 +4,7 @@
 //! versions to the site that runs the command, and reports what stays behind. Unless that is
 //! nothing, the removal needs `force`. The site learns of its removal from its next poll.
 
-use stria_api::{link::StrandedData, routes::DrainSite};
+use stria_api::{counted, link::StrandedData, routes::DrainSite};
 use stria_base::SiteName;
 use stria_env::Env;
 use stria_gateway::{
@@ -24,7 +24,8 @@ use crate::services::sites::POLL_NS;
 
 /// Returns `None` if nothing would be stranded.
 fn describe(data: &StrandedData, site: SiteName) -> Option<String> {
-    let unsent = (data.unsent > 0).then(|| format!("Site {site} has {} unsent changes.", data.unsent));
+    let unsent = (data.unsent > 0)
+        .then(|| format!("Site {site} has {}.", counted(data.unsent, "unsent change", "unsent changes")));
     let buckets = (!data.buckets.is_empty())
         .then(|| format!("Only site {site} has the objects of {}.", data.buckets.join(", ")));
     unsent.into_iter().chain(buckets).reduce(|first, second| format!("{first} {second}"))

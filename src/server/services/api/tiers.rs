@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use stria_api::{
+    counted,
     routes::PathParameters,
     tiers::{TierList, TierSettings, TierStatus, TieringResult},
 };
@@ -229,8 +230,9 @@ pub(super) async fn remove(request: &Request<'_>, class: StorageClass) -> Result
     let check_empty = async || match tier_usage(state).await?.get(&class) {
         Some(TierUsage { segments, live, .. }) => {
             let message = format!(
-                "The tier of {name} still has {segments} segments with {} objects, as of the last pass.",
-                live.objects
+                "The tier of {name} still has {} with {}, as of the last pass.",
+                counted(segments, "segment", "segments"),
+                counted(live.objects, "object", "objects")
             );
             Err(Failure::from(S3Error::new(ErrorCode::TierInUse, message)))
         }
@@ -299,8 +301,10 @@ pub(super) async fn run_now(request: &Request<'_>, name: &str) -> Result<Tiering
     lifecycle::run_now(state, &bucket).await?;
     let outcome = tier::run_now(state, &bucket, has_flag(request, "verify")).await?;
     if let Some(error) = outcome.error {
-        let message =
-            format!("The pass has moved {} bodies, and left others: {error}.", outcome.moved_bodies);
+        let message = format!(
+            "The pass has moved {}, and left others: {error}.",
+            counted(outcome.moved_bodies, "body", "bodies")
+        );
         return Err(S3Error::new(ErrorCode::ServiceUnavailable, message).into());
     }
     let PassOutcome { moved_bodies, moved_bytes, deleted_segments, verified_bytes, .. } = outcome;

@@ -64,7 +64,7 @@ fn a_backup_of_pointers_reports_the_segments_that_its_tier_has_lost() {
 
     let keys = elements(&tier.ok(get("/cold")).text(), "Key");
     tier.ok(delete(&format!("/cold/{}", keys.iter().find(|key| key.ends_with(".seg")).unwrap())));
-    let lost = "lost 1 objects or parts of bucket docs";
+    let lost = "lost 1 object or part of bucket docs";
     expect_message(port, verify, 3, lost);
     expect_message(start_with_keys_of(&store).ports.s3, &format!("restore {repository}"), 3, lost);
 }

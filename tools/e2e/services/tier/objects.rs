@@ -209,11 +209,12 @@ fn a_pass_finds_a_lost_segment_before_any_read_does() {
     assert!(store.try_run(ROOT, "tier run hot").expect_err("a segment is lost").contains("lacks segment"));
     store.run("remote pause far");
     store.restart();
-    assert!(store.run("tier list").contains("1 segments are MISSING"));
+    assert!(store.run("tier list").contains("1 segment is MISSING"));
     let status =
         || String::from_utf8(store.command(ROOT, "status").output().expect("it runs").stdout).unwrap();
     let is_reported = |text: &String| {
-        text.contains("health: degraded") && text.contains("1 segments in the tier of GLACIER_IR are missing")
+        text.contains("health: degraded")
+            && text.contains("1 segment is missing or corrupt in the tier of GLACIER_IR")
     };
     wait_for("the loss in the status", || Some(status()).filter(is_reported));
 
@@ -221,7 +222,7 @@ fn a_pass_finds_a_lost_segment_before_any_read_does() {
     store.run("remote resume far");
     store.run("tier run hot");
     assert_eq!(Port(store.ports.s3).tiered("missing_segments"), 0);
-    wait_for("the next count", || (!status().contains("segments in the tier")).then_some(()));
+    wait_for("the next count", || (!status().contains("corrupt in the tier")).then_some(()));
 }
 
 #[test]
