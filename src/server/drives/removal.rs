@@ -47,11 +47,11 @@ impl DriveManager {
         ))
     }
 
-    /// Marks the empty directories whose last drive was removed, because they need no replacement.
+    /// Marks the empty or unusable directories whose last drive was removed: they need no repair.
     /// A directory in which `map` expects a drive must have that drive's id already.
     pub(super) fn mark_erased(&self, map: &ClusterMap, drives: &mut [LocalDriveStatus]) {
-        for drive in drives.iter_mut().filter(|it| it.state == DriveCondition::Empty && it.drive_id.is_none())
-        {
+        let is_idle = |state| matches!(state, DriveCondition::Empty | DriveCondition::Failed);
+        for drive in drives.iter_mut().filter(|it| is_idle(it.state) && it.drive_id.is_none()) {
             let Some(path) = drive.path.as_deref() else { continue };
             let is_formatting = self.formatting.borrow().iter().any(|new| new.spec.directory == path);
             let was_removed = map.drives.iter().any(|(id, entry)| {

@@ -228,6 +228,12 @@ fn a_host_finds_its_store_after_the_only_named_drive_was_removed_and_erased() {
     server.wait_for_drive(0, DriveCondition::Removed);
     let listed = server.run(&["drive", "list"]).expect("listed");
     assert!(listed.contains("out of the server's options") && !listed.contains("drive replace"), "{listed}");
+
+    server.stop();
+    fs::create_dir_all(server.path(0)).expect("created");
+    fs::write(server.path(0).join("drive.json"), "unreadable").expect("written");
+    server.restart();
+    server.wait_for_drive(0, DriveCondition::Removed);
 }
 
 #[test]
