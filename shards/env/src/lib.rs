@@ -14,6 +14,7 @@ pub mod net;
 pub mod phase;
 pub mod port;
 pub mod sync;
+mod time_slice;
 pub mod wait;
 
 use std::future::Future;
@@ -24,6 +25,7 @@ pub use disk::{Disk, Durability, IoBuf};
 pub use net::Net;
 pub use port::Port;
 use stria_base::ShardId;
+pub use time_slice::{TimeSlice, yield_now};
 
 /// The environment of one core: clocks, randomness, tasks, buffers and volumes. It is cheap to
 /// clone and never leaves its core.

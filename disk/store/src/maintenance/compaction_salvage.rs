@@ -8,7 +8,7 @@
 use std::ops::{Bound, ControlFlow};
 
 use stria_base::{DataId, PgId, checksum::block_crc, units::align_up};
-use stria_env::{Disk, Env, disk::BLOCK_BYTES};
+use stria_env::{Disk, Env, disk::BLOCK_BYTES, yield_now};
 use stria_wal::{BodyKind, Change, InlineHeader};
 
 use crate::{
@@ -19,7 +19,6 @@ use crate::{
     space::io::wait_for_buf,
     store::{
         Store,
-        run_writer::yield_now,
         scrub_state::{Corruption, CorruptionKind},
     },
 };

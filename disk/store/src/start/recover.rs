@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use stria_base::VolumeId;
-use stria_env::Env;
+use stria_env::{Env, yield_now};
 
 use crate::{
     error::StoreError,
@@ -24,7 +24,6 @@ use crate::{
         superblock::{VolumeInfo, Writers},
     },
     start::report::ReplayReport,
-    store::run_writer::yield_now,
 };
 
 /// This many indexes of runs are read at once.

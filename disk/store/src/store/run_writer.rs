@@ -3,13 +3,10 @@
 //! Invariant: no borrow of a PG outlives a step of `ROWS_PER_STEP` rows, and no step writes. Runs
 //! on the PG's owner shard, inside a checkpoint.
 
-use std::{
-    ops::{Bound, ControlFlow},
-    task::Poll,
-};
+use std::ops::{Bound, ControlFlow};
 
 use stria_base::{MIB, PgId};
-use stria_env::{Durability, Env};
+use stria_env::{Durability, Env, yield_now};
 
 use crate::{
     error::StoreError,
@@ -200,18 +197,4 @@ fn join(extents: &mut Vec<Extent>, more: Vec<Extent>) {
             _ => extents.push(extent),
         }
     }
-}
-
-/// Yields to the other runnable tasks of this core.
-pub(crate) async fn yield_now() {
-    let mut has_yielded = false;
-    std::future::poll_fn(|context| {
-        if has_yielded {
-            return Poll::Ready(());
-        }
-        has_yielded = true;
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
