@@ -1,4 +1,4 @@
-//! A sampling CPU profiler for the threads of this process.
+//! A sampling CPU profiler for the threads of this process, and a counter of its allocations.
 //!
 //! A [`Profiler`] interrupts each selected thread at a fixed interval of that thread's CPU time,
 //! and records its call stack. The resulting [`Profile`] can be written as a flame graph, as folded
@@ -8,6 +8,7 @@
 //! Starting and finishing a profile read files, so they must not run on a data core. The design is
 //! explained in `docs/adr/2026-12-26-profiling.md`.
 
+mod allocations;
 mod folded;
 mod images;
 mod pprof;
@@ -16,6 +17,7 @@ mod sampler;
 mod threads;
 mod unwind;
 
+pub use allocations::{CountingAllocator, count_allocations};
 pub use folded::{differential_flame_graph, flame_graph};
 pub use profile::{Profile, Profiler};
 pub use threads::{Thread, threads};

@@ -100,6 +100,7 @@ impl ShardState {
             lag: self.router.cluster().map(Cluster::lag).unwrap_or_default(),
             lag_by_drive: lag_by_drive.into_iter().map(|(drive, records)| (drive.0, records)).collect(),
             replica_reads: self.router.cluster().map_or(0, Cluster::replica_reads),
+            replica_requests: self.router.cluster().map_or(0, Cluster::requests_received),
             repairs: self.router.cluster().map(Cluster::repair_stats).unwrap_or_default(),
             volumes: self.store().volume_usage(),
             io: io.filter(|(_, stats)| is_used(stats)).collect(),

@@ -250,6 +250,7 @@ impl<E: Env> Store<E> {
             inactive_frames: own_volumes[1..].iter().map(|volume| volume.next_seq - 1).sum(),
             block_cache: RefCell::default(),
             paged_stats: Cell::default(),
+            rows_visited: Cell::new(0),
             paged_out_ns: Cell::new(opened_ns),
             is_started: Cell::new(false),
             replicator: OnceCell::new(),

@@ -75,6 +75,7 @@ impl<E: Env> Cursor<E> {
             Bound::Included(key) => key.to_vec(),
             Bound::Excluded(key) => successor(key),
         };
+        store.count_visits(1);
         Self { store: store.clone(), pg, mode, from, version: None, runs: Vec::new(), ahead: 1 }
     }
 
@@ -139,6 +140,7 @@ impl<E: Env> Cursor<E> {
     fn step_in_memory(&mut self, pg: &Pg, each: &mut Visitor<'_>) -> bool {
         let (first, mut is_end) = (self.from.clone(), true);
         pg.index.scan(Bound::Included(&first), &mut |key, row| {
+            self.store.count_visits(1);
             let flow = each(
                 seek_after(&mut self.from, key),
                 RunRowView { seq: row.seq, hlc: row.hlc, row: Some(row) },
@@ -152,8 +154,9 @@ impl<E: Env> Cursor<E> {
     /// Merges the blocks read so far with up to `most` changes, and shows the rows below the first
     /// key that is still unread. Returns whether these were the last rows of the PG.
     fn step(&mut self, pg: &Pg, most: usize, each: &mut Visitor<'_>) -> Result<bool, StoreError> {
-        let Self { runs, from, mode, .. } = self;
+        let Self { store, runs, from, mode, .. } = self;
         let changes = pg.changes(Bound::Included(from), most);
+        store.count_visits(changes.len() as u64);
         let unread = runs.iter().filter_map(|run| run.unread_key()).min().map(Box::from);
         // At most `most` changes were asked for. When exactly `most` were found, further ones may
         // follow.
@@ -179,6 +182,7 @@ impl<E: Env> Cursor<E> {
             change.iter().for_each(|change| show(change.view()));
             let mut is_known = change.is_some();
             for run in runs.iter_mut().filter(|run| run.key() == Some(key)) {
+                store.count_visits(1);
                 if !std::mem::replace(&mut is_known, true) {
                     show(run.row()?);
                 }

@@ -133,6 +133,8 @@ pub(crate) struct Inner<E: Env> {
     pub(crate) scrub: ScrubState,
     pub(crate) block_cache: RefCell<BlockCache>,
     pub(crate) paged_stats: Cell<PagedStats>,
+    /// See [`StoreStats::rows_visited`](crate::StoreStats::rows_visited).
+    pub(crate) rows_visited: Cell<u64>,
     /// When a PG was last paged out, in nanoseconds on the monotonic clock.
     pub(crate) paged_out_ns: Cell<u64>,
     /// Whether writes are accepted: all runs were read, and it is known which space is free.
@@ -228,11 +230,16 @@ impl<E: Env> Store<E> {
         self.0.hlc.borrow_mut().observe(seen);
     }
 
+    pub(crate) fn count_visits(&self, rows: u64) {
+        self.0.rows_visited.set(self.0.rows_visited.get().wrapping_add(rows));
+    }
+
     /// Calls `f` with the visible row of a key, or with `None` if there is none.
     ///
     /// # Panics
     /// If the PG is paged and the caller does not hold the key. See [`Store::resolve`].
     pub fn row<R>(&self, pg: PgId, key: &[u8], f: impl FnOnce(Option<RowView<'_>>) -> R) -> R {
+        self.count_visits(1);
         f(self.pg(pg).borrow().visible(key))
     }
 
@@ -244,6 +251,7 @@ impl<E: Env> Store<E> {
         key: &[u8],
         f: impl FnOnce(Option<RowView<'_>>, Option<Ticket>) -> R,
     ) -> R {
+        self.count_visits(1);
         let pg = self.pg(pg).borrow();
         match pg.pending.get(key) {
             Some(pending) => f(pending.row.as_ref().map(Row::view), Some(pg.ticket(pending))),
@@ -264,7 +272,11 @@ impl<E: Env> Store<E> {
     ) {
         let pg = self.pg(pg).borrow();
         assert!(!pg.pages.is_paged, "a paged PG must be scanned with scan_rows");
-        pg.index.scan(from, &mut each);
+        self.count_visits(1);
+        pg.index.scan(from, &mut |key, row| {
+            self.count_visits(1);
+            each(key, row)
+        });
     }
 
     /// Sequences one atomic set of changes. Changes are ordered by the order of these calls.

@@ -95,6 +95,9 @@ impl<E: Env> Store<E> {
             yield_now().await;
         }
         run.rows = builder.rows();
+        if cursor.is_none() {
+            self.count_visits(run.rows);
+        }
         if run.rows == 0 {
             return Ok(None);
         }

@@ -9,6 +9,9 @@ use crate::store::scrub_state::ScrubStats;
 pub struct StoreStats {
     /// The number of visible rows.
     pub rows: u64,
+    /// The rows that lookups, scans and checkpoints have visited since startup, including skipped
+    /// tombstones and superseded rows. A lookup or a seek counts as one row.
+    pub rows_visited: u64,
     /// The memory used by the index, in bytes.
     pub index_bytes: u64,
     /// The memory above which the index is paged, in bytes.

@@ -24,6 +24,7 @@ impl<E: Env> Store<E> {
         let paged = self.0.paged_stats.get();
         let mut stats = StoreStats { unusable_bytes, write_errors, paged, ..StoreStats::default() };
         stats.paged.cache_bytes = self.0.block_cache.borrow().bytes();
+        stats.rows_visited = self.0.rows_visited.get();
         stats.index_bytes_max = self.0.index_bytes_max.get();
         stats.index_bytes = stats.paged.cache_bytes;
         for pg in self.0.pgs.iter().flatten() {

@@ -6,7 +6,7 @@ mod server;
 mod ticks;
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::BTreeMap,
     rc::{Rc, Weak},
     sync::Arc,
@@ -64,6 +64,7 @@ pub(crate) struct DataPlane<E: Env> {
     pins: Rc<GrantedPins<E>>,
     pub(crate) reads: Rc<ReplicaReads<E>>,
     pub(crate) executor: Rc<CallExecutor<E>>,
+    requests_received: Cell<u64>,
     pub(crate) fragments: Rc<FragmentClient<E>>,
     pub(crate) collector: Rc<FragmentCollector<E>>,
     pub(crate) layouts: Rc<LayoutTracker<E>>,
@@ -132,6 +133,7 @@ impl<E: Env> DataPlane<E> {
             pins,
             reads,
             executor,
+            requests_received: Cell::new(0),
             outbox,
             space,
             in_sync,
@@ -386,6 +388,12 @@ impl<E: Env> Cluster<E> {
     #[must_use]
     pub fn pg_visits(&self) -> u64 {
         self.0.shard.activity.visits()
+    }
+
+    /// Returns the number of requests that this shard has received, except lease renewals.
+    #[must_use]
+    pub fn requests_received(&self) -> u64 {
+        self.0.requests_received.get()
     }
 
     /// Returns the number of reads at the level `one` that this shard has served as a replica.

@@ -55,6 +55,9 @@ impl<E: Env> Service<E::Buf> for DataPlane<E> {
         context: &mut Context<'_>,
     ) {
         let env = self.shard.env.clone();
+        if !matches!(request, Request::RenewLeases(_)) {
+            self.requests_received.set(self.requests_received.get() + 1);
+        }
         let serves_client =
             matches!(request, Request::ExecuteCall(_) | Request::BeginUpload(_) | Request::UploadBody(_));
         let is_removed = matches!(from, Origin::Drive(drive) if self.shard.is_removed(drive));

@@ -222,6 +222,8 @@ pub struct ShardReport {
     pub lag_by_drive: Vec<(u16, u64)>,
     /// The reads that the shard has served as a replica.
     pub replica_reads: u64,
+    /// The requests received from gateways and other shards, except lease renewals.
+    pub replica_requests: u64,
     /// The repairs from other replicas.
     pub repairs: RepairStats,
     /// How full each volume of the shard is.

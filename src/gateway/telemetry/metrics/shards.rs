@@ -84,6 +84,18 @@ const METRICS: &[Metric] = &[
         Counter,
         |r| r.replica_reads as f64,
     ),
+    (
+        "stria_replica_requests_total",
+        "Requests that the shard has received from gateways and other shards, except lease renewals.",
+        Counter,
+        |r| r.replica_requests as f64,
+    ),
+    (
+        "stria_index_rows_visited_total",
+        "Index rows visited by lookups, scans and checkpoints, including tombstones. A seek counts as one.",
+        Counter,
+        |r| r.store.rows_visited as f64,
+    ),
     ("stria_rows", "Rows in the object index.", Gauge, |r| r.store.rows as f64),
     ("stria_index_bytes", "Memory used by the object index.", Gauge, |r| r.store.index_bytes as f64),
     ("stria_index_budget_bytes", "Memory above which the object index is paged.", Gauge, |r| {
