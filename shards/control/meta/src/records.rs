@@ -298,6 +298,7 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
             _ => return Err(MetaStoreError::Corrupt(format!("unknown cluster record {key:?}"))),
         }
     }
+    map.compiled = stria_placement::SharedTopology::of(&map);
     Ok((map, Locks::load(locks.into_iter())))
 }
 

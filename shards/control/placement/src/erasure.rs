@@ -89,7 +89,9 @@ impl ClusterMap {
     pub fn body_form(&self, bucket: BucketId) -> BodyForm {
         let own = self.erasure.buckets.get(&bucket.0).copied().unwrap_or_default();
         let profile = match self.resolve_erasure(own.erasure.unwrap_or(self.policy.erasure)) {
-            Some(profile) if profile.fragments() > self.storage_drives().count() => self.policy.auto_profile,
+            Some(profile) if self.storage_drives().nth(profile.fragments() - 1).is_none() => {
+                self.policy.auto_profile
+            }
             profile => profile,
         };
         BodyForm { profile, threshold: self.erasure_threshold_of(bucket) }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use crate::{ClusterMap, DriveId, PgMapping, plan::target_set};
+use crate::{ClusterMap, DriveId, PgMapping, Topology, plan::target_set};
 
 /// The outcome of rebalancing a map.
 #[derive(Debug)]
@@ -18,8 +18,9 @@ impl Forecast {
     #[must_use]
     pub fn of(map: &ClusterMap) -> Self {
         let mut forecast = Self { map: map.clone(), backfills: BTreeMap::new() };
+        let topology = Topology::of(map);
         for (pg, mapping) in (0..).zip(&mut forecast.map.pgs) {
-            let acting = target_set(map, pg, &mapping.acting);
+            let acting = target_set(map, &topology, pg, &mapping.acting);
             for id in acting.iter().filter(|id| !mapping.acting.contains(id)) {
                 *forecast.backfills.entry(*id).or_default() += 1;
             }

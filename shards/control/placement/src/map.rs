@@ -20,7 +20,8 @@ use self::incarnation::{
 };
 use crate::{
     ClusterGeneration, ClusterVersion, DriveSpace, ErasureChange, ErasureState, PolicyChange, PolicyError,
-    Recovery, RecoveryPhase, StoragePolicy, SyncReport, SyncTable, VersionChange, quorum, sync,
+    Recovery, RecoveryPhase, SharedTopology, StoragePolicy, SyncReport, SyncTable, VersionChange, quorum,
+    sync,
 };
 
 /// The drives that store a PG in one epoch.
@@ -106,6 +107,8 @@ pub struct ClusterMap {
     pub preferred_primaries: BTreeMap<u16, DriveId>,
     /// The drives that may lack acknowledged writes.
     pub sync: SyncTable,
+    /// The cache behind [`Topology::of`](crate::Topology::of). It is not stored.
+    pub compiled: SharedTopology,
 }
 
 /// Number of admin request signatures that the map keeps for replay protection. It exceeds the
@@ -379,11 +382,12 @@ impl ClusterMap {
             next.update_automatic_settings();
             next.update_evacuation(self);
         }
+        next.compiled = SharedTopology::of(&next);
         Ok(next)
     }
 
     /// Whether both maps agree in everything that [`Self::topology`] covers.
-    pub(crate) fn has_topology_of(&self, other: &Self) -> bool {
+    fn has_topology_of(&self, other: &Self) -> bool {
         let mut pairs = self.drives.iter().zip(&other.drives);
         self.policy == other.policy
             && self.drives.len() == other.drives.len()

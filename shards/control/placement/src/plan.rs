@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use stria_base::PgId;
 
 use crate::{
-    ClusterMap, DRIVE_ID_STRIDE, Drive, DriveId, DriveState, Fullness, PgMapping, choose, quorum, space_of,
+    ClusterMap, DRIVE_ID_STRIDE, Drive, DriveId, DriveState, Fullness, PgMapping, Topology, quorum, space_of,
 };
 
 /// The default number of replicas of each PG, and the size of the smallest cluster.
@@ -36,8 +36,7 @@ pub fn min_replicas(map: &ClusterMap) -> usize {
 /// storage drives if that is lower.
 #[must_use]
 pub fn target_replicas(map: &ClusterMap) -> usize {
-    let stays = |drive: &&Drive| matches!(drive.state, DriveState::Active | DriveState::Drained);
-    map.drives.values().filter(stays).count().min(map.replicas())
+    map.drives.values().filter(|drive| drive.is_target()).take(map.replicas()).count()
 }
 
 /// Number of concurrent backfills to one drive for PGs that have a single replica and need more,
@@ -66,54 +65,14 @@ impl RebalanceLimits {
 /// The order rotates between consecutive PGs, because a bucket uses consecutive PGs, and between
 /// the PGs of one shard, so that all shards are primary equally often. The order of the other
 /// replicas alternates too, which spreads a failed drive's primaries evenly.
-pub(crate) fn target_set(map: &ClusterMap, pg: u16, acting: &[DriveId]) -> Vec<DriveId> {
-    complete_target_set(map, pg, acting, &staying_targets(map, pg))
-}
-
-/// Returns the part of a PG's target set that depends only on the topology.
-fn staying_targets(map: &ClusterMap, pg: u16) -> Vec<DriveId> {
-    let stays = |_, drive: &Drive| matches!(drive.state, DriveState::Active | DriveState::Drained);
-    choose(map, &pg.to_le_bytes(), map.replicas(), &[], stays)
-}
-
-/// Remembers the ranking of the drives for each PG until the topology changes.
-#[derive(Debug, Default)]
-pub struct TargetSetCache {
-    /// The drives and policy for which `staying` was computed.
-    topology: ClusterMap,
-    staying: Vec<Vec<DriveId>>,
-}
-
-impl TargetSetCache {
-    fn refresh(&mut self, map: &ClusterMap) {
-        if self.staying.len() != map.pgs.len() || !self.topology.has_topology_of(map) {
-            self.topology =
-                ClusterMap { drives: map.drives.clone(), policy: map.policy, ..ClusterMap::default() };
-            self.staying = (0..map.pgs.len()).map(|pg| staying_targets(map, pg as u16)).collect();
-        }
-    }
-
-    /// As [`plan_changes`], without ranking the drives again. A drive in `held_down` keeps its
-    /// primaries, but gets further ones only if no other replica is as suitable.
-    #[must_use]
-    pub fn plan_changes(
-        &mut self,
-        map: &ClusterMap,
-        limits: RebalanceLimits,
-        held_down: &BTreeSet<DriveId>,
-    ) -> Vec<(u16, PgMapping)> {
-        self.refresh(map);
-        plan_with_targets(map, limits, held_down, &self.staying)
-    }
-}
-
-fn complete_target_set(map: &ClusterMap, pg: u16, acting: &[DriveId], staying: &[DriveId]) -> Vec<DriveId> {
+pub(crate) fn target_set(map: &ClusterMap, topology: &Topology, pg: u16, acting: &[DriveId]) -> Vec<DriveId> {
+    let staying = topology.copyset(pg, map.replicas());
     let goes = |id, drive: &Drive| {
         matches!(drive.state, DriveState::Leaving | DriveState::Out) && acting.contains(&id)
     };
-    let mut target_set = choose(map, &pg.to_le_bytes(), min_replicas(map), staying, goes);
+    let mut target_set = topology.choose(map, &pg.to_le_bytes(), topology.min_replicas(), &staying, &goes);
     target_set.sort_unstable();
-    let shards = map.drives.values().map(|drive| drive.shards).max().unwrap_or(1).max(1);
+    let shards = topology.shards_max;
     let (turn, count) = (usize::from(pg / shards + pg % shards), target_set.len().max(1));
     target_set.rotate_left(turn % count);
     if let Some((_, others)) = target_set.split_first_mut().filter(|_| !(turn / count).is_multiple_of(2)) {
@@ -127,16 +86,25 @@ fn complete_target_set(map: &ClusterMap, pg: u16, acting: &[DriveId], staying: &
 
 /// Whether `drive` is in the target set of a PG whose acting set is `acting`.
 #[must_use]
-pub fn should_store(map: &ClusterMap, pg: PgId, acting: &[DriveId], drive: DriveId) -> bool {
-    target_set(map, pg.0, acting).contains(&drive)
+pub fn should_store(
+    map: &ClusterMap,
+    topology: &Topology,
+    pg: PgId,
+    acting: &[DriveId],
+    drive: DriveId,
+) -> bool {
+    target_set(map, topology, pg.0, acting).contains(&drive)
 }
 
 /// Counts the PGs whose acting set lacks a live drive of their target set, whether or not the
 /// backfill has started.
 #[must_use]
 pub fn misplaced_pgs(map: &ClusterMap) -> usize {
+    let topology = Topology::of(map);
     let is_misplaced = |pg, mapping: &PgMapping| {
-        target_set(map, pg, &mapping.acting).iter().any(|id| is_up(map, id) && !mapping.acting.contains(id))
+        target_set(map, &topology, pg, &mapping.acting)
+            .iter()
+            .any(|id| is_up(map, id) && !mapping.acting.contains(id))
     };
     (0..).zip(&map.pgs).filter(|(pg, mapping)| is_misplaced(*pg, mapping)).count()
 }
@@ -182,8 +150,9 @@ fn is_full(map: &ClusterMap, id: &DriveId) -> bool {
 /// to, so nothing moves until a drive changes.
 #[must_use]
 pub fn initial_mappings(map: &ClusterMap, pg_count: u16) -> Vec<(u16, PgMapping)> {
+    let topology = Topology::of(map);
     let first = |pg| {
-        let acting = target_set(map, pg, &[]);
+        let acting = target_set(map, &topology, pg, &[]);
         let primary = choose_primary(map, &acting, &acting).or(acting.first().copied()).unwrap_or_default();
         let incarnation = map.drives.get(&primary).map_or(0, |drive| drive.incarnation);
         let epoch = map.pgs.get(usize::from(pg)).map_or(0, |known| known.epoch) + 1;
@@ -210,7 +179,7 @@ pub fn initial_mappings(map: &ClusterMap, pg_count: u16) -> Vec<(u16, PgMapping)
 /// backfills that wait for such a drive do not count against the limits.
 #[must_use]
 pub fn plan_changes(map: &ClusterMap, limits: RebalanceLimits) -> Vec<(u16, PgMapping)> {
-    TargetSetCache::default().plan_changes(map, limits, &BTreeSet::new())
+    plan_changes_with_hold_downs(map, limits, &BTreeSet::new())
 }
 
 /// The moves that are in flight, counted against their limits.
@@ -253,15 +222,18 @@ impl MoveBudget {
     }
 }
 
-fn plan_with_targets(
+/// As [`plan_changes`]. A drive in `held_down` keeps its primaries, but gets further ones only if
+/// no other replica is as suitable.
+#[must_use]
+pub fn plan_changes_with_hold_downs(
     map: &ClusterMap,
     limits: RebalanceLimits,
     held_down: &BTreeSet<DriveId>,
-    staying: &[Vec<DriveId>],
 ) -> Vec<(u16, PgMapping)> {
+    let topology = Topology::of(map);
     let (mut changes, mut budget) = (Vec::new(), MoveBudget::new(map, limits));
     for (pg, mapping) in least_redundant_first(map) {
-        let target_set = complete_target_set(map, pg as u16, &mapping.acting, &staying[pg]);
+        let target_set = target_set(map, &topology, pg as u16, &mapping.acting);
         let preference = primary_preference(map, mapping, &target_set, held_down);
         if let Some(next) = fail_over(map, mapping, &preference) {
             changes.push((pg as u16, next));
@@ -507,7 +479,7 @@ fn promote(map: &ClusterMap, pg: PgId, mapping: &PgMapping, drives: &[DriveId]) 
     }
     let has_log =
         |id: &DriveId| mapping.acting.contains(id) || mapping.learners.contains(id) && drives.contains(id);
-    let target_set = target_set(map, pg.0, &mapping.acting);
+    let target_set = target_set(map, &Topology::of(map), pg.0, &mapping.acting);
     let mut acting: Vec<DriveId> = target_set.iter().copied().filter(has_log).collect();
     // For each learner that has not caught up, one replica of the old acting set stays, preferably
     // one that is up.

@@ -101,7 +101,7 @@ impl FromStr for ErasureSetting {
     }
 }
 
-/// The way in which [`crate::choose`] ranks the drives.
+/// The way in which [`crate::Topology::choose`] ranks the drives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PlacementAlgorithm {

@@ -1,21 +1,28 @@
-//! Locations, failure domains, and [`choose`], which spreads replicas and fragments over them.
+//! Locations, failure domains, and the [`Topology`] that spreads replicas and fragments over them.
 //!
 //! The hierarchy is region, zone, rack, host, drive. A name is qualified by the levels above it, so
 //! two zones may each have a rack `1`. A drive that has no name at some level shares that level
 //! only with the drives with which it shares the next named level below. A drive without any name
 //! is therefore a failure domain of its own.
 
+mod compiled;
+mod copysets;
+mod ranking;
+mod shared;
+
 use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
-use stria_base::hash::hash64;
 
-use crate::{ClusterMap, DEFAULT_WEIGHT, Drive, DriveId, PlacementAlgorithm};
+pub use self::{
+    compiled::{DriveSet, Topology},
+    copysets::coded_body_id,
+    shared::SharedTopology,
+};
+use crate::{ClusterMap, Drive, DriveId};
 
 /// Number of levels that have names.
 const NAMED_LEVELS: usize = 4;
-/// Number of points that the heaviest drive has on the hash ring.
-const RING_POINTS_MAX: u32 = 128;
 
 /// The place of a drive in the hierarchy, apart from [`Drive::zone`]. An empty name is unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,33 +93,26 @@ impl fmt::Display for DomainLevel {
 /// Identifies a failure domain: by its qualified name, or by its only drive.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum DomainKey<'a> {
-    Named([&'a str; NAMED_LEVELS]),
+    Named([Option<&'a str>; NAMED_LEVELS]),
     Single(DriveId),
 }
 
-fn names(drive: &Drive) -> [&str; NAMED_LEVELS] {
-    [&drive.location.region, &drive.zone, &drive.location.rack, &drive.location.host]
+/// Returns the names of a drive's levels. Unknown ones are `None` rather than empty, because the
+/// AVX-512 `memcmp` of glibc is very slow on the dangling pointer of an empty string.
+pub(crate) fn names(drive: &Drive) -> [Option<&str>; NAMED_LEVELS] {
+    let names = [&drive.location.region, &drive.zone, &drive.location.rack, &drive.location.host];
+    names.map(|name| Some(name.as_str()).filter(|name| !name.is_empty()))
 }
 
 fn domain_key(id: DriveId, drive: &Drive, level: DomainLevel) -> DomainKey<'_> {
     let mut names = names(drive);
-    match (level as usize..NAMED_LEVELS).find(|level| !names[*level].is_empty()) {
+    match (level as usize..NAMED_LEVELS).find(|level| names[*level].is_some()) {
         Some(named) => {
-            names[named + 1..].fill("");
+            names[named + 1..].fill(None);
             DomainKey::Named(names)
         }
         None => DomainKey::Single(id),
     }
-}
-
-/// Returns the number of levels, from region to host, at which two drives are in the same domain.
-/// The higher it is, the closer they are.
-#[must_use]
-pub fn shared_levels(map: &ClusterMap, one: DriveId, other: DriveId) -> usize {
-    let key = |id: DriveId, level: DomainLevel| map.drives.get(&id).map(|drive| domain_key(id, drive, level));
-    let is_shared =
-        |level: &DomainLevel| key(one, *level).is_some() && key(one, *level) == key(other, *level);
-    DomainLevel::NAMED.into_iter().filter(is_shared).count()
 }
 
 /// A partition of the drives of a map into the failure domains of one level.
@@ -130,7 +130,7 @@ impl FailureDomains {
     #[must_use]
     pub fn of(map: &ClusterMap) -> Self {
         let is_named = |level: &DomainLevel| {
-            map.storage_drives().any(|(_, drive)| !names(drive)[*level as usize].is_empty())
+            map.storage_drives().any(|(_, drive)| names(drive)[*level as usize].is_some())
         };
         let mut levels = DomainLevel::NAMED.into_iter().filter(is_named).map(|level| Self::at(map, level));
         levels.find(|domains| domains.count() > 1).unwrap_or_else(|| Self::at(map, DomainLevel::Drive))
@@ -188,109 +188,7 @@ impl FailureDomains {
     }
 }
 
-/// Extends `keep` to `count` distinct drives, or to fewer if too few are eligible.
-///
-/// The eligible drives are ranked for `seed`. Each pick is the best-ranked drive among those whose
-/// region has the fewest picks so far, then whose zone has, then rack, then host. The drives of
-/// `keep` count as picks whether or not they are eligible.
-#[must_use]
-pub fn choose(
-    map: &ClusterMap,
-    seed: &[u8],
-    count: usize,
-    keep: &[DriveId],
-    is_eligible: impl Fn(DriveId, &Drive) -> bool,
-) -> Vec<DriveId> {
-    let mut chosen = keep.to_vec();
-    if chosen.len() >= count {
-        return chosen;
-    }
-    let keys = |id: DriveId, drive| DomainLevel::NAMED.map(|level| domain_key(id, drive, level));
-    let eligible = map.drives.iter().filter(|(id, drive)| !keep.contains(id) && is_eligible(**id, drive));
-    let ranking = Ranking::new(map, seed);
-    let mut candidates: Vec<Candidate<'_>> = eligible
-        .map(|(&id, drive)| Candidate {
-            id,
-            score: ranking.score(id, drive),
-            keys: keys(id, drive),
-            picks: [0; NAMED_LEVELS],
-        })
-        .collect();
-    candidates.sort_by(|a, b| b.score.total_cmp(&a.score).then(a.id.cmp(&b.id)));
-    for kept in keep.iter().filter_map(|id| Some(keys(*id, map.drives.get(id)?))) {
-        candidates.iter_mut().for_each(|candidate| candidate.count_pick(&kept));
-    }
-    while chosen.len() < count {
-        let Some(best) = (0..candidates.len()).min_by_key(|at| candidates[*at].picks) else { break };
-        let best = candidates.remove(best);
-        candidates.iter_mut().for_each(|candidate| candidate.count_pick(&best.keys));
-        chosen.push(best.id);
-    }
-    chosen
-}
-
-/// An eligible drive, with the number of picks in its domain at each level.
-struct Candidate<'a> {
-    id: DriveId,
-    score: f64,
-    keys: [DomainKey<'a>; NAMED_LEVELS],
-    picks: [usize; NAMED_LEVELS],
-}
-
-impl Candidate<'_> {
-    fn count_pick(&mut self, picked: &[DomainKey<'_>; NAMED_LEVELS]) {
-        for ((picks, own), picked) in self.picks.iter_mut().zip(&self.keys).zip(picked) {
-            *picks += usize::from(own == picked);
-        }
-    }
-}
-
-/// The order of the drives for one seed. The highest score wins.
-enum Ranking<'a> {
-    Straw2 { seed: &'a [u8] },
-    Ring { position: u64, weight_max: u32 },
-    Modulo { first: DriveId },
-}
-
-/// Returns a drive's weight in hundredths, after any cut for its lack of space.
-fn weight(drive: &Drive) -> u32 {
-    let configured = if drive.weight == 0 { DEFAULT_WEIGHT } else { drive.weight };
-    u32::from(configured) * (100 - u32::from(drive.space.weight_cut_percent.min(99)))
-}
-
-impl<'a> Ranking<'a> {
-    fn new(map: &ClusterMap, seed: &'a [u8]) -> Self {
-        match map.policy.placement {
-            PlacementAlgorithm::Straw2 => Self::Straw2 { seed },
-            PlacementAlgorithm::Ring => {
-                let weight_max = map.storage_drives().map(|(_, drive)| weight(drive)).max().unwrap_or(1);
-                Self::Ring { position: hash64(0, seed), weight_max }
-            }
-            PlacementAlgorithm::Modulo => {
-                let at = hash64(0, seed) % map.storage_drives().count().max(1) as u64;
-                Self::Modulo { first: map.storage_drives().nth(at as usize).map_or(DriveId(0), |(id, _)| id) }
-            }
-        }
-    }
-
-    fn score(&self, id: DriveId, drive: &Drive) -> f64 {
-        let hashed = u64::from(drive.placement_id.unwrap_or(id).0);
-        match *self {
-            // This is CRUSH's straw2 (Weil, 2006): a drive with twice the weight wins twice as
-            // often. 53 bits of the hash give a fraction in the open interval (0, 1).
-            Self::Straw2 { seed } => {
-                let hash = hash64(hashed, seed);
-                (((hash >> 11) as f64 + 0.5) / (1_u64 << 53) as f64).ln() / f64::from(weight(drive))
-            }
-            Self::Ring { position, weight_max } => {
-                let points = (weight(drive) * RING_POINTS_MAX).div_ceil(weight_max).min(RING_POINTS_MAX);
-                let distance = |point: u32| hash64(hashed, &point.to_le_bytes()).wrapping_sub(position);
-                -((0..points).map(distance).min().unwrap_or(u64::MAX) as f64)
-            }
-            Self::Modulo { first } => -f64::from(id.0.wrapping_sub(first.0)),
-        }
-    }
-}
-
+#[cfg(test)]
+mod reference;
 #[cfg(test)]
 pub(crate) mod tests;

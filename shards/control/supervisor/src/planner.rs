@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use stria_placement::{ClusterMap, DriveId, PgMapping, RebalanceLimits, TargetSetCache};
+use stria_placement::{ClusterMap, DriveId, PgMapping, RebalanceLimits, plan_changes_with_hold_downs};
 
 use crate::redundancy::unavailable_pgs;
 
@@ -21,13 +21,12 @@ pub(crate) struct Planner {
     map: ClusterMap,
     plan: Option<Plan>,
     unavailable: Option<Vec<u16>>,
-    target_sets: TargetSetCache,
     /// Number of scans over all PGs so far.
     pub(crate) scans: u64,
 }
 
 impl Planner {
-    /// As [`TargetSetCache::plan_changes`].
+    /// As [`plan_changes_with_hold_downs`].
     pub(crate) fn plan_changes(
         &mut self,
         map: &ClusterMap,
@@ -38,7 +37,7 @@ impl Planner {
         self.plan.take_if(|plan| plan.limits != limits || plan.held_down != held_down);
         let plan = self.plan.get_or_insert_with(|| {
             self.scans += 1;
-            let mappings = self.target_sets.plan_changes(map, limits, &held_down);
+            let mappings = plan_changes_with_hold_downs(map, limits, &held_down);
             Plan { limits, held_down, mappings }
         });
         &plan.mappings

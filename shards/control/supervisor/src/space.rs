@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 use stria_base::{SpaceUsage, space::NEAR_FULL_PERCENT};
 use stria_placement::{
     ClusterMap, DEFAULT_WEIGHT, Drive, DriveId, DriveSpace, FailureDomains, Forecast, Fullness, MapChange,
-    choose, must_stay_full, space_of, target_replicas,
+    Topology, must_stay_full, space_of, target_replicas,
 };
 
 use crate::{DriveStats, MonoTime, slow_drives::is_storage_drive};
@@ -186,8 +186,9 @@ pub fn predicted_bytes(map: &ClusterMap, forecast: &Forecast, stats: &Stats) -> 
     let mut bytes =
         BTreeMap::from_iter(settled.drives.keys().map(|id| (*id, pgs_on(settled, id) * pg_bytes)));
     let width = profile.map_or(0, |profile| profile.fragments());
+    let topology = Topology::of(settled);
     for body in 0..SAMPLED_BODIES {
-        for holder in choose(settled, &body.to_le_bytes(), width, &[], |_, drive| is_storage_drive(drive)) {
+        for holder in topology.copyset(body as u16, width) {
             *bytes.entry(holder).or_default() += fragment_bytes / SAMPLED_BODIES / width as u64;
         }
     }

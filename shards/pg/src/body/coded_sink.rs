@@ -16,7 +16,7 @@ use stria_env::{
     sync::{Either, Permit, Receiver, oneshot, race},
 };
 use stria_erasure::Encoder;
-use stria_placement::ErasureProfile;
+use stria_placement::{ErasureProfile, coded_body_id};
 use stria_store::{BlockChecksums, NewBody};
 
 use crate::{
@@ -98,12 +98,14 @@ impl<E: Env> CodedSink<E> {
         let Either::First(_memory) = race(memory, env.sleep_for(timeouts::CODED_WRITE_MEMORY)).await else {
             return None;
         };
-        let locator = LayoutLocator { pg: object.pg, body: new_data_id(env) };
-        let holders =
-            choose_holders(&client.view.map(), locator.body, profile, |drive| client.is_full(drive));
-        let (set, domains) = (client.new_fragments(profile.data, cell_log2, &holders), client.view.domains());
+        let locator = LayoutLocator { pg: object.pg, body: coded_body_id(new_data_id(env)) };
+        let topology = client.view.topology().clone();
+        let holders = choose_holders(&client.view.map(), &topology, locator.body, profile, |drive| {
+            client.is_full(drive)
+        });
+        let set = client.new_fragments(profile.data, cell_log2, &holders);
         let is_enough = move |set: &FragmentSet| {
-            is_write_quorum(&domains, set)
+            is_write_quorum(topology.domains(), set)
                 && (required == FragmentsRequired::Quorum || set.slots.iter().all(Option::is_some))
         };
         if !is_enough(&set) {

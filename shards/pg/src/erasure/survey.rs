@@ -274,7 +274,7 @@ impl<E: Env> ErasureMaintenance<E> {
         let (now, down_time) = (self.shard.env.now(), self.plane.fragments.options.get().urgent_down_time);
         let planner = RepairPlanner {
             map: &self.shard.map(),
-            domains: &self.shard.domains(),
+            topology: &self.shard.topology(),
             is_damaged: &|fragment| walk.damaged.contains_key(&fragment),
             is_long_down: &|drive| {
                 self.down_since.borrow().get(&drive).is_some_and(|since| now >= *since + down_time)

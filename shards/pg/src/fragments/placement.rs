@@ -1,24 +1,27 @@
 //! Chooses the holders of new fragments, and plans the repair of existing ones. Everything here is
-//! a pure function of the cluster map.
+//! a pure function of the cluster map. Assessing a healthy body on its copyset allocates nothing,
+//! and looks only at its holders.
 
-use std::collections::BTreeMap;
-
+use arrayvec::ArrayVec;
 use stria_base::DataId;
 use stria_engine::layout::{Fragment, FragmentSet};
 use stria_placement::{
-    ClusterMap, Drive, DriveId, DriveState, ErasureProfile, FailureDomains, Fullness, choose,
+    ClusterMap, Drive, DriveId, DriveState, ErasureProfile, FRAGMENTS_MAX, FailureDomains, Fullness, Topology,
 };
+
+/// At most one value for each slot of a body.
+type PerSlot<T> = ArrayVec<T, FRAGMENTS_MAX>;
 
 /// Whether new fragments may be placed on a drive, provided that it is up.
 pub(crate) fn is_storage_drive(drive: &Drive) -> bool {
-    matches!(drive.state, DriveState::Active | DriveState::Drained)
+    drive.is_target()
 }
 
 /// Returns how many of `holders` are in each failure domain, largest first.
-fn count_by_domain(domains: &FailureDomains, holders: impl Iterator<Item = DriveId>) -> Vec<usize> {
-    let mut counts: BTreeMap<usize, usize> = BTreeMap::new();
-    holders.for_each(|drive| *counts.entry(domains.domain(drive)).or_default() += 1);
-    let mut counts: Vec<usize> = counts.into_values().collect();
+fn count_by_domain(domains: &FailureDomains, holders: impl Iterator<Item = DriveId>) -> PerSlot<usize> {
+    let mut numbers: PerSlot<usize> = holders.map(|drive| domains.domain(drive)).collect();
+    numbers.sort_unstable();
+    let mut counts: PerSlot<usize> = numbers.chunk_by(|a, b| a == b).map(<[usize]>::len).collect();
     counts.sort_unstable_by(|a, b| b.cmp(a));
     counts
 }
@@ -46,16 +49,18 @@ pub(crate) fn is_write_quorum(domains: &FailureDomains, set: &FragmentSet) -> bo
 /// empty, so that reads need no decoding. Slow drives are used only if there are no others.
 pub(crate) fn choose_holders(
     map: &ClusterMap,
+    topology: &Topology,
     body: DataId,
     profile: ErasureProfile,
     is_full: impl Fn(DriveId) -> bool,
 ) -> Vec<Option<DriveId>> {
-    let (seed, width) = (body.0.to_le_bytes(), usize::from(profile.data + profile.parity));
-    let is_usable = |id, drive: &Drive| {
-        drive.is_up && is_storage_drive(drive) && !drive.space.is_bypassed && !is_full(id)
-    };
-    let fast = choose(map, &seed, width, &[], |id, drive| is_usable(id, drive) && !drive.is_slow);
-    let holders = choose(map, &seed, width, &fast, is_usable);
+    let width = profile.fragments();
+    let is_usable = |id: DriveId, drive: &Drive| drive.is_up && !drive.space.is_bypassed && !is_full(id);
+    let is_fast = |id: DriveId, drive: &Drive| is_usable(id, drive) && !drive.is_slow;
+    let mut holders = topology.choose_holders(map, body, width, &[], &is_fast);
+    if holders.len() < width {
+        holders = topology.choose_holders(map, body, width, &holders, &is_usable);
+    }
     (0..width).map(|index| holders.get(index).copied()).collect()
 }
 
@@ -105,7 +110,7 @@ pub(crate) struct Assessment {
 /// Assesses bodies under one cluster map.
 pub(crate) struct RepairPlanner<'a> {
     pub(crate) map: &'a ClusterMap,
-    pub(crate) domains: &'a FailureDomains,
+    pub(crate) topology: &'a Topology,
     /// Whether a holder has reported a fragment as missing or corrupt.
     pub(crate) is_damaged: &'a dyn Fn(Fragment) -> bool,
     /// Whether a drive has been down for so long that a body without redundancy cannot wait for it.
@@ -114,19 +119,19 @@ pub(crate) struct RepairPlanner<'a> {
     pub(crate) is_full: &'a dyn Fn(DriveId) -> bool,
 }
 
-fn holders_of(set: &FragmentSet) -> Vec<Option<DriveId>> {
+fn holders_of(set: &FragmentSet) -> PerSlot<Option<DriveId>> {
     set.slots.iter().map(|slot| slot.map(|of| DriveId(of.drive))).collect()
 }
 
 impl RepairPlanner<'_> {
     pub(crate) fn assess(&self, body: DataId, set: &FragmentSet) -> Assessment {
         let holders = holders_of(set);
-        let mut health: Vec<SlotHealth> = set.slots.iter().map(|slot| self.health(*slot)).collect();
+        let mut health: PerSlot<SlotHealth> = set.slots.iter().map(|slot| self.health(*slot)).collect();
         let is_readable =
             |index: &usize| matches!(health[*index], SlotHealth::Readable | SlotHealth::Leaving);
         let readable = (0..health.len()).filter(is_readable).filter_map(|index| holders[index]);
         let margin = readable.clone().count() as i8 - set.data as i8;
-        let domain_margin = domain_margin(self.domains, readable, set.data);
+        let domain_margin = domain_margin(self.topology.domains(), readable, set.data);
         if margin < 0 {
             return Assessment { margin, domain_margin, unplaced: 0, plan: None };
         }
@@ -196,25 +201,18 @@ impl RepairPlanner<'_> {
             .filter(|index| !replaced.contains(index))
             .filter_map(|index| holders[index])
             .collect();
-        let chosen = choose(self.map, &body.0.to_le_bytes(), holders.len(), &kept, |id, drive| {
+        let chosen = self.topology.choose_holders(self.map, body, holders.len(), &kept, &|id, drive| {
             // The replacement of a corrupt fragment frees as much space as it takes.
             self.is_usable(id, drive, margin == 0 || holders.contains(&Some(id)))
         });
         // A domain with more than `m` fragments is a single point of failure. That is accepted only
         // for a body without redundancy, or if the cluster will never offer anything better.
-        let members = self
-            .map
-            .drives
-            .iter()
-            .filter(|(_, drive)| is_storage_drive(drive) || drive.state == DriveState::Out);
-        let domains = count_by_domain(self.domains, members.map(|(id, _)| *id));
-        let may_crowd =
-            margin == 0 || domains.iter().map(|drives| parity.min(*drives)).sum::<usize>() < holders.len();
+        let domains = self.topology.domains();
+        let may_crowd = || margin == 0 || domains.capacity(parity) < holders.len();
         let mut candidates = chosen[kept.len()..].to_vec();
         candidates.retain(|drive| {
-            let neighbors =
-                kept.iter().filter(|other| self.domains.domain(**other) == self.domains.domain(*drive));
-            let is_allowed = neighbors.count() < parity || may_crowd;
+            let neighbors = kept.iter().filter(|other| domains.domain(**other) == domains.domain(*drive));
+            let is_allowed = neighbors.count() < parity || may_crowd();
             kept.extend(is_allowed.then_some(*drive));
             is_allowed
         });
@@ -233,13 +231,16 @@ impl RepairPlanner<'_> {
 
     /// Moves fragments to the holders that a new body with this id would get, if those are usable.
     fn rebalance(&self, body: DataId, holders: &[Option<DriveId>]) -> Vec<Option<DriveId>> {
-        let wanted =
-            choose(self.map, &body.0.to_le_bytes(), holders.len(), &[], |_, drive| is_storage_drive(drive));
-        let mut missing: Vec<DriveId> =
-            wanted.iter().copied().filter(|drive| !holders.contains(&Some(*drive))).collect();
+        let wanted = self.topology.preferred_holders(body, holders.len());
+        let mut missing = wanted.clone();
+        missing.retain(|drive| !holders.contains(&Some(*drive)));
+        if missing.is_empty() {
+            return Vec::new();
+        }
         // Moving only some of the fragments could crowd a failure domain. So could following a
         // placement that lacks a drive which is out.
-        let largest_domain = |drives: &[DriveId]| count_by_domain(self.domains, drives.iter().copied())[0];
+        let largest_domain =
+            |drives: &[DriveId]| count_by_domain(self.topology.domains(), drives.iter().copied())[0];
         let current: Vec<DriveId> = holders.iter().flatten().copied().collect();
         if !missing.iter().all(|id| self.is_usable(*id, &self.map.drives[id], false))
             || largest_domain(&wanted) > largest_domain(&current)

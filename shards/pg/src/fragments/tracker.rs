@@ -233,7 +233,7 @@ impl<E: Env> LayoutObserver for LayoutTracker<E> {
     }
 
     fn is_write_quorum(&self, set: &FragmentSet) -> bool {
-        is_write_quorum(&self.shard.domains(), set)
+        is_write_quorum(self.shard.topology().domains(), set)
     }
 
     fn on_new_layout(&self, pg: PgId, layout: &Layout) {
@@ -246,7 +246,7 @@ impl<E: Env> LayoutObserver for LayoutTracker<E> {
             if margin < set.parity() as i8 {
                 let holders = set.fragments().map(|fragment| DriveId(fragment.drive));
                 let reachable = holders.filter(|drive| self.shard.is_reachable(*drive));
-                let of_body = domain_margin(&self.shard.domains(), reachable, set.data);
+                let of_body = domain_margin(self.shard.topology().domains(), reachable, set.data);
                 let of_pg = &mut state.tally.stats.domain_margin;
                 *of_pg = Some(of_pg.map_or(of_body, |least| least.min(of_body)));
             }

@@ -18,7 +18,7 @@ use std::{
 
 use stria_base::PgId;
 use stria_env::{Env, sync::Notify};
-use stria_placement::{Fullness, min_replicas, quorum, should_store, space_of};
+use stria_placement::{Fullness, quorum, should_store, space_of};
 use stria_store::{Change, StoreError};
 
 use super::{KEYS_PER_PAGE, Recovery};
@@ -110,8 +110,8 @@ impl<E: Env> StrayRemover<E> {
         let mapping = replica.mapping();
         // Keep the rows while the PG is changing its acting set or has too few replicas. It is then
         // likely to return to this drive, and the rows would shorten that backfill.
-        let is_stable =
-            mapping.last_acting == mapping.acting && mapping.acting.len() >= min_replicas(&self.shard.map());
+        let is_stable = mapping.last_acting == mapping.acting
+            && mapping.acting.len() >= self.shard.topology().min_replicas();
         if !is_stable || replica.is_recovering() {
             return false;
         }
@@ -129,9 +129,9 @@ impl<E: Env> StrayRemover<E> {
     fn will_be_placed_here_again(&self, pg: PgId) -> bool {
         let map = self.shard.map();
         space_of(&map, self.shard.drive()).fullness < Fullness::BackfillFull
-            && map
-                .mapping(pg)
-                .is_some_and(|mapping| should_store(&map, pg, &mapping.acting, self.shard.drive()))
+            && map.mapping(pg).is_some_and(|mapping| {
+                should_store(&map, &self.shard.topology(), pg, &mapping.acting, self.shard.drive())
+            })
     }
 
     fn is_mapped(&self, pg: PgId) -> bool {

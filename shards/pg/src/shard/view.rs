@@ -10,9 +10,7 @@ use std::{
 
 use stria_base::{PgId, ShardId};
 use stria_env::{Env, sync::Notify};
-use stria_placement::{
-    ClusterMap, Drive, DriveId, DriveName, DriveState, FailureDomains, ProcessId, shared_levels,
-};
+use stria_placement::{ClusterMap, Drive, DriveId, DriveName, DriveState, ProcessId, Topology};
 
 use super::retry_log::{RetriedOperation, RetryLog};
 use crate::{
@@ -46,8 +44,7 @@ pub(crate) struct ClusterView<E: Env> {
     addresses: RefCell<BTreeMap<DriveId, (HostAddress, u16)>>,
     /// The processes in `map` whose gateways may serve clients.
     processes: RefCell<BTreeSet<ProcessId>>,
-    /// The failure domains of the last topology for which they were needed.
-    domains: RefCell<Option<(u64, Rc<FailureDomains>)>>,
+    topology: RefCell<Arc<Topology>>,
     retry_log: RefCell<RetryLog>,
 }
 
@@ -58,7 +55,7 @@ fn host_of(drive: &Drive) -> Option<HostAddress> {
 impl<E: Env> ClusterView<E> {
     /// Creates a view whose map is empty until [`Self::set_map`].
     pub(crate) fn new(env: E, transport: Transport<E>, origin: Origin) -> Self {
-        let (changed, map, addresses, processes, domains) = Default::default();
+        let (changed, map, addresses, processes) = Default::default();
         let peers = PeerClient::new(env.clone(), transport, origin);
         Self {
             env,
@@ -69,7 +66,7 @@ impl<E: Env> ClusterView<E> {
             map,
             addresses,
             processes,
-            domains,
+            topology: RefCell::new(Topology::of(&ClusterMap::default())),
             retry_log: RefCell::default(),
         }
     }
@@ -93,6 +90,9 @@ impl<E: Env> ClusterView<E> {
         let address = |(id, drive): (&DriveId, &Drive)| Some((*id, (host_of(drive)?, drive.shards)));
         self.addresses.replace(map.drives.iter().filter_map(address).collect());
         self.processes.replace(map.participating_processes().collect());
+        if !map.compiled.is(&self.topology()) {
+            self.topology.replace(Topology::of(&map));
+        }
         self.map.replace(map)
     }
 
@@ -105,11 +105,9 @@ impl<E: Env> ClusterView<E> {
         }
     }
 
-    /// Returns the failure domains of the current cluster map.
-    pub(crate) fn domains(&self) -> Rc<FailureDomains> {
-        let (map, mut cached) = (self.map(), self.domains.borrow_mut());
-        cached.take_if(|(topology, _)| *topology != map.topology);
-        cached.get_or_insert_with(|| (map.topology, Rc::new(FailureDomains::of(&map)))).1.clone()
+    /// Returns the topology of the current cluster map.
+    pub(crate) fn topology(&self) -> Ref<'_, Arc<Topology>> {
+        self.topology.borrow()
     }
 
     /// Whether the sender of a request may serve clients. One that is marked down may have missed
@@ -143,7 +141,7 @@ impl<E: Env> ClusterView<E> {
             Origin::Drive(own) => own,
             Origin::Gateway(process) => *map.drives.iter().find(|(_, drive)| drive.process_id == process)?.0,
         };
-        let closeness = |drive: DriveId| shared_levels(&map, own, drive);
+        let closeness = |drive: DriveId| self.topology().shared_levels(own, drive);
         let is_usable =
             |drive: &DriveId| *drive != own && self.is_healthy(*drive) && !self.is_on_this_host(*drive);
         let usable = map.mapping(pg)?.acting.iter().copied().filter(is_usable);

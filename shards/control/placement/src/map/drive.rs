@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt};
 use serde::{Deserialize, Serialize};
 
 use super::MapError;
-use crate::{DriveName, DriveSpace, Location, RecordedPosition};
+use crate::{DriveName, DriveSpace, Location, RecordedPosition, topology::names};
 
 /// Placement weight of a drive that has no `--weight`.
 pub const DEFAULT_WEIGHT: u16 = 100;
@@ -176,10 +176,16 @@ impl Drive {
         matches!(self.state, DriveState::Active | DriveState::Drained | DriveState::Out)
     }
 
+    /// Whether placement assigns replicas and fragments to the drive. It may be down.
+    #[must_use]
+    pub fn is_target(&self) -> bool {
+        matches!(self.state, DriveState::Active | DriveState::Drained)
+    }
+
     /// Whether placement treats both entries alike.
     pub(crate) fn is_placed_like(&self, other: &Self) -> bool {
-        (self.state, self.weight, self.shards, &self.zone, &self.location)
-            == (other.state, other.weight, other.shards, &other.zone, &other.location)
+        (self.state, self.weight, self.shards, names(self))
+            == (other.state, other.weight, other.shards, names(other))
             && (self.placement_id, self.space.weight_cut_percent)
                 == (other.placement_id, other.space.weight_cut_percent)
     }

@@ -17,10 +17,10 @@ fn with_replicas(map: &ClusterMap, count: u8) -> ClusterMap {
 }
 
 /// Rebalances until nothing is left to do, with replicas that catch up at once.
-fn settle(mut map: ClusterMap, cache: &mut TargetSetCache) -> ClusterMap {
+fn settle(mut map: ClusterMap) -> ClusterMap {
     for _ in 0..1_000 {
         let before = map.clone();
-        let planned = cache.plan_changes(&map, LIMITS, &std::collections::BTreeSet::new());
+        let planned = plan_changes(&map, LIMITS);
         map = map.apply(&MapChange::SetMappings(planned)).expect("accepted");
         for report in [PgReport::CaughtUp(map.drives.keys().copied().collect()), PgReport::Activated] {
             let pgs = (0..).map(PgId).zip(&map.pgs);
@@ -37,12 +37,11 @@ fn settle(mut map: ClusterMap, cache: &mut TargetSetCache) -> ClusterMap {
 
 #[test]
 fn every_change_of_the_replica_count_ends_as_forecast() {
-    let mut cache = TargetSetCache::default();
     for (from, to) in [1, 2, 3, 5].into_iter().flat_map(|from| [1, 2, 3, 5].map(|to| (from, to))) {
         let map = with_replicas(&placed(3, 2, from), to);
         let (forecast, domains) = (Forecast::of(&map), FailureDomains::of(&map));
         assert_eq!(forecast.backfills.values().sum::<usize>(), 128 * usize::from(to.saturating_sub(from)));
-        for (mapping, expected) in settle(map, &mut cache).pgs.iter().zip(&forecast.map.pgs) {
+        for (mapping, expected) in settle(map).pgs.iter().zip(&forecast.map.pgs) {
             assert_eq!(
                 (&mapping.acting, mapping.primary),
                 (&expected.acting, expected.primary),

@@ -1,5 +1,9 @@
 //! Tests of the write quorum and of repair plans.
 
+use std::cell::Cell;
+
+use stria_placement::coded_body_id;
+
 use super::*;
 
 const BODY: DataId = DataId(77);
@@ -24,7 +28,7 @@ fn assess(map: &ClusterMap, set: &FragmentSet, damaged: &[u16]) -> Assessment {
     let is_damaged = &|fragment: Fragment| damaged.contains(&fragment.drive);
     RepairPlanner {
         map,
-        domains: &FailureDomains::of(map),
+        topology: &Topology::of(map),
         is_damaged,
         is_long_down: &|_| true,
         is_full: &|_| false,
@@ -53,7 +57,9 @@ fn missing_holders_leave_parity_slots_empty() {
     let mut map = cluster("abcdef");
     fail(&mut map, 2, DriveState::Active);
     let holders =
-        choose_holders(&map, BODY, ErasureProfile { data: 4, parity: 2 }, |drive| drive == DriveId(3));
+        choose_holders(&map, &Topology::of(&map), BODY, ErasureProfile { data: 4, parity: 2 }, |drive| {
+            drive == DriveId(3)
+        });
     assert_eq!(holders[4..], [None, None]);
     assert!(holders[..4].iter().all(|drive| drive.is_some_and(|drive| ![2, 3].contains(&drive.0))));
 }
@@ -101,13 +107,15 @@ fn a_new_drive_takes_at_most_one_fragment_of_a_body() {
     let (before, after) = (cluster("abcdef"), cluster("abcdefg"));
     let planner = RepairPlanner {
         map: &after,
-        domains: &FailureDomains::of(&after),
+        topology: &Topology::of(&after),
         is_damaged: &|_| false,
         is_long_down: &|_| false,
         is_full: &|_| false,
     };
-    let moves = (0..700).map(DataId).filter_map(|body| {
-        let holders = choose_holders(&before, body, ErasureProfile { data: 2, parity: 2 }, |_| false);
+    let topology = Topology::of(&before);
+    let moves = (0..700).map(DataId).map(coded_body_id).filter_map(|body| {
+        let holders =
+            choose_holders(&before, &topology, body, ErasureProfile { data: 2, parity: 2 }, |_| false);
         let drives: Vec<u16> = holders.into_iter().flatten().map(|drive| drive.0).collect();
         let (_, mut new) = plan(planner.assess(body, &set(2, &drives)))?;
         new.retain(|drive| *drive != 0);
@@ -120,4 +128,47 @@ fn a_new_drive_takes_at_most_one_fragment_of_a_body() {
         "four of seven bodies should use the new drive, not {}",
         moves.len()
     );
+}
+
+#[test]
+fn a_body_that_was_placed_by_its_whole_id_stays() {
+    let map = cluster("aaabbbcccddd");
+    let holders = Topology::of(&map).choose(&map, &BODY.0.to_le_bytes(), 4, &[], &|_, _| true);
+    let mut drives: Vec<u16> = holders.iter().map(|drive| drive.0).collect();
+    assert_eq!(plan(assess(&map, &set(2, &drives), &[])), None);
+    drives[0] = (1..).find(|id| !drives.contains(id)).expect("a free drive");
+    assert_eq!(
+        plan(assess(&map, &set(2, &drives), &[])),
+        Some((Urgency::Rebalance, vec![holders[0].0, 0, 0, 0]))
+    );
+}
+
+#[test]
+fn writes_and_rebuilds_look_only_at_the_drives_that_get_fragments() {
+    for drives_per_zone in [3, 24] {
+        let mut map = cluster(&"abcdefghijklmnop".repeat(drives_per_zone));
+        let body = coded_body_id(BODY);
+        let looks = Cell::new(0);
+        let is_full = |_: DriveId| {
+            looks.set(looks.get() + 1);
+            false
+        };
+        let profile = ErasureProfile { data: 8, parity: 4 };
+        let holders = choose_holders(&map, &Topology::of(&map), body, profile, is_full);
+        assert_eq!(looks.take(), 12);
+        let drives: Vec<u16> = holders.into_iter().flatten().map(|drive| drive.0).collect();
+        let urgency = |map: &ClusterMap| {
+            let planner = RepairPlanner {
+                map,
+                topology: &Topology::of(map),
+                is_damaged: &|_| false,
+                is_long_down: &|_| false,
+                is_full: &is_full,
+            };
+            planner.assess(body, &set(8, &drives)).plan.map(|plan| plan.urgency)
+        };
+        assert_eq!((urgency(&map), looks.take()), (None, 0));
+        fail(&mut map, drives[3], DriveState::Out);
+        assert_eq!((urgency(&map), looks.take()), (Some(Urgency::Rebuild(3)), 1));
+    }
 }
