@@ -26,6 +26,7 @@ mod options;
 mod overload;
 mod restart;
 mod scale;
+mod scaling;
 mod server;
 mod slow_start;
 mod worker;
@@ -66,6 +67,8 @@ stria-faults COMMAND [--binary PATH] [--data DIR] [--seed S]
                       fill with objects of 1 KiB, time restarts from the log and from runs
   scale --objects N [--object-bytes B] [--memory SIZE] [--index-memory SIZE]
                       measure start time and CPU per operation of the store in --data, filled by examples/fill.rs
+  scaling [--quick] [--dimensions A,B] [--probes A,B] [--part I/N] [--table FILE] [--output DIR]
+                      count the cost of requests and jobs at two sizes of each dimension, and check its growth
   churn [--seconds N] [--rate OPS]
                       overwrite and delete at 80 % full; measure space, write amplification and latency
   soak [--seconds N] [--objects N] [--large-bytes SIZE] [--fault-interval SECONDS] [--rate OPS] [--memory SIZE]
@@ -109,6 +112,7 @@ fn main() -> ExitCode {
         "index" => index::run(&options),
         "limits" => limits::run(&options),
         "scale" => scale::run(&options),
+        "scaling" => scaling::run(&options),
         "overload" => overload::run(&options),
         "nvme" => nvme::run(&options),
         "devices" => devices::run(&options),

@@ -25,7 +25,7 @@ pub struct Options {
     pub large_bytes: u64,
     /// Seconds between the recovery from one fault of `soak` and the next fault.
     pub fault_interval: u64,
-    /// Folder for the samples and plots of `soak`; `None` for `soak` in the data folder.
+    /// Folder for the results of `soak` and `scaling`; `None` for one in the data folder.
     pub output: Option<PathBuf>,
     /// Memory that `scale` and `soak` give to their server.
     pub memory: String,
@@ -57,7 +57,7 @@ pub struct Options {
     pub seed: u64,
     /// Folder for stores and journals.
     pub data: PathBuf,
-    /// Whether `overload` and `nvme` take their short forms.
+    /// Whether `overload`, `nvme` and `scaling` take their short forms.
     pub is_quick: bool,
     /// Whether `overload` also fails when requests become too slow.
     pub is_gate: bool,
@@ -67,6 +67,16 @@ pub struct Options {
     pub only: Option<String>,
     /// Whether all clients of `overload` reach the server through nginx.
     pub is_behind_nginx: bool,
+    /// The dimensions that `scaling` runs; all if it is empty.
+    pub dimensions: Vec<String>,
+    /// The probes that `scaling` runs; all if it is empty.
+    pub probes: Vec<String>,
+    /// The share of the dimensions that `scaling` runs, from 1 to `parts`.
+    pub part: usize,
+    /// The number of such shares.
+    pub parts: usize,
+    /// A file that replaces the built-in table of `scaling`.
+    pub table: Option<PathBuf>,
 }
 
 /// Whether `name` is a part of some command, which `--only` can select.
@@ -108,6 +118,11 @@ impl Options {
             is_quick: words.iter().any(|word| word == "--quick"),
             is_gate: words.iter().any(|word| word == "--nightly"),
             is_behind_nginx: words.iter().any(|word| word == "--nginx"),
+            dimensions: Vec::new(),
+            probes: Vec::new(),
+            part: 1,
+            parts: 1,
+            table: None,
         }
     }
 
@@ -154,6 +169,17 @@ impl Options {
                 "--only" if is_part(value) => {
                     options.only = Some(value.clone());
                 }
+                "--dimensions" => options.dimensions = value.split(',').map(str::to_owned).collect(),
+                "--probes" => options.probes = value.split(',').map(str::to_owned).collect(),
+                "--part" => {
+                    let (part, parts) = value.split_once('/').unwrap_or_default();
+                    options.part = part.parse().unwrap_or(0);
+                    options.parts = parts.parse().unwrap_or(0);
+                    if !(1..=options.parts).contains(&options.part) {
+                        return Err(format!("--part {value}: a share such as 1/4 is needed"));
+                    }
+                }
+                "--table" => options.table = Some(value.into()),
                 "--attack" => options.attack = Some(value.clone()),
                 "--seed" => options.seed = number()?,
                 other => return Err(format!("unknown option {other}")),

@@ -82,7 +82,8 @@ pub fn measure(
 }
 
 /// The `/metrics` page of the admin port.
-pub struct Metrics(String);
+#[derive(Default)]
+pub struct Metrics(pub String);
 
 impl Metrics {
     /// Reads the page as it is now.
@@ -102,9 +103,19 @@ impl Metrics {
 
     /// Returns the value of each series of a metric.
     pub fn values(&self, name: &str) -> impl Iterator<Item = f64> {
-        let of = move |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
-        let value = |line: &str| line.rsplit(' ').next().and_then(|value| value.parse::<f64>().ok());
-        self.0.lines().filter(of).filter_map(value)
+        self.series(name).map(|(_, value)| value)
+    }
+
+    /// Returns the labels and the value of each series of a metric.
+    pub fn series(&self, name: &str) -> impl Iterator<Item = (&str, f64)> {
+        // A comment precedes the first series.
+        let prefix = format!("\n{name}");
+        let starts = memchr::memmem::find_iter(self.0.as_bytes(), prefix.as_bytes());
+        let rests = Vec::from_iter(starts.map(|start| &self.0[start + prefix.len()..]));
+        rests.into_iter().filter(|rest| rest.starts_with(['{', ' '])).filter_map(|rest| {
+            let (labels, value) = rest.lines().next()?.rsplit_once(' ')?;
+            Some((labels, value.parse().ok()?))
+        })
     }
 }
 

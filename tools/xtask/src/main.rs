@@ -84,6 +84,8 @@ A real server under load (all take --binary PATH):
   drives             Destroy and replace each of four drives under load
   drive-faults       Freeze, suspend and remove drives under load (needs root)
   fault-matrix       Check the stated tolerance on several layouts of drives (needs root)
+  scaling            Count the cost of requests and jobs at two sizes of each dimension, and check its
+                     growth [--quick] [--dimensions A,B] [--probes A,B] [--table FILE] [--output DIR]
   large-host         Serve with 64 cores and 24 drives
   erasure            On twelve drives with 8+4: measure space, re-encode, lose four drives, rebuild
   upgrade            Upgrade a cluster host by host, roll it back, upgrade again and finalize
@@ -143,7 +145,7 @@ fn dispatch() -> ExitCode {
         "conformance" => conformance::run(rest),
         "crash" | "restart" | "index" | "overload" | "limits" | "container" | "devices" | "churn"
         | "fault-disk" | "nvme" | "upgrade" | "drives" | "drive-faults" | "large-host" | "erasure"
-        | "fault-matrix" | "soak" | "services" => faults::run(command, rest),
+        | "fault-matrix" | "soak" | "scaling" | "services" => faults::run(command, rest),
         "help" | "--help" | "-h" => {
             print!("{HELP}");
             ExitCode::SUCCESS

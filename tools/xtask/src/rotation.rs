@@ -56,7 +56,7 @@ impl Turn {
         total * self.index / self.count..total * (self.index + 1) / self.count
     }
 
-    /// Returns the value for the simulator's `--part`.
+    /// Returns the value for `--part` of the simulator and of `scaling`.
     pub fn part(self) -> String {
         format!("{}/{}", self.index + 1, self.count)
     }

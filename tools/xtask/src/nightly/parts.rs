@@ -169,6 +169,13 @@ pub const PARTS: &[Part] = &[
         work: Work::Alone(|fault| load_test("fault-matrix", &["--only", fault])),
         ..SERVER
     },
+    Part {
+        name: "growth of costs",
+        units: || (1..=4).map(|part| format!("{part}/4")).collect(),
+        seconds: 900,
+        work: Work::Alone(|part| load_test("scaling", &["--part", part])),
+        ..SERVER
+    },
     Part { name: "64 cores and 24 drives", work: Work::Alone(|_| load_test("large-host", &[])), ..SERVER },
     Part {
         name: "erasure coding on twelve drives",
