@@ -263,7 +263,12 @@ impl SimCluster {
             is_new: incarnation == 1,
             frames_at_start: 0,
             log_bytes_max: self.log_bytes_max.get(),
-            backfill_bytes_per_s: 4 << 20,
+            // The timing mode has the default of `--rebalance-rate`.
+            backfill_bytes_per_s: if self.world.is_timed() {
+                (200 << 20) / u64::from(shards)
+            } else {
+                4 << 20
+            },
             // The clusters with the shortest log backfill most often.
             backfill_page_keys: if self.log_bytes_max.get() < 64 << 10 { 4 } else { stria_pg::KEYS_PER_PAGE },
             async_lag_max: Duration::from_secs(1),
@@ -271,6 +276,7 @@ impl SimCluster {
         let (map, process) = (self.map.borrow().clone(), process.clone());
         let joining = move |env: &SimEnv| {
             let core = &process.cores[usize::from(placement[usize::from(env.shard().0)].0)];
+            env.scope().share_core_with(core.env.scope());
             ClusterJoin { transport: core.transport.clone(), me, map: map.clone() }
         };
         let machine =

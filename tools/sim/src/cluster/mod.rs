@@ -106,6 +106,8 @@ pub struct SimCluster {
     last_heartbeat_ns: Vec<Cell<u64>>,
     /// Time from which each drive receives maps again after it regained contact, in nanoseconds.
     reached_ns: Vec<Cell<u64>>,
+    /// Whether a map is on its way to each drive, in the timing mode.
+    awaits_map: Vec<Cell<bool>>,
     /// Notified when a drive's connectivity changes.
     reachability_changed: Notify,
     /// Size of each shard's in-memory PG log in bytes, for drives that start from now on.
@@ -137,7 +139,8 @@ pub struct SimCluster {
 /// Returns the peer address of the host whose first drive is `drive`.
 #[must_use]
 pub fn address(drive: u16) -> SocketAddr {
-    ([10, 0, 0, drive as u8], 7000).into()
+    let [high, low] = drive.to_be_bytes();
+    ([10, 0, high, low], 7000).into()
 }
 
 impl SimCluster {
@@ -152,7 +155,7 @@ impl SimCluster {
     }
 
     /// Like [`Self::new`], but consecutive machines are the drives of the hosts in `layouts`.
-    fn on_hosts(
+    pub(crate) fn on_hosts(
         machines: Vec<Machine>,
         layouts: &[HostLayout],
         config: StoreConfig,
@@ -188,6 +191,7 @@ impl SimCluster {
             reachability: machines.iter().map(|_| Cell::new(Reachability::GOOD)).collect(),
             last_heartbeat_ns: machines.iter().map(|_| Cell::new(0)).collect(),
             reached_ns: machines.iter().map(|_| Cell::new(0)).collect(),
+            awaits_map: vec![Cell::new(false); machines.len()],
             reachability_changed: Notify::default(),
             hosts,
             machines,
@@ -412,6 +416,10 @@ impl SimCluster {
     /// Delivers the newest map to a drive, and through it to its host's gateways, after a random
     /// delay.
     fn deliver_map(self: &Rc<Self>, drive: u16) {
+        // Hundreds of drives would otherwise apply the same map hundreds of times.
+        if self.world.is_timed() && self.awaits_map[usize::from(drive) - 1].replace(true) {
+            return;
+        }
         let cluster = self.clone();
         self.world.spawn(async move {
             loop {
@@ -423,9 +431,11 @@ impl SimCluster {
                 }
             }
             let map = cluster.map.borrow().clone();
+            cluster.awaits_map[usize::from(drive) - 1].set(false);
+            let mut gateways = cluster.gateways(drive);
             for router in cluster.routers(drive).iter().filter(|it| !it.env().scope().is_cancelled()) {
                 router.cluster().expect("it joined").on_map(map.clone());
-                cluster.gateways(drive).iter().for_each(|gateway| gateway.on_map(&map));
+                gateways.drain(..).for_each(|gateway| gateway.on_map(&map));
             }
         });
     }

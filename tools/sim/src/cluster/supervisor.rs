@@ -23,14 +23,16 @@ impl SimCluster {
     /// drives.
     pub(super) async fn supervise(self: Rc<Self>) {
         let now = || MonoTime::from_nanos(self.world.now_ns());
+        let shipped = SupervisorConfig::new(RAFT_LEADER, 0, self.config.pg_count);
         // Scenarios last only seconds and have few PGs, so rebalancing starts at once and in small
         // steps.
-        let config = SupervisorConfig {
+        let eager = SupervisorConfig {
             rebalance_delay: Duration::ZERO,
             rebalance_limits: REBALANCE_LIMITS,
             hold_down: self.hold_down.get(),
-            ..SupervisorConfig::new(RAFT_LEADER, 0, self.config.pg_count)
+            ..shipped
         };
+        let config = if self.world.is_timed() { shipped } else { eager };
         let raft =
             RaftStatus { voters: [RAFT_LEADER].into(), leader: Some(RAFT_LEADER), ..RaftStatus::default() };
         let (mut supervisor, mut peers, mut connected_at) =
@@ -66,6 +68,8 @@ impl SimCluster {
         let is_cut = |from, to| {
             self.cuts_heartbeats.get() && self.network.is_cut(self.address(from), self.address(to))
         };
+        // The timing mode has no partitions, and too many drives to visit all pairs.
+        let all = self.world.is_timed().then(|| Arc::new((1..=self.count()).map(DriveId).collect()));
         for (index, drive) in (1..=self.count()).enumerate() {
             let reaches = |other: &u16| {
                 let at = connected_at.entry((drive, *other)).or_insert(now);
@@ -74,7 +78,9 @@ impl SimCluster {
                 }
                 now.duration_since(*at) < HEARTBEAT_TIMEOUT
             };
-            let reachable = (1..=self.count()).filter(reaches).map(DriveId).collect();
+            let reachable = all
+                .clone()
+                .unwrap_or_else(|| Arc::new((1..=self.count()).filter(reaches).map(DriveId).collect()));
             let peer =
                 peers.entry(DriveId(drive)).or_insert_with(|| Peer::new(Heartbeat::default(), now, now));
             let heartbeat = Arc::make_mut(&mut peer.heartbeat);
@@ -92,7 +98,7 @@ impl SimCluster {
                     .fold(DriveStats::default(), DriveStats::merge);
             }
             heartbeat.stats.flush_us.take_if(|_| !self.reports_flush_latency.get());
-            heartbeat.reachable = Arc::new(reachable);
+            heartbeat.reachable = reachable;
             peer.last_seen = MonoTime::from_nanos(self.last_heartbeat_ns[index].get());
         }
     }

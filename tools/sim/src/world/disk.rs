@@ -16,6 +16,7 @@ use stria_env::{Disk, Durability, disk::BLOCK_BYTES, sync::Notify};
 use super::{
     env::SimBuf,
     executor::World,
+    hardware::{DriveQueue, IoKind},
     media::{Media, Unflushed, page_of, pages_of, survive},
     record::{DiskImage, Recorder},
 };
@@ -80,6 +81,8 @@ pub struct SimDisk {
     seen_failed: Rc<Cell<u64>>,
     recorder: Option<Rc<Recorder>>,
     hang: Rc<Hang>,
+    /// The queue of the drive in the timing mode. Without one, latencies are random.
+    queue: Option<Rc<DriveQueue>>,
 }
 
 /// Holds back the completions of a disk.
@@ -138,7 +141,14 @@ impl SimDisk {
             seen_failed: Rc::default(),
             recorder: None,
             hang: Rc::default(),
+            queue: None,
         }
+    }
+
+    /// Puts the volume on a drive of the timing mode, whose volumes must have distinct ids.
+    #[must_use]
+    pub fn on_drive(self, queue: Rc<DriveQueue>) -> Self {
+        Self { queue: Some(queue), ..self }
     }
 
     /// Makes the disk support discards, which take `ns` nanoseconds.
@@ -350,6 +360,16 @@ impl SimDisk {
         }
     }
 
+    /// Returns the time at which an operation that is submitted now completes.
+    fn submit(&self, kind: IoKind, offset: u64, bytes: usize) -> u64 {
+        let now_ns = self.world.now_ns();
+        match &self.queue {
+            Some(queue) => queue.submit(now_ns, kind, self.id, offset, bytes as u64),
+            None if kind == IoKind::Flush => now_ns + self.latency_ns() * 4,
+            None => now_ns + self.latency_ns(),
+        }
+    }
+
     fn latency_ns(&self) -> u64 {
         let Faults { slow_one_in, slow_times, .. } = self.media.borrow().faults;
         self.world.rng(|rng| {
@@ -409,7 +429,7 @@ impl Disk for SimDisk {
     fn read(&self, offset: u64, mut buf: SimBuf) -> impl Future<Output = (io::Result<()>, SimBuf)> + 'static {
         check_aligned(offset, buf.len());
         let disk = self.clone();
-        let at_ns = disk.world.now_ns() + disk.latency_ns();
+        let at_ns = disk.submit(IoKind::Read, offset, buf.len());
         async move {
             disk.until_complete(at_ns).await;
             if disk.fault_occurs(|faults| faults.read_error_one_in) || disk.read_fails(offset, buf.len()) {
@@ -445,7 +465,8 @@ impl Disk for SimDisk {
             number
         };
         disk.world.note(disk.id, offset ^ buf.len() as u64);
-        let at_ns = disk.world.now_ns() + disk.latency_ns();
+        let kind = if durability == Durability::Durable { IoKind::DurableWrite } else { IoKind::Write };
+        let at_ns = disk.submit(kind, offset, buf.len());
         async move {
             disk.until_complete(at_ns).await;
             if let Some(fault) = disk.write_fault(offset, buf.len()) {
@@ -482,7 +503,7 @@ impl Disk for SimDisk {
             media.unflushed.iter().filter(|write| write.is_complete).map(|write| write.number).collect()
         };
         disk.world.note(disk.id, 0xf1_0511);
-        let at_ns = disk.world.now_ns() + disk.latency_ns() * 4;
+        let at_ns = disk.submit(IoKind::Flush, 0, 0);
         async move {
             disk.until_complete(at_ns).await;
             if disk.fault_occurs(|faults| faults.flush_error_one_in) {

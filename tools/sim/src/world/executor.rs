@@ -20,7 +20,12 @@ use std::{
 
 use stria_base::ShardId;
 
-use super::{clock::Clock, env::SimBuf, rng::Rng};
+use super::{
+    clock::Clock,
+    env::SimBuf,
+    hardware::{FifoQueue, NetworkModel},
+    rng::Rng,
+};
 
 /// Wall clock at the start of a simulation, in milliseconds since 1970.
 const WALL_START_MS: u64 = 1_800_000_000_000;
@@ -62,9 +67,16 @@ struct Slot {
 #[derive(Clone, Default)]
 pub struct TaskScope {
     is_cancelled: Rc<Cell<bool>>,
+    /// The core on which the tasks run. Only the timing mode makes it busy.
+    core: Rc<RefCell<Rc<FifoQueue>>>,
 }
 
 impl TaskScope {
+    /// Makes the tasks of this scope run on the same core as those of `other`.
+    pub fn share_core_with(&self, other: &Self) {
+        self.core.replace(other.core.borrow().clone());
+    }
+
     /// Whether the scope has been cancelled.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
@@ -137,6 +149,8 @@ pub struct World {
     steps_when_idle: Cell<u64>,
     /// Called whenever no task is ready, before the clock moves.
     watcher: RefCell<Option<Box<dyn Fn()>>>,
+    /// The network of the timing mode; `None` if that is off.
+    timing: Cell<Option<NetworkModel>>,
 }
 
 impl World {
@@ -164,7 +178,53 @@ impl World {
             steps: Cell::new(0),
             steps_when_idle: Cell::new(0),
             watcher: RefCell::default(),
+            timing: Cell::new(None),
         })
+    }
+
+    /// Like [`Self::new`], but in the timing mode.
+    #[must_use]
+    pub fn with_timing(seed: u64, network: NetworkModel) -> Rc<Self> {
+        let world = Self::new(seed);
+        world.timing.set(Some(network));
+        world
+    }
+
+    /// Whether the timing mode is on. Queues and delays that are otherwise chosen to provoke races
+    /// are then those of the product.
+    #[must_use]
+    pub fn is_timed(&self) -> bool {
+        self.timing.get().is_some()
+    }
+
+    pub(super) fn network_model(&self) -> Option<NetworkModel> {
+        self.timing.get()
+    }
+
+    /// Keeps the core of the running task busy for `bytes` that it has sent or received.
+    pub(super) fn charge_transfer(&self, bytes: usize) {
+        if let Some(model) = self.timing.get()
+            && let Some(core) = self.core_of(self.running.get())
+        {
+            core.reserve(self.now_ns(), bytes as u64 * model.cpu_ns_per_kib / 1024);
+        }
+    }
+
+    fn core_of(&self, index: usize) -> Option<Rc<FifoQueue>> {
+        Some(self.tasks.borrow().get(index)?.as_ref()?.scope.as_ref()?.core.borrow().clone())
+    }
+
+    /// Postpones a task until its core is idle. Returns whether the core is busy.
+    fn waits_for_core(&self, index: usize) -> bool {
+        let idle_at_ns = self.core_of(index).map_or(0, |core| core.idle_at_ns.get());
+        if idle_at_ns <= self.now_ns() {
+            return false;
+        }
+        let waker = self.tasks.borrow()[index].as_ref().expect("it has a core").waker.clone();
+        waker.is_queued.store(false, Ordering::Relaxed);
+        let number = self.next_timer.replace(self.next_timer.get() + 1);
+        self.timers.borrow_mut().push(Timer { due: (idle_at_ns, number), waker: waker.into() });
+        true
     }
 
     /// Starts the machine again at time 0, with the wall clock `wall_ms` milliseconds ahead of the
@@ -443,7 +503,7 @@ impl World {
     }
 
     fn poll(&self, index: usize) {
-        if self.holds_back(index) {
+        if self.holds_back(index) || (self.is_timed() && self.waits_for_core(index)) {
             return;
         }
         let taken = {

@@ -157,9 +157,21 @@ pub fn page_of(offset: u64) -> usize {
     (offset / BLOCK_BYTES) as usize
 }
 
-/// The pages with these bytes.
+thread_local! {
+    static ZERO_PAGE: Page = Rc::new([0; PAGE_BYTES]);
+}
+
+/// The pages with these bytes. Pages of zeros share their memory.
 pub fn pages_of(bytes: &[u8]) -> Vec<Page> {
-    bytes.chunks_exact(PAGE_BYTES).map(|page| Rc::new(page.try_into().expect("whole pages"))).collect()
+    let zeros = ZERO_PAGE.with(Rc::clone);
+    let page = |bytes: &[u8]| {
+        if bytes == zeros.as_slice() {
+            zeros.clone()
+        } else {
+            Rc::new(bytes.try_into().expect("whole pages"))
+        }
+    };
+    bytes.chunks_exact(PAGE_BYTES).map(page).collect()
 }
 
 /// Applies the outcome of one write at a power cut: 0 is lost, 1 is complete, and 2 keeps some

@@ -26,6 +26,7 @@ use stria_rpc::{
 
 use super::{
     SimBuf, SimEnv, World,
+    hardware::NetworkPort,
     wire::{Wire, WireEnd, connection},
 };
 
@@ -63,6 +64,8 @@ pub struct SimNetwork {
     changed: Notify,
     listeners: RefCell<BTreeMap<(SocketAddr, CoreId), Rc<Listener>>>,
     wires: RefCell<Vec<Wire>>,
+    /// The port of each host, in the timing mode.
+    ports: RefCell<BTreeMap<SocketAddr, NetworkPort>>,
 }
 
 impl SimNetwork {
@@ -79,6 +82,7 @@ impl SimNetwork {
             changed: Notify::default(),
             listeners: RefCell::default(),
             wires: RefCell::default(),
+            ports: RefCell::default(),
         })
     }
 
@@ -98,6 +102,7 @@ impl SimNetwork {
 
     /// Sets the fault rates from now on.
     pub fn set_faults(&self, faults: NetFaults) {
+        assert!(!self.world.is_timed(), "the timing mode has no random network faults");
         self.faults.set(faults);
     }
 
@@ -110,6 +115,7 @@ impl SimNetwork {
 
     /// From now on all bytes take this much longer from host to host, in nanoseconds.
     pub fn set_distance(&self, ns: u64) {
+        assert!(!self.world.is_timed(), "the timing mode has its own round-trip time");
         self.distance_ns.set(ns);
     }
 
@@ -163,7 +169,29 @@ impl SimNetwork {
         self.changed.notified()
     }
 
-    /// When bytes arrive that are sent now.
+    /// Occupies the ports of two hosts for `service_ns`, and returns when both have finished.
+    pub(super) fn reserve_ports(&self, from: SocketAddr, to: SocketAddr, service_ns: u64) -> u64 {
+        let mut ports = self.ports.borrow_mut();
+        let sent_ns = ports.entry(from).or_default().outbound.reserve(self.world.now_ns(), service_ns);
+        let received_ns = ports.entry(to).or_default().inbound.reserve(self.world.now_ns(), service_ns);
+        sent_ns.max(received_ns)
+    }
+
+    /// Returns the longest time for which one direction of a port was busy since the last call.
+    pub fn take_busy_ns(&self) -> u64 {
+        let busy_ns = |port: &NetworkPort| port.outbound.busy_ns.take().max(port.inbound.busy_ns.take());
+        self.ports.borrow().values().map(busy_ns).max().unwrap_or(0)
+    }
+
+    /// When a connection is established that is requested now.
+    fn connected_ns(&self) -> u64 {
+        match self.world.network_model() {
+            Some(model) => self.world.now_ns() + model.round_trip_ns,
+            None => self.arrival_ns(),
+        }
+    }
+
+    /// When bytes arrive that are sent now, outside the timing mode.
     pub(super) fn arrival_ns(&self) -> u64 {
         let one_in = self.faults.get().stall_one_in;
         let delay_ns = self.world.rng(|rng| {
@@ -239,7 +267,7 @@ impl Net for SimNet {
                 }
                 changed.await;
             }
-            network.world.sleep_until(network.arrival_ns()).await;
+            network.world.sleep_until(network.connected_ns()).await;
             if !network.listeners.borrow().keys().any(|(listening, _)| *listening == host) {
                 return Err(LinkError::Refused(ErrorKind::ConnectionRefused));
             }

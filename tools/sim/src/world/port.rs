@@ -18,6 +18,10 @@ use super::executor::World;
 
 /// Largest number of messages that wait in one ring; few, so that senders often have to wait.
 const CAPACITY: usize = 4;
+/// The capacity in the timing mode, which is that of a server with 64 cores.
+const TIMED_CAPACITY: usize = 128;
+/// Longest time that a message takes in the timing mode, in nanoseconds.
+const TIMED_DELAY_NS_MAX: u64 = 5_000;
 
 /// The messages on their way from one core to another.
 struct Ring<M> {
@@ -63,7 +67,7 @@ pub fn mesh<M>(
     let mesh = Rc::new(Mesh {
         world: world.clone(),
         cores,
-        delay_ns_max,
+        delay_ns_max: if world.is_timed() { TIMED_DELAY_NS_MAX } else { delay_ns_max },
         rings: (0..count * count).map(ring).collect(),
         sent: (0..count).map(|_| Notify::default()).collect(),
         watch: Box::new(watch),
@@ -98,7 +102,8 @@ impl<M: Send + 'static> Port<M> for SimPort<M> {
 
     async fn send(&self, to: u16, message: M) {
         let ring = self.ring(self.core, to);
-        while ring.messages.borrow().len() >= CAPACITY {
+        let capacity = if self.mesh.world.is_timed() { TIMED_CAPACITY } else { CAPACITY };
+        while ring.messages.borrow().len() >= capacity {
             self.full_count.set(self.full_count.get() + 1);
             ring.room.notified().await;
         }

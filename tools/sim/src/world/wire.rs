@@ -17,10 +17,16 @@ use bytes::{Buf, Bytes, BytesMut};
 use stria_env::sync::{Notify, race};
 use stria_rpc::{Reader, Writer, frame::PREAMBLE_BYTES};
 
-use super::{SimBuf, net::SimNetwork};
+use super::{
+    SimBuf,
+    hardware::{NetworkModel, ns_at_rate},
+    net::SimNetwork,
+};
 
 /// Number of bytes that a stream holds between its ends, like the buffers of two sockets.
 const STREAM_BYTES_MAX: usize = 256 << 10;
+/// In the timing mode, the streams of a port take turns with segments of at most this many bytes.
+const SEGMENT_BYTES_MAX: usize = 64 << 10;
 
 /// The way in which a stream ends, which its reader sees after the last bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +45,8 @@ struct Stream {
     /// Bytes on their way, each with the time at which it arrives.
     pieces: RefCell<VecDeque<(u64, Bytes)>>,
     last_at_ns: Cell<u64>,
+    /// The segments of the timing mode, each as the time of its acknowledgement and its length.
+    unacknowledged: RefCell<VecDeque<(u64, usize)>>,
     end: Cell<Option<End>>,
     changed: Notify,
 }
@@ -63,6 +71,7 @@ pub(super) fn connection(network: &Rc<SimNetwork>, a: SocketAddr, b: SocketAddr)
             to,
             pieces: RefCell::default(),
             last_at_ns: Cell::new(0),
+            unacknowledged: RefCell::default(),
             end: Cell::new(None),
             changed: Notify::default(),
         })
@@ -110,6 +119,27 @@ impl Stream {
         self.changed.notify_all();
     }
 
+    /// Sends one segment of at most `room` bytes in the timing mode, unless the window is full.
+    /// Returns the time at which the writer may try the next.
+    fn send_segment(&self, model: NetworkModel, bytes: &mut impl Buf, room: usize) -> u64 {
+        let world = self.network.world();
+        let mut unacknowledged = self.unacknowledged.borrow_mut();
+        unacknowledged.retain(|(at_ns, _)| *at_ns > world.now_ns());
+        let in_flight: usize = unacknowledged.iter().map(|(_, length)| length).sum();
+        let window = model.socket_buffer_bytes as usize - in_flight;
+        if window == 0 {
+            return unacknowledged[0].0;
+        }
+        let length = bytes.remaining().min(room).min(window).min(SEGMENT_BYTES_MAX);
+        let service_ns = ns_at_rate(length as u64, model.bytes_per_s);
+        let sent_ns = self.network.reserve_ports(self.from, self.to, service_ns);
+        unacknowledged.push_back((sent_ns + model.round_trip_ns, length));
+        self.pieces.borrow_mut().push_back((sent_ns + model.round_trip_ns / 2, bytes.copy_to_bytes(length)));
+        world.charge_transfer(length);
+        self.changed.notify_all();
+        sent_ns
+    }
+
     /// The next piece when it has arrived, at most `bytes_max` bytes of it; empty at the end of the
     /// stream.
     async fn next(&self, bytes_max: usize) -> io::Result<Bytes> {
@@ -141,6 +171,7 @@ impl Stream {
             pieces.push_front((at_ns, rest));
         }
         drop(pieces);
+        self.network.world().charge_transfer(piece.len());
         self.changed.notify_all();
         piece
     }
@@ -194,6 +225,9 @@ impl Writer for WireWriter {
         let (out, back) = (self.0.clone(), self.1.clone());
         async move {
             let mut bytes = head.chain(body);
+            let world = out.network.world();
+            let model = world.network_model();
+            let bytes_max = model.map_or(STREAM_BYTES_MAX, |model| model.socket_buffer_bytes as usize);
             while bytes.has_remaining() {
                 let (changed, healed) = (out.changed.notified(), out.network.changed());
                 if out.end.get().is_some() {
@@ -201,10 +235,14 @@ impl Writer for WireWriter {
                     back.finish(End::Reset);
                     return Err(io::ErrorKind::ConnectionReset.into());
                 }
-                let room = STREAM_BYTES_MAX.saturating_sub(out.bytes());
+                let room = bytes_max.saturating_sub(out.bytes());
                 // Without acknowledgements on the way back nothing makes space.
                 if room == 0 || (out.bytes() > 0 && out.network.is_cut(out.to, out.from)) {
                     race(changed, healed).await;
+                    continue;
+                }
+                if let Some(model) = model {
+                    world.sleep_until(out.send_segment(model, &mut bytes, room)).await;
                     continue;
                 }
                 out.push(bytes.copy_to_bytes(room.min(bytes.remaining())));
