@@ -43,7 +43,9 @@ mod rpc;
 mod shard;
 mod timeouts;
 
-pub use body::{BodySink, BodySource, FragmentsRequired, Pieces, PlannedRead, READ_CHUNK_BYTES};
+pub use body::{
+    BodySink, BodySource, FragmentsRequired, Pieces, PlannedRead, READ_CHUNK_BYTES, holders_of_new_body,
+};
 pub use cluster::{Cluster, ReplicationLag};
 pub use erasure::ErasureMaintenance;
 pub use error::DeliveryFailure;

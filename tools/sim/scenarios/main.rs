@@ -12,6 +12,7 @@
 mod cluster;
 mod regressions;
 mod tests;
+mod timing;
 mod world;
 
 #[global_allocator]

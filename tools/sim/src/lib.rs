@@ -3,6 +3,7 @@
 //!
 //! `world` is the simulated machine. `store`, `engine` and the cluster modules are workloads that
 //! run drives on it and check them against models. The directed tests are in `stria-scenarios`.
+//! `timing` predicts speeds on modelled hardware.
 //!
 //! Invariant: the same seed always produces the same events. The product contains no code that is
 //! specific to simulation.
@@ -22,4 +23,5 @@ pub mod plan;
 pub mod seeds;
 pub mod sites;
 pub mod store;
+pub mod timing;
 pub mod world;

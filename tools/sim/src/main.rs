@@ -15,6 +15,7 @@ use stria_sim::{
     seeds::{OPS_DEFAULT, Workload, run_many},
     store::crash::{self, SearchBounds},
     store::faults,
+    timing,
 };
 
 /// The allocator of the product. It also makes the simulator faster, because a simulated start
@@ -39,6 +40,10 @@ the sequences.
 stria-sim --faults
 
 The table of single faults: every kind in every structure on a volume, and what becomes of it.
+
+stria-sim timing --help
+
+Experiments in virtual time, on drives and networks of a given speed.
 ";
 
 /// Parses the arguments that follow `--crash-states`, which say how many states are tried. `None`
@@ -139,6 +144,9 @@ fn main() -> ExitCode {
     if arguments.first().is_some_and(|first| first == "--faults") {
         print!("{}", faults::table());
         return ExitCode::SUCCESS;
+    }
+    if arguments.first().is_some_and(|first| first == "timing") {
+        return timing::main(&arguments[1..]);
     }
     let Some(options) = parse(&arguments) else {
         eprint!("{HELP}{CRASH_HELP}");

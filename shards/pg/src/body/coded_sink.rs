@@ -6,6 +6,7 @@
 
 use std::rc::Rc;
 
+use stria_base::DataId;
 use stria_engine::{
     EngineError,
     calls::{LayoutLocator, ObjectLocator, OpenLayout},
@@ -16,7 +17,7 @@ use stria_env::{
     sync::{Either, Permit, Receiver, oneshot, race},
 };
 use stria_erasure::Encoder;
-use stria_placement::{ErasureProfile, coded_body_id};
+use stria_placement::{DriveId, ErasureProfile, coded_body_id};
 use stria_store::{BlockChecksums, NewBody};
 
 use crate::{
@@ -36,6 +37,17 @@ pub enum FragmentsRequired {
     Quorum,
     /// All `k + m`.
     All,
+}
+
+/// Returns the drives that a new body with the cluster's profile gets if none of them is full.
+/// `random` is the result of [`new_data_id`] from which its id is made.
+#[must_use]
+pub fn holders_of_new_body<E: Env>(pg_client: &PgClient<E>, random: DataId) -> Vec<DriveId> {
+    let Some(client) = pg_client.client() else { return Vec::new() };
+    let topology = client.view.topology().clone();
+    let map = client.view.map();
+    let Some(profile) = map.erasure_profile() else { return Vec::new() };
+    choose_holders(&map, &topology, coded_body_id(random), profile, |_| false).into_iter().flatten().collect()
 }
 
 /// A coded body that is being written. Dropping it cancels the write.

@@ -15,7 +15,7 @@ mod source;
 
 pub(crate) use self::copy::PinnedBody;
 pub use self::{
-    coded_sink::FragmentsRequired,
+    coded_sink::{FragmentsRequired, holders_of_new_body},
     pieces::Pieces,
     sink::BodySink,
     source::{BodySource, PlannedRead, READ_CHUNK_BYTES},
