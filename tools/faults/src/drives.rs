@@ -12,6 +12,7 @@ pub mod large_host;
 pub mod matrix;
 mod mounted;
 pub mod soak;
+pub mod throttled;
 
 use std::{
     fs, io,

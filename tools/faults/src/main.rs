@@ -56,6 +56,7 @@ stria-faults COMMAND [--binary PATH] [--data DIR] [--seed S]
                       or hung
   large-host          serve with 64 cores and 24 drives under a limit of 8,192 descriptors
   erasure             on twelve drives with 8+4: measure space, re-encode, destroy four drives, recover, rebuild
+  timing-model        compare rebuilds on throttled drives with the simulator's predictions (needs root)
   upgrade [--from PATH] [--nodes N]
                       under load, upgrade a cluster from that binary, roll it back, upgrade again and finalize;
                       by default from this release to a next one that exists only for tests
@@ -121,6 +122,7 @@ fn main() -> ExitCode {
         "fault-matrix" => drives::matrix::run(&options),
         "large-host" => drives::large_host::run(&options),
         "erasure" => drives::erasure::run(&options),
+        "timing-model" => drives::throttled::run(&options),
         "soak" => drives::soak::run(&options),
         "fault-disk" => faults::run(&options),
         other => {

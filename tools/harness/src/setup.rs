@@ -61,6 +61,8 @@ pub struct Setup {
     pub drives_per_host: usize,
     /// The numbers of the drives of one such host. [`Setup::hosts`] sets them.
     pub own_drives: Option<Vec<usize>>,
+    /// The raw device of each drive in [`Topology::Drives`]; none by default.
+    pub devices: Vec<PathBuf>,
     /// The data directory, or the parent of those of several drives or hosts.
     pub data: PathBuf,
     /// Whether to remove `data` if this program ends while the server runs.
@@ -99,6 +101,7 @@ impl Setup {
             host_count: 3,
             drives_per_host: 1,
             own_drives: None,
+            devices: Vec::new(),
             data: std::path::absolute(data)?,
             is_temporary: false,
             listen: free_address()?,
@@ -160,7 +163,11 @@ impl Setup {
             Topology::Drives => "drive",
             Topology::Hosts => return self.hosts()[0].drive_flags(),
         };
-        self.drives().iter().map(|path| format!("--{name}={}", path.display())).collect()
+        let flag = |(nth, path): (usize, &PathBuf)| match self.devices.get(nth) {
+            Some(device) => format!("--{name}={}={}", path.display(), device.display()),
+            None => format!("--{name}={}", path.display()),
+        };
+        self.drives().iter().enumerate().map(flag).collect()
     }
 
     /// Returns one setup per host. Several hosts use the same ports, on 127.0.0.1, .2 and so on.

@@ -16,6 +16,11 @@ pub fn run(command: &str, arguments: &[String]) -> ExitCode {
     }))
 }
 
+/// Like [`run`], for a command that also starts the simulator.
+pub fn run_with_simulator(command: &str, arguments: &[String]) -> ExitCode {
+    if Programs::build(Profile::Simulator).is_some() { run(command, arguments) } else { ExitCode::FAILURE }
+}
+
 /// The command that starts `stria-faults COMMAND` of a build, with the server of that build unless
 /// the arguments name another.
 pub fn start(programs: Programs, command: &str, arguments: &[&str]) -> Command {

@@ -88,6 +88,7 @@ A real server under load (all take --binary PATH):
                      growth [--quick] [--dimensions A,B] [--probes A,B] [--table FILE] [--output DIR]
   large-host         Serve with 64 cores and 24 drives
   erasure            On twelve drives with 8+4: measure space, re-encode, lose four drives, rebuild
+  timing-model       Compare rebuilds on throttled drives with the simulator's predictions (needs root)
   upgrade            Upgrade a cluster host by host, roll it back, upgrade again and finalize
                      [--from BINARY] [--nodes N]
   services           Check that no event or replica is lost: with hosts killed, brokers restarted, MinIO
@@ -146,6 +147,7 @@ fn dispatch() -> ExitCode {
         "crash" | "restart" | "index" | "overload" | "limits" | "container" | "devices" | "churn"
         | "fault-disk" | "nvme" | "upgrade" | "drives" | "drive-faults" | "large-host" | "erasure"
         | "fault-matrix" | "soak" | "scaling" | "services" => faults::run(command, rest),
+        "timing-model" => faults::run_with_simulator(command, rest),
         "help" | "--help" | "-h" => {
             print!("{HELP}");
             ExitCode::SUCCESS

@@ -84,7 +84,7 @@ impl Subject {
     }
 
     /// Deletes the files of running drives, and returns their ids.
-    fn destroy(&self, drives: &[usize]) -> io::Result<Vec<u16>> {
+    pub(super) fn destroy(&self, drives: &[usize]) -> io::Result<Vec<u16>> {
         let ids = drives
             .iter()
             .map(|nth| Ok(self.wait_for_drive(*nth, DriveCondition::Up)?.drive_id.unwrap_or_default()));

@@ -176,6 +176,13 @@ pub const PARTS: &[Part] = &[
         work: Work::Alone(|part| load_test("scaling", &["--part", part])),
         ..SERVER
     },
+    Part {
+        name: "timing model against real rebuilds",
+        packages: &["stria", "stria-faults", "stria-sim"],
+        seconds: 120,
+        work: Work::Alone(|_| load_test("timing-model", &[])),
+        ..SERVER
+    },
     Part { name: "64 cores and 24 drives", work: Work::Alone(|_| load_test("large-host", &[])), ..SERVER },
     Part {
         name: "erasure coding on twelve drives",
