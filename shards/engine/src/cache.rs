@@ -5,37 +5,62 @@
 //! Eviction uses CLOCK (Corbató 1968), which needs only a reference bit on a hit. Admission has two
 //! rules:
 //!
-//! - A page is admitted only once recent misses have read twice its length. The misses are kept in
-//!   a ghost queue, as in 2Q (Johnson and Shasha 1994). A scan thus admits nothing, even if it
+//! - A page is admitted only once recent misses have read twice its length. The misses are kept as
+//!   ghost entries, as in 2Q (Johnson and Shasha 1994). A scan thus admits nothing, even if it
 //!   reads in small ranges, and filling a page costs less I/O than its misses already have.
 //! - A full cache admits only a sample of its candidates, as in bimodal insertion (Qureshi 2007). A
 //!   load larger than the cache therefore does not cost a copy per read.
 //!
 //! A body that is being sent is not evicted, because its memory would remain in use without being
-//! counted. Each core has its own cache.
+//! counted.
+//!
+//! A host has one cache, of which each core owns a *partition*: a [`BodyCache`]. Only the owner
+//! counts and evicts the entries of a partition. A small body is in the partition of its shard's
+//! core, which serves its lookups anyway. A page may be in any partition. The core that has read it
+//! offers it to the next partition with room, whose owner lists it in the shared directory. Every
+//! core finds it there and sends it itself, so no read waits for the owner.
 
-use std::{collections::VecDeque, sync::Arc};
+mod directory;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    cell::RefCell,
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+};
 
 use bytes::Bytes;
-use stria_base::{DataId, FixedMap};
+use stria_base::{CoreId, DataId, FixedMap};
+use stria_env::{Env, TimeSlice};
+
+use self::directory::{Page, PageDirectory};
 
 /// Bytes of bookkeeping for each cached body (map slot, queue slot, allocation headers), counted
 /// against the cache's bound. A map with constant evictions is only a quarter to half full.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 /// The number of small bodies fetched from other drives that are kept outside the memory limit.
 const FETCHED_MAX: usize = 16;
-/// The search for a victim stops after this many entries that are being sent.
-const IN_USE_PASSED_MAX: usize = 64;
+/// The search for a victim stops after this many entries that are referenced or being sent.
+const PASSED_MAX: usize = 256;
+/// Small bodies are divided among this many maps, so that growing one does not stall the core.
+const BODY_MAPS: usize = 64;
+/// The most pages that are on their way to one partition.
+const OFFERS_MAX: usize = 2;
 
 /// A full cache admits one in this many candidates that were read from a drive.
 const ADMISSION_INTERVAL: u32 = 8;
 
 /// The unit in which large bodies are cached, in bytes. The last page of a body may be shorter.
 pub const PAGE_BYTES: u64 = 1 << 20;
-/// A miss counts as at least this many bytes, because a drive reads no less.
-const MISS_BYTES_MIN: usize = 4 << 10;
-/// A page in the ghost queue counts as at least this many bytes, which bounds the queue's length.
-const GHOST_BYTES_MIN: usize = 32 << 10;
+/// A page of at least this many bytes may be mapped for `sendfile`, and then has a page table.
+const MAPPED_BYTES_MIN: usize = 128 << 10;
+const PAGE_TABLE_BYTES: usize = 4 << 10;
+/// A page counts as at least this many bytes, which bounds the lists of the directory.
+const PAGE_COST_MIN: usize = 4 << 10;
 
 /// Returns the key of the page of body `id` that contains the byte at `offset`. Ids are random, so
 /// two keys are as unlikely to collide as two ids.
@@ -47,190 +72,233 @@ pub fn page_key(id: DataId, offset: u64) -> DataId {
     DataId(id.0.wrapping_add(STRIDE.wrapping_mul((offset / PAGE_BYTES).into())))
 }
 
-/// The memory of a cached body.
-pub enum CachedBody {
-    /// An ordinary allocation.
-    Heap(Bytes),
-    /// Memory with an owner of its own. [`Bytes`] cannot tell whether such memory is in use, so the
-    /// `Arc` counts its readers.
-    Foreign(Arc<Bytes>),
+/// Returns the memory that a page of `bytes` takes with its bookkeeping.
+fn page_cost(bytes: usize) -> usize {
+    let table_bytes = if bytes >= MAPPED_BYTES_MIN { PAGE_TABLE_BYTES } else { 0 };
+    (bytes + table_bytes + ENTRY_OVERHEAD_BYTES).max(PAGE_COST_MIN)
 }
 
-/// One reader's reference to a [`CachedBody::Foreign`].
-struct ForeignReader(Arc<Bytes>);
+/// One reader's reference to a page.
+struct PageReader(Arc<Page>);
 
-impl AsRef<[u8]> for ForeignReader {
+impl AsRef<[u8]> for PageReader {
     fn as_ref(&self) -> &[u8] {
-        &self.0
+        &self.0.bytes
     }
 }
 
-impl From<Bytes> for CachedBody {
-    fn from(bytes: Bytes) -> Self {
-        Self::Heap(bytes)
-    }
+/// A page on its way to the core that shall own it, which passes it to [`BodyCache::accept`].
+pub struct PageOffer(Page);
+
+/// The part of a host's cache that its cores share.
+pub struct HostCache {
+    directory: PageDirectory,
+    /// For each partition, whether it can take a page without evicting.
+    has_room: Box<[AtomicBool]>,
+    /// For each partition, the number of pages on their way to it.
+    offers: Box<[AtomicUsize]>,
+    send: Box<dyn Fn(CoreId, PageOffer) -> bool + Send + Sync>,
 }
 
-impl CachedBody {
-    /// Returns the body's bytes. The body is not evicted until they are dropped.
+impl HostCache {
+    /// Creates the shared part for `cores` partitions that together may grow to `capacity_bytes`.
+    /// `send` queues an offer for a core without waiting, and returns whether it has.
     #[must_use]
-    pub fn share(&self) -> Bytes {
-        match self {
-            Self::Heap(bytes) => bytes.clone(),
-            Self::Foreign(bytes) => Bytes::from_owner(ForeignReader(bytes.clone())),
-        }
+    pub fn new(
+        cores: u16,
+        capacity_bytes: usize,
+        send: impl Fn(CoreId, PageOffer) -> bool + Send + Sync + 'static,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            directory: PageDirectory::new(capacity_bytes),
+            has_room: (0..cores).map(|_| AtomicBool::new(false)).collect(),
+            offers: (0..cores).map(|_| AtomicUsize::new(0)).collect(),
+            send: Box::new(send),
+        })
     }
 
-    fn len(&self) -> usize {
-        match self {
-            Self::Heap(bytes) => bytes.len(),
-            Self::Foreign(bytes) => bytes.len(),
-        }
+    fn partitions(&self) -> usize {
+        self.offers.len()
     }
 
-    fn is_in_use(&self) -> bool {
-        match self {
-            Self::Heap(bytes) => !bytes.is_unique(),
-            Self::Foreign(bytes) => Arc::strong_count(bytes) > 1,
-        }
-    }
-}
-
-struct Entry {
-    body: CachedBody,
-    referenced: bool,
-}
-
-/// The pages that have missed recently.
-#[derive(Default)]
-struct GhostQueue {
-    /// The bytes that the misses of each page have read since it was last admitted.
-    missed_bytes: FixedMap<DataId, usize>,
-    /// The pages and their lengths, in the order of their first miss.
-    pages: VecDeque<(DataId, usize)>,
-    /// The sum of those lengths.
-    bytes: usize,
-}
-
-impl GhostQueue {
-    /// Adds a miss that reads `read_bytes` of a page, and returns the page's total. The oldest
-    /// pages are forgotten while all together are longer than `bytes_max`.
-    fn add(&mut self, key: DataId, page_bytes: usize, read_bytes: usize, bytes_max: usize) -> usize {
-        while self.bytes > bytes_max
-            && let Some((oldest, bytes)) = self.pages.pop_front()
-        {
-            self.missed_bytes.remove(&oldest);
-            self.bytes -= bytes;
-        }
-        let missed = self.missed_bytes.entry(key).or_insert_with(|| {
-            let bytes = page_bytes.max(GHOST_BYTES_MIN);
-            self.pages.push_back((key, bytes));
-            self.bytes += bytes;
-            0
-        });
-        *missed += read_bytes.max(MISS_BYTES_MIN).min(page_bytes);
-        *missed
+    /// Counts a page as on its way to `partition`, unless too many are.
+    fn reserve_offer(&self, partition: usize) -> bool {
+        let offers = &self.offers[partition];
+        let count = offers.load(Relaxed);
+        count < OFFERS_MAX && offers.compare_exchange(count, count + 1, Relaxed, Relaxed).is_ok()
     }
 }
 
-/// One core's cache of bodies.
+struct SmallBody {
+    bytes: Bytes,
+    is_referenced: bool,
+}
+
+enum ClockEntry {
+    Body(DataId),
+    Page(Arc<Page>),
+}
+
+/// One core's partition of the cache, and its access to the pages of all partitions.
 pub struct BodyCache {
-    entries: FixedMap<DataId, Entry>,
-    clock: VecDeque<DataId>,
-    ghosts: GhostQueue,
+    host: Arc<HostCache>,
+    partition: usize,
+    /// The partition to which this core has last offered a page.
+    last_offered: usize,
+    bodies: Box<[FixedMap<DataId, SmallBody>]>,
+    clock: VecDeque<ClockEntry>,
+    /// The small bodies that writes have added, oldest first. They enter the clock only if they are
+    /// read, as in S3-FIFO (Yang 2023). Writes alone therefore never fill the borrowed memory.
+    written: VecDeque<DataId>,
+    written_bytes: usize,
     bytes: usize,
+    /// The limit without borrowed memory.
+    own_bytes: usize,
     bytes_max: usize,
     /// The bodies most recently fetched from another drive because the local copy is unreadable.
     fetched: VecDeque<(DataId, Bytes)>,
-    /// The number of candidates offered to the full cache since it last admitted one.
-    offers: u32,
+    /// The number of candidates that the full cache has seen since it last admitted one.
+    candidates: u32,
     hits: u64,
     misses: u64,
 }
 
 impl BodyCache {
-    /// Makes a cache that takes at most `bytes_max` bytes of memory, bookkeeping included.
+    /// Makes a cache with one partition that takes at most `bytes_max` bytes, bookkeeping included.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
-        Self {
-            entries: FixedMap::default(),
+        Self::partition_of(HostCache::new(1, bytes_max, |_, _| false), CoreId(0), bytes_max)
+    }
+
+    /// Makes the partition of `core`. It takes at most `own_bytes` unless it borrows memory.
+    #[must_use]
+    pub fn partition_of(host: Arc<HostCache>, core: CoreId, own_bytes: usize) -> Self {
+        let mut cache = Self {
+            host,
+            partition: core.0.into(),
+            last_offered: core.0.into(),
+            bodies: (0..BODY_MAPS).map(|_| FixedMap::default()).collect(),
             clock: VecDeque::new(),
-            ghosts: GhostQueue::default(),
+            written: VecDeque::new(),
+            written_bytes: 0,
             bytes: 0,
-            bytes_max,
+            own_bytes,
+            bytes_max: 0,
             fetched: VecDeque::new(),
-            offers: 0,
+            candidates: 0,
             hits: 0,
             misses: 0,
+        };
+        cache.set_limit(own_bytes);
+        cache
+    }
+
+    /// Lets the partition use `borrowed_bytes` beyond its own memory, and evicts what no longer
+    /// fits. Entries that are being sent stay until a later call.
+    pub async fn resize(cache: &RefCell<Self>, env: &impl Env, borrowed_bytes: usize) {
+        let steps = {
+            let mut cache = cache.borrow_mut();
+            let bytes = cache.own_bytes + borrowed_bytes;
+            cache.set_limit(bytes);
+            2 * (cache.clock.len() + cache.written.len())
+        };
+        let mut slice = TimeSlice::start(env);
+        for _ in 0..steps {
+            if !cache.borrow_mut().shrink_step() {
+                return;
+            }
+            slice.step(env).await;
         }
     }
 
-    /// The body with this id; `None` when it is not cached. Counts the request either way.
+    /// The small body with this id; `None` when it is not cached. Counts the request either way.
     #[inline]
     pub fn get(&mut self, id: DataId) -> Option<Bytes> {
-        self.hit(id).or_else(|| {
+        let Some(body) = self.bodies[map_of(id)].get_mut(&id) else {
             self.misses += 1;
-            self.fetched.iter().find(|(fetched, _)| *fetched == id).map(|(_, body)| body.clone())
-        })
-    }
-
-    /// Returns the body or page with this key if it is cached. Counts a hit, but no miss.
-    #[inline]
-    pub fn hit(&mut self, key: DataId) -> Option<Bytes> {
-        let entry = self.entries.get_mut(&key)?;
-        entry.referenced = true;
+            return self.fetched.iter().find(|(fetched, _)| *fetched == id).map(|(_, body)| body.clone());
+        };
+        body.is_referenced = true;
         self.hits += 1;
-        Some(entry.body.share())
+        Some(body.bytes.clone())
     }
 
-    /// Whether the body or page with this key is cached. Counts no request.
-    #[inline]
+    /// Returns the page with this key if any partition has it. The page is not evicted until the
+    /// bytes are dropped. Counts a hit, but no miss.
+    pub fn page(&mut self, key: DataId) -> Option<Bytes> {
+        let page = self.host.directory.get(key)?;
+        page.is_referenced.store(true, Relaxed);
+        self.hits += 1;
+        Some(Bytes::from_owner(PageReader(page)))
+    }
+
+    /// Whether any partition has the page with this key. Counts no request.
     #[must_use]
-    pub fn contains(&self, key: DataId) -> bool {
-        self.entries.contains_key(&key)
+    pub fn contains_page(&self, key: DataId) -> bool {
+        self.host.directory.contains(key)
     }
 
-    /// Notes a miss that reads `read_bytes` of a page of `page_bytes`, and returns whether the
-    /// caller should read the whole page and [`put`](Self::put) it.
+    /// Counts a miss that reads `read_bytes` of a page of `page_bytes`, and returns whether the
+    /// caller should read the whole page for [`Self::put_page`].
     #[must_use]
     pub fn admits_page(&mut self, key: DataId, page_bytes: usize, read_bytes: usize) -> bool {
-        let is_admitted = self.can_hold(page_bytes)
-            && self.ghosts.add(key, page_bytes, read_bytes, 2 * self.bytes_max) >= 2 * page_bytes
-            && self.admits(page_bytes);
+        self.misses += 1;
+        let history_bytes = 2 * self.bytes_max * self.host.partitions();
+        let is_admitted = self.can_hold_page(page_bytes)
+            && self.host.directory.add_miss(key, page_bytes, read_bytes, history_bytes) >= 2 * page_bytes
+            && (self.host.has_room.iter().any(|has_room| has_room.load(Relaxed)) || self.admits(page_bytes));
         if is_admitted {
-            self.ghosts.missed_bytes.insert(key, 0);
+            self.host.directory.clear_misses(key);
         }
         is_admitted
     }
 
-    /// Whether a small body of `bytes` bytes that [`BodyCache::get`] just missed is to be cached. A
-    /// popular body misses often, so it is soon admitted even if the cache is full.
-    #[must_use]
-    pub fn admits(&mut self, bytes: usize) -> bool {
-        if self.bytes + bytes + ENTRY_OVERHEAD_BYTES <= self.bytes_max {
-            return true;
+    /// Offers a page to the next partition with room, or if all are full, to the next one. A core
+    /// that has not taken its previous offers is skipped.
+    pub fn put_page(&mut self, key: DataId, bytes: Bytes) {
+        let host = &self.host;
+        let in_turn = (1..=host.partitions()).map(|step| (self.last_offered + step) % host.partitions());
+        let with_room = in_turn.clone().filter(|partition| host.has_room[*partition].load(Relaxed));
+        let owner = with_room
+            .chain(in_turn)
+            .find(|partition| *partition == self.partition || host.reserve_offer(*partition))
+            .expect("this core's partition is among them");
+        self.last_offered = owner;
+        let page = Page { key, bytes, is_referenced: AtomicBool::new(false) };
+        if owner == self.partition {
+            self.insert_page(page);
+        } else if !(host.send)(CoreId(owner as u16), PageOffer(page)) {
+            host.offers[owner].fetch_sub(1, Relaxed);
         }
-        self.offers = (self.offers + 1) % ADMISSION_INTERVAL;
-        self.offers == 0
     }
 
-    /// Caches `body` and returns whether it was accepted. Bodies larger than an eighth of the cache
-    /// are rejected, because one of them would evict too much.
-    pub fn put(&mut self, id: DataId, body: impl Into<CachedBody>) -> bool {
-        let body = body.into();
+    /// Takes a page that another core has sent to this one.
+    pub fn accept(&mut self, offer: PageOffer) {
+        self.insert_page(offer.0);
+        self.host.offers[self.partition].fetch_sub(1, Relaxed);
+    }
+
+    /// Caches a small body that has just been written, and returns whether it was accepted.
+    pub fn put(&mut self, id: DataId, body: Bytes) -> bool {
         let cost = body.len() + ENTRY_OVERHEAD_BYTES;
-        if !self.can_hold(body.len()) || self.contains(id) {
-            return false;
+        while self.written_bytes + cost > self.own_bytes && !self.written.is_empty() {
+            self.visit_written();
         }
-        while self.bytes + cost > self.bytes_max {
-            if !self.evict_one() {
-                return false;
-            }
+        let is_accepted = self.insert_body(id, body);
+        if is_accepted {
+            self.written.push_back(id);
+            self.written_bytes += cost;
         }
-        self.bytes += cost;
-        self.entries.insert(id, Entry { body, referenced: false });
-        self.clock.push_back(id);
-        true
+        is_accepted
+    }
+
+    /// Offers a small body that [`Self::get`] has just missed, and returns whether it was accepted.
+    pub fn put_missed(&mut self, id: DataId, body: &Bytes) -> bool {
+        let is_accepted = self.admits(body.len()) && self.insert_body(id, body.clone());
+        if is_accepted {
+            self.clock.push_back(ClockEntry::Body(id));
+        }
+        is_accepted
     }
 
     /// Briefly keeps a small body fetched from another drive. It does not count towards the memory
@@ -240,150 +308,161 @@ impl BodyCache {
         self.fetched.push_front((id, body));
     }
 
-    /// Number of bytes in the cache, number of hits, and number of misses.
+    /// Number of bytes in this partition, and this core's numbers of hits and misses.
     #[must_use]
     pub fn stats(&self) -> (usize, u64, u64) {
         (self.bytes, self.hits, self.misses)
     }
 
-    fn can_hold(&self, bytes: usize) -> bool {
-        bytes + ENTRY_OVERHEAD_BYTES <= self.bytes_max / 8
+    /// Returns the current limit of this partition, in bytes.
+    #[must_use]
+    pub fn bytes_max(&self) -> usize {
+        self.bytes_max
     }
 
-    /// Turns the clock to the next entry to evict and returns its id; `None` when the next ones are
-    /// all being sent to clients, because such bodies stay.
-    fn victim(&mut self) -> Option<DataId> {
-        let mut in_use = 0;
-        while in_use < IN_USE_PASSED_MAX {
-            let &id = self.clock.front()?;
-            let entry = self.entries.get_mut(&id).expect("the clock holds only cached ids");
-            let is_in_use = entry.body.is_in_use();
-            if !is_in_use && !std::mem::take(&mut entry.referenced) {
-                return Some(id);
-            }
-            in_use += usize::from(is_in_use);
-            self.clock.rotate_left(1);
+    /// Sets the memory of the partition, a part of which is kept for the pages on their way to it.
+    fn set_limit(&mut self, bytes: usize) {
+        let offered_bytes = if self.host.partitions() > 1 { OFFERS_MAX * PAGE_BYTES as usize } else { 0 };
+        self.bytes_max = bytes - offered_bytes.min(bytes / 2);
+        self.publish_room();
+    }
+
+    fn publish_room(&self) {
+        let has_room = self.bytes + page_cost(PAGE_BYTES as usize) <= self.bytes_max;
+        let published = &self.host.has_room[self.partition];
+        // All cores read this cache line, so it is written only for a change.
+        if published.load(Relaxed) != has_room {
+            published.store(has_room, Relaxed);
         }
-        None
     }
 
-    /// Evicts one entry of the cache; false when none can be evicted.
-    fn evict_one(&mut self) -> bool {
-        let Some(id) = self.victim() else { return false };
-        self.clock.pop_front();
-        let entry = self.entries.remove(&id).expect("the clock holds only cached ids");
-        self.bytes -= entry.body.len() + ENTRY_OVERHEAD_BYTES;
+    /// Whether a candidate of `bytes` is to be cached. A popular one misses often, so it is soon
+    /// admitted even if the cache is full.
+    fn admits(&mut self, bytes: usize) -> bool {
+        if self.bytes + bytes + ENTRY_OVERHEAD_BYTES <= self.bytes_max {
+            return true;
+        }
+        self.candidates = (self.candidates + 1) % ADMISSION_INTERVAL;
+        self.candidates == 0
+    }
+
+    /// A page may take an eighth of the cache and half of a partition. A larger one would evict too
+    /// much.
+    fn can_hold_page(&self, bytes: usize) -> bool {
+        page_cost(bytes) <= self.bytes_max / 8 * self.host.partitions().min(4)
+    }
+
+    fn insert_page(&mut self, page: Page) {
+        let cost = page_cost(page.bytes.len());
+        if self.contains_page(page.key) || !self.can_hold_page(page.bytes.len()) || !self.make_room(cost) {
+            return;
+        }
+        let page = Arc::new(page);
+        if self.host.directory.insert(&page) {
+            self.bytes += cost;
+            self.clock.push_back(ClockEntry::Page(page));
+        }
+        self.publish_room();
+    }
+
+    /// Adds a body to its map, unless it would take more than an eighth of the partition.
+    fn insert_body(&mut self, id: DataId, bytes: Bytes) -> bool {
+        let cost = bytes.len() + ENTRY_OVERHEAD_BYTES;
+        if cost > self.bytes_max / 8 || self.bodies[map_of(id)].contains_key(&id) || !self.make_room(cost) {
+            return false;
+        }
+        self.bytes += cost;
+        self.bodies[map_of(id)].insert(id, SmallBody { bytes, is_referenced: false });
+        self.publish_room();
         true
+    }
+
+    /// Evicts until `cost` bytes are free, and returns whether they are.
+    fn make_room(&mut self, cost: usize) -> bool {
+        // Returning borrowed memory can take long, and is left to `resize`.
+        if self.bytes > self.bytes_max {
+            return false;
+        }
+        while self.bytes + cost > self.bytes_max {
+            if !(0..PASSED_MAX).any(|_| self.visit_next()) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Visits one entry if the partition exceeds its limit, and returns whether it did.
+    fn shrink_step(&mut self) -> bool {
+        let is_over_limit = self.bytes > self.bytes_max;
+        if is_over_limit {
+            self.visit_next();
+            if self.clock.len() < self.clock.capacity() / 4 {
+                self.clock.shrink_to(2 * self.clock.len());
+            }
+        }
+        is_over_limit
+    }
+
+    /// Visits the next candidate for eviction, and returns whether it was evicted. Like the other
+    /// `visit` functions, it moves a candidate that stays to the back of the clock.
+    fn visit_next(&mut self) -> bool {
+        if self.written_bytes > self.own_bytes / 8 {
+            return self.visit_written();
+        }
+        match self.clock.pop_front() {
+            Some(ClockEntry::Body(id)) => self.visit_body(id),
+            Some(ClockEntry::Page(page)) => self.visit_page(page),
+            None => self.visit_written(),
+        }
+    }
+
+    fn visit_written(&mut self) -> bool {
+        let Some(id) = self.written.pop_front() else { return false };
+        self.written_bytes -= self.bodies[map_of(id)][&id].bytes.len() + ENTRY_OVERHEAD_BYTES;
+        self.visit_body(id)
+    }
+
+    fn visit_body(&mut self, id: DataId) -> bool {
+        let map = &mut self.bodies[map_of(id)];
+        let body = map.get_mut(&id).expect("the queues hold only cached ids");
+        if !body.bytes.is_unique() || std::mem::take(&mut body.is_referenced) {
+            self.clock.push_back(ClockEntry::Body(id));
+            return false;
+        }
+        self.bytes -= body.bytes.len() + ENTRY_OVERHEAD_BYTES;
+        map.remove(&id);
+        if map.len() < map.capacity() / 8 {
+            map.shrink_to(2 * map.len());
+        }
+        true
+    }
+
+    fn visit_page(&mut self, page: Arc<Page>) -> bool {
+        let listed = Arc::downgrade(&page);
+        let is_in_use = Arc::strong_count(&page) > 1;
+        if is_in_use && self.bytes > self.bytes_max {
+            // Otherwise overlapping readers could keep the borrowed memory forever.
+            self.host.directory.remove(page.key, &listed);
+        }
+        let stays = is_in_use || page.is_referenced.swap(false, Relaxed);
+        // Another core may take the page at any moment. Unwrapping fails if it has.
+        let evicted = if stays { Err(page) } else { Arc::try_unwrap(page) };
+        match evicted {
+            Ok(page) => {
+                self.host.directory.remove(page.key, &listed);
+                self.bytes -= page_cost(page.bytes.len());
+                true
+            }
+            Err(page) => {
+                self.clock.push_back(ClockEntry::Page(page));
+                false
+            }
+        }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A body of this size costs 1,000 bytes.
-    const BODY_BYTES: usize = 1_000 - ENTRY_OVERHEAD_BYTES;
-
-    fn body(byte: u8) -> Bytes {
-        Bytes::from(vec![byte; BODY_BYTES])
-    }
-
-    #[test]
-    fn respects_its_limit_and_keeps_recently_read_bodies() {
-        let mut cache = BodyCache::new(10_000);
-        for i in 0..10 {
-            cache.put(DataId(i), body(i as u8));
-        }
-        assert_eq!(cache.stats().0, 10_000);
-        assert_eq!(cache.get(DataId(0)), Some(body(0)));
-        cache.put(DataId(10), body(10));
-        assert_eq!(cache.stats().0, 10_000);
-        assert!(cache.get(DataId(0)).is_some(), "read once, so kept over its successor");
-        assert!(cache.get(DataId(1)).is_none());
-    }
-
-    const PAGE: usize = 64 << 10;
-
-    fn cache_of_pages(count: usize) -> BodyCache {
-        BodyCache::new(count * (PAGE + ENTRY_OVERHEAD_BYTES))
-    }
-
-    /// Reads `bytes` of a page through the cache, and returns whether that has filled the page.
-    fn read(cache: &mut BodyCache, page: u64, bytes: usize) -> bool {
-        let key = page_key(DataId(7), page * PAGE_BYTES);
-        cache.get(key).is_none()
-            && cache.admits_page(key, PAGE, bytes)
-            && cache.put(key, Bytes::from(vec![0; PAGE]))
-    }
-
-    #[test]
-    fn a_page_is_admitted_once_twice_its_length_has_been_read() {
-        let mut cache = cache_of_pages(10);
-        assert_eq!((1..100).find(|_| read(&mut cache, 0, PAGE)), Some(2));
-        assert_eq!((1..100).find(|_| read(&mut cache, 1, PAGE / 4)), Some(8));
-        assert_eq!((1..100).find(|_| read(&mut cache, 2, 1)), Some(2 * PAGE / MISS_BYTES_MIN));
-    }
-
-    #[test]
-    fn a_scan_admits_nothing_and_leaves_a_bounded_history() {
-        for ranges in [1, 16] {
-            let mut cache = cache_of_pages(10);
-            assert!((0..200_000).all(|read_number| !read(
-                &mut cache,
-                read_number / ranges,
-                PAGE / ranges as usize
-            )));
-            assert!(cache.ghosts.missed_bytes.len() <= 21);
-        }
-    }
-
-    #[test]
-    fn a_new_working_set_replaces_the_old_one() {
-        let mut cache = cache_of_pages(10);
-        for first in [0, 100] {
-            (0..500).for_each(|read_number| _ = read(&mut cache, first + read_number % 10, PAGE));
-            assert!((first..first + 10).all(|page| cache.contains(page_key(DataId(7), page * PAGE_BYTES))));
-        }
-    }
-
-    #[test]
-    fn bodies_being_sent_are_not_evicted() {
-        let mut cache = BodyCache::new(10_000);
-        for i in 0..10 {
-            assert!(cache.put(DataId(i), body(i as u8)));
-        }
-        let mut sent: Vec<_> = (0..10).map(|i| cache.get(DataId(i))).collect();
-        assert!(!cache.put(DataId(10), body(10)), "it would exceed the memory limit");
-        sent.remove(3);
-        assert!(cache.put(DataId(10), body(10)));
-        assert_eq!((cache.stats().0, cache.get(DataId(3))), (10_000, None));
-    }
-
-    #[test]
-    fn a_foreign_body_is_evicted_only_after_its_last_reader() {
-        let mut cache = BodyCache::new(10_000);
-        for i in 0..10 {
-            assert!(
-                cache.put(DataId(i), CachedBody::Foreign(Arc::new(Bytes::from_owner([i as u8; BODY_BYTES]))))
-            );
-        }
-        let mut sent: Vec<_> = (0..10).map(|i| cache.get(DataId(i))).collect();
-        assert!(!cache.put(DataId(10), body(10)));
-        assert_eq!(sent.remove(3), Some(body(3)));
-        assert!(cache.put(DataId(10), body(10)));
-    }
-
-    #[test]
-    fn a_full_cache_admits_a_sample_of_small_bodies() {
-        let mut cache = BodyCache::new(10_000);
-        let admitted = (0..90).filter(|&i| cache.admits(BODY_BYTES) && cache.put(DataId(i), body(0))).count();
-        assert_eq!(admitted, 10 + 80 / ADMISSION_INTERVAL as usize);
-    }
-
-    #[test]
-    fn a_body_too_large_for_the_cache_is_not_kept() {
-        let mut cache = BodyCache::new(1_000);
-        cache.put(DataId(1), Bytes::from(vec![0; 900]));
-        assert_eq!(cache.stats().0, 0);
-    }
+/// Returns the index of the map that holds the small body `id`.
+#[inline]
+fn map_of(id: DataId) -> usize {
+    (id.0 >> 32) as usize % BODY_MAPS
 }

@@ -207,6 +207,12 @@ impl<E: Env> Engine<E> {
         &self.0.cache
     }
 
+    /// Returns the current value of [`EngineConfig::index_bytes_max`].
+    #[must_use]
+    pub fn index_bytes_max(&self) -> usize {
+        self.0.index_bytes_max.get()
+    }
+
     /// Changes [`EngineConfig::index_bytes_max`].
     pub fn set_index_bytes_max(&self, bytes: usize) {
         self.0.index_bytes_max.set(bytes);

@@ -228,10 +228,7 @@ impl<E: Env> Engine<E> {
         }
         let read = self.0.store.read_inline(inline).await;
         let body = Bytes::copy_from_slice(&read?);
-        let mut cache = self.cache().borrow_mut();
-        if cache.admits(body.len()) {
-            cache.put(inline.id, body.clone());
-        }
+        self.cache().borrow_mut().put_missed(inline.id, &body);
         Ok(body)
     }
 

@@ -67,7 +67,7 @@ pub trait Env: Clone + 'static {
     fn drop_in_steps<T: 'static>(&self, values: Vec<T>) {
         drop(values);
     }
-    /// Joins a body that will be sent many times in memory from which this core's sockets send
+    /// Joins a body that will be sent many times in memory from which any core's sockets send
     /// without a further copy. Returns `None` if there is no such memory for a body of this size.
     fn copy_for_sending(&self, _pieces: &[&[u8]]) -> Option<Bytes> {
         None

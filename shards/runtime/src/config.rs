@@ -79,6 +79,9 @@ pub struct CoreConfig {
     /// Largest number of kernel threads for the file operations that io_uring cannot start without
     /// blocking. With 0 the kernel chooses, by the number of CPUs.
     pub uring_workers: u32,
+    /// The most bodies of [`crate::Core::copy_for_sending`] at a time, at least 1. Each takes 2 MiB
+    /// of address space.
+    pub send_file_slots: u32,
 }
 
 impl CoreConfig {
@@ -95,6 +98,7 @@ impl CoreConfig {
             spin_us: 20,
             pool_threads: 4,
             uring_workers: 0,
+            send_file_slots: 8192,
         }
     }
 
@@ -106,6 +110,7 @@ impl CoreConfig {
             && recv.count <= 32768
             && (64..=1 << 20).contains(&recv.bytes)
             && self.pool_threads > 0
+            && self.send_file_slots > 0
             && self.slab.budget_bytes <= 1 << 42
             && self.slab.registered_bytes <= 1 << 42
     }

@@ -5,13 +5,18 @@
 //! created. Freeing a body punches a hole into the file, which detaches the pages and leaves their
 //! contents to the sockets. The next body in that slot gets new pages.
 //!
-//! The file belongs to one core, but any thread may drop a body.
+//! Each core adds bodies to a file of its own, because the kernel locks a file to punch a hole. Any
+//! core may send a body, and any thread may drop it.
 
 use std::{
     cell::Cell,
     io,
-    os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd},
-    sync::{Arc, mpsc},
+    os::fd::{FromRawFd, OwnedFd, RawFd},
+    sync::{
+        Arc,
+        atomic::{AtomicI32, AtomicUsize, Ordering::SeqCst},
+        mpsc,
+    },
 };
 
 use bytes::{Buf, Bytes};
@@ -19,7 +24,7 @@ use bytes::{Buf, Bytes};
 use crate::{core::Core, mapping::Mapping};
 
 /// Shorter bodies are copied into the socket, which costs less than the additional system calls.
-pub(crate) const BODY_BYTES_MIN: usize = 128 << 10;
+const BODY_BYTES_MIN: usize = 128 << 10;
 /// Most bytes that one call sends, so that a task's poll stays short.
 const CALL_BYTES_MAX: usize = 512 << 10;
 /// The space of one body in the file. It is the size of a huge page, because the kernel zeroes a
@@ -27,18 +32,55 @@ const CALL_BYTES_MAX: usize = 512 << 10;
 const SLOT_BYTES: usize = 2 << 20;
 /// The page size for which [`SLOT_BYTES`] is the size of a huge page.
 const PAGE_BYTES: libc::c_long = 4096;
-/// The number of slots. Unused ones take only address space.
-const SLOTS: usize = 8192;
+/// The number of slots if the address space has no room for the configured number.
+const FALLBACK_SLOTS: usize = 8192;
+
+/// The files of all cores, in which a sender looks up the address of a body.
+static FILES: [FileRegistration; 1024] = [const { FileRegistration::unused() }; 1024];
+/// The entries of [`FILES`] from this one on have never been used.
+static FILES_USED: AtomicUsize = AtomicUsize::new(0);
+
+/// The descriptor and the addresses of a file, for as long as it is mapped.
+struct FileRegistration {
+    /// Negative while the entry is unused.
+    fd: AtomicI32,
+    /// Set last and cleared first; 0 while the other fields are not valid.
+    start: AtomicUsize,
+    bytes: AtomicUsize,
+}
+
+impl FileRegistration {
+    const fn unused() -> Self {
+        Self { fd: AtomicI32::new(-1), start: AtomicUsize::new(0), bytes: AtomicUsize::new(0) }
+    }
+
+    fn add(fd: RawFd, start: usize, bytes: usize) -> Option<&'static Self> {
+        let index = FILES.iter().position(|file| file.fd.compare_exchange(-1, fd, SeqCst, SeqCst).is_ok())?;
+        FILES_USED.fetch_max(index + 1, SeqCst);
+        FILES[index].bytes.store(bytes, SeqCst);
+        FILES[index].start.store(start, SeqCst);
+        Some(&FILES[index])
+    }
+}
 
 struct MappedFile {
-    fd: OwnedFd,
+    _fd: OwnedFd,
     map: Mapping,
+    slots: usize,
+    registration: &'static FileRegistration,
     freed: mpsc::Sender<usize>,
+}
+
+impl Drop for MappedFile {
+    fn drop(&mut self) {
+        self.registration.start.store(0, SeqCst);
+        self.registration.fd.store(-1, SeqCst);
+    }
 }
 
 impl MappedFile {
     fn address(&self, slot: usize) -> *mut u8 {
-        assert!(slot < SLOTS, "slot {slot}");
+        assert!(slot < self.slots, "slot {slot}");
         // SAFETY: the mapping covers all slots.
         unsafe { self.map.ptr().as_ptr().add(slot * SLOT_BYTES) }
     }
@@ -78,7 +120,7 @@ pub(crate) struct SendFile {
 }
 
 impl SendFile {
-    fn create() -> io::Result<Self> {
+    fn create(slots: usize) -> io::Result<Self> {
         // SAFETY: the call takes no pointers.
         if unsafe { libc::sysconf(libc::_SC_PAGESIZE) } != PAGE_BYTES || has_file_size_limit() {
             return Err(io::ErrorKind::Unsupported.into());
@@ -90,16 +132,18 @@ impl SendFile {
         }
         // SAFETY: the descriptor is open and has no other owner.
         let file = unsafe { std::fs::File::from_raw_fd(fd) };
-        file.set_len((SLOTS * SLOT_BYTES) as u64)?;
-        let map = Mapping::of_file(fd, SLOTS * SLOT_BYTES)?;
+        file.set_len((slots * SLOT_BYTES) as u64)?;
+        let map = Mapping::of_file(fd, slots * SLOT_BYTES)?;
         // A huge page would hold memory that the body does not need, and a core dump would allocate
         // every slot.
         for advice in [libc::MADV_NOHUGEPAGE, libc::MADV_DONTDUMP] {
             // SAFETY: the range is the mapping, and the advice changes no contents.
-            unsafe { libc::madvise(map.ptr().as_ptr().cast(), SLOTS * SLOT_BYTES, advice) };
+            unsafe { libc::madvise(map.ptr().as_ptr().cast(), slots * SLOT_BYTES, advice) };
         }
         let (sender, freed) = mpsc::channel();
-        let file = Arc::new(MappedFile { fd: file.into(), map, freed: sender });
+        let registration = FileRegistration::add(fd, map.ptr().addr().get(), slots * SLOT_BYTES)
+            .ok_or(io::ErrorKind::OutOfMemory)?;
+        let file = Arc::new(MappedFile { _fd: file.into(), map, slots, registration, freed: sender });
         Ok(Self { file, freed, unused_from: Cell::new(0) })
     }
 
@@ -109,7 +153,7 @@ impl SendFile {
         let unused = self.unused_from.get();
         let slot = match self.freed.try_recv() {
             Ok(slot) => slot,
-            Err(_) if unused < SLOTS => self.unused_from.replace(unused + 1),
+            Err(_) if unused < self.file.slots => self.unused_from.replace(unused + 1),
             Err(_) => return None,
         };
         let (body, address) = (Body { file: self.file.clone(), slot, bytes }, self.file.address(slot));
@@ -126,18 +170,39 @@ impl SendFile {
         }
         Some(Bytes::from_owner(body))
     }
+}
 
-    /// Returns the offset of `bytes` in the file, or `None` if they are in other memory.
-    pub(crate) fn offset_of(&self, bytes: &[u8]) -> Option<usize> {
-        let offset = bytes.as_ptr().addr().checked_sub(self.file.map.ptr().addr().get())?;
-        (offset < SLOTS * SLOT_BYTES).then_some(offset)
+/// The file that contains a body. The body keeps the descriptor open.
+#[derive(Clone, Copy)]
+pub(crate) struct BodyFile {
+    fd: RawFd,
+    /// The address at which the file is mapped.
+    start: usize,
+}
+
+impl BodyFile {
+    /// Returns the file of any core that contains `body`; `None` if it is better copied, or in
+    /// other memory.
+    #[inline]
+    pub(crate) fn of(body: &[u8]) -> Option<Self> {
+        if body.len() < BODY_BYTES_MIN {
+            return None;
+        }
+        FILES[..FILES_USED.load(SeqCst)].iter().find_map(|file| {
+            let start = file.start.load(SeqCst);
+            let offset = body.as_ptr().addr().checked_sub(start)?;
+            // The second load rejects the length of a file that has just taken over the entry.
+            let is_inside =
+                start != 0 && offset < file.bytes.load(SeqCst) && file.start.load(SeqCst) == start;
+            is_inside.then(|| Self { fd: file.fd.load(SeqCst), start })
+        })
     }
 
     /// Sends `head` and the start of `body`, which is in this file, as far as the non-blocking
     /// `socket` takes them. Advances both past the bytes sent. Returns false if the socket is full
     /// or a call failed.
-    pub(crate) fn send(&self, socket: RawFd, head: &mut Bytes, body: &mut Bytes) -> bool {
-        let mut offset = self.offset_of(body).expect("the body is in the file") as libc::off_t;
+    pub(crate) fn send(self, socket: RawFd, head: &mut Bytes, body: &mut Bytes) -> bool {
+        let mut offset = (body.as_ptr().addr() - self.start) as libc::off_t;
         if !head.is_empty() {
             let flags = libc::MSG_NOSIGNAL | libc::MSG_MORE;
             // SAFETY: the kernel reads the bytes of `head`, which live for the call.
@@ -149,7 +214,7 @@ impl SendFile {
         }
         let wanted = body.len().min(CALL_BYTES_MAX);
         // SAFETY: the only pointer is to `offset`, which lives for the call.
-        let sent = unsafe { libc::sendfile(socket, self.file.fd.as_raw_fd(), &raw mut offset, wanted) };
+        let sent = unsafe { libc::sendfile(socket, self.fd, &raw mut offset, wanted) };
         body.advance(sent.max(0) as usize);
         sent == wanted as isize
     }
@@ -168,7 +233,7 @@ fn has_file_size_limit() -> bool {
 }
 
 impl Core {
-    /// Joins `pieces` in memory from which this core's sockets send without a further copy.
+    /// Joins `pieces` in memory from which any core's sockets send without a further copy.
     /// Returns `None` if they have less than 128 KiB or more than 2 MiB, or if the kernel does
     /// not provide the memory. The first use opens one descriptor.
     ///
@@ -178,6 +243,8 @@ impl Core {
         if !(BODY_BYTES_MIN..=SLOT_BYTES).contains(&length_of(pieces)) {
             return None;
         }
-        self.0.send_file.get_or_init(|| SendFile::create().ok()).as_ref()?.insert(pieces)
+        let slots = self.0.config.send_file_slots as usize;
+        let create = || SendFile::create(slots).or_else(|_| SendFile::create(FALLBACK_SLOTS)).ok();
+        self.0.send_file.get_or_init(create).as_ref()?.insert(pieces)
     }
 }

@@ -8,7 +8,7 @@ use crate::{
     core::{Core, Inner, OpHandle},
     ops::{OpData, OwnedFd, SendVectors},
     recv_buf::RecvBuf,
-    send_file::{self, SendFile},
+    send_file::BodyFile,
     slab::SlabBuf,
     sys::{self, Completion, SockAddr, Sys},
 };
@@ -25,7 +25,7 @@ use std::{
 
 /// The largest number of bytes of one send or receive operation; longer transfers take several.
 const TRANSFER_BYTES_MAX: usize = 1 << 30;
-/// Bytes of a body in the core's [`SendFile`] that are copied in order to wait for a full socket.
+/// Bytes of a body in a [`BodyFile`] that are copied in order to wait for a full socket.
 const WAITING_SEND_BYTES: usize = 16 << 10;
 
 /// A TCP connection. Its socket is closed when the stream, or both of its halves, are dropped and
@@ -338,8 +338,7 @@ impl TcpSender {
         if self.is_broken.replace(true) {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
-        let file = self.core.send_file.get().and_then(Option::as_ref);
-        match file.filter(|file| body.len() >= send_file::BODY_BYTES_MIN && file.offset_of(&body).is_some()) {
+        match BodyFile::of(&body) {
             // Boxed, so that the future of every small send does not grow.
             Some(file) => Box::pin(self.send_from_file(file, head.into(), body)).await?,
             None => self.send_parts(head.into(), body).await?,
@@ -348,7 +347,7 @@ impl TcpSender {
         Ok(())
     }
 
-    async fn send_from_file(&self, file: &SendFile, mut head: Bytes, mut body: Bytes) -> io::Result<()> {
+    async fn send_from_file(&self, file: BodyFile, mut head: Bytes, mut body: Bytes) -> io::Result<()> {
         while !body.is_empty() {
             self.set_nonblocking(true)?;
             let may_be_writable = file.send(self.fd.fd, &mut head, &mut body);

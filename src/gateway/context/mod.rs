@@ -2,7 +2,7 @@
 //! the control thread.
 //!
 //! [`CoreState`] belongs to one core: its gateway, shards, metadata snapshot, caches and counters.
-//! Cores share only [`Shared`].
+//! Cores share only [`Shared`] and the pages of the body cache.
 
 pub mod access_log;
 pub mod control;
@@ -197,7 +197,7 @@ pub struct CoreState {
     pub gateway: PgClient,
     /// The core's way to the shards of all drives; `None` on a standalone server.
     pub transport: Option<Transport>,
-    /// The cache of bodies, which the gateway and the core's shards share.
+    /// The core's partition of the body cache, which the gateway and the core's shards share.
     pub cache: Rc<RefCell<BodyCache>>,
     /// The shards that run on this core, including those that are still starting.
     pub shards: RefCell<Vec<Rc<ShardState>>>,

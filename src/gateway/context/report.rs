@@ -72,6 +72,7 @@ impl CoreState {
             evicted: self.shares.evicted.get(),
             handshakes_failed: counters.handshakes_failed.get(),
             cache: self.cache.borrow().stats(),
+            cache_bytes_max: self.cache.borrow().bytes_max(),
             calls: self.gateway.call_counts().into(),
             bucket_changes: counters.bucket_changes.get(),
             events: self.events.counts(),

@@ -212,7 +212,7 @@ impl TierReader {
         let id = self.cache_id(index);
         self.fetched.retain(|(of, _)| *of >= index);
         if self.uses_cache
-            && let Some(content) = cache.borrow_mut().get(id)
+            && let Some(content) = cache.borrow_mut().page(id)
         {
             return Ok(content);
         }
@@ -223,7 +223,8 @@ impl TierReader {
         let (_, content) = self.fetched.pop_front().ok_or(EngineError::UnreadableRow)?;
         let mut cache = cache.borrow_mut();
         if self.uses_cache && cache.admits_page(id, content.len(), content.len()) {
-            cache.put(id, content.clone());
+            // This reader does not pin the page, but has reserved memory for its frame.
+            cache.put_page(id, content.clone());
         }
         Ok(content)
     }

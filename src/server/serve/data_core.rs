@@ -15,7 +15,10 @@ use std::{
 use rustls::ServerConfig;
 use stria_base::CoreId;
 use stria_config::{Config, IoBackend};
-use stria_engine::{cache::BodyCache, events::CountingSink};
+use stria_engine::{
+    cache::{BodyCache, HostCache},
+    events::CountingSink,
+};
 use stria_env::{
     Env,
     sync::{Notify, Semaphore},
@@ -40,7 +43,7 @@ use stria_qos::FairShare;
 use stria_runtime::{Backend, Core, CoreConfig, InboxReceiver, MeshPort, SlabBuf, SlabConfig, TcpListener};
 use stria_sigv4::KeyCache;
 
-use super::memory::MemoryShares;
+use super::memory::{self, MemoryShares};
 use crate::services::{self, S3_HANDLER};
 
 /// The most threads for the file operations of a core in a cluster. They start on demand,
@@ -56,6 +59,7 @@ pub(super) struct CoreStart {
     pub pin_cpu: Option<usize>,
     pub config: Arc<Config>,
     pub shared: Arc<Shared>,
+    pub cache: Arc<HostCache>,
     /// The number of shards for which the core reserves I/O buffers.
     pub shard_count: usize,
     pub inbox: InboxReceiver<CoreTask>,
@@ -101,6 +105,7 @@ pub(super) fn run(start: CoreStart) -> io::Result<()> {
         slab: SlabConfig { budget_bytes: shares.slab, ..CoreConfig::new(start.core).slab },
         recv_buffers: shares.receive,
         spin_us: start.config.spin_us,
+        send_file_slots: memory::send_file_slots(start.config.process_memory_bytes, start.config.cores),
         ..CoreConfig::new(start.core)
     };
     if matches!(start.links, CoreLinks::Cluster(_)) {
@@ -113,7 +118,7 @@ pub(super) fn run(start: CoreStart) -> io::Result<()> {
 async fn live(core: Core, start: CoreStart, shares: MemoryShares) {
     let CoreStart { shared, control, snapshot, tls, inbox, exit, .. } = start;
     let env = LinuxEnv::new(core);
-    let cache = Rc::new(RefCell::new(BodyCache::new(shares.cache)));
+    let cache = Rc::new(RefCell::new(BodyCache::partition_of(start.cache, start.core, shares.cache)));
     let (gateway, transport) = match start.links {
         CoreLinks::Cluster(network) => {
             let transport = start_transport(&env, network, shares);
@@ -154,6 +159,7 @@ async fn live(core: Core, start: CoreStart, shares: MemoryShares) {
         connections: Cell::new(0),
     });
     state.install_snapshot(snapshot);
+    state.env.spawn(memory::lend_index_memory(state.clone(), start.config));
     exit.run(run_tasks(&state, inbox)).await;
     drop(state.shards.take());
 }

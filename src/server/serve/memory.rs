@@ -1,6 +1,10 @@
 //! Divides the memory budget of the process among its cores, their shards and their consumers.
 
+use std::{rc::Rc, sync::Arc};
+
 use stria_config::Config;
+use stria_engine::cache::BodyCache;
+use stria_env::Env;
 use stria_gateway::context::CoreState;
 use stria_qos::{Budgets, Pool};
 use stria_runtime::{CHUNK_BYTES, RecvBufferConfig};
@@ -17,6 +21,50 @@ const PG_LOG_BYTES_MIN: usize = 1 << 20;
 const SLAB_BYTES_MIN: usize = 4 << 20;
 /// The I/O buffers that each shard of a core needs for its log and for replay, in bytes.
 const SHARD_SLAB_BYTES: usize = 4 << 20;
+
+/// The interval at which a core adapts its part of the cache to its index, in nanoseconds.
+const LENDING_INTERVAL_NS: u64 = 250_000_000;
+
+/// Returns the memory that an empty index lends to the body cache, in bytes. It is the index's half
+/// of the budget, less a margin for growth between two adjustments, and for the heap and rings of
+/// each core. The smallest budget has nothing to spare.
+fn lendable_bytes(memory_bytes: u64, cores: u16) -> u64 {
+    let margin_bytes = (64 << 20) + u64::from(cores) * (8 << 20);
+    (memory_bytes / 2).saturating_sub(margin_bytes).min(memory_bytes.saturating_sub(256 << 20))
+}
+
+/// Returns the size to which the body cache of a host can grow, in bytes.
+pub(super) fn cache_capacity_bytes(memory_bytes: u64, cores: u16) -> usize {
+    MemoryShares::of(memory_bytes, cores).cache * usize::from(cores)
+        + lendable_bytes(memory_bytes, cores) as usize
+}
+
+/// Returns the number of pages that a core can prepare for `sendfile`: twice its share of a cache
+/// of the shortest such pages. All cores together map at most 16 TiB.
+pub(super) fn send_file_slots(memory_bytes: u64, cores: u16) -> u32 {
+    let of_host = (2 * cache_capacity_bytes(memory_bytes, cores) / (128 << 10)).min(1 << 23);
+    (of_host / usize::from(cores)).max(8192) as u32
+}
+
+/// Lends the index memory that the open shards of `core` do not use to its partition of the body
+/// cache, and takes it back as they grow. Runs on that core until it ends.
+pub(super) async fn lend_index_memory(core: Rc<CoreState>, config: Arc<Config>) {
+    let lendable = lendable_bytes(config.process_memory_bytes, config.cores);
+    if lendable == 0 {
+        return;
+    }
+    loop {
+        let mut lent_bytes = 0;
+        for shard in core.open_shards() {
+            let fraction = shard.router.engine().index_bytes_max() as f64 / config.index_bytes as f64;
+            // The surcharge covers the allocator's overhead and checkpoints.
+            let needed_bytes = shard.store().index_bytes() * 3 / 2;
+            lent_bytes += ((lendable as f64 * fraction) as u64).saturating_sub(needed_bytes);
+        }
+        BodyCache::resize(&core.cache, &core.env, lent_bytes as usize).await;
+        core.env.next_poll(LENDING_INTERVAL_NS).await;
+    }
+}
 
 /// Returns the number of shards of each of `drives` drives. Several drives give each core two to
 /// four shards, so that the load spreads well, and each WAL still has many PGs to commit together.
@@ -82,7 +130,7 @@ pub struct MemoryShares {
     pub slab: usize,
     /// Number and size of the buffers into which all connections of the core receive.
     pub receive: RecvBufferConfig,
-    /// Memory for the cache of bodies, in bytes.
+    /// Memory for the cache of bodies, in bytes, without what it borrows from the index.
     pub cache: usize,
     /// Memory for small responses and partial requests that wait for their clients, in bytes.
     pub retained: usize,
@@ -131,6 +179,24 @@ impl MemoryShares {
             retained: eighth - eighth / 4,
             bodies: eighth / 4,
             pg_log: (slab / 8).min(PG_LOG_BYTES_MAX),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cache_can_hold_half_of_the_budget_and_stays_within_it() {
+        for (memory_bytes, cores_max) in [(4 << 30, 16), (512 << 30, 64)] {
+            for cores in [1, cores_max] {
+                let shares = MemoryShares::of(memory_bytes, cores);
+                let cache = cache_capacity_bytes(memory_bytes, cores);
+                let others = (shares.slab + shares.retained + shares.bodies) * usize::from(cores);
+                assert!((cache - shares.pg_log * usize::from(cores)) as u64 >= memory_bytes / 2);
+                assert!((cache + others) as u64 + CODE_BYTES <= memory_bytes);
+            }
         }
     }
 }

@@ -5,6 +5,7 @@ pub mod audit_log;
 pub mod bench;
 pub mod command_line;
 pub mod console;
+pub mod cores;
 pub mod declarations;
 pub mod devices;
 pub mod formats;

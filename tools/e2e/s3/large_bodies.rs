@@ -21,7 +21,7 @@ fn ranges_are_exact_while_the_cache_fills_page_by_page() {
         .with("x-amz-server-side-encryption", "AES256")
         .send_to(port)
         .expect(200);
-    // Each core has its own cache, and a connection stays on its core.
+    // Each host has its own cache, and a connection stays on its host.
     let mut connection = Connection::open_to(port);
     let counter = |name| metric(server.setup(), name, "") as usize;
     for key in ["/pages/plain", "/pages/encrypted"] {

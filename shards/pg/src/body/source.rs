@@ -6,7 +6,7 @@ use bytes::{Buf, Bytes};
 use stria_base::{DataId, PgId, VolumeId};
 use stria_engine::{
     EngineError,
-    cache::{CachedBody, PAGE_BYTES, page_key},
+    cache::{PAGE_BYTES, page_key},
     layout::FragmentSet,
 };
 use stria_env::{Env, sync::race};
@@ -147,11 +147,11 @@ impl<E: Env> BodySource<E> {
         range.start / unit_bytes * unit_bytes..range.end.next_multiple_of(unit_bytes).min(self.bytes())
     }
 
-    /// Returns the bytes from `offset` to the end of their page, if this core has cached it.
+    /// Returns the bytes from `offset` to the end of their page, if that is cached.
     #[must_use]
     pub fn cached(&self, offset: u64) -> Option<Bytes> {
         // A miss is counted when its read is planned.
-        let mut page = self.pg_client.cache().borrow_mut().hit(page_key(self.id(), offset))?;
+        let mut page = self.pg_client.cache().borrow_mut().page(page_key(self.id(), offset))?;
         page.advance((offset % PAGE_BYTES) as usize);
         Some(page)
     }
@@ -160,7 +160,8 @@ impl<E: Env> BodySource<E> {
     #[must_use]
     pub fn uncached_prefix(&self, range: Range<u64>) -> Range<u64> {
         let cache = self.pg_client.cache().borrow();
-        let cached = self.pages(range.clone()).find(|page| cache.contains(page_key(self.id(), page.start)));
+        let cached =
+            self.pages(range.clone()).find(|page| cache.contains_page(page_key(self.id(), page.start)));
         range.start..cached.map_or(range.end, |page| page.start.max(range.start))
     }
 
@@ -172,9 +173,7 @@ impl<E: Env> BodySource<E> {
         for page in self.pages(range.clone()) {
             let key = page_key(self.id(), page.start);
             let read_bytes = range.end.min(page.end) - range.start.max(page.start);
-            if cache.get(key).is_none()
-                && cache.admits_page(key, (page.end - page.start) as usize, read_bytes as usize)
-            {
+            if cache.admits_page(key, (page.end - page.start) as usize, read_bytes as usize) {
                 read.fetched = read.fetched.start.min(page.start)..read.fetched.end.max(page.end);
                 read.admitted_pages.push(page);
             }
@@ -193,12 +192,15 @@ impl<E: Env> BodySource<E> {
             pieces.append(self.read_some(pieces.range().end..read.fetched.end).await?);
         }
         for page in &read.admitted_pages {
+            let key = page_key(self.id(), page.start);
+            // Another reader may have filled the page meanwhile.
+            if self.pg_client.cache().borrow().contains_page(key) {
+                continue;
+            }
             let slices: Vec<_> = pieces.slices(page.clone()).collect();
-            let copy = match self.pg_client.env().copy_for_sending(&slices) {
-                Some(copy) => CachedBody::Foreign(Arc::new(copy)),
-                None => CachedBody::Heap(slices.concat().into()),
-            };
-            self.pg_client.cache().borrow_mut().put(page_key(self.id(), page.start), copy);
+            let copy =
+                self.pg_client.env().copy_for_sending(&slices).unwrap_or_else(|| slices.concat().into());
+            self.pg_client.cache().borrow_mut().put_page(key, copy);
         }
         pieces.trim_to(read.wanted.clone());
         Ok(pieces)

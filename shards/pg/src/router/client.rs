@@ -40,7 +40,7 @@ const CANCEL_ATTEMPTS_MAX: u32 = 10;
 
 /// The settings of a gateway's [`PgClient`], which is independent of any shard.
 pub struct GatewayOptions {
-    /// The core's cache of bodies.
+    /// The core's partition of the body cache.
     pub cache: Rc<RefCell<BodyCache>>,
     /// The memory for chunks of bodies in transit, in bytes.
     pub transfer_bytes: usize,
@@ -130,7 +130,7 @@ impl<E: Env> PgClient<E> {
         }
     }
 
-    /// Returns this core's cache of bodies.
+    /// Returns this core's partition of the body cache.
     #[must_use]
     pub fn cache(&self) -> &RefCell<BodyCache> {
         match &self.0 {

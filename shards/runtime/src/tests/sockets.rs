@@ -33,6 +33,8 @@ on_each_backend!(
     a_stream_with_unread_bytes_stays_on_its_core,
     #[ignore = "needs 4 KiB pages and no file size limit"]
     bodies_sent_without_a_copy_survive_the_reuse_of_their_memory,
+    #[ignore = "needs 4 KiB pages and no file size limit"]
+    a_body_of_another_core_is_sent_from_its_file,
 );
 
 pub(super) fn listen(core: &Core) -> TcpListener {
@@ -470,5 +472,20 @@ fn bodies_sent_without_a_copy_survive_the_reuse_of_their_memory(config: CoreConf
         let expected: Vec<u8> =
             (0..BODIES).flat_map(|number| [b"head", &body(number)[3..]].concat()).collect();
         assert!(recv_exactly(&mut client, expected.len()).await == expected);
+    });
+}
+
+fn a_body_of_another_core_is_sent_from_its_file(config: CoreConfig) {
+    let body = pattern(700_001);
+    let (sender, copy) = std::sync::mpsc::channel();
+    let original = body.clone();
+    go(config, async move |core| sender.send(core.copy_for_sending(&[&original])).expect("sent"));
+    let copy = copy.recv().expect("received").expect("an in-memory file");
+    assert!(crate::send_file::BodyFile::of(&copy).is_some());
+    assert!(crate::send_file::BodyFile::of(&body).is_none());
+    go(config, async move |core| {
+        let (mut client, mut server) = pair(&core).await;
+        core.spawn(async move { server.send_bytes(copy.slice(3..)).await.expect("sent") });
+        assert!(recv_exactly(&mut client, body.len() - 3).await == body[3..]);
     });
 }

@@ -53,6 +53,12 @@ const METRICS: &[Metric] = &[
         r.unreachable_drives.len() as f64
     }),
     ("stria_cache_bytes", "Size of the object data cache.", Gauge, |r| r.cache.0 as f64),
+    (
+        "stria_cache_limit_bytes",
+        "Current limit of the object data cache, including unused index memory.",
+        Gauge,
+        |r| r.cache_bytes_max as f64,
+    ),
     ("stria_cache_hits_total", "Object data cache hits.", Counter, |r| r.cache.1 as f64),
     ("stria_cache_misses_total", "Object data cache misses.", Counter, |r| r.cache.2 as f64),
     ("stria_io_uring", "1 if the core uses io_uring, 0 if it uses epoll.", Gauge, |r| {

@@ -179,6 +179,8 @@ pub struct CoreReport {
     pub handshakes_failed: u64,
     /// Body cache statistics: bytes in use, hits and misses.
     pub cache: (usize, u64, u64),
+    /// The current limit of the core's partition of the body cache, in bytes.
+    pub cache_bytes_max: usize,
     /// How many calls of each kind the core made to the engines of all shards, in the order of
     /// [`stria_engine::calls::CallKind::NAMES`].
     pub calls: Vec<u64>,

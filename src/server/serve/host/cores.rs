@@ -19,11 +19,12 @@ use stria_config::{
     tls::{self, CertificateFiles},
 };
 use stria_datadir::volumes::OpenError;
+use stria_engine::cache::HostCache;
 use stria_gateway::{
     context::{
         Shared,
         control::{CONTROL_QUEUE, ControlRequest},
-        cores::Cores,
+        cores::{CoreTask, Cores},
         lease::{LeaseHolder, MetadataLease},
         proxies::Proxies,
     },
@@ -32,7 +33,7 @@ use stria_gateway::{
 use stria_iam::LDAP_PROVIDER;
 use stria_peer::Cancellation;
 use stria_placement::ProcessId;
-use stria_runtime::{InboxReceiver, inbox, mesh, ring_capacity};
+use stria_runtime::{Inbox, InboxReceiver, inbox, mesh, ring_capacity};
 use stria_s3::RouteConfig;
 use tokio::sync::mpsc;
 
@@ -43,7 +44,7 @@ use crate::{
         control::SnapshotPublisher,
         data_core::{self, CoreLinks, CoreNetwork, CoreStart},
         incarnation::StoreIdentity,
-        numa,
+        memory, numa,
         shard::ShardPlan,
     },
     task,
@@ -92,17 +93,19 @@ impl DataCores {
         let cpus = numa::place_cores(count, if drives > 1 { &[] } else { nearby });
         let (control, requests) = mpsc::channel(CONTROL_QUEUE);
         let (certificate, tls) = inputs.tls.unzip();
-        let (mut inboxes, mut threads) = (Vec::new(), Vec::new());
+        let (inboxes, receivers): (Vec<_>, Vec<_>) = (0..count).map(|_| inbox(INBOX_CAPACITY)).unzip();
+        let mut receivers = receivers.into_iter();
+        let cache = host_cache(&config, inboxes.clone());
+        let mut threads = Vec::new();
         for (core, links) in (0..count).map(CoreId).zip(links(host, plan, inputs.connections)) {
-            let (sender, inbox) = inbox(INBOX_CAPACITY);
-            inboxes.push(sender);
             let start = CoreStart {
                 core,
                 pin_cpu: cpus.get(usize::from(core.0)).copied().filter(|_| config.pin),
                 config: config.clone(),
                 shared: shared.clone(),
                 shard_count: plan.shares.per_core,
-                inbox,
+                cache: cache.clone(),
+                inbox: receivers.next().expect("one for each core"),
                 control: control.clone(),
                 tls: tls.clone(),
                 snapshot: plan.snapshot.clone(),
@@ -127,6 +130,15 @@ impl DataCores {
             exit,
         }
     }
+}
+
+/// Creates the shared part of the body cache. Its few offers at a time use the cores' `inboxes`.
+fn host_cache(config: &Config, inboxes: Vec<Inbox<CoreTask>>) -> Arc<HostCache> {
+    let capacity_bytes = memory::cache_capacity_bytes(config.process_memory_bytes, config.cores);
+    HostCache::new(config.cores, capacity_bytes, move |core, offer| {
+        let task: CoreTask = Box::new(move |state| state.cache.borrow_mut().accept(offer));
+        inboxes[usize::from(core.0)].try_send(task).is_ok()
+    })
 }
 
 /// Connects the cores to each other and, in a cluster, to other hosts.
