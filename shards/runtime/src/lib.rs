@@ -51,7 +51,7 @@ pub use file::File;
 pub use file_handle::{FileHandle, OpenOptions, WeakFileHandle, file_system_bytes};
 pub use inbox::{Inbox, InboxFull, InboxReceiver, inbox};
 pub use mesh::{MeshPort, mesh, ring_capacity};
-pub use net::TcpListener;
+pub use net::{ListenerHandle, TcpListener};
 pub use probe::{UringFeatures, UringMissing, probe};
 pub use readiness::Readiness;
 pub use recv_buf::RecvBuf;

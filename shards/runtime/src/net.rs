@@ -15,8 +15,9 @@ use std::{
     future::poll_fn,
     io,
     net::SocketAddr,
-    os::fd::IntoRawFd,
+    os::fd::{AsRawFd, FromRawFd, IntoRawFd},
     rc::Rc,
+    sync::{Arc, Weak},
     task::{Context, Poll, ready},
 };
 
@@ -28,6 +29,8 @@ const UNSENT_BYTES_MAX: libc::c_int = 128 << 10;
 /// The largest number of accepted connections that wait for a call of `accept`; the kernel's
 /// backlog holds further ones.
 const ACCEPTED_MAX: usize = 256;
+/// The time for which a core accepts from another core's listener at once, in nanoseconds.
+const FOREIGN_ACCEPT_NS: u64 = 1_000_000;
 
 fn new_socket(core: &Rc<Inner>, addr: &SockAddr) -> io::Result<Rc<OwnedFd>> {
     let nonblocking = if core.sockets_nonblocking() { libc::SOCK_NONBLOCK } else { 0 };
@@ -84,6 +87,12 @@ pub struct TcpListener {
     accepting: RefCell<Option<OpHandle>>,
 }
 
+/// Lets other cores accept from a listener. It is `Send`, and does not keep the socket open.
+pub struct ListenerHandle {
+    socket: Weak<std::os::fd::OwnedFd>,
+    is_nonblocking: bool,
+}
+
 impl Core {
     /// Listens on `addr`; every core may listen on the same address, the kernel spreads
     /// connections.
@@ -92,7 +101,10 @@ impl Core {
     /// The error that the kernel returns about the address.
     pub fn listen(&self, addr: SocketAddr) -> io::Result<TcpListener> {
         let addr = SockAddr::from(addr);
-        let fd = new_socket(&self.0, &addr)?;
+        let mut fd = new_socket(&self.0, &addr)?;
+        let socket = Rc::get_mut(&mut fd).expect("the socket is new");
+        // SAFETY: the descriptor is open, and `socket` leaves closing it to its field `shared`.
+        socket.shared = Some(Arc::new(unsafe { std::os::fd::OwnedFd::from_raw_fd(socket.fd) }));
         sys::set_option(fd.fd, libc::SOL_SOCKET, libc::SO_REUSEADDR, 1)?;
         sys::set_option(fd.fd, libc::SOL_SOCKET, libc::SO_REUSEPORT, 1)?;
         // Accepted sockets inherit these options, which saves calls for each connection.
@@ -106,6 +118,23 @@ impl Core {
         }
         let queue = Rc::new(AcceptQueue::default());
         Ok(TcpListener { core: self.0.clone(), fd, queue, accepting: RefCell::new(None) })
+    }
+
+    /// Accepts some of the connections that wait at the listener of another core with the same back
+    /// end. Returns none if none arrives within a millisecond. Only one task of a core may call it.
+    pub async fn accept_from(&self, listener: &ListenerHandle) -> Vec<TcpStream> {
+        let is_compatible = listener.is_nonblocking == self.0.sockets_nonblocking();
+        let Some(socket) = listener.socket.upgrade().filter(|_| is_compatible) else { return Vec::new() };
+        let fd = Rc::new(OwnedFd { fd: socket.as_raw_fd(), forget: None, shared: Some(socket) });
+        let queue = Rc::new(AcceptQueue::default());
+        let mut operation =
+            self.0.submit(&Sys::Accept { fd: fd.fd }, OpData::Accept(fd.clone(), queue.clone()));
+        while self.timeout(FOREIGN_ACCEPT_NS, &mut operation).await.is_err() {
+            operation.cancel();
+        }
+        self.0.release_fd(fd.fd);
+        let accepted = queue.results.take().into_iter().filter(|result| *result >= 0);
+        accepted.map(|fd| TcpStream::new(self.0.clone(), own(&self.0, fd))).collect()
     }
 
     /// Opens a TCP connection to `addr`.
@@ -136,6 +165,13 @@ impl Core {
 }
 
 impl TcpListener {
+    /// Returns the handle for [`Core::accept_from`].
+    #[must_use]
+    pub fn handle(&self) -> ListenerHandle {
+        let socket = self.fd.shared.as_ref().map(Arc::downgrade).unwrap_or_default();
+        ListenerHandle { socket, is_nonblocking: self.core.sockets_nonblocking() }
+    }
+
     /// Waits for the next connection. Dropping the future loses no connection.
     ///
     /// # Errors

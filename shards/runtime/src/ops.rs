@@ -47,11 +47,14 @@ impl OwnedFd {
 
 impl Drop for OwnedFd {
     fn drop(&mut self) {
-        if self.fd == CLOSED || self.shared.is_some() {
+        if self.fd == CLOSED {
             return;
         }
         if let Some(core) = self.forget.as_ref().and_then(std::rc::Weak::upgrade) {
             core.forget_fd(self.fd);
+        }
+        if self.shared.is_some() {
+            return;
         }
         // SAFETY: this value owns the descriptor, and no operation in flight names it any more.
         unsafe { libc::close(self.fd) };

@@ -82,6 +82,27 @@ impl TcpStream {
         (self.sender, self.receiver)
     }
 
+    /// Ends the receive that a dropped future has left in flight, and returns whether
+    /// [`Self::into_descriptor`] will succeed. Bytes that have arrived come with the next receive.
+    /// A receive that waits for a buffer does not end, so the caller needs a timeout.
+    pub async fn cancel_receive(&mut self) -> bool {
+        let receiver = &mut self.receiver;
+        if let Some(operation) = &mut receiver.receiving {
+            if !operation.is_done() {
+                operation.cancel();
+            }
+            let (completion, data) = operation.await;
+            receiver.receiving = None;
+            if let Some(outcome) = receiver.received(completion, data) {
+                // After an error, the next receive reports the end of the stream.
+                receiver.put_back(outcome.unwrap_or_else(|_| RecvBuf::empty()));
+                return false;
+            }
+        }
+        // Each half has one reference.
+        receiver.leftover.is_none() && Rc::strong_count(&receiver.fd) == 2
+    }
+
     /// Takes the connection from this core, so that another one can [adopt](crate::Core::adopt) it.
     /// `None` when the stream holds received bytes or an operation is in flight: bytes would stay
     /// behind, so the connection is closed.

@@ -48,8 +48,10 @@ pub struct Input {
     /// response has been sent.
     unread_bytes: u64,
     /// Whether each request may come from another client, because a proxy opened the connection.
-    is_proxied: bool,
+    pub(super) is_proxied: bool,
     peer: Option<IpAddr>,
+    /// When the wait for the next request began, in monotonic nanoseconds; `None` during a request.
+    pub(super) idle_since_ns: Option<u64>,
     /// When the head of the last request began to arrive, nanoseconds of the core's monotonic
     /// clock.
     pub(super) head_begun_ns: u64,
@@ -97,6 +99,7 @@ impl Input {
             unread_bytes: 0,
             is_proxied,
             peer,
+            idle_since_ns: None,
             head_begun_ns: 0,
             received_bytes: 0,
             sent_bytes: 0,
@@ -123,6 +126,11 @@ impl Input {
             Some(received) => received,
             None => &[],
         }
+    }
+
+    /// Whether the last request has been received completely, and nothing of the next one.
+    pub(super) fn is_idle(&self) -> bool {
+        self.unread_bytes == 0 && self.data().is_empty()
     }
 
     /// Removes the first `bytes` bytes of [`Input::data`].
@@ -321,14 +329,21 @@ impl Input {
     }
 
     /// Waits for the next request head: at most `idle_ms` milliseconds until it begins, then
-    /// `head_ms` until it is complete.
+    /// `head_ms` until it is complete. If the future is dropped, the next call keeps its deadlines.
     pub async fn head(&mut self, idle_ms: u64, head_ms: u64) -> Result<Head, HeadReadError> {
-        self.holder.waits(self.core.now_ns());
-        if !self.drop_unread().await {
-            return Err(HeadReadError::Closed);
+        let now_ns = self.core.now_ns();
+        let has_head_begun =
+            self.idle_since_ns.is_some() && self.unread_bytes == 0 && !self.data().is_empty();
+        let idle_since_ns = *self.idle_since_ns.get_or_insert(now_ns);
+        let idle_ms = idle_ms.saturating_sub(now_ns.saturating_sub(idle_since_ns) / NS_PER_MS);
+        self.holder.waits(idle_since_ns);
+        if !has_head_begun {
+            if idle_ms == 0 || !self.drop_unread().await {
+                return Err(HeadReadError::Closed);
+            }
+            (self.received_bytes, self.sent_bytes) = (0, 0);
+            self.head_begun_ns = self.core.now_ns();
         }
-        (self.received_bytes, self.sent_bytes) = (0, 0);
-        self.head_begun_ns = self.core.now_ns();
         let mut may_be_empty = true;
         loop {
             // The client may stay idle for `idle_ms` milliseconds until a head begins, also after
@@ -350,6 +365,7 @@ impl Input {
                 Ok(Some((head, bytes))) => {
                     self.consume(bytes);
                     self.holder.works();
+                    self.idle_since_ns = None;
                     return Ok(head);
                 }
                 Ok(None) => {}

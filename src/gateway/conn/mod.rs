@@ -2,8 +2,9 @@
 //!
 //! Responses are sent in request order, with the head and the first body bytes in one send. A
 //! request whose body was not read to its end is the last on its connection. Each connection is one
-//! task on the accepting core.
+//! task on the accepting core, which [`balance`] chooses.
 
+pub mod balance;
 pub mod body;
 mod body_reader;
 pub mod body_stream;
@@ -36,6 +37,7 @@ use stria_env::{
 use stria_http::{Head, HeadError, Method};
 use stria_linux::phases::{Phase, Timing};
 use stria_pg::READ_CHUNK_BYTES;
+use stria_qos::ConnSlot;
 use stria_runtime::TcpStream;
 use stria_s3::{
     ErrorCode, Op, S3Error,
@@ -43,6 +45,7 @@ use stria_s3::{
 };
 
 use self::{
+    balance::{Arrival, IdleConnection},
     body::Body,
     failure::Failure,
     input::{HeadReadError, Input},
@@ -50,7 +53,7 @@ use self::{
     wire::Wire,
 };
 use crate::{
-    context::{ConnectionCount, CoreState},
+    context::{CoreState, connections::ConnectionCount},
     telemetry::{
         logs::Entry,
         metrics::{STATUS_CLIENT_CLOSED, Served},
@@ -90,8 +93,8 @@ impl Outcome {
     }
 }
 
-/// Turns requests into responses. It is a type parameter of [`serve`], so calls are static.
-pub trait Handler: Copy {
+/// Turns requests into responses. It is a type parameter of `serve`, so calls are static.
+pub trait Handler: Copy + Send + 'static {
     /// Whether the request is a health check. These are served even during shutdown, and without
     /// a metadata lease.
     fn is_health_check(state: &CoreState, head: &Head) -> bool;
@@ -127,51 +130,77 @@ enum Next {
     Close,
 }
 
-/// Serves one client connection until it closes. `count` includes it in the number of open
-/// connections. It is `None` if the connection arrived during shutdown, in which case only health
-/// checks are served.
-pub async fn serve<H: Handler>(
-    handler: H,
-    state: Rc<CoreState>,
-    count: Option<ConnectionCount>,
-    mut stream: TcpStream,
-    forwarded: Option<ForwardedClient>,
-) {
-    let is_late = count.is_none();
-    let (runtime, settings) = (state.env.runtime().clone(), state.tls.borrow().clone());
-    let direct_peer = || stream.peer_addr().ok().map(|peer| peer.ip().to_canonical());
-    let mut peer = forwarded.map(|client| client.address).or_else(direct_peer);
+/// Registers a connection with this core. For a new one, it also reads the PROXY header and
+/// performs the TLS handshake, and returns `None` if either fails.
+async fn establish(state: &CoreState, mut stream: TcpStream, arrival: Arrival) -> Option<(ConnSlot, Input)> {
+    let runtime = state.env.runtime();
+    let mut peer = match &arrival {
+        Arrival::New(None) => stream.peer_addr().ok().map(|peer| peer.ip().to_canonical()),
+        Arrival::New(Some(client)) => Some(client.address),
+        Arrival::Moved(idle) => idle.peer,
+    };
     let slot = state.shares.enter(peer, stream.abort_handle(), runtime.now_ns());
+    let input_of = |wire, peer, is_proxy| {
+        Input::new(runtime.clone(), wire, state.shares.clone(), slot.holder.clone(), peer, is_proxy)
+    };
+    let forwarded = match arrival {
+        Arrival::New(forwarded) => forwarded,
+        Arrival::Moved(idle) => {
+            let mut input = input_of(idle.wire.attach(stream), peer, idle.is_proxy);
+            input.idle_since_ns = idle.idle_since_ns;
+            return Some((slot, input));
+        }
+    };
     let is_trusted = |peer| state.shared.proxies.trust(peer);
     if forwarded.is_none() && peer.is_some_and(is_trusted) {
-        match Box::pin(read_proxy_header(&state, &mut stream)).await {
-            Ok(client) => peer = client.or(peer),
-            Err(_) => return,
-        }
+        peer = Box::pin(read_proxy_header(state, &mut stream)).await.ok()?.or(peer);
         state.shares.reassign(&slot.holder, peer);
     }
-    // A connection whose PROXY header names a client belongs to it alone, like a direct one.
-    let is_proxy = peer.is_some_and(is_trusted);
+    let settings = state.tls.borrow().clone();
     let handshake = runtime.timeout(HEAD_TIMEOUT_MS * 1_000_000, Wire::accept(stream, settings, forwarded));
     let Ok(Ok(wire)) = handshake.await else {
         state.counters.handshakes_failed.set(state.counters.handshakes_failed.get() + 1);
-        return;
+        return None;
     };
-    let (shares, holder) = (state.shares.clone(), slot.holder.clone());
-    let mut input = Input::new(runtime, wire, shares, holder, peer, is_proxy);
-    let mut stop = pin!(state.stop.notified());
+    // A connection whose PROXY header names a client belongs to it alone, like a direct one.
+    let input = input_of(wire, peer, peer.is_some_and(is_trusted));
+    Some((slot, input))
+}
+
+/// Serves one client connection until it closes or moves to another core. `count` includes it in
+/// the number of open connections. It is `None` if the connection arrived during shutdown, in which
+/// case only health checks are served.
+async fn serve<H: Handler>(
+    handler: H,
+    state: Rc<CoreState>,
+    mut count: Option<ConnectionCount>,
+    stream: TcpStream,
+    arrival: Arrival,
+) {
+    let is_late = count.is_none();
+    let Some((slot, mut input)) = establish(&state, stream, arrival).await else { return };
+    let peer = input.peer();
+    let is_proxy = input.is_proxied;
+    let mut interrupt = pin!(state.interrupt_idle.notified());
     loop {
         if state.stopping.get() && input.data().is_empty() && !is_late {
             break;
         }
-        let head = match race(input.head(IDLE_TIMEOUT_MS, HEAD_TIMEOUT_MS), stop.as_mut()).await {
-            Either::First(head) => head,
-            // The server is shutting down. The loop ends if the connection is idle, and continues
-            // if a head is partly received.
-            Either::Second(()) => {
-                stop.set(state.stop.notified());
-                continue;
+        let Either::First(head) =
+            race(input.head(IDLE_TIMEOUT_MS, HEAD_TIMEOUT_MS), interrupt.as_mut()).await
+        else {
+            // The server is shutting down, or the core has too many connections. The loop ends if
+            // the connection is idle, and continues if a head is partly received.
+            interrupt.set(state.interrupt_idle.notified());
+            if let Some(counted) = &mut count
+                && balance::prepare_move(&state, &mut input, counted).await
+                && let Some(count) = count.take()
+            {
+                let (stream, wire) = input.wire.detach();
+                let idle = IdleConnection { wire, peer, is_proxy, idle_since_ns: input.idle_since_ns };
+                return balance::dispatch(handler, &state, count, stream, Arrival::Moved(Box::new(idle)));
             }
+            continue;
         };
         if let (true, Some(from), Ok(head)) = (is_proxy, peer, &head) {
             input.set_peer(Some(state.shared.proxies.client_of(head, from)));

@@ -45,6 +45,24 @@ pub struct Session {
     is_ended: bool,
 }
 
+/// A [`Wire`] without its socket. It can move to another core.
+pub(super) enum WireState {
+    Plain(Option<&'static str>),
+    Tls(Box<ServerConnection>),
+}
+
+impl WireState {
+    /// Continues the connection on `stream`.
+    pub fn attach(self, stream: TcpStream) -> Wire {
+        match self {
+            Self::Plain(version) => Wire::Plain(stream, version),
+            Self::Tls(tls) => {
+                Wire::Tls(Box::new(Session { stream, tls: *tls, plain: Vec::new(), is_ended: false }))
+            }
+        }
+    }
+}
+
 impl Wire {
     /// Accepts a connection, with TLS when there are settings for it and it is not forwarded.
     ///
@@ -80,6 +98,24 @@ impl Wire {
         };
         let cipher_suite = session.tls.negotiated_cipher_suite().and_then(|suite| suite.suite().as_str());
         Some(TlsParameters { version: version_name(&session.tls), cipher_suite })
+    }
+
+    /// Ends the receive in flight, and returns whether [`Self::detach`] would lose nothing.
+    pub(super) async fn cancel_receive(&mut self) -> bool {
+        match self {
+            Self::Plain(stream, _) => stream.cancel_receive().await,
+            Self::Tls(session) => {
+                session.plain.is_empty() && !session.is_ended && session.stream.cancel_receive().await
+            }
+        }
+    }
+
+    /// Separates the socket from the rest, after [`Self::cancel_receive`] has returned true.
+    pub(super) fn detach(self) -> (TcpStream, WireState) {
+        match self {
+            Self::Plain(stream, version) => (stream, WireState::Plain(version)),
+            Self::Tls(session) => (session.stream, WireState::Tls(Box::new(session.tls))),
+        }
     }
 
     fn stream(&self) -> &TcpStream {

@@ -5,6 +5,7 @@
 //! Cores share only [`Shared`] and the pages of the body cache.
 
 pub mod access_log;
+pub mod connections;
 pub mod control;
 pub mod cores;
 pub mod kms;
@@ -65,6 +66,7 @@ pub use self::shard::ShardState;
 pub use crate::telemetry::LocalDriveName;
 use crate::{
     context::{
+        connections::{ConnectionCounts, CoreEntrance},
         control::{ControlRequest, ControlSender},
         lease::MetadataLease,
         proxies::Proxies,
@@ -134,9 +136,10 @@ pub struct Shared {
     pub pg_count: u16,
     /// The configured number of PGs of a new bucket; `None` derives it from the number of cores.
     pub bucket_pgs: Option<u16>,
-    /// Number of open connections on all cores. It is updated only when a connection opens or
-    /// closes.
-    pub connections: AtomicU32,
+    /// The numbers of open connections. They change only when a connection opens, moves or closes.
+    pub connections: Arc<ConnectionCounts>,
+    /// The inbox for connections and the listener of each core.
+    pub entrances: Box<[CoreEntrance]>,
     /// Number of cores that have access logs to write.
     pub cores_with_access_logs: AtomicU32,
     /// Maximum number of client connections, over all cores.
@@ -172,9 +175,7 @@ impl Shared {
     /// Whether no core of a stopping process has a client connection or an access log left.
     #[must_use]
     pub fn is_drained(&self) -> bool {
-        [&self.connections, &self.cores_with_access_logs]
-            .iter()
-            .all(|count| count.load(Ordering::Relaxed) == 0)
+        self.connections.total() == 0 && self.cores_with_access_logs.load(Ordering::Relaxed) == 0
     }
 
     /// Whether every core has read its index: until then only reads are served.
@@ -247,8 +248,9 @@ pub struct CoreState {
     pub rates: RateTokens,
     /// Fair sharing of this core among clients.
     pub shares: Rc<FairShare>,
-    /// Number of open connections of this core.
-    pub connections: Cell<u32>,
+    /// Interrupts the connections that wait for a request, so that they close during shutdown, or
+    /// move if the core has too many.
+    pub interrupt_idle: Notify,
 }
 
 impl CoreState {
@@ -513,16 +515,6 @@ impl CoreState {
         self.stopping.set(true);
         self.shards.borrow().iter().for_each(|shard| shard.maintenance.end());
         self.stop.notify_all();
-    }
-}
-
-/// Counts one open connection until this value is dropped.
-pub struct ConnectionCount(pub Rc<CoreState>);
-
-impl Drop for ConnectionCount {
-    fn drop(&mut self) {
-        let state = &self.0;
-        state.connections.set(state.connections.get() - 1);
-        state.shared.connections.fetch_sub(1, Ordering::Relaxed);
+        self.interrupt_idle.notify_all();
     }
 }

@@ -66,7 +66,7 @@ impl CoreState {
             traffic: counters.traffic.report(),
             unrouted: counters.unrouted.get(),
             in_flight: counters.in_flight.get(),
-            connections: u64::from(self.connections.get()),
+            connections: u64::from(self.shared.connections.of(runtime.id())),
             accepted: counters.accepted.get(),
             refused: counters.refused.get(),
             evicted: self.shares.evicted.get(),

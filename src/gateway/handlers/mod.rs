@@ -20,11 +20,11 @@ pub mod remotes;
 mod site_proxy;
 mod write_all;
 
-use std::{pin::Pin, rc::Rc, sync::atomic::Ordering};
+use std::{pin::Pin, rc::Rc};
 
 use stria_base::Versioning;
 use stria_engine::keys::UploadId;
-use stria_env::{Env, LocalBoxFuture};
+use stria_env::LocalBoxFuture;
 use stria_http::{Head, Method, response};
 use stria_iam::Budget;
 use stria_identity::sessions::token_of;
@@ -45,7 +45,7 @@ use crate::{
         failure::Failure,
         reply::{Reply, ReplyTo},
     },
-    context::{ConnectionCount, CoreState},
+    context::CoreState,
 };
 
 /// An upload id as clients see it: 32 hex digits.
@@ -71,26 +71,14 @@ pub struct S3Handler {
 }
 
 impl S3Handler {
-    /// Serves a connection in a task of this core, unless there are too many. Once the core is
+    /// Serves a connection on the least loaded core, unless there are too many. Once this core is
     /// stopping, it serves only health checks on new connections, and does not wait for those.
     ///
     /// This function is neither generic nor inlined, so the request path is compiled in this crate
     /// alone.
     #[inline(never)]
     pub fn accept(self, state: &Rc<CoreState>, stream: TcpStream, forwarded: Option<ForwardedClient>) {
-        let (counters, mut count) = (&state.counters, None);
-        if !state.stopping.get() {
-            counters.accepted.set(counters.accepted.get() + 1);
-            let before = state.shared.connections.fetch_add(1, Ordering::Relaxed);
-            state.connections.set(state.connections.get() + 1);
-            count = Some(ConnectionCount(state.clone()));
-            // The limit applies to all cores together, but a core evicts only its own connections.
-            if before >= state.shared.connections_max && !state.shares.shed() {
-                counters.refused.set(counters.refused.get() + 1);
-                return stream.abort();
-            }
-        }
-        state.env.spawn(crate::conn::serve(self, state.clone(), count, stream, forwarded));
+        crate::conn::balance::admit(self, state, stream, forwarded);
     }
 }
 

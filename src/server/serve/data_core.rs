@@ -24,6 +24,7 @@ use stria_env::{
     sync::{Notify, Semaphore},
 };
 use stria_gateway::{
+    conn::balance,
     context::{CoreState, Shared, control::ControlSender, cores::CoreTask, rate_tokens::RateTokens},
     telemetry::{logs::CoreLogs, metrics::Counters},
 };
@@ -63,6 +64,8 @@ pub(super) struct CoreStart {
     /// The number of shards for which the core reserves I/O buffers.
     pub shard_count: usize,
     pub inbox: InboxReceiver<CoreTask>,
+    /// Receives the client connections that other cores hand over.
+    pub handovers: InboxReceiver<CoreTask>,
     pub control: ControlSender,
     /// TLS settings of the S3 port; `None` for plain HTTP.
     pub tls: Option<Arc<ServerConfig>>,
@@ -156,11 +159,12 @@ async fn live(core: Core, start: CoreStart, shares: MemoryShares) {
         snapshot_installed: Notify::default(),
         rates: RateTokens::default(),
         shares: FairShare::new(shares.budgets(start.shard_count)),
-        connections: Cell::new(0),
+        interrupt_idle: Notify::default(),
     });
     state.install_snapshot(snapshot);
     state.env.spawn(memory::lend_index_memory(state.clone(), start.config));
-    exit.run(run_tasks(&state, inbox)).await;
+    state.env.spawn(run_tasks(state.clone(), start.handovers));
+    exit.run(run_tasks(state.clone(), inbox)).await;
     drop(state.shards.take());
 }
 
@@ -181,9 +185,9 @@ fn host_gateway(
     data_plane::start_gateway(env.clone(), transport, options)
 }
 
-async fn run_tasks(state: &Rc<CoreState>, inbox: InboxReceiver<CoreTask>) {
+async fn run_tasks(state: Rc<CoreState>, inbox: InboxReceiver<CoreTask>) {
     loop {
-        inbox.recv().await(state);
+        inbox.recv().await(&state);
     }
 }
 
@@ -196,6 +200,7 @@ pub(super) fn listen(state: &Rc<CoreState>, address: SocketAddr) -> io::Result<S
     state.gateway.set_degraded_reads(move || lease.degraded_reads());
     let listener = state.env.runtime().listen(address)?;
     let address = listener.local_addr().unwrap_or(address);
+    balance::start(state, &listener, |state, stream| S3_HANDLER.accept(state, stream, None));
     state.env.spawn(accept(state.clone(), listener));
     state.env.spawn(services::run_on_core(state.clone()));
     Ok(address)

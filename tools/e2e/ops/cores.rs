@@ -51,3 +51,47 @@ fn the_cache_borrows_index_memory_until_rows_need_it() {
     }
     wait_for("lower limit", || (limit() <= when_empty - 20_000).then_some(()));
 }
+
+/// Waits until each core has `count` connections.
+fn wait_for_balance(server: &Server, count: u64) {
+    let of_core = |core| metric(server.setup(), "stria_connections", &format!("core=\"{core}\""));
+    wait_for("even connections", || (0..CORES).all(|core| of_core(core) == count).then_some(()));
+}
+
+/// Returns the core that serves `connection`, as the server explains it.
+fn core_of(connection: &mut Connection) -> String {
+    let response = ask(connection, &get("/spread/k").with("x-stria-explain", "1")).expect(200);
+    let path = response.header("x-stria-path").expect("an explanation");
+    path.split(' ').find(|field| field.starts_with("core=")).expect("a core").to_owned()
+}
+
+fn connections_are_balanced(flags: &[&str], connect: fn(u16) -> Connection) {
+    let (_folder, server) = start(Topology::Drive, flags);
+    let mut connections: Vec<_> = (0..8 * CORES).map(|_| connect(server.ports.s3)).collect();
+    ask(&mut connections[0], &put("/spread", "")).expect(200);
+    ask(&mut connections[0], &put("/spread/k", "text")).expect(200);
+    connections.iter_mut().for_each(|connection| drop(core_of(connection)));
+    wait_for_balance(&server, 8);
+
+    // Only the connections of one core stay open.
+    let mut by_core: Vec<_> = connections.into_iter().map(|mut open| (core_of(&mut open), open)).collect();
+    by_core.sort_by(|a, b| a.0.cmp(&b.0));
+    let mut connections: Vec<_> = by_core.into_iter().take(8).map(|(_, open)| open).collect();
+    wait_for_balance(&server, 2);
+    wait_for("two connections served by each core", || {
+        let mut cores: Vec<_> = connections.iter_mut().map(core_of).collect();
+        cores.sort();
+        cores.chunk_by(|a, b| a == b).all(|of_core| of_core.len() == 2).then_some(())
+    });
+
+    server.stop();
+    assert!(connections.iter_mut().all(Connection::is_closed));
+}
+
+#[test]
+fn connections_are_balanced_after_a_burst_and_after_uneven_closes() {
+    connections_are_balanced(&["--io-backend", "epoll"], Connection::open_to);
+    let certificate = format!("--tls-cert={}/first.pem", tls::FIXTURES);
+    let key = format!("--tls-key={}/first.key", tls::FIXTURES);
+    connections_are_balanced(&[&certificate, &key], tls::connect);
+}

@@ -31,6 +31,8 @@ on_each_backend!(
     bytes_given_back_come_first,
     halves_send_and_receive_at_once,
     a_stream_with_unread_bytes_stays_on_its_core,
+    a_cancelled_receive_loses_no_bytes,
+    waiting_connections_are_accepted_through_a_handle,
     #[ignore = "needs 4 KiB pages and no file size limit"]
     bodies_sent_without_a_copy_survive_the_reuse_of_their_memory,
     #[ignore = "needs 4 KiB pages and no file size limit"]
@@ -487,5 +489,39 @@ fn a_body_of_another_core_is_sent_from_its_file(config: CoreConfig) {
         let (mut client, mut server) = pair(&core).await;
         core.spawn(async move { server.send_bytes(copy.slice(3..)).await.expect("sent") });
         assert!(recv_exactly(&mut client, body.len() - 3).await == body[3..]);
+    });
+}
+
+fn a_cancelled_receive_loses_no_bytes(config: CoreConfig) {
+    go(config, async |core| {
+        let (mut client, mut server) = pair(&core).await;
+        assert!(core.timeout(MS, server.recv()).await.is_err());
+        assert!(server.cancel_receive().await);
+        for pause_ns in [0, 5 * MS] {
+            assert!(core.timeout(MS, server.recv()).await.is_err());
+            client.send_bytes(pattern(10)).await.expect("sent");
+            core.sleep(pause_ns).await;
+            if server.cancel_receive().await {
+                server = core.adopt(server.into_descriptor().expect("it is idle")).expect("adopted");
+            }
+            assert!(recv_exactly(&mut server, 10).await == pattern(10));
+        }
+    });
+}
+
+fn waiting_connections_are_accepted_through_a_handle(config: CoreConfig) {
+    go(config, async |core| {
+        let listener = listen(&core);
+        let handle = listener.handle();
+        assert!(core.accept_from(&handle).await.is_empty());
+        let address = listener.local_addr().expect("bound");
+        let _clients = [core.connect(address).await, core.connect(address).await];
+        let mut accepted = Vec::new();
+        for _ in 0..20 {
+            accepted.extend(core.accept_from(&handle).await);
+        }
+        assert_eq!(accepted.len(), 2);
+        drop(listener);
+        assert!(core.accept_from(&handle).await.is_empty());
     });
 }

@@ -5,7 +5,7 @@ use std::{
     os::fd::OwnedFd,
     rc::Rc,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU32, AtomicU64},
     },
     thread,
@@ -23,6 +23,7 @@ use stria_engine::cache::HostCache;
 use stria_gateway::{
     context::{
         Shared,
+        connections::{ConnectionCounts, CoreEntrance},
         control::{CONTROL_QUEUE, ControlRequest},
         cores::{CoreTask, Cores},
         lease::{LeaseHolder, MetadataLease},
@@ -52,6 +53,8 @@ use crate::{
 
 /// Maximum number of tasks from the control thread that wait at a core.
 const INBOX_CAPACITY: usize = 256;
+/// Maximum number of client connections on their way to a core.
+const HANDOVERS_MAX: usize = 1024;
 
 /// The resources that the host keeps until its cores start.
 pub(super) struct CoreInputs {
@@ -88,7 +91,9 @@ impl DataCores {
         let (count, drives) = (host.config.cores, host.drive_count.get());
         let mut config = plan.config.clone();
         machine::limit_connections(&mut config, drives, drives * plan.files.volumes.len());
-        let shared = Arc::new(shared(host, &config, plan, &identity, inputs.logs));
+        let (entrances, handovers): (Vec<_>, Vec<_>) = (0..count).map(|_| inbox(HANDOVERS_MAX)).unzip();
+        let mut handovers = handovers.into_iter();
+        let shared = Arc::new(shared(host, &config, plan, &identity, inputs.logs, entrances));
         let (config, exit) = (Arc::new(config), Cancellation::default());
         let cpus = numa::place_cores(count, if drives > 1 { &[] } else { nearby });
         let (control, requests) = mpsc::channel(CONTROL_QUEUE);
@@ -106,6 +111,7 @@ impl DataCores {
                 shard_count: plan.shares.per_core,
                 cache: cache.clone(),
                 inbox: receivers.next().expect("one for each core"),
+                handovers: handovers.next().expect("one for each core"),
                 control: control.clone(),
                 tls: tls.clone(),
                 snapshot: plan.snapshot.clone(),
@@ -169,7 +175,14 @@ fn spawn(start: CoreStart, failures: &mpsc::UnboundedSender<ServeError>) -> Opti
     thread.map_err(|error| failures.send(ServeError::Reactor(error))).ok()
 }
 
-fn shared(host: &Host, config: &Config, plan: &ShardPlan, identity: &StoreIdentity, logs: Writers) -> Shared {
+fn shared(
+    host: &Host,
+    config: &Config,
+    plan: &ShardPlan,
+    identity: &StoreIdentity,
+    logs: Writers,
+    entrances: Vec<Inbox<CoreTask>>,
+) -> Shared {
     let login_provider = stria_gateway::handlers::iam::logins::provider_of(&config.logins);
     let directory = config.logins.ldap.as_ref().map(|_| LDAP_PROVIDER);
     let providers = login_provider.iter().map(|it| it.name()).chain(directory).map(str::to_owned).collect();
@@ -195,7 +208,11 @@ fn shared(host: &Host, config: &Config, plan: &ShardPlan, identity: &StoreIdenti
         select_workers: stria_gateway::context::select_workers::SelectWorkers::new(config.select),
         pg_count: identity.pg_count,
         bucket_pgs: config.bucket_pgs,
-        connections: AtomicU32::new(0),
+        connections: ConnectionCounts::new(config.cores),
+        entrances: entrances
+            .into_iter()
+            .map(|inbox| CoreEntrance { inbox, listener: OnceLock::new() })
+            .collect(),
         cores_with_access_logs: AtomicU32::new(0),
         connections_max: config.connections_max,
         logs,
