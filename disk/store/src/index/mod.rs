@@ -4,6 +4,7 @@
 //! belong to the store.
 
 pub(crate) mod block_cache;
+pub(crate) mod empty_ranges;
 pub(crate) mod key_usage;
 pub(crate) mod leaf;
 pub(crate) mod manifest;

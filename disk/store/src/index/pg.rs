@@ -33,6 +33,7 @@ use stria_base::{DataId, Hlc};
 
 use crate::{
     index::{
+        empty_ranges::EmptyRanges,
         memory::{Changed, IndexBuilder, MemoryIndex, MetaIndex},
         packed::RowView,
         recovered::PgRows,
@@ -86,6 +87,9 @@ pub(crate) struct PagingState {
     pub(crate) held: BTreeMap<Box<[u8]>, HeldRow>,
     /// How many calls rely on all rows of the PG being in memory.
     pub(crate) holders: u32,
+    pub(crate) empty_ranges: EmptyRanges,
+    /// The tombstones that scans have passed since they last caused a merge.
+    pub(crate) scanned_tombstones: u64,
 }
 
 pub(crate) struct Pg {
@@ -229,8 +233,11 @@ impl Pg {
         Ticket { completion: row.completion.clone(), watermark: self.watermark.clone(), pg_seq: row.seq }
     }
 
-    /// Remembers a visible change for the next checkpoint.
+    /// Remembers a visible change for the next checkpoint and for scans.
     pub(crate) fn note(&mut self, change: &PendingChange) {
+        if change.row.is_some() {
+            self.pages.empty_ranges.exclude(&change.key);
+        }
         let number = (change.seq, change.hlc);
         if let Some(changed) = &mut self.changed {
             changed.insert(&change.key, number);

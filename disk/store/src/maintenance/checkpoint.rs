@@ -34,6 +34,7 @@ use crate::{
         Store,
         checkpoints::{HeldManifest, MigrationPhase},
         cursor::CursorMode,
+        merge::slows_scans,
         run_writer::{Rows, Written},
         stats::CheckpointStats,
     },
@@ -258,7 +259,7 @@ impl<E: Env> Store<E> {
     }
 
     fn has_changes(&self, begin: &CheckpointPlan) -> bool {
-        let changed = |pg: &PgCell| pg.borrow().has_changes();
+        let changed = |pg: &PgCell| pg.borrow().has_changes() || slows_scans(&pg.borrow());
         let next = if begin.moves { MigrationPhase::Moved } else { MigrationPhase::Covered };
         begin.position != self.0.own_volumes[0].info().position
             || self.0.checkpoints.progress.get() < next

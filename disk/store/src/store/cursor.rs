@@ -27,6 +27,11 @@ use crate::{
 const SCAN_ROWS: usize = 256;
 /// The maximum read-ahead per run, in pages of 4 KiB. Only a long scan reaches it.
 const PAGES_AHEAD_MAX: usize = 16;
+/// The read-ahead grows by a page for this many keys that a scan has passed. A listing takes few
+/// rows from each PG, and so reads single blocks, which are cached.
+const KEYS_PER_PAGE_AHEAD: usize = 32;
+/// The first step of a scan copies this many changes. Later steps copy more.
+const FIRST_STEP_CHANGES: usize = 4;
 
 /// Which rows of a PG a cursor shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +54,11 @@ pub(crate) struct Cursor<E: Env> {
     /// step.
     version: Option<u64>,
     runs: Vec<RunCursor>,
-    ahead: usize,
+    /// The number of keys that the cursor has passed, with rows or tombstones.
+    passed: usize,
+    /// Whether the cursor uses and records what scans have learned about tombstones. A cursor that
+    /// copies a PG does not, so that no run depends on it.
+    tracks_tombstones: bool,
 }
 
 /// A callback that is shown each key with its newest row or tombstone, until it returns `Break`.
@@ -76,7 +85,16 @@ impl<E: Env> Cursor<E> {
             Bound::Excluded(key) => successor(key),
         };
         store.count_visits(1);
-        Self { store: store.clone(), pg, mode, from, version: None, runs: Vec::new(), ahead: 1 }
+        Self {
+            store: store.clone(),
+            pg,
+            mode,
+            from,
+            version: None,
+            runs: Vec::new(),
+            passed: 0,
+            tracks_tombstones: false,
+        }
     }
 
     /// Shows the next rows of the PG to `each`, at most `most`. Returns true when there may be more
@@ -84,13 +102,16 @@ impl<E: Env> Cursor<E> {
     pub(crate) async fn next(&mut self, most: usize, each: &mut Visitor<'_>) -> Result<bool, StoreError> {
         let store = self.store.clone();
         loop {
+            let start = self.tracks_tombstones.then(|| self.skip_empty_range());
+            let passed_before = self.passed;
+            let ahead = (1 + self.passed / KEYS_PER_PAGE_AHEAD).min(PAGES_AHEAD_MAX);
             self.follow_runs();
             {
                 // Runs that a checkpoint replaces meanwhile keep their space until this read has
                 // ended.
                 let _reading = store.0.pins.runs.begin();
                 for run in &mut self.runs {
-                    store.read_more(run, &self.from, self.ahead).await?;
+                    store.read_more(run, &self.from, ahead).await?;
                 }
             }
             let pg = store.pg(self.pg).borrow();
@@ -105,17 +126,28 @@ impl<E: Env> Cursor<E> {
                 if shown == most { ControlFlow::Break(()) } else { flow }
             };
             let is_end = if pg.pages.is_paged {
-                self.step(&pg, most, &mut count)?
+                self.step(&pg, most.min(FIRST_STEP_CHANGES + self.passed), &mut count)?
             } else {
                 self.step_in_memory(&pg, &mut count)
             };
-            // A long scan reads more blocks at once with each step; a page of a listing needs a
-            // block or two of each run.
-            self.ahead = (self.ahead * 2).min(PAGES_AHEAD_MAX);
+            let tombstones = (self.passed - passed_before).saturating_sub(shown);
+            drop(pg);
+            if let Some(start) = start.filter(|_| tombstones > 0) {
+                store.note_tombstones(self.pg, tombstones, (shown == 0).then(|| start..self.from.clone()));
+            }
             if is_end || shown > 0 {
                 return Ok(!is_end && !is_over);
             }
         }
+    }
+
+    /// Seeks past a range that is known to have no rows. Returns the new position.
+    fn skip_empty_range(&mut self) -> Vec<u8> {
+        if let Some(end) = self.store.pg(self.pg).borrow_mut().pages.empty_ranges.end_of(&self.from) {
+            self.from = end;
+            self.version = None;
+        }
+        self.from.clone()
     }
 
     /// Repositions the cursor in the PG's current runs if a checkpoint has replaced the ones it was
@@ -154,7 +186,7 @@ impl<E: Env> Cursor<E> {
     /// Merges the blocks read so far with up to `most` changes, and shows the rows below the first
     /// key that is still unread. Returns whether these were the last rows of the PG.
     fn step(&mut self, pg: &Pg, most: usize, each: &mut Visitor<'_>) -> Result<bool, StoreError> {
-        let Self { store, runs, from, mode, .. } = self;
+        let Self { store, runs, from, mode, passed, .. } = self;
         let changes = pg.changes(Bound::Included(from), most);
         store.count_visits(changes.len() as u64);
         let unread = runs.iter().filter_map(|run| run.unread_key()).min().map(Box::from);
@@ -172,6 +204,7 @@ impl<E: Env> Cursor<E> {
                 return Ok(false);
             }
             let key = seek_after(from, key);
+            *passed += 1;
             let mut flow = ControlFlow::Continue(());
             let mut show = |row: RunRowView<'_>| {
                 if row.row.is_some() || *mode != CursorMode::Rows {
@@ -231,6 +264,7 @@ impl<E: Env> Store<E> {
             return Ok(());
         }
         let mut cursor = Cursor::new(self, pg, from, CursorMode::Rows);
+        cursor.tracks_tombstones = true;
         let mut show = |key: &[u8], found: RunRowView<'_>| match found.row {
             Some(row) => each(key, row),
             None => ControlFlow::Continue(()),

@@ -4,7 +4,7 @@
 //! as there is free space for. On a full volume it merges a few PGs at a time, starting with those
 //! that have the most runs. Runs on the owner shard.
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{cmp::Reverse, collections::BTreeMap, ops::Range};
 
 use stria_base::PgId;
 use stria_env::Env;
@@ -23,12 +23,28 @@ use crate::{
 const RUNS_MAX: usize = 6;
 /// Fewer obsolete rows than this take too little memory to merge all runs of a PG for it.
 const OBSOLETE_ROWS_MIN: u64 = 256;
+/// Passing fewer tombstones than this costs less than a checkpoint.
+const SCANNED_TOMBSTONES_MIN: u64 = 4096;
 
 impl<E: Env> Store<E> {
     /// Requests a checkpoint that replaces a run whose corrupt page can be restored from parity.
     pub(crate) fn rewrite_run(&self, id: u64) {
         self.0.checkpoints.corrupt_runs.borrow_mut().insert(id);
         self.0.checkpoints.wanted.set(true);
+    }
+
+    /// Records that one step of a scan has passed tombstones, and its range if it had nothing else.
+    /// Requests a checkpoint once a merge would have been cheaper than the scans.
+    pub(crate) fn note_tombstones(&self, id: PgId, count: usize, empty: Option<Range<Vec<u8>>>) {
+        let mut pg = self.pg(id).borrow_mut();
+        if let Some(range) = empty {
+            pg.pages.empty_ranges.insert(range);
+        }
+        let was_due = slows_scans(&pg);
+        pg.pages.scanned_tombstones += count as u64;
+        if !was_due && slows_scans(&pg) {
+            self.0.checkpoints.wanted.set(true);
+        }
     }
 
     /// Whether a run of `entry` waits to be replaced.
@@ -63,13 +79,19 @@ impl<E: Env> Store<E> {
             let is_long = entry.stored_bytes() > share && 4 * newer_bytes > entry.stored_bytes();
             let frees_memory =
                 is_memory_short && is_paged && has_many_obsolete_rows(&pg.borrow(), &entry.runs);
-            let count = if is_in_the_way || is_long || frees_memory || self.has_corrupt_run(entry) {
-                entry.runs.len()
-            } else if is_paged {
-                count_of_paged(&entry.runs)
-            } else {
-                count_of_resident(&entry.runs)
-            };
+            // If there is no space for this merge, scans have to earn another attempt.
+            let speeds_scans = slows_scans(&pg.borrow());
+            if speeds_scans {
+                pg.borrow_mut().pages.scanned_tombstones = 0;
+            }
+            let count =
+                if is_in_the_way || is_long || frees_memory || speeds_scans || self.has_corrupt_run(entry) {
+                    entry.runs.len()
+                } else if is_paged {
+                    count_of_paged(&entry.runs)
+                } else {
+                    count_of_resident(&entry.runs)
+                };
             if count > 0 && !keeps_runs && !can_wait {
                 worn.push((&entry.runs, entry.pg, count));
             }
@@ -93,6 +115,13 @@ impl<E: Env> Store<E> {
         let of_pg = |pg: &Pg| pg.pages.views.iter().map(|view| view.bytes()).sum::<u64>();
         self.0.pgs.iter().flatten().map(|pg| of_pg(&pg.borrow())).sum()
     }
+}
+
+/// Whether scans have passed as many tombstones as a merge of all runs would read rows. Such merges
+/// thus at most double the work that the tombstones cause.
+pub(crate) fn slows_scans(pg: &Pg) -> bool {
+    let scanned = pg.pages.scanned_tombstones;
+    scanned >= SCANNED_TOMBSTONES_MIN && scanned >= pg.pages.views.iter().map(|view| view.run.rows).sum::<u64>()
 }
 
 /// Whether a quarter of the rows in `runs` and in a run of the PG's changes would be tombstones, or

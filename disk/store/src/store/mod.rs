@@ -9,7 +9,7 @@ pub(crate) mod checkpoints;
 pub(crate) mod coded;
 pub(crate) mod cursor;
 pub(crate) mod log_writer;
-mod merge;
+pub(crate) mod merge;
 pub(crate) mod paged;
 mod publish;
 pub(crate) mod replication;

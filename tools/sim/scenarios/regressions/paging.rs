@@ -1,5 +1,7 @@
 //! Placement groups whose rows leave memory and come back.
 
+use std::ops::{Bound, ControlFlow};
+
 use stria_base::PgId;
 use stria_env::Env;
 use stria_sim::drive::{self, Drive, Machine};
@@ -160,5 +162,71 @@ fn a_checkpoint_is_due_before_a_replay_would_exceed_the_budget() {
     assert!(drive.stores[0].index_bytes() < BUDGET / 4);
     assert!(drive.stores[0].checkpoint_due(), "the replayed changes count too");
     checkpoint(&machine, &drive);
+    assert!(!drive.stores[0].checkpoint_due());
+}
+
+/// Opens a drive whose PG is paged, and has `count` rows in a run.
+fn paged_drive(machine: &Machine, count: u32) -> Drive {
+    let config = StoreConfig { index_bytes_max: 1 << 30, checkpoint_log_bytes: 1 << 30, ..config(1) };
+    let drive = run(machine, drive::open(machine.clone(), config)).expect("the drive starts");
+    for first in (0..count).step_by(500) {
+        run(machine, change(drive.clone(), first..first + 500, Some(b"row"))).expect("no faults");
+    }
+    checkpoint(machine, &drive);
+    drive.stores[0].set_index_bytes_max(1);
+    drive.stores[0].set_index_bytes_max(1 << 30);
+    assert!(!drive.stores[0].is_resident(PG));
+    drive
+}
+
+/// Returns the first `count` keys, and the number of rows that the scan has visited.
+fn first_keys(machine: &Machine, drive: &Drive, count: usize) -> (Vec<Box<[u8]>>, u64) {
+    let store = drive.stores[0].clone();
+    run(machine, async move {
+        let before = store.stats().rows_visited;
+        let mut keys = Vec::new();
+        let scan = store.scan_rows(PG, Bound::Unbounded, |key, _| {
+            keys.push(Box::from(key));
+            if keys.len() < count { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+        scan.await.expect("no faults");
+        (keys, store.stats().rows_visited - before)
+    })
+}
+
+/// Regression: each scan passed the tombstones of all earlier rows, so draining was quadratic.
+#[test]
+fn draining_a_paged_pg_passes_each_tombstone_once() {
+    let machine = machine(100);
+    let drive = paged_drive(&machine, 3_000);
+    for first in (0..3_000).step_by(100) {
+        let (keys, visited) = first_keys(&machine, &drive, 100);
+        assert_eq!(keys, Vec::from_iter((first..first + 100).map(key)));
+        assert!(visited <= 800, "{visited} rows after {first} deletions");
+        run(&machine, change_keys(drive.clone(), keys, None)).expect("no faults");
+        if first == 1_000 {
+            checkpoint(&machine, &drive);
+        }
+    }
+    let written = [0, 500, 501, 2_000].map(key);
+    run(&machine, change_keys(drive.clone(), written.to_vec(), Some(b"again"))).expect("no faults");
+    assert_eq!(first_keys(&machine, &drive, 100).0, written, "rows in a range that was empty");
+}
+
+/// Regression: only a lack of memory or space removed tombstones, however often scans passed them.
+#[test]
+fn scans_over_scattered_tombstones_cause_a_merge() {
+    let machine = machine(100);
+    let drive = paged_drive(&machine, 2_000);
+    let deleted = (0..2_000).filter(|number| number % 10 != 0).map(key).collect();
+    run(&machine, change_keys(drive.clone(), deleted, None)).expect("no faults");
+    checkpoint(&machine, &drive);
+    for _ in 0..3 {
+        assert!(!drive.stores[0].checkpoint_due());
+        assert!(first_keys(&machine, &drive, 200).1 > 3_000);
+    }
+    assert!(drive.stores[0].checkpoint_due());
+    checkpoint(&machine, &drive);
+    assert_eq!(first_keys(&machine, &drive, 200).1, 201);
     assert!(!drive.stores[0].checkpoint_due());
 }
