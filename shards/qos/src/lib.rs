@@ -66,7 +66,7 @@ const NEVER: u64 = u64::MAX;
 pub enum Pool {
     /// I/O buffers between a drive and a client. Their memory is reserved before they are used.
     Buffers,
-    /// Request bodies that are buffered in full. Their memory is reserved before they are read.
+    /// Request bodies that are buffered in full, and listings. Their memory is reserved first.
     Bodies,
     /// Small allocations that a client keeps alive: the state of its requests, unread responses,
     /// incomplete heads and pipelined bytes. They are accounted after the fact. Above the budget,
@@ -117,6 +117,8 @@ struct Client {
     /// The client's requests to the control thread, indexed by [`WorkClass`]. Those at the front
     /// are in flight.
     requests: [Queue; 2],
+    /// The requests that wait in [`FairShare::take_in_order`].
+    reservations: Queue,
     /// The event loop iteration of the client's last step, the time of its first step in that
     /// iteration in nanoseconds, and its number of steps in it.
     turn: Cell<(u64, u64, u32)>,
@@ -215,12 +217,29 @@ impl MemoryReservation {
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
+
+    /// Grows the reservation to at least `bytes` without waiting. Returns whether it could.
+    #[must_use]
+    pub fn try_grow(&mut self, bytes: u64) -> bool {
+        if bytes > self.bytes && self.shares.may_take(&self.holder, self.pool, bytes - self.bytes) {
+            self.shares.add(&self.holder, self.pool, bytes - self.bytes);
+            self.bytes = bytes;
+        }
+        self.bytes >= bytes
+    }
+
+    /// Releases all but `bytes` of the reservation.
+    pub fn shrink(&mut self, bytes: u64) {
+        let released = self.bytes.saturating_sub(bytes);
+        self.bytes -= released;
+        self.shares.add(&self.holder, self.pool, released.wrapping_neg());
+        self.shares.serve_waiting(self.pool);
+    }
 }
 
 impl Drop for MemoryReservation {
     fn drop(&mut self) {
-        self.shares.add(&self.holder, self.pool, self.bytes.wrapping_neg());
-        self.shares.serve_waiting(self.pool);
+        self.shrink(0);
     }
 }
 

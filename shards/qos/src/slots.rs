@@ -16,7 +16,7 @@ use stria_env::{
     sync::{Either, race},
 };
 
-use crate::{Client, ConnBudget, FairShare, Pool, WAIT_NS_MAX};
+use crate::{Client, ConnBudget, FairShare, MemoryReservation, Pool, WAIT_NS_MAX};
 
 /// A client that holds fewer bytes of [`Pool::Retained`] may start a request even if others have
 /// filled the pool. It is enough for about eight requests.
@@ -56,12 +56,15 @@ pub(super) enum QueueKind {
     Steps,
     /// The requests to the control thread.
     Requests(WorkClass),
+    /// The requests that wait for a large reservation.
+    Reservations,
 }
 
 impl QueueKind {
     fn of(self, client: &Client) -> &Queue {
         match self {
             Self::Steps => &client.queue,
+            Self::Reservations => &client.reservations,
             Self::Requests(class) => &client.requests[class as usize],
         }
     }
@@ -69,7 +72,7 @@ impl QueueKind {
     /// The number of entries at the front of the queue that may run.
     fn concurrency(self) -> usize {
         match self {
-            Self::Steps => 1,
+            Self::Steps | Self::Reservations => 1,
             Self::Requests(_) => IN_FLIGHT_MAX as usize,
         }
     }
@@ -144,6 +147,27 @@ impl FairShare {
         is_admitted
     }
 
+    /// Like [`Self::take`], but serves one client's requests in the order of their arrival. A pool
+    /// serves its newest waiter first, which starves connections if only a few reservations fit.
+    pub async fn take_in_order(
+        self: &Rc<Self>,
+        env: &impl Env,
+        holder: &Rc<ConnBudget>,
+        pool: Pool,
+        bytes: u64,
+    ) -> Option<MemoryReservation> {
+        let client = holder.client.borrow().1.clone();
+        let position = QueuePosition::last(client, QueueKind::Reservations);
+        let take = async {
+            position.reach_front().await;
+            self.take(env, holder, pool, bytes, false).await
+        };
+        match race(take, env.sleep(WAIT_NS_MAX)).await {
+            Either::First(reservation) => reservation,
+            Either::Second(()) => None,
+        }
+    }
+
     /// Whether the client may queue another bucket change. Check this before reading the request
     /// body: configuration documents are large, and rejected clients retry.
     pub fn may_change(&self, holder: &ConnBudget) -> bool {
@@ -207,6 +231,27 @@ mod tests {
             assert!(later.as_mut().poll(&mut context).is_pending(), "a new request overtakes none");
             assert!(waits.await.is_some());
             assert!(later.await.is_some());
+        });
+    }
+
+    #[test]
+    fn large_reservations_of_a_client_are_served_in_order() {
+        on_core(async |env| {
+            let shares = shares();
+            shares.resize(Pool::Bodies, 1_000);
+            let client = enter(&shares, "192.0.2.1", 0);
+            let take = || shares.take_in_order(&env, &client.holder, Pool::Bodies, 600);
+            let mut held = take().await.expect("the pool is unused");
+            assert!(held.try_grow(800) && !held.try_grow(1_001));
+            let mut older = pin!(take());
+            let mut newer = pin!(take());
+            let mut context = Context::from_waker(Waker::noop());
+            assert!(older.as_mut().poll(&mut context).is_pending());
+            assert!(newer.as_mut().poll(&mut context).is_pending());
+            held.shrink(100);
+            assert!(newer.as_mut().poll(&mut context).is_pending());
+            assert!(older.await.is_some());
+            assert!(newer.await.is_some());
         });
     }
 
