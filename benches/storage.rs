@@ -22,7 +22,7 @@ use stria_engine::{
     Engine, EngineConfig, ObjectMeta,
     calls::{List, Lookup, ObjectLocator, Operation, PutObject},
     events::CountingSink,
-    list::ListQuery,
+    list::{ListKind, ListMarker, ListQuery},
     object::VersionSelector,
     precondition::WriteCondition,
 };
@@ -132,11 +132,11 @@ impl Fixture {
                 assert_eq!(black_box(lookup.run(&self.engine).await).is_ok(), matches!(case, Case::Lookup));
             }
             Case::List => {
-                let after = Some(self.locators[self.random.below(OBJECTS - PAGE_KEYS)].key[..].into());
-                let query = ListQuery { after, entries_max: PAGE_KEYS, ..ListQuery::default() };
+                let after = Some(ListMarker::key(&self.locators[self.random.below(OBJECTS - PAGE_KEYS)].key));
+                let query = ListQuery { after, ..ListQuery::new(ListKind::Objects, PAGE_KEYS) };
                 let list = List { bucket: BUCKET, pgs: (0..PGS).map(PgId).collect(), query };
-                let (entries, _) = list.run(&self.engine).await.expect("the listing succeeds");
-                assert_eq!(black_box(entries).len(), PAGE_KEYS);
+                let page = list.run(&self.engine).await.expect("the listing succeeds");
+                assert_eq!(black_box(page).len(), PAGE_KEYS);
             }
         }
     }

@@ -19,7 +19,7 @@ impl Call {
         use Call::*;
         Some(match self {
             Lookup(_) | LookupOnReplica(_) | FindPart(_) | FindUpload(_) | GetLayout(_) => return None,
-            List(_) | ListVersions(_) | ListParts(_) | ListUploads(_) | IsEmpty(_) => return None,
+            List(_) | ListParts(_) | IsEmpty(_) => return None,
             GetQueues(_) | ListFailedJobs(_) | ListPendingJobs(_) | ReadChanges(_) | PollWatch(_)
             | ListConflicts(_) => {
                 return None;
@@ -69,7 +69,7 @@ impl Call {
     pub fn is_client_read(&self) -> bool {
         use Call::*;
         matches!(self, Lookup(_) | FindPart(_) | FindUpload(_) | GetLayout(_))
-            || matches!(self, List(_) | ListVersions(_) | ListParts(_) | ListUploads(_))
+            || matches!(self, List(_) | ListParts(_))
     }
 
     /// Whether the call changes nothing, and so may be cancelled or repeated at any point.
@@ -148,7 +148,7 @@ impl Reply {
     #[must_use]
     pub fn reports_absence(&self) -> bool {
         use crate::EngineError::{NoSuchKey, NoSuchUpload, NoSuchVersion};
-        matches!(self, Self::List(_) | Self::ListVersions(_) | Self::ListParts(_) | Self::ListUploads(_))
+        matches!(self, Self::List(_) | Self::ListParts(_))
             || matches!(self.error(), Some(NoSuchKey | NoSuchVersion | NoSuchUpload))
     }
 

@@ -200,13 +200,17 @@ pub fn decode_head(bytes: &[u8]) -> Option<RowHead> {
     })
 }
 
-/// The owner in a row's ACL, or empty if the bucket's owner owns the object. Listings call this for
-/// every row, so it stops at the first field after the ACL.
+/// The owner in a row's ACL, or empty if the bucket's owner owns the object.
 #[must_use]
 pub fn decode_owner(bytes: &[u8]) -> &[u8] {
+    owner_of_acl(decode_acl(bytes))
+}
+
+/// A row's ACL. Listings call this for every row, so it stops at the first field after the ACL.
+pub(crate) fn decode_acl(bytes: &[u8]) -> &[u8] {
     for (tag, value) in fields(bytes) {
         match tag {
-            tag::ACL => return owner_of_acl(value),
+            tag::ACL => return value,
             // Only these fields come before the access control list: a row whose next field is
             // another one has no list.
             tag::CHECKSUM | tag::PARTS | tag::TAGS => {}

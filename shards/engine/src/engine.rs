@@ -12,7 +12,10 @@ use std::{
 };
 
 use stria_base::{Amount, BucketId, BucketState, BucketStates, DataId, FixedMap, PgId, Versioning};
-use stria_env::{Env, sync::Notify};
+use stria_env::{
+    Env,
+    sync::{Notify, Semaphore},
+};
 use stria_store::{Change, GROUP_BYTES, PrefixUsage, Store, StoreError, Volumes};
 
 use crate::{
@@ -119,6 +122,7 @@ pub(crate) struct Inner<E: Env> {
     pub(crate) outbox: Outbox,
     pub(crate) key_fence: RefCell<Rc<KeyFence>>,
     pub(crate) cold_reads: ColdReads,
+    pub(crate) paged_scans: Rc<Semaphore>,
     pub(crate) pass_requests: PassRequests,
     sink: Box<dyn EventSink>,
 }
@@ -166,6 +170,7 @@ impl<E: Env> Engine<E> {
             outbox: Outbox::default(),
             key_fence: RefCell::default(),
             cold_reads: ColdReads::default(),
+            paged_scans: Semaphore::new(crate::list::PAGED_SCANS_MAX),
             pass_requests: PassRequests::default(),
             sink,
         };

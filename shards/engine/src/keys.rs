@@ -20,7 +20,7 @@
 //! Versions sort newest first, because their ids are inverted. `escaped` ends a key so that a
 //! longer key sorts after a shorter one whatever follows: `00` becomes `00 ff`, the end is `00 01`.
 
-use std::ops::Range;
+use std::{borrow::Cow, ops::Range};
 
 use serde::{Deserialize, Serialize};
 use stria_base::{BucketId, DataId};
@@ -122,14 +122,40 @@ pub fn versions_from(bucket: BucketId, key: &[u8], after: Option<VersionId>) -> 
     row.into_boxed_slice()
 }
 
-/// The least row key that a version of a key with this prefix can have.
-#[must_use]
-pub fn versions_of_prefix(bucket: BucketId, prefix: &[u8]) -> Box<[u8]> {
-    let mut row = versions_from(bucket, prefix, None).into_vec();
-    // The end mark of the escaped key is cut off, because longer keys with this prefix continue
-    // there.
-    row.truncate(row.len() - 2);
-    row.into_boxed_slice()
+/// Row key of an object, or of the version or upload that has this rank in a listing.
+pub(crate) fn listed(bucket: BucketId, kind: u8, key: &[u8], rank: u128) -> Vec<u8> {
+    let mut row = listed_prefix(bucket, kind, key);
+    if kind != kind::OBJECT {
+        row.extend_from_slice(&[0, 1]);
+        row.extend_from_slice(&rank.to_be_bytes());
+    }
+    row
+}
+
+/// The start of the row keys of all objects, versions or uploads whose keys have this prefix.
+pub(crate) fn listed_prefix(bucket: BucketId, kind: u8, prefix: &[u8]) -> Vec<u8> {
+    let mut row = start(bucket, kind, prefix.len() + 18);
+    if kind == kind::OBJECT {
+        row.extend_from_slice(prefix);
+    } else {
+        escape_into(&mut row, prefix);
+        // The end mark is cut off, because longer keys continue there.
+        row.truncate(row.len() - 2);
+    }
+    row
+}
+
+/// The object key and rank inside a row key that [`listed`] made. An object row has no rank.
+#[inline]
+pub(crate) fn listed_parts(row: &[u8]) -> Option<(Cow<'_, [u8]>, Option<u128>)> {
+    let ([.., kind], rest) = row.split_first_chunk::<BUCKET_AND_KIND_BYTES>()?;
+    if *kind == kind::OBJECT {
+        return Some((rest.into(), None));
+    }
+    let (escaped, rank) = rest.split_last_chunk()?;
+    let key = escaped.strip_suffix(&[0, 1])?;
+    let key = if key.contains(&0) { Cow::Owned(unescape(escaped)?.0) } else { Cow::Borrowed(key) };
+    Some((key, Some(u128::from_be_bytes(*rank))))
 }
 
 /// Object key and version id inside the row key of a version; `None` when `row` is no version row
@@ -176,19 +202,6 @@ pub fn upload(bucket: BucketId, key: &[u8], id: UploadId) -> Box<[u8]> {
     let mut row = start(bucket, kind::UPLOAD, key.len() + 18);
     escape_into(&mut row, key);
     row.extend_from_slice(&id.0.to_be_bytes());
-    row.into_boxed_slice()
-}
-
-/// The smallest row key for uploads of `key` or later keys. Uploads of `key` itself start above the
-/// id `after`.
-#[must_use]
-pub fn upload_from(bucket: BucketId, key: &[u8], after: Option<UploadId>) -> Box<[u8]> {
-    let mut row = start(bucket, kind::UPLOAD, key.len() + 19);
-    escape_into(&mut row, key);
-    if let Some(id) = after {
-        row.extend_from_slice(&id.0.to_be_bytes());
-        row.push(0);
-    }
     row.into_boxed_slice()
 }
 
@@ -322,7 +335,7 @@ mod tests {
             let (left, right) = (version(BUCKET, &a, VersionId(x)), version(BUCKET, &b, VersionId(y)));
             prop_assert_eq!(left.cmp(&right), (&a, !x).cmp(&(&b, !y)));
             prop_assert_eq!(version_of(BUCKET, &left), Some((a.clone(), VersionId(x))));
-            prop_assert!(versions_of_prefix(BUCKET, &a[..a.len() / 2]) <= left);
+            prop_assert!(left.starts_with(&listed_prefix(BUCKET, kind::VERSION, &a[..a.len() / 2])));
             prop_assert!(versions_from(BUCKET, &a, None) < left);
             prop_assert!(versions_from(BUCKET, &a, Some(VersionId(x))) > left);
         }
@@ -347,11 +360,11 @@ mod tests {
     }
 
     #[test]
-    fn an_upload_scan_resumes_after_the_marker() {
-        let marker = upload_from(BUCKET, b"k", Some(UploadId(7)));
-        assert!(upload(BUCKET, b"k", UploadId(7)) < marker);
+    fn an_upload_scan_resumes_at_the_marker() {
+        let marker = listed(BUCKET, kind::UPLOAD, b"k", 7).into_boxed_slice();
+        assert_eq!(upload(BUCKET, b"k", UploadId(7)), marker);
         assert!(upload(BUCKET, b"k", UploadId(8)) > marker);
         assert!(upload(BUCKET, b"k\0", UploadId(0)) > marker);
-        assert!(upload_from(BUCKET, b"k", None) < upload(BUCKET, b"k", UploadId(0)));
+        assert!(*listed_prefix(BUCKET, kind::UPLOAD, b"k") < *upload(BUCKET, b"k", UploadId(0)));
     }
 }

@@ -40,7 +40,6 @@ pub mod rewrite;
 pub mod survey;
 pub mod tier;
 mod update_metadata;
-pub mod version_list;
 mod versions;
 mod writes;
 

@@ -4,13 +4,13 @@
 use std::ops::{Bound, ControlFlow};
 
 use stria_base::{hash::hash64, limits::PART_COUNT_MAX};
-use stria_env::{Env, sync::join_all};
+use stria_env::Env;
 use stria_store::{Change, NewBody};
 
 use crate::{
     calls::{
-        AbortUpload, CompleteUpload, CreateUpload, FindUpload, ListParts, ListUploads, ObjectLocator,
-        PartEntry, PartsPage, PickedPart, PutPart, UploadEntry, UploadLocator, UploadsPage, Written,
+        AbortUpload, CompleteUpload, CreateUpload, FindUpload, ListParts, ObjectLocator, PartEntry,
+        PartsPage, PickedPart, PutPart, UploadLocator, Written,
     },
     codec,
     engine::Engine,
@@ -303,46 +303,6 @@ impl<E: Env> Engine<E> {
         let changes = gone.into_iter().map(|key| Change::Delete { key }).collect();
         self.0.store.commit(locator.pg, changes)?.wait().await?;
         Ok(())
-    }
-
-    pub(crate) async fn list_uploads(&self, call: ListUploads) -> Result<UploadsPage, EngineError> {
-        let found = join_all(call.pgs.iter().map(|&pg| self.uploads_of_pg(pg, &call))).await;
-        let mut uploads = found.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
-        uploads.sort_by(|a, b| (&a.key, a.id).cmp(&(&b.key, b.id)));
-        let more = uploads.len() > call.uploads_max;
-        uploads.truncate(call.uploads_max);
-        Ok(UploadsPage { uploads, more })
-    }
-
-    async fn uploads_of_pg(
-        &self,
-        pg: stria_base::PgId,
-        call: &ListUploads,
-    ) -> Result<Vec<UploadEntry>, EngineError> {
-        let from = match &call.after {
-            Some((key, Some(id))) => keys::upload_from(call.bucket, key, Some(*id)),
-            // Without an upload marker, all uploads of the marked key are skipped.
-            Some((key, None)) => keys::upload_from(call.bucket, key, Some(UploadId(u128::MAX))),
-            None => keys::upload_from(call.bucket, b"", None),
-        };
-        let (mut uploads, mut found, mut unreadable) = (Vec::new(), 0, false);
-        let scan = self.0.store.scan_rows(pg, Bound::Included(&from), |row_key, row| {
-            let Some((key, id)) = keys::upload_parts_of(call.bucket, row_key) else {
-                return ControlFlow::Break(());
-            };
-            if key.starts_with(&call.prefix) {
-                match decode_row(row) {
-                    Ok(meta) => uploads.push(UploadEntry { key: key.into(), id, meta }),
-                    Err(_) => unreadable = true,
-                }
-                found += 1;
-            } else if *key > *call.prefix {
-                return ControlFlow::Break(());
-            }
-            if found > call.uploads_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        });
-        scan.await?;
-        if unreadable { Err(EngineError::UnreadableRow) } else { Ok(uploads) }
     }
 }
 

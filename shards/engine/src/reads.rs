@@ -1,25 +1,21 @@
-//! Read-only calls: object lookups, part lookups and object listings.
+//! Read-only calls: object lookups and part lookups.
 
-use std::{
-    ops::{Bound, ControlFlow},
-    sync::Arc,
-};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use stria_base::PgId;
 use stria_env::Env;
-use stria_store::{BodyRef, CodedBody, ExtentBody, InlineRef, RowView, Store};
+use stria_store::{BodyRef, CodedBody, ExtentBody, InlineRef, RowView};
 
 use crate::{
     calls::{
-        FindCopy, FindPart, Found, FoundBody, FoundPart, GetLayout, LayoutLocator, List, Lookup,
-        ObjectLocator, Pin, RequestBodyCheck, Unpin,
+        FindCopy, FindPart, Found, FoundBody, FoundPart, GetLayout, LayoutLocator, Lookup, ObjectLocator,
+        Pin, RequestBodyCheck, Unpin,
     },
     codec,
     engine::Engine,
     error::EngineError,
     keys,
-    list::{self, ListEntry, RowScan},
     object::{ObjectMeta, Version, VersionId, VersionSelector},
 };
 
@@ -290,27 +286,5 @@ impl<E: Env> Engine<E> {
             Pin::Data(id) => self.0.store.unpin(id),
             Pin::Parts(id) => self.unpin_parts(id),
         }
-    }
-
-    pub(crate) async fn list(&self, call: List) -> Result<(Vec<ListEntry>, bool), EngineError> {
-        list::page(&StoreRows(&self.0.store), call.bucket, &call.pgs, &call.query).await
-    }
-}
-
-/// Gives a listing the visible rows of the store.
-pub(crate) struct StoreRows<'a, E: Env>(pub(crate) &'a Store<E>);
-
-impl<E: Env> RowScan for StoreRows<'_, E> {
-    async fn scan(
-        &self,
-        pg: PgId,
-        from: Bound<&[u8]>,
-        mut row: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
-    ) -> Result<(), EngineError> {
-        Ok(self.0.scan_rows(pg, from, |key, found| row(key, found.meta)).await?)
-    }
-
-    fn is_resident(&self, pg: PgId) -> bool {
-        self.0.is_resident(pg)
     }
 }

@@ -13,14 +13,11 @@ use stria_bucket::{
 };
 use stria_engine::{
     EngineError,
-    calls::{
-        AbortUpload, ListUploads, ListVersions, Lookup, MetadataChange, ObjectLocator, UpdateMetadata,
-        UploadLocator,
-    },
+    calls::{AbortUpload, List, Lookup, MetadataChange, ObjectLocator, UpdateMetadata, UploadLocator},
     codec::RowHead,
     expire::{self, Expire},
+    list::{ListEntry, ListKind, ListMarker, ListPage, ListQuery},
     object::{self, Version, VersionId, VersionSelector, Versioning},
-    version_list::{VersionEntry, VersionQuery},
 };
 use stria_env::{Env, sync::join_all};
 
@@ -120,7 +117,7 @@ impl ListedVersion {
 #[derive(Default)]
 struct VersionClassifier {
     key: Box<[u8]>,
-    /// The [`VersionEntry::stored_ms`] of the version listed just before; `None` before the
+    /// The [`ListEntry::stored_ms`] of the version listed just before; `None` before the
     /// first one. If that version has the same key, it is the next newer version.
     newer_ms: Option<u64>,
     noncurrent: u64,
@@ -130,24 +127,28 @@ struct VersionClassifier {
 }
 
 impl VersionClassifier {
-    fn step(&mut self, entry: VersionEntry, listed: &mut Vec<ListedVersion>) {
-        let Some(version) = entry.version else { return };
-        if let Some(since_ms) = self.newer_ms.filter(|_| entry.key == self.key) {
+    fn step(&mut self, entry: ListEntry<'_>, listed: &mut Vec<ListedVersion>) {
+        let Some(version) = entry.version() else { return };
+        if let Some(since_ms) = self.newer_ms.filter(|_| *entry.key == *self.key) {
             self.marker = None;
             let standing = VersionState::Noncurrent { since_ms, newer: self.noncurrent };
             self.noncurrent += 1;
-            listed.push(ListedVersion { key: entry.key, version, standing });
+            listed.push(ListedVersion { key: entry.key.into(), version, standing });
         } else {
             self.end(listed);
-            self.key.clone_from(&entry.key);
+            self.key = entry.key.into();
             self.noncurrent = 0;
             if version.1.is_delete_marker {
                 self.marker = Some(version);
             } else {
-                listed.push(ListedVersion { key: entry.key, version, standing: VersionState::Current });
+                listed.push(ListedVersion {
+                    key: entry.key.into(),
+                    version,
+                    standing: VersionState::Current,
+                });
             }
         }
-        self.newer_ms = Some(entry.stored_ms);
+        self.newer_ms = Some(entry.stored_ms());
     }
 
     /// Ends the listing of a key that has no more versions. When its only version is a delete
@@ -209,21 +210,24 @@ impl<E: Env, B: LifecycleBucket> LifecyclePass<'_, E, B> {
         ObjectLocator { pg: self.scan.pg, bucket: self.scan.bucket, key: Bytes::copy_from_slice(key) }
     }
 
+    async fn list(
+        &self,
+        kind: ListKind,
+        prefix: &str,
+        after: Option<ListMarker>,
+    ) -> Result<ListPage, EngineError> {
+        let query =
+            ListQuery { prefix: prefix.as_bytes().into(), after, ..ListQuery::new(kind, PAGE_ENTRIES) };
+        self.scan.page(List { bucket: self.scan.bucket, pgs: vec![self.scan.pg], query }).await
+    }
+
     async fn versions(&self, prefix: &str, failure: &FirstFailure) -> Result<(), EngineError> {
         let (mut classifier, mut after) = (VersionClassifier::default(), None);
         loop {
-            let query = VersionQuery {
-                prefix: prefix.as_bytes().into(),
-                delimiter: Box::default(),
-                after: after.take(),
-                entries_max: PAGE_ENTRIES,
-            };
-            let list = ListVersions { bucket: self.scan.bucket, pgs: vec![self.scan.pg], query };
-            let (entries, more) = self.scan.page(list).await?;
-            let last = entries.last().filter(|_| more);
-            after = last.map(|last| (last.key.clone(), last.version.as_ref().map(|(id, _)| *id)));
-            let mut listed = Vec::with_capacity(entries.len() + 1);
-            entries.into_iter().for_each(|entry| classifier.step(entry, &mut listed));
+            let page = self.list(ListKind::Versions, prefix, after).await?;
+            after = page.next_marker();
+            let mut listed = Vec::with_capacity(page.len() + 1);
+            page.entries().for_each(|entry| classifier.step(entry, &mut listed));
             if after.is_none() {
                 classifier.end(&mut listed);
             }
@@ -299,25 +303,18 @@ impl<E: Env, B: LifecycleBucket> LifecyclePass<'_, E, B> {
     async fn uploads(&self, prefix: &str, failure: &FirstFailure) -> Result<(), EngineError> {
         let mut after = None;
         loop {
-            let list = ListUploads {
-                bucket: self.scan.bucket,
-                pgs: vec![self.scan.pg],
-                prefix: prefix.as_bytes().into(),
-                after: after.take(),
-                uploads_max: PAGE_ENTRIES,
-            };
-            let page = self.scan.page(list).await?;
-            let due = page.uploads.iter().filter(|upload| {
-                let abort = self.rules.abort(&upload.key, upload.meta.modified_ms, self.day_ms);
-                abort.is_some_and(|(due_ms, _)| due_ms <= self.now_ms)
+            let page = self.list(ListKind::Uploads, prefix, after).await?;
+            let due = page.entries().filter_map(|entry| {
+                let (id, head) = entry.upload()?;
+                let (due_ms, _) = self.rules.abort(entry.key, head.modified_ms, self.day_ms)?;
+                (due_ms <= self.now_ms).then_some((entry.key, id))
             });
-            let aborts = due.map(async |upload| {
+            let aborts = due.map(|(key, id)| async move {
                 self.scan.check()?;
-                let locator = self.locate(&upload.key);
-                self.scan.call(AbortUpload { upload: UploadLocator { locator, id: upload.id } }).await?;
-                let (action, key) = (LifecycleAction::Upload, &upload.key);
+                let locator = self.locate(key);
+                self.scan.call(AbortUpload { upload: UploadLocator { locator, id } }).await?;
                 self.bucket.record(&LifecycleChange {
-                    action,
+                    action: LifecycleAction::Upload,
                     key,
                     version: None,
                     class: None,
@@ -326,8 +323,7 @@ impl<E: Env, B: LifecycleBucket> LifecyclePass<'_, E, B> {
                 Ok(())
             });
             join_all(aborts).await.into_iter().for_each(|outcome| failure.record(outcome));
-            let last = page.uploads.last().filter(|_| page.more);
-            after = last.map(|last| (last.key.clone(), Some(last.id)));
+            after = page.next_marker();
             if after.is_none() {
                 return Ok(());
             }

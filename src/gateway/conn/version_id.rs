@@ -5,7 +5,7 @@ use stria_s3::S3Error;
 
 /// A version id as clients see it: 32 hex digits, or `null`.
 pub fn print_version(version: Version) -> String {
-    if version.is_null { "null".to_owned() } else { format!("{:032x}", version.id.0) }
+    if version.is_null { "null".to_owned() } else { const_hex::encode(version.id.0.to_be_bytes()) }
 }
 
 /// Parses the version id of a request; a request without one means the current version.

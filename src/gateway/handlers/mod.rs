@@ -50,7 +50,7 @@ use crate::{
 
 /// An upload id as clients see it: 32 hex digits.
 fn print_upload_id(id: UploadId) -> String {
-    format!("{:032x}", id.0)
+    const_hex::encode(id.0.to_be_bytes())
 }
 
 pub use object::object_meta::{stored_class, wire_class};
@@ -261,7 +261,7 @@ async fn dispatch(request: &Request<'_>, body: &mut Body<'_>, is_proxied: bool) 
     receipt::add(request, &mut reply);
     site_proxy::add_headers(request, &mut reply);
     confirm_payer(request, &mut reply);
-    reply.held = held;
+    reply.held = reply.held.or(held);
     Ok(reply)
 }
 
@@ -310,22 +310,13 @@ fn refuse_write_while_resharding(request: &Request<'_>) -> Result<(), Failure> {
 }
 
 /// Reserves memory for a listing before it is built, because a client could request many listings
-/// and read none of them. Returns `None` for other operations.
+/// and read none of them. Returns `None` for other operations, and for those that use
+/// [`bucket::listing::Listing`].
 async fn reserve_listing_memory(request: &Request<'_>) -> Result<Option<MemoryReservation>, Failure> {
     /// Memory that is reserved for a listing, in bytes. Most listings are shorter; the rest of a
     /// longer one is counted when it is sent.
     const BYTES: u64 = 256 << 10;
-    let lists = matches!(
-        request.route.op(),
-        Op::ListBuckets
-            | Op::ListObjects
-            | Op::ListObjectsV2
-            | Op::ListObjectVersions
-            | Op::ListMultipartUploads
-            | Op::ListParts
-            | Op::ListChanges
-    );
-    if !lists {
+    if !matches!(request.route.op(), Op::ListBuckets | Op::ListParts | Op::ListChanges) {
         return Ok(None);
     }
     let (state, client) = (request.state, request.to.holder);

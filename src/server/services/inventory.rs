@@ -13,10 +13,10 @@ use stria_bucket::{TagSet, lifecycle, reports::Inventory};
 use stria_drive::jobs::{Job, JobError, Priority, Schedule};
 use stria_engine::{
     EngineError,
-    calls::{ListVersions, Lookup},
+    calls::{List, Lookup},
     codec::RowHead,
+    list::{ListEntry, ListKind, ListQuery},
     object::{ObjectMeta, Version, VersionSelector},
-    version_list::{self, VersionEntry, VersionQuery},
 };
 use stria_env::{Env, sync::join_all};
 use stria_gateway::{
@@ -42,7 +42,7 @@ const FILE_BYTES: usize = 16 << 20;
 /// One listed version.
 struct Listed<'a> {
     bucket: &'a Bucket,
-    entry: &'a VersionEntry,
+    entry: ListEntry<'a>,
     version: Version,
     head: &'a RowHead,
     /// The full metadata, if a column needs it and the version is no delete marker.
@@ -78,12 +78,12 @@ fn method(listed: &Listed<'_>) -> Option<Option<Method>> {
 
 fn expiration(listed: &Listed<'_>) -> Option<Cell> {
     let subject = lifecycle::Subject {
-        key: &listed.entry.key,
+        key: listed.entry.key,
         bytes: listed.head.size,
         modified_ms: listed.head.modified_ms,
         class: wire_class(listed.head.storage_class),
         standing: lifecycle::VersionState::Current,
-        tags: Some(&TagSet::decode(&listed.meta.as_ref().filter(|_| listed.entry.is_latest)?.tags)),
+        tags: Some(&TagSet::decode(&listed.meta.as_ref().filter(|_| listed.entry.is_latest())?.tags)),
     };
     Some(Cell::Integer(listed.bucket.settings.lifecycle.as_ref()?.expiry(&subject)?.0 as i64))
 }
@@ -108,11 +108,11 @@ static COLUMNS: [Column; 21] = {
     use ColumnType::{Boolean, Integer, Text, TimestampMillis};
     [
         column(("Bucket", "bucket"), Text, false, |it| text(&it.bucket.name)),
-        column(("Key", "key"), Text, false, |it| text(String::from_utf8_lossy(&it.entry.key))),
+        column(("Key", "key"), Text, false, |it| text(String::from_utf8_lossy(it.entry.key))),
         column(("VersionId", "version_id"), Text, false, |it| {
             text(print_version(Some(it.version).filter(|it| !it.is_null)?))
         }),
-        column(("IsLatest", "is_latest"), Boolean, false, |it| Some(Cell::Boolean(it.entry.is_latest))),
+        column(("IsLatest", "is_latest"), Boolean, false, |it| Some(Cell::Boolean(it.entry.is_latest()))),
         column(("IsDeleteMarker", "is_delete_marker"), Boolean, false, |it| {
             Some(Cell::Boolean(it.head.is_delete_marker))
         }),
@@ -162,7 +162,9 @@ static COLUMNS: [Column; 21] = {
         }),
         column(("ObjectAccessControlList", "object_access_control_list"), Text, true, access_control_list),
         column(("ObjectOwner", "object_owner"), Text, false, |it| {
-            text(str::from_utf8(&it.entry.owner).ok().filter(|id| !id.is_empty()).unwrap_or(&it.bucket.owner))
+            text(
+                str::from_utf8(it.entry.owner()).ok().filter(|id| !id.is_empty()).unwrap_or(&it.bucket.owner),
+            )
         }),
         column(("LifecycleExpirationDate", "lifecycle_expiration_date"), TimestampMillis, true, expiration),
     ]
@@ -250,11 +252,11 @@ impl<'a> InventoryRun<'a> {
     }
 
     /// Returns the row of an entry; `None` if it is not listed, or was deleted meanwhile.
-    async fn row(&self, entry: &VersionEntry) -> Result<Option<Vec<Cell>>, EngineError> {
-        let is_listed = |(_, head): &&(_, RowHead)| {
-            self.inventory.has_all_versions || entry.is_latest && !head.is_delete_marker
+    async fn row(&self, entry: ListEntry<'_>) -> Result<Option<Vec<Cell>>, EngineError> {
+        let is_listed = |(_, head): &(_, RowHead)| {
+            self.inventory.has_all_versions || entry.is_latest() && !head.is_delete_marker
         };
-        let Some((id, head)) = entry.version.as_ref().filter(is_listed) else { return Ok(None) };
+        let Some((id, head)) = &entry.version().filter(is_listed) else { return Ok(None) };
         let mut listed = Listed {
             bucket: self.bucket,
             entry,
@@ -263,7 +265,7 @@ impl<'a> InventoryRun<'a> {
             meta: None,
         };
         if !head.is_delete_marker && self.columns.iter().any(|column| column.needs_meta) {
-            let locator = locate(self.state, self.bucket, Bytes::copy_from_slice(&entry.key));
+            let locator = locate(self.state, self.bucket, Bytes::copy_from_slice(entry.key));
             let version = if head.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) };
             match self.state.gateway.call(locator.pg, Lookup { locator, version, body: false }).await {
                 Err(EngineError::NoSuchVersion | EngineError::IsDeleteMarker { .. }) => return Ok(None),
@@ -303,17 +305,15 @@ impl<'a> InventoryRun<'a> {
     /// Writes the report dated `time_ms`. Returns the key of its manifest and its number of rows.
     pub(super) async fn run(&self, time_ms: u64, throttle: Throttle) -> Result<(String, usize), Failure> {
         let (state, prefix) = (self.state, self.inventory.filter_prefix.as_bytes().into());
-        let mut query = VersionQuery { prefix, entries_max: PAGE_ENTRIES, ..VersionQuery::default() };
+        let query = ListQuery { prefix, ..ListQuery::new(ListKind::Versions, PAGE_ENTRIES) };
+        let mut list =
+            List { bucket: self.bucket.bucket_id(), pgs: state.pgs_of(self.bucket).collect(), query };
         let (mut files, mut rows, mut bytes, mut count) = (Vec::new(), Vec::new(), 0, 0);
         loop {
             let begun_ns = state.env.mono_ns();
-            let list = |pgs| ListVersions { bucket: self.bucket.bucket_id(), pgs, query: query.clone() };
-            let (entries, more) = version_list::merge(
-                state.gateway.call_each(state.pgs_of(self.bucket), list).await?,
-                PAGE_ENTRIES,
-            );
+            let page = state.gateway.list(&list).await?;
             for (entry, row) in
-                entries.iter().zip(join_all(entries.iter().map(|entry| self.row(entry))).await)
+                page.entries().zip(join_all(page.entries().map(|entry| self.row(entry))).await)
             {
                 rows.extend(
                     row?.inspect(|row| {
@@ -321,15 +321,15 @@ impl<'a> InventoryRun<'a> {
                     }),
                 );
             }
-            if bytes >= FILE_BYTES || !more && !rows.is_empty() {
+            if bytes >= FILE_BYTES || !page.is_truncated && !rows.is_empty() {
                 files.push(self.write_file(std::mem::take(&mut rows)).await?);
                 bytes = 0;
             }
-            let Some(last) = entries.last().filter(|_| more) else { break };
+            let Some(next) = page.next_marker() else { break };
             if state.stopping.get() {
                 return Err(ErrorCode::ServiceUnavailable.into());
             }
-            query.after = Some((last.key.clone(), last.version.as_ref().map(|(id, _)| *id)));
+            list.query.after = Some(next);
             state.env.sleep(throttle.pause_ns(state.env.mono_ns() - begun_ns)).await;
         }
         let (key, manifest) =

@@ -8,9 +8,10 @@ use stria_engine::{
     EngineError,
     bucket_replication::{PutReplica, ReplicaUpload},
     calls::{
-        AbortUpload, CompleteUpload, CreateUpload, ListParts, ListUploads, ObjectLocator, PartEntry,
+        AbortUpload, CompleteUpload, CreateUpload, FindUpload, List, ListParts, ObjectLocator, PartEntry,
         PickedPart, PutObject, PutPart, UploadLocator,
     },
+    list::{ListKind, ListQuery},
     object::{ObjectMeta, Versioning},
     precondition::WriteCondition,
 };
@@ -142,20 +143,21 @@ impl<'a> ObjectWriter<'a> {
     /// Returns the uploads of the key that were begun with `mark`, oldest first.
     pub(super) async fn find_uploads(&self, mark: &ObjectMeta) -> Result<Vec<UploadLocator>, EngineError> {
         let ObjectLocator { pg, bucket, key } = self.locator;
-        let list = ListUploads {
-            bucket: *bucket,
-            pgs: vec![*pg],
-            prefix: key[..].into(),
-            after: None,
-            uploads_max: ATTEMPTS_MAX,
-        };
-        let uploads = self.state.gateway.call(*pg, list).await?.uploads.into_iter().filter(|entry| {
-            let meta = &entry.meta;
-            *entry.key == key[..]
-                && meta.is_replica_upload()
-                && (meta.etag, meta.import_source()) == (mark.etag, mark.import_source())
-        });
-        Ok(uploads.map(|entry| UploadLocator { locator: self.locator.clone(), id: entry.id }).collect())
+        let query = ListQuery { prefix: key[..].into(), ..ListQuery::new(ListKind::Uploads, ATTEMPTS_MAX) };
+        let page = self.state.gateway.call(*pg, List { bucket: *bucket, pgs: vec![*pg], query }).await?;
+        let of_key = page.entries().filter(|entry| *entry.key == key[..]).filter_map(|entry| entry.upload());
+        let mut uploads = Vec::new();
+        for (id, _) in of_key.filter(|(_, head)| head.etag == mark.etag) {
+            let upload = UploadLocator { locator: self.locator.clone(), id };
+            let meta = match self.state.gateway.call(*pg, FindUpload { upload: upload.clone() }).await {
+                Err(EngineError::NoSuchUpload) => continue,
+                found => found?,
+            };
+            if meta.is_replica_upload() && meta.import_source() == mark.import_source() {
+                uploads.push(upload);
+            }
+        }
+        Ok(uploads)
     }
 
     pub(super) async fn stored_parts(&self, upload: &UploadLocator) -> Result<Vec<PartEntry>, EngineError> {

@@ -149,3 +149,22 @@ fn owners_are_listed_on_request() {
     let with = get(&format!("{bucket}?list-type=2&fetch-owner=true")).expect(200);
     assert!(with.text().contains("<Owner>"));
 }
+
+/// A page of long keys is fetched in several parts.
+#[test]
+fn concurrent_pages_of_long_keys_are_complete() {
+    let bucket = bucket("long-keys");
+    let names = Vec::from_iter((0..60).map(|nth| format!("{nth:01000}")));
+    fill(&bucket, &Vec::from_iter(names.iter().map(String::as_str)));
+    for query in ["list-type=2", "versions"] {
+        let mut connections = Vec::from_iter((0..32).map(|_| Connection::open()));
+        for connection in &mut connections {
+            connection.write(&get(&format!("{bucket}?{query}&max-keys=55")).bytes());
+        }
+        for connection in &mut connections {
+            let page = connection.response("GET").expect(200);
+            assert_eq!(elements(&page.text(), "Key"), names[..55]);
+            assert_eq!(page.element("IsTruncated").as_deref(), Some("true"));
+        }
+    }
+}

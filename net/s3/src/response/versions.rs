@@ -5,7 +5,7 @@ use super::{
     list::{common_prefixes, optional_key},
 };
 use crate::{
-    checksum::{Algorithm, ChecksumType},
+    checksum::{Algorithm, ChecksumType, EtagText},
     content::StorageClass,
     xml::Writer,
 };
@@ -23,8 +23,8 @@ pub struct VersionRow<'a> {
     pub is_delete_marker: bool,
     /// When the version was made, in milliseconds since 1970.
     pub last_modified_unix_ms: u64,
-    /// Entity tag of the version, without quotes.
-    pub etag: &'a str,
+    /// Entity tag of the version.
+    pub etag: EtagText,
     /// Algorithm of the version's checksum, and what the checksum covers; `None` when the version
     /// has none.
     pub checksum: Option<(Algorithm, ChecksumType)>,
@@ -91,7 +91,9 @@ pub fn list_versions(out: &mut Vec<u8>, result: &ListVersionsResult<'_>) {
         xml.boolean("IsLatest", row.is_latest);
         xml.time("LastModified", row.last_modified_unix_ms);
         if !row.is_delete_marker {
-            xml.etag("ETag", row.etag);
+            xml.constant("<ETag>&quot;");
+            xml.etag_digits(&row.etag);
+            xml.constant("&quot;</ETag>");
             if let Some((algorithm, kind)) = row.checksum {
                 xml.text("ChecksumAlgorithm", algorithm.name());
                 xml.text("ChecksumType", kind.name());

@@ -23,8 +23,8 @@ pub use self::{
     consistency::{AwaitReplicas, LookupOnReplica, PutObjectEarly, WrittenEarly},
     layouts::{CancelLayout, CommitLayout, GetLayout, LayoutLocator, OpenLayout, ReapLayouts, ReplaceBody},
     multipart::{
-        AbortUpload, CompleteUpload, CreateUpload, FindUpload, ListParts, ListUploads, PartEntry, PartsPage,
-        PickedPart, PutPart, UploadEntry, UploadsPage,
+        AbortUpload, CompleteUpload, CreateUpload, FindUpload, ListParts, PartEntry, PartsPage, PickedPart,
+        PutPart,
     },
 };
 use crate::{
@@ -41,7 +41,7 @@ use crate::{
         AppendEntry, CloseSegment, GetLedgerHead, LedgerEntry, LedgerStatus, ReadEntries, ReadHashes,
         ReadSegments,
     },
-    list::{ListEntry, ListQuery},
+    list::{ListPage, ListQuery},
     lock::Retention,
     object::{ObjectMeta, StorageClass, Version, VersionId, VersionSelector, Versioning},
     outbox::{
@@ -59,7 +59,6 @@ use crate::{
         ListSegments, MoveBody, PassOutcome, RestoreObject, RestoreOutcome, RunTierPass, Segment, SegmentKey,
         SumSegments, TierUsage, UpdateSegment,
     },
-    version_list::{VersionEntry, VersionQuery},
 };
 pub use crate::{
     batch::{BatchOutcome, WriteBatch},
@@ -213,7 +212,6 @@ calls! {
     PutVersion => Result<Written, EngineError>, put_version;
     DeleteVersion => Result<Deleted, EngineError>, delete_version;
     Expire => Result<bool, EngineError>, expiration.expire;
-    ListVersions => Result<(Vec<VersionEntry>, bool), EngineError>, list_versions;
     UpdateMetadata => Result<Option<Version>, EngineError>, update_metadata;
     CreateUpload => Result<UploadId, EngineError>, create_upload;
     FindUpload => Result<ObjectMeta, EngineError>, find_upload;
@@ -221,8 +219,7 @@ calls! {
     ListParts => Result<PartsPage, EngineError>, list_parts;
     CompleteUpload => Result<Written, EngineError>, complete_upload;
     AbortUpload => Result<(), EngineError>, abort_upload;
-    List => Result<(Vec<ListEntry>, bool), EngineError>, list;
-    ListUploads => Result<UploadsPage, EngineError>, list_uploads;
+    List => Result<ListPage, EngineError>, list;
     IsEmpty => Result<bool, EngineError>, is_empty;
     PutObjectEarly => Result<WrittenEarly, EngineError>, put_object_early;
     AwaitReplicas => Result<(), EngineError>, await_replicas;
@@ -470,17 +467,6 @@ pub struct DeleteVersion {
     pub owner: Box<[u8]>,
 }
 
-/// Lists the versions of a bucket in those PGs that the called shard owns.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ListVersions {
-    /// Id of the bucket.
-    pub bucket: BucketId,
-    /// The PGs to list, all owned by the shard that runs the call.
-    pub pgs: Vec<PgId>,
-    /// Which versions to list.
-    pub query: VersionQuery,
-}
-
 /// Deletes the object of a key that has no versions.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DeleteObject {
@@ -556,14 +542,14 @@ pub enum MetadataChange {
     },
 }
 
-/// Lists the objects of a bucket in those PGs that the called shard owns.
+/// Lists the objects, versions or uploads of a bucket in some of its PGs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct List {
     /// Id of the bucket.
     pub bucket: BucketId,
     /// The PGs to list, all owned by the shard that runs the call.
     pub pgs: Vec<PgId>,
-    /// Which objects to list.
+    /// The page to list.
     pub query: ListQuery,
 }
 

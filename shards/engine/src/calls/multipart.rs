@@ -1,11 +1,9 @@
 //! The calls for multipart uploads, and their results.
 
 use serde::{Deserialize, Serialize};
-use stria_base::{BucketId, PgId};
 use stria_store::NewBody;
 
 use crate::{
-    keys::UploadId,
     locator::{ObjectLocator, UploadLocator},
     object::{ObjectMeta, Versioning},
     precondition::WriteCondition,
@@ -113,40 +111,4 @@ pub struct CompleteUpload {
 pub struct AbortUpload {
     /// The upload to drop.
     pub upload: UploadLocator,
-}
-
-/// Lists the multipart uploads of a bucket that are in progress.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ListUploads {
-    /// Id of the bucket.
-    pub bucket: BucketId,
-    /// The PGs to list, all owned by the shard that runs the call.
-    pub pgs: Vec<PgId>,
-    /// Only uploads whose key starts with this are listed.
-    pub prefix: Box<[u8]>,
-    /// Only uploads of greater keys are listed, or of this key with a greater upload id; `None` for
-    /// all.
-    pub after: Option<(Box<[u8]>, Option<UploadId>)>,
-    /// The maximum number of uploads to return.
-    pub uploads_max: usize,
-}
-
-/// One multipart upload in progress.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct UploadEntry {
-    /// The key of the object that the upload will become.
-    pub key: Box<[u8]>,
-    /// Id of the upload.
-    pub id: UploadId,
-    /// The metadata that the upload was started with.
-    pub meta: ObjectMeta,
-}
-
-/// The result of [`ListUploads`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct UploadsPage {
-    /// The uploads, sorted by key, then by id.
-    pub uploads: Vec<UploadEntry>,
-    /// Whether more uploads follow.
-    pub more: bool,
 }

@@ -7,7 +7,7 @@ use stria_base::{PgId, checksum::crc32c};
 use stria_engine::{Reply, calls::FoundBody};
 use stria_env::{Env, sync::Sender};
 
-use super::DataPlane;
+use super::{DataPlane, listing};
 use crate::{
     backend::BodyLocation,
     error::{DeliveryFailure, PgError},
@@ -20,8 +20,8 @@ use crate::{
         AbortBody, Append, Attachment, AwaitInSync, BeginRelay, BeginUpload, CheckBody, CheckFragments,
         CheckLayouts, ChunkRead, CompareReplicas, DigestRows, Echo, ExecuteCall, FetchLog, FetchRows,
         FinishBody, FreezeCredit, GetErasureReport, GetLogEnds, GetUsage, GrantCredit, HoldStandbyPins,
-        IsClean, ListKeys, LocateBody, Origin, PgMessage, ProbeFragments, PullBody, ReadBlocks, ReadBody,
-        ReadFragment, ReadWithoutQuorum, ReleaseFragments, ReleasePins, RenewLeases, RenewPins,
+        IsClean, ListKeys, ListOnHost, LocateBody, Origin, PgMessage, ProbeFragments, PullBody, ReadBlocks,
+        ReadBody, ReadFragment, ReadWithoutQuorum, ReleaseFragments, ReleasePins, RenewLeases, RenewPins,
         ReportFragmentDamage, Request, RequestLimit, ReserveRebuildRate, Response, Resync, RunOnShard,
         SealFragment, Service, UploadBody, Verification, WriteChunk, WriteFragment, reject, respond,
     },
@@ -58,8 +58,13 @@ impl<E: Env> Service<E::Buf> for DataPlane<E> {
         if !matches!(request, Request::RenewLeases(_)) {
             self.requests_received.set(self.requests_received.get() + 1);
         }
-        let serves_client =
-            matches!(request, Request::ExecuteCall(_) | Request::BeginUpload(_) | Request::UploadBody(_));
+        let serves_client = matches!(
+            request,
+            Request::ExecuteCall(_)
+                | Request::BeginUpload(_)
+                | Request::UploadBody(_)
+                | Request::ListOnHost(_)
+        );
         let is_removed = matches!(from, Origin::Drive(drive) if self.shard.is_removed(drive));
         if is_removed || serves_client && !self.shard.is_participating(from) {
             return respond_to.send(reject(PgError::SenderExcluded));
@@ -137,6 +142,9 @@ async fn on_client_request<E: Env>(plane: &DataPlane<E>, from: Origin, request: 
             let pg = request.pg;
             let reply = plane.executor.read_without_quorum(request).await;
             respond::<ReadWithoutQuorum>(reply.map(|reply| prepare_reply(plane, pg, reply)))
+        }
+        Request::ListOnHost(ListOnHost(list)) => {
+            respond::<ListOnHost>(Ok(listing::merge_own_shards(&plane.client.view, &list).await))
         }
         Request::LocateBody(request) => respond::<LocateBody>(plane.reads.locate_body(request).await),
         Request::HoldStandbyPins(HoldStandbyPins { pins }) => {

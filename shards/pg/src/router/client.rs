@@ -17,8 +17,9 @@ use stria_base::PgId;
 use stria_engine::{
     EngineError, Operation,
     cache::BodyCache,
-    calls::{CallKind, CancelLayout, LayoutLocator},
+    calls::{CallKind, CancelLayout, LayoutLocator, List},
     layout::FragmentSet,
+    list::{self, FetchCost, ListPage},
 };
 use stria_env::{Env, OutOfLine, sync::join_all};
 use stria_placement::{ClusterMap, DriveId};
@@ -29,9 +30,12 @@ use super::{
 };
 use crate::{
     DegradedReads,
-    cluster::{Cluster, ClusterClient},
+    cluster::{
+        Cluster, ClusterClient,
+        listing::{self, ListSource},
+    },
     fragments::{ErasureOptions, FragmentClient},
-    rpc::{Origin, Transport},
+    rpc::{Origin, PeerShard, Transport},
     shard::ClusterView,
     timeouts::{self, Clock},
 };
@@ -210,14 +214,7 @@ impl<E: Env> PgClient<E> {
         let (mut remaining, mut results) = (pgs.collect::<Vec<_>>(), Vec::new());
         while !remaining.is_empty() {
             let groups = self.group_by_owner(std::mem::take(&mut remaining));
-            let calls = groups.iter().map(async |pgs| match self.route() {
-                Route::Standalone(router) => {
-                    router.call_shard(router.owner(pgs[0]), operation(pgs.clone())).await
-                }
-                Route::Cluster(forwarder) => {
-                    O::output(OutOfLine(pin!(forwarder.call(pgs, operation(pgs.clone()).into()))).await?)
-                }
-            });
+            let calls = groups.iter().map(|pgs| self.call_group(pgs, operation(pgs.clone())));
             for (pgs, result) in groups.iter().zip(join_all(calls).await) {
                 match result {
                     Err(EngineError::WrongShard) if self.env().now() < deadline => remaining.extend(pgs),
@@ -226,6 +223,63 @@ impl<E: Env> PgClient<E> {
             }
         }
         Ok(results)
+    }
+
+    /// Returns one page of a listing of PGs on any shards.
+    ///
+    /// # Errors
+    /// The first error of any shard, as for [`Self::call`].
+    pub async fn list(&self, list: &List) -> Result<ListPage, EngineError> {
+        let deadline = self.env().now() + timeouts::PRIMARY_WAIT;
+        let mut uses_relays = true;
+        loop {
+            let sources = listing::group_by_host(
+                self.group_by_owner(list.pgs.clone()),
+                |pg| self.primary_on_other_host(pg).filter(|_| uses_relays),
+                || self.env().random(),
+            );
+            let fetch = |index: usize, query| {
+                let source = &sources[index];
+                self.list_source(source, List { bucket: list.bucket, pgs: source.pgs.clone(), query })
+            };
+            let pg_counts = sources.iter().map(|source| source.pgs.len()).collect();
+            match list::merge(&list.query, pg_counts, FetchCost::RoundTrip, fetch).await {
+                // Direct calls wait for a failover.
+                Err(EngineError::WrongShard) if self.env().now() < deadline => uses_relays = false,
+                page => return page,
+            }
+        }
+    }
+
+    async fn list_source(&self, source: &ListSource, list: List) -> Result<ListPage, EngineError> {
+        if let PgClientKind::Host(host) = &self.0 {
+            host.call_counts.borrow_mut()[CallKind::List as usize] += 1;
+        }
+        match source.relay.zip(self.client()) {
+            Some((relay, client)) => listing::call_relay(&client.view, relay, list).await,
+            None => self.call_group(&source.pgs, list).await,
+        }
+    }
+
+    /// Returns the shard that serves the reads of `pg`, if that is its primary on another host.
+    fn primary_on_other_host(&self, pg: PgId) -> Option<PeerShard> {
+        let Route::Cluster(forwarder) = self.route() else { return None };
+        let PrimaryLocation::Remote(peer) = forwarder.locate(pg)? else { return None };
+        let view = forwarder.view;
+        (!view.peers.is_on_this_host(&peer) && !super::degraded::is_degraded(view, pg)).then_some(peer)
+    }
+
+    /// Executes a call on the shard that owns all `pgs`.
+    async fn call_group<T, O>(&self, pgs: &[PgId], operation: O) -> Result<T, EngineError>
+    where
+        O: Operation<Output = Result<T, EngineError>>,
+    {
+        match self.route() {
+            Route::Standalone(router) => router.call_shard(router.owner(pgs[0]), operation).await,
+            Route::Cluster(forwarder) => {
+                O::output(OutOfLine(pin!(forwarder.call(pgs, operation.into()))).await?)
+            }
+        }
     }
 
     /// Returns the client side of the data plane; `None` on a standalone server.

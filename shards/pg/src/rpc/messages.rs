@@ -3,7 +3,11 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use stria_base::{DataId, Hlc, PgId};
-use stria_engine::{Call, Reply, calls::Pin};
+use stria_engine::{
+    Call, EngineError, Reply,
+    calls::{List, Pin},
+    list::ListPage,
+};
 use stria_store::{CodedBody, ExtentBody, SpaceLevel, VolumeRange};
 
 use super::{Rpc, fragments::*, limits::*};
@@ -111,6 +115,7 @@ rpcs! {
     AwaitInSync => (),
     ReadWithoutQuorum => Box<Reply>,
     Echo => Bytes,
+    ListOnHost => Result<ListPage, EngineError>,
 }
 
 /// Executes a client's call on the primary of `pgs`.
@@ -119,6 +124,11 @@ pub(crate) struct ExecuteCall {
     pub(crate) pgs: Vec<PgId>,
     pub(crate) call: Box<Call>,
 }
+
+/// Lists PGs whose primaries are shards of the receiver's host, and merges their pages. The
+/// response is `WrongShard` if a primary is elsewhere or does not serve.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ListOnHost(pub(crate) Box<List>);
 
 /// Executes a client's read on a complete replica, without peering or leases.
 #[derive(Debug, Serialize, Deserialize)]

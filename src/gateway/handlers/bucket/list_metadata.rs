@@ -7,7 +7,8 @@
 use stria_engine::{
     EngineError,
     calls::Lookup,
-    object::{StorageClass, VersionSelector},
+    list::{ListKind, ListPage},
+    object::VersionSelector,
     tier::Restore,
 };
 use stria_meta::Bucket;
@@ -18,7 +19,6 @@ use stria_s3::{
     response::RestoreStatus,
 };
 
-use super::list_objects::Page;
 use crate::{
     auth::{Target, check, denied, request::Request, required_access},
     conn::failure::Failure,
@@ -35,14 +35,10 @@ pub fn page_size(request: &Request<'_>, max_keys: usize) -> usize {
     if wants_metadata(request.route.query) { max_keys.min(PAGE_ENTRIES_MAX) } else { max_keys }
 }
 
-/// An object or version on a page.
-pub struct Listed<'k> {
-    /// Its key.
-    pub key: &'k [u8],
-    /// Its version.
-    pub version: VersionSelector,
-    /// Its storage class.
-    pub class: StorageClass,
+/// Returns the memory for the headers and tags of a page and for their XML, in bytes. Escapes in
+/// the XML are charged when it is sent.
+pub fn memory_bytes(request: &Request<'_>) -> usize {
+    if wants_metadata(request.route.query) { 3 * PAGE_BYTES_MAX } else { 0 }
 }
 
 fn wants_restore_status(request: &Request<'_>) -> Result<bool, S3Error> {
@@ -56,33 +52,39 @@ fn wants_restore_status(request: &Request<'_>) -> Result<bool, S3Error> {
 }
 
 /// Returns the metadata of each entry of a page, or an empty list if the request does not ask for
-/// metadata. Shortens a page that has too much of it. `listed` returns `None` for a common prefix.
+/// metadata. Shortens a page that has too much of it.
 ///
 /// # Errors
 /// `InvalidArgument` for an unknown optional attribute, or errors of the engine.
-pub async fn of_page<T>(
+pub async fn of_page(
     request: &Request<'_>,
     bucket: &Bucket,
-    (entries, is_truncated): &mut Page<T>,
-    listed: fn(&T) -> Option<Listed<'_>>,
+    listed: &mut ListPage,
+    kind: ListKind,
 ) -> Result<Vec<ListedMetadata>, Failure> {
     let mut page = Vec::new();
     let wants_all = wants_metadata(request.route.query);
     if wants_restore_status(request)? || wants_all {
         let mut bytes = 0;
-        while page.len() < entries.len() && bytes < PAGE_BYTES_MAX {
-            let entry = listed(&entries[page.len()]).filter(|entry| wants_all || entry.class.is_archive());
-            let metadata =
-                match entry.and_then(|entry| Some((str::from_utf8(entry.key).ok()?, entry.version))) {
-                    Some((key, version)) => Box::pin(of_object(request, bucket, key, version)).await?,
-                    None => ListedMetadata::default(),
-                };
+        for entry in listed.entries() {
+            if bytes >= PAGE_BYTES_MAX {
+                break;
+            }
+            let wanted = entry.version().filter(|(_, head)| wants_all || head.storage_class.is_archive());
+            let version = wanted.map(|(id, head)| match kind {
+                ListKind::Versions if head.is_null => VersionSelector::Null,
+                ListKind::Versions => VersionSelector::Id(id),
+                ListKind::Objects | ListKind::Uploads => VersionSelector::Current,
+            });
+            let metadata = match str::from_utf8(entry.key).ok().zip(version) {
+                Some((key, version)) => Box::pin(of_object(request, bucket, key, version)).await?,
+                None => ListedMetadata::default(),
+            };
             bytes += metadata.headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
             bytes += metadata.tags.pairs().iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
             page.push(metadata);
         }
-        *is_truncated |= page.len() < entries.len();
-        entries.truncate(page.len());
+        listed.truncate(page.len());
     }
     Ok(page)
 }

@@ -11,6 +11,7 @@ pub(crate) mod get_bucket_location;
 pub(crate) mod head_bucket;
 pub(crate) mod list_buckets;
 pub(crate) mod list_metadata;
-pub mod list_objects;
+pub(crate) mod list_objects;
+pub mod listing;
 pub(crate) mod resource_tags;
 pub(crate) mod website;

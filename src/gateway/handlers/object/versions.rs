@@ -3,14 +3,15 @@
 
 use stria_engine::{
     EngineError,
-    calls::{ListVersions, Lookup},
+    calls::Lookup,
     codec::RowHead,
+    list::{ListEntry, ListKind, ListMarker, ListQuery},
     object::{Version, VersionId, VersionSelector, Versioning},
-    version_list::{VersionEntry, VersionQuery, merge},
 };
 use stria_http::response;
 use stria_meta::Bucket;
 use stria_s3::{
+    checksum::EtagText,
     request::ListObjectVersions,
     response::{ListVersionsResult, VersionRow, list_versions as write_versions},
 };
@@ -23,14 +24,8 @@ use crate::{
         reply::{Reply, field},
         version_id::{parse_version, print_version},
     },
-    handlers::bucket::{
-        list_metadata::{self, Listed},
-        list_objects::{page_of_shards, shorten},
-    },
+    handlers::bucket::{list_metadata, listing::Listing},
 };
-
-/// Approximate length of the XML of one listed version, in bytes.
-const ENTRY_XML_BYTES: usize = 450;
 
 /// Writes the header `x-amz-version-id`, but only in a bucket that has or had versions.
 pub fn write_id(out: &mut response::Head<'_>, bucket: &Bucket, version: Option<Version>) {
@@ -57,57 +52,43 @@ pub async fn list_object_versions(request: &Request<'_>) -> Result<Reply, Failur
     let bucket = request.bucket()?;
     let after = match (&wanted.key_marker, wanted.version_id_marker.as_deref()) {
         (None, _) => None,
-        (Some(key), None) => Some((key.as_bytes().into(), None)),
+        (Some(key), None) => Some(ListMarker::key(key.as_bytes())),
         (Some(key), Some(marker)) => {
             let id = match parse_version(Some(marker))? {
                 VersionSelector::Id(id) => id,
                 _ => null_of(request, bucket, key).await?,
             };
-            Some((key.as_bytes().into(), Some(id)))
+            Some(ListMarker::version(key.as_bytes(), id))
         }
     };
-    let query = VersionQuery {
+    let query = ListQuery {
         prefix: wanted.prefix.as_bytes().into(),
         delimiter: wanted.delimiter.as_deref().unwrap_or_default().as_bytes().into(),
         after,
-        entries_max: list_metadata::page_size(request, wanted.max_keys),
+        ..ListQuery::new(ListKind::Versions, list_metadata::page_size(request, wanted.max_keys))
     };
-    let call = |pgs, entries_max| ListVersions {
-        bucket: bucket.bucket_id(),
-        pgs,
-        query: VersionQuery { entries_max, ..query.clone() },
-    };
-    let mut page = page_of_shards(request, bucket, query.entries_max, call, merge).await?;
-    shorten(&mut page, |entry| &entry.key);
-    let metadata = list_metadata::of_page(request, bucket, &mut page, listed).await?;
-    let (entries, more) = page;
-    let etags: Vec<String> = entries
-        .iter()
-        .map(|entry| entry.version.as_ref().map_or(String::new(), |(_, head)| head.etag.to_string()))
-        .collect();
-    let ids: Vec<String> =
-        entries.iter().map(|entry| entry.version.as_ref().map_or(String::new(), id_of)).collect();
+    let mut listing = Listing::fetch(request, bucket, query.skipping_marked_prefix()).await?;
+    let metadata = list_metadata::of_page(request, bucket, &mut listing.page, ListKind::Versions).await?;
+    let ids = Vec::from_iter(listing.page.entries().map(|entry| entry.version().as_ref().map(id_of)));
     let owners = Owners::of(request.identities, bucket);
-    let mut rows = Vec::with_capacity(entries.len());
+    let mut rows = Vec::with_capacity(ids.len());
     let mut prefixes = Vec::new();
-    for (index, ((entry, etag), id)) in entries.iter().zip(&etags).zip(&ids).enumerate() {
-        let Ok(key) = std::str::from_utf8(&entry.key) else { continue };
-        match &entry.version {
-            Some((_, head)) => rows.push(VersionRow {
-                metadata: metadata.get(index),
-                ..row(key, entry, head, (etag, id), &owners)
-            }),
+    for (index, key, entry) in listing.entries() {
+        match entry.head().zip(ids[index].as_deref()) {
+            Some((head, id)) => {
+                rows.push(VersionRow { metadata: metadata.get(index), ..row(key, entry, &head, id, &owners) })
+            }
             None => prefixes.push(key),
         }
     }
-    let last = entries.last().filter(|_| more);
-    let next_version = last.and_then(|entry| entry.version.as_ref()).map(|it| marker_of(bucket, it));
+    let next_version =
+        listing.page.truncated_at().and_then(|last| last.version()).map(|it| marker_of(bucket, &it));
     let result = ListVersionsResult {
         bucket: &bucket.name,
         prefix: &wanted.prefix,
         key_marker: wanted.key_marker.as_deref().unwrap_or_default(),
         version_id_marker: wanted.version_id_marker.as_deref().unwrap_or_default(),
-        next_key_marker: last.and_then(|entry| std::str::from_utf8(&entry.key).ok()),
+        next_key_marker: listing.next_key(),
         next_version_id_marker: next_version.as_deref(),
         delimiter: wanted.delimiter.as_deref(),
         max_keys: wanted.max_keys,
@@ -115,15 +96,9 @@ pub async fn list_object_versions(request: &Request<'_>) -> Result<Reply, Failur
         versions: &rows,
         common_prefixes: &prefixes,
     };
-    let mut out = Vec::with_capacity(rows.len() * ENTRY_XML_BYTES + 512);
+    let mut out = listing.xml_buffer();
     write_versions(&mut out, &result);
-    Ok(request.to.xml(200, out))
-}
-
-fn listed(entry: &VersionEntry) -> Option<Listed<'_>> {
-    let (id, head) = entry.version.as_ref()?;
-    let version = if head.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) };
-    Some(Listed { key: &entry.key, version, class: head.storage_class })
+    Ok(listing.into_reply(request, out))
 }
 
 fn id_of((id, head): &(VersionId, RowHead)) -> String {
@@ -139,24 +114,24 @@ fn marker_of(bucket: &Bucket, (id, head): &(VersionId, RowHead)) -> String {
 
 fn row<'r>(
     key: &'r str,
-    entry: &'r VersionEntry,
+    entry: ListEntry<'r>,
     head: &RowHead,
-    (etag, version_id): (&'r str, &'r str),
+    version_id: &'r str,
     owners: &Owners<'r>,
 ) -> VersionRow<'r> {
     VersionRow {
         key,
         version_id,
-        is_latest: entry.is_latest,
+        is_latest: entry.is_latest(),
         is_delete_marker: head.is_delete_marker,
         last_modified_unix_ms: head.modified_ms,
-        etag,
+        etag: EtagText::new(&head.etag.md5, head.etag.part_count),
         checksum: head
             .checksum
             .map(|(algorithm, composite)| (wire_algorithm(algorithm), checksum_type(composite))),
         size_bytes: head.size,
         storage_class: wire_class(head.storage_class),
-        owner: owners.shown(&entry.owner),
+        owner: owners.shown(entry.owner()),
         metadata: None,
     }
 }

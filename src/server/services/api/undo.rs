@@ -11,18 +11,17 @@
 
 use stria_api::tiers::{UndoPlan, UndoStep};
 use stria_engine::{
-    calls::ListVersions,
+    list::{ListEntry, ListKind, ListMarker, ListQuery},
     object::Version,
-    version_list::{VersionEntry, VersionQuery, merge},
 };
 use stria_gateway::{
     auth::request::Request,
     conn::{failure::Failure, version_id::print_version},
-    handlers::bucket::list_objects::page_of_shards,
+    handlers::bucket::listing::Listing,
 };
 use stria_s3::{ErrorCode, S3Error};
 
-use super::{backup::reserve_memory, revert::check_bucket};
+use super::revert::check_bucket;
 
 /// The number of versions that are listed at a time.
 const PAGE_ENTRIES: usize = 500;
@@ -38,14 +37,14 @@ struct DatedVersion {
 }
 
 impl DatedVersion {
-    fn of(entry: &VersionEntry) -> Option<Self> {
-        let (id, head) = entry.version.as_ref()?;
+    fn of(entry: ListEntry<'_>) -> Option<Self> {
+        let (id, head) = entry.version()?;
         Some(Self {
-            version: Version { id: *id, is_null: head.is_null },
+            version: Version { id, is_null: head.is_null },
             is_delete_marker: head.is_delete_marker,
             size: head.size,
             modified_s: head.modified_ms / 1000,
-            stored_s: entry.stored_ms / 1000,
+            stored_s: entry.stored_ms() / 1000,
         })
     }
 }
@@ -120,36 +119,30 @@ pub(super) async fn plan(request: &Request<'_>) -> Result<UndoPlan, Failure> {
     let to_s = String::from_utf8_lossy(&to).parse::<u64>();
     let to_s = to_s.map_err(|_| S3Error::argument("The time must be in seconds since 1970.", "to", &to))?;
     let after = parameter(request, "after")?;
-    let mut query = VersionQuery {
+    let mut query = ListQuery {
         prefix: parameter(request, "prefix")?,
-        after: (!after.is_empty()).then_some((after, None)),
-        ..VersionQuery::default()
+        after: (!after.is_empty()).then(|| ListMarker::key(&after)),
+        ..ListQuery::new(ListKind::Versions, PAGE_ENTRIES)
     };
-    let _memory = reserve_memory(request).await?;
     let mut histories: Vec<KeyHistory> = Vec::new();
     let has_more = loop {
-        let call = |pgs, entries_max| ListVersions {
-            bucket: bucket.bucket_id(),
-            pgs,
-            query: VersionQuery { entries_max, ..query.clone() },
-        };
-        let (entries, has_more) = page_of_shards(request, bucket, PAGE_ENTRIES, call, merge).await?;
-        for entry in &entries {
+        let listing = Listing::fetch(request, bucket, query.clone()).await?;
+        for entry in listing.page.entries() {
             let Some(dated) = DatedVersion::of(entry) else { continue };
-            let key = String::from_utf8_lossy(&entry.key);
+            let key = String::from_utf8_lossy(entry.key);
             match histories.last_mut() {
                 Some(history) if history.key == key => history.add(dated),
                 _ => histories.push(KeyHistory::new(key.into_owned(), to_s, dated)),
             }
         }
-        let Some(last) = entries.last().filter(|_| has_more) else { break false };
+        let Some(next) = listing.page.next_marker() else { break false };
         // The next page may have the deciding version of the last key. That key is left to the next
         // request, unless it is the only one.
         if histories.len() > 1 {
             histories.pop();
             break true;
         }
-        query.after = Some((last.key.clone(), last.version.as_ref().map(|(id, _)| *id)));
+        query.after = Some(next);
     };
     let next = histories.last().filter(|_| has_more).map(|history| history.key.clone());
     let key_count = histories.len();

@@ -5,12 +5,12 @@ use bytes::Bytes;
 use stria_base::{BucketId, DataId, PgId};
 use stria_engine::{
     Engine, EngineConfig, EngineError, ObjectMeta,
-    calls::{ListVersions, Lookup, ObjectLocator, Operation, PutObject, PutVersion, Written},
+    calls::{List, Lookup, ObjectLocator, Operation, PutObject, PutVersion, Written},
     events::CollectingSink,
     expire::{Expire, VersionState},
+    list::{ListKind, ListQuery},
     object::{Version, VersionSelector, Versioning},
     precondition::WriteCondition,
-    version_list::VersionQuery,
 };
 use stria_env::{Env, sync::join_all};
 use stria_sim::world::SimEnv;
@@ -61,10 +61,10 @@ impl Key {
 
     /// The versions of the key, newest first.
     async fn versions(&self) -> Vec<Version> {
-        let query = VersionQuery { entries_max: 100, ..VersionQuery::default() };
-        let list = ListVersions { bucket: BucketId(7), pgs: vec![PgId(0)], query };
-        let (entries, _) = list.run(&self.engine).await.expect("no faults");
-        let versions = entries.into_iter().filter_map(|entry| entry.version);
+        let query = ListQuery::new(ListKind::Versions, 100);
+        let list = List { bucket: BucketId(7), pgs: vec![PgId(0)], query };
+        let page = list.run(&self.engine).await.expect("no faults");
+        let versions = page.entries().filter_map(|entry| entry.version());
         versions.map(|(id, head)| Version { id, is_null: head.is_null }).collect()
     }
 

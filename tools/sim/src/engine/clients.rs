@@ -20,7 +20,7 @@ use stria_engine::{
     },
     events::CollectingSink,
     keys::{self, UploadId},
-    list::ListQuery,
+    list::{ListKind, ListMarker, ListQuery},
     object::{VersionSelector, Versioning},
     precondition::WriteCondition,
 };
@@ -327,11 +327,13 @@ impl EngineBoot {
         let query = ListQuery {
             prefix: prefix.as_bytes().into(),
             delimiter: delimiter.as_bytes().into(),
-            after: after.map(|key| key.as_bytes().into()),
-            entries_max,
+            after: after.map(|key| ListMarker::key(key.as_bytes())),
+            ..ListQuery::new(ListKind::Objects, entries_max)
         };
         let before = self.model.borrow().quiet_keys();
-        let found = self.list_all(&query).await;
+        let found = self.list_all(BUCKETS[0], query.clone()).await;
+        let found = found.iter().flat_map(|page| page.entries());
+        let found = Vec::from_iter(found.map(|entry| (entry.key.to_vec(), entry.head().is_none())));
         assert!(found.windows(2).all(|pair| pair[0].0 < pair[1].0), "a listing out of order: {found:?}");
         let model = self.model.borrow();
         // A listing may have to read rows from the disk. Keys that were changed meanwhile may be

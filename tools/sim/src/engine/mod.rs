@@ -353,26 +353,26 @@ async fn purge(boot: &Rc<EngineBoot>) {
 
 impl EngineBoot {
     /// Lists a bucket over all shards, page by page.
-    pub(crate) async fn list_all(&self, query: &list::ListQuery) -> Vec<(Vec<u8>, bool)> {
-        let mut query = query.clone();
-        let mut out = Vec::new();
+    pub(crate) async fn list_all(&self, bucket: BucketId, mut query: list::ListQuery) -> Vec<list::ListPage> {
+        let mut shards: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for pg in (0..self.pgs_in_bucket()).map(|nth| pg_in_bucket(bucket, nth, self.plan.pg_count)) {
+            shards.entry(pg.owner(self.drive.shards())).or_default().push(pg);
+        }
+        let shards = Vec::from_iter(shards);
+        let mut pages = Vec::new();
         loop {
-            let mut pages = Vec::new();
-            for shard in self.drive.routers[0].shards() {
-                let pgs = (0..self.pgs_in_bucket())
-                    .map(|nth| pg_in_bucket(BUCKETS[0], nth, self.plan.pg_count))
-                    .filter(|pg| pg.owner(self.drive.shards()) == shard)
-                    .collect();
-                let call = List { bucket: BUCKETS[0], pgs, query: query.clone() };
-                let page = self.call_shard(shard, call).await;
-                pages.push(page.unwrap_or_else(|error| panic!("listing: {error}")));
-            }
-            let (page, more) = list::merge(pages, query.entries_max);
-            assert!(page.len() <= query.entries_max && (!more || !page.is_empty()));
-            query.after = page.last().map(|entry| entry.key.clone());
-            out.extend(page.into_iter().map(|entry| (entry.key.to_vec(), entry.head.is_none())));
-            if !more {
-                return out;
+            let fetch = |index: usize, query| {
+                let (shard, pgs) = shards[index].clone();
+                self.call_shard(shard, List { bucket, pgs, query })
+            };
+            let pg_counts = shards.iter().map(|(_, pgs)| pgs.len()).collect();
+            let page = list::merge(&query, pg_counts, list::FetchCost::Seek, fetch).await;
+            let page = page.unwrap_or_else(|error| panic!("listing: {error}"));
+            assert!(page.len() <= query.entries_max && (!page.is_truncated || !page.is_empty()));
+            query.after = page.next_marker();
+            pages.push(page);
+            if query.after.is_none() {
+                return pages;
             }
         }
     }

@@ -10,13 +10,13 @@ use std::{
     rc::Rc,
 };
 
-use stria_base::{BucketId, ids::pg_in_bucket};
+use stria_base::BucketId;
 use stria_engine::{
     EngineError,
-    calls::{DeleteVersion, ListVersions, PutObject, PutVersion},
+    calls::{DeleteVersion, PutObject, PutVersion},
+    list::{ListKind, ListQuery},
     object::{VersionId, VersionSelector, Versioning},
     precondition::WriteCondition,
-    version_list::{VersionQuery, merge},
 };
 
 use crate::{
@@ -254,36 +254,19 @@ impl EngineBoot {
     async fn list_versions(&self) -> (BTreeMap<usize, Vec<Listed>>, BTreeSet<usize>) {
         let mut odd = BTreeSet::new();
         let entries_max = self.rng(|rng| rng.between(1, 9)) as usize;
-        let mut query = VersionQuery { entries_max, ..VersionQuery::default() };
         let mut found: BTreeMap<usize, Vec<Listed>> = BTreeMap::new();
-        loop {
-            let mut pages = Vec::new();
-            for shard in self.drive.routers[0].shards() {
-                let pgs = (0..self.pgs_in_bucket())
-                    .map(|nth| pg_in_bucket(BUCKET, nth, self.plan.pg_count))
-                    .filter(|pg| pg.owner(self.drive.shards()) == shard)
-                    .collect();
-                let call = ListVersions { bucket: BUCKET, pgs, query: query.clone() };
-                let page = self.call_shard(shard, call).await;
-                pages.push(page.unwrap_or_else(|error| panic!("listing versions: {error}")));
-            }
-            let (page, more) = merge(pages, entries_max);
-            assert!(page.len() <= entries_max && (!more || !page.is_empty()));
-            for entry in &page {
-                let key = KEYS.iter().position(|key| key.as_bytes() == &*entry.key).expect("a key of ours");
-                let (id, head) = entry.version.as_ref().expect("nothing is rolled up");
+        for page in self.list_all(BUCKET, ListQuery::new(ListKind::Versions, entries_max)).await {
+            for entry in page.entries() {
+                let key = KEYS.iter().position(|key| key.as_bytes() == entry.key).expect("a key of ours");
+                let (id, head) = entry.version().expect("nothing is rolled up");
                 let versions = found.entry(key).or_default();
-                if entry.is_latest != versions.is_empty() {
+                if entry.is_latest() != versions.is_empty() {
                     odd.insert(key);
                 }
-                versions.push((*id, head.is_null, head.is_delete_marker));
-            }
-            query.after =
-                page.last().map(|last| (last.key.clone(), last.version.as_ref().map(|(id, _)| *id)));
-            if !more {
-                return (found, odd);
+                versions.push((id, head.is_null, head.is_delete_marker));
             }
         }
+        (found, odd)
     }
 
     async fn check_version_listing(&self) {

@@ -3,6 +3,7 @@
 mod downloads;
 mod gateways;
 mod in_sync;
+mod listings;
 mod stops;
 mod transfers;
 mod transport;

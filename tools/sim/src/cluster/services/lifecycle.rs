@@ -8,10 +8,10 @@ use stria_bucket::{
     lifecycle::{Lifecycle, Rule, Superseded},
 };
 use stria_engine::{
-    calls::{ListVersions, PutVersion},
+    calls::{List, PutVersion},
+    list::{ListKind, ListQuery},
     object::{VersionId, Versioning},
     precondition::WriteCondition,
-    version_list::VersionQuery,
 };
 use stria_services::lifecycle::{LifecycleAction, LifecycleBucket, LifecycleChange, LifecyclePass};
 use stria_store::NewBody;
@@ -100,12 +100,12 @@ impl Scenario for Expiry {
     async fn check(self: &Rc<Self>, run: &Run) {
         sleep(&run.cluster, 3 * DAY_MS * 1_000_000).await;
         run.serve_to_the_end(self).await;
-        let query = VersionQuery { entries_max: 1000, ..VersionQuery::default() };
-        let list = ListVersions { bucket: BUCKET, pgs: vec![PG], query };
-        let (entries, _) = run.call(list).await.expect("the cluster is clean");
+        let query = ListQuery::new(ListKind::Versions, 1000);
+        let list = List { bucket: BUCKET, pgs: vec![PG], query };
+        let page = run.call(list).await.expect("the cluster is clean");
         for key in 0..KEYS {
-            let of_key = entries.iter().filter(|entry| *entry.key == [key]);
-            let stored = Vec::from_iter(of_key.filter_map(|entry| Some(entry.version.as_ref()?.0)));
+            let of_key = page.entries().filter(|entry| *entry.key == [key]);
+            let stored = Vec::from_iter(of_key.filter_map(|entry| Some(entry.version()?.0)));
             assert!(stored.len() <= 2, "key {key} keeps {} versions", stored.len());
             for id in self.writes.borrow().iter().filter(|it| it.key == key).filter_map(|it| it.version) {
                 let is_superseded = stored.len() == 2 && stored[1] > id;
