@@ -10,6 +10,7 @@ use std::{
 };
 
 use stria_base::ShardId;
+use stria_placement::PgSizes;
 use stria_supervisor::{DriveStats, MonoTime};
 
 use crate::clock::mono_now;
@@ -22,6 +23,7 @@ const STALL_MIN: Duration = Duration::from_secs(1);
 #[derive(Default)]
 struct Published {
     stats: DriveStats,
+    pg_sizes: Arc<PgSizes>,
     /// When a reader last saw these statistics; `None` until the shard has started.
     read_at: Option<MonoTime>,
     /// For how long readers have seen no newer ones.
@@ -52,10 +54,20 @@ impl LocalStats {
 
     /// Publishes the statistics of `shard`, unless another thread is reading them at this moment.
     /// Shards publish periodically, so a skipped update is soon made up for.
-    pub fn set(&self, shard: ShardId, stats: DriveStats) {
+    pub fn set(&self, shard: ShardId, stats: DriveStats, pg_sizes: Arc<PgSizes>) {
         if let Ok(mut entry) = self.0[usize::from(shard.0)].try_lock() {
-            *entry = Published { stats, read_at: Some(mono_now()), silence: Duration::ZERO };
+            *entry = Published { stats, pg_sizes, read_at: Some(mono_now()), silence: Duration::ZERO };
         }
+    }
+
+    /// Returns the sizes of the PGs of all shards.
+    #[must_use]
+    pub fn pg_sizes(&self) -> PgSizes {
+        let mut sizes = PgSizes::new();
+        for entry in self.0.iter() {
+            sizes.extend(entry.lock().unwrap_or_else(PoisonError::into_inner).pg_sizes.iter());
+        }
+        sizes
     }
 
     /// Returns the combined statistics of all shards.

@@ -7,6 +7,7 @@ use stria_env::{Env, sync::race};
 use stria_gateway::context::{ShardState, control::ControlRequest};
 use stria_meta::Command;
 use stria_pg::{ErasureMaintenance, ErasureOptions, ReshardTask};
+use stria_supervisor::PG_SIZE_INTERVAL;
 
 use super::{
     DriveFault,
@@ -61,6 +62,8 @@ async fn reshard_buckets(state: Rc<ShardState>) {
 /// receives no more cluster updates.
 async fn monitor(state: Rc<ShardState>, plan: Arc<ShardPlan>) {
     let Some((cluster, handle)) = state.router.cluster().zip(plan.cluster.as_ref()) else { return };
+    let mut pg_sizes = Arc::default();
+    let mut measure_at_ns = 0;
     let fault = loop {
         if state.store().is_failed() {
             break DriveFault::LogFailed(state.env.shard());
@@ -69,7 +72,15 @@ async fn monitor(state: Rc<ShardState>, plan: Arc<ShardPlan>) {
             break DriveFault::Removed;
         }
         state.gateway.report_decoded_bytes(cluster);
-        handle.stats.set(state.env.shard(), stria_drive::shard_stats(state.store(), cluster));
+        if state.env.mono_ns() >= measure_at_ns {
+            measure_at_ns = state.env.mono_ns() + PG_SIZE_INTERVAL.as_nanos() as u64;
+            pg_sizes = Arc::new(cluster.pg_sizes());
+        }
+        handle.stats.set(
+            state.env.shard(),
+            stria_drive::shard_stats(state.store(), cluster),
+            Arc::clone(&pg_sizes),
+        );
         // Clients get 503 until the drive has stopped, and SDKs try only three times.
         race(state.store().next_failure(), state.env.next_poll(MONITOR_INTERVAL.as_nanos() as u64)).await;
     };

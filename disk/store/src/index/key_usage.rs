@@ -19,10 +19,27 @@ pub struct PrefixUsage {
     pub body_bytes: u64,
 }
 
+/// The size of one row's body.
+#[derive(Clone, Copy)]
+pub(crate) struct BodySize {
+    bytes: u64,
+    /// The same, but 0 for a coded body, whose fragments are not in the row's PG.
+    uncoded_bytes: u64,
+}
+
+impl BodySize {
+    pub(crate) fn of(row: &RowView<'_>) -> Self {
+        let bytes = row.body_bytes();
+        Self { bytes, uncoded_bytes: if row.coded_body_id().is_some() { 0 } else { bytes } }
+    }
+}
+
 /// The sums of all groups that have rows, in the order of the groups.
 #[derive(Clone, Default)]
 pub(crate) struct KeyUsage {
     pub(crate) sums: Vec<([u8; GROUP_BYTES], PrefixUsage)>,
+    /// The bytes of the bodies of all groups that are not erasure coded.
+    pub(crate) uncoded_bytes: u64,
     /// The index of the group that changed last. Rows are mostly added in key order, so the next
     /// row is likely to belong to it.
     last: usize,
@@ -54,17 +71,20 @@ impl KeyUsage {
 
     /// Adds a row that became visible.
     pub(crate) fn add(&mut self, key: &[u8], row: &RowView<'_>) {
+        let body = BodySize::of(row);
+        self.uncoded_bytes += body.uncoded_bytes;
         let sum = self.sum_of(group_of(key));
         sum.rows += 1;
-        sum.body_bytes += row.body_bytes();
+        sum.body_bytes += body.bytes;
     }
 
-    /// Subtracts a replaced or deleted row whose body had `body_bytes` bytes.
-    pub(crate) fn remove(&mut self, key: &[u8], body_bytes: u64) {
+    /// Subtracts a replaced or deleted row.
+    pub(crate) fn remove(&mut self, key: &[u8], body: BodySize) {
+        self.uncoded_bytes = self.uncoded_bytes.saturating_sub(body.uncoded_bytes);
         let sum = self.sum_of(group_of(key));
         // A wrong sum only skews a quota, which does not justify a panic.
         sum.rows = sum.rows.saturating_sub(1);
-        sum.body_bytes = sum.body_bytes.saturating_sub(body_bytes);
+        sum.body_bytes = sum.body_bytes.saturating_sub(body.bytes);
         if sum.rows == 0 {
             self.sums.remove(self.last);
         }
@@ -72,6 +92,7 @@ impl KeyUsage {
 
     /// Adds the sums of other rows.
     pub(crate) fn merge(&mut self, other: &Self) {
+        self.uncoded_bytes += other.uncoded_bytes;
         for (group, more) in &other.sums {
             let sum = self.sum_of(*group);
             sum.rows += more.rows;
@@ -119,13 +140,19 @@ mod tests {
             [(*b"bucket-1/", sum(1, 100)), (*b"bucket-2/", sum(3, 200)), (*b"short\0\0\0\0", sum(1, 0))]
         );
         one.changed = Some(BTreeSet::new());
-        one.remove(b"bucket-1/a", 100);
-        one.remove(b"bucket-2/c", 100);
-        one.remove(b"short", 0);
+        one.remove(b"bucket-1/a", BodySize::of(&row.with_inline(inline)));
+        one.remove(b"bucket-2/c", BodySize::of(&row.with_inline(inline)));
+        one.remove(b"short", BodySize::of(&row));
         assert_eq!((&one.sums[..], one.rows()), (&[(*b"bucket-2/", sum(2, 100))][..], 2));
         let changed =
             [(*b"bucket-1/", sum(0, 0)), (*b"bucket-2/", sum(2, 100)), (*b"short\0\0\0\0", sum(0, 0))];
         assert_eq!(one.take_changed(), changed);
         assert!(one.take_changed().is_empty());
+        // A description of a coded body, with a length that is not zero.
+        let coded = row.with_coded(&[1; 64]);
+        one.add(b"bucket-2/d", &coded);
+        assert_eq!(one.uncoded_bytes, 100);
+        one.remove(b"bucket-2/d", BodySize::of(&coded));
+        assert_eq!(one.uncoded_bytes, 100);
     }
 }

@@ -11,6 +11,7 @@ use stria_env::{Env, yield_now};
 use crate::{
     error::StoreError,
     index::{
+        key_usage::BodySize,
         manifest::{self, Entry, Manifest},
         memory::{IndexBuilder, MetaIndex},
         packed::RowView,
@@ -172,7 +173,7 @@ impl Counts {
 
     /// Subtracts a replaced or deleted row from the counts of its PG.
     pub(crate) fn drop_row(&mut self, key: &[u8], row: &RowView<'_>) {
-        self.key_usage.remove(key, row.body_bytes());
+        self.key_usage.remove(key, BodySize::of(row));
         self.log_usage.remove(&row.location);
         self.gone.append(&mut extents_of(row));
     }

@@ -16,7 +16,10 @@ use stria_wal::{FRAME_HEADER_BYTES, RecordBuilder, next_epoch};
 
 use crate::{
     error::StoreError,
-    index::{memory::MetaIndex, packed::RowView, pg::Pg, pg_cell::PgCell, recovered::replay_memory},
+    index::{
+        key_usage::BodySize, memory::MetaIndex, packed::RowView, pg::Pg, pg_cell::PgCell,
+        recovered::replay_memory,
+    },
     log::frames::{Origin, PendingChange, PendingRecord, WrittenRecord},
     row::{BodyRef, Extent, ExtentBody, Row},
     store::{Store, log_writer::WrittenFrame},
@@ -230,7 +233,7 @@ impl<E: Env> Store<E> {
             return;
         };
         let body = |row: &RowView<'_>| row.has_extents().then(|| row.body());
-        let old = current.map(|row| (row.seq, row.location, row.body_bytes(), body(&row)));
+        let old = current.map(|row| (row.seq, row.location, BodySize::of(&row), body(&row)));
         let current = old.as_ref().map(|(seq, ..)| *seq);
         // A relocated row is published only if it is still the current one.
         if origin == Origin::Moved && current != Some(change.seq) {
@@ -248,7 +251,7 @@ impl<E: Env> Store<E> {
         for key_usage in [&mut *self.0.key_usage.borrow_mut(), &mut pg.usage] {
             // Adding first keeps a group whose only row is overwritten.
             change.row.iter().for_each(|row| key_usage.add(&change.key, &row.view()));
-            old.iter().for_each(|(.., body_bytes, _)| key_usage.remove(&change.key, *body_bytes));
+            old.iter().for_each(|(.., size, _)| key_usage.remove(&change.key, *size));
         }
         let mut log_usage = self.0.log_usage.borrow_mut();
         old.iter().for_each(|(_, location, ..)| log_usage.remove(location));

@@ -125,6 +125,16 @@ impl<E: Env> Store<E> {
         self.pg(pg).borrow().usage.sums.clone()
     }
 
+    /// Estimates the bytes that each replica of a PG stores: its rows, and their bodies unless those
+    /// are erasure coded. It is 0 only without rows, and `None` while the PG's runs are loading.
+    #[must_use]
+    pub fn replicated_bytes(&self, pg: stria_base::PgId) -> Option<u64> {
+        /// The assumed size of a row's key and metadata.
+        const ROW_BYTES: u64 = 256;
+        let pg = self.pg(pg).borrow();
+        pg.unread.is_none().then(|| pg.rows * ROW_BYTES + pg.usage.uncoded_bytes)
+    }
+
     /// Like [`Store::usage_by_key_prefix`], for the prefix of `number` (big-endian) and `kind`.
     #[must_use]
     pub fn usage_of_prefix(&self, number: u64, kind: u8) -> PrefixUsage {

@@ -5,7 +5,7 @@
 //! buckets    NAME
 //! accounts   ACCOUNT, ACCOUNT/KIND/NAME
 //! cluster    node/ID, pg/NUMBER, lock/NAME, paused/0, signatures/0, version/0, policy/0,
-//!            topology/0, recovered/0, generation/0, erasure/0, primaries/0, sync/0,
+//!            topology/0, recovered/0, generation/0, erasure/0, primaries/0, sync/0, exceptions/0,
 //!            remote/OWNER/NAME, kms/NAME, old-keys/0, tier/CLASS, sites/0, restore/0
 //! ```
 //!
@@ -218,6 +218,10 @@ fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<TableWrite> {
     if before.preferred_primaries != next.preferred_primaries {
         writes.push(json(Table::Cluster, "primaries/0", Some(&next.preferred_primaries)));
     }
+    if before.exceptions != next.exceptions {
+        let exceptions = Some(&*next.exceptions).filter(|pgs| !pgs.is_empty());
+        writes.push(json(Table::Cluster, "exceptions/0", exceptions));
+    }
     if before.sync != next.sync {
         let sync = Some(&next.sync).filter(|sync| **sync != stria_placement::SyncTable::default());
         writes.push(json(Table::Cluster, "sync/0", sync));
@@ -288,6 +292,7 @@ fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaSt
             Some(("version", _)) => map.version = serde_json::from_slice(value)?,
             Some(("policy", _)) => map.policy = serde_json::from_slice(value)?,
             Some(("primaries", _)) => map.preferred_primaries = serde_json::from_slice(value)?,
+            Some(("exceptions", _)) => map.exceptions = Arc::new(serde_json::from_slice(value)?),
             Some(("sync", _)) => map.sync = serde_json::from_slice(value)?,
             Some(("erasure", _)) => map.erasure = serde_json::from_slice(value)?,
             Some(("topology", _)) => map.topology = serde_json::from_slice(value)?,

@@ -49,6 +49,7 @@ fn versions_and_policies_keep_their_stored_names() {
         r#"{"SetPolicy":{"Placement":"straw2"}}"#,
         r#"{"SetPolicy":{"Placement":"modulo"}}"#,
         r#"{"Erasure":{"SetBucket":{"bucket":1,"erasure":"off","threshold":2,"reencode":true,"deleted":[3]}}}"#,
+        r#"{"SetExceptions":[[1,[{"from":2,"to":3}]]]}"#,
         r#"{"PreferPrimary":[1,2]}"#,
         r#"{"Erasure":{"Evacuated":{"topology":1,"pgs":[2]}}}"#,
     ] {

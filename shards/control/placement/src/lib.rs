@@ -8,6 +8,7 @@
 //! Everything here is a value or a pure function: there is no I/O and no clock. Only
 //! [`version_max`] depends on the environment of the process, and no change of the map does.
 
+mod balance;
 mod erasure;
 mod forecast;
 #[cfg(test)]
@@ -24,6 +25,7 @@ mod sync;
 mod topology;
 mod version;
 
+pub use balance::{PgSizes, PlacementException, REPORTED_PG_BYTES_MIN, plan_exceptions};
 pub use erasure::{
     BodyForm, BucketErasure, ErasureChange, ErasureCounters, ErasureState, ErasureStats, Evacuation, MARGINS,
 };

@@ -19,9 +19,9 @@ use self::incarnation::{
     drive_with_incarnation, register_drive, replace_drive, running_drive, set_liveness, stop_drive,
 };
 use crate::{
-    ClusterGeneration, ClusterVersion, DriveSpace, ErasureChange, ErasureState, PolicyChange, PolicyError,
-    Recovery, RecoveryPhase, SharedTopology, StoragePolicy, SyncReport, SyncTable, VersionChange, quorum,
-    sync,
+    ClusterGeneration, ClusterVersion, DriveSpace, ErasureChange, ErasureState, PlacementException,
+    PolicyChange, PolicyError, Recovery, RecoveryPhase, SharedTopology, StoragePolicy, SyncReport, SyncTable,
+    VersionChange, quorum, sync,
 };
 
 /// The drives that store a PG in one epoch.
@@ -105,6 +105,8 @@ pub struct ClusterMap {
     /// The primaries that load balancing has chosen, by PG id. Each applies for as long as its
     /// drive is in the PG's target set.
     pub preferred_primaries: BTreeMap<u16, DriveId>,
+    /// The replicas that balancing by size has moved, by PG id. No list is empty.
+    pub exceptions: Arc<BTreeMap<u16, Vec<PlacementException>>>,
     /// The drives that may lack acknowledged writes.
     pub sync: SyncTable,
     /// The cache behind [`Topology::of`](crate::Topology::of). It is not stored.
@@ -249,6 +251,8 @@ pub enum MapChange {
         /// The drive that takes its place.
         new: DriveId,
     },
+    /// Replaces the [`ClusterMap::exceptions`] of these PGs.
+    SetExceptions(Vec<(u16, Vec<PlacementException>)>),
 }
 
 /// The reason why a [`MapChange`] was rejected. The map is unchanged.
@@ -437,6 +441,7 @@ impl ClusterMap {
             MapChange::RecordPositions(positions) => crate::position::record_positions(&mut next, positions),
             MapChange::SetSpace(changes) => crate::space::set_space(&mut next, changes),
             MapChange::Replace { old, new } => replace_drive(&mut next, *old, *new)?,
+            MapChange::SetExceptions(changes) => crate::balance::set_exceptions(&mut next, changes),
             MapChange::SetState(id, state) => next.set_state(*id, *state)?,
             MapChange::Version(change) => next.change_version(*change)?,
             MapChange::SetPolicy(change) => next.change_policy(*change)?,

@@ -18,7 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use stria_base::PgId;
 
 use crate::{
-    ClusterMap, DRIVE_ID_STRIDE, Drive, DriveId, DriveState, Fullness, PgMapping, Topology, quorum, space_of,
+    ClusterMap, DRIVE_ID_STRIDE, Drive, DriveId, DriveState, Fullness, PgMapping, Topology,
+    balance::balanced_targets, quorum, space_of,
 };
 
 /// The default number of replicas of each PG, and the size of the smallest cluster.
@@ -66,7 +67,7 @@ impl RebalanceLimits {
 /// the PGs of one shard, so that all shards are primary equally often. The order of the other
 /// replicas alternates too, which spreads a failed drive's primaries evenly.
 pub(crate) fn target_set(map: &ClusterMap, topology: &Topology, pg: u16, acting: &[DriveId]) -> Vec<DriveId> {
-    let staying = topology.copyset(pg, map.replicas());
+    let staying = balanced_targets(map, topology, pg);
     let goes = |id, drive: &Drive| {
         matches!(drive.state, DriveState::Leaving | DriveState::Out) && acting.contains(&id)
     };

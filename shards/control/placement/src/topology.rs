@@ -14,6 +14,7 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::{compiled::DomainPath, ranking::weight};
 pub use self::{
     compiled::{DriveSet, Topology},
     copysets::coded_body_id,

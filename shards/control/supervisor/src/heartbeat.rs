@@ -23,7 +23,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 use stria_base::SpaceUsage;
 use stria_placement::{
-    ClusterGeneration, Drive, DriveId, DurablePosition, ErasureStats, HostId, RaftPosition, version_max,
+    ClusterGeneration, Drive, DriveId, DurablePosition, ErasureStats, HostId, PgSizes, RaftPosition,
+    version_max,
 };
 
 use crate::{CallLoad, MonoTime, StateDigests, clock::ClockOffset};
@@ -100,6 +101,9 @@ pub struct Heartbeat {
     /// The protocol version whose automatic finalization the operator has suspended, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upgrade_hold: Option<u16>,
+    /// The sizes of the PGs of which the sender is the primary.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub pg_sizes: PgSizes,
 }
 
 impl Heartbeat {

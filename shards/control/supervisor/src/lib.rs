@@ -9,6 +9,7 @@
 //! and execute the commands that come back. The server and the simulator therefore run the same
 //! code.
 
+mod balancer;
 pub mod bootstrap;
 pub mod clock;
 pub mod disaster;
@@ -33,6 +34,7 @@ pub mod tolerance;
 pub mod upgrade;
 mod voters;
 
+pub use balancer::PG_SIZE_INTERVAL;
 pub use heartbeat::{
     DriveStats, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Heartbeat, Peer, Peers, drive_stats, reachable_peers,
 };

@@ -21,6 +21,7 @@
 //!    its replicas are rebuilt elsewhere.
 //! 9. Flag a slow drive, or clear that flag.
 //! 10. Record the positions of the drives.
+//! 11. Even out the replicated bytes of the drives with exceptions to placement.
 //!
 //! The supervisor keeps only timers and caches. It derives each command from the current state, so
 //! a command that fails is returned again by a later tick, and a new leader needs no handover. A
@@ -36,12 +37,14 @@ use std::{
 use stria_base::{BucketId, BucketState, BucketStates};
 use stria_locks::{LockChange, Locks};
 use stria_placement::{
-    ClusterMap, Drive, DriveId, DriveLiveness, DriveState, MapChange, RebalanceLimits, initial_mappings,
+    ClusterMap, Drive, DriveId, DriveLiveness, DriveState, MapChange, PgSizes, RebalanceLimits,
+    initial_mappings,
 };
 
 use crate::{
-    DriveStats, HEARTBEAT_TIMEOUT, MembershipChange, MonoTime, Peer, Peers, RaftFailure, RaftStatus, clock,
-    drive_stats,
+    DriveStats, HEARTBEAT_TIMEOUT, MembershipChange, MonoTime, Peer, Peers, RaftFailure, RaftStatus,
+    balancer::Balancer,
+    clock, drive_stats,
     hold_down::HoldDownTracker,
     hot_spots::HotSpotDetector,
     lock_leases::LockLeaseTable,
@@ -126,6 +129,8 @@ pub struct Observations<'a> {
     pub clock_skew_ms: &'a BTreeMap<DriveId, i64>,
     /// The local drive's statistics.
     pub local_stats: DriveStats,
+    /// The sizes of the PGs of which the local drive is the primary.
+    pub local_pg_sizes: &'a PgSizes,
     /// Whether the local drive's shards are serving requests.
     pub is_serving: bool,
     /// Whether a leader with a quorum has recently responded to the local drive.
@@ -257,6 +262,7 @@ struct LeaderTimers {
     lock_leases: LockLeaseTable,
     slow_drives: SlowDriveDetector,
     hot_spots: HotSpotDetector,
+    balancer: Balancer,
     rejoins: RejoinScheduler,
     space: SpaceMonitor,
     positions: PositionRecorder,
@@ -397,6 +403,12 @@ impl Supervisor {
         }
         let relief = self.timers.hot_spots.detect(map, &stats, now);
         let rejoin = self.timers.rejoins.due_change(map, &latencies, now);
+        if self.may_rebalance(map, now) {
+            let reports = reachable_peers(observed.peers, now).map(|(_, peer)| &peer.heartbeat.pg_sizes);
+            self.timers.balancer.observe(reports.chain([observed.local_pg_sizes]), now);
+        } else {
+            self.timers.balancer = Balancer::default();
+        }
         let without_event = |change| (change, Vec::new());
         clock::wrong_clock_flag_change(map, observed.clock_skew_ms)
             .map(without_event)
@@ -420,6 +432,7 @@ impl Supervisor {
                 ))
             })
             .or_else(|| self.timers.positions.due_change(map, &stats, now).map(without_event))
+            .or_else(|| self.timers.balancer.due_change(map, now).map(without_event))
     }
 
     /// Returns one change for all drives whose liveness in the map is outdated.
@@ -504,14 +517,18 @@ impl Supervisor {
         now.duration_since(self.up_changed_at) >= self.config.rebalance_delay
     }
 
+    fn may_rebalance(&self, map: &ClusterMap, now: MonoTime) -> bool {
+        !map.rebalance_paused && self.is_membership_stable(now)
+    }
+
     /// Returns the initial PG mappings, or the remappings for failover and rebalancing.
     fn mapping_change(&mut self, map: &ClusterMap, now: MonoTime) -> Option<MapChange> {
         if !map.has_mappings() {
             let is_complete = map.drives.len() >= self.config.initial_drives;
             return is_complete.then(|| MapChange::SetMappings(initial_mappings(map, self.config.pg_count)));
         }
-        let may_rebalance = !map.rebalance_paused && self.is_membership_stable(now);
-        let limits = if may_rebalance { self.config.rebalance_limits } else { RebalanceLimits::NONE };
+        let limits =
+            if self.may_rebalance(map, now) { self.config.rebalance_limits } else { RebalanceLimits::NONE };
         let mappings = self.planner.plan_changes(map, limits, self.hold_downs.held_down(now));
         (!mappings.is_empty()).then(|| MapChange::SetMappings(mappings.to_vec()))
     }

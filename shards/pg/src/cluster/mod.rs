@@ -18,7 +18,7 @@ use bytes::Bytes;
 use stria_base::PgId;
 use stria_engine::Engine;
 use stria_env::{Env, sync::race};
-use stria_placement::{ClusterMap, DriveId, PgReport, SyncReport};
+use stria_placement::{ClusterMap, DriveId, PgReport, PgSizes, REPORTED_PG_BYTES_MIN, SyncReport};
 use stria_store::Replicator;
 
 pub(crate) use self::client::ClusterClient;
@@ -382,6 +382,17 @@ impl<E: Env> Cluster<E> {
             *since = now;
         }
         rates.clone()
+    }
+
+    /// Returns the sizes of the PGs of which the map makes this shard the primary.
+    #[must_use]
+    pub fn pg_sizes(&self) -> PgSizes {
+        let shard = &self.0.shard;
+        let map = shard.map();
+        let is_primary = |pg: &PgId| map.mapping(*pg).is_some_and(|mapping| mapping.primary == shard.drive());
+        let primaries = shard.store().object_pgs().filter(is_primary);
+        let sizes = primaries.map(|pg| (pg.0, shard.store().replicated_bytes(pg)));
+        sizes.filter(|(_, bytes)| bytes.is_none_or(|bytes| bytes >= REPORTED_PG_BYTES_MIN)).collect()
     }
 
     /// Returns how many times this shard's scans over its PGs have looked at one. The number hardly

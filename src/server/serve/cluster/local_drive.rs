@@ -112,6 +112,7 @@ impl LocalDrive for ServerDrive {
             has_cluster: raft.has_cluster() || self.record.bootstraps_alone,
             is_serving: self.is_serving(),
             stats: self.cluster.local_stats(),
+            pg_sizes: self.cluster.stats.pg_sizes(),
             digests: self.cluster.raft.digests(),
             is_metadata_full: raft.is_disk_full,
             voters: (raft.leader == Some(self.record.drive)).then_some(raft.voters),

@@ -52,6 +52,7 @@ pub(super) async fn run(local: &ServerDrive, starting: &StartingDrive, phi_thres
                 peers: &table.peers,
                 clock_skew_ms: &clock::skew_ms(cluster.drive, &table.peers),
                 local_stats: cluster.local_stats(),
+                local_pg_sizes: &cluster.stats.pg_sizes(),
                 is_serving: local.is_serving(),
                 has_quorum: cluster.lease.has_quorum(),
                 external_address: table.hosts.external_address,

@@ -6,8 +6,8 @@ use stria_drive::shard_stats;
 use stria_pg::Router;
 use stria_placement::DriveId;
 use stria_supervisor::{
-    DriveStats, HEARTBEAT_TIMEOUT, Heartbeat, MonoTime, Observations, Peer, Peers, RaftStatus, Supervisor,
-    SupervisorCommand, SupervisorConfig,
+    DriveStats, HEARTBEAT_TIMEOUT, Heartbeat, MonoTime, Observations, PG_SIZE_INTERVAL, Peer, Peers,
+    RaftStatus, Supervisor, SupervisorCommand, SupervisorConfig,
 };
 
 use super::{REBALANCE_LIMITS, SimCluster};
@@ -49,6 +49,7 @@ impl SimCluster {
                 peers: &peers,
                 clock_skew_ms: &BTreeMap::new(),
                 local_stats: DriveStats::default(),
+                local_pg_sizes: &BTreeMap::new(),
                 is_serving: true,
                 has_quorum: true,
                 external_address: None,
@@ -96,6 +97,11 @@ impl SimCluster {
                     .iter()
                     .filter_map(of_shard)
                     .fold(DriveStats::default(), DriveStats::merge);
+                if self.world.now_ns() % (PG_SIZE_INTERVAL.as_nanos() as u64) < TICK_NS {
+                    let routers = self.routers(drive);
+                    let shards = routers.iter().filter_map(|router| router.cluster());
+                    heartbeat.pg_sizes = shards.flat_map(|shard| shard.pg_sizes()).collect();
+                }
             }
             heartbeat.stats.flush_us.take_if(|_| !self.reports_flush_latency.get());
             heartbeat.reachable = reachable;

@@ -10,8 +10,8 @@ use openraft::{
 };
 use stria_accounts::{AccessKey, AccountRecord, Entity, ManagedPolicy, Provider, TemporaryKey};
 use stria_placement::{
-    ClusterGeneration, ClusterVersion, Drive, DriveId, ErasureState, PgMapping, RecoveryPhase, StoragePolicy,
-    SyncTable,
+    ClusterGeneration, ClusterVersion, Drive, DriveId, ErasureState, PgMapping, PlacementException,
+    RecoveryPhase, StoragePolicy, SyncTable,
 };
 use stria_schema::Schema;
 
@@ -50,6 +50,7 @@ fn records_and_messages_keep_their_schema() {
         .with::<ClusterGeneration>("generation/0")
         .with::<ErasureState>("erasure/0")
         .with::<SyncTable>("sync/0")
+        .with::<BTreeMap<u16, Vec<PlacementException>>>("exceptions/0")
         .with::<Remote>("remote/OWNER/NAME")
         .with::<KmsKey>("kms/NAME")
         .with::<OldKeys>("old-keys/0")

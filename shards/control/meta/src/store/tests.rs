@@ -107,6 +107,8 @@ fn the_map_survives_reopening_and_stays_the_same_for_other_commands() {
         let entry = |epoch| PgMapping { epoch, acting: vec![DriveId(1)], ..PgMapping::default() };
         let set = |entries| Command::Cluster(MapChange::SetMappings(entries));
         apply(set((0..12).map(|pg| (pg, entry(1))).collect()));
+        let exception = stria_placement::PlacementException { from: DriveId(1), to: DriveId(12) };
+        apply(Command::Cluster(MapChange::SetExceptions(vec![(3, vec![exception])])));
         let map = apply(set(vec![(10, entry(2))])).cluster.clone();
         assert!(Arc::ptr_eq(&map, &apply(set(vec![(10, entry(9))])).cluster), "nothing changed");
         assert!(Arc::ptr_eq(&map, &apply(Command::create("a", "o")).cluster));
@@ -128,6 +130,8 @@ fn the_map_survives_reopening_and_stays_the_same_for_other_commands() {
     assert_eq!(lock.holders().map(|claim| &*claim.owner).collect::<Vec<_>>(), ["y"]);
     drop(again);
     assert_eq!(open().expect("opens again").snapshot().cluster, before);
+    let topology = stria_placement::Topology::of(&before);
+    assert!(open().expect("opens again").snapshot().cluster.compiled.is(&topology));
     assert_eq!((before.drives.len(), before.pgs.len(), before.pgs[10].epoch), (2, 12, 2));
 }
 

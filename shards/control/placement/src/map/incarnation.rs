@@ -9,7 +9,7 @@ use std::sync::Arc;
 use stria_base::PgId;
 
 use super::{ClusterMap, Drive, DriveId, DriveLiveness, DriveState, MapError};
-use crate::plan::fail_over;
+use crate::{balance::inherit_exceptions, plan::fail_over};
 
 /// Applies [`MapChange::RegisterDrive`](super::MapChange::RegisterDrive).
 pub(super) fn register_drive(map: &mut ClusterMap, id: DriveId, drive: &Drive) -> Result<(), MapError> {
@@ -37,6 +37,7 @@ pub(super) fn register_drive(map: &mut ClusterMap, id: DriveId, drive: &Drive) -
 pub(super) fn replace_drive(map: &mut ClusterMap, old: DriveId, new: DriveId) -> Result<(), MapError> {
     let placement_id = map.drives.get(&old).ok_or(MapError::NoSuchDrive)?.placement_id.unwrap_or(old);
     map.drives.get_mut(&new).ok_or(MapError::NoSuchDrive)?.placement_id = Some(placement_id);
+    inherit_exceptions(map, old, new);
     map.set_state(old, DriveState::Leaving)
 }
 

@@ -80,6 +80,7 @@ impl TestCluster {
                 peers: &self.peers,
                 clock_skew_ms: &BTreeMap::new(),
                 local_stats: DriveStats::default(),
+                local_pg_sizes: &BTreeMap::new(),
                 is_serving: true,
                 has_quorum: true,
                 external_address: None,
@@ -483,4 +484,31 @@ fn only_recent_heartbeats_show_that_a_peer_reaches_the_leader() {
     assert!(is_reached_by_a_peer(&[peer(2, &[3], now), peer(3, &[1, 2], now)].into(), LEADER, now));
     assert!(!is_reached_by_a_peer(&[peer(2, &[3], now), peer(3, &[2], now)].into(), LEADER, now));
     assert!(!is_reached_by_a_peer(&[peer(2, &[1], now), peer(3, &[2], later)].into(), LEADER, later));
+}
+
+#[test]
+fn replicas_are_balanced_once_all_sizes_are_known() {
+    let mut cluster = TestCluster::new(8);
+    let on_leader = (0..).zip(&cluster.map.pgs).filter(|(_, mapping)| mapping.acting.contains(&LEADER));
+    let sizes: PgSizes = on_leader.map(|(pg, _)| (pg, Some(1 << 30))).collect();
+    let loading = (0..).find(|pg| !sizes.contains_key(pg)).expect("a PG on other drives");
+    cluster.heartbeat(2).pg_sizes = sizes;
+    cluster.heartbeat(3).pg_sizes = [(loading, None)].into();
+    cluster.run(80);
+    cluster.heartbeat(3).pg_sizes.clear();
+    cluster.map.rebalance_paused = true;
+    cluster.run(130);
+    assert!(cluster.map.exceptions.is_empty());
+
+    cluster.map.rebalance_paused = false;
+    cluster.run(62);
+    let exceptions = cluster.map.exceptions.clone();
+    let (pg, moved) = exceptions.first_key_value().expect("the leader has every large PG");
+    assert!(cluster.map.pgs[usize::from(*pg)].learners.contains(&moved[0].to));
+
+    cluster.heartbeat(2).pg_sizes.clear();
+    cluster.run(70);
+    assert_eq!(cluster.map.exceptions, exceptions, "the PGs were reported in a part of the period");
+    cluster.run(60);
+    assert!(cluster.map.exceptions.is_empty());
 }
