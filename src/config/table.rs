@@ -388,7 +388,7 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "N",
         Kind::Count { min: 0, max: 256 },
         "0",
-        "Number of PGs that a new bucket is spread over; a power of two, or 0 to derive it from the number of shards of the server or of its cluster",
+        "Number of PGs that a new bucket is spread over; a power of two, or 0 for 64 to 256, depending on the number of shards of the cluster",
     ),
     OptionRow {
         alias: "NODE_ID",

@@ -14,16 +14,12 @@ use stria_meta::{Bucket, Snapshot};
 use super::{CoreState, ShardState, remotes::Remotes};
 use crate::telemetry::metrics::outbox::{OutboxReport, QueueLabels, QueueMetrics, SiteMetrics};
 
-/// The number of PGs of a new bucket unless an option sets it. `local_shards` applies if the map
-/// has no storage drives.
+/// The number of PGs of a new bucket unless an option sets it. Even a standalone server gives it
+/// 64, because the bucket keeps them when the store grows, and 64 can fill 200 drives evenly.
 #[must_use]
-pub fn automatic_bucket_pgs(snapshot: &stria_meta::Snapshot, local_shards: u16) -> u16 {
-    let (shards, pgs_max) =
-        match snapshot.cluster.storage_drives().map(|(_, drive)| u32::from(drive.shards)).sum() {
-            0 => (u32::from(local_shards), 64),
-            shards => (shards, 256),
-        };
-    (4 * shards).next_power_of_two().clamp(8, pgs_max) as u16
+pub fn automatic_bucket_pgs(snapshot: &stria_meta::Snapshot) -> u16 {
+    let shards: u32 = snapshot.cluster.storage_drives().map(|(_, drive)| u32::from(drive.shards)).sum();
+    (4 * shards).next_power_of_two().clamp(64, 256) as u16
 }
 
 impl CoreState {
@@ -90,10 +86,10 @@ impl CoreState {
     }
 
     /// The number of PGs of a new bucket: by default about four for each shard of the cluster's
-    /// storage drives, or of a standalone server.
+    /// storage drives, from 64 to 256. It never exceeds the PGs of the store.
     #[must_use]
     pub fn default_bucket_pgs(&self) -> u16 {
-        let automatic = automatic_bucket_pgs(&self.snapshot.borrow(), self.shared.cores);
+        let automatic = automatic_bucket_pgs(&self.snapshot.borrow());
         self.shared.bucket_pgs.unwrap_or(automatic).min(self.shared.pg_count)
     }
 

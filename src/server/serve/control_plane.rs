@@ -146,14 +146,13 @@ fn abort_interrupted_deletions(meta: &mut MetaStore) -> Result<(), MetaStoreErro
 /// Creates the first account and the declared buckets unless they exist. Returns the account's id.
 pub(super) fn populate(
     config: &Config,
-    shards: u16,
     consensus: &ControlPlane,
     canonical_id: &str,
     pg_count: u16,
     cancellation: &Cancellation,
 ) -> Result<String, ServeError> {
     let account = cluster::join::block_on(cancellation, first_account(consensus, canonical_id))?;
-    super::declared_buckets::create(config, shards, consensus, canonical_id, pg_count)?;
+    super::declared_buckets::create(config, consensus, canonical_id, pg_count)?;
     Ok(account)
 }
 

@@ -35,11 +35,9 @@ fn settings_of(bucket: &str, features: &[BucketFeature]) -> Vec<(&'static str, S
     settings
 }
 
-/// Creates the missing buckets for the canonical id `owner`, in a store with `shards` shards and
-/// `pg_count` PGs.
+/// Creates the missing buckets for the canonical id `owner`, in a store with `pg_count` PGs.
 pub(super) fn create(
     config: &Config,
-    shards: u16,
     consensus: &ControlPlane,
     owner: &str,
     pg_count: u16,
@@ -78,7 +76,7 @@ pub(super) fn create(
             name: name.clone(),
             owner: owner.to_owned(),
             region: config.region.clone(),
-            pgs: config.bucket_pgs.unwrap_or(automatic_bucket_pgs(&snapshot, shards)).min(pg_count),
+            pgs: config.bucket_pgs.unwrap_or(automatic_bucket_pgs(&snapshot)).min(pg_count),
             configs: defaults.chain(declared).map(|(setting, text)| (setting.to_owned(), text)).collect(),
             creator: None,
             now_ms: clock::now_ms(),

@@ -128,7 +128,7 @@ pub(super) fn open(options: DriveOptions, host: HostAccess) -> Result<OpenedDriv
     stria_datadir::upgrade::require_version(directory.path(), required_version)?;
     let operator = identities.operator().principal.canonical_id.clone();
     identities.join(&watch.waiting(|cancellation| {
-        control_plane::populate(&config, shards, &consensus, &operator, record.pg_count, cancellation)
+        control_plane::populate(&config, &consensus, &operator, record.pg_count, cancellation)
     })?);
     warn_of_open_secrets(&config, directory.path());
     let snapshot = consensus.snapshots().borrow().clone();
