@@ -160,7 +160,10 @@ impl<E: Env> DataPlane<E> {
             }
             for (pg, replica) in self.shard.replicas() {
                 let writes = replica.borrow_mut().on_drive_down(drive);
-                self.applier.apply(pg, writes);
+                // A large cluster restarts many drives at once, and each stores few of the PGs.
+                if !writes.is_empty() || replica.borrow().mapping().includes(self.shard.drive()) {
+                    self.applier.apply(pg, writes);
+                }
             }
         }
     }

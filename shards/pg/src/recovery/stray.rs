@@ -17,7 +17,7 @@ use std::{
 };
 
 use stria_base::PgId;
-use stria_env::{Env, sync::Notify};
+use stria_env::{Env, TimeSlice, sync::Notify};
 use stria_placement::{Fullness, quorum, should_store, space_of};
 use stria_store::{Change, StoreError};
 
@@ -65,13 +65,34 @@ impl<E: Env> StrayRemover<E> {
                 candidate_added.await;
             }
             env.next_period(timeouts::STRAY_CHECK).await;
-            let candidates: Vec<PgId> = self.candidates.borrow().keys().copied().collect();
+            let candidates = self.due_candidates();
             self.shard.activity.count_visits(candidates.len());
-            for pg in candidates.into_iter().filter(|pg| self.is_stray(*pg)) {
-                self.try_remove(pg).await;
-                env.sleep_for(timeouts::SCAN_YIELD).await;
+            let mut slice = TimeSlice::start(env);
+            for pg in candidates {
+                slice.step(env).await;
+                if !self.is_stray(pg) {
+                    continue;
+                }
+                if self.has_nothing_to_remove(pg) {
+                    self.candidates.borrow_mut().remove(&pg);
+                } else {
+                    self.try_remove(pg).await;
+                    env.sleep_for(timeouts::SCAN_YIELD).await;
+                }
             }
         }
+    }
+
+    fn due_candidates(&self) -> Vec<PgId> {
+        let now = self.shard.env.now();
+        self.candidates.borrow().iter().filter(|(_, due)| **due <= now).map(|(pg, _)| *pg).collect()
+    }
+
+    /// Whether the replica is known to be empty, as nearly all candidates are after a start.
+    fn has_nothing_to_remove(&self, pg: PgId) -> bool {
+        self.shard.store().replicated_bytes(pg) == Some(0)
+            && !self.shard.has_uncommitted_records(pg)
+            && !self.shard.needs_repair(pg)
     }
 
     fn start_grace_period(&self, pg: PgId) {

@@ -157,9 +157,14 @@ impl<E: Env> MessageQueues<E> {
         }
     }
 
-    /// Forgets what was sent to `peer`, and returns the PGs that both shards own.
+    /// Forgets what was sent to `peer`, and returns the PGs that may have a message for it.
+    /// Messages pass only between a primary and another drive.
     fn reset_send_state(&self, peer: PeerShard) -> Vec<PgId> {
-        let shared = self.shard.replicas().filter(|(pg, _)| self.shard.peer(peer.drive, *pg) == Some(peer));
+        let ends = [self.shard.drive(), peer.drive];
+        let shared = self.shard.replicas().filter(|(pg, replica)| {
+            ends.contains(&replica.borrow().mapping().primary)
+                && self.shard.peer(peer.drive, *pg) == Some(peer)
+        });
         shared
             .inspect(|(_, replica)| replica.borrow_mut().sent.forget(peer.drive))
             .map(|(pg, _)| pg)
