@@ -168,7 +168,7 @@ impl ManagedDrive {
     /// Returns the state of the drive as the host alone knows it, and its problem.
     pub fn condition(&self) -> (DriveCondition, Option<String>) {
         let state = self.state.borrow();
-        let running = self.host.running_drives().into_iter().find(|drive| drive.shards.drive.0 == self.id());
+        let running = self.host.running_drive(DriveId(self.id()));
         let is_hung = running.as_ref().is_some_and(|drive| drive.is_hung.load(Ordering::Relaxed));
         let cluster = running.and_then(|drive| drive.cluster);
         let is_metadata_full = cluster.as_ref().is_some_and(|it| it.raft_status().is_stalled);

@@ -208,11 +208,9 @@ impl DriveManager {
         let mut serving_since = None;
         loop {
             let drives = self.drives();
-            let count = |state| drives.iter().filter(|drive| drive.condition().0 == state).count();
-            let (up, failed) = (
-                count(DriveCondition::Up) + count(DriveCondition::Unavailable),
-                drives.iter().filter(|drive| drive.failures() > 0).count(),
-            );
+            let is_up = |state| matches!(state, DriveCondition::Up | DriveCondition::Unavailable);
+            let up = drives.iter().filter(|drive| is_up(drive.condition().0)).count();
+            let failed = drives.iter().filter(|drive| drive.failures() > 0).count();
             // The other drives have the same metadata, and might wait forever for a quorum.
             if let Some(error) = drives.iter().find_map(|drive| drive.outdated_metadata()) {
                 return Err(error.into());

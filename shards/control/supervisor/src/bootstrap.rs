@@ -181,17 +181,16 @@ impl StartingDrive {
         (is_complete && !drives.is_empty()).then_some(drives)
     }
 
-    /// Returns the next initial drive that this drive, as the leader of a cluster without PG
-    /// mappings, must add as a learner. The supervisor adds none before the mappings exist.
+    /// Returns the initial drives that this drive, as the leader of a cluster without PG mappings,
+    /// must add as learners. The supervisor adds none before the mappings exist. They are added
+    /// together, because every change of the membership restarts the replication to all members.
     #[must_use]
-    pub fn next_initial_learner(
-        &self,
-        table: &PeerTable,
-        raft: &RaftStatus,
-        now: MonoTime,
-    ) -> Option<DriveId> {
-        let initial = self.initial_drives(table, now).filter(|_| raft.leader == Some(self.id))?;
-        initial.into_keys().find(|id| !raft.voters.contains(id) && !raft.learners.contains(id))
+    pub fn missing_learners(&self, table: &PeerTable, raft: &RaftStatus, now: MonoTime) -> Vec<DriveId> {
+        if raft.leader != Some(self.id) {
+            return Vec::new();
+        }
+        let initial = self.initial_drives(table, now).unwrap_or_default();
+        initial.into_keys().filter(|id| !raft.voters.contains(id) && !raft.learners.contains(id)).collect()
     }
 
     /// Whether this voter should wait for a heartbeat before it responds to Raft requests.

@@ -47,8 +47,8 @@ impl RaftStatus {
 /// A change of the Raft membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// Adds a drive as a learner.
-    AddLearner(DriveId),
+    /// Adds drives as learners.
+    AddLearners(Vec<DriveId>),
     /// Promotes learners to voters. An empty list completes a pending joint-consensus change.
     Promote(Vec<DriveId>),
     /// Replaces the set of voters in one change. Former voters become learners.

@@ -91,7 +91,7 @@ pub(crate) fn next_membership_change(
     let joining = peers
         .iter()
         .find(|(id, peer)| !is_member(id) && is_reachable(id) && may_join(map, **id, &peer.heartbeat));
-    joining.map(|(id, _)| MembershipChange::AddLearner(*id))
+    joining.map(|(id, _)| MembershipChange::AddLearners(vec![*id]))
 }
 
 /// Whether a learner would vote at once. The map alone cannot tell, because it may describe an
@@ -293,7 +293,7 @@ mod tests {
         assert_eq!(next(&four, &[1, 2], &[4], &[2, 4]), Some(MembershipChange::Promote(vec![DriveId(4)])));
         assert_eq!(
             next(&with_leaving, &[1, 2], &[], &[2, 3]),
-            Some(MembershipChange::AddLearner(DriveId(3))),
+            Some(MembershipChange::AddLearners(vec![DriveId(3)])),
             "it started again"
         );
     }

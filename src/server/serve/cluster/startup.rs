@@ -14,7 +14,9 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use stria_meta::{Command, Consensus, ControlError, MetaError};
 use stria_peer::clock::{self, mono_now};
-use stria_placement::{ClusterGeneration, Drive, DriveName, MapChange, RaftPosition, VersionChange};
+use stria_placement::{
+    ClusterGeneration, ClusterMap, Drive, DriveName, MapChange, RaftPosition, VersionChange,
+};
 use stria_supervisor::{
     MembershipChange,
     bootstrap::{BootstrapError, BootstrapStep, StartingDrive},
@@ -95,10 +97,10 @@ pub(super) async fn join(starting: &StartingDrive, local: &ServerDrive) -> Resul
     }
     while !cluster.state().cluster.has_mappings() {
         let raft = cluster.raft_status();
-        let learner =
-            cluster.connections.with_table(|table| starting.next_initial_learner(table, &raft, mono_now()));
-        if let Some(learner) = learner {
-            cluster.raft.change_membership(MembershipChange::AddLearner(learner)).await;
+        let learners =
+            cluster.connections.with_table(|table| starting.missing_learners(table, &raft, mono_now()));
+        if !learners.is_empty() {
+            cluster.raft.change_membership(MembershipChange::AddLearners(learners)).await;
         }
         poller
             .wait(|| {
@@ -192,12 +194,13 @@ async fn register(
         (drive.process_id, drive.incarnation) == (starting.drive.process_id, starting.drive.incarnation)
             && drive.boot_ids == starting.drive.boot_ids
     };
+    let is_registered = |map: &ClusterMap| map.drives.get(&starting.id).is_some_and(is_this_start);
     loop {
         // A peer may have started only now.
         check_peers(starting, cluster, stored, poller).await?;
         let table = cluster.connections.table();
         // An attempt that timed out may have committed. Another would mark an initial drive down.
-        if cluster.state().cluster.drives.get(&starting.id).is_some_and(is_this_start) {
+        if is_registered(&cluster.state().cluster) {
             return Ok(());
         }
         if let Some(address) =
@@ -207,7 +210,14 @@ async fn register(
             // In an existing cluster, the supervisor marks the drive up once its shards serve.
             let is_up = !cluster.state().cluster.has_mappings();
             let drive = Drive { address: address.to_string(), is_up, ..starting.drive.clone() };
-            match cluster.raft.propose(Command::Cluster(MapChange::RegisterDrive(starting.id, drive))).await {
+            let command = Command::Cluster(MapChange::RegisterDrive(starting.id, drive));
+            let mut states = cluster.raft.snapshots();
+            let outcome = tokio::select! {
+                outcome = cluster.raft.propose(command) => outcome,
+                // A proposal that reaches this drive within a snapshot has no outcome.
+                Ok(_) = states.wait_for(|state| is_registered(&state.cluster)) => return Ok(()),
+            };
+            match outcome {
                 Ok(_) => return Ok(()),
                 Err(ControlError::Refused(MetaError::Cluster(error))) => {
                     return Err(BootstrapError::from(error).into());

@@ -44,13 +44,18 @@ pub(super) async fn run(local: &ServerDrive, starting: &StartingDrive, phi_thres
                 config.initial_drives = initial.len();
                 supervisor = Supervisor::new(config, now);
             }
+            let raft = cluster.raft_status();
+            // Only the leader acts on the clocks, and reading them visits every peer.
+            let is_leader = raft.leader == Some(cluster.drive);
+            let clock_skew_ms =
+                if is_leader { clock::skew_ms(cluster.drive, &table.peers) } else { [].into() };
             let observed = Observations {
                 map: &state.cluster,
                 locks: &state.locks,
                 buckets: &state.states,
-                raft: &cluster.raft_status(),
+                raft: &raft,
                 peers: &table.peers,
-                clock_skew_ms: &clock::skew_ms(cluster.drive, &table.peers),
+                clock_skew_ms: &clock_skew_ms,
                 local_stats: cluster.local_stats(),
                 local_pg_sizes: &cluster.stats.pg_sizes(),
                 is_serving: local.is_serving(),

@@ -331,6 +331,12 @@ impl Host {
         self.running.borrow().clone()
     }
 
+    /// Returns `drive` if it runs.
+    #[must_use]
+    pub fn running_drive(&self, drive: DriveId) -> Option<RunningDrive> {
+        self.running.borrow().iter().find(|running| running.shards.drive == drive).cloned()
+    }
+
     /// Whether `drive` is one of the host's drives, and does not run here.
     #[must_use]
     pub fn has_stopped(&self, drive: DriveId) -> bool {

@@ -322,7 +322,7 @@ async fn a_new_drive_replaces_a_failed_voter() {
     cluster.start(4);
     let mut status = cluster.drive(leader).status();
     let changes = [
-        (MembershipChange::AddLearner(DriveId(4)), vec![1, 2, 3], vec![4]),
+        (MembershipChange::AddLearners(vec![DriveId(4)]), vec![1, 2, 3], vec![4]),
         (MembershipChange::Promote(vec![DriveId(4)]), vec![1, 2, 3, 4], vec![]),
         (MembershipChange::Remove(DriveId(dead)), [&survivors[..], &[4]].concat(), vec![]),
     ];

@@ -267,10 +267,12 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             WorkerRequest::ReleaseLease(_done) => self.release_lease().await,
             // This fails harmlessly if the cluster is already initialized.
             WorkerRequest::Bootstrap(members) => drop(self.raft.initialize(members).await),
-            WorkerRequest::ChangeMembership(MembershipChange::AddLearner(drive)) => {
-                // The supervisor repeats the request until the drive is a learner.
+            WorkerRequest::ChangeMembership(MembershipChange::AddLearners(drives)) => {
+                // The supervisor repeats the request until the drives are learners.
                 if self.purge_log_start().await {
-                    drop(self.raft.add_learner(drive, (), false).await);
+                    let change =
+                        ChangeMembers::AddNodes(drives.into_iter().map(|drive| (drive, ())).collect());
+                    drop(self.raft.change_membership(change, true).await);
                 }
             }
             WorkerRequest::ChangeMembership(MembershipChange::Promote(drives)) => {

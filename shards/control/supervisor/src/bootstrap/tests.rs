@@ -188,11 +188,12 @@ fn a_new_drive_joins_although_an_initial_drive_is_dead_unless_its_id_has_a_vote(
 fn the_first_leader_adds_only_the_initial_drives_as_learners() {
     let leader = Scenario::new(1, 4, 0);
     let table = leader.table(&[257, 513, 769, 1025]);
-    let next = |raft: &RaftStatus| leader.drive.next_initial_learner(&table, raft, NOW);
+    let next = |raft: &RaftStatus| leader.drive.missing_learners(&table, raft, NOW);
     let raft = RaftStatus { voters: ids(&[1, 257, 513]), leader: Some(DriveId(1)), ..RaftStatus::default() };
-    assert_eq!(next(&raft), Some(DriveId(769)));
-    assert_eq!(next(&RaftStatus { leader: Some(DriveId(257)), ..raft.clone() }), None);
-    assert_eq!(next(&RaftStatus { learners: ids(&[769]), ..raft }), None);
+    assert_eq!(next(&raft), [DriveId(769)]);
+    assert_eq!(next(&RaftStatus { voters: ids(&[1]), ..raft.clone() }), [257, 513, 769].map(DriveId));
+    assert_eq!(next(&RaftStatus { leader: Some(DriveId(257)), ..raft.clone() }), []);
+    assert_eq!(next(&RaftStatus { learners: ids(&[769]), ..raft }), []);
 }
 
 #[test]

@@ -242,8 +242,10 @@ async fn heartbeats_and_timed_elections_run_while_another_host_is_a_member() {
     cluster.folders.insert(4, tempfile::tempdir().expect("a temporary directory"));
     cluster.start(4);
     let remote = DriveId(4);
-    change_membership(&cluster, MembershipChange::AddLearner(remote), |it| it.learners.contains(&remote))
-        .await;
+    change_membership(&cluster, MembershipChange::AddLearners(vec![remote]), |it| {
+        it.learners.contains(&remote)
+    })
+    .await;
     let old = cluster.leader(&[1, 2, 3, 4]).await;
     // Catching up takes far fewer requests than this.
     let many = cluster.net.borrow().requests + 60;
