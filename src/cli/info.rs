@@ -188,7 +188,7 @@ fn offline(directory: &DataDir, line: &mut impl FnMut(&str, String)) -> Result<V
         line("READ-ONLY", format!("PGs {read_only:?} need repair; run `stria fsck` to see what is lost"));
     }
     let meta = open_meta(&directory.meta_path()?)?;
-    line("buckets", meta.snapshot().buckets.size().to_string());
+    line("buckets", meta.snapshot().buckets.len().to_string());
     for bucket in meta.snapshot().buckets.values() {
         line(&format!("  {}", bucket.name), String::new());
     }

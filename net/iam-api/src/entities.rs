@@ -8,7 +8,7 @@ use crate::{
     ApiCall, Plan,
     error::{ApiError, Code},
     form::check_name,
-    page::page,
+    page::{marker, page},
     response::{self, Node, Response},
 };
 
@@ -105,7 +105,10 @@ impl ApiCall<'_> {
     pub fn list(&self, kind: Kind) -> Result<Plan, ApiError> {
         self.check("*")?;
         let prefix = self.form.path_prefix()?;
-        let all = self.account.all(kind).filter(|entity| entity.path.starts_with(&prefix));
+        let all = self
+            .account
+            .all_from(kind, &marker(&self.form)?)
+            .filter(|entity| entity.path.starts_with(&prefix));
         let list = match kind {
             Kind::User => "Users",
             Kind::Group => "Groups",
@@ -149,7 +152,7 @@ impl ApiCall<'_> {
 
     pub fn get_group(&self) -> Result<Plan, ApiError> {
         let group = self.named(Kind::Group)?;
-        let shown = self.account.effective_members(group).map(|user| {
+        let shown = self.account.effective_members(group, &marker(&self.form)?).map(|user| {
             let is_from_login = !group.members.contains(&user.name);
             (user.name.to_lowercase(), response::membership(self, Kind::User, user, is_from_login))
         });

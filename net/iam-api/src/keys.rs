@@ -63,7 +63,7 @@ impl ApiCall<'_> {
     pub fn list_keys(&self) -> Result<Plan, ApiError> {
         let user = self.owner()?;
         let name = user.as_deref().unwrap_or_default();
-        let keys = self.account.keys.values().filter(|key| key.user == user);
+        let keys = self.account.keys_of(user.as_deref());
         let shown =
             keys.map(|key| (key.id.clone(), Node::Fields(response::key(key, name, self.request.now_ms))));
         Ok(self.reads(Response::with(page(&self.form, "AccessKeyMetadata", shown)?)))

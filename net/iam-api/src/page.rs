@@ -4,6 +4,11 @@ use crate::{error::ApiError, form::Form, response::Node};
 
 type Fields = Vec<(&'static str, Node)>;
 
+/// Returns the request's marker, at which a long list should begin. It is empty for the first page.
+pub fn marker(form: &Form<'_>) -> Result<String, ApiError> {
+    Ok(form.get("Marker")?.unwrap_or_default())
+}
+
 /// One page of items, which come in the order of their names. The response's elements come after
 /// the list itself.
 pub fn page(

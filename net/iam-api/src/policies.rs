@@ -10,7 +10,7 @@ use crate::{
     ApiCall, Plan,
     entities::parameter,
     error::{ApiError, Code},
-    page::{page, select_page},
+    page::{marker, page, select_page},
     response::{self, Node, Response, escaped},
 };
 
@@ -122,21 +122,25 @@ impl ApiCall<'_> {
         let is_attached = self.form.get("OnlyAttached")?.as_deref() == Some("true");
         let usage = self.form.word("PolicyUsageFilter", &USAGES)?.or(is_attached.then_some(USAGES[0]));
         let built_in: Vec<ManagedPolicy> = BUILTIN_POLICIES.iter().map(built_in).collect();
-        let own = self.account.policies.values().map(|policy| &**policy);
-        let mut all: Vec<&ManagedPolicy> = match scope {
-            "AWS" => built_in.iter().collect(),
-            "Local" => own.collect(),
-            _ => own.chain(&built_in).collect(),
+        let is_wanted = |policy: &&ManagedPolicy| {
+            let is_used = |usage| match usage {
+                "PermissionsPolicy" => self.account.attachment_count(&self.arn(policy)) > 0,
+                _ => self.account.boundary_count(&self.arn(policy)) > 0,
+            };
+            policy.path.starts_with(&prefix) && usage.is_none_or(is_used)
         };
-        all.sort_by(|a, b| a.name.cmp(&b.name));
-        let is_used = |policy: &&ManagedPolicy| {
-            let arn = self.arn(policy);
-            self.account.entities.values().any(|entity| uses(entity, &arn, usage))
-        };
-        let wanted = all.into_iter().filter(|policy| policy.path.starts_with(&prefix));
-        let wanted = wanted.filter(|policy| usage.is_none() || is_used(policy));
+        let mut wanted = Vec::new();
+        if scope != "AWS" {
+            let marker = marker(&self.form)?;
+            let own = self.account.policies.seek(|name| *name <= marker).map(|(_, policy)| &**policy);
+            wanted.extend(own.filter(is_wanted).take(self.form.items_max()? + 1));
+        }
+        if scope != "Local" {
+            wanted.extend(built_in.iter().filter(is_wanted));
+        }
+        wanted.sort_by_key(|policy| &policy.name);
         let fields = |policy| Node::Fields(response::policy(self.account, policy, self.arn(policy)));
-        let shown = wanted.map(|policy| (policy.name.clone(), fields(policy)));
+        let shown = wanted.into_iter().map(|policy| (policy.name.clone(), fields(policy)));
         Ok(self.reads(Response::with(page(&self.form, "Policies", shown)?)))
     }
 
@@ -189,14 +193,20 @@ impl ApiCall<'_> {
         let usage = self.form.word("PolicyUsageFilter", &USAGES)?;
         let kinds = ["User", "Group", "Role", "LocalManagedPolicy", "AWSManagedPolicy"];
         let only = self.form.word("EntityFilter", &kinds)?;
-        let matches = self.account.entities.iter().filter(|((kind, _), entity)| {
-            only.is_none_or(|only| only.eq_ignore_ascii_case(kind.name()))
-                && entity.path.starts_with(&prefix)
-                && uses(entity, &arn, usage)
-        });
         // One marker covers all three lists; it sorts as the entities do.
-        let items =
-            matches.map(|((kind, name), entity)| (format!("{}/{name}", *kind as u8), (*kind, entity)));
+        let marker = marker(&self.form)?;
+        let kinds = Kind::ALL
+            .into_iter()
+            .filter(|kind| only.is_none_or(|only| only.eq_ignore_ascii_case(kind.name())));
+        let lists = kinds.filter_map(|kind| {
+            let list = format!("{}/", kind as u8);
+            let first = marker.strip_prefix(&list).or((marker < list).then_some(""))?;
+            let holders = self.account.policy_holders(&arn, kind, first);
+            Some(holders.map(move |entity| (format!("{list}{}", entity.name.to_lowercase()), (kind, entity))))
+        });
+        let items = lists
+            .flatten()
+            .filter(|(_, (_, entity))| entity.path.starts_with(&prefix) && uses(entity, &arn, usage));
         let (entities, mut fields) = select_page(&self.form, items)?;
         for (kind, list, id) in [
             (Kind::Group, "PolicyGroups", "GroupId"),

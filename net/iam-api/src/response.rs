@@ -243,8 +243,8 @@ pub fn tags(tags: &Tags) -> Option<(&'static str, Node)> {
 
 /// The fields of a managed policy in a listing, which omits tags.
 pub fn policy(account: &Account, policy: &ManagedPolicy, arn: String) -> Vec<(&'static str, Node)> {
-    let attached = account.entities.values().filter(|entity| entity.attached.contains(&arn)).count();
-    let bounded = account.entities.values().filter(|it| it.boundary.as_ref() == Some(&arn)).count();
+    let attached = account.attachment_count(&arn);
+    let bounded = account.boundary_count(&arn);
     let changed_ms = policy.versions.values().map(|version| version.created_ms).max().unwrap_or_default();
     vec![
         ("PolicyName", policy.name.as_str().into()),

@@ -383,7 +383,9 @@ impl ApiCall<'_> {
             let policies = Policies { granted: vec![self.everything()], boundary: None, of_key };
             return self.simulate(who, policies, true);
         }
-        let mut entities = self.account.entities.iter().map(|((kind, _), entity)| (*kind, entity));
+        let name = arn.rsplit('/').next().unwrap_or_default();
+        let mut entities =
+            Kind::ALL.into_iter().filter_map(|kind| Some((kind, self.account.entity(kind, name)?)));
         let found = entities.find(|(kind, entity)| self.account.arn(*kind, entity) == arn);
         let (kind, entity) = found.ok_or_else(|| {
             let text = format!("{arn} cannot be found. Give the ARN of a user, group or role.");

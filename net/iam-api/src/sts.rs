@@ -235,7 +235,7 @@ impl ApiCall<'_> {
     pub fn key_info(&self) -> Result<Plan, ApiError> {
         let id = self.form.needed("AccessKeyId")?;
         self.check("*")?;
-        let owner = self.request.accounts.all().find(|account| account.keys.contains_key(&id));
+        let owner = self.request.accounts.by_key(&id);
         let missing = || ApiError::new(Code::ValidationError, format!("The access key {id} is not known."));
         let account = owner.ok_or_else(missing)?;
         Ok(self.reads(Response::with(vec![("Account", account.record.id.as_str().into())])))

@@ -46,12 +46,12 @@ impl ApiCall<'_> {
         self.check("*")?;
         let account = self.account;
         let usage = [
-            ("Users", account.all(Kind::User).count()),
-            ("Groups", account.all(Kind::Group).count()),
-            ("Roles", account.all(Kind::Role).count()),
+            ("Users", account.count(Kind::User)),
+            ("Groups", account.count(Kind::Group)),
+            ("Roles", account.count(Kind::Role)),
             ("Providers", account.providers.len()),
             ("Policies", account.policies.len()),
-            ("AccountAccessKeysPresent", account.keys.values().any(|key| key.user.is_none()).into()),
+            ("AccountAccessKeysPresent", account.keys_of(None).next().is_some().into()),
         ];
         let rows = usage.into_iter().chain(ALWAYS_ZERO.map(|key| (key, 0))).chain(QUOTAS.iter().copied());
         let entries =

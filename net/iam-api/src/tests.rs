@@ -469,3 +469,25 @@ fn simulations_use_the_claims_and_policies_of_a_login() {
         assert!(result.contains(&format!("<HolderType>{holder}<")), "{result}");
     }
 }
+
+#[test]
+fn a_page_visits_only_what_it_lists() {
+    let mut service = Service::new();
+    let arn = "PolicyArn=arn:aws:iam::aws:policy/readwrite";
+    service.ask("Action=CreateGroup&GroupName=all").expect("new");
+    for nth in 100..200 {
+        service.ask(&format!("Action=CreateUser&UserName=n{nth}")).expect("new");
+        service.ask(&format!("Action=CreatePolicy&PolicyName=n{nth}&PolicyDocument={READ}")).expect("new");
+        service.ask(&format!("Action=AddUserToGroup&GroupName=all&UserName=n{nth}")).expect("both exist");
+        service.ask(&format!("Action=AttachUserPolicy&UserName=n{nth}&{arn}")).expect("both exist");
+    }
+    let of_policy = format!("ListEntitiesForPolicy&{arn}&Marker=0/");
+    for list in ["ListUsers&Marker=", "ListPolicies&Marker=", "GetGroup&GroupName=all&Marker=", &of_policy] {
+        let before = stria_base::shared_map::entries_visited();
+        let page = service.ask(&format!("Action={list}n150&MaxItems=2")).expect("listed");
+        assert!(stria_base::shared_map::entries_visited() - before < 10, "{list}");
+        let listed = Vec::from_iter((100..200).filter(|nth| page.contains(&format!("Name>n{nth}<"))));
+        assert_eq!(listed, [151, 152], "{page}");
+        assert!(page.contains("n152</Marker>"), "{page}");
+    }
+}

@@ -76,7 +76,7 @@ impl ApiCall<'_> {
         let name = self.needed("group")?;
         self.check("admin:GetGroup", "iam:GetGroup", Target::Entity(Kind::Group, &name))?;
         let group = self.group(&name)?;
-        let members: Vec<&str> = self.account.effective_members(group).map(|user| &*user.name).collect();
+        let members: Vec<&str> = self.account.effective_members(group, "").map(|user| &*user.name).collect();
         let shown = json!({
             "name": group.name,
             "status": if group.is_disabled { "disabled" } else { "enabled" },

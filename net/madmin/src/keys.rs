@@ -253,9 +253,8 @@ impl ApiCall<'_> {
 
     /// The access keys of a user, without the one that the user is named after.
     fn keys_of(&self, user: Option<&str>) -> Vec<Value> {
-        let is_meant =
-            |key: &&Arc<AccessKey>| key.user.as_deref() == user && key.user.as_ref() != Some(&key.id);
-        self.account.keys.values().filter(is_meant).map(|key| self.shown_key(key)).collect()
+        let is_meant = |key: &&Arc<AccessKey>| key.user.as_ref() != Some(&key.id);
+        self.account.keys_of(user).filter(is_meant).map(|key| self.shown_key(key)).collect()
     }
 
     pub fn list_keys(&self) -> Result<Plan, ApiError> {
@@ -288,8 +287,8 @@ impl ApiCall<'_> {
         let has_keys = !matches!(&*kind, "users-only" | "sts-only");
         let mut rows: BTreeMap<Option<String>, Vec<Value>> =
             wanted.into_iter().map(|user| (user, Vec::new())).collect();
-        for key in self.account.keys.values().filter(|key| has_keys && key.user.as_ref() != Some(&key.id)) {
-            rows.get_mut(&key.user).into_iter().for_each(|keys| keys.push(self.shown_key(key)));
+        for (user, keys) in rows.iter_mut().filter(|_| has_keys) {
+            *keys = self.keys_of(user.as_deref());
         }
         // Several users have one DN if the directory has reused it.
         let mut by_name: BTreeMap<String, Vec<Value>> = BTreeMap::new();

@@ -3,10 +3,7 @@
 //! Clients identify policies by name alone. An account's own policy takes precedence over a
 //! built-in one of the same name.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -117,7 +114,8 @@ impl ApiCall<'_> {
     /// about to be made.
     pub fn attachments(&self, kind: Kind, name: &str, policies: &str) -> Result<Vec<Change>, ApiError> {
         let wanted = self.arns_of(policies)?;
-        let attached = self.account.entity(kind, name).map(|it| it.attached.clone()).unwrap_or_default();
+        let holder = self.account.entity(kind, name);
+        let attached = BTreeSet::from_iter(holder.iter().flat_map(|it| it.attached.iter().cloned()));
         let gone = attached.difference(&wanted).map(|arn| attach(kind, name, arn.clone(), false));
         let new = wanted.difference(&attached).map(|arn| attach(kind, name, arn.clone(), true));
         Ok(gone.chain(new).collect())
@@ -207,8 +205,7 @@ impl ApiCall<'_> {
             return Ok(self.changes(changes, Response::Done));
         };
         let arn = self.account.policy_arn(known);
-        let has_it = |it: &Arc<Entity>| it.attached.contains(&arn) || it.boundary.as_ref() == Some(&arn);
-        if self.account.entities.values().any(has_it) {
+        if self.account.is_policy_in_use(&arn) {
             // This changes the permissions of every entity that the policy is attached to.
             self.check(ATTACH, "iam:CreatePolicyVersion", Target::Policy(&name))?;
         }

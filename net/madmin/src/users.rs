@@ -134,7 +134,7 @@ impl ApiCall<'_> {
         let name = self.needed("accessKey")?;
         self.check("admin:DeleteUser", "iam:DeleteUser", Target::Entity(Kind::User, &name))?;
         let user = self.user(&name)?;
-        let keys = self.account.keys.values().filter(|key| key.user.as_ref() == Some(&user.name));
+        let keys = self.account.keys_of(Some(&user.name));
         let mut changes: Vec<Change> = keys.map(|key| Change::DeleteKey(key.id.clone())).collect();
         changes.extend(self.account.groups_of(&user.name).map(|group| Change::SetMember {
             group: group.name.clone(),

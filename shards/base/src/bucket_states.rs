@@ -5,12 +5,9 @@
 //! record never causes rows to be purged. Bucket ids are never reused, and adjacent tombstones are
 //! merged into ranges, so there is at most one more range than there are live buckets.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::RangeInclusive,
-};
+use std::{collections::BTreeSet, ops::RangeInclusive};
 
-use crate::{BucketId, FixedMap, Versioning, ledger::LedgerRules, reshard::Sharding};
+use crate::{BucketId, SharedMap, Versioning, ledger::LedgerRules, reshard::Sharding};
 
 /// Whether a bucket accepts writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,14 +24,14 @@ pub enum BucketState {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BucketStates {
     /// The first and the last id of each range of deleted buckets.
-    tombstones: BTreeMap<u64, u64>,
+    tombstones: SharedMap<u64, u64>,
     deleting: BTreeSet<BucketId>,
     /// The versioning of the buckets that have any.
-    versioned: FixedMap<BucketId, Versioning>,
+    versioned: SharedMap<BucketId, Versioning>,
     /// The buckets that have ever been resharded.
-    resharded: BTreeMap<BucketId, Sharding>,
+    resharded: SharedMap<BucketId, Sharding>,
     /// The buckets that are ledgers.
-    ledgers: BTreeMap<BucketId, LedgerRules>,
+    ledgers: SharedMap<BucketId, LedgerRules>,
 }
 
 impl BucketStates {
@@ -83,12 +80,6 @@ impl BucketStates {
         self.ledgers.get(&bucket)
     }
 
-    /// Whether any bucket is a ledger.
-    #[must_use]
-    pub fn has_ledgers(&self) -> bool {
-        !self.ledgers.is_empty()
-    }
-
     /// The buckets that are being resharded.
     pub fn reshardings(&self) -> impl Iterator<Item = (BucketId, &Sharding)> {
         self.resharded.iter().filter(|(_, of)| of.is_changing()).map(|(bucket, of)| (*bucket, of))
@@ -98,13 +89,13 @@ impl BucketStates {
     pub fn add_tombstones(&mut self, ids: RangeInclusive<u64>) {
         let (first, last) = ids.into_inner();
         let following = last.checked_add(1).and_then(|next| self.tombstones.remove(&next));
-        let preceding = self.tombstones.range(..first).next_back().filter(|(_, end)| **end == first - 1);
+        let preceding = self.tombstones.floor(&first).filter(|(_, end)| first.checked_sub(1) == Some(**end));
         self.tombstones.insert(preceding.map_or(first, |(start, _)| *start), following.unwrap_or(last));
     }
 
     /// The first and the last id of each range of deleted buckets.
     #[must_use]
-    pub fn tombstones(&self) -> &BTreeMap<u64, u64> {
+    pub fn tombstones(&self) -> &SharedMap<u64, u64> {
         &self.tombstones
     }
 
@@ -118,7 +109,7 @@ impl BucketStates {
     /// learned of it.
     #[must_use]
     pub fn of(&self, bucket: BucketId) -> BucketState {
-        if self.tombstones.range(..=bucket.0).next_back().is_some_and(|(_, last)| bucket.0 <= *last) {
+        if self.tombstones.floor(&bucket.0).is_some_and(|(_, last)| bucket.0 <= *last) {
             BucketState::Gone
         } else if self.deleting.contains(&bucket) {
             BucketState::Deleting
@@ -151,7 +142,7 @@ mod tests {
         for id in [0, 2, 5, 1, 4] {
             states.set(BucketId(id), Gone);
         }
-        assert_eq!(*states.tombstones(), BTreeMap::from([(0, 2), (4, 5)]));
+        assert_eq!(*states.tombstones(), SharedMap::from_iter([(0, 2), (4, 5)]));
         assert_eq!(states.of(BucketId(3)), Open);
     }
 }

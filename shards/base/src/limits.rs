@@ -40,12 +40,14 @@ pub const PART_BYTES_MIN: u64 = 5 * MIB;
 /// Largest body of a single PUT, and largest part of a multipart upload.
 pub const PUT_BYTES_MAX: u64 = 5 * GIB;
 /// The largest number of buckets of one account.
-pub const BUCKETS_MAX: usize = 10_000;
+pub const BUCKETS_MAX: usize = 100_000;
+/// The largest page of buckets that a client may ask for.
+pub const LIST_BUCKETS_MAX: usize = 10_000;
 /// The largest number of bytes of all configurations of one bucket together.
 pub const BUCKET_CONFIG_BYTES_MAX: usize = MIB as usize;
 /// The largest number of bytes of the configurations of all buckets of one account together: every
 /// core's snapshot has them in memory.
-pub const ACCOUNT_CONFIG_BYTES_MAX: usize = 16 * MIB as usize;
+pub const ACCOUNT_CONFIG_BYTES_MAX: usize = 64 * MIB as usize;
 /// Longest lifetime of a presigned URL.
 pub const PRESIGN_SECONDS_MAX: u64 = 7 * 24 * 3600;
 /// Largest tolerated difference between a request's date and the server's time.

@@ -1,9 +1,9 @@
 //! Quota limits, and the quotas that apply to each bucket.
 
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
-use crate::BucketId;
+use crate::{BucketId, SharedMap, SharedSet};
 
 /// A number of bytes and objects: a quota limit, a usage, or the needs of a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,7 +39,30 @@ impl Amount {
 pub struct Quotas {
     /// The limit of each quota, by the ARN of its bucket, user or account. `u64::MAX` means
     /// unlimited.
-    pub limits: BTreeMap<Arc<str>, Amount>,
-    /// The ARNs of the quotas that apply to each bucket.
-    pub of_bucket: BTreeMap<BucketId, Vec<Arc<str>>>,
+    pub limits: SharedMap<Arc<str>, Amount>,
+    /// The ARNs of the quotas that apply to each bucket. Only [`Self::assign`] may change it.
+    pub of_bucket: SharedMap<BucketId, Vec<Arc<str>>>,
+    /// The inverse of `of_bucket`.
+    buckets: SharedSet<(Arc<str>, BucketId)>,
+}
+
+impl Quotas {
+    /// Sets the quotas that apply to `bucket`.
+    pub fn assign(&mut self, bucket: BucketId, arns: Vec<Arc<str>>) {
+        for arn in self.of_bucket.remove(&bucket).into_iter().flatten() {
+            self.buckets.remove(&(arn, bucket));
+        }
+        for arn in &arns {
+            self.buckets.insert((arn.clone(), bucket));
+        }
+        if !arns.is_empty() {
+            self.of_bucket.insert(bucket, arns);
+        }
+    }
+
+    /// Returns the buckets to which the quota with this ARN applies.
+    pub fn buckets_under(&self, arn: &str) -> impl Iterator<Item = BucketId> {
+        let from_first = self.buckets.iter_from(&(arn.into(), BucketId(0)));
+        from_first.take_while(move |(quota, _)| **quota == *arn).map(|(_, bucket)| *bucket)
+    }
 }

@@ -102,8 +102,8 @@ struct Reservation {
 pub(crate) struct QuotaAccount {
     quotas: Arc<Quotas>,
     allotments: BTreeMap<Arc<str>, Allotment>,
-    /// The last counted usage of each key prefix, for buckets that have quotas.
-    counted: BTreeMap<Group, Amount>,
+    /// The last counted usage of each key prefix, while any quota exists.
+    counted: BTreeMap<(BucketId, Group), Amount>,
     /// The open reservations, by id.
     reservations: FixedMap<u64, Reservation>,
     next_reservation_id: u64,
@@ -114,11 +114,46 @@ pub(crate) struct QuotaAccount {
 }
 
 impl QuotaAccount {
-    /// Replaces the quotas. The rows must be recounted before the next reservation.
+    /// Replaces the quotas. If a limit has changed, the shard must request a new allotment. After
+    /// the first quota, the rows must be counted before the next reservation.
     pub fn set_quotas(&mut self, quotas: &Arc<Quotas>) {
-        if !Arc::ptr_eq(&self.quotas, quotas) {
-            self.quotas = quotas.clone();
-            self.is_stale = true;
+        if Arc::ptr_eq(&self.quotas, quotas) {
+            return;
+        }
+        let before = std::mem::replace(&mut self.quotas, quotas.clone());
+        self.is_stale |= before.limits.is_empty() || quotas.limits.is_empty();
+        if self.is_stale {
+            return;
+        }
+        for change in quotas.limits.changes_since(&before.limits) {
+            let mut part = self.allotments.remove(change.key).unwrap_or_default();
+            let Some(limit) = change.new else { continue };
+            part.limit = *limit;
+            part.allotment = Amount::default();
+            if self.uses_credit {
+                part.used = Amount::default();
+            }
+            self.allotments.insert(change.key.clone(), part);
+        }
+        let mut reserved: BTreeMap<BucketId, Amount> = BTreeMap::new();
+        for reservation in self.reservations.values() {
+            let sum = reserved.entry(reservation.bucket).or_default();
+            *sum = sum.plus(reservation.amount);
+        }
+        for change in quotas.of_bucket.changes_since(&before.of_bucket) {
+            let bucket = *change.key;
+            let groups = self.counted.range((bucket, [0; GROUP_BYTES])..=(bucket, [u8::MAX; GROUP_BYTES]));
+            let used = groups.fold(Amount::default(), |sum, (_, amount)| sum.plus(*amount));
+            let reserved = reserved.get(&bucket).copied().unwrap_or_default();
+            let mut charge = |names: Option<&Vec<Arc<str>>>, operation: fn(Amount, Amount) -> Amount| {
+                for name in names.into_iter().flatten() {
+                    let Some(part) = self.allotments.get_mut(name) else { continue };
+                    part.used = operation(part.used, used);
+                    part.reserved = operation(part.reserved, reserved);
+                }
+            };
+            charge(change.old, Amount::minus);
+            charge(change.new, Amount::plus);
         }
     }
 
@@ -129,9 +164,7 @@ impl QuotaAccount {
     }
 
     pub fn buckets_under(&self, quota: &str) -> Vec<BucketId> {
-        let under =
-            self.quotas.of_bucket.iter().filter(|(_, names)| names.iter().any(|name| **name == *quota));
-        under.map(|(bucket, _)| *bucket).collect()
+        self.quotas.buckets_under(quota).collect()
     }
 
     pub fn has_any(&self) -> bool {
@@ -172,16 +205,21 @@ impl QuotaAccount {
 
     /// Counts a group of rows that changed.
     pub fn count(&mut self, group: Group, sum: PrefixUsage) {
-        let Some((bucket, kind)) = keys::bucket_and_kind(&group).filter(|_| !self.uses_credit) else {
+        let Some((bucket, kind)) =
+            keys::bucket_and_kind(&group).filter(|_| !self.uses_credit && self.has_any())
+        else {
             return;
         };
-        let Some(names) = self.quotas.of_bucket.get(&bucket) else { return };
         let objects = if kind == keys::kind::OBJECT { sum.rows } else { 0 };
         let now = Amount { bytes: sum.body_bytes, objects };
-        let then = self.counted.insert(group, now).unwrap_or_default();
-        for name in names {
+        let then = if now == Amount::default() {
+            self.counted.remove(&(bucket, group))
+        } else {
+            self.counted.insert((bucket, group), now)
+        };
+        for name in self.quotas.of_bucket.get(&bucket).into_iter().flatten() {
             if let Some(part) = self.allotments.get_mut(name) {
-                part.used = part.used.plus(now).minus(then);
+                part.used = part.used.plus(now).minus(then.unwrap_or_default());
             }
         }
     }

@@ -9,7 +9,7 @@ use stria_engine::{
     outbox::{AttributedWrite, Cause, GetQueues, QueueStats},
 };
 use stria_identity::Identities;
-use stria_meta::{Bucket, Snapshot};
+use stria_meta::{Bucket, BucketProperty, Snapshot};
 
 use super::{CoreState, ShardState, remotes::Remotes};
 use crate::telemetry::metrics::outbox::{OutboxReport, QueueLabels, QueueMetrics, SiteMetrics};
@@ -42,12 +42,10 @@ impl CoreState {
         if !previous.cluster.drives.keys().eq(snapshot.cluster.drives.keys()) {
             self.endpoints.clear();
         }
-        if is_first || !previous.buckets.ptr_eq(&snapshot.buckets) {
-            self.counters.traffic.retain(|name| snapshot.buckets.contains_key(name));
-            self.access_logs
-                .is_enabled
-                .set(snapshot.buckets.values().any(|it| it.settings.logging.is_some()));
+        for change in snapshot.buckets.changes_since(&previous.buckets).iter().filter(|it| it.new.is_none()) {
+            self.counters.traffic.remove(change.key);
         }
+        self.access_logs.is_enabled.set(snapshot.buckets_with(BucketProperty::Logging, "").next().is_some());
     }
 
     /// Returns the rules for the outbox of `bucket`, if it has any.

@@ -28,7 +28,7 @@ use stria_gateway::{
         wire_class,
     },
 };
-use stria_meta::Bucket;
+use stria_meta::{Bucket, BucketProperty};
 use stria_s3::{ErrorCode, S3Error};
 use stria_select::{Cell, ColumnType, ParquetWriter};
 use stria_sse::{KeyEnvelope, Method};
@@ -432,7 +432,7 @@ impl Job for InventoryJob {
 
     fn is_due(&self) -> bool {
         self.state.shared.lease.allows_writes()
-            && self.state.snapshot.borrow().buckets.values().any(|it| !it.settings.inventories.is_empty())
+            && self.state.snapshot.borrow().buckets_with(BucketProperty::Inventory, "").next().is_some()
     }
 
     async fn run(&mut self) -> Result<(), JobError> {
@@ -442,7 +442,7 @@ impl Job for InventoryJob {
             snapshot.services.is_home_of(bucket)
                 && state.pgs_of(bucket).next().is_some_and(|pg| state.router.is_serving(pg))
         };
-        for bucket in snapshot.buckets.values().filter(is_own) {
+        for bucket in snapshot.buckets_with(BucketProperty::Inventory, "").filter(is_own) {
             for (id, inventory) in
                 bucket.settings.inventories.iter().filter(|(_, inventory)| inventory.is_enabled)
             {

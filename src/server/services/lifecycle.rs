@@ -3,7 +3,13 @@
 //!
 //! The job is throttled to `--maintenance-share`.
 
-use std::{cell::Cell, collections::BTreeMap, ops::Range, rc::Rc, sync::Arc};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    ops::Range,
+    rc::Rc,
+    sync::Arc,
+};
 
 use stria_base::{PgId, Throttle};
 use stria_bucket::{StorageClass, lifecycle::Lifecycle};
@@ -17,7 +23,7 @@ use stria_gateway::{
     context::{CoreState, ShardState},
     telemetry::logs::ObjectAccess,
 };
-use stria_meta::{Bucket, Snapshot};
+use stria_meta::{Bucket, BucketProperty, Snapshot};
 use stria_peer::clock;
 use stria_services::{
     BucketScan,
@@ -38,10 +44,25 @@ struct LastPasses {
 
 /// The conditions under which no pass is due.
 struct IdleState {
-    snapshot: Arc<Snapshot>,
+    snapshot: RefCell<Arc<Snapshot>>,
     valid_ms: Range<u64>,
     /// The PGs that were served; `None` if no bucket has rules.
     served: Option<Vec<PgId>>,
+}
+
+impl IdleState {
+    /// Adopts `current` and returns `true`, unless it has a change that may make a pass due.
+    fn advance_to(&self, current: &Arc<Snapshot>) -> bool {
+        let mut known = self.snapshot.borrow_mut();
+        let changes = current.buckets.changes_since(&known.buckets);
+        let is_same = Arc::ptr_eq(&known.services, &current.services)
+            && Arc::ptr_eq(&known.cluster, &current.cluster)
+            && changes.iter().flat_map(|change| change.values()).all(|it| it.settings.lifecycle.is_none());
+        if is_same {
+            *known = current.clone();
+        }
+        is_same
+    }
 }
 
 /// Applies the lifecycle rules of all buckets to the PGs of this shard.
@@ -133,7 +154,7 @@ impl Job for LifecycleJob {
 
     fn is_due(&self) -> bool {
         let is_idle = self.idle.as_ref().is_some_and(|idle| {
-            Arc::ptr_eq(&idle.snapshot, &self.state.snapshot.borrow())
+            idle.advance_to(&self.state.snapshot.borrow())
                 && idle.valid_ms.contains(&self.state.now_ms())
                 && idle.served.as_ref().is_none_or(|served| self.served_pgs().eq(served.iter().copied()))
         });
@@ -147,8 +168,8 @@ impl Job for LifecycleJob {
         }
         let (snapshot, served) = (self.state.snapshot.borrow().clone(), Vec::from_iter(self.served_pgs()));
         let mut passes = BTreeMap::new();
-        let with_rules =
-            Vec::from_iter(snapshot.buckets.values().filter_map(|it| Some((it, active_rules(it)?))));
+        let buckets = snapshot.buckets_with(BucketProperty::Lifecycle, "");
+        let with_rules = Vec::from_iter(buckets.filter_map(|it| Some((it, active_rules(it)?))));
         for (bucket, rules) in with_rules.iter().copied() {
             let progress =
                 Progress { done: passes.len() as u64, total: with_rules.len() as u64, unit: "buckets" };
@@ -164,7 +185,7 @@ impl Job for LifecycleJob {
         let to_ms = ranges().map(|valid_ms| valid_ms.end).min().unwrap_or(u64::MAX);
         let served = Some(served).filter(|_| !passes.is_empty());
         (self.last_passes, self.idle) =
-            (passes, Some(IdleState { snapshot, valid_ms: from_ms..to_ms, served }));
+            (passes, Some(IdleState { snapshot: snapshot.into(), valid_ms: from_ms..to_ms, served }));
         self.failure.take().map_or(Ok(()), |failure| Err(failure.into()))
     }
 }

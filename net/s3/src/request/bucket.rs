@@ -4,7 +4,7 @@
 //! Invariant: a location constraint is text of the client's; the server decides whether it serves
 //! that region. Runs on any core.
 
-use stria_base::limits::BUCKETS_MAX;
+use stria_base::limits::LIST_BUCKETS_MAX;
 use stria_bucket::{Ownership, TagSet};
 use stria_http::Head;
 
@@ -109,8 +109,8 @@ impl ListBuckets {
         let query = route.query;
         let max_buckets = match text(query, "max-buckets")? {
             None => None,
-            Some(_) => match count(query, "max-buckets", BUCKETS_MAX + 1)? {
-                max if (1..=BUCKETS_MAX).contains(&max) => Some(max),
+            Some(_) => match count(query, "max-buckets", LIST_BUCKETS_MAX + 1)? {
+                max if (1..=LIST_BUCKETS_MAX).contains(&max) => Some(max),
                 _ => {
                     let message = "Argument max-buckets must be an integer between 1 and 10000";
                     return Err(S3Error::new(ErrorCode::InvalidArgument, message));

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use stria_iam::Dialect;
 
 use crate::{
-    callers::{self, Secrets},
     command::{AccountError, Change, Command},
+    derive::AccountUpdate,
     external::External,
+    index::Relation,
     quota,
     record::{
         AccessKey, AccountRecord, Document, Entity, Kind, ManagedPolicy, PolicyVersion, Provider, Quota,
@@ -18,15 +19,15 @@ use crate::{
 };
 
 /// Most users of an account.
-pub const USERS_MAX: usize = 5_000;
+pub const USERS_MAX: usize = 100_000;
 /// Most groups of an account.
-pub const GROUPS_MAX: usize = 300;
+pub const GROUPS_MAX: usize = 100_000;
 /// Most roles of an account.
-pub const ROLES_MAX: usize = 1_000;
+pub const ROLES_MAX: usize = 100_000;
 /// Most identity provider of an account.
 const PROVIDERS_MAX: usize = 100;
 /// Most managed policies of an account.
-pub const POLICIES_MAX: usize = 1_500;
+pub const POLICIES_MAX: usize = 100_000;
 /// Most versions of a managed policy.
 pub const VERSIONS_MAX: usize = 5;
 /// Managed policies that IAM's API attaches to one user, group or role. MinIO's API has no such
@@ -47,50 +48,41 @@ impl Accounts {
     pub fn apply(&self, command: &Command) -> Result<Self, AccountError> {
         let (id, known) = (&command.account, self.accounts.get(&command.account));
         let mut next = self.clone();
-        let account = match (&command.change, known) {
+        match (&command.change, known) {
             (Change::CreateAccount { name, canonical_id, now_ms, root_key }, known) => {
-                let is_taken = |it: &Arc<Account>| it.record.name.eq_ignore_ascii_case(name);
-                if known.is_some() || self.all().any(is_taken) {
+                if known.is_some() || self.names.contains(&name.to_ascii_lowercase()) {
                     return Err(AccountError::Exists(format!("The account {name} exists already.")));
                 }
                 let (name, canonical_id) = (name.clone(), canonical_id.clone());
                 let record =
                     AccountRecord { id: id.clone(), name, canonical_id, created_ms: *now_ms, quota: None };
                 let keys = root_key.iter().map(|key| (key.id.clone(), Arc::new(key.clone())));
-                Account { keys: keys.collect(), ..Account::new(record) }
+                let account = Account { keys: keys.collect(), ..Account::new(record) };
+                self.check_new_keys(&account.emptied(), &account)?;
+                next.install_new(id, account);
             }
             (_, None) => return Err(AccountError::Missing(format!("The account {id} cannot be found."))),
             (Change::DeleteAccount, Some(known)) => {
                 known.check_empty()?;
-                next.forget(known);
-                return Ok(next);
+                next.uninstall(id, known);
             }
             (change, Some(known)) => {
                 let mut account = Account::clone(known);
                 account.change(change)?;
-                let others = || self.all().filter(|other| other.record.id != *id);
-                quota::check(known, &account, others().map(|other| &**other))?;
-                let mut made = account.keys.keys().filter(|key| !known.keys.contains_key(*key));
-                match made.find(|key| others().any(|other| other.keys.contains_key(*key))) {
-                    Some(key) => return Err(key_exists(key)),
-                    None => account,
-                }
+                let update = AccountUpdate::new(known, account);
+                quota::check(&update, self.memory_bytes)?;
+                self.check_new_keys(known, &update.after)?;
+                next.install(id, update);
             }
-        };
-        let secrets =
-            Secrets { opener: &self.opener, known: known.map(|known| (&**known, &self.identities)) };
-        let identities = callers::of_account(&account, &secrets);
-        known.iter().for_each(|known| next.forget(known));
-        next.identities.extend(identities);
-        next.by_canonical_id.insert(account.record.canonical_id.clone(), id.clone());
-        next.accounts.insert(id.clone(), Arc::new(account));
+        }
         Ok(next)
     }
 
-    fn forget(&mut self, account: &Account) {
-        account.keys.keys().for_each(|key| drop(self.identities.remove(&**key)));
-        self.by_canonical_id.remove(&account.record.canonical_id);
-        self.accounts.remove(&account.record.id);
+    /// Refuses new access keys whose ids another account has.
+    fn check_new_keys(&self, before: &Account, after: &Account) -> Result<(), AccountError> {
+        let changes = after.keys.changes_since(&before.keys);
+        let taken = changes.iter().find(|change| change.old.is_none() && self.by_key(change.key).is_some());
+        taken.map_or(Ok(()), |change| Err(key_exists(change.key)))
     }
 }
 
@@ -119,6 +111,7 @@ fn changed<T: Clone>(slot: &mut Arc<T>) -> &mut T {
 
 impl Account {
     fn change(&mut self, change: &Change) -> Result<(), AccountError> {
+        let before = self.clone();
         match change {
             Change::CreateAccount { .. } | Change::DeleteAccount => {}
             Change::Create(kind, entity) => self.create(*kind, entity)?,
@@ -182,6 +175,7 @@ impl Account {
             Change::SetRate { key, rate } => self.key_mut(key)?.rate = *rate,
             Change::All(changes) => return changes.iter().try_for_each(|change| self.change(change)),
         }
+        self.reindex(&before);
         Ok(())
     }
 
@@ -211,10 +205,6 @@ impl Account {
             return Ok(());
         }
         let renewed = Entity { external: Some(Box::new(external.clone())), ..Entity::clone(&known) };
-        if known.external.iter().any(|it| it.subject != external.subject) {
-            self.index.remove(Kind::User, &known);
-            self.index.insert(Kind::User, &renewed);
-        }
         self.entities.insert((Kind::User, known.name.to_lowercase()), Arc::new(renewed));
         Ok(())
     }
@@ -329,7 +319,7 @@ impl Account {
             let text = format!("{} with name {name} already exists.", capital(kind));
             return Err(AccountError::Exists(text));
         }
-        if self.all(kind).count() >= most {
+        if self.count(kind) >= most {
             return Err(limit(what, most));
         }
         self.check_boundary(entity.boundary.as_ref())?;
@@ -339,7 +329,7 @@ impl Account {
 
     fn delete(&mut self, kind: Kind, name: &str) -> Result<(), AccountError> {
         let entity = self.entity(kind, name).ok_or_else(|| missing(kind.name(), name))?;
-        let has_keys = || self.keys.values().any(|key| key.user.as_ref() == Some(&entity.name));
+        let has_keys = || self.keys_of(Some(&entity.name)).next().is_some();
         let in_use = match () {
             () if kind == Kind::User && has_keys() => Some("must delete access keys first"),
             () if !entity.attached.is_empty() => Some("must detach all policies first"),
@@ -370,13 +360,14 @@ impl Account {
         (renamed.name, renamed.path) = (new_name.to_owned(), new_path.to_owned());
         self.insert_entity(kind, entity);
         if kind == Kind::User {
-            for group in self.entities.values_mut().filter(|entity| entity.members.contains(&old_name)) {
-                let members = &mut changed(group).members;
+            let before = self.clone();
+            for group in before.groups_of(&old_name) {
+                let members = &mut self.entity_mut(Kind::Group, &group.name)?.members;
                 members.remove(&old_name);
                 members.insert(new_name.to_owned());
             }
-            for key in self.keys.values_mut().filter(|key| key.user.as_ref() == Some(&old_name)) {
-                changed(key).user = Some(new_name.to_owned());
+            for key in before.keys_of(Some(&old_name)) {
+                self.key_mut(&key.id)?.user = Some(new_name.to_owned());
             }
         }
         Ok(())
@@ -384,7 +375,7 @@ impl Account {
 
     fn create_policy(&mut self, policy: &ManagedPolicy) -> Result<(), AccountError> {
         // Like all names of IAM, those of policies differ in more than case.
-        if self.policies.keys().any(|known| known.eq_ignore_ascii_case(&policy.name)) {
+        if self.index.targets(Relation::PolicyName, &policy.name.to_ascii_lowercase(), "").next().is_some() {
             return Err(AccountError::Exists(format!("A policy called {} already exists.", policy.name)));
         }
         if self.policies.len() >= POLICIES_MAX {
@@ -397,9 +388,7 @@ impl Account {
 
     fn delete_policy(&mut self, name: &str) -> Result<(), AccountError> {
         let policy = self.policies.get(name).ok_or_else(|| missing("policy", name))?;
-        let arn = self.policy_arn(policy);
-        let holds = |it: &Arc<Entity>| it.attached.contains(&arn) || it.boundary.as_ref() == Some(&arn);
-        if self.entities.values().any(holds) {
+        if self.is_policy_in_use(&self.policy_arn(policy)) {
             return Err(AccountError::InUse("Cannot delete a policy attached to entities.".to_owned()));
         }
         if policy.versions.len() > 1 {
@@ -462,13 +451,15 @@ impl Account {
             self.entity(Kind::User, user).ok_or_else(|| missing("user", user))?;
         }
         // Drop expired keys, or they would count towards the limit forever.
-        let expired = self.keys.extract_if(.., |_, known| {
-            known.user == key.user && known.expires_ms.is_some_and(|end_ms| end_ms <= key.created_ms)
-        });
-        for (id, dropped) in expired {
+        let mut held = Vec::from_iter(self.keys_of(key.user.as_deref()).cloned());
+        let expired =
+            held.extract_if(.., |known| known.expires_ms.is_some_and(|end_ms| end_ms <= key.created_ms));
+        for dropped in expired {
+            let id = &dropped.id;
             assert!(dropped.expires_ms.unwrap_or(u64::MAX) <= key.created_ms, "valid key {id} is dropped");
+            self.keys.remove(id);
         }
-        if self.keys.values().filter(|known| known.user == key.user).count() >= KEYS_MAX {
+        if held.len() >= KEYS_MAX {
             return Err(limit("AccessKeysPerUser", KEYS_MAX));
         }
         self.keys.insert(key.id.clone(), Arc::new(key.clone()));

@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use stria_base::hash::hash64;
+use stria_base::{SharedMap, hash::hash64};
 use stria_iam::{Permissions, Policy, Principal};
 use zeroize::Zeroizing;
 
@@ -54,33 +54,36 @@ impl fmt::Debug for Identity {
 /// identities, because decrypting one takes microseconds and an account may have thousands.
 pub(crate) struct Secrets<'a> {
     pub(crate) opener: &'a SecretDecryptor,
-    /// The account before the change, and all identities of that time; `None` when nothing is open
-    /// yet.
-    pub(crate) known: Option<(&'a Account, &'a BTreeMap<Box<str>, Arc<Identity>>)>,
+    /// The account before the change.
+    pub(crate) account: &'a Account,
+    /// All identities before the change.
+    pub(crate) identities: &'a SharedMap<Arc<str>, Arc<Identity>>,
 }
 
 impl Secrets<'_> {
     /// The secret of a key; `None` when the root key that sealed it is missing.
     fn of(&self, key: &Arc<AccessKey>) -> Option<Zeroizing<String>> {
-        let open = self.known.and_then(|(account, identities)| {
-            let same = account.keys.get(&key.id).filter(|known| Arc::ptr_eq(known, key))?;
-            Some(identities.get(&*same.id)?.secret_key.clone())
-        });
-        open.or_else(|| self.opener.open(key))
+        let same = self.account.keys.get(&key.id).filter(|known| Arc::ptr_eq(known, key));
+        let identity = same.and_then(|key| self.identities.get(&*key.id));
+        identity.map(|identity| identity.secret_key.clone()).or_else(|| self.opener.open(key))
     }
 }
 
-/// The identities of all access keys of an account that may be used.
-pub(crate) fn of_account(account: &Account, secrets: &Secrets<'_>) -> Vec<(Box<str>, Arc<Identity>)> {
+/// Returns the ids of the access keys of a holder, each with its identity if it may be used.
+pub(crate) fn of_holder<'a>(
+    account: &'a Account,
+    holder: &str,
+    secrets: &Secrets<'_>,
+) -> Vec<(&'a str, Option<Identity>)> {
     // The keys of one user share its permissions.
     let mut principals = BTreeMap::new();
-    let usable = account.keys.values().filter(|key| key.is_active);
-    let with_identity = usable.filter_map(|key| {
+    let with_identity = account.keys_of_holder(holder).map(|key| {
         let principal = principals.entry(&key.user).or_insert_with(|| match &key.user {
             None => Some(root(account)),
             Some(user) => entity(account, account.entity(Kind::User, user)?),
         });
-        Some(((*key.id).into(), Arc::new(identity(account, key, principal.clone()?, secrets)?)))
+        let usable = principal.clone().filter(|_| key.is_active);
+        (key.id.as_str(), usable.and_then(|principal| identity(account, key, principal, secrets)))
     });
     with_identity.collect()
 }

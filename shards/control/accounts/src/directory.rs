@@ -47,7 +47,7 @@ pub fn normalize(dn: &str) -> String {
     normal
 }
 
-fn group_name(dn: &str) -> String {
+pub(crate) fn group_name(dn: &str) -> String {
     let mut name = String::new();
     for byte in normalize(dn).bytes() {
         if byte.is_ascii_alphanumeric() || b"=,.@_-".contains(&byte) {

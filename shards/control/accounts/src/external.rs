@@ -8,7 +8,7 @@
 //! with a wrong option nor a directory that briefly fails to find a user destroys a key.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, LazyLock},
 };
 
@@ -20,6 +20,7 @@ use crate::{
     builtin,
     command::Change,
     directory,
+    index::Relation,
     record::{Document, Entity, Kind},
     state::{Account, Accounts},
 };
@@ -123,8 +124,7 @@ impl Account {
         let person = |it: &External| {
             (it.subject == external.subject) && it.identity.provider == external.identity.provider
         };
-        let names = self.index.candidates(Kind::User, &external.subject);
-        let mut users = names.filter_map(|name| self.entity(Kind::User, name));
+        let mut users = self.linked(Relation::Id(Kind::User), &external.subject, Kind::User, "");
         users.find(|user| user.external.as_deref().is_some_and(person))
     }
 
@@ -155,17 +155,23 @@ impl Account {
     /// Returns the groups of `user` by name: those to which it was added, and those of its login.
     pub fn effective_groups<'a>(&'a self, user: &'a Entity) -> impl Iterator<Item = &'a Arc<Entity>> {
         let of_login = user.external.iter().flat_map(|external| self.external_groups(external));
-        let of_login: BTreeSet<&String> = of_login.map(|group| &group.name).collect();
-        self.all(Kind::Group)
-            .filter(move |group| group.members.contains(&user.name) || of_login.contains(&group.name))
+        let groups = of_login.chain(self.groups_of(&user.name));
+        BTreeMap::from_iter(groups.map(|group| (group.name.to_lowercase(), group))).into_values()
     }
 
-    /// Returns the users whose [effective groups](Self::effective_groups) include `group`, by name.
-    pub fn effective_members<'a>(&'a self, group: &'a Entity) -> impl Iterator<Item = &'a Arc<Entity>> {
-        self.all(Kind::User).filter(move |user| {
-            let mut of_login = user.external.iter().flat_map(|external| self.external_groups(external));
-            group.members.contains(&user.name) || of_login.any(|it| it.name == group.name)
-        })
+    /// Returns the users whose [effective groups](Self::effective_groups) include `group`, by their
+    /// names in lower case, beginning at `first`.
+    pub fn effective_members<'a>(
+        &'a self,
+        group: &'a Entity,
+        first: &str,
+    ) -> impl Iterator<Item = &'a Arc<Entity>> + use<'a> {
+        self.linked(Relation::UserOfGroup, &group.name.to_lowercase(), Kind::User, first).filter(
+            move |user| {
+                let mut of_login = user.external.iter().flat_map(|external| self.external_groups(external));
+                group.members.contains(&user.name) || of_login.any(|it| it.name == group.name)
+            },
+        )
     }
 
     /// Returns the groups that `of` names, and those that stand for its groups in the directory.

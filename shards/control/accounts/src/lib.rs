@@ -3,8 +3,8 @@
 //! Invariant: every change is a [`Command`] that [`Accounts::apply`] validates completely before
 //! applying it, and the same commands always produce the same state. Caller identities are
 //! precomputed when the state changes, not per request. Any core may read a state, but only the
-//! control thread creates new ones. Source of names and limits: IAM user guide, "IAM and AWS STS
-//! quotas".
+//! control thread creates new ones. States share their structure, so a command costs in proportion
+//! to what it changes.
 
 mod apply;
 mod author;
@@ -12,6 +12,7 @@ pub mod bearer;
 mod builtin;
 mod callers;
 mod command;
+mod derive;
 pub mod directory;
 mod external;
 mod index;

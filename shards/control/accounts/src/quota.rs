@@ -4,18 +4,19 @@
 //! machine refuses the same commands. An account above the quota still loads, and accepts every
 //! change that does not make it larger.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     command::AccountError,
-    record::{AccessKey, Document, Entity, Kind},
+    derive::AccountUpdate,
+    record::{AccessKey, Document, Entity, Kind, ManagedPolicy, Provider},
     state::Account,
 };
 
 /// Memory that the IAM state of one account may take, including compiled policies, in bytes.
-pub const ACCOUNT_BYTES_MAX: usize = 32 << 20;
+pub const ACCOUNT_BYTES_MAX: usize = 128 << 20;
 /// Memory that the IAM state of all accounts may take, in bytes.
-const STORE_BYTES_MAX: usize = 4 * ACCOUNT_BYTES_MAX;
+pub(crate) const STORE_BYTES_MAX: usize = 2 * ACCOUNT_BYTES_MAX;
 /// Memory that each account may take even beyond that, so that others cannot lock it out.
 const RESERVED_BYTES: usize = 1 << 20;
 /// Memory that the key policies of one user may take, in bytes. Users create their own keys, so
@@ -30,16 +31,17 @@ const STRING_BYTES: usize = 96;
 const IDENTITY_BYTES: usize = 1_024;
 
 /// Refuses a change that takes an account, one of its users or the store further above a quota.
-pub(crate) fn check<'a>(
-    before: &Account,
-    after: &Account,
-    others: impl Iterator<Item = &'a Account>,
-) -> Result<(), AccountError> {
-    let (of_users, known) = (key_policy_bytes(after), key_policy_bytes(before));
-    let has_grown = |(user, bytes): (_, &usize)| {
-        *bytes > KEY_POLICY_BYTES_MAX && known.get(user).is_none_or(|known| bytes > known)
+/// `store_bytes` is the memory of all accounts before it.
+pub(crate) fn check(update: &AccountUpdate<'_>, store_bytes: usize) -> Result<(), AccountError> {
+    let AccountUpdate { before, after, .. } = update;
+    let changed_keys = after.keys.changes_since(&before.keys);
+    let users =
+        BTreeSet::from_iter(changed_keys.iter().filter_map(|change| Some(change.new?.user.as_deref())));
+    let has_grown = |user| {
+        let bytes = key_policy_bytes(after, user);
+        bytes > KEY_POLICY_BYTES_MAX && bytes > key_policy_bytes(before, user)
     };
-    if of_users.iter().any(has_grown) {
+    if users.into_iter().any(has_grown) {
         let text = format!(
             "Cannot exceed quota for the compiled size of one user's key policies: {KEY_POLICY_BYTES_MAX} bytes"
         );
@@ -52,8 +54,8 @@ pub(crate) fn check<'a>(
         );
         return Err(AccountError::Limit(text));
     }
-    let of_store = || bytes + others.map(Account::memory_bytes).sum::<usize>();
-    if bytes > RESERVED_BYTES && bytes > before.memory_bytes() && of_store() > STORE_BYTES_MAX {
+    let of_store = store_bytes + bytes - before.memory_bytes();
+    if bytes > RESERVED_BYTES && bytes > before.memory_bytes() && of_store > STORE_BYTES_MAX {
         let text = format!(
             "Cannot exceed quota for the compiled size of the IAM state of all accounts: {STORE_BYTES_MAX} bytes"
         );
@@ -62,14 +64,8 @@ pub(crate) fn check<'a>(
     Ok(())
 }
 
-fn key_policy_bytes(account: &Account) -> BTreeMap<Option<&str>, usize> {
-    let mut bytes = BTreeMap::new();
-    for key in account.keys.values() {
-        if let Some(policy) = &key.policy {
-            *bytes.entry(key.user.as_deref()).or_default() += policy.memory_bytes();
-        }
-    }
-    bytes
+fn key_policy_bytes(account: &Account, user: Option<&str>) -> usize {
+    account.keys_of(user).filter_map(|key| key.policy.as_ref()).map(Document::memory_bytes).sum()
 }
 
 fn strings<'s>(all: impl IntoIterator<Item = &'s String>) -> usize {
@@ -80,61 +76,51 @@ fn tags(tags: &BTreeMap<String, String>) -> usize {
     strings(tags.keys().chain(tags.values()))
 }
 
-fn key_bytes(key: &AccessKey) -> usize {
+pub(crate) fn key_bytes(key: &AccessKey) -> usize {
     let texts = [&key.id, &key.sealed, &key.description, &key.name].map(String::len);
     IDENTITY_BYTES + 2 * texts.iter().sum::<usize>() + key.policy.as_ref().map_or(0, Document::memory_bytes)
 }
 
-fn entity_bytes(entity: &Entity) -> usize {
+/// Returns the memory of an entity without its attachments and members, which the index counts.
+pub(crate) fn entity_bytes(entity: &Entity) -> usize {
     let role = entity.role.iter().map(|it| it.trust.memory_bytes() + tags(&it.users) + it.description.len());
     RECORD_BYTES
         + strings([&entity.name, &entity.path].into_iter().chain(&entity.boundary))
-        + strings(entity.attached.iter().chain(&entity.members).chain(entity.inline.keys()))
+        + strings(entity.inline.keys())
         + tags(&entity.tags)
         + entity.external.as_ref().map_or(0, |external| 2 * external.memory_bytes())
         + entity.inline.values().map(Document::memory_bytes).chain(role).sum::<usize>()
+}
+
+pub(crate) fn policy_bytes(policy: &ManagedPolicy) -> usize {
+    let versions = policy.versions.values().map(|version| version.document.memory_bytes());
+    RECORD_BYTES
+        + strings([&policy.name, &policy.path, &policy.description])
+        + tags(&policy.tags)
+        + versions.sum::<usize>()
+}
+
+pub(crate) fn provider_bytes(provider: &Provider) -> usize {
+    let texts = [&provider.url].into_iter().chain(&provider.client_ids).chain(&provider.thumbprints);
+    RECORD_BYTES + tags(&provider.tags) + strings(texts)
+}
+
+/// Returns the bytes that the identities of a holder's keys copy from their user and its groups.
+pub(crate) fn copied_bytes(account: &Account, holder: &str) -> usize {
+    let Some(user) = account.entity(Kind::User, holder) else { return 0 };
+    let copied = account.groups_of(&user.name).chain([user]).map(|entity| {
+        strings([&entity.name])
+            + entity.path.len()
+            + tags(&entity.tags)
+            + 16 * (entity.attached.len() + entity.inline.len())
+    });
+    copied.sum::<usize>() * account.keys_of_holder(holder).count()
 }
 
 impl Account {
     /// Returns an upper estimate of the memory that the account's IAM state takes, in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        let policies = self.policies.values().map(|policy| {
-            let versions = policy.versions.values().map(|version| version.document.memory_bytes());
-            RECORD_BYTES
-                + strings([&policy.name, &policy.path, &policy.description])
-                + tags(&policy.tags)
-                + versions.sum::<usize>()
-        });
-        let providers = self.providers.values().map(|provider| {
-            RECORD_BYTES
-                + tags(&provider.tags)
-                + strings(
-                    [&provider.url].into_iter().chain(&provider.client_ids).chain(&provider.thumbprints),
-                )
-        });
-        let entities = self.entities.values().map(|entity| entity_bytes(entity));
-        let keys = self.keys.values().map(|key| key_bytes(key));
-        policies.chain(providers).chain(entities).chain(keys).sum::<usize>() + self.copied_bytes()
-    }
-
-    /// Returns the bytes that the identities of access keys copy from their users and groups.
-    fn copied_bytes(&self) -> usize {
-        let mut keys: BTreeMap<&str, usize> = BTreeMap::new();
-        for user in self.keys.values().filter_map(|key| key.user.as_deref()) {
-            *keys.entry(user).or_default() += 1;
-        }
-        let keys_of = |user: &String| keys.get(user.as_str()).copied().unwrap_or_default();
-        let copied = |entity: &Entity| {
-            strings([&entity.name])
-                + entity.path.len()
-                + tags(&entity.tags)
-                + 16 * (entity.attached.len() + entity.inline.len())
-        };
-        let users = self.all(Kind::User).map(|user| copied(user) * keys_of(&user.name));
-        let groups = self
-            .all(Kind::Group)
-            .map(|group| copied(group) * group.members.iter().map(keys_of).sum::<usize>());
-        users.chain(groups).sum()
+        self.index.bytes + self.copied_bytes
     }
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use stria_base::Amount;
+use stria_base::{Amount, SharedSet};
 use stria_iam::{Dialect, Policy, PolicyError, PrincipalIds};
 
 /// How much a bucket, or the buckets of a user or account, may have. At least one of the two is
@@ -106,8 +106,8 @@ pub struct Entity {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub inline: BTreeMap<String, Document>,
     /// ARNs of the managed policies that are attached.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub attached: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "SharedSet::is_empty")]
+    pub attached: SharedSet<String>,
     /// ARN of the managed policy that limits what the entity can be allowed; `None` when nothing
     /// does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -116,8 +116,8 @@ pub struct Entity {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<String, String>,
     /// For a group: the names of its users.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub members: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "SharedSet::is_empty")]
+    pub members: SharedSet<String>,
     /// For a user: whether all its access keys are refused. For a group: whether its policies do
     /// not count for its users.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

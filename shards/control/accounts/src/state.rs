@@ -1,26 +1,23 @@
 //! The state of all accounts, and how it is kept on disk: one record for each account, user, group,
 //! policy and key.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use serde::{Serialize, de::DeserializeOwned};
+use stria_base::{SharedMap, SharedSet, shared_map::EntryChange};
 use stria_iam::{Policy, Principal, PrincipalIds, PrincipalPattern};
 use zeroize::Zeroizing;
 
 use crate::{
     builtin,
-    callers::{self, Identity, Secrets},
-    index::EntityIndex,
+    callers::Identity,
+    index::{AccountIndex, Relation, key_holder},
     record::{AccessKey, AccountRecord, Document, Entity, Kind, ManagedPolicy, Provider},
 };
 
 type Open = dyn Fn(&AccessKey) -> Option<Zeroizing<String>> + Send + Sync;
 
-/// Decrypts the stored secrets of access keys. The state holds it, because every change recomputes
+/// Decrypts the stored secrets of access keys. The state holds it, because a change recomputes
 /// identities.
 #[derive(Clone)]
 pub struct SecretDecryptor(Arc<Open>);
@@ -75,20 +72,22 @@ pub struct Grant<'a> {
 }
 
 /// One account with everything in it.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
     /// The account's own record.
     pub record: Arc<AccountRecord>,
     /// Users, groups and roles by kind and name; the name is in lower case, because names differ in
     /// more than case.
-    pub entities: BTreeMap<(Kind, String), Arc<Entity>>,
+    pub entities: SharedMap<(Kind, String), Arc<Entity>>,
     /// Managed policies by their names.
-    pub policies: BTreeMap<String, Arc<ManagedPolicy>>,
+    pub policies: SharedMap<String, Arc<ManagedPolicy>>,
     /// Access keys by their ids.
-    pub keys: BTreeMap<String, Arc<AccessKey>>,
+    pub keys: SharedMap<String, Arc<AccessKey>>,
     /// Identity provider by their names, which are addresses without the scheme.
-    pub providers: BTreeMap<String, Arc<Provider>>,
-    pub(crate) index: EntityIndex,
+    pub providers: SharedMap<String, Arc<Provider>>,
+    pub(crate) index: AccountIndex,
+    /// The memory that the identities of access keys copy from their users and groups.
+    pub(crate) copied_bytes: usize,
 }
 
 impl Account {
@@ -97,11 +96,12 @@ impl Account {
     pub fn new(record: AccountRecord) -> Self {
         Self {
             record: Arc::new(record),
-            entities: BTreeMap::new(),
-            policies: BTreeMap::new(),
-            keys: BTreeMap::new(),
-            providers: BTreeMap::new(),
-            index: EntityIndex::default(),
+            entities: SharedMap::default(),
+            policies: SharedMap::default(),
+            keys: SharedMap::default(),
+            providers: SharedMap::default(),
+            index: AccountIndex::default(),
+            copied_bytes: 0,
         }
     }
 
@@ -113,17 +113,39 @@ impl Account {
 
     /// Returns the user, group or role with this unique id.
     pub(crate) fn entity_by_id(&self, kind: Kind, id: &str) -> Option<&Arc<Entity>> {
-        self.index.candidates(kind, id).filter_map(|name| self.entity(kind, name)).find(|it| it.id == id)
+        self.linked(Relation::Id(kind), id, kind, "").find(|entity| entity.id == id)
+    }
+
+    /// Returns the entities to which `source` is linked, beginning at the name `first`.
+    pub(crate) fn linked<'a>(
+        &'a self,
+        relation: Relation,
+        source: &str,
+        kind: Kind,
+        first: &str,
+    ) -> impl Iterator<Item = &'a Arc<Entity>> + use<'a> {
+        self.index.targets(relation, source, first).filter_map(move |name| self.entity(kind, name))
+    }
+
+    /// Returns an account with the same record and nothing in it.
+    pub(crate) fn emptied(&self) -> Self {
+        Self::new(AccountRecord::clone(&self.record))
+    }
+
+    /// Updates the index, after the records have changed from those of `before`.
+    pub(crate) fn reindex(&mut self, before: &Self) {
+        let mut index = before.index.clone();
+        index.update(before, self);
+        self.index = index;
     }
 
     /// Adds an entity whose name is free.
     pub(crate) fn insert_entity(&mut self, kind: Kind, entity: Arc<Entity>) {
-        self.index.insert(kind, &entity);
         self.entities.insert((kind, entity.name.to_lowercase()), entity);
     }
 
     pub(crate) fn remove_entity(&mut self, kind: Kind, name: &str) -> Option<Arc<Entity>> {
-        self.entities.remove(&(kind, name.to_lowercase())).inspect(|entity| self.index.remove(kind, entity))
+        self.entities.remove(&(kind, name.to_lowercase()))
     }
 
     /// The user of this account that a principal is; `None` for root users, assumed roles and
@@ -149,13 +171,69 @@ impl Account {
 
     /// All entities of a kind, by name.
     pub fn all(&self, kind: Kind) -> impl Iterator<Item = &Arc<Entity>> {
-        let from_first = self.entities.range((kind, String::new())..);
+        self.all_from(kind, "")
+    }
+
+    /// Returns the entities of a kind by their names in lower case, beginning at `first`.
+    pub fn all_from<'a>(
+        &'a self,
+        kind: Kind,
+        first: &str,
+    ) -> impl Iterator<Item = &'a Arc<Entity>> + use<'a> {
+        let from_first = self.entities.seek(|(of, name)| (*of, name.as_str()) < (kind, first));
         from_first.take_while(move |((of, _), _)| *of == kind).map(|(_, entity)| entity)
+    }
+
+    /// Returns the number of entities of a kind.
+    #[must_use]
+    pub fn count(&self, kind: Kind) -> usize {
+        self.index.count(Relation::EntityCount(kind), "")
+    }
+
+    /// Returns the access keys of a user, or of the root user for `None`, by their ids.
+    pub fn keys_of<'a>(&'a self, user: Option<&'a str>) -> impl Iterator<Item = &'a Arc<AccessKey>> {
+        self.keys_of_holder(&key_holder(user)).filter(move |key| key.user.as_deref() == user)
+    }
+
+    pub(crate) fn keys_of_holder<'a>(
+        &'a self,
+        holder: &str,
+    ) -> impl Iterator<Item = &'a Arc<AccessKey>> + use<'a> {
+        self.index.targets(Relation::Key, holder, "").filter_map(|id| self.keys.get(id))
+    }
+
+    /// Like [`Self::all_from`], for the entities that have a policy attached or as their boundary.
+    pub fn policy_holders<'a>(
+        &'a self,
+        arn: &str,
+        kind: Kind,
+        first: &str,
+    ) -> impl Iterator<Item = &'a Arc<Entity>> + use<'a> {
+        self.linked(Relation::PolicyHolder(kind), arn, kind, first)
+    }
+
+    /// Returns the number of entities that have a policy attached.
+    #[must_use]
+    pub fn attachment_count(&self, arn: &str) -> usize {
+        self.index.count(Relation::AttachmentCount, arn)
+    }
+
+    /// Returns the number of entities that have a policy as their boundary.
+    #[must_use]
+    pub fn boundary_count(&self, arn: &str) -> usize {
+        self.index.count(Relation::BoundaryCount, arn)
+    }
+
+    /// Whether any entity has a policy attached or as its boundary.
+    #[must_use]
+    pub fn is_policy_in_use(&self, arn: &str) -> bool {
+        self.attachment_count(arn) + self.boundary_count(arn) > 0
     }
 
     /// The groups to which a user has been added. See also [`Self::effective_groups`].
     pub fn groups_of<'a>(&'a self, user: &'a str) -> impl Iterator<Item = &'a Arc<Entity>> {
-        self.all(Kind::Group).filter(move |group| group.members.contains(user))
+        let groups = self.linked(Relation::GroupOfUser, &user.to_lowercase(), Kind::Group, "");
+        groups.filter(move |group| group.members.contains(user))
     }
 
     /// The policies that permit something to a user, group or role: its own, those attached to it,
@@ -233,11 +311,17 @@ impl Account {
 /// All accounts of a store at one moment. Immutable; shared by all cores.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Accounts {
-    pub(crate) accounts: BTreeMap<String, Arc<Account>>,
+    pub(crate) accounts: SharedMap<String, Arc<Account>>,
     /// Identities by their access keys, for requests.
-    pub(crate) identities: BTreeMap<Box<str>, Arc<Identity>>,
+    pub(crate) identities: SharedMap<Arc<str>, Arc<Identity>>,
     /// Ids of the accounts by their canonical ids.
-    pub(crate) by_canonical_id: BTreeMap<String, String>,
+    pub(crate) by_canonical_id: SharedMap<String, String>,
+    /// Ids of the accounts by their access keys.
+    pub(crate) by_key: SharedMap<Arc<str>, Arc<str>>,
+    /// The names of the accounts, in lower case.
+    pub(crate) names: SharedSet<String>,
+    /// The sum of [`Account::memory_bytes`].
+    pub(crate) memory_bytes: usize,
     pub(crate) opener: SecretDecryptor,
 }
 
@@ -261,9 +345,8 @@ impl Accounts {
     #[must_use]
     pub fn knows(&self, pattern: &PrincipalPattern) -> bool {
         let is_provider = |arn: &str| {
-            let mut all =
-                self.all().flat_map(|it| it.providers.values().map(move |one| it.provider_arn(one)));
-            all.any(|known| known == arn)
+            let account = arn.split(':').nth(4).and_then(|id| self.account(id));
+            account.is_some_and(|it| it.providers.values().any(|provider| it.provider_arn(provider) == arn))
         };
         match pattern {
             PrincipalPattern::Wildcard | PrincipalPattern::Service => true,
@@ -305,7 +388,13 @@ impl Accounts {
     /// The access key with this id, of whichever account; `None` when there is none.
     #[must_use]
     pub fn key(&self, id: &str) -> Option<&Arc<AccessKey>> {
-        self.all().find_map(|account| account.keys.get(id))
+        self.by_key(id)?.keys.get(id)
+    }
+
+    /// Returns the account that has the access key with this id.
+    #[must_use]
+    pub fn by_key(&self, id: &str) -> Option<&Arc<Account>> {
+        self.account(self.by_key.get(id)?)
     }
 
     /// The identity that signs with this access key; `None` when the key does not exist or may not
@@ -349,13 +438,11 @@ impl Accounts {
                 }
             }
         }
-        let accounts: BTreeMap<_, _> = accounts.into_iter().map(|(id, it)| (id, Arc::new(it))).collect();
-        let secrets = Secrets { opener: &opener, known: None };
-        let identities =
-            accounts.values().flat_map(|account| callers::of_account(account, &secrets)).collect();
-        let ids =
-            accounts.values().map(|account| (account.record.canonical_id.clone(), account.record.id.clone()));
-        Ok(Self { by_canonical_id: ids.collect(), accounts, identities, opener })
+        let mut loaded = Self { opener, ..Self::default() };
+        for (id, account) in accounts {
+            loaded.install_new(&id, account);
+        }
+        Ok(loaded)
     }
 
     /// Like [`Self::load`], with the secret decryptor of this state.
@@ -373,15 +460,23 @@ impl Accounts {
     #[must_use]
     pub fn resealed(&self, secrets: &BTreeMap<String, String>) -> Self {
         let mut next = self.clone();
-        for account in next.accounts.values_mut() {
-            for key in account.clone().keys.values() {
+        for (id, before) in &self.accounts {
+            let mut account = Account::clone(before);
+            for key in before.keys.values() {
                 let Some(sealed) = secrets.get(&key.sealed).cloned() else { continue };
-                Arc::make_mut(account)
-                    .keys
-                    .insert(key.id.clone(), Arc::new(AccessKey { sealed, ..AccessKey::clone(key) }));
+                account.keys.insert(key.id.clone(), Arc::new(AccessKey { sealed, ..AccessKey::clone(key) }));
             }
+            account.reindex(before);
+            next.memory_bytes = next.memory_bytes + account.memory_bytes() - before.memory_bytes();
+            next.accounts.insert(id.clone(), Arc::new(account));
         }
         next
+    }
+
+    /// Returns the accounts that differ from those of an earlier state.
+    #[must_use]
+    pub fn changed_accounts<'a>(&'a self, before: &'a Self) -> Vec<EntryChange<'a, String, Arc<Account>>> {
+        self.accounts.changes_since(&before.accounts)
     }
 
     /// The records that differ from those of an earlier state.
@@ -391,30 +486,22 @@ impl Accounts {
     #[must_use]
     pub fn changed_since(&self, before: &Self) -> Vec<Record> {
         let mut changed = Vec::new();
-        let ids: BTreeSet<&String> = self.accounts.keys().chain(before.accounts.keys()).collect();
-        for id in ids {
-            let (now, then) = (self.accounts.get(id), before.accounts.get(id));
-            if now.zip(then).is_some_and(|(now, then)| Arc::ptr_eq(now, then)) {
-                continue;
+        for change in self.changed_accounts(before) {
+            let id = change.key;
+            let record = change.new.map(|account| &account.record);
+            if record != change.old.map(|account| &account.record) {
+                changed.push((id.clone(), record.map(write)));
             }
-            let one = |account: Option<&Arc<Account>>| {
-                account.map(|it| BTreeMap::from([(String::new(), it.record.clone())]))
-            };
-            differences(&mut changed, id, one(now).as_ref(), one(then).as_ref());
-            let (now, then) = (now.map(|it| &**it), then.map(|it| &**it));
-            let named = |account: &Account| {
-                let entities = account.entities.iter();
-                entities.map(|((kind, name), it)| (format!("/{}/{name}", kind.name()), it.clone())).collect()
-            };
-            let entities: [Option<BTreeMap<_, _>>; 2] = [now.map(named), then.map(named)];
-            differences(&mut changed, id, entities[0].as_ref(), entities[1].as_ref());
-            let under = |table: &str| format!("{id}/{table}/");
-            let policies = [now, then].map(|it| it.map(|it| &it.policies));
-            differences(&mut changed, &under("policy"), policies[0], policies[1]);
-            let keys = [now, then].map(|it| it.map(|it| &it.keys));
-            differences(&mut changed, &under("key"), keys[0], keys[1]);
-            let providers = [now, then].map(|it| it.map(|it| &it.providers));
-            differences(&mut changed, &under("provider"), providers[0], providers[1]);
+            let empty = change.values().next().expect("one of the states has the account").emptied();
+            let old = change.old.map_or(&empty, Arc::as_ref);
+            let new = change.new.map_or(&empty, Arc::as_ref);
+            changed.extend(differences(&old.entities, &new.entities, |(kind, name)| {
+                format!("{id}/{}/{name}", kind.name())
+            }));
+            changed.extend(differences(&old.policies, &new.policies, |name| format!("{id}/policy/{name}")));
+            changed.extend(differences(&old.keys, &new.keys, |name| format!("{id}/key/{name}")));
+            changed
+                .extend(differences(&old.providers, &new.providers, |name| format!("{id}/provider/{name}")));
         }
         changed
     }
@@ -424,23 +511,15 @@ fn read<T: DeserializeOwned>(text: &[u8]) -> Result<Arc<T>, serde_json::Error> {
     serde_json::from_slice(text).map(Arc::new)
 }
 
-/// Adds the records of one table that were made, changed or removed. `before` stands in front of
-/// each name.
-fn differences<T: Serialize>(
-    out: &mut Vec<Record>,
-    before: &str,
-    now: Option<&BTreeMap<String, Arc<T>>>,
-    then: Option<&BTreeMap<String, Arc<T>>>,
-) {
-    let is_same = |name: &String, value: &Arc<T>| {
-        then.and_then(|then| then.get(name)).is_some_and(|known| Arc::ptr_eq(known, value))
-    };
-    for (name, value) in now.into_iter().flatten().filter(|(name, value)| !is_same(name, value)) {
-        let text = serde_json::to_vec(&**value).expect("records are texts, numbers and lists");
-        out.push((format!("{before}{name}"), Some(text)));
-    }
-    let is_there = |name: &String| now.is_some_and(|now| now.contains_key(name));
-    for (name, _) in then.into_iter().flatten().filter(|(name, _)| !is_there(name)) {
-        out.push((format!("{before}{name}"), None));
-    }
+fn write<T: Serialize>(record: &Arc<T>) -> Vec<u8> {
+    serde_json::to_vec(&**record).expect("records are texts, numbers and lists")
+}
+
+/// Returns the records of one table that were added, changed or removed.
+fn differences<K: Ord, T: Eq + Serialize>(
+    old: &SharedMap<K, Arc<T>>,
+    new: &SharedMap<K, Arc<T>>,
+    name_of: impl Fn(&K) -> String,
+) -> Vec<Record> {
+    new.changes_since(old).iter().map(|change| (name_of(change.key), change.new.map(write))).collect()
 }

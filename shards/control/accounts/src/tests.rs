@@ -2,6 +2,7 @@
 
 mod external;
 mod golden;
+mod incremental;
 mod oracle;
 mod quota;
 mod transport;

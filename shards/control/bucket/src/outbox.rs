@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use stria_base::{BucketId, FixedMap, SiteName, hash::hash64};
+use stria_base::{BucketId, SharedMap, SiteName, hash::hash64};
 
 use crate::{
     events::{EventName, NotificationRule},
@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The rules of the buckets that have any.
-pub type OutboxRules = FixedMap<BucketId, Arc<BucketRules>>;
+pub type OutboxRules = SharedMap<BucketId, Arc<BucketRules>>;
 
 /// The receiver of a queue's jobs. Outbox rows store the position, so add variants at the end.
 ///

@@ -13,9 +13,10 @@
 
 mod deadlock;
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{fmt, sync::Arc};
 
 use serde::{Deserialize, Serialize};
+use stria_base::SharedMap;
 
 /// Maximum number of held and waiting requests in one namespace.
 pub const REQUESTS_MAX: usize = 1_000;
@@ -138,31 +139,61 @@ impl fmt::Display for LockKind {
 
 /// All locks that have at least one request, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Locks(BTreeMap<String, Arc<Lock>>);
+pub struct Locks {
+    by_name: SharedMap<String, Arc<Lock>>,
+    /// The number of requests in each namespace that has any.
+    requests: SharedMap<String, usize>,
+}
+
+/// Returns the start of a lock's name up to and including the first `/`, if it has one.
+fn namespace_of(name: &str) -> &str {
+    name.find('/').map_or("", |slash| &name[..=slash])
+}
 
 impl Locks {
     /// Builds the table from stored locks.
     #[must_use]
     pub fn load(locks: impl Iterator<Item = (String, Lock)>) -> Self {
-        Self(locks.map(|(name, lock)| (name, Arc::new(lock))).collect())
+        let mut loaded = Self::default();
+        locks.for_each(|(name, lock)| loaded.put(&name, lock));
+        loaded
+    }
+
+    /// Returns the number of requests in the namespace of the lock `name`.
+    fn requests_beside(&self, name: &str) -> usize {
+        self.requests.get(namespace_of(name)).copied().unwrap_or_default()
+    }
+
+    /// Adds or replaces a lock. One without requests is removed.
+    fn put(&mut self, name: &str, lock: Lock) {
+        let replaced = self.get(name).map_or(0, |old| old.requests.len());
+        match self.requests_beside(name) + lock.requests.len() - replaced {
+            0 => self.requests.remove(namespace_of(name)),
+            requests => self.requests.insert(namespace_of(name).to_owned(), requests),
+        };
+        if lock.requests.is_empty() {
+            self.by_name.remove(name);
+        } else {
+            self.by_name.insert(name.to_owned(), Arc::new(lock));
+        }
     }
 
     /// Returns the lock with this name, or `None` if it has no requests.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Arc<Lock>> {
-        self.0.get(name)
+        self.by_name.get(name)
     }
 
     /// Returns all locks, ordered by name.
     pub fn all(&self) -> impl Iterator<Item = (&str, &Arc<Lock>)> {
-        self.0.iter().map(|(name, lock)| (&**name, lock))
+        self.by_name.iter().map(|(name, lock)| (&**name, lock))
     }
 
     /// Returns the locks in the same namespace as `name`.
     fn in_namespace(&self, name: &str) -> impl Iterator<Item = &Lock> {
-        let namespace = name.split_once('/').map_or(String::new(), |(namespace, _)| format!("{namespace}/"));
-        let from = self.0.range(namespace.clone()..);
-        from.take_while(move |(name, _)| name.starts_with(&namespace)).map(|(_, lock)| &**lock)
+        let namespace = namespace_of(name);
+        let from = self.by_name.seek(|name| name.as_str() < namespace);
+        from.take_while(move |(name, _)| name.starts_with(namespace)).map(|(_, lock)| &**lock)
     }
 
     /// Applies a change to the lock `name` and returns the new table. `number` must be higher than
@@ -183,7 +214,7 @@ impl Locks {
                 return Err(LockError::KindMismatch(lock.kind));
             }
             LockChange::Acquire { owner, lease_ms, .. } => {
-                let requests = self.in_namespace(name).map(|lock| lock.requests.len()).sum::<usize>();
+                let requests = self.requests_beside(name);
                 match lock.requests.iter_mut().find(|request| request.owner == *owner) {
                     // The client is retrying because the response was lost.
                     Some(known) => (known.lease_ms, known.renewals) = (*lease_ms, known.renewals + 1),
@@ -212,11 +243,7 @@ impl Locks {
         lock.grant(number);
         let mut next = self.clone();
         let waits = lock.waiting().any(|request| request.ticket == number);
-        if lock.requests.is_empty() {
-            next.0.remove(name);
-        } else {
-            next.0.insert(name.to_owned(), Arc::new(lock));
-        }
+        next.put(name, lock);
         if let (LockChange::Acquire { owner, .. }, true) = (change, waits)
             && deadlock::is_deadlocked(next.in_namespace(name), owner)
         {

@@ -48,9 +48,6 @@ impl Snapshot {
                 Arc::make_mut(&mut self.outbox).remove(&id);
             }
             Arc::make_mut(&mut self.states).set(id, BucketState::Gone);
-            if self.quotas.of_bucket.contains_key(&id) {
-                self.compile_quotas();
-            }
         } else {
             self.put_bucket(known.with_record(BucketRecord { is_deleting: false, ..known.record().clone() }));
         }
@@ -87,7 +84,7 @@ mod tests {
         let again = run(&deleting, &end(id, false)).expect("it is being deleted");
         assert_eq!((again.states.of(id), &again.buckets), (BucketState::Open, &open.buckets));
         let gone = run(&deleting, &end(id, true)).expect("it is being deleted");
-        assert_eq!((gone.states.of(id), gone.buckets.size()), (BucketState::Gone, 0));
+        assert_eq!((gone.states.of(id), gone.buckets.len()), (BucketState::Gone, 0));
         assert!(again.owners.contains_key(&id) && gone.owners.is_empty());
 
         let next = run(&gone, &create).expect("the name is free again");

@@ -10,6 +10,7 @@
 //! object rows and opens no network sockets, and object requests never wait for it.
 
 pub mod bucket_ids;
+mod bucket_index;
 mod consensus;
 mod database;
 mod deletion;
@@ -26,6 +27,7 @@ pub mod state;
 pub mod store;
 mod validate;
 
+pub use bucket_index::BucketProperty;
 pub use consensus::{Consensus, ControlError, LeaseBasis};
 pub use database::DATA_FILE;
 pub use error::MetaStoreError;

@@ -151,6 +151,6 @@ mod tests {
             drive.requests.try_send(request).unwrap_or_else(|_| panic!("the queue is full"));
         }
         drop(drive);
-        assert_eq!(open(directory.path()).snapshot().buckets.size(), QUEUE_CAPACITY / 2);
+        assert_eq!(open(directory.path()).snapshot().buckets.len(), QUEUE_CAPACITY / 2);
     }
 }

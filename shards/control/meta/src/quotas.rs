@@ -1,47 +1,101 @@
 //! Computes which quotas apply to each bucket.
 //!
 //! A bucket's usage is charged to its own quota, to that of the user who created it, and to that of
-//! the account that owns it. The result is recomputed when one of them changes, and is published in
-//! the snapshot.
+//! the account that owns it. The result follows the differences between two snapshots.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
-use stria_accounts::{Accounts, Kind, Quota};
-use stria_base::Quotas;
+use stria_accounts::{Account, Entity, Kind, Quota};
+use stria_base::{Quotas, SharedSet};
 
-use crate::state::Buckets;
+use crate::{
+    Bucket, Snapshot,
+    bucket_index::{BucketProperty, holders},
+};
 
-/// Collects the quotas of all buckets, users and accounts.
-pub(crate) fn compile(buckets: &Buckets, accounts: &Accounts) -> Quotas {
-    let mut quotas = Quotas::default();
-    let mut set = |arn: String, quota: Quota| -> Arc<str> {
-        let arn: Arc<str> = arn.into();
+/// The ARN of each user or account that has a quota, behind the property of its buckets.
+pub type HolderQuotas = SharedSet<(BucketProperty, Arc<str>)>;
+
+/// The quota of a bucket, a user or an account.
+struct NamedQuota {
+    /// The property of the buckets to which it applies; `None` for a bucket's own quota.
+    holder: Option<BucketProperty>,
+    arn: Arc<str>,
+    quota: Quota,
+}
+
+fn of_bucket(bucket: &Arc<Bucket>) -> Option<NamedQuota> {
+    Some(NamedQuota {
+        quota: bucket.quota?,
+        holder: None,
+        arn: format!("arn:aws:s3:::{}", bucket.name).into(),
+    })
+}
+
+fn of_account(account: &Arc<Account>) -> Option<NamedQuota> {
+    Some(NamedQuota {
+        quota: account.record.quota?,
+        holder: Some(BucketProperty::Owner(account.record.canonical_id.as_str().into())),
+        arn: format!("arn:aws:iam::{}:root", account.record.id).into(),
+    })
+}
+
+fn of_user(account: &Account, user: &Entity) -> Option<NamedQuota> {
+    Some(NamedQuota {
+        quota: user.quota?,
+        holder: Some(BucketProperty::Creator(user.id.as_str().into())),
+        arn: account.arn(Kind::User, user).into(),
+    })
+}
+
+/// Derives the quotas of `next` from those of `before`.
+pub(crate) fn update(before: &Snapshot, next: &mut Snapshot) {
+    let buckets = next.buckets.changes_since(&before.buckets);
+    let mut old = Vec::from_iter(buckets.iter().filter_map(|change| of_bucket(change.old?)));
+    let mut new = Vec::from_iter(buckets.iter().filter_map(|change| of_bucket(change.new?)));
+    for account in next.accounts.changed_accounts(&before.accounts) {
+        old.extend(account.old.and_then(of_account));
+        new.extend(account.new.and_then(of_account));
+        let old_entities = account.old.map(|it| it.entities.clone()).unwrap_or_default();
+        let new_entities = account.new.map(|it| it.entities.clone()).unwrap_or_default();
+        for user in new_entities.changes_since(&old_entities).iter().filter(|it| it.key.0 == Kind::User) {
+            old.extend(user.old.and_then(|user| of_user(account.old?, user)));
+            new.extend(user.new.and_then(|user| of_user(account.new?, user)));
+        }
+    }
+    let mut quotas = Quotas::clone(&before.quotas);
+    next.holder_quotas = before.holder_quotas.clone();
+    for NamedQuota { holder, arn, .. } in old {
+        quotas.limits.remove(&arn);
+        if let Some(holder) = holder {
+            next.holder_quotas.remove(&(holder, arn));
+        }
+    }
+    for NamedQuota { holder, arn, quota } in new {
         quotas.limits.insert(arn.clone(), quota.limit());
-        arn
-    };
-    let (mut of_owners, mut of_creators) = (BTreeMap::new(), BTreeMap::new());
-    for account in accounts.all() {
-        let record = &account.record;
-        if let Some(quota) = record.quota {
-            let arn = format!("arn:aws:iam::{}:root", record.id);
-            of_owners.insert(record.canonical_id.as_str(), set(arn, quota));
-        }
-        for (user, quota) in account.all(Kind::User).filter_map(|user| Some((user, user.quota?))) {
-            of_creators.insert(user.id.as_str(), set(account.arn(Kind::User, user), quota));
+        if let Some(holder) = holder {
+            next.holder_quotas.insert((holder, arn));
         }
     }
-    let mut of_buckets = Vec::new();
-    for (name, bucket) in buckets {
-        let own = bucket.quota.map(|quota| set(format!("arn:aws:s3:::{name}"), quota));
-        let of_creator = bucket.creator.as_deref().and_then(|creator| of_creators.get(creator));
-        let of_owner = of_owners.get(bucket.owner.as_str());
-        let all: Vec<Arc<str>> = own.iter().chain(of_creator).chain(of_owner).cloned().collect();
-        if !all.is_empty() {
-            of_buckets.push((bucket.bucket_id(), all));
-        }
+    for replaced in buckets.iter().filter_map(|change| change.old) {
+        quotas.assign(replaced.bucket_id(), Vec::new());
     }
-    quotas.of_bucket = of_buckets.into_iter().collect();
-    quotas
+    let changes = next.holder_quotas.changes_since(&before.holder_quotas);
+    let changed_holders = BTreeSet::from_iter(changes.iter().map(|change| change.key.0.clone()));
+    let of_holders = changed_holders.into_iter().flat_map(|holder| next.buckets_with(holder, ""));
+    for bucket in buckets.iter().filter_map(|change| change.new).chain(of_holders) {
+        quotas.assign(bucket.bucket_id(), arns_of(bucket, &next.holder_quotas));
+    }
+    next.quotas = if quotas == *before.quotas { before.quotas.clone() } else { Arc::new(quotas) };
+}
+
+/// Returns the ARNs of the quotas that apply to `bucket`.
+fn arns_of(bucket: &Arc<Bucket>, holder_quotas: &HolderQuotas) -> Vec<Arc<str>> {
+    let inherited = holders(bucket).filter_map(|holder| {
+        let (found, arn) = holder_quotas.iter_from(&(holder.clone(), "".into())).next()?;
+        (*found == holder).then(|| arn.clone())
+    });
+    of_bucket(bucket).map(|own| own.arn).into_iter().chain(inherited).collect()
 }
 
 #[cfg(test)]

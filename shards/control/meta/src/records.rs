@@ -79,37 +79,14 @@ fn lock(state: &Snapshot, name: &str) -> TableWrite {
 /// header.
 pub(crate) fn changed_records(command: &Command, before: &Snapshot, next: &Snapshot) -> Vec<TableWrite> {
     let mut writes = services(&before.services, &next.services);
-    if command.may_lose_writes() {
-        writes.extend(crate::services::ledgers(next).map(|(frozen, _)| bucket(next, &frozen.name)));
+    writes.extend(tombstones(&before.states, &next.states));
+    writes.extend(next.buckets.changes_since(&before.buckets).iter().map(|change| bucket(next, change.key)));
+    writes.extend(accounts(&before.accounts, &next.accounts));
+    match command {
+        Command::Cluster(_) => writes.extend(cluster_map(&before.cluster, &next.cluster)),
+        Command::Lock { name, .. } => writes.push(lock(next, name)),
+        _ => {}
     }
-    writes.extend(match command {
-        Command::Service(_) => {
-            let is_same = |name: &&String| match (before.buckets.get(*name), next.buckets.get(*name)) {
-                (Some(old), Some(new)) => Arc::ptr_eq(old, new),
-                _ => false,
-            };
-            let names: BTreeSet<_> =
-                before.buckets.keys().chain(next.buckets.keys()).filter(|it| !is_same(it)).collect();
-            let mut writes = tombstones(&before.states, &next.states);
-            writes.extend(names.into_iter().map(|name| bucket(next, name)));
-            writes.extend(accounts(&before.accounts, &next.accounts));
-            writes
-        }
-        Command::Account(_) => accounts(&before.accounts, &next.accounts),
-        Command::Cluster(_) => cluster_map(&before.cluster, &next.cluster),
-        Command::Lock { name, .. } => vec![lock(next, name)],
-        Command::SkipBucketIds { .. } => Vec::new(),
-        Command::EndDeletion { name, .. } => {
-            let mut writes = tombstones(&before.states, &next.states);
-            writes.push(bucket(next, name));
-            writes
-        }
-        Command::CreateBucket { name, .. }
-        | Command::BeginDeletion { name, .. }
-        | Command::SetConfig { bucket: name, .. }
-        | Command::Reshard { bucket: name, .. }
-        | Command::SetQuota { bucket: name, .. } => vec![bucket(next, name)],
-    });
     writes
 }
 
@@ -174,11 +151,11 @@ fn accounts(before: &Accounts, next: &Accounts) -> Vec<TableWrite> {
 }
 
 fn tombstones(before: &BucketStates, next: &BucketStates) -> Vec<TableWrite> {
-    let (before, next) = (before.tombstones(), next.tombstones());
-    let merged = before.keys().filter(|first| !next.contains_key(first));
-    let changed = next.keys().filter(|first| before.get(first) != next.get(first));
-    let record = |first| json(Table::Header, format!("{TOMBSTONES}{first}"), next.get(first));
-    merged.chain(changed).map(record).collect()
+    let changes = next.tombstones().changes_since(before.tombstones());
+    changes
+        .iter()
+        .map(|change| json(Table::Header, format!("{TOMBSTONES}{}", change.key), change.new))
+        .collect()
 }
 
 /// Returns the writes for the records that differ between two maps. Drives and PGs are never
@@ -271,7 +248,7 @@ pub(crate) fn load(
         }
         state.put_bucket(Bucket::new(record, compile));
     }
-    state.compile_quotas();
+    crate::quotas::update(&Snapshot::default(), &mut state);
     Ok(state)
 }
 

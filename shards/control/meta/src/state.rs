@@ -4,11 +4,10 @@ mod error;
 
 use std::{collections::BTreeMap, ops::Deref, sync::Arc};
 
-use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
 use stria_accounts::{AccountError, Accounts, Change, Quota};
 use stria_base::{
-    BucketId, BucketState, BucketStates, Quotas, Versioning,
+    BucketId, BucketState, BucketStates, Quotas, SharedMap, Versioning,
     limits::{ACCOUNT_CONFIG_BYTES_MAX, BUCKET_CONFIG_BYTES_MAX, BUCKETS_MAX},
     reshard::{Reshard, ReshardChange, Sharding},
 };
@@ -18,7 +17,8 @@ use stria_placement::ClusterMap;
 
 pub use self::error::MetaError;
 use crate::{
-    quotas,
+    bucket_index::{BucketIndex, BucketProperty},
+    quotas::{self, HolderQuotas},
     services::{BucketServices, ServiceChange, Services},
 };
 
@@ -89,6 +89,9 @@ impl Bucket {
         &self.record
     }
 }
+
+// This lets `Arc` compare addresses first, which keeps the comparison of two snapshots cheap.
+impl Eq for Bucket {}
 
 impl Deref for Bucket {
     type Target = BucketRecord;
@@ -259,7 +262,7 @@ pub enum Command {
 }
 
 /// All buckets by name. A change copies only the path to one entry, however many buckets exist.
-pub type Buckets = RedBlackTreeMapSync<String, Arc<Bucket>>;
+pub type Buckets = SharedMap<String, Arc<Bucket>>;
 
 /// The usage of one owner's buckets, counted against the account's limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -277,16 +280,20 @@ pub struct Snapshot {
     pub next_bucket_id: u64,
     /// All buckets by their names.
     pub buckets: Buckets,
+    /// The index behind [`Self::buckets_with`].
+    pub index: BucketIndex,
     /// The usage of each canonical id that owns buckets.
-    pub usage: RedBlackTreeMapSync<String, OwnerUsage>,
+    pub usage: SharedMap<String, OwnerUsage>,
     /// The canonical id of each bucket's owner.
-    pub owners: RedBlackTreeMapSync<BucketId, Arc<str>>,
+    pub owners: SharedMap<BucketId, Arc<str>>,
     /// The write state (open, deleting or deleted) and versioning mode of each bucket id.
     pub states: Arc<BucketStates>,
     /// All accounts with their users, policies and access keys.
     pub accounts: Arc<Accounts>,
     /// All quotas and the buckets to which they apply. The `Arc` is replaced only when they change.
     pub quotas: Arc<Quotas>,
+    /// The ARNs of the quotas of users and accounts.
+    pub holder_quotas: HolderQuotas,
     /// The cluster map; empty on a standalone server. The `Arc` is replaced only when it changes.
     pub cluster: Arc<ClusterMap>,
     /// The client locks. The `Arc` is replaced only when one of them changes.
@@ -327,7 +334,6 @@ impl Snapshot {
             Command::Account(command) => {
                 self.check_account_owns_no_buckets(command)?;
                 next.accounts = Arc::new(self.accounts.apply(command).map_err(MetaError::Account)?);
-                next.compile_quotas();
                 next.remove_remotes_of_deleted_account(self, command);
             }
             Command::CreateBucket { name, owner, region, pgs, configs, creator, now_ms } => {
@@ -373,7 +379,6 @@ impl Snapshot {
                 next.put_bucket(
                     existing.with_record(BucketRecord { quota: *quota, ..existing.record.clone() }),
                 );
-                next.compile_quotas();
             }
             Command::SetConfig { bucket, id, config, value, expected, author } => {
                 let current = self.bucket(bucket, *id)?;
@@ -383,6 +388,7 @@ impl Snapshot {
                 next.set_config((bucket, *id), (config, value), author.as_deref(), compile)?;
             }
         }
+        quotas::update(self, &mut next);
         Ok(next)
     }
 
@@ -397,10 +403,6 @@ impl Snapshot {
         self.check_config_limits(&record)?;
         self.next_bucket_id = id_after(record.bucket_id())?;
         self.put_bucket(Bucket::new(record, compile));
-        // Skip the pass over all buckets if no quota exists.
-        if !self.quotas.limits.is_empty() {
-            self.compile_quotas();
-        }
         Ok(())
     }
 
@@ -459,9 +461,8 @@ impl Snapshot {
     fn check_account_owns_no_buckets(&self, command: &stria_accounts::Command) -> Result<(), MetaError> {
         let gone =
             self.accounts.account(&command.account).filter(|_| command.change == Change::DeleteAccount);
-        let is_owned =
-            |bucket: &&Arc<Bucket>| gone.is_some_and(|account| account.record.canonical_id == bucket.owner);
-        match self.buckets.values().find(is_owned) {
+        let owner = gone.map(|account| BucketProperty::Owner(account.record.canonical_id.as_str().into()));
+        match owner.and_then(|owner| self.buckets_with(owner, "").next()) {
             None => Ok(()),
             Some(bucket) => {
                 let text = format!("The account still owns buckets, such as {}.", bucket.name);
@@ -481,12 +482,16 @@ impl Snapshot {
 
     /// Adds or replaces a bucket, and updates all derived state except the quotas.
     pub(crate) fn put_bucket(&mut self, bucket: Bucket) {
-        self.remove_bucket(&bucket.name);
+        let replaced = self.buckets.get(&bucket.name).cloned();
+        self.index.update(&bucket.name, replaced.as_deref(), Some(&bucket));
+        if let Some(replaced) = &replaced {
+            release_from_owner(self, replaced);
+        }
         let mut usage = self.usage_of(&bucket.owner);
         usage.buckets += 1;
         usage.config_bytes += bucket.config_bytes();
-        self.usage.insert_mut(bucket.owner.clone(), usage);
-        self.owners.insert_mut(bucket.bucket_id(), bucket.owner.as_str().into());
+        self.usage.insert(bucket.owner.clone(), usage);
+        self.owners.insert(bucket.bucket_id(), bucket.owner.as_str().into());
         let (id, versioning) = (bucket.bucket_id(), bucket.settings.versioning);
         let state = if bucket.is_deleting { BucketState::Deleting } else { BucketState::Open };
         if (self.states.of(id), self.states.versioning(id)) != (state, versioning) {
@@ -501,29 +506,14 @@ impl Snapshot {
             Arc::make_mut(&mut self.states).set_ledger(id, ledger.rules());
         }
         self.compile_outbox_rules(&bucket);
-        self.buckets.insert_mut(bucket.name.clone(), Arc::new(bucket));
+        self.buckets.insert(bucket.name.clone(), Arc::new(bucket));
     }
 
     /// Removes a bucket, if it exists, without a tombstone.
     pub(crate) fn remove_bucket(&mut self, name: &str) {
-        let Some(bucket) = self.buckets.get(name).cloned() else { return };
-        self.buckets.remove_mut(name);
-        self.owners.remove_mut(&bucket.bucket_id());
-        let mut usage = self.usage_of(&bucket.owner);
-        usage.buckets -= 1;
-        usage.config_bytes -= bucket.config_bytes();
-        match usage.buckets {
-            0 => drop(self.usage.remove_mut(&bucket.owner)),
-            _ => self.usage.insert_mut(bucket.owner.clone(), usage),
-        }
-    }
-
-    /// Recomputes which quotas apply to which buckets.
-    pub(crate) fn compile_quotas(&mut self) {
-        let quotas = quotas::compile(&self.buckets, &self.accounts);
-        if quotas != *self.quotas {
-            self.quotas = Arc::new(quotas);
-        }
+        let Some(bucket) = self.buckets.remove(name) else { return };
+        self.index.update(name, Some(&bucket), None);
+        release_from_owner(self, &bucket);
     }
 
     /// Checks the record's configurations against the limits of the bucket and of its account.
@@ -536,6 +526,18 @@ impl Snapshot {
             && all_bytes <= ACCOUNT_CONFIG_BYTES_MAX;
         if is_within_limits { Ok(()) } else { Err(MetaError::TooManyConfigs) }
     }
+}
+
+/// Stops counting a bucket that is replaced or removed towards its owner's limits.
+fn release_from_owner(state: &mut Snapshot, bucket: &Bucket) {
+    state.owners.remove(&bucket.bucket_id());
+    let mut usage = state.usage_of(&bucket.owner);
+    usage.buckets -= 1;
+    usage.config_bytes -= bucket.config_bytes();
+    match usage.buckets {
+        0 => state.usage.remove(&bucket.owner),
+        _ => state.usage.insert(bucket.owner.clone(), usage),
+    };
 }
 
 fn id_after(bucket: BucketId) -> Result<u64, MetaError> {
@@ -578,5 +580,7 @@ impl Command {
     }
 }
 
+#[cfg(test)]
+mod scaling_tests;
 #[cfg(test)]
 mod tests;

@@ -260,7 +260,7 @@ impl MetaStore {
     /// The outer error means that LMDB failed and nothing changed, the inner one that the command
     /// was refused.
     pub fn apply(&mut self, command: &Command) -> Result<Result<Arc<Snapshot>, MetaError>, MetaStoreError> {
-        let (transaction, mut outcomes) = self.evaluate([command]);
+        let (transaction, mut outcomes) = self.evaluator().evaluate([command]);
         let outcome = outcomes.pop().expect("one command has one outcome");
         if outcome.is_ok() {
             self.commit(&transaction)?;
@@ -268,6 +268,59 @@ impl MetaStore {
         Ok(outcome)
     }
 
+    /// Returns what another thread needs to prepare the next transaction.
+    pub(crate) fn evaluator(&self) -> Evaluator {
+        Evaluator { current: self.current.clone(), compile: self.compile, opener: self.opener.clone() }
+    }
+
+    /// Makes a transaction durable and its state current.
+    ///
+    /// # Errors
+    /// When LMDB fails. Nothing changed then, and the commit may be repeated.
+    pub(crate) fn commit(&mut self, transaction: &Transaction) -> Result<(), MetaStoreError> {
+        self.database.write(&transaction.writes)?;
+        self.current = transaction.state.clone();
+        Ok(())
+    }
+
+    /// Verifies the store, and reads all records of the state.
+    ///
+    /// # Errors
+    /// When the store is corrupt or LMDB fails.
+    pub(crate) fn verified_state(&self) -> Result<StoredState, MetaStoreError> {
+        self.database.verify_pages()?;
+        let stored = self.database.read_state()?;
+        if !stored.has_checksums {
+            return Err(database::checksums_missing());
+        }
+        Ok(stored)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn export(&self) -> Result<Vec<u8>, MetaStoreError> {
+        encode_state(&self.verified_state()?)
+    }
+}
+
+/// Encodes the records of a state for another drive: as JSON in a gzip stream.
+pub(crate) fn encode_state(stored: &StoredState) -> Result<Vec<u8>, MetaStoreError> {
+    let as_text = |table: Vec<(&str, &[u8])>| -> Vec<(String, String)> {
+        table.iter().map(|(key, value)| ((*key).into(), String::from_utf8_lossy(value).into())).collect()
+    };
+    let json = serde_json::to_vec(&state_records(stored)?.map(as_text))?;
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(&json)?;
+    Ok(encoder.finish()?)
+}
+
+/// Prepares a transaction on any thread. The store's state must not change before its commit.
+pub(crate) struct Evaluator {
+    current: Arc<Snapshot>,
+    compile: Compile,
+    opener: SecretDecryptor,
+}
+
+impl Evaluator {
     /// Evaluates commands in order, without I/O. Returns the outcome of each.
     pub(crate) fn evaluate<'c>(
         &self,
@@ -287,38 +340,8 @@ impl MetaStore {
         (Transaction { writes, state }, outcomes)
     }
 
-    /// Makes a transaction durable and its state current.
-    ///
-    /// # Errors
-    /// When LMDB fails. Nothing changed then, and the commit may be repeated.
-    pub(crate) fn commit(&mut self, transaction: &Transaction) -> Result<(), MetaStoreError> {
-        self.database.write(&transaction.writes)?;
-        self.current = transaction.state.clone();
-        Ok(())
-    }
-
-    /// Verifies the store, and encodes all records of the state for another drive: as JSON in a
-    /// gzip stream.
-    ///
-    /// # Errors
-    /// When the store is corrupt or LMDB fails.
-    pub(crate) fn export(&self) -> Result<Vec<u8>, MetaStoreError> {
-        self.database.verify_pages()?;
-        let stored = self.database.read_state()?;
-        if !stored.has_checksums {
-            return Err(database::checksums_missing());
-        }
-        let as_text = |table: Vec<(&str, &[u8])>| -> Vec<(String, String)> {
-            table.iter().map(|(key, value)| ((*key).into(), String::from_utf8_lossy(value).into())).collect()
-        };
-        let json = serde_json::to_vec(&state_records(&stored)?.map(as_text))?;
-        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-        encoder.write_all(&json)?;
-        Ok(encoder.finish()?)
-    }
-
     /// Prepares a transaction that replaces the state with the output of another drive's
-    /// [`Self::export`].
+    /// [`encode_state`].
     ///
     /// # Errors
     /// If the records cannot be decoded.

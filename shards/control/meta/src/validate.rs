@@ -47,7 +47,7 @@ impl Command {
         let nested: Nested<&Self> = [[[[[[[[self]]]]]]]];
         let encoded = serde_json::to_vec(&nested).ok().filter(|encoded| encoded.len() <= COMMAND_BYTES_MAX);
         let decoded = encoded.and_then(|encoded| serde_json::from_slice::<Nested<Self>>(&encoded).ok());
-        decoded.map(drop).ok_or(MetaError::Invalid("the change is too large"))
+        decoded.map(drop).ok_or(MetaError::Invalid("the change is too large: the limit is 7 MiB"))
     }
 
     /// Whether the command can make the state larger. Such commands are refused on a full disk.

@@ -87,6 +87,10 @@ impl Default for OutboxConfig {
 pub struct Outbox {
     config: Cell<OutboxConfig>,
     rules: RefCell<Arc<OutboxRules>>,
+    /// The part of `rules` for the buckets that are replicated.
+    replicated: RefCell<OutboxRules>,
+    /// The number of buckets whose rules ask for the event of an expired restore.
+    restore_listeners: Cell<usize>,
     pgs: RefCell<BTreeMap<PgId, PgQueues>>,
     loaded: Notify,
     totals: RefCell<BTreeMap<QueueId, QueueTotals>>,
@@ -119,10 +123,35 @@ impl Outbox {
 
     /// Applies the rules of a new metadata snapshot to all later commits.
     pub fn set_rules(&self, rules: &Arc<OutboxRules>) {
-        if !Arc::ptr_eq(&self.rules.replace(rules.clone()), rules) {
-            self.totals.borrow_mut().retain(|queue, _| rules.contains_key(&queue.bucket));
-            self.changed.notify_all();
+        let before = self.rules.replace(rules.clone());
+        if Arc::ptr_eq(&before, rules) {
+            return;
         }
+        let changes = rules.changes_since(&before);
+        for change in &changes {
+            match change.new.filter(|rules| !rules.replication.is_empty()) {
+                Some(rules) => self.replicated.borrow_mut().insert(*change.key, rules.clone()),
+                None => self.replicated.borrow_mut().remove(change.key),
+            };
+            let listeners = |rules: Option<&Arc<BucketRules>>| {
+                usize::from(
+                    rules
+                        .is_some_and(|rules| rules.has_event(stria_bucket::events::EventName::RestoreDelete)),
+                )
+            };
+            self.restore_listeners
+                .set(self.restore_listeners.get() + listeners(change.new) - listeners(change.old));
+        }
+        if changes.iter().any(|change| change.new.is_none()) {
+            self.totals.borrow_mut().retain(|queue, _| rules.contains_key(&queue.bucket));
+        }
+        self.changed.notify_all();
+    }
+
+    /// Whether the rules of any bucket ask for the event of an expired restore.
+    #[must_use]
+    pub fn has_restore_listeners(&self) -> bool {
+        self.restore_listeners.get() > 0
     }
 
     /// The rules of all buckets.

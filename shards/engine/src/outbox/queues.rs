@@ -489,8 +489,9 @@ impl<'a, E: Env> Queues<'a, E> {
 
     /// Calls `visit` with the queue, bucket name and receiver of each scan that `pg` has to make.
     fn visit_due_scans(self, pg: PgId, state: &PgQueues, mut visit: impl FnMut(QueueId, &str, &Destination)) {
-        let (all_rules, pg_count) = (self.engine.0.outbox.all_rules(), self.engine.0.store.pg_count());
-        for (bucket, rules) in all_rules.iter().filter(|(_, rules)| !rules.replication.is_empty()) {
+        let replicated = self.engine.0.outbox.replicated.borrow().clone();
+        let pg_count = self.engine.0.store.pg_count();
+        for (bucket, rules) in &replicated {
             let first = stria_base::ids::pg_in_bucket(*bucket, 0, pg_count);
             if (pg.0 + pg_count - first.0) % pg_count >= rules.pgs {
                 continue;

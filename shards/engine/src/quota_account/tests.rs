@@ -8,8 +8,10 @@ const BUCKET: BucketId = BucketId(1);
 
 fn quotas(limit: Amount) -> Arc<Quotas> {
     let name: Arc<str> = QUOTA.into();
-    let limits = BTreeMap::from([(name.clone(), limit)]);
-    Arc::new(Quotas { limits, of_bucket: BTreeMap::from([(BUCKET, vec![name])]) })
+    let mut quotas = Quotas::default();
+    quotas.limits.insert(name.clone(), limit);
+    quotas.assign(BUCKET, vec![name]);
+    Arc::new(quotas)
 }
 
 /// One shard with its quota account, its rows and its writes in flight.
@@ -234,4 +236,41 @@ fn an_overwrite_reserves_no_object() {
     assert!(shard.write(1).is_some(), "the reservation is claimed");
     shard.quota_account.end(id);
     assert!(shard.write(1).is_none());
+}
+
+#[test]
+fn changed_quotas_give_the_same_account_as_a_recount() {
+    let mut random = stria_base::Random::new(1);
+    let group = |bucket| *keys::object(BucketId(bucket), b"").first_chunk().expect("bucket and kind");
+    let sums =
+        || Vec::from_iter((0..4).map(|id| (group(id), PrefixUsage { rows: id, body_bytes: 10 << id })));
+    for uses_credit in [false, true] {
+        let mut accounts = [(); 2].map(|()| QuotaAccount { uses_credit, ..QuotaAccount::default() });
+        for step in 0..200 {
+            let mut quotas = Quotas::default();
+            for name in ["a", "b", "c"].into_iter().take(1 + random.below(3)) {
+                quotas
+                    .limits
+                    .insert(name.into(), Amount { bytes: u64::MAX, objects: random.one_of(&[8, 9]) });
+            }
+            for bucket in 0..4 {
+                let names = quotas.limits.keys().filter(|_| random.coin()).cloned().collect();
+                quotas.assign(BucketId(bucket), names);
+            }
+            let quotas = Arc::new(quotas);
+            accounts[1].is_stale = true;
+            accounts.iter_mut().for_each(|account| account.set_quotas(&quotas));
+            assert_eq!(accounts[0].is_stale, step == 0, "only the first quota needs a count of all rows");
+            accounts
+                .iter_mut()
+                .filter(|account| account.is_stale)
+                .for_each(|account| account.recount(sums()));
+            assert_eq!(format!("{:?}", accounts[0].allotments), format!("{:?}", accounts[1].allotments));
+            for account in &mut accounts {
+                account.allotments.values_mut().for_each(|part| part.allotment.objects = step);
+                account.reserve(BucketId(step % 4), Amount { bytes: step, objects: 0 });
+                account.end(ReservationId(step / 2));
+            }
+        }
+    }
 }

@@ -204,7 +204,9 @@ pub(super) async fn set_if_unchanged(
     let (name, id) = (bucket.name.clone(), bucket.bucket_id());
     let command = Command::SetConfig { bucket: name, id, config, value, expected, author };
     request.state.change(request.caller(), command).await?.map(drop).map_err(|error| match error {
-        ControlError::Refused(MetaError::TooManyConfigs) => ErrorCode::TooManyConfigurations.into(),
+        ControlError::Refused(limit @ MetaError::TooManyConfigs) => {
+            S3Error::new(ErrorCode::TooManyConfigurations, limit.to_string())
+        }
         ControlError::Refused(MetaError::ConfigChanged) => ErrorCode::OperationAborted.into(),
         ControlError::Refused(MetaError::Conflict(conflict)) => conflict_error(conflict),
         ControlError::Refused(_) => {

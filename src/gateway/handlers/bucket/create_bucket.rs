@@ -181,7 +181,13 @@ fn refusal(name: &str, error: &ControlError) -> S3Error {
             ErrorCode::ServiceUnavailable
         }
     };
-    S3Error::from(code).with("BucketName", name.as_bytes())
+    let error = match error {
+        ControlError::Refused(limit @ (MetaError::TooManyBuckets | MetaError::TooManyConfigs)) => {
+            S3Error::new(code, limit.to_string())
+        }
+        _ => S3Error::from(code),
+    };
+    error.with("BucketName", name.as_bytes())
 }
 
 /// Returns the number of PGs over which a new bucket spreads. A header may ask for fewer than the

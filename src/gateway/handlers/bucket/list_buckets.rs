@@ -1,7 +1,9 @@
 //! The S3 operation ListBuckets.
 
-use std::ops::Bound;
+use std::{collections::BTreeSet, sync::Arc};
 
+use stria_iam::Principal;
+use stria_meta::{Bucket, BucketProperty, Snapshot};
 use stria_s3::{
     region,
     request::ListBuckets,
@@ -20,20 +22,14 @@ pub fn list_buckets(request: &Request<'_>) -> Result<Reply, Failure> {
     let asking = request.signer()?;
     let snapshot = request.state.snapshot.borrow().clone();
     let page_max = wanted.max_buckets.unwrap_or(usize::MAX);
-    let from = match &wanted.continuation_token {
-        Some(token) => Bound::Excluded(token.as_str()),
-        None => Bound::Unbounded,
-    };
-    let owned = snapshot.buckets.range::<str, _>((from, Bound::Unbounded)).map(|(_, bucket)| bucket).filter(
-        |bucket| {
-            request.owns(bucket)
-                && wanted.prefix.as_deref().is_none_or(|prefix| bucket.name.starts_with(prefix))
-                && wanted
-                    .bucket_region
-                    .as_deref()
-                    .is_none_or(|name| region::full_name(&bucket.region) == name)
-        },
-    );
+    let prefix = wanted.prefix.as_deref().unwrap_or_default();
+    let token = wanted.continuation_token.as_deref().unwrap_or_default();
+    let owned = buckets_of(&snapshot, &asking.principal, prefix.max(token))
+        .take_while(|bucket| bucket.name.starts_with(prefix))
+        .filter(|bucket| bucket.name != token && request.owns(bucket))
+        .filter(|bucket| {
+            wanted.bucket_region.as_deref().is_none_or(|name| region::full_name(&bucket.region) == name)
+        });
     let sees_all = auth::may_list_all_buckets(request)?;
     let owned = owned.take_while(|_| !request.budget.is_exhausted());
     let visible = owned.filter(|bucket| sees_all || auth::may_see_bucket(request, &bucket.name));
@@ -54,4 +50,23 @@ pub fn list_buckets(request: &Request<'_>) -> Result<Reply, Failure> {
     let mut out = Vec::with_capacity(128 * buckets.len() + 512);
     write_buckets(&mut out, owner, entries, wanted.prefix.as_deref(), next.as_deref());
     Ok(request.to.xml(200, out))
+}
+
+/// Returns the buckets that `principal` owns by name, beginning at the name `first`.
+fn buckets_of<'a>(
+    snapshot: &'a Snapshot,
+    principal: &Principal,
+    first: &str,
+) -> Box<dyn Iterator<Item = &'a Arc<Bucket>> + 'a> {
+    if principal.is_operator {
+        return Box::new(snapshot.buckets.seek(|name| name.as_str() < first).map(|(_, bucket)| bucket));
+    }
+    let ids =
+        BTreeSet::from_iter(principal.owner_ids.iter().map(|id| &**id).chain([&*principal.canonical_id]));
+    let list_of = |id: &str| snapshot.buckets_with(BucketProperty::Owner(id.into()), first).peekable();
+    let mut lists = Vec::from_iter(ids.into_iter().map(list_of));
+    Box::new(std::iter::from_fn(move || {
+        let heads = lists.iter_mut().filter_map(|list| Some((*list.peek()?, list)));
+        heads.min_by(|a, b| a.0.name.cmp(&b.0.name))?.1.next()
+    }))
 }

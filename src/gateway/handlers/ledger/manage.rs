@@ -118,7 +118,7 @@ fn refusal(error: MetaError) -> S3Error {
         MetaError::BucketExists { .. } | MetaError::Service(ServiceError::NameReserved) => {
             ErrorCode::BucketAlreadyExists.into()
         }
-        MetaError::TooManyBuckets => ErrorCode::TooManyBuckets.into(),
+        limit @ MetaError::TooManyBuckets => S3Error::new(ErrorCode::TooManyBuckets, limit.to_string()),
         MetaError::NoSuchBucket => ErrorCode::NoSuchBucket.into(),
         other => S3Error::new(ErrorCode::InvalidRequest, other.to_string()),
     }

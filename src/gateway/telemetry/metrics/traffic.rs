@@ -32,9 +32,9 @@ impl TrafficCounters {
         traffic.sent_bytes += served.sent_bytes;
     }
 
-    /// Forgets the buckets that no longer exist.
-    pub fn retain(&self, exists: impl Fn(&str) -> bool) {
-        self.0.borrow_mut().retain(|name, _| exists(name));
+    /// Forgets a bucket that no longer exists.
+    pub fn remove(&self, bucket: &str) {
+        self.0.borrow_mut().remove(bucket);
     }
 
     /// Returns a copy of the counters.

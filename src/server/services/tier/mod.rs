@@ -134,8 +134,7 @@ impl TierJob {
 
     /// Whether any bucket needs passes. Without a tier, they only announce expired restores.
     fn has_scheduled_passes(&self) -> bool {
-        let snapshot = self.state.snapshot.borrow();
-        !self.tiers.is_empty() || snapshot.outbox.values().any(|it| it.has_event(EventName::RestoreDelete))
+        !self.tiers.is_empty() || self.state.router.engine().outbox().has_restore_listeners()
     }
 
     fn needs_pass(&self, bucket: BucketId) -> bool {

@@ -23,13 +23,16 @@ fn apply(accounts: &Accounts, change: Change) -> Result<Accounts, AccountError> 
 fn an_account_above_its_quota_can_only_shrink() {
     let (mut accounts, large) = (Store::new().0, large());
     let create = |nth: usize| Change::CreatePolicy(policy(&format!("p{nth}"), large.clone()));
-    let refused = (0..100).find_map(|nth| apply(&accounts, create(nth)).map(|next| accounts = next).err());
+    let refused = (0..400).find_map(|nth| apply(&accounts, create(nth)).map(|next| accounts = next).err());
     assert!(matches!(refused, Some(AccountError::Limit(_))), "{refused:?}");
     assert!(accounts.accounts[ID].memory_bytes() <= ACCOUNT_BYTES_MAX);
 
     // Loaded state is not checked against the quota, so it may be above it.
-    let account = std::sync::Arc::make_mut(accounts.accounts.get_mut(ID).expect("there"));
-    account.policies.extend((100..110).map(|nth| (format!("p{nth}"), policy("old", large.clone()).into())));
+    let before = accounts.accounts[ID].clone();
+    let mut account = crate::Account::clone(&before);
+    account.policies.extend((400..410).map(|nth| (format!("p{nth}"), policy("old", large.clone()).into())));
+    account.reindex(&before);
+    accounts.install(ID, crate::derive::AccountUpdate::new(&before, account));
     apply(&accounts, Change::Create(Kind::User, user("ann"))).expect_err("it grows");
     apply(&accounts, Change::DeletePolicy("p0".into())).expect("it shrinks");
 }
@@ -39,8 +42,9 @@ fn full_accounts_leave_another_only_its_reserve() {
     let (mut accounts, large) = (Store::new().0, large());
     let mut full = crate::Account::clone(&accounts.accounts[ID]);
     std::sync::Arc::make_mut(&mut full.record).id = "full".into();
-    full.policies.extend((0..400).map(|nth| (format!("p{nth}"), policy("old", large.clone()).into())));
-    accounts.accounts.insert("full".into(), full.into());
+    let count = crate::quota::STORE_BYTES_MAX.div_ceil(large.memory_bytes());
+    full.policies.extend((0..count).map(|nth| (format!("p{nth}"), policy("old", large.clone()).into())));
+    accounts.install_new("full", full);
     let create = |nth: usize| Change::CreatePolicy(policy(&format!("p{nth}"), large.clone()));
     let accepted =
         (0..10).take_while(|nth| apply(&accounts, create(*nth)).map(|next| accounts = next).is_ok());

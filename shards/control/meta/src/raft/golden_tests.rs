@@ -225,7 +225,7 @@ fn a_snapshot_loads_and_produces_the_same_records() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let mut store =
         MetaStore::open(directory.path(), |_, _, _, _| {}, SecretDecryptor::default()).expect("opens");
-    store.commit(&store.import(&snapshot).expect("decodes")).expect("commits");
+    store.commit(&store.evaluator().import(&snapshot).expect("decodes")).expect("commits");
     assert_eq!(store.export().expect("exports"), snapshot);
 
     let mut rewritten: [Vec<(String, String)>; Table::STATE.len()] = Default::default();

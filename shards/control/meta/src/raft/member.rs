@@ -114,7 +114,12 @@ impl RaftMember {
                     Err(error) => drop(started_sender.send(Err(error))),
                 }
             };
-            match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            match tokio::runtime::Builder::new_current_thread()
+                .thread_name("meta-apply")
+                .max_blocking_threads(1)
+                .enable_all()
+                .build()
+            {
                 Ok(runtime) => LocalSet::new().block_on(&runtime, run),
                 // This drops `started_sender`, which reports the failure to the caller.
                 Err(_) => drop(run),

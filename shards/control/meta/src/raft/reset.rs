@@ -76,7 +76,7 @@ impl RaftReset {
     /// Returns the state after the last entry of the log.
     #[must_use]
     pub fn state(&self) -> Arc<Snapshot> {
-        let outcomes = self.store.evaluate(&self.commands).1;
+        let outcomes = self.store.evaluator().evaluate(&self.commands).1;
         outcomes.into_iter().flatten().next_back().unwrap_or_else(|| self.store.snapshot())
     }
 
@@ -106,7 +106,7 @@ impl RaftReset {
         let generation = ClusterGeneration { number, id, base: self.position, is_pending: true };
         self.commands.push(Command::SkipBucketIds { last: BucketId(before.next_bucket_id + BUCKET_ID_GAP) });
         self.commands.push(Command::Cluster(MapChange::StartGeneration(generation, lost.to_vec())));
-        let (mut transaction, mut outcomes) = self.store.evaluate(&self.commands);
+        let (mut transaction, mut outcomes) = self.store.evaluator().evaluate(&self.commands);
         let after = outcomes.pop().and_then(Result::ok).expect("the lost drives exist");
         let drives = after.cluster.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
         let membership =

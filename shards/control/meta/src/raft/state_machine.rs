@@ -3,6 +3,9 @@
 //! The state, the last applied log id and the proposal deduplication table are updated in one
 //! transaction, so no entry or proposal takes effect twice. A proposer on this drive receives its
 //! outcome when the entry is applied here.
+//!
+//! Work that may take long runs on another thread, so that Raft meanwhile sends and answers
+//! heartbeats. openraft makes one call at a time, so the state does not change during that work.
 
 use std::{
     cell::{Cell, RefCell},
@@ -28,9 +31,9 @@ use super::{
     log::{self, RaftLog, retry_while_full, storage_error},
 };
 use crate::{
-    MetaStore, MetaStoreError, Snapshot,
+    Command, MetaStore, MetaStoreError, Snapshot,
     database::Table,
-    store::{CommandOutcome, Transaction},
+    store::{CommandOutcome, Transaction, encode_state},
 };
 
 type StorageResult<T> = Result<T, StorageError<DriveId>>;
@@ -146,7 +149,13 @@ impl StateMachine {
             }
         }
         let commands = proposals.iter().map(|proposal| &proposal.command);
-        let (mut transaction, outcomes) = self.0.store.borrow().evaluate(commands);
+        let evaluator = self.0.store.borrow().evaluator();
+        let (mut transaction, outcomes) = if commands.clone().any(may_take_long) {
+            let commands = Vec::from_iter(commands.cloned());
+            off_thread(move || evaluator.evaluate(&commands)).await?
+        } else {
+            evaluator.evaluate(commands)
+        };
         transaction.writes.push(dedup.record());
         self.commit(transaction, applied).await?;
         self.0.dedup.replace(dedup);
@@ -195,11 +204,17 @@ impl StateMachine {
         let snapshot_id = last.map_or_else(String::new, |last| last.to_string());
         SnapshotMeta { last_log_id: last, last_membership: members, snapshot_id }
     }
+}
 
-    fn export(&self) -> Result<RaftSnapshot<RaftTypes>, MetaStoreError> {
-        let state = self.0.store.borrow().export()?;
-        Ok(RaftSnapshot { meta: self.snapshot_meta(), snapshot: Box::new(Cursor::new(state)) })
-    }
+/// Whether a command may affect many users or buckets, or compile a large document.
+fn may_take_long(command: &Command) -> bool {
+    matches!(command, Command::Account(_) | Command::Service(_) | Command::SetConfig { .. })
+}
+
+async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> StorageResult<T> {
+    let span = tracing::Span::current();
+    let outcome = tokio::task::spawn_blocking(move || span.in_scope(work)).await;
+    outcome.map_err(|error| storage_error(std::io::Error::from(error)))
 }
 
 impl RaftSnapshotBuilder<RaftTypes> for StateMachine {
@@ -242,7 +257,9 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> StorageResult<()> {
         let applied = AppliedPosition { last: meta.last_log_id, members: meta.last_membership.clone() };
-        let mut transaction = self.0.store.borrow().import(snapshot.get_ref()).map_err(storage_error)?;
+        let evaluator = self.0.store.borrow().evaluator();
+        let mut transaction =
+            off_thread(move || evaluator.import(snapshot.get_ref())).await?.map_err(storage_error)?;
         if let Some(last) = applied.last {
             transaction.writes.extend(log::purge_writes(last, &applied));
         }
@@ -257,6 +274,9 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
         if self.0.applied.borrow().last.is_none() {
             return Ok(None);
         }
-        self.export().map(Some).map_err(storage_error)
+        let meta = self.snapshot_meta();
+        let stored = self.0.store.borrow().verified_state().map_err(storage_error)?;
+        let encoded = off_thread(move || encode_state(&stored)).await?.map_err(storage_error)?;
+        Ok(Some(RaftSnapshot { meta, snapshot: Box::new(Cursor::new(encoded)) }))
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of three Raft members in one process, connected by channels that can be partitioned.
 
 mod forgotten_vote;
+mod long_command;
 mod one_host;
 mod purge;
 
@@ -158,7 +159,7 @@ impl Cluster {
             self.processes.insert(id, control);
             process::tests::open(&process, path)
         } else {
-            MetaStore::open(path, |_, _, _, _| {}, SecretDecryptor::default())
+            MetaStore::open(path, long_command::compile, SecretDecryptor::default())
         };
         let links = TestTransport { from: DriveId(id), net: self.net.clone() };
         let tuning = self.net.borrow().tuning;
@@ -346,7 +347,7 @@ async fn a_new_drive_replaces_a_failed_voter() {
     cluster.stop(other);
     cluster.leader(&[leader, 4]).await;
     let made = cluster.create(4, "after").await.expect("two of three are a majority");
-    assert_eq!(made.buckets.size(), 61);
+    assert_eq!(made.buckets.len(), 61);
 }
 
 #[tokio::test]
@@ -388,7 +389,7 @@ async fn a_store_that_left_its_cluster_can_bootstrap_another() {
     cluster.incarnation = 0;
     cluster.start(1);
     cluster.drive(1).bootstrap([DriveId(1)].into()).await;
-    assert_eq!(cluster.create(1, "b").await.expect("made").buckets.size(), 2);
+    assert_eq!(cluster.create(1, "b").await.expect("made").buckets.len(), 2);
 }
 
 #[tokio::test]

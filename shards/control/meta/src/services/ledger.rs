@@ -125,10 +125,10 @@ impl Command {
     }
 }
 
-/// All ledgers with their buckets. Takes a pass over all buckets only if a ledger exists.
+/// All ledgers with their buckets.
 pub fn ledgers(state: &Snapshot) -> impl Iterator<Item = (&Arc<Bucket>, &Arc<Ledger>)> {
-    let buckets = state.states.has_ledgers().then(|| state.buckets.values());
-    buckets.into_iter().flatten().filter_map(|bucket| Some((bucket, bucket.services.ledger.as_ref()?)))
+    let buckets = state.buckets_with(crate::BucketProperty::Ledger, "");
+    buckets.filter_map(|bucket| Some((bucket, bucket.services.ledger.as_ref()?)))
 }
 
 pub(crate) fn freeze_ledgers(state: &mut Snapshot) {

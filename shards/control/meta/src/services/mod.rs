@@ -337,7 +337,15 @@ impl Snapshot {
             }
             ServiceChange::Sites(change) => self.change_sites(change, compile)?,
         }
-        self.compile_all_outbox_rules();
+        match change {
+            ServiceChange::Sites(_) | ServiceChange::Restore(_) => self.compile_all_outbox_rules(),
+            ServiceChange::PutRemote(_) | ServiceChange::RemoveRemote(_) => {
+                for bucket in self.clone().buckets_with(crate::BucketProperty::RemoteRules, "") {
+                    self.compile_outbox_rules(bucket);
+                }
+            }
+            _ => {}
+        }
         Ok(())
     }
 

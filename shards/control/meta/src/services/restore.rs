@@ -145,7 +145,7 @@ pub(super) fn change_restore(
             staged.truncate(*index);
             staged.push(piece.clone());
             if staged.iter().map(String::len).sum::<usize>() > METADATA_BYTES_MAX {
-                return Err(MetaError::Invalid("The metadata is too large."));
+                return Err(MetaError::Invalid("The metadata is too large: the limit is 128 MiB."));
             }
         }
         (RestoreChange::Stage(..), _) => return Err(MetaError::Invalid("The piece is out of order.")),

@@ -9,7 +9,7 @@ use stria_bucket::{
 };
 
 use super::{BucketServices, Services};
-use crate::state::{Bucket, Snapshot};
+use crate::{Bucket, BucketProperty, Snapshot};
 
 /// The buckets of this store that the configuration `config` writes to.
 fn local_destinations<'s>(settings: &'s Settings, config: &str) -> Vec<&'s String> {
@@ -114,7 +114,8 @@ impl Services {
 impl Snapshot {
     /// The buckets whose rules should run at this site, each with a remote that they lack.
     pub fn rules_without_remote(&self) -> impl Iterator<Item = (&Bucket, &str)> {
-        let own = self.buckets.values().map(Arc::as_ref).filter(|bucket| self.services.is_home_of(bucket));
+        let with_rules = self.buckets_with(BucketProperty::RemoteRules, "");
+        let own = with_rules.map(Arc::as_ref).filter(|bucket| self.services.is_home_of(bucket));
         own.flat_map(|bucket| {
             self.services.missing_remotes(bucket).into_iter().map(move |name| (bucket, name))
         })

@@ -11,7 +11,7 @@ use crate::{Command, MetaError, Snapshot};
 /// The largest shared state, as JSON. A command may have 7 MiB.
 const SHARED_BYTES_MAX: usize = 6 << 20;
 /// Above this size, only small accounts may grow, so that one account cannot stop the others.
-const CROWDED_BYTES: usize = 4 << 20;
+pub(crate) const CROWDED_BYTES: usize = 4 << 20;
 /// The most bytes of bucket configurations and IAM state that a small account has.
 const SMALL_ACCOUNT_BYTES: usize = 512 << 10;
 
@@ -40,7 +40,7 @@ pub(crate) fn check_shared_size(
         Command::CreateBucket { owner, .. } => Some(owner),
         Command::SetConfig { bucket, .. } => next.buckets.get(bucket).map(|bucket| &bucket.owner),
         Command::Account(command) => {
-            next.accounts.all().find(|it| it.record.id == command.account).map(|it| &it.record.canonical_id)
+            next.accounts.account(&command.account).map(|it| &it.record.canonical_id)
         }
         _ => None,
     };
@@ -55,9 +55,9 @@ pub(crate) fn check_shared_size(
         return Ok(());
     }
     Err(match command {
-        Command::Account(_) => MetaError::Account(AccountError::Limit(
-            "Cannot exceed quota for the bucket settings and IAM records that linked sites share".into(),
-        )),
+        Command::Account(_) => MetaError::Account(AccountError::Limit(format!(
+            "Cannot exceed quota for the bucket settings and IAM records that linked sites share: {CROWDED_BYTES} bytes"
+        ))),
         _ => MetaError::TooManyConfigs,
     })
 }

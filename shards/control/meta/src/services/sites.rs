@@ -526,7 +526,6 @@ impl Snapshot {
         for bucket in self.buckets.clone().values() {
             self.pin_changed_configs(bucket, old.get(&bucket.name).filter(|old| old.id == bucket.id));
         }
-        self.compile_quotas();
         Ok(())
     }
 

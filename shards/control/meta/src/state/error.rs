@@ -3,8 +3,8 @@
 use stria_accounts::AccountError;
 use stria_bucket::settings::Conflict;
 
-use super::{BUCKET_CONFIG_BYTES_MAX, BUCKETS_MAX, CONFIGS_MAX};
-use crate::services::ServiceError;
+use super::{ACCOUNT_CONFIG_BYTES_MAX, BUCKET_CONFIG_BYTES_MAX, BUCKETS_MAX, CONFIGS_MAX};
+use crate::services::{ServiceError, shared_size::CROWDED_BYTES};
 
 /// The reason why the state machine rejected a command. Nothing changed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -32,7 +32,7 @@ pub enum MetaError {
     TooManyBuckets,
     /// The number or size of configurations exceeds the limit of the bucket or of its account.
     #[error(
-        "configuration limit exceeded: a bucket may have {CONFIGS_MAX} configurations with a total of {BUCKET_CONFIG_BYTES_MAX} bytes"
+        "configuration limit exceeded: a bucket may have {CONFIGS_MAX} configurations with a total of {BUCKET_CONFIG_BYTES_MAX} bytes, an account {ACCOUNT_CONFIG_BYTES_MAX} bytes, and linked sites {CROWDED_BYTES} bytes"
     )]
     TooManyConfigs,
     /// The change conflicts with another setting of the bucket.

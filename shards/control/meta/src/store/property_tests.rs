@@ -204,7 +204,7 @@ fn store_and_reload(cases: u32) {
             let _refusal = store.apply(&received)?;
         }
         let state = store.snapshot();
-        prop_assert_eq!(&store.import(&store.export()?)?.state, &state);
+        prop_assert_eq!(&store.evaluator().import(&store.export()?)?.state, &state);
         drop(store);
         prop_assert_eq!(open(directory.path())?.snapshot(), state);
     });

@@ -203,7 +203,7 @@ fn drives_with_the_same_state_have_the_same_digest() {
     let (mut leader, mut follower) = (with_buckets(&one, &["a", "b"]), with_buckets(&other, &["x"]));
     let digest = |store: &MetaStore| store.database.digest().expect("readable");
     assert_ne!(digest(&leader), digest(&follower));
-    let imported = follower.import(&leader.export().expect("sound")).expect("decodes");
+    let imported = follower.evaluator().import(&leader.export().expect("sound")).expect("decodes");
     follower.commit(&imported).expect("written");
     delete(&mut leader, "a");
     delete(&mut follower, "a");
@@ -216,9 +216,9 @@ fn a_truncated_snapshot_is_refused() {
     let store = with_buckets(&directory, &["a", "b", "c"]);
     let mut compressed = store.export().expect("sound");
     assert!(compressed.starts_with(&[0x1f, 0x8b]), "a snapshot is a gzip stream");
-    assert!(store.import(&compressed).is_ok());
+    assert!(store.evaluator().import(&compressed).is_ok());
     compressed.pop();
-    assert!(store.import(&compressed).is_err());
+    assert!(store.evaluator().import(&compressed).is_err());
 }
 
 fn random(counter: u64, bound: u64) -> u64 {

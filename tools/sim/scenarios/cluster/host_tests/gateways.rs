@@ -150,8 +150,10 @@ async fn reserve(gateway: &PgClient<SimEnv>, key: u64, bytes: u64) -> Option<(Qu
 
 fn set_quota(cluster: &SimCluster, bytes: u64) {
     let (name, limit) = (Arc::<str>::from("bucket"), Amount { bytes, objects: u64::MAX });
-    let quotas =
-        Arc::new(Quotas { limits: [(name.clone(), limit)].into(), of_bucket: [(BUCKET, vec![name])].into() });
+    let mut quotas = Quotas::default();
+    quotas.limits.insert(name.clone(), limit);
+    quotas.assign(BUCKET, vec![name]);
+    let quotas = Arc::new(quotas);
     let routers = (1..=cluster.count()).flat_map(|drive| cluster.routers(drive));
     routers.for_each(|router| router.engine().set_quotas(&quotas));
 }
