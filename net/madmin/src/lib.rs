@@ -34,7 +34,7 @@ use self::{authorize::Target, entities::Naming};
 pub use self::{
     encrypted::{DecryptError, open, seal},
     error::{ApiError, Code, error_body},
-    import::{ARCHIVE_BYTES_MAX, ImportCall},
+    import::{ARCHIVE_BYTES_MAX, ImportCall, ImportPlan},
     request::Request,
     response::{BucketQuota, Plan, Response},
     stats::{BucketStats, DriveStats, PeerStats, ServerStats, ShownName},

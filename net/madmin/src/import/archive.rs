@@ -9,11 +9,31 @@ use super::zip;
 use crate::ApiError;
 
 /// The most items in one file.
-const ITEMS_MAX: usize = 20_000;
-/// The most JSON objects and values in one file. They bound its memory at about 50 MB, because a
+const ITEMS_MAX: usize = 50_000;
+/// The most JSON objects and values in one item. They bound its memory at about 50 MB, because a
 /// parsed object takes about 700 bytes however short its text is.
 const OBJECTS_MAX: usize = 25_000;
 const VALUES_MAX: usize = 250_000;
+/// The most JSON values in one file.
+const FILE_VALUES_MAX: usize = 1_000_000;
+
+/// A policy document. It is kept as text, which takes much less memory than its parsed form.
+#[derive(Deserialize)]
+#[serde(from = "Value")]
+pub struct PolicyText(String);
+
+impl From<Value> for PolicyText {
+    fn from(value: Value) -> Self {
+        Self(value.to_string())
+    }
+}
+
+impl PolicyText {
+    pub fn parsed(&self) -> Value {
+        // Rounding can make a number unreadable. A string is then refused as a policy.
+        serde_json::from_str(&self.0).unwrap_or_else(|_| self.0.as_str().into())
+    }
+}
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -33,7 +53,7 @@ pub struct Group {
 pub struct ServiceAccount {
     pub parent: String,
     pub secret_key: String,
-    pub session_policy: Option<Value>,
+    pub session_policy: Option<PolicyText>,
     pub status: String,
     pub name: Option<String>,
     pub description: Option<String>,
@@ -49,7 +69,7 @@ pub struct Mapping {
 
 /// The content of an archive. All maps are by name.
 pub struct Archive {
-    pub policies: BTreeMap<String, Value>,
+    pub policies: BTreeMap<String, PolicyText>,
     pub users: BTreeMap<String, User>,
     pub groups: BTreeMap<String, Group>,
     pub service_accounts: BTreeMap<String, ServiceAccount>,
@@ -63,9 +83,10 @@ fn file<T: DeserializeOwned>(archive: &[u8], name: &str) -> Result<BTreeMap<Stri
     let Some(text) = zip::extract(archive, &format!("iam-assets/{name}.json"))? else {
         return Ok(BTreeMap::new());
     };
-    let count = |marks: &[u8]| text.iter().filter(|byte| marks.contains(byte)).count();
-    if count(b"{") > OBJECTS_MAX || count(b"[,") > VALUES_MAX {
-        return Err(ApiError::argument(format!("{name}.json has too many values. Import it in parts.")));
+    if let Some(excess) = excess_of(&text) {
+        return Err(ApiError::argument(format!(
+            "{name}.json has too many values: more than {excess}. Import it in parts."
+        )));
     }
     // The parser's message could quote a secret.
     let invalid = |error: serde_json::Error| {
@@ -75,11 +96,43 @@ fn file<T: DeserializeOwned>(archive: &[u8], name: &str) -> Result<BTreeMap<Stri
             error.column()
         ))
     };
-    let items = serde_json::from_slice::<Option<BTreeMap<_, _>>>(&text).map_err(invalid)?.unwrap_or_default();
-    if items.len() > ITEMS_MAX {
-        return Err(ApiError::argument(format!("{name}.json has more than {ITEMS_MAX} items.")));
+    Ok(serde_json::from_slice::<Option<BTreeMap<_, _>>>(&text).map_err(invalid)?.unwrap_or_default())
+}
+
+/// Names the limit that a file exceeds, before parsing it takes any memory.
+fn excess_of(text: &[u8]) -> Option<String> {
+    let mut depth = 0_usize;
+    let mut items = 1;
+    let mut file_values = 0;
+    let mut objects = 0;
+    let mut values = 0;
+    let mut is_in_string = false;
+    let mut bytes = text.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' if is_in_string => _ = bytes.next(),
+            b'"' => is_in_string = !is_in_string,
+            _ if is_in_string => {}
+            b'}' | b']' => depth = depth.saturating_sub(1),
+            b',' if depth == 1 => {
+                items += 1;
+                objects = 0;
+                values = 0;
+            }
+            b'{' | b'[' | b',' => {
+                depth += usize::from(*byte != b',');
+                objects += usize::from(*byte == b'{');
+                values += 1;
+                file_values += 1;
+            }
+            _ => {}
+        }
+        if objects > OBJECTS_MAX || values > VALUES_MAX {
+            return Some(format!("{OBJECTS_MAX} objects or {VALUES_MAX} values in one item"));
+        }
     }
-    Ok(items)
+    (items > ITEMS_MAX || file_values > FILE_VALUES_MAX)
+        .then(|| format!("{ITEMS_MAX} items or {FILE_VALUES_MAX} values"))
 }
 
 impl Archive {

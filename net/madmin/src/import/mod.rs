@@ -1,5 +1,5 @@
 //! `mc admin cluster iam import`: adds the users, groups, policies and service accounts of a MinIO
-//! export to an account, as one atomic change.
+//! export to an account. A large import is committed in [`batches`].
 //!
 //! Each item is planned as the call that would create it, on a private copy of the accounts. An
 //! item that is refused is left out and reported. Existing items of the same name are replaced.
@@ -10,6 +10,7 @@
 //! account's root user may import. Planning takes too long for a data core.
 
 mod archive;
+mod batches;
 mod surplus;
 #[cfg(test)]
 mod tests;
@@ -21,7 +22,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use stria_accounts::{AccessKey, Accounts, BUILTIN_POLICIES, Change, Command, Identity, Kind};
+use stria_accounts::{AccessKey, AccountError, Accounts, BUILTIN_POLICIES, Change, Command, Identity, Kind};
 use stria_http::{
     Method, Query,
     percent::{Keep, encode},
@@ -40,13 +41,14 @@ use crate::{
 };
 
 /// The largest archive, in bytes.
-pub const ARCHIVE_BYTES_MAX: usize = 2 << 20;
-/// The most attempts to apply a batch of items. Each takes time in proportion to the account.
-const ATTEMPTS_MAX: usize = 500;
+pub const ARCHIVE_BYTES_MAX: usize = 8 << 20;
+/// The number of items that are planned together. A user that several of them affect is updated
+/// only once.
+const ITEMS_PER_STEP: usize = 256;
+/// The most items that the account may refuse, as a full one does, before the whole import fails.
+const REFUSALS_MAX: usize = 250;
 /// The most memberships and attachments that an archive may have.
 const LINKS_MAX: usize = 100_000;
-/// The most policies of one archive, which each cost a scan of the account if they exist.
-const POLICIES_MAX: usize = 2 * stria_accounts::POLICIES_MAX;
 
 /// The changes for one item, or the reason why there can be none.
 type Planned = Result<Vec<Change>, ApiError>;
@@ -76,7 +78,7 @@ impl ApiCall<'_> {
         Ok(self.changes(import.changes, Response::Json(result)))
     }
 
-    /// Imports everything or nothing, because older clients take any success for a complete one.
+    /// Imports nothing if an item is refused. Older clients take any success for a complete one.
     pub(crate) fn import_all(&self) -> Result<Plan, ApiError> {
         let import = Import::run(self, &Archive::read(self.body)?)?;
         match import.failed.values().flatten().next() {
@@ -124,12 +126,20 @@ pub struct ImportCall<'a> {
     pub is_fixed: &'a dyn Fn(&str) -> bool,
 }
 
+/// An import that is ready to be committed.
+pub struct ImportPlan {
+    /// The commands, which must be committed in this order until one fails.
+    pub commands: Vec<Command>,
+    /// The body of the response.
+    pub response: Vec<u8>,
+}
+
 impl ImportCall<'_> {
-    /// Returns the change and the response for `archive`.
+    /// Returns the commands and the response for `archive`.
     ///
     /// # Errors
     /// If the caller may not import, or the archive is malformed or too large.
-    pub fn plan(&self, archive: &[u8]) -> Result<Plan, ApiError> {
+    pub fn plan(&self, archive: &[u8]) -> Result<ImportPlan, ApiError> {
         let Self { path, signer, operator, accounts, now_ms, random, seal, is_fixed, .. } = *self;
         let (method, query, context) = (Method::Put, Query::new(self.query), &NoContext::default());
         let quota_of = &|_: &str| None;
@@ -147,7 +157,12 @@ impl ImportCall<'_> {
             is_fixed,
             quota_of,
         };
-        crate::Call::admit(&request)?.plan(archive, &ServerStats::default())
+        let plan = crate::Call::admit(&request)?.plan(archive, &ServerStats::default())?;
+        let response = match plan.response {
+            Response::Json(result) => result.to_string().into_bytes(),
+            _ => Vec::new(),
+        };
+        Ok(ImportPlan { commands: plan.command.map(batches::split).unwrap_or_default(), response })
     }
 }
 
@@ -157,7 +172,7 @@ struct Import<'a> {
     /// The accounts with `changes` applied.
     accounts: Accounts,
     changes: Vec<Change>,
-    attempts: usize,
+    refusals: usize,
     /// The items by the name of their list in the response.
     added: BTreeMap<&'static str, Vec<Value>>,
     failed: BTreeMap<&'static str, Vec<Value>>,
@@ -170,14 +185,17 @@ impl<'a> Import<'a> {
         let mappings = archive.user_mappings.values().chain(archive.group_mappings.values());
         let links = mappings.map(|it| it.policy.split(',').count());
         let links = links.chain(archive.groups.values().map(|it| it.members.iter().flatten().count()));
-        if links.sum::<usize>() > LINKS_MAX || archive.policies.len() > POLICIES_MAX {
-            return Err(ApiError::argument("The archive has too many policies, attachments or memberships."));
+        if links.sum::<usize>() > LINKS_MAX {
+            let text = format!(
+                "The archive has more than {LINKS_MAX} attachments and memberships. Import it in parts."
+            );
+            return Err(ApiError::argument(text));
         }
         let mut import = Self {
             call,
             accounts: call.request.accounts.clone(),
             changes: Vec::new(),
-            attempts: 0,
+            refusals: 0,
             added: BTreeMap::new(),
             failed: BTreeMap::new(),
             renamed: BTreeMap::new(),
@@ -256,7 +274,7 @@ impl<'a> Import<'a> {
     fn add_policies(&mut self, archive: &Archive) -> Result<BTreeSet<String>, ApiError> {
         let (mut usable, mut own) = (BTreeSet::new(), BTreeMap::new());
         for (name, document) in &archive.policies {
-            if is_default_policy(name, document) {
+            if is_default_policy(name, &document.parsed()) {
                 usable.insert(name.clone());
             } else if BUILTIN_POLICIES.iter().any(|(known, _)| known == name) {
                 let new = (1..)
@@ -270,6 +288,7 @@ impl<'a> Import<'a> {
             }
         }
         let added = self.stage("policies", &own, |import, name, document| {
+            let document = &document.parsed();
             import.plan_as(("name", name), document, |call| {
                 let present = call
                     .account
@@ -333,31 +352,28 @@ impl<'a> Import<'a> {
         items: &BTreeMap<String, T>,
         plan: impl Fn(&Self, &str, &T) -> Planned,
     ) -> Result<BTreeSet<String>, ApiError> {
-        let (mut planned, mut done) = (Vec::new(), BTreeSet::new());
-        for (name, item) in items {
-            match plan(self, name, item) {
-                Ok(changes) => planned.push((name.as_str(), changes)),
-                Err(error) => self.fail(list, name, &error.message),
-            }
-        }
-        // Applying items one by one would take quadratic time, so a refused batch is bisected.
-        let mut batches = vec![&planned[..]];
-        while let Some(batch) = batches.pop().filter(|batch| !batch.is_empty()) {
-            let changes: Vec<Change> = batch.iter().flat_map(|(_, changes)| changes.clone()).collect();
-            let command = Command {
-                account: self.call.account.record.id.clone(),
-                change: Change::All(changes.clone()),
-            };
-            self.attempts += 1;
-            match (self.accounts.apply(&command), batch) {
-                (Ok(accounts), _) => {
-                    self.accounts = accounts;
-                    self.changes.extend(changes);
-                    done.extend(batch.iter().map(|(name, _)| (*name).to_owned()));
+        let mut done = BTreeSet::new();
+        for step in Vec::from_iter(items).chunks(ITEMS_PER_STEP) {
+            let mut planned = Vec::new();
+            for (name, item) in step.iter().copied() {
+                match plan(self, name, item) {
+                    Ok(changes) => planned.push((name.clone(), changes)),
+                    Err(error) => self.fail(list, name, &error.message),
                 }
-                (Err(refusal), _) if self.attempts > ATTEMPTS_MAX => return Err(refusal.into()),
-                (Err(refusal), [(name, _)]) => self.fail(list, name, refusal.message()),
-                (Err(_), _) => batches.extend([&batch[batch.len() / 2..], &batch[..batch.len() / 2]]),
+            }
+            if self.apply(planned.iter().flat_map(|(_, changes)| changes.clone()).collect()).is_ok() {
+                done.extend(planned.into_iter().map(|(name, _)| name));
+                continue;
+            }
+            for (name, changes) in planned {
+                match self.apply(changes) {
+                    Ok(()) => _ = done.insert(name),
+                    Err(refusal) if self.refusals == REFUSALS_MAX => return Err(refusal.into()),
+                    Err(refusal) => {
+                        self.refusals += 1;
+                        self.fail(list, &name, refusal.message());
+                    }
+                }
             }
         }
         // Clients expect the lists of attachments to map each name to its policies.
@@ -372,6 +388,14 @@ impl<'a> Import<'a> {
         };
         self.added.insert(list, done.iter().map(shown).collect());
         Ok(done)
+    }
+
+    /// Adds all of `changes` to the import, or none.
+    fn apply(&mut self, changes: Vec<Change>) -> Result<(), AccountError> {
+        let account = self.call.account.record.id.clone();
+        self.accounts = self.accounts.apply(&Command { account, change: Change::All(changes.clone()) })?;
+        self.changes.extend(changes);
+        Ok(())
     }
 
     /// Records a failure. MinIO's field `error` stays out, because its clients cannot decode it.
@@ -400,7 +424,7 @@ fn plan_key(call: &ApiCall<'_>, id: &str, user: Option<String>, account: &Servic
         is_active: parse_status(&account.status)?,
         created_ms: call.request.now_ms,
         expires_ms: account.expiration.as_deref().map(parse_time).transpose()?.filter(|end_ms| *end_ms > 0),
-        policy: account.session_policy.as_ref().map(policy_of).transpose()?.flatten(),
+        policy: account.session_policy.as_ref().map(|text| policy_of(&text.parsed())).transpose()?.flatten(),
         name: account.name.clone().unwrap_or_default(),
         description: account.description.clone().unwrap_or_default(),
         rate: present.and_then(|key| key.rate),

@@ -3,13 +3,21 @@
 use serde_json::{Value, json};
 use stria_accounts::{Change, Command, Document, Kind};
 
-use super::{ImportCall, zip};
+use super::{ImportCall, ImportPlan, zip};
 use crate::{
-    ApiError, Code, Response,
+    ApiError, Code,
     tests::{ID, NOW_MS, Service},
 };
 
 fn import(service: &mut Service, caller: &str, call: &str, files: &Value) -> Result<Value, ApiError> {
+    let plan = plan(service, caller, call, files)?;
+    for command in &plan.commands {
+        service.accounts = service.accounts.apply(command)?;
+    }
+    Ok(serde_json::from_slice(&plan.response).unwrap_or_default())
+}
+
+fn plan(service: &Service, caller: &str, call: &str, files: &Value) -> Result<ImportPlan, ApiError> {
     let file = |(name, items): (&String, &Value)| (format!("iam-assets/{name}.json"), items.to_string());
     let archive = zip::build(&files.as_object().unwrap().iter().map(file).collect::<Vec<_>>());
     let (path, query) = call.split_once('?').unwrap_or((call, ""));
@@ -24,9 +32,7 @@ fn import(service: &mut Service, caller: &str, call: &str, files: &Value) -> Res
         seal: &|_, secret| Some(secret.to_owned()),
         is_fixed: &|key| key == "minioadmin",
     };
-    let plan = call.plan(&archive)?;
-    service.accounts = service.accounts.apply(&plan.command.unwrap())?;
-    Ok(if let Response::Json(result) = plan.response { result } else { Value::Null })
+    call.plan(&archive)
 }
 
 fn policy(effect: &str, action: &str) -> Value {
@@ -197,4 +203,52 @@ fn file_that_would_take_too_much_memory_is_refused() {
         let error = import(&mut Service::new(), "", "import-iam-v2", &files).unwrap_err();
         assert!(format!("{error:?}").contains("too many values"), "{error:?}");
     }
+}
+
+/// Returns an archive of users with one policy of their own, and one from a common group.
+fn customers(count: usize) -> Value {
+    let names = Vec::from_iter((0..count).map(|nth| format!("customer-{nth}")));
+    let each =
+        |item: &dyn Fn(&str) -> Value| Value::from_iter(names.iter().map(|name| (name.clone(), item(name))));
+    json!({
+        "policies": each(&|_| policy("Deny", "s3:DeleteObject")),
+        "users": each(&user),
+        "groups": { "all": { "status": "enabled", "members": names } },
+        "user_mappings": each(&|name| json!({ "policy": name })),
+        "group_mappings": { "all": { "policy": "customer-0" } },
+    })
+}
+
+#[test]
+fn large_import_takes_short_commands_that_never_leave_a_user_incomplete() {
+    let mut service = Service::new();
+    let commands = plan(&service, "", "import-iam", &customers(150)).unwrap().commands;
+    assert!(commands.len() > 3);
+    for command in &commands {
+        assert!(serde_json::to_vec(command).unwrap().len() < 34 << 10);
+        service.accounts = service.accounts.apply(command).unwrap();
+        let account = service.accounts.account(ID).unwrap();
+        assert!(account.all(Kind::User).all(|user| account.grants(Kind::User, &user.name).count() == 2));
+    }
+    assert_eq!(service.accounts.account(ID).unwrap().count(Kind::User), 150);
+}
+
+#[test]
+fn cost_of_an_import_is_linear() {
+    let [small, large] = [50, 400].map(|count| {
+        let before = stria_base::shared_map::entries_visited();
+        import(&mut Service::new(), "", "import-iam", &customers(count)).unwrap();
+        (stria_base::shared_map::entries_visited() - before) / count
+    });
+    assert!(2 * large <= 3 * small, "{small} and {large} entries for each customer");
+}
+
+#[test]
+#[ignore = "slow: a large import"]
+fn ten_thousand_customers_fit_with_room_to_spare() {
+    let mut service = Service::new();
+    import(&mut service, "", "import-iam", &customers(10_000)).unwrap();
+    let account = service.accounts.account(ID).unwrap();
+    assert_eq!(account.count(Kind::User), 10_000);
+    assert!(account.memory_bytes() < stria_accounts::ACCOUNT_BYTES_MAX / 3 * 2, "{}", account.memory_bytes());
 }

@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 use crate::ApiError;
 
 /// The largest file after decompression.
-pub const FILE_BYTES_MAX: usize = 4 << 20;
+pub const FILE_BYTES_MAX: usize = 16 << 20;
 
 const END_SIGNATURE: &[u8] = b"PK\x05\x06";
 const ENTRY_SIGNATURE: &[u8] = b"PK\x01\x02";
@@ -117,7 +117,7 @@ mod tests {
         assert!(extract(&archive, "a").unwrap_err().message.contains("larger than"));
         // The declared size, not the stream, decides how much is decompressed.
         let entry = archive.windows(4).rposition(|window| window == ENTRY_SIGNATURE).unwrap();
-        archive[entry + 26] = 0;
+        archive[entry + 24..entry + 28].copy_from_slice(&1_u32.to_le_bytes());
         assert!(extract(&archive, "a").unwrap_err().message.contains("not a valid"));
     }
 }

@@ -15,8 +15,8 @@ use stria_iam::Budget;
 use stria_identity::{Identities, sessions::token_of};
 use stria_linux::phases::Phase;
 use stria_madmin::{
-    ARCHIVE_BYTES_MAX, ApiError, BucketQuota, BucketStats, Call, Code, DecryptError, ImportCall, Needs,
-    PREFIX, Plan, Response, ServerStats, open, seal,
+    ARCHIVE_BYTES_MAX, ApiError, BucketQuota, BucketStats, Call, Code, DecryptError, ImportCall, ImportPlan,
+    Needs, PREFIX, Plan, Response, ServerStats, open, seal,
 };
 use stria_meta::{Command, MetaError};
 use stria_qos::WorkClass;
@@ -143,10 +143,9 @@ impl AdminRequest<'_> {
         let (secret, payload, needs) =
             self.admitted(|signer, payload, call| Ok((signer.secret_key.clone(), payload, call.needs())))?;
         let (mut text, mut stats) = (Zeroizing::<Vec<u8>>::default(), ServerStats::default());
-        let mut imported = None;
         match needs {
             Needs::Nothing => {}
-            Needs::Archive => imported = Some(self.plan_import(payload, body).await?),
+            Needs::Archive => return self.import(payload, body).await,
             Needs::ServerStats => stats = self.stats().await?,
             Needs::Body => {
                 *text = read_admin_call(payload, body).await?;
@@ -161,7 +160,7 @@ impl AdminRequest<'_> {
         // That may have been slow, so authorize again in case the caller's key or permissions were
         // revoked.
         let (signer, Plan { command, quota, response: answer }) = self.admitted(|signer, _, call| {
-            let planned = imported.map(Ok).or_else(|| Some(call.plan_for_entry(&text, &entry?)));
+            let planned = entry.map(|entry| call.plan_for_entry(&text, &entry));
             Ok((signer.clone(), planned.unwrap_or_else(|| call.plan(&text, &stats))?))
         })?;
         // Build the response before making the change, because nothing may fail after it.
@@ -183,9 +182,40 @@ impl AdminRequest<'_> {
             }
             return Ok(reply);
         };
-        let caller = Caller { holder: self.to.holder, head: self.head, signer: Some(&signer), request: None };
+        self.commit(&signer, command).await.map(|()| reply)
+    }
+
+    /// Plans an import, and commits its commands in order.
+    async fn import(&self, payload: PayloadMode, body: &mut Body<'_>) -> Result<Reply, Refused> {
+        let ImportPlan { commands, response } = self.plan_import(payload, body).await?;
+        let signer = self.admitted(|signer, _, _| Ok(signer.clone()))?;
+        let reply = self.json(200, response);
+        let total = commands.len();
+        for (done, command) in commands.into_iter().enumerate() {
+            let Err(mut refused) = self.commit(&signer, Command::Account(command.into())).await else {
+                continue;
+            };
+            if done > 0 {
+                let text = format!(
+                    "The import stopped after {done} of {total} steps. Repeat it to import the rest."
+                );
+                match &mut refused {
+                    Refused::Call(error) => error.message = format!("{text} {}", error.message),
+                    Refused::Failure(failure) => {
+                        *failure = S3Error::new(ErrorCode::ServiceUnavailable, text).into()
+                    }
+                }
+            }
+            return Err(refused);
+        }
+        Ok(reply)
+    }
+
+    /// Commits a command, unless the permissions of `signer` have changed.
+    async fn commit(&self, signer: &Identity, command: Command) -> Result<(), Refused> {
+        let caller = Caller { holder: self.to.holder, head: self.head, signer: Some(signer), request: None };
         match self.state.change_meta(caller, command).await? {
-            Ok(()) => Ok(reply),
+            Ok(()) => Ok(()),
             Err(MetaError::Account(refusal)) => Err(ApiError::from(refusal).into()),
             Err(why) => Err(ApiError::new(Code::Internal, why.to_string()).into()),
         }
@@ -203,7 +233,7 @@ impl AdminRequest<'_> {
     }
 
     /// Reads the archive of an import, and plans the import on a blocking thread.
-    async fn plan_import(&self, payload: PayloadMode, body: &mut Body<'_>) -> Result<Plan, Refused> {
+    async fn plan_import(&self, payload: PayloadMode, body: &mut Body<'_>) -> Result<ImportPlan, Refused> {
         let archive = Zeroizing::new(read_signed(payload, body, ARCHIVE_BYTES_MAX).await?);
         let signer = self.admitted(|signer, _, _| Ok(signer.clone()))?;
         let identities = Identities::clone(&self.state.identities_with(None));
