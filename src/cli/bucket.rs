@@ -18,7 +18,7 @@ use crate::{
 
 #[derive(Subcommand)]
 pub enum BucketVerb {
-    /// List the buckets with their sizes and quotas
+    /// List the buckets with their sizes, noncurrent versions, uploads and quotas
     List(OnAdmin<()>),
     /// Show or change the erasure coding of the bucket's new objects
     Erasure(OnAdmin<ErasureArgs>),
@@ -83,7 +83,18 @@ impl ErasureArgs {
 }
 
 fn list(target: &Target) -> Outcome {
-    let mut table = Table::new("buckets", &["name", "objects", "bytes", "quota objects", "quota bytes"]);
+    let columns = &[
+        "name",
+        "objects",
+        "bytes",
+        "quota objects",
+        "quota bytes",
+        "noncurrent versions",
+        "noncurrent bytes",
+        "uploads",
+        "upload bytes",
+    ];
+    let mut table = Table::new("buckets", columns);
     let admin = target.admin()?;
     for it in admin.call::<GetUsage>(&[])?.buckets {
         table.push(vec![
@@ -92,6 +103,10 @@ fn list(target: &Target) -> Outcome {
             json!(it.bytes),
             json!(it.quota.objects),
             json!(it.quota.bytes),
+            json!(it.noncurrent_versions),
+            json!(it.noncurrent_bytes),
+            json!(it.uploads),
+            json!(it.upload_bytes),
         ]);
     }
     // A server with one directory has no cluster status.

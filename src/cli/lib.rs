@@ -43,6 +43,7 @@ mod output;
 mod overview;
 mod profile;
 mod rebuild_index;
+mod reclaimable;
 mod recover;
 mod replace_volume;
 mod reshard;

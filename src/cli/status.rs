@@ -21,6 +21,7 @@ use stria_placement::{DriveId, DriveName, DriveNames};
 use crate::{
     cluster,
     output::{Outcome, Report},
+    reclaimable,
     target::Target,
 };
 
@@ -58,6 +59,9 @@ struct StoreStatus {
     buckets: Option<usize>,
     objects: Option<u64>,
     stored_bytes: Option<u64>,
+    /// The lines about noncurrent versions and uploads. `stria bucket list` has them as JSON.
+    #[serde(skip)]
+    reclaimable: String,
     drives_up: usize,
     drives: usize,
     /// The descriptions of the background work that is running.
@@ -100,12 +104,14 @@ pub(super) fn run(target: &Target) -> Outcome {
         problems.push(Problem::new("rebalancing is paused", "run `stria cluster resume`"));
     }
     let buckets = usage.as_ref().map(|usage| &usage.buckets);
+    problems.extend(buckets.and_then(|all| reclaimable::upload_problem(all)));
     let free_bytes = usage.as_ref().map(|usage| usage.volumes.iter().map(|volume| volume.free_bytes).sum());
     let status = StoreStatus {
         usable_bytes: cluster.as_ref().map(|cluster| cluster.usable_bytes).or(free_bytes),
         buckets: buckets.map(Vec::len),
         objects: buckets.map(|all| all.iter().map(|bucket| bucket.objects).sum()),
         stored_bytes: buckets.map(|all| all.iter().map(|bucket| bucket.bytes).sum()),
+        reclaimable: buckets.map(|all| reclaimable::totals(all)).unwrap_or_default(),
         drives_up: cluster
             .as_ref()
             .map_or(health.drives_up.unwrap_or(1), |it| it.count_drives(|drive| drive.is_up)),
@@ -188,6 +194,7 @@ fn render(status: &StoreStatus, cluster: Option<&ClusterStatus>, local: &[LocalD
         let is_partial = cluster.is_some_and(|cluster| cluster.pgs_unavailable > 0);
         let remark = if is_partial { " (may be too low while PGs are unavailable)" } else { "" };
         text += &format!("data: {objects} in {buckets}, {}{remark}\n", print_size(stored));
+        text += &status.reclaimable;
         text += &format!("space: {} usable\n", print_size(usable));
     }
     if !status.running_jobs.is_empty() {

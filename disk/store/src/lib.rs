@@ -1,8 +1,8 @@
 //! The storage layer of one shard: a transactional, ordered key-value store on raw volumes.
 //!
 //! A store holds the rows of the placement groups (PGs) that its shard owns. A row is an index
-//! entry: a key, opaque metadata and an optional body. The store knows nothing of buckets, objects
-//! or S3.
+//! entry: a key, opaque metadata and an optional body. Apart from a few fields by which it counts
+//! rows (`index::row_summary`), the store knows nothing of buckets, objects or S3.
 //!
 //! - **Volumes** are divided into equal segments. A device map records whether each segment is
 //!   free, holds log, or holds extents (`space`).

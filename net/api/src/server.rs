@@ -212,8 +212,23 @@ pub struct BucketUsage {
     pub name: String,
     /// The number of objects.
     pub objects: u64,
-    /// Their size.
+    /// The stored bytes, including noncurrent versions and incomplete multipart uploads.
     pub bytes: u64,
+    /// The number of noncurrent versions, without delete markers.
+    #[serde(default)]
+    pub noncurrent_versions: u64,
+    /// The size of the noncurrent versions, including those in cold tiers.
+    #[serde(default)]
+    pub noncurrent_bytes: u64,
+    /// The number of incomplete multipart uploads.
+    #[serde(default)]
+    pub uploads: u64,
+    /// The size of their parts.
+    #[serde(default)]
+    pub upload_bytes: u64,
+    /// Whether an upload is older than a day, and no lifecycle rule aborts the uploads of all keys.
+    #[serde(default)]
+    pub has_abandoned_uploads: bool,
     /// Its limits.
     pub quota: BucketQuota,
 }

@@ -11,12 +11,12 @@ use std::{
     sync::Arc,
 };
 
-use stria_base::{Amount, BucketId, BucketState, BucketStates, DataId, FixedMap, PgId, Versioning};
+use stria_base::{BucketId, BucketState, BucketStates, DataId, FixedMap, PgId, Versioning};
 use stria_env::{
     Env,
     sync::{Notify, Semaphore},
 };
-use stria_store::{Change, GROUP_BYTES, PrefixUsage, Store, StoreError, Volumes};
+use stria_store::{Change, Store, StoreError, Volumes};
 
 use crate::{
     cache::BodyCache,
@@ -31,6 +31,7 @@ use crate::{
     quota_account::QuotaAccount,
     rewrap::KeyFence,
     tier::{ColdReads, PassRequests},
+    usage::{BucketUsage, by_bucket},
     versions::LockedKeys,
 };
 
@@ -49,44 +50,6 @@ impl EngineConfig {
     pub fn new(cache_bytes_max: usize, index_bytes_max: usize) -> Self {
         Self { cache: Rc::new(RefCell::new(BodyCache::new(cache_bytes_max))), index_bytes_max }
     }
-}
-
-/// The usage of one bucket on one shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BucketUsage {
-    /// The bucket.
-    pub bucket: BucketId,
-    /// The number of objects that a listing would return. Noncurrent versions are excluded.
-    pub objects: u64,
-    /// Bytes of all bodies as they are stored: of objects, of their older versions, and of parts
-    /// that were uploaded.
-    pub body_bytes: u64,
-}
-
-impl BucketUsage {
-    /// The usage as a quota counts it.
-    #[must_use]
-    pub fn amount(&self) -> Amount {
-        Amount { bytes: self.body_bytes, objects: self.objects }
-    }
-}
-
-/// Adds up the sums of the key prefixes of each bucket.
-fn by_bucket(sums: Vec<([u8; GROUP_BYTES], PrefixUsage)>) -> Vec<BucketUsage> {
-    let mut all: Vec<BucketUsage> = Vec::new();
-    for (group, sum) in sums {
-        let Some((bucket, kind)) = keys::bucket_and_kind(&group) else { continue };
-        if bucket == keys::RESERVED_BUCKET {
-            break;
-        }
-        if all.last().is_none_or(|last| last.bucket != bucket) {
-            all.push(BucketUsage { bucket, objects: 0, body_bytes: 0 });
-        }
-        let last = all.last_mut().expect("it was just pushed");
-        last.objects += if kind == keys::kind::OBJECT { sum.rows } else { 0 };
-        last.body_bytes += sum.body_bytes;
-    }
-    all
 }
 
 /// One shard's engine. Cheap to clone; never leaves its core.
@@ -227,13 +190,13 @@ impl<E: Env> Engine<E> {
     /// omitted.
     #[must_use]
     pub fn bucket_use(&self) -> Vec<BucketUsage> {
-        by_bucket(self.0.store.usage_by_key_prefix())
+        by_bucket(&self.0.store.usage_by_key_prefix())
     }
 
     /// Like [`Engine::bucket_use`], for one PG of this shard.
     #[must_use]
     pub fn bucket_use_in(&self, pg: PgId) -> Vec<BucketUsage> {
-        by_bucket(self.0.store.usage_in_pg(pg))
+        by_bucket(&self.0.store.usage_in_pg(pg))
     }
 
     /// Registers a write to a key. Hold the result until the write is durable or has failed.

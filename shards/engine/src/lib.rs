@@ -40,15 +40,17 @@ pub mod rewrite;
 pub mod survey;
 pub mod tier;
 mod update_metadata;
+mod usage;
 mod versions;
 mod writes;
 
 mod engine;
 
 pub use calls::{Call, Operation, Reply};
-pub use engine::{BucketUsage, Engine, EngineConfig};
+pub use engine::{Engine, EngineConfig};
 pub use error::EngineError;
 pub use events::{EventSink, StorageEvent};
 pub use layouts::{LayoutObserver, decode_layout};
 pub use object::{Etag, ObjectMeta, StoredChecksum};
 pub use quota_account::divide_quota;
+pub use usage::BucketUsage;

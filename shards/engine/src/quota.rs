@@ -12,10 +12,11 @@ use stria_env::Env;
 
 use crate::{
     calls::{CallOutput, ObjectLocator},
-    engine::{BucketUsage, Engine},
+    engine::Engine,
     error::EngineError,
     keys,
     quota_account::QuotaAccount,
+    usage::BucketUsage,
 };
 
 /// Identifies a quota reservation. It is unique on its shard and never reused.

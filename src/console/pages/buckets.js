@@ -79,6 +79,14 @@ function openByName() {
   );
 }
 
+/** Returns a column with a count and a size from the usage; null if the count is 0 in all buckets. */
+function reclaimableColumn(usage, title, countField, bytesField) {
+  if (!usage || ![...usage.values()].some((bucket) => bucket[countField] > 0)) return null;
+  const cell = (used) =>
+    used?.[countField] ? `${number(used[countField])} (${bytes(used[bytesField])})` : "0";
+  return [title, ({ Name }) => cell(usage.get(Name)), "number optional"];
+}
+
 async function bucketList() {
   const [buckets, usage] = await Promise.all([unless([403], listBuckets()), loadUsage()]);
   if (!buckets) return openByName();
@@ -88,6 +96,8 @@ async function bucketList() {
     ["Name", ({ Name }) => namedLink("bucket", Name, ["buckets", Name])],
     usage && ["Objects", ({ Name }) => number(usage.get(Name)?.objects), "number optional"],
     usage && ["Size", ({ Name }) => bytes(usage.get(Name)?.bytes), "number"],
+    reclaimableColumn(usage, "Noncurrent versions", "noncurrent_versions", "noncurrent_bytes"),
+    reclaimableColumn(usage, "Incomplete uploads", "uploads", "upload_bytes"),
     ["Created", ({ CreationDate }) => time(CreationDate), "number optional"],
   ];
   const rows = h("div.panel");

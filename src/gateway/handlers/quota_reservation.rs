@@ -157,6 +157,10 @@ fn exceeded(shortage: &QuotaShortage, taken: Amount) -> S3Error {
         true => (limit.bytes, taken.bytes, "bytes"),
         false => (limit.objects, taken.objects, "objects"),
     };
-    let text = format!("The quota of {quota} is {limit} {what}, of which {taken} are used.");
+    let mut text = format!("The quota of {quota} is {limit} {what}, of which {taken} are used.");
+    if are_bytes {
+        text += " This includes noncurrent versions and the parts of incomplete multipart uploads, \
+                 which `stria bucket list` shows.";
+    }
     S3Error::new(ErrorCode::QuotaExceeded, text)
 }

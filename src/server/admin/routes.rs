@@ -1,6 +1,6 @@
 //! The admin routes for health, statistics, scrubbing and write receipts.
 
-use std::{collections::BTreeSet, path::PathBuf, sync::atomic::Ordering};
+use std::{collections::BTreeSet, path::PathBuf, sync::atomic::Ordering, time::UNIX_EPOCH};
 
 use axum::{
     http::{StatusCode, Uri, header},
@@ -306,10 +306,22 @@ pub(super) async fn usage(state: &AdminState) -> Response {
         bytes,
         free_bytes,
     };
-    let bucket = |(bucket, (objects, bytes)): (&Bucket, (u64, u64))| {
+    let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+    let bucket = |(bucket, usage): (&Bucket, stria_engine::BucketUsage)| {
         let quota = bucket.quota.unwrap_or_default();
-        let quota = BucketQuota { bytes: quota.bytes, objects: quota.objects };
-        BucketUsage { name: bucket.name.clone(), objects, bytes, quota }
+        // Only a rule without a prefix covers the empty key.
+        let abort = bucket.settings.lifecycle.as_ref().and_then(|rules| rules.abort(b"", 0, 1));
+        BucketUsage {
+            name: bucket.name.clone(),
+            objects: usage.objects,
+            bytes: usage.body_bytes,
+            noncurrent_versions: usage.noncurrent_versions,
+            noncurrent_bytes: usage.noncurrent_bytes,
+            uploads: usage.uploads,
+            upload_bytes: usage.upload_bytes,
+            has_abandoned_uploads: abort.is_none() && usage.has_upload_older_than_a_day(now_ms),
+            quota: BucketQuota { bytes: quota.bytes, objects: quota.objects },
+        }
     };
     let volumes = metrics::volume_spaces(&reports).into_iter().map(volume).collect();
     let buckets = buckets.iter().flat_map(metrics::bucket_sums).map(bucket).collect();

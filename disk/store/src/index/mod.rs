@@ -14,6 +14,7 @@ pub(crate) mod parity;
 pub(crate) mod pg;
 pub(crate) mod pg_cell;
 pub(crate) mod recovered;
+pub(crate) mod row_summary;
 pub(crate) mod run;
 pub(crate) mod run_cursor;
 pub(crate) mod run_reader;

@@ -11,11 +11,11 @@ use stria_env::{Env, yield_now};
 use crate::{
     error::StoreError,
     index::{
-        key_usage::BodySize,
         manifest::{self, Entry, Manifest},
         memory::{IndexBuilder, MetaIndex},
         packed::RowView,
         recovered::{CheckpointRows, Counts, ReplayedChanges},
+        row_summary::summarize,
         run_reader::{Medium, MergedRuns, read_index},
         view::RunView,
     },
@@ -166,14 +166,14 @@ async fn base_of<E: Env>(
 impl Counts {
     /// Adds a visible row to the counts of its PG.
     pub(crate) fn add(&mut self, key: &[u8], row: &RowView<'_>) {
-        self.key_usage.add(key, row);
+        self.key_usage.add(key, &summarize(key, row));
         self.log_usage.add(&row.location);
         self.extents.append(&mut extents_of(row));
     }
 
     /// Subtracts a replaced or deleted row from the counts of its PG.
     pub(crate) fn drop_row(&mut self, key: &[u8], row: &RowView<'_>) {
-        self.key_usage.remove(key, BodySize::of(row));
+        self.key_usage.remove(key, &summarize(key, row));
         self.log_usage.remove(&row.location);
         self.gone.append(&mut extents_of(row));
     }

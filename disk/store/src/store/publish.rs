@@ -17,8 +17,8 @@ use stria_wal::{FRAME_HEADER_BYTES, RecordBuilder, next_epoch};
 use crate::{
     error::StoreError,
     index::{
-        key_usage::BodySize, memory::MetaIndex, packed::RowView, pg::Pg, pg_cell::PgCell,
-        recovered::replay_memory,
+        memory::MetaIndex, packed::RowView, pg::Pg, pg_cell::PgCell, recovered::replay_memory,
+        row_summary::summarize,
     },
     log::frames::{Origin, PendingChange, PendingRecord, WrittenRecord},
     row::{BodyRef, Extent, ExtentBody, Row},
@@ -233,7 +233,7 @@ impl<E: Env> Store<E> {
             return;
         };
         let body = |row: &RowView<'_>| row.has_extents().then(|| row.body());
-        let old = current.map(|row| (row.seq, row.location, BodySize::of(&row), body(&row)));
+        let old = current.map(|row| (row.seq, row.location, summarize(&change.key, &row), body(&row)));
         let current = old.as_ref().map(|(seq, ..)| *seq);
         // A relocated row is published only if it is still the current one.
         if origin == Origin::Moved && current != Some(change.seq) {
@@ -248,10 +248,12 @@ impl<E: Env> Store<E> {
         };
         self.assert_allocated(&released_extents);
         pg.rows = pg.rows + u64::from(change.row.is_some()) - u64::from(old.is_some());
+        let added = change.row.as_ref().map(|row| summarize(&change.key, &row.view()));
+        let removed = old.as_ref().map(|(.., summary, _)| summary);
         for key_usage in [&mut *self.0.key_usage.borrow_mut(), &mut pg.usage] {
             // Adding first keeps a group whose only row is overwritten.
-            change.row.iter().for_each(|row| key_usage.add(&change.key, &row.view()));
-            old.iter().for_each(|(.., size, _)| key_usage.remove(&change.key, *size));
+            added.iter().for_each(|row| key_usage.add(&change.key, row));
+            removed.into_iter().for_each(|row| key_usage.remove(&change.key, row));
         }
         let mut log_usage = self.0.log_usage.borrow_mut();
         old.iter().for_each(|(_, location, ..)| log_usage.remove(location));

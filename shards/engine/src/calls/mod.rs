@@ -32,7 +32,7 @@ use crate::{
     bucket_replication::{
         Conflict, DeleteReplica, ExpireSiteRows, ListConflicts, MergeOutcome, MergeReplica, PutReplica,
     },
-    engine::{BucketUsage, Engine},
+    engine::Engine,
     error::EngineError,
     expire::Expire,
     keys::UploadId,
@@ -59,6 +59,7 @@ use crate::{
         ListSegments, MoveBody, PassOutcome, RestoreObject, RestoreOutcome, RunTierPass, Segment, SegmentKey,
         SumSegments, TierUsage, UpdateSegment,
     },
+    usage::BucketUsage,
 };
 pub use crate::{
     batch::{BatchOutcome, WriteBatch},

@@ -25,7 +25,11 @@ struct Shard {
 impl Shard {
     fn count(&mut self) {
         let group = *keys::object(BUCKET, b"").first_chunk().expect("bucket and kind");
-        let sum = PrefixUsage { rows: self.rows.len() as u64, body_bytes: self.rows.iter().sum() };
+        let sum = PrefixUsage {
+            rows: self.rows.len() as u64,
+            body_bytes: self.rows.iter().sum(),
+            ..PrefixUsage::default()
+        };
         if self.quota_account.is_stale {
             self.quota_account.recount(vec![(group, sum)]);
         }
@@ -243,7 +247,11 @@ fn changed_quotas_give_the_same_account_as_a_recount() {
     let mut random = stria_base::Random::new(1);
     let group = |bucket| *keys::object(BucketId(bucket), b"").first_chunk().expect("bucket and kind");
     let sums =
-        || Vec::from_iter((0..4).map(|id| (group(id), PrefixUsage { rows: id, body_bytes: 10 << id })));
+        || {
+            Vec::from_iter((0..4).map(|id| {
+                (group(id), PrefixUsage { rows: id, body_bytes: 10 << id, ..PrefixUsage::default() })
+            }))
+        };
     for uses_credit in [false, true] {
         let mut accounts = [(); 2].map(|()| QuotaAccount { uses_credit, ..QuotaAccount::default() });
         for step in 0..200 {

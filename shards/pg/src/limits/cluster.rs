@@ -81,7 +81,7 @@ impl<E: Env> ClusterLimits<E> {
         });
         let reserved: Vec<Amount> = join_all(freezes).await.into_iter().collect::<Option<_>>()?;
         let usage = usage_on(shard, &live_shards, shard.engine.buckets_under(&quota)).await?;
-        let used = usage.values().fold(Amount::default(), |sum, one| sum.plus(*one));
+        let used = usage.values().fold(Amount::default(), |sum, one| sum.plus(one.amount()));
         let (credits, is_enough) = divide_quota(limit.minus(used), &reserved, needed, requester);
         let grants = live_shards.iter().zip(credits).map(|((drive, shard_id), credit)| {
             let grant = GrantCredit { quota: quota.clone(), limit, ballot, credit };
@@ -127,7 +127,7 @@ impl<E: Env> ClusterLimits<E> {
             if replica.mapping().includes(self.shard.drive()) {
                 let usage = self.shard.engine.bucket_use_in(pg).into_iter();
                 let wanted = usage.filter(|usage| buckets.contains(&usage.bucket));
-                report.usage.extend(wanted.map(|usage| (pg, usage.bucket, usage.amount())));
+                report.usage.extend(wanted.map(|usage| (pg, usage)));
             }
         }
         report
@@ -155,19 +155,14 @@ pub(crate) async fn cluster_usage<E: Env>(
     view: &ClusterView<E>,
     buckets: Vec<BucketId>,
 ) -> Option<Vec<BucketUsage>> {
-    let usage = usage_on(view, &view.live_shards(), buckets).await?.into_iter();
-    Some(
-        usage
-            .map(|(bucket, sum)| BucketUsage { bucket, objects: sum.objects, body_bytes: sum.bytes })
-            .collect(),
-    )
+    Some(usage_on(view, &view.live_shards(), buckets).await?.into_values().collect())
 }
 
 async fn usage_on<E: Env>(
     view: &ClusterView<E>,
     live_shards: &[(DriveId, ShardId)],
     buckets: Vec<BucketId>,
-) -> Option<BTreeMap<BucketId, Amount>> {
+) -> Option<BTreeMap<BucketId, BucketUsage>> {
     let requests = live_shards.iter().map(|(drive, shard_id)| {
         view.call_within(*drive, PgId(shard_id.0), GetUsage(buckets.clone()), timeouts::FAST_RPC)
     });
@@ -176,21 +171,18 @@ async fn usage_on<E: Env>(
 
 /// Sums the usage of each bucket over its PGs. A PG counts as its primary reports it, or during a
 /// failover as its largest replica.
-fn sum_usage(reports: &[UsageReport]) -> BTreeMap<BucketId, Amount> {
+fn sum_usage(reports: &[UsageReport]) -> BTreeMap<BucketId, BucketUsage> {
     let served: BTreeSet<PgId> = reports.iter().flat_map(|report| &report.serving).copied().collect();
-    let mut of_pgs: BTreeMap<(BucketId, PgId), Amount> = BTreeMap::new();
+    let mut of_pgs: BTreeMap<(BucketId, PgId), BucketUsage> = BTreeMap::new();
     for report in reports {
         let counts = |pg: &PgId| !served.contains(pg) || report.serving.contains(pg);
-        for (pg, bucket, usage) in report.usage.iter().filter(|(pg, ..)| counts(pg)) {
-            let known = of_pgs.entry((*bucket, *pg)).or_default();
-            *known =
-                Amount { bytes: known.bytes.max(usage.bytes), objects: known.objects.max(usage.objects) };
+        for (pg, usage) in report.usage.iter().filter(|(pg, _)| counts(pg)) {
+            of_pgs.entry((usage.bucket, *pg)).or_insert(*usage).combine(usage, u64::max);
         }
     }
-    let mut sums: BTreeMap<BucketId, Amount> = BTreeMap::new();
+    let mut sums: BTreeMap<BucketId, BucketUsage> = BTreeMap::new();
     for ((bucket, _), usage) in of_pgs {
-        let sum = sums.entry(bucket).or_default();
-        *sum = sum.plus(usage);
+        sums.entry(bucket).and_modify(|sum| sum.combine(&usage, u64::saturating_add)).or_insert(usage);
     }
     sums
 }
@@ -205,11 +197,13 @@ mod tests {
             serving: serving.iter().copied().map(PgId).collect(),
             usage: usage
                 .iter()
-                .map(|&(pg, bytes)| (PgId(pg), BucketId(7), Amount { bytes, objects: 1 }))
+                .map(|&(pg, body_bytes)| {
+                    (PgId(pg), BucketUsage { body_bytes, objects: 1, ..BucketUsage::empty(BucketId(7)) })
+                })
                 .collect(),
         };
         // PG 1 is behind on the second drive, PG 2 was emptied, and PG 3 has no primary.
         let reports = [report(&[1, 2], &[(1, 10), (3, 300)]), report(&[], &[(1, 20), (2, 5), (3, 400)])];
-        assert_eq!(sum_usage(&reports)[&BucketId(7)], Amount { bytes: 410, objects: 2 });
+        assert_eq!(sum_usage(&reports)[&BucketId(7)].amount(), Amount { bytes: 410, objects: 2 });
     }
 }

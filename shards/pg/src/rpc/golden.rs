@@ -5,7 +5,7 @@ use std::fmt::Write;
 use bytes::Bytes;
 use expect_test::expect_file;
 use stria_base::{Amount, BucketId, DataId, Hlc, PgId, ShardId, VolumeId};
-use stria_engine::{Call, Reply, calls::Pin, calls::Unpin};
+use stria_engine::{BucketUsage, Call, Reply, calls::Pin, calls::Unpin};
 use stria_store::{ExtentBody, SpaceLevel, StoreError, VolumeRange};
 
 use super::*;
@@ -187,7 +187,10 @@ fn limit_requests_keep_their_encoding() {
     rpc(
         &mut text,
         GetUsage(vec![BucketId(8)]),
-        UsageReport { serving: vec![PG], usage: vec![(PG, BucketId(8), amount)] },
+        UsageReport {
+            serving: vec![PG],
+            usage: vec![(PG, BucketUsage { objects: 1, body_bytes: 2, ..BucketUsage::empty(BucketId(8)) })],
+        },
     );
     expect_file!["golden_limits.txt"].assert_eq(&text);
 }

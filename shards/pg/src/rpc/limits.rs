@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use stria_base::{Amount, BucketId, PgId};
+use stria_engine::BucketUsage;
 use stria_placement::DriveId;
 
 use crate::limits::LimitRequest;
@@ -49,5 +50,5 @@ pub(crate) struct UsageReport {
     /// The PGs of which the shard is the serving primary.
     pub(crate) serving: Vec<PgId>,
     /// The usage of each bucket in each PG in which it has rows.
-    pub(crate) usage: Vec<(PgId, BucketId, Amount)>,
+    pub(crate) usage: Vec<(PgId, BucketUsage)>,
 }

@@ -317,8 +317,11 @@ impl AdminRequest<'_> {
         let found =
             self.state.call_control(self.to.holder, WorkClass::Work, ControlRequest::ServerStats).await?;
         let found = found.map_err(|_| S3Error::from(ErrorCode::ServiceUnavailable))?;
-        let buckets = found.buckets.iter().flat_map(bucket_sums).map(|(bucket, (objects, bytes))| {
-            BucketStats { name: bucket.name.clone(), owner: bucket.owner.clone(), objects, bytes }
+        let buckets = found.buckets.iter().flat_map(bucket_sums).map(|(bucket, usage)| BucketStats {
+            name: bucket.name.clone(),
+            owner: bucket.owner.clone(),
+            objects: usage.objects,
+            bytes: usage.body_bytes,
         });
         let map = self.state.snapshot.borrow().cluster.clone();
         let (drives, peers) = topology(&map, self.state.shared.lease.host(), &found.cores);

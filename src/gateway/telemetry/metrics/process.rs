@@ -6,6 +6,7 @@ use std::path::Path;
 
 use stria_base::Amount;
 use stria_config::BuildInfo;
+use stria_engine::BucketUsage;
 
 use super::{BucketsReport, Exposition, bucket_sums, usage::used};
 use crate::telemetry::{logs::Writers, process};
@@ -46,12 +47,29 @@ pub fn process(
 /// Adds the usage of each bucket and quota in the whole store.
 pub fn buckets(out: &mut Exposition, report: &BucketsReport) {
     let sums = bucket_sums(report);
-    let metrics: [(_, _, fn((u64, u64)) -> u64); 2] = [
-        ("stria_bucket_objects", "Current objects in the bucket.", |(objects, _)| objects),
+    let metrics: [(_, _, fn(BucketUsage) -> u64); 7] = [
+        ("stria_bucket_objects", "Current objects in the bucket.", |usage| usage.objects),
         (
             "stria_bucket_bytes",
             "Bytes stored in the bucket, including noncurrent versions and unfinished uploads.",
-            |(_, bytes)| bytes,
+            |usage| usage.body_bytes,
+        ),
+        (
+            "stria_bucket_noncurrent_versions",
+            "Noncurrent versions in the bucket, without delete markers.",
+            |usage| usage.noncurrent_versions,
+        ),
+        (
+            "stria_bucket_noncurrent_bytes",
+            "Size of the noncurrent versions in the bucket, including those in cold tiers.",
+            |usage| usage.noncurrent_bytes,
+        ),
+        ("stria_bucket_delete_markers", "Delete markers in the bucket.", |usage| usage.delete_markers),
+        ("stria_bucket_uploads", "Incomplete multipart uploads in the bucket.", |usage| usage.uploads),
+        (
+            "stria_bucket_upload_bytes",
+            "Size of the parts of incomplete multipart uploads in the bucket.",
+            |usage| usage.upload_bytes,
         ),
     ];
     for (name, help, value) in metrics {

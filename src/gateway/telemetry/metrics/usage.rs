@@ -45,15 +45,14 @@ pub fn volume_spaces(reports: &[CoreReport]) -> Vec<VolumeSpace> {
     spaces
 }
 
-/// Returns each bucket's object count and stored bytes.
-pub fn bucket_sums(report: &BucketsReport) -> Vec<(&Bucket, (u64, u64))> {
-    let mut sums = BTreeMap::<BucketId, (u64, u64)>::new();
+/// Returns the usage of each bucket in the whole store.
+pub fn bucket_sums(report: &BucketsReport) -> Vec<(&Bucket, BucketUsage)> {
+    let mut sums = BTreeMap::<BucketId, BucketUsage>::new();
     for used in &report.used {
-        let (objects, bytes) = sums.entry(used.bucket).or_default();
-        (*objects, *bytes) = (*objects + used.objects, *bytes + used.body_bytes);
+        sums.entry(used.bucket).and_modify(|sum| sum.combine(used, u64::saturating_add)).or_insert(*used);
     }
-    let sum = |bucket: &Bucket| sums.get(&bucket.bucket_id()).copied().unwrap_or_default();
-    report.snapshot.buckets.values().map(|bucket| (&**bucket, sum(bucket))).collect()
+    let sum = |id: BucketId| sums.get(&id).copied().unwrap_or_else(|| BucketUsage::empty(id));
+    report.snapshot.buckets.values().map(|bucket| (&**bucket, sum(bucket.bucket_id()))).collect()
 }
 
 /// Sums the per-core bucket usage in `used` for each quota, keyed by the quota's ARN.

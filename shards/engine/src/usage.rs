@@ -1,0 +1,97 @@
+//! The usage of buckets, derived from the sums that the store keeps for each kind of row.
+
+use serde::{Deserialize, Serialize};
+use stria_base::{Amount, BucketId};
+use stria_store::{GROUP_BYTES, PrefixUsage};
+
+use crate::keys::{self, kind};
+
+/// The usage of one bucket in some of its PGs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketUsage {
+    /// The bucket.
+    pub bucket: BucketId,
+    /// The number of objects that a listing would return. Noncurrent versions are excluded.
+    pub objects: u64,
+    /// Bytes of all bodies as they are stored: of objects, of their older versions, and of parts
+    /// that were uploaded.
+    pub body_bytes: u64,
+    /// The number of noncurrent versions, without delete markers.
+    pub noncurrent_versions: u64,
+    /// Their size as clients see it, even if they are encrypted or in a cold tier.
+    pub noncurrent_bytes: u64,
+    /// The number of delete markers, current or not.
+    pub delete_markers: u64,
+    /// The number of incomplete multipart uploads.
+    pub uploads: u64,
+    /// The size of their parts. It may include the parts of a deleted object that is being read.
+    pub upload_bytes: u64,
+    /// The start of the hour in which the oldest of them began, in milliseconds since 1970.
+    pub oldest_upload_ms: Option<u64>,
+}
+
+impl BucketUsage {
+    /// Returns the usage of a bucket without rows.
+    #[must_use]
+    pub fn empty(bucket: BucketId) -> Self {
+        Self::of_groups(bucket, &[])
+    }
+
+    fn of_groups(bucket: BucketId, groups: &[([u8; GROUP_BYTES], PrefixUsage)]) -> Self {
+        let of_kind = |kind: u8| {
+            let found = groups.iter().find(|(group, _)| group.ends_with(&[kind]));
+            found.map(|(_, sum)| *sum).unwrap_or_default()
+        };
+        let objects = of_kind(kind::OBJECT);
+        let versions = of_kind(kind::VERSION);
+        let uploads = of_kind(kind::UPLOAD);
+        let completed_bytes = objects.part_bytes.saturating_add(versions.part_bytes);
+        let other_part_bytes = of_kind(kind::PART).part_bytes.saturating_sub(completed_bytes);
+        Self {
+            bucket,
+            objects: objects.rows,
+            body_bytes: groups.iter().map(|(_, sum)| sum.body_bytes).sum(),
+            // The object row of a key repeats its current version.
+            noncurrent_versions: versions.versions.saturating_sub(objects.versions),
+            noncurrent_bytes: versions.version_bytes.saturating_sub(objects.version_bytes),
+            delete_markers: versions.rows.saturating_sub(versions.versions),
+            uploads: uploads.rows,
+            upload_bytes: if uploads.rows > 0 { other_part_bytes } else { 0 },
+            oldest_upload_ms: uploads.oldest_upload_ms,
+        }
+    }
+
+    /// The usage as a quota counts it.
+    #[must_use]
+    pub fn amount(&self) -> Amount {
+        Amount { bytes: self.body_bytes, objects: self.objects }
+    }
+
+    /// Whether an upload began more than a day before `now_ms`. This may be noticed an hour late.
+    #[must_use]
+    pub fn has_upload_older_than_a_day(&self, now_ms: u64) -> bool {
+        const DAY_AND_HOUR_MS: u64 = 25 * 3_600_000;
+        self.oldest_upload_ms.is_some_and(|hour_ms| now_ms.saturating_sub(hour_ms) >= DAY_AND_HOUR_MS)
+    }
+
+    /// Applies `operation` to each pair of counters, and keeps the older of the oldest uploads.
+    pub fn combine(&mut self, other: &Self, operation: fn(u64, u64) -> u64) {
+        self.objects = operation(self.objects, other.objects);
+        self.body_bytes = operation(self.body_bytes, other.body_bytes);
+        self.noncurrent_versions = operation(self.noncurrent_versions, other.noncurrent_versions);
+        self.noncurrent_bytes = operation(self.noncurrent_bytes, other.noncurrent_bytes);
+        self.delete_markers = operation(self.delete_markers, other.delete_markers);
+        self.uploads = operation(self.uploads, other.uploads);
+        self.upload_bytes = operation(self.upload_bytes, other.upload_bytes);
+        self.oldest_upload_ms = self.oldest_upload_ms.into_iter().chain(other.oldest_upload_ms).min();
+    }
+}
+
+/// Returns the usage of each bucket, given the sorted sums of all key prefixes.
+pub(crate) fn by_bucket(sums: &[([u8; GROUP_BYTES], PrefixUsage)]) -> Vec<BucketUsage> {
+    let bucket_of = |group: &[u8]| keys::bucket_and_kind(group).map(|(bucket, _)| bucket);
+    sums.chunk_by(|one, next| bucket_of(&one.0) == bucket_of(&next.0))
+        .filter_map(|groups| Some(BucketUsage::of_groups(bucket_of(&groups[0].0)?, groups)))
+        .filter(|usage| usage.bucket != keys::RESERVED_BUCKET)
+        .collect()
+}
