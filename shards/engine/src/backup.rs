@@ -349,14 +349,11 @@ impl<E: Env> Backup<'_, E> {
         let Some(bucket) = page.cursor.bucket else { return Ok(()) };
         let Some((key, _)) = keys::version_of(bucket, &page.cursor.after) else { return Ok(()) };
         let locator = ObjectLocator { pg, bucket, key: key.into() };
-        let current_key = keys::object(bucket, &locator.key);
-        let lock = self.engine.lock_key(&current_key).await;
-        let Some(id) = self.engine.null_version_above(&locator, Some(floor)).await? else { return Ok(()) };
-        let row_key = keys::version(bucket, &locator.key, id);
-        let store = &self.engine.0.store;
-        let _held = store.resolve(pg, &[&row_key]).await?;
-        let stop = store.row(pg, &row_key, |row| page.add_object(bucket, kind::VERSION, &row_key, row?));
-        drop(lock);
+        let add = self.engine.read_null_version(&locator, |row_key, row| {
+            let is_newer = keys::id_of_version(row_key) > Some(floor);
+            if is_newer { page.add_object(bucket, kind::VERSION, row_key, row) } else { None }
+        });
+        let stop = add.await?.flatten();
         match stop {
             None => Ok(()),
             Some(ScanStop::Parts(bucket, parts)) => self.add_parts(pg, bucket, &parts, page).await,
@@ -449,7 +446,7 @@ impl<E: Env> Backup<'_, E> {
         let mut changes = Vec::new();
         for ((bucket, key), (id, meta)) in newest {
             let locator = ObjectLocator { pg, bucket, key: key.into() };
-            if self.engine.newest_version(&locator, None).await?.is_some_and(|(stored, _)| stored > id) {
+            if self.engine.newest_version(&locator).await?.is_some_and(|(stored, _)| stored > id) {
                 continue;
             }
             let key = keys::object(bucket, &locator.key);

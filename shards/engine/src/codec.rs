@@ -1,6 +1,6 @@
 //! Encodes the metadata of rows to bytes and decodes it. The layout is drawn in
 //! docs/internals/format/rows.md: fixed-size fields that a listing reads without looking further,
-//! then tagged fields.
+//! then tagged fields. The store counts rows by some of the fixed-size fields.
 //!
 //! Invariant: decoding any bytes ends in a value or in `None`, never in a panic; unknown tags are
 //! an error, because a newer release wrote them and would lose them here.

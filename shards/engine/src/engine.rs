@@ -24,6 +24,7 @@ use crate::{
     error::EngineError,
     events::{EventKind, EventSink, StorageEvent},
     index_shares::IndexShares,
+    key_lock::KeyLocks,
     keys::{self, UploadId},
     layouts::LayoutObserver,
     object::PartTable,
@@ -32,7 +33,6 @@ use crate::{
     rewrap::KeyFence,
     tier::{ColdReads, PassRequests},
     usage::{BucketUsage, by_bucket},
-    versions::LockedKeys,
 };
 
 /// Memory bounds of one shard's engine.
@@ -75,8 +75,7 @@ pub(crate) struct Inner<E: Env> {
     part_writes: RefCell<FixedMap<UploadId, u32>>,
     drained: Notify,
     part_readers: RefCell<FixedMap<UploadId, PartReaders>>,
-    pub(crate) locked_keys: RefCell<LockedKeys>,
-    pub(crate) key_unlocked: Notify,
+    pub(crate) key_locks: Rc<KeyLocks>,
     /// This shard's share of the quotas.
     pub(crate) quota_account: RefCell<QuotaAccount>,
     /// Unset on a standalone server, which has no erasure-coded bodies. The reference is weak,
@@ -126,8 +125,7 @@ impl<E: Env> Engine<E> {
             part_writes: RefCell::default(),
             drained: Notify::default(),
             part_readers: RefCell::default(),
-            locked_keys: RefCell::default(),
-            key_unlocked: Notify::default(),
+            key_locks: Rc::default(),
             quota_account: RefCell::default(),
             layout_observer: OnceCell::new(),
             outbox: Outbox::default(),

@@ -12,11 +12,12 @@ use crate::{
     calls::ObjectLocator,
     error::EngineError,
     facets::Expiration,
+    key_lock::{KeyLock, Requester},
     keys,
     object::{Version, VersionSelector, Versioning},
     outbox::{Cause, ChangeKind, ObjectChange},
     precondition::WriteCondition,
-    versions::StableRow,
+    sequenced::SequencedRow,
 };
 
 /// Removes an expired version or covers it with a delete marker. Returns false if the version's
@@ -47,14 +48,15 @@ pub enum VersionState {
 
 impl<E: Env> Expiration<'_, E> {
     pub(crate) async fn expire(self, call: Expire) -> Result<bool, EngineError> {
-        self.engine.on_behalf_of(Cause::lifecycle()).expiration().expire_version(call).await
+        let engine = self.engine.on_behalf_of(Cause::lifecycle());
+        let locator = call.locator.clone();
+        let _in_flight = engine.begin_write(&locator)?;
+        let expire = async |lock: &KeyLock| engine.expiration().expire_version(lock, call).await;
+        engine.change_key(&locator, Requester::Background, expire).await
     }
 
-    async fn expire_version(self, call: Expire) -> Result<bool, EngineError> {
+    async fn expire_version(self, lock: &KeyLock, call: Expire) -> Result<bool, EngineError> {
         let Expire { locator, version, state, mode } = call;
-        let _in_flight = self.engine.begin_write(&locator)?;
-        let row_key = keys::object(locator.bucket, &locator.key);
-        let _lock = self.engine.lock_key(&row_key).await;
         if !self.engine.replication().allows_expiration(&locator, version.id).await? {
             return Ok(false);
         }
@@ -71,17 +73,17 @@ impl<E: Env> Expiration<'_, E> {
             );
             let is_gone = match state {
                 VersionState::Current if mode == Versioning::Off => {
-                    self.remove_plain(&locator, current.as_ref()).await?
+                    self.remove_plain(lock, &locator, current.as_ref()).await?
                 }
                 VersionState::Current => {
-                    self.engine.put_marker(&locator, &[], current.as_mut(), mode).await?.is_some()
+                    self.engine.put_marker(lock, &locator, &[], current.as_mut(), mode).await?.is_some()
                 }
                 VersionState::Noncurrent | VersionState::LoneDeleteMarker => {
                     let named =
                         if version.is_null { VersionSelector::Null } else { VersionSelector::Id(version.id) };
                     let always = WriteCondition::Always;
                     self.engine
-                        .remove_version(&locator, current.as_ref(), named, always, false)
+                        .remove_version(lock, &locator, current.as_ref(), named, always, false)
                         .await?
                         .is_some()
                 }
@@ -96,16 +98,15 @@ impl<E: Env> Expiration<'_, E> {
     async fn has_state(
         self,
         locator: &ObjectLocator,
-        current: Option<&StableRow>,
+        current: Option<&SequencedRow>,
         version: Version,
         state: VersionState,
     ) -> Result<bool, EngineError> {
-        let newest = self.engine.newest_version(locator, None).await?.map(|(id, _)| id);
-        let is_newest = newest.max(current.map(StableRow::id)) == Some(version.id);
+        let is_newest = self.engine.newest_id(locator, current).await? == Some(version.id);
         Ok(match state {
             VersionState::Current => is_newest && current.is_some(),
             VersionState::LoneDeleteMarker => {
-                let below = self.engine.newest_version(locator, Some(version.id)).await?;
+                let below = self.engine.version_below(locator, Some(version.id)).await?;
                 is_newest && current.is_none() && below.is_none()
             }
             // A key has at most one null version; a newer write may have replaced the one that the
@@ -121,19 +122,21 @@ impl<E: Env> Expiration<'_, E> {
     /// versioning was enabled.
     async fn remove_plain(
         self,
+        lock: &KeyLock,
         locator: &ObjectLocator,
-        current: Option<&StableRow>,
+        current: Option<&SequencedRow>,
     ) -> Result<bool, EngineError> {
         let Some(row) = current else { return Ok(false) };
         self.engine.check_removal(Some(&row.meta))?;
         let removal = Change::Delete { key: keys::object(locator.bucket, &locator.key) };
         let hlc = self.engine.0.store.next_hlc();
         let change = ObjectChange::new(locator, &row.meta, ChangeKind::Removed(None));
-        let commit = self.engine.commit_in_mode(Versioning::Off, change, current, vec![removal]).await?;
+        let commit =
+            self.engine.commit_in_mode(lock, Versioning::Off, change, current, vec![removal]).await?;
         let Some(commit) = commit else {
             return Ok(false);
         };
-        commit.wait().await?;
+        lock.release_during(commit.wait()).await?;
         self.engine.retire_replaced(locator, Some(&row.meta));
         self.engine.emit_deleted(locator, None, hlc, false);
         Ok(true)

@@ -180,6 +180,13 @@ pub fn tombstone(bucket: BucketId, key: &[u8], id: VersionId) -> Box<[u8]> {
     row
 }
 
+/// The prefix of the row keys of all tombstones of `key`.
+pub(crate) fn tombstones_of(bucket: BucketId, key: &[u8]) -> Box<[u8]> {
+    let mut row = versions_from(bucket, key, None);
+    row[BUCKET_AND_KIND_BYTES - 1] = kind::TOMBSTONE;
+    row
+}
+
 /// Object key and version id inside the row key of a tombstone of `bucket`.
 #[must_use]
 pub fn tombstone_of(bucket: BucketId, row: &[u8]) -> Option<(Vec<u8>, VersionId)> {

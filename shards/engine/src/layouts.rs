@@ -14,6 +14,7 @@ use crate::{
     calls::{CancelLayout, CommitLayout, GetLayout, LayoutLocator, OpenLayout, ReapLayouts, ReplaceBody},
     engine::Engine,
     error::EngineError,
+    key_lock::{KeyLock, Requester},
     keys,
     layout::{Fragment, FragmentSet, Layout, PendingSet},
 };
@@ -223,8 +224,6 @@ impl<E: Env> Engine<E> {
     async fn replace_body_of_row(&self, call: ReplaceBody) -> Result<(), EngineError> {
         let ReplaceBody { locator, row: key, expected, body } = call;
         let _in_flight = self.begin_write(&locator)?;
-        // Changes of tags and versions copy the body's description while they hold this lock.
-        let _lock = self.lock_key(&keys::object(locator.bucket, &locator.key)).await;
         let _layout_held = self.hold_layout_of(locator.pg, &body).await?;
         let _held = self.0.store.resolve(locator.pg, &[&key]).await?;
         let has_expected_body = |row: &RowView<'_>| match row.body() {
@@ -232,11 +231,18 @@ impl<E: Env> Engine<E> {
             BodyRef::Coded(body) => body.id == expected,
             BodyRef::None | BodyRef::Inline(_) => false,
         };
-        let meta =
-            self.0.store.newest(locator.pg, &key, |row, _| Some(row.filter(has_expected_body)?.meta.into()));
-        let put = Change::Put { key, meta: meta.ok_or(EngineError::LayoutChanged)?, body };
-        self.commit_with_layout(locator.pg, vec![put])?.wait().await?;
-        Ok(())
+        let replace = async |lock: &KeyLock| {
+            let meta = self
+                .0
+                .store
+                .newest(locator.pg, &key, |row, _| Some(row.filter(has_expected_body)?.meta.into()));
+            let put = Change::Put { key, meta: meta.ok_or(EngineError::LayoutChanged)?, body };
+            let commit = self.commit_with_layout(locator.pg, vec![put])?;
+            lock.release_during(commit.wait()).await?;
+            Ok(())
+        };
+        // Changes of tags and versions copy the body's description while they hold this lock.
+        self.change_key(&locator, Requester::Background, replace).await
     }
 }
 

@@ -23,6 +23,7 @@ use crate::{
     codec::{self, decode_value, encode_value},
     error::EngineError,
     facets::Ledgers,
+    key_lock::{KeyLock, Requester},
     keys::{self, kind},
     object::{Version, VersionId},
     outbox::{ChangeKind, ObjectChange},
@@ -246,22 +247,33 @@ impl<E: Env> Ledgers<'_, E> {
         call: AppendEntry,
         reservation: &ReservationGuard<'_, E>,
     ) -> Result<Written, EngineError> {
+        let locator = call.put.locator.clone();
+        let _in_flight = self.engine.begin_write(&locator)?;
+        let append = async |lock: &KeyLock| self.append_locked(lock, call, reservation).await;
+        self.engine.change_key(&locator, Requester::Client, append).await
+    }
+
+    async fn append_locked(
+        self,
+        lock: &KeyLock,
+        call: AppendEntry,
+        reservation: &ReservationGuard<'_, E>,
+    ) -> Result<Written, EngineError> {
         let AppendEntry { ledger, put: PutVersion { locator, mut meta, body, condition, .. }, sha256 } = call;
         let (store, LedgerLocator { pg, bucket, .. }) = (&self.engine.0.store, ledger);
-        let _in_flight = self.engine.begin_write(&locator)?;
         self.engine.admit_row(bucket)?;
         let current_key = keys::object(bucket, &locator.key);
-        let _lock = self.engine.lock_key(&current_key).await;
         let _layout_held = self.engine.hold_layout_of(pg, &body).await?;
         let _held = store.resolve(pg, &[&current_key, &head_key(bucket)]).await?;
         if self.is_ledger_frozen(ledger).await? {
             return Err(EngineError::LedgerFrozen);
         }
-        let current = self.engine.stable_row(pg, &current_key).await?;
+        let current = self.engine.sequenced_row(pg, &current_key).await?;
         let covers_marker = meta.is_delete_marker
             && current.is_none()
             && condition != WriteCondition::Always
-            && matches!(self.engine.no_current_error(&locator).await?, EngineError::IsDeleteMarker { .. });
+            && self.engine.current_marker(&locator).await?.is_some();
+        lock.check_epoch(store)?;
         condition.check_delete(current.as_ref().map(|row| &row.meta), covers_marker)?;
         if !meta.is_delete_marker {
             reservation.claim(current.is_none())?;
@@ -293,7 +305,7 @@ impl<E: Env> Ledgers<'_, E> {
         changes.push(put(head_key(bucket), &head));
         let commit = self.engine.commit_change(changes, &[ObjectChange::created(&locator, &meta)])?;
         drop(new_rows);
-        commit.wait().await?;
+        lock.release_during(commit.wait()).await?;
         match is_delete {
             true => self.engine.emit_deleted(&locator, meta.version, hlc, true),
             false => self.engine.emit_created(&locator, &meta, hlc),

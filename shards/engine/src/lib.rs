@@ -19,6 +19,7 @@ pub mod facets;
 #[cfg(test)]
 mod golden;
 mod index_shares;
+mod key_lock;
 pub mod keys;
 pub mod large_bodies;
 pub mod layout;
@@ -37,6 +38,7 @@ mod reads;
 pub mod reshard;
 pub mod rewrap;
 pub mod rewrite;
+mod sequenced;
 pub mod survey;
 pub mod tier;
 mod update_metadata;

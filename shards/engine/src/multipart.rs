@@ -15,6 +15,7 @@ use crate::{
     codec,
     engine::Engine,
     error::EngineError,
+    key_lock::{KeyLock, Requester},
     keys::{self, UploadId},
     object::{ObjectMeta, PartTable, Versioning},
     outbox::ObjectChange,
@@ -75,7 +76,7 @@ impl<E: Env> Engine<E> {
         let upload_key = keys::upload(upload.locator.bucket, &upload.locator.key, upload.id);
         let key = keys::part(upload.locator.bucket, upload.id, number);
         // No part write begins while the upload is being completed or aborted.
-        self.unlocked(&upload_key).await;
+        drop(self.0.key_locks.lock(&upload_key, Requester::Client).await);
         let _in_flight = self.begin_part_write(&upload.locator, upload.id)?;
         self.admit_row(upload.locator.bucket)?;
         let _layout_held = self.hold_layout_of(upload.locator.pg, &body).await?;
@@ -136,7 +137,7 @@ impl<E: Env> Engine<E> {
         let _in_flight = self.begin_write(&locator)?;
         let object_key = keys::object(locator.bucket, &locator.key);
         let upload_key = keys::upload(locator.bucket, &locator.key, id);
-        let _upload_lock = self.lock_key(&upload_key).await;
+        let _upload_lock = self.0.key_locks.lock(&upload_key, Requester::Client).await;
         self.drain_part_writes(id).await;
         // Checked before the parts, because a rewrap changes them through no fault of the client.
         self.rewrapping().check_key_fence(&meta.seal)?;
@@ -186,11 +187,9 @@ impl<E: Env> Engine<E> {
     ) -> Result<Written, EngineError> {
         let locator = &upload.locator;
         let id = upload.id;
-        let object_key = keys::object(locator.bucket, &locator.key);
-        let _lock = self.lock_key(&object_key).await;
         let upload_key = keys::upload(locator.bucket, &locator.key, id);
         let gone = unpicked_keys(locator, id, &checked);
-        let (hlc, retired) = loop {
+        let complete = async |lock: &KeyLock| loop {
             let mode = self.versioning(locator.bucket, mode);
             let mut current = self.current_of(locator, mode).await?;
             let Some(upload) = self.newest(locator.pg, &upload_key)?.meta else {
@@ -208,14 +207,14 @@ impl<E: Env> Engine<E> {
             changes.push(Change::Delete { key: upload_key.clone() });
             changes.extend(gone.iter().map(|key| Change::Delete { key: key.clone() }));
             let change = ObjectChange::created(locator, &meta);
-            if let Some(commit) = self.commit_in_mode(mode, change, current.as_ref(), changes).await? {
-                commit.wait().await?;
-                break (hlc, retired);
+            if let Some(commit) = self.commit_in_mode(lock, mode, change, current.as_ref(), changes).await? {
+                lock.release_during(commit.wait()).await?;
+                self.retire_replaced(locator, retired.as_ref());
+                self.emit_created(locator, &meta, hlc);
+                return Ok(Written { hlc, modified_ms: meta.modified_ms, version: meta.version });
             }
         };
-        self.retire_replaced(locator, retired.as_ref());
-        self.emit_created(locator, &meta, hlc);
-        Ok(Written { hlc, modified_ms: meta.modified_ms, version: meta.version })
+        self.change_key(locator, Requester::Client, complete).await
     }
 
     /// Handles a retried Complete, which finds no upload row. If the key still has the object that
@@ -229,12 +228,12 @@ impl<E: Env> Engine<E> {
         let object_key = keys::object(locator.bucket, &locator.key);
         let _held = self.0.store.resolve(locator.pg, &[&object_key]).await?;
         let newest = self.newest(locator.pg, &object_key)?;
+        if let Some(ticket) = newest.pending {
+            ticket.wait().await?;
+        }
         let Some(meta) = newest.meta else { return Err(EngineError::NoSuchUpload) };
         if meta.parts.as_ref().is_none_or(|parts| parts.id != id) || meta.etag != wanted.etag {
             return Err(EngineError::NoSuchUpload);
-        }
-        if let Some(ticket) = newest.pending {
-            ticket.wait().await?;
         }
         Ok(Written {
             hlc: stria_base::Hlc::new(meta.modified_ms, 0),
@@ -282,7 +281,7 @@ impl<E: Env> Engine<E> {
         let UploadLocator { locator, id } = call.upload;
         let _in_flight = self.begin_write(&locator)?;
         let upload_key = keys::upload(locator.bucket, &locator.key, id);
-        let _lock = self.lock_key(&upload_key).await;
+        let _lock = self.0.key_locks.lock(&upload_key, Requester::Client).await;
         self.drain_part_writes(id).await;
         let mut gone = vec![upload_key.clone()];
         let from = keys::part(locator.bucket, id, 0);

@@ -128,24 +128,39 @@ impl<E: Env> Engine<E> {
         self.read_row(locator.pg, &row_key).await?.ok_or(EngineError::NoSuchVersion)
     }
 
-    /// The version row of a key's `null` version. In a paged PG, a write may replace it during the
-    /// search, with a row at a place that the search has passed.
-    async fn read_null_version(&self, locator: &ObjectLocator) -> Result<RowSnapshot, EngineError> {
-        let seq = self.0.store.published_seq(locator.pg);
-        let newest = self.newest_version(locator, None).await?.map(|(id, _)| id);
-        if let Some(id) = self.null_version(locator).await? {
-            match self.read_version_row(locator, id).await {
-                Err(EngineError::NoSuchVersion) => {}
-                found => return found,
+    /// Calls `read` with the key and the visible version row of a key's `null` version, if any.
+    pub(crate) async fn read_null_version<T>(
+        &self,
+        locator: &ObjectLocator,
+        mut read: impl FnMut(&[u8], RowView<'_>) -> T,
+    ) -> Result<Option<T>, EngineError> {
+        let store = &self.0.store;
+        let prefix = keys::versions_from(locator.bucket, &locator.key, None);
+        while let Some(row_key) = store.null_version(locator.pg, &prefix).await? {
+            let seq = store.published_seq(locator.pg);
+            let _held = store.resolve(locator.pg, &[&row_key]).await?;
+            let found = store.row(locator.pg, &row_key, |row| row.map(|row| read(&row_key, row)));
+            // In a paged PG, a write may have replaced the version while its row was being read.
+            if found.is_some() || store.published_seq(locator.pg) == seq {
+                return Ok(found);
             }
         }
-        if self.0.store.published_seq(locator.pg) == seq {
-            return Err(EngineError::NoSuchVersion);
-        }
-        let row_key = keys::object(locator.bucket, &locator.key);
-        let _lock = self.lock_key(&row_key).await;
-        let id = self.null_version_above(locator, newest).await?.ok_or(EngineError::NoSuchVersion)?;
-        self.read_version_row(locator, id).await
+        Ok(None)
+    }
+
+    /// The newest visible version of a key; `None` when there is none.
+    pub(crate) async fn newest_version(
+        &self,
+        locator: &ObjectLocator,
+    ) -> Result<Option<(VersionId, codec::RowHead)>, EngineError> {
+        let prefix = keys::versions_from(locator.bucket, &locator.key, None);
+        let mut found = None;
+        let scan = self.0.store.scan_prefix(locator.pg, &prefix, &prefix, |row_key, row| {
+            found = keys::id_of_version(row_key).zip(codec::decode_head(row.meta));
+            if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        scan.await?;
+        Ok(found)
     }
 
     /// The row of a key's current version. `with_body` asks for the row that carries the body.
@@ -187,7 +202,10 @@ impl<E: Env> Engine<E> {
                 let current = self.read_row(locator.pg, &keys::object(locator.bucket, &locator.key)).await?;
                 match current.filter(|seen| seen.meta.version.is_none()) {
                     Some(seen) => seen,
-                    None => Box::pin(self.read_null_version(locator)).await?,
+                    None => {
+                        let read = self.read_null_version(locator, |_, row| snapshot_row(Some(row)));
+                        Box::pin(read).await?.flatten().ok_or(EngineError::NoSuchVersion)??
+                    }
                 }
             }
             VersionSelector::Id(id) => self.read_version_row(locator, id).await?,
@@ -206,8 +224,8 @@ impl<E: Env> Engine<E> {
 
     /// The error for a key without a current row: either it has no object, or its newest version is
     /// a delete marker.
-    pub(crate) async fn no_current_error(&self, locator: &ObjectLocator) -> Result<EngineError, EngineError> {
-        Ok(match self.newest_version(locator, None).await? {
+    async fn no_current_error(&self, locator: &ObjectLocator) -> Result<EngineError, EngineError> {
+        Ok(match self.newest_version(locator).await? {
             Some((id, head)) if head.is_delete_marker => EngineError::IsDeleteMarker {
                 version: Version { id, is_null: head.is_null },
                 modified_ms: head.modified_ms,

@@ -13,6 +13,7 @@ use crate::{
     codec,
     engine::Engine,
     error::EngineError,
+    key_lock::{KeyLock, Requester},
     keys::{self, UploadId},
     object::ObjectMeta,
     outbox::{ChangeKind, JobBatch, ObjectChange},
@@ -82,20 +83,31 @@ impl<E: Env> Engine<E> {
         at: &RowLocator,
         edit: impl FnOnce(&mut ObjectMeta, Option<DataId>) -> Result<RowEdit, EngineError>,
     ) -> Result<(), EngineError> {
-        let (pg, object) = (at.pg, at.object());
         let _in_flight = self.begin_write_in_place(at.bucket)?;
-        let current_key =
-            object.as_ref().map_or_else(|| at.row.clone(), |it| keys::object(it.bucket, &it.key));
-        let _lock = self.lock_key(&current_key).await;
+        let current_key = at.object().map_or_else(|| at.row.clone(), |it| keys::object(it.bucket, &it.key));
+        let locked_key = current_key.clone();
+        let rewrite = async |lock: &KeyLock| self.rewrite_locked(lock, at, current_key, edit).await;
+        self.change_row(at.pg, locked_key, Requester::Background, rewrite).await
+    }
+
+    async fn rewrite_locked(
+        &self,
+        lock: &KeyLock,
+        at: &RowLocator,
+        current_key: Box<[u8]>,
+        edit: impl FnOnce(&mut ObjectMeta, Option<DataId>) -> Result<RowEdit, EngineError>,
+    ) -> Result<(), EngineError> {
+        let pg = at.pg;
+        let object = at.object();
         let _held = self.0.store.resolve(pg, &[&at.row, &current_key]).await?;
         let (row, current, body) = loop {
             let current =
-                if current_key == at.row { None } else { self.stable_row(pg, &current_key).await? };
-            let row = self.stable_row(pg, &at.row).await?.ok_or(EngineError::ConcurrentUpdate)?;
-            let body = self.body_for_rewrite(&row.body).await?;
-            // Unversioned writes and the deletion of parts take no lock.
-            if self.is_newest(pg, &at.row, row.seq)
-                && current.as_ref().is_none_or(|it| self.is_newest(pg, &current_key, it.seq))
+                if current_key == at.row { None } else { self.sequenced_row(pg, &current_key).await? };
+            let row = self.sequenced_row(pg, &at.row).await?.ok_or(EngineError::ConcurrentUpdate)?;
+            let body = self.body_for_rewrite(&row).await?;
+            lock.check_epoch(&self.0.store)?;
+            if self.is_newest(pg, &at.row, Some(&row))
+                && current.as_ref().is_none_or(|it| self.is_newest(pg, &current_key, Some(it)))
             {
                 break (row, current, body);
             }
@@ -117,6 +129,6 @@ impl<E: Env> Engine<E> {
             object.as_ref().zip(edit.effect).map(|(object, kind)| ObjectChange::new(object, &meta, kind));
         let commit = self.commit_changes_with(pg, changes, described.as_slice(), edit.jobs)?;
         drop(row);
-        Ok(commit.wait().await?)
+        Ok(lock.release_during(commit.wait()).await?)
     }
 }

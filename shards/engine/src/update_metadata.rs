@@ -15,10 +15,11 @@ use crate::{
     engine::Engine,
     error::EngineError,
     events::{EventKind, StorageEvent},
+    key_lock::{KeyLock, Requester},
     keys,
     object::{Version, VersionSelector},
     outbox::{ChangeKind, ObjectChange},
-    versions::StableRow,
+    sequenced::SequencedRow,
 };
 
 impl MetadataChange {
@@ -33,7 +34,7 @@ impl MetadataChange {
     }
 
     /// Whether the row's ACL or version has changed since the request was authorized.
-    fn is_stale(&self, row: &StableRow) -> bool {
+    fn is_stale(&self, row: &SequencedRow) -> bool {
         match self {
             Self::Tags { authorized_acl, .. }
             | Self::Acl { authorized_acl, .. }
@@ -46,16 +47,29 @@ impl MetadataChange {
 
 impl<E: Env> Engine<E> {
     pub(crate) async fn update_metadata(&self, call: UpdateMetadata) -> Result<Option<Version>, EngineError> {
-        let UpdateMetadata { locator, version: asked, change } = call;
+        let locator = call.locator.clone();
         let _in_flight = self.begin_write(&locator)?;
+        let requester = match call.change {
+            MetadataChange::Class { .. } => Requester::Background,
+            _ => Requester::Client,
+        };
+        self.change_key(&locator, requester, async |lock: &KeyLock| self.update_locked(lock, call).await)
+            .await
+    }
+
+    async fn update_locked(
+        &self,
+        lock: &KeyLock,
+        call: UpdateMetadata,
+    ) -> Result<Option<Version>, EngineError> {
+        let UpdateMetadata { locator, version: asked, change } = call;
         let current_key = keys::object(locator.bucket, &locator.key);
-        let _lock = self.lock_key(&current_key).await;
         loop {
-            let current = self.stable_row(locator.pg, &current_key).await?;
+            let current = self.sequenced_row(locator.pg, &current_key).await?;
             let current_version = current.as_ref().and_then(|row| row.meta.version);
             let wanted = match asked {
                 VersionSelector::Current if current.is_none() => {
-                    return Err(self.no_current_error(&locator).await?);
+                    self.current_marker(&locator).await?.ok_or(EngineError::NoSuchKey)?.version
                 }
                 VersionSelector::Current => current_version,
                 VersionSelector::Null if current.is_some() && current_version.is_none() => None,
@@ -69,13 +83,13 @@ impl<E: Env> Engine<E> {
                 None => (current_key.clone(), current),
                 Some(version) => {
                     let row_key = keys::version(locator.bucket, &locator.key, version.id);
-                    let row = self.stable_row(locator.pg, &row_key).await?;
+                    let row = self.sequenced_row(locator.pg, &row_key).await?;
                     (row_key, row)
                 }
             };
             let row = row.ok_or(EngineError::NoSuchVersion)?;
             let is_stale = change.is_stale(&row);
-            let StableRow { seq, mut meta, body, move_guard: _stays, .. } = row;
+            let mut meta = row.meta.clone();
             if let (true, Some(version)) = (meta.is_delete_marker, meta.version) {
                 let (modified_ms, named) = (meta.modified_ms, asked != VersionSelector::Current);
                 return Err(EngineError::IsDeleteMarker { version, modified_ms, named });
@@ -85,9 +99,10 @@ impl<E: Env> Engine<E> {
             if is_stale || is_transition && self.replication().awaits_replication(&locator, &meta).await? {
                 return Err(EngineError::ConcurrentUpdate);
             }
-            let body = self.body_for_rewrite(&body).await?;
+            let body = self.body_for_rewrite(&row).await?;
             let _held = self.0.store.resolve(locator.pg, &[&row_key, &current_key]).await?;
-            if !self.is_newest(locator.pg, &row_key, seq) {
+            lock.check_epoch(&self.0.store)?;
+            if !self.is_newest(locator.pg, &row_key, Some(&row)) {
                 continue;
             }
             match &change {
@@ -108,7 +123,8 @@ impl<E: Env> Engine<E> {
                 changes.push(Change::Put { key: current_key.clone(), meta: encoded, body: NewBody::None });
             }
             let hlc = self.0.store.next_hlc();
-            self.commit_change(changes, &[ObjectChange::new(&locator, &meta, change.kind())])?.wait().await?;
+            let commit = self.commit_change(changes, &[ObjectChange::new(&locator, &meta, change.kind())])?;
+            lock.release_during(commit.wait()).await?;
             self.emit_metadata_change(&locator, &change, wanted, hlc);
             return Ok(meta.version);
         }

@@ -5,17 +5,12 @@
 //! delete marker has no current row.
 //!
 //! Invariant: the current row and the version rows of a key change in one record. Changes of one
-//! key run one after the other ([`Engine::lock_key`]), each on durable rows only. Runs on the owner
-//! shard.
+//! key are sequenced one after the other, under the [key's lock](crate::key_lock). Runs on the
+//! owner shard.
 
-use std::{
-    collections::BTreeSet,
-    ops::{Bound, ControlFlow},
-};
-
-use stria_base::{Hlc, PgId, hash::hash64};
+use stria_base::{Hlc, hash::hash64};
 use stria_env::Env;
-use stria_store::{BodyRef, Change, MoveGuard, NewBody, RowView};
+use stria_store::{Change, NewBody};
 
 use crate::{
     bucket_replication::ReplicationMeta,
@@ -24,233 +19,28 @@ use crate::{
     engine::Engine,
     error::EngineError,
     events::{EventKind, StorageEvent},
+    key_lock::{KeyLock, Requester},
     keys,
     lock::Lock,
     object::{EXPIRATION_MARKER_MD5, ObjectMeta, Version, VersionId, VersionSelector, Versioning},
     outbox::{ChangeCommit, ChangeKind, ObjectChange},
     precondition::WriteCondition,
     quota::ReservationGuard,
-    reads::decode_row,
+    sequenced::SequencedRow,
 };
 
-/// Row keys of the keys whose versions are being changed.
-pub(crate) type LockedKeys = BTreeSet<Box<[u8]>>;
-
-/// A durable row to which no change is pending.
-pub(crate) struct StableRow {
-    pub(crate) seq: u64,
-    pub(crate) hlc: Hlc,
-    pub(crate) meta: ObjectMeta,
-    pub(crate) body: BodyRef,
-    /// The body for the new version row, when a row from before versioning is to become one.
-    moved: NewBody,
-    /// Keeps the body's extents in place until the changes that reference them again are sequenced.
-    pub(crate) move_guard: Option<MoveGuard>,
-}
-
-impl StableRow {
-    /// Id of the version that the row is; for a row from before versioning, the id that orders it
-    /// among versions.
-    pub(crate) fn id(&self) -> VersionId {
-        self.meta.version.map_or(VersionId::of_plain(self.meta.modified_ms, self.hlc), |version| version.id)
-    }
-}
-
-/// The exclusive right to change a key's versions, until this value is dropped.
-pub(crate) struct KeyLock<'a, E: Env> {
-    engine: &'a Engine<E>,
-    row_key: Box<[u8]>,
-}
-
-impl<E: Env> Drop for KeyLock<'_, E> {
-    fn drop(&mut self) {
-        self.engine.0.locked_keys.borrow_mut().remove(&self.row_key);
-        self.engine.0.key_unlocked.notify_all();
-    }
-}
-
 impl<E: Env> Engine<E> {
-    /// Locks a key's versions for one change; waits while another change has them locked.
-    pub(crate) async fn lock_key(&self, row_key: &[u8]) -> KeyLock<'_, E> {
-        loop {
-            let unlocked = self.0.key_unlocked.notified();
-            if self.0.locked_keys.borrow_mut().insert(row_key.into()) {
-                return KeyLock { engine: self, row_key: row_key.into() };
-            }
-            unlocked.await;
-        }
-    }
-
-    /// Waits until no task has the key locked. The key stays unlocked until the calling task's next
-    /// await.
-    pub(crate) async fn unlocked(&self, row_key: &[u8]) {
-        loop {
-            let unlocked = self.0.key_unlocked.notified();
-            if !self.0.locked_keys.borrow().contains(row_key) {
-                return;
-            }
-            unlocked.await;
-        }
-    }
-
-    /// The row with this row key, once no change to it is pending; `None` when there is none.
-    pub(crate) async fn stable_row(
-        &self,
-        pg: PgId,
-        row_key: &[u8],
-    ) -> Result<Option<StableRow>, EngineError> {
-        let _held = self.0.store.resolve(pg, &[row_key]).await?;
-        loop {
-            let (row, pending) = self.0.store.newest(pg, row_key, |row, pending| {
-                let stable_row = row.map(|row| {
-                    let meta = decode_row(row)?;
-                    let body = row.body();
-                    let move_guard = match &body {
-                        BodyRef::Extents(body) => Some(self.0.store.prevent_move(body.id)),
-                        _ => None,
-                    };
-                    Ok(StableRow { seq: row.seq, hlc: row.hlc, meta, body, moved: NewBody::None, move_guard })
-                });
-                (stable_row, pending)
-            });
-            match pending {
-                Some(ticket) => ticket.wait().await?,
-                None => return row.transpose(),
-            }
-        }
-    }
-
-    /// The current row of a key whose newest version is about to change.
-    pub(crate) async fn current_of(
-        &self,
-        locator: &ObjectLocator,
-        mode: Versioning,
-    ) -> Result<Option<StableRow>, EngineError> {
-        let row_key = keys::object(locator.bucket, &locator.key);
-        let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;
-        loop {
-            let Some(mut row) = self.stable_row(locator.pg, &row_key).await? else { return Ok(None) };
-            if row.meta.version.is_some() || mode != Versioning::Enabled {
-                return Ok(Some(row));
-            }
-            row.moved = self.body_for_rewrite(&row.body).await?;
-            // A write that was admitted before versioning was enabled may have intervened.
-            if self.is_newest(locator.pg, &row_key, row.seq) {
-                return Ok(Some(row));
-            }
-        }
-    }
-
-    /// Whether the row with this sequence number is durable and no change to it is pending.
-    pub(crate) fn is_newest(&self, pg: PgId, row_key: &[u8], seq: u64) -> bool {
-        self.0
-            .store
-            .newest(pg, row_key, |row, pending| pending.is_none() && row.is_some_and(|row| row.seq == seq))
-    }
-
-    /// The body for a change that writes its row again: extents stay where they are, an inline body
-    /// is written again, because the old frame may be compacted away.
-    pub(crate) async fn body_for_rewrite(&self, body: &BodyRef) -> Result<NewBody, EngineError> {
-        Ok(match body {
-            BodyRef::None => NewBody::None,
-            BodyRef::Extents(extents) => NewBody::Extents(Box::new((**extents).clone())),
-            BodyRef::Coded(body) => NewBody::Coded { body: Box::new((**body).clone()), sealed: None },
-            BodyRef::Inline(inline) => {
-                NewBody::Inline { id: inline.id, bytes: self.inline_body(inline).await? }
-            }
-        })
-    }
-
-    /// Calls `each` with the visible versions of a key, newest first, until `each` returns `Break`.
-    /// Before a write, lock the key: then no version is pending.
-    pub(crate) async fn versions(
-        &self,
-        locator: &ObjectLocator,
-        mut each: impl FnMut(VersionId, codec::RowHead) -> ControlFlow<()>,
-    ) -> Result<(), EngineError> {
-        let from = keys::versions_from(locator.bucket, &locator.key, None);
-        let prefix = from.clone();
-        let scan = self.0.store.scan_rows(locator.pg, Bound::Included(&from), |row_key, row| {
-            if !row_key.starts_with(&prefix) {
-                return ControlFlow::Break(());
-            }
-            match (keys::version_of(locator.bucket, row_key), codec::decode_head(row.meta)) {
-                (Some((_, id)), Some(head)) => each(id, head),
-                _ => ControlFlow::Continue(()),
-            }
-        });
-        Ok(scan.await?)
-    }
-
-    /// The newest version of a key, leaving out `except`; `None` when there is none.
-    pub(crate) async fn newest_version(
-        &self,
-        locator: &ObjectLocator,
-        except: Option<VersionId>,
-    ) -> Result<Option<(VersionId, codec::RowHead)>, EngineError> {
-        let mut found = None;
-        let look = |id, head| {
-            if Some(id) == except {
-                return ControlFlow::Continue(());
-            }
-            found = Some((id, head));
-            ControlFlow::Break(())
-        };
-        self.versions(locator, look).await?;
-        Ok(found)
-    }
-
-    /// Id of the key's version that clients call `null`; `None` when there is none.
-    pub(crate) async fn null_version(
-        &self,
-        locator: &ObjectLocator,
-    ) -> Result<Option<VersionId>, EngineError> {
-        self.null_version_above(locator, None).await
-    }
-
-    /// Like [`Engine::null_version`], among the versions that are newer than `floor`.
-    pub(crate) async fn null_version_above(
-        &self,
-        locator: &ObjectLocator,
-        floor: Option<VersionId>,
-    ) -> Result<Option<VersionId>, EngineError> {
-        let mut found = None;
-        let look = |id: VersionId, head: codec::RowHead| {
-            if Some(id) <= floor {
-                return ControlFlow::Break(());
-            }
-            if head.is_null {
-                found = Some(id);
-                return ControlFlow::Break(());
-            }
-            ControlFlow::Continue(())
-        };
-        self.versions(locator, look).await?;
-        Ok(found)
-    }
-
-    pub(crate) async fn version_meta(
-        &self,
-        locator: &ObjectLocator,
-        id: VersionId,
-    ) -> Result<Option<ObjectMeta>, EngineError> {
-        let row_key = keys::version(locator.bucket, &locator.key, id);
-        let _held = self.0.store.resolve(locator.pg, &[&row_key]).await?;
-        self.0.store.row(locator.pg, &row_key, |row| row.map(decode_row).transpose())
-    }
-
     /// Makes a timestamp, and a version id above every version that the key has. In a replicated
     /// bucket, `meta` also records the newest version that the writer has seen.
     async fn next_version(
         &self,
         locator: &ObjectLocator,
         meta: &mut ObjectMeta,
-        current: Option<&StableRow>,
+        current: Option<&SequencedRow>,
     ) -> Result<(Hlc, VersionId), EngineError> {
         let hlc = self.0.store.next_hlc();
         let drawn = u128::from(hlc.0) << 64 | u128::from(hash64(hlc.0, &locator.key));
-        let newest =
-            self.newest_version(locator, None).await?.map(|(id, _)| id).max(current.map(StableRow::id));
+        let newest = self.newest_id(locator, current).await?;
         if self.0.outbox.is_replicated(locator.bucket) {
             let id = Box::pin(self.replication().next_replicated_id(locator, newest)).await?;
             meta.replication = Some(Box::new(ReplicationMeta { parent: newest, ..Default::default() }));
@@ -267,7 +57,7 @@ impl<E: Env> Engine<E> {
     pub(crate) async fn demote_previous_versions(
         &self,
         locator: &ObjectLocator,
-        current: Option<&mut StableRow>,
+        current: Option<&mut SequencedRow>,
         mode: Versioning,
         changes: &mut Vec<Change>,
     ) -> Result<Option<ObjectMeta>, EngineError> {
@@ -313,7 +103,7 @@ impl<E: Env> Engine<E> {
         locator: &ObjectLocator,
         meta: &mut ObjectMeta,
         body: NewBody,
-        mut current: Option<&mut StableRow>,
+        mut current: Option<&mut SequencedRow>,
         mode: Versioning,
     ) -> Result<(Hlc, Vec<Change>, Option<ObjectMeta>), EngineError> {
         let mut changes = Vec::with_capacity(3);
@@ -355,14 +145,8 @@ impl<E: Env> Engine<E> {
     ) -> Result<Written, EngineError> {
         let _in_flight = self.begin_write(locator)?;
         self.admit_row(locator.bucket)?;
-        let row_key = keys::object(locator.bucket, &locator.key);
-        let _lock = self.lock_key(&row_key).await;
         let _layout_held = self.hold_layout_of(locator.pg, &body).await?;
-        let cached = match &body {
-            NewBody::Inline { id, bytes } => Some((*id, bytes.clone())),
-            _ => None,
-        };
-        let (hlc, retired) = loop {
+        let put = async |lock: &KeyLock| loop {
             let mode = self.versioning(locator.bucket, mode);
             let mut current = self.current_of(locator, mode).await?;
             condition.evaluate(current.as_ref().map(|row| &row.meta))?;
@@ -370,15 +154,17 @@ impl<E: Env> Engine<E> {
             let changes = self.version_changes(locator, &mut meta, body.clone(), current.as_mut(), mode);
             let (hlc, changes, retired) = changes.await?;
             let change = ObjectChange::created(locator, &meta);
-            if let Some(commit) = self.commit_in_mode(mode, change, current.as_ref(), changes).await? {
-                commit.wait().await?;
-                break (hlc, retired);
+            if let Some(commit) = self.commit_in_mode(lock, mode, change, current.as_ref(), changes).await? {
+                // The next change of the key may need the body before it is in the log.
+                if let NewBody::Inline { id, bytes } = &body {
+                    self.cache().borrow_mut().put(*id, bytes.clone());
+                }
+                lock.release_during(commit.wait()).await?;
+                self.retire_replaced(locator, retired.as_ref());
+                return Ok(hlc);
             }
         };
-        self.retire_replaced(locator, retired.as_ref());
-        if let Some((id, bytes)) = cached {
-            self.cache().borrow_mut().put(id, bytes);
-        }
+        let hlc = self.change_key(locator, Requester::Client, put).await?;
         self.emit_created(locator, &meta, hlc);
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: meta.version })
     }
@@ -387,48 +173,52 @@ impl<E: Env> Engine<E> {
         let DeleteVersion { locator, condition, version, mode, bypass, owner } = call;
         let _in_flight = self.begin_write(&locator)?;
         let row_key = keys::object(locator.bucket, &locator.key);
-        let _lock = self.lock_key(&row_key).await;
-        match version {
+        let delete = async |lock: &KeyLock| match version {
             VersionSelector::Current => loop {
                 let mode = self.versioning(locator.bucket, mode);
                 let mut current = self.current_of(&locator, mode).await?;
                 let is_marker = current.is_none()
                     && condition != WriteCondition::Always
-                    && matches!(self.no_current_error(&locator).await?, EngineError::IsDeleteMarker { .. });
+                    && self.current_marker(&locator).await?.is_some();
                 condition.check_delete(current.as_ref().map(|row| &row.meta), is_marker)?;
-                if let Some(deleted) = self.put_marker(&locator, &owner, current.as_mut(), mode).await? {
+                if let Some(deleted) = self.put_marker(lock, &locator, &owner, current.as_mut(), mode).await?
+                {
                     return Ok(deleted);
                 }
             },
             VersionSelector::Null | VersionSelector::Id(_) => loop {
-                let current = self.stable_row(locator.pg, &row_key).await?;
-                let removed = self.remove_version(&locator, current.as_ref(), version, condition, bypass);
+                let current = self.sequenced_row(locator.pg, &row_key).await?;
+                let removed =
+                    self.remove_version(lock, &locator, current.as_ref(), version, condition, bypass);
                 if let Some(deleted) = removed.await? {
                     return Ok(deleted);
                 }
             },
-        }
+        };
+        self.change_key(&locator, Requester::Client, delete).await
     }
 
     /// Commits changes computed from a key's current row. Returns `None` if that row is outdated,
     /// because a write admitted before versioning was enabled has intervened.
     pub(crate) async fn commit_on(
         &self,
+        lock: &KeyLock,
         change: ObjectChange<'_>,
-        current: Option<&StableRow>,
+        current: Option<&SequencedRow>,
         changes: Vec<Change>,
     ) -> Result<Option<ChangeCommit<'_>>, EngineError> {
         // No mode keeps more data than `Enabled`, so it is never outdated.
-        self.commit_in_mode(Versioning::Enabled, change, current, changes).await
+        self.commit_in_mode(lock, Versioning::Enabled, change, current, changes).await
     }
 
     /// Like [`Engine::commit_on`], for changes that depend on the versioning `mode`. Also returns
     /// `None` if the bucket now keeps more data; the caller then repeats [`Engine::versioning`].
     pub(crate) async fn commit_in_mode(
         &self,
+        lock: &KeyLock,
         mode: Versioning,
         change: ObjectChange<'_>,
-        current: Option<&StableRow>,
+        current: Option<&SequencedRow>,
         changes: Vec<Change>,
     ) -> Result<Option<ChangeCommit<'_>>, EngineError> {
         let locator = change.locator;
@@ -442,9 +232,8 @@ impl<E: Env> Engine<E> {
         if mode == Versioning::Off {
             self.assert_unversioned(locator.bucket);
         }
-        let seq = current.map(|row| row.seq);
-        let is_newest = |row: Option<RowView<'_>>, pending: bool| !pending && row.map(|row| row.seq) == seq;
-        if !self.0.store.newest(locator.pg, &row_key, |row, pending| is_newest(row, pending.is_some())) {
+        lock.check_epoch(&self.0.store)?;
+        if !self.is_newest(locator.pg, &row_key, current) {
             return Ok(None);
         }
         Ok(Some(self.commit_change(changes, &[change])?))
@@ -454,9 +243,10 @@ impl<E: Env> Engine<E> {
     /// `mode` is outdated.
     pub(crate) async fn put_marker(
         &self,
+        lock: &KeyLock,
         locator: &ObjectLocator,
         owner: &[u8],
-        current: Option<&mut StableRow>,
+        current: Option<&mut SequencedRow>,
         mode: Versioning,
     ) -> Result<Option<Deleted>, EngineError> {
         let existed = current.is_some();
@@ -470,10 +260,10 @@ impl<E: Env> Engine<E> {
         let changes = self.version_changes(locator, &mut meta, NewBody::None, current.as_deref_mut(), mode);
         let (hlc, changes, retired) = changes.await?;
         let change = ObjectChange::created(locator, &meta);
-        let Some(commit) = self.commit_in_mode(mode, change, current.as_deref(), changes).await? else {
+        let Some(commit) = self.commit_in_mode(lock, mode, change, current.as_deref(), changes).await? else {
             return Ok(None);
         };
-        commit.wait().await?;
+        lock.release_during(commit.wait()).await?;
         self.retire_replaced(locator, retired.as_ref());
         self.emit_deleted(locator, meta.version, hlc, true);
         Ok(Some(Deleted { existed, version: meta.version, is_delete_marker: true }))
@@ -484,8 +274,9 @@ impl<E: Env> Engine<E> {
     /// `current`.
     pub(crate) async fn remove_version(
         &self,
+        lock: &KeyLock,
         locator: &ObjectLocator,
-        current: Option<&StableRow>,
+        current: Option<&SequencedRow>,
         wanted: VersionSelector,
         condition: WriteCondition,
         bypass: bool,
@@ -519,7 +310,7 @@ impl<E: Env> Engine<E> {
         let mut changes = vec![Change::Delete { key }];
         let was_current = match current {
             Some(row) => row.id() == id,
-            None => self.newest_version(locator, None).await?.is_some_and(|(newest, _)| newest == id),
+            None => meta.is_delete_marker && self.version_below(locator, None).await? == Some(id),
         };
         if was_current {
             self.promote(locator, id, current.is_some() && old.is_none(), &mut changes).await?;
@@ -527,8 +318,8 @@ impl<E: Env> Engine<E> {
         let hlc = self.0.store.next_hlc();
         let version = meta.version.unwrap_or(Version { id, is_null: true });
         let removal = ObjectChange::new(locator, &meta, ChangeKind::Removed(Some(version)));
-        let Some(commit) = self.commit_on(removal, current, changes).await? else { return Ok(None) };
-        commit.wait().await?;
+        let Some(commit) = self.commit_on(lock, removal, current, changes).await? else { return Ok(None) };
+        lock.release_during(commit.wait()).await?;
         self.retire_replaced(locator, Some(&meta));
         self.emit_deleted(locator, Some(version), hlc, false);
         Ok(Some(Deleted { existed: true, version: Some(version), is_delete_marker: meta.is_delete_marker }))
@@ -543,17 +334,21 @@ impl<E: Env> Engine<E> {
         changes: &mut Vec<Change>,
     ) -> Result<(), EngineError> {
         let current_key = keys::object(locator.bucket, &locator.key);
-        let next = self.newest_version(locator, Some(gone)).await?;
-        let next = next.filter(|(_, head)| !head.is_delete_marker);
-        match next {
-            Some((id, _)) => {
-                if let Some(meta) = self.version_meta(locator, id).await? {
-                    // A removed row from before versioning has the same row key: this put replaces
-                    // its deletion.
-                    changes.retain(|change| !matches!(change, Change::Delete { key } if *key == current_key));
-                    let meta = codec::encode(&meta);
-                    changes.push(Change::Put { key: current_key, meta, body: NewBody::None });
-                }
+        // An object from before versioning has no place among the version rows.
+        let is_plain = changes.iter().any(|change| *change.key() == *current_key);
+        let next = match self.version_below(locator, Some(gone).filter(|_| !is_plain)).await? {
+            Some(id) => self.version_meta(locator, id).await?,
+            None => None,
+        };
+        match next.filter(|meta| !meta.is_delete_marker) {
+            Some(meta) => {
+                // This put replaces the deletion of such an object, which has the same row key.
+                changes.retain(|change| *change.key() != *current_key);
+                changes.push(Change::Put {
+                    key: current_key,
+                    meta: codec::encode(&meta),
+                    body: NewBody::None,
+                });
             }
             None if has_row => changes.push(Change::Delete { key: current_key }),
             None => {}

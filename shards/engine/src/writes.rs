@@ -139,6 +139,10 @@ impl<E: Env> Engine<E> {
         };
         let put = Change::Put { key: row_key, meta: codec::encode(&meta), body };
         let commit = self.commit_change(vec![put], &[ObjectChange::created(locator, &meta)])?;
+        // A change of the tags may need the body before it is in the log.
+        if let Some((id, bytes)) = cached {
+            self.cache().borrow_mut().put(id, bytes);
+        }
         if let Some(on_durable) = on_durable {
             commit.wait_until_written().await?;
             let written = Written { hlc, modified_ms: meta.modified_ms, version: None };
@@ -146,9 +150,6 @@ impl<E: Env> Engine<E> {
         }
         commit.wait().await?;
         self.retire_replaced(locator, newest.meta.as_ref().filter(|meta| meta.version.is_none()));
-        if let Some((id, bytes)) = cached {
-            self.cache().borrow_mut().put(id, bytes);
-        }
         self.emit_created(locator, &meta, hlc);
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: None })
     }

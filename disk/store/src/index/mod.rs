@@ -9,6 +9,7 @@ pub(crate) mod key_usage;
 pub(crate) mod leaf;
 pub(crate) mod manifest;
 pub(crate) mod memory;
+pub(crate) mod null_versions;
 pub(crate) mod packed;
 pub(crate) mod parity;
 pub(crate) mod pg;

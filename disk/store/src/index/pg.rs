@@ -35,6 +35,7 @@ use crate::{
     index::{
         empty_ranges::EmptyRanges,
         memory::{Changed, IndexBuilder, MemoryIndex, MetaIndex},
+        null_versions::NullVersions,
         packed::RowView,
         recovered::PgRows,
         run::RunRow,
@@ -97,6 +98,7 @@ pub(crate) struct Pg {
     pub(crate) rows: u64,
     /// The same rows and their bytes, by key prefix.
     pub(crate) usage: super::key_usage::KeyUsage,
+    pub(crate) null_versions: NullVersions,
     pub(crate) index: MemoryIndex,
     pub(crate) pending: BTreeMap<Box<[u8]>, PendingRow>,
     /// The last sequence number assigned in this PG.

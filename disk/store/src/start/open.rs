@@ -18,6 +18,7 @@ use crate::{
     index::{
         key_usage::KeyUsage,
         memory::{Changed, MemoryIndex, MetaIndex},
+        null_versions::NullVersions,
         pg::{PagingState, Pg, PgState, Unread},
         pg_cell::PgCell,
         recovered::{CheckpointRows, Counts, PgRows, ReplayedChange},
@@ -447,6 +448,7 @@ pub(crate) fn into_pg(rows: PgRows, location: VolumeId, rows_are_local: bool) ->
         rows: key_usage.rows(),
         usage: key_usage.clone(),
         index,
+        null_versions: NullVersions::default(),
         pending: BTreeMap::new(),
         seq: seq_high,
         watermark: Watermark::at(seq_high),
@@ -475,6 +477,7 @@ fn unread_pg(mut log: PgRows) -> Pg {
         rows: 0,
         usage: KeyUsage::default(),
         index: MemoryIndex::default(),
+        null_versions: NullVersions::default(),
         pending: BTreeMap::new(),
         seq: log.seq_high,
         watermark: Watermark::at(log.seq_high),

@@ -11,6 +11,7 @@ pub(crate) mod cursor;
 pub(crate) mod log_writer;
 pub(crate) mod merge;
 pub(crate) mod paged;
+mod prefix;
 mod publish;
 pub(crate) mod replication;
 pub(crate) mod run_writer;

@@ -250,6 +250,11 @@ impl<E: Env> Store<E> {
         pg.rows = pg.rows + u64::from(change.row.is_some()) - u64::from(old.is_some());
         let added = change.row.as_ref().map(|row| summarize(&change.key, &row.view()));
         let removed = old.as_ref().map(|(.., summary, _)| summary);
+        let is_null = added.is_some_and(|row| row.null_versions > 0);
+        // During a backfill, compaction may rewrite a stale `null` version after the new one came.
+        if is_null != removed.is_some_and(|row| row.null_versions > 0) {
+            pg.null_versions.update(&change.key, is_null);
+        }
         for key_usage in [&mut *self.0.key_usage.borrow_mut(), &mut pg.usage] {
             // Adding first keeps a group whose only row is overwritten.
             added.iter().for_each(|row| key_usage.add(&change.key, row));

@@ -14,11 +14,12 @@ use crate::{
     codec::{self, encode_value},
     error::EngineError,
     facets::Replication,
+    key_lock::{KeyLock, Requester},
     keys::{self, UploadId},
     object::{ObjectMeta, PartTable, Version, VersionId, Versioning},
     outbox::{ChangeKind, ObjectChange},
     quota::{ReservationGuard, ReservationId},
-    versions::StableRow,
+    sequenced::SequencedRow,
 };
 
 /// Adds a version that was written elsewhere. Fails with `VersionExists` if the key has the
@@ -120,8 +121,9 @@ impl<E: Env> Replication<'_, E> {
     /// version row, which fixes its id.
     pub(super) async fn versioned_current(
         self,
+        lock: &KeyLock,
         locator: &ObjectLocator,
-    ) -> Result<Option<StableRow>, EngineError> {
+    ) -> Result<Option<SequencedRow>, EngineError> {
         loop {
             let mut current = self.engine.current_of(locator, Versioning::Enabled).await?;
             let Some(plain) = current.as_ref().filter(|row| row.meta.version.is_none()) else {
@@ -136,7 +138,7 @@ impl<E: Env> Replication<'_, E> {
                 .await?;
             // The object has not changed for clients, so there is no event and no job.
             let change = ObjectChange::new(locator, &meta, ChangeKind::ReplicationEnded { failed: None });
-            if let Some(commit) = self.engine.commit_on(change, current.as_ref(), changes).await? {
+            if let Some(commit) = self.engine.commit_on(lock, change, current.as_ref(), changes).await? {
                 commit.wait().await?;
             }
         }
@@ -166,19 +168,18 @@ impl<E: Env> Replication<'_, E> {
         let (mut extra, mut _upload_lock) = (Vec::new(), None);
         if let Some(ReplicaUpload { id: upload, parts }) = &upload {
             let key = keys::upload(locator.bucket, &locator.key, *upload);
-            _upload_lock = Some(self.engine.lock_key(&key).await);
+            _upload_lock = Some(self.engine.0.key_locks.lock(&key, Requester::Background).await);
             self.engine.drain_part_writes(*upload).await;
-            self.engine.stable_row(locator.pg, &key).await?.ok_or(EngineError::NoSuchUpload)?;
+            self.engine.sequenced_row(locator.pg, &key).await?.ok_or(EngineError::NoSuchUpload)?;
             let unpicked = self.engine.check_picked(locator, *upload, parts).await?;
             let unpicked = unpicked.into_iter().map(|number| keys::part(locator.bucket, *upload, number));
             extra.extend(unpicked.chain([key]).map(|key| Change::Delete { key }));
             meta.parts = Some(PartTable::new(*upload, parts.iter().map(|part| (part.number, part.bytes))));
         }
         let current_key = keys::object(locator.bucket, &locator.key);
-        let _lock = self.engine.lock_key(&current_key).await;
         let _layout_held = self.engine.hold_layout_of(locator.pg, &body).await?;
-        loop {
-            let current = self.versioned_current(locator).await?;
+        let put = async |lock: &KeyLock| loop {
+            let current = self.versioned_current(lock, locator).await?;
             let tombstone = self.tombstone(locator, id).await?;
             if self.engine.version_meta(locator, id).await?.is_some()
                 || tombstone.is_some_and(|tombstone| is_deleted_by(&stamps_of(&meta), &tombstone))
@@ -191,8 +192,7 @@ impl<E: Env> Replication<'_, E> {
                 // A key has at most one null version, so this one becomes addressable by its id.
                 meta.version = Some(Version { id, is_null: false });
             }
-            let is_newest =
-                self.engine.newest_version(locator, None).await?.is_none_or(|(newest, _)| newest < id);
+            let is_newest = self.engine.newest_id(locator, current.as_ref()).await? < Some(id);
             reservation.claim(current.is_none() && is_newest && !meta.is_delete_marker)?;
             let (mut changes, encoded) = (extra.clone(), codec::encode(&meta));
             if is_newest && !meta.is_delete_marker {
@@ -211,23 +211,25 @@ impl<E: Env> Replication<'_, E> {
             );
             changes.extend(self.conflict_rows(locator, id, &meta).await?);
             let change = ObjectChange::new(locator, &meta, ChangeKind::ReplicaCreated);
-            if let Some(commit) = self.engine.commit_on(change, current.as_ref(), changes).await? {
-                commit.wait().await?;
+            if let Some(commit) = self.engine.commit_on(lock, change, current.as_ref(), changes).await? {
+                lock.release_during(commit.wait()).await?;
                 self.engine.emit_created(locator, &meta, id.hlc());
                 return Ok(());
             }
-        }
+        };
+        self.engine.change_key(locator, Requester::Background, put).await
     }
 
     pub(crate) async fn merge_replica(self, call: MergeReplica) -> Result<MergeOutcome, EngineError> {
         let (locator, incoming, id) = (&call.locator, &call.meta, id_of(&call.meta)?);
         let _in_flight = self.engine.begin_write(locator)?;
         self.admit_replica(locator, stamps_of(incoming).newest().max(id))?;
-        let _lock = self.engine.lock_key(&keys::object(locator.bucket, &locator.key)).await;
-        loop {
-            let current = self.versioned_current(locator).await?;
-            let Some(row) =
-                self.engine.stable_row(locator.pg, &keys::version(locator.bucket, &locator.key, id)).await?
+        let merge = async |lock: &KeyLock| loop {
+            let current = self.versioned_current(lock, locator).await?;
+            let Some(row) = self
+                .engine
+                .sequenced_row(locator.pg, &keys::version(locator.bucket, &locator.key, id))
+                .await?
             else {
                 let tombstone = self.tombstone(locator, id).await?;
                 let is_deleted =
@@ -253,30 +255,38 @@ impl<E: Env> Replication<'_, E> {
             let changes = self.rewrite_version(locator, (&row, current.as_ref()), &meta).await?;
             if let Some(commit) = self
                 .engine
-                .commit_on(ObjectChange::new(locator, &meta, kind), current.as_ref(), changes)
+                .commit_on(lock, ObjectChange::new(locator, &meta, kind), current.as_ref(), changes)
                 .await?
             {
-                commit.wait().await?;
+                lock.release_during(commit.wait()).await?;
                 return Ok(MergeOutcome::Merged);
             }
-        }
+        };
+        self.engine.change_key(locator, Requester::Background, merge).await
     }
 
     pub(crate) async fn delete_replica(self, call: DeleteReplica) -> Result<(), EngineError> {
-        let DeleteReplica { locator, version: id, tombstone } = &call;
+        let DeleteReplica { locator, tombstone, .. } = &call;
         let _in_flight = self.engine.begin_write(locator)?;
         self.admit_replica(locator, tombstone.stamp)?;
-        let _lock = self.engine.lock_key(&keys::object(locator.bucket, &locator.key)).await;
+        let delete = async |lock: &KeyLock| self.delete_locked(lock, &call).await;
+        self.engine.change_key(locator, Requester::Background, delete).await
+    }
+
+    async fn delete_locked(self, lock: &KeyLock, call: &DeleteReplica) -> Result<(), EngineError> {
+        let DeleteReplica { locator, version: id, tombstone } = call;
         let (version_key, now_ms) =
             (keys::version(locator.bucket, &locator.key, *id), self.engine.0.store.wall_ms());
         let key = keys::tombstone(locator.bucket, &locator.key, *id);
         let put_tombstone = Change::Put { key, meta: encode_value(tombstone), body: NewBody::None };
         loop {
-            let current = self.versioned_current(locator).await?;
-            let Some(row) = self.engine.stable_row(locator.pg, &version_key).await? else {
+            let current = self.versioned_current(lock, locator).await?;
+            let Some(row) = self.engine.sequenced_row(locator.pg, &version_key).await? else {
                 if self.tombstone(locator, *id).await?.is_none_or(|known| known.stamp < tombstone.stamp) {
                     let _held = self.engine.0.store.resolve(locator.pg, &[put_tombstone.key()]).await?;
-                    self.engine.0.store.commit(locator.pg, vec![put_tombstone])?.wait().await?;
+                    lock.check_epoch(&self.engine.0.store)?;
+                    let commit = self.engine.0.store.commit(locator.pg, vec![put_tombstone])?;
+                    lock.release_during(commit.wait()).await?;
                 }
                 return Ok(());
             };
@@ -291,7 +301,7 @@ impl<E: Env> Replication<'_, E> {
             let (kind, changes) = if verdict == DeletionVerdict::Remove {
                 assert_unprotected(&row.meta, tombstone, now_ms);
                 let mut changes = vec![Change::Delete { key: version_key.clone() }, put_tombstone.clone()];
-                if self.engine.newest_version(locator, None).await?.is_some_and(|(newest, _)| newest == *id) {
+                if self.engine.newest_id(locator, current.as_ref()).await? == Some(*id) {
                     self.engine.promote(locator, *id, current.is_some(), &mut changes).await?;
                 }
                 (ChangeKind::ReplicaRemoved(version), changes)
@@ -300,10 +310,10 @@ impl<E: Env> Replication<'_, E> {
                 (ChangeKind::ReplicaMerged { event: None, is_for_peers: true }, changes)
             };
             let change = ObjectChange::new(locator, &meta, kind);
-            let Some(commit) = self.engine.commit_on(change, current.as_ref(), changes).await? else {
+            let Some(commit) = self.engine.commit_on(lock, change, current.as_ref(), changes).await? else {
                 continue;
             };
-            commit.wait().await?;
+            lock.release_during(commit.wait()).await?;
             if verdict == DeletionVerdict::Remove {
                 self.engine.retire_replaced(locator, Some(&meta));
                 self.engine.emit_deleted(locator, Some(version), tombstone.stamp.hlc(), false);

@@ -64,6 +64,25 @@ fn is_concurrent(higher: &ObjectMeta, lower: VersionId) -> bool {
 }
 
 impl<E: Env> Replication<'_, E> {
+    /// Returns the oldest version that is newer than `floor`. Rows can only be scanned towards
+    /// older versions, so this bisects the range of ids.
+    async fn version_above(
+        self,
+        locator: &ObjectLocator,
+        mut floor: VersionId,
+    ) -> Result<Option<VersionId>, EngineError> {
+        let mut oldest = None;
+        while let Some(next) = self.engine.version_below(locator, oldest).await?.filter(|id| *id > floor) {
+            let middle = VersionId(floor.0.midpoint(next.0));
+            oldest = self.engine.version_below(locator, Some(VersionId(middle.0 + 1))).await?;
+            if oldest <= Some(floor) {
+                oldest = Some(next);
+                floor = middle;
+            }
+        }
+        Ok(oldest)
+    }
+
     /// The rows that record the conflicts of an arriving version with its two neighbours.
     pub(super) async fn conflict_rows(
         self,
@@ -74,12 +93,8 @@ impl<E: Env> Replication<'_, E> {
         if !self.engine.0.outbox.is_replicated(locator.bucket) {
             return Ok(Vec::new());
         }
-        let (mut higher, mut lower) = (None, None);
-        let visit = |other, _| {
-            *(if other > id { &mut higher } else { &mut lower }) = Some(other);
-            if other > id { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        };
-        self.engine.versions(locator, visit).await?;
+        let lower = self.engine.version_below(locator, Some(id)).await?;
+        let higher = self.version_above(locator, id).await?;
         let mut pairs: Vec<_> =
             lower.filter(|lower| is_concurrent(meta, *lower)).map(|it| (id, it)).into_iter().collect();
         if let Some(higher) = higher

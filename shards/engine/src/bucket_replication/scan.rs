@@ -29,6 +29,7 @@ use crate::{
     engine::Engine,
     error::EngineError,
     facets::Replication,
+    key_lock::{KeyLock, Requester},
     keys::{self, kind},
     object::VersionId,
     outbox::{JOB_BYTES, Job, JobBatch, PAGE_JOBS, ReplicationTask, Task, scan_key},
@@ -213,8 +214,8 @@ impl<E: Env> Replication<'_, E> {
         let conversions = page.plain.iter().map(async |key| {
             let locator = ObjectLocator { pg, bucket: queue.bucket, key: key.clone() };
             let _in_flight = self.engine.begin_write(&locator)?;
-            let _lock = self.engine.lock_key(&keys::object(queue.bucket, &locator.key)).await;
-            self.versioned_current(&locator).await.map(drop)
+            let convert = async |lock: &KeyLock| self.versioned_current(lock, &locator).await.map(drop);
+            self.engine.change_key(&locator, Requester::Background, convert).await
         });
         join_all(conversions).await.into_iter().collect::<Result<(), _>>()?;
         // A gap in place of these jobs would lose them, because their versions are not pending.

@@ -1,7 +1,5 @@
 //! The sending side: assigns ids and stamps, adds replication jobs, and records their results.
 
-use std::ops::{Bound, ControlFlow};
-
 use stria_base::BucketState;
 use stria_bucket::outbox::{BucketRules, ReplicationTarget};
 use stria_env::Env;
@@ -13,10 +11,12 @@ use crate::{
     codec::{self, decode_value, encode_value},
     error::EngineError,
     facets::Replication,
+    key_lock::{KeyLock, Requester},
     keys,
     object::{ObjectMeta, VersionId},
     outbox::{ChangeKind, Job, JobBatch, JobResult, ObjectChange, ReplicationTask, Task},
-    versions::StableRow,
+    reads::decode_row,
+    sequenced::SequencedRow,
 };
 
 /// The user metadata that names the site and version from which an object was copied to an S3
@@ -41,12 +41,9 @@ impl<E: Env> Replication<'_, E> {
         locator: &ObjectLocator,
         newest: Option<VersionId>,
     ) -> Result<VersionId, EngineError> {
-        let (from, mut deleted) = (keys::tombstone(locator.bucket, &locator.key, VersionId(u128::MAX)), None);
-        let scan = self.engine.0.store.scan_rows(locator.pg, Bound::Included(&from), |key, _| {
-            deleted = keys::tombstone_of(locator.bucket, key).filter(|(key, _)| *key == locator.key);
-            ControlFlow::Break(())
-        });
-        scan.await?;
+        let prefix = keys::tombstones_of(locator.bucket, &locator.key);
+        let first = self.engine.0.store.first_sequenced(locator.pg, &prefix, &prefix).await?;
+        let deleted = first.and_then(|row_key| keys::tombstone_of(locator.bucket, &row_key));
         if let Some(marker) = newest.filter(|_| self.engine.is_lifecycle()).map(|id| VersionId(id.0 + 1))
             && self.tombstone(locator, marker).await?.is_none()
         {
@@ -63,7 +60,8 @@ impl<E: Env> Replication<'_, E> {
     ) -> Result<Option<Tombstone>, EngineError> {
         let key = keys::tombstone(locator.bucket, &locator.key, id);
         let _held = self.engine.0.store.resolve(locator.pg, &[&key]).await?;
-        let stored = self.engine.0.store.row(locator.pg, &key, |row| row.map(|row| decode_value(row.meta)));
+        let stored =
+            self.engine.0.store.newest(locator.pg, &key, |row, _| row.map(|row| decode_value(row.meta)));
         stored.map(|tombstone| tombstone.ok_or(EngineError::UnreadableRow)).transpose()
     }
 
@@ -76,11 +74,15 @@ impl<E: Env> Replication<'_, E> {
         locator: &ObjectLocator,
         id: VersionId,
     ) -> Result<VersionState, EngineError> {
-        let _lock = self.engine.lock_key(&keys::object(locator.bucket, &locator.key)).await;
-        let state = match self.engine.version_meta(locator, id).await? {
-            Some(meta) => VersionState::Present(Box::new(meta)),
-            None => self.tombstone(locator, id).await?.map_or(VersionState::Absent, VersionState::Deleted),
+        let read = async |_: &KeyLock| {
+            Ok(match self.engine.version_meta(locator, id).await? {
+                Some(meta) => VersionState::Present(Box::new(meta)),
+                None => {
+                    self.tombstone(locator, id).await?.map_or(VersionState::Absent, VersionState::Deleted)
+                }
+            })
         };
+        let state = self.engine.change_key(locator, Requester::Background, read).await?;
         self.engine.0.store.flush_through(self.engine.0.store.last_written_frame()).await?;
         Ok(state)
     }
@@ -93,8 +95,10 @@ impl<E: Env> Replication<'_, E> {
         self,
         locator: &ObjectLocator,
     ) -> Result<Option<ObjectMeta>, EngineError> {
-        let Some((id, _)) = self.engine.newest_version(locator, None).await? else { return Ok(None) };
-        self.engine.version_meta(locator, id).await
+        let Some((id, _)) = self.engine.newest_version(locator).await? else { return Ok(None) };
+        let row_key = keys::version(locator.bucket, &locator.key, id);
+        let _held = self.engine.0.store.resolve(locator.pg, &[&row_key]).await?;
+        self.engine.0.store.row(locator.pg, &row_key, |row| row.map(decode_row).transpose())
     }
 
     /// Whether a lifecycle rule may remove or cover a version: this is the bucket's home site, and
@@ -241,15 +245,12 @@ impl<E: Env> Replication<'_, E> {
     pub(super) async fn rewrite_version(
         self,
         locator: &ObjectLocator,
-        (row, current): (&StableRow, Option<&StableRow>),
+        (row, current): (&SequencedRow, Option<&SequencedRow>),
         meta: &ObjectMeta,
     ) -> Result<Vec<Change>, EngineError> {
         let (key, encoded) = (keys::version(locator.bucket, &locator.key, row.id()), codec::encode(meta));
-        let mut changes = vec![Change::Put {
-            key,
-            meta: encoded.clone(),
-            body: self.engine.body_for_rewrite(&row.body).await?,
-        }];
+        let mut changes =
+            vec![Change::Put { key, meta: encoded.clone(), body: self.engine.body_for_rewrite(row).await? }];
         if current.is_some_and(|current| current.id() == row.id()) {
             let key = keys::object(locator.bucket, &locator.key);
             changes.push(Change::Put { key, meta: encoded, body: NewBody::None });
@@ -258,9 +259,10 @@ impl<E: Env> Replication<'_, E> {
     }
 
     /// Commits `removal`, which ends a job, and records the job's result in its version if that
-    /// still exists. The caller has locked the key and holds the rows of `removal`.
+    /// still exists. The caller holds the rows of `removal`.
     pub(crate) async fn record_replication_result(
         self,
+        lock: &KeyLock,
         locator: &ObjectLocator,
         (id, destination): (VersionId, u64),
         result: &JobResult,
@@ -270,8 +272,8 @@ impl<E: Env> Replication<'_, E> {
         while *result != JobResult::Done && self.engine.bucket_state(locator.bucket) == BucketState::Open {
             let Ok(_in_flight) = self.engine.begin_write(locator) else { break };
             let current =
-                self.engine.stable_row(locator.pg, &keys::object(locator.bucket, &locator.key)).await?;
-            let Some(row) = self.engine.stable_row(locator.pg, &version_key).await? else { break };
+                self.engine.sequenced_row(locator.pg, &keys::object(locator.bucket, &locator.key)).await?;
+            let Some(row) = self.engine.sequenced_row(locator.pg, &version_key).await? else { break };
             let mut meta = row.meta.clone();
             let state = meta.replication.get_or_insert_default().destination_mut(destination);
             match result {
@@ -291,11 +293,13 @@ impl<E: Env> Replication<'_, E> {
             let failed = matches!(result, JobResult::Failed(_)).then_some(destination);
             let kind = ChangeKind::ReplicationEnded { failed };
             let change = ObjectChange::new(locator, &meta, kind);
-            if let Some(commit) = self.engine.commit_on(change, current.as_ref(), changes).await? {
-                return Ok(commit.wait().await?);
+            if let Some(commit) = self.engine.commit_on(lock, change, current.as_ref(), changes).await? {
+                return Ok(lock.release_during(commit.wait()).await?);
             }
         }
-        Ok(self.engine.0.store.commit(locator.pg, removal)?.wait().await.map(drop)?)
+        lock.check_epoch(&self.engine.0.store)?;
+        let commit = self.engine.0.store.commit(locator.pg, removal)?;
+        Ok(lock.release_during(commit.wait()).await.map(drop)?)
     }
 }
 

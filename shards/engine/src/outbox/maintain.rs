@@ -17,7 +17,8 @@ use crate::{
     codec::{decode_value, encode_value},
     error::EngineError,
     facets::Queues,
-    keys::{self, kind},
+    key_lock::{KeyLock, Requester},
+    keys::kind,
 };
 
 /// Changes one PG's part of a queue. Returns the number of jobs affected.
@@ -146,7 +147,7 @@ impl<E: Env> Queues<'_, E> {
         let MaintainQueue { pg, queue, action } = call;
         // Actions of one queue take turns, so each sees the committed result of the last.
         let lock_name = [&super::scan_key(queue)[..], &pg.0.to_be_bytes()].concat();
-        let _lock = self.engine.lock_key(&lock_name).await;
+        let _lock = self.engine.0.key_locks.lock(&lock_name, Requester::Background).await;
         self.load_queues(pg).await?;
         let _running = self.pg_queues(pg).actions.clone();
         match action {
@@ -270,12 +271,13 @@ impl<E: Env> Queues<'_, E> {
             self.engine.commit_jobs(pg, Vec::new(), batch)?.wait().await?;
         }
         let locator = ObjectLocator { pg, bucket: queue.bucket, key: task.key.clone() };
-        let _lock = self.engine.lock_key(&keys::object(queue.bucket, &task.key)).await;
         let result = if matches!(job.task, Task::Verify(_)) { &JobResult::Done } else { &completion.result };
-        self.engine
-            .replication()
-            .record_replication_result(&locator, (task.version, queue.destination), result, changes)
-            .await
+        let replication = self.engine.replication();
+        let ids = (task.version, queue.destination);
+        let record = async |lock: &KeyLock| {
+            replication.record_replication_result(lock, &locator, ids, result, changes).await
+        };
+        self.engine.change_key(&locator, Requester::Background, record).await
     }
 
     /// Removes a page of failed jobs, and adds them to the queue again if `is_retry`.
