@@ -55,8 +55,7 @@ pub enum EngineError {
     /// The object's ACL or current version changed after the request was authorized.
     #[error("the object changed after the request was authorized")]
     ConcurrentUpdate,
-    /// A part that CompleteMultipartUpload names was never uploaded, or its ETag or checksum
-    /// differs.
+    /// A part has been replaced or removed since the caller read its upload or its object.
     #[error("part {number} is missing or does not match")]
     InvalidPart {
         /// Number of the part.

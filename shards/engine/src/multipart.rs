@@ -5,6 +5,7 @@ use std::ops::{Bound, ControlFlow};
 
 use stria_base::{hash::hash64, limits::PART_COUNT_MAX};
 use stria_env::Env;
+use stria_sse::KeyEnvelope;
 use stria_store::{Change, NewBody};
 
 use crate::{
@@ -111,7 +112,7 @@ impl<E: Env> Engine<E> {
                         }
                         match decode_row(row) {
                             Ok(meta) => {
-                                page.parts.push(PartEntry { number, meta_hash: hash64(0, row.meta), meta })
+                                page.parts.push(PartEntry { number, meta_hash: content_hash(&meta), meta })
                             }
                             Err(_) => unreadable = true,
                         }
@@ -242,7 +243,7 @@ impl<E: Env> Engine<E> {
         })
     }
 
-    /// Checks that each picked part is still the row from which the object's size and ETag were
+    /// Checks that each picked part still has the content from which the object's metadata was
     /// computed. Returns the numbers of uploaded parts that were not picked.
     pub(crate) async fn check_picked(
         &self,
@@ -261,7 +262,7 @@ impl<E: Env> Engine<E> {
             };
             match next.peek() {
                 Some(part) if part.number == number => {
-                    if part.meta_hash != hash64(0, row.meta) {
+                    if !decode_row(row).is_ok_and(|meta| content_hash(&meta) == part.meta_hash) {
                         stale = Some(number);
                     }
                     next.next();
@@ -303,6 +304,13 @@ impl<E: Env> Engine<E> {
         self.0.store.commit(locator.pg, changes)?.wait().await?;
         Ok(())
     }
+}
+
+/// Computes [`PartEntry::meta_hash`]. It covers the key version, because a completion that was
+/// prepared before a rewrap would give the object an envelope under the old key.
+fn content_hash(part: &ObjectMeta) -> u64 {
+    let key_version = KeyEnvelope::key_id(&part.seal).map(|id| id.0);
+    hash64(0, &codec::encode_value(&(part.size, part.etag, &part.checksum, part.crc64nvme, key_version)))
 }
 
 /// Row keys of uploaded parts that were not picked.

@@ -1,6 +1,6 @@
 //! Read-only calls: object lookups and part lookups.
 
-use std::sync::Arc;
+use std::{ops::ControlFlow, sync::Arc};
 
 use bytes::Bytes;
 use stria_base::PgId;

@@ -45,16 +45,16 @@ pub fn s3_error(error: EngineError) -> S3Error {
         EngineError::Locked => {
             S3Error::new(ErrorCode::AccessDenied, "Access Denied because object protected by object lock.")
         }
-        EngineError::ConcurrentUpdate => ErrorCode::OperationAborted.into(),
+        // The request was valid for the rows that it had read. SDKs retry a 503, but no 400 or 409.
+        EngineError::ConcurrentUpdate | EngineError::InvalidPart { .. } => {
+            unavailable("The object or upload changed during the request. Try again.")
+        }
         EngineError::NoSuchUpload => ErrorCode::NoSuchUpload.into(),
         EngineError::PreconditionFailed { condition } => {
             S3Error::from(ErrorCode::PreconditionFailed).with("Condition", condition.as_bytes())
         }
         EngineError::ChangedDuringUpload { condition } => {
             S3Error::from(ErrorCode::ConditionalRequestConflict).with("Condition", condition.as_bytes())
-        }
-        EngineError::InvalidPart { number } => {
-            S3Error::from(ErrorCode::InvalidPart).with("PartNumber", number.to_string().as_bytes())
         }
         EngineError::OverBudget => slow_down(
             "The server is short of memory. If this lasts, the operator should raise `--index-memory`.",

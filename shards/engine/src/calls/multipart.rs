@@ -60,8 +60,8 @@ pub struct ListParts {
 pub struct PartEntry {
     /// Number of the part.
     pub number: u16,
-    /// A hash of the stored metadata. It changes if the part is uploaded again, but not if only its
-    /// body is rewritten in another form.
+    /// A hash of the size, ETag, checksums and key version. It stays the same if the part is
+    /// uploaded again with the same content.
     pub meta_hash: u64,
     /// Size, ETag, time and checksum of the part.
     pub meta: ObjectMeta,

@@ -45,7 +45,7 @@ pub async fn resource_tags(request: &Request<'_>, body: &mut Body<'_>) -> Result
             outcome => return Ok(outcome.map(|()| request.to.empty(204, |_| {}))?),
         }
     }
-    Err(ErrorCode::OperationAborted.into())
+    Err(ErrorCode::SlowDown.into())
 }
 
 /// Adds or removes the tags `named`, unless another request changes the bucket's tags meanwhile.

@@ -8,7 +8,7 @@ use stria_base::{
 };
 use stria_engine::{
     EngineError,
-    calls::{CompleteUpload, ListParts, Lookup, PartEntry, PickedPart, UploadLocator, Written},
+    calls::{CompleteUpload, ListParts, Lookup, PartEntry, PartsPage, PickedPart, UploadLocator, Written},
     object::{Etag, ObjectMeta, VersionSelector},
 };
 use stria_http::{Head, response};
@@ -60,45 +60,73 @@ pub async fn complete_multipart_upload(request: &Request<'_>, body: &mut Body<'_
     let xml = read_and_reauthorize(request, body, CompleteMultipartUpload::BODY_BYTES_MAX).await?;
     check_content_md5(head, &xml)?;
     let wanted = CompleteMultipartUpload::parse(route, head, &xml)?;
-    let condition = write_condition(&wanted.conditions);
-    let pg = upload.locator.pg;
-    let list = ListParts { upload: upload.clone(), after: 0, parts_max: usize::from(PART_COUNT_MAX) };
-    let page = match state.call(pg, list).await {
+    let page = match state.call(upload.locator.pg, all_parts(&upload)).await {
         Ok(page) => page,
         Err(EngineError::NoSuchUpload) => return completed_before(request, bucket, &upload, &wanted).await,
         Err(error) => return Err(error.into()),
     };
     check_client_upload(&page.upload)?;
     encryption::check_upload_key(request, bucket, &page.upload).await?;
-    let mut assembled = assemble(&wanted, &page.upload, &page.parts)?;
-    assembled.meta.acl = acl::of_completed(bucket, &page.upload.acl);
-    assembled.meta.lock = object_lock::of_new(request, bucket, assembled.meta.lock);
-    let meta = assembled.meta.clone();
-    // The object's bytes were already charged to the quota as parts.
-    let room = QuotaReservation::get(state, &upload.locator, Amount { bytes: 0, objects: 1 }).await?;
-    let complete = CompleteUpload {
-        upload: upload.clone(),
-        parts: assembled.picked,
-        meta: assembled.meta,
-        condition,
-        mode: bucket.settings.versioning,
-        reservation: room.as_ref().map(QuotaReservation::id).transpose()?,
-    };
+    let seal = page.upload.seal.clone();
     let known = |out: &mut response::Head<'_>| {
-        encryption::write(out, request, &meta.seal, None);
-        encryption::write_context(out, &meta.seal);
+        encryption::write(out, request, &seal, None);
+        encryption::write_context(out, &seal);
     };
-    let writing = state.write(pg, request.cause(bucket.bucket_id()), complete);
-    let written = keep_alive(request, body, known, pin!(writing)).await;
+    let writing = write_object(request, bucket, &upload, &wanted, page);
+    let written = keep_alive(request, body, known, pin!(writing)).await?;
     match written {
-        Ok(written) => {
-            QuotaReservation::spent(room);
-            Ok(answer(&CreatedObject::new(request, bucket, meta, &written, None), request))
-        }
+        Ok(made) => Ok(answer(&made, request)),
         // Another request completed the upload after the parts were listed.
         Err(EngineError::NoSuchUpload) => completed_before(request, bucket, &upload, &wanted).await,
         Err(error) => Err(name_key(error.into(), route.key())),
     }
+}
+
+fn all_parts(upload: &UploadLocator) -> ListParts {
+    ListParts { upload: upload.clone(), after: 0, parts_max: usize::from(PART_COUNT_MAX) }
+}
+
+/// Makes an object of the parts in `page`. If one of them changes meanwhile, the parts are listed
+/// again, because only a comparison with the request shows whether the client is at fault.
+async fn write_object<'r>(
+    request: &'r Request<'r>,
+    bucket: &'r Bucket,
+    upload: &UploadLocator,
+    wanted: &CompleteMultipartUpload,
+    mut page: PartsPage,
+) -> Result<Result<CreatedObject<'r>, EngineError>, Failure> {
+    const ATTEMPTS_MAX: usize = 3;
+    let state = request.state;
+    let pg = upload.locator.pg;
+    for _ in 0..ATTEMPTS_MAX {
+        let Assembled { picked, mut meta } = assemble(wanted, &page.upload, &page.parts)?;
+        meta.acl = acl::of_completed(bucket, &page.upload.acl);
+        meta.lock = object_lock::of_new(request, bucket, meta.lock);
+        drop(page);
+        // The object's bytes were already charged to the quota as parts.
+        let room = QuotaReservation::get(state, &upload.locator, Amount { bytes: 0, objects: 1 }).await?;
+        let complete = CompleteUpload {
+            upload: upload.clone(),
+            parts: picked,
+            meta: meta.clone(),
+            condition: write_condition(&wanted.conditions),
+            mode: bucket.settings.versioning,
+            reservation: room.as_ref().map(QuotaReservation::id).transpose()?,
+        };
+        match state.write(pg, request.cause(bucket.bucket_id()), complete).await {
+            Ok(written) => {
+                QuotaReservation::spent(room);
+                return Ok(Ok(CreatedObject::new(request, bucket, meta, &written, None)));
+            }
+            Err(EngineError::InvalidPart { .. }) => drop(room),
+            Err(error) => return Ok(Err(error)),
+        }
+        page = match state.call(pg, all_parts(upload)).await {
+            Ok(page) => page,
+            Err(error) => return Ok(Err(error)),
+        };
+    }
+    Ok(Err(EngineError::ConcurrentUpdate))
 }
 
 /// Verifies the document. The request's other checksums describe the object.

@@ -122,7 +122,14 @@ impl Deletion {
     /// `AccessDenied` for the object of another account, and errors of the engine.
     pub async fn run(mut self, state: &CoreState) -> Result<Deleted, S3Error> {
         self.check_owner(state).await?;
-        self.commit(state).await.map_err(s3_error)
+        let has_own_condition = self.required_owner.is_some();
+        self.commit(state).await.map_err(|error| match error {
+            // The client's condition has held. The one that pins the object's owner has failed.
+            EngineError::PreconditionFailed { .. } | EngineError::NoSuchKey if has_own_condition => {
+                s3_error(EngineError::ConcurrentUpdate)
+            }
+            error => s3_error(error),
+        })
     }
 
     async fn commit(mut self, state: &CoreState) -> Result<Deleted, EngineError> {

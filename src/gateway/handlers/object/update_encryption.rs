@@ -60,15 +60,7 @@ pub async fn update_object_encryption(request: &Request<'_>, body: &mut Body<'_>
     if let Some(parts) = &meta.parts {
         for number in parts.numbers() {
             let part =
-                state.call(locator.pg, FindPart { locator: locator.clone(), id: parts.id, number }).await;
-            // The parts disappear if the object is deleted meanwhile.
-            let part = part.map_err(|error| {
-                if let EngineError::InvalidPart { .. } = error {
-                    EngineError::ConcurrentUpdate
-                } else {
-                    error
-                }
-            })?;
+                state.call(locator.pg, FindPart { locator: locator.clone(), id: parts.id, number }).await?;
             rewrap(RowLocator::of_part(&locator, parts.id, number), part.meta.seal).await?;
         }
     }

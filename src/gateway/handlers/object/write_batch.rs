@@ -15,8 +15,10 @@ use serde::Deserialize;
 use serde_json::json;
 use stria_base::{MIB, Versioning};
 use stria_engine::{
+    EngineError,
     batch::{BatchEntry, BatchOutcome, WriteBatch},
     object::ObjectMeta,
+    precondition::WriteCondition,
 };
 use stria_http::Head;
 use stria_meta::Bucket;
@@ -115,6 +117,7 @@ pub async fn write_batch(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
         request.state.env.runtime().yield_now().await;
     }
     check_bucket(bucket)?;
+    let pinned: Vec<bool> = entries.iter().map(pins_owner).collect();
     match request
         .state
         .write(entries[0].locator.pg, request.cause(entries[0].locator.bucket), WriteBatch(entries))
@@ -122,6 +125,7 @@ pub async fn write_batch(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     {
         BatchOutcome::Committed => {}
         BatchOutcome::Rejected(index, error) => {
+            let error = if pinned[index] { EngineError::ConcurrentUpdate } else { error };
             return Err(s3_error(error).with("Key", writes[index].key.as_bytes()).into());
         }
     }
@@ -131,6 +135,12 @@ pub async fn write_batch(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
         json!({ "writes": results }).to_string().into(),
         |_| {},
     ))
+}
+
+/// Whether the condition of `entry` comes from the check of its owner, and not from the client.
+fn pins_owner(entry: &BatchEntry) -> bool {
+    entry.object.is_none()
+        && matches!(entry.condition, WriteCondition::MatchesOwned(..) | WriteCondition::Absent)
 }
 
 fn parse(document: &[u8]) -> Result<Vec<Write>, S3Error> {
