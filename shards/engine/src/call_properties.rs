@@ -37,7 +37,7 @@ impl Call {
 
             CreateUpload(_) | UpdateMetadata(_) | MergeReplica(_) | CloseSegment(_) => SpaceLevel::Rows,
             MoveBody(_) | RestoreObject(_) | UpdateSegment(_) | RewrapRow(_) => SpaceLevel::Rows,
-            OpenLayout(_) | CommitLayout(_) | ReportRead(_) => SpaceLevel::Rows,
+            OpenLayout(_) | CommitLayout(_) | ReportRead(_) | CopyInPlace(_) => SpaceLevel::Rows,
             // These two add a delete marker.
             DeleteVersion(call) if call.version == VersionSelector::Current => SpaceLevel::Rows,
             Expire(call) if call.state == VersionState::Current && call.mode != Versioning::Off => {
@@ -165,6 +165,7 @@ impl Reply {
             | Self::AppendEntry(Ok(_))
             | Self::PutObjectEarly(Ok(_))
             | Self::PutVersion(Ok(_))
+            | Self::CopyInPlace(Ok(_))
             | Self::Expire(Ok(true))
             | Self::UpdateMetadata(Ok(_))
             | Self::ImportRow(Ok(()))

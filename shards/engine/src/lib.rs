@@ -12,6 +12,7 @@ pub mod cache;
 mod call_properties;
 pub mod calls;
 pub mod codec;
+mod copy_in_place;
 pub mod error;
 pub mod events;
 pub mod expire;

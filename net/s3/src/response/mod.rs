@@ -204,8 +204,8 @@ pub struct CopyResult<'a> {
     pub last_modified_unix_ms: u64,
     /// Checksum of the target; `None` when it has none.
     pub checksum: Option<Checksum>,
-    /// The checksum type, or `None` for a part.
-    pub checksum_type: Option<ChecksumType>,
+    /// The checksum type and the number of parts of an object, or `None` for a part.
+    pub checksum_type: Option<(ChecksumType, usize)>,
 }
 
 /// Writes `CopyObjectResult`, or `CopyPartResult` when `of_part`.
@@ -216,8 +216,8 @@ pub fn copy_result(out: &mut Vec<u8>, result: &CopyResult<'_>, of_part: bool) {
     xml.time("LastModified", result.last_modified_unix_ms);
     xml.etag("ETag", result.etag);
     if let Some(checksum) = result.checksum {
-        checksum_text(&mut xml, checksum, None);
-        xml.optional("ChecksumType", result.checksum_type.map(ChecksumType::name));
+        checksum_text(&mut xml, checksum, result.checksum_type);
+        xml.optional("ChecksumType", result.checksum_type.map(|(kind, _)| kind.name()));
     }
     xml.close(root);
 }

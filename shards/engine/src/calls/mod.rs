@@ -63,6 +63,7 @@ use crate::{
 };
 pub use crate::{
     batch::{BatchOutcome, WriteBatch},
+    copy_in_place::CopyInPlace,
     locator::{ObjectLocator, UploadLocator},
     reshard::ImportRow,
 };
@@ -261,6 +262,7 @@ calls! {
     RewrapRow => Result<(), EngineError>, rewrapping.rewrap_row;
     ReportRead => Result<(), EngineError>, feeds.report_read;
     ListPendingJobs => Result<Vec<Job>, EngineError>, queues.list_pending_jobs;
+    CopyInPlace => Result<Written, EngineError>, copy_in_place;
     // Drive-local calls must come last, because `serde` numbers the variants as if skipped ones did
     // not exist.
     #[serde(skip)]

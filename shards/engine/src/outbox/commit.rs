@@ -92,7 +92,9 @@ impl<'a> ObjectChange<'a> {
                 true => EventName::ExpirationDeleteMarkerCreated,
                 false => EventName::DeleteMarkerCreated,
             },
-            Created | ReplicaCreated if self.meta.parts.is_some() => EventName::CompleteMultipartUpload,
+            Created | ReplicaCreated if self.meta.parts.is_some() => {
+                cause.implied_event.unwrap_or(EventName::CompleteMultipartUpload)
+            }
             Created | ReplicaCreated => cause.implied_event.unwrap_or(EventName::Put),
             Removed(_) if cause.is_lifecycle => EventName::ExpirationDelete,
             Removed(_) | ReplicaRemoved(_) => EventName::Delete,

@@ -2,10 +2,11 @@
 
 use std::{pin::pin, sync::Arc};
 
+use stria_base::Versioning;
 use stria_engine::{
     EngineError,
     calls::{Found, Lookup, ObjectLocator},
-    object::ObjectMeta,
+    object::{ObjectMeta, StoredChecksum},
 };
 use stria_http::response;
 use stria_identity::keyring::BodyKeys;
@@ -13,7 +14,7 @@ use stria_linux::env::PinGuard;
 use stria_meta::Bucket;
 use stria_s3::{
     ErrorCode, Op, S3Error,
-    checksum::{Algorithm, BodyHasher, Expected, RequestChecksums},
+    checksum::{Algorithm, BodyHasher, ChecksumType, Expected, Hasher, RequestChecksums},
     conditions::Conditions,
     config::tags::TagSet,
     copy_source::CopySource,
@@ -24,9 +25,9 @@ use stria_s3::{
 
 use super::{
     encryption,
-    new_object::NewObject,
-    object_meta::{object_state, put_content, stored_class, wire_checksum, write_condition},
-    store_body::{Destination, from_object},
+    new_object::{CreatedObject, NewObject},
+    object_meta::{object_state, put_content, stored_checksum, stored_class, wire_checksum, write_condition},
+    store_body::{Destination, HASH_SLICE_BYTES, StoredBody, from_object},
     versions,
 };
 use crate::{
@@ -45,7 +46,16 @@ pub const SOURCE_VERSION_HEADER: &str = "x-amz-copy-source-version-id";
 /// Largest object that CopyObject copies, in bytes.
 const COPY_BYTES_MAX: u64 = stria_base::limits::PUT_BYTES_MAX;
 
-/// Copies an object: reads the source through this core and stores it as a new object.
+/// The state of a copy once its body is in place.
+enum CopiedBody<'r> {
+    /// The new object has taken over the body of the source, and is committed.
+    Kept(Box<CreatedObject<'r>>),
+    /// The body has been written again, and no row references it yet.
+    Written(Box<StoredBody>),
+}
+
+/// Copies an object: reads the source through this core and stores it as a new object. A copy of an
+/// unversioned object onto itself keeps the body if it can.
 pub async fn copy_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Failure> {
     let Request { state, head, to, .. } = request;
     let wanted = CopyObject::parse(request.route, head)?;
@@ -74,29 +84,85 @@ pub async fn copy_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     let object = NewObject::begin(request, bucket, wanted.encryption.as_ref(), meta).await?;
     let locator = object.locator();
     let algorithm = wanted.checksum_algorithm.unwrap_or_else(|| source_algorithm(&found.meta));
-    let mut source = ObjectStream::new(state, to.holder, &source_place, &found, 0..size, pin, keys);
-    let hasher = plain_hasher(algorithm);
+    let keeps_body = source_place.bucket == locator.bucket
+        && source_place.key == locator.key
+        && bucket.settings.versioning == Versioning::Off
+        && object.is_stored_like(&found.meta, wanted.source_key.as_ref())
+        && allows_copy_in_place(&found.meta, wanted.checksum_algorithm);
+    let open = |pin| ObjectStream::new(state, to.holder, &source_place, &found, 0..size, pin, keys.clone());
     let destination = Destination::new(request, &locator, object.encryption_key.as_ref());
     let known = |out: &mut response::Head<'_>| {
         versions::write_id_as(SOURCE_VERSION_HEADER, out, &source_bucket, found.meta.version);
         object.write_encryption(out);
     };
-    let copying = from_object(state, &destination, &mut source, hasher, size);
-    let stored = keep_alive(request, body, known, pin!(copying)).await?;
-    let made = object.put(locator, stored, size, condition).await?;
+    let copying = async {
+        if keeps_body {
+            let checksum = match found.meta.parts.is_some() || has_full_checksum(&found.meta, algorithm) {
+                true => found.meta.checksum.clone(),
+                false => Some(Box::pin(compute_checksum(request, open(None), algorithm)).await?),
+            };
+            if let Some(made) = Box::pin(object.put_in_place(&found.meta, checksum, condition)).await? {
+                return Ok(CopiedBody::Kept(Box::new(made)));
+            }
+        }
+        let stored = from_object(state, &destination, &mut open(pin), plain_hasher(algorithm), size).await;
+        stored.map(|stored| CopiedBody::Written(Box::new(stored)))
+    };
+    let copied = keep_alive(request, body, known, pin!(copying)).await?;
+    let made = match copied {
+        CopiedBody::Kept(made) => *made,
+        CopiedBody::Written(stored) => object.put(locator, *stored, size, condition).await?,
+    };
+    Ok(to.bytes(200, Some("application/xml"), result_document(&made).into(), |out| {
+        versions::write_id_as(SOURCE_VERSION_HEADER, out, &source_bucket, found.meta.version);
+        made.write(out);
+    }))
+}
+
+fn result_document(made: &CreatedObject<'_>) -> Vec<u8> {
     let checksum = made.meta.checksum.as_ref().and_then(wire_checksum);
     let (etag, mut out) = (made.etag(), Vec::with_capacity(512));
     let result = CopyResult {
         etag: etag.text(),
         last_modified_unix_ms: made.meta.modified_ms,
         checksum: checksum.map(|(checksum, _)| checksum),
-        checksum_type: checksum.map(|(_, kind)| kind),
+        checksum_type: checksum.map(|(_, kind)| (kind, usize::from(made.meta.etag.part_count))),
     };
     copy_result(&mut out, &result, false);
-    Ok(to.bytes(200, Some("application/xml"), out.into(), |out| {
-        versions::write_id_as(SOURCE_VERSION_HEADER, out, &source_bucket, found.meta.version);
-        made.write(out);
-    }))
+    out
+}
+
+/// Whether a copy that asks for this checksum can take over the body of `source`. The copy of an
+/// archived object must not inherit its restore. A multipart object cannot change its checksum,
+/// because that must agree with those of its parts.
+fn allows_copy_in_place(source: &ObjectMeta, asked: Option<Algorithm>) -> bool {
+    !source.storage_class.is_archive()
+        && (source.parts.is_none() || asked.is_none_or(|algorithm| has_full_checksum(source, algorithm)))
+}
+
+fn has_full_checksum(meta: &ObjectMeta, algorithm: Algorithm) -> bool {
+    let stored = meta.checksum.as_ref().and_then(wire_checksum);
+    stored.is_some_and(|(checksum, kind)| checksum.algorithm == algorithm && kind == ChecksumType::FullObject)
+}
+
+async fn compute_checksum(
+    request: &Request<'_>,
+    mut source: ObjectStream,
+    algorithm: Algorithm,
+) -> Result<StoredChecksum, Failure> {
+    let state = request.state;
+    let mut hasher = Hasher::new(algorithm);
+    while let Some(piece) = source.next().await? {
+        if state.is_over.get() {
+            return Err(Failure::Gone);
+        }
+        state.shares.step(state.env.runtime(), source.client()).await;
+        for slice in piece.chunks(HASH_SLICE_BYTES) {
+            hasher.update(slice);
+            state.env.runtime().yield_now().await;
+        }
+    }
+    Ok(stored_checksum(&hasher.finish(), ChecksumType::FullObject))
 }
 
 /// A hasher for a body that has no expected digests.

@@ -8,7 +8,7 @@ use stria_base::{Versioning, consistency::WriteConsistency};
 use stria_engine::{
     EngineError,
     calls::{self, ObjectLocator, Written, WrittenEarly},
-    object::{ObjectMeta, Version},
+    object::{ObjectMeta, StoredChecksum, Version},
     precondition::WriteCondition,
 };
 use stria_http::response;
@@ -21,6 +21,7 @@ use stria_s3::{
     checksum::{ChecksumType, EtagText},
     encryption::{ClientKey, Encryption},
 };
+use stria_sse::KeyEnvelope;
 
 use super::{
     encryption,
@@ -103,6 +104,49 @@ impl<'r> NewObject<'r> {
         meta.etag.md5 = stored.digests.md5;
         meta.checksum = Some(stored_checksum(&stored.digests.checksum, ChecksumType::FullObject));
         meta
+    }
+
+    /// Whether the object has the storage class and the encryption of `source`, which the request
+    /// has opened with `source_key`.
+    pub fn is_stored_like(&self, source: &ObjectMeta, source_key: Option<&ClientKey>) -> bool {
+        let method = |meta: &ObjectMeta| KeyEnvelope::decode(&meta.seal).map(|seal| seal.method);
+        self.meta.storage_class == source.storage_class
+            && method(&self.meta) == method(source)
+            && self.key == source_key
+    }
+
+    /// Commits the object with the body of `source`, which it replaces. Returns `None`, and changes
+    /// nothing, if the key has got another body or the bucket has got versions.
+    ///
+    /// # Errors
+    /// Errors of the engine.
+    pub async fn put_in_place(
+        &self,
+        source: &ObjectMeta,
+        checksum: Option<StoredChecksum>,
+        condition: WriteCondition,
+    ) -> Result<Option<CreatedObject<'r>>, Failure> {
+        let Self { request, bucket, key, .. } = *self;
+        // The owning shard checks too, but its drive may not have the change yet.
+        if request.state.bucket(&bucket.name).is_none_or(|now| now.settings.versioning != Versioning::Off) {
+            return Ok(None);
+        }
+        let meta = ObjectMeta {
+            size: source.size,
+            etag: source.etag,
+            checksum,
+            parts: source.parts.clone(),
+            seal: source.seal.clone(),
+            ..self.meta.clone()
+        };
+        let source_checksum = source.checksum.clone();
+        let copy =
+            calls::CopyInPlace { locator: self.locator(), meta: meta.clone(), source_checksum, condition };
+        match request.state.write(copy.locator.pg, request.cause(bucket.bucket_id()), copy).await {
+            Ok(written) => Ok(Some(CreatedObject::new(request, bucket, meta, &written, key))),
+            Err(EngineError::ConcurrentUpdate) => Ok(None),
+            Err(error) => Err(name_key(error.into(), request.route.key())),
+        }
     }
 
     /// Commits the object by writing the row that references its stored body. `bytes` is the

@@ -34,7 +34,7 @@ use crate::{
 const PIECE_BYTES: usize = 256 * KIB as usize;
 /// Number of bytes that are hashed before other tasks of the core get a turn: up to 40 us of
 /// SHA-256.
-const HASH_SLICE_BYTES: usize = 64 * KIB as usize;
+pub(super) const HASH_SLICE_BYTES: usize = 64 * KIB as usize;
 /// Maximum wait for a buffer in the middle of a body, in nanoseconds.
 const BUFFER_WAIT_NS_MAX: u64 = 30_000_000_000;
 
