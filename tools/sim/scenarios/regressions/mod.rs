@@ -12,6 +12,7 @@ mod expiration;
 mod index_shares;
 mod irreversible;
 mod null_version;
+mod one_key;
 mod outbox;
 mod paging;
 mod router;

@@ -128,3 +128,29 @@ fn a_lookup_in_a_paged_pg_finds_a_null_version_that_is_being_replaced() {
         race(Box::pin(write), Box::pin(read)).await;
     });
 }
+
+#[test]
+fn repeated_lookups_of_a_null_version_cost_the_same_among_few_and_many_versions() {
+    let costs = [40, 400].map(|count| {
+        let machine = machine(100);
+        let (_drive, engine, _) = with_versions(&machine, count);
+        run(&machine, async move {
+            let look_up = async || {
+                let before = engine.store().stats().rows_visited;
+                let lookup = Lookup { locator: locator(), version: VersionSelector::Null, body: false };
+                let is_found = lookup.run(&engine).await.is_ok();
+                (is_found, engine.store().stats().rows_visited - before)
+            };
+            look_up().await;
+            put(&engine, Versioning::Enabled).await;
+            let oldest = look_up().await;
+            let key = put(&engine, Versioning::Suspended).await;
+            let replaced = look_up().await;
+            let deletion = engine.store().commit(PG, vec![Change::Delete { key }]).expect("no faults");
+            deletion.wait().await.expect("no faults");
+            [oldest, replaced, look_up().await]
+        })
+    });
+    assert_eq!(costs[0].map(|(is_found, _)| is_found), [true, true, false]);
+    assert_eq!(costs[0], costs[1]);
+}

@@ -3,7 +3,8 @@
 //!
 //! Invariant: while a client changes a key, no other client does, so the versions of the key are
 //! known in advance, except for the id of the newest; a change that a crash interrupts has happened
-//! completely or not at all. Run on simulated cores.
+//! completely or not at all. A burst of changes shares commits, and a crash keeps a prefix of it
+//! that includes every change that has got a response. Run on simulated cores.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,12 +13,13 @@ use std::{
 
 use stria_base::BucketId;
 use stria_engine::{
-    EngineError,
+    Call, EngineError, Reply,
     calls::{DeleteVersion, PutObject, PutVersion},
     list::{ListKind, ListQuery},
     object::{VersionId, VersionSelector, Versioning},
     precondition::WriteCondition,
 };
+use stria_env::sync::join_all;
 
 use crate::{
     engine::KEYS,
@@ -49,8 +51,8 @@ type Listed = (VersionId, bool, bool);
 pub struct VersionModel {
     /// The versions of each key, newest first.
     keys: BTreeMap<usize, Vec<ModelVersion>>,
-    /// For keys that are being changed, the versions that the change leaves.
-    in_flight: BTreeMap<usize, Vec<ModelVersion>>,
+    /// For keys that are being changed, the versions that each unacknowledged change leaves.
+    in_flight: BTreeMap<usize, Vec<Vec<ModelVersion>>>,
     /// How many changes of each key have begun. A listing takes several steps, and counts only for
     /// keys that no change has touched meanwhile.
     begun: BTreeMap<usize, u64>,
@@ -90,7 +92,7 @@ fn with_newest(
 impl EngineBoot {
     /// Does one random operation on the bucket.
     pub(crate) async fn version_step(&self, shard: u16) {
-        let (key, what) = self.rng(|rng| (rng.below(KEYS_USED) as usize, rng.below(10)));
+        let (key, what) = self.rng(|rng| (rng.below(KEYS_USED) as usize, rng.below(12)));
         if what == 9 {
             self.check_version_listing().await;
             return;
@@ -101,7 +103,7 @@ impl EngineBoot {
                 return;
             }
             let now = model.versions.versions(key);
-            model.versions.in_flight.insert(key, now.clone());
+            model.versions.in_flight.insert(key, Vec::new());
             *model.versions.begun.entry(key).or_insert(0) += 1;
             now
         };
@@ -110,6 +112,7 @@ impl EngineBoot {
             0..=3 => self.put_new_version(key, versions).await,
             4 => self.put_delete_marker(key, versions).await,
             5..=6 => self.delete_one_version(key, versions).await,
+            10.. => self.change_in_burst(key, versions).await,
             _ => self.look_at_versions(key, &versions).await,
         }
         self.model.borrow_mut().versions.in_flight.remove(&key);
@@ -129,7 +132,7 @@ impl EngineBoot {
     }
 
     fn announce_versions(&self, key: usize, after: &[ModelVersion]) {
-        self.model.borrow_mut().versions.in_flight.insert(key, after.to_vec());
+        self.model.borrow_mut().versions.in_flight.insert(key, vec![after.to_vec()]);
     }
 
     fn acknowledge_versions(&self, key: usize, after: Vec<ModelVersion>, events: u64) {
@@ -214,6 +217,83 @@ impl EngineBoot {
         self.acknowledge_versions(key, versions, u64::from(gone.is_some()));
     }
 
+    /// Starts several changes of a key on its owner shard. None waits for the earlier ones.
+    async fn change_in_burst(&self, key: usize, versions: Vec<ModelVersion>) {
+        self.model.borrow_mut().versions.versioned.insert(key);
+        let mut calls = Vec::new();
+        let mut states = vec![versions];
+        for nth in 0..self.rng(|rng| rng.between(2, 7)) as usize {
+            let (call, after) = self.random_change(key, &states[0], states[nth].clone()).await;
+            calls.push(call);
+            states.push(after);
+        }
+        let owner = self.locator(BUCKET, key).pg.owner(self.drive.shards());
+        if self.world().failed().is_some() {
+            return;
+        }
+        let connected = self.world().visit(owner).await;
+        self.model.borrow_mut().versions.in_flight.insert(key, states[1..].to_vec());
+        let changes = calls.into_iter().enumerate().map(async |(nth, call)| {
+            let is_removal = states[nth + 1].len() < states[nth].len();
+            let adds = !matches!(&call, Call::DeleteVersion(it) if it.version != VersionSelector::Current);
+            match call.run(&self.engines[usize::from(owner.0)]).await {
+                Reply::PutVersion(Ok(_)) => {}
+                Reply::DeleteVersion(Ok(deleted)) => assert!(adds || deleted.existed == is_removal),
+                reply => panic!("change {nth} of a burst on {:?}: {reply:?}", KEYS[key]),
+            }
+            let mut model = self.model.borrow_mut();
+            model.acked += 1;
+            model.events += u64::from(adds || is_removal);
+            let later = &states[nth + 2..];
+            if later.len() < model.versions.in_flight[&key].len() {
+                model.versions.in_flight.insert(key, later.to_vec());
+                model.versions.keys.insert(key, states[nth + 1].clone());
+            }
+        });
+        join_all(changes).await;
+        drop(connected);
+        let listed = self.list_versions().await.0.remove(&key).unwrap_or_default();
+        self.adopt_listed(key, &listed).await;
+    }
+
+    /// Returns a change of a burst, and the versions that it makes of `versions`. Deletions pick
+    /// among the `initial` versions, so that some find their version deleted already.
+    async fn random_change(
+        &self,
+        key: usize,
+        initial: &[ModelVersion],
+        mut versions: Vec<ModelVersion>,
+    ) -> (Call, Vec<ModelVersion>) {
+        let locator = self.locator(BUCKET, key);
+        let mode = self.mode(key);
+        let condition = WriteCondition::Always;
+        let version = match self.rng(|rng| rng.below(6)) as usize {
+            0 | 1 => {
+                let bytes = self.random_bytes();
+                let number = self.next_id();
+                let object = Object { id: self.next_id(), parts: vec![(0, number, bytes)], upload: None };
+                let body = self.new_body(locator.pg, number, bytes).await;
+                let put =
+                    PutVersion { locator, meta: meta_of(&object), body, condition, mode, reservation: None };
+                return (put.into(), with_newest(versions, Some(object), mode));
+            }
+            2 => VersionSelector::Current,
+            3 => VersionSelector::Null,
+            choice => {
+                let id = initial.get(choice - 4).filter(|kept| !kept.is_null).and_then(|kept| kept.id);
+                id.map_or(VersionSelector::Null, VersionSelector::Id)
+            }
+        };
+        match version {
+            VersionSelector::Current => versions = with_newest(versions, None, mode),
+            VersionSelector::Null => versions.retain(|kept| !kept.is_null),
+            VersionSelector::Id(id) => versions.retain(|kept| kept.id != Some(id)),
+        }
+        let delete =
+            DeleteVersion { locator, condition, version, mode, bypass: false, owner: Box::default() };
+        (delete.into(), versions)
+    }
+
     /// Looks up every version of a key, by its id or as the null version, and the current one, and
     /// checks them.
     async fn look_at_versions(&self, key: usize, versions: &[ModelVersion]) {
@@ -227,14 +307,38 @@ impl EngineBoot {
         }
     }
 
-    /// Whether the engine has the same null version as `versions`. True if `versions` has none.
-    async fn null_is_of(&self, key: usize, versions: &[ModelVersion]) -> bool {
-        let Some(null) = versions.iter().find(|kept| kept.is_null) else { return true };
-        let found = self.lookup_version(BUCKET, key, VersionSelector::Null).await;
-        match &null.object {
-            Some(object) => found.is_ok_and(|found| found == *object),
-            None => matches!(found, Err(EngineError::IsDeleteMarker { .. })),
+    /// Whether the `listed` versions of a key are `versions`. A listing does not tell versions with
+    /// unknown ids apart, so the contents are compared too.
+    async fn has_versions(&self, key: usize, versions: &[ModelVersion], listed: &[Listed]) -> bool {
+        if !is_listed_as(versions, listed) {
+            return false;
         }
+        for (kept, (id, ..)) in versions.iter().zip(listed).filter(|(kept, _)| kept.id.is_none()) {
+            let version = if kept.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) };
+            if self.lookup_version(BUCKET, key, version).await.ok() != kept.object {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Checks that a key has its acknowledged versions, or those that an unacknowledged change
+    /// would have left. The model then takes these, with their `listed` ids.
+    async fn adopt_listed(&self, key: usize, listed: &[Listed]) {
+        let mut candidates = self.model.borrow().versions.in_flight.get(&key).cloned().unwrap_or_default();
+        candidates.push(self.model.borrow().versions.versions(key));
+        for candidate in &candidates {
+            if self.has_versions(key, candidate, listed).await {
+                let mut there = candidate.clone();
+                for (kept, (id, ..)) in there.iter_mut().zip(listed).filter(|(kept, _)| !kept.is_null) {
+                    kept.id = Some(*id);
+                }
+                self.look_at_versions(key, &there).await;
+                self.model.borrow_mut().versions.keys.insert(key, there);
+                return;
+            }
+        }
+        panic!("{:?} is listed as {listed:?}, promised one of {candidates:?}", KEYS[key]);
     }
 
     async fn check_version(&self, key: usize, version: VersionSelector, kept: Option<&ModelVersion>) {
@@ -292,25 +396,8 @@ impl EngineBoot {
     pub(crate) async fn check_versions_after_restart(self: Rc<Self>) {
         let (found, odd) = self.list_versions().await;
         assert!(odd.is_empty(), "not the first is called the latest of {odd:?}");
-        for (key, name) in KEYS.iter().enumerate().take(KEYS_USED as usize) {
-            let listed = found.get(&key).cloned().unwrap_or_default();
-            let (now, then) = {
-                let model = &self.model.borrow().versions;
-                (model.versions(key), model.in_flight.get(&key).cloned())
-            };
-            let is_done = |after: &Vec<ModelVersion>| is_listed_as(after, &listed);
-            let mut there = match then {
-                // A listing shows a null version like the one that it replaced, so its content is
-                // compared, too.
-                Some(then) if is_done(&then) && self.null_is_of(key, &then).await => then,
-                _ if is_listed_as(&now, &listed) => now,
-                then => panic!("after a restart {name:?}: {listed:?}, promised {now:?} or {then:?}"),
-            };
-            for (kept, (id, ..)) in there.iter_mut().zip(&listed).filter(|(kept, _)| !kept.is_null) {
-                kept.id = Some(*id);
-            }
-            self.look_at_versions(key, &there).await;
-            self.model.borrow_mut().versions.keys.insert(key, there);
+        for key in 0..KEYS_USED as usize {
+            self.adopt_listed(key, found.get(&key).map_or(&[][..], Vec::as_slice)).await;
         }
         self.model.borrow_mut().versions.in_flight.clear();
     }
