@@ -98,6 +98,56 @@ fn bytes_and_disconnects_are_counted_by_operation() {
 }
 
 #[test]
+fn uploads_and_noncurrent_versions_are_shown_and_old_uploads_need_attention() {
+    let mut store = store::Store::new(server::topology(), &[]);
+    let clock = faults::ShiftedClock::new(store.folder.path());
+    store.setup.through = clock.wrapper().into();
+    store.restart();
+    let upload = |key: &str, bytes: usize| {
+        let id = store.ok(post(&format!("{key}?uploads"), "")).element("UploadId").expect("an id");
+        let part = store.ok(put(&format!("{key}?partNumber=1&uploadId={id}"), body(bytes, 1)));
+        multipart::complete(key, &id, &[(1, part.must("etag"))])
+    };
+    store.ok(put("/docs", ""));
+    store.ok(upload("/docs/a", 1));
+    store.ok(store::enable_versioning("docs"));
+    store.ok(upload("/docs/a", 20));
+    store.ok(put("/docs/b", body(300, 1)));
+    store.ok(delete("/docs/b"));
+    let _incomplete = [upload("/docs/a", 4000), upload("/docs/c", 50_000)];
+    let check = |store: &store::Store| {
+        let listed = store.json(&format!("bucket list --admin-listen {}", store.setup.admin));
+        let page = admin(store.ports, "/metrics").expect(200).text();
+        for (name, value) in
+            [("noncurrent_versions", 2), ("noncurrent_bytes", 301), ("uploads", 2), ("upload_bytes", 54_000)]
+        {
+            assert_eq!(listed[0][name].as_u64(), Some(value), "{name} in {listed}");
+            assert_eq!(sum(&page, &format!("stria_bucket_{name}{{")) as u64, value, "{name}");
+        }
+    };
+    check(&store);
+    store.stop();
+    store.restart();
+    check(&store);
+    let warns_after = |hours: i64| {
+        clock.set(hours * 3600);
+        let mut command = store.command(store::ROOT, &format!("status --admin-listen {}", store.setup.admin));
+        let [_, variables @ ..] = clock.wrapper();
+        command.envs(variables.iter().filter_map(|variable| variable.split_once('=')));
+        let text = String::from_utf8(command.output().expect("it runs").stdout).expect("text");
+        clock.set(0);
+        assert!(text.contains("incomplete uploads: 2, "), "{text}");
+        text.contains("warning: bucket docs has 2 incomplete uploads")
+    };
+    assert!(!warns_after(23) && warns_after(25));
+    let rules = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter/><AbortIncompleteMultipartUpload>\
+                 <DaysAfterInitiation>7</DaysAfterInitiation></AbortIncompleteMultipartUpload></Rule>\
+                 </LifecycleConfiguration>";
+    store.ok(store::document("/docs?lifecycle", rules));
+    assert!(!warns_after(25));
+}
+
+#[test]
 fn bucket_usage_is_current_after_changes_and_restarts() {
     let folder = tempfile::tempdir().expect("a directory");
     let used = |server: &Server, bucket: &str| {

@@ -1,6 +1,7 @@
 //! CopyObject: bytes, metadata, directives, conditions of the source.
 
-use stria_harness::*;
+use stria_harness::{server::metric, store::Store, *};
+use stria_s3::checksum::{Algorithm, Hasher};
 
 fn copy(from: &str, to: &str) -> Request {
     put(to, "").with("x-amz-copy-source", from)
@@ -42,6 +43,44 @@ fn a_copy_onto_itself_must_change_something() {
     copy(&target, &target).expect_error(400, "InvalidRequest");
     copy(&target, &target).with("x-amz-metadata-directive", "REPLACE").with("x-amz-meta-b", "2").expect(200);
     assert_eq!(get(&target).expect(200).expect_body(&data).must("x-amz-meta-b"), "2");
+}
+
+#[test]
+fn a_copy_onto_itself_writes_the_body_only_for_another_encryption_or_class() {
+    const BYTES: usize = 2 << 20;
+    let mut store = Store::start(&[]);
+    store.ok(put("/docs", ""));
+    let replace = |target: &str| {
+        copy(target, target).with("x-amz-metadata-directive", "REPLACE").with("x-amz-meta-b", "2")
+    };
+    let writes_body = |request: Request| {
+        let written = || metric(&store.setup, "stria_volume_io_bytes_total", "write");
+        let before = written();
+        store.ok(request);
+        written() - before >= BYTES as u64
+    };
+    let data = body(BYTES, 1);
+    let original =
+        store.ok(put("/docs/one", data.clone()).with("x-amz-meta-a", "1").with("x-amz-tagging", "t=1"));
+    store.send(replace("/docs/one").with("if-none-match", "*")).expect(412);
+    assert!(!writes_body(replace("/docs/one").with("if-match", original.must("etag"))));
+    assert!(!writes_body(replace("/docs/one").with("x-amz-checksum-algorithm", "SHA1")));
+    let copied = store.ok(get("/docs/one").with("x-amz-checksum-mode", "ENABLED")).expect_body(&data);
+    assert_eq!(copied.must("x-amz-checksum-sha1"), Hasher::of(Algorithm::Sha1, &data).to_base64());
+    assert_eq!(copied.must("etag"), original.must("etag"));
+    assert_eq!((copied.header("x-amz-meta-a"), copied.must("x-amz-tagging-count")), (None, "1"));
+    for (name, value) in [("x-amz-storage-class", "STANDARD_IA"), ("x-amz-server-side-encryption", "AES256")]
+    {
+        assert!(writes_body(replace("/docs/one").with(name, value)), "{name} changes");
+        assert!(!writes_body(replace("/docs/one").with(name, value)), "{name} stays");
+        store.ok(get("/docs/one")).expect_body(&data);
+        assert!(writes_body(replace("/docs/one")), "{name} changes back");
+    }
+    let whole = store.upload_in_parts(post("/docs/parts?uploads", ""));
+    assert!(!writes_body(replace("/docs/parts")));
+    store.restart();
+    let copied = store.ok(get("/docs/parts")).expect_body(&whole);
+    assert!(copied.must("etag").ends_with("-2\"") && copied.must("x-amz-meta-b") == "2");
 }
 
 #[test]
