@@ -42,7 +42,7 @@ pub use index::recovered::PgRows;
 pub use index::run::Run;
 pub use log::frames::{Commit, CommitInfo, FlushMethod, SyncPolicy, Ticket};
 pub use log::usage::LogSegment;
-pub use maintenance::scrub_space::{ReferencedSpace, SpaceWindow};
+pub use maintenance::scrub_space::ReferencedSpace;
 pub use row::{
     Allocation, BodyRef, Change, CodedBody, Extent, ExtentBody, InlineRef, LogLocation, NewBody, Row,
     block_log2,

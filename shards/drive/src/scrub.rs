@@ -124,23 +124,20 @@ impl<E: Env> Job for ScrubJob<E> {
 async fn shallow_pass<E: Env>(maintenance: &Maintenance<E>) -> Result<(), EngineError> {
     let (store, router) = (maintenance.store(), &maintenance.router);
     store.scrub_shallow().await?;
-    for window in store.space_windows() {
-        store.begin_space_check(window);
-        let mut named = Vec::new();
+    let collect = async {
+        let mut spaces = Vec::new();
         for shard in router.shards() {
-            match router.run_on(shard, GetReferencedSpace { window }).await? {
-                Ok(space) => named.push(space),
-                // That shard cannot read all its rows, so the referenced space is unknown. Finish
-                // the pass without the space check.
-                Err(StoreError::VolumeMissing { .. } | StoreError::Corrupt { .. }) => {
-                    return Ok(store.end_scrub_shallow().await?);
-                }
-                Err(error) => return Err(error.into()),
-            }
+            spaces.push(router.run_on(shard, GetReferencedSpace { owner: store.env().shard() }).await??);
         }
-        store.end_space_check(window, named);
+        Ok(spaces)
+    };
+    match store.check_space(collect).await {
+        // If a shard cannot read all its rows, the pass ends without the space check.
+        Ok(()) | Err(EngineError::Store(StoreError::VolumeMissing { .. } | StoreError::Corrupt { .. })) => {
+            Ok(store.end_scrub_shallow().await?)
+        }
+        Err(error) => Err(error),
     }
-    Ok(store.end_scrub_shallow().await?)
 }
 
 /// Reads back a sample of recent writes. It also logs new findings, and keeps the open ones across

@@ -240,7 +240,7 @@ impl<E: Env> Engine<E> {
         &self,
         call: GetReferencedSpace,
     ) -> Result<ReferencedSpace, StoreError> {
-        self.0.store.referenced_space(call.window).await
+        self.0.store.referenced_space(call.owner).await
     }
 
     pub(crate) async fn is_empty(&self, call: IsEmpty) -> Result<bool, EngineError> {

@@ -2,138 +2,171 @@
 //! space, and allocated space must be referenced.
 //!
 //! Space that is allocated, freed or newly referenced during the check is excluded, so concurrent
-//! writes are never misreported. The volume is checked one window at a time, which bounds memory
-//! use to 16 MiB. Runs on the shard that owns the volume; every shard reports which blocks its own
-//! rows reference.
+//! writes are never misreported. The shard that owns the volumes runs the check, and scans its rows
+//! once. Another shard scans only those PGs that have extents there, which happens after the number
+//! of shards has changed. The [referenced blocks](BlockRuns) take about one byte per extent.
 
-use stria_base::VolumeId;
-use stria_env::Env;
+use std::{
+    collections::BTreeMap,
+    ops::{Bound, ControlFlow},
+};
+
+use stria_base::{PgId, ShardId, VolumeId};
+use stria_env::{Env, TimeSlice};
 
 use crate::{
     error::StoreError,
-    row::BodyRef,
-    space::{blocks::Blocks, map::Segment, superblock::HEADER_BYTES},
+    row::{BodyRef, Extent},
+    space::{
+        block_runs::{BlockRuns, WINDOW_BYTES},
+        blocks::Blocks,
+        map::Segment,
+        superblock::HEADER_BYTES,
+        volume::Volume,
+    },
     store::{Store, scrub_state::CorruptionKind},
 };
 
-/// The size of the range checked at once. A check needs four bitmaps with one bit per 4 KiB.
-const WINDOW_BYTES: u64 = 128 << 30;
+/// The number of rows and extents that a scan visits between two pauses.
+const STEP_ITEMS: usize = 512;
 
-const _: () = assert!(WINDOW_BYTES / 4096 / 8 * 4 <= 16 << 20, "a space check must fit into 16 MiB");
+/// The blocks that the rows of one shard reference on the volumes of a shard.
+#[derive(Clone, Debug, Default)]
+pub struct ReferencedSpace(BTreeMap<VolumeId, ReferencedBlocks>);
 
-/// A range of a volume that a space check covers at once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SpaceWindow {
-    /// The volume that holds the window.
-    pub volume: VolumeId,
-    /// Byte offset in the volume at which the window begins.
-    pub first: u64,
-    /// Length of the window in bytes, a multiple of the segment size.
-    pub bytes: u64,
+#[derive(Clone, Debug, Default)]
+struct ReferencedBlocks {
+    all: BlockRuns,
+    /// Blocks that two rows of the shard reference.
+    twice: BlockRuns,
 }
 
-/// The 4 KiB blocks in a range of a volume that the rows of one shard reference.
-#[derive(Clone, Debug)]
-pub struct ReferencedSpace {
-    named: Blocks,
-    /// Blocks that two rows of the shard reference.
-    twice: Blocks,
+impl ReferencedSpace {
+    fn add(&mut self, extent: &Extent) {
+        let ReferencedBlocks { all, twice } = self.0.entry(extent.volume).or_default();
+        all.add_reporting(extent.offset, extent.bytes.into(), |start, bytes| twice.add(start, bytes));
+    }
 }
 
 impl<E: Env> Store<E> {
-    /// All windows of this shard's volumes, to be checked one after the other.
-    #[must_use]
-    pub fn space_windows(&self) -> Vec<SpaceWindow> {
-        let mut windows = Vec::new();
-        for volume in &self.0.own_volumes {
-            let end = volume.geometry.offset(volume.segment_count());
-            let firsts = (HEADER_BYTES..end).step_by(WINDOW_BYTES as usize);
-            windows.extend(firsts.map(|first| SpaceWindow {
-                volume: volume.id,
-                first,
-                bytes: WINDOW_BYTES.min(end - first),
-            }));
-        }
-        windows
-    }
-
-    /// Starts a space check of `window` on a volume of this shard, and tracks changes to its space
-    /// from now on. The caller then collects [`Store::referenced_space`] from every shard and calls
-    /// [`Store::end_space_check`].
-    pub fn begin_space_check(&self, window: SpaceWindow) {
-        if let Some(volume) = self.0.own_volumes.iter().find(|volume| volume.id == window.volume) {
-            volume.alloc.borrow_mut().watch(window.first, window.bytes);
-        }
-    }
-
-    /// The 4 KiB blocks in a window, a range of any volume, that the rows of this shard reference.
+    /// Checks the space of this shard's volumes, and records the corruption found. `collect` must
+    /// return the [`Store::referenced_space`] of every shard, and must not have started.
     ///
     /// # Errors
-    /// `Failed` when the store is being shut down; `Absent` when the volume with this shard's rows
-    /// is missing.
-    pub async fn referenced_space(&self, window: SpaceWindow) -> Result<ReferencedSpace, StoreError> {
-        self.check_present()?;
-        let mut named = Blocks::new(window.first, window.bytes);
-        let mut twice = named.clone();
-        for pg in self.pgs() {
-            let mut last: Option<Box<[u8]>> = None;
-            loop {
-                self.check_running()?;
-                let begun_ns = self.0.env.mono_ns();
-                let rows = self.bodies_from(pg, last.as_deref()).await?;
-                let Some((key, _)) = rows.last() else { break };
-                last = Some(key.clone());
-                for (_, body) in &rows {
-                    let BodyRef::Extents(body) = body else { continue };
-                    for extent in body.extents.iter().filter(|extent| extent.volume == window.volume) {
-                        named.add_counting(extent.offset, u64::from(extent.bytes), &mut twice);
-                    }
-                }
-                self.throttle_scrub(0, self.0.env.mono_ns() - begun_ns, false).await;
-            }
+    /// The error of `collect`.
+    pub async fn check_space<Error>(
+        &self,
+        collect: impl Future<Output = Result<Vec<ReferencedSpace>, Error>>,
+    ) -> Result<(), Error> {
+        for volume in &self.0.own_volumes {
+            volume.alloc.borrow_mut().touched = Some(BlockRuns::default());
         }
-        Ok(ReferencedSpace { named, twice })
+        let shards = collect.await;
+        for volume in &self.0.own_volumes {
+            if let Ok(shards) = &shards {
+                self.check_volume(volume, shards).await;
+            }
+            volume.alloc.borrow_mut().touched = None;
+        }
+        shards.map(drop)
     }
 
-    /// Finishes a space check and records the corruption found. `shards` has the blocks that each
-    /// shard's rows reference in `window`.
-    pub fn end_space_check(&self, window: SpaceWindow, shards: Vec<ReferencedSpace>) {
-        let Some(volume) = self.0.own_volumes.iter().find(|volume| volume.id == window.volume) else {
-            return;
+    /// Returns the blocks that this shard's rows reference on the volumes of the shard `owner`.
+    ///
+    /// # Errors
+    /// `Stopping` during a shutdown, `VolumeMissing` if this shard's rows are missing, and the
+    /// errors of [`Store::scan_rows`].
+    pub async fn referenced_space(&self, owner: ShardId) -> Result<ReferencedSpace, StoreError> {
+        self.check_present()?;
+        let pgs: Vec<PgId> = if owner == self.0.env.shard() {
+            self.pgs().collect()
+        } else {
+            self.0.scrub.foreign_extents.borrow().get(&owner).into_iter().flatten().copied().collect()
         };
-        let mut alloc = volume.alloc.borrow_mut();
-        let Some(touched) = alloc.unwatch() else { return };
-        let mut named = Blocks::new(window.first, window.bytes);
-        let mut shared = named.clone();
-        for shard in &shards {
-            shared.combine(&shard.twice, |shared, twice| shared | twice);
-            let before = named.clone();
-            named.combine(&shard.named, |all, one| all | one);
-            let mut both = before;
-            both.combine(&shard.named, |all, one| all & one);
-            shared.combine(&both, |shared, both| shared | both);
-        }
-        let mut free = Blocks::new(window.first, window.bytes);
-        alloc.each_free(|start, bytes| free.add(start, bytes));
-        let segment_bytes = volume.geometry.segment_bytes();
-        for (number, segment) in volume.map().segments.iter().enumerate() {
-            if *segment != Segment::Extents {
-                free.add(volume.geometry.offset(number as u32), segment_bytes);
+        let mut space = ReferencedSpace::default();
+        let mut slice = TimeSlice::start(&self.0.env);
+        let mut begun_ns = self.0.env.mono_ns();
+        let mut items = 0;
+        for pg in pgs {
+            let mut next: Option<Box<[u8]>> = Some(Box::default());
+            while let Some(from) = next.take() {
+                self.check_running()?;
+                let scan = self.scan_rows(pg, Bound::Included(&from), |key, row| {
+                    if items >= STEP_ITEMS {
+                        next = Some(key.into());
+                        return ControlFlow::Break(());
+                    }
+                    items += 1;
+                    if let Some(BodyRef::Extents(body)) = row.has_extents().then(|| row.body()) {
+                        items += body.extents.len();
+                        let is_owned = |it: &&Extent| it.volume.owner(self.0.config.shards) == owner;
+                        body.extents.iter().filter(is_owned).for_each(|extent| space.add(extent));
+                    }
+                    ControlFlow::Continue(())
+                });
+                scan.await?;
+                if next.is_some() {
+                    self.throttle_scrub(0, self.0.env.mono_ns() - begun_ns, false).await;
+                    slice.step(&self.0.env).await;
+                    begun_ns = self.0.env.mono_ns();
+                    items = 0;
+                }
             }
+        }
+        Ok(space)
+    }
+
+    async fn check_volume(&self, volume: &Volume<E>, shards: &[ReferencedSpace]) {
+        let rows = Vec::from_iter(shards.iter().filter_map(|shard| shard.0.get(&volume.id)));
+        let mut checkpoints = BlockRuns::default();
+        for extent in self.checkpoint_extents_all().iter().filter(|extent| extent.volume == volume.id) {
+            checkpoints.add(extent.offset, extent.bytes.into());
+        }
+        let mut slice = TimeSlice::start(&self.0.env);
+        let mut window = 0;
+        while window < volume.geometry.offset(volume.segment_count()) {
+            self.check_window(volume, window, &rows, &checkpoints);
+            window += WINDOW_BYTES;
+            slice.step(&self.0.env).await;
+        }
+    }
+
+    /// Compares the allocator with the references in the window that begins at byte `window`.
+    fn check_window(
+        &self,
+        volume: &Volume<E>,
+        window: u64,
+        rows: &[&ReferencedBlocks],
+        checkpoints: &BlockRuns,
+    ) {
+        let geometry = volume.geometry;
+        let first = window.max(HEADER_BYTES);
+        let end = geometry.offset(volume.segment_count()).min(window + WINDOW_BYTES);
+        let mut alloc = volume.alloc.borrow_mut();
+        let Some(changes) = &alloc.touched else { return };
+        let [mut touched, mut named, mut shared, mut free] =
+            std::array::from_fn(|_| Blocks::new(first, end - first));
+        changes.within(window).for_each(|(start, bytes)| touched.add(start, bytes));
+        for shard in rows {
+            shard.all.within(window).for_each(|(start, bytes)| named.add_counting(start, bytes, &mut shared));
+            shard.twice.within(window).for_each(|(start, bytes)| shared.add(start, bytes));
+        }
+        alloc.free_parts(first, end - first).for_each(|(start, bytes)| free.add(start, bytes));
+        let segments = (geometry.segment_of(first)..).take_while(|number| geometry.offset(*number) < end);
+        for number in segments.filter(|number| volume.segment(*number) != Segment::Extents) {
+            free.add(geometry.offset(number), geometry.segment_bytes());
         }
         shared.combine(&touched, |shared, touched| shared & !touched);
         let mut named_free = named.clone();
         named_free.combine(&free, |named, free| named & free);
         named_free.combine(&touched, |named, touched| named & !touched);
-        for extent in self.checkpoint_extents_all().iter().filter(|extent| extent.volume == volume.id) {
-            named.add(extent.offset, u64::from(extent.bytes));
-        }
+        checkpoints.within(window).for_each(|(start, bytes)| named.add(start, bytes));
         let mut unreferenced = free;
         unreferenced.combine(&named, |free, named| !(free | named));
         unreferenced.combine(&touched, |unreferenced, touched| unreferenced & !touched);
         let mut unreferenced = unreferenced.ranges();
         unreferenced.retain(|&(start, bytes)| !self.0.volumes.is_unusable(volume.id, start, bytes));
-        let unreferenced = alloc.find_leaks(window.first, window.bytes, unreferenced, self.0.env.mono_ns());
+        let unreferenced = alloc.find_leaks(first, end - first, unreferenced, self.0.env.mono_ns());
         drop(alloc);
         let shared = if volume.has_suspects() { Vec::new() } else { shared.ranges() };
         let found = [

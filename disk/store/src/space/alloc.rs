@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::space::blocks::Blocks;
+use crate::space::block_runs::BlockRuns;
 
 /// The maximum number of suspected leaks (allocated but unreferenced ranges) remembered from one
 /// space check to the next.
@@ -23,7 +23,7 @@ pub struct Allocator {
     free_bytes: u64,
     /// The 4 KiB blocks that were allocated, freed or newly referenced since the running space
     /// check began. `None` while no check is running.
-    touched: Option<Blocks>,
+    pub touched: Option<BlockRuns>,
     /// Ranges that a space check found allocated but unreferenced, and that have not changed since:
     /// start, length, and the time first seen in nanoseconds.
     suspects: Vec<(u64, u64, u64)>,
@@ -39,7 +39,6 @@ impl Allocator {
         self.by_start.insert(start, bytes);
         self.by_size.insert((bytes, start));
         self.free_bytes += bytes;
-        self.touch(start, bytes);
     }
 
     /// Tells space checks that a range was allocated, freed or newly referenced.
@@ -52,16 +51,15 @@ impl Allocator {
         }
     }
 
-    /// Starts tracking which blocks in a range are allocated, freed or newly referenced, for a
-    /// space check.
-    pub fn watch(&mut self, first: u64, bytes: u64) {
-        self.touched = Some(Blocks::new(first, bytes));
-    }
-
-    /// Stops tracking and returns the blocks touched since [`Allocator::watch`], or `None` if
-    /// tracking was off.
-    pub fn unwatch(&mut self) -> Option<Blocks> {
-        self.touched.take()
+    /// Returns the start and length of each free part of a range.
+    pub fn free_parts(&self, start: u64, bytes: u64) -> impl Iterator<Item = (u64, u64)> {
+        let end = start + bytes;
+        let before = self.by_start.range(..start).next_back().map(|(&from, _)| from);
+        self.by_start
+            .range(before.unwrap_or(start)..end)
+            .map(move |(&from, &have)| (from.max(start), (from + have).min(end)))
+            .filter(|(from, to)| from < to)
+            .map(|(from, to)| (from, to - from))
     }
 
     /// Calls `each` with start and bytes of every free range.
@@ -96,7 +94,6 @@ impl Allocator {
         assert_eq!(held, Some(bytes), "both indexes hold the same ranges");
         self.by_size.remove(&(bytes, start));
         self.free_bytes -= bytes;
-        self.touch(start, bytes);
     }
 
     /// Makes a range of the volume free.
@@ -105,6 +102,7 @@ impl Allocator {
     /// When part of the range is free already: two rows referenced it, or one row referenced it
     /// twice.
     pub fn free(&mut self, start: u64, bytes: u64) {
+        self.touch(start, bytes);
         let (mut start, mut bytes) = (start, bytes);
         if let Some((&before, &before_bytes)) = self.by_start.range(..=start).next_back() {
             assert!(before + before_bytes <= start, "{start}+{bytes} overlaps free {before}+{before_bytes}");
@@ -136,6 +134,7 @@ impl Allocator {
         if from + from_bytes < start + bytes {
             return false;
         }
+        self.touch(start, bytes);
         self.remove(from, from_bytes);
         if from < start {
             self.insert(from, start - from);
@@ -149,15 +148,7 @@ impl Allocator {
     /// Takes those parts of a range that are free out of the free space. Returns start and bytes of
     /// each part.
     pub fn take_free_parts(&mut self, start: u64, bytes: u64) -> Vec<(u64, u64)> {
-        let end = start + bytes;
-        let before = self.by_start.range(..start).next_back().map(|(&from, _)| from);
-        let ranges: Vec<(u64, u64)> = self
-            .by_start
-            .range(before.unwrap_or(start)..end)
-            .map(|(&from, &have)| (from.max(start), (from + have).min(end)))
-            .filter(|(from, to)| from < to)
-            .map(|(from, to)| (from, to - from))
-            .collect();
+        let ranges = Vec::from_iter(self.free_parts(start, bytes));
         for (from, bytes) in &ranges {
             let taken = self.take_exact(*from, *bytes);
             assert!(taken, "{bytes} bytes from {from} were found free");
@@ -179,6 +170,7 @@ impl Allocator {
         if take == 0 {
             return None;
         }
+        self.touch(start, take);
         self.remove(start, have);
         if have > take {
             self.insert(start + take, have - take);

@@ -1,7 +1,6 @@
 //! A bitmap of the 4 KiB blocks in a range of a volume.
 //!
-//! Blocks outside the range are ignored. A bitmap is plain memory, so shards can send it to each
-//! other.
+//! Blocks outside the range are ignored.
 
 use stria_env::disk::BLOCK_BYTES;
 

@@ -284,6 +284,9 @@ impl<E: Env> Store<E> {
                 Some(extents) => extents,
                 None => self.extents_now(id).await?,
             };
+            if !self.is_started() {
+                self.mark_referenced(id, &extents);
+            }
             for extent in extents {
                 let of = found.entry(extent.volume).or_default();
                 if state == PgState::NeedsRepair { of.suspect.push(extent) } else { of.trusted.push(extent) }

@@ -214,12 +214,13 @@ impl<E: Env> Store<E> {
             if origin.has_number() && self.samples_next() {
                 self.sample(id, &change, segment, frame_at);
             }
-            self.publish_change(pg, change, origin, frame, &moved);
+            self.publish_change(id, pg, change, origin, frame, &moved);
         }
     }
 
     fn publish_change(
         &self,
+        id: PgId,
         pg: &mut Pg,
         change: PendingChange,
         origin: Origin,
@@ -241,7 +242,9 @@ impl<E: Env> Store<E> {
         }
         assert!(current.is_none_or(|seq| seq <= change.seq), "rows must become visible in sequence order");
         pg.note(&change);
-        self.mark_referenced(&change);
+        if let Some(Row { body: BodyRef::Extents(body), .. }) = &change.row {
+            self.mark_referenced(id, &body.extents);
+        }
         let released_extents = match &old {
             Some((.., Some(BodyRef::Extents(body)))) => released_extents(body, change.row.as_ref(), moved),
             _ => Vec::new(),
@@ -292,13 +295,15 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Tells a running space check that a row references these extents now, so that the check
-    /// leaves them out.
-    fn mark_referenced(&self, change: &PendingChange) {
-        let Some(Row { body: BodyRef::Extents(body), .. }) = &change.row else { return };
-        for extent in &body.extents {
+    /// Tells space checks that a row of `pg` references `extents` now. A running check leaves them
+    /// out, and the checks of other shards learn which PGs they must scan.
+    pub(crate) fn mark_referenced(&self, pg: PgId, extents: &[Extent]) {
+        for extent in extents {
             if let Some(volume) = self.0.own_volumes.iter().find(|volume| volume.id == extent.volume) {
                 volume.alloc.borrow_mut().touch(extent.offset, u64::from(extent.bytes));
+            } else {
+                let owner = extent.volume.owner(self.0.config.shards);
+                self.0.scrub.foreign_extents.borrow_mut().entry(owner).or_default().insert(pg);
             }
         }
     }

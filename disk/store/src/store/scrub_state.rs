@@ -4,11 +4,11 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
 };
 
 use serde::{Deserialize, Serialize};
-use stria_base::{PgId, Throttle, VolumeId};
+use stria_base::{PgId, ShardId, Throttle, VolumeId};
 use stria_env::sync::Notify;
 
 use crate::{
@@ -198,6 +198,8 @@ pub(crate) struct ScrubState {
     /// The rows whose bodies wait to be verified and repaired from another replica.
     pub(crate) body_checks: RefCell<BTreeSet<(PgId, Box<[u8]>)>>,
     pub(crate) body_check_requested: Notify,
+    /// For each other shard, the PGs that have had extents on its volumes since startup.
+    pub(crate) foreign_extents: RefCell<BTreeMap<ShardId, BTreeSet<PgId>>>,
     pub(crate) fresh: ReadBackQueue,
     pub(crate) is_expedited: Cell<bool>,
     pub(crate) expedited: Notify,

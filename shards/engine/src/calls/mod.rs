@@ -16,7 +16,7 @@ use stria_base::{Amount, BucketId, DataId, Hlc, PgId};
 use stria_env::{Env, OutOfLine};
 use stria_store::{
     Allocation, CodedBody, Extent, ExtentBody, LogSegment, MigrationPhase, NewBody, ReferencedSpace,
-    SpaceWindow, StoreError,
+    StoreError,
 };
 
 pub use self::{
@@ -578,9 +578,9 @@ pub struct Relocate {
 #[derive(Clone, Debug)]
 pub struct GetMigrationPhase;
 
-/// Returns the blocks in a range of a volume that the called shard's rows reference.
+/// Returns the blocks that the called shard's rows reference on the volumes of a shard.
 #[derive(Clone, Debug)]
 pub struct GetReferencedSpace {
-    /// The range of the volume to check.
-    pub window: SpaceWindow,
+    /// The shard whose volumes are checked.
+    pub owner: stria_base::ShardId,
 }

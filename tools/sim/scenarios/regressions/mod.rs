@@ -17,6 +17,7 @@ mod outbox;
 mod paging;
 mod router;
 mod scheduler;
+mod scrub;
 mod store;
 mod sweep;
 mod wal_tail;

@@ -1,8 +1,11 @@
 //! Regression tests for bugs that the simulator found in the store.
 
-use std::rc::Rc;
+use std::{
+    rc::Rc,
+    task::{Context, Waker},
+};
 
-use stria_base::{MIB, PgId, VolumeId};
+use stria_base::{MIB, PgId, ShardId, VolumeId};
 use stria_env::Env;
 use stria_sim::{
     drive::{self, Machine, Starts},
@@ -382,10 +385,13 @@ fn space_reallocated_during_a_check_is_not_corruption() {
     let machine = machine(100);
     let drive = up(&machine, 1);
     (1..4).for_each(|number| put_large(&machine, &drive, number).expect("there is space"));
-    let (store, window) = (drive.stores[0].clone(), drive.stores[0].space_windows()[0]);
-    store.begin_space_check(window);
+    let store = drive.stores[0].clone();
+    let (send_scan, scan) = stria_env::sync::oneshot();
+    let checking = store.clone();
+    let mut check = Box::pin(async move { checking.check_space(async { scan.await.ok_or(()) }).await });
+    assert!(check.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     let looking = store.clone();
-    let named = run(&machine, async move { looking.referenced_space(window).await }).expect("no faults");
+    let named = run(&machine, async move { looking.referenced_space(ShardId(0)).await }).expect("no faults");
     put_large(&machine, &drive, 4).expect("there is space");
     let deleting = store.clone();
     run(&machine, async move {
@@ -393,7 +399,8 @@ fn space_reallocated_during_a_check_is_not_corruption() {
         deleting.commit(PgId(0), vec![delete])?.wait().await.map(drop)
     })
     .expect("no faults");
-    store.end_space_check(window, vec![named]);
+    send_scan.send(vec![named]);
+    run(&machine, check).expect("the scan arrives");
     assert_eq!(store.corruptions(), []);
 }
 

@@ -23,22 +23,33 @@ impl Drive {
     pub async fn scrub(&self) -> Result<(), StoreError> {
         for store in &self.stores {
             store.scrub_shallow().await?;
-            'windows: for window in store.space_windows() {
-                store.begin_space_check(window);
-                let mut named = Vec::new();
-                for other in &self.stores {
-                    match other.referenced_space(window).await {
-                        Err(StoreError::Corrupt { .. }) => break 'windows,
-                        space => named.push(space?),
-                    }
-                }
-                store.end_space_check(window, named);
+            match self.check_space(store).await {
+                Err(StoreError::Corrupt { .. }) => {}
+                checked => checked?,
             }
             store.end_scrub_shallow().await?;
             store.scrub_deep().await?;
             store.read_back().await?;
         }
         Ok(())
+    }
+
+    /// Checks the volumes of one shard against the rows of all.
+    ///
+    /// # Errors
+    /// An error of any shard.
+    pub async fn check_space(
+        &self,
+        store: &stria_store::Store<crate::world::SimEnv>,
+    ) -> Result<(), StoreError> {
+        let collect = async {
+            let mut spaces = Vec::new();
+            for other in &self.stores {
+                spaces.push(other.referenced_space(store.env().shard()).await?);
+            }
+            Ok(spaces)
+        };
+        store.check_space(collect).await
     }
 
     fn new_damage(&self) -> Vec<Corruption> {
