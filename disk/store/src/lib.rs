@@ -56,7 +56,7 @@ pub use space::superblock::{
     COPY_OFFSETS as SUPERBLOCK_OFFSETS, HEADER_BYTES as VOLUME_HEADER_BYTES, ManifestRef,
 };
 pub use space::superblock::{Position, VOLUME_LABEL_BYTES, VolumeIdentity, VolumeInfo, Writers, geometry_of};
-pub use space::superblock::{ScrubProgress, ScrubStep};
+pub use space::superblock::{ScrubKey, ScrubProgress, ScrubStep};
 pub use space::volumes::Volumes;
 pub use start::check::RecoveredPg;
 pub use start::inspect::{

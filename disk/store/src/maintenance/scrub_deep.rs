@@ -8,7 +8,7 @@
 use std::ops::{Bound, ControlFlow};
 
 use stria_base::{PgId, VolumeId};
-use stria_env::{Disk, Env};
+use stria_env::{Disk, Env, TimeSlice};
 use stria_wal::FRAME_ALIGN;
 
 use crate::{
@@ -16,7 +16,12 @@ use crate::{
     index::{run::Run, view::RunView},
     log::segment_reader::{BLOCK_READS_MAX, SegmentId, SegmentReader},
     row::{BodyRef, Extent, ExtentBody, pieces},
-    space::{body::read_extents, io::wait_for_buf, superblock::ScrubStep, volume::Volume},
+    space::{
+        body::read_extents,
+        io::wait_for_buf,
+        superblock::{ScrubKey, ScrubStep},
+        volume::Volume,
+    },
     store::{
         Store,
         scrub_state::{Corruption, CorruptionKind},
@@ -51,7 +56,11 @@ impl<E: Env> Store<E> {
                 ScrubStep::Rows(pg) => self.scrub_rows_of(pg).await?,
             };
             let Some(next) = next else { break };
-            self.update_scrub_progress(|mark| mark.next = next).await?;
+            self.update_scrub_progress(|mark| {
+                mark.next = next;
+                mark.key = ScrubKey::FIRST;
+            })
+            .await?;
         }
         state.forget_unseen(false);
         state.update(|stats| stats.deep_passes += 1);
@@ -250,8 +259,12 @@ impl<E: Env> Store<E> {
 
     async fn scrub_rows_of(&self, from: PgId) -> Result<Option<ScrubStep>, StoreError> {
         let Some(pg) = self.pg_from(from) else { return Ok(None) };
-        let mut last: Option<Box<[u8]>> = None;
+        // The saved PG may belong to another shard by now.
+        let saved = if pg == from { self.0.scrub.mark.get().key } else { ScrubKey::FIRST };
+        let mut last = (saved != ScrubKey::FIRST).then(|| Box::from(saved.as_bytes()));
+        let mut slice = TimeSlice::start(&self.0.env);
         loop {
+            slice.step(&self.0.env).await;
             let rows = match self.bodies_from(pg, last.as_deref()).await {
                 // The next rows are in a corrupt run, which was reported when the runs were read.
                 Err(StoreError::Corrupt { .. }) => break,
@@ -266,13 +279,17 @@ impl<E: Env> Store<E> {
                     let corruption = self.corruption_at(CorruptionKind::Body, volume, offset);
                     self.record_corruption(Corruption { pg: Some(pg), key: key.clone(), ..corruption });
                 }
+                self.update_scrub_progress(|mark| {
+                    mark.next = ScrubStep::Rows(pg);
+                    mark.key = ScrubKey::new(key);
+                })
+                .await?;
             }
         }
         Ok(Some(ScrubStep::Rows(PgId(pg.0 + 1))))
     }
 
-    /// Keys of the next rows after `last`, and where their bodies are. Scrubbing walks the index
-    /// only through this function.
+    /// Keys of the next rows after `last`, and where their bodies are.
     pub(crate) async fn bodies_from(
         &self,
         pg: PgId,

@@ -218,6 +218,9 @@ pub fn encode(info: &VolumeInfo, copy: u32) -> [u8; SUPERBLOCK_BYTES] {
         out[at..at + 8].copy_from_slice(&time_ms.to_le_bytes());
     }
     out[168..170].copy_from_slice(&info.discarded_tail.to_stored().to_le_bytes());
+    let key = info.scrub.key.as_bytes();
+    out[170] = key.len() as u8;
+    out[171..][..key.len()].copy_from_slice(key);
     let hash = hash64(info.epoch, &out[..HASH_AT]);
     out[HASH_AT..HASH_AT + 8].copy_from_slice(&hash.to_le_bytes());
     let crc = crc32c(&out[..CRC_AT]);
@@ -299,6 +302,7 @@ pub fn decode(bytes: &[u8], copy: u32) -> Result<VolumeInfo, BadCopy> {
     };
     let scrub = ScrubProgress {
         next,
+        key: ScrubKey::new(&bytes[171..][..usize::from(bytes[170])]),
         deep_begun_ms: u64_at(144),
         deep_done_ms: u64_at(152),
         shallow_done_ms: u64_at(160),
@@ -365,11 +369,37 @@ pub enum ScrubStep {
     Rows(PgId),
 }
 
+/// The first 255 bytes of a row key. A prefix sorts before its key, so a scrub that resumes there
+/// skips no row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ScrubKey {
+    length: u8,
+    bytes: [u8; u8::MAX as usize],
+}
+
+impl ScrubKey {
+    /// The empty key, which precedes all others.
+    pub(crate) const FIRST: Self = Self { length: 0, bytes: [0; _] };
+
+    pub(crate) fn new(key: &[u8]) -> Self {
+        let mut prefix = Self { length: u8::try_from(key.len()).unwrap_or(u8::MAX), ..Self::FIRST };
+        let length = usize::from(prefix.length);
+        prefix.bytes[..length].copy_from_slice(&key[..length]);
+        prefix
+    }
+
+    pub(crate) fn as_bytes(&self) -> &[u8] {
+        &self.bytes[..usize::from(self.length)]
+    }
+}
+
 /// The scrub progress of a shard, stored in the superblock of its first volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrubProgress {
     /// The next step of the deep scrub.
     pub next: ScrubStep,
+    /// With [`ScrubStep::Rows`], the PG's rows up to this key are verified.
+    pub key: ScrubKey,
     /// When the deep pass that is running began, in milliseconds since 1970; 0 when none is
     /// running.
     pub deep_begun_ms: u64,
@@ -383,6 +413,7 @@ impl Default for ScrubProgress {
     fn default() -> Self {
         Self {
             next: ScrubStep::Log { nth: 0, generation: 0 },
+            key: ScrubKey::FIRST,
             deep_begun_ms: 0,
             deep_done_ms: 0,
             shallow_done_ms: 0,
@@ -409,6 +440,7 @@ mod tests {
             manifest: Some(ManifestRef { offsets: [1 << 22, 1 << 23], bytes: 4096, hash: 11 }),
             scrub: ScrubProgress {
                 next: ScrubStep::Rows(PgId(7)),
+                key: ScrubKey::new(&[5; 300]),
                 deep_begun_ms: 12,
                 deep_done_ms: 13,
                 shallow_done_ms: 14,

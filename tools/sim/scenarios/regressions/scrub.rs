@@ -1,8 +1,9 @@
 //! The cost of scrubs, and their progress across restarts.
 
 use stria_base::PgId;
-use stria_env::Env;
+use stria_env::{Env, sync::race};
 use stria_sim::drive::{Drive, Machine};
+use stria_store::ScrubStep;
 
 use super::{machine, put_large_in, run, stop, up};
 
@@ -38,4 +39,32 @@ fn a_space_check_scans_other_shards_only_where_they_have_extents() {
     run(&machine, drive.envs[0].sleep(13 * 3_600_000_000_000));
     check_space(&machine, &drive);
     assert!(drive.stores.iter().all(|store| store.corruptions().is_empty()), "no extent counts as leaked");
+}
+
+/// A shard of a large cluster has most of its bytes in one PG, whose scrub takes days.
+#[test]
+fn a_deep_scrub_resumes_within_a_pg() {
+    const BODY_BYTES: u64 = 500_000;
+    let machine = machine(100);
+    let drive = up(&machine, 1);
+    (0..10).for_each(|number| put_large_in(&machine, &drive, PgId(2), number).expect("there is space"));
+    let store = drive.stores[0].clone();
+    run(&machine, async move {
+        let within_the_seventh_body = async {
+            while store.scrub_stats().bytes < 6 * BODY_BYTES + BODY_BYTES / 2 {
+                store.env().sleep(1_000).await;
+            }
+        };
+        race(store.scrub_deep(), within_the_seventh_body).await;
+    });
+    stop(&machine, &drive);
+
+    let store = up(&machine, 1).stores[0].clone();
+    assert_eq!(store.scrub_stats().mark.next, ScrubStep::Rows(PgId(2)));
+    let scrub = || {
+        let scrubbing = store.clone();
+        run(&machine, async move { scrubbing.scrub_deep().await }).expect("no faults");
+        store.scrub_stats().pass_bytes / BODY_BYTES
+    };
+    assert_eq!([scrub(), scrub()], [4, 10]);
 }
