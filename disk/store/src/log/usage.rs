@@ -16,19 +16,24 @@ pub(crate) struct LogUsage {
     live: Vec<Vec<u64>>,
     /// Bytes of deletions, by number of the volume and of the segment.
     deletions: Vec<Vec<u64>>,
+    /// The sum of `live`.
+    live_bytes: u64,
 }
 
 impl LogUsage {
     /// Adds the bytes of a row that became visible to the log segment that holds its record.
     pub(crate) fn add(&mut self, location: &LogLocation) {
         *entry(&mut self.live, location.volume, location.segment) += u64::from(location.bytes);
+        self.live_bytes += u64::from(location.bytes);
     }
 
     /// Subtracts a replaced or deleted row from the segment that holds its record.
     pub(crate) fn remove(&mut self, location: &LogLocation) {
         let live = entry(&mut self.live, location.volume, location.segment);
         // These sums only guide compaction, so a wrong sum does not justify a panic.
-        *live = live.saturating_sub(u64::from(location.bytes));
+        let bytes = u64::from(location.bytes).min(*live);
+        *live -= bytes;
+        self.live_bytes -= bytes;
     }
 
     /// Adds the bytes of a deletion that was written to the log segment that holds it.
@@ -44,6 +49,7 @@ impl LogUsage {
     /// Adds the sums of another placement group, `other`: the bytes that its rows take in each log
     /// segment.
     pub(crate) fn merge(&mut self, other: &Self) {
+        self.live_bytes += other.live_bytes;
         for (volume, segments) in other.live.iter().enumerate() {
             for (segment, bytes) in segments.iter().enumerate().filter(|(_, bytes)| **bytes > 0) {
                 *entry(&mut self.live, VolumeId(volume as u16), segment as u32) += bytes;
@@ -53,7 +59,8 @@ impl LogUsage {
 
     /// The total bytes in the log of the changes that wrote currently visible rows.
     pub(crate) fn live_bytes(&self) -> u64 {
-        self.live.iter().flatten().sum()
+        debug_assert_eq!(self.live_bytes, self.live.iter().flatten().sum::<u64>());
+        self.live_bytes
     }
 
     /// The bytes that compacting a segment would rewrite, excluding frame overhead.

@@ -93,7 +93,7 @@ impl<E: Env> Store<E> {
                 LogSegment { volume: volume.id, segment, generation, end: end?, is_oldest: nth == 0 };
             (!is_left).then_some(sealed)
         };
-        volume.log_segments().into_iter().enumerate().filter_map(sealed).collect()
+        volume.log_segments().iter().copied().enumerate().filter_map(sealed).collect()
     }
 
     /// The oldest log segment of each volume of this shard if it is before the replay position,

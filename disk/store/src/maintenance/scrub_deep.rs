@@ -85,7 +85,7 @@ impl<E: Env> Store<E> {
         // A cluster repairs a corrupt frame, so it also checks the frames of the open segment.
         let is_open_checked = nth == 0 && self.0.replicator.get().is_some();
         let open = if is_open_checked { self.0.log.borrow().ends() } else { Vec::new() };
-        let next = volume.log_segments().into_iter().find_map(|(segment, found, end)| {
+        let next = volume.log_segments().iter().copied().find_map(|(segment, found, end)| {
             let written = || open.iter().find(|(open, _)| *open == segment).map(|(_, end)| *end);
             Some((segment, found, end.or_else(written).filter(|_| found >= generation)?))
         });

@@ -39,6 +39,9 @@ const PIECE_BYTES_MIN: u64 = 64 << 10;
 /// which is too expensive per request.
 const LEN_MAX_CACHE_NS: u64 = 200_000_000;
 
+/// Log segments, oldest first: number, generation, and bytes of log (`None` while one is open).
+type LogSegments = Rc<[(u32, u64, Option<u32>)]>;
+
 /// A volume on which this shard allocates space.
 pub struct Volume<E: Env> {
     pub(crate) id: VolumeId,
@@ -62,6 +65,8 @@ pub struct Volume<E: Env> {
     map_writer: Rc<Semaphore>,
     /// The number of free segments; `None` after a change, until it is counted again.
     free_count: Cell<Option<u64>>,
+    /// The log segments; `None` after a change, until they are listed again.
+    log_segments: RefCell<Option<LogSegments>>,
     /// The number of released segments.
     released_count: Cell<u64>,
     pub(crate) spare: Cell<SpareSegments>,
@@ -112,6 +117,7 @@ impl<E: Env> Volume<E> {
             has_intact_maps: Cell::new(false),
             map_writer: Semaphore::new(1),
             free_count: Cell::new(None),
+            log_segments: RefCell::default(),
             withdrawn: RefCell::default(),
             defrag: RefCell::default(),
             discards: supports_discard.then(RefCell::default),
@@ -197,10 +203,10 @@ impl<E: Env> Volume<E> {
         found.is_some_and(|found| matches!(found, Segment::Log { generation: of, .. } if *of == generation))
     }
 
-    /// All log segments, oldest first: number, generation, and bytes of log (`None` while the
-    /// segment is open).
-    pub(crate) fn log_segments(&self) -> Vec<(u32, u64, Option<u32>)> {
-        self.map.borrow().log_segments()
+    /// Returns the log segments. They are cached, because periodic jobs ask for them.
+    pub(crate) fn log_segments(&self) -> LogSegments {
+        let list = || self.map.borrow().log_segments().into();
+        self.log_segments.borrow_mut().get_or_insert_with(list).clone()
     }
 
     /// The number of free segments and of segments that the volume could still grow by.
@@ -220,6 +226,7 @@ impl<E: Env> Volume<E> {
     pub(super) fn change_map(&self, change: impl FnOnce(&mut DeviceMap)) {
         let mut map = self.map.borrow_mut();
         change(&mut map);
+        self.log_segments.take();
         self.free_count.set(None);
         let released = map.count(Segment::Released);
         if self.released_count.replace(released) != released {

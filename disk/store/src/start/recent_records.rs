@@ -51,7 +51,7 @@ impl<E: Env> Store<E> {
         let open_ends = self.0.log.borrow().ends();
         let mut left = bytes.next_multiple_of(FRAME_ALIGN);
         let mut readers = Vec::new();
-        for (segment, generation, sealed_end) in volume.log_segments().into_iter().rev() {
+        for (segment, generation, sealed_end) in volume.log_segments().iter().copied().rev() {
             if left == 0 {
                 break;
             }
