@@ -5,7 +5,7 @@
 //! the result (space or memory is short) or while a shutdown is waiting. Runs on the owner shard.
 
 use stria_base::Throttle;
-use stria_env::Env;
+use stria_env::{Env, TimeSlice};
 
 use crate::store::Store;
 
@@ -15,6 +15,7 @@ const PAUSE_NS_MAX: u64 = 200_000_000;
 /// Measures the current step of one maintenance task, such as one checkpoint.
 pub(crate) struct StepTimer {
     started_ns: u64,
+    slice: TimeSlice,
 }
 
 impl<E: Env> Store<E> {
@@ -27,7 +28,7 @@ impl<E: Env> Store<E> {
 
     /// Starts timing the first step of a maintenance task.
     pub(crate) fn step_timer(&self) -> StepTimer {
-        StepTimer { started_ns: self.0.env.mono_ns() }
+        StepTimer { started_ns: self.0.env.mono_ns(), slice: TimeSlice::start(&self.0.env) }
     }
 
     /// Ends a step, pauses as the throttle requires, and starts timing the next step.
@@ -37,6 +38,8 @@ impl<E: Env> Store<E> {
             if self.maintenance_is_urgent() { 0 } else { self.maintenance_throttle().pause_ns(busy_ns) };
         if pause_ns > 0 {
             self.0.env.sleep(pause_ns).await;
+        } else {
+            timer.slice.step(&self.0.env).await;
         }
         timer.started_ns = self.0.env.mono_ns();
         let mut stats = self.0.maintenance.get();
