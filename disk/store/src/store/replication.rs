@@ -284,17 +284,17 @@ impl<E: Env> Store<E> {
             (committed, incomplete_since, released_extents, before)
         };
         let incomplete_since = Some(incomplete_since).filter(|_| reached.is_none());
-        let with_scrub_progress = self.mark(pg, reached.unwrap_or(committed), incomplete_since);
+        let marked = self.mark(pg, reached.unwrap_or(committed), incomplete_since);
         if let Some(reached) = reached {
             let mut state = self.pg(pg).borrow_mut();
             (state.incomplete_since, state.seq, state.may_commit) = (None, reached, reached);
         }
-        let with_scrub_progress = with_scrub_progress.wait().await;
+        let marked = marked.wait().await;
         // This drive does not know whether other drives kept these records. A waiter frees its body
         // when it is failed, so fail it only now: until the mark is written, a restart would
         // recover the record.
         before.fail();
-        with_scrub_progress?;
+        marked?;
         for (body, extents) in released_extents {
             self.release(self.0.pins.drop_body(body, extents));
         }
