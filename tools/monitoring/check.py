@@ -230,7 +230,7 @@ def server(scenario):
     scenario.expect("damaged body", "Corruption ServerErrors")
     stop()
     resource.prlimit(one.process.pid, resource.RLIMIT_FSIZE, (1, 1))
-    scenario.expect("writes fail", "WriteErrors", allowed="Corruption ServerErrors Throttling")
+    scenario.expect("writes fail", "DriveDown WriteErrors", allowed="Corruption ServerErrors Throttling")
 
 
 def capacity(scenario):
