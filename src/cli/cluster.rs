@@ -28,7 +28,7 @@ pub fn render_status(status: &ClusterStatus) -> String {
         "{}\n{}{}{}{}{}{}",
         summary_line(status),
         redundancy(status),
-        render_erasure(&status.erasure, status.pgs_unevacuated),
+        render_erasure(&status.erasure, status.pgs_unevacuated) + &render_backfills(status),
         usable
             .map(|bytes| format!("space: {} usable after redundancy\n", print_size(bytes)))
             .unwrap_or_default(),
@@ -36,6 +36,20 @@ pub fn render_status(status: &ClusterStatus) -> String {
         affected(status),
         drive_table(&status.drives)
     )
+}
+
+/// Renders the progress of the running backfills, if there are any.
+pub(super) fn render_backfills(status: &ClusterStatus) -> String {
+    let Some(percent) = status.backfill_percent else { return String::new() };
+    let mut text = format!("backfill: the running copies of PGs are {percent} % done");
+    if let Some(seconds) = status.backfill_eta_seconds {
+        let left = humantime::format_duration(std::time::Duration::from_secs(seconds));
+        let _ = write!(text, ", with about {left} left");
+    }
+    if status.pgs_misplaced > 0 {
+        let _ = write!(text, "; {} to move in all", counted(status.pgs_misplaced as u64, "PG", "PGs"));
+    }
+    text + "\n"
 }
 
 /// Renders how objects are stored, and which failures they survive.

@@ -259,12 +259,15 @@ pub fn render_plan(plan: &ChangePlan) -> String {
             json!(drive.used_percent_after),
         ]);
     }
+    let time = match plan.seconds_min {
+        0 => String::new(),
+        seconds => format!(", in at least {}", humantime::format_duration(Duration::from_secs(seconds))),
+    };
     format!(
-        "would copy {} of {} replicas, about {}, in at least {}; afterwards:\n{}{}",
+        "would copy {} of {} replicas, about {}{time}; afterwards:\n{}{}",
         plan.replicas_copied,
         plan.replicas_total,
         print_size(plan.copied_bytes),
-        humantime::format_duration(Duration::from_secs(plan.seconds_min)),
         render_redundancy(
             &plan.settings,
             plan.drives.iter().filter(|drive| drive.pgs_after > 0).count(),

@@ -112,20 +112,7 @@ pub(super) fn render_erasure(status: &ErasureStatus, pgs_unevacuated: usize) -> 
             _ => writeln!(text),
         };
     }
-    if status.repair_bytes > 0 {
-        let _ = write!(text, "repair: {} of fragments to rebuild or move", print_size(status.repair_bytes));
-        if let Some(seconds) = status.repair_eta_seconds {
-            let (rate, eta) = (
-                print_size(status.repair_bytes_per_second),
-                humantime::format_duration(Duration::from_secs(seconds)),
-            );
-            let _ = write!(text, ", at {rate}/s; about {eta} left");
-        }
-        text.push('\n');
-    }
-    if status.unconverted_bytes > 0 {
-        let _ = writeln!(text, "re-encoding: {} left", print_size(status.unconverted_bytes));
-    }
+    text += &render_repairs(status);
     if pgs_unevacuated > 0 && status.margin.is_some() {
         let _ =
             writeln!(text, "removal: {pgs_unevacuated} PGs may still have fragments on the leaving drives");
@@ -135,6 +122,29 @@ pub(super) fn render_erasure(status: &ErasureStatus, pgs_unevacuated: usize) -> 
         let hint =
             "they wait for a drive that is up, in sync and has space; see `stria drive replace` and `add`";
         let _ = writeln!(text, "warning: {problem}\nhint: {hint}");
+    }
+    text
+}
+
+/// Renders the progress of rebuilds, moves and conversions.
+pub(super) fn render_repairs(status: &ErasureStatus) -> String {
+    let mut text = String::new();
+    let rate = status.repair_bytes_per_second;
+    let mut line = |label: &str, bytes: u64, what: &str| {
+        let _ = write!(text, "{label}: {} of fragments {what}", print_size(bytes));
+        if rate > 0 {
+            let left = humantime::format_duration(Duration::from_secs(bytes.div_ceil(rate)));
+            let _ = write!(text, ", at {}/s; about {left} left", print_size(rate));
+        }
+        text.push('\n');
+    };
+    if status.rebuild_bytes > 0 {
+        line("rebuild", status.rebuild_bytes, "to restore");
+    } else if status.repair_bytes > 0 {
+        line("repair", status.repair_bytes, "to move");
+    }
+    if status.unconverted_bytes > 0 {
+        let _ = writeln!(text, "re-encoding: {} left", print_size(status.unconverted_bytes));
     }
     text
 }
@@ -159,11 +169,16 @@ mod tests {
         };
         expect![[r#"
             erasure-coded objects: 10 GiB, 3 GiB degraded; 1 GiB WITHOUT REDUNDANCY
-            repair: 900 MiB of fragments to rebuild or move, at 10 MiB/s; about 1m 30s left
+            repair: 900 MiB of fragments to move, at 10 MiB/s; about 1m 30s left
             removal: 5 PGs may still have fragments on the leaving drives
             warning: no drive can take 100 MiB of missing fragments
             hint: they wait for a drive that is up, in sync and has space; see `stria drive replace` and `add`
         "#]]
         .assert_eq(&render_erasure(&ErasureStatus::from(&stats), 5));
+        let stats = ErasureStats { rebuild_bytes: 200 << 20, ..stats };
+        assert_eq!(
+            render_repairs(&ErasureStatus::from(&stats)),
+            "rebuild: 200 MiB of fragments to restore, at 10 MiB/s; about 20s left\n"
+        );
     }
 }

@@ -20,6 +20,7 @@ use stria_placement::{DriveId, DriveName, DriveNames};
 
 use crate::{
     cluster,
+    erasure::render_repairs,
     output::{Outcome, Report},
     reclaimable,
     target::Target,
@@ -66,6 +67,8 @@ struct StoreStatus {
     drives: usize,
     /// The descriptions of the background work that is running.
     running_jobs: Vec<String>,
+    /// The progress of rebuilds, moves and backfills, with the time that they still need.
+    recovery: Vec<String>,
     problems: Vec<Problem>,
 }
 
@@ -106,6 +109,7 @@ pub(super) fn run(target: &Target) -> Outcome {
     let buckets = usage.as_ref().map(|usage| &usage.buckets);
     problems.extend(buckets.and_then(|all| reclaimable::upload_problem(all)));
     let free_bytes = usage.as_ref().map(|usage| usage.volumes.iter().map(|volume| volume.free_bytes).sum());
+    let recovery = cluster.as_ref().map(|it| render_repairs(&it.erasure) + &cluster::render_backfills(it));
     let status = StoreStatus {
         usable_bytes: cluster.as_ref().map(|cluster| cluster.usable_bytes).or(free_bytes),
         buckets: buckets.map(Vec::len),
@@ -117,6 +121,7 @@ pub(super) fn run(target: &Target) -> Outcome {
             .map_or(health.drives_up.unwrap_or(1), |it| it.count_drives(|drive| drive.is_up)),
         drives: cluster.as_ref().map_or(drives.len().max(1), |it| it.drives.len()),
         running_jobs: jobs.iter().filter(|job| job.state == "running").map(describe).collect(),
+        recovery: recovery.iter().flat_map(|text| text.lines()).map(str::to_owned).collect(),
         health: store_health(health.status, cluster.as_ref(), &jobs),
         version: health.version,
         problems,
@@ -200,6 +205,7 @@ fn render(status: &StoreStatus, cluster: Option<&ClusterStatus>, local: &[LocalD
     if !status.running_jobs.is_empty() {
         text += &format!("running: {}\n", status.running_jobs.join(", "));
     }
+    text.extend(status.recovery.iter().flat_map(|line| [line.as_str(), "\n"]));
     match status.problems.is_empty() {
         true => text + "\nNothing needs attention.",
         false => text + "\n" + &String::from_iter(status.problems.iter().map(Problem::to_string)),

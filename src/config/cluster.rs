@@ -73,8 +73,8 @@ pub struct ClusterConfig {
     pub weight: u16,
     /// Whether to bootstrap a cluster from this standalone store.
     pub bootstraps: bool,
-    /// Maximum backfill rate into each drive during rebalancing, in bytes per second.
-    pub rebalance_bytes_per_s: u64,
+    /// Maximum rate of rebuilds and moves into each drive, in bytes per second.
+    pub rebalance_bytes_per_s: Option<u64>,
     /// The timing and batching of Raft.
     pub raft: RaftTuning,
     /// The suspicion level at which a Raft leader on this host marks a drive down.
@@ -202,7 +202,7 @@ pub(super) fn read(
             write: level(read, "write-consistency", WriteConsistency::parse, WriteConsistency::NAMES)?,
         },
         async_lag_max: Duration::from_millis(read.count("async-lag-ms")?),
-        rebalance_bytes_per_s: read.size("rebalance-rate")?.expect("it has a default"),
+        rebalance_bytes_per_s: read.size("rebalance-rate")?,
         raft: raft(read)?,
         phi_threshold: read.count("phi-threshold")? as u8,
         secret,

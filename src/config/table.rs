@@ -414,8 +414,8 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "rebalance-rate",
         "SIZE",
         Kind::Size { min: MIB, max: 1 << 40 },
-        "200M",
-        "Maximum bytes per second that each drive of this host receives when rebalancing moves PGs to it, unless the cluster has a rate of its own",
+        "",
+        "Maximum bytes per second that each drive of this host receives from rebuilds and rebalancing, unless the cluster has a rate of its own. Without a rate, they use the capacity that clients leave",
     ),
     row(
         "read-consistency",

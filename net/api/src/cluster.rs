@@ -59,6 +59,10 @@ pub struct ClusterStatus {
     pub erasure: ErasureStatus,
     /// Number of PGs that may still have fragments on drives that are being removed.
     pub pgs_unevacuated: usize,
+    /// The percentage of their rows that the running backfills have copied; `None` without any.
+    pub backfill_percent: Option<u64>,
+    /// The time that the slowest running backfill still needs, if that is known.
+    pub backfill_eta_seconds: Option<u64>,
     /// The bytes of large objects that still fit, after redundancy.
     pub usable_bytes: u64,
     /// Whether the reporting host serves only reads, because it lacks a quorum.

@@ -25,6 +25,9 @@ pub struct ErasureStatus {
     pub repair_bytes_per_second: u64,
     /// The time that `repair_bytes` take at that rate; `None` if either is 0.
     pub repair_eta_seconds: Option<u64>,
+    /// The part of `repair_bytes` that restores redundancy, and goes first.
+    #[serde(default)]
+    pub rebuild_bytes: u64,
     /// The bytes of the fragments that cannot be rebuilt or moved, because no drive can take them.
     pub unplaced_bytes: u64,
     /// The bytes of the objects that are known to wait for another profile.
@@ -55,6 +58,7 @@ impl From<&ErasureStats> for ErasureStatus {
             repair_bytes,
             repair_bytes_per_second: rate,
             repair_eta_seconds: (repair_bytes > 0 && rate > 0).then(|| repair_bytes.div_ceil(rate)),
+            rebuild_bytes: stats.rebuild_bytes,
             unplaced_bytes: stats.unplaced_bytes,
             unconverted_bytes: stats.unconverted_bytes,
             fragments: stats.fragments,

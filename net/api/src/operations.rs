@@ -108,7 +108,7 @@ pub struct ChangePlan {
     pub replicas_total: usize,
     /// The bytes to copy, estimated from the mean size of a replica.
     pub copied_bytes: u64,
-    /// The time that the busiest drive needs for its share at the rebalance rate.
+    /// The time that the busiest drive needs for its share at the rebalance rate; 0 without one.
     pub seconds_min: u64,
     /// The settings afterwards.
     pub settings: ClusterSettings,

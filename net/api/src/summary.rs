@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use stria_base::space::FULL_PERCENT;
 use stria_placement::{
-    ClusterMap, DEFAULT_WEIGHT, Drive, DriveId, DriveState, ErasureStats, PgMapping, min_replicas,
-    misplaced_pgs,
+    BackfillStats, ClusterMap, DEFAULT_WEIGHT, Drive, DriveId, DriveState, ErasureStats, PgMapping,
+    min_replicas, misplaced_pgs,
 };
 use stria_supervisor::{
     DriveStats,
@@ -29,6 +29,8 @@ pub fn summarize(
         ..drive_status(map, *id, drive, stats.get(id))
     });
     let (redundancy, unavailable_pgs) = (RedundancySummary::of(map, stats), unavailable_pgs(map));
+    let backfill =
+        stats.values().map(|stats| stats.backfill).fold(BackfillStats::default(), BackfillStats::merge);
     ClusterStatus {
         leader: leader.map(|leader| leader.0),
         is_rebalance_paused: map.rebalance_paused,
@@ -53,6 +55,8 @@ pub fn summarize(
         settings: map.into(),
         erasure: (&ErasureStats::sum(stats.values().map(|stats| &stats.erasure))).into(),
         pgs_unevacuated: map.unevacuated_pgs(),
+        backfill_percent: (100 * backfill.rows_done).checked_div(backfill.rows),
+        backfill_eta_seconds: backfill.seconds_left,
         usable_bytes: stria_supervisor::space::usable_bytes(map, stats),
         ..ClusterStatus::default()
     }

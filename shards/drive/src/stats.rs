@@ -15,6 +15,7 @@ pub fn shard_stats<E: Env>(store: &Store<E>, cluster: &Cluster<E>) -> DriveStats
     DriveStats {
         flush_us: store.flush_ns().map(|ns| ns / 1_000),
         pgs_backfilling: lag.backfilling_pgs,
+        backfill: lag.backfill,
         lagging_replicas: lag.lagging_replicas,
         is_full: store.space_level() != SpaceLevel::All,
         used_bytes: store.bytes_in_use(),

@@ -119,6 +119,8 @@ pub(crate) const APPLY_RETRY: Duration = secs(1);
 /// Delay before a failed log fetch or backfill is retried, and between checks of the catch-up after
 /// a discarded WAL tail.
 pub(crate) const RECOVERY_RETRY: Duration = ms(100);
+/// Recovery gives way to clients for this long after their last request.
+pub(crate) const CLIENT_ACTIVITY: Duration = secs(2);
 /// Bounds of the delay before a backfill that ran out of space is retried.
 pub(crate) const FULL_BACKFILL_RETRY_MIN: Duration = secs(2);
 pub(crate) const FULL_BACKFILL_RETRY_MAX: Duration = secs(30);
@@ -194,7 +196,11 @@ pub(crate) const ERASURE_TICK: Duration = ms(500);
 pub(crate) const ERASURE_AUDIT: Duration = secs(86_400);
 /// Delay before a holder asks again about a fragment that it may not delete yet.
 pub(crate) const FRAGMENT_CHECK_RETRY: Duration = secs(3);
-/// Delay before a failed repair, conversion or cancellation is retried.
+/// Shortest delay before a failed repair is retried. Less urgent repairs run meanwhile.
+pub(crate) const FAILED_REPAIR_PAUSE: Duration = secs(1);
+/// Delay from a failover to the scan for lost releases, for each fragment that the scan must read.
+pub(crate) const FAILOVER_SCAN_PER_FRAGMENT: Duration = ms(10);
+/// Delay before a failed conversion or cancellation is retried.
 pub(crate) const REPAIR_RETRY: Duration = secs(5);
 /// Shortest delay before a body that could not be decoded from corrupt fragments is tried again.
 pub(crate) const SALVAGE_RETRY: Duration = secs(3_600);

@@ -297,7 +297,7 @@ fn cluster_join(shard: &ShardState, plan: &ShardPlan) -> Option<ClusterJoin<Linu
         is_new: incarnation == 1,
         frames_at_start: 0,
         log_bytes_max: plan.shares.pg_log,
-        backfill_bytes_per_s: (cluster.rebalance_bytes_per_s / u64::from(plan.shards)).max(1),
+        rebalance_bytes_per_s: cluster.rebalance_bytes_per_s,
         backfill_page_keys: stria_pg::KEYS_PER_PAGE,
         async_lag_max: cluster.async_lag_max,
     };

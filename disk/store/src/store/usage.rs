@@ -125,6 +125,12 @@ impl<E: Env> Store<E> {
         self.pg(pg).borrow().usage.sums.clone()
     }
 
+    /// The number of rows in one PG of this shard.
+    #[must_use]
+    pub fn rows_in_pg(&self, pg: stria_base::PgId) -> u64 {
+        self.pg(pg).borrow().rows
+    }
+
     /// Estimates the bytes that each replica of a PG stores: its rows, and their bodies unless those
     /// are erasure coded. It is 0 only without rows, and `None` while the PG's runs are loading.
     #[must_use]

@@ -205,6 +205,8 @@ pub struct ErasureStats {
     pub repair_bytes: u64,
     /// The recent rate of those repairs, in bytes per second.
     pub repair_bytes_per_s: u64,
+    /// The part of `repair_bytes` that restores redundancy.
+    pub rebuild_bytes: u64,
     /// The bytes of the fragments that should be rebuilt or moved, but for which there is no drive.
     pub unplaced_bytes: u64,
     /// The bytes of the bodies that are known to be in another form than their bucket asks for.
@@ -229,6 +231,10 @@ pub struct ErasureCounters {
     pub converted_bytes: u64,
     /// The number of unused fragments that were deleted.
     pub deleted_fragments: u64,
+    /// The number of layouts that surveys and repairs have read.
+    pub scanned_layouts: u64,
+    /// The number of fragment rows that scans for orphans have read.
+    pub scanned_fragments: u64,
 }
 
 impl ErasureStats {
@@ -327,6 +333,7 @@ impl ErasureStats {
         self.degraded_bytes += other.degraded_bytes;
         self.unreadable_bodies += other.unreadable_bodies;
         self.repair_bytes += other.repair_bytes;
+        self.rebuild_bytes += other.rebuild_bytes;
         self.repair_bytes_per_s += other.repair_bytes_per_s;
         self.unplaced_bytes += other.unplaced_bytes;
         self.unconverted_bytes += other.unconverted_bytes;
@@ -336,5 +343,7 @@ impl ErasureStats {
         self.counters.repaired_bytes += other.counters.repaired_bytes;
         self.counters.converted_bytes += other.counters.converted_bytes;
         self.counters.deleted_fragments += other.counters.deleted_fragments;
+        self.counters.scanned_layouts += other.counters.scanned_layouts;
+        self.counters.scanned_fragments += other.counters.scanned_fragments;
     }
 }

@@ -8,6 +8,7 @@
 //! Everything here is a value or a pure function: there is no I/O and no clock. Only
 //! [`version_max`] depends on the environment of the process, and no change of the map does.
 
+mod backfill_stats;
 mod balance;
 mod erasure;
 mod forecast;
@@ -25,6 +26,7 @@ mod sync;
 mod topology;
 mod version;
 
+pub use backfill_stats::BackfillStats;
 pub use balance::{PgSizes, PlacementException, REPORTED_PG_BYTES_MIN, plan_exceptions};
 pub use erasure::{
     BodyForm, BucketErasure, ErasureChange, ErasureCounters, ErasureState, ErasureStats, Evacuation, MARGINS,

@@ -23,8 +23,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 use stria_base::SpaceUsage;
 use stria_placement::{
-    ClusterGeneration, Drive, DriveId, DurablePosition, ErasureStats, HostId, PgSizes, RaftPosition,
-    version_max,
+    BackfillStats, ClusterGeneration, Drive, DriveId, DurablePosition, ErasureStats, HostId, PgSizes,
+    RaftPosition, version_max,
 };
 
 use crate::{CallLoad, MonoTime, StateDigests, clock::ClockOffset};
@@ -135,6 +135,9 @@ pub struct DriveStats {
     pub round_trip_us: Option<u64>,
     /// Number of this drive's PG replicas that are still being backfilled.
     pub pgs_backfilling: u64,
+    /// The progress of those backfills that are running.
+    #[serde(skip_serializing_if = "BackfillStats::is_idle")]
+    pub backfill: BackfillStats,
     /// Number of replicas on other drives that lag far behind a primary on this drive.
     pub lagging_replicas: u64,
     /// Whether any shard is out of space for new objects.
@@ -190,6 +193,7 @@ impl DriveStats {
             stalled_ms: self.stalled_ms.max(other.stalled_ms),
             round_trip_us: self.round_trip_us.max(other.round_trip_us),
             pgs_backfilling: self.pgs_backfilling + other.pgs_backfilling,
+            backfill: self.backfill.merge(other.backfill),
             lagging_replicas: self.lagging_replicas + other.lagging_replicas,
             is_full: self.is_full || other.is_full,
             used_bytes: self.used_bytes + other.used_bytes,

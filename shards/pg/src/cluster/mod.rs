@@ -18,7 +18,9 @@ use bytes::Bytes;
 use stria_base::PgId;
 use stria_engine::Engine;
 use stria_env::{Env, sync::race};
-use stria_placement::{ClusterMap, DriveId, PgReport, PgSizes, REPORTED_PG_BYTES_MIN, SyncReport};
+use stria_placement::{
+    BackfillStats, ClusterMap, DriveId, PgReport, PgSizes, REPORTED_PG_BYTES_MIN, SyncReport,
+};
 use stria_store::Replicator;
 
 pub(crate) use self::client::ClusterClient;
@@ -47,6 +49,8 @@ pub struct ReplicationLag {
     /// Number of local replicas that are recovering, need a backfill, or have not caught up since
     /// they discarded a corrupt WAL tail.
     pub backfilling_pgs: u64,
+    /// The progress of the running backfills of local replicas.
+    pub backfill: BackfillStats,
     /// Number of live replicas on other drives that have not caught up with this shard's primaries.
     pub lagging_replicas: u64,
     /// Number of records that the slowest replica lacks, summed over this shard's primaries.
@@ -337,8 +341,11 @@ impl<E: Env> Cluster<E> {
     #[must_use]
     pub fn lag(&self) -> ReplicationLag {
         let (shard, own) = (&self.0.shard, self.drive());
-        let mut lag =
-            ReplicationLag { log_bytes: shard.log.borrow().bytes() as u64, ..ReplicationLag::default() };
+        let mut lag = ReplicationLag {
+            backfill: self.0.recovery.backfill_stats(),
+            log_bytes: shard.log.borrow().bytes() as u64,
+            ..ReplicationLag::default()
+        };
         for pg in shard.activity.unsettled() {
             let replica = shard.replica(pg);
             let (peering, progress) = (&replica.peering, replica.peering.progress());

@@ -224,7 +224,7 @@ async fn on_drive_request<E: Env>(plane: &DataPlane<E>, from: DriveId, request: 
             respond::<ReportFragmentDamage>(Ok(()))
         }
         Request::ReserveRebuildRate(request) => {
-            respond::<ReserveRebuildRate>(plane.holder.reserve_rate(&request))
+            respond::<ReserveRebuildRate>(plane.holder.reserve_rate(&request).await)
         }
         Request::FreezeCredit(request) => respond::<FreezeCredit>(Ok(plane.limits.freeze(request).await)),
         Request::GrantCredit(request) => {

@@ -8,24 +8,29 @@
 
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
-use stria_base::{ByteThrottle, PgId, VolumeId};
+use futures_util::{StreamExt, stream};
+use stria_base::{MIB, PgId, VolumeId};
 use stria_engine::{
     EngineError,
     calls::{GetLayout, LayoutLocator, Operation, ReplaceBody},
     large_bodies::LargeBody,
     layout::FragmentSet,
 };
-use stria_env::Env;
+use stria_env::{Env, TimeSlice};
 use stria_placement::{DriveId, ErasureProfile, Fullness, space_of};
 use stria_store::StoreError;
 
-use super::ErasureMaintenance;
+use super::{ErasureMaintenance, dispatch::ANY_REBUILD};
 use crate::{
     BodySink,
     body::PinnedBody,
-    fragments::placement::Urgency,
     timeouts::{self, Clock},
 };
+
+/// Largest number of bodies that a shard converts at the same time.
+const CONCURRENT_CONVERSIONS: usize = 8;
+/// The memory with which a conversion reads and writes a body, in bytes.
+const CONVERSION_BYTES: u64 = 4 * MIB;
 
 /// Says what a scan of a PG does with the bodies that are in the wrong form.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,7 +51,6 @@ enum Conversion {
 
 impl<E: Env> ErasureMaintenance<E> {
     pub(super) async fn run_conversions(self: Rc<Self>) {
-        let throttle = ByteThrottle::new(self.shard.rebalance_rate());
         loop {
             self.shard.env.next_period(timeouts::ERASURE_TICK).await;
             self.resume_recovered_pgs().await;
@@ -54,7 +58,7 @@ impl<E: Env> ErasureMaintenance<E> {
                 let topology = self.shard.map().topology;
                 // A body that is written during the scan may ask for an earlier one than this.
                 self.plane.layouts.update(pg, |state| state.convert_at = Duration::MAX);
-                let remaining = self.scan(pg, pass, &throttle).await;
+                let remaining = self.scan(pg, pass).await;
                 self.record_pass(pg, pass, topology, remaining);
             }
         }
@@ -89,9 +93,7 @@ impl<E: Env> ErasureMaintenance<E> {
         {
             return Some((*pg, Pass::Count));
         }
-        let is_rebuilding = serving().any(|(_, state)| {
-            matches!(state.tally.urgency, Some(Urgency::Rebuild(_))) && state.repair_at <= now
-        });
+        let is_rebuilding = self.queue.borrow().count_running(ANY_REBUILD) > 0;
         let due = serving().find(|(_, state)| state.convert_at <= now);
         due.filter(|_| !map.rebalance_paused && !is_rebuilding).map(|(pg, _)| (*pg, Pass::Convert))
     }
@@ -125,12 +127,7 @@ impl<E: Env> ErasureMaintenance<E> {
     }
 
     /// Scans the bodies of `pg`, and returns the bytes that remain unconverted, by bucket id.
-    async fn scan(
-        &self,
-        pg: PgId,
-        pass: Pass,
-        throttle: &ByteThrottle,
-    ) -> Result<BTreeMap<u64, u64>, EngineError> {
+    async fn scan(&self, pg: PgId, pass: Pass) -> Result<BTreeMap<u64, u64>, EngineError> {
         let (env, mut cursor, mut remaining) = (&self.shard.env, Box::default(), BTreeMap::new());
         let has_coded_bodies =
             self.plane.layouts.update(pg, |state| state.tally.stats.margin().is_some() || state.is_stale);
@@ -138,22 +135,33 @@ impl<E: Env> ErasureMaintenance<E> {
             return Ok(remaining);
         }
         while let Some(page) = self.shard.engine.next_large_bodies(pg, &mut cursor).await? {
-            for body in page {
-                if !self.shard.is_serving(pg) {
-                    return Err(EngineError::WrongShard);
+            if !self.shard.is_serving(pg) {
+                return Err(EngineError::WrongShard);
+            }
+            let mut slice = TimeSlice::start(env);
+            let mut conversions = Vec::new();
+            let mut unconverted = Vec::new();
+            for body in &page {
+                match self.decide(body).await? {
+                    Conversion::NotNeeded => {}
+                    Conversion::Now(profile) if pass == Pass::Convert => conversions.push((body, profile)),
+                    Conversion::Now(_) | Conversion::Later => unconverted.push(body),
                 }
-                let is_unconverted = match self.decide(&body).await? {
-                    Conversion::NotNeeded => false,
-                    Conversion::Now(profile)
-                        if pass == Pass::Convert && !self.shard.map().rebalance_paused =>
-                    {
-                        self.convert(&body, profile, throttle).await.is_err()
-                    }
-                    Conversion::Now(_) | Conversion::Later => true,
-                };
-                if is_unconverted {
-                    *remaining.entry(body.locator.bucket.0).or_default() += body.bytes;
-                }
+                slice.step(env).await;
+            }
+            // Concurrent conversions to replicas would all count on the same free space.
+            let are_all_coded = conversions.iter().all(|(_, profile)| profile.is_some());
+            let mut failures =
+                stream::iter(conversions)
+                    .map(|(body, profile)| async move {
+                        self.convert(body, profile).await.is_err().then_some(body)
+                    })
+                    .buffer_unordered(if are_all_coded { CONCURRENT_CONVERSIONS } else { 1 });
+            while let Some(failure) = failures.next().await {
+                unconverted.extend(failure);
+            }
+            for body in unconverted {
+                *remaining.entry(body.locator.bucket.0).or_default() += body.bytes;
             }
             env.sleep_for(timeouts::SCAN_YIELD).await;
         }
@@ -189,13 +197,14 @@ impl<E: Env> ErasureMaintenance<E> {
         GetLayout(LayoutLocator { pg: body.locator.pg, body: body.id }).run(&self.shard.engine).await
     }
 
-    async fn convert(
-        &self,
-        body: &LargeBody,
-        profile: Option<ErasureProfile>,
-        throttle: &ByteThrottle,
-    ) -> Result<(), EngineError> {
+    async fn convert(&self, body: &LargeBody, profile: Option<ErasureProfile>) -> Result<(), EngineError> {
         let (env, pg) = (&self.shard.env, body.locator.pg);
+        let transfer = self.conversions.begin(CONVERSION_BYTES).await;
+        // The cluster or the bucket may have changed while the body was waiting.
+        let is_wanted = self.decide(body).await? == Conversion::Now(profile);
+        if !is_wanted || !self.shard.is_serving(pg) || self.shard.map().rebalance_paused {
+            return Err(EngineError::LayoutChanged);
+        }
         // Replicas take more space than fragments, so this is a background move like a backfill.
         let is_full =
             |drive: &DriveId| space_of(&self.shard.map(), *drive).fullness >= Fullness::BackfillFull;
@@ -206,7 +215,6 @@ impl<E: Env> ErasureMaintenance<E> {
             // The map lags by seconds, in which conversions can fill a small drive.
             self.shard.store().check_backfill_space(body.bytes)?;
         }
-        throttle.set_rate(self.shard.rebalance_rate());
         let source = PinnedBody::open(&self.router, pg, &body.row, body.id).await?;
         let sink =
             BodySink::for_conversion(&self.router.pg_client(), &body.locator, body.bytes, profile).await?;
@@ -222,7 +230,9 @@ impl<E: Env> ErasureMaintenance<E> {
                 .entry(body.locator.bucket.0)
                 .and_modify(|bytes| *bytes = bytes.saturating_sub(body.bytes).max(1));
         });
-        env.sleep(throttle.pause_ns(env.mono_ns(), body.bytes)).await;
+        transfer.finish(body.bytes);
+        drop(source);
+        env.sleep_for(self.shard.charge_rebalance_rate(body.bytes).await).await;
         Ok(())
     }
 }

@@ -1,22 +1,22 @@
 //! Background maintenance of erasure-coded bodies, on the primary of each PG.
 //!
-//! Three tasks run on every shard, so that a long piece of work in one never delays the others:
+//! Four tasks run on every shard, so that a long piece of work in one never delays the others:
 //!
 //! | Task | Work |
 //! |---|---|
 //! | Tracking | Notices changes of the cluster, removes the layouts of deleted bodies (`reaper`) |
-//! | Repair | Walks the layouts of a PG (`survey`), and rebuilds or moves fragments (`repair`) |
+//! | Survey | Walks the layouts of each PG, and counts and queues what needs repair (`survey`, `queue`) |
+//! | Repair | Starts the queued repairs (`dispatch`), which rebuild or move fragments (`repair`) |
 //! | Conversion | Rewrites bodies that are not in the form that their bucket asks for (`convert`) |
 //!
-//! There is no queue of repairs. A survey only counts, and remembers the most urgent repair of its
-//! PG. The PG with the most urgent one is then walked again, and all its repairs of that urgency
-//! are carried out. The least redundant bodies thus go first, with memory for only one page of
-//! layouts.
+//! Repairs begin with a survey's first finding. The survey runs ahead of them, and whenever it
+//! finds a less redundant body, that goes first. A [`Pacer`] decides how many repairs run at once.
 
 mod convert;
+mod dispatch;
+mod queue;
 mod reaper;
 mod repair;
-mod schedule;
 mod survey;
 
 use std::{
@@ -29,19 +29,25 @@ use std::{
 
 use stria_base::{DataId, PgId};
 use stria_engine::keys::{RESERVED_BUCKET, kind};
-use stria_env::{Env, sync::join_all};
+use stria_env::{
+    Env,
+    sync::{Notify, join_all},
+};
 use stria_placement::{
     ClusterMap, Drive, DriveId, DriveState, ErasureChange, ErasureStats, MapChange, RecoveryPhase,
 };
 
-use self::schedule::{NextWalk, WalkSchedule};
+use self::{
+    dispatch::ANY_REBUILD,
+    queue::{BodyRange, RepairQueue},
+};
 use crate::{
     Cluster, Router,
     cluster::DataPlane,
     fragments::{ErasureOptions, PgLayouts},
     peering::Epoch,
     rpc::{ErasureReport, GetErasureReport},
-    shard::Shard,
+    shard::{Pacer, Priority, Shard},
     timeouts::{self, Clock},
 };
 
@@ -61,6 +67,15 @@ pub struct ErasureMaintenance<E: Env> {
     failed_salvages: RefCell<BTreeMap<DataId, Duration>>,
     /// The recovered PGs whose retired rows this primary has recomputed, with the epoch of that.
     recomputed: RefCell<BTreeMap<PgId, Epoch>>,
+    /// Notified when a change of the cluster has made surveys due.
+    surveys_due: Notify,
+    queue: RefCell<RepairQueue>,
+    /// Notified when repairs are queued or have ended.
+    queue_changed: Notify,
+    critical_rebuilds: Pacer<E>,
+    rebuilds: Pacer<E>,
+    moves: Pacer<E>,
+    conversions: Pacer<E>,
 }
 
 impl<E: Env> ErasureMaintenance<E> {
@@ -77,6 +92,13 @@ impl<E: Env> ErasureMaintenance<E> {
         let this = Rc::new(Self {
             router: router.clone(),
             shard: plane.shard.clone(),
+            surveys_due: Notify::default(),
+            queue: RefCell::default(),
+            queue_changed: Notify::default(),
+            critical_rebuilds: Pacer::new(plane.shard.clone(), Priority::Critical),
+            rebuilds: Pacer::new(plane.shard.clone(), Priority::Normal),
+            moves: Pacer::new(plane.shard.clone(), Priority::Low),
+            conversions: Pacer::new(plane.shard.clone(), Priority::Normal),
             plane,
             map,
             drive_changes,
@@ -88,6 +110,7 @@ impl<E: Env> ErasureMaintenance<E> {
         env.spawn(this.plane.collector.clone().run());
         env.spawn(this.plane.collector.clone().run_scans());
         env.spawn(this.clone().run_tracking());
+        env.spawn(this.clone().run_surveys());
         env.spawn(this.clone().run_repairs());
         env.spawn(this.clone().run_conversions());
         Some(this)
@@ -151,6 +174,7 @@ impl<E: Env> ErasureMaintenance<E> {
         loop {
             self.shard.env.next_period(timeouts::ERASURE_TICK).await;
             self.measure_repair_rate(&mut samples);
+            self.shard.peers.transport().sample_clients();
             let roles_version = self.shard.activity.roles_version();
             if tracked_version.replace(roles_version) != Some(roles_version) {
                 self.track_primaries();
@@ -172,7 +196,7 @@ impl<E: Env> ErasureMaintenance<E> {
     /// without repairs starts over, so that idle time does not lower the rate.
     fn measure_repair_rate(&self, samples: &mut VecDeque<(Duration, u64)>) {
         let (now, bytes) = (self.shard.env.now(), self.plane.fragments.counters.borrow().repaired_bytes);
-        let is_idle = !self.plane.layouts.summary().has_repairs;
+        let is_idle = self.plane.layouts.summary().stats.repair_bytes == 0;
         samples.retain(|(at, _)| !is_idle && now < *at + timeouts::REPAIR_RATE_WINDOW);
         let rate =
             samples.front().map_or(0.0, |(at, before)| (bytes - before) as f64 / (now - *at).as_secs_f64());
@@ -186,6 +210,8 @@ impl<E: Env> ErasureMaintenance<E> {
         let (now, options) = (self.shard.env.now(), self.plane.fragments.options.get());
         let mut pgs = self.plane.layouts.pgs_mut();
         pgs.retain(|pg, _| self.shard.replica(*pg).mapping().primary == self.shard.drive());
+        self.queue.borrow_mut().retain_pgs(|pg| pgs.contains_key(&pg));
+        let has_lost_drive = self.shard.map().drives.values().any(is_lost);
         for (pg, replica) in self.shard.replicas() {
             let (epoch, is_serving) = (replica.borrow().epoch(), replica.borrow().is_serving());
             let known = pgs.get(&pg).map(|state| state.epoch);
@@ -201,7 +227,13 @@ impl<E: Env> ErasureMaintenance<E> {
             if known.unwrap_or(0) + 1 != epoch {
                 state.reap_at = now + options.reader_grace;
             }
-            (state.epoch, state.is_stale, state.evacuated) = (epoch, true, None);
+            state.epoch = epoch;
+            state.evacuated = None;
+            state.request_survey();
+            self.surveys_due.notify_all();
+            if known.is_none() && has_lost_drive {
+                self.search_for_rebuilds(pg);
+            }
         }
     }
 
@@ -221,35 +253,30 @@ impl<E: Env> ErasureMaintenance<E> {
         self.down_since
             .replace_with(|since| down.map(|id| (id, since.get(&id).copied().unwrap_or(now))).collect());
         let convert_at = now + self.plane.fragments.options.get().conversion_age;
-        for state in self.plane.layouts.pgs_mut().values_mut() {
-            (state.is_stale, state.is_surveyed, state.survey_at, state.repair_at) = (true, false, now, now);
+        let has_lost_drive = map
+            .drives
+            .iter()
+            .any(|(id, drive)| is_lost(drive) && !before.drives.get(id).is_some_and(is_lost));
+        for (pg, state) in self.plane.layouts.pgs_mut().iter_mut() {
+            state.request_survey();
+            state.is_surveyed = false;
             state.convert_at = state.convert_at.min(convert_at);
-        }
-    }
-
-    async fn run_repairs(self: Rc<Self>) {
-        let (env, mut schedule) = (&self.shard.env, WalkSchedule::default());
-        loop {
-            let started = env.now();
-            let summary = self.plane.layouts.summary();
-            let next = if started < summary.survey_at && !summary.has_repairs {
-                NextWalk::Idle
-            } else {
-                let pgs = self.plane.layouts.pgs();
-                schedule.next(pgs.iter().filter(|(pg, _)| self.shard.is_serving(**pg)), started)
-            };
-            match next {
-                NextWalk::Idle => env.next_period(timeouts::ERASURE_TICK).await,
-                NextWalk::Repair(pg, urgency) => self.walk(pg, Some(urgency)).await,
-                NextWalk::Survey(pgs) => {
-                    for pg in pgs {
-                        self.walk(pg, None).await;
-                    }
-                    schedule.on_surveyed(started, env.now());
-                }
+            if has_lost_drive {
+                self.search_for_rebuilds(*pg);
             }
         }
+        self.surveys_due.notify_all();
     }
+
+    /// Lets the repairs of `pg` run ahead of its survey, which may have to wait for probes.
+    fn search_for_rebuilds(&self, pg: PgId) {
+        self.queue_repairs(pg, ANY_REBUILD, BodyRange::ALL);
+    }
+}
+
+/// Whether the fragments of a drive must be rebuilt.
+fn is_lost(drive: &Drive) -> bool {
+    !drive.is_up && matches!(drive.state, DriveState::Out | DriveState::Leaving)
 }
 
 impl<E: Env> Cluster<E> {

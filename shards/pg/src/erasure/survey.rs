@@ -1,10 +1,17 @@
-//! Walks the layouts of one PG: assesses each body, and carries out the repairs of one urgency.
+//! Surveys the layouts of a shard's PGs: assesses each body, and queues the repairs that it finds.
+//!
+//! The PGs take turns, page by page, so that a large one delays no other. A survey keeps its
+//! position for as long as the shard is the PG's primary. If the cluster changes meanwhile, the
+//! survey continues with the new map, and another one follows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    sync::Arc,
     time::Duration,
 };
 
+use futures_util::{StreamExt, stream};
 use stria_base::{DataId, PgId};
 use stria_engine::{
     EngineError, LayoutObserver,
@@ -12,46 +19,72 @@ use stria_engine::{
     keys::kind,
     layout::{Fragment, FragmentSet, Layout, PendingSet},
 };
-use stria_env::{Env, sync::join_all};
+use stria_env::{Env, TimeSlice, sync::race};
 use stria_erasure::Striping;
-use stria_placement::{ClusterMap, DriveId, DriveState};
+use stria_placement::{ClusterMap, DriveId, DriveState, ErasureStats};
 use stria_store::retired_key;
 
-use super::ErasureMaintenance;
+use super::{ErasureMaintenance, queue::BodyRange};
 use crate::{
     fragments::{
-        Tally, group_by_holder,
+        SurveyProgress, Tally, holder_of,
         placement::{Assessment, RepairPlanner, Urgency},
     },
     peering::Epoch,
-    rpc::{ErasureReport, FragmentDamage, ProbeFragments, UnreadableObject},
+    rpc::{ErasureReport, FragmentDamage, PeerShard, ProbeFragments, UnreadableObject},
     timeouts::{self, Clock},
 };
 
-/// Number of bodies that one shard repairs at the same time. Each holds one stripe in memory.
-const CONCURRENT_REPAIRS: usize = 4;
+/// Number of requests that a probe has in flight.
+const CONCURRENT_PROBES: usize = 64;
+/// One probe covers a page of layouts for this many drives, up to [`PROBE_PAGES_MAX`]. In a large
+/// cluster, it would otherwise need a request for each fragment.
+const DRIVES_PER_PROBE_PAGE: usize = 8;
+const PROBE_PAGES_MAX: usize = 16;
 /// A probe that takes longer than this waits for a holder that is stalled, not busy.
 const PROBE_WORK_MAX: Duration = Duration::from_millis(100);
 
-/// The progress of one walk.
-struct Walk {
+/// The fragments that their holders have reported as missing or corrupt.
+pub(super) type DamagedFragments = BTreeMap<Fragment, FragmentDamage>;
+
+/// A position in the layouts of a PG, and the findings up to it.
+pub(super) struct Walk {
     pg: PgId,
-    epoch: Epoch,
-    /// The count of drive changes when the walk began.
-    drive_changes: u64,
-    /// Repairs that are at least this urgent are carried out. `None` in a survey.
-    repairs: Option<Urgency>,
-    /// The holders whose fragments are not probed, with their incarnations.
-    verified: BTreeMap<DriveId, u64>,
-    /// The holders that lack fragments or did not respond to a probe.
-    doubtful: BTreeSet<DriveId>,
-    damaged: BTreeMap<Fragment, FragmentDamage>,
+    /// The last body that has been read.
+    pub(super) after: Option<DataId>,
+    /// The holders that were down or did not respond to a probe. They are not asked again.
+    silent: BTreeSet<DriveId>,
     tally: Tally,
-    has_failed_repair: bool,
     /// Whether the findings may change although nothing happens in the cluster.
     needs_another_look: bool,
-    /// The time spent waiting for stalled holders. It does not lengthen the pause after the walk.
+    /// The time spent waiting for stalled holders. It does not lengthen the pause after a survey.
     stalled: Duration,
+}
+
+impl Walk {
+    pub(super) fn new(pg: PgId, after: Option<DataId>) -> Self {
+        Self {
+            pg,
+            after,
+            silent: BTreeSet::new(),
+            tally: Tally::default(),
+            needs_another_look: false,
+            stalled: Duration::ZERO,
+        }
+    }
+}
+
+/// A walk over all layouts of a PG.
+struct Survey {
+    walk: Walk,
+    /// The epoch, the map and the count of drive changes when the survey began.
+    epoch: Epoch,
+    map: Arc<ClusterMap>,
+    drive_changes: u64,
+    /// The holders whose fragments are probed.
+    unverified: BTreeSet<DriveId>,
+    /// The duration of its steps so far.
+    elapsed: Duration,
 }
 
 /// A body that has current fragments and is not retired.
@@ -66,131 +99,197 @@ impl CodedLayout {
         Striping::new(self.layout.bytes, self.set.data, self.set.cell_log2).fragment_bytes()
     }
 
-    fn repair_bytes(&self, assessment: &Assessment) -> u64 {
-        assessment.plan.iter().flat_map(|plan| plan.holders.iter().flatten()).count() as u64
-            * self.fragment_bytes()
+    /// Returns the statistics of this body alone.
+    pub(super) fn stats(&self, assessment: &Assessment) -> ErasureStats {
+        let plan = assessment.plan.as_ref();
+        let new_fragments = plan.map_or(0, |plan| plan.holders.iter().flatten().count());
+        let repair_bytes = new_fragments as u64 * self.fragment_bytes();
+        let is_rebuild = plan.is_some_and(|plan| matches!(plan.urgency, Urgency::Rebuild(_)));
+        let mut stats = ErasureStats {
+            domain_margin: Some(assessment.domain_margin),
+            degraded_bytes: if assessment.margin < self.set.parity() as i8 { self.layout.bytes } else { 0 },
+            unreadable_bodies: (assessment.margin < 0).into(),
+            repair_bytes,
+            rebuild_bytes: if is_rebuild { repair_bytes } else { 0 },
+            unplaced_bytes: assessment.unplaced as u64 * self.fragment_bytes(),
+            ..ErasureStats::default()
+        };
+        stats.add_body(assessment.margin, self.layout.bytes);
+        stats
     }
 }
 
 impl<E: Env> ErasureMaintenance<E> {
-    /// Surveys `pg`, and carries out the repairs that are at least as urgent as `repairs`.
-    pub(super) async fn walk(&self, pg: PgId, repairs: Option<Urgency>) {
-        let (map, started) = (self.shard.map().clone(), self.shard.env.now());
-        let begun = self.plane.layouts.update(pg, |state| {
-            if started >= state.audit_at {
-                state.verified.clear();
-                state.audit_at = started + timeouts::ERASURE_AUDIT;
+    pub(super) async fn run_surveys(self: Rc<Self>) {
+        let env = &self.shard.env;
+        let mut surveys: BTreeMap<PgId, Survey> = BTreeMap::new();
+        let mut checked_at = Duration::ZERO;
+        loop {
+            // The tracker forgets a PG when it gets another primary.
+            surveys
+                .retain(|pg, _| self.plane.layouts.update(*pg, |state| state.survey.is_some()) == Some(true));
+            let mut pgs =
+                BTreeSet::from_iter(surveys.keys().copied().filter(|pg| self.shard.is_serving(*pg)));
+            if pgs.is_empty() {
+                race(self.surveys_due.notified(), env.next_period(timeouts::ERASURE_TICK)).await;
             }
-            (state.is_stale, state.is_surveyed) = (false, state.is_surveyed && !state.verified.is_empty());
+            if pgs.is_empty() || env.now() >= checked_at + timeouts::ERASURE_TICK {
+                checked_at = env.now();
+                pgs.extend(self.plane.layouts.due_surveys(checked_at));
+            }
+            let mut slice = TimeSlice::start(env);
+            for pg in pgs.into_iter().filter(|pg| self.shard.is_serving(*pg)) {
+                let Some(mut survey) = surveys.remove(&pg).or_else(|| self.begin_survey(pg)) else {
+                    continue;
+                };
+                let started = env.now();
+                let step = self.survey_step(&mut survey).await;
+                survey.elapsed += env.now() - started;
+                match step.transpose() {
+                    Some(unreadable) => self.record_survey(survey, unreadable),
+                    None => drop(surveys.insert(pg, survey)),
+                }
+                slice.step(env).await;
+            }
+        }
+    }
+
+    fn begin_survey(&self, pg: PgId) -> Option<Survey> {
+        let map = self.shard.map().clone();
+        let now = self.shard.env.now();
+        self.plane.layouts.update(pg, |state| {
+            if now >= state.audit_at {
+                state.verified.clear();
+                state.audit_at = now + timeouts::ERASURE_AUDIT;
+            }
+            state.is_stale = false;
+            state.is_surveyed &= !state.verified.is_empty();
+            // An event during the survey may ask for an earlier time than its end does.
+            state.survey_at = Duration::MAX;
+            state.survey = Some(SurveyProgress::default());
             state.verified.retain(|id, incarnation| {
                 map.drives.get(id).is_some_and(|drive| drive.incarnation == *incarnation)
             });
-            (state.epoch, state.verified.clone())
-        });
-        let Some((epoch, verified)) = begun else { return };
-        let (doubtful, damaged, tally, has_failed_repair, needs_another_look) = Default::default();
-        let mut walk = Walk {
-            pg,
-            epoch,
-            drive_changes: self.drive_changes.get(),
-            repairs,
-            verified,
-            doubtful,
-            damaged,
-            tally,
-            has_failed_repair,
-            needs_another_look,
-            stalled: Duration::ZERO,
-        };
-        let unreadable = async {
-            self.visit_layouts(&mut walk).await?;
-            self.name_unreadable(pg, &walk.tally.unreadable).await
-        };
-        let unreadable = unreadable.await;
-        self.record_walk(walk, &map, started, unreadable);
+            Survey {
+                walk: Walk::new(pg, None),
+                epoch: state.epoch,
+                unverified: map
+                    .drives
+                    .keys()
+                    .copied()
+                    .filter(|id| !state.verified.contains_key(id))
+                    .collect(),
+                map,
+                drive_changes: self.drive_changes.get(),
+                elapsed: Duration::ZERO,
+            }
+        })
     }
 
-    /// Stores the findings of a walk that began with `map`, and schedules the work that follows.
-    fn record_walk(
-        &self,
-        walk: Walk,
-        map: &ClusterMap,
-        started: Duration,
-        unreadable: Result<Vec<UnreadableObject>, EngineError>,
-    ) {
-        let (pg, repairs, now) = (walk.pg, walk.repairs, self.shard.env.now());
+    /// Surveys the next layouts. Returns the unreadable objects once there are no more.
+    async fn survey_step(&self, survey: &mut Survey) -> Result<Option<Vec<UnreadableObject>>, EngineError> {
+        let env = &self.shard.env;
+        let walk = &mut survey.walk;
+        if walk.after.is_none() {
+            self.wait_for_earlier_records(walk.pg).await?;
+        }
+        let Some(mut bodies) = self.next_page(walk).await? else {
+            return self.name_unreadable(walk.pg, &walk.tally.unreadable).await.map(Some);
+        };
+        let mut slice = TimeSlice::start(env);
+        for _ in 1..PROBE_PAGES_MAX.min(survey.unverified.len() / DRIVES_PER_PROBE_PAGE) {
+            slice.step(env).await;
+            let Some(page) = self.next_page(walk).await? else { break };
+            bodies.extend(page);
+        }
+        let damaged = self.probe(walk, &bodies, |drive| survey.unverified.contains(&drive)).await;
+        for fragment in damaged.keys() {
+            self.plane.layouts.update(walk.pg, |state| state.on_damage(DriveId(fragment.drive)));
+        }
+        let mut stats = ErasureStats::default();
+        for body in &bodies {
+            let assessment = self.assess(body, &damaged);
+            stats.merge(&body.stats(&assessment));
+            self.note_findings(walk, body, &assessment);
+            slice.step(env).await;
+        }
+        self.plane.layouts.update(walk.pg, |state| state.on_surveyed(walk.after, &stats));
+        env.sleep_for(timeouts::SCAN_YIELD).await;
+        Ok(None)
+    }
+
+    /// Waits until the layouts that were accepted under an older cluster map are visible.
+    async fn wait_for_earlier_records(&self, pg: PgId) -> Result<(), EngineError> {
+        let epoch = self.shard.replica(pg).epoch();
+        let last = self.shard.store().last_record(pg);
+        while self.shard.store().published_seq(pg) < last {
+            if !self.is_primary_in(pg, epoch) {
+                return Err(EngineError::WrongShard);
+            }
+            self.shard.env.sleep_for(timeouts::CALL_RETRY_MIN).await;
+        }
+        Ok(())
+    }
+
+    fn is_primary_in(&self, pg: PgId, epoch: Epoch) -> bool {
+        self.shard.is_current(pg, epoch) && self.shard.is_serving(pg)
+    }
+
+    /// Stores the findings of a survey, and schedules the work that follows.
+    fn record_survey(&self, survey: Survey, unreadable: Result<Vec<UnreadableObject>, EngineError>) {
+        let Survey { walk, map, .. } = survey;
+        let pg = walk.pg;
+        let now = self.shard.env.now();
         let conversion_age = self.plane.fragments.options.get().conversion_age;
+        // Another primary may have changed the layouts that a survey had passed in an older epoch.
+        let is_complete = self.is_primary_in(pg, survey.epoch);
         self.plane.layouts.update(pg, |state| {
+            let Some(progress) = state.survey.take() else { return };
             let Ok(unreadable) = unreadable else {
-                let retry_at = now + timeouts::ERASURE_TICK;
-                (state.is_stale, state.survey_at, state.repair_at) = (true, retry_at, retry_at);
+                state.is_stale = true;
+                state.survey_at = now + timeouts::ERASURE_TICK;
                 return;
             };
-            if walk.tally.stats.unreadable_bodies > state.tally.stats.unreadable_bodies {
+            if progress.stats.unreadable_bodies > state.tally.stats.unreadable_bodies {
                 tracing::error!(
                     pg = pg.0,
-                    bodies = walk.tally.stats.unreadable_bodies,
+                    bodies = progress.stats.unreadable_bodies,
                     "too few fragments are available to read some objects; see `stria cluster damage`"
                 );
             }
-            if !state.is_stale {
-                // Holders that were verified before the walk have reported no damage since.
-                let probed =
-                    map.drives.iter().filter(|(id, drive)| drive.is_up && !walk.doubtful.contains(id));
-                state.verified.extend(probed.map(|(id, drive)| (*id, drive.incarnation)));
+            for id in survey.unverified.difference(&walk.silent) {
+                if map.drives[id].is_up && !progress.damaged_holders.contains(id) {
+                    state.verified.insert(*id, map.drives[id].incarnation);
+                }
             }
-            if walk.tally.names_leaving_drive && walk.tally.stats.unplaced_bytes > 0 {
+            state.damaged_holders = progress.damaged_holders;
+            if walk.tally.names_leaving_drive && progress.stats.unplaced_bytes > 0 {
                 // Bodies that have more fragments than there will be drives must be converted.
                 state.convert_at = state.convert_at.min(now + timeouts::REPAIR_RETRY);
             } else if walk.tally.has_too_wide_body {
                 // No removal waits for these, and the operator may be about to add drives.
                 state.convert_at = state.convert_at.min(now + conversion_age);
             }
-            if walk.has_failed_repair {
-                state.repair_at = now + timeouts::REPAIR_RETRY;
-            }
-            state.is_stale |= walk.needs_another_look;
-            if self.drive_changes.get() == walk.drive_changes {
-                let worked = if repairs.is_none() { now - started - walk.stalled } else { Duration::ZERO };
-                state.survey_at = now + timeouts::scan_pause(worked);
-            }
-            state.evacuated =
-                (!walk.tally.names_leaving_drive).then(|| (map.topology, self.shard.store().last_record(pg)));
-            (state.tally, state.unreadable, state.is_surveyed) = (walk.tally, unreadable, true);
+            state.is_stale |= walk.needs_another_look || !is_complete;
+            let worked = survey.elapsed - walk.stalled;
+            state.survey_at = state.survey_at.min(now + timeouts::scan_pause(worked));
+            state.evacuated = (is_complete && !walk.tally.names_leaving_drive)
+                .then(|| (map.topology, self.shard.store().last_record(pg)));
+            state.is_surveyed = self.drive_changes.get() == survey.drive_changes && now < state.audit_at;
+            state.tally = Tally { stats: progress.stats, ..walk.tally };
+            state.unreadable = unreadable;
         });
     }
 
-    async fn visit_layouts(&self, walk: &mut Walk) -> Result<(), EngineError> {
-        let (pg, store) = (walk.pg, self.shard.store());
-        // Layouts that were accepted under an older cluster map must be visible before the scan.
-        let last = store.last_record(pg);
-        while store.published_seq(pg) < last {
-            self.check_continues(walk)?;
-            self.shard.env.sleep_for(timeouts::CALL_RETRY_MIN).await;
-        }
-        let mut after = None;
-        loop {
-            let page = self
-                .shard
-                .engine
-                .reserved_rows(pg, kind::LAYOUT, after, |row| Layout::decode(row.meta))
-                .await?;
-            self.check_continues(walk)?;
-            let Some((last, _)) = page.last() else { return Ok(()) };
-            after = Some(*last);
-            let bodies = self.live_bodies(walk, page).await?;
-            self.probe(walk, &bodies).await;
-            self.assess_and_repair(walk, bodies).await?;
-            self.shard.env.sleep_for(timeouts::SCAN_YIELD).await;
-        }
-    }
-
-    /// Fails if the PG has lost its primary. A walk that repairs also ends when drives have
-    /// changed, because a new survey may find more urgent work.
-    fn check_continues(&self, walk: &Walk) -> Result<(), EngineError> {
-        let is_preempted = walk.repairs.is_some() && self.drive_changes.get() != walk.drive_changes;
-        let is_primary = self.shard.is_current(walk.pg, walk.epoch) && self.shard.is_serving(walk.pg);
-        if is_primary && !is_preempted { Ok(()) } else { Err(EngineError::WrongShard) }
+    /// Reads a page of layouts, and returns its live bodies. Returns `None` after the last page.
+    pub(super) async fn next_page(&self, walk: &mut Walk) -> Result<Option<Vec<CodedLayout>>, EngineError> {
+        let engine = &self.shard.engine;
+        let page =
+            engine.reserved_rows(walk.pg, kind::LAYOUT, walk.after, |row| Layout::decode(row.meta)).await?;
+        let Some((last, _)) = page.last() else { return Ok(None) };
+        walk.after = Some(*last);
+        self.plane.fragments.counters.borrow_mut().scanned_layouts += page.len() as u64;
+        self.live_bodies(walk, page).await.map(Some)
     }
 
     /// Cancels the abandoned writes among `page`, and returns the bodies that need their fragments.
@@ -247,35 +346,51 @@ impl<E: Env> ErasureMaintenance<E> {
         })
     }
 
-    /// Asks the holders that are not verified which fragments of `bodies` they lack.
-    async fn probe(&self, walk: &mut Walk, bodies: &[CodedLayout]) {
-        let is_unverified = |drive| self.shard.is_reachable(drive) && !walk.verified.contains_key(&drive);
-        let fragments = bodies
-            .iter()
-            .flat_map(|body| body.set.fragments())
-            .filter(|fragment| is_unverified(DriveId(fragment.drive)));
-        let probes = group_by_holder(&self.shard, fragments).into_iter().map(async |(holder, ids)| {
+    /// Asks each holder that `is_asked` which fragments of `bodies` it lacks.
+    pub(super) async fn probe(
+        &self,
+        walk: &mut Walk,
+        bodies: &[CodedLayout],
+        is_asked: impl Fn(DriveId) -> bool,
+    ) -> DamagedFragments {
+        let env = &self.shard.env;
+        let mut slice = TimeSlice::start(env);
+        let mut requests: BTreeMap<PeerShard, Vec<DataId>> = BTreeMap::new();
+        for body in bodies {
+            for fragment in body.set.fragments().filter(|fragment| is_asked(DriveId(fragment.drive))) {
+                let drive = DriveId(fragment.drive);
+                let responds = self.shard.is_reachable(drive) && !walk.silent.contains(&drive);
+                if let Some(holder) = holder_of(&self.shard, fragment).filter(|_| responds) {
+                    requests.entry(holder).or_default().push(fragment.id);
+                } else {
+                    walk.silent.insert(drive);
+                }
+            }
+            slice.step(env).await;
+        }
+        let probes = requests.into_iter().map(|(holder, ids)| async move {
             (holder.drive, self.shard.peers.call(holder, ProbeFragments(ids), timeouts::DATA_RPC).await)
         });
-        walk.damaged.clear();
-        let started = self.shard.env.now();
-        let responses = join_all(probes).await;
-        walk.stalled += (self.shard.env.now() - started).saturating_sub(PROBE_WORK_MAX);
-        for (drive, damaged) in responses {
-            walk.needs_another_look |= damaged.is_err();
-            walk.doubtful.extend((!damaged.as_ref().is_ok_and(Vec::is_empty)).then_some(drive));
-            walk.damaged.extend(
-                damaged.into_iter().flatten().map(|(id, damage)| (Fragment { drive: drive.0, id }, damage)),
+        let started = env.now();
+        let responses: Vec<_> = stream::iter(probes).buffer_unordered(CONCURRENT_PROBES).collect().await;
+        walk.stalled += (env.now() - started).saturating_sub(PROBE_WORK_MAX);
+        let mut damaged = DamagedFragments::new();
+        for (drive, response) in responses {
+            walk.needs_another_look |= response.is_err();
+            walk.silent.extend(response.is_err().then_some(drive));
+            damaged.extend(
+                response.into_iter().flatten().map(|(id, damage)| (Fragment { drive: drive.0, id }, damage)),
             );
         }
+        damaged
     }
 
-    fn assess(&self, walk: &Walk, body: &CodedLayout) -> Assessment {
+    pub(super) fn assess(&self, body: &CodedLayout, damaged: &DamagedFragments) -> Assessment {
         let (now, down_time) = (self.shard.env.now(), self.plane.fragments.options.get().urgent_down_time);
         let planner = RepairPlanner {
             map: &self.shard.map(),
             topology: &self.shard.topology(),
-            is_damaged: &|fragment| walk.damaged.contains_key(&fragment),
+            is_damaged: &|fragment| damaged.contains_key(&fragment),
             is_long_down: &|drive| {
                 self.down_since.borrow().get(&drive).is_some_and(|since| now >= *since + down_time)
             },
@@ -283,7 +398,7 @@ impl<E: Env> ErasureMaintenance<E> {
         };
         let id = body.locator.body;
         let mut assessment = planner.assess(id, &body.set);
-        let is_corrupt = |fragment: &Fragment| walk.damaged.get(fragment) == Some(&FragmentDamage::Corrupt);
+        let is_corrupt = |fragment: &Fragment| damaged.get(fragment) == Some(&FragmentDamage::Corrupt);
         if assessment.margin < 0
             && assessment.margin + body.set.fragments().filter(is_corrupt).count() as i8 >= 0
             && self.failed_salvages.borrow().get(&id).is_none_or(|retry_at| now >= *retry_at)
@@ -293,60 +408,14 @@ impl<E: Env> ErasureMaintenance<E> {
         assessment
     }
 
-    async fn assess_and_repair(
-        &self,
-        walk: &mut Walk,
-        mut bodies: Vec<CodedLayout>,
-    ) -> Result<(), EngineError> {
-        let is_due = |walk: &Walk, assessment: &Assessment| {
-            assessment.plan.as_ref().is_some_and(|plan| Some(plan.urgency) <= walk.repairs)
-        };
-        let mut due: Vec<&mut CodedLayout> = bodies
-            .iter_mut()
-            .filter(|body| walk.repairs.is_some() && is_due(walk, &self.assess(walk, body)))
-            .collect();
-        for batch in due.chunks_mut(CONCURRENT_REPAIRS) {
-            self.check_continues(walk)?;
-            let repairs = batch.iter_mut().map(async |body| {
-                let assessment = self.assess(walk, body);
-                let Some(plan) = &assessment.plan else { return true };
-                let repaired = self.repair(body, plan, &walk.damaged).await;
-                if let Err(error) = &repaired {
-                    tracing::debug!(pg = walk.pg.0, body = format_args!("{:032x}", body.locator.body.0), %error, "failed to repair a coded body");
-                }
-                // Retrying at once would keep the less urgent repairs of the PG from running.
-                if assessment.margin < 0 && repaired.is_err() {
-                    let retry_at = self.shard.env.now() + timeouts::SALVAGE_RETRY;
-                    self.failed_salvages.borrow_mut().insert(body.locator.body, retry_at);
-                }
-                let done = if repaired.is_ok() { body.repair_bytes(&assessment) } else { 0 };
-                self.plane.layouts.update(walk.pg, |state| state.tally.stats.repair_bytes = state.tally.stats.repair_bytes.saturating_sub(done));
-                repaired.is_ok()
-            });
-            let has_failed = join_all(repairs).await.contains(&false);
-            walk.has_failed_repair |= has_failed;
+    fn note_findings(&self, walk: &mut Walk, body: &CodedLayout, assessment: &Assessment) {
+        if let Some(plan) = &assessment.plan {
+            self.queue_repairs(walk.pg, plan.urgency, BodyRange::of(body.locator.body));
         }
-        for body in &bodies {
-            let assessment = self.assess(walk, body);
-            self.count(walk, body, &assessment);
-        }
-        Ok(())
-    }
-
-    fn count(&self, walk: &mut Walk, body: &CodedLayout, assessment: &Assessment) {
-        let Tally { stats, urgency, unreadable, names_leaving_drive, has_too_wide_body, .. } =
-            &mut walk.tally;
-        stats.add_body(assessment.margin, body.layout.bytes);
-        stats.domain_margin = stats.domain_margin.into_iter().chain([assessment.domain_margin]).min();
-        stats.degraded_bytes +=
-            if assessment.margin < body.set.parity() as i8 { body.layout.bytes } else { 0 };
-        stats.repair_bytes += body.repair_bytes(assessment);
-        stats.unplaced_bytes += assessment.unplaced as u64 * body.fragment_bytes();
-        *urgency = urgency.iter().copied().chain(assessment.plan.iter().map(|plan| plan.urgency)).min();
+        let Tally { unreadable, names_leaving_drive, has_too_wide_body, .. } = &mut walk.tally;
         *names_leaving_drive |= self.names_leaving_drive(&body.set);
         *has_too_wide_body |= assessment.unplaced > 0 && self.is_too_wide(&body.set);
         if assessment.margin < 0 {
-            stats.unreadable_bodies += 1;
             unreadable
                 .extend((unreadable.len() < ErasureReport::UNREADABLE_MAX).then_some(body.locator.body));
         }

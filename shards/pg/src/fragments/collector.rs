@@ -5,7 +5,11 @@
 //!
 //! The collector asks about the fragments that some drive has *released*. Those messages can be
 //! lost, so it also scans for orphans: all fragments at startup, after this drive was down, daily
-//! and on request, and the fragments of a PG whenever that PG has a new primary.
+//! and on request, and the fragments of a PG after that PG has got a new primary.
+//!
+//! A failover loses only the releases of a moment, but finding them means reading all fragment
+//! rows. That scan therefore waits in proportion to their number, and covers all failovers until
+//! then. A shard with millions of fragments leaves them to its daily scan.
 
 use std::{
     cell::{Cell, RefCell},
@@ -16,7 +20,7 @@ use std::{
 
 use stria_base::{DataId, PgId};
 use stria_engine::{
-    keys::{self, kind},
+    keys::{self, RESERVED_BUCKET, kind},
     layout::FragmentHeader,
 };
 use stria_env::{Env, sync::join_all};
@@ -45,6 +49,8 @@ pub(crate) struct FragmentCollector<E: Env> {
     released: RefCell<BTreeMap<DataId, Duration>>,
     /// The PGs whose fragments the next scan covers.
     unscanned_pgs: RefCell<BTreeSet<PgId>>,
+    /// The time of the first failover among `unscanned_pgs`.
+    unscanned_since: Cell<Duration>,
     next_scan_at: Cell<Duration>,
     next_full_scan_at: Cell<Duration>,
 }
@@ -56,7 +62,16 @@ impl<E: Env> FragmentCollector<E> {
         holder: Rc<FragmentHolder<E>>,
     ) -> Self {
         let (released, unscanned_pgs, next_scan_at, next_full_scan_at) = Default::default();
-        Self { shard, client, holder, released, unscanned_pgs, next_scan_at, next_full_scan_at }
+        Self {
+            shard,
+            client,
+            holder,
+            released,
+            unscanned_pgs,
+            unscanned_since: Cell::default(),
+            next_scan_at,
+            next_full_scan_at,
+        }
     }
 
     /// Handles `ReleaseFragments`.
@@ -80,6 +95,9 @@ impl<E: Env> FragmentCollector<E> {
         }
         if !before.is_participating(self.shard.drive()) {
             self.next_full_scan_at.set(Duration::ZERO);
+        }
+        if self.unscanned_pgs.borrow().is_empty() {
+            self.unscanned_since.set(self.shard.env.now());
         }
         let mappings = (0..).map(PgId).zip(before.pgs.iter().zip(&map.pgs));
         let failed_over = mappings
@@ -109,7 +127,7 @@ impl<E: Env> FragmentCollector<E> {
         loop {
             env.next_period(timeouts::ERASURE_TICK).await;
             let is_full = env.now() >= self.next_full_scan_at.get();
-            if env.now() < self.next_scan_at.get() || !is_full && self.unscanned_pgs.borrow().is_empty() {
+            if env.now() < self.next_scan_at.get() || !is_full && !self.is_failover_scan_due() {
                 continue;
             }
             let (started, pgs) = (env.now(), self.unscanned_pgs.take());
@@ -121,6 +139,12 @@ impl<E: Env> FragmentCollector<E> {
             }
             self.next_scan_at.set(env.now() + timeouts::scan_pause(env.now() - started));
         }
+    }
+
+    fn is_failover_scan_due(&self) -> bool {
+        let fragments = self.shard.store().usage_of_prefix(RESERVED_BUCKET.0, kind::FRAGMENT).rows;
+        let delay = timeouts::FAILOVER_SCAN_PER_FRAGMENT.mul_f64(fragments as f64);
+        !self.unscanned_pgs.borrow().is_empty() && self.shard.env.now() >= self.unscanned_since.get() + delay
     }
 
     /// Accepts the loss of fragments to a damaged log. The primaries find out which are missing,
@@ -151,6 +175,7 @@ impl<E: Env> FragmentCollector<E> {
             && let Some((last, _)) = page.last()
         {
             after = Some(*last);
+            self.client.counters.borrow_mut().scanned_fragments += page.len() as u64;
             let wanted = page
                 .into_iter()
                 .filter_map(|(id, header)| Some((id, header.filter(|header| is_wanted(header.pg))?)));

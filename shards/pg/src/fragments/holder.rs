@@ -12,9 +12,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use stria_base::{ByteThrottle, DataId, PgId};
+use stria_base::{DataId, PgId};
 use stria_engine::keys::{self, kind};
-use stria_env::Env;
+use stria_env::{Env, TimeSlice};
 use stria_store::{BlockRead, BodyRef, BodyWriter, Change, ExtentBody, NewBody, StoreError};
 
 use crate::{
@@ -24,8 +24,8 @@ use crate::{
     },
     error::PgError,
     rpc::{
-        Attachment, FragmentDamage, Origin, ReadDestination, ReadFragment, ReserveRebuildRate, SealFragment,
-        Verification, WriteFragment,
+        Attachment, FragmentDamage, Origin, RateReservation, ReadDestination, ReadFragment,
+        ReserveRebuildRate, SealFragment, Verification, WriteFragment,
     },
     shard::Shard,
     timeouts::{self, Clock},
@@ -54,7 +54,6 @@ pub(crate) struct FragmentHolder<E: Env> {
     corrupt: RefCell<BTreeSet<DataId>>,
     /// The PGs whose primaries have yet to learn that a fragment is missing or corrupt.
     pub(super) unreported_pgs: RefCell<BTreeSet<PgId>>,
-    rebuild_throttle: ByteThrottle,
     last_read_at: Cell<Option<Duration>>,
 }
 
@@ -64,17 +63,8 @@ pub(super) fn fragment_key(id: DataId) -> Box<[u8]> {
 
 impl<E: Env> FragmentHolder<E> {
     pub(crate) fn new(shard: Rc<Shard<E>>, backend: Rc<Backend<E>>) -> Self {
-        let rate = shard.rebalance_rate();
         let (inbound, corrupt, unreported_pgs, last_read_at) = Default::default();
-        Self {
-            shard,
-            backend,
-            inbound,
-            corrupt,
-            unreported_pgs,
-            rebuild_throttle: ByteThrottle::new(rate),
-            last_read_at,
-        }
+        Self { shard, backend, inbound, corrupt, unreported_pgs, last_read_at }
     }
 
     /// Handles [`WriteFragment`]. After an error the fragment is discarded.
@@ -201,7 +191,9 @@ impl<E: Env> FragmentHolder<E> {
     /// Returns those of `ids` that are missing or known to be corrupt.
     pub(crate) async fn probe(&self, ids: Vec<DataId>) -> Result<Vec<(DataId, FragmentDamage)>, PgError> {
         let mut damaged = Vec::new();
+        let mut slice = TimeSlice::start(&self.shard.env);
         for id in ids {
+            slice.step(&self.shard.env).await;
             let (pg, key) = (self.local_pg(id)?, fragment_key(id));
             let _held = self.shard.store().resolve(pg, &[&key]).await?;
             if self.shard.store().row(pg, &key, |row| row.is_none()) {
@@ -213,15 +205,18 @@ impl<E: Env> FragmentHolder<E> {
         Ok(damaged)
     }
 
-    /// Charges a fragment to the rebalance rate, and returns how many nanoseconds the sender must
-    /// wait. Fails if the fragment would take the space that is kept for clients.
-    pub(crate) fn reserve_rate(&self, request: &ReserveRebuildRate) -> Result<u64, PgError> {
+    /// Handles [`ReserveRebuildRate`]. Fails if the fragment would take the space that is kept for
+    /// clients.
+    pub(crate) async fn reserve_rate(
+        &self,
+        request: &ReserveRebuildRate,
+    ) -> Result<RateReservation, PgError> {
         let bytes = request.bytes;
         if !request.is_replacement {
             self.shard.store().check_backfill_space(bytes)?;
         }
-        self.rebuild_throttle.set_rate(self.shard.rebalance_rate());
-        Ok(self.rebuild_throttle.pause_ns(self.shard.env.mono_ns(), bytes))
+        let pause = self.shard.charge_rebalance_rate(bytes).await;
+        Ok(RateReservation { pause_ns: pause.as_nanos() as u64, has_clients: self.shard.has_clients() })
     }
 
     /// Remembers that a fragment of a body of `pg` has failed verification.

@@ -40,7 +40,7 @@ pub(crate) use self::{
     holder::FragmentHolder,
     reader::FragmentReader,
     streams::FragmentStreams,
-    tracker::{LayoutTracker, PgLayouts, Tally},
+    tracker::{LayoutTracker, PgLayouts, SurveyProgress, Tally},
 };
 use crate::{
     rpc::{Origin, PeerShard},

@@ -201,10 +201,17 @@ impl RepairPlanner<'_> {
             .filter(|index| !replaced.contains(index))
             .filter_map(|index| holders[index])
             .collect();
-        let chosen = self.topology.choose_holders(self.map, body, holders.len(), &kept, &|id, drive| {
-            // The replacement of a corrupt fragment frees as much space as it takes.
+        // The replacement of a corrupt fragment frees as much space as it takes.
+        let is_usable = |id: DriveId, drive: &Drive| {
             self.is_usable(id, drive, margin == 0 || holders.contains(&Some(id)))
-        });
+        };
+        let mut chosen = self.topology.choose_holders(self.map, body, holders.len(), &kept, &is_usable);
+        if chosen[kept.len()..].iter().any(|drive| self.replaces_dead_holder(*drive, holders)) {
+            // That one drive would receive the whole rebuild. Another seed spreads the fragments
+            // over all drives, from which rebalancing moves them later.
+            chosen =
+                self.topology.choose(self.map, &(!body.0).to_le_bytes(), holders.len(), &kept, &is_usable);
+        }
         // A domain with more than `m` fragments is a single point of failure. That is accepted only
         // for a body without redundancy, or if the cluster will never offer anything better.
         let domains = self.topology.domains();
@@ -227,6 +234,13 @@ impl RepairPlanner<'_> {
             new[*index] = new[*index].or_else(|| candidates.next());
         }
         new
+    }
+
+    /// Whether `drive` has inherited the placement of one of `holders` that is down.
+    fn replaces_dead_holder(&self, drive: DriveId, holders: &[Option<DriveId>]) -> bool {
+        let inherited = self.map.drives[&drive].placement_id;
+        let mut known = holders.iter().flatten().filter_map(|id| self.map.drives.get_key_value(id));
+        known.any(|(id, holder)| !holder.is_up && inherited == Some(holder.placement_id.unwrap_or(*id)))
     }
 
     /// Moves fragments to the holders that a new body with this id would get, if those are usable.

@@ -18,7 +18,7 @@ use stria_placement::{Drive, DriveId, DriveState, ErasureStats, ProcessId};
 
 use super::{
     group_by_holder,
-    placement::{Urgency, domain_margin, is_storage_drive, is_write_quorum},
+    placement::{domain_margin, is_storage_drive, is_write_quorum},
 };
 use crate::{
     peering::{Epoch, PgSeq},
@@ -37,14 +37,22 @@ pub(crate) struct Tally {
     pub(crate) stats: ErasureStats,
     /// The bytes of the retired bodies, which `stats` omits although their layouts still exist.
     pub(crate) retired_bytes: u64,
-    /// The most urgent repair that remains.
-    pub(crate) urgency: Option<Urgency>,
     /// The first bodies with fewer than `k` readable fragments.
     pub(crate) unreadable: BTreeSet<DataId>,
     /// Whether some layout names a drive that is being removed.
     pub(crate) names_leaving_drive: bool,
     /// Whether some body must be converted because it has more slots than the cluster has drives.
     pub(crate) has_too_wide_body: bool,
+}
+
+/// The findings of a running survey that repairs and reports of damage change too.
+#[derive(Debug, Default)]
+pub(crate) struct SurveyProgress {
+    /// The last body that `stats` includes.
+    pub(crate) counted_until: Option<DataId>,
+    pub(crate) stats: ErasureStats,
+    /// The holders on which damage has been found since the survey began.
+    pub(crate) damaged_holders: BTreeSet<DriveId>,
 }
 
 /// The maintenance state of the layouts of one PG.
@@ -60,8 +68,11 @@ pub(crate) struct PgLayouts {
     /// A stale PG is surveyed from this time on, and any PG from `audit_at` on.
     pub(crate) survey_at: Duration,
     pub(crate) audit_at: Duration,
-    /// The earliest time of the next repair, which is later after a failure.
-    pub(crate) repair_at: Duration,
+    pub(crate) survey: Option<SurveyProgress>,
+    /// Whether a repair has succeeded for which no survey has been requested yet.
+    pub(crate) has_repaired: bool,
+    /// The holders that are known to have missing or corrupt fragments.
+    pub(crate) damaged_holders: BTreeSet<DriveId>,
     /// The holders that had all their fragments when they were last probed, with their
     /// incarnations.
     pub(crate) verified: BTreeMap<DriveId, u64>,
@@ -79,8 +90,30 @@ pub(crate) struct PgLayouts {
 }
 
 impl PgLayouts {
-    pub(crate) fn is_survey_due(&self, now: Duration) -> bool {
-        now >= self.next_survey_at()
+    /// Has a survey begin without a pause, after the one that may be running.
+    pub(crate) fn request_survey(&mut self) {
+        self.is_stale = true;
+        self.survey_at = Duration::ZERO;
+    }
+
+    pub(crate) fn on_damage(&mut self, holder: DriveId) {
+        self.verified.remove(&holder);
+        self.damaged_holders.insert(holder);
+        if let Some(survey) = &mut self.survey {
+            survey.damaged_holders.insert(holder);
+        }
+    }
+
+    /// Adds the `stats` of the next bodies up to `last` to the running survey. The work that it has
+    /// found shows at once.
+    pub(crate) fn on_surveyed(&mut self, last: Option<DataId>, stats: &ErasureStats) {
+        let Some(survey) = &mut self.survey else { return };
+        survey.counted_until = last;
+        survey.stats.merge(stats);
+        let shown = &mut self.tally.stats;
+        shown.degraded_bytes = shown.degraded_bytes.max(survey.stats.degraded_bytes);
+        shown.repair_bytes = shown.repair_bytes.max(survey.stats.repair_bytes);
+        shown.rebuild_bytes = shown.rebuild_bytes.max(survey.stats.rebuild_bytes);
     }
 
     fn next_survey_at(&self) -> Duration {
@@ -97,8 +130,6 @@ pub(crate) struct LayoutSummary {
     pub(crate) survey_at: Duration,
     /// The earliest time at which some PG is scanned for bodies to convert.
     pub(crate) convert_at: Duration,
-    /// Whether some PG needs a repair.
-    pub(crate) has_repairs: bool,
 }
 
 /// Tracks the layouts of one shard's PGs.
@@ -134,10 +165,18 @@ impl<E: Env> LayoutTracker<E> {
         self.pgs_mut().get_mut(&pg).map(change)
     }
 
+    /// Returns the PGs whose next survey is due.
+    pub(crate) fn due_surveys(&self, now: Duration) -> Vec<PgId> {
+        if now < self.summary().survey_at {
+            return Vec::new();
+        }
+        self.pgs().iter().filter(|(_, state)| now >= state.next_survey_at()).map(|(pg, _)| *pg).collect()
+    }
+
     /// Handles `ReportFragmentDamage`. A PG that is not tracked yet will probe all holders anyway.
     pub(crate) fn on_damage_report(&self, pg: PgId, holder: DriveId) {
         self.update(pg, |state| {
-            state.verified.remove(&holder);
+            state.on_damage(holder);
             state.is_stale = true;
         });
     }
@@ -176,14 +215,12 @@ impl<E: Env> LayoutTracker<E> {
             stats: ErasureStats::default(),
             survey_at: Duration::MAX,
             convert_at: Duration::MAX,
-            has_repairs: false,
         };
         for state in self.pgs().values() {
             summary.stats.merge(&state.tally.stats);
             summary.stats.unconverted_bytes += state.unconverted_bytes.values().sum::<u64>();
             summary.survey_at = summary.survey_at.min(state.next_survey_at());
             summary.convert_at = summary.convert_at.min(state.convert_at);
-            summary.has_repairs |= state.tally.urgency.is_some();
         }
         self.summary.set(Some(summary));
         summary

@@ -18,15 +18,17 @@
 //! therefore starts another backfill, instead of treating a mix of old and new rows as valid.
 
 use std::{
+    cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
     ops::{Bound, ControlFlow},
     rc::Rc,
     time::Duration,
 };
 
-use stria_base::{ByteThrottle, Hlc, PgId};
+use futures_util::{StreamExt, stream};
+use stria_base::{Hlc, PgId};
 use stria_env::Env;
-use stria_placement::is_up_and_in_sync;
+use stria_placement::{BackfillStats, is_up_and_in_sync};
 use stria_store::{Change, NewBody, ReplicatedRecord, StoreError};
 
 use super::{
@@ -39,15 +41,16 @@ use crate::{
     peering::{DamagedLog, DriveId, Epoch, EpochHistory, PgSeq, epoch_of},
     replication::Applier,
     rpc::{FetchLog, FetchRows, KeyPage, ListKeys, RemoteBody, RemoteRow},
-    shard::Shard,
+    shard::{Pacer, Priority, Shard},
     timeouts::Clock,
 };
 
 /// Rows and their bodies are written in batches of about this many bytes.
 const BATCH_BYTES: u64 = 16 << 20;
-/// The backfill throttle counts each row as at least this many bytes, because even a tiny row costs
-/// the sending drive a disk read.
+/// A row takes at least this many bytes of a batch, which limits the number of its rows.
 const ROW_BYTES_MIN: u64 = 16 << 10;
+/// Number of bodies that a backfill copies at the same time when it does not give way to clients.
+const UNPACED_COPIES: usize = 4;
 /// A backfill follows the log at this interval while it copies a page, or is throttled.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 /// A key above all rows. The page after it has only the source's position in the log.
@@ -76,6 +79,10 @@ struct BackfillProgress {
     /// The listed keys whose rows have yet to be copied.
     missing: BTreeSet<Box<[u8]>>,
     followed_at: Duration,
+    started: Duration,
+    /// The number of rows that the source has, and of those in the pages that have been compared.
+    rows: u64,
+    listed_rows: u64,
 }
 
 /// Returns the row that a change with the timestamp `hlc` leaves, or `None` for a deletion.
@@ -95,13 +102,19 @@ pub(super) struct Backfiller<E: Env> {
     shard: Rc<Shard<E>>,
     applier: Rc<Applier<E>>,
     backend: Rc<Backend<E>>,
-    /// Limits the combined backfill rate of all PGs for which this drive is a learner.
-    throttle: ByteThrottle,
+    pacer: Pacer<E>,
+    /// The progress of the running backfills.
+    stats: RefCell<BTreeMap<PgId, BackfillStats>>,
 }
 
 impl<E: Env> Backfiller<E> {
     pub(super) fn new(shard: Rc<Shard<E>>, applier: Rc<Applier<E>>, backend: Rc<Backend<E>>) -> Self {
-        Self { throttle: ByteThrottle::new(shard.rebalance_rate()), shard, applier, backend }
+        let pacer = Pacer::new(shard.clone(), Priority::Normal);
+        Self { shard, applier, backend, pacer, stats: RefCell::default() }
+    }
+
+    pub(super) fn stats(&self) -> BackfillStats {
+        self.stats.borrow().values().copied().fold(BackfillStats::default(), BackfillStats::merge)
     }
 
     /// Backfills `pg` from `source`. The caller must have started a recovery task on the replica.
@@ -123,6 +136,7 @@ impl<E: Env> Backfiller<E> {
         }
         self.shard.replica_mut(pg).peering.mark_incomplete();
         let copied = self.copy_all(run, first_page).await;
+        self.stats.borrow_mut().remove(&pg);
         let writes = match &copied {
             Ok(history) => {
                 store.finish_repair(pg);
@@ -148,6 +162,9 @@ impl<E: Env> Backfiller<E> {
             listed_until: None,
             missing: BTreeSet::new(),
             followed_at: self.shard.env.now(),
+            started: self.shard.env.now(),
+            rows: 0,
+            listed_rows: 0,
         };
         let mut after: Option<Box<[u8]>> = None;
         // If space runs out, stop copying but keep comparing pages: that deletes obsolete rows,
@@ -157,6 +174,9 @@ impl<E: Env> Backfiller<E> {
             progress.missing = self.compare_page(progress.run, after.as_deref(), &page).await?;
             after = page.keys.last().filter(|_| page.has_more).map(|(key, _)| key.clone());
             progress.listed_until.clone_from(&after);
+            progress.rows = page.pg_rows;
+            progress.listed_rows += page.keys.len() as u64;
+            self.publish_progress(&progress, progress.missing.len());
             if space.is_ok() {
                 let copying = async {
                     self.follow_log(&mut progress, &page.history).await?;
@@ -175,6 +195,13 @@ impl<E: Env> Backfiller<E> {
         space?;
         self.shard.store().set_incomplete(run.pg, Some(progress.run.base)).await?;
         Ok(progress.history)
+    }
+
+    /// Updates the statistics of a backfill that has yet to copy `uncopied` of its listed rows.
+    fn publish_progress(&self, progress: &BackfillProgress, uncopied: usize) {
+        let elapsed = self.shard.env.now() - progress.started;
+        let stats = BackfillStats::new(progress.rows, progress.listed_rows - uncopied as u64, elapsed);
+        self.stats.borrow_mut().insert(progress.run.pg, stats);
     }
 
     /// Advances the base towards the end of `visible`, the history that the source's rows reflect.
@@ -210,7 +237,7 @@ impl<E: Env> Backfiller<E> {
             let mut rows = Vec::from_iter(changed.into_values().flatten());
             while !rows.is_empty() {
                 let len = self.batch_len(pg, &rows)?;
-                self.write_rows(progress.run, rows.drain(..len)).await?;
+                self.write_rows(progress.run, rows.drain(..len), UNPACED_COPIES).await?;
             }
         }
         Ok(())
@@ -250,6 +277,7 @@ impl<E: Env> Backfiller<E> {
             peering.is_complete().then(|| peering.history().last())
         };
         let page = self.shard.call(source, pg, ListKeys { pg, epoch, after, last_seq }).await?;
+        self.pacer.on_peer_load(page.has_clients);
         self.check_epoch(run).map(|()| page)
     }
 
@@ -346,8 +374,9 @@ impl<E: Env> Backfiller<E> {
 
     /// Fetches the missing rows from the source and writes them to the local store.
     async fn copy_missing(&self, progress: &mut BackfillProgress) -> Result<(), ReplicationError> {
-        let BackfillRun { pg, source, begun, .. } = progress.run;
+        let BackfillRun { pg, source, .. } = progress.run;
         while !progress.missing.is_empty() {
+            let mut started = self.shard.env.now();
             let keys = progress.missing.iter().cloned().collect();
             let fetched = self.shard.call(source, pg, FetchRows { pg, keys }).await?;
             fetched.as_of.ok_or(ReplicationError::UncommittedRows)?;
@@ -355,16 +384,38 @@ impl<E: Env> Backfiller<E> {
             let Some(last_key) = rows.last().map(|row| row.key.clone()) else { break };
             while !rows.is_empty() {
                 let len = self.batch_len(pg, &rows)?;
-                let older = rows[..len].iter().filter(|row| row.hlc < begun);
-                let bytes = older.map(|row| row.bytes().max(ROW_BYTES_MIN)).sum();
-                self.write_rows(progress.run, rows.drain(..len)).await?;
-                self.follow_log_for(progress, self.throttle(pg, bytes)).await?;
+                let uncopied = progress.missing.iter().filter(|key| **key > rows[len - 1].key).count();
+                let pause = self.copy_batch(progress.run, rows.drain(..len).collect(), started).await?;
+                self.publish_progress(progress, uncopied);
+                self.follow_log_for(progress, pause).await?;
+                started = self.shard.env.now();
                 // The log has superseded the others.
                 rows.retain(|row| progress.missing.contains(&row.key));
             }
             progress.missing.retain(|key| *key > last_key);
         }
         Ok(())
+    }
+
+    /// Writes a batch whose transfer has begun at `started`, and returns the pause after it.
+    async fn copy_batch(
+        &self,
+        run: BackfillRun,
+        rows: Vec<RemoteRow>,
+        started: Duration,
+    ) -> Result<Duration, ReplicationError> {
+        let older_bytes: u64 = rows.iter().filter(|row| row.hlc < run.begun).map(RemoteRow::bytes).sum();
+        if older_bytes == 0 || !self.is_paced(run.pg) {
+            return self.write_rows(run, rows.into_iter(), UNPACED_COPIES).await.map(|()| Duration::ZERO);
+        }
+        let bytes: u64 = rows.iter().map(RemoteRow::bytes).sum();
+        let bodies = rows.iter().filter(|row| matches!(row.body, RemoteBody::Extents(_))).count();
+        let copies = bodies.clamp(1, self.pacer.slots());
+        self.write_rows(run, rows.into_iter(), copies).await?;
+        let latency = self.shard.env.now() - started;
+        let pause = self.pacer.record(bytes / copies as u64, latency, copies);
+        // The next batch takes about as long as this one, and the rate pays for that time too.
+        Ok(pause.max(self.shard.charge_rebalance_rate(older_bytes).await.saturating_sub(latency)))
     }
 
     /// Returns how many of `rows` make the next batch, which must fit into one WAL frame.
@@ -395,52 +446,64 @@ impl<E: Env> Backfiller<E> {
         store.check_backfill_space(rows[0].bytes()).map(|()| 1)
     }
 
-    /// Copies the bodies of `rows` and writes the rows as one record. On error the copied bodies
-    /// are freed, unless the record may have reached the WAL.
+    /// Copies the bodies of `rows`, `copies` at a time, and writes the rows as one record. On error
+    /// the copied bodies are freed, unless the record may have reached the WAL.
     async fn write_rows(
         &self,
         run: BackfillRun,
         rows: impl Iterator<Item = RemoteRow>,
+        copies: usize,
     ) -> Result<(), ReplicationError> {
         self.check_epoch(run)?;
-        let (mut changes, mut allocated) = (Vec::new(), Vec::new());
-        let written: Result<(), ReplicationError> = async {
-            for RemoteRow { key, hlc, meta, body } in rows {
-                let row = BodyOwnerRow { drive: run.source, pg: run.pg, seq: run.base, key: &key };
-                let body = match body {
-                    RemoteBody::None => Some(NewBody::None),
-                    RemoteBody::Inline(id, bytes) => Some(NewBody::Inline { id, bytes }),
-                    RemoteBody::Extents(body) => self.backend.copy_body_for_backfill(row, *body).await?,
-                    RemoteBody::Coded(body) => Some(NewBody::Coded { body, sealed: None }),
-                    RemoteBody::Unreadable(body) => {
-                        Some(self.backend.copy_body_from_any_replica(row, *body).await?)
-                    }
-                };
-                // Skip a row that was overwritten or deleted during the copy. Log replication
-                // delivers that change after the backfill.
-                let Some(body) = body else { continue };
-                if let NewBody::Extents(body) = &body {
-                    allocated.extend(body.extents.iter().copied());
-                }
-                changes.push((Change::Put { key, meta, body }, hlc));
+        let mut changes = Vec::new();
+        let mut allocated = Vec::new();
+        let mut written: Result<(), ReplicationError> = Ok(());
+        // After a failure no copy begins. The running ones must end, because they own extents.
+        let has_failed = Cell::new(false);
+        let rows = rows.take_while(|_| !has_failed.get()).map(|row| self.copy_row(run, row));
+        let mut copied = stream::iter(rows).buffered(copies);
+        while let Some(row) = copied.next().await {
+            if let Ok(Some((Change::Put { body, .. }, _))) = &row {
+                allocated.extend_from_slice(body.extents());
             }
-            Ok(self.shard.store().backfill_rows(run.pg, run.base, changes).await?)
+            written = written.and(row.map(|change| changes.extend(change)));
+            has_failed.set(written.is_err());
         }
-        .await;
+        if written.is_ok() {
+            written = self.shard.store().backfill_rows(run.pg, run.base, changes).await.map_err(Into::into);
+        }
         self.shard.store().release_if_rejected(&written, allocated);
         written
     }
 
-    /// Returns the pause that keeps a learner's backfill at the rebalance rate. A replica of the
-    /// acting set is not throttled, because its PG is degraded until it finishes. Neither is the
+    /// Copies the body of `row`, and returns the change that stores it. Returns `None` if the row
+    /// was overwritten or deleted during the copy. Log replication delivers that change later.
+    async fn copy_row(
+        &self,
+        run: BackfillRun,
+        row: RemoteRow,
+    ) -> Result<Option<(Change, Hlc)>, ReplicationError> {
+        let RemoteRow { key, hlc, meta, body } = row;
+        let row = BodyOwnerRow { drive: run.source, pg: run.pg, seq: run.base, key: &key };
+        // The copies are boxed, so that they do not enlarge the future of every small row.
+        let body = match body {
+            RemoteBody::None => Some(NewBody::None),
+            RemoteBody::Inline(id, bytes) => Some(NewBody::Inline { id, bytes }),
+            RemoteBody::Extents(body) => Box::pin(self.backend.copy_body_for_backfill(row, *body)).await?,
+            RemoteBody::Coded(body) => Some(NewBody::Coded { body, sealed: None }),
+            RemoteBody::Unreadable(body) => {
+                Some(Box::pin(self.backend.copy_body_from_any_replica(row, *body)).await?)
+            }
+        };
+        Ok(body.map(|body| (Change::Put { key, meta, body }, hlc)))
+    }
+
+    /// Whether a backfill gives way to clients and keeps to the rebalance rate. That of a replica
+    /// of the acting set does not, because its PG is degraded until it finishes. Neither does the
     /// second replica of a PG that should have two, because until then one more failure loses data.
-    fn throttle(&self, pg: PgId, bytes: u64) -> Duration {
+    fn is_paced(&self, pg: PgId) -> bool {
         let mapping = self.shard.replica(pg).mapping().clone();
         let is_urgent = mapping.acting.len() == 1 && stria_placement::min_replicas(&self.shard.map()) == 2;
-        if bytes == 0 || is_urgent || !mapping.learners.contains(&self.shard.drive()) {
-            return Duration::ZERO;
-        }
-        self.throttle.set_rate(self.shard.rebalance_rate());
-        Duration::from_nanos(self.throttle.pause_ns(self.shard.env.mono_ns(), bytes))
+        !is_urgent && mapping.learners.contains(&self.shard.drive())
     }
 }

@@ -28,7 +28,7 @@ use std::{
 use bytes::Bytes;
 use stria_base::{PgId, hash::hash64};
 use stria_env::Env;
-use stria_placement::quorum;
+use stria_placement::{BackfillStats, quorum};
 use stria_store::{ReplicatedRecord, RowView};
 
 use self::backfill::Backfiller;
@@ -147,6 +147,10 @@ impl<E: Env> Recovery<E> {
     pub(crate) fn awaits_resync_from(&self, pg: PgId, primary: DriveId) -> bool {
         let resync = self.resyncs.borrow().get(&pg).copied();
         resync.is_some_and(|(source, until)| source == primary && self.shard.env.now() < until)
+    }
+
+    pub(crate) fn backfill_stats(&self) -> BackfillStats {
+        self.backfiller.stats()
     }
 
     pub(crate) fn is_backfill_queued(&self, pg: PgId) -> bool {

@@ -15,7 +15,7 @@ use std::{
 };
 
 use stria_base::PgId;
-use stria_env::Env;
+use stria_env::{Env, TimeSlice, sync::join_all};
 
 use super::row_fingerprint;
 use crate::{
@@ -30,6 +30,8 @@ use crate::{
 
 /// No more rows are added to a response once it has this many bytes.
 pub(super) const ROW_BATCH_BYTES: usize = 512 << 10;
+/// Number of rows whose inline bodies are read at the same time.
+const CONCURRENT_ROW_READS: usize = 8;
 
 /// Returns the bytes of a row's key, metadata and inline body.
 pub(super) fn inline_bytes(row: &RemoteRow) -> usize {
@@ -91,7 +93,8 @@ impl<E: Env> RecoverySource<E> {
         // Check again: if this drive began to delete its replica during the scan, the page may lack
         // keys.
         self.check_complete(pg)?;
-        Ok(KeyPage { history, keys, has_more })
+        let pg_rows = self.shard.store().rows_in_pg(pg);
+        Ok(KeyPage { history, keys, has_more, pg_rows, has_clients: self.shard.has_clients() })
     }
 
     /// Handles [`FetchRows`]. The response is limited in size and in time.
@@ -109,11 +112,16 @@ impl<E: Env> RecoverySource<E> {
         let as_of = is_valid().then(|| self.last_visible_seq(pg)).filter(|seq| *seq > 0);
         let deadline = env.now() + timeouts::ROW_BATCH_TIME_MAX;
         let (mut rows, mut bytes) = (Vec::new(), 0);
-        for key in keys {
-            if let Some(row) = read_row_for_peer(self.shard.store(), pg, key).await? {
-                bytes += inline_bytes(&row);
-                rows.push(row);
+        let mut slice = TimeSlice::start(env);
+        for keys in keys.chunks(CONCURRENT_ROW_READS) {
+            let reads = keys.iter().map(|key| read_row_for_peer(self.shard.store(), pg, key.clone()));
+            for read in join_all(reads).await {
+                if let Some(row) = read?.filter(|_| bytes < ROW_BATCH_BYTES) {
+                    bytes += inline_bytes(&row);
+                    rows.push(row);
+                }
             }
+            slice.step(env).await;
             if bytes >= ROW_BATCH_BYTES || (!rows.is_empty() && env.now() >= deadline) {
                 break;
             }

@@ -248,6 +248,7 @@ impl<E: Env> PeerClient<E> {
             Either::First(()) => return Err(RpcError::NotSent),
             Either::Second(connection) => connection?,
         };
+        self.transport.note_request(self.origin, &request);
         let envelope = Envelope { from: self.origin, to: peer.address(), request };
         let exchange = async {
             let Some(connection) = &connection else {

@@ -110,13 +110,21 @@ pub(crate) struct ReportFragmentDamage {
     pub(crate) pg: PgId,
 }
 
-/// Charges a rebuilt or moved fragment to the receiver's rebalance rate. The response is the number
-/// of nanoseconds to wait before writing it.
+/// Charges a rebuilt or moved fragment to the receiver's rebalance rate.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReserveRebuildRate {
     pub(crate) bytes: u64,
     /// Whether the fragment replaces one on the same holder, and so needs no further space.
     pub(crate) is_replacement: bool,
+}
+
+/// The response to [`ReserveRebuildRate`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RateReservation {
+    /// The time to wait before writing the fragment.
+    pub(crate) pause_ns: u64,
+    /// Whether the receiver has recently worked for clients.
+    pub(crate) has_clients: bool,
 }
 
 /// Requests the [`ErasureReport`] for the PGs whose primary is the receiving shard.

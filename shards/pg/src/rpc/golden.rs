@@ -47,7 +47,8 @@ fn requests(text: &mut String) {
     rpc(text, RenewLeases { epochs: vec![(PG, 1)] }, granted);
     let log = FetchedLog { history: history(), records: vec![data.clone()] };
     rpc(text, FetchLog { pg: PG, epoch: 1, after: 2 }, log);
-    let page = KeyPage { history: history(), keys: vec![(key(), 3)], has_more: true };
+    let page =
+        KeyPage { history: history(), keys: vec![(key(), 3)], has_more: true, pg_rows: 4, has_clients: true };
     rpc(text, ListKeys { pg: PG, epoch: 1, after: Some(key()), last_seq: Some(2) }, page);
     let inline = RemoteBody::Inline(ID, data.clone());
     let bodies = [RemoteBody::None, inline, RemoteBody::Extents(body()), RemoteBody::Unreadable(body())];
@@ -151,7 +152,11 @@ fn fragment_requests_keep_their_encoding() {
     rpc(&mut text, CheckFragments { pg: PG, fragments: fragments.clone() }, uses.clone());
     rpc(&mut text, CheckLayouts { pg: PG, epoch: 1, seq: 2, fragments }, uses);
     rpc(&mut text, ReportFragmentDamage { pg: PG }, ());
-    rpc(&mut text, ReserveRebuildRate { bytes: 1, is_replacement: true }, 2);
+    rpc(
+        &mut text,
+        ReserveRebuildRate { bytes: 1, is_replacement: true },
+        super::RateReservation { pause_ns: 2, has_clients: true },
+    );
     let unreadable = vec![UnreadableObject { bucket: 2, key: key().into(), version: Some(3) }];
     let report =
         ErasureReport { pgs: vec![PG], unreadable_bodies: 1, unreadable, unconverted_bytes: [(4, 5)].into() };

@@ -101,7 +101,7 @@ rpcs! {
     CheckFragments => Vec<FragmentUse>,
     CheckLayouts => Vec<FragmentUse>,
     ReportFragmentDamage => (),
-    ReserveRebuildRate => u64,
+    ReserveRebuildRate => super::RateReservation,
     GetErasureReport => ErasureReport,
     RequestLimit => crate::limits::LimitResponse,
     FreezeCredit => Result<stria_base::Amount, Ballot>,
@@ -199,6 +199,10 @@ pub(crate) struct KeyPage {
     /// Each key with a hash that identifies the version of its row.
     pub(crate) keys: Vec<(Box<[u8]>, u64)>,
     pub(crate) has_more: bool,
+    /// The number of rows in the whole PG.
+    pub(crate) pg_rows: u64,
+    /// Whether the responding shard has recently worked for clients.
+    pub(crate) has_clients: bool,
 }
 
 /// Requests the current rows of `keys`.

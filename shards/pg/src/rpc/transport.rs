@@ -14,6 +14,7 @@ use std::{
     future::poll_fn,
     rc::Rc,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use stria_base::{CoreId, ShardId};
@@ -24,11 +25,13 @@ use stria_env::{
 use stria_placement::{DriveId, ProcessId};
 
 use super::{
-    Attachment, AttachmentBudget, Envelope, MessageBatch, PeerShard, Response, Service, ShardAddress,
+    Attachment, AttachmentBudget, Envelope, MessageBatch, Origin, PeerShard, Request, Response, Service,
+    ShardAddress,
     connection::{self, Connections},
 };
 use crate::RingStats;
 use crate::error::RpcError;
+use crate::timeouts::{self, Clock};
 
 /// A message from one core of a host to another. `B` is the type of I/O buffers.
 pub struct HostMessage<B>(RingMessage<B>);
@@ -74,6 +77,9 @@ pub(super) struct TransportState<E: Env> {
     /// The callers that wait for a response from another core, by request id.
     pending: RefCell<BTreeMap<u32, Sender<Box<Result<Response, RpcError>>>>>,
     last_id: Cell<u32>,
+    /// Whether the core has sent or received a request for a client since the last sample.
+    has_new_client_request: Cell<bool>,
+    has_clients_until: Cell<Duration>,
 }
 
 /// One core's access to the shards of all drives. The core's shards and its gateway share it. It is
@@ -98,6 +104,8 @@ impl<E: Env> Transport<E> {
             shards: RefCell::default(),
             pending: RefCell::default(),
             last_id: Cell::new(0),
+            has_new_client_request: Cell::new(false),
+            has_clients_until: Cell::default(),
         }));
         env.spawn(transport.clone().serve_rings());
         env.spawn(connection::serve_connections(transport.clone(), net));
@@ -122,6 +130,34 @@ impl<E: Env> Transport<E> {
     #[must_use]
     pub fn connection_count(&self) -> usize {
         self.0.connections.count()
+    }
+
+    /// Notes whether a request that this core sends or receives is for a client.
+    pub(super) fn note_request(&self, from: Origin, request: &Request) {
+        let uses_data = matches!(
+            request,
+            Request::ExecuteCall(_)
+                | Request::ReadBlocks(_)
+                | Request::ReadFragment(_)
+                | Request::WriteChunk(_)
+                | Request::WriteFragment(_)
+        );
+        if uses_data && matches!(from, Origin::Gateway(_)) {
+            self.0.has_new_client_request.set(true);
+        }
+    }
+
+    /// Dates the new requests of clients, which do not read the clock. Call it periodically.
+    pub(crate) fn sample_clients(&self) {
+        if self.0.has_new_client_request.take() {
+            self.0.has_clients_until.set(self.0.env.now() + timeouts::CLIENT_ACTIVITY);
+        }
+    }
+
+    /// Whether this core has recently worked for clients.
+    pub(crate) fn has_clients(&self) -> bool {
+        self.sample_clients();
+        self.0.env.now() < self.0.has_clients_until.get()
     }
 
     pub(crate) fn ring_stats(&self) -> RingStats {
@@ -211,6 +247,7 @@ impl<E: Env> Transport<E> {
     ) -> Result<Response, RpcError> {
         let (sender, receiver) = oneshot();
         let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+        self.note_request(from, &request);
         self.service(to)?.on_request(from, request, attachment, sender, &mut Context::from_waker(&waker));
         receiver.await.ok_or(RpcError::NoResponse)
     }

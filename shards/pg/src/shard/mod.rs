@@ -1,6 +1,7 @@
 //! The state that the replication and recovery components of one shard share.
 
 mod activity;
+mod pacer;
 mod pg_log;
 mod repair_stats;
 mod retry_log;
@@ -9,12 +10,13 @@ mod view;
 
 use std::{
     cell::{Ref, RefCell, RefMut},
+    num::NonZeroU64,
     ops::Deref,
     rc::Rc,
     time::Duration,
 };
 
-use stria_base::{FixedMap, PgId};
+use stria_base::{ByteThrottle, FixedMap, PgId};
 use stria_engine::Engine;
 use stria_env::{Env, sync::Notify};
 use stria_store::Store;
@@ -23,6 +25,7 @@ use self::activity::PgActivity;
 pub use self::repair_stats::RepairStats;
 pub use self::view::DegradedReads;
 pub(crate) use self::{
+    pacer::{Pacer, Priority, Transfer},
     pg_log::PgLog,
     repair_stats::RepairCounters,
     retry_log::RetriedOperation,
@@ -33,8 +36,8 @@ use crate::{
     error::PgError,
     peering::{DriveId, Epoch, PeeringState},
     replica::PgReplica,
-    rpc::{Origin, Transport},
-    timeouts::Clock,
+    rpc::{Origin, ReserveRebuildRate, Transport},
+    timeouts::{self, Clock},
 };
 
 /// The least budget of a shard for reads, and for writes, in bytes: two chunks of the largest size.
@@ -54,8 +57,9 @@ pub struct ClusterOptions {
     /// Memory for the recent records of the shard's PGs, in bytes. A replica that needs older
     /// records is backfilled.
     pub log_bytes_max: usize,
-    /// Rate at which the shard backfills PGs as a learner, in bytes per second. Must be positive.
-    pub backfill_bytes_per_s: u64,
+    /// The most bytes per second that the whole drive receives from rebuilds and moves, unless the
+    /// cluster has a rate of its own.
+    pub rebalance_bytes_per_s: Option<u64>,
     /// The number of keys in a page that this shard lists for a backfill. Must be positive, and at
     /// most [`crate::KEYS_PER_PAGE`]. The simulator lowers it, because its PGs have few rows.
     pub backfill_page_keys: usize,
@@ -91,6 +95,9 @@ pub(crate) struct Shard<E: Env> {
     /// The budgets are separate, because a frozen file system still serves reads.
     pub(crate) read_budget: TransferBudget,
     pub(crate) write_budget: TransferBudget,
+    /// Enforces the rebalance rate of the whole drive on its first shard. The others use theirs
+    /// only while that does not respond.
+    rebalance_throttle: ByteThrottle,
     is_registered: std::cell::Cell<bool>,
     /// An entry for every PG that this shard owns, whether or not the map places it on this drive.
     replicas: Vec<(PgId, RefCell<PgReplica>)>,
@@ -145,6 +152,7 @@ impl<E: Env> Shard<E> {
             view,
             activity: PgActivity::default(),
             repairs: RepairCounters::default(),
+            rebalance_throttle: ByteThrottle::new(NonZeroU64::MAX),
             is_registered: false.into(),
         }
     }
@@ -194,14 +202,26 @@ impl<E: Env> Shard<E> {
         is_recorded && !self.is_registered.replace(true)
     }
 
-    /// Returns this shard's share of the rebalance rate in bytes per second: of the cluster's rate
-    /// if the operator has set one, or else of the host's `--rebalance-rate`.
-    pub(crate) fn rebalance_rate(&self) -> std::num::NonZeroU64 {
-        let map = self.map();
-        let shards = map.drives.get(&self.drive()).map_or(1, |drive| drive.shards.max(1));
-        let of_cluster = map.policy.rebalance_bytes_per_s.map(|rate| rate / u64::from(shards));
-        let rate = of_cluster.unwrap_or(self.options.backfill_bytes_per_s);
-        rate.try_into().unwrap_or(std::num::NonZeroU64::MIN)
+    /// Charges `bytes` to the drive's rebalance rate, if it has one, and returns how long to pause.
+    /// The first shard keeps the account, so that any one shard can use the whole rate.
+    pub(crate) async fn charge_rebalance_rate(&self, bytes: u64) -> Duration {
+        let rate = self.map().policy.rebalance_bytes_per_s.or(self.options.rebalance_bytes_per_s);
+        let Some(rate) = rate.and_then(NonZeroU64::new) else { return Duration::ZERO };
+        if self.env.shard().0 != 0 {
+            let request = ReserveRebuildRate { bytes, is_replacement: true };
+            if let Ok(reservation) =
+                self.call_within(self.drive(), PgId(0), request, timeouts::FAST_RPC).await
+            {
+                return Duration::from_nanos(reservation.pause_ns);
+            }
+        }
+        self.rebalance_throttle.set_rate(rate);
+        Duration::from_nanos(self.rebalance_throttle.pause_ns(self.env.mono_ns(), bytes))
+    }
+
+    /// Whether this shard's core has recently worked for clients.
+    pub(crate) fn has_clients(&self) -> bool {
+        self.peers.transport().has_clients()
     }
 
     /// Returns all replicas. Periodic work visits only [`PgActivity::unsettled`] instead.

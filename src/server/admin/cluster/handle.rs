@@ -49,7 +49,7 @@ pub struct ClusterHandle {
     /// The operator's hold on an upgrade.
     pub upgrade_hold: super::UpgradeHold,
     /// The host's `--rebalance-rate`, which applies to each drive unless the cluster has a rate.
-    pub rebalance_bytes_per_s: u64,
+    pub rebalance_bytes_per_s: Option<u64>,
     /// The hash of the root credentials that this drive's heartbeats carry.
     pub root_credentials_hash: u64,
 }

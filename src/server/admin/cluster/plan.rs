@@ -162,7 +162,7 @@ pub(super) async fn plan_page(
 /// takes seconds, for which the control thread must not stop running Raft.
 async fn compute<T: Send + 'static>(
     cluster: &ClusterHandle,
-    plan: impl FnOnce(&ClusterMap, &BTreeMap<DriveId, DriveStats>, u64) -> T + Send + 'static,
+    plan: impl FnOnce(&ClusterMap, &BTreeMap<DriveId, DriveStats>, Option<u64>) -> T + Send + 'static,
 ) -> T {
     let turn = PLANNER.lock().await;
     let (map, stats) = (cluster.state().cluster.clone(), reported_stats(cluster));
@@ -241,7 +241,11 @@ fn apply(map: &ClusterMap, changes: &[MapChange]) -> Result<ClusterMap, String> 
 }
 
 /// Predicts the rebalancing of `map`, assuming that all PGs are equally large.
-fn predict(map: &ClusterMap, stats: &BTreeMap<DriveId, DriveStats>, local_bytes_per_s: u64) -> ChangePlan {
+fn predict(
+    map: &ClusterMap,
+    stats: &BTreeMap<DriveId, DriveStats>,
+    local_bytes_per_s: Option<u64>,
+) -> ChangePlan {
     let pgs_on =
         |map: &ClusterMap, id: &DriveId| map.pgs.iter().filter(|mapping| mapping.acting.contains(id)).count();
     let forecast = Forecast::of(map);
@@ -266,13 +270,13 @@ fn predict(map: &ClusterMap, stats: &BTreeMap<DriveId, DriveStats>, local_bytes_
         }
     });
     let healthy = settled.drives.keys().map(|id| (*id, DriveStats::default())).collect();
-    let rate = map.policy.rebalance_bytes_per_s.unwrap_or(local_bytes_per_s);
+    let rate = map.policy.rebalance_bytes_per_s.or(local_bytes_per_s);
     let replicas_copied = backfills.values().sum();
     ChangePlan {
         replicas_copied,
         replicas_total: settled.pgs.iter().map(|mapping| mapping.acting.len()).sum(),
         copied_bytes: predicted.iter().map(received).sum(),
-        seconds_min: predicted.iter().map(received).max().unwrap_or(0).div_ceil(rate),
+        seconds_min: rate.map_or(0, |rate| predicted.iter().map(received).max().unwrap_or(0).div_ceil(rate)),
         settings: (&settled).into(),
         failures_tolerated: failures_tolerated(&settled, &settled_voters(&settled), &healthy),
         drives: drives.filter(|drive| drive.pgs_before + drive.pgs_after > 0).collect(),
@@ -335,7 +339,8 @@ mod tests {
         let three = three.apply(&MapChange::SetMappings(initial_mappings(&three, 1_000))).expect("accepted");
         let space = Some(stria_base::SpaceUsage { used_bytes: 1_000_000, available_bytes: 0 });
         let full = DriveStats { space, ..DriveStats::default() };
-        let plan = predict(&add(&three, ""), &three.drives.keys().map(|id| (*id, full)).collect(), 1_000);
+        let plan =
+            predict(&add(&three, ""), &three.drives.keys().map(|id| (*id, full)).collect(), Some(1_000));
         assert!((700..800).contains(&plan.replicas_copied), "{plan:?}");
         let copied = plan.replicas_copied;
         assert_eq!((plan.copied_bytes, plan.seconds_min), (1_000 * copied as u64, copied as u64));

@@ -67,7 +67,7 @@ impl TestHost {
             location: Location { host: self.port.options().host.to_string(), ..Location::default() },
             weight: 100,
             bootstraps: false,
-            rebalance_bytes_per_s: 1,
+            rebalance_bytes_per_s: None,
             raft: Default::default(),
             phi_threshold: 8,
             consistency: Default::default(),

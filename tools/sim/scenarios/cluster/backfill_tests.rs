@@ -65,6 +65,8 @@ fn a_backfill_that_outlasts_the_log_ends_while_writes_continue() {
 fn a_throttled_backfill_ends_while_ascending_keys_are_written() {
     let cluster = quiet_cluster(1, 1);
     cluster.log_bytes_max.set(256 << 10);
+    // That is about 250 rows per second.
+    cluster.rebalance_bytes_per_s.set(Some(40 << 10));
     on_three(cluster, async |cluster| {
         assert!(cluster.wait_until_clean(10).await);
         let router = &cluster.routers(1)[0];
@@ -118,6 +120,9 @@ fn a_fetched_row_does_not_replace_a_newer_one_from_the_log() {
             sleep_ms(&cluster, 10).await;
         }
         assert!(has_row(0) && !has_row(small), "the first batch is copied");
+        sleep_ms(&cluster, 10).await;
+        let progress = cluster.routers(4)[0].cluster().expect("it joined").lag().backfill;
+        assert_eq!((progress.rows_done, progress.rows), (LARGE_OBJECTS, LARGE_OBJECTS + 1));
         put(router, small, 2, 100).await.expect("all drives are up");
         sleep_ms(&cluster, 500).await;
         assert!(

@@ -82,6 +82,7 @@ pub fn new_cluster(seed: u64, count: u16, index_bytes_max: u64) -> Rc<SimCluster
         SimCluster::new((0..=count).map(machine).collect(), config, &vec![DriveState::Active; count.into()]);
     Arc::make_mut(&mut cluster.map.borrow_mut()).policy.erasure_threshold = THRESHOLD_BYTES;
     cluster.erasure.set(OPTIONS);
+    cluster.rebalance_bytes_per_s.update(|rate| rate.filter(|_| seed.is_multiple_of(5)));
     cluster.scrubs.set(false);
     cluster
 }

@@ -263,12 +263,7 @@ impl SimCluster {
             is_new: incarnation == 1,
             frames_at_start: 0,
             log_bytes_max: self.log_bytes_max.get(),
-            // The timing mode has the default of `--rebalance-rate`.
-            backfill_bytes_per_s: if self.world.is_timed() {
-                (200 << 20) / u64::from(shards)
-            } else {
-                4 << 20
-            },
+            rebalance_bytes_per_s: self.rebalance_bytes_per_s.get(),
             // The clusters with the shortest log backfill most often.
             backfill_page_keys: if self.log_bytes_max.get() < 64 << 10 { 4 } else { stria_pg::KEYS_PER_PAGE },
             async_lag_max: Duration::from_secs(1),

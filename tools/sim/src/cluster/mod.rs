@@ -110,6 +110,8 @@ pub struct SimCluster {
     awaits_map: Vec<Cell<bool>>,
     /// Notified when a drive's connectivity changes.
     reachability_changed: Notify,
+    /// The `--rebalance-rate` of the drives that start from now on.
+    pub rebalance_bytes_per_s: Cell<Option<u64>>,
     /// Size of each shard's in-memory PG log in bytes, for drives that start from now on.
     pub log_bytes_max: Cell<usize>,
     /// The erasure options of drives that start from now on.
@@ -192,6 +194,7 @@ impl SimCluster {
             last_heartbeat_ns: machines.iter().map(|_| Cell::new(0)).collect(),
             reached_ns: machines.iter().map(|_| Cell::new(0)).collect(),
             awaits_map: vec![Cell::new(false); machines.len()],
+            rebalance_bytes_per_s: Cell::new(Some(4 << 20)),
             reachability_changed: Notify::default(),
             hosts,
             machines,

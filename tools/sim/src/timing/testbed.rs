@@ -89,6 +89,7 @@ impl Testbed {
         Arc::make_mut(&mut cluster.map.borrow_mut()).policy.rebalance_bytes_per_s =
             (settings.rebalance_bytes_per_s > 0).then_some(settings.rebalance_bytes_per_s);
         cluster.log_bytes_max.set(settings.log_bytes as usize);
+        cluster.rebalance_bytes_per_s.set(None);
         cluster.scrubs.set(false);
         // The continuous check of invariants visits every PG on every drive, which is too slow.
         world.watch(|| {});

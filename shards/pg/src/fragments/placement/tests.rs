@@ -93,6 +93,34 @@ fn a_repair_does_not_put_more_than_m_fragments_into_a_domain() {
 }
 
 #[test]
+fn a_replaced_drive_is_rebuilt_onto_all_drives_and_then_moves_to_its_successor() {
+    let before = Topology::of(&cluster("abcdefghijkl"));
+    let mut map = cluster("abcdefghijkla");
+    map.drives.entry(DriveId(13)).and_modify(|drive| drive.placement_id = Some(DriveId(1)));
+    fail(&mut map, 1, DriveState::Leaving);
+    let planner = RepairPlanner {
+        map: &map,
+        topology: &Topology::of(&map),
+        is_damaged: &|_| false,
+        is_long_down: &|_| false,
+        is_full: &|_| false,
+    };
+    let mut received = [0; 14];
+    for body in (0..3_600).map(DataId) {
+        let mut drives = Vec::from_iter(before.preferred_holders(body, 4).iter().map(|drive| drive.0));
+        let Some(slot) = drives.iter().position(|drive| *drive == 1) else { continue };
+        let (_, new) = plan(planner.assess(body, &set(2, &drives))).expect("it is rebuilt");
+        drives[slot] = new[slot];
+        received[usize::from(new[slot])] += 1;
+        assert_eq!(
+            plan(planner.assess(body, &set(2, &drives))).map_or(new[slot], |(_, moved)| moved[slot]),
+            13
+        );
+    }
+    assert!(received[2..].iter().all(|count| (50..200).contains(count)), "{received:?}");
+}
+
+#[test]
 fn pausing_stops_moves_but_not_rebuilds() {
     let (mut map, set) = (cluster("abcde"), set(2, &[1, 2, 3, 4]));
     map.drives.entry(DriveId(2)).and_modify(|drive| drive.state = DriveState::Leaving);

@@ -3,6 +3,7 @@
 mod damage;
 mod partitions;
 mod profiles;
+mod rebuilds;
 mod reshard;
 
 use std::{rc::Rc, sync::Arc};
