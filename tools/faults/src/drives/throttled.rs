@@ -8,7 +8,8 @@ use std::{
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     process::Command,
-    time::Instant,
+    thread,
+    time::{Duration, Instant},
 };
 
 use stria_api::drives::DriveCondition;
@@ -20,6 +21,8 @@ use crate::{devices::Loop, faults::ensure, options::Options, server::fill};
 
 const DRIVES: usize = 6;
 const PGS: &str = "32";
+/// The time after which the clients that wrote the objects no longer slow recovery down.
+const IDLE_TIME: Duration = Duration::from_secs(5);
 /// The largest error of a prediction, as a share of the measured time.
 const ERROR_MAX: f64 = 0.3;
 
@@ -36,7 +39,7 @@ struct Case {
 
 const CASES: [Case; 2] = [
     Case { unit: "bps", option: "--drive-rate", limit: 4_000_000, objects: 400, object_bytes: MIB },
-    Case { unit: "iops", option: "--iops", limit: 100, objects: 800, object_bytes: MIB / 4 },
+    Case { unit: "iops", option: "--iops", limit: 100, objects: 1_200, object_bytes: MIB / 4 },
 ];
 
 /// A cgroup that throttles block devices. It is removed with this value.
@@ -121,6 +124,8 @@ fn measure(
     fill(subject.setup.listen, case.objects, case.object_bytes)?;
     let fragments = case.objects * DRIVES as u64;
     subject.status("all fragments", |status| status.erasure.fragments == fragments)?;
+
+    thread::sleep(IDLE_TIME);
 
     let failed = DRIVES - 1;
     subject.destroy(&[failed])?;

@@ -77,14 +77,15 @@ impl OpenLoad {
         self.testbed.reset_utilization();
         self.run(settings.requests).await;
         self.testbed.report_utilization(report, prefix, world.now_ns() - started_ns);
-        self.report(report, prefix, started_ns).await;
+        self.report(report, prefix, started_ns + 1..u64::MAX).await;
     }
 
-    /// Waits for all requests, and reports on those that started after `from_ns`.
-    pub(super) async fn report(&self, report: &mut Report, prefix: &str, from_ns: u64) {
+    /// Waits for all requests, and reports on those that started within `period_ns`.
+    pub(super) async fn report(&self, report: &mut Report, prefix: &str, period_ns: Range<u64>) {
         self.testbed.wait_for("the last response", &|| self.in_flight.get() == 0).await;
-        let mut samples = self.samples.take();
-        samples.retain(|sample| sample.started_ns > from_ns);
+        let all = self.samples.borrow();
+        let samples: Vec<&Sample> =
+            all.iter().filter(|sample| period_ns.contains(&sample.started_ns)).collect();
         let failures = samples.iter().filter(|sample| sample.latency_ns.is_none()).count();
         report.add(&format!("{prefix}requests_sent"), samples.len() as f64);
         report.add(&format!("{prefix}requests_failed"), failures as f64);

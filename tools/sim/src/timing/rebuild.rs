@@ -25,6 +25,8 @@ use crate::world::SECOND_NS;
 
 /// The size of the drive to which a rate is extrapolated.
 const FULL_DRIVE_BYTES: f64 = 15e12;
+/// The time after which the clients that wrote the objects no longer slow recovery down.
+const IDLE_NS: u64 = 5 * SECOND_NS;
 /// Progress is sampled at this interval, or after a hundredth of the time that it has lasted.
 const SAMPLE_NS_MIN: u64 = 2_000_000;
 
@@ -119,52 +121,62 @@ fn lost_bytes(testbed: &Testbed, victim: DriveId, pg: PgId) -> u64 {
     bytes
 }
 
-async fn wait_for_replicas(testbed: &Testbed, victim: DriveId) {
-    let is_restored = || testbed.pgs().all(|pg| !testbed.cluster.acting(pg).contains(&victim.0));
-    testbed.wait_for("new replicas of the failed drive's PGs", &is_restored).await;
-}
-
-/// Runs [`Experiment::Rebuild`](super::Experiment::Rebuild), or with `is_replaced`
-/// [`Experiment::Replace`](super::Experiment::Replace).
-pub(super) async fn fragments(testbed: &Rc<Testbed>, is_replaced: bool) -> Report {
-    let Testbed { world, settings, .. } = &**testbed;
-    let mut report = Report::default();
-    let (victim, _) = choose_victim(testbed);
-    let put = Request::Put { bytes: settings.object_bytes, holder: Some(victim) };
-    testbed.send_all(put, testbed.new_keys(settings.objects), 8).await;
+/// Fails a drive under the configured load, and follows the `remaining` work until all redundancy
+/// is restored. Also returns the time at which the clock started.
+async fn recover(
+    testbed: &Rc<Testbed>,
+    victim: DriveId,
+    is_replaced: bool,
+    remaining: &dyn Fn() -> u64,
+    report: &mut Report,
+) -> (Progress, u64) {
+    let Testbed { world, settings, cluster, .. } = &**testbed;
     let load = if settings.requests_per_s > 0 { Some(OpenLoad::prepare(testbed).await) } else { None };
     testbed.apply_drive_model();
-    if let Some(load) = &load {
-        load.measure(&mut report, "before_").await;
+    match &load {
+        Some(load) => load.measure(report, "before_").await,
+        None => testbed.sleep(IDLE_NS).await,
     }
-
     fail(testbed, victim, is_replaced).await;
     let started_ns = world.now_ns();
-    let remaining = || testbed.pgs().map(|pg| lost_bytes(testbed, victim, pg)).sum::<u64>();
     let clients = async {
         match &load {
             Some(load) => load.run(u64::MAX).await,
             None => std::future::pending().await,
         }
     };
-    let Either::First(progress) = race(Progress::watch(testbed, &remaining), clients).await else {
+    let Either::First(progress) = race(Progress::watch(testbed, remaining), clients).await else {
         unreachable!("the load has no end");
     };
-    testbed.report_utilization(&mut report, "", progress.at_ns(100) - progress.at_ns(0));
+    testbed.report_utilization(report, "", progress.at_ns(100) - progress.at_ns(0));
     if let Some(load) = &load {
-        load.report(&mut report, "during_", progress.at_ns(0)).await;
+        // The last repairs run nearly alone, so their time would flatter the percentiles.
+        load.report(report, "during_", progress.at_ns(0)..progress.at_ns(80)).await;
         for method in ["get", "put"] {
             let p99 = |phase: &str| report.get(&format!("{phase}_{method}_p99_ms"));
             let ratio = p99("during") / p99("before");
             report.add(&format!("{method}_p99_ratio"), ratio);
         }
     }
-    wait_for_replicas(testbed, victim).await;
-
-    report.add("lost_mb", progress.total as f64 / 1e6);
+    let is_restored = || testbed.pgs().all(|pg| !cluster.acting(pg).contains(&victim.0));
+    testbed.wait_for("new replicas of the failed drive's PGs", &is_restored).await;
     report.add("first_repair_s", seconds(progress.at_ns(0) - started_ns));
-    report.add("fragments_restored_s", seconds(progress.at_ns(100) - started_ns));
     report.add("redundancy_restored_s", seconds(world.now_ns() - started_ns));
+    (progress, started_ns)
+}
+
+/// Runs [`Experiment::Rebuild`](super::Experiment::Rebuild), or with `is_replaced`
+/// [`Experiment::Replace`](super::Experiment::Replace).
+pub(super) async fn fragments(testbed: &Rc<Testbed>, is_replaced: bool) -> Report {
+    let settings = &testbed.settings;
+    let mut report = Report::default();
+    let (victim, _) = choose_victim(testbed);
+    let put = Request::Put { bytes: settings.object_bytes, holder: Some(victim) };
+    testbed.send_all(put, testbed.new_keys(settings.objects), 8).await;
+    let remaining = || testbed.pgs().map(|pg| lost_bytes(testbed, victim, pg)).sum::<u64>();
+    let (progress, started_ns) = recover(testbed, victim, is_replaced, &remaining, &mut report).await;
+    report.add("fragments_restored_s", seconds(progress.at_ns(100) - started_ns));
+    report.add("lost_mb", progress.total as f64 / 1e6);
     report.add("mb_per_s", progress.rate(0, 100) / 1e6);
     report.add("steady_mb_per_s", progress.rate(20, 80) / 1e6);
     // With little data, the first repairs may all end at once, and the last may straggle.
@@ -175,13 +187,10 @@ pub(super) async fn fragments(testbed: &Rc<Testbed>, is_replaced: bool) -> Repor
 
 /// Runs [`Experiment::Backfill`](super::Experiment::Backfill).
 pub(super) async fn rows(testbed: &Rc<Testbed>) -> Report {
-    let Testbed { world, settings, cluster, .. } = &**testbed;
+    let Testbed { settings, cluster, .. } = &**testbed;
     let (victim, pg) = choose_victim(testbed);
     testbed.send_all(Request::PutEmpty(pg), testbed.new_keys(settings.objects), 64).await;
-    testbed.apply_drive_model();
     let replicas = cluster.acting(pg);
-    fail(testbed, victim, false).await;
-    let started_ns = world.now_ns();
     let rows_on = |drive| {
         cluster.drive(drive).store_of(pg).usage_in_pg(pg).iter().map(|(_, usage)| usage.rows).sum::<u64>()
     };
@@ -189,11 +198,8 @@ pub(super) async fn rows(testbed: &Rc<Testbed>) -> Report {
         let others = (1..cluster.count()).filter(|drive| !replicas.contains(drive));
         settings.objects.saturating_sub(others.map(rows_on).max().unwrap_or(0))
     };
-    let progress = Progress::watch(testbed, &remaining).await;
-    wait_for_replicas(testbed, victim).await;
     let mut report = Report::default();
-    report.add("first_row_s", seconds(progress.at_ns(0) - started_ns));
-    report.add("redundancy_restored_s", seconds(world.now_ns() - started_ns));
+    let (progress, _) = recover(testbed, victim, false, &remaining, &mut report).await;
     report.add("rows_per_s", progress.rate(20, 100));
     report
 }
