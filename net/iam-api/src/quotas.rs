@@ -70,6 +70,15 @@ impl QuotaTask {
         Response::with(vec![("Quota", one.node())]).of("GetQuota")
     }
 
+    /// Returns the ARN after which the requested page begins, and the most quotas on it.
+    ///
+    /// # Errors
+    /// As [`Self::listed`].
+    pub fn page_bounds(form: stria_http::Query<'_>) -> Result<(String, usize), ApiError> {
+        let form = Form(form);
+        Ok((crate::page::marker(&form)?, form.items_max()?))
+    }
+
     /// The response to a request for a list of quotas: a page of `all`, which are in the order of
     /// their ARNs.
     ///

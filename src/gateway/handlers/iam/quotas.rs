@@ -3,13 +3,16 @@
 //! A caller can see and change only the quotas of its own account's buckets. Runs on the accepting
 //! core.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use stria_accounts::Quota;
+use stria_base::Amount;
 use stria_http::Query;
 use stria_iam_api::{ApiError, Code, QuotaTask, QuotaUse, Response};
 use stria_meta::{Bucket, Command, Snapshot};
 
 use super::query_api::change;
-use crate::{auth::request::Request, conn::failure::Failure, telemetry::metrics::usage::used};
+use crate::{auth::request::Request, conn::failure::Failure};
 
 /// The prefix of bucket ARNs.
 const BUCKET_ARN: &str = "arn:aws:s3:::";
@@ -30,7 +33,8 @@ pub async fn finish(
         },
         QuotaTask::Show(arn) => {
             let is_seen = arn.strip_prefix(BUCKET_ARN).is_none_or(|name| owned(name).is_some());
-            let found = quotas(request, &snapshot, |known| is_seen && known == arn).await?;
+            let wanted = (is_seen && snapshot.quotas.limits.contains_key(&*arn)).then_some(&*arn);
+            let found = quotas(request, &snapshot, wanted.as_slice()).await?;
             Ok(found.first().map(QuotaTask::shown).ok_or_else(|| missing("There is no quota.")))
         }
         QuotaTask::List(account) => {
@@ -39,7 +43,13 @@ pub async fn finish(
                 Some(name) => owned(name).is_some(),
                 None => arn.starts_with(&of_account),
             };
-            Ok(QuotaTask::listed(form, &quotas(request, &snapshot, is_seen).await?))
+            let (marker, items_max) = match QuotaTask::page_bounds(form) {
+                Ok(bounds) => bounds,
+                Err(error) => return Ok(Err(error)),
+            };
+            let arns = snapshot.quotas.limits.seek(|arn| **arn <= *marker).map(|(arn, _)| &**arn);
+            let wanted = Vec::from_iter(arns.filter(|arn| is_seen(arn)).take(items_max + 1));
+            Ok(QuotaTask::listed(form, &quotas(request, &snapshot, &wanted).await?))
         }
     }
 }
@@ -57,27 +67,28 @@ async fn set(
     Ok(change(request, command).await?.map(|()| QuotaTask::done(quota)))
 }
 
-/// Returns the selected quotas with their usage summed over all shards, ordered by ARN.
-async fn quotas(
-    request: &Request<'_>,
-    snapshot: &Snapshot,
-    is_wanted: impl Fn(&str) -> bool,
-) -> Result<Vec<QuotaUse>, Failure> {
-    let wanted: Vec<_> = snapshot.quotas.limits.iter().filter(|(arn, _)| is_wanted(arn)).collect();
-    if wanted.is_empty() {
+/// Returns the quotas with these ARNs, which must exist, with their usage summed over all shards.
+async fn quotas(request: &Request<'_>, snapshot: &Snapshot, arns: &[&str]) -> Result<Vec<QuotaUse>, Failure> {
+    if arns.is_empty() {
         return Ok(Vec::new());
     }
-    let under = snapshot.quotas.of_bucket.iter().filter(|(_, arns)| arns.iter().any(|arn| is_wanted(arn)));
-    let usage = request.state.gateway.bucket_usage(under.map(|(bucket, _)| *bucket).collect()).await;
-    let sums = used(snapshot, usage.ok_or(stria_s3::ErrorCode::ServiceUnavailable)?.iter());
-    let one = |(arn, limit): (&std::sync::Arc<str>, &stria_base::Amount)| {
+    let buckets = BTreeSet::from_iter(arns.iter().flat_map(|arn| snapshot.quotas.buckets_under(arn)));
+    let usage = request.state.gateway.bucket_usage(buckets.into_iter().collect()).await;
+    let mut sums: BTreeMap<&str, Amount> = BTreeMap::new();
+    for used in usage.ok_or(stria_s3::ErrorCode::ServiceUnavailable)? {
+        for arn in snapshot.quotas.of_bucket.get(&used.bucket).into_iter().flatten() {
+            let sum = sums.entry(arn).or_default();
+            *sum = sum.plus(Amount { bytes: used.body_bytes, objects: used.objects });
+        }
+    }
+    let one = |arn: &str| {
         let sum = sums.get(arn).copied().unwrap_or_default();
         QuotaUse {
-            resource: arn.to_string(),
-            quota: (*limit).into(),
+            resource: arn.to_owned(),
+            quota: snapshot.quotas.limits[arn].into(),
             used_bytes: sum.bytes,
             used_objects: sum.objects,
         }
     };
-    Ok(wanted.into_iter().map(one).collect())
+    Ok(arns.iter().copied().map(one).collect())
 }
