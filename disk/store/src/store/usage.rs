@@ -131,8 +131,8 @@ impl<E: Env> Store<E> {
         self.pg(pg).borrow().rows
     }
 
-    /// Estimates the bytes that each replica of a PG stores: its rows, and their bodies unless those
-    /// are erasure coded. It is 0 only without rows, and `None` while the PG's runs are loading.
+    /// Estimates the bytes that each replica of a PG stores: its rows, and the bodies that are not
+    /// erasure coded. It is 0 only without rows, and `None` while the PG's runs are loading.
     #[must_use]
     pub fn replicated_bytes(&self, pg: stria_base::PgId) -> Option<u64> {
         /// The assumed size of a row's key and metadata.

@@ -5,8 +5,8 @@ use stria_meta::{Command, Consensus, Snapshot};
 use stria_peer::clock;
 use stria_placement::{DriveName, DriveState};
 use stria_supervisor::{
-    ExitReason, Observations, Supervisor, SupervisorCommand, SupervisorConfig, SupervisorEvent,
-    bootstrap::StartingDrive,
+    ExitReason, MonoTime, Observations, PeerTable, Supervisor, SupervisorCommand, SupervisorConfig,
+    SupervisorEvent, bootstrap::StartingDrive,
 };
 use tokio::task::JoinSet;
 
@@ -44,25 +44,7 @@ pub(super) async fn run(local: &ServerDrive, starting: &StartingDrive, phi_thres
                 config.initial_drives = initial.len();
                 supervisor = Supervisor::new(config, now);
             }
-            let raft = cluster.raft_status();
-            // Only the leader acts on the clocks, and reading them visits every peer.
-            let is_leader = raft.leader == Some(cluster.drive);
-            let clock_skew_ms =
-                if is_leader { clock::skew_ms(cluster.drive, &table.peers) } else { [].into() };
-            let observed = Observations {
-                map: &state.cluster,
-                locks: &state.locks,
-                buckets: &state.states,
-                raft: &raft,
-                peers: &table.peers,
-                clock_skew_ms: &clock_skew_ms,
-                local_stats: cluster.local_stats(),
-                local_pg_sizes: &cluster.stats.pg_sizes(),
-                is_serving: local.is_serving(),
-                has_quorum: cluster.lease.has_quorum(),
-                external_address: table.hosts.external_address,
-            };
-            supervisor.tick(now, &observed)
+            tick(&mut supervisor, local, &state, table, now)
         });
         for command in commands {
             match command {
@@ -92,6 +74,35 @@ pub(super) async fn run(local: &ServerDrive, starting: &StartingDrive, phi_thres
             }
         }
     }
+}
+
+/// Gives `supervisor` the observations of the drive `local`, and returns its commands.
+fn tick(
+    supervisor: &mut Supervisor,
+    local: &ServerDrive,
+    state: &Snapshot,
+    table: &PeerTable,
+    now: MonoTime,
+) -> Vec<SupervisorCommand> {
+    let cluster = &local.cluster;
+    let raft = cluster.raft_status();
+    // Only the leader acts on the clocks, and reading them visits every peer.
+    let is_leader = raft.leader == Some(cluster.drive);
+    let clock_skew_ms = if is_leader { clock::skew_ms(cluster.drive, &table.peers) } else { [].into() };
+    let observed = Observations {
+        map: &state.cluster,
+        locks: &state.locks,
+        buckets: &state.states,
+        raft: &raft,
+        peers: &table.peers,
+        clock_skew_ms: &clock_skew_ms,
+        local_stats: cluster.local_stats(),
+        local_pg_sizes: &cluster.stats.pg_sizes(),
+        is_serving: local.is_serving(),
+        has_quorum: cluster.lease.has_quorum(),
+        external_address: table.hosts.external_address,
+    };
+    supervisor.tick(now, &observed)
 }
 
 /// Logs a decision of the supervisor, with the names that its drives have in `state`.
