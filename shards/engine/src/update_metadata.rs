@@ -17,7 +17,7 @@ use crate::{
     events::{EventKind, StorageEvent},
     key_lock::{KeyLock, Requester},
     keys,
-    object::{Version, VersionSelector},
+    object::{ObjectMeta, Version, VersionSelector},
     outbox::{ChangeKind, ObjectChange},
     sequenced::SequencedRow,
 };
@@ -31,6 +31,22 @@ impl MetadataChange {
             Self::Hold { .. } => ChangeKind::Hold,
             Self::Class { .. } => ChangeKind::Transitioned,
         }
+    }
+
+    fn apply(&self, meta: &mut ObjectMeta, now_ms: u64) -> Result<(), EngineError> {
+        match self {
+            Self::Tags { tags, .. } => meta.tags.clone_from(tags),
+            Self::Acl { acl, .. } => meta.acl.clone_from(acl),
+            Self::Hold { on, .. } => meta.lock.hold = Some(*on),
+            Self::Class { class, .. } => meta.storage_class = *class,
+            Self::Retention { retention, bypass, .. } => {
+                if !meta.lock.allows_retention(*retention, now_ms, *bypass) {
+                    return Err(EngineError::Locked);
+                }
+                meta.lock.retention = *retention;
+            }
+        }
+        Ok(())
     }
 
     /// Whether the row's ACL or version has changed since the request was authorized.
@@ -105,18 +121,7 @@ impl<E: Env> Engine<E> {
             if !self.is_newest(locator.pg, &row_key, Some(&row)) {
                 continue;
             }
-            match &change {
-                MetadataChange::Tags { tags, .. } => meta.tags.clone_from(tags),
-                MetadataChange::Acl { acl, .. } => meta.acl.clone_from(acl),
-                MetadataChange::Hold { on, .. } => meta.lock.hold = Some(*on),
-                MetadataChange::Class { class, .. } => meta.storage_class = *class,
-                MetadataChange::Retention { retention, bypass, .. } => {
-                    if !meta.lock.allows_retention(*retention, self.0.store.wall_ms(), *bypass) {
-                        return Err(EngineError::Locked);
-                    }
-                    meta.lock.retention = *retention;
-                }
-            }
+            change.apply(&mut meta, self.0.store.wall_ms())?;
             let encoded = codec::encode(&meta);
             let mut changes = vec![Change::Put { key: row_key, meta: encoded.clone(), body }];
             if wanted.is_some() && current_version == wanted {

@@ -122,7 +122,7 @@ fn uploads_and_noncurrent_versions_are_shown_and_old_uploads_need_attention() {
             [("noncurrent_versions", 2), ("noncurrent_bytes", 301), ("uploads", 2), ("upload_bytes", 54_000)]
         {
             assert_eq!(listed[0][name].as_u64(), Some(value), "{name} in {listed}");
-            assert_eq!(sum(&page, &format!("stria_bucket_{name}{{")) as u64, value, "{name}");
+            assert_eq!(sum(&page, &format!("stria_bucket_{name}{{bucket=\"docs\"")) as u64, value, "{name}");
         }
     };
     check(&store);
