@@ -323,7 +323,9 @@ impl StartingDrive {
     /// cluster exists, all drives must have the same keys.
     fn has_different_root_keys(&self, peer: &Heartbeat) -> bool {
         if !peer.drives.is_empty() {
-            return common_root_keys(peer).any(|id| !self.key_ids.contains(id));
+            // The first test is cheap. The second visits all drives, and runs for every peer.
+            let is_missing = |id: &String| !self.key_ids.contains(id);
+            return peer.key_ids.iter().any(is_missing) && common_root_keys(peer).any(is_missing);
         }
         !peer.key_ids.is_empty() && BTreeSet::from_iter(&peer.key_ids) != BTreeSet::from_iter(&self.key_ids)
     }

@@ -196,9 +196,10 @@ impl<T: RaftTransport> Elections<T> {
         let is_one_host = self.is_one_host();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
-        let peers = self.transport.peers();
+        let mut peers = self.transport.peers();
+        peers.sort_unstable();
         let running = self.local.running.borrow();
-        let reachable = running.iter().filter(|(id, _)| **id == self.id || peers.contains(id));
+        let reachable = running.iter().filter(|(id, _)| **id == self.id || peers.binary_search(id).is_ok());
         let reachable = reachable.map(|(id, drive)| (*id, drive)).collect();
         read(&HostView { metrics: &metrics, reachable, is_one_host })
     }
@@ -220,6 +221,13 @@ impl<T: RaftTransport> Elections<T> {
         members.peek().is_some() && members.all(|(id, _)| self.transport.is_local(*id))
     }
 
+    /// Whether this drive votes or leads. Otherwise its role does not depend on the other drives.
+    pub fn takes_part(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow();
+        metrics.state == ServerState::Leader || metrics.membership_config.voter_ids().any(|id| id == self.id)
+    }
+
     /// Acts on the current state of Raft and of the host's drives. Must be called when either has
     /// changed, and at the time that it returns.
     pub async fn update(&self, eligibility: Eligibility) -> Option<Instant> {
@@ -236,7 +244,8 @@ impl<T: RaftTransport> Elections<T> {
             self.local.end_campaign(self.id);
             // The transport does not announce that it reaches a drive.
             let is_any_unreachable = reachable < self.local.running.borrow().len();
-            return is_any_unreachable.then_some(now + REACHABILITY_INTERVAL).or(probe_deadline);
+            let next_update = is_any_unreachable.then_some(now + REACHABILITY_INTERVAL).or(probe_deadline);
+            return next_update.filter(|_| self.takes_part());
         }
         loop {
             if matches!(self.step.get(), ElectionStep::Campaigning { .. })

@@ -174,7 +174,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
                     self.status.send_modify(|status| _ = status.failure.get_or_insert(failure));
                     break;
                 }
-                _ = local_drives.changed() => {}
+                _ = local_drives.changed(), if self.elections.takes_part() => {}
                 _ = votes.changed() => {}
                 _ = status.changed() => {}
                 () = sleep_until(next_update.min(next_status)) => {}
