@@ -203,8 +203,12 @@ async fn register(
         if is_registered(&cluster.state().cluster) {
             return Ok(());
         }
-        if let Some(address) =
-            starting.address(&table, &cluster.state().cluster, &cluster.raft_status().voters)
+        // A new drive learns the Raft membership before it has installed its first snapshot. Until
+        // then, an existing cluster looks like one without mappings.
+        let has_state = cluster.raft.applied().index > 0;
+        if has_state
+            && let Some(address) =
+                starting.address(&table, &cluster.state().cluster, &cluster.raft_status().voters)
             && initialize_version(starting, cluster).await
         {
             // In an existing cluster, the supervisor marks the drive up once its shards serve.
