@@ -73,6 +73,7 @@ impl CoreState {
             handshakes_failed: counters.handshakes_failed.get(),
             cache: self.cache.borrow().stats(),
             cache_bytes_max: self.cache.borrow().bytes_max(),
+            hedged_reads: self.gateway.hedged_reads(),
             calls: self.gateway.call_counts().into(),
             bucket_changes: counters.bucket_changes.get(),
             events: self.events.counts(),

@@ -156,3 +156,29 @@ fn an_explicit_rate_caps_a_rebuild_on_fast_drives() {
     let report = Experiment::Replace.run(Settings { rebalance_bytes_per_s: 4_000_000, ..slow_host(0) });
     assert!((3.0..4.6).contains(&report.get("steady_mb_per_s")), "{report:?}");
 }
+
+/// GETs of four fragments each. With those that warm up, they read 1,200 fragments.
+fn reading(bytes_per_s: u64) -> Settings {
+    Settings {
+        requests: 200,
+        requests_per_s: 200,
+        request_bytes: 256 << 10,
+        put_percent: 0,
+        ..slow_host(bytes_per_s)
+    }
+}
+
+#[test]
+fn reads_do_not_wait_for_one_slow_drive() {
+    let report = Experiment::Latency.run(Settings { slow_drive_ns: 50 * MS_NS, ..reading(0) });
+    assert!(report.get("get_p99_ms") < 10.0 && report.get("requests_failed") < 1.0, "{report:?}");
+    assert!((1.0..=300.0).contains(&report.get("hedged_reads")), "{report:?}");
+}
+
+#[test]
+fn healthy_or_overloaded_drives_get_almost_no_hedged_reads() {
+    for (bytes_per_s, hedged_reads_max) in [(0, 0.0), (6_000_000, 24.0)] {
+        let report = Experiment::Latency.run(reading(bytes_per_s));
+        assert!(report.get("hedged_reads") <= hedged_reads_max, "{report:?}");
+    }
+}

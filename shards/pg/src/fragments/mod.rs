@@ -8,6 +8,7 @@
 //! |---|---|---|
 //! | [`placement`] | any drive | Chooses holders and plans repairs, as pure functions |
 //! | `streams`, `reader` | the gateway, or the primary in a repair | Write and read fragments |
+//! | `hedging` | the gateway | Decides when parity replaces a late fragment |
 //! | `holder` | the holder | Stores fragments in local PGs |
 //! | `collector` | the holder | Deletes the fragments that no layout names |
 //! | `check` | the primary and its replicas | Decides whether a fragment may be deleted |
@@ -15,6 +16,7 @@
 
 mod check;
 mod collector;
+mod hedging;
 mod holder;
 pub(crate) mod placement;
 mod reader;
@@ -37,6 +39,7 @@ use stria_store::local_pg_of;
 pub(crate) use self::{
     check::{check_fragments, check_layouts},
     collector::FragmentCollector,
+    hedging::HedgePolicy,
     holder::FragmentHolder,
     reader::FragmentReader,
     streams::FragmentStreams,
@@ -88,6 +91,7 @@ pub(crate) struct FragmentClient<E: Env> {
     /// Bytes for the parity and the queued cells of coded writes.
     pub(crate) write_memory: Rc<Semaphore>,
     pub(crate) counters: RefCell<ErasureCounters>,
+    pub(crate) hedging: HedgePolicy,
     /// The recent rate of this shard's repairs, in bytes per second.
     pub(crate) repair_rate: Cell<u64>,
     /// The holders that have refused a fragment for lack of space, and when they last did.
@@ -109,6 +113,7 @@ impl<E: Env> FragmentClient<E> {
             options,
             write_memory: Semaphore::new(memory),
             counters,
+            hedging: HedgePolicy::default(),
             repair_rate,
             refused_at,
         }

@@ -4,9 +4,13 @@
 //! holders, all in parallel. A cell that cannot be read is decoded from the same range of any `k`
 //! other cells of its stripe. This is decided per stripe, so a body survives scattered corruption
 //! in more than `m` of its fragments.
+//!
+//! If a few requests of a client's read are late, it is *hedged*: other fragments are read too, and
+//! whichever complete first are used. [`super::hedging`] sets the delay and the budget.
 
 use std::{
-    cell::{Cell, OnceCell},
+    cell::{Cell, OnceCell, RefCell},
+    future::pending,
     ops::Range,
     pin::pin,
     rc::Rc,
@@ -51,6 +55,8 @@ pub(crate) struct FragmentReader<E: Env> {
     pub(crate) striping: Striping,
     /// The slots that have failed, as a bit mask. They are read only if the others are not enough.
     avoided: Cell<u32>,
+    /// The slots that lost to a hedge in the previous read. One that loses again is avoided.
+    late: Cell<u32>,
     /// Whether the holders verify what they read from their drives too.
     pub(crate) verification: Cell<Verification>,
     codec: OnceCell<Codec>,
@@ -71,6 +77,7 @@ impl<E: Env> FragmentReader<E> {
             set,
             striping,
             avoided: Cell::new(0),
+            late: Cell::new(0),
             verification: verification.into(),
             codec: OnceCell::new(),
         }
@@ -93,9 +100,7 @@ impl<E: Env> FragmentReader<E> {
             return Err(EngineError::TooFewFragments);
         }
         let cells: Vec<CellRange> = self.striping.cells(range.clone()).collect();
-        let requests = self.first_requests(range).into_iter();
-        let fetches = requests.map(|(index, range)| self.fetch(index, range, timeouts::REPLICA_READ));
-        let mut fetched = join_all(fetches).await.into_iter().flatten().collect::<Result<Vec<_>, _>>()?;
+        let mut fetched = self.fetch_hedged(&self.first_requests(range), &cells).await?;
         let mut pieces = Vec::with_capacity(cells.len());
         for cell in &cells {
             pieces.push(match find(&fetched, cell.index, cell) {
@@ -132,8 +137,7 @@ impl<E: Env> FragmentReader<E> {
     fn first_requests(&self, range: Range<u64>) -> Vec<(usize, Range<u64>)> {
         let mut requests = self.striping.fragment_ranges(range);
         let missing: Vec<_> = requests.extract_if(.., |(index, _)| !self.is_preferred(*index)).collect();
-        let ranges = missing.iter().map(|(_, range)| range.clone());
-        if let Some(hull) = ranges.reduce(|hull, next| hull.start.min(next.start)..hull.end.max(next.end)) {
+        if let Some(hull) = hull(missing.iter().map(|(_, range)| range.clone())) {
             let parity =
                 (self.set.data.into()..self.set.slots.len()).filter(|index| self.is_preferred(*index));
             requests.extend(parity.take(missing.len()).map(|index| (index, hull.clone())));
@@ -145,6 +149,87 @@ impl<E: Env> FragmentReader<E> {
         self.avoided.get() >> index & 1 == 0
             && self.set.slots[index]
                 .is_some_and(|fragment| self.client.view.is_healthy(DriveId(fragment.drive)))
+    }
+
+    /// Sends `requests`, and returns when they have ended or a hedge has made up for the late ones.
+    async fn fetch_hedged(
+        &self,
+        requests: &[(usize, Range<u64>)],
+        cells: &[CellRange],
+    ) -> Result<Vec<FragmentPiece>, StoreError> {
+        let fetched = RefCell::new(Vec::with_capacity(requests.len()));
+        let hedge = async {
+            // No client waits for a rebuild, and its pacing must see the latency of the drives.
+            if self.verification.get() != Verification::Reader {
+                return pending().await;
+            }
+            let policy = &self.client.hedging;
+            policy.earn(requests.len());
+            let mut delay = policy.delay(requests.iter().map(|(_, it)| it.end - it.start).max().unwrap_or(0));
+            loop {
+                self.client.view.env.sleep_for(delay).await;
+                if let Some(late) = Box::pin(self.hedge(requests, cells, &fetched)).await {
+                    return late;
+                }
+                delay *= 2;
+            }
+        };
+        let late = match race(self.fetch_all(requests, &fetched), hedge).await {
+            Either::First(ended) => ended.map(|()| 0)?,
+            Either::Second(late) => late,
+        };
+        let late_again = self.late.replace(late) & late;
+        self.avoided.update(|avoided| avoided | late_again);
+        Ok(fetched.into_inner())
+    }
+
+    /// Reads other fragments in place of the `requests` that are not in `fetched` yet. Returns the
+    /// slots of those as a bit mask, if all `cells` can now be decoded without them.
+    async fn hedge(
+        &self,
+        requests: &[(usize, Range<u64>)],
+        cells: &[CellRange],
+        fetched: &RefCell<Vec<FragmentPiece>>,
+    ) -> Option<u32> {
+        let is_late = |index: &usize| fetched.borrow().iter().all(|piece| piece.index != *index);
+        let late: u32 =
+            requests.iter().map(|(index, _)| *index).filter(is_late).map(|index| 1_u32 << index).sum();
+        // If most holders are late, the cause is this host or the load, and others are no faster.
+        if late.count_ones() as usize > (requests.len() / 2).max(1) {
+            return None;
+        }
+        let has = |index: usize, cell: &CellRange| find(&fetched.borrow(), index, cell).is_some();
+        let missing: Vec<_> = cells.iter().filter(|cell| !has(cell.index, cell)).collect();
+        let range = hull(missing.iter().map(|cell| cell.fragment_range()))?;
+        let is_read = |index: &usize| missing.iter().all(|cell| has(*index, cell));
+        let slots = 0..self.set.slots.len();
+        let needed = || usize::from(self.set.data).saturating_sub(slots.clone().filter(is_read).count());
+        let spare = slots
+            .clone()
+            .filter(|index| late >> index & 1 == 0 && self.is_preferred(*index) && !is_read(index));
+        let extra: Vec<_> = spare.take(needed()).map(|index| (index, range.clone())).collect();
+        if extra.len() < needed() || !self.client.hedging.try_hedge(extra.len()) {
+            return None;
+        }
+        self.fetch_all(&extra, fetched).await.ok()?;
+        if needed() > 0 {
+            return None;
+        }
+        self.client.hedging.record_win(extra.len());
+        Some(late)
+    }
+
+    /// Sends `requests` in parallel, and adds each response to `fetched` as it arrives.
+    async fn fetch_all(
+        &self,
+        requests: &[(usize, Range<u64>)],
+        fetched: &RefCell<Vec<FragmentPiece>>,
+    ) -> Result<(), StoreError> {
+        let fetches = requests.iter().map(|(index, range)| async move {
+            let piece = self.fetch(*index, range.clone(), timeouts::REPLICA_READ).await;
+            piece.transpose().map(|piece| fetched.borrow_mut().extend(piece))
+        });
+        join_all(fetches).await.into_iter().collect()
     }
 
     /// Computes `cell` from other cells of its stripe. It uses those in `fetched`, and adds those
@@ -193,8 +278,19 @@ impl<E: Env> FragmentReader<E> {
         // The request runs in its own task, so that giving up on it does not disturb the
         // connection.
         let (sender, receiver) = oneshot();
-        let read = read_exactly(view.clone(), self.pg, fragment, range, self.verification.get());
-        view.env.spawn(async move { sender.send(read.await) });
+        let client = self.client.clone();
+        let pg = self.pg;
+        let verification = self.verification.get();
+        let started = view.env.now();
+        view.env.spawn(async move {
+            let read = read_exactly(client.view.clone(), pg, fragment, range, verification).await;
+            if let (Ok(bytes), Verification::Reader) = (&read, verification) {
+                client
+                    .hedging
+                    .record_latency(bytes.len() as u64, client.view.env.now().saturating_sub(started));
+            }
+            sender.send(read);
+        });
         let cause =
             if view.is_on_this_host(DriveId(fragment.drive)) { Wait::Disk } else { Wait::Replication };
         match wait::on(cause, pin!(race(receiver, view.env.sleep_for(timeout)))).await {
@@ -208,6 +304,11 @@ impl<E: Env> FragmentReader<E> {
             }
         }
     }
+}
+
+/// Returns the shortest range that contains all `ranges`.
+fn hull(ranges: impl Iterator<Item = Range<u64>>) -> Option<Range<u64>> {
+    ranges.reduce(|hull, next| hull.start.min(next.start)..hull.end.max(next.end))
 }
 
 /// Returns the range of `cell` in the fragment of slot `index`, if one of `fetched` covers it.

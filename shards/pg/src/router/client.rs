@@ -168,6 +168,12 @@ impl<E: Env> PgClient<E> {
         self.client().map(|client| client.monitor.unreachable_drives()).unwrap_or_default()
     }
 
+    /// Returns the number of fragments that this handle has read because others were late.
+    #[must_use]
+    pub fn hedged_reads(&self) -> u64 {
+        self.client().map_or(0, |client| client.fragments.hedging.hedged_reads())
+    }
+
     /// Moves the count of the bytes that this handle has decoded to a shard of the same core, whose
     /// drive reports it to the cluster.
     pub fn report_decoded_bytes(&self, shard: &Cluster<E>) {

@@ -61,6 +61,12 @@ const METRICS: &[Metric] = &[
     ),
     ("stria_cache_hits_total", "Object data cache hits.", Counter, |r| r.cache.1 as f64),
     ("stria_cache_misses_total", "Object data cache misses.", Counter, |r| r.cache.2 as f64),
+    (
+        "stria_erasure_hedged_reads_total",
+        "Extra reads of fragments that were sent because others were late.",
+        Counter,
+        |r| r.hedged_reads as f64,
+    ),
     ("stria_io_uring", "1 if the core uses io_uring, 0 if it uses epoll.", Gauge, |r| {
         f64::from(u8::from(r.uring))
     }),

@@ -181,6 +181,8 @@ pub struct CoreReport {
     pub cache: (usize, u64, u64),
     /// The current limit of the core's partition of the body cache, in bytes.
     pub cache_bytes_max: usize,
+    /// The number of fragments that were read because others were late.
+    pub hedged_reads: u64,
     /// How many calls of each kind the core made to the engines of all shards, in the order of
     /// [`stria_engine::calls::CallKind::NAMES`].
     pub calls: Vec<u64>,

@@ -110,6 +110,7 @@ pub(super) async fn latency(testbed: &Rc<Testbed>) -> Report {
     let load = OpenLoad::prepare(testbed).await;
     testbed.apply_drive_model();
     load.measure(&mut report, "").await;
+    report.add("hedged_reads", testbed.hedged_reads() as f64);
     report
 }
 

@@ -148,6 +148,14 @@ impl Testbed {
         add("busiest_port", self.cluster.network.take_busy_ns());
     }
 
+    /// Returns the number of fragments that all gateways have read because others were late.
+    pub(super) fn hedged_reads(&self) -> u64 {
+        let first_drives = (0..self.settings.hosts).map(|host| (host * self.settings.drives + 1) as u16);
+        first_drives
+            .map(|drive| self.cluster.gateways(drive).iter().map(PgClient::hedged_reads).sum::<u64>())
+            .sum()
+    }
+
     /// Returns `count` keys that have not been used.
     pub(super) fn new_keys(&self, count: u64) -> Range<u64> {
         let first = self.next_key.replace(self.next_key.get() + count);
