@@ -14,6 +14,7 @@ use stria_env::{
     sync::{Receiver, oneshot},
     wait::{self, Wait},
 };
+use stria_identity::keyring::BodyKeys;
 use stria_linux::env::LinuxEnv;
 use stria_pg::{BodySource, Pieces, PlannedRead, READ_CHUNK_BYTES};
 use stria_qos::{ConnBudget, MemoryReservation, Pool};
@@ -75,13 +76,16 @@ pub(super) struct BodyReader {
     end: u64,
     current: Span,
     ahead: Option<Receiver<Result<Span, EngineError>>>,
+    /// The end of the last span that was read ahead.
+    ahead_end: u64,
     /// The memory to read one chunk, and for its plaintext if it is encrypted.
     chunk_memory: Option<MemoryReservation>,
 }
 
 impl BodyReader {
     /// Starts to read `range` of the plaintext of `body`.
-    pub(super) fn new(body: BodySource<LinuxEnv>, decryptor: Option<Decryptor>, range: Range<u64>) -> Self {
+    pub(super) fn new(body: BodySource<LinuxEnv>, keys: Option<&BodyKeys>, range: Range<u64>) -> Self {
+        let decryptor = keys.map(|keys| keys.opener(body.bytes()));
         let stored = if decryptor.is_some() {
             let chunks = range.start / PLAIN_BYTES as u64..range.end.div_ceil(PLAIN_BYTES as u64);
             chunks.start * CHUNK_BYTES as u64..body.bytes().min(chunks.end * CHUNK_BYTES as u64)
@@ -94,6 +98,7 @@ impl BodyReader {
             end: stored.end,
             current: Span::empty_at(stored.start),
             ahead: None,
+            ahead_end: stored.start,
             chunk_memory: None,
         }
     }
@@ -101,6 +106,22 @@ impl BodyReader {
     /// Whether the last chunk is charged to the client.
     pub(super) fn is_counted(&self) -> bool {
         self.chunk_memory.is_some() || self.current.memory.is_some()
+    }
+
+    /// Whether the rest of the range has been read or is being read.
+    pub(super) fn has_requested_all(&self) -> bool {
+        self.ahead_end.max(self.current.pieces.range().end) == self.end
+    }
+
+    /// Ends the reader, and returns its reservation for one chunk.
+    pub(super) fn into_chunk_memory(self) -> Option<MemoryReservation> {
+        self.chunk_memory
+    }
+
+    /// Keeps the reservation of the previous part if this one has read ahead. Readers that each
+    /// held a span while they wait for a new reservation could deadlock.
+    pub(super) fn inherit(&mut self, chunk_memory: Option<MemoryReservation>) {
+        self.chunk_memory = chunk_memory.filter(|_| self.ahead.is_some());
     }
 
     /// Returns the most memory that one of the next chunks needs, in bytes. They reach every drive
@@ -211,7 +232,7 @@ impl BodyReader {
     }
 
     /// Starts to read the next span, unless it is cached or buffers are scarce.
-    fn read_ahead(&mut self, consumer: &Consumer) {
+    pub(super) fn read_ahead(&mut self, consumer: &Consumer) {
         if self.ahead.is_some() || self.current.pieces.range().end == self.end {
             return;
         }
@@ -219,6 +240,7 @@ impl BodyReader {
         let bytes_max =
             if consumer.consumed_bytes < PAGE_BYTES { PAGE_BYTES } else { self.body.read_bytes_max() };
         let Some((read, memory)) = self.plan_span(consumer, bytes_max) else { return };
+        self.ahead_end = read.wanted_end();
         let (sender, receiver) = oneshot();
         let state = consumer.state.clone();
         let body = self.body.clone();

@@ -12,6 +12,7 @@ pub mod early_response;
 pub mod error_map;
 pub mod failure;
 mod input;
+mod parts;
 pub mod proxy;
 pub mod rate_limit;
 pub mod reply;

@@ -8,23 +8,19 @@ use std::{ops::Range, rc::Rc};
 use bytes::Bytes;
 use stria_engine::{
     EngineError,
-    calls::{FindPart, Found, FoundBody, ObjectLocator},
-    keys,
-    object::PartTable,
+    calls::{Found, FoundBody, ObjectLocator},
 };
 use stria_identity::keyring::BodyKeys;
-use stria_linux::{
-    env::{LinuxEnv, PinGuard},
-    phases::Phase,
-};
+use stria_linux::{env::PinGuard, phases::Phase};
 use stria_pg::{BodySource, READ_CHUNK_BYTES};
-use stria_qos::ConnBudget;
+use stria_qos::{ConnBudget, MemoryReservation};
 
 use super::{
     body_reader::{BodyReader, Consumer},
+    parts::{MultipartRange, OpenPart, PartPrefetcher},
     tiered_body::TieredBody,
 };
-use crate::context::{CoreState, kms::Kms};
+use crate::context::CoreState;
 
 /// The source of the next bytes: memory, or a large body on drives.
 enum Source {
@@ -32,21 +28,10 @@ enum Source {
     Stored(BodyReader),
 }
 
-impl Source {
-    /// Reads `range` of the plaintext of a body in extents or fragments.
-    fn stored(body: BodySource<LinuxEnv>, keys: Option<&BodyKeys>, range: Range<u64>) -> Self {
-        let decryptor = keys.map(|keys| keys.opener(body.bytes()));
-        Self::Stored(BodyReader::new(body, decryptor, range))
-    }
-}
-
 /// A range of an object that is being sent or copied.
 pub struct ObjectStream {
     consumer: Consumer,
-    locator: ObjectLocator,
-    parts: Option<PartTable>,
-    /// The keys of an encrypted object; `None` when the object is not encrypted.
-    keys: Option<BodyKeys>,
+    parts: Option<PartPrefetcher>,
     /// Where the bytes `source_start..source_end` of the object are.
     source: Source,
     source_start: u64,
@@ -79,11 +64,11 @@ impl ObjectStream {
             FoundBody::Extents(body) => {
                 let rows = || locator.rows(found.meta.version.map(|version| version.id));
                 let body = BodySource::new(&state.gateway, body.clone(), locator.pg, rows);
-                (Source::stored(body, keys.as_ref(), start..end), found.meta.size)
+                (Source::Stored(BodyReader::new(body, keys.as_ref(), start..end)), found.meta.size)
             }
             FoundBody::Coded(body, set) => {
                 let body = BodySource::coded(&state.gateway, body.clone(), locator.pg, (**set).clone());
-                (Source::stored(body, keys.as_ref(), start..end), found.meta.size)
+                (Source::Stored(BodyReader::new(body, keys.as_ref(), start..end)), found.meta.size)
             }
         };
         let tiered =
@@ -97,9 +82,14 @@ impl ObjectStream {
                 consumed_bytes: 0,
                 started_ns: state.env.runtime().now_ns(),
             },
-            locator: locator.clone(),
-            parts: found.meta.parts.clone(),
-            keys,
+            parts: found.meta.parts.clone().map(|table| {
+                PartPrefetcher::new(MultipartRange {
+                    locator: locator.clone(),
+                    table,
+                    keys,
+                    range: start..end,
+                })
+            }),
             source,
             source_start: 0,
             source_end,
@@ -153,6 +143,7 @@ impl ObjectStream {
         if self.at >= self.source_end {
             // Boxed, so that the future of every other read does not grow.
             Box::pin(self.next_source()).await?;
+            self.prefetch();
         }
         let piece_end = if self.is_tiered() { self.at + READ_CHUNK_BYTES } else { u64::MAX };
         let end = self.end.min(self.source_end).min(piece_end);
@@ -168,15 +159,28 @@ impl ObjectStream {
         );
         self.at += piece.len() as u64;
         self.consumer.consumed_bytes += piece.len() as u64;
+        self.prefetch();
         Ok(Some(piece))
+    }
+
+    /// Continues the read-ahead into the next parts.
+    fn prefetch(&mut self) {
+        let Some(parts) = &mut self.parts else { return };
+        parts.open_ahead(&self.consumer, self.at);
+        if matches!(&self.source, Source::Stored(reader) if reader.has_requested_all()) {
+            parts.read_ahead(&self.consumer);
+        }
     }
 
     /// Switches the source to the part or the frame that contains the current offset.
     async fn next_source(&mut self) -> Result<(), EngineError> {
-        self.source = Source::Bytes(Bytes::new());
+        let chunk_memory = match std::mem::replace(&mut self.source, Source::Bytes(Bytes::new())) {
+            Source::Stored(reader) => reader.into_chunk_memory(),
+            Source::Bytes(_) => None,
+        };
         self.tiered.take_if(|body| self.at >= body.range.end);
         if !self.is_tiered() {
-            self.next_part().await?;
+            self.next_part(chunk_memory).await?;
         }
         if let Some(body) = &mut self.tiered {
             let (start, frame) =
@@ -188,52 +192,17 @@ impl ObjectStream {
     }
 
     /// Switches the source to the part of a multipart object that contains the current offset.
-    async fn next_part(&mut self) -> Result<(), EngineError> {
-        let part = self.parts.as_ref().and_then(|parts| parts.at_offset(self.at));
-        let (Some(part), Some(parts)) = (part, &self.parts) else {
-            return Err(EngineError::UnreadableRow);
-        };
-        let call = FindPart { locator: self.locator.clone(), id: parts.id, number: part.number };
-        let found = self.consumer.state.call(self.locator.pg, call).await?;
-        if found.meta.size != part.bytes {
-            return Err(EngineError::UnreadableRow);
+    async fn next_part(&mut self, chunk_memory: Option<MemoryReservation>) -> Result<(), EngineError> {
+        let parts = self.parts.as_mut().ok_or(EngineError::UnreadableRow)?;
+        let (part, opened) = parts.next(&self.consumer, self.at).await?;
+        match opened {
+            OpenPart::Bytes(bytes) => self.source = Source::Bytes(bytes),
+            OpenPart::Stored(mut reader) => {
+                reader.inherit(chunk_memory);
+                self.source = Source::Stored(*reader);
+            }
+            OpenPart::Tiered(body) => self.tiered = Some(body),
         }
-        let keys = match &self.keys {
-            Some(keys) => Some(
-                Kms(&self.consumer.state)
-                    .body_keys(&found.meta.seal, self.locator.bucket, keys.kek())
-                    .await?,
-            ),
-            None => None,
-        };
-        let range = self.at - part.start..part.bytes.min(self.end - part.start);
-        self.source = match found.body {
-            FoundBody::Bytes(bytes) => Source::Bytes(match keys {
-                Some(keys) => keys.open_whole(&bytes, part.bytes)?,
-                None => bytes,
-            }),
-            FoundBody::Extents(body) => {
-                let rows = || vec![keys::part(self.locator.bucket, parts.id, part.number)];
-                let body = BodySource::new(&self.consumer.state.gateway, body, self.locator.pg, rows);
-                Source::stored(body, keys.as_ref(), range)
-            }
-            FoundBody::Coded(body, set) => {
-                let body = BodySource::coded(&self.consumer.state.gateway, body, self.locator.pg, *set);
-                Source::stored(body, keys.as_ref(), range)
-            }
-            FoundBody::Tiered => {
-                let body = TieredBody::new(
-                    &self.consumer.state,
-                    self.locator.bucket,
-                    &found.meta,
-                    part.start,
-                    keys.as_ref(),
-                )?;
-                self.tiered = Some(Box::new(body));
-                Source::Bytes(Bytes::new())
-            }
-            FoundBody::None | FoundBody::Parts => return Err(EngineError::UnreadableRow),
-        };
         self.source_start = part.start;
         self.source_end = part.start + part.bytes;
         Ok(())

@@ -46,6 +46,33 @@ fn ranges_are_exact_while_the_cache_fills_page_by_page() {
 }
 
 #[test]
+fn parts_are_looked_up_ahead_of_the_client_once_and_only_within_the_range() {
+    let store = store::Store::start_in(server::Topology::Drive, &["--memory=512M"]);
+    store.ok(put("/parts", ""));
+    let data = body(15 * MIB + 100, 4);
+    let id = store.ok(post("/parts/k?uploads", "")).element("UploadId").expect("an id");
+    let upload = |(number, part): (u32, &[u8])| {
+        let target = format!("/parts/k?partNumber={number}&uploadId={id}");
+        store.ok(put(&target, part.to_vec())).must("etag").to_owned()
+    };
+    let etags: Vec<String> = (1..).zip(data.chunks(5 * MIB)).map(upload).collect();
+    let parts: Vec<(u32, &str)> = (1..).zip(etags.iter().map(String::as_str)).collect();
+    store.ok(multipart::complete("/parts/k", &id, &parts));
+    let lookups = || metric(&store.setup, "stria_calls_total", "FindPart");
+    let mut connection = Connection::open_to(store.setup.listen.port());
+    for (range, count) in [(1..data.len(), 4), (5 * MIB - 1..10 * MIB, 2), (6 * MIB..7 * MIB, 1)] {
+        let expected = lookups() + count;
+        connection.write(
+            &get("/parts/k").with("range", &format!("bytes={}-{}", range.start, range.end - 1)).bytes(),
+        );
+        // The client has read nothing yet, and the socket's buffers do not hold three parts.
+        wait_for("the lookups", || (lookups() >= expected).then_some(()));
+        connection.response("GET").expect(206).expect_body(&data[range]);
+        assert_eq!(lookups(), expected);
+    }
+}
+
+#[test]
 fn aws_chunked_bodies_are_decoded_across_buffers() {
     let bucket = bucket("chunked-buffers");
     for payload in [Payload::Chunks, Payload::UnsignedChunksTrailer(Algorithm::Crc32)] {

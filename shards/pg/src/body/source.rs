@@ -38,6 +38,12 @@ impl PlannedRead {
     pub fn uncached(range: Range<u64>) -> Self {
         Self { wanted: range.clone(), fetched: range, admitted_pages: Vec::new() }
     }
+
+    /// Returns the end of the bytes that the read returns.
+    #[must_use]
+    pub fn wanted_end(&self) -> u64 {
+        self.wanted.end
+    }
 }
 
 /// Reads a large body. The caller must keep the body pinned. It is cheap to clone.
