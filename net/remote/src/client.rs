@@ -31,7 +31,7 @@ pub struct Message {
 ///
 /// It connects on first use and again after an error, but does not retry a failed request. At most
 /// 32 requests are in flight, and others wait for their turn. A request fails after 30 s without
-/// progress. All futures must run on the [`ServiceThread`](crate::ServiceThread).
+/// progress. All futures must run on the [`ServiceThreads`](crate::ServiceThreads).
 #[derive(Clone)]
 pub struct Client {
     kind: RemoteKind,

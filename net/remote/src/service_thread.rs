@@ -1,4 +1,4 @@
-//! The thread that runs all outbound I/O, so that a slow remote never delays a data core.
+//! The threads that run all outbound I/O, so that a slow remote never delays a data core.
 
 use std::{
     io,
@@ -10,14 +10,25 @@ use std::{
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use tokio::{runtime, sync::oneshot, task::JoinHandle};
 
-/// A tokio runtime on a thread named `services`, with a pool for blocking work.
+/// A host has one service thread for this many data cores, but two if it has two cores.
+const CORES_PER_THREAD: u16 = 4;
+
+/// Threads named `services`, each with a tokio runtime and a pool for blocking work.
 ///
-/// The thread starts on first use and ends when the last clone is dropped. It runs on the CPUs of
-/// the thread that called [`ServiceThread::default`], not on those of its first user.
+/// Work goes to the thread that has the least, so a further thread starts only when the others are
+/// in use. The threads end when the last clone is dropped. They run on the CPUs of the thread that
+/// called [`ServiceThreads::for_cores`], not on those of their first user.
 #[derive(Clone)]
-pub struct ServiceThread {
+pub struct ServiceThreads {
     cpus: Option<Arc<CpuSet>>,
-    running: Arc<OnceLock<RunningThread>>,
+    threads: Arc<[LazyThread]>,
+}
+
+#[derive(Default)]
+struct LazyThread {
+    running: OnceLock<RunningThread>,
+    /// Each unfinished task holds a clone.
+    tasks: Arc<()>,
 }
 
 struct RunningThread {
@@ -26,23 +37,34 @@ struct RunningThread {
     _stop: oneshot::Sender<()>,
 }
 
-impl Default for ServiceThread {
-    fn default() -> Self {
-        Self { cpus: sched_getaffinity(None).ok().map(Arc::new), running: Arc::default() }
+impl ServiceThreads {
+    /// Prepares the threads of a host with this many data cores, and starts none.
+    #[must_use]
+    pub fn for_cores(cores: u16) -> Self {
+        let count = (cores / CORES_PER_THREAD).max(cores.clamp(1, 2));
+        let threads = (0..count).map(|_| LazyThread::default()).collect();
+        Self { cpus: sched_getaffinity(None).ok().map(Arc::new), threads }
     }
-}
 
-impl ServiceThread {
-    /// Starts `work` on the service thread. May be called from any thread.
+    /// Starts `work` on a service thread. May be called from any thread.
     pub fn spawn<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> ServiceTask<T> {
-        if self.running.get().is_none() {
+        let least_busy = self.threads.iter().min_by_key(|thread| Arc::strong_count(&thread.tasks));
+        let thread = least_busy.expect("there is at least one thread");
+        if thread.running.get().is_none() {
             match self.start() {
                 // If two threads get here at once, the loser's service thread ends at once.
-                Ok(running) => drop(self.running.set(running)),
-                Err(error) => tracing::warn!(%error, "cannot start the service thread"),
+                Ok(running) => drop(thread.running.set(running)),
+                Err(error) => tracing::warn!(%error, "cannot start a service thread"),
             }
         }
-        ServiceTask(self.running.get().map(|running| running.handle.spawn(work)))
+        let task = thread.tasks.clone();
+        // Boxed, because the block below would hold the future twice.
+        let work = Box::pin(work);
+        let counted = async move {
+            let _task = task;
+            work.await
+        };
+        ServiceTask(thread.running.get().map(|running| running.handle.spawn(counted)))
     }
 
     fn start(&self) -> io::Result<RunningThread> {
@@ -68,7 +90,7 @@ impl ServiceThread {
     }
 }
 
-/// The result of work on the service thread, or `None` if that thread is gone.
+/// The result of work on a service thread, or `None` if that thread is gone.
 ///
 /// Any executor can poll it; its waker is called from the service thread. Dropping it cancels the
 /// work.

@@ -1,7 +1,7 @@
 //! The clients of remotes and other sites, and what this host knows of their health.
 //!
 //! A host has one client per endpoint, so that its limit on requests in flight holds across cores.
-//! The registry is locked only on the service thread; each core caches the clients that it uses.
+//! The registry is locked only on a service thread; each core caches the clients that it uses.
 
 use std::{
     cell::RefCell,
@@ -23,7 +23,7 @@ use stria_identity::{
     transport::link_access_key,
 };
 use stria_meta::services::{Remote, SITES_MAX};
-use stria_remote::{Client, Egress, HttpRequest, RemoteConfig, RemoteError, RemoteErrorKind, ServiceThread};
+use stria_remote::{Client, Egress, HttpRequest, RemoteConfig, RemoteError, RemoteErrorKind, ServiceThreads};
 use tokio::sync::{Mutex, watch};
 use zeroize::Zeroizing;
 
@@ -50,7 +50,7 @@ enum EndpointKey {
 
 /// A client with the outcome of its last request.
 pub struct Endpoint {
-    /// The client. Its futures run on the service thread.
+    /// The client. Its futures run on a service thread.
     pub client: Client,
     /// The settings with which it was created.
     pub config: RemoteConfig,
@@ -108,8 +108,8 @@ impl RemoteSecrets {
 pub struct SharedServices {
     /// The options.
     pub config: ServicesConfig,
-    /// The thread that does all outbound I/O.
-    pub thread: ServiceThread,
+    /// The threads that do all outbound I/O.
+    pub threads: ServiceThreads,
     /// The health of the other sites, in the order of their names.
     pub peers: [PeerHealth; SITES_MAX],
     /// The length of a day for inventories and tombstones, in milliseconds.
@@ -137,7 +137,7 @@ impl SharedServices {
         let eighth_bytes = memory_bytes / u64::from(config.cores) / 8;
         Self {
             config: config.services.clone(),
-            thread: ServiceThread::default(),
+            threads: ServiceThreads::for_cores(config.cores),
             peers: Default::default(),
             day_ms: u64::from(config.lifecycle_day_s) * 1000,
             core_memory_bytes: 6 * eighth_bytes,
@@ -238,7 +238,7 @@ pub fn local_error(message: &str) -> RemoteError {
 pub struct Remotes<'a>(pub &'a CoreState);
 
 impl Remotes<'_> {
-    /// Runs `work` on the service thread.
+    /// Runs `work` on a service thread.
     ///
     /// # Errors
     /// Those of `work`.
@@ -246,7 +246,7 @@ impl Remotes<'_> {
         self,
         work: impl Future<Output = Result<T, RemoteError>> + Send + 'static,
     ) -> Result<T, RemoteError> {
-        let task = self.0.shared.services.thread.spawn(work);
+        let task = self.0.shared.services.threads.spawn(work);
         task.await.unwrap_or_else(|| Err(local_error("the service thread has stopped")))
     }
 
@@ -406,7 +406,7 @@ impl Remotes<'_> {
     }
 }
 
-/// Sends a request and reads a response of up to `limit_bytes`. Runs on the service thread.
+/// Sends a request and reads a response of up to `limit_bytes`. Runs on a service thread.
 ///
 /// # Errors
 /// If no complete response arrives.
@@ -438,7 +438,7 @@ pub fn site_config(
 }
 
 impl Endpoint {
-    /// Records the outcome of a request. Runs on the service thread.
+    /// Records the outcome of a request. Runs on a service thread.
     pub fn record(&self, outcome: Result<(), String>) {
         if self.outcome.borrow().as_ref() != Some(&outcome) {
             self.outcome.send_replace(Some(outcome));

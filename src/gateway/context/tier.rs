@@ -154,7 +154,7 @@ impl CoreState {
     }
 }
 
-/// Runs CPU-bound work in the blocking pool of the service thread.
+/// Runs CPU-bound work in the blocking pool of a service thread.
 ///
 /// # Errors
 /// If that thread has stopped.

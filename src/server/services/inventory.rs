@@ -170,7 +170,7 @@ static COLUMNS: [Column; 21] = {
     ]
 };
 
-/// Encodes rows as one file. Runs in the blocking pool of the service thread.
+/// Encodes rows as one file. Runs in the blocking pool of a service thread.
 fn encode_file(columns: &[&Column], rows: Vec<Vec<Cell>>, is_parquet: bool) -> Option<Vec<u8>> {
     if is_parquet {
         let mut file =
@@ -285,7 +285,7 @@ impl<'a> InventoryRun<'a> {
             .state
             .shared
             .services
-            .thread
+            .threads
             .spawn(encoding)
             .await
             .flatten()

@@ -8,6 +8,7 @@ use std::{
     pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll},
+    thread::{self, ThreadId},
     time::Duration,
 };
 
@@ -39,6 +40,8 @@ struct HttpConnection {
     sender: http1::SendRequest<OutgoingBody>,
     /// Does the I/O. Dropping it closes the socket.
     _driver: ServiceTask<hyper::Result<()>>,
+    /// The thread of the driver.
+    thread: ThreadId,
 }
 
 /// Idle connections. The client's limit on requests in flight bounds their number.
@@ -91,7 +94,12 @@ impl ConnectionPool {
             let (_, mut connection) = {
                 let mut idle = self.idle.lock().await;
                 idle.retain(|(since, _)| since.elapsed() < IDLE_MAX);
-                idle.pop()?
+                // A connection of another thread costs a wake-up for every chunk.
+                let here = thread::current().id();
+                match idle.iter().rposition(|(_, connection)| connection.thread == here) {
+                    Some(index) => idle.remove(index),
+                    None => idle.pop()?,
+                }
             };
             // The driver needs a turn to finish the previous exchange.
             if let Ok(Ok(())) = timeout(Duration::from_millis(100), connection.sender.ready()).await {
@@ -105,7 +113,7 @@ impl ConnectionPool {
         let handshake =
             http1::Builder::new().max_buf_size(BUFFER_BYTES_MAX).max_headers(512).handshake(stream);
         let (sender, driver) = handshake.await.map_err(|error| RemoteError::broken(&error))?;
-        Ok(HttpConnection { sender, _driver: ServiceTask::spawn(driver) })
+        Ok(HttpConnection { sender, _driver: ServiceTask::spawn(driver), thread: thread::current().id() })
     }
 }
 

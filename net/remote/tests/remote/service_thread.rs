@@ -8,7 +8,7 @@ use std::{
 };
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};
-use stria_remote::{ServiceTask, ServiceThread};
+use stria_remote::{ServiceTask, ServiceThreads};
 
 /// Polls `task` without a tokio runtime.
 fn wait<T>(mut task: ServiceTask<T>) -> Option<T> {
@@ -23,7 +23,7 @@ fn wait<T>(mut task: ServiceTask<T>) -> Option<T> {
 
 #[test]
 fn the_thread_does_not_inherit_the_pinning_of_its_first_user() {
-    let (services, all) = (ServiceThread::default(), sched_getaffinity(None).unwrap());
+    let (services, all) = (ServiceThreads::for_cores(1), sched_getaffinity(None).unwrap());
     let mut one = CpuSet::new();
     one.set(sched_getcpu());
     sched_setaffinity(None, &one).unwrap();
@@ -35,7 +35,7 @@ fn the_thread_does_not_inherit_the_pinning_of_its_first_user() {
 
 #[test]
 fn dropping_a_task_cancels_it_unless_it_is_detached() {
-    let services = ServiceThread::default();
+    let services = ServiceThreads::for_cores(1);
     let start = || {
         let ((release, released), (finish, finished)) =
             (tokio::sync::oneshot::channel::<()>(), mpsc::channel());
@@ -51,4 +51,24 @@ fn dropping_a_task_cancels_it_unless_it_is_detached() {
     let (task, _release, _) = start();
     drop(services);
     assert_eq!(wait(task), None);
+}
+
+#[test]
+fn only_concurrent_work_spreads_over_threads_whose_number_follows_the_cores() {
+    for (cores, expected) in [(1, 1), (2, 2), (16, 4)] {
+        let services = ServiceThreads::for_cores(cores);
+        let alone = || wait(services.spawn(async { std::thread::current().id() }));
+        assert_eq!(alone(), alone());
+        let (release, released) = tokio::sync::watch::channel(());
+        let start = |_| {
+            let mut released = released.clone();
+            services.spawn(async move {
+                let _ = released.changed().await;
+                format!("{:?}", std::thread::current().id())
+            })
+        };
+        let tasks: Vec<_> = (0..20).map(start).collect();
+        drop(release);
+        assert_eq!(std::collections::BTreeSet::from_iter(tasks.into_iter().map(wait)).len(), expected);
+    }
 }

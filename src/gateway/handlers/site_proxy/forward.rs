@@ -29,7 +29,7 @@ use crate::{
 };
 
 const CHUNK_BYTES: u64 = 64 << 10;
-/// The number of chunks that may wait between the core and the service thread.
+/// The number of chunks that may wait between the core and a service thread.
 const QUEUED_CHUNKS: usize = 4;
 /// The time that the other site may take to copy an object before it responds.
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
@@ -239,7 +239,7 @@ pub(super) async fn relay(
         return Ok(to.bytes(status, None, with_own_ids(request, &document), fields));
     }
     let (sender, mut chunks) = mpsc::channel(QUEUED_CHUNKS);
-    let _reader = request.state.shared.services.thread.spawn(async move {
+    let _reader = request.state.shared.services.threads.spawn(async move {
         while let Some(chunk) = source.next().await.transpose() {
             let has_failed = chunk.is_err();
             if sender.send(chunk.map(Some)).await.is_err() || has_failed {

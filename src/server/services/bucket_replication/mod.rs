@@ -182,7 +182,7 @@ pub(super) async fn send(
     if is_check { Ok(JobResult::Done) } else { destination.send(transfer, version).await }
 }
 
-/// The channel through which a request's body reaches the service thread.
+/// The channel through which a request's body reaches a service thread.
 struct BodySender(mpsc::Sender<Bytes>);
 
 impl BodySender {
