@@ -57,12 +57,21 @@ pub fn descriptors_needed(cores: u16, drives: usize, volumes: usize) -> u64 {
     OTHERS + u64::from(cores) * OF_CORE + drives as u64 * OF_DRIVE + volumes as u64 * OF_VOLUME
 }
 
+/// Returns the number of connections that all remotes together may have beyond their minimum. They
+/// get an eighth of the descriptors above the usual limit of 1,024.
+pub fn spare_remote_connections(config: &Config) -> u64 {
+    /// The part of the memory budget that allows one connection, in bytes.
+    const MEMORY_BYTES: u64 = 512 << 10;
+    let limit = stria_runtime::raise_descriptor_limit().unwrap_or(0);
+    (limit.saturating_sub(1024) / 8).min(config.process_memory_bytes / MEMORY_BYTES)
+}
+
 /// Raises the soft limit of file descriptors, 1,024 on many systems, to the hard one, because each
 /// connection needs a descriptor. `connections-max` is lowered to what fits, so that volumes, other
-/// hosts and the admin port find descriptors too.
+/// hosts, remotes and the admin port find descriptors too.
 pub fn limit_connections(config: &mut Config, drives: usize, volumes: usize) {
     let Ok(limit) = stria_runtime::raise_descriptor_limit() else { return };
-    let mut others = descriptors_needed(config.cores, drives, volumes);
+    let mut others = descriptors_needed(config.cores, drives, volumes) + spare_remote_connections(config);
     if config.cluster.is_some() {
         // Each core may connect twice to each other host. Reserve enough for 16 of them
         // in both directions, but leave half of the descriptors to clients.

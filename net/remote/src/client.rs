@@ -3,16 +3,17 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 use zeroize::Zeroizing;
 
 use crate::{
     Egress, HttpRequest, HttpResponse, RemoteConfig, RemoteError, RemoteErrorKind, RemoteKind, TokenLease,
-    broker::process::BrokerProcess, config::Endpoint, http::HttpClient,
+    broker::process::BrokerProcess,
+    config::Endpoint,
+    http::HttpClient,
+    window::{ConnectionBudget, RequestOutcome, RequestWindow},
 };
 
-/// Maximum number of requests in flight to one remote.
-pub(crate) const REQUESTS_MAX: usize = 32;
 /// Time without progress after which a request fails.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -30,13 +31,14 @@ pub struct Message {
 /// The client of one remote. Clones share its connections.
 ///
 /// It connects on first use and again after an error, but does not retry a failed request. At most
-/// 32 requests are in flight, and others wait for their turn. A request fails after 30 s without
-/// progress. All futures must run on the [`ServiceThreads`](crate::ServiceThreads).
+/// 32 requests are in flight, unless it [has a budget](Self::with_budget), and others wait for
+/// their turn. A request fails after 30 s without progress. All futures must run on the
+/// [`ServiceThreads`](crate::ServiceThreads).
 #[derive(Clone)]
 pub struct Client {
     kind: RemoteKind,
     is_encrypted: bool,
-    slots: Arc<Semaphore>,
+    window: Arc<RequestWindow>,
     protocol: Protocol,
 }
 
@@ -63,7 +65,14 @@ impl Client {
             let message = format!("only the operator may add a remote of kind {}", kind.name());
             return Err(RemoteError::new(RemoteErrorKind::AddressNotAllowed, message));
         };
-        Ok(Self { kind, is_encrypted, slots: Arc::new(Semaphore::new(REQUESTS_MAX)), protocol })
+        Ok(Self { kind, is_encrypted, window: RequestWindow::new(ConnectionBudget::new(0)), protocol })
+    }
+
+    /// Lets a new client of an S3 remote have up to 1,024 requests in flight while the remote
+    /// responds promptly. It borrows the connections from `budget`.
+    #[must_use]
+    pub fn with_budget(self, budget: ConnectionBudget) -> Self {
+        Self { window: RequestWindow::new(budget), ..self }
     }
 
     /// Returns the protocol of the remote.
@@ -97,13 +106,20 @@ impl Client {
     /// `InvalidConfig` for other kinds of remotes, and `Refused` if HTTP cannot carry the request.
     pub async fn request(&self, request: HttpRequest) -> Result<HttpResponse, RemoteError> {
         let client = self.s3()?;
+        let has_waited = self.window.is_full();
         let slot = match request.timeout {
             None => self.slot().await,
             Some(limit) => tokio::time::timeout(limit, self.slot())
                 .await
                 .map_err(|_| RemoteError::unreachable("too many requests to the remote are in flight"))?,
         };
-        client.request(request, slot).await
+        let sent_at = Instant::now();
+        let response = client.request(request, slot).await;
+        let status = response.as_ref().ok().map(|response| response.status);
+        if self.window.record(RequestOutcome { sent_at, has_waited, status }).await {
+            tokio::spawn(self.window.clone().keep_trimmed(client.clone()));
+        }
+        response
     }
 
     /// Checks that an S3 remote or a key service accepts the credentials, even if they may not list
@@ -167,7 +183,7 @@ impl Client {
         }
     }
 
-    fn s3(&self) -> Result<&HttpClient, RemoteError> {
+    fn s3(&self) -> Result<&Arc<HttpClient>, RemoteError> {
         match &self.protocol {
             Protocol::Http(client) if self.kind == RemoteKind::S3 => Ok(client),
             _ => Err(RemoteError::invalid("the remote is not an S3 endpoint")),
@@ -175,7 +191,7 @@ impl Client {
     }
 
     async fn slot(&self) -> OwnedSemaphorePermit {
-        self.slots.clone().acquire_owned().await.expect("the semaphore is never closed")
+        self.window.slot().await
     }
 }
 

@@ -16,6 +16,7 @@ mod egress;
 mod error;
 mod http;
 mod service_thread;
+mod window;
 
 pub use broker::process::{BROKER_COMMAND, serve_parent};
 pub use client::{Client, Message};
@@ -24,3 +25,4 @@ pub use egress::{Egress, embedded_ipv4};
 pub use error::{RemoteError, RemoteErrorKind};
 pub use http::{HttpRequest, HttpResponse, RequestBody, ResponseBody, kms::TokenLease};
 pub use service_thread::{ServiceTask, ServiceThreads};
+pub use window::ConnectionBudget;

@@ -23,7 +23,9 @@ use stria_identity::{
     transport::link_access_key,
 };
 use stria_meta::services::{Remote, SITES_MAX};
-use stria_remote::{Client, Egress, HttpRequest, RemoteConfig, RemoteError, RemoteErrorKind, ServiceThreads};
+use stria_remote::{
+    Client, ConnectionBudget, Egress, HttpRequest, RemoteConfig, RemoteError, RemoteErrorKind, ServiceThreads,
+};
 use tokio::sync::{Mutex, watch};
 use zeroize::Zeroizing;
 
@@ -124,6 +126,10 @@ pub struct SharedServices {
     pub missing_segments: AtomicU64,
     /// The addresses of this machine that tenants must not reach.
     own_addresses: Vec<IpAddr>,
+    /// The spare connections for sites and the operator's remotes.
+    operator_connections: ConnectionBudget,
+    /// Those for the remotes of tenants, who could otherwise hold them all.
+    tenant_connections: ConnectionBudget,
     endpoints: Arc<Mutex<BTreeMap<EndpointKey, Arc<Endpoint>>>>,
 }
 
@@ -135,6 +141,7 @@ impl SharedServices {
         let is_on_all = listeners.iter().any(IpAddr::is_unspecified);
         let memory_bytes = config.services.memory_bytes.unwrap_or(config.memory_bytes / 8);
         let eighth_bytes = memory_bytes / u64::from(config.cores) / 8;
+        let connections = stria_config::machine::spare_remote_connections(config) as usize;
         Self {
             config: config.services.clone(),
             threads: ServiceThreads::for_cores(config.cores),
@@ -148,6 +155,8 @@ impl SharedServices {
                 .into_iter()
                 .chain(is_on_all.then(interface_addresses).into_iter().flatten())
                 .collect(),
+            operator_connections: ConnectionBudget::new(connections - connections / 4),
+            tenant_connections: ConnectionBudget::new(connections / 4),
             endpoints: Arc::default(),
         }
     }
@@ -339,6 +348,14 @@ impl Remotes<'_> {
         let (config, registry) = (config()?, self.0.shared.services.endpoints.clone());
         let services = self.0.snapshot.borrow().services.clone();
         let remotes = services.clone();
+        let is_of_tenant =
+            config.egress != Egress::Unrestricted || matches!(key, EndpointKey::Site(_, Lane::Proxy(_)));
+        let shared = &self.0.shared.services;
+        let budget = if is_of_tenant {
+            shared.tenant_connections.clone()
+        } else {
+            shared.operator_connections.clone()
+        };
         let endpoint = self.run(async move {
             let mut registry = registry.lock().await;
             if let Some(endpoint) = registry.get(&key).filter(|endpoint| endpoint.config == config) {
@@ -347,7 +364,8 @@ impl Remotes<'_> {
             registry.retain(
                 |key, _| !matches!(key, EndpointKey::Remote(id) if remotes.remote_by_id(*id).is_none()),
             );
-            let (client, outcome) = (Client::new(config.clone())?, watch::Sender::new(None));
+            let client = Client::new(config.clone())?.with_budget(budget);
+            let outcome = watch::Sender::new(None);
             let (hello, token) = (AtomicU64::new(0), TokenStatus::default());
             let endpoint = Arc::new(Endpoint { client, config, outcome, hello, token });
             registry.insert(key, endpoint.clone());

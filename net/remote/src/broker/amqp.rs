@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{Acknowledge, Destination, Publisher, PublisherTask, malformed};
 use crate::{
-    Message, RemoteConfig, RemoteError, client::REQUESTS_MAX, config::Endpoint, connector::Connector,
+    Message, RemoteConfig, RemoteError, config::Endpoint, connector::Connector, window::REQUESTS_MIN,
 };
 
 /// Maximum length of AMQP's short strings, in bytes.
@@ -99,10 +99,10 @@ impl Destination for Exchange {
         }
         let (report, opened) = oneshot::channel();
         tokio::spawn(async move {
-            let (respond, responses) = mpsc::channel(4 * REQUESTS_MAX);
+            let (respond, responses) = mpsc::channel(4 * REQUESTS_MIN);
             match open(&login, ResponseForwarder(respond)).await {
                 Ok((connection, channel)) => {
-                    let (sender, messages) = mpsc::channel(REQUESTS_MAX);
+                    let (sender, messages) = mpsc::channel(REQUESTS_MIN);
                     drop(report.send(Ok(sender)));
                     exchange.run(&connection, &channel, messages, responses).await;
                 }

@@ -20,9 +20,10 @@ use tokio::{
 use super::{Acknowledge, Destination, Publisher, PublisherTask, malformed};
 use crate::{
     Message, RemoteConfig, RemoteError,
-    client::{REQUESTS_MAX, TIMEOUT},
+    client::TIMEOUT,
     config::Endpoint,
     connector::{ByteStream, Connector},
+    window::REQUESTS_MIN,
 };
 
 const PING_INTERVAL: Duration = Duration::from_secs(30);
@@ -65,7 +66,7 @@ impl Destination for MqttTopic {
             }
             _ => return Err(connector.failed("the server does not speak MQTT")),
         }
-        let (sender, messages) = mpsc::channel(REQUESTS_MAX);
+        let (sender, messages) = mpsc::channel(REQUESTS_MIN);
         tokio::spawn(connection.run(self.0.clone(), messages));
         Ok(Arc::new(PublisherTask(sender)))
     }

@@ -17,8 +17,8 @@ use super::{Acknowledge, BrokerClient, Publisher, PublisherTask};
 use crate::{
     Egress, Message, RemoteConfig, RemoteError,
     child::{self, ChildProcess, write_line},
-    client::REQUESTS_MAX,
     config::Endpoint,
+    window::REQUESTS_MIN,
 };
 
 /// The hidden subcommand that must call [`serve_parent`].
@@ -74,7 +74,7 @@ impl BrokerProcess {
         let (process, socket) = ChildProcess::spawn(BROKER_COMMAND, Stdio::inherit())?;
         let RemoteConfig { url, user, secret, tls, ca_pem, .. } = self.config.clone();
         let settings = BrokerSettings { url, user, secret: secret.as_deref().cloned(), tls, ca_pem };
-        let (sender, messages) = mpsc::channel(REQUESTS_MAX);
+        let (sender, messages) = mpsc::channel(REQUESTS_MIN);
         tokio::spawn(async move {
             let _ = relay(socket, &settings, messages).await;
             drop(process);

@@ -185,6 +185,10 @@ impl HttpClient {
         login.distrust().await
     }
 
+    pub async fn close_idle_beyond(&self, count: usize) {
+        self.pool.close_idle_beyond(count).await;
+    }
+
     pub fn has_login(&self) -> bool {
         self.login.is_some()
     }

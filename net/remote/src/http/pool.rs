@@ -89,6 +89,13 @@ impl ConnectionPool {
         }
     }
 
+    /// Closes all but the `count` idle connections that were used last.
+    pub async fn close_idle_beyond(&self, count: usize) {
+        let mut idle = self.idle.lock().await;
+        let surplus = idle.len().saturating_sub(count);
+        idle.drain(..surplus);
+    }
+
     async fn take_idle(&self) -> Option<HttpConnection> {
         loop {
             let (_, mut connection) = {

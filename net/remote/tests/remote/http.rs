@@ -59,7 +59,7 @@ fn config(url: String) -> RemoteConfig {
     RemoteConfig { url, secret: Some("secret".to_owned().into()), ..Default::default() }
 }
 
-fn s3(port: u16) -> Client {
+pub fn s3(port: u16) -> Client {
     let config = RemoteConfig {
         user: Some("key".into()),
         region: Some("eu-north-1".into()),

@@ -6,3 +6,4 @@
 mod config;
 mod http;
 mod service_thread;
+mod window;

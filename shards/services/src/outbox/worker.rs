@@ -13,6 +13,10 @@
 //!
 //! One replication configuration can give every PG a backlog for every destination. A replication
 //! worker therefore has a small window and runs one job at a time, unless it gets memory for more.
+//!
+//! A distant destination needs many jobs in flight. A worker with a full window runs one more after
+//! each prompt success. Slow attempts reduce the number again: they wait for bandwidth or memory,
+//! and would only delay a pause or the worker's successor.
 
 use std::{
     cell::RefCell,
@@ -28,7 +32,7 @@ use stria_engine::{
 };
 use stria_env::{
     Env,
-    sync::{Notify, Permit, Semaphore, race},
+    sync::{Notify, Permit, race},
 };
 
 use crate::outbox::{
@@ -37,8 +41,12 @@ use crate::outbox::{
     runner::{QueueHealth, Runner, SURVEY_INTERVAL_NS},
 };
 
-/// The number of jobs that one worker runs at a time.
-const RUNNING_MAX: usize = 8;
+/// The number of jobs that one worker runs at a time at first, and always for events.
+const RUNNING_MIN: usize = 8;
+/// The number to which that can grow. The rest of the window holds results and the next jobs.
+const RUNNING_MAX: usize = PAGE_JOBS / 2;
+/// An attempt that succeeds within this time is prompt.
+const PROMPT_NS: u64 = 1_000_000_000;
 /// The size of the window while the destination is failing or paused.
 const PROBING_WINDOW: usize = 16;
 /// The memory of a full window of replication jobs with the longest keys, in bytes. A window of
@@ -71,6 +79,8 @@ struct WindowEntry {
     state: JobState,
     is_uncertain: bool,
     attempts: u32,
+    /// When the last attempt began.
+    started_ns: u64,
     /// Whether the destination has rejected any attempt.
     is_rejected: bool,
     has_timed_out: bool,
@@ -87,6 +97,7 @@ impl WindowEntry {
             state,
             is_uncertain,
             attempts: 0,
+            started_ns: 0,
             is_rejected: false,
             has_timed_out: false,
             rejections: 0,
@@ -122,6 +133,8 @@ pub(crate) struct Worker<'a, E: Env, C> {
     /// The number of jobs still to be read that an earlier primary may have started.
     inherited: usize,
     running: usize,
+    /// The number of jobs that may run at a time while the destination is healthy.
+    concurrency: usize,
     /// The attempts that have ended, as their tasks report them.
     ended: Attempts,
     backoff: Option<Backoff>,
@@ -146,6 +159,7 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
             overtaking: None,
             inherited: PAGE_JOBS,
             running: 0,
+            concurrency: RUNNING_MIN,
             ended: Attempts::default(),
             backoff: None,
         }
@@ -237,10 +251,15 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
         until_ns.map_or(SURVEY_INTERVAL_NS, |until_ns| (until_ns - now_ns).min(SURVEY_INTERVAL_NS))
     }
 
-    /// Takes `bytes` from `memory` if this is a replication worker, and otherwise nothing.
-    fn try_reserve(&self, memory: &Rc<Semaphore>, bytes: u64) -> Option<Permit> {
-        let is_charged = matches!(self.queue.kind, QueueKind::Replication | QueueKind::Verification);
-        memory.try_take(if is_charged { bytes } else { 0 })
+    /// Takes the memory for one more attempt. Half of it is kept for the first attempts of workers.
+    fn reserve_attempt(&self) -> Option<Permit> {
+        let memory = &self.runner.attempt_memory;
+        let is_replication = matches!(self.queue.kind, QueueKind::Replication | QueueKind::Verification);
+        if self.running < RUNNING_MIN {
+            return memory.try_take(if is_replication && self.running > 0 { ATTEMPT_BYTES } else { 0 });
+        }
+        let has_spare = memory.free() > self.runner.courier.worker_memory_bytes() / 4;
+        has_spare.then(|| memory.try_take(ATTEMPT_BYTES))?
     }
 
     async fn fill_window(&mut self, horizon: u64) -> Result<(), EngineError> {
@@ -361,7 +380,8 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
         let limit = match pause {
             Some(backoff) if backoff.is_outage => 0,
             _ if self.backoff.is_some() => 1,
-            _ => RUNNING_MAX,
+            _ if self.queue.kind == QueueKind::Event || self.window_memory.is_none() => RUNNING_MIN,
+            _ => self.concurrency,
         };
         if self.running >= limit {
             return;
@@ -373,8 +393,7 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
             orders.sort_by_key(|order| self.window[order].attempts);
         }
         for order in orders.into_iter().take(limit - self.running) {
-            let bytes = if self.running == 0 { 0 } else { ATTEMPT_BYTES };
-            let Some(memory) = self.try_reserve(&self.runner.attempt_memory, bytes) else { break };
+            let Some(memory) = self.reserve_attempt() else { break };
             self.start(order, memory);
         }
     }
@@ -392,6 +411,7 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
         }
         (entry.state, entry.attempts, self.running) =
             (JobState::Running, entry.attempts + 1, self.running + 1);
+        entry.started_ns = self.runner.router.env().mono_ns();
         let delivery =
             Delivery { pg, queue, order, job: entry.job.clone(), is_uncertain: entry.is_uncertain };
         let (runner, ended, wake) = (self.runner.clone(), self.ended.clone(), self.wake.clone());
@@ -406,6 +426,9 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
     fn record_attempts(&mut self) {
         for (order, result) in self.ended.take() {
             self.running -= 1;
+            let elapsed_ns = self.runner.router.env().mono_ns() - self.window[&order].started_ns;
+            let step = if result.is_ok() && elapsed_ns < PROMPT_NS { 1 } else { -1 };
+            self.concurrency = self.concurrency.saturating_add_signed(step).clamp(RUNNING_MIN, RUNNING_MAX);
             let state = match result {
                 Ok(JobResult::Failed(error)) => JobState::Finished(JobResult::Failed(error)),
                 Ok(result) => {
@@ -471,7 +494,7 @@ impl<'a, E: Env, C: Courier> Worker<'a, E, C> {
         };
         let is_finished = |entry: &&WindowEntry| matches!(entry.state, JobState::Finished(_));
         let count = self.window.values().filter(is_finished).count();
-        if count == 0 || count < COMPLETION_BATCH && self.running == RUNNING_MAX {
+        if count == 0 || count < COMPLETION_BATCH && self.running >= RUNNING_MIN {
             return Ok(false);
         }
         let completions = self.window.iter().filter_map(completion).collect();

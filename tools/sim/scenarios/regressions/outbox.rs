@@ -1,5 +1,6 @@
 //! The outbox of a standalone store: its bounds, a full volume, a deleted bucket, and failing jobs.
 
+mod concurrency;
 mod sequencer;
 
 use std::{rc::Rc, sync::Arc};
