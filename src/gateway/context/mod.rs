@@ -230,7 +230,7 @@ pub struct CoreState {
     pub access_logs: access_log::AccessLogs,
     /// The clients of remotes and sites that this core has used.
     pub endpoints: remotes::Endpoints,
-    /// Lets one of the core's shards at a time write segments to tiers, which takes about 20 MiB.
+    /// Lets one of the core's shards at a time write segments to tiers, which takes 20 to 76 MiB.
     pub tier_writer: Rc<Semaphore>,
     /// The external keys that this core has decrypted.
     pub kms_cache: kms::KmsCache,

@@ -22,7 +22,10 @@ use stria_engine::{
     rewrite::RowLocator,
     tier::{BodyMove, BodyRow, MoveBody, PassOutcome, Restore, SegmentId, SegmentKey, SegmentState},
 };
-use stria_env::{Env, sync::Permit};
+use stria_env::{
+    Env,
+    sync::{Permit, join_all},
+};
 use stria_gateway::{
     conn::version_id::print_version,
     context::{CoreState, ShardState, tier::TierClient},
@@ -45,6 +48,8 @@ use crate::services::bodies::OpenVersion;
 
 /// The number of objects in lost segments that one pass names in the log.
 const LOGGED_LOSSES_MAX: usize = 100;
+/// The number of segments that are probed or deleted at a time.
+const CONCURRENT_SEGMENTS: usize = 16;
 
 /// The tiers that have failed in a round of passes. Each further request could take a timeout.
 #[derive(Default)]
@@ -175,7 +180,7 @@ impl<'a> TierPass<'a> {
         let guard = || is_current().then_some(()).ok_or(EngineError::Unreachable);
         let scan = BucketScan::new(&state.gateway, (self.pg, self.bucket_id), self.throttle, &guard);
         let collector = GarbageCollector { scan, tiers, grace_ms: grace_ms(state) };
-        let segments = match collector.mark().await {
+        let mut segments = match collector.mark().await {
             Ok(segments) => segments,
             Err(error) => return self.record(Err(error.into())),
         };
@@ -186,31 +191,45 @@ impl<'a> TierPass<'a> {
         }
         let day = state.now_ms() / state.shared.services.day_ms;
         let mut due = Vec::new();
-        for mut marked in segments {
-            let class = marked.row.class;
-            let mut exists = false;
-            if scrubs && !self.has_failed(class) && self.scrubbed.insert(marked.key.id) {
-                let scrubbed = collector.scrub(&mut marked).await;
-                exists = matches!(scrubbed, Ok(true));
-                self.confirmed_bytes.extend(exists.then_some((marked.key.id, marked.row.stored_bytes)));
-                self.record(scrubbed.map(drop));
+        while !segments.is_empty() {
+            let mut group = segments.split_off(segments.len().saturating_sub(CONCURRENT_SEGMENTS));
+            let found = if scrubs { self.scrub(&collector, &mut group).await } else { BTreeSet::new() };
+            for class in group.iter().map(|marked| marked.row.class) {
+                if self.verifies_all && tiers.is_paused(class) {
+                    self.record(Err(TierError::Paused(class)));
+                }
             }
-            if self.verifies_all && tiers.is_paused(class) {
-                self.record(Err(TierError::Paused(class)));
-            }
-            if exists && (self.verifies_all || marked.is_lost() || self.rotation.is_due(marked.key.id, day)) {
-                due.push(marked);
-            } else {
-                self.sweep(&collector, marked).await;
-            }
+            due.extend(group.extract_if(.., |marked| {
+                found.contains(&marked.key.id)
+                    && (self.verifies_all || marked.is_lost() || self.rotation.is_due(marked.key.id, day))
+            }));
+            self.sweep(&collector, group).await;
         }
         while !due.is_empty() {
             let mut group = due.split_off(due.len().saturating_sub(VERIFIED_SEGMENTS_MAX));
             self.verify(&collector, &mut group, day).await;
-            for marked in group {
-                self.sweep(&collector, marked).await;
-            }
+            self.sweep(&collector, group).await;
         }
+    }
+
+    /// Probes those of `segments` that the pass has not probed yet, and returns the ones it finds.
+    async fn scrub<E: Env>(
+        &mut self,
+        collector: &GarbageCollector<'_, E, BucketTiers<'_>>,
+        segments: &mut [MarkedSegment],
+    ) -> BTreeSet<SegmentId> {
+        let mut probed = Vec::from_iter(segments);
+        probed.retain(|marked| !self.has_failed(marked.row.class) && self.scrubbed.insert(marked.key.id));
+        let results = join_all(probed.iter_mut().map(|marked| collector.scrub(marked))).await;
+        let mut found = BTreeSet::new();
+        for (marked, exists) in probed.into_iter().zip(results) {
+            if matches!(exists, Ok(true)) {
+                found.insert(marked.key.id);
+                self.confirmed_bytes.insert(marked.key.id, marked.row.stored_bytes);
+            }
+            self.record(exists.map(drop));
+        }
+        found
     }
 
     fn has_failed(&self, class: StorageClass) -> bool {
@@ -241,19 +260,24 @@ impl<'a> TierPass<'a> {
         }
     }
 
-    /// Reports and records the findings for a segment, and deletes it if it is condemned.
+    /// Reports and records the findings for `segments`, and deletes those that are condemned.
     async fn sweep<E: Env>(
         &mut self,
         collector: &GarbageCollector<'_, E, BucketTiers<'_>>,
-        marked: MarkedSegment,
+        segments: Vec<MarkedSegment>,
     ) {
-        if marked.is_lost() {
-            self.record(Err(TierError::MissingSegment(marked.row.class, marked.key.id)));
+        let mut sweeps = Vec::new();
+        for marked in segments {
+            if marked.is_lost() {
+                self.record(Err(TierError::MissingSegment(marked.row.class, marked.key.id)));
+            }
+            self.is_lost.insert(marked.key.id, Some(marked.is_lost()));
+            self.sparse.extend(marked.is_sparse().then_some(marked.key.id));
+            if !self.has_failed(marked.row.class) {
+                sweeps.push(collector.sweep(marked, self.state.now_ms()));
+            }
         }
-        self.is_lost.insert(marked.key.id, Some(marked.is_lost()));
-        self.sparse.extend(marked.is_sparse().then_some(marked.key.id));
-        if !self.has_failed(marked.row.class) {
-            let swept = collector.sweep(marked, self.state.now_ms()).await;
+        for swept in join_all(sweeps).await {
             self.outcome.deleted_segments += u64::from(matches!(swept, Ok(true)));
             self.record(swept.map(drop));
         }

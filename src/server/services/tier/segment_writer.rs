@@ -3,6 +3,8 @@
 //! A segment is the concatenation of its frames. The index beside it serves only to
 //! recover data without the store. docs/internals/format/tier.md describes both.
 
+use std::{collections::VecDeque, rc::Rc};
+
 use bytes::Bytes;
 use serde_json::{Value, json};
 use stria_base::{MIB, PgId};
@@ -10,6 +12,10 @@ use stria_engine::{
     object::{StorageClass, Version},
     rewrite::RowLocator,
     tier::{BodyIdentity, FRAME_BYTES, Frame, PassOutcome, SegmentId, SegmentKey, TierPointer},
+};
+use stria_env::{
+    Env,
+    sync::{Either, race},
 };
 use stria_gateway::{
     conn::version_id::print_version,
@@ -27,6 +33,7 @@ use stria_services::{
     frames::encode_frame,
     segment::{ArchivedBody, OpenSegment},
 };
+use tokio::sync::oneshot;
 
 use super::{TierError, writable_tier};
 use crate::services::bodies::{BodyReader, completion_document};
@@ -34,8 +41,10 @@ use crate::services::bodies::{BodyReader, completion_document};
 /// The limits of a segment with more than one body, before compression.
 const SEGMENT_BYTES_MAX: u64 = 64 * MIB;
 const SEGMENT_BODIES_MAX: usize = 4096;
-/// A segment above this size is uploaded in parts of this size, so one part is in memory at a time.
+/// A segment above this size is uploaded in parts of this size.
 const PART_BYTES: usize = 8 * MIB as usize;
+/// The most parts that are uploaded while the next one is packed.
+const BACKGROUND_PARTS_MAX: usize = 7;
 
 /// A body that is to be moved, and the object that it belongs to.
 pub(super) struct SourceBody {
@@ -49,7 +58,7 @@ pub(super) struct SourceBody {
 
 /// A segment that is being written. If it is dropped, garbage collection removes what it has left.
 pub(super) struct SegmentWriter<'a> {
-    state: &'a CoreState,
+    state: &'a Rc<CoreState>,
     client: TierClient<'a>,
     segment: OpenSegment<'a, LinuxEnv>,
     bucket_name: String,
@@ -64,12 +73,14 @@ pub(super) struct SegmentWriter<'a> {
     /// The id of the multipart upload once there is one, and the ETags of its parts.
     upload_id: Option<String>,
     etags: Vec<String>,
+    /// The responses for the parts after those. Dropping one cancels its upload.
+    uploading: VecDeque<oneshot::Receiver<Result<BufferedResponse, RemoteError>>>,
 }
 
 impl<'a> SegmentWriter<'a> {
     /// Commits the row of a new segment in the tier of `class`.
     pub(super) async fn begin(
-        state: &'a CoreState,
+        state: &'a Rc<CoreState>,
         pg: PgId,
         bucket: &Bucket,
         class: StorageClass,
@@ -98,6 +109,7 @@ impl<'a> SegmentWriter<'a> {
             unsent,
             upload_id,
             etags,
+            uploading: VecDeque::new(),
         })
     }
 
@@ -166,9 +178,35 @@ impl<'a> SegmentWriter<'a> {
                 self.send("POST", "seg", &[("uploads", "")], Vec::new()).await?.element("UploadId");
         }
         let id = self.upload_id.as_deref().ok_or_else(|| local_error("the response names no upload"))?;
-        let number = (self.etags.len() + 1).to_string();
-        let response = self.send("PUT", "seg", &[("partNumber", &number), ("uploadId", id)], part).await?;
-        self.etags.push(response.part_etag().unwrap_or_default().to_owned());
+        let number = (self.etags.len() + self.uploading.len() + 1).to_string();
+        let key = self.client.segment_key(self.segment.key, "seg");
+        let mut request = self.client.request("PUT", &key, &[("partNumber", &number), ("uploadId", id)]);
+        // The vector has grown to twice the size of a part.
+        request.body = RequestBody::Bytes(part.into_boxed_slice().into());
+        let state = self.state.clone();
+        let tier = self.client.tier.clone();
+        let (mut sender, response) = oneshot::channel();
+        self.state.env.spawn(async move {
+            let sending = async { TierClient::new(&state, tier).await?.send(request).await };
+            let ended = race(sender.closed(), sending).await;
+            if let Either::Second(response) = ended {
+                drop(sender.send(response));
+            }
+        });
+        self.uploading.push_back(response);
+        // One shard of a core writes at a time. It takes as much memory as one endpoint may.
+        let fitting = self.state.shared.services.core_memory_bytes as usize / 4 / PART_BYTES;
+        self.await_parts(fitting.min(BACKGROUND_PARTS_MAX)).await
+    }
+
+    /// Waits until at most `remaining` parts are being uploaded.
+    async fn await_parts(&mut self, remaining: usize) -> Result<(), RemoteError> {
+        while self.uploading.len() > remaining
+            && let Some(response) = self.uploading.pop_front()
+        {
+            let response = response.await.map_err(|_| local_error("the server is stopping"))??;
+            self.etags.push(response.part_etag().unwrap_or_default().to_owned());
+        }
         Ok(())
     }
 
@@ -176,6 +214,7 @@ impl<'a> SegmentWriter<'a> {
         let unsent = std::mem::take(&mut self.unsent);
         if let Some(id) = self.upload_id.clone() {
             self.upload_part(unsent).await?;
+            self.await_parts(0).await?;
             self.send("POST", "seg", &[("uploadId", &id)], completion_document((1..).zip(&self.etags)))
                 .await?;
         } else {

@@ -496,3 +496,16 @@ fn a_tier_that_refuses_every_other_request_fails_no_pass_and_no_read() {
     assert_eq!(port.tiered("objects"), 1);
     port.expect_content("/hot/k", &body(50_000, 1));
 }
+
+#[test]
+#[ignore = "slow: load"]
+fn parts_of_a_segment_that_are_uploaded_concurrently_keep_their_order() {
+    // Each of two cores has the memory for two parts in the background, and the segment has five.
+    let (store, port, _tier) = start(&["--memory=1536M"], &["STANDARD_IA"]);
+    let content = body(33 * MIB, 1);
+    let request = put("/hot/large", content.clone()).with("x-amz-server-side-encryption", "AES256");
+    store.ok(in_class("STANDARD_IA", request));
+    port.run_pass("hot");
+    assert_eq!(port.tiered("objects"), 1);
+    port.expect_content("/hot/large", &content);
+}
