@@ -4,6 +4,7 @@
 //! which `tools/faults/servers.py` starts.
 
 mod api;
+mod distance;
 mod event;
 mod external;
 mod kills;
@@ -23,9 +24,21 @@ use crate::{
     server::{Server, Setup, launch},
 };
 
-/// The values of `--only`. All but the first three are brokers.
-pub const PARTS: [&str; 11] =
-    ["kills", "minio", "sites", "amqp", "aws", "jetstream", "kafka", "mqtt", "nats", "postgres", "redis"];
+/// The values of `--only`. All but the first four are brokers.
+pub const PARTS: [&str; 12] = [
+    "distance",
+    "kills",
+    "minio",
+    "sites",
+    "amqp",
+    "aws",
+    "jetstream",
+    "kafka",
+    "mqtt",
+    "nats",
+    "postgres",
+    "redis",
+];
 /// Time for a backlog to drain. Retries may be a minute apart.
 const SETTLE_MAX: Duration = Duration::from_secs(300);
 
@@ -43,6 +56,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
         let home = options.data.join(format!("services-{part}-{}", options.seed));
         fs::create_dir_all(&home)?;
         let outcome = match part {
+            "distance" => distance::run(options, &home),
             "kills" => kills::run(options, &home),
             "minio" => external::replicate_to_minio(options, &home),
             "sites" => sites::run(options, &home),
