@@ -182,3 +182,21 @@ fn healthy_or_overloaded_drives_get_almost_no_hedged_reads() {
         assert!(report.get("hedged_reads") <= hedged_reads_max, "{report:?}");
     }
 }
+
+#[test]
+fn a_rebuild_under_load_at_most_doubles_the_latency_of_clients() {
+    let settings = Settings {
+        hosts: 4,
+        drives: 2,
+        objects: 100,
+        requests_per_s: 100,
+        requests: 40,
+        ..slow_host(DriveModel::NVME.bytes_per_s)
+    };
+    let report = Experiment::Rebuild.run(settings);
+    assert!(
+        report.get("during_requests_sent") >= 10.0 && report.get("during_requests_failed") == 0.0,
+        "{report:?}"
+    );
+    assert!(report.get("get_p99_ratio") <= 2.0, "{report:?}");
+}

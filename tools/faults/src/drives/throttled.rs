@@ -170,5 +170,8 @@ pub fn run(options: &Options) -> io::Result<bool> {
         drop(devices);
         fs::remove_dir_all(&home)?;
     }
+    if !agrees {
+        println!("hint: the model assumes that the server never waits for the CPU; use an idle machine");
+    }
     Ok(agrees)
 }

@@ -177,8 +177,14 @@ impl Testbed {
 
     /// Sends a request to a random core of a random host.
     pub(super) async fn send(self: &Rc<Self>, request: Request, key: u64) -> Result<(), EngineError> {
-        let drive = self.world.rng(|rng| rng.between(1, self.cluster.count().into()));
-        let gateways = self.cluster.gateways(drive as u16);
+        // A host whose only drive has failed receives no maps, and would not accept clients.
+        let drive = loop {
+            let drive = self.world.rng(|rng| rng.between(1, self.cluster.count().into())) as u16;
+            if self.cluster.serves(drive) {
+                break drive;
+            }
+        };
+        let gateways = self.cluster.gateways(drive);
         let gateway = self.world.rng(|rng| rng.pick(&gateways).clone());
         let env = gateway.env().clone();
         env.run(self.clone().serve(gateway, request, key)).await.expect("no host fails")
