@@ -138,8 +138,11 @@ impl Subject {
         // Background work is no noise for the probe that asks about it.
         let is_idle = matches!(steps, [Step::Action(Action::Idle)]);
         let noisy_seconds = seconds - if is_idle { self.idle_time.as_secs_f64() } else { 0.0 };
-        let noise =
-            |counter| 2.0 * noisy_seconds * self.idle_cost[&counter] + polls * self.scrape_cost[&counter];
+        let noise = |counter| match counter {
+            // The server may not have freed the last page of metrics yet.
+            Counter::Retained if polls > 0.0 => self.scrape_cost[&Counter::Allocated],
+            _ => 2.0 * noisy_seconds * self.idle_cost[&counter] + polls * self.scrape_cost[&counter],
+        };
         Ok(Round { counts: counts(own), noise: counts(noise), cpu_us })
     }
 

@@ -80,6 +80,8 @@ pub struct Budget {
     pub linear: Vec<Counter>,
     /// The amount by which a counter may grow for each unit of the size.
     pub per_unit: BTreeMap<Counter, f64>,
+    /// The amount by which a counter may differ by chance, whatever the size.
+    pub extra: BTreeMap<Counter, f64>,
     pub reason: String,
 }
 

@@ -56,8 +56,9 @@ pub fn judge(rounds: &[[Round; 2]], sizes: [u64; 2], budgets: &[&Budget]) -> BTr
         let is_linear = budgets.iter().any(|budget| budget.linear.contains(&counter));
         let factor = if is_linear { large_size / small_size } else { 1.0 };
         let per_unit: f64 = budgets.iter().filter_map(|budget| budget.per_unit.get(&counter)).sum();
-        let limit = (FLAT * small + counter.slack()) * factor + per_unit * (large_size - small_size);
-        Growth { small, large, noise, limit, has_budget: is_linear || per_unit > 0.0 }
+        let extra: f64 = budgets.iter().filter_map(|budget| budget.extra.get(&counter)).sum();
+        let limit = (FLAT * small + counter.slack()) * factor + per_unit * (large_size - small_size) + extra;
+        Growth { small, large, noise, limit, has_budget: is_linear || per_unit + extra > 0.0 }
     };
     Counter::ALL.into_iter().map(|counter| (counter, growth(counter))).collect()
 }
@@ -82,6 +83,9 @@ mod tests {
         let seeks = Budget { per_unit: [(Counter::Rows, 2.0)].into(), ..Budget::default() };
         assert!(!fails(&[[120, 300]], 0.0, &seeks));
         assert!(fails(&[[120, 1200]], 0.0, &seeks));
+        let chance = Budget { extra: [(Counter::Rows, 100.0)].into(), ..Budget::default() };
+        assert!(!fails(&[[0, 100]], 0.0, &chance));
+        assert!(fails(&[[0, 200]], 0.0, &chance));
     }
 
     #[test]
