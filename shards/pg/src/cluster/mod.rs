@@ -255,6 +255,9 @@ impl<E: Env> Cluster<E> {
             }
         }
         self.0.in_sync.on_map();
+        if before.topology != map.topology {
+            shard.signals.topology_changed.notify_all();
+        }
         shard.signals.changed.notify_all();
     }
 

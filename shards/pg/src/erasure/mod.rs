@@ -31,7 +31,7 @@ use stria_base::{DataId, PgId};
 use stria_engine::keys::{RESERVED_BUCKET, kind};
 use stria_env::{
     Env,
-    sync::{Notify, join_all},
+    sync::{Notify, join_all, race},
 };
 use stria_placement::{
     ClusterMap, Drive, DriveId, DriveState, ErasureChange, ErasureStats, MapChange, RecoveryPhase,
@@ -172,7 +172,8 @@ impl<E: Env> ErasureMaintenance<E> {
     async fn run_tracking(self: Rc<Self>) {
         let (mut samples, mut tracked_version) = (VecDeque::new(), None);
         loop {
-            self.shard.env.next_period(timeouts::ERASURE_TICK).await;
+            let tick = self.shard.env.next_period(timeouts::ERASURE_TICK);
+            race(self.shard.signals.topology_changed.notified(), tick).await;
             self.measure_repair_rate(&mut samples);
             self.shard.peers.transport().sample_clients();
             let roles_version = self.shard.activity.roles_version();
@@ -198,8 +199,8 @@ impl<E: Env> ErasureMaintenance<E> {
         let (now, bytes) = (self.shard.env.now(), self.plane.fragments.counters.borrow().repaired_bytes);
         let is_idle = self.plane.layouts.summary().stats.repair_bytes == 0;
         samples.retain(|(at, _)| !is_idle && now < *at + timeouts::REPAIR_RATE_WINDOW);
-        let rate =
-            samples.front().map_or(0.0, |(at, before)| (bytes - before) as f64 / (now - *at).as_secs_f64());
+        let oldest = samples.front().filter(|(at, _)| *at < now);
+        let rate = oldest.map_or(0.0, |(at, before)| (bytes - before) as f64 / (now - *at).as_secs_f64());
         samples.push_back((now, bytes));
         self.plane.fragments.repair_rate.set(rate as u64);
     }

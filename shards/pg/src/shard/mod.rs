@@ -80,6 +80,8 @@ pub(crate) struct PgSignals {
     pub(crate) leases_due: Notify,
     /// A new primary must fetch the authoritative log.
     pub(crate) log_fetch_due: Notify,
+    /// The topology has changed, for example because a drive is out.
+    pub(crate) topology_changed: Notify,
 }
 
 /// One shard's replicas. It dereferences to the shard's view of the cluster.
