@@ -162,7 +162,8 @@ impl ImportCall<'_> {
             Response::Json(result) => result.to_string().into_bytes(),
             _ => Vec::new(),
         };
-        Ok(ImportPlan { commands: plan.command.map(batches::split).unwrap_or_default(), response })
+        let commands = plan.command.map(|import| batches::split(import, accounts)).unwrap_or_default();
+        Ok(ImportPlan { commands, response })
     }
 }
 

@@ -234,6 +234,23 @@ fn large_import_takes_short_commands_that_never_leave_a_user_incomplete() {
 }
 
 #[test]
+fn user_whom_an_import_disables_never_has_a_policy_that_it_widens() {
+    let mut service = Service::new();
+    let mut files = customers(300);
+    import(&mut service, "", "import-iam", &files).unwrap();
+    files["policies"]["customer-0"] = policy("Allow", "s3:*");
+    files["users"]["customer-99"]["status"] = json!("disabled");
+    let commands = plan(&service, "", "import-iam", &files).unwrap().commands;
+    assert!(commands.len() > 1);
+    for command in &commands {
+        service.accounts = service.accounts.apply(command).unwrap();
+        let is_widened = service.accounts.account(ID).unwrap().policies["customer-0"].default > 1;
+        assert_eq!(service.accounts.identity("customer-99").is_none(), is_widened);
+    }
+    assert!(service.accounts.identity("customer-99").is_none());
+}
+
+#[test]
 fn cost_of_an_import_is_linear() {
     let [small, large] = [50, 400].map(|count| {
         let before = stria_base::shared_map::entries_visited();
