@@ -137,6 +137,7 @@ impl<E: Env> Transport<E> {
         let uses_data = matches!(
             request,
             Request::ExecuteCall(_)
+                | Request::ListOnHost(_)
                 | Request::ReadBlocks(_)
                 | Request::ReadFragment(_)
                 | Request::WriteChunk(_)
