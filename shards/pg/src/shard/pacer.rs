@@ -31,7 +31,7 @@ use crate::timeouts::{self, Clock};
 const MINIMUM_SHARE: f64 = 0.125;
 const WINDOW_MAX: f64 = 32.0;
 /// The target latency while clients are active, as a multiple of the baseline.
-const SLOWDOWN_WITH_CLIENTS: f64 = 1.15;
+const SLOWDOWN_WITH_CLIENTS: f64 = 1.25;
 /// The target latency without clients, unless the baseline is more than half of it.
 const IDLE_LATENCY: Duration = Duration::from_millis(100);
 /// The round trips and flushes of a transfer count as this many bytes.

@@ -55,7 +55,7 @@ fn an_outdated_baseline_is_replaced_in_the_next_period() {
     assert_eq!(window.slots(), 1, "the other shards may still be measuring");
     window.update(conditions(true, BASELINE_PERIOD_MS + BASELINE_TIME_MS));
     run(&mut window, 10 * LATENCY, 4.0);
-    assert_eq!(window.slots(), 4);
+    assert_eq!(window.slots(), 5);
 }
 
 #[test]
