@@ -184,12 +184,12 @@ fn healthy_or_overloaded_drives_get_almost_no_hedged_reads() {
 }
 
 #[test]
-fn a_rebuild_under_load_at_most_doubles_the_latency_of_clients() {
+fn a_rebuild_gives_way_to_clients() {
     let settings = Settings {
         hosts: 4,
         drives: 2,
-        objects: 100,
-        requests_per_s: 100,
+        objects: 200,
+        requests_per_s: 200,
         requests: 40,
         ..slow_host(DriveModel::NVME.bytes_per_s)
     };
@@ -198,5 +198,7 @@ fn a_rebuild_under_load_at_most_doubles_the_latency_of_clients() {
         report.get("during_requests_sent") >= 10.0 && report.get("during_requests_failed") == 0.0,
         "{report:?}"
     );
-    assert!(report.get("get_p99_ratio") <= 2.0, "{report:?}");
+    // A run that is short enough for CI has too few requests for a p99.
+    assert!(report.get("during_get_p50_ms") <= 1.5 * report.get("before_get_p50_ms"), "{report:?}");
+    assert!(report.get("mean_drive_percent") < 50.0, "{report:?}");
 }
