@@ -1,8 +1,8 @@
 //! A run-length encoded set of the 4 KiB blocks of a whole volume.
 //!
 //! As in the run containers of Roaring bitmaps (Lemire et al. 2016), a run of adjacent blocks takes
-//! four bytes. While `n` adjacent extents are added in random order, there are at most about `n` / 4
-//! runs.
+//! four bytes. While `n` adjacent extents are added in random order, there are at most about
+//! `n` / 4 runs.
 
 use std::collections::BTreeMap;
 

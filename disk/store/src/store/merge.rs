@@ -121,7 +121,8 @@ impl<E: Env> Store<E> {
 /// thus at most double the work that the tombstones cause.
 pub(crate) fn slows_scans(pg: &Pg) -> bool {
     let scanned = pg.pages.scanned_tombstones;
-    scanned >= SCANNED_TOMBSTONES_MIN && scanned >= pg.pages.views.iter().map(|view| view.run.rows).sum::<u64>()
+    scanned >= SCANNED_TOMBSTONES_MIN
+        && scanned >= pg.pages.views.iter().map(|view| view.run.rows).sum::<u64>()
 }
 
 /// Whether a quarter of the rows in `runs` and in a run of the PG's changes would be tombstones, or
