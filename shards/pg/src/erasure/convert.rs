@@ -24,6 +24,7 @@ use super::{ErasureMaintenance, dispatch::ANY_REBUILD};
 use crate::{
     BodySink,
     body::PinnedBody,
+    shard::{Pacer, Priority, Shard},
     timeouts::{self, Clock},
 };
 
@@ -49,15 +50,27 @@ enum Conversion {
     Now(Option<ErasureProfile>),
 }
 
-impl<E: Env> ErasureMaintenance<E> {
-    pub(super) async fn run_conversions(self: Rc<Self>) {
+/// The task that converts the bodies of one shard's PGs.
+pub(super) struct BodyConverter<E: Env> {
+    maintenance: Rc<ErasureMaintenance<E>>,
+    shard: Rc<Shard<E>>,
+    pacer: Pacer<E>,
+}
+
+impl<E: Env> BodyConverter<E> {
+    pub(super) fn new(maintenance: Rc<ErasureMaintenance<E>>) -> Self {
+        let shard = maintenance.shard.clone();
+        Self { maintenance, pacer: Pacer::new(shard.clone(), Priority::Normal), shard }
+    }
+
+    pub(super) async fn run(self) {
         loop {
             self.shard.env.next_period(timeouts::ERASURE_TICK).await;
             self.resume_recovered_pgs().await;
             while let Some((pg, pass)) = self.next_pass() {
                 let topology = self.shard.map().topology;
                 // A body that is written during the scan may ask for an earlier one than this.
-                self.plane.layouts.update(pg, |state| state.convert_at = Duration::MAX);
+                self.maintenance.plane.layouts.update(pg, |state| state.convert_at = Duration::MAX);
                 let remaining = self.scan(pg, pass).await;
                 self.record_pass(pg, pass, topology, remaining);
             }
@@ -67,13 +80,15 @@ impl<E: Env> ErasureMaintenance<E> {
     /// Recomputes the retired rows of the recovered PGs that the operator has resumed.
     async fn resume_recovered_pgs(&self) {
         let recovered: Vec<PgId> = self.shard.map().recovered.keys().copied().map(PgId).collect();
-        for pg in recovered.into_iter().filter(|pg| self.is_resuming(*pg) && self.shard.is_serving(*pg)) {
+        for pg in
+            recovered.into_iter().filter(|pg| self.maintenance.is_resuming(*pg) && self.shard.is_serving(*pg))
+        {
             let epoch = self.shard.replica(pg).epoch();
             let is_wanted = || self.shard.is_current(pg, epoch) && self.shard.is_serving(pg);
-            if self.recomputed.borrow().get(&pg) != Some(&epoch)
+            if self.maintenance.recomputed.borrow().get(&pg) != Some(&epoch)
                 && self.shard.engine.recompute_retired_rows(pg, is_wanted).await.is_ok()
             {
-                self.recomputed.borrow_mut().insert(pg, epoch);
+                self.maintenance.recomputed.borrow_mut().insert(pg, epoch);
             }
         }
     }
@@ -83,17 +98,17 @@ impl<E: Env> ErasureMaintenance<E> {
     fn next_pass(&self) -> Option<(PgId, Pass)> {
         let (map, now) = (self.shard.map(), self.shard.env.now());
         let is_awaited = map.is_reencoding_any() || map.erasure.evacuation.is_some();
-        if !is_awaited && now < self.plane.layouts.summary().convert_at {
+        if !is_awaited && now < self.maintenance.plane.layouts.summary().convert_at {
             return None;
         }
-        let pgs = self.plane.layouts.pgs();
+        let pgs = self.maintenance.plane.layouts.pgs();
         let serving = || pgs.iter().filter(|(pg, _)| self.shard.is_serving(**pg));
         if is_awaited
             && let Some((pg, _)) = serving().find(|(_, state)| state.counted_topology != Some(map.topology))
         {
             return Some((*pg, Pass::Count));
         }
-        let is_rebuilding = self.queue.borrow().count_running(ANY_REBUILD) > 0;
+        let is_rebuilding = self.maintenance.queue.borrow().count_running(ANY_REBUILD) > 0;
         let due = serving().find(|(_, state)| state.convert_at <= now);
         due.filter(|_| !map.rebalance_paused && !is_rebuilding).map(|(pg, _)| (*pg, Pass::Convert))
     }
@@ -110,9 +125,9 @@ impl<E: Env> ErasureMaintenance<E> {
         let retry = if is_awaited {
             timeouts::REPAIR_RETRY
         } else {
-            self.plane.fragments.options.get().conversion_age
+            self.maintenance.plane.fragments.options.get().conversion_age
         };
-        self.plane.layouts.update(pg, |state| {
+        self.maintenance.plane.layouts.update(pg, |state| {
             let next = match &remaining {
                 Ok(bytes) if bytes.is_empty() => now + timeouts::ERASURE_AUDIT,
                 Ok(_) if pass == Pass::Count => now,
@@ -129,8 +144,11 @@ impl<E: Env> ErasureMaintenance<E> {
     /// Scans the bodies of `pg`, and returns the bytes that remain unconverted, by bucket id.
     async fn scan(&self, pg: PgId, pass: Pass) -> Result<BTreeMap<u64, u64>, EngineError> {
         let (env, mut cursor, mut remaining) = (&self.shard.env, Box::default(), BTreeMap::new());
-        let has_coded_bodies =
-            self.plane.layouts.update(pg, |state| state.tally.stats.margin().is_some() || state.is_stale);
+        let has_coded_bodies = self
+            .maintenance
+            .plane
+            .layouts
+            .update(pg, |state| state.tally.stats.margin().is_some() || state.is_stale);
         if has_coded_bodies == Some(false) && !self.shard.map().may_code(u64::MAX) {
             return Ok(remaining);
         }
@@ -174,7 +192,8 @@ impl<E: Env> ErasureMaintenance<E> {
             (map.erasure_profile_for(bucket, body.bytes), map.is_reencoding(bucket));
         if !body.is_coded {
             let age_ms = self.shard.env.wall_ms().abs_diff(body.modified_ms);
-            let is_old = u128::from(age_ms) >= self.plane.fragments.options.get().conversion_age.as_millis();
+            let is_old = u128::from(age_ms)
+                >= self.maintenance.plane.fragments.options.get().conversion_age.as_millis();
             return Ok(match wanted {
                 None => Conversion::NotNeeded,
                 Some(_) if is_old || is_reencoding => Conversion::Now(wanted),
@@ -182,14 +201,14 @@ impl<E: Env> ErasureMaintenance<E> {
             });
         }
         let may_be_too_wide = map.erasure.evacuation.is_some()
-            || self.plane.layouts.update(body.locator.pg, |state| state.tally.has_too_wide_body)
+            || self.maintenance.plane.layouts.update(body.locator.pg, |state| state.tally.has_too_wide_body)
                 == Some(true);
         if !is_reencoding && !may_be_too_wide {
             return Ok(Conversion::NotNeeded);
         }
         let Some(set) = self.fragments_of(body).await? else { return Ok(Conversion::NotNeeded) };
         let has_other_profile = wanted != Some(ErasureProfile { data: set.data, parity: set.parity() });
-        let is_needed = has_other_profile && (is_reencoding || self.is_too_wide(&set));
+        let is_needed = has_other_profile && (is_reencoding || self.maintenance.is_too_wide(&set));
         Ok(if is_needed { Conversion::Now(wanted) } else { Conversion::NotNeeded })
     }
 
@@ -199,7 +218,7 @@ impl<E: Env> ErasureMaintenance<E> {
 
     async fn convert(&self, body: &LargeBody, profile: Option<ErasureProfile>) -> Result<(), EngineError> {
         let (env, pg) = (&self.shard.env, body.locator.pg);
-        let transfer = self.conversions.begin(CONVERSION_BYTES).await;
+        let transfer = self.pacer.begin(CONVERSION_BYTES).await;
         // The cluster or the bucket may have changed while the body was waiting.
         let is_wanted = self.decide(body).await? == Conversion::Now(profile);
         if !is_wanted || !self.shard.is_serving(pg) || self.shard.map().rebalance_paused {
@@ -215,15 +234,21 @@ impl<E: Env> ErasureMaintenance<E> {
             // The map lags by seconds, in which conversions can fill a small drive.
             self.shard.store().check_backfill_space(body.bytes)?;
         }
-        let source = PinnedBody::open(&self.router, pg, &body.row, body.id).await?;
-        let sink =
-            BodySink::for_conversion(&self.router.pg_client(), &body.locator, body.bytes, profile).await?;
+        let source = PinnedBody::open(&self.maintenance.router, pg, &body.row, body.id).await?;
+        let sink = BodySink::for_conversion(
+            &self.maintenance.router.pg_client(),
+            &body.locator,
+            body.bytes,
+            profile,
+        )
+        .await?;
         let (locator, row) = (body.locator.clone(), body.row.clone());
-        self.router
+        self.maintenance
+            .router
             .call(pg, ReplaceBody { locator, row, expected: body.id, body: source.copy_to(sink).await? })
             .await?;
-        self.plane.fragments.counters.borrow_mut().converted_bytes += body.bytes;
-        self.plane.layouts.update(pg, |state| {
+        self.maintenance.plane.fragments.counters.borrow_mut().converted_bytes += body.bytes;
+        self.maintenance.plane.layouts.update(pg, |state| {
             state.is_stale |= state.tally.names_leaving_drive || state.tally.has_too_wide_body;
             state
                 .unconverted_bytes

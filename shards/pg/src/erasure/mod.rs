@@ -38,6 +38,7 @@ use stria_placement::{
 };
 
 use self::{
+    convert::BodyConverter,
     dispatch::ANY_REBUILD,
     queue::{BodyRange, RepairQueue},
 };
@@ -75,7 +76,6 @@ pub struct ErasureMaintenance<E: Env> {
     critical_rebuilds: Pacer<E>,
     rebuilds: Pacer<E>,
     moves: Pacer<E>,
-    conversions: Pacer<E>,
 }
 
 impl<E: Env> ErasureMaintenance<E> {
@@ -98,7 +98,6 @@ impl<E: Env> ErasureMaintenance<E> {
             critical_rebuilds: Pacer::new(plane.shard.clone(), Priority::Critical),
             rebuilds: Pacer::new(plane.shard.clone(), Priority::Normal),
             moves: Pacer::new(plane.shard.clone(), Priority::Low),
-            conversions: Pacer::new(plane.shard.clone(), Priority::Normal),
             plane,
             map,
             drive_changes,
@@ -112,7 +111,7 @@ impl<E: Env> ErasureMaintenance<E> {
         env.spawn(this.clone().run_tracking());
         env.spawn(this.clone().run_surveys());
         env.spawn(this.clone().run_repairs());
-        env.spawn(this.clone().run_conversions());
+        env.spawn(BodyConverter::new(this.clone()).run());
         Some(this)
     }
 
@@ -188,7 +187,7 @@ impl<E: Env> ErasureMaintenance<E> {
                 self.plane.layouts.update(pg, |state| state.convert_at = state.convert_at.min(convert_at));
             }
             self.failed_salvages.borrow_mut().retain(|_, retry_at| now < *retry_at);
-            self.reap().await;
+            reaper::reap(&self.plane).await;
             self.plane.layouts.send_releases().await;
         }
     }
