@@ -36,7 +36,7 @@ pub use self::{
     callers::Identity,
     command::{AccountError, Change, Command},
     external::{External, LoginPolicy},
-    quota::{ACCOUNT_BYTES_MAX, GROUPS_PER_USER_MAX},
+    quota::{ACCOUNT_BYTES_MAX, GROUPS_PER_USER_MAX, RESERVED_BYTES},
     record::{
         AccessKey, AccountRecord, Document, Entity, Kind, ManagedPolicy, PolicyVersion, Provider, Quota,
         Rate, RoleSettings, resource_tag_values,

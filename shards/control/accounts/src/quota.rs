@@ -18,7 +18,7 @@ pub const ACCOUNT_BYTES_MAX: usize = 128 << 20;
 /// Memory that the IAM state of all accounts may take, in bytes.
 pub(crate) const STORE_BYTES_MAX: usize = 2 * ACCOUNT_BYTES_MAX;
 /// Memory that each account may take even beyond that, so that others cannot lock it out.
-const RESERVED_BYTES: usize = 1 << 20;
+pub const RESERVED_BYTES: usize = 1 << 20;
 /// Memory that the key policies of one user may take, in bytes. Users create their own keys, so
 /// without this limit one of them could use up the account's quota.
 const KEY_POLICY_BYTES_MAX: usize = 1 << 20;

@@ -336,6 +336,12 @@ impl Accounts {
         self.accounts.get(id)
     }
 
+    /// Returns the sum of [`Account::memory_bytes`].
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
     /// All accounts by their ids.
     pub fn all(&self) -> impl Iterator<Item = &Arc<Account>> {
         self.accounts.values()

@@ -16,6 +16,7 @@ mod database;
 mod deletion;
 mod error;
 mod local_consensus;
+pub mod memory_limit;
 pub mod process;
 mod quotas;
 pub mod raft;

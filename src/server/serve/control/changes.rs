@@ -13,9 +13,10 @@ use std::{
 
 use stria_base::PgId;
 use stria_gateway::context::cores::Cores;
-use stria_meta::{Command, Consensus, ControlError, MetaStoreError, Snapshot};
+use stria_meta::{Command, Consensus, ControlError, MetaStoreError, Snapshot, memory_limit};
 use stria_peer::Cancellation;
 use stria_placement::{MapChange, PgReport, SyncReport, apply_report};
+use stria_s3::config::settings::compile;
 use tokio::{
     sync::{Mutex, watch},
     time::timeout,
@@ -179,6 +180,25 @@ impl MetadataWriter {
             outcome
         };
         self.stopped.run(commit).await.unwrap_or(Err(ControlError::OutcomeUnknown))
+    }
+
+    /// Like [`Self::commit`], unless the metadata would outgrow a budget of `memory_bytes`.
+    pub async fn commit_within(
+        &self,
+        memory_bytes: usize,
+        mut command: Command,
+    ) -> Result<Arc<Snapshot>, ControlError> {
+        /// Keeps the evaluations from filling the pool of blocking threads.
+        static EVALUATION: Mutex<()> = Mutex::const_new(());
+        if memory_limit::applies_to(&command, memory_bytes) {
+            let _turn = EVALUATION.lock().await;
+            let state = self.snapshot();
+            let check =
+                move || memory_limit::check(&state, &command, compile, memory_bytes).map(|()| command);
+            let checked = tokio::task::spawn_blocking(check).await.map_err(|_| ControlError::Unavailable)?;
+            command = checked.map_err(ControlError::Refused)?;
+        }
+        self.commit(command).await
     }
 
     /// Waits until every core of every host that serves clients has the state of this host's cores.

@@ -63,7 +63,10 @@ fn dispatch(
     match request {
         ControlRequest::Change { command, reply } => {
             let Some(writer) = host.writer() else { return };
-            in_flight.spawn_local(async move { drop(reply.send(writer.commit(command).await)) });
+            let memory_bytes = host.config.process_memory_bytes as usize;
+            in_flight.spawn_local(async move {
+                drop(reply.send(writer.commit_within(memory_bytes, command).await))
+            });
         }
         ControlRequest::Propagate(reply) => {
             let Some(writer) = host.writer() else { return };
