@@ -94,7 +94,7 @@ pub struct PageOffer(Page);
 pub struct HostCache {
     directory: PageDirectory,
     /// For each partition, whether it can take a page without evicting.
-    has_room: Box<[AtomicBool]>,
+    has_capacity: Box<[AtomicBool]>,
     /// For each partition, the number of pages on their way to it.
     offers: Box<[AtomicUsize]>,
     send: Box<dyn Fn(CoreId, PageOffer) -> bool + Send + Sync>,
@@ -111,7 +111,7 @@ impl HostCache {
     ) -> Arc<Self> {
         Arc::new(Self {
             directory: PageDirectory::new(capacity_bytes),
-            has_room: (0..cores).map(|_| AtomicBool::new(false)).collect(),
+            has_capacity: (0..cores).map(|_| AtomicBool::new(false)).collect(),
             offers: (0..cores).map(|_| AtomicUsize::new(0)).collect(),
             send: Box::new(send),
         })
@@ -246,7 +246,8 @@ impl BodyCache {
         let history_bytes = 2 * self.bytes_max * self.host.partitions();
         let is_admitted = self.can_hold_page(page_bytes)
             && self.host.directory.add_miss(key, page_bytes, read_bytes, history_bytes) >= 2 * page_bytes
-            && (self.host.has_room.iter().any(|has_room| has_room.load(Relaxed)) || self.admits(page_bytes));
+            && (self.host.has_capacity.iter().any(|has_capacity| has_capacity.load(Relaxed))
+                || self.admits(page_bytes));
         if is_admitted {
             self.host.directory.clear_misses(key);
         }
@@ -258,8 +259,8 @@ impl BodyCache {
     pub fn put_page(&mut self, key: DataId, bytes: Bytes) {
         let host = &self.host;
         let in_turn = (1..=host.partitions()).map(|step| (self.last_offered + step) % host.partitions());
-        let with_room = in_turn.clone().filter(|partition| host.has_room[*partition].load(Relaxed));
-        let owner = with_room
+        let with_space = in_turn.clone().filter(|partition| host.has_capacity[*partition].load(Relaxed));
+        let owner = with_space
             .chain(in_turn)
             .find(|partition| *partition == self.partition || host.reserve_offer(*partition))
             .expect("this core's partition is among them");
@@ -324,15 +325,15 @@ impl BodyCache {
     fn set_limit(&mut self, bytes: usize) {
         let offered_bytes = if self.host.partitions() > 1 { OFFERS_MAX * PAGE_BYTES as usize } else { 0 };
         self.bytes_max = bytes - offered_bytes.min(bytes / 2);
-        self.publish_room();
+        self.publish_capacity();
     }
 
-    fn publish_room(&self) {
-        let has_room = self.bytes + page_cost(PAGE_BYTES as usize) <= self.bytes_max;
-        let published = &self.host.has_room[self.partition];
+    fn publish_capacity(&self) {
+        let has_capacity = self.bytes + page_cost(PAGE_BYTES as usize) <= self.bytes_max;
+        let published = &self.host.has_capacity[self.partition];
         // All cores read this cache line, so it is written only for a change.
-        if published.load(Relaxed) != has_room {
-            published.store(has_room, Relaxed);
+        if published.load(Relaxed) != has_capacity {
+            published.store(has_capacity, Relaxed);
         }
     }
 
@@ -362,7 +363,7 @@ impl BodyCache {
             self.bytes += cost;
             self.clock.push_back(ClockEntry::Page(page));
         }
-        self.publish_room();
+        self.publish_capacity();
     }
 
     /// Adds a body to its map, unless it would take more than an eighth of the partition.
@@ -373,7 +374,7 @@ impl BodyCache {
         }
         self.bytes += cost;
         self.bodies[map_of(id)].insert(id, SmallBody { bytes, is_referenced: false });
-        self.publish_room();
+        self.publish_capacity();
         true
     }
 

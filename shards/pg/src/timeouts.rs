@@ -119,7 +119,7 @@ pub(crate) const APPLY_RETRY: Duration = secs(1);
 /// Delay before a failed log fetch or backfill is retried, and between checks of the catch-up after
 /// a discarded WAL tail.
 pub(crate) const RECOVERY_RETRY: Duration = ms(100);
-/// Recovery gives way to clients for this long after their last request.
+/// Recovery yields to clients for this long after their last request.
 pub(crate) const CLIENT_ACTIVITY: Duration = secs(2);
 /// Bounds of the delay before a backfill that ran out of space is retried.
 pub(crate) const FULL_BACKFILL_RETRY_MIN: Duration = secs(2);

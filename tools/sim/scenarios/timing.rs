@@ -184,7 +184,7 @@ fn healthy_or_overloaded_drives_get_almost_no_hedged_reads() {
 }
 
 #[test]
-fn a_rebuild_gives_way_to_clients() {
+fn a_rebuild_yields_to_clients() {
     let settings = Settings {
         hosts: 4,
         drives: 2,

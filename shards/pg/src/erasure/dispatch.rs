@@ -99,7 +99,7 @@ impl<E: Env> ErasureMaintenance<E> {
             if plan.urgency != group.urgency {
                 self.queue_repairs(group.pg, plan.urgency, BodyRange::of(body.locator.body));
                 others.extend((group.urgency..ANY_REBUILD).contains(&plan.urgency).then_some(body));
-            } else if self.wait_for_room(group).await {
+            } else if self.wait_for_slot(group).await {
                 last_started = Some(body.locator.body);
                 self.start_repair(body, &damaged);
             } else {
@@ -107,21 +107,21 @@ impl<E: Env> ErasureMaintenance<E> {
             }
         }
         // The search for a few endangered bodies takes long, and must not leave the window empty.
-        for body in others.into_iter().take_while(|_| self.has_room(ANY_REBUILD)) {
+        for body in others.into_iter().take_while(|_| self.has_free_slot(ANY_REBUILD)) {
             self.start_repair(body, &damaged);
         }
         Ok(walk.after)
     }
 
     /// Whether another repair may start. One more than the window allows prepares its transfer.
-    fn has_room(&self, urgency: Urgency) -> bool {
+    fn has_free_slot(&self, urgency: Urgency) -> bool {
         self.queue.borrow().count_running(urgency) <= self.pacer(urgency).slots()
     }
 
     /// Waits until a repair of `group` may start. Returns false if another group has to go first.
-    async fn wait_for_room(&self, group: RepairGroup) -> bool {
+    async fn wait_for_slot(&self, group: RepairGroup) -> bool {
         while self.next_range().is_some_and(|(next, _)| next == group) {
-            if self.has_room(group.urgency) {
+            if self.has_free_slot(group.urgency) {
                 return true;
             }
             self.wait_for_queue().await;

@@ -34,7 +34,7 @@ use crate::{
     timeouts,
 };
 
-/// A larger body is repaired in several transfers, between which it gives way to other work.
+/// A larger body is repaired in several transfers, between which it yields to other work.
 const STRIPES_PER_TRANSFER: u64 = 4;
 /// Number of stripes of one body that are read at the same time.
 const READ_AHEAD_STRIPES: u64 = 2;

@@ -49,7 +49,7 @@ use crate::{
 const BATCH_BYTES: u64 = 16 << 20;
 /// A row takes at least this many bytes of a batch, which limits the number of its rows.
 const ROW_BYTES_MIN: u64 = 16 << 10;
-/// Number of bodies that a backfill copies at the same time when it does not give way to clients.
+/// Number of bodies that a backfill copies at the same time when it does not yield to clients.
 const UNPACED_COPIES: usize = 4;
 /// A backfill follows the log at this interval while it copies a page, or is throttled.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
@@ -498,7 +498,7 @@ impl<E: Env> Backfiller<E> {
         Ok(body.map(|body| (Change::Put { key, meta, body }, hlc)))
     }
 
-    /// Whether a backfill gives way to clients and keeps to the rebalance rate. That of a replica
+    /// Whether a backfill yields to clients and keeps to the rebalance rate. That of a replica
     /// of the acting set does not, because its PG is degraded until it finishes. Neither does the
     /// second replica of a PG that should have two, because until then one more failure loses data.
     fn is_paced(&self, pg: PgId) -> bool {

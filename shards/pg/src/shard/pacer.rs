@@ -126,7 +126,7 @@ impl CongestionWindow {
 /// The claim of background work on busy hardware.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Priority {
-    /// One more failure would lose data, so the work does not give way to clients.
+    /// One more failure would lose data, so the work does not yield to clients.
     Critical,
     Normal,
     /// All shards of the cluster may be writing to one drive, so each has a smaller minimum share.

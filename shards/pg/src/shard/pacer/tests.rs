@@ -42,7 +42,7 @@ fn without_clients_only_long_queues_limit_the_window() {
         assert_eq!(run(&mut window, latency, 4.0), Duration::ZERO);
         assert_eq!(window.slots(), slots);
         window.update(conditions(true, 0));
-        assert_eq!(window.slots(), 1, "it gives way as soon as clients come");
+        assert_eq!(window.slots(), 1, "it yields as soon as clients come");
     }
 }
 
