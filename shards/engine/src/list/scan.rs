@@ -142,6 +142,10 @@ impl<R: RowScan> PgListing<'_, R> {
                         page.push(entry);
                     }
                 }
+                if row.is_some_and(|row| row.head.is_null) {
+                    // This version has replaced the object since the first scan.
+                    plain.next_if(|entry| entry.key == key);
+                }
                 self.check_room(&mut page)?;
                 page.push_row(ListKind::Versions, key, row);
                 ControlFlow::Continue(())

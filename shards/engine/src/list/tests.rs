@@ -294,3 +294,16 @@ fn a_write_between_the_scans_hides_no_version() {
         );
     }
 }
+
+#[test]
+fn an_overwrite_between_the_scans_leaves_one_null_version() {
+    let mut states = [Bucket::new(1), Bucket::new(1)];
+    states[0].add(b"key", 0, Some(false));
+    let id = VersionId(VersionId::of_plain(0, Hlc(1)).0 + 1);
+    let meta = ObjectMeta { version: Some(Version { id, is_null: true }), ..ObjectMeta::new(0, [0; 16]) };
+    states[1].pgs[0].insert(keys::version(BUCKET, b"key", id), codec::encode(&meta));
+    let bucket = ChangingBucket { states, is_changed: Cell::new(false) };
+    let query = ListQuery::new(ListKind::Versions, 10);
+    let page = finish(list_shard(&bucket, List { bucket: BUCKET, pgs: vec![PgId(0)], query }));
+    assert_eq!(shown(&page), [(b"key".to_vec(), !id.0, true)]);
+}
