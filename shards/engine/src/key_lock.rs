@@ -8,8 +8,8 @@
 //! - A change that sequences a record waits for it. The records of a PG commit in order, and a
 //!   rollback removes a suffix, so the rows that it has read are then committed too.
 //! - A change that sequences nothing waits until the pending rows of its key are committed.
-//! - Both fail with `RolledBack` if a new epoch has begun since they took the lock, because the
-//!   rows that they have read may be gone.
+//! - Both fail with `RolledBack` if a new epoch or a backfill has begun since they took the lock,
+//!   because the rows that they have read may be gone.
 //!
 //! Clients and background work wait in separate queues, which take turns. Runs on the owner shard.
 
@@ -101,8 +101,8 @@ impl Drop for KeyGuard {
 /// The exclusive right to read the sequenced rows of a key, and to sequence a change of them.
 pub(crate) struct KeyLock {
     pg: PgId,
-    /// The PG's next epoch when the lock was taken.
-    next_epoch: u64,
+    /// The value of [`Store::rollbacks`] when the lock was taken.
+    rollbacks: u64,
     /// `None` once the change is sequenced.
     guard: Cell<Option<KeyGuard>>,
 }
@@ -110,8 +110,8 @@ pub(crate) struct KeyLock {
 impl KeyLock {
     /// Fails if rows that were read under this lock may have been rolled back. No await may follow
     /// before the change is sequenced.
-    pub(crate) fn check_epoch<E: Env>(&self, store: &Store<E>) -> Result<(), StoreError> {
-        if store.next_epoch(self.pg) == self.next_epoch { Ok(()) } else { Err(StoreError::RolledBack) }
+    pub(crate) fn check_no_rollback<E: Env>(&self, store: &Store<E>) -> Result<(), StoreError> {
+        if store.rollbacks(self.pg) == self.rollbacks { Ok(()) } else { Err(StoreError::RolledBack) }
     }
 
     /// Admits the next change of the key, and returns `commit`. That must wait for the record which
@@ -144,14 +144,14 @@ impl<E: Env> Engine<E> {
     ) -> Result<T, EngineError> {
         let store = &self.0.store;
         let guard = self.0.key_locks.lock(&row_key, requester).await;
-        let lock = KeyLock { pg, next_epoch: store.next_epoch(pg), guard: Cell::new(Some(guard)) };
+        let lock = KeyLock { pg, rollbacks: store.rollbacks(pg), guard: Cell::new(Some(guard)) };
         let outcome = change(&lock).await;
         let has_own_record = lock.guard.take().is_none();
         if has_own_record || matches!(outcome, Err(EngineError::Store(_))) {
             return outcome;
         }
         // Both a rollback and a failure of the log discard pending rows.
-        lock.check_epoch(store)?;
+        lock.check_no_rollback(store)?;
         if store.is_failed() {
             return Err(StoreError::Failed.into());
         }

@@ -273,7 +273,7 @@ impl<E: Env> Ledgers<'_, E> {
             && current.is_none()
             && condition != WriteCondition::Always
             && self.engine.current_marker(&locator).await?.is_some();
-        lock.check_epoch(store)?;
+        lock.check_no_rollback(store)?;
         condition.check_delete(current.as_ref().map(|row| &row.meta), covers_marker)?;
         if !meta.is_delete_marker {
             reservation.claim(current.is_none())?;

@@ -105,7 +105,7 @@ impl<E: Env> Engine<E> {
                 if current_key == at.row { None } else { self.sequenced_row(pg, &current_key).await? };
             let row = self.sequenced_row(pg, &at.row).await?.ok_or(EngineError::ConcurrentUpdate)?;
             let body = self.body_for_rewrite(&row).await?;
-            lock.check_epoch(&self.0.store)?;
+            lock.check_no_rollback(&self.0.store)?;
             if self.is_newest(pg, &at.row, Some(&row))
                 && current.as_ref().is_none_or(|it| self.is_newest(pg, &current_key, Some(it)))
             {

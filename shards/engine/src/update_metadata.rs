@@ -117,7 +117,7 @@ impl<E: Env> Engine<E> {
             }
             let body = self.body_for_rewrite(&row).await?;
             let _held = self.0.store.resolve(locator.pg, &[&row_key, &current_key]).await?;
-            lock.check_epoch(&self.0.store)?;
+            lock.check_no_rollback(&self.0.store)?;
             if !self.is_newest(locator.pg, &row_key, Some(&row)) {
                 continue;
             }

@@ -232,7 +232,7 @@ impl<E: Env> Engine<E> {
         if mode == Versioning::Off {
             self.assert_unversioned(locator.bucket);
         }
-        lock.check_epoch(&self.0.store)?;
+        lock.check_no_rollback(&self.0.store)?;
         if !self.is_newest(locator.pg, &row_key, current) {
             return Ok(None);
         }

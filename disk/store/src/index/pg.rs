@@ -112,6 +112,8 @@ pub(crate) struct Pg {
     pub(crate) may_commit: u64,
     /// Whether the PG accepts and commits no changes, because a rollback is in progress.
     pub(crate) is_closed: bool,
+    /// The number of times that uncommitted records have been discarded since startup.
+    pub(crate) rollbacks: u64,
     /// Whether another drive is the primary and sequences the PG's changes.
     pub(crate) is_replica: bool,
     /// Set while the PG is incomplete (being backfilled): the last sequence number that it
@@ -174,6 +176,7 @@ impl Pg {
     /// Discards the durable but uncommitted records above sequence number `kept`. Returns the
     /// bodies that are no longer referenced.
     pub(crate) fn discard_above(&mut self, kept: u64) -> Vec<(DataId, Vec<Extent>)> {
+        self.rollbacks += 1;
         let stay = self.written.partition_point(|record| record.pg_seq <= kept);
         let dropped = self.written.split_off(stay);
         let gone = self.pending.iter().filter(|(_, row)| row.seq > kept);

@@ -89,6 +89,13 @@ impl<E: Env> Store<E> {
         pending_under(&self.pg(pg).borrow(), prefix, prefix).next().is_some()
     }
 
+    /// Returns a counter that grows whenever pending rows of the PG may be discarded: when an epoch
+    /// begins, and when a backfill begins or ends.
+    #[must_use]
+    pub fn rollbacks(&self, pg: PgId) -> u64 {
+        self.pg(pg).borrow().rollbacks
+    }
+
     /// Waits until the records that the PG has sequenced so far are committed.
     ///
     /// # Errors

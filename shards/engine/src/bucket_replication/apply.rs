@@ -284,7 +284,7 @@ impl<E: Env> Replication<'_, E> {
             let Some(row) = self.engine.sequenced_row(locator.pg, &version_key).await? else {
                 if self.tombstone(locator, *id).await?.is_none_or(|known| known.stamp < tombstone.stamp) {
                     let _held = self.engine.0.store.resolve(locator.pg, &[put_tombstone.key()]).await?;
-                    lock.check_epoch(&self.engine.0.store)?;
+                    lock.check_no_rollback(&self.engine.0.store)?;
                     let commit = self.engine.0.store.commit(locator.pg, vec![put_tombstone])?;
                     lock.release_during(commit.wait()).await?;
                 }

@@ -297,7 +297,7 @@ impl<E: Env> Replication<'_, E> {
                 return Ok(lock.release_during(commit.wait()).await?);
             }
         }
-        lock.check_epoch(&self.engine.0.store)?;
+        lock.check_no_rollback(&self.engine.0.store)?;
         let commit = self.engine.0.store.commit(locator.pg, removal)?;
         Ok(lock.release_during(commit.wait()).await.map(drop)?)
     }

@@ -169,6 +169,23 @@ fn a_change_that_reads_rows_during_a_rollback_fails() {
     });
 }
 
+/// A backfill discards the pending rows too, but begins no epoch.
+#[test]
+fn a_change_that_reads_rows_during_a_backfill_fails() {
+    with_engine(async |engine| {
+        put(1).run(engine).await?;
+        let store = engine.store();
+        store.checkpoint().await?;
+        store.set_index_bytes_max(0);
+        let condition = WriteCondition::Matches(Some(put(9).meta.etag));
+        let mut write = pin!(PutVersion { condition, ..put(2) }.run(engine));
+        assert!(is_pending(write.as_mut()).await);
+        store.set_incomplete(PG, None).await?;
+        assert!(matches!(write.await, Err(EngineError::Store(StoreError::RolledBack))));
+        Ok(())
+    });
+}
+
 #[test]
 fn a_completion_survives_a_duplicate_of_a_part_but_no_other_content() {
     with_engine(async |engine| {
