@@ -226,6 +226,11 @@ pub(crate) fn decode_arrival(bytes: &[u8]) -> Option<Arrival> {
     decode_value::<ReplicationMeta>(value)?.arrival
 }
 
+/// Whether a row has a part table, without decoding any field.
+pub(crate) fn has_part_table(bytes: &[u8]) -> bool {
+    fields(bytes).any(|(tag, _)| tag == tag::PARTS)
+}
+
 /// The tag and value of each field of a row, up to the first that is truncated.
 fn fields(bytes: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     let mut rest = bytes.get(HEAD_BYTES..).unwrap_or_default();

@@ -41,6 +41,7 @@ pub mod rewrap;
 pub mod rewrite;
 mod sequenced;
 pub mod survey;
+mod sweep;
 pub mod tier;
 mod update_metadata;
 mod usage;

@@ -134,6 +134,8 @@ impl<E: Env> Engine<E> {
             mode,
             reservation,
         } = call;
+        // The store tells the parts of objects from those of uploads by this count.
+        meta.etag.part_count = parts.len() as u16;
         let reservation = self.begin_reserved_write(reservation);
         let _in_flight = self.begin_write(&locator)?;
         let object_key = keys::object(locator.bucket, &locator.key);

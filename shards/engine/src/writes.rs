@@ -1,12 +1,10 @@
-//! Calls that change objects, and the deletion of buckets.
+//! Calls that change objects, and the check that a bucket is empty.
 
 use std::ops::{Bound, ControlFlow};
 
-use stria_base::{BucketId, BucketState, Hlc, PgId};
+use stria_base::{BucketState, Hlc, PgId};
 use stria_env::{Env, sync::Sender};
-use stria_store::{
-    Allocation, Change, MigrationPhase, NewBody, ReferencedSpace, RowView, StoreError, Ticket,
-};
+use stria_store::{Allocation, Change, MigrationPhase, NewBody, ReferencedSpace, StoreError, Ticket};
 
 use crate::{
     calls::{
@@ -18,7 +16,7 @@ use crate::{
     error::EngineError,
     events::{EventKind, StorageEvent},
     keys,
-    object::{ObjectMeta, PartTable, VersionSelector, Versioning},
+    object::{ObjectMeta, VersionSelector, Versioning},
     outbox::{ChangeKind, ObjectChange},
     precondition::WriteCondition,
     quota::ReservationGuard,
@@ -270,174 +268,4 @@ impl<E: Env> Engine<E> {
         }
         Ok(true)
     }
-
-    /// Removes all rows of a deleted bucket. After an error or a crash, [`Engine::sweep`] removes
-    /// the remainder at the next startup.
-    ///
-    /// # Errors
-    /// When the log fails or a run cannot be read.
-    pub async fn purge(&self, bucket: BucketId) -> Result<(), StoreError> {
-        self.drain_bucket_writes(bucket).await;
-        let first = bucket.0.to_be_bytes();
-        for pg in self.0.store.primary_pgs() {
-            let mut dead: Vec<Box<[u8]>> = Vec::new();
-            let scan = self.0.store.scan_rows(pg, Bound::Included(&first), |row_key, _| {
-                if !row_key.starts_with(&first) {
-                    return ControlFlow::Break(());
-                }
-                dead.push(row_key.into());
-                ControlFlow::Continue(())
-            });
-            scan.await?;
-            match self.drop_rows(pg, &dead, &|| true).await {
-                // The next primary will sweep the remaining rows.
-                Ok(()) | Err(StoreError::RolledBack) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
-    }
-
-    /// Removes the leftovers of interrupted deletions: rows of buckets with a tombstone, and part
-    /// rows that belong to no upload or object. Call this once, before the first request.
-    ///
-    /// # Errors
-    /// When the log fails or a run cannot be read.
-    pub async fn sweep(&self) -> Result<(), StoreError> {
-        for pg in self.0.store.primary_pgs() {
-            let dead = self.garbage(pg).await?;
-            self.drop_rows(pg, &dead, &|| true).await?;
-        }
-        Ok(())
-    }
-
-    /// Like [`Engine::sweep`], but for one PG that is not yet serving requests. It stops once
-    /// `is_wanted` returns false, because rows that looked orphaned may then have an owner.
-    ///
-    /// # Errors
-    /// As [`Engine::sweep`].
-    pub async fn sweep_pg(&self, pg: PgId, is_wanted: impl Fn() -> bool) -> Result<(), StoreError> {
-        let dead = self.garbage(pg).await?;
-        self.drop_rows(pg, &dead, &is_wanted).await
-    }
-
-    /// Deletes rows of a PG whose primary is this shard, in the given order. It stops early once
-    /// `is_wanted` returns false.
-    ///
-    /// # Errors
-    /// When the log fails, a run cannot be read, or this shard is no longer the primary.
-    pub async fn drop_rows(
-        &self,
-        pg: PgId,
-        rows: &[Box<[u8]>],
-        is_wanted: &impl Fn() -> bool,
-    ) -> Result<(), StoreError> {
-        /// The largest number of rows that one record drops, so that no record outgrows a frame.
-        const ROWS_PER_RECORD: usize = 1_000;
-        for rows in rows.chunks(ROWS_PER_RECORD) {
-            let _held = self.0.store.resolve(pg, rows).await?;
-            if !is_wanted() {
-                return Ok(());
-            }
-            let changes = rows.iter().map(|row| Change::Delete { key: row.clone() }).collect();
-            self.0.store.commit(pg, changes)?.wait().await?;
-        }
-        Ok(())
-    }
-
-    /// The keys of rows to drop in a PG. Rows are dropped if their bucket has a tombstone, or if
-    /// they are parts without an owner. A bucket without parts costs two seeks.
-    async fn garbage(&self, pg: PgId) -> Result<Vec<Box<[u8]>>, StoreError> {
-        let exists = |bucket| self.bucket_state(bucket) != BucketState::Gone;
-        let mut dead = Vec::new();
-        // Read it once: in a later epoch, parts that look orphaned to this scan may have an owner.
-        let next_epoch = self.0.store.next_epoch(pg);
-        let mut from = Some(0u64);
-        while let Some(first) = from {
-            let row = self.row_from(pg, &first.to_be_bytes()).await?;
-            let Some((bucket, _)) = row.and_then(|row| keys::bucket_and_kind(&row)) else { break };
-            if bucket == keys::RESERVED_BUCKET {
-                break;
-            }
-            let part = self.row_from(pg, &keys::part(bucket, keys::UploadId(0), 0)).await?;
-            if !exists(bucket) || part.is_some_and(|row| keys::part_of(bucket, &row).is_some()) {
-                let state = self.bucket_state(bucket);
-                let earlier = dead.len();
-                self.garbage_of(pg, next_epoch, bucket, exists(bucket), &mut dead).await?;
-                assert_may_sweep(bucket, state, &dead[earlier..]);
-            }
-            from = bucket.0.checked_add(1);
-        }
-        Ok(dead)
-    }
-
-    /// The least row key of a PG that is not below `from`; `None` when there is none.
-    async fn row_from(&self, pg: PgId, from: &[u8]) -> Result<Option<Box<[u8]>>, StoreError> {
-        let mut found = None;
-        let scan = self.0.store.scan_rows(pg, Bound::Included(from), |row_key, _| {
-            found = Some(row_key.into());
-            ControlFlow::Break(())
-        });
-        scan.await?;
-        Ok(found)
-    }
-
-    /// Adds the keys of one bucket's orphaned rows to `dead`. An undecodable row could own any
-    /// part, so in that case all parts are kept for the release that wrote it.
-    async fn garbage_of(
-        &self,
-        pg: PgId,
-        next_epoch: u64,
-        bucket: BucketId,
-        exists: bool,
-        dead: &mut Vec<Box<[u8]>>,
-    ) -> Result<(), StoreError> {
-        let mut owners = std::collections::BTreeSet::new();
-        let mut are_known = true;
-        let mut parts: Vec<(keys::UploadId, Box<[u8]>)> = Vec::new();
-        let first = bucket.0.to_be_bytes();
-        let scan = self.0.store.scan_rows(pg, Bound::Included(&first), |row_key, row| {
-            match keys::bucket_and_kind(row_key) {
-                Some((other, _)) if other != bucket => return ControlFlow::Break(()),
-                Some(_) if !exists => dead.push(row_key.into()),
-                Some((_, keys::kind::OBJECT | keys::kind::VERSION)) => match table_of(row) {
-                    Ok(table) => owners.extend(table.map(|table| table.id)),
-                    Err(_) => are_known = false,
-                },
-                Some((_, keys::kind::UPLOAD)) => match keys::upload_parts_of(bucket, row_key) {
-                    Some((_, id)) => drop(owners.insert(id)),
-                    None => are_known = false,
-                },
-                Some((_, keys::kind::PART)) => {
-                    parts.extend(keys::part_of(bucket, row_key).map(|(id, _)| (id, row_key.into())));
-                }
-                _ => {}
-            }
-            ControlFlow::Continue(())
-        });
-        scan.await?;
-        if are_known {
-            for (id, row) in parts {
-                if !owners.contains(&id) && !self.defer_part_deletion(pg, next_epoch, id, &row) {
-                    dead.push(row);
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Asserts that a sweep takes only part rows from a bucket that has no tombstone.
-fn assert_may_sweep(bucket: BucketId, state: BucketState, rows: &[Box<[u8]>]) {
-    assert!(
-        state == BucketState::Gone || rows.iter().all(|row| keys::part_of(bucket, row).is_some()),
-        "a sweep takes more than parts from bucket {}, which is {state:?}",
-        bucket.0
-    );
-}
-
-/// The part table of an object row, without decoding rows that cannot have one.
-fn table_of(row: RowView<'_>) -> Result<Option<PartTable>, EngineError> {
-    let head = codec::decode_head(row.meta).ok_or(EngineError::UnreadableRow)?;
-    if head.etag.part_count == 0 { Ok(None) } else { Ok(decode_row(row)?.parts) }
 }

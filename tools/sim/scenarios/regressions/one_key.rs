@@ -29,7 +29,7 @@ use crate::regressions::{machine, run, up};
 const PG: PgId = PgId(0);
 const SECOND_NS: u64 = 1_000_000_000;
 
-fn with_engine(test: impl AsyncFnOnce(&Engine<SimEnv>) -> Result<(), EngineError> + 'static) {
+pub(super) fn with_engine(test: impl AsyncFnOnce(&Engine<SimEnv>) -> Result<(), EngineError> + 'static) {
     let machine = machine(100);
     let drive = up(&machine, 1);
     let config = EngineConfig::new(1 << 20, 1 << 30);
@@ -72,7 +72,7 @@ async fn current(engine: &Engine<SimEnv>) -> Result<(u8, Vec<u8>), EngineError> 
     Ok((body[0], found.meta.tags.into()))
 }
 
-async fn is_pending(mut future: Pin<&mut impl Future>) -> bool {
+pub(super) async fn is_pending(mut future: Pin<&mut impl Future>) -> bool {
     poll_fn(|context| Poll::Ready(future.as_mut().poll(context).is_pending())).await
 }
 
@@ -205,7 +205,10 @@ fn a_completion_survives_a_duplicate_of_a_part_but_no_other_content() {
         assert!(matches!(complete.clone().run(engine).await, Err(EngineError::InvalidPart { number: 1 })));
         engine.env().sleep(SECOND_NS).await;
         part(1).run(engine).await?;
-        complete.run(engine).await.map(drop)
+        complete.run(engine).await?;
+        let lookup = Lookup { locator: locator(), version: VersionSelector::Current, body: false };
+        assert_eq!(lookup.run(engine).await?.meta.etag.part_count, 1, "the engine counts the parts");
+        Ok(())
     });
 }
 

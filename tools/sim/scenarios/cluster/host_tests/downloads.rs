@@ -22,14 +22,12 @@ async fn put_multipart(gateway: &PgClient<SimEnv>) -> Result<(), EngineError> {
     let created = CreateUpload { locator: locator(KEY), random: 1, meta: ObjectMeta::new(0, [0; 16]) };
     let upload = UploadLocator { id: gateway.call(PG, created).await?, locator: locator(KEY) };
     let body = write_body(gateway, &locator(KEY), 1, LARGE_BYTES).await?;
-    let mut meta = ObjectMeta::new(LARGE_BYTES, [0; 16]);
+    let meta = ObjectMeta::new(LARGE_BYTES, [0; 16]);
     let part = PutPart { upload: upload.clone(), number: 1, meta: meta.clone(), body, reservation: None };
     gateway.call(PG, part).await?;
     let listed = gateway.call(PG, ListParts { upload: upload.clone(), after: 0, parts_max: 1 }).await?;
     let parts = vec![PickedPart { number: 1, meta_hash: listed.parts[0].meta_hash, bytes: LARGE_BYTES }];
     let (condition, mode) = (WriteCondition::Always, Versioning::Off);
-    // A sweep recognizes the owners of parts by their ETags.
-    meta.etag.part_count = 1;
     let complete = CompleteUpload { upload, parts, meta, condition, mode, reservation: None };
     gateway.call(PG, complete).await.map(drop)
 }
