@@ -29,6 +29,8 @@ pub(crate) enum NullVersion {
 pub(crate) struct NullSearch {
     pub(crate) result: Cell<NullVersion>,
     pub(crate) versions_passed: Cell<u64>,
+    /// The version at which the next step of any caller begins.
+    pub(crate) resume_at: Cell<VersionSuffix>,
 }
 
 /// The searches of one PG, by the prefix that the version rows of their key have in common.

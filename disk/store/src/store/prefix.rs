@@ -7,18 +7,21 @@
 use std::ops::{Bound, ControlFlow};
 
 use stria_base::PgId;
-use stria_env::Env;
+use stria_env::{Env, yield_now};
 
 use crate::{
     error::StoreError,
     index::{
-        null_versions::NullVersion,
+        null_versions::{NullSearch, NullVersion, VersionSuffix},
         packed::RowView,
         pg::{PendingRow, Pg},
         row_summary::summarize,
     },
     store::Store,
 };
+
+/// A search for a `null` version yields after this many versions.
+const VERSIONS_PER_STEP: u64 = 1_024;
 
 fn is_null_version(key: &[u8], row: &RowView<'_>) -> bool {
     summarize(key, row).null_versions > 0
@@ -120,22 +123,46 @@ impl<E: Env> Store<E> {
             }
             state.null_versions.search(prefix)
         };
-        let is_unknown = || search.result.get() == NullVersion::Unknown;
-        if is_unknown() {
-            let scan = self.scan_prefix(pg, prefix, prefix, |key, row| {
-                search.versions_passed.update(|count| count + 1);
-                if let Some(suffix) = key.last_chunk().filter(|_| is_null_version(key, &row)) {
-                    search.result.set(NullVersion::At(*suffix));
-                }
-                if is_unknown() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-            });
-            scan.await?;
+        while search.result.get() == NullVersion::Unknown && self.continue_search(pg, prefix, &search).await?
+        {
+            yield_now().await;
         }
         if let NullVersion::At(suffix) = search.result.get() {
             return Ok(Some([prefix, &suffix[..]].concat().into()));
         }
         search.result.set(NullVersion::Absent);
         Ok(None)
+    }
+
+    /// Runs one step of a search. Returns whether it has stopped only because the step is over.
+    async fn continue_search(
+        &self,
+        pg: PgId,
+        prefix: &[u8],
+        search: &NullSearch,
+    ) -> Result<bool, StoreError> {
+        let from = [prefix, &search.resume_at.get()[..]].concat();
+        let mut passed = 0;
+        let mut has_more = false;
+        let scan = self.scan_prefix(pg, prefix, &from, |key, row| {
+            let suffix: VersionSuffix = key.last_chunk().copied().unwrap_or_default();
+            passed += 1;
+            if is_null_version(key, &row) {
+                search.result.set(NullVersion::At(suffix));
+            }
+            if search.result.get() != NullVersion::Unknown {
+                return ControlFlow::Break(());
+            }
+            if passed < VERSIONS_PER_STEP {
+                return ControlFlow::Continue(());
+            }
+            search.resume_at.update(|other| other.max(suffix));
+            has_more = true;
+            ControlFlow::Break(())
+        });
+        scan.await?;
+        search.versions_passed.update(|count| count + passed);
+        Ok(has_more)
     }
 
     /// Like [`Store::null_version`], among the sequenced rows.

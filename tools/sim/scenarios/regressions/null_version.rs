@@ -1,5 +1,7 @@
 //! Scans and lookups during which a `null` version is replaced by one that sorts before it.
 
+use std::pin::pin;
+
 use bytes::Bytes;
 use stria_base::{BucketId, PgId};
 use stria_engine::{
@@ -19,7 +21,7 @@ use stria_sim::{
 };
 use stria_store::{Change, NewBody};
 
-use crate::regressions::{checkpoint, machine, run, up};
+use crate::regressions::{checkpoint, machine, one_key::is_pending, run, up};
 
 const PG: PgId = PgId(0);
 const BUCKET: BucketId = BucketId(7);
@@ -153,4 +155,21 @@ fn repeated_lookups_of_a_null_version_cost_the_same_among_few_and_many_versions(
     });
     assert_eq!(costs[0].map(|(is_found, _)| is_found), [true, true, false]);
     assert_eq!(costs[0], costs[1]);
+}
+
+#[test]
+fn concurrent_first_lookups_of_a_null_version_yield_and_share_one_scan() {
+    let machine = machine(100);
+    let (_drive, engine, _) = with_versions(&machine, 1_200);
+    run(&machine, async move {
+        let look_up =
+            || Lookup { locator: locator(), version: VersionSelector::Null, body: false }.run(&engine);
+        let before = engine.store().stats().rows_visited;
+        let mut first = pin!(look_up());
+        assert!(is_pending(first.as_mut()).await);
+        look_up().await.expect("the key has a null version");
+        first.await.expect("the key has a null version");
+        let visited = engine.store().stats().rows_visited - before;
+        assert!((1_200..1_300).contains(&visited), "{visited} rows");
+    });
 }
