@@ -49,6 +49,8 @@ impl CopyInPlace {
 impl<E: Env> Engine<E> {
     pub(crate) async fn copy_in_place(&self, call: CopyInPlace) -> Result<Written, EngineError> {
         let _in_flight = self.begin_write(&call.locator)?;
+        // The new row may be much larger than the old one.
+        self.admit_row(call.locator.bucket)?;
         let copy = async |lock: &KeyLock| self.copy_locked(lock, &call).await;
         // Boxed, so that the future of every other call does not grow.
         Box::pin(self.change_key(&call.locator, Requester::Client, copy)).await

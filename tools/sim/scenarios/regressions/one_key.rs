@@ -231,6 +231,8 @@ fn a_copy_in_place_takes_over_only_the_body_that_it_has_read() {
             assert!(matches!(replies[1].error(), Some(EngineError::ConcurrentUpdate)), "{replies:?}");
             assert!(current(engine).await?.1.is_empty());
         }
+        engine.set_index_bytes_max(0);
+        assert!(matches!(copy.run(engine).await, Err(EngineError::OverBudget)));
         Ok(())
     });
 }
