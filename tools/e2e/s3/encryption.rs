@@ -155,6 +155,37 @@ fn multipart_uploads_and_copies_are_encrypted() {
     get(&format!("{bucket}/refused")).expect_error(404, "NoSuchKey");
 }
 
+/// The ETag shows whether the body was kept, because a rewrite joins the parts.
+#[test]
+fn a_copy_onto_itself_keeps_the_body_only_under_the_same_key() {
+    let bucket = bucket("encrypted-in-place");
+    let text = body(70_000, 1);
+    for method in &METHODS {
+        let target = format!("{bucket}/{}", method.name);
+        let started = (method.write)(post(&format!("{target}?uploads"), "")).expect(200);
+        let id = started.element("UploadId").expect("an id");
+        let part =
+            (method.read)(put(&format!("{target}?partNumber=1&uploadId={id}"), text.clone())).expect(200);
+        complete(&target, &id, &[(1, part.must("etag"))]).expect(200);
+        let copy = || {
+            let request = put(&target, "")
+                .with("x-amz-copy-source", &target)
+                .with("x-amz-metadata-directive", "REPLACE");
+            match method.name {
+                "client" => keyed(request, CLIENT_OF_SOURCE, (KEY, KEY_MD5)),
+                _ => request,
+            }
+        };
+        check_output(method, &(method.write)(copy()).expect(200));
+        let kept = (method.read)(get(&target)).expect(200).expect_body(&text);
+        assert!(kept.must("etag").ends_with("-1\""), "{target}");
+
+        with_other(copy()).expect(200);
+        with_other(get(&target)).expect(200).expect_body(&text);
+        with_key(get(&target)).expect_error(403, "AccessDenied");
+    }
+}
+
 #[test]
 fn sse_c_key_is_required_by_every_operation() {
     let bucket = bucket("client-keys");

@@ -73,6 +73,25 @@ fn each_operation_has_its_event_and_a_failed_one_has_none() {
 }
 
 #[test]
+fn a_copy_that_keeps_its_parts_is_reported_as_one_copy() {
+    let (store, hook) = start(&[], "");
+    store.ok(put("/plain", ""));
+    let id = store.ok(post("/plain/k?uploads", "")).element("UploadId").expect("an id");
+    let part = store.ok(put(&format!("/plain/k?partNumber=1&uploadId={id}"), "hello"));
+    store.ok(complete("/plain/k", &id, &[(1, part.must("etag"))]));
+    store.ok(notification("plain", &[("hook", ALL_WRITES)]));
+    store.run("bucket changes enable plain");
+    store.ok(put("/plain/k", "")
+        .with("x-amz-copy-source", "plain/k")
+        .with("x-amz-metadata-directive", "REPLACE"));
+    let event = hook.next();
+    assert_eq!(event.summary(), "ObjectCreated:Copy k");
+    assert!(event.field("/s3/object/eTag").ends_with("-1"), "{}", event.record());
+    let feed = store.ok(get("/plain?changes&from=oldest")).text();
+    assert_eq!(feed.matches("ObjectCreated:Copy").count(), 1, "{feed}");
+}
+
+#[test]
 fn a_batch_delete_reports_missing_keys_to_rules_but_not_to_the_feed() {
     let (store, hook) = start(&[], "");
     store.ok(put("/plain", ""));

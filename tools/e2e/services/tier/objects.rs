@@ -89,6 +89,31 @@ fn transitioned_objects_read_through_and_their_segments_are_collected() {
 }
 
 #[test]
+fn a_copy_onto_itself_stays_in_the_tier_unless_its_class_changes() {
+    let (store, port, tier) = start(&[], &["STANDARD_IA"]);
+    let content = text(900, 1);
+    let copy = |class: &str| {
+        let request = put("/hot/k", "").with("x-amz-copy-source", "/hot/k");
+        store.ok(request.with("x-amz-metadata-directive", "REPLACE").with("x-amz-storage-class", class));
+    };
+    store.ok(put("/hot/k", content.clone()).with("x-amz-storage-class", "STANDARD_IA"));
+    store.run("tier run hot");
+    assert_eq!(port.tiered("objects"), 1);
+    let segments = Port(tier.ports.s3).cold_keys();
+    copy("STANDARD_IA");
+    store.run("tier run hot");
+    assert_eq!(Port(tier.ports.s3).cold_keys(), segments, "nothing is uploaded again");
+    store.ok(get("/hot/k")).expect_body(&content);
+
+    copy("STANDARD");
+    wait_for("an empty tier", || {
+        port.run_pass("hot");
+        (port.tiered("objects") == 0).then_some(())
+    });
+    store.ok(get("/hot/k")).expect_body(&content);
+}
+
+#[test]
 fn archived_object_is_readable_only_while_it_is_restored() {
     let (store, port, mut tier) = start(&["--lifecycle-day-seconds", "1"], &["GLACIER"]);
     let (hook, content) = (Webhook::start(), body(MIB + 5, 1));
