@@ -52,9 +52,6 @@ struct Connection<B> {
     output_ready: Notify,
     /// Bytes that this end may still send before it needs a window update.
     send_credit: Rc<Semaphore>,
-    /// Lets only one task at a time wait for send credit, so that small frames cannot starve a
-    /// large one.
-    send_lock: Rc<Semaphore>,
     arrived: RefCell<VecDeque<Received<B>>>,
     frame_arrived: Notify,
     /// The receive window. A received frame occupies its share until the application releases it.
@@ -84,7 +81,6 @@ pub fn open<E: Env>(
         outbox: RefCell::default(),
         output_ready: Notify::default(),
         send_credit: Semaphore::new(WINDOW_BYTES),
-        send_lock: Semaphore::new(1),
         arrived: RefCell::default(),
         frame_arrived: Notify::default(),
         window: Semaphore::new(WINDOW_BYTES),
@@ -236,7 +232,6 @@ impl<B: IoBuf> LinkSender for Sender<B> {
             return Err(error);
         }
         let taken = async {
-            let _guard = link.send_lock.take(1).await;
             link.send_credit.take(head.window_bytes()).await.keep();
         };
         if let Either::First(()) = race(ended, taken).await {

@@ -3,6 +3,8 @@
 //! Tasks are woken in the order in which they started waiting, so that simulations are
 //! reproducible.
 
+mod semaphore;
+
 use std::{
     cell::{Cell, RefCell},
     collections::VecDeque,
@@ -11,6 +13,8 @@ use std::{
     rc::Rc,
     task::{Context, Poll, Waker},
 };
+
+pub use self::semaphore::{Acquire, Permit, Semaphore};
 
 /// The maximum waiter capacity that an idle [`Notify`] retains.
 const WAITING_KEPT_MAX: usize = 4;
@@ -163,79 +167,6 @@ impl<T> Future for Receiver<T> {
     }
 }
 
-/// A counted resource, such as the bytes of a budget or the slots of a queue. Tasks that want more
-/// than is free wait in order of arrival.
-#[derive(Default)]
-pub struct Semaphore {
-    free: Cell<u64>,
-    changed: Notify,
-}
-
-/// Units taken from a [`Semaphore`]; they are free again when the permit is dropped.
-pub struct Permit {
-    of: Rc<Semaphore>,
-    units: u64,
-}
-
-impl Semaphore {
-    /// Makes a semaphore with this many free units.
-    #[must_use]
-    pub fn new(units: u64) -> Rc<Self> {
-        Rc::new(Self { free: Cell::new(units), changed: Notify::default() })
-    }
-
-    /// Takes this many units at once; `None` when fewer are free.
-    #[must_use]
-    pub fn try_take(self: &Rc<Self>, units: u64) -> Option<Permit> {
-        let left = self.free.get().checked_sub(units)?;
-        self.free.set(left);
-        Some(Permit { of: self.clone(), units })
-    }
-
-    /// Waits until this many units are free, then takes them.
-    pub async fn take(self: &Rc<Self>, units: u64) -> Permit {
-        loop {
-            let changed = self.changed.notified();
-            if let Some(permit) = self.try_take(units) {
-                return permit;
-            }
-            changed.await;
-        }
-    }
-
-    /// Adds free units.
-    pub fn add(&self, units: u64) {
-        self.free.set(self.free.get() + units);
-        self.changed.notify_all();
-    }
-
-    /// Completes when units have become free since this call.
-    pub fn returned(&self) -> Notified<'_> {
-        self.changed.notified()
-    }
-
-    /// Number of units that are free now.
-    #[must_use]
-    pub fn free(&self) -> u64 {
-        self.free.get()
-    }
-}
-
-impl Permit {
-    /// Consumes the permit without ever returning its units.
-    pub fn keep(mut self) {
-        self.units = 0;
-    }
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        if self.units > 0 {
-            self.of.add(self.units);
-        }
-    }
-}
-
 /// Which of two futures completed first.
 pub enum Either<A, B> {
     /// The future in the first argument completed first, with this output.
@@ -343,14 +274,5 @@ mod tests {
         }
         assert_eq!(poll_once(all.as_mut()), Poll::Ready(vec![Some(0), Some(1), Some(2)]));
         assert_eq!(poll_once(pin!(join_all(Vec::<std::future::Ready<()>>::new()))), Poll::Ready(vec![]));
-    }
-
-    #[test]
-    fn a_permit_returns_its_units() {
-        let semaphore = Semaphore::new(3);
-        let permit = semaphore.try_take(2);
-        assert!(permit.is_some() && semaphore.try_take(2).is_none());
-        drop(permit);
-        assert!(semaphore.try_take(3).is_some());
     }
 }

@@ -196,10 +196,18 @@ impl<'a> Kms<'a> {
         let new_slot = || Rc::new(CacheSlot { loading: Semaphore::new(1), cached: RefCell::default() });
         let slot =
             self.0.kms_cache.0.borrow_mut().entry((name.to_owned(), id)).or_insert_with(new_slot).clone();
+        let cached_at = |now_ns: u64| {
+            let cached = slot.cached.borrow();
+            cached.as_ref().filter(|cached| now_ns < cached.until_ns).map(|cached| cached.result.clone())
+        };
+        // A hit must not queue behind the requests that have waited for the key.
+        if let Some(result) = cached_at(self.0.env.mono_ns()) {
+            return result;
+        }
         let _loading = slot.loading.take(1).await;
         let begun_ns = self.0.env.mono_ns();
-        if let Some(cached) = slot.cached.borrow().as_ref().filter(|cached| begun_ns < cached.until_ns) {
-            return cached.result.clone();
+        if let Some(result) = cached_at(begun_ns) {
+            return result;
         }
         let key = self.0.snapshot.borrow().services.kms_keys.get(name).cloned();
         let found = key.as_ref().and_then(|key| Some((key, key.versions.iter().find(|it| it.id == id.0)?)));

@@ -129,7 +129,12 @@ impl<E: Env> FragmentReader<E> {
     /// Reads a range of the fragment of slot `index` as it is, with a checksum for the transfer.
     pub(crate) async fn read_fragment(&self, index: usize, range: Range<u64>) -> Option<Bytes> {
         let (view, fragment) = (self.client.view.clone(), self.set.slots[index]?);
-        read_exactly(view, self.pg, fragment, range, Verification::HolderAndTransfer).await.ok()
+        let read = read_exactly(view, self.pg, fragment, range, Verification::HolderAndTransfer);
+        // A caller that reads ahead does not poll this future while it writes. The request needs
+        // its own task, because that write may be queued behind it for a connection.
+        let (sender, receiver) = oneshot();
+        self.client.view.env.spawn(async move { sender.send(read.await) });
+        receiver.await?.ok()
     }
 
     /// Returns the slots to read first for a range of the body, and the range of each fragment.

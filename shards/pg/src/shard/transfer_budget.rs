@@ -14,21 +14,17 @@ use crate::timeouts::Clock;
 
 /// A number of bytes, which transfers get in the order of their arrival.
 pub(crate) struct TransferBudget {
-    /// A lock that is held while waiting for `memory`, so that small transfers cannot starve a
-    /// large one.
-    queue: Rc<Semaphore>,
     memory: Rc<Semaphore>,
     bytes_max: u64,
 }
 
 impl TransferBudget {
     pub(crate) fn new(bytes_max: u64) -> Self {
-        Self { queue: Semaphore::new(1), memory: Semaphore::new(bytes_max), bytes_max }
+        Self { memory: Semaphore::new(bytes_max), bytes_max }
     }
 
     /// Waits for `bytes` of the budget. A transfer that exceeds the whole budget runs alone.
     pub(crate) async fn take(&self, bytes: u64) -> Permit {
-        let _turn = self.queue.take(1).await;
         self.memory.take(bytes.min(self.bytes_max)).await
     }
 
