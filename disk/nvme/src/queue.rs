@@ -145,7 +145,7 @@ struct DrivenQueue {
 }
 
 impl DrivenQueue {
-    async fn drive(self: Rc<Self>, core: Core, mut interrupts: Option<Readiness>) {
+    async fn drive(self: Rc<Self>, mut interrupts: Option<Readiness>) {
         loop {
             self.state.borrow_mut().poll();
             let is_idle = self.state.borrow().commands_in_flight == 0;
@@ -153,7 +153,7 @@ impl DrivenQueue {
                 _ if is_idle && self.is_closed.get() => return,
                 _ if is_idle => self.changed.notified().await,
                 Some(interrupts) => _ = race(self.changed.notified(), interrupts.readable()).await,
-                None => core.yield_now().await,
+                None => stria_env::yield_now().await,
             }
         }
     }
@@ -185,7 +185,7 @@ impl Queue {
             changed: Notify::default(),
             is_closed: Cell::new(false),
         });
-        core.spawn(queue.clone().drive(core.clone(), interrupts.map(|fd| core.watch(fd))));
+        core.spawn(queue.clone().drive(interrupts.map(|fd| core.watch(fd))));
         Rc::new(Self(queue))
     }
 
@@ -326,7 +326,7 @@ mod tests {
             race(queue.execute(-1, two_reads(), core.buf(8192), slots.take(2).await), async {}).await;
             drive.complete(Ok(()));
             while !drive.completed.borrow().is_empty() {
-                core.yield_now().await;
+                stria_env::yield_now().await;
             }
             assert!(core.stats().slab_used_bytes > 0 && slots.free() == 0);
             drive.complete(Ok(()));

@@ -202,12 +202,12 @@ mod tests {
                 let _ = completed.await;
             });
             self.io.core.spawn_in(Some(&self.io.scope), self.io.clone().submit(kind, bytes, operation));
-            run_other_tasks(&self.io.core).await;
+            run_other_tasks().await;
         }
 
         async fn complete_oldest(&self) {
             self.started.borrow_mut().remove(0);
-            run_other_tasks(&self.io.core).await;
+            run_other_tasks().await;
         }
 
         fn in_flight(&self) -> usize {
@@ -215,9 +215,9 @@ mod tests {
         }
     }
 
-    async fn run_other_tasks(core: &Core) {
+    async fn run_other_tasks() {
         for _ in 0..8 {
-            core.yield_now().await;
+            stria_env::yield_now().await;
         }
     }
 

@@ -145,11 +145,10 @@ impl Env for LinuxEnv {
     fn drop_in_steps<T: 'static>(&self, values: Vec<T>) {
         // Only the shards of several drives end before their core. The task must outlive them.
         if self.drive.is_some() {
-            let core = self.core.clone();
             self.core.spawn(async move {
                 for value in values {
                     drop(value);
-                    core.yield_now().await;
+                    stria_env::yield_now().await;
                 }
             });
         }

@@ -55,7 +55,7 @@ impl FairShare {
         place.reach_front().await;
         while !self.may_step(&place.client, core.turns(), core.now_ns()) {
             match place.client.throttled_until_ns.get().saturating_sub(core.now_ns()) {
-                0 => core.yield_now().await,
+                0 => stria_env::yield_now().await,
                 rest_ns => core.sleep(rest_ns).await,
             }
         }

@@ -412,19 +412,6 @@ impl Core {
         Sleep { core: self.0.clone(), deadline_ns, key: None }
     }
 
-    /// Lets the other ready tasks run first.
-    pub async fn yield_now(&self) {
-        let mut yielded = false;
-        std::future::poll_fn(|context| {
-            if std::mem::replace(&mut yielded, true) {
-                return Poll::Ready(());
-            }
-            context.waker().wake_by_ref();
-            Poll::Pending
-        })
-        .await;
-    }
-
     /// Runs `future` for at most `ns` nanoseconds, then drops it.
     ///
     /// # Errors

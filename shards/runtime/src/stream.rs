@@ -5,7 +5,7 @@
 //! send the sender refuses to send, because it is unknown which bytes left. Used by one core only.
 
 use crate::{
-    core::{Core, Inner, OpHandle},
+    core::{Inner, OpHandle},
     ops::{OpData, OwnedFd, SendVectors},
     recv_buf::RecvBuf,
     send_file::BodyFile,
@@ -378,7 +378,7 @@ impl TcpSender {
                 let next = body.split_to(body.len().min(WAITING_SEND_BYTES));
                 self.send_parts(std::mem::take(&mut head), next).await?;
             } else if !body.is_empty() {
-                Core(self.core.clone()).yield_now().await;
+                stria_env::yield_now().await;
             }
         }
         Ok(())

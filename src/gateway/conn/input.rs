@@ -430,7 +430,7 @@ mod tests {
                 shares.step(&core, &slot.holder).await;
             }
             busy.holder.worked_ns().set(HOUR_NS);
-            core.yield_now().await;
+            stria_env::yield_now().await;
             assert!(!shares.may_proceed(&core, &busy.holder), "it is throttled for as long as it worked");
 
             let listener = core.listen(([127, 0, 0, 1], 0).into()).expect("a free port");

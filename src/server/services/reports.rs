@@ -86,7 +86,7 @@ impl<'a> ReportWriter<'a> {
         let mut hasher = Hasher::new(Algorithm::Md5);
         for slice in content.chunks(64 << 10) {
             hasher.update(slice);
-            state.env.runtime().yield_now().await;
+            stria_env::yield_now().await;
         }
         let md5 = hasher.finish().digest.as_bytes().try_into().expect("an MD5 has 16 bytes");
         let mut meta = ObjectMeta::new(content.len() as u64, md5);

@@ -145,7 +145,7 @@ fn a_cancelled_sender_wakes_the_next(config: CoreConfig) {
             waiting_task.send_wait(other, 2).await;
             finished.set(true);
         });
-        core.yield_now().await;
+        stria_env::yield_now().await;
         assert!(core.timeout(2 * MS, port.send_wait(other, 99)).await.is_err(), "announced last, gave up");
         gave_up.store(true, Release);
         while !done.get() {

@@ -40,7 +40,7 @@ fn timers_fire_in_order(config: CoreConfig) {
                     fired.borrow_mut().push(ms);
                 });
             }
-            core.yield_now().await;
+            stria_env::yield_now().await;
             let were_pending = core.mono_ns() < base;
             while fired.borrow().len() < 6 {
                 core.sleep(10 * MS).await;
@@ -75,14 +75,14 @@ fn spawned_tasks_run_and_end(config: CoreConfig) {
     go(config, async |core| {
         let sum = Rc::new(RefCell::new(0));
         for n in 0..1_000 {
-            let (core, sum) = (core.clone(), sum.clone());
-            core.clone().spawn(async move {
-                core.yield_now().await;
+            let sum = sum.clone();
+            core.spawn(async move {
+                stria_env::yield_now().await;
                 *sum.borrow_mut() += n;
             });
         }
         while core.stats().tasks > 1 {
-            core.yield_now().await;
+            stria_env::yield_now().await;
         }
         assert_eq!(*sum.borrow(), 499_500);
     });
@@ -99,9 +99,9 @@ fn primitives_of_the_seam_work(config: CoreConfig) {
             let _permit = takes.take(1).await;
             sender.send(7);
         });
-        core.yield_now().await;
+        stria_env::yield_now().await;
         notify.notify_all();
-        core.yield_now().await;
+        stria_env::yield_now().await;
         drop(permit);
         assert_eq!(receiver.await, Some(7));
     });
@@ -171,17 +171,17 @@ fn main_ends_while_tasks_wait(config: CoreConfig) {
             let _witness = witness;
             std::future::pending::<()>().await;
         });
-        core.yield_now().await;
+        stria_env::yield_now().await;
     });
     assert_eq!(dropped.try_recv(), Ok(()), "the waiting task was dropped");
 }
 
 fn a_long_poll_is_counted_as_a_stall(config: CoreConfig) {
     go(config, async |core| {
-        core.yield_now().await;
+        stria_env::yield_now().await;
         let until = core.mono_ns() + 3 * MS;
         while core.mono_ns() < until {}
-        core.yield_now().await;
+        stria_env::yield_now().await;
         assert!(core.stats().stalls >= 1 && core.stats().stall_ns_max >= 3 * MS);
     });
 }

@@ -96,7 +96,7 @@ async fn of_object(
     version: VersionSelector,
 ) -> Result<ListedMetadata, Failure> {
     // Policy evaluation does not yield, so other connections get a turn between objects.
-    request.state.env.runtime().yield_now().await;
+    stria_env::yield_now().await;
     let lookup = Lookup { locator: request.locator_of(bucket, key), version, body: false };
     let meta = match request.state.call(lookup.locator.pg, lookup).await {
         Ok(found) => found.meta,

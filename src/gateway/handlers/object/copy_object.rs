@@ -159,7 +159,7 @@ async fn compute_checksum(
         state.shares.step(state.env.runtime(), source.client()).await;
         for slice in piece.chunks(HASH_SLICE_BYTES) {
             hasher.update(slice);
-            state.env.runtime().yield_now().await;
+            stria_env::yield_now().await;
         }
     }
     Ok(stored_checksum(&hasher.finish(), ChecksumType::FullObject))

@@ -71,7 +71,7 @@ pub async fn delete_objects(request: &Request<'_>, body: &mut Body<'_>) -> Resul
         // turn in between.
         if request.state.env.mono_ns() - since_ns > TURN_NS_MAX {
             let runtime = request.state.env.runtime();
-            runtime.yield_now().await;
+            stria_env::yield_now().await;
             request.state.shares.step(runtime, request.to.holder).await;
             since_ns = request.state.env.mono_ns();
         }

@@ -374,7 +374,7 @@ pub async fn from_object(
 async fn hash(state: &CoreState, hasher: &mut BodyHasher, buf: SlabBuf) -> SlabBuf {
     for (i, slice) in buf.chunks(HASH_SLICE_BYTES).enumerate() {
         if i > 0 {
-            state.env.runtime().yield_now().await;
+            stria_env::yield_now().await;
         }
         hasher.update_all_but_md5(slice);
     }

@@ -114,7 +114,7 @@ pub async fn write_batch(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
         results.push(json!({ "key": write.key, "etag": etag }));
         entries.push(entry);
         reservations.push(reservation);
-        request.state.env.runtime().yield_now().await;
+        stria_env::yield_now().await;
     }
     check_bucket(bucket)?;
     let pinned: Vec<bool> = entries.iter().map(pins_owner).collect();
