@@ -13,7 +13,7 @@ use stria_engine::{
     EngineError,
     reshard::{ImportRow, MisplacedRow},
 };
-use stria_env::{Env, sync::join_all};
+use stria_env::{Env, TimeSlice, sync::join_all};
 use stria_store::{BodyRef, NewBody};
 
 use crate::{
@@ -71,6 +71,7 @@ impl<E: Env> ReshardTask<E> {
         let is_copying = reshard.phase == ReshardPhase::Copying;
         let (wanted, mut cursor) =
             ((self.bucket, if is_copying { reshard.target } else { *pgs }), Box::default());
+        let mut slice = TimeSlice::start(self.router.env());
         while let Some(page) = engine.next_misplaced_rows(wanted, self.pg, &mut cursor).await? {
             self.check_current()?;
             if is_copying {
@@ -82,7 +83,7 @@ impl<E: Env> ReshardTask<E> {
                 let keys: Vec<_> = page.parts.into_iter().chain(page.owners).map(|it| it.row).collect();
                 engine.drop_rows(self.pg, &keys, &|| self.check_current().is_ok()).await?;
             }
-            self.router.env().sleep_for(timeouts::SCAN_YIELD).await;
+            slice.step(self.router.env()).await;
         }
         self.check_current()?;
         Ok(ReshardChange::Done { attempt: reshard.attempt, phase: reshard.phase, index: self.index })

@@ -210,8 +210,6 @@ pub(crate) const REPAIR_RATE_WINDOW: Duration = secs(30);
 /// being removed.
 pub(crate) const PENDING_MAX: Duration = secs(86_400);
 pub(crate) const PENDING_ON_LEAVING_DRIVE: Duration = secs(600);
-/// Pause between two pages of a background scan, in which the core serves clients.
-pub(crate) const SCAN_YIELD: Duration = ms(1);
 
 /// Returns the shortest pause before a background scan that took `duration` is repeated.
 pub(crate) fn scan_pause(duration: Duration) -> Duration {

@@ -152,11 +152,11 @@ impl<E: Env> BodyConverter<E> {
         if has_coded_bodies == Some(false) && !self.shard.map().may_code(u64::MAX) {
             return Ok(remaining);
         }
+        let mut slice = TimeSlice::start(env);
         while let Some(page) = self.shard.engine.next_large_bodies(pg, &mut cursor).await? {
             if !self.shard.is_serving(pg) {
                 return Err(EngineError::WrongShard);
             }
-            let mut slice = TimeSlice::start(env);
             let mut conversions = Vec::new();
             let mut unconverted = Vec::new();
             for body in &page {
@@ -181,7 +181,7 @@ impl<E: Env> BodyConverter<E> {
             for body in unconverted {
                 *remaining.entry(body.locator.bucket.0).or_default() += body.bytes;
             }
-            env.sleep_for(timeouts::SCAN_YIELD).await;
+            slice.step(env).await;
         }
         Ok(remaining)
     }

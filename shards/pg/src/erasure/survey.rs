@@ -124,6 +124,7 @@ impl<E: Env> ErasureMaintenance<E> {
         let env = &self.shard.env;
         let mut surveys: BTreeMap<PgId, Survey> = BTreeMap::new();
         let mut checked_at = Duration::ZERO;
+        let mut slice = TimeSlice::start(env);
         loop {
             // The tracker forgets a PG when it gets another primary.
             surveys
@@ -137,13 +138,12 @@ impl<E: Env> ErasureMaintenance<E> {
                 checked_at = env.now();
                 pgs.extend(self.plane.layouts.due_surveys(checked_at));
             }
-            let mut slice = TimeSlice::start(env);
             for pg in pgs.into_iter().filter(|pg| self.shard.is_serving(*pg)) {
                 let Some(mut survey) = surveys.remove(&pg).or_else(|| self.begin_survey(pg)) else {
                     continue;
                 };
                 let started = env.now();
-                let step = self.survey_step(&mut survey).await;
+                let step = self.survey_step(&mut survey, &mut slice).await;
                 survey.elapsed += env.now() - started;
                 match step.transpose() {
                     Some(unreadable) => self.record_survey(survey, unreadable),
@@ -187,7 +187,11 @@ impl<E: Env> ErasureMaintenance<E> {
     }
 
     /// Surveys the next layouts. Returns the unreadable objects once there are no more.
-    async fn survey_step(&self, survey: &mut Survey) -> Result<Option<Vec<UnreadableObject>>, EngineError> {
+    async fn survey_step(
+        &self,
+        survey: &mut Survey,
+        slice: &mut TimeSlice,
+    ) -> Result<Option<Vec<UnreadableObject>>, EngineError> {
         let env = &self.shard.env;
         let walk = &mut survey.walk;
         if walk.after.is_none() {
@@ -196,7 +200,6 @@ impl<E: Env> ErasureMaintenance<E> {
         let Some(mut bodies) = self.next_page(walk).await? else {
             return self.name_unreadable(walk.pg, &walk.tally.unreadable).await.map(Some);
         };
-        let mut slice = TimeSlice::start(env);
         for _ in 1..PROBE_PAGES_MAX.min(survey.unverified.len() / DRIVES_PER_PROBE_PAGE) {
             slice.step(env).await;
             let Some(page) = self.next_page(walk).await? else { break };
@@ -214,7 +217,6 @@ impl<E: Env> ErasureMaintenance<E> {
             slice.step(env).await;
         }
         self.plane.layouts.update(walk.pg, |state| state.on_surveyed(walk.after, &stats));
-        env.sleep_for(timeouts::SCAN_YIELD).await;
         Ok(None)
     }
 
@@ -430,6 +432,7 @@ impl<E: Env> ErasureMaintenance<E> {
         bodies: &BTreeSet<DataId>,
     ) -> Result<Vec<UnreadableObject>, EngineError> {
         let (mut cursor, mut objects) = (Box::default(), BTreeSet::new());
+        let mut slice = TimeSlice::start(&self.shard.env);
         while !bodies.is_empty()
             && let Some(page) = self.shard.engine.next_large_bodies(pg, &mut cursor).await?
         {
@@ -442,7 +445,7 @@ impl<E: Env> ErasureMaintenance<E> {
                     },
                 ),
             );
-            self.shard.env.sleep_for(timeouts::SCAN_YIELD).await;
+            slice.step(&self.shard.env).await;
         }
         Ok(objects.into_iter().collect())
     }

@@ -23,7 +23,7 @@ use stria_engine::{
     keys::{self, RESERVED_BUCKET, kind},
     layout::FragmentHeader,
 };
-use stria_env::{Env, sync::join_all};
+use stria_env::{Env, TimeSlice, sync::join_all};
 use stria_placement::{ClusterMap, DriveId};
 use stria_store::{Change, CorruptionKind};
 
@@ -166,6 +166,7 @@ impl<E: Env> FragmentCollector<E> {
 
     async fn scan(&self, local_pg: PgId, is_wanted: impl Fn(PgId) -> bool) {
         let mut after = None;
+        let mut slice = TimeSlice::start(&self.shard.env);
         // After a read error the rest of this local PG is left to the next scan.
         while let Ok(page) = self
             .shard
@@ -180,7 +181,7 @@ impl<E: Env> FragmentCollector<E> {
                 .into_iter()
                 .filter_map(|(id, header)| Some((id, header.filter(|header| is_wanted(header.pg))?)));
             self.collect(wanted.collect()).await;
-            self.shard.env.sleep_for(timeouts::SCAN_YIELD).await;
+            slice.step(&self.shard.env).await;
         }
     }
 

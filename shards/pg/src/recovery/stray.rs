@@ -77,7 +77,6 @@ impl<E: Env> StrayRemover<E> {
                     self.candidates.borrow_mut().remove(&pg);
                 } else {
                     self.try_remove(pg).await;
-                    env.sleep_for(timeouts::SCAN_YIELD).await;
                 }
             }
         }
