@@ -11,12 +11,12 @@
 
 #![expect(clippy::disallowed_methods, reason = "a benchmark client has its own threads, clocks and files")]
 
+mod arrivals;
 mod content;
 mod histogram;
 pub mod http;
 mod interrupt;
 mod measurement;
-mod pacer;
 mod progress;
 mod random;
 mod recorder;

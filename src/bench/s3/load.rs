@@ -18,7 +18,7 @@ use super::{
     setup::retry,
     threads,
 };
-use crate::{Measurement, Random, Recorder, Run, pacer::Pacer, recorder::count_error};
+use crate::{Measurement, Random, Recorder, Run, arrivals::ArrivalSchedule, recorder::count_error};
 
 /// The pause after a connection error, so that an unreachable server does not cause a busy loop.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(10);
@@ -92,7 +92,7 @@ struct ThreadState {
     benchmark: Arc<Benchmark>,
     recorder: RefCell<Recorder>,
     /// The schedule of an open loop. Idle connections queue for it, so they take turns.
-    pacer: Option<Mutex<Pacer>>,
+    arrivals: Option<Mutex<ArrivalSchedule>>,
     /// The next object of a workload that visits each once, shared by all threads.
     next_in_pass: Arc<AtomicU64>,
 }
@@ -121,8 +121,8 @@ impl Worker {
     /// Sends requests until the run is over. Returns the connection and its last written object.
     async fn run(mut self) -> Option<(Client, u64)> {
         loop {
-            let started = match &self.thread.pacer {
-                Some(pacer) => pacer.lock().await.next_start().await,
+            let started = match &self.thread.arrivals {
+                Some(arrivals) => arrivals.lock().await.next_start().await,
                 None => self.thread.recorder.borrow().next_start(),
             };
             let Some(started) = started else { break };
@@ -272,19 +272,24 @@ async fn run_thread(
     next_in_pass: Arc<AtomicU64>,
 ) -> Result<Vec<RequestError>, BenchError> {
     let workload = &benchmark.workload;
-    let pacer =
-        workload.rate.map(|rate| Pacer::new(recorder.window().clone(), rate, index, workload.threads));
-    let pacer = pacer.transpose().map_err(BenchError::Thread)?.map(Mutex::new);
-    let state =
-        Rc::new(ThreadState { benchmark: benchmark.clone(), recorder: recorder.into(), pacer, next_in_pass });
+    let arrivals = workload
+        .rate
+        .map(|rate| ArrivalSchedule::new(recorder.window().clone(), rate, index, workload.threads));
+    let arrivals = arrivals.transpose().map_err(BenchError::Thread)?.map(Mutex::new);
+    let state = Rc::new(ThreadState {
+        benchmark: benchmark.clone(),
+        recorder: recorder.into(),
+        arrivals,
+        next_in_pass,
+    });
     let work = |connection| Worker::new(state.clone(), connection).run();
     let written = threads::for_each_connection(&benchmark, index, work).await;
 
     let state = Rc::into_inner(state).expect("all workers have ended");
     let mut recorder = state.recorder.into_inner();
-    if let Some(pacer) = state.pacer.filter(|_| recorder.next_start().is_none()) {
+    if let Some(arrivals) = state.arrivals.filter(|_| recorder.next_start().is_none()) {
         let mut random = Random::new(index as u64);
-        for (due, count) in pacer.into_inner().unsent() {
+        for (due, count) in arrivals.into_inner().unsent() {
             let kind = RequestKind::choose(workload.operation, &mut random);
             recorder.record_unsent(kind.index(workload.operation), due, count);
         }

@@ -4,7 +4,7 @@
 //! from then. If all connections are busy, the time until one is free is therefore part of the
 //! latency. This avoids coordinated omission (Gil Tene, "How NOT to Measure Latency").
 //!
-//! The pacer sleeps on a timerfd, because tokio's timers would add up to 2 ms to every latency.
+//! A thread sleeps on a timerfd, because tokio's timers would add up to 2 ms to every latency.
 
 use std::{
     io,
@@ -22,11 +22,11 @@ use crate::recorder::Window;
 
 /// The longest sleep between two checks whether the run was stopped.
 const SLEEP_MAX: Duration = Duration::from_millis(100);
-/// The number of groups in which [`Pacer::unsent`] returns a long backlog.
+/// The number of groups in which [`ArrivalSchedule::unsent`] returns a long backlog.
 const BACKLOG_GROUPS: u64 = 10_000;
 
 /// One thread's share of the schedule: every `threads`-th operation.
-pub(crate) struct Pacer {
+pub(crate) struct ArrivalSchedule {
     window: Arc<Window>,
     /// Operations per second of all threads together.
     rate: f64,
@@ -35,7 +35,7 @@ pub(crate) struct Pacer {
     timer: AsyncFd<OwnedFd>,
 }
 
-impl Pacer {
+impl ArrivalSchedule {
     /// Must be called within the runtime of thread number `thread`.
     pub fn new(window: Arc<Window>, rate: f64, thread: usize, threads: usize) -> io::Result<Self> {
         let timer =
@@ -98,18 +98,18 @@ mod tests {
     async fn a_late_caller_gets_the_scheduled_times() {
         let hour = Duration::from_secs(3600);
         let window = Arc::new(Window::new(Duration::ZERO, hour, hour));
-        let mut pacer = Pacer::new(window.clone(), 1000.0, 1, 2).unwrap();
+        let mut arrivals = ArrivalSchedule::new(window.clone(), 1000.0, 1, 2).unwrap();
         let mut scheduled_ms = Vec::new();
         for _ in 0..3 {
-            let due = pacer.next_start().await.unwrap();
+            let due = arrivals.next_start().await.unwrap();
             assert!(due <= Instant::now());
             scheduled_ms.push(((due - window.origin).as_secs_f64() * 1e3).round());
             std::thread::sleep(Duration::from_millis(20));
         }
         assert_eq!(scheduled_ms, [1.0, 3.0, 5.0]);
         window.close();
-        assert_eq!(pacer.next_start().await, None);
+        assert_eq!(arrivals.next_start().await, None);
         let odd_ms = ((window.end() - window.origin).as_secs_f64() * 1e3).ceil() as u64 / 2;
-        assert_eq!(pacer.unsent().map(|(_, count)| count).sum::<u64>(), odd_ms - 3);
+        assert_eq!(arrivals.unsent().map(|(_, count)| count).sum::<u64>(), odd_ms - 3);
     }
 }
