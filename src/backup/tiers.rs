@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use stria_api::{
     backup::{SEGMENT_PROBES_MAX, SegmentProbe, StoreInfo},
-    counted,
     routes::ProbeSegments,
 };
+use stria_base::counted;
 use stria_engine::{
     backup::ScannedRow,
     codec,

@@ -9,8 +9,8 @@ use std::{
 };
 
 use indicatif::{ProgressBar, ProgressStyle};
-use stria_api::{backup::StoreInfo, counted};
-use stria_base::units::print_size;
+use stria_api::backup::StoreInfo;
+use stria_base::{counted, units::print_size};
 
 use crate::{BackupError, Manifest, Totals};
 

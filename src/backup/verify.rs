@@ -1,6 +1,7 @@
 //! Walks the objects of a backup, and verifies a backup.
 
-use stria_api::{backup::StoreInfo, counted};
+use stria_api::backup::StoreInfo;
+use stria_base::counted;
 
 use crate::{
     BackupError, KeyHolder, Manifest, Outcome, Repository, Totals, TransferOptions,

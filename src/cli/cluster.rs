@@ -3,14 +3,14 @@
 use std::{collections::BTreeMap, fmt::Write};
 
 use serde_json::{Value, json};
-use stria_api::{
-    cluster::{
-        ClusterStatus, DriveRole, DriveStatus, JoinTokenResponse, LockRequestStatus, LockStatus, PgDetail,
-    },
-    counted,
+use stria_api::cluster::{
+    ClusterStatus, DriveRole, DriveStatus, JoinTokenResponse, LockRequestStatus, LockStatus, PgDetail,
 };
-use stria_base::space::{BACKFILL_FULL_PERCENT, NEAR_FULL_PERCENT};
 use stria_base::units::print_size;
+use stria_base::{
+    counted,
+    space::{BACKFILL_FULL_PERCENT, NEAR_FULL_PERCENT},
+};
 use stria_placement::{DriveId, DriveNames, Fullness, SyncState};
 
 use crate::status::Problem;

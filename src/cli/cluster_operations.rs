@@ -6,11 +6,10 @@ use std::{fmt::Write, time::Duration};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use stria_api::{
-    counted,
     operations::{ChangePlan, ClusterSettings, FailuresTolerated, UpgradePhase, UpgradeStatus},
     routes::*,
 };
-use stria_base::units::print_size;
+use stria_base::{counted, units::print_size};
 use stria_placement::{DriveId, DriveNames};
 
 use crate::{

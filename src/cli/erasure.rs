@@ -3,11 +3,8 @@
 use std::{fmt::Write, time::Duration};
 
 use serde_json::json;
-use stria_api::{
-    counted,
-    erasure::{BucketErasureStatus, Damage, ErasureStatus, ReencodeProgress},
-};
-use stria_base::units::print_size;
+use stria_api::erasure::{BucketErasureStatus, Damage, ErasureStatus, ReencodeProgress};
+use stria_base::{counted, units::print_size};
 
 use crate::{offline::Progress, output::Outcome, table::Table};
 

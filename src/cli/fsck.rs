@@ -10,7 +10,7 @@ use std::{
 
 use clap::Args;
 use serde_json::{Value, json};
-use stria_api::counted;
+use stria_base::counted;
 use stria_datadir::volumes::{OpenError, VolumePath};
 use stria_engine::{
     keys,

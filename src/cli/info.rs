@@ -9,13 +9,12 @@ use std::{collections::BTreeMap, fmt::Write, net::SocketAddr};
 use serde_json::{Value, json};
 use stria_api::{
     client::ApiClient,
-    counted,
     drives::LocalDriveStatus,
     routes::{GetClusterStatus, GetHealth, GetScrub, GetUsage, ListDrives},
     server::{Health, ScrubStatus, ShardScrub, Usage},
 };
-use stria_base::units::print_size;
-use stria_bench::report::format::plural;
+use stria_base::{counted, units::print_size};
+use stria_bench::report::format;
 use stria_config::{BuildInfo, print_duration};
 use stria_datadir::{
     DataDir, DataDirError, STORE_FORMAT,
@@ -347,8 +346,11 @@ fn describe_usage(
         let of = |limit: String| format!(" (quota {limit})");
         let bytes = bucket.quota.bytes.map(|bytes| of(print_size(bytes))).unwrap_or_default();
         let objects = bucket.quota.objects.map(|objects| of(objects.to_string())).unwrap_or_default();
-        let text =
-            format!("{}{objects}, {}{bytes}", plural(bucket.objects, "object"), print_size(bucket.bytes));
+        let text = format!(
+            "{}{objects}, {}{bytes}",
+            counted(format::count(bucket.objects), "object", "objects"),
+            print_size(bucket.bytes)
+        );
         line(&format!("  {}", bucket.name), text);
     }
 }

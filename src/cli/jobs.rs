@@ -2,8 +2,8 @@
 
 use clap::Args;
 use serde_json::json;
-use stria_api::{counted, routes::ListJobs, server::JobSummary};
-use stria_base::units::print_size;
+use stria_api::{routes::ListJobs, server::JobSummary};
+use stria_base::{counted, units::print_size};
 
 use crate::{
     output::{Outcome, Report},

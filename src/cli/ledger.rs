@@ -12,7 +12,8 @@ use std::{
 use aws_lc_rs::digest::{Context, SHA256};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use stria_api::{client::ApiClient, counted};
+use stria_api::client::ApiClient;
+use stria_base::counted;
 use stria_client::Request;
 use stria_config::{parse_duration, parse_size};
 use stria_tlog::{

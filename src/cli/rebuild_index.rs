@@ -5,7 +5,7 @@
 
 use clap::Args;
 use serde_json::json;
-use stria_api::counted;
+use stria_base::counted;
 use stria_config::Config;
 use stria_store::{RebuildReport, rebuild};
 

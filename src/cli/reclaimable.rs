@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 
 use stria_api::server::BucketUsage;
-use stria_base::units::print_size;
-use stria_bench::report::format::plural;
+use stria_base::{counted, units::print_size};
+use stria_bench::report::format;
 
 use crate::status::Problem;
 
@@ -26,12 +26,15 @@ pub(super) fn upload_problem(buckets: &[BucketUsage]) -> Option<Problem> {
     let mut problem = format!(
         "bucket {} has {} with {}, and the oldest began more than a day ago",
         largest.name,
-        plural(largest.uploads, "incomplete upload"),
+        counted(format::count(largest.uploads), "incomplete upload", "incomplete uploads"),
         print_size(largest.upload_bytes),
     );
     let others = affected().count() as u64 - 1;
     if others > 0 {
-        problem += &format!("; there are also old uploads in {}", plural(others, "other bucket"));
+        problem += &format!(
+            "; there are also old uploads in {}",
+            counted(format::count(others), "other bucket", "other buckets")
+        );
     }
     let remedy = "uploads never expire by themselves: abort them, or add a lifecycle rule with \
                   AbortIncompleteMultipartUpload; `stria bucket list` shows the uploads of each bucket";

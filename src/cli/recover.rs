@@ -11,11 +11,10 @@ use std::{
 
 use clap::Args;
 use stria_api::{
-    counted,
     recovery::{PgLoss, RecoveredPg, RecoveryReport},
     routes::{GetClusterStatus, PlanRecovery, Recover, ResumeRecovery},
 };
-use stria_base::{Secret, date::format_iso_ms};
+use stria_base::{Secret, counted, date::format_iso_ms};
 use stria_datadir::{
     DataDir, DataDirError, SECRET_FILE, drives, open_meta, random_uuid, read_drive_id, read_file,
 };

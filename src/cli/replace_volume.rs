@@ -8,8 +8,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use clap::Args;
 use serde_json::json;
-use stria_api::counted;
-use stria_base::{ShardId, VolumeId, ids::pg_in_bucket};
+use stria_base::{ShardId, VolumeId, counted, ids::pg_in_bucket};
 use stria_config::Config;
 use stria_datadir::{
     DataDirError, StoreRecord, VolumeRecord,

@@ -13,8 +13,8 @@ use stria_api::{
         TIER_SEGMENTS_JOB,
     },
 };
-use stria_base::units::print_size;
-use stria_bench::report::format::plural;
+use stria_base::{counted, units::print_size};
+use stria_bench::report::format;
 use stria_datadir::volumes::LOST_VOLUME_REMEDY;
 use stria_placement::{DriveId, DriveName, DriveNames};
 
@@ -194,8 +194,8 @@ fn render(status: &StoreStatus, cluster: Option<&ClusterStatus>, local: &[LocalD
     if let (Some(buckets), Some(objects), Some(stored), Some(usable)) =
         (status.buckets, status.objects, status.stored_bytes, status.usable_bytes)
     {
-        let objects = plural(objects, "object");
-        let buckets = plural(buckets as u64, "bucket");
+        let objects = counted(format::count(objects), "object", "objects");
+        let buckets = counted(format::count(buckets as u64), "bucket", "buckets");
         let is_partial = cluster.is_some_and(|cluster| cluster.pgs_unavailable > 0);
         let remark = if is_partial { " (may be too low while PGs are unavailable)" } else { "" };
         text += &format!("data: {objects} in {buckets}, {}{remark}\n", print_size(stored));
@@ -232,7 +232,7 @@ fn pause_problem(job: &JobSummary, jobs: &[JobSummary]) -> Option<Problem> {
         LIFECYCLE_RULES_JOB => Problem::new(
             format!(
                 "the lifecycle rules of {} are paused",
-                plural(job.remaining.unwrap_or_default(), "bucket")
+                counted(format::count(job.remaining.unwrap_or_default()), "bucket", "buckets")
             ),
             unless_copy("`stria bucket lifecycle resume`"),
         ),

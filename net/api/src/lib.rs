@@ -35,10 +35,3 @@ pub const SERVICE: &str = "stria";
 
 /// The longest recording of `/debug/flame` and `/debug/latency`, in seconds.
 pub const PROFILE_SECONDS_MAX: u64 = 300;
-
-/// Formats an exact count with the words that agree with it: `1 entry is`, `2 entries are`.
-#[must_use]
-pub fn counted(count: impl std::fmt::Display, one: &str, many: &str) -> String {
-    let count = count.to_string();
-    format!("{count} {}", if count == "1" { one } else { many })
-}

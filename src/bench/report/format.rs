@@ -11,12 +11,6 @@ pub fn count(value: u64) -> String {
     }
 }
 
-/// Formats a count and a noun: `1 connection`, `64 connections`.
-#[must_use]
-pub fn plural(value: u64, noun: &str) -> String {
-    format!("{} {noun}{}", count(value), if value == 1 { "" } else { "s" })
-}
-
 /// Formats a quantity that is not negative: `0.25`, `19.3`, `52,488`.
 #[must_use]
 pub fn number(value: f64) -> String {

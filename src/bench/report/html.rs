@@ -1,5 +1,7 @@
 //! The report of one run as an HTML page that needs no scripts and no other files.
 
+use stria_base::counted;
+
 use super::{
     Comparison,
     compare::Metric,
@@ -38,8 +40,10 @@ pub fn html(run: &Measurement, comparison: Option<&Comparison>) -> String {
 }
 
 fn problems(run: &Measurement) -> String {
-    let errors =
-        run.errors.iter().map(|(message, count)| format!("{}: {message}", format::plural(*count, "error")));
+    let errors = run
+        .errors
+        .iter()
+        .map(|(message, count)| format!("{}: {message}", counted(format::count(*count), "error", "errors")));
     let warnings = run.warnings.iter().map(|warning| format!("Warning: {warning}"));
     let interrupted = run.interrupted.then(|| "The run was interrupted.".to_owned());
     let all = errors.chain(warnings).chain(interrupted);
@@ -113,7 +117,11 @@ fn details(run: &Measurement) -> Table {
         ("Measured time", format!("{} s", format::number(run.seconds))),
         (
             "Client",
-            format!("stria {}, {}", run.environment.version, format::plural(run.threads as u64, "thread")),
+            format!(
+                "stria {}, {}",
+                run.environment.version,
+                counted(format::count(run.threads as u64), "thread", "threads")
+            ),
         ),
         ("Client machine", run.environment.machine.clone()),
     ];

@@ -3,6 +3,8 @@
 //! The system of the first run is the *subject*. The report lists every workload in which another
 //! system of the same layout has a better median, however small the difference is.
 
+use stria_base::counted;
+
 use super::{
     Comparison, ReportError, Tolerance,
     compare::Metric,
@@ -131,7 +133,8 @@ impl<'a> Overview<'a> {
         let all = || self.runs.iter().flat_map(|run| run.warnings.iter().map(move |text| (&run.label, text)));
         let mut notes = String::new();
         for (label, text) in distinct(all()) {
-            let runs = format::plural(all().filter(|it| *it == (label, text)).count() as u64, "run");
+            let runs =
+                counted(format::count(all().filter(|it| *it == (label, text)).count() as u64), "run", "runs");
             notes += &format!("- Warning in {runs} of {label}: {text}.\n");
         }
         (!notes.is_empty()).then_some(notes)
@@ -226,7 +229,7 @@ impl<'a> Overview<'a> {
                 }
             }
         }
-        let comparisons = format::plural(compared, "comparison");
+        let comparisons = counted(format::count(compared), "comparison", "comparisons");
         let sentence = match lost {
             0 => format!("{subject} loses none of {comparisons} in throughput, CPU time or p99 latency."),
             _ => format!("{subject} loses {lost} of {comparisons} in at least one metric."),

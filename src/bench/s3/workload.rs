@@ -3,6 +3,7 @@
 use std::{fmt, str::FromStr};
 
 use stria_base::{
+    counted,
     limits::{LIST_KEYS_MAX, PART_BYTES_MIN, PART_COUNT_MAX, PUT_BYTES_MAX},
     units::print_size,
 };
@@ -159,7 +160,10 @@ impl S3Workload {
                 ("multipart", subject, Some(("part-size", part_bytes.to_string())))
             }
         };
-        let mut title = format!("{subject}, {}", format::plural(self.connections as u64, "connection"));
+        let mut title = format!(
+            "{subject}, {}",
+            counted(format::count(self.connections as u64), "connection", "connections")
+        );
         title.extend(self.rate.map(|rate| format!(", {} op/s", format::number(rate))));
         title.extend((self.payload == Payload::Signed).then_some(", signed payload"));
         let optional = [

@@ -5,13 +5,12 @@ use std::fmt::Write;
 
 use clap::{Args, Subcommand, value_parser};
 use serde_json::{Value, json};
-use stria_api::counted;
 use stria_backup::{
     BackupError, CreateOptions, Endpoint, KeyHolder, Manifest, Outcome as Transferred, Repository, Storage,
     TransferOptions,
 };
-use stria_base::units::print_size;
-use stria_bench::report::format::plural;
+use stria_base::{counted, units::print_size};
+use stria_bench::report::format;
 use stria_sse::RootKeys;
 
 use super::selection::{self, SelectionArgs};
@@ -343,8 +342,14 @@ fn list(repository: &Repository) -> Result<Table, BackupError> {
 
 fn render(work: Work, outcome: &Transferred) -> String {
     let Transferred { manifest, totals, problems, buckets_elsewhere } = outcome;
-    let (id, size) =
-        (&manifest.id, format!("{}, {}", plural(totals.objects, "object"), print_size(totals.bytes)));
+    let (id, size) = (
+        &manifest.id,
+        format!(
+            "{}, {}",
+            counted(format::count(totals.objects), "object", "objects"),
+            print_size(totals.bytes)
+        ),
+    );
     let mut text = match work {
         Work::Backup => format!(
             "backup          {id}: {size}; {} written in {:.1} s\n\
@@ -389,7 +394,7 @@ fn render(work: Work, outcome: &Transferred) -> String {
         let _ = writeln!(
             text,
             "WARNING         the backup lacks {}",
-            plural(manifest.unreadable, "unreadable object")
+            counted(format::count(manifest.unreadable), "unreadable object", "unreadable objects")
         );
     }
     text

@@ -4,10 +4,9 @@ use std::fmt::Write;
 
 use clap::Args;
 use serde_json::json;
-use stria_api::counted;
 use stria_backup::{ObjectsOutcome, SelectedKeys, Selection};
-use stria_base::units::print_size;
-use stria_bench::report::format::plural;
+use stria_base::{counted, units::print_size};
+use stria_bench::report::format;
 use stria_engine::object::{VersionId, VersionSelector};
 
 use crate::output::{Outcome, Report};
@@ -77,8 +76,10 @@ pub(super) fn report(selection: &Selection, done: &ObjectsOutcome) -> Report {
         "unreadable": manifest.unreadable,
     });
     let (id, size) = (&manifest.id, print_size(totals.bytes));
-    let mut text =
-        format!("restored        {id}: {}, {size}, into bucket {name}\n", plural(totals.objects, "object"));
+    let mut text = format!(
+        "restored        {id}: {}, {size}, into bucket {name}\n",
+        counted(format::count(totals.objects), "object", "objects")
+    );
     let mut add = |applies: bool, line: String| {
         if applies {
             let _ = writeln!(text, "{line}");
@@ -89,13 +90,16 @@ pub(super) fn report(selection: &Selection, done: &ObjectsOutcome) -> Report {
     add(!omitted.is_empty(), format!("not restored    these settings: {omitted}"));
     add(
         *unchanged > 0,
-        format!("unchanged       {} with the content of the backup", plural(*unchanged, "object")),
+        format!(
+            "unchanged       {} with the content of the backup",
+            counted(format::count(*unchanged), "object", "objects")
+        ),
     );
     add(
         *differing > 0,
         format!(
             "not restored    {} with other content or metadata, or unreadable; --overwrite replaces them",
-            plural(*differing, "object")
+            counted(format::count(*differing), "object", "objects")
         ),
     );
     let (problems, unreadable) = (outcome.problems, manifest.unreadable);
@@ -108,7 +112,10 @@ pub(super) fn report(selection: &Selection, done: &ObjectsOutcome) -> Report {
     );
     add(
         unreadable > 0,
-        format!("WARNING         the backup lacks {}", plural(unreadable, "unreadable object")),
+        format!(
+            "WARNING         the backup lacks {}",
+            counted(format::count(unreadable), "unreadable object", "unreadable objects")
+        ),
     );
     Report::new(text, document).with_problem(differing + problems + unreadable > 0)
 }

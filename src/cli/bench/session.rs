@@ -11,6 +11,7 @@ use std::{
 };
 
 use clap::Args;
+use stria_base::counted;
 use stria_bench::{
     Interrupt, Measurement, Plan, Workload, cpu_time,
     report::{self, Baseline, Comparison, format},
@@ -141,7 +142,7 @@ impl Session {
             eprintln!("warning: {warning}");
         }
         for (message, count) in &measurement.errors {
-            eprintln!("error: {message} ({})", format::plural(*count, "time"));
+            eprintln!("error: {message} ({})", counted(format::count(*count), "time", "times"));
         }
     }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use stria_api::counted;
+use stria_base::counted;
 use stria_config::parse_duration;
 
 use super::{

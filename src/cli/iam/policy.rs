@@ -5,7 +5,7 @@ use std::io::Read;
 
 use clap::Subcommand;
 use serde_json::{Value, json};
-use stria_api::counted;
+use stria_base::counted;
 
 use super::{
     client::{Client, IamError, text},

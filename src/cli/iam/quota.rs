@@ -3,7 +3,7 @@
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use stria_api::counted;
+use stria_base::counted;
 use stria_config::parse_size;
 
 use super::{

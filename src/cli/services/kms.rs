@@ -2,10 +2,10 @@
 
 use clap::Subcommand;
 use stria_api::{
-    counted,
     routes::*,
     tiers::{KeyList, KeySettings, RewrapResult},
 };
+use stria_base::counted;
 use stria_meta::services::ROOT_KEY_NAME;
 
 use super::{Services, cell, with_spinner};

@@ -2,10 +2,10 @@
 
 use clap::{Subcommand, value_parser};
 use stria_api::{
-    counted,
     routes::*,
     tiers::{TierList, TierSettings},
 };
+use stria_base::counted;
 
 use super::{Services, with_spinner};
 use crate::{iam::IamError, output::Report};

@@ -4,14 +4,13 @@ use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 use axum::{http::StatusCode, response::Response};
 use stria_api::{
-    counted,
     routes::ListJobs,
     server::{
         CREDENTIALS_JOB, DIRECTORY_JOB, FAILED_ENTRIES_JOB, JobList, JobSummary, LEDGER_APPENDS_JOB,
         LIFECYCLE_RULES_JOB, REMOTE_JOB, REWRAP_JOB, TIER_OWNERSHIP_JOB, TIER_SEGMENTS_JOB,
     },
 };
-use stria_base::{CoreId, reshard::ReshardPhase};
+use stria_base::{CoreId, counted, reshard::ReshardPhase};
 use stria_bucket::DefaultEncryption;
 use stria_drive::Pass;
 use stria_drive::jobs::{JobState, JobStatus, Progress};

@@ -12,10 +12,9 @@ use std::{
 
 use stria_api::{
     cluster::DriveRole,
-    counted,
     drives::{DriveCondition, LocalDriveStatus, Member, Membership},
 };
-use stria_base::Credentials;
+use stria_base::{Credentials, counted};
 use stria_datadir::{
     drives::{
         DRIVE_ID_STRIDE, DriveSpec, InventoryError,

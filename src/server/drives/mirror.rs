@@ -16,9 +16,9 @@ use std::{
 
 use stria_api::{
     cluster::DriveRole,
-    counted,
     drives::{DriveCondition, Membership},
 };
+use stria_base::counted;
 use stria_datadir::{
     DataDir,
     drives::{

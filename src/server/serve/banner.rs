@@ -9,8 +9,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
-use stria_api::counted;
-use stria_base::{Credentials, units::print_size};
+use stria_base::{Credentials, counted, units::print_size};
 use stria_config::{BuildInfo, Config, IoBackend, machine, table::DAY_SECONDS};
 use stria_peer::reachable_address;
 use stria_store::ReplayReport;

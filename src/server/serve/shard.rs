@@ -13,8 +13,7 @@ use std::{
     time::Duration,
 };
 
-use stria_api::counted;
-use stria_base::{BucketId, PgId, ShardId, VolumeId};
+use stria_base::{BucketId, PgId, ShardId, VolumeId, counted};
 use stria_config::Config;
 use stria_datadir::volumes::{OpenError, StoreFiles};
 use stria_drive::{ClusterJoin, Maintenance};

@@ -4,13 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
+use stria_api::operations::{ChangePlan, DrivePlan};
 use stria_api::routes;
-use stria_api::{
-    counted,
-    operations::{ChangePlan, DrivePlan},
-};
-use stria_base::space::NEAR_FULL_PERCENT;
 use stria_base::units::print_size;
+use stria_base::{counted, space::NEAR_FULL_PERCENT};
 use stria_http::Query;
 use stria_peer::clock::mono_now;
 use stria_placement::{

@@ -1,7 +1,7 @@
 //! `POST /cluster/settings/NAME?value=VALUE`: changes one setting of the storage policy.
 
 use hyper::StatusCode;
-use stria_api::counted;
+use stria_base::counted;
 use stria_config::parse_size;
 use stria_http::Query;
 use stria_placement::{ClusterMap, MapChange, PolicyChange, PolicyError};

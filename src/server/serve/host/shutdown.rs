@@ -5,7 +5,7 @@
 
 use std::{cell::RefCell, rc::Rc, sync::atomic::Ordering, time::Duration};
 
-use stria_api::counted;
+use stria_base::counted;
 use stria_env::{Env, sync::join_all};
 use stria_gateway::context::{ShardState, Shared};
 use stria_peer::Cancellation;

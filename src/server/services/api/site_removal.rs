@@ -4,8 +4,8 @@
 //! versions to the site that runs the command, and reports what stays behind. Unless that is
 //! nothing, the removal needs `force`. The site learns of its removal from its next poll.
 
-use stria_api::{counted, link::StrandedData, routes::DrainSite};
-use stria_base::SiteName;
+use stria_api::{link::StrandedData, routes::DrainSite};
+use stria_base::{SiteName, counted};
 use stria_env::Env;
 use stria_gateway::{
     auth::request::Request,

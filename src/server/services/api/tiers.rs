@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use stria_api::{
-    counted,
     routes::PathParameters,
     tiers::{TierList, TierSettings, TierStatus, TieringResult},
 };
-use stria_base::limits::XML_BYTES_MAX;
+use stria_base::{counted, limits::XML_BYTES_MAX};
 use stria_bucket::lifecycle::Rule;
 use stria_engine::{
     object::StorageClass,
