@@ -170,8 +170,12 @@ async fn live(core: Core, start: CoreStart, shares: MemoryShares) {
 
 fn start_transport(env: &LinuxEnv, network: CoreNetwork, shares: MemoryShares) -> Transport {
     let net = TcpNet::new(env, Some(network.identity), network.connections);
-    let options =
-        TransportOptions { core: env.core(), process: network.process, attachment_bytes_max: shares.pg_log };
+    let options = TransportOptions {
+        core: env.core(),
+        process: network.process,
+        attachment_bytes_max: shares.pg_log,
+        recovery_bytes_max: shares.recovery,
+    };
     data_plane::start_transport(env.clone(), net, network.port, options)
 }
 

@@ -14,6 +14,8 @@ const CODE_BYTES: u64 = 48 << 20;
 
 /// Upper bound on the memory that a core uses for the in-memory PG log, in bytes.
 const PG_LOG_BYTES_MAX: usize = 64 << 20;
+/// Upper bound on the memory that a core uses for rebuilds, moves and conversions, in bytes.
+const RECOVERY_BYTES_MAX: usize = 128 << 20;
 
 /// A shard's PG log gets at least this many bytes, however many drives share its core.
 const PG_LOG_BYTES_MIN: usize = 1 << 20;
@@ -139,6 +141,8 @@ pub struct MemoryShares {
     /// Memory for the in-memory PG logs of the shards in a cluster, in bytes. It is subtracted from
     /// `cache`.
     pub pg_log: usize,
+    /// Memory for rebuilds, moves and conversions, in bytes. The cache gives up what is in use.
+    pub recovery: usize,
 }
 
 impl MemoryShares {
@@ -179,6 +183,7 @@ impl MemoryShares {
             retained: eighth - eighth / 4,
             bodies: eighth / 4,
             pg_log: (slab / 8).min(PG_LOG_BYTES_MAX),
+            recovery: (eighth / 2).min(RECOVERY_BYTES_MAX),
         }
     }
 }

@@ -24,13 +24,14 @@ use super::{ErasureMaintenance, dispatch::ANY_REBUILD};
 use crate::{
     BodySink,
     body::PinnedBody,
+    rpc::RecoveryWork,
     shard::{Pacer, Priority, Shard},
     timeouts::{self, Clock},
 };
 
 /// Largest number of bodies that a shard converts at the same time.
 const CONCURRENT_CONVERSIONS: usize = 8;
-/// The memory with which a conversion reads and writes a body, in bytes.
+/// The most memory with which a conversion reads and writes a body, in bytes.
 const CONVERSION_BYTES: u64 = 4 * MIB;
 
 /// Says what a scan of a PG does with the bodies that are in the wrong form.
@@ -218,7 +219,7 @@ impl<E: Env> BodyConverter<E> {
 
     async fn convert(&self, body: &LargeBody, profile: Option<ErasureProfile>) -> Result<(), EngineError> {
         let (env, pg) = (&self.shard.env, body.locator.pg);
-        let transfer = self.pacer.begin(CONVERSION_BYTES).await;
+        let transfer = self.pacer.begin(RecoveryWork::Conversion, CONVERSION_BYTES.min(2 * body.bytes)).await;
         // The cluster or the bucket may have changed while the body was waiting.
         let is_wanted = self.decide(body).await? == Conversion::Now(profile);
         if !is_wanted || !self.shard.is_serving(pg) || self.shard.map().rebalance_paused {

@@ -29,7 +29,7 @@ use crate::{
         FragmentReader, FragmentStreams, holder_of,
         placement::{RepairPlan, Urgency},
     },
-    rpc::{Attachment, FragmentDamage, ReserveRebuildRate, Verification},
+    rpc::{Attachment, FragmentDamage, RecoveryWork, ReserveRebuildRate, Verification},
     shard::{Pacer, Transfer},
     timeouts,
 };
@@ -98,7 +98,7 @@ impl<E: Env> ErasureMaintenance<E> {
     ) -> Result<FragmentSet, EngineError> {
         let RepairSource { body, new, .. } = *source;
         let locator = body.locator;
-        let transfer = pacer.begin(source.memory_bytes()).await;
+        let transfer = pacer.begin(source.work(), source.memory_bytes()).await;
         let open = OpenLayout {
             locator,
             bucket: body.layout.bucket,
@@ -165,6 +165,10 @@ impl<E: Env> RepairSource<'_, E> {
         (0..self.new.slots.len()).filter(|index| self.new.slots[*index].is_some())
     }
 
+    fn work(&self) -> RecoveryWork {
+        if self.is_rebuild { RecoveryWork::Rebuild } else { RecoveryWork::Move }
+    }
+
     /// Returns the memory of the cells that are being read, and of those that wait for a holder.
     fn memory_bytes(&self) -> u64 {
         let written = self.new_slots().count() as u64;
@@ -188,7 +192,7 @@ impl<E: Env> RepairSource<'_, E> {
         for first in (0..stripes).step_by(STRIPES_PER_TRANSFER as usize) {
             if first > 0 {
                 transfer.finish(std::mem::take(&mut read_bytes));
-                transfer = pacer.begin(self.memory_bytes()).await;
+                transfer = pacer.begin(self.work(), self.memory_bytes()).await;
             }
             let reads = (first..stripes.min(first + STRIPES_PER_TRANSFER)).map(|stripe| self.read(stripe));
             let mut reads = stream::iter(reads).buffered(READ_AHEAD_STRIPES as usize);

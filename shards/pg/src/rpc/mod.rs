@@ -23,6 +23,7 @@ mod fragments;
 mod golden;
 mod limits;
 mod messages;
+mod transfer_budget;
 mod transport;
 
 use std::task::Context;
@@ -40,6 +41,7 @@ pub(crate) use self::{
     fragments::*,
     limits::*,
     messages::*,
+    transfer_budget::{RecoveryWork, TransferBudget},
 };
 pub use self::{
     fragments::{ErasureReport, UnreadableObject},

@@ -28,6 +28,7 @@ use super::{
     Attachment, AttachmentBudget, Envelope, MessageBatch, Origin, PeerShard, Request, Response, Service,
     ShardAddress,
     connection::{self, Connections},
+    transfer_budget::RecoveryMemory,
 };
 use crate::RingStats;
 use crate::error::RpcError;
@@ -53,6 +54,9 @@ pub struct TransportOptions {
     /// The bytes of I/O buffers that chunks of bodies in transit may occupy, and that the core
     /// lends to each drive for reads. It must be a small part of the core's buffers.
     pub attachment_bytes_max: usize,
+    /// The memory for the rebuilds, moves and conversions of all shards of the core, in bytes.
+    /// Rebuilds get half. Less than 16 MiB counts as that much.
+    pub recovery_bytes_max: usize,
 }
 
 /// The way to a shard.
@@ -68,6 +72,7 @@ pub(super) struct TransportState<E: Env> {
     core: CoreId,
     process: ProcessId,
     pub(super) attachments: AttachmentBudget,
+    recovery_memory: RecoveryMemory,
     pub(super) connections: Connections<E>,
     port: E::Port<HostMessage<E::Buf>>,
     /// For each running drive of this host, the core of each of its shards.
@@ -99,6 +104,7 @@ impl<E: Env> Transport<E> {
             core: options.core,
             process: options.process,
             attachments,
+            recovery_memory: RecoveryMemory::new(options.recovery_bytes_max as u64),
             port,
             placements: RefCell::default(),
             shards: RefCell::default(),
@@ -130,6 +136,16 @@ impl<E: Env> Transport<E> {
     #[must_use]
     pub fn connection_count(&self) -> usize {
         self.0.connections.count()
+    }
+
+    /// Returns the memory that rebuilds, moves and conversions hold on this core, in bytes.
+    #[must_use]
+    pub fn recovery_bytes(&self) -> u64 {
+        self.0.recovery_memory.used_bytes()
+    }
+
+    pub(crate) fn recovery_memory(&self) -> &RecoveryMemory {
+        &self.0.recovery_memory
     }
 
     /// Notes whether a request that this core sends or receives is for a client.

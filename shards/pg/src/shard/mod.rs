@@ -5,7 +5,6 @@ mod pacer;
 mod pg_log;
 mod repair_stats;
 mod retry_log;
-mod transfer_budget;
 mod view;
 
 use std::{
@@ -29,14 +28,13 @@ pub(crate) use self::{
     pg_log::PgLog,
     repair_stats::RepairCounters,
     retry_log::RetriedOperation,
-    transfer_budget::TransferBudget,
     view::{ClusterView, DriveFailure},
 };
 use crate::{
     error::PgError,
     peering::{DriveId, Epoch, PeeringState},
     replica::PgReplica,
-    rpc::{Origin, ReserveRebuildRate, Transport},
+    rpc::{Origin, ReserveRebuildRate, TransferBudget, Transport},
     timeouts::{self, Clock},
 };
 

@@ -24,8 +24,11 @@ use stria_env::{
     sync::{Notify, Permit, Semaphore},
 };
 
-use super::{Shard, TransferBudget};
-use crate::timeouts::{self, Clock};
+use super::Shard;
+use crate::{
+    rpc::RecoveryWork,
+    timeouts::{self, Clock},
+};
 
 /// The smallest window of work that restores redundancy: one transfer, for this part of the time.
 const MINIMUM_SHARE: f64 = 0.125;
@@ -42,9 +45,6 @@ const BASELINE_TRANSFERS: u32 = 8;
 const BASELINE_PERIOD_MS: u64 = 60_000;
 const BASELINE_TIME_MS: u64 = 1_000;
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Bounds of the memory for the transfers of one [`Pacer`], in bytes.
-const MEMORY_BYTES_MIN: u64 = 8 * MIB;
-const MEMORY_BYTES_MAX: u64 = 32 * MIB;
 
 /// The circumstances in which a transfer begins.
 #[derive(Clone, Copy)]
@@ -139,7 +139,6 @@ pub(crate) struct Pacer<E: Env> {
     priority: Priority,
     /// `None` before the first use.
     window: RefCell<Option<CongestionWindow>>,
-    memory: TransferBudget,
     /// A lock that the next transfer holds while it waits, so that transfers take turns.
     queue: Rc<Semaphore>,
     in_flight: Cell<usize>,
@@ -151,12 +150,10 @@ pub(crate) struct Pacer<E: Env> {
 
 impl<E: Env> Pacer<E> {
     pub(crate) fn new(shard: Rc<Shard<E>>, priority: Priority) -> Self {
-        let memory_bytes = (shard.options.log_bytes_max as u64).clamp(MEMORY_BYTES_MIN, MEMORY_BYTES_MAX);
         Self {
             shard,
             priority,
             window: RefCell::default(),
-            memory: TransferBudget::new(memory_bytes),
             queue: Semaphore::new(1),
             in_flight: Cell::new(0),
             ended: Notify::default(),
@@ -190,8 +187,8 @@ impl<E: Env> Pacer<E> {
         window.slots()
     }
 
-    /// Waits until a transfer that needs `memory_bytes` may begin.
-    pub(crate) async fn begin(&self, memory_bytes: u64) -> Transfer<'_, E> {
+    /// Waits until a transfer that needs `memory_bytes` of the core's memory for `work` may begin.
+    pub(crate) async fn begin(&self, work: RecoveryWork, memory_bytes: u64) -> Transfer<'_, E> {
         let env = &self.shard.env;
         let _turn = self.queue.take(1).await;
         while self.in_flight.get() >= self.slots() {
@@ -201,7 +198,7 @@ impl<E: Env> Pacer<E> {
         if !pause.is_zero() {
             env.sleep_for(pause).await;
         }
-        let _memory = self.memory.take(memory_bytes).await;
+        let _memory = self.shard.peers.transport().recovery_memory().budget(work).take(memory_bytes).await;
         self.in_flight.update(|count| count + 1);
         Transfer { pacer: self, started: env.now(), baseline_from_ms: self.baseline_from_ms(), _memory }
     }

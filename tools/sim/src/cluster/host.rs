@@ -217,8 +217,12 @@ impl SimCluster {
         let core = |(core, port)| {
             let env = SimEnv::on(self.world.clone(), host.id(), core);
             let net = self.network.join(&env, address(host.id()));
-            let options =
-                TransportOptions { core: env.core(), process: id, attachment_bytes_max: memory_bytes };
+            let options = TransportOptions {
+                core: env.core(),
+                process: id,
+                attachment_bytes_max: memory_bytes,
+                recovery_bytes_max: 2 * memory_bytes,
+            };
             let transport = Transport::start(env.clone(), net, port, options);
             host.transports.borrow_mut().push(transport.clone());
             let cache = Rc::new(RefCell::new(BodyCache::new(0)));

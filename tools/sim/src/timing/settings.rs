@@ -21,7 +21,7 @@ pub struct Settings {
     pub shards: u64,
     /// The number of PGs, over all of which the objects are spread.
     pub pgs: u64,
-    /// The memory for each shard's PG log, which also sizes its transfers.
+    /// The memory for each shard's PG log, which also sizes its transfers and a core's rebuilds.
     pub log_bytes: u64,
     /// The cluster's rebalance rate; 0 for the default.
     pub rebalance_bytes_per_s: u64,

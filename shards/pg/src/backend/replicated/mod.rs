@@ -53,9 +53,9 @@ use crate::{
     replica::ConsecutiveFailures,
     rpc::{
         AbortBody, Attachment, FetchLog, FetchRows, PullBody, ReadBlocks, ReadBody, ReadDestination,
-        RemoteBody,
+        RemoteBody, TransferBudget,
     },
-    shard::{Shard, TransferBudget},
+    shard::Shard,
     timeouts::{self, Clock},
 };
 

@@ -63,6 +63,22 @@ fn a_rebuild_reads_each_layout_a_few_times_and_writes_only_the_lost_fragments() 
 }
 
 #[test]
+fn a_rebuild_holds_memory_of_its_core_only_while_it_runs() {
+    on_drives(5, async |cluster| {
+        fill(&cluster, 30).await;
+        let transports = cluster.transports(cluster.primary(PG));
+        let held_bytes = || transports.iter().map(stria_pg::Transport::recovery_bytes).sum::<u64>();
+        lose(&cluster, outsiders(&cluster)[0]).await;
+        let until_ns = cluster.world.now_ns() + 10 * SECOND_NS;
+        while held_bytes() == 0 {
+            assert!(cluster.world.now_ns() < until_ns, "no transfer was charged");
+            sleep(&cluster, SECOND_NS / 5_000).await;
+        }
+        wait_until(&cluster, |it| it.counters.repaired_bytes > 0 && held_bytes() == 0).await;
+    });
+}
+
+#[test]
 fn repairs_do_not_wait_for_a_survey_that_a_holder_stalls() {
     on_drives(7, async |cluster| {
         fill(&cluster, 30).await;
