@@ -99,7 +99,8 @@ pub(crate) struct FragmentClient<E: Env> {
 }
 
 impl<E: Env> FragmentClient<E> {
-    /// `incarnation` is that of a shard's drive, and `memory_bytes` sizes the memory for writes.
+    /// `incarnation` is that of a shard's drive, and `memory_bytes` sizes the memory for writes
+    /// and hedged reads.
     pub(crate) fn new(view: Rc<ClusterView<E>>, incarnation: u64, memory_bytes: usize) -> Self {
         let writer = match view.origin {
             Origin::Drive(drive) => (drive.0, incarnation),
@@ -113,7 +114,7 @@ impl<E: Env> FragmentClient<E> {
             options,
             write_memory: Semaphore::new(memory),
             counters,
-            hedging: HedgePolicy::default(),
+            hedging: HedgePolicy::new(memory_bytes as u64),
             repair_rate,
             refused_at,
         }

@@ -213,9 +213,10 @@ impl<E: Env> FragmentReader<E> {
             .clone()
             .filter(|index| late >> index & 1 == 0 && self.is_preferred(*index) && !is_read(index));
         let extra: Vec<_> = spare.take(needed()).map(|index| (index, range.clone())).collect();
-        if extra.len() < needed() || !self.client.hedging.try_hedge(extra.len()) {
+        if extra.len() < needed() {
             return None;
         }
+        let _memory = self.client.hedging.try_hedge(extra.len(), range.end - range.start)?;
         self.fetch_all(&extra, fetched).await.ok()?;
         if needed() > 0 {
             return None;
