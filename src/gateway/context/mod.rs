@@ -23,6 +23,7 @@ mod shard;
 pub mod shards;
 pub mod tier;
 pub mod tier_marker;
+pub mod transit_memory;
 
 use std::{
     cell::{Cell, RefCell},
@@ -230,8 +231,11 @@ pub struct CoreState {
     pub access_logs: access_log::AccessLogs,
     /// The clients of remotes and sites that this core has used.
     pub endpoints: remotes::Endpoints,
-    /// Lets one of the core's shards at a time write segments to tiers, which takes 20 to 76 MiB.
+    /// Lets one of the core's shards at a time write segments to tiers. That takes 20 MiB,
+    /// besides the parts that are charged to `transit_memory`.
     pub tier_writer: Rc<Semaphore>,
+    /// The memory for the bodies that replication and tiers have in transit.
+    pub transit_memory: transit_memory::TransitMemory,
     /// The external keys that this core has decrypted.
     pub kms_cache: kms::KmsCache,
     /// Counts the changes that this core's engines have committed, by their kind.

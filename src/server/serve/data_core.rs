@@ -25,7 +25,10 @@ use stria_env::{
 };
 use stria_gateway::{
     conn::balance,
-    context::{CoreState, Shared, control::ControlSender, cores::CoreTask, rate_tokens::RateTokens},
+    context::{
+        CoreState, Shared, control::ControlSender, cores::CoreTask, rate_tokens::RateTokens,
+        transit_memory::TransitMemory,
+    },
     telemetry::{logs::CoreLogs, metrics::Counters},
 };
 use stria_http::date::DateCache;
@@ -132,6 +135,7 @@ async fn live(core: Core, start: CoreStart, shares: MemoryShares) {
     let identities = Identities::new(shared.identities.clone(), snapshot.accounts.clone());
     let state = Rc::new(CoreState {
         logs: CoreLogs::new(&env, &shared.logs),
+        transit_memory: TransitMemory::new(shared.services.core_memory_bytes),
         env,
         gateway,
         transport,

@@ -1,26 +1,30 @@
 //! Carries out the outbox jobs of one shard.
 
-use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
+use std::rc::Rc;
 
-use stria_base::{BucketState, MIB};
+use stria_base::BucketState;
 use stria_bucket::outbox::{Destination, QueueId, QueueKind};
 use stria_engine::{
     EngineError, ObjectMeta,
+    object::StorageClass,
     outbox::{JobResult, Task},
+    tier::FRAME_BYTES,
 };
-use stria_env::sync::{Permit, Semaphore};
+use stria_env::sync::Permit;
 use stria_gateway::{
     conn::failure::Failure,
-    context::{ShardState, remotes::BufferedResponse},
+    context::{
+        ShardState,
+        remotes::BufferedResponse,
+        tier::READ_AHEAD_FRAMES,
+        transit_memory::{MemoryShare, TRANSFER_BYTES_MAX},
+    },
 };
 use stria_remote::{RemoteError, RemoteErrorKind};
 use stria_s3::ErrorCode;
 use stria_services::outbox::{Courier, Delivery, DeliveryError, DeliveryErrorKind, Readiness};
 
 use super::{bodies::parts_memory_bytes, bucket_replication, notify, tier};
-
-/// The most memory that the bodies of one object take in a transfer: a few chunks on their way.
-const TRANSFER_BYTES_MAX: u64 = MIB;
 
 /// The reason why an attempt did not succeed.
 pub(super) enum JobError {
@@ -96,46 +100,20 @@ impl From<Failure> for JobError {
 fn transfer_memory_bytes(meta: &ObjectMeta) -> u64 {
     // Small objects count for a fixed part, which also bounds the number of requests.
     let chunks_bytes = meta.size.clamp(TRANSFER_BYTES_MAX / 16, TRANSFER_BYTES_MAX);
-    chunks_bytes + parts_memory_bytes(meta.etag.part_count.into(), meta.seal.len())
-}
-
-/// Returns a shard's part of its core's memory for bodies in transit.
-fn shard_memory_bytes(state: &ShardState) -> u64 {
-    state.shared.services.core_memory_bytes / state.shards_per_core
+    // The frames of a tier are read ahead, and held both as stored and as decoded.
+    let may_be_tiered = meta.tier.is_some() || meta.storage_class != StorageClass::Standard;
+    let ahead_bytes = if may_be_tiered { meta.size.min(READ_AHEAD_FRAMES as u64 * FRAME_BYTES) } else { 0 };
+    chunks_bytes.max(2 * ahead_bytes) + parts_memory_bytes(meta.etag.part_count.into(), meta.seal.len())
 }
 
 /// The [`Courier`] of the server.
 pub(super) struct ServiceCourier {
     pub(super) state: Rc<ShardState>,
-    /// The shares of the memory for bodies in transit that are in use.
-    shares: RefCell<BTreeMap<MemoryShare, Rc<Semaphore>>>,
-}
-
-/// A part of the memory for bodies in transit. A slow endpoint holds only its own share, the
-/// endpoints of one account hold only that account's, and no account holds the memory of the sites.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum MemoryShare {
-    Endpoint(u64),
-    Account(String),
-    AllAccounts,
-    AllSites,
-}
-
-impl MemoryShare {
-    /// The size of the share, given that of the whole memory. It exceeds each share within it.
-    fn bytes(&self, total_bytes: u64) -> u64 {
-        let (eighths, transfers_min) = match self {
-            Self::Endpoint(_) => (2, 1),
-            Self::Account(_) | Self::AllSites => (3, 2),
-            Self::AllAccounts => (5, 3),
-        };
-        (total_bytes / 8 * eighths).max(transfers_min * TRANSFER_BYTES_MAX)
-    }
 }
 
 impl ServiceCourier {
     pub(super) fn new(state: Rc<ShardState>) -> Self {
-        Self { state, shares: RefCell::default() }
+        Self { state }
     }
 
     /// Waits for the memory to transfer a version of the account `owner` to `destination`. A
@@ -153,17 +131,7 @@ impl ServiceCourier {
             Destination::Site(_) => wanted.push(MemoryShare::AllSites),
             _ => wanted.extend([MemoryShare::Account(owner.to_owned()), MemoryShare::AllAccounts]),
         }
-        let (total_bytes, mut permits) = (shard_memory_bytes(&self.state), Vec::new());
-        let bytes = transfer_memory_bytes(meta).min(wanted[0].bytes(total_bytes));
-        for share in wanted {
-            let memory = {
-                let (mut shares, size) = (self.shares.borrow_mut(), share.bytes(total_bytes));
-                shares.retain(|_, memory| Rc::strong_count(memory) > 1);
-                shares.entry(share).or_insert_with(|| Semaphore::new(size)).clone()
-            };
-            permits.push(memory.take(bytes).await);
-        }
-        permits
+        self.state.transit_memory.reserve(&wanted, transfer_memory_bytes(meta)).await
     }
 }
 
@@ -237,7 +205,17 @@ impl Courier for ServiceCourier {
 
 #[cfg(test)]
 mod tests {
+    use stria_base::MIB;
+
     use super::*;
+
+    #[test]
+    fn a_transfer_from_a_tier_reserves_memory_for_the_frames_that_it_reads_ahead() {
+        let mut meta = ObjectMeta::new(100 * MIB, [0; 16]);
+        assert_eq!(transfer_memory_bytes(&meta), MIB);
+        meta.storage_class = StorageClass::from_name(b"GLACIER").expect("a class of S3");
+        assert_eq!(transfer_memory_bytes(&meta), 8 * MIB);
+    }
 
     /// Regression test: 96 transfers of such a version ran at once, and took more than 800 MiB.
     #[test]

@@ -15,7 +15,7 @@ use stria_engine::{
 };
 use stria_env::{
     Env,
-    sync::{Either, race},
+    sync::{Either, Permit, race},
 };
 use stria_gateway::{
     conn::version_id::print_version,
@@ -23,6 +23,7 @@ use stria_gateway::{
         CoreState,
         remotes::{BufferedResponse, local_error},
         tier::{TierClient, offload},
+        transit_memory::MemoryShare,
     },
 };
 use stria_linux::env::LinuxEnv;
@@ -75,6 +76,8 @@ pub(super) struct SegmentWriter<'a> {
     etags: Vec<String>,
     /// The responses for the parts after those. Dropping one cancels its upload.
     uploading: VecDeque<oneshot::Receiver<Result<BufferedResponse, RemoteError>>>,
+    /// One reservation for each part that may be uploaded while the next one is packed.
+    part_memory: Vec<Vec<Permit>>,
 }
 
 impl<'a> SegmentWriter<'a> {
@@ -110,6 +113,7 @@ impl<'a> SegmentWriter<'a> {
             upload_id,
             etags,
             uploading: VecDeque::new(),
+            part_memory: Vec::new(),
         })
     }
 
@@ -194,9 +198,11 @@ impl<'a> SegmentWriter<'a> {
             }
         });
         self.uploading.push_back(response);
-        // One shard of a core writes at a time. It takes as much memory as one endpoint may.
-        let fitting = self.state.shared.services.core_memory_bytes as usize / 4 / PART_BYTES;
-        self.await_parts(fitting.min(BACKGROUND_PARTS_MAX)).await
+        if self.part_memory.len() < self.uploading.len().min(BACKGROUND_PARTS_MAX) {
+            let shares = [MemoryShare::TierUploads, MemoryShare::AllAccounts];
+            self.part_memory.extend(self.state.transit_memory.try_reserve(&shares, PART_BYTES as u64));
+        }
+        self.await_parts(self.part_memory.len()).await
     }
 
     /// Waits until at most `remaining` parts are being uploaded.
