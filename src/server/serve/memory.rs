@@ -48,22 +48,32 @@ pub(super) fn send_file_slots(memory_bytes: u64, cores: u16) -> u32 {
     (of_host / usize::from(cores)).max(8192) as u32
 }
 
+/// Returns the memory that the cache leaves to background transfers, which now hold `used_bytes`.
+/// It falls slowly, so that the cache does not grow in the pauses between transfers.
+fn withheld_bytes(previous_bytes: u64, used_bytes: u64) -> u64 {
+    used_bytes.max(previous_bytes / 16 * 15)
+}
+
 /// Lends the index memory that the open shards of `core` do not use to its partition of the body
-/// cache, and takes it back as they grow. Runs on that core until it ends.
+/// cache, and takes it back as they grow or as background transfers need memory. Runs on that core
+/// until it ends.
 pub(super) async fn lend_index_memory(core: Rc<CoreState>, config: Arc<Config>) {
     let lendable = lendable_bytes(config.process_memory_bytes, config.cores);
     if lendable == 0 {
         return;
     }
+    let mut withheld = 0;
     loop {
-        let mut lent_bytes = 0;
+        let recovery_bytes = core.transport.as_ref().map_or(0, stria_pg::Transport::recovery_bytes);
+        withheld = withheld_bytes(withheld, recovery_bytes + core.transit_memory.used_bytes());
+        let mut lent_bytes: u64 = 0;
         for shard in core.open_shards() {
             let fraction = shard.router.engine().index_bytes_max() as f64 / config.index_bytes as f64;
             // The surcharge covers the allocator's overhead and checkpoints.
             let needed_bytes = shard.store().index_bytes() * 3 / 2;
             lent_bytes += ((lendable as f64 * fraction) as u64).saturating_sub(needed_bytes);
         }
-        BodyCache::resize(&core.cache, &core.env, lent_bytes as usize).await;
+        BodyCache::resize(&core.cache, &core.env, lent_bytes.saturating_sub(withheld) as usize).await;
         core.env.next_poll(LENDING_INTERVAL_NS).await;
     }
 }
@@ -141,7 +151,8 @@ pub struct MemoryShares {
     /// Memory for the in-memory PG logs of the shards in a cluster, in bytes. It is subtracted from
     /// `cache`.
     pub pg_log: usize,
-    /// Memory for rebuilds, moves and conversions, in bytes. The cache gives up what is in use.
+    /// Memory for rebuilds, moves and conversions, in bytes. The part in use is not lent to the
+    /// cache.
     pub recovery: usize,
 }
 
@@ -191,6 +202,14 @@ impl MemoryShares {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_cache_yields_to_transfers_at_once_and_grows_back_slowly() {
+        let busy = withheld_bytes(0, 64 << 20);
+        assert_eq!(busy, 64 << 20);
+        assert!(withheld_bytes(busy, 0) > busy / 2);
+        assert_eq!((0..300).fold(busy, |bytes, _| withheld_bytes(bytes, 0)), 0);
+    }
 
     #[test]
     fn the_cache_can_hold_half_of_the_budget_and_stays_within_it() {
