@@ -436,6 +436,12 @@ impl Policy {
             })
     }
 
+    /// Returns whether any statement denies.
+    #[must_use]
+    pub fn has_denial(&self) -> bool {
+        self.statements.iter().any(|statement| !statement.allows)
+    }
+
     /// Returns whether the policy has a denial that `other` lacks.
     #[must_use]
     pub fn adds_denial_to(&self, other: &Self) -> bool {

@@ -35,6 +35,7 @@ impl Context for Nothing {
 pub struct Service {
     pub accounts: Accounts,
     pub root: Identity,
+    pub has_logins: bool,
 }
 
 impl Service {
@@ -58,7 +59,7 @@ impl Service {
         let (secret_key, display_name) = (Zeroizing::new("minioadmin".to_owned()), String::new());
         let root =
             Identity { principal, secret_key, display_name, email: None, expires_ms: None, rate: None };
-        Self { accounts, root }
+        Self { accounts, root, has_logins: false }
     }
 
     /// The response to a call of the user with this access key; of root, when that is empty.

@@ -116,6 +116,8 @@ pub struct ImportCall<'a> {
     pub operator: &'a Principal,
     /// All accounts.
     pub accounts: &'a Accounts,
+    /// Whether the server accepts company logins, whose users belong to the operator's account.
+    pub has_logins: bool,
     /// The current time, in milliseconds since 1970.
     pub now_ms: u64,
     /// See [`Request::random`].
@@ -162,7 +164,9 @@ impl ImportCall<'_> {
             Response::Json(result) => result.to_string().into_bytes(),
             _ => Vec::new(),
         };
-        let commands = plan.command.map(|import| batches::split(import, accounts)).unwrap_or_default();
+        let has_logins = self.has_logins && signer.principal.arn_account() == operator.arn_account();
+        let commands =
+            plan.command.map(|import| batches::split(import, accounts, has_logins)).unwrap_or_default();
         Ok(ImportPlan { commands, response })
     }
 }

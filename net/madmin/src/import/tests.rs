@@ -27,6 +27,7 @@ fn plan(service: &Service, caller: &str, call: &str, files: &Value) -> Result<Im
         signer: service.accounts.identity(caller).map_or(&service.root, |identity| identity),
         operator: &service.root.principal,
         accounts: &service.accounts,
+        has_logins: service.has_logins,
         now_ms: NOW_MS,
         random: &|letters| "R".repeat(letters),
         seal: &|_, secret| Some(secret.to_owned()),
@@ -248,6 +249,47 @@ fn user_whom_an_import_disables_never_has_a_policy_that_it_widens() {
         assert_eq!(service.accounts.identity("customer-99").is_none(), is_widened);
     }
     assert!(service.accounts.identity("customer-99").is_none());
+}
+
+#[test]
+fn secret_that_an_import_replaces_never_has_a_policy_that_it_widens() {
+    let mut service = Service::new();
+    let mut files = customers(300);
+    files["svcaccts"] = json!({ "of-98": key("customer-98") });
+    import(&mut service, "", "import-iam", &files).unwrap();
+    files["policies"]["customer-0"] = policy("Allow", "s3:*");
+    files["users"]["customer-99"]["secretKey"] = json!("another-secret");
+    files["svcaccts"]["of-98"]["secretKey"] = json!("another-secret");
+    let commands = plan(&service, "", "import-iam", &files).unwrap().commands;
+    assert!(commands.len() > 1);
+    let accounts = service.accounts.apply(&commands[0]).unwrap();
+    assert_eq!(accounts.account(ID).unwrap().policies["customer-0"].default, 2);
+    for id in ["customer-99", "of-98"] {
+        assert_eq!(*accounts.identity(id).unwrap().secret_key, "another-secret");
+    }
+}
+
+/// A login that names an early policy and a late denial must not get the former alone.
+#[test]
+fn with_company_logins_all_denials_are_imported_first() {
+    let service = Service { has_logins: true, ..Service::new() };
+    let allowing = (0..200).map(|nth| (format!("allow-{nth}"), policy("Allow", "s3:*")));
+    let denying = ["deny", "deny-staff"].map(|name| (name.to_owned(), policy("Deny", "s3:DeleteObject")));
+    let policies = Value::from_iter(allowing.chain(denying));
+    let files = json!({
+        "policies": policies,
+        "groups": { "staff": { "status": "enabled" } },
+        "group_mappings": { "staff": { "policy": "allow-99,deny-staff" } },
+    });
+    let commands = plan(&service, "", "import-iam", &files).unwrap().commands;
+    assert!(commands.len() > 1);
+    let mut accounts = service.accounts.clone();
+    for command in &commands {
+        accounts = accounts.apply(command).unwrap();
+        let account = accounts.account(ID).unwrap();
+        assert!(account.policies.contains_key("deny"));
+        assert_eq!(account.grants(Kind::Group, "staff").count(), 2);
+    }
 }
 
 #[test]

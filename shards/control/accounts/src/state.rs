@@ -410,6 +410,12 @@ impl Accounts {
         self.identities.get(access_key)
     }
 
+    /// Whether storing `key` would revoke a secret that works now.
+    #[must_use]
+    pub fn would_revoke_secret(&self, key: &AccessKey) -> bool {
+        self.identity(&key.id).is_some_and(|known| self.opener.open(key).as_ref() != Some(&known.secret_key))
+    }
+
     /// Reads the state from its stored records, which may come in any order.
     ///
     /// # Errors

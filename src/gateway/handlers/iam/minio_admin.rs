@@ -240,6 +240,7 @@ impl AdminRequest<'_> {
         let (keyring, now_ms) = (self.state.shared.keyring.clone(), self.state.now_ms());
         let path = String::from_utf8_lossy(&self.head.path()[PREFIX.len()..]).into_owned();
         let query = self.head.query().to_vec();
+        let has_logins = !self.state.shared.login_policy.providers.is_empty();
         let plan = move || {
             let call = ImportCall {
                 path: &path,
@@ -247,6 +248,7 @@ impl AdminRequest<'_> {
                 signer: &signer,
                 operator: &identities.operator().principal,
                 accounts: identities.accounts(),
+                has_logins,
                 now_ms,
                 random: &random_text,
                 seal: &|key, secret| keyring.seal_secret(key, secret),
