@@ -32,7 +32,9 @@ pub fn extract(archive: &[u8], name: &str) -> Result<Option<Zeroizing<Vec<u8>>>,
     let malformed = || ApiError::argument("The request body is not a valid ZIP archive.");
     let Some(entry) = find(archive, name).ok_or_else(malformed)? else { return Ok(None) };
     if number(entry, 24, 4) > Some(FILE_BYTES_MAX) {
-        return Err(ApiError::argument(format!("{name} is larger than {FILE_BYTES_MAX} bytes.")));
+        return Err(ApiError::argument(format!(
+            "{name} is larger than {FILE_BYTES_MAX} bytes. Import it in parts."
+        )));
     }
     content(archive, entry).map(Some).ok_or_else(malformed)
 }

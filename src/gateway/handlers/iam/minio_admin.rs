@@ -78,6 +78,17 @@ impl From<DecryptError> for Refused {
     }
 }
 
+/// Adds the limit and a remedy to the refusal of an archive that is too large.
+fn explain_archive_limit(failure: Failure) -> Failure {
+    match failure {
+        Failure::Error(error) if error.code == ErrorCode::MaxMessageLengthExceeded => {
+            let text = format!("The archive is larger than {ARCHIVE_BYTES_MAX} bytes. Import it in parts.");
+            S3Error::new(error.code, text).into()
+        }
+        other => other,
+    }
+}
+
 /// Whether a request is an admin API call.
 pub fn is_call(state: &CoreState, head: &Head) -> bool {
     head.path().starts_with(PREFIX.as_bytes()) && !health::is_key(state, head)
@@ -234,7 +245,8 @@ impl AdminRequest<'_> {
 
     /// Reads the archive of an import, and plans the import on a blocking thread.
     async fn plan_import(&self, payload: PayloadMode, body: &mut Body<'_>) -> Result<ImportPlan, Refused> {
-        let archive = Zeroizing::new(read_signed(payload, body, ARCHIVE_BYTES_MAX).await?);
+        let archive = read_signed(payload, body, ARCHIVE_BYTES_MAX).await;
+        let archive = Zeroizing::new(archive.map_err(explain_archive_limit)?);
         let signer = self.admitted(|signer, _, _| Ok(signer.clone()))?;
         let identities = Identities::clone(&self.state.identities_with(None));
         let (keyring, now_ms) = (self.state.shared.keyring.clone(), self.state.now_ms());
@@ -342,5 +354,16 @@ impl AdminRequest<'_> {
 
     fn json(&self, status: u16, text: Vec<u8>) -> Reply {
         self.to.bytes(status, Some("application/json"), text.into(), |_| {})
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_of_a_large_archive_names_the_limit() {
+        let failure = explain_archive_limit(S3Error::from(ErrorCode::MaxMessageLengthExceeded).into());
+        assert!(matches!(failure, Failure::Error(error) if error.message().contains("8388608 bytes")));
     }
 }
