@@ -39,6 +39,8 @@ pub const KEYS_MAX: usize = 100;
 pub const INLINE_BYTES_MAX: usize = 10_240;
 /// Longest document of a managed policy, bytes without white space.
 pub const MANAGED_BYTES_MAX: usize = 6_144;
+/// A group that grows beyond this many members stores each in a record of its own.
+pub(crate) const INLINE_MEMBERS_MAX: usize = 64;
 
 impl Accounts {
     /// The state after `command` took effect.
@@ -238,10 +240,12 @@ impl Account {
         let user = known.name.clone();
         let group = self.entity_mut(Kind::Group, group)?;
         if is_member {
-            group.members.insert(user)
+            group.members.insert(user);
+            group.has_member_records |= group.members.len() > INLINE_MEMBERS_MAX;
         } else {
-            group.members.remove(&user)
-        };
+            group.members.remove(&user);
+            group.has_member_records &= !group.members.is_empty();
+        }
         Ok(())
     }
 

@@ -50,6 +50,7 @@ fn affected_holders(before: &Account, after: &Account) -> BTreeSet<String> {
                 holders
                     .extend(new.members.changes_since(&old.members).iter().map(|it| it.key.to_lowercase()));
                 old.members = new.members.clone();
+                old.has_member_records = new.has_member_records;
                 if old != new {
                     groups.insert(name.clone());
                 }
@@ -99,6 +100,8 @@ impl Accounts {
             };
         }
         self.memory_bytes = self.memory_bytes + after.memory_bytes() - before.memory_bytes();
+        self.large_groups += after.index.count(Relation::LargeGroupCount, "");
+        self.large_groups -= before.index.count(Relation::LargeGroupCount, "");
         if !self.accounts.contains_key(id) {
             self.by_canonical_id.insert(after.record.canonical_id.clone(), id.to_owned());
             self.names.insert(after.record.name.to_ascii_lowercase());

@@ -39,6 +39,8 @@ pub(crate) enum Relation {
     AttachmentCount,
     /// Counts the uses as a boundary of the policy with an ARN. It has no target.
     BoundaryCount,
+    /// Counts the groups that have member records. It has neither source nor target.
+    LargeGroupCount,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -165,6 +167,9 @@ fn entity_links(kind: Kind, name: &str, entity: &Entity) -> Vec<Link> {
     let link = |relation, source: &str| Link::new(relation, source, name);
     let mut links =
         vec![Link::new(Relation::EntityCount(kind), "", ""), link(Relation::Id(kind), &entity.id)];
+    if entity.has_member_records {
+        links.push(Link::new(Relation::LargeGroupCount, "", ""));
+    }
     if let Some(arn) = &entity.boundary {
         links.extend([link(Relation::PolicyHolder(kind), arn), Link::new(Relation::BoundaryCount, arn, "")]);
     }

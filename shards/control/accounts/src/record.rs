@@ -118,6 +118,10 @@ pub struct Entity {
     /// For a group: the names of its users.
     #[serde(default, skip_serializing_if = "SharedSet::is_empty")]
     pub members: SharedSet<String>,
+    /// For a group: whether each member is stored in a record of its own, instead of the group's.
+    /// Loading derives this from those records, so it is false without members.
+    #[serde(skip)]
+    pub has_member_records: bool,
     /// For a user: whether all its access keys are refused. For a group: whether its policies do
     /// not count for its users.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

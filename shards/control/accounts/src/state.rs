@@ -1,5 +1,5 @@
 //! The state of all accounts, and how it is kept on disk: one record for each account, user, group,
-//! policy and key.
+//! policy and key, and for each member of a large group.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -322,6 +322,8 @@ pub struct Accounts {
     pub(crate) names: SharedSet<String>,
     /// The sum of [`Account::memory_bytes`].
     pub(crate) memory_bytes: usize,
+    /// The number of groups that have member records.
+    pub(crate) large_groups: usize,
     pub(crate) opener: SecretDecryptor,
 }
 
@@ -340,6 +342,12 @@ impl Accounts {
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.memory_bytes
+    }
+
+    /// Whether any group has [member records](Entity::has_member_records).
+    #[must_use]
+    pub fn has_member_records(&self) -> bool {
+        self.large_groups > 0
     }
 
     /// All accounts by their ids.
@@ -434,6 +442,8 @@ impl Accounts {
                 Some((account, name)) => rest.push((account, name, text)),
             }
         }
+        // Members are read after their groups.
+        rest.sort_by_key(|(_, name, _)| name.starts_with("member/"));
         for (account, name, text) in rest {
             // A record without its account cannot be: both are written in one transaction.
             let Some(account) = accounts.get_mut(account) else { continue };
@@ -441,6 +451,7 @@ impl Accounts {
             let name = name.to_owned();
             match table {
                 "policy" => drop(account.policies.insert(name, read(text)?)),
+                "member" => load_member(account, &name)?,
                 "key" => drop(account.keys.insert(name, read(text)?)),
                 "provider" => drop(account.providers.insert(name, read(text)?)),
                 _ => {
@@ -507,9 +518,9 @@ impl Accounts {
             let empty = change.values().next().expect("one of the states has the account").emptied();
             let old = change.old.map_or(&empty, Arc::as_ref);
             let new = change.new.map_or(&empty, Arc::as_ref);
-            changed.extend(differences(&old.entities, &new.entities, |(kind, name)| {
-                format!("{id}/{}/{name}", kind.name())
-            }));
+            for entity in new.entities.changes_since(&old.entities) {
+                changed.extend(entity_records(id, &entity));
+            }
             changed.extend(differences(&old.policies, &new.policies, |name| format!("{id}/policy/{name}")));
             changed.extend(differences(&old.keys, &new.keys, |name| format!("{id}/key/{name}")));
             changed
@@ -517,6 +528,41 @@ impl Accounts {
         }
         changed
     }
+}
+
+/// Adds the member that the record `GROUP/USER` stands for. Names contain no slash.
+fn load_member(account: &mut Account, name: &str) -> Result<(), serde_json::Error> {
+    let (group, user) = name.split_once('/').unwrap_or_default();
+    let Some(group) = account.entities.get_mut(&(Kind::Group, group.to_owned())) else {
+        return Err(serde::de::Error::custom(format!("the member {name} has no group")));
+    };
+    let group = Arc::make_mut(group);
+    group.members.insert(user.to_owned());
+    group.has_member_records = true;
+    Ok(())
+}
+
+/// Divides an entity into its own record, and the members that have theirs.
+fn stored_parts(entity: Option<&Arc<Entity>>) -> (Option<Arc<Entity>>, SharedSet<String>) {
+    let mut record = entity.cloned();
+    let large_group = record.as_mut().filter(|entity| entity.has_member_records);
+    let members = large_group.map(|group| std::mem::take(&mut Arc::make_mut(group).members));
+    (record, members.unwrap_or_default())
+}
+
+/// Returns the records that differ between two states of an entity of the account `id`.
+fn entity_records(id: &str, change: &EntryChange<'_, (Kind, String), Arc<Entity>>) -> Vec<Record> {
+    let (kind, name) = change.key;
+    let (old, old_members) = stored_parts(change.old);
+    let (new, new_members) = stored_parts(change.new);
+    let mut records = Vec::new();
+    if old != new {
+        records.push((format!("{id}/{}/{name}", kind.name()), new.as_ref().map(write)));
+    }
+    for member in new_members.changes_since(&old_members) {
+        records.push((format!("{id}/member/{name}/{}", member.key), member.new.map(|_| b"{}".to_vec())));
+    }
+    records
 }
 
 fn read<T: DeserializeOwned>(text: &[u8]) -> Result<Arc<T>, serde_json::Error> {

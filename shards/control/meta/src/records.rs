@@ -3,7 +3,7 @@
 //! ```text
 //! header     header, deleted/FIRST-BUCKET-ID (the value is the last id of the range), proposals
 //! buckets    NAME
-//! accounts   ACCOUNT, ACCOUNT/KIND/NAME
+//! accounts   ACCOUNT, ACCOUNT/KIND/NAME, ACCOUNT/member/GROUP/USER
 //! cluster    node/ID, pg/NUMBER, lock/NAME, paused/0, signatures/0, version/0, policy/0,
 //!            topology/0, recovered/0, generation/0, erasure/0, primaries/0, sync/0, exceptions/0,
 //!            remote/OWNER/NAME, kms/NAME, old-keys/0, tier/CLASS, sites/0, restore/0
@@ -31,8 +31,10 @@ use crate::{
     state::{BUCKET_FORMAT, Bucket, BucketRecord, Command, Compile, Snapshot},
 };
 
-/// The store's format version.
+/// The oldest format version, which a store has while it needs no newer one.
 pub(crate) const FORMAT: u16 = 6;
+/// The format version of a store with records that a reader of [`FORMAT`] would overlook.
+pub(crate) const NEWEST_FORMAT: u16 = 7;
 pub(crate) const HEADER_KEY: &str = "header";
 const TOMBSTONES: &str = "deleted/";
 const LOCK: &str = "lock/";
@@ -62,7 +64,9 @@ pub(crate) fn json(table: Table, key: impl Into<String>, value: Option<&impl Ser
 
 /// The header record of `state`.
 pub(crate) fn header(state: &Snapshot) -> TableWrite {
-    let header = StoreHeader { format: FORMAT, epoch: state.epoch, next_bucket_id: state.next_bucket_id };
+    let has_new_records = state.accounts.has_member_records();
+    let format = if has_new_records { NEWEST_FORMAT } else { FORMAT };
+    let header = StoreHeader { format, epoch: state.epoch, next_bucket_id: state.next_bucket_id };
     json(Table::Header, HEADER_KEY, Some(&header))
 }
 
@@ -220,7 +224,9 @@ pub(crate) fn load(
     opener: SecretDecryptor,
 ) -> Result<Snapshot, MetaStoreError> {
     let header = read_header(records)?;
-    check_format(header.format, FORMAT)?;
+    if header.format != FORMAT {
+        check_format(header.format, NEWEST_FORMAT)?;
+    }
     let [headers, buckets, accounts, cluster] = records;
     let (map, locks) = load_cluster(cluster)?;
     let mut state = Snapshot {

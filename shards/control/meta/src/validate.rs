@@ -5,7 +5,7 @@
 //! API layers validate their input; these checks keep the state machine safe even if one of them
 //! does not.
 
-use stria_accounts::Change;
+use stria_accounts::{Change, Entity, Kind};
 use stria_base::{MIB, limits::BUCKET_CONFIG_BYTES_MAX};
 use stria_locks::LockKind;
 
@@ -71,6 +71,13 @@ impl Command {
 fn validate_account_change(change: &Change) -> Result<(), MetaError> {
     match change {
         Change::All(changes) => changes.iter().try_for_each(validate_account_change),
+        // The slash separates the group from the user in the key of a member's record.
+        Change::Create(Kind::Group, Entity { name, .. })
+        | Change::Rename { kind: Kind::Group, new_name: name, .. }
+            if name.contains('/') =>
+        {
+            Err(MetaError::Invalid("the name of a group contains a slash"))
+        }
         Change::ReplaceKey { seen, key } if seen.id != key.id => {
             Err(MetaError::Invalid("an access key cannot change its id"))
         }

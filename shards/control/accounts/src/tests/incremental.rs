@@ -5,7 +5,7 @@ use stria_base::Random;
 use stria_iam::WebIdentity;
 
 use super::*;
-use crate::{Account, External, directory};
+use crate::{Account, External, apply::INLINE_MEMBERS_MAX, directory};
 
 const NAMES: [&str; 4] = ["a", "A", "b", "cn=c"];
 
@@ -114,4 +114,41 @@ fn incremental_state_equals_a_full_rebuild() {
 #[ignore = "slow: many histories"]
 fn incremental_state_equals_a_full_rebuild_in_many_histories() {
     run_histories(150);
+}
+
+#[test]
+fn members_of_a_large_group_have_their_own_records() {
+    let names = Vec::from_iter((0..=INLINE_MEMBERS_MAX).map(|nth| format!("U{nth}")));
+    let member = |group: &str, name: &str, is_member| Change::SetMember {
+        group: group.into(),
+        user: name.into(),
+        is_member,
+    };
+    let rename = |kind, name: &str, new_name: &str| Change::Rename {
+        kind,
+        name: name.into(),
+        new_name: new_name.into(),
+        new_path: "/".into(),
+    };
+    let mut store = Store::new();
+    let users = names.iter().map(String::as_str).chain(["Ann", "Bob"]);
+    store.run(Change::All(users.map(|name| Change::Create(Kind::User, user(name))).collect())).unwrap();
+    // Format 6 has groups of any size in one record.
+    store
+        .run(Change::Create(Kind::Group, Entity { members: names.iter().cloned().collect(), ..user("All") }))
+        .unwrap();
+    assert!(!store.0.has_member_records());
+    store.run(member("All", "Ann", true)).unwrap();
+    assert!(store.0.has_member_records());
+    for is_member in [true, false] {
+        let before = store.0.clone();
+        store.run(member("All", "Bob", is_member)).unwrap();
+        let record = (format!("{ID}/member/all/Bob"), is_member.then(|| b"{}".to_vec()));
+        assert_eq!(store.0.changed_since(&before), [record]);
+    }
+    store.run(rename(Kind::User, "Ann", "Anna")).unwrap();
+    store.run(rename(Kind::Group, "All", "Staff")).unwrap();
+    store.run(Change::All(names.iter().map(|name| member("Staff", name, false)).collect())).unwrap();
+    store.run(member("Staff", "Anna", false)).unwrap();
+    assert!(!store.0.has_member_records());
 }

@@ -115,11 +115,7 @@ fn no_command_visits_the_other_customers() {
             let before = entries_visited();
             let next = state.apply(&command, compile).unwrap();
             let written = records::changed_records(&command, &state, &next).len();
-            let mut visited = entries_visited() - before;
-            // The record of a group holds the names of all its members.
-            if matches!(&command, Command::Account(it) if matches!(it.change, Change::SetMember { .. })) {
-                visited -= count as usize;
-            }
+            let visited = entries_visited() - before;
             state = next;
             (command, visited, written)
         }))

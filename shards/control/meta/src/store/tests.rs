@@ -161,7 +161,7 @@ fn records_of_other_formats_are_refused_untouched() {
     for older in [refusal(format - 1, BUCKET_FORMAT), refusal(format, BUCKET_FORMAT - 1)] {
         assert!(older.to_string().contains("stria migrate"), "{older}");
     }
-    for newer in [refusal(format + 1, BUCKET_FORMAT), refusal(format, BUCKET_FORMAT + 1)] {
+    for newer in [refusal(records::NEWEST_FORMAT + 1, BUCKET_FORMAT), refusal(format, BUCKET_FORMAT + 1)] {
         assert!(newer.to_string().contains("use the newer release"), "{newer}");
     }
 }
