@@ -20,7 +20,6 @@ use stria_engine::{
     backup::{RowGroup, RowsPage, ScanCursor, ScannedRow},
     tier::SegmentKey,
 };
-use stria_meta::services::METADATA_BYTES_MAX;
 
 use crate::{
     BackupError, Endpoint, KeyHolder, Manifest, Outcome, Repository, Totals, TransferOptions,
@@ -96,7 +95,7 @@ pub fn create(
     })?;
 
     // The metadata comes last, so that it has every bucket, key and tier that a row refers to.
-    let metadata: ExportedMetadata = server.call::<ExportMetadata>(&[], &())?;
+    let metadata = export_metadata(server)?;
     check_stable(&store, &metadata.store)?;
     let mut copier = new_copier();
     let mut contents = Contents { pgs: vec![None; store.pg_count.into()], ..Contents::default() };
@@ -125,20 +124,14 @@ pub fn create(
     repository.commit(&manifest)?;
     // If the repository forbids this, pruning deletes them.
     let _ = checkpoint::delete_up_to(storage, manifest.started_ms);
-    check_restorable(&manifest.id, metadata.records.len())?;
     Ok(transfer.outcome(manifest, &metadata.store))
 }
 
-/// Fails if no store would accept the metadata of the backup `id`. Its objects remain of use.
-fn check_restorable(id: &str, metadata_bytes: usize) -> Result<(), BackupError> {
-    if metadata_bytes <= METADATA_BYTES_MAX {
-        return Ok(());
-    }
-    Err(BackupError::Invalid(format!(
-        "backup {id} was written, but can be restored only bucket by bucket: its metadata has \
-         {metadata_bytes} bytes, and the limit is {METADATA_BYTES_MAX}\n\
-         hint: remove unused buckets, bucket settings, users or policies, and take it again"
-    )))
+/// Fetches the metadata. It has no size limit, because the number of accounts has none.
+fn export_metadata(server: &Endpoint) -> Result<ExportedMetadata, BackupError> {
+    let mut request = sized(ExportMetadata::request_with(&[], &()), 0);
+    request.response_bytes_max = u64::MAX;
+    Ok(server.0.fetch(&request)?.parse()?)
 }
 
 /// Fails if rows may have moved between PGs during the scan, belong to no bucket yet, or were

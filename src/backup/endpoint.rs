@@ -16,7 +16,7 @@ use crate::{
 
 /// A request may take as long as its bytes do at this rate, in addition to the usual timeout.
 const BYTES_PER_SECOND_MIN: u64 = 32 << 10;
-/// The largest response that is read into memory. Escaping makes exported metadata longer.
+/// The largest response that is read into memory, except for the exported metadata.
 const RESPONSE_BYTES_MAX: u64 = 512 << 20;
 
 /// Gives `request` the limits for about `bytes` in either direction.

@@ -6,7 +6,8 @@
 //! accounts   ACCOUNT, ACCOUNT/KIND/NAME, ACCOUNT/member/GROUP/USER
 //! cluster    node/ID, pg/NUMBER, lock/NAME, paused/0, signatures/0, version/0, policy/0,
 //!            topology/0, recovered/0, generation/0, erasure/0, primaries/0, sync/0, exceptions/0,
-//!            remote/OWNER/NAME, kms/NAME, old-keys/0, tier/CLASS, sites/0, restore/0
+//!            remote/OWNER/NAME, kms/NAME, old-keys/0, tier/CLASS, sites/0, restore/0,
+//!            restore/piece/INDEX
 //! ```
 //!
 //! A command writes only the records that it changed. Drives compare a digest of these records, so
@@ -44,6 +45,7 @@ const TIER: &str = "tier/";
 const REMOTE: &str = "remote/";
 const SITES: &str = "sites/0";
 const RESTORE: &str = "restore/0";
+const RESTORE_PIECE: &str = "restore/piece/";
 
 /// The keys and values of each table in [`Table::STATE`].
 pub(crate) type StateRecords<'r> = [Vec<(&'r str, &'r [u8])>; Table::STATE.len()];
@@ -64,7 +66,7 @@ pub(crate) fn json(table: Table, key: impl Into<String>, value: Option<&impl Ser
 
 /// The header record of `state`.
 pub(crate) fn header(state: &Snapshot) -> TableWrite {
-    let has_new_records = state.accounts.has_member_records();
+    let has_new_records = state.accounts.has_member_records() || !state.services.restore_pieces.is_empty();
     let format = if has_new_records { NEWEST_FORMAT } else { FORMAT };
     let header = StoreHeader { format, epoch: state.epoch, next_bucket_id: state.next_bucket_id };
     json(Table::Header, HEADER_KEY, Some(&header))
@@ -113,7 +115,10 @@ fn services(before: &Services, next: &Services) -> Vec<TableWrite> {
     let classes: BTreeSet<_> = before.tiers.keys().chain(next.tiers.keys()).collect();
     let changed = classes.into_iter().filter(|class| before.tiers.get(*class) != next.tiers.get(*class));
     let tiers = changed.map(|class| json(Table::Cluster, format!("{TIER}{class}"), next.tiers.get(class)));
-    remotes.chain(kms_keys).chain(old_keys).chain(tiers).chain(sites).chain(restore).collect()
+    let changed = next.restore_pieces.changes_since(&before.restore_pieces).into_iter();
+    let pieces =
+        changed.map(|piece| json(Table::Cluster, format!("{RESTORE_PIECE}{}", piece.key), piece.new));
+    remotes.chain(kms_keys).chain(old_keys).chain(tiers).chain(sites).chain(restore).chain(pieces).collect()
 }
 
 fn load_services(records: &[(&str, &[u8])]) -> Result<Services, MetaStoreError> {
@@ -123,6 +128,8 @@ fn load_services(records: &[(&str, &[u8])]) -> Result<Services, MetaStoreError> 
             services.remotes.insert(name.to_owned(), serde_json::from_slice(value)?);
         } else if let Some(name) = key.strip_prefix(KMS_KEY) {
             services.kms_keys.insert(name.to_owned(), serde_json::from_slice(value)?);
+        } else if let Some(index) = key.strip_prefix(RESTORE_PIECE) {
+            services.restore_pieces.insert(serde_json::from_str(index)?, serde_json::from_slice(value)?);
         } else if *key == RESTORE {
             services.restore = Some(serde_json::from_slice(value)?);
         } else if let Some(class) = key.strip_prefix(TIER) {

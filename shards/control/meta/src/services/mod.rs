@@ -15,7 +15,7 @@ mod tier;
 use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
-use stria_base::BucketId;
+use stria_base::{BucketId, SharedMap};
 use stria_bucket::outbox::{ChangeFeed, ScanGenerations};
 
 pub use self::kms::{KMS_KEYS_MAX, KmsChange, KmsKey, KmsKeyVersion};
@@ -26,7 +26,7 @@ pub use self::ledger::{
 pub(crate) use self::ledger_names::check_name_is_not_reserved;
 pub use self::ledger_names::{LedgerReservation, ledger_name_release, ledger_name_repairs};
 pub(crate) use self::restore::check_not_restoring;
-pub use self::restore::{METADATA_BYTES_MAX, Restore, RestoreChange, export_for_backup, exported_bucket};
+pub use self::restore::{Restore, RestoreChange, export_for_backup, exported_bucket};
 pub use self::rewrap::{
     OldKeyState, OldKeys, ROOT_KEY_NAME, RewrapChange, check_no_bucket_names_key, removal_fence_lift,
 };
@@ -108,6 +108,8 @@ pub struct Services {
     pub sites: Option<Arc<Sites>>,
     /// The restore of a backup, if one is running or has filled this store.
     pub restore: Option<Arc<Restore>>,
+    /// The staged metadata of a running restore by index. Each piece has its own record.
+    pub restore_pieces: SharedMap<usize, Arc<String>>,
 }
 
 fn remote_key(owner: &str, name: &str) -> String {
@@ -272,7 +274,11 @@ pub enum ServiceError {
 /// without sites, and not as the owner of its tiers. Returns `None` if it has none of these.
 pub(crate) fn suspended(state: &Snapshot, compile: Compile) -> Option<Snapshot> {
     let with_rules = || state.buckets.values().filter(|bucket| bucket.configs.contains_key("lifecycle"));
-    let no_services = Services { restore: state.services.restore.clone(), ..Services::default() };
+    let no_services = Services {
+        restore: state.services.restore.clone(),
+        restore_pieces: state.services.restore_pieces.clone(),
+        ..Services::default()
+    };
     if *state.services == no_services && with_rules().next().is_none() {
         return None;
     }

@@ -6,11 +6,14 @@
 //!
 //! The buckets appear only with `Finish`, so no client or background job sees a part of the rows.
 //! Until then the store refuses all other changes of its buckets, accounts and services.
+//!
+//! The metadata has no size limit here: a store has held it, and only the operator may restore.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use stria_accounts::SecretDecryptor;
+use stria_base::SharedMap;
 use stria_bucket::outbox::ChangeFeed;
 
 use super::{ServiceChange, Services};
@@ -19,9 +22,6 @@ use crate::{
     records::{self, StateRecords},
     state::{BUCKET_FORMAT, BucketRecord, Command, Compile, MetaError, Snapshot},
 };
-
-/// The largest exported metadata that a store can restore, in bytes.
-pub const METADATA_BYTES_MAX: usize = 128 << 20;
 
 /// The records of each table in [`Table::STATE`], as keys and JSON texts.
 type ExportedRecords = [Vec<(String, String)>; Table::STATE.len()];
@@ -35,7 +35,8 @@ pub struct Restore {
     pub operator_account: String,
     /// The canonical id of the original's operator.
     pub operator_id: String,
-    /// The pieces of the metadata that have arrived; `None` once the restore has finished.
+    /// `None` once the restore has finished. Format 6 has kept the pieces of the metadata here.
+    /// [`Services::restore_pieces`] follow those.
     pub staged: Option<Vec<String>>,
 }
 
@@ -78,7 +79,11 @@ impl Services {
 /// Never: all records are JSON.
 #[must_use]
 pub fn export_for_backup(state: &Snapshot) -> String {
-    let services = Arc::new(Services { restore: None, ..Services::clone(&state.services) });
+    let services = Arc::new(Services {
+        restore: None,
+        restore_pieces: SharedMap::default(),
+        ..Services::clone(&state.services)
+    });
     let exported = Snapshot { cluster: Arc::default(), locks: Arc::default(), services, ..state.clone() };
     let (mut tables, text) = (ExportedRecords::default(), |bytes| String::from_utf8(bytes).expect("JSON"));
     for write in records::all(&exported) {
@@ -140,17 +145,20 @@ pub(super) fn change_restore(
         (_, Some(restore)) => restore.clone(),
         (_, None) => return Err(MetaError::Invalid("No restore is running.")),
     };
+    let known = state.services.restore_pieces.clone();
     match (change, &mut restore.staged) {
-        (RestoreChange::Stage(index, piece), Some(staged)) if *index <= staged.len() => {
+        (RestoreChange::Stage(index, piece), Some(staged)) if *index <= staged.len() + known.len() => {
             staged.truncate(*index);
-            staged.push(piece.clone());
-            if staged.iter().map(String::len).sum::<usize>() > METADATA_BYTES_MAX {
-                return Err(MetaError::Invalid("The metadata is too large: the limit is 128 MiB."));
+            let pieces = &mut Arc::make_mut(&mut state.services).restore_pieces;
+            for (later, _) in known.seek(|other| other <= index) {
+                pieces.remove(later);
             }
+            pieces.insert(*index, Arc::new(piece.clone()));
         }
         (RestoreChange::Stage(..), _) => return Err(MetaError::Invalid("The piece is out of order.")),
         (RestoreChange::Finish, staged @ Some(_)) => {
-            let text = staged.take().unwrap_or_default().concat();
+            let mut text = staged.take().unwrap_or_default().concat();
+            text.extend(known.values().map(|piece| piece.as_str()));
             let unreadable = MetaError::Invalid("The backup's metadata is invalid, or from another release.");
             *state = with_exported(state, &text, compile).ok_or(unreadable)?;
         }
@@ -195,7 +203,7 @@ fn with_exported(state: &Snapshot, text: &str, compile: Compile) -> Option<Snaps
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::services::Remote;
+    use crate::{MetaStore, services::Remote};
 
     fn apply(state: &Snapshot, command: impl Into<Command>) -> Result<Snapshot, MetaError> {
         state.apply(&command.into(), |_, _, _, _| {})
@@ -227,6 +235,28 @@ mod tests {
         assert!(state.buckets == original.buckets && state.epoch > original.epoch);
         assert!(state.services.remote_by_id(original.epoch).unwrap().is_paused);
         assert!(apply(&state, begin("one")).is_err() && apply(&state, Command::create("c", "o")).is_ok());
+    }
+
+    #[test]
+    fn each_piece_is_written_once_and_survives_a_restart() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = || MetaStore::open(directory.path(), |_, _, _, _| {}, SecretDecryptor::default()).unwrap();
+        let text = export_for_backup(&apply(&Snapshot::default(), Command::create("b", "o")).unwrap());
+        let mut store = open();
+        store.apply(&begin("one").into()).unwrap().unwrap();
+        for (index, piece) in [&text[..1], &text[1..2], &text[2..]].into_iter().enumerate() {
+            let command = Command::from(RestoreChange::Stage(index, piece.into()));
+            let before = store.snapshot();
+            let next = store.apply(&command).unwrap().unwrap();
+            let writes = records::changed_records(&command, &before, &next);
+            let [TableWrite::Record(_, key, Some(value))] = &writes[..] else { panic!("{writes:?}") };
+            assert_eq!(*key, format!("restore/piece/{index}").into_bytes());
+            assert_eq!(*value, serde_json::to_vec(piece).unwrap());
+        }
+        drop(store);
+        open().apply(&RestoreChange::Finish.into()).unwrap().unwrap();
+        let state = open().snapshot();
+        assert!(state.buckets.contains_key("b") && state.services.restore_pieces.is_empty());
     }
 
     #[test]
