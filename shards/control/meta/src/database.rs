@@ -10,12 +10,14 @@ mod lmdb;
 mod lock;
 mod pages;
 mod reserve;
+mod state_reader;
 
 use std::{any::Any, ops::Bound, path::Path, pin::Pin};
 
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-pub(crate) use self::{lmdb::LmdbDatabase, lock::DirectoryLock};
+pub(crate) use self::{lmdb::LmdbDatabase, lock::DirectoryLock, state_reader::StateReader};
 use crate::MetaStoreError;
 
 /// Name of LMDB's data file in the metadata directory.
@@ -148,6 +150,16 @@ pub(crate) trait Database: Any + Send + Sync {
     fn lost(&self) -> Pin<Box<dyn Future<Output = MetaStoreError> + '_>> {
         Box::pin(std::future::pending())
     }
+}
+
+/// The checksum of a table is the wrapping sum of these hashes.
+fn record_hash(key: &[u8], value: &[u8]) -> u64 {
+    xxh3_64_with_seed(value, xxh3_64(key))
+}
+
+/// Combines the checksums of [`Table::STATE`] into the [`Database::digest`].
+fn state_digest(checksums: [u64; Table::STATE.len()]) -> u64 {
+    xxh3_64(checksums.map(u64::to_le_bytes).as_flattened())
 }
 
 pub(crate) fn checksums_missing() -> MetaStoreError {

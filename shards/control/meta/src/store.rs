@@ -283,22 +283,11 @@ impl MetaStore {
         Ok(())
     }
 
-    /// Verifies the store, and reads all records of the state.
-    ///
-    /// # Errors
-    /// When the store is corrupt or LMDB fails.
-    pub(crate) fn verified_state(&self) -> Result<StoredState, MetaStoreError> {
-        self.database.verify_pages()?;
-        let stored = self.database.read_state()?;
-        if !stored.has_checksums {
-            return Err(database::checksums_missing());
-        }
-        Ok(stored)
-    }
-
     #[cfg(test)]
     pub(crate) fn export(&self) -> Result<Vec<u8>, MetaStoreError> {
-        encode_state(&self.verified_state()?)
+        let mut reader = database::StateReader::new(self.database.as_ref())?;
+        while reader.read_batch(self.database.as_ref())? {}
+        encode_state(&reader.finish()?)
     }
 }
 

@@ -18,11 +18,10 @@ use std::{
 
 use heed::{AnyTls, CompactionOption, Env, EnvOpenOptions, RoTxn, RwTxn, types::Bytes};
 use stria_base::GIB;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{
     DATA_FILE, Database, DirectoryLock, StoredState, Table, TableRecord, TableScan, TableWrite,
-    checksums_missing, pages, reserve::SpaceReserve,
+    checksums_missing, pages, record_hash, reserve::SpaceReserve, state_digest,
 };
 use crate::MetaStoreError;
 
@@ -33,10 +32,6 @@ const CHECKSUMS: &str = "checksums";
 
 /// The checksum of each table, indexed by [`Table`].
 type Checksums = [u64; Table::ALL.len()];
-
-fn record_hash(key: &[u8], value: &[u8]) -> u64 {
-    xxh3_64_with_seed(value, xxh3_64(key))
-}
 
 /// Keeps child processes from inheriting LMDB's descriptor of `file`. LMDB opens it without
 /// `O_CLOEXEC`, and heed does not expose it.
@@ -255,7 +250,7 @@ impl Database for LmdbDatabase {
 
     fn digest(&self) -> Result<u64, MetaStoreError> {
         let sums = self.stored_checksums(&*self.env.read_txn()?)?.ok_or_else(checksums_missing)?;
-        Ok(xxh3_64(Table::STATE.map(|table| sums[table as usize].to_le_bytes()).as_flattened()))
+        Ok(state_digest(Table::STATE.map(|table| sums[table as usize])))
     }
 
     fn copy_to(&self, directory: &Path) -> Result<(), MetaStoreError> {

@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     Command, MetaStore, MetaStoreError, Snapshot,
-    database::Table,
+    database::{StateReader, Table},
     store::{CommandOutcome, Transaction, encode_state},
 };
 
@@ -275,8 +275,12 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
             return Ok(None);
         }
         let meta = self.snapshot_meta();
-        let stored = self.0.store.borrow().verified_state().map_err(storage_error)?;
-        let encoded = off_thread(move || encode_state(&stored)).await?.map_err(storage_error)?;
+        let database = self.0.store.borrow().database().clone();
+        let mut reader = StateReader::new(database.as_ref()).map_err(storage_error)?;
+        while reader.read_batch(database.as_ref()).map_err(storage_error)? {
+            tokio::task::yield_now().await;
+        }
+        let encoded = off_thread(move || encode_state(&reader.finish()?)).await?.map_err(storage_error)?;
         Ok(Some(RaftSnapshot { meta, snapshot: Box::new(Cursor::new(encoded)) }))
     }
 }

@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
 use crate::{
-    database::{DATA_FILE, TableRecord, TableScan},
+    database::{DATA_FILE, StateReader, TableRecord, TableScan},
     state::{BUCKET_FORMAT, BucketRecord},
 };
 
@@ -208,6 +208,27 @@ fn drives_with_the_same_state_have_the_same_digest() {
     delete(&mut leader, "a");
     delete(&mut follower, "a");
     assert_eq!((digest(&leader), leader.snapshot()), (digest(&follower), follower.snapshot()));
+}
+
+#[test]
+fn a_larger_state_is_read_in_more_calls_while_the_log_grows() {
+    let [few, many] = [2, 50].map(|count| {
+        let directory = scratch();
+        let mut store = open(directory.path()).expect("opens");
+        let commands = Vec::from_iter((0..count).map(|nth| Command::create(&format!("b{nth}"), "o")));
+        let (transaction, _) = store.evaluator().evaluate(&commands);
+        store.commit(&transaction).expect("written");
+        let database = store.database.as_ref();
+        let mut reader = StateReader::new(database).expect("readable");
+        let mut calls = 0_u8;
+        while reader.read_batch(database).expect("readable") {
+            calls += 1;
+            database.write(&[TableWrite::Record(Table::Log, vec![calls], Some(vec![7]))]).expect("written");
+        }
+        assert_eq!(reader.finish().expect("sound").tables, database.read_state().expect("sound").tables);
+        calls
+    });
+    assert!(many >= few + 3, "{few} and {many} calls");
 }
 
 #[test]
