@@ -8,6 +8,7 @@
 mod action;
 mod authorize;
 mod binding;
+mod bucket_range;
 mod budget;
 mod call;
 mod condition;
@@ -30,6 +31,7 @@ pub use self::{
     action::Action,
     authorize::ImplicitGrant,
     binding::{PrincipalIds, join_bindings, mark_as_minio, split_bindings},
+    bucket_range::BucketRange,
     budget::{Budget, STEPS_MAX},
     call::IMPORT_OBJECT,
     condition::Network,

@@ -6,7 +6,7 @@
 
 use std::borrow::Cow;
 
-use crate::{Budget, Context, Dialect, context::look_up, error::PolicyError, key::Key};
+use crate::{BucketRange, Budget, Context, Dialect, context::look_up, error::PolicyError, key::Key};
 
 // These bytes never occur in UTF-8, so neither a literal nor a substituted value contains them.
 /// Stands for any number of characters (`*`).
@@ -138,6 +138,17 @@ impl Pattern {
         };
         self.matches(text, context)
             || (text.ends_with('/') && is_literal() && self.matches(text.trim_end_matches('/'), context))
+    }
+
+    /// Returns a range with every bucket whose name matches, with or without a trailing slash.
+    pub(crate) fn bucket_range(&self, context: &dyn Context) -> Option<BucketRange> {
+        /// No bucket has a name as long as this.
+        const NAME_BYTES_MAX: usize = 256;
+        let pattern = self.substitute(NAME_BYTES_MAX, context)?;
+        let is_literal = |byte: &&u8| **byte < VARIABLE && **byte != b'/';
+        let length = pattern.iter().take(NAME_BYTES_MAX).take_while(is_literal).count();
+        let is_exact = pattern.get(length).is_none_or(|next| *next == b'/');
+        Some(BucketRange { prefix: String::from_utf8_lossy(&pattern[..length]).into_owned(), is_exact })
     }
 
     /// Compares a pattern without wildcards with a string, ignoring case.

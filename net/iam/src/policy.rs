@@ -347,6 +347,10 @@ impl Policy {
         })
     }
 
+    pub(crate) fn statements(&self) -> &[Statement] {
+        &self.statements
+    }
+
     fn all(&self) -> impl Iterator<Item = (&Statement, ())> {
         self.statements.iter().map(|statement| (statement, ()))
     }

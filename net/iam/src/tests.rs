@@ -8,6 +8,7 @@ use crate::{
     Trustee, Verdict,
 };
 
+mod bucket_range;
 mod budget;
 mod dialects;
 mod oracle;

@@ -35,7 +35,7 @@ use stria_iam::{
     Action::{
         self, CreateBucket, GetBucketLocation, ListAllMyBuckets, ListBucket, PutObject, PutObjectTagging,
     },
-    Dialect, Key, Verdict,
+    BucketRange, Dialect, Key, Verdict,
 };
 use stria_identity::Identities;
 use stria_linux::{env::PinGuard, phases::Phase};
@@ -289,13 +289,27 @@ pub fn may_list_all_buckets(request: &Request<'_>) -> Result<bool, S3Error> {
     if is_filtered { Ok(false) } else { Err(error) }
 }
 
+/// Each of these actions makes a bucket visible in ListBuckets.
+const VISIBILITY_ACTIONS: [Action; 2] = [ListBucket, GetBucketLocation];
+/// The condition keys of a listing of a bucket's top level.
+static TOP_LEVEL: [(Key, &str); 2] = [(Key::Parameter("prefix"), ""), (Key::Parameter("delimiter"), "/")];
+
+/// Returns ordered, disjoint ranges outside which [`may_see_bucket`] holds for no name.
+pub fn visible_bucket_ranges(request: &Request<'_>) -> Vec<BucketRange> {
+    let target = &Target { values: Some(&TOP_LEVEL[..]), ..Target::BUCKET };
+    let context = ConditionContext { request, bucket: None, target, has_body_values: true };
+    match request.principal().and_then(|principal| principal.permissions.as_deref()) {
+        Some(permissions) => BucketRange::allowed_by(permissions, &VISIBILITY_ACTIONS, &context),
+        None => vec![BucketRange::default()],
+    }
+}
+
 /// Returns whether the caller's own policies let it list the top level of a bucket, or ask for its
 /// location.
 pub fn may_see_bucket(request: &Request<'_>, name: &str) -> bool {
-    let top_level = [(Key::Parameter("prefix"), ""), (Key::Parameter("delimiter"), "/")];
-    [ListBucket, GetBucketLocation]
+    VISIBILITY_ACTIONS
         .into_iter()
-        .any(|action| check_account(request, action, name, Some(&top_level)).is_ok())
+        .any(|action| check_account(request, action, name, Some(&TOP_LEVEL[..])).is_ok())
 }
 
 /// Whether the operation is about the version of an object that the request's query names.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use stria_iam::Principal;
+use stria_iam::{BucketRange, Principal};
 use stria_meta::{Bucket, BucketProperty, Snapshot};
 use stria_s3::{
     region,
@@ -24,13 +24,18 @@ pub fn list_buckets(request: &Request<'_>) -> Result<Reply, Failure> {
     let page_max = wanted.max_buckets.unwrap_or(usize::MAX);
     let prefix = wanted.prefix.as_deref().unwrap_or_default();
     let token = wanted.continuation_token.as_deref().unwrap_or_default();
-    let owned = buckets_of(&snapshot, &asking.principal, prefix.max(token))
+    let sees_all = auth::may_list_all_buckets(request)?;
+    let ranges = if sees_all { vec![BucketRange::default()] } else { auth::visible_bucket_ranges(request) };
+    let candidates = ranges.iter().flat_map(|range| {
+        let first = prefix.max(token).max(range.prefix.as_str());
+        buckets_of(&snapshot, &asking.principal, first).take_while(move |bucket| range.contains(&bucket.name))
+    });
+    let owned = candidates
         .take_while(|bucket| bucket.name.starts_with(prefix))
         .filter(|bucket| bucket.name != token && request.owns(bucket))
         .filter(|bucket| {
             wanted.bucket_region.as_deref().is_none_or(|name| region::full_name(&bucket.region) == name)
         });
-    let sees_all = auth::may_list_all_buckets(request)?;
     let owned = owned.take_while(|_| !request.budget.is_exhausted());
     let visible = owned.filter(|bucket| sees_all || auth::may_see_bucket(request, &bucket.name));
     let mut buckets: Vec<_> = visible.take(page_max.saturating_add(1)).collect();
