@@ -1,14 +1,14 @@
 //! The lists of the users and groups that policies are attached to.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use serde_json::{Value, json};
-use stria_accounts::{Entity, Kind, directory};
+use stria_accounts::{Entity, Kind, builtin_arn, directory};
 
-use crate::{
-    ApiCall, ApiError, Plan, authorize::Target, ldap::is_known_as, policies::names, request::time,
-    response::Response,
-};
+use crate::{ApiCall, ApiError, Plan, authorize::Target, policies::names, request::time, response::Response};
 
 /// The maximum number of names in one response.
 const NAMES_MAX: usize = 100_000;
@@ -43,13 +43,20 @@ impl ApiCall<'_> {
             .map(|all| BTreeSet::from_iter(all.into_iter().map(normal)));
         let policies = BTreeSet::from_iter(self.all("policy")?);
         let is_everything = users.is_empty() && groups.is_empty() && policies.is_empty();
-        let named =
-            |kind| self.account.all(kind).filter_map(move |it| Some((naming.name_of(kind, it)?, &**it)));
+        let named = |kind: Kind| {
+            let candidates = match kind {
+                _ if is_everything => Vec::from_iter(self.account.all(kind)),
+                Kind::User => self.find_entities(naming, kind, &users, &policies),
+                _ => self.find_entities(naming, kind, &groups, &policies),
+            };
+            candidates.into_iter().filter_map(move |it| Some((naming.name_of(kind, it)?, &**it)))
+        };
         let holding = |kind| named(kind).filter(|(_, entity)| !entity.attached.is_empty());
         let is_wanted = |(name, user): &(String, &Entity)| {
             is_everything
                 || users.contains(name)
-                || naming == Naming::Directory && is_known_as(user, |known| users.contains(known))
+                || naming == Naming::Directory
+                    && directory::user_names(user).any(|known| users.contains(&known))
         };
         let user_rows = self.user_rows(naming, named(Kind::User).filter(is_wanted))?;
         let group_rows: Vec<Value> = holding(Kind::Group)
@@ -77,6 +84,34 @@ impl ApiCall<'_> {
             }
         }
         Ok(Response::Sealed(response).into())
+    }
+
+    /// Returns the entities that have one of the `wanted` names or one of the `policies`, by name.
+    fn find_entities(
+        &self,
+        naming: Naming,
+        kind: Kind,
+        wanted: &BTreeSet<String>,
+        policies: &BTreeSet<String>,
+    ) -> Vec<&Arc<Entity>> {
+        let account = self.account;
+        let mut found: Vec<&Arc<Entity>> = Vec::new();
+        for name in wanted {
+            match (naming, kind) {
+                (Naming::Builtin, _) => found.extend(account.entity(kind, name)),
+                (Naming::Directory, Kind::User) => found.extend(account.directory_users(name)),
+                (Naming::Directory, _) => found.extend(account.directory_group(name)),
+            }
+        }
+        for name in policies {
+            let own = account.policies.get(name).map(|policy| account.policy_arn(policy));
+            for arn in own.into_iter().chain([builtin_arn(name)]) {
+                found.extend(account.policy_holders(&arn, kind, ""));
+            }
+        }
+        found.sort_by_cached_key(|entity| entity.name.to_lowercase());
+        found.dedup_by(|next, previous| next.name == previous.name);
+        found
     }
 
     /// Describes the policies of `users`, and those of their groups.

@@ -14,17 +14,10 @@ use crate::{
     policies::{ATTACH, Association, names},
 };
 
-/// Returns whether the DN or the login name of a user from the directory is wanted.
-pub fn is_known_as(user: &Entity, is_wanted: impl Fn(&str) -> bool) -> bool {
-    let logins = user.external.iter().flat_map(|external| external.identity.values("ldap:username"));
-    logins.chain(&directory::user_dn(user)).any(|name| is_wanted(name))
-}
-
 impl ApiCall<'_> {
     /// Returns the user from the directory that has this DN or login name.
     pub fn directory_user(&self, name: &str) -> Option<&Entity> {
-        let name = directory::normalize(name);
-        let users = self.account.all(Kind::User).filter(|user| is_known_as(user, |known| known == name));
+        let users = self.account.directory_users(name);
         // A person who has left may have had the same name.
         users.min_by_key(|user| user.external.iter().any(|external| external.is_gone)).map(|user| &**user)
     }
@@ -78,11 +71,9 @@ impl ApiCall<'_> {
         let asked: Association = self.fields()?;
         let (kind, name) = asked.holder()?;
         let holder = if kind == Kind::User {
-            let name = directory::normalize(name);
             let has_any =
                 |user: &Entity| names(user).iter().any(|it| asked.policies.iter().any(|name| name == it));
-            let users =
-                self.account.all(kind).filter(|it| is_known_as(it, |known| known == name) && has_any(it));
+            let users = self.account.directory_users(name).filter(|it| has_any(it));
             // A person who has left may have had the same name.
             users.min_by_key(|user| user.external.iter().any(|external| external.is_gone))
         } else {

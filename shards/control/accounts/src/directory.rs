@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     external::External,
+    index::Relation,
     record::{Entity, Kind},
     state::Account,
 };
@@ -87,7 +88,18 @@ pub fn user_dn(user: &Entity) -> Option<String> {
     Some(normalize(user.external.as_ref()?.identity.values("ldap:user").first()?))
 }
 
+/// Returns the login names and the normalized DN of a user who has come from the directory.
+pub fn user_names(user: &Entity) -> impl Iterator<Item = String> {
+    let logins = user.external.iter().flat_map(|external| external.identity.values("ldap:username"));
+    logins.cloned().chain(user_dn(user))
+}
+
 impl Account {
+    /// Returns the users from the directory that have this DN or login name.
+    pub fn directory_users<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Arc<Entity>> + use<'a> {
+        self.linked(Relation::DirectoryName, &normalize(name), Kind::User, "")
+    }
+
     /// Returns the group that stands for the directory's group `dn`.
     #[must_use]
     pub fn directory_group(&self, dn: &str) -> Option<&Arc<Entity>> {

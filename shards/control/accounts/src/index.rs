@@ -31,6 +31,8 @@ pub(crate) enum Relation {
     UserOfGroup,
     /// From a user to a group to which it was added.
     GroupOfUser,
+    /// From a login name or a normalized DN to a user from the directory.
+    DirectoryName,
     /// From a [`key_holder`] to an access key.
     Key,
     /// Counts the entities of a kind. It has neither source nor target.
@@ -176,6 +178,7 @@ fn entity_links(kind: Kind, name: &str, entity: &Entity) -> Vec<Link> {
     if let Some(external) = &entity.external {
         links.push(link(Relation::Id(kind), &external.subject));
         links.extend(external.policies.iter().map(|policy| link(Relation::PolicyClaim, policy)));
+        links.extend(directory::user_names(entity).map(|known| link(Relation::DirectoryName, &known)));
         let of_directory = external.identity.values("ldap:groups").iter().map(|dn| directory::group_name(dn));
         let groups = external.groups.iter().map(|group| group.to_lowercase()).chain(of_directory);
         links.extend(groups.map(|group| link(Relation::UserOfGroup, &group)));

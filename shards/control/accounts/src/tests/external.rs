@@ -109,3 +109,25 @@ fn an_older_token_changes_nothing() {
     let user = store.0.account(ID).expect("it exists").external_user(&stored).expect("known");
     assert_eq!(user.external.as_deref(), Some(&stored));
 }
+
+#[test]
+fn a_user_of_the_directory_is_found_without_a_scan() {
+    let create = |nth: usize| {
+        let name = format!("u{nth}");
+        let mut external = person(&name, "");
+        external.identity.claims.insert("username".to_owned(), vec![name.clone()]);
+        external.identity.claims.insert("user".to_owned(), vec![format!("UID={name},DC=example")]);
+        Change::Create(Kind::User, Entity { external: Some(Box::new(external)), ..user(&name) })
+    };
+    let [few, many] = [3, 30].map(|count| {
+        let mut store = Store::new();
+        store.run(Change::All((0..count).map(create).collect())).expect("new");
+        let before = stria_base::shared_map::entries_visited();
+        for name in ["U1", "uid=u1, dc=example"] {
+            let found = store.0.accounts[ID].directory_users(name).map(|user| user.name.as_str());
+            assert_eq!(Vec::from_iter(found), ["u1"]);
+        }
+        stria_base::shared_map::entries_visited() - before
+    });
+    assert_eq!(few, many);
+}
