@@ -1,56 +1,138 @@
-//! Keeps the metadata in proportion to the memory budget of a small host.
+//! Keeps the metadata in proportion to the memory budget of a host, which has a copy per drive.
 //!
 //! The limits of the state machine are constants, because all replicas must refuse the same
-//! commands. They suit a budget of 1 GiB. A host with less evaluates a client's command before it
-//! proposes it, and applies lower limits. The commands in flight at one moment may exceed those.
+//! commands. A host applies its own before it proposes a client's command. That takes a second
+//! evaluation, but only near a limit. The commands in flight at one moment may exceed a limit.
 
-use stria_accounts::{ACCOUNT_BYTES_MAX, AccountError, RESERVED_BYTES};
+use stria_accounts::{AccountError, Change, RESERVED_BYTES};
 
-use crate::{Command, MetaError, Snapshot, state::Compile};
+use crate::{
+    Command, MetaError, Snapshot,
+    state::{Compile, OwnerUsage},
+};
 
-/// The IAM state of one account, that of all accounts, and the bucket settings of one account may
-/// each take one part in this many of the budget.
-const ACCOUNT_SHARE: usize = 8;
-const STORE_SHARE: usize = 2;
-const CONFIG_SHARE: usize = 16;
+/// The estimated memory of a bucket without its configurations, in bytes.
+const BUCKET_BYTES: usize = 2 << 10;
+/// The growth that one change is assumed to cause at most, in bytes. A change that causes more may
+/// cross a limit, but the next one is checked.
+const CHANGE_BYTES: usize = 4 << 20;
 
-/// Whether a host with a budget of `memory_bytes` must [`check`] this command.
-#[must_use]
-pub fn applies_to(command: &Command, memory_bytes: usize) -> bool {
-    memory_bytes / ACCOUNT_SHARE < ACCOUNT_BYTES_MAX
-        && matches!(command, Command::Account(_) | Command::CreateBucket { .. } | Command::SetConfig { .. })
+/// A host's limits on one copy of the metadata, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct MetadataLimits {
+    /// The IAM state of one account.
+    account_bytes: usize,
+    /// The bucket settings of one account.
+    config_bytes: usize,
+    /// The IAM state, buckets and bucket settings of all accounts.
+    store_bytes: usize,
 }
 
-/// Evaluates `command`, which may take long. Other refusals are left to the state machine, because
-/// `state` may be outdated.
-///
-/// # Errors
-/// If the command takes an account further above its share of `memory_bytes`.
-pub fn check(
-    state: &Snapshot,
-    command: &Command,
-    compile: Compile,
-    memory_bytes: usize,
-) -> Result<(), MetaError> {
-    let Ok(next) = state.apply_locally(command, compile) else { return Ok(()) };
-    let account_max = memory_bytes / ACCOUNT_SHARE;
-    let store_max = memory_bytes / STORE_SHARE;
-    for change in next.accounts.changed_accounts(&state.accounts) {
-        let [old, new] = [change.old, change.new].map(|it| it.map_or(0, |account| account.memory_bytes()));
-        if new > old.max(RESERVED_BYTES) && (new > account_max || next.accounts.memory_bytes() > store_max) {
-            return Err(MetaError::Account(AccountError::Limit(format!(
-                "Cannot exceed quota for the compiled size of users, keys and policies: {account_max} bytes \
-                 per account, and {store_max} in all. The server's --memory raises it."
-            ))));
+fn store_bytes(state: &Snapshot) -> usize {
+    state.accounts.memory_bytes() + state.buckets.len() * BUCKET_BYTES + state.config_bytes
+}
+
+fn owner_bytes(usage: OwnerUsage) -> usize {
+    usage.buckets * BUCKET_BYTES + usage.config_bytes
+}
+
+fn change_count(change: &Change) -> usize {
+    match change {
+        Change::All(changes) => changes.iter().map(change_count).sum(),
+        _ => 1,
+    }
+}
+
+impl MetadataLimits {
+    /// Returns limits under which the copies of all `drives` take at most `memory_bytes`.
+    #[must_use]
+    pub fn new(memory_bytes: usize, drives: usize) -> Self {
+        Self {
+            account_bytes: memory_bytes / 8,
+            config_bytes: memory_bytes / 16,
+            store_bytes: memory_bytes / drives.max(2),
         }
     }
-    for change in next.usage.changes_since(&state.usage) {
-        let [old, new] = [change.old, change.new].map(|it| it.map_or(0, |usage| usage.config_bytes));
-        if new > old.max(memory_bytes / CONFIG_SHARE) {
-            return Err(MetaError::Invalid(
-                "The bucket settings of an account may take a sixteenth of the server's --memory.",
-            ));
-        }
+
+    /// Whether `command` may cross a limit, and so needs [`Self::check`]. This is cheap.
+    #[must_use]
+    pub fn may_refuse(&self, state: &Snapshot, command: &Command) -> bool {
+        let (changes, room) = match command {
+            Command::Account(command) => {
+                let used = state.accounts.account(&command.account).map_or(0, |it| it.memory_bytes());
+                (change_count(&command.change), self.account_bytes.saturating_sub(used))
+            }
+            Command::CreateBucket { .. } | Command::SetConfig { .. } => {
+                (1, self.config_bytes.saturating_sub(state.config_bytes))
+            }
+            _ => return false,
+        };
+        changes * CHANGE_BYTES > room.min(self.store_bytes.saturating_sub(store_bytes(state)))
     }
-    Ok(())
+
+    /// Evaluates `command`, which may take long. Other refusals are left to the state machine,
+    /// because `state` may be outdated.
+    ///
+    /// # Errors
+    /// If the command takes an account or the store further above a limit.
+    pub fn check(&self, state: &Snapshot, command: &Command, compile: Compile) -> Result<(), MetaError> {
+        let Ok(next) = state.apply_locally(command, compile) else { return Ok(()) };
+        let is_store_full = store_bytes(&next) > self.store_bytes;
+        for change in next.accounts.changed_accounts(&state.accounts) {
+            let [old, new] =
+                [change.old, change.new].map(|it| it.map_or(0, |account| account.memory_bytes()));
+            if new > old.max(RESERVED_BYTES) && (new > self.account_bytes || is_store_full) {
+                return Err(MetaError::Account(AccountError::Limit(format!(
+                    "Cannot exceed quota for the compiled size of users, keys and policies: {} bytes per \
+                     account, and {} for all accounts and buckets. The server's --memory raises it.",
+                    self.account_bytes, self.store_bytes
+                ))));
+            }
+        }
+        for change in next.usage.changes_since(&state.usage) {
+            let [old, new] = [change.old, change.new].map(|it| it.copied().unwrap_or_default());
+            if new.config_bytes > old.config_bytes.max(self.config_bytes) {
+                return Err(MetaError::Invalid(
+                    "The bucket settings of an account may take a sixteenth of the server's --memory.",
+                ));
+            }
+            if is_store_full && owner_bytes(new) > owner_bytes(old).max(RESERVED_BYTES) {
+                return Err(MetaError::Invalid(
+                    "All accounts and buckets may take the server's --memory divided by its drives, and at \
+                     most half of it. Raise --memory.",
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const COMPILE: Compile = |_, _, _, _| {};
+
+    fn large_bucket(name: &str, owner: &str) -> Command {
+        let mut command = Command::create(name, owner);
+        if let Command::CreateBucket { configs, .. } = &mut command {
+            configs.insert("cors".into(), "x".repeat(1_000_000));
+        }
+        command
+    }
+
+    #[test]
+    fn copies_of_all_drives_fit_and_are_checked_only_near_the_limit() {
+        let one_drive = MetadataLimits::new(256 << 20, 1);
+        let many_drives = MetadataLimits::new(256 << 20, 24);
+        let mut state = Snapshot::default();
+        for nth in 0..12 {
+            let command = large_bucket(&format!("b{nth}"), "large");
+            assert!(!one_drive.may_refuse(&state, &command));
+            assert_eq!(many_drives.may_refuse(&state, &command), nth >= 7, "{nth}");
+            assert_eq!(many_drives.check(&state, &command, COMPILE).is_err(), nth >= 11, "{nth}");
+            state = state.apply(&command, COMPILE).unwrap();
+        }
+        assert!(many_drives.check(&state, &Command::create("c", "small"), COMPILE).is_ok());
+    }
 }

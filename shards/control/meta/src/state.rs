@@ -267,7 +267,7 @@ pub type Buckets = SharedMap<String, Arc<Bucket>>;
 /// The usage of one owner's buckets, counted against the account's limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OwnerUsage {
-    buckets: usize,
+    pub(crate) buckets: usize,
     pub(crate) config_bytes: usize,
 }
 
@@ -284,6 +284,8 @@ pub struct Snapshot {
     pub index: BucketIndex,
     /// The usage of each canonical id that owns buckets.
     pub usage: SharedMap<String, OwnerUsage>,
+    /// The size of the bucket configurations of all owners.
+    pub config_bytes: usize,
     /// The canonical id of each bucket's owner.
     pub owners: SharedMap<BucketId, Arc<str>>,
     /// The write state (open, deleting or deleted) and versioning mode of each bucket id.
@@ -490,6 +492,7 @@ impl Snapshot {
         let mut usage = self.usage_of(&bucket.owner);
         usage.buckets += 1;
         usage.config_bytes += bucket.config_bytes();
+        self.config_bytes += bucket.config_bytes();
         self.usage.insert(bucket.owner.clone(), usage);
         self.owners.insert(bucket.bucket_id(), bucket.owner.as_str().into());
         let (id, versioning) = (bucket.bucket_id(), bucket.settings.versioning);
@@ -534,6 +537,7 @@ fn release_from_owner(state: &mut Snapshot, bucket: &Bucket) {
     let mut usage = state.usage_of(&bucket.owner);
     usage.buckets -= 1;
     usage.config_bytes -= bucket.config_bytes();
+    state.config_bytes -= bucket.config_bytes();
     match usage.buckets {
         0 => state.usage.remove(&bucket.owner),
         _ => state.usage.insert(bucket.owner.clone(), usage),

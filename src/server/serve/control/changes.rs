@@ -13,7 +13,7 @@ use std::{
 
 use stria_base::PgId;
 use stria_gateway::context::cores::Cores;
-use stria_meta::{Command, Consensus, ControlError, MetaStoreError, Snapshot, memory_limit};
+use stria_meta::{Command, Consensus, ControlError, MetaStoreError, Snapshot, memory_limit::MetadataLimits};
 use stria_peer::Cancellation;
 use stria_placement::{MapChange, PgReport, SyncReport, apply_report};
 use stria_s3::config::settings::compile;
@@ -182,19 +182,18 @@ impl MetadataWriter {
         self.stopped.run(commit).await.unwrap_or(Err(ControlError::OutcomeUnknown))
     }
 
-    /// Like [`Self::commit`], unless the metadata would outgrow a budget of `memory_bytes`.
+    /// Like [`Self::commit`], unless the metadata would outgrow `limits`.
     pub async fn commit_within(
         &self,
-        memory_bytes: usize,
+        limits: MetadataLimits,
         mut command: Command,
     ) -> Result<Arc<Snapshot>, ControlError> {
         /// Keeps the evaluations from filling the pool of blocking threads.
         static EVALUATION: Mutex<()> = Mutex::const_new(());
-        if memory_limit::applies_to(&command, memory_bytes) {
+        if limits.may_refuse(&self.snapshot(), &command) {
             let _turn = EVALUATION.lock().await;
             let state = self.snapshot();
-            let check =
-                move || memory_limit::check(&state, &command, compile, memory_bytes).map(|()| command);
+            let check = move || limits.check(&state, &command, compile).map(|()| command);
             let checked = tokio::task::spawn_blocking(check).await.map_err(|_| ControlError::Unavailable)?;
             command = checked.map_err(ControlError::Refused)?;
         }

@@ -15,6 +15,7 @@ use stria_gateway::{
     context::control::{ControlRequest, ServerStats},
     telemetry::process,
 };
+use stria_meta::memory_limit::MetadataLimits;
 use tokio::{
     sync::{Semaphore, mpsc},
     task::JoinSet,
@@ -64,9 +65,9 @@ fn dispatch(
         ControlRequest::Change { command, reply } => {
             let Some(writer) = host.writer() else { return };
             let memory_bytes = host.config.process_memory_bytes as usize;
-            in_flight.spawn_local(async move {
-                drop(reply.send(writer.commit_within(memory_bytes, command).await))
-            });
+            let limits = MetadataLimits::new(memory_bytes, host.drive_count.get());
+            in_flight
+                .spawn_local(async move { drop(reply.send(writer.commit_within(limits, command).await)) });
         }
         ControlRequest::Propagate(reply) => {
             let Some(writer) = host.writer() else { return };
