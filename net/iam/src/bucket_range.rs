@@ -28,7 +28,7 @@ impl BucketRange {
     /// `actions`. The result is meaningless once the budget of `context` is exhausted.
     #[must_use]
     pub fn allowed_by(permissions: &Permissions, actions: &[Action], context: &dyn Context) -> Vec<Self> {
-        let mut patterns = Vec::new();
+        let mut patterns: Vec<&Pattern> = Vec::new();
         for (seen, statement) in permissions.granted.iter().flat_map(|policy| policy.statements()).enumerate()
         {
             let allows = statement.allows && actions.iter().any(|action| statement.actions.contains(*action));
@@ -39,9 +39,8 @@ impl BucketRange {
                 return vec![Self::default()];
             }
         }
-        let mut ranges = Vec::from_iter(
-            patterns.into_iter().filter_map(|pattern| Pattern::bucket_range(pattern, context)),
-        );
+        let mut ranges =
+            Vec::from_iter(patterns.into_iter().filter_map(|pattern| pattern.bucket_range(context)));
         // A range sorts directly before those that it includes.
         ranges.sort();
         ranges.dedup_by(|next, previous| previous.contains(&next.prefix));
