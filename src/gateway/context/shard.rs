@@ -62,7 +62,10 @@ impl ShardState {
             // If an error or a crash interrupts the purge, the next start drops the remaining rows.
             self.env.spawn(async move { drop(engine.purge(bucket).await) });
         }
-        if let Some(cluster) = self.router.cluster() {
+        // Applying a map visits all drives and PGs, but most commands leave the map as it is.
+        if let Some(cluster) = self.router.cluster()
+            && !cluster.has_map(&snapshot.cluster)
+        {
             cluster.on_map(snapshot.cluster.clone());
         }
         engine.outbox().configure(OutboxConfig {

@@ -261,6 +261,12 @@ impl<E: Env> Cluster<E> {
         shard.signals.changed.notify_all();
     }
 
+    /// Whether `map` is the very one that [`Self::on_map`] has applied last.
+    #[must_use]
+    pub fn has_map(&self, map: &Arc<ClusterMap>) -> bool {
+        Arc::ptr_eq(&self.0.shard.map(), map)
+    }
+
     /// Whether the map has recorded this incarnation, so that the shard takes part in replication.
     #[must_use]
     pub fn is_registered(&self) -> bool {
