@@ -15,7 +15,7 @@ use stria_base::PgId;
 use stria_gateway::context::cores::Cores;
 use stria_meta::{Command, Consensus, ControlError, MetaStoreError, Snapshot, memory_limit::MetadataLimits};
 use stria_peer::Cancellation;
-use stria_placement::{MapChange, PgReport, SyncReport, apply_report};
+use stria_placement::{DriveId, MapChange, PgReport, SyncReport, apply_report};
 use stria_s3::config::settings::compile;
 use tokio::{
     sync::{Mutex, watch},
@@ -27,18 +27,34 @@ use crate::{admin::RunningDrive, serve::cluster::ControlPlane, task};
 
 /// Longest time between two verifications of the stored state.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(3_600);
+/// The cores change to the snapshots of another drive when that is so far ahead.
+const SOURCE_LAG_MAX: Duration = Duration::from_millis(100);
 
 /// Gives the gateways of all cores the newest snapshot that any drive of the host has applied.
 pub(in crate::serve) struct SnapshotPublisher {
     cores: Cores,
     /// The epoch that all cores have. It is locked while they receive a newer one.
     epoch: Mutex<u64>,
+    /// The drive whose snapshots the cores follow, and the last epoch that it has published.
+    source: watch::Sender<Option<(DriveId, u64)>>,
 }
 
 impl SnapshotPublisher {
     /// Creates the publisher for cores that have started with the snapshot of `epoch`.
     pub fn new(cores: Cores, epoch: u64) -> Self {
-        Self { cores, epoch: Mutex::new(epoch) }
+        Self { cores, epoch: Mutex::new(epoch), source: watch::Sender::new(None) }
+    }
+
+    /// Like [`Self::publish`], but prefers the drive that published before. Only the snapshots of
+    /// one drive share their structure, so a change of drive makes each core compare all buckets.
+    async fn publish_from(&self, drive: DriveId, snapshot: &Arc<Snapshot>) {
+        let mut source = self.source.subscribe();
+        let turn = source.wait_for(|it| it.is_none_or(|(id, epoch)| id == drive || epoch >= snapshot.epoch));
+        drop(timeout(SOURCE_LAG_MAX, turn).await);
+        self.publish(snapshot).await;
+        if source.borrow().is_none_or(|(_, epoch)| epoch < snapshot.epoch) {
+            self.source.send_replace(Some((drive, snapshot.epoch)));
+        }
     }
 
     /// Returns once all cores have `snapshot` or a newer one.
@@ -112,7 +128,7 @@ impl MetadataWriter {
         loop {
             let snapshot = snapshots.borrow_and_update().clone();
             let epoch = snapshot.epoch;
-            self.publisher.publish(&snapshot).await;
+            self.publisher.publish_from(self.drive.shards.drive, &snapshot).await;
             self.drive
                 .shards
                 .run(move |shard| async move { shard.install_durable_snapshot(&snapshot) })
@@ -251,6 +267,22 @@ mod tests {
     use stria_meta::{LocalConsensus, MetaError};
 
     use super::*;
+
+    #[tokio::test]
+    async fn cores_follow_one_drive_until_it_lags() {
+        let publisher = SnapshotPublisher::new(Cores::new(Vec::new()), 0);
+        let publish = async |drive, epoch| {
+            publisher
+                .publish_from(DriveId(drive), &Arc::new(Snapshot { epoch, ..Snapshot::default() }))
+                .await;
+        };
+        publish(1, 1).await;
+        tokio::join!(publish(2, 2), publish(1, 2));
+        assert_eq!(*publisher.source.borrow(), Some((DriveId(1), 2)));
+        publish(2, 3).await;
+        assert_eq!(*publisher.source.borrow(), Some((DriveId(2), 3)));
+        assert_eq!(*publisher.epoch.lock().await, 3);
+    }
 
     #[tokio::test]
     async fn responses_and_rejections_wait_for_the_cores() {
