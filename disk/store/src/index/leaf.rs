@@ -41,15 +41,17 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
 /// If `bytes` does not start with a complete varint. The input always comes from this process.
 #[inline]
 pub(crate) fn take_varint(bytes: &mut &[u8]) -> u64 {
-    let (mut number, mut shift) = (0, 0);
+    let mut number = 0;
+    let mut shift = 0u32;
     loop {
         let (first, rest) = bytes.split_first().expect("a varint was written here");
         *bytes = rest;
-        number |= u64::from(first & 0x7f) << shift;
+        // An overflow check would make the compiler unroll this loop instead of inlining it.
+        number |= u64::from(first & 0x7f).wrapping_shl(shift);
         if first & 0x80 == 0 {
             return number;
         }
-        shift += 7;
+        shift = shift.wrapping_add(7);
     }
 }
 
@@ -90,6 +92,7 @@ impl Leaf {
 
     /// The entry at index `at` of the leaf: its key without the bytes that all keys of the leaf
     /// start with, and its value.
+    #[inline]
     fn entry(&self, at: usize) -> (&[u8], &[u8]) {
         let (offsets, entries) = self.parts();
         let offset = |at: usize| usize::from(u16::from_le_bytes(offsets[at]));
@@ -406,7 +409,7 @@ impl LeafMap {
             },
         };
         let range = (fence.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded);
-        let mut key = Vec::new();
+        let mut key = Vec::with_capacity(128);
         for leaf in self.leaves.range::<[u8], _>(range).map(|(_, leaf)| leaf) {
             key.clear();
             key.extend_from_slice(leaf.prefix());

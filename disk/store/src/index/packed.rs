@@ -35,6 +35,8 @@ pub struct RowView<'a> {
 enum BodyView<'a> {
     None,
     Inline(InlineRef),
+    /// An inline body on this volume, as [`pack`] wrote it. Most scans never decode it.
+    PackedInline(VolumeId, &'a [u8]),
     Extents(&'a Arc<ExtentBody>),
     /// The body is in extents, which are described by the same bytes as in a log record.
     Described(&'a [u8]),
@@ -53,6 +55,7 @@ impl RowView<'_> {
         match self.body {
             BodyView::None => BodyRef::None,
             BodyView::Inline(inline) => BodyRef::Inline(inline),
+            BodyView::PackedInline(volume, bytes) => BodyRef::Inline(unpack_inline(volume, bytes)),
             BodyView::Extents(body) => BodyRef::Extents(body.clone()),
             BodyView::Described(bytes) => {
                 BodyRef::Extents(Arc::new(ExtentBody::decode(bytes).expect("encoded by this process")))
@@ -86,6 +89,7 @@ impl RowView<'_> {
         match self.body {
             BodyView::None => 0,
             BodyView::Inline(inline) => inline.bytes.into(),
+            BodyView::PackedInline(volume, bytes) => unpack_inline(volume, bytes).bytes.into(),
             BodyView::Extents(body) => body.bytes,
             BodyView::Coded(body) => body.bytes,
             BodyView::Described(bytes) | BodyView::DescribedCoded(bytes) => {
@@ -123,7 +127,7 @@ impl Row {
 pub(crate) fn pack(row: &RowView<'_>, out: &mut Vec<u8>) {
     out.push(match row.body {
         BodyView::None => NONE,
-        BodyView::Inline(_) => INLINE,
+        BodyView::Inline(_) | BodyView::PackedInline(..) => INLINE,
         BodyView::Extents(_) | BodyView::Described(_) => EXTENTS,
         BodyView::Coded(_) | BodyView::DescribedCoded(_) => CODED,
     });
@@ -142,10 +146,22 @@ pub(crate) fn pack(row: &RowView<'_>, out: &mut Vec<u8>) {
             put_varint(out, inline.bytes.into());
             put_varint(out, inline.offset);
         }
+        BodyView::PackedInline(body_volume, bytes) => {
+            assert_eq!(body_volume, volume, "an inline body is on the volume of its record");
+            out.extend_from_slice(bytes);
+        }
         BodyView::Extents(body) => out.extend_from_slice(&body.encode()),
         BodyView::Coded(body) => out.extend_from_slice(&body.encode()),
         BodyView::Described(bytes) | BodyView::DescribedCoded(bytes) => out.extend_from_slice(bytes),
     }
+}
+
+fn unpack_inline(volume: VolumeId, mut packed: &[u8]) -> InlineRef {
+    let id = DataId(u128::from_le_bytes(*take(&mut packed)));
+    let crc = u32::from_le_bytes(*take(&mut packed));
+    let bytes = take_varint(&mut packed) as u32;
+    let offset = take_varint(&mut packed);
+    InlineRef { id, volume, bytes, crc, offset }
 }
 
 fn take<'a, const N: usize>(bytes: &mut &'a [u8]) -> &'a [u8; N] {
@@ -177,6 +193,7 @@ impl<'a> RowView<'a> {
     }
 
     /// A view of the row that [`pack`] wrote as `bytes`.
+    #[inline]
     pub(crate) fn of(mut bytes: &'a [u8]) -> Self {
         let [kind] = *take::<1>(&mut bytes);
         let hlc = Hlc(u64::from_le_bytes(*take(&mut bytes)));
@@ -184,15 +201,10 @@ impl<'a> RowView<'a> {
         let volume = VolumeId(take_varint(&mut bytes) as u16);
         let (segment, home_bytes) = (take_varint(&mut bytes) as u32, take_varint(&mut bytes) as u32);
         let meta_bytes = take_varint(&mut bytes) as usize;
-        let (meta, mut rest) = bytes.split_at(meta_bytes);
+        let (meta, rest) = bytes.split_at(meta_bytes);
         let body = match kind {
             NONE => BodyView::None,
-            INLINE => {
-                let id = DataId(u128::from_le_bytes(*take(&mut rest)));
-                let crc = u32::from_le_bytes(*take(&mut rest));
-                let (bytes, offset) = (take_varint(&mut rest) as u32, take_varint(&mut rest));
-                BodyView::Inline(InlineRef { id, volume, bytes, crc, offset })
-            }
+            INLINE => BodyView::PackedInline(volume, rest),
             CODED => BodyView::DescribedCoded(rest),
             _ => BodyView::Described(rest),
         };
