@@ -176,6 +176,7 @@ fn encode_run(run: &PartRun) -> [u8; 12] {
 
 /// Decodes the fixed-size fields at the start of a row's metadata; `None` when they are invalid.
 #[must_use]
+#[inline]
 pub fn decode_head(bytes: &[u8]) -> Option<RowHead> {
     let head = bytes.first_chunk::<HEAD_BYTES>()?;
     if head[0] != ROW_FORMAT || head[1] & !flag::KNOWN != 0 {

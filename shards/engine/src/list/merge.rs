@@ -7,14 +7,12 @@
 //! Invariant: the fetched entries in memory take at most twice the query's `bytes_max`, plus two
 //! entries for each source.
 
-use std::{
-    cmp::Reverse,
-    collections::{BinaryHeap, binary_heap::PeekMut},
-};
-
 use stria_env::{sync::join_all, yield_now};
 
-use super::{ListEntry, ListPage, ListQuery};
+use super::{
+    ListPage, ListQuery,
+    tournament::{Candidate, TournamentTree},
+};
 use crate::error::EngineError;
 
 /// The merge lets other tasks run after this many entries. Only a page whose common prefixes are in
@@ -182,16 +180,12 @@ impl PageMerger<'_> {
         }
         let shared = self.shared_key_bytes();
         let mut inputs = Vec::from_iter(self.sources.iter_mut().map(|it| (&it.page, &mut it.progress)));
-        let heads = inputs.iter().enumerate().filter_map(|(index, (page, progress))| {
-            Some(Reverse(HeapKey::new(page.entry_at(progress.offset)?, shared, index)))
-        });
-        let mut heap = BinaryHeap::from_iter(heads);
+        let heads = inputs.iter().map(|(page, progress)| page.entry_at(progress.offset));
+        let mut tree = TournamentTree::new(heads.collect(), shared);
         let mut previous = None;
-        while let Some(mut top) = heap.peek_mut() {
-            let HeapKey { abbreviation, source, .. } = top.0;
+        while let Some((Candidate { abbreviation, source }, entry)) = tree.winner() {
             let input = inputs[source].0;
             let progress = &mut *inputs[source].1;
-            let entry = input.entry_at(progress.offset).expect("the heap has this entry");
             let is_duplicate = previous.replace(abbreviation).is_none_or(|it| it == abbreviation)
                 && self.page.last().is_some_and(|last| last.position() == entry.position());
             if !is_duplicate {
@@ -203,14 +197,12 @@ impl PageMerger<'_> {
             }
             progress.offset += entry.bytes();
             progress.merged += 1;
-            match input.entry_at(progress.offset) {
-                Some(next) => *top = Reverse(HeapKey::new(next, shared, source)),
-                None if input.is_truncated => {
-                    self.page.is_truncated = self.query.is_filled_by(&self.page);
-                    return self.page.is_truncated;
-                }
-                None => drop(PeekMut::pop(top)),
+            let next = input.entry_at(progress.offset);
+            if next.is_none() && input.is_truncated {
+                self.page.is_truncated = self.query.is_filled_by(&self.page);
+                return self.page.is_truncated;
             }
+            tree.replace(source, next);
         }
         true
     }
@@ -225,24 +217,5 @@ impl PageMerger<'_> {
             false => &shared[..shared.iter().zip(key).take_while(|(a, b)| a == b).count()],
         });
         shared.map_or(0, <[u8]>::len)
-    }
-}
-
-/// The next entry of a source, in the order of the listing.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct HeapKey<'a> {
-    /// The first eight bytes in which keys can differ. They decide most comparisons.
-    abbreviation: u64,
-    key: &'a [u8],
-    rank: u128,
-    source: usize,
-}
-
-impl<'a> HeapKey<'a> {
-    #[inline]
-    fn new(entry: ListEntry<'a>, shared: usize, source: usize) -> Self {
-        let key = entry.key.get(shared..).unwrap_or_default();
-        let abbreviation = u64::from_be_bytes(std::array::from_fn(|at| key.get(at).copied().unwrap_or(0)));
-        Self { abbreviation, key, rank: entry.rank(), source }
     }
 }

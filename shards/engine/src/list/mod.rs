@@ -13,6 +13,7 @@ mod page;
 mod scan;
 #[cfg(test)]
 mod tests;
+mod tournament;
 
 use serde::{Deserialize, Serialize};
 

@@ -29,6 +29,8 @@ pub struct ListEntry<'a> {
     /// The key or common prefix.
     pub key: &'a [u8],
     details: &'a [u8],
+    /// The whole entry.
+    packed: &'a [u8],
 }
 
 impl<'a> ListEntry<'a> {
@@ -53,6 +55,7 @@ impl<'a> ListEntry<'a> {
 
     /// Returns the ACL of an upload. Other entries have only its first line, the owner.
     #[must_use]
+    #[inline]
     pub fn acl(&self) -> &'a [u8] {
         self.details.get(ACL_AT..).unwrap_or_default()
     }
@@ -88,7 +91,7 @@ impl<'a> ListEntry<'a> {
 
     #[inline]
     pub(super) fn bytes(&self) -> usize {
-        LENGTHS_BYTES + self.key.len() + self.details.len()
+        self.packed.len()
     }
 
     #[inline]
@@ -192,10 +195,12 @@ impl ListPage {
 
     #[inline]
     pub(super) fn entry_at(&self, offset: usize) -> Option<ListEntry<'_>> {
-        let (key_bytes, rest) = self.packed.get(offset..)?.split_first_chunk()?;
+        let packed = self.packed.get(offset..)?;
+        let (key_bytes, rest) = packed.split_first_chunk()?;
         let (details_bytes, rest) = rest.split_first_chunk()?;
         let (key, rest) = rest.split_at_checked(u32::from_le_bytes(*key_bytes) as usize)?;
-        Some(ListEntry { key, details: rest.get(..u32::from_le_bytes(*details_bytes) as usize)? })
+        let (details, rest) = rest.split_at_checked(u32::from_le_bytes(*details_bytes) as usize)?;
+        Some(ListEntry { key, details, packed: &packed[..packed.len() - rest.len()] })
     }
 
     #[inline]
@@ -208,8 +213,9 @@ impl ListPage {
     #[inline]
     pub(super) fn push(&mut self, entry: ListEntry<'_>) {
         let is_superseded = entry.is_latest() && self.ends_with(entry.key);
-        self.begin_entry(entry.key, entry.details.len());
-        self.packed.extend_from_slice(entry.details);
+        self.last_at = self.packed.len();
+        self.count += 1;
+        self.packed.extend_from_slice(entry.packed);
         if is_superseded {
             self.clear_latest(self.last_at);
         }
@@ -219,21 +225,24 @@ impl ListPage {
     #[inline]
     pub(super) fn push_row(&mut self, kind: ListKind, key: &[u8], row: Option<&ScannedRow<'_>>) {
         let Some(row) = row else { return self.begin_entry(key, 0) };
-        let mut fixed = [0; ACL_AT];
-        fixed[RANK_AT..STORED_AT].copy_from_slice(&row.rank.to_le_bytes());
-        fixed[HEAD_AT..].copy_from_slice(&row.meta[..HEAD_BYTES]);
-        if kind == ListKind::Versions {
-            let stored_ms = codec::decode_arrival(row.meta).map_or(row.head.modified_ms, |it| it.time_ms);
-            fixed[0] = u8::from(!self.ends_with(key));
-            fixed[STORED_AT..HEAD_AT].copy_from_slice(&stored_ms.to_le_bytes());
-        }
         let acl = match kind {
             ListKind::Uploads => codec::decode_acl(row.meta),
             ListKind::Objects | ListKind::Versions => codec::decode_owner(row.meta),
         };
+        let is_latest = kind == ListKind::Versions && !self.ends_with(key);
         self.begin_entry(key, ACL_AT + acl.len());
-        self.packed.extend_from_slice(&fixed);
-        self.packed.extend_from_slice(acl);
+        self.packed.extend_from_slice(&[0; ACL_AT]);
+        let fixed = self.packed.last_chunk_mut::<ACL_AT>().expect("it was just appended");
+        fixed[RANK_AT..STORED_AT].copy_from_slice(&row.rank.to_le_bytes());
+        fixed[HEAD_AT..].copy_from_slice(&row.meta[..HEAD_BYTES]);
+        if kind == ListKind::Versions {
+            let stored_ms = codec::decode_arrival(row.meta).map_or(row.head.modified_ms, |it| it.time_ms);
+            fixed[0] = u8::from(is_latest);
+            fixed[STORED_AT..HEAD_AT].copy_from_slice(&stored_ms.to_le_bytes());
+        }
+        if !acl.is_empty() {
+            self.packed.extend_from_slice(acl);
+        }
     }
 
     /// Marks the version at `offset` as noncurrent.
@@ -252,8 +261,8 @@ impl ListPage {
     fn begin_entry(&mut self, key: &[u8], details_bytes: usize) {
         self.last_at = self.packed.len();
         self.count += 1;
-        self.packed.extend_from_slice(&(key.len() as u32).to_le_bytes());
-        self.packed.extend_from_slice(&(details_bytes as u32).to_le_bytes());
+        let lengths = [key.len(), details_bytes].map(|bytes| (bytes as u32).to_le_bytes());
+        self.packed.extend_from_slice(lengths.as_flattened());
         self.packed.extend_from_slice(key);
     }
 }
