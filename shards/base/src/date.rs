@@ -34,7 +34,8 @@ fn to_unix(year: i16, month: i8, day: i8, (hour, minute, second): (i8, i8, i8)) 
 
 /// Writes `value` as zero-padded decimal digits. Every GET formats a date and a listing formats a
 /// thousand, so the formatters fill in fixed templates instead of interpreting a format string.
-fn put(out: &mut [u8], mut value: i16) {
+fn put(out: &mut [u8], value: i16) {
+    let mut value = value.cast_unsigned();
     for slot in out.iter_mut().rev() {
         *slot = b'0' + (value % 10) as u8;
         value /= 10;
@@ -83,6 +84,37 @@ pub fn format_iso_ms(unix_ms: u64) -> [u8; 24] {
     put(&mut out[17..19], civil.second().into());
     put(&mut out[20..23], (unix_ms % 1000) as i16);
     out
+}
+
+/// Formats times like [`format_iso_ms`], in whole seconds. The calendar is consulted only when the
+/// day changes, because neighbouring keys of a listing are often from the same day.
+#[derive(Clone, Copy, Debug)]
+pub struct IsoDateCache {
+    unix_s: u64,
+    text: [u8; 24],
+}
+
+impl Default for IsoDateCache {
+    fn default() -> Self {
+        Self { unix_s: 0, text: *b"1970-01-01T00:00:00.000Z" }
+    }
+}
+
+impl IsoDateCache {
+    /// Returns the text of `unix_s` seconds since 1970.
+    pub fn at(&mut self, unix_s: u64) -> &[u8; 24] {
+        const DAY_S: u64 = 86_400;
+        let unix_s = unix_s.min(UNIX_S_MAX);
+        if unix_s / DAY_S != self.unix_s / DAY_S {
+            self.text = format_iso_ms(unix_s * 1000);
+        } else if unix_s != self.unix_s {
+            put(&mut self.text[11..13], (unix_s % DAY_S / 3600) as i16);
+            put(&mut self.text[14..16], (unix_s % 3600 / 60) as i16);
+            put(&mut self.text[17..19], (unix_s % 60) as i16);
+        }
+        self.unix_s = unix_s;
+        &self.text
+    }
 }
 
 fn number<T: TryFrom<u32>>(digits: &[u8]) -> Option<T> {
@@ -234,6 +266,14 @@ mod tests {
     use proptest::prelude::*;
 
     const EXAMPLE: u64 = 784_111_777;
+
+    #[test]
+    fn cached_times_equal_formatted_ones() {
+        let mut cache = IsoDateCache::default();
+        for unix_s in (0..200_000).step_by(97).chain([86_399, 86_399, 5, UNIX_S_MAX - 1, UNIX_S_MAX + 9]) {
+            assert_eq!(*cache.at(unix_s), format_iso_ms(unix_s * 1000), "{unix_s}");
+        }
+    }
 
     #[test]
     fn the_three_forms_of_rfc_9110() {

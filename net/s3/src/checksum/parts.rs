@@ -107,6 +107,7 @@ impl EtagText {
     /// Makes the entity tag for an MD5 and a number of parts, which is 0 for a body put in one
     /// piece.
     #[must_use]
+    #[inline]
     pub fn new(md5: &[u8; 16], part_count: u16) -> Self {
         let mut text = Self { bytes: [b'"'; ETAG_BYTES_MAX], len: 1 + 32 };
         const_hex::encode_to_slice(md5, &mut text.bytes[1..33]).expect("an MD5 has 32 hex digits");

@@ -12,8 +12,6 @@ mod multipart;
 mod tests;
 mod versions;
 
-use stria_http::percent::{Keep, encode};
-
 use crate::checksum::{Checksum, ChecksumType};
 use crate::ops::{Operation, State};
 use crate::xml::Writer;
@@ -60,9 +58,7 @@ fn key_text(xml: &mut Writer<'_>, element: &str, key: &str, encode_url: bool) {
 
 fn key_characters(xml: &mut Writer<'_>, key: &str, encode_url: bool) {
     if encode_url {
-        let mut out = Vec::with_capacity(key.len() + 16);
-        encode(key.as_bytes(), Keep::Slash, &mut out);
-        xml.characters(&String::from_utf8_lossy(&out));
+        xml.url_encoded(key);
     } else {
         xml.characters(key);
     }

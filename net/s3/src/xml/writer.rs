@@ -3,6 +3,11 @@
 //! Invariant: text is escaped here and nowhere else; a control character leaves as a numeric
 //! reference, as S3 itself sends it. Runs on any core.
 
+use stria_http::{
+    date::IsoDateCache,
+    percent::{Keep, encode},
+};
+
 /// The XML namespace of S3's documents.
 pub const S3_NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 /// The first line of every document.
@@ -11,19 +16,20 @@ pub const DECLARATION: &[u8] = b"<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
 /// Writes an XML document into an output buffer.
 pub struct Writer<'o> {
     out: &'o mut Vec<u8>,
+    dates: IsoDateCache,
 }
 
 impl<'o> Writer<'o> {
     /// Starts an XML document at the end of `out`.
     pub fn document(out: &'o mut Vec<u8>) -> Self {
         out.extend_from_slice(DECLARATION);
-        Self { out }
+        Self::fragment(out)
     }
 
     /// Writes an XML document without its declaration: the declaration was sent before, or only a
     /// part of a document is wanted.
     pub fn fragment(out: &'o mut Vec<u8>) -> Self {
-        Self { out }
+        Self { out, dates: IsoDateCache::default() }
     }
 
     fn raw(&mut self, text: &str) {
@@ -68,6 +74,11 @@ impl<'o> Writer<'o> {
     /// Writes text inside the open element, escaped.
     pub fn characters(&mut self, text: &str) {
         escape(text, self.out);
+    }
+
+    /// Writes a key inside the open element, percent-encoded. That leaves nothing to escape.
+    pub fn url_encoded(&mut self, key: &str) {
+        encode(key.as_bytes(), Keep::Slash, self.out);
     }
 
     /// Writes markup, which is a string constant, inside the open element, without escaping it.
@@ -160,7 +171,7 @@ impl<'o> Writer<'o> {
 
     /// Writes a time inside the open element, in whole seconds as S3 shows it.
     pub fn instant(&mut self, unix_ms: u64) {
-        self.out.extend_from_slice(&stria_http::date::format_iso_ms(unix_ms / 1000 * 1000));
+        self.out.extend_from_slice(self.dates.at(unix_ms / 1000));
     }
 }
 
@@ -182,12 +193,13 @@ const SPECIAL: [bool; 256] = {
 fn escape(text: &str, out: &mut Vec<u8>) {
     use std::io::Write;
     let bytes = text.as_bytes();
-    let Some(first) = bytes.iter().position(|&byte| SPECIAL[usize::from(byte)]) else {
+    // Without an early exit, the loop has no branch for each byte.
+    if !bytes.iter().fold(false, |found, &byte| found | SPECIAL[usize::from(byte)]) {
         out.extend_from_slice(bytes);
         return;
-    };
+    }
     let mut plain = 0;
-    for (at, &byte) in bytes.iter().enumerate().skip(first) {
+    for (at, &byte) in bytes.iter().enumerate() {
         let entity: &[u8] = match byte {
             b'&' => b"&amp;",
             b'<' => b"&lt;",

@@ -137,16 +137,26 @@ impl Listing {
 
 /// Estimates the XML of an entry. Its ACL counts too, which bounds the memory of a page.
 fn xml_bytes(entry: ListEntry<'_>, encodes_url: bool) -> usize {
-    let key = entry.key.iter();
-    let escapes = match encodes_url {
-        true => {
-            2 * key
-                .filter(|byte| !byte.is_ascii_alphanumeric() && !matches!(byte, b'-'..=b'/' | b'_'))
-                .count()
-        }
-        false => 5 * key.filter(|byte| matches!(byte, b'"' | b'\'' | b'&' | b'<' | b'>' | ..b' ')).count(),
-    };
-    ENTRY_XML_BYTES + entry.key.len() + escapes + entry.acl().len()
+    let widths = if encodes_url { &const { byte_widths(true) } } else { &const { byte_widths(false) } };
+    let key_bytes =
+        entry.key.iter().fold(0usize, |sum, byte| sum.wrapping_add(widths[usize::from(*byte)].into()));
+    ENTRY_XML_BYTES + key_bytes + entry.acl().len()
+}
+
+/// Returns the length that each byte of a key takes in XML.
+const fn byte_widths(encodes_url: bool) -> [u8; 256] {
+    let mut widths = [1; 256];
+    let mut index = 0;
+    while index < widths.len() {
+        widths[index] = match index as u8 {
+            b'-'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' | b'_' => 1,
+            _ if encodes_url => 3,
+            b'"' | b'\'' | b'&' | b'<' | b'>' | ..b' ' => 6,
+            _ => 1,
+        };
+        index += 1;
+    }
+    widths
 }
 
 /// Fails a listing that has ended if resharding may have made it miss keys or see them twice.

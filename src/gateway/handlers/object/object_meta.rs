@@ -34,7 +34,10 @@ pub fn stored_class(class: StorageClass) -> Result<StoredClass, S3Error> {
 
 /// The S3 form of a storage class that the engine stores.
 pub fn wire_class(class: StoredClass) -> StorageClass {
-    StorageClass::from_name(class.name().as_bytes()).unwrap_or_default()
+    match class {
+        StoredClass::Standard => StorageClass::Standard,
+        other => StorageClass::from_name(other.name().as_bytes()).unwrap_or_default(),
+    }
 }
 
 fn stored_header(header: ContentHeader) -> Stored {
