@@ -153,8 +153,33 @@ fn an_idle_rebuild_starts_at_once_and_follows_the_speed_of_the_drives() {
 
 #[test]
 fn an_explicit_rate_caps_a_rebuild_on_fast_drives() {
-    let report = Experiment::Replace.run(Settings { rebalance_bytes_per_s: 4_000_000, ..slow_host(0) });
-    assert!((3.0..4.6).contains(&report.get("steady_mb_per_s")), "{report:?}");
+    for shards in [1, 4] {
+        let settings = Settings { cores: shards, shards, rebalance_bytes_per_s: 4_000_000, ..slow_host(0) };
+        let report = Experiment::Replace.run(settings);
+        assert!((3.0..4.6).contains(&report.get("steady_mb_per_s")), "{shards} shards: {report:?}");
+    }
+}
+
+/// A PG with more rows than its log holds, so that a new replica needs a backfill.
+fn backfilling(bytes_per_s: u64) -> Settings {
+    Settings { objects: 24_000, log_bytes: MIB, ..slow_host(bytes_per_s) }
+}
+
+#[test]
+fn one_of_four_shards_backfills_at_the_whole_rate_of_its_drive() {
+    let settings = Settings { cores: 4, shards: 4, rebalance_bytes_per_s: 500_000, ..backfilling(0) };
+    let report = Experiment::Backfill.run(settings);
+    // A row has about 56 bytes.
+    assert!((7_000.0..10_000.0).contains(&report.get("rows_per_s")), "{report:?}");
+}
+
+#[test]
+fn a_backfill_starts_at_once_and_yields_to_clients() {
+    let settings = Settings { requests: 4, request_bytes: 256 << 10, ..backfilling(5_000_000) };
+    let [idle, busy] =
+        [0, 30].map(|requests_per_s| Experiment::Backfill.run(Settings { requests_per_s, ..settings }));
+    assert!(idle.get("first_repair_s") < 1.0 && idle.get("busiest_drive_percent") > 90.0, "{idle:?}");
+    assert!(busy.get("first_repair_s") < 1.0 && busy.get("busiest_drive_percent") < 90.0, "{busy:?}");
 }
 
 /// GETs of four fragments each. With those that warm up, they read 1,200 fragments.
@@ -189,6 +214,7 @@ fn a_rebuild_yields_to_clients() {
         hosts: 4,
         drives: 2,
         objects: 200,
+        pause_rebalance: 1,
         requests_per_s: 200,
         requests: 40,
         ..slow_host(DriveModel::NVME.bytes_per_s)

@@ -40,8 +40,7 @@ pub fn target_replicas(map: &ClusterMap) -> usize {
     map.drives.values().filter(|drive| drive.is_target()).take(map.replicas()).count()
 }
 
-/// Number of concurrent backfills to one drive for PGs that have a single replica and need more,
-/// even while rebalancing is paused.
+/// Number of concurrent urgent backfills to one drive, even if the limits allow fewer.
 const URGENT_BACKFILLS: usize = 16;
 
 /// Limits on concurrent rebalancing. Failover is not limited.
@@ -270,7 +269,7 @@ pub fn plan_changes_with_hold_downs(
         let transfer_target = transfer_target(map, mapping, &target_set, primary)
             .filter(|_| mapping.transfer_target.is_some() || budget.try_start_transfer());
         let mut learners = choose_learners(map, mapping, target_set);
-        let is_urgent = mapping.acting.len() == 1 && map.replicas() > 1;
+        let is_urgent = is_backfill_urgent(map, mapping);
         if mapping.learners.is_empty() && !budget.try_start_backfill(&learners, is_urgent) {
             learners.clear();
         }
@@ -280,6 +279,15 @@ pub fn plan_changes_with_hold_downs(
         }
     }
     changes
+}
+
+/// Whether a backfill restores redundancy, and so must not wait until drives stop coming and going.
+/// A PG with a single replica does not even wait while rebalancing is paused.
+fn is_backfill_urgent(map: &ClusterMap, mapping: &PgMapping) -> bool {
+    let is_lost =
+        |drive: &Drive| !drive.is_up && matches!(drive.state, DriveState::Leaving | DriveState::Out);
+    let has_lost_replica = mapping.acting.iter().filter_map(|id| map.drives.get(id)).any(is_lost);
+    mapping.acting.len() == 1 && map.replicas() > 1 || has_lost_replica && !map.rebalance_paused
 }
 
 /// Returns a mapping with a smaller acting set, if the PG cannot commit because a replica is out of

@@ -12,9 +12,10 @@
 //! 3. Mark drives down or up, all in one change. A drive is down if it misses heartbeats, is hung,
 //!    or belongs to a host that is excluded to resolve a partial partition.
 //! 4. Record how full the drives are.
-//! 5. Remap PGs. Failover happens at once. Rebalancing waits until the set of drives that are up
-//!    has been stable for [`SupervisorConfig::rebalance_delay`]. It returns no primary to a drive
-//!    that has recently stepped down for a stall.
+//! 5. Remap PGs. Failover and the backfills that replace a dead drive start at once. Rebalancing
+//!    waits until the set of drives that are up has been stable for
+//!    [`SupervisorConfig::rebalance_delay`]. It returns no primary to a drive that has recently
+//!    stepped down for a stall.
 //! 6. Let drives that are out of sync rejoin.
 //! 7. Mark a leaving drive as removed, once it stores nothing and does not vote.
 //! 8. Mark a drive out after it has been down for [`SupervisorConfig::down_out_interval`], so that

@@ -111,6 +111,9 @@ fn execute(name: &str, options: &[String]) -> Result<(), String> {
         if settings.hosts * settings.drives < 4 || settings.shards > settings.cores {
             return Err("a cluster needs four drives, and a core for each shard of a drive".to_owned());
         }
+        if settings.pause_rebalance > 0 && !matches!(experiment, Experiment::Rebuild | Experiment::Replace) {
+            return Err("--pause-rebalance applies only to rebuild and replace".to_owned());
+        }
         if experiment == Experiment::Latency && settings.requests_per_s == 0 {
             return Err("this experiment needs --request-rate".to_owned());
         }

@@ -137,6 +137,9 @@ async fn recover(
         Some(load) => load.measure(report, "before_").await,
         None => testbed.sleep(IDLE_NS).await,
     }
+    if settings.pause_rebalance > 0 {
+        cluster.change(&MapChange::PauseRebalance(true));
+    }
     fail(testbed, victim, is_replaced).await;
     let started_ns = world.now_ns();
     let clients = async {
@@ -157,6 +160,9 @@ async fn recover(
             let ratio = p99("during") / p99("before");
             report.add(&format!("{method}_p99_ratio"), ratio);
         }
+    }
+    if settings.pause_rebalance > 0 {
+        cluster.change(&MapChange::PauseRebalance(false));
     }
     let is_restored = || testbed.pgs().all(|pg| !cluster.acting(pg).contains(&victim.0));
     testbed.wait_for("new replicas of the failed drive's PGs", &is_restored).await;

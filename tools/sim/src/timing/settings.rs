@@ -25,6 +25,8 @@ pub struct Settings {
     pub log_bytes: u64,
     /// The cluster's rebalance rate; 0 for the default.
     pub rebalance_bytes_per_s: u64,
+    /// 1 to pause rebalancing, and thus backfills, until the fragments are rebuilt.
+    pub pause_rebalance: u64,
     /// The number of objects. In a rebuild, each has a fragment on the failed drive.
     pub objects: u64,
     /// The size of those objects, except in a backfill, whose objects are empty.
@@ -60,6 +62,7 @@ impl Default for Settings {
             pgs: 64,
             log_bytes: 16 * MIB,
             rebalance_bytes_per_s: 0,
+            pause_rebalance: 0,
             objects: 1000,
             object_bytes: MIB,
             clients: 1,
@@ -94,6 +97,7 @@ impl Settings {
             Parameter { name: "pgs", value: &mut self.pgs, range: 8..=4096 },
             Parameter { name: "log-memory", value: &mut self.log_bytes, range: MIB..=ANY },
             Parameter { name: "rebalance-rate", value: &mut self.rebalance_bytes_per_s, range: 0..=ANY },
+            Parameter { name: "pause-rebalance", value: &mut self.pause_rebalance, range: 0..=1 },
             Parameter { name: "objects", value: &mut self.objects, range: 1..=ANY },
             Parameter { name: "object-size", value: &mut self.object_bytes, range: 256 << 10..=ANY },
             Parameter { name: "clients", value: &mut self.clients, range: 1..=10000 },

@@ -211,6 +211,27 @@ fn failover_is_immediate_and_rebalancing_waits_for_stable_membership() {
 }
 
 #[test]
+fn lost_replicas_are_backfilled_without_the_rebalance_delay_unless_paused() {
+    for (state, is_paused) in
+        [(DriveState::Out, false), (DriveState::Leaving, false), (DriveState::Out, true)]
+    {
+        let mut cluster = TestCluster::new(4);
+        cluster.run(20);
+        cluster.running.remove(&DriveId(2));
+        cluster.run(3);
+        assert_eq!(cluster.down_drives(), [2]);
+        for change in [MapChange::PauseRebalance(is_paused), MapChange::SetState(DriveId(2), state)] {
+            cluster.map = cluster.map.apply(&change).expect("accepted");
+        }
+        cluster.run(1);
+        for mapping in &cluster.map.pgs {
+            let is_due = mapping.acting.contains(&DriveId(2)) && !is_paused;
+            assert_eq!(mapping.learners.len(), usize::from(is_due), "{state:?}: {mapping:?}");
+        }
+    }
+}
+
+#[test]
 fn no_move_is_planned_while_rebalancing_is_paused() {
     let mut cluster = TestCluster::new(4);
     let drain = MapChange::SetState(DriveId(2), DriveState::Drained);
