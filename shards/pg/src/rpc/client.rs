@@ -182,10 +182,15 @@ impl<E: Env> PeerClient<E> {
 
     /// Disconnects a drive that did not respond to a request sent at `sent_at`, unless it has been
     /// disconnected since then. Connections to its host are closed only if the host has been silent
-    /// too, since the drive may merely be hung.
+    /// too, since the drive may merely be hung or stopped.
     pub(crate) fn disconnect_unresponsive(&self, peer: PeerShard, sent_at: Duration) {
         if self.disconnected_at.borrow().get(&peer.drive).is_none_or(|at| *at < sent_at) {
-            self.transport.0.connections.close(peer.host, |connection| connection.is_silent_since(sent_at));
+            let connections = &self.transport.0.connections;
+            // A host reports a stopped drive within one round trip. Its bulk connection may well be
+            // silent for that long, while it carries requests to the other drives.
+            if !connections.has_responded_since(peer.host, sent_at) {
+                connections.close(peer.host, |connection| connection.is_silent_since(sent_at));
+            }
             self.disconnect(peer.drive);
         }
     }

@@ -233,6 +233,13 @@ impl<E: Env> Connections<E> {
         }
     }
 
+    /// Whether the connection for messages to `host` has received anything after `time`.
+    pub(super) fn has_responded_since(&self, host: HostAddress, time: Duration) -> bool {
+        let slots = self.slots.borrow();
+        let Some(slot) = slots.get(&(host, Traffic::Messages)) else { return false };
+        slot.open_connection().is_some_and(|connection| !connection.is_silent_since(time))
+    }
+
     /// Closes the connections to `host` for which `is_dead` is true.
     pub(super) fn close(&self, host: HostAddress, is_dead: impl Fn(&Connection<E>) -> bool) {
         self.slots.borrow_mut().retain(|(to, _), slot| {

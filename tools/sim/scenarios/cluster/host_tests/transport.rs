@@ -77,6 +77,29 @@ fn connections_grow_with_hosts_and_not_with_drives() {
     }
 }
 
+/// Regression: each lease request to a stopped drive closed the bulk connection to its host, which
+/// failed the uploads to the host's other drives.
+#[test]
+fn a_stopped_drive_closes_no_connection_to_its_host() {
+    on_hosts(1, coded(3, 2), async |cluster| {
+        for gateway in all_gateways(&cluster) {
+            put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all drives are up");
+        }
+        let primary = cluster.primary(PG);
+        let is_remote = |drive: &u16| !cluster.drives_on_host(primary).contains(drive);
+        let replica = cluster.acting(PG).into_iter().find(is_remote).expect("each host has a replica");
+        let connections =
+            || cluster.transports(primary).iter().map(Transport::connection_count).sum::<usize>();
+        let mut before = connections();
+        cluster.stop(replica).await;
+        for _ in 0..300 {
+            sleep(&cluster, SECOND_NS / 100).await;
+            assert!(connections() >= before, "a connection was closed");
+            before = connections();
+        }
+    });
+}
+
 /// No map tells the gateways of the stop, so only the transport can end their requests.
 #[test]
 fn a_detached_shard_fails_its_pending_requests() {
