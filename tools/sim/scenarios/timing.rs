@@ -182,6 +182,22 @@ fn a_backfill_starts_at_once_and_yields_to_clients() {
     assert!(busy.get("first_repair_s") < 1.0 && busy.get("busiest_drive_percent") < 90.0, "{busy:?}");
 }
 
+#[test]
+fn spare_memory_lets_one_put_reach_two_gigabytes_per_second_between_zones() {
+    let settings = Settings {
+        hosts: 12,
+        drives: 1,
+        objects: 1,
+        object_bytes: 128 * MIB,
+        network: NetworkModel { round_trip_ns: 2 * MS_NS, ..NetworkModel::ETHERNET_100G },
+        ..slow_host(DriveModel::NVME.bytes_per_s)
+    };
+    for (log_bytes, mb_per_s) in [(2 * MIB, 500.0..1_500.0), (16 * MIB, 2_000.0..8_000.0)] {
+        let report = Experiment::Throughput.run(Settings { log_bytes, ..settings });
+        assert!(mb_per_s.contains(&report.get("put_mb_per_s")), "{report:?}");
+    }
+}
+
 /// GETs of four fragments each. With those that warm up, they read 1,200 fragments.
 fn reading(bytes_per_s: u64) -> Settings {
     Settings {

@@ -14,7 +14,10 @@ use std::{
 use bytes::Bytes;
 use stria_base::{DataId, PgId};
 use stria_engine::keys::{self, kind};
-use stria_env::{Env, TimeSlice};
+use stria_env::{
+    Env, TimeSlice,
+    sync::{Receiver, Sender, oneshot, race},
+};
 use stria_store::{BlockRead, BodyRef, BodyWriter, Change, ExtentBody, NewBody, StoreError};
 
 use crate::{
@@ -42,6 +45,8 @@ struct InboundFragment<E: Env> {
     length: u64,
     written_bytes: u64,
     last_piece_at: Duration,
+    /// The pieces that wait for earlier ones, by offset. Dropping an entry wakes its piece.
+    waiting: BTreeMap<u64, Sender<()>>,
 }
 
 /// The fragments of one shard.
@@ -76,6 +81,9 @@ impl<E: Env> FragmentHolder<E> {
     ) -> Result<(), PgError> {
         let WriteFragment { id, length, offset } = request;
         self.local_pg(id)?;
+        if let Some(written) = self.earlier_pieces(id, offset) {
+            race(written, self.shard.env.sleep_for(timeouts::DATA_RPC)).await;
+        }
         let (end, now) = (offset.saturating_add(piece.len() as u64), self.shard.env.now());
         let mut writer = {
             let mut inbound = self.inbound.borrow_mut();
@@ -88,6 +96,7 @@ impl<E: Env> FragmentHolder<E> {
                     length,
                     written_bytes: 0,
                     last_piece_at: now,
+                    waiting: BTreeMap::new(),
                 });
             }
             let fragment = inbound.get_mut(&id).ok_or(PgError::UnknownBody)?;
@@ -111,11 +120,27 @@ impl<E: Env> FragmentHolder<E> {
         // The entry is gone if the fragment was released during the write.
         if let (Ok(()), Some(fragment)) = (&written, self.inbound.borrow_mut().get_mut(&id)) {
             fragment.writer = Some(writer);
+            fragment.waiting.remove(&end);
             return Ok(());
         }
         self.inbound.borrow_mut().remove(&id);
         self.discard(Some(writer));
         Err(written.err().map_or(PgError::UnknownBody, PgError::Store))
+    }
+
+    /// Returns a future that ends when the pieces before `offset` are written, or the fragment is
+    /// discarded. Returns `None` if there is nothing to wait for.
+    fn earlier_pieces(&self, id: DataId, offset: u64) -> Option<Receiver<()>> {
+        let mut inbound = self.inbound.borrow_mut();
+        let fragment = inbound.get_mut(&id)?;
+        // `written_bytes` includes a piece that is being written.
+        let is_early =
+            offset > fragment.written_bytes || offset == fragment.written_bytes && fragment.writer.is_none();
+        is_early.then(|| {
+            let (sender, receiver) = oneshot();
+            fragment.waiting.insert(offset, sender);
+            receiver
+        })
     }
 
     /// Handles [`SealFragment`]. It returns once the data and the row are durable.

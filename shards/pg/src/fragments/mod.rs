@@ -32,7 +32,10 @@ use std::{
 
 use stria_base::{DataId, MIB};
 use stria_engine::layout::{Fragment, FragmentSet, PendingSet};
-use stria_env::{Env, sync::Semaphore};
+use stria_env::{
+    Env,
+    sync::{Permit, Semaphore},
+};
 use stria_placement::{DriveId, ErasureCounters, Fullness, space_of};
 use stria_store::local_pg_of;
 
@@ -90,6 +93,8 @@ pub(crate) struct FragmentClient<E: Env> {
     pub(crate) options: Cell<ErasureOptions>,
     /// Bytes for the parity and the queued cells of coded writes.
     pub(crate) write_memory: Rc<Semaphore>,
+    /// The part of `write_memory` that is never spare.
+    reserved_write_bytes: u64,
     pub(crate) counters: RefCell<ErasureCounters>,
     pub(crate) hedging: HedgePolicy,
     /// The recent rate of this shard's repairs, in bytes per second.
@@ -113,11 +118,21 @@ impl<E: Env> FragmentClient<E> {
             writer,
             options,
             write_memory: Semaphore::new(memory),
+            // Cells beyond `memory_bytes` would be copied out of their I/O buffers.
+            reserved_write_bytes: memory - (memory_bytes as u64).min(memory / 4),
             counters,
             hedging: HedgePolicy::new(memory_bytes as u64),
             repair_rate,
             refused_at,
         }
+    }
+
+    /// Takes memory for a larger window, unless other writes are using much of it.
+    fn take_spare_write_memory(&self, bytes: u64) -> Option<Permit> {
+        if self.write_memory.free() < self.reserved_write_bytes + bytes {
+            return None;
+        }
+        self.write_memory.try_take(bytes)
     }
 
     /// Whether `drive` has recently refused a fragment for lack of space.

@@ -1,4 +1,8 @@
 //! Streams the fragments of one body to their holders, and seals them.
+//!
+//! A write reserves memory for a small window of unacknowledged pieces. If its client is faster
+//! than that allows for the round trip to other hosts, the window grows into spare memory. The
+//! memory is returned with each acknowledgement, so a client that stalls holds none of it.
 
 use std::{
     cell::{Cell, RefCell},
@@ -13,8 +17,8 @@ use stria_engine::{
     layout::{Fragment, FragmentHeader, FragmentSet},
 };
 use stria_env::{
-    Env, IoBuf,
-    sync::{Either, Notify, race},
+    Env,
+    sync::{Either, Notify, Permit, race},
     wait::{self, Wait},
 };
 use stria_erasure::{Encoder, FragmentPiece, Striping};
@@ -28,20 +32,22 @@ use crate::{
     timeouts::{self, Clock},
 };
 
-/// The stream of one fragment. Its pieces are sent one at a time, by a task that runs while there
-/// are any.
+/// The most pieces in flight to a holder on another host. The window grows only while no holder has
+/// more cells than this to acknowledge.
+const PIPELINE_DEPTH: usize = 6;
+
+/// The stream of one fragment. Each piece is sent by a task of its own.
 struct FragmentStream<B> {
     fragment: Fragment,
-    /// The pieces that the holder has not acknowledged. The first is being sent.
-    queue: VecDeque<Attachment<B>>,
+    /// Whether the holder is on another host.
+    is_remote: bool,
+    unsent: VecDeque<Attachment<B>>,
+    pieces_in_flight: usize,
+    /// The bytes that are unsent or in flight.
+    queued_bytes: usize,
+    sent_bytes: u64,
     acknowledged_bytes: u64,
     checksums: BlockChecksums,
-}
-
-impl<B: IoBuf> FragmentStream<B> {
-    fn queued_bytes(&self) -> usize {
-        self.queue.iter().map(|piece| piece.len()).sum()
-    }
 }
 
 /// The streams of the fragments that one write produces. Sets of slots are bit masks.
@@ -56,6 +62,8 @@ pub(crate) struct FragmentStreams<E: Env> {
     is_enough: Box<dyn Fn(&FragmentSet) -> bool>,
     /// `None` for a slot that is not written or has failed.
     streams: RefCell<Vec<Option<FragmentStream<E::Buf>>>>,
+    /// The spare memory of each cell that is queued beyond the reserved window.
+    spare_cells: RefCell<Vec<Permit>>,
     sealed: Cell<u32>,
     /// Set if a holder has failed for lack of space.
     full: Cell<Option<StoreError>>,
@@ -73,7 +81,11 @@ impl<E: Env> FragmentStreams<E> {
     ) -> Rc<Self> {
         let stream = |fragment: Fragment| FragmentStream {
             fragment,
-            queue: VecDeque::new(),
+            is_remote: !client.view.is_on_this_host(DriveId(fragment.drive)),
+            unsent: VecDeque::new(),
+            pieces_in_flight: 0,
+            queued_bytes: 0,
+            sent_bytes: 0,
             acknowledged_bytes: 0,
             checksums: BlockChecksums::new(fragment.id, None),
         };
@@ -84,6 +96,7 @@ impl<E: Env> FragmentStreams<E> {
             is_enough: Box::new(is_enough),
             streams: RefCell::new(set.slots.iter().map(|slot| slot.map(stream)).collect()),
             set,
+            spare_cells: RefCell::default(),
             sealed: Cell::new(0),
             full: Cell::new(None),
             changed: Notify::default(),
@@ -97,7 +110,7 @@ impl<E: Env> FragmentStreams<E> {
     }
 
     /// Encodes the next bytes of the body, and [writes](Self::write) the resulting pieces. Data
-    /// pieces share the memory of `bytes`.
+    /// pieces share the memory of `bytes`. The window may grow.
     pub(crate) async fn encode(
         self: &Rc<Self>,
         encoder: &mut Encoder<Scratch<E::Buf>>,
@@ -111,7 +124,8 @@ impl<E: Env> FragmentStreams<E> {
         });
         let pieces = pieces.collect();
         drop(bytes);
-        self.write(pieces).await
+        self.enqueue(pieces);
+        self.wait_until(|| self.try_grow_window()).await
     }
 
     /// Queues each piece for the fragment of its slot, and waits until few enough bytes are queued.
@@ -123,21 +137,54 @@ impl<E: Env> FragmentStreams<E> {
         self: &Rc<Self>,
         pieces: Vec<(usize, Attachment<E::Buf>)>,
     ) -> Result<(), EngineError> {
+        self.enqueue(pieces);
+        self.wait_until(|| self.excess_cells() == 0).await
+    }
+
+    fn enqueue(self: &Rc<Self>, pieces: Vec<(usize, Attachment<E::Buf>)>) {
         for (index, mut piece) in pieces {
             let Some(stream) = &mut self.streams.borrow_mut()[index] else { continue };
             piece.add_to(&mut stream.checksums);
-            stream.queue.push_back(piece);
-            if stream.queue.len() == 1 {
-                self.client.view.env.spawn(self.clone().send_queued(index));
-            }
+            stream.queued_bytes += piece.len();
+            stream.unsent.push_back(piece);
+            self.start_sends(index, stream);
         }
-        let window_bytes = (usize::from(self.set.parity()) + 2) << self.set.cell_log2;
+    }
+
+    /// Returns the number of cells that are queued beyond the reserved window.
+    fn excess_cells(&self) -> usize {
+        let bytes: usize = self.streams.borrow().iter().flatten().map(|stream| stream.queued_bytes).sum();
+        bytes.div_ceil(1 << self.set.cell_log2).saturating_sub(usize::from(self.set.parity()) + 2)
+    }
+
+    /// Takes spare memory for the excess cells, and returns whether all of them have some.
+    fn try_grow_window(&self) -> bool {
+        let excess_cells = self.excess_cells();
+        if excess_cells == 0 {
+            return true;
+        }
+        let streams = self.streams.borrow();
+        let queued_bytes_max = PIPELINE_DEPTH << self.set.cell_log2;
+        if streams.iter().flatten().all(|stream| !stream.is_remote)
+            || streams.iter().flatten().any(|stream| stream.queued_bytes > queued_bytes_max)
+        {
+            return false;
+        }
+        let mut spare_cells = self.spare_cells.borrow_mut();
+        while spare_cells.len() < excess_cells {
+            let Some(cell) = self.client.take_spare_write_memory(1 << self.set.cell_log2) else {
+                return false;
+            };
+            spare_cells.push(cell);
+        }
+        true
+    }
+
+    async fn wait_until(&self, fits_window: impl Fn() -> bool) -> Result<(), EngineError> {
         loop {
             let changed = self.changed.notified();
             self.check_enough()?;
-            if self.streams.borrow().iter().flatten().map(FragmentStream::queued_bytes).sum::<usize>()
-                <= window_bytes
-            {
+            if fits_window() {
                 return Ok(());
             }
             let stall = self.client.view.env.sleep_for(timeouts::FRAGMENT_STALL);
@@ -217,11 +264,12 @@ impl<E: Env> FragmentStreams<E> {
     }
 
     fn drop_slowest(&self) {
-        let queued = |index: &usize| self.streams.borrow()[*index].as_ref().map(FragmentStream::queued_bytes);
+        let queued = |index: &usize| self.streams.borrow()[*index].as_ref().map(|it| it.queued_bytes);
         if let Some(index) = (0..self.set.slots.len()).max_by_key(queued)
             && (self.is_enough)(&self.set.masked(self.live_slots() & !(1 << index)))
         {
             self.fail(index, RpcError::NoResponse);
+            self.changed.notify_all();
         }
     }
 
@@ -245,21 +293,37 @@ impl<E: Env> FragmentStreams<E> {
         self.client.view.peers.call_bulk(holder, request, attachment, timeouts::DATA_RPC).await.map(drop)
     }
 
-    async fn send_queued(self: Rc<Self>, index: usize) {
-        let next_piece = || {
-            let streams = self.streams.borrow();
-            let stream = streams[index].as_ref()?;
-            Some((stream.fragment, stream.acknowledged_bytes, stream.queue.front()?.clone()))
-        };
-        while let Some((fragment, offset, piece)) = next_piece() {
-            let request = WriteFragment { id: fragment.id, length: self.fragment_bytes, offset };
-            if let Err(error) = self.call(fragment, request, piece).await {
-                self.fail(index, error);
-            } else if let Some(stream) = &mut self.streams.borrow_mut()[index] {
-                stream.acknowledged_bytes += stream.queue.pop_front().map_or(0, |piece| piece.len() as u64);
-            }
-            self.changed.notify_all();
+    fn start_sends(self: &Rc<Self>, index: usize, stream: &mut FragmentStream<E::Buf>) {
+        // The first piece creates the fragment, so no other may overtake it.
+        let depth = if stream.is_remote && stream.acknowledged_bytes > 0 { PIPELINE_DEPTH } else { 1 };
+        while stream.pieces_in_flight < depth
+            && let Some(piece) = stream.unsent.pop_front()
+        {
+            let offset = stream.sent_bytes;
+            stream.sent_bytes += piece.len() as u64;
+            stream.pieces_in_flight += 1;
+            self.client.view.env.spawn(self.clone().send_piece(index, offset, piece));
         }
+    }
+
+    async fn send_piece(self: Rc<Self>, index: usize, offset: u64, piece: Attachment<E::Buf>) {
+        let Some(fragment) = self.streams.borrow()[index].as_ref().map(|it| it.fragment) else { return };
+        let bytes = piece.len();
+        let request = WriteFragment { id: fragment.id, length: self.fragment_bytes, offset };
+        if let Err(error) = self.call(fragment, request, piece).await {
+            // Only the first piece that fails has the cause, such as a full drive.
+            while self.streams.borrow()[index].as_ref().is_some_and(|it| it.acknowledged_bytes < offset) {
+                self.changed.notified().await;
+            }
+            self.fail(index, error);
+        } else if let Some(stream) = &mut self.streams.borrow_mut()[index] {
+            stream.acknowledged_bytes += bytes as u64;
+            stream.queued_bytes -= bytes;
+            stream.pieces_in_flight -= 1;
+            self.start_sends(index, stream);
+        }
+        self.spare_cells.borrow_mut().truncate(self.excess_cells());
+        self.changed.notify_all();
     }
 
     async fn seal_slot(self: Rc<Self>, index: usize) {
@@ -267,7 +331,7 @@ impl<E: Env> FragmentStreams<E> {
             let changed = self.changed.notified();
             match &self.streams.borrow()[index] {
                 None => return,
-                Some(stream) if stream.queue.is_empty() => {
+                Some(stream) if stream.pieces_in_flight == 0 => {
                     break (stream.fragment, stream.checksums.summary());
                 }
                 Some(_) => {}

@@ -12,6 +12,7 @@ use stria_engine::layout::FragmentHeader;
 use crate::peering::{Epoch, PgSeq};
 
 /// Appends the request's attachment to a fragment. The request with `offset` 0 starts the fragment.
+/// After its response the others may be sent together, and the holder puts them in order.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct WriteFragment {
     pub(crate) id: DataId,
