@@ -5,13 +5,25 @@
 //! drive. That is safe because block checksums include the body's id, so reused extents fail
 //! verification instead of returning wrong bytes. The blocks are verified once, on the reader's
 //! core.
+//!
+//! A gateway hedges a late read with another copy, under the same [`HedgePolicy`] as for fragments.
 
-use std::{cell::RefCell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    future::pending,
+    rc::Rc,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use stria_base::PgId;
 use stria_engine::calls::{FindCopy, Pin, RequestBodyCheck};
-use stria_env::Env;
+use stria_env::{
+    Env,
+    sync::{Either, race},
+};
 use stria_placement::DriveId;
 use stria_store::{BlockRead, ExtentBody, StoreError, read_extents};
 
@@ -22,9 +34,10 @@ use crate::{
         replicated::{CHUNK_BYTES, locate_copy, other_replicas},
     },
     error::{ReplicationError, RpcError},
+    fragments::HedgePolicy,
     rpc::{CheckBody, Origin, ReadBlocks},
     shard::ClusterView,
-    timeouts,
+    timeouts::{self, Clock},
 };
 
 struct SelectedCopy<E: Env> {
@@ -46,6 +59,8 @@ pub(super) struct ReplicaSelector<E: Env> {
     selected: RefCell<Option<SelectedCopy<E>>>,
     /// The copies that have failed since the last successful read.
     failed: RefCell<BTreeSet<BodyLocation>>,
+    /// Whether the previous read lost to a hedge. If the next does too, the other copy is selected.
+    was_late: Cell<bool>,
 }
 
 impl<E: Env> ReplicaSelector<E> {
@@ -55,7 +70,15 @@ impl<E: Env> ReplicaSelector<E> {
         keys: Vec<Box<[u8]>>,
         primary_copy: Arc<ExtentBody>,
     ) -> Self {
-        Self { view, pg, keys, primary_copy, selected: RefCell::default(), failed: RefCell::default() }
+        Self {
+            view,
+            pg,
+            keys,
+            primary_copy,
+            selected: RefCell::default(),
+            failed: RefCell::default(),
+            was_late: Cell::new(false),
+        }
     }
 
     /// Reads up to `bytes` bytes at `offset`. If all copies fail, returns the last one's error.
@@ -68,7 +91,7 @@ impl<E: Env> ReplicaSelector<E> {
         let (mut timeout, mut has_timed_out) = (timeouts::REPLICA_READ, false);
         loop {
             let body = self.body_on_selected_replica(pg_client).await;
-            let error = match self.read_copy(pg_client, &body, offset, bytes, timeout).await {
+            let error = match self.read_hedged(pg_client, &body, offset, bytes, timeout).await {
                 Ok(bytes) => {
                     // Forget earlier failures. They may be transient, so those copies are worth
                     // retrying if this one fails later.
@@ -105,6 +128,64 @@ impl<E: Env> ReplicaSelector<E> {
                 None => return Err(error),
             }
         }
+    }
+
+    /// Reads from the copy `body`, or from another if that is faster. Errors are those of `body`.
+    async fn read_hedged(
+        &self,
+        pg_client: &PgClient<E>,
+        body: &Arc<ExtentBody>,
+        offset: u64,
+        bytes: u64,
+        timeout: Duration,
+    ) -> Result<Bytes, ReplicationError> {
+        let env = &self.view.env;
+        let policy = &pg_client.client().expect("only a cluster has replicas").fragments.hedging;
+        let started = env.now();
+        policy.earn(1);
+        let hedge = async {
+            // The pacing of a shard's conversions must see the latency of the drives.
+            if matches!(self.view.origin, Origin::Gateway(_)) {
+                env.sleep_for(policy.delay(bytes)).await;
+                if let Some(piece) = Box::pin(self.hedge(pg_client, policy, body, offset, bytes)).await {
+                    return piece;
+                }
+            }
+            pending::<Bytes>().await
+        };
+        let piece = match race(self.read_copy(pg_client, body, offset, bytes, timeout), hedge).await {
+            Either::First(read) => {
+                self.was_late.set(false);
+                read?
+            }
+            Either::Second(piece) => piece,
+        };
+        policy.record_latency(bytes, env.now().saturating_sub(started));
+        Ok(piece)
+    }
+
+    /// Reads from another copy than `late`, if the budget allows it.
+    async fn hedge(
+        &self,
+        pg_client: &PgClient<E>,
+        policy: &HedgePolicy,
+        late: &ExtentBody,
+        offset: u64,
+        bytes: u64,
+    ) -> Option<Bytes> {
+        let others = other_replicas(&self.view, self.pg).into_iter();
+        let healthy = others.filter(|drive| drive.0 != late.drive && self.view.is_healthy(*drive));
+        let drive = healthy.min_by_key(|drive| !self.view.is_on_this_host(*drive))?;
+        let _memory = policy.try_hedge(1, bytes.min(CHUNK_BYTES).max(late.block_bytes()))?;
+        let copy = self.copy_on(drive).await?;
+        let piece =
+            self.read_copy(pg_client, &copy.body, offset, bytes, timeouts::REPLICA_READ).await.ok()?;
+        policy.record_win(1);
+        if self.was_late.replace(true) {
+            self.was_late.set(false);
+            self.selected.replace(Some(copy));
+        }
+        Some(piece)
     }
 
     /// Asks the shard that owns an unreadable copy to verify and repair it. If the request is lost,

@@ -1,4 +1,4 @@
-//! Decides when a read of a fragment is late, and how many extra reads may replace late ones.
+//! Decides when a read of a fragment or replica is late, and how many extra reads may be sent.
 //!
 //! A read is late after a multiple of the median latency of reads of its size. One slow drive does
 //! not move the median, as it would a high percentile, but an overloaded cluster does.
@@ -30,7 +30,7 @@ const CREDIT_MAX: usize = 16 * LOST_COST;
 /// The least memory for extra reads, in bytes: eight cells, from which one of 8+4 is decoded.
 const MEMORY_BYTES_MIN: u64 = 2 * MIB;
 
-/// The observed latency of fragment reads, and the budget for hedging them.
+/// The observed latency of reads, and the budget for hedging them.
 pub(crate) struct HedgePolicy {
     medians: [Cell<Duration>; CLASS_BYTES.len() + 1],
     credit: Cell<usize>,
@@ -40,7 +40,7 @@ pub(crate) struct HedgePolicy {
 }
 
 impl HedgePolicy {
-    pub(super) fn new(memory_bytes: u64) -> Self {
+    pub(crate) fn new(memory_bytes: u64) -> Self {
         Self {
             medians: std::array::from_fn(|_| Cell::new(INITIAL_MEDIAN)),
             credit: Cell::new(CREDIT_MAX / 2),
@@ -55,12 +55,12 @@ impl HedgePolicy {
     }
 
     /// Returns the time after which a read of `bytes` is late.
-    pub(super) fn delay(&self, bytes: u64) -> Duration {
+    pub(crate) fn delay(&self, bytes: u64) -> Duration {
         (self.median(bytes).get() * MEDIANS_UNTIL_LATE).max(DELAY_MIN)
     }
 
     /// Moves the estimate one step towards `latency`. It settles at the median.
-    pub(super) fn record_latency(&self, bytes: u64, latency: Duration) {
+    pub(crate) fn record_latency(&self, bytes: u64, latency: Duration) {
         self.median(bytes).update(|median| {
             let step = median / MEDIAN_STEPS + Duration::from_micros(1);
             latency.clamp(median.saturating_sub(step), median + step)
@@ -68,13 +68,13 @@ impl HedgePolicy {
     }
 
     /// Adds to the budget. An ordinary read is worth one credit.
-    pub(super) fn earn(&self, credits: usize) {
+    pub(crate) fn earn(&self, credits: usize) {
         self.credit.update(|credit| (credit + credits).min(CREDIT_MAX));
     }
 
     /// Charges for `reads` extra reads of `bytes` each, and returns their memory. Returns `None` if
     /// the budget does not allow them.
-    pub(super) fn try_hedge(&self, reads: usize, bytes: u64) -> Option<Permit> {
+    pub(crate) fn try_hedge(&self, reads: usize, bytes: u64) -> Option<Permit> {
         let left = self.credit.get().checked_sub(reads * LOST_COST)?;
         let memory = self.memory.try_take(reads as u64 * bytes)?;
         self.credit.set(left);
@@ -83,7 +83,7 @@ impl HedgePolicy {
     }
 
     /// Records that `reads` extra reads have finished before the late ones.
-    pub(super) fn record_win(&self, reads: usize) {
+    pub(crate) fn record_win(&self, reads: usize) {
         self.earn(reads * (LOST_COST - WON_COST));
     }
 

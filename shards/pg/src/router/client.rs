@@ -168,7 +168,7 @@ impl<E: Env> PgClient<E> {
         self.client().map(|client| client.monitor.unreachable_drives()).unwrap_or_default()
     }
 
-    /// Returns the number of fragments that this handle has read because others were late.
+    /// Returns the number of extra reads that this handle has sent because others were late.
     #[must_use]
     pub fn hedged_reads(&self) -> u64 {
         self.client().map_or(0, |client| client.fragments.hedging.hedged_reads())

@@ -63,7 +63,7 @@ const METRICS: &[Metric] = &[
     ("stria_cache_misses_total", "Object data cache misses.", Counter, |r| r.cache.2 as f64),
     (
         "stria_erasure_hedged_reads_total",
-        "Extra reads of fragments that were sent because others were late.",
+        "Extra reads of fragments or replicas that were sent because others were late.",
         Counter,
         |r| r.hedged_reads as f64,
     ),

@@ -158,6 +158,24 @@ fn a_hung_drive_keeps_few_of_the_buffers_that_are_sent_to_it() {
     }
 }
 
+#[test]
+fn a_replicated_read_is_hedged_twice_and_then_avoids_the_late_drive() {
+    // With this seed the index stays in memory, so lookups do not need the drive.
+    on_hosts(2, replicated(1, 3), async |cluster| {
+        cluster.reports_flush_latency.set(false);
+        let gateway = gateway(&cluster, 1);
+        put(&gateway, KEY, 1, 16 * CHUNK_BYTES).await.expect("all drives are up");
+        sleep(&cluster, SECOND_NS).await;
+        for (is_hung, hedged_reads) in [(false, 0), (true, 2)] {
+            cluster.set_hung(cluster.primary(PG), is_hung);
+            let started_ns = cluster.world.now_ns();
+            assert_eq!(get(&gateway, KEY).await.expect("two replicas work"), 1);
+            assert!(cluster.world.now_ns() - started_ns < SECOND_NS, "the read has waited for its timeout");
+            assert_eq!(gateway.hedged_reads(), hedged_reads);
+        }
+    });
+}
+
 /// Regression: each shard of the drive filled its own budget with the buffers of one gateway.
 #[test]
 fn all_shards_of_a_hung_drive_together_keep_few_buffers_of_one_gateway() {
