@@ -44,7 +44,7 @@ pub(super) struct Consumer {
 
 impl Consumer {
     /// Whether the consumer takes at most a second for `bytes`. A new one is assumed to be fast.
-    fn keeps_up_with(&self, bytes: u64) -> bool {
+    pub(super) fn keeps_up_with(&self, bytes: u64) -> bool {
         let elapsed_ms = (self.state.env.runtime().now_ns() - self.started_ns) / 1_000_000;
         bytes * elapsed_ms <= self.consumed_bytes.max(PAGE_BYTES) * 1_000
     }

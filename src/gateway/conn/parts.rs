@@ -179,6 +179,17 @@ impl PartPrefetcher {
         }
     }
 
+    /// Starts the requests for the next parts in a tier, up to the offset `until`.
+    pub(super) fn prefetch_from_tier(&mut self, consumer: &Consumer, until: u64) {
+        for part in &mut self.upcoming {
+            part.collect();
+            let Some(OpenPart::Tiered(body)) = &mut part.opened else { return };
+            if !body.prefetch(consumer, part.start..self.object.range.end, until) {
+                return;
+            }
+        }
+    }
+
     /// Starts to read the first span of the next part, if that is open.
     pub(super) fn read_ahead(&mut self, consumer: &Consumer) {
         let Some(next) = self.upcoming.front_mut() else { return };

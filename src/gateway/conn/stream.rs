@@ -18,7 +18,7 @@ use stria_qos::{ConnBudget, MemoryReservation};
 use super::{
     body_reader::{BodyReader, Consumer},
     parts::{MultipartRange, OpenPart, PartPrefetcher},
-    tiered_body::TieredBody,
+    tiered_body::{TieredBody, prefetch_distance},
 };
 use crate::context::CoreState;
 
@@ -163,8 +163,16 @@ impl ObjectStream {
         Ok(Some(piece))
     }
 
-    /// Continues the read-ahead into the next parts.
+    /// Continues the read-ahead into the next frames and parts.
     fn prefetch(&mut self) {
+        if let Some(body) = &mut self.tiered {
+            let until = self.at + prefetch_distance(&self.consumer);
+            if body.prefetch(&self.consumer, self.source_end..self.end, until)
+                && let Some(parts) = &mut self.parts
+            {
+                parts.prefetch_from_tier(&self.consumer, until);
+            }
+        }
         let Some(parts) = &mut self.parts else { return };
         parts.open_ahead(&self.consumer, self.at);
         if matches!(&self.source, Source::Stored(reader) if reader.has_requested_all()) {

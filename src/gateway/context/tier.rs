@@ -10,8 +10,12 @@ use stria_engine::{
     object::StorageClass,
     tier::{SegmentKey, TierPointer},
 };
-use stria_env::Env;
+use stria_env::{
+    Env,
+    sync::{Receiver, oneshot},
+};
 use stria_meta::services::Tier;
+use stria_qos::MemoryReservation;
 use stria_remote::{HttpRequest, RemoteError, RemoteErrorKind};
 use stria_services::{frames::decode_frames, scrub::FrameBatch};
 
@@ -167,6 +171,14 @@ pub async fn offload<T: Send + 'static>(
     Remotes(state).run(working).await
 }
 
+/// Frames that a task of its own fetches before they are read.
+struct FramePrefetch {
+    frames: Range<usize>,
+    contents: Receiver<Result<Vec<Bytes>, EngineError>>,
+    /// Shared with the task, which continues if the client disconnects.
+    memory: Rc<MemoryReservation>,
+}
+
 /// Reads the frames of one tiered body in ascending order. Each is verified before it is returned.
 pub struct TierReader {
     state: Rc<CoreState>,
@@ -174,6 +186,10 @@ pub struct TierReader {
     pointer: Arc<TierPointer>,
     /// The frames that were fetched ahead, with their indexes.
     fetched: VecDeque<(usize, Bytes)>,
+    /// The memory of `fetched`, if those frames were prefetched.
+    fetched_memory: Option<Rc<MemoryReservation>>,
+    /// The requests for the frames after `fetched`, in order and without gaps.
+    prefetches: VecDeque<FramePrefetch>,
     uses_cache: bool,
 }
 
@@ -181,11 +197,17 @@ impl TierReader {
     /// Starts reading a body of `bucket`.
     #[must_use]
     pub fn new(state: &Rc<CoreState>, bucket: BucketId, pointer: &TierPointer) -> Self {
+        Self::of_shared_pointer(state, bucket, Arc::new(pointer.clone()))
+    }
+
+    fn of_shared_pointer(state: &Rc<CoreState>, bucket: BucketId, pointer: Arc<TierPointer>) -> Self {
         Self {
             state: state.clone(),
             bucket,
-            pointer: Arc::new(pointer.clone()),
+            pointer,
             fetched: VecDeque::new(),
+            fetched_memory: None,
+            prefetches: VecDeque::new(),
             uses_cache: true,
         }
     }
@@ -202,19 +224,62 @@ impl TierReader {
         &self.pointer
     }
 
+    /// Frees the frames before `index`.
+    pub(crate) fn skip_to(&mut self, index: usize) {
+        self.fetched.retain(|(of, _)| *of >= index);
+        self.prefetches.retain(|prefetch| prefetch.frames.end > index);
+        if self.fetched.is_empty() {
+            drop(self.fetched_memory.take());
+        }
+    }
+
+    /// Returns the index after the last unread frame that has been requested, or else 0.
+    pub(crate) fn requested_end(&self) -> usize {
+        let fetched_end = self.fetched.back().map_or(0, |(index, _)| index + 1);
+        self.prefetches.back().map_or(fetched_end, |prefetch| prefetch.frames.end)
+    }
+
+    pub(crate) fn is_cached(&self, index: usize) -> bool {
+        self.state.cache.borrow().contains_page(self.cache_id(index))
+    }
+
+    /// Starts a request for `frames`, which must follow those that are read or requested.
+    pub(crate) fn prefetch(&mut self, frames: Range<usize>, memory: MemoryReservation) {
+        let memory = Rc::new(memory);
+        let (sender, contents) = oneshot();
+        self.prefetches.push_back(FramePrefetch { frames: frames.clone(), contents, memory: memory.clone() });
+        let reader = Self::of_shared_pointer(&self.state, self.bucket, self.pointer.clone());
+        self.state.env.spawn(async move {
+            sender.send(reader.fetch(frames).await);
+            drop(memory);
+        });
+    }
+
     /// Returns the content of the first of `frames`. If that takes a request, it fetches the others
     /// too.
     ///
     /// # Errors
     /// `TierUnavailable` or `TierCorrupt`.
     pub async fn read(&mut self, frames: Range<usize>) -> Result<Bytes, EngineError> {
-        let (index, cache) = (frames.start, &self.state.cache);
+        let index = frames.start;
+        self.skip_to(index);
+        let cache = &self.state.cache;
         let id = self.cache_id(index);
-        self.fetched.retain(|(of, _)| *of >= index);
         if self.uses_cache
             && let Some(content) = cache.borrow_mut().page(id)
         {
             return Ok(content);
+        }
+        if self.fetched.is_empty()
+            && let Some(prefetch) = self.prefetches.pop_front()
+        {
+            let contents = match prefetch.contents.await {
+                Some(Ok(contents)) => contents,
+                // The cause of an error may be gone by now.
+                _ => self.fetch(prefetch.frames.clone()).await?,
+            };
+            self.fetched = prefetch.frames.zip(contents).filter(|(of, _)| *of >= index).collect();
+            self.fetched_memory = Some(prefetch.memory);
         }
         if self.fetched.front().is_none_or(|(of, _)| *of != index) {
             let frames = index..frames.end.min(self.pointer.frames.len());

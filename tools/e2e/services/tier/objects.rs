@@ -113,6 +113,23 @@ fn a_copy_onto_itself_stays_in_the_tier_unless_its_class_changes() {
     store.ok(get("/hot/k")).expect_body(&content);
 }
 
+/// With this much memory, the frames after the first request and the second part are prefetched.
+#[test]
+fn prefetched_frames_and_parts_are_returned_in_order() {
+    let (store, port, _tier) = start(&["--memory", "4G"], &["STANDARD_IA"]);
+    let content = text(13 * MIB + 1, 1);
+    store.ok(in_class("STANDARD_IA", put("/hot/whole", content.clone())));
+    let create = post("/hot/parts?uploads", "").with("x-amz-server-side-encryption", "AES256");
+    let parts = store.upload_in_parts(in_class("STANDARD_IA", create));
+    port.run_pass("hot");
+    wait_for("the transitions", || (port.tiered("objects") == 2).then_some(()));
+    // In the second round, some frames are cached.
+    for _ in 0..2 {
+        port.expect_content("/hot/whole", &content);
+        port.expect_content("/hot/parts", &parts);
+    }
+}
+
 #[test]
 fn archived_object_is_readable_only_while_it_is_restored() {
     let (store, port, mut tier) = start(&["--lifecycle-day-seconds", "1"], &["GLACIER"]);
