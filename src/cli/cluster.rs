@@ -389,7 +389,7 @@ pub fn render_locks(locks: &[LockStatus]) -> String {
 mod tests {
     use expect_test::expect;
     use stria_api::summary::summarize;
-    use stria_placement::{ClusterMap, Drive, DriveName, MapChange, initial_mappings};
+    use stria_placement::{BackfillStats, ClusterMap, Drive, DriveName, MapChange, initial_mappings};
     use stria_supervisor::DriveStats;
 
     use super::*;
@@ -410,6 +410,27 @@ mod tests {
         };
         let map = ClusterMap { drives: (1..=3).map(drive).collect(), ..ClusterMap::default() };
         map.apply(&MapChange::SetMappings(initial_mappings(&map, 60))).expect("accepted")
+    }
+
+    #[test]
+    fn the_status_shows_the_progress_of_all_backfills_and_the_time_of_the_slowest() {
+        let status_after_a_minute = |rows_done: &[u64]| {
+            let of_drive = |rows_done: &u64| DriveStats {
+                backfill: BackfillStats::new(1_000, *rows_done, std::time::Duration::from_secs(60)),
+                ..DriveStats::default()
+            };
+            let stats = (1..).map(DriveId).zip(rows_done.iter().map(of_drive)).collect();
+            summarize(&three_drives(), &stats, None)
+        };
+        assert_eq!(render_backfills(&status_after_a_minute(&[])), "");
+        assert_eq!(
+            render_backfills(&status_after_a_minute(&[0])),
+            "backfill: the running copies of PGs are 0 % done\n"
+        );
+        assert_eq!(
+            render_backfills(&ClusterStatus { pgs_misplaced: 7, ..status_after_a_minute(&[200, 600]) }),
+            "backfill: the running copies of PGs are 40 % done, with about 4m left; 7 PGs to move in all\n"
+        );
     }
 
     #[test]
