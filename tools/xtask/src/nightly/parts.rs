@@ -183,6 +183,12 @@ pub const PARTS: &[Part] = &[
         work: Work::Alone(|_| load_test("timing-model", &[])),
         ..SERVER
     },
+    Part {
+        name: "replication to a distant endpoint",
+        seconds: 120,
+        work: Work::Alone(|_| load_test("services", &["--only", "distance"])),
+        ..SERVER
+    },
     Part { name: "64 cores and 24 drives", work: Work::Alone(|_| load_test("large-host", &[])), ..SERVER },
     Part {
         name: "erasure coding on twelve drives",
