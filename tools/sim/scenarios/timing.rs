@@ -162,15 +162,19 @@ fn an_explicit_rate_caps_a_rebuild_on_fast_drives() {
 
 /// A PG with more rows than its log holds, so that a new replica needs a backfill.
 fn backfilling(bytes_per_s: u64) -> Settings {
-    Settings { objects: 24_000, log_bytes: MIB, ..slow_host(bytes_per_s) }
+    Settings { objects: 16_000, log_bytes: MIB, ..slow_host(bytes_per_s) }
 }
 
 #[test]
 fn one_of_four_shards_backfills_at_the_whole_rate_of_its_drive() {
-    let settings = Settings { cores: 4, shards: 4, rebalance_bytes_per_s: 500_000, ..backfilling(0) };
-    let report = Experiment::Backfill.run(settings);
-    // A row has about 56 bytes.
-    assert!((7_000.0..10_000.0).contains(&report.get("rows_per_s")), "{report:?}");
+    let settings =
+        Settings { cores: 4, shards: 4, objects: 5_000, rebalance_bytes_per_s: 500_000, ..backfilling(0) };
+    // The seed decides whether the backfill begins before its drive has the new map.
+    for seed in 1..=3 {
+        let report = Experiment::Backfill.run(Settings { seed, ..settings });
+        // A row has about 56 bytes.
+        assert!((7_000.0..10_000.0).contains(&report.get("rows_per_s")), "seed {seed}: {report:?}");
+    }
 }
 
 #[test]
@@ -178,8 +182,8 @@ fn a_backfill_starts_at_once_and_yields_to_clients() {
     let settings = Settings { requests: 4, request_bytes: 256 << 10, ..backfilling(5_000_000) };
     let [idle, busy] =
         [0, 30].map(|requests_per_s| Experiment::Backfill.run(Settings { requests_per_s, ..settings }));
-    assert!(idle.get("first_repair_s") < 1.0 && idle.get("busiest_drive_percent") > 90.0, "{idle:?}");
-    assert!(busy.get("first_repair_s") < 1.0 && busy.get("busiest_drive_percent") < 90.0, "{busy:?}");
+    assert!(idle.get("first_repair_s") < 1.0 && idle.get("rows_per_s") > 20_000.0, "{idle:?}");
+    assert!(busy.get("first_repair_s") < 1.0 && busy.get("rows_per_s") < 18_000.0, "{busy:?}");
 }
 
 #[test]

@@ -504,6 +504,8 @@ impl<E: Env> Backfiller<E> {
     fn is_paced(&self, pg: PgId) -> bool {
         let mapping = self.shard.replica(pg).mapping().clone();
         let is_urgent = mapping.acting.len() == 1 && stria_placement::min_replicas(&self.shard.map()) == 2;
-        !is_urgent && mapping.learners.contains(&self.shard.drive())
+        let drive = self.shard.drive();
+        // The primary may get the map that makes this drive a learner before the drive does.
+        !is_urgent && (mapping.learners.contains(&drive) || !mapping.acting.contains(&drive))
     }
 }
