@@ -20,6 +20,7 @@ fn round_trip<T: Serialize + DeserializeOwned>(json: &str) -> T {
 fn map_changes_keep_their_stored_names() {
     for json in [
         &format!(r#"{{"RegisterNode":[2,{DRIVE}]}}"#),
+        &format!(r#"{{"RegisterDrives":[[2,{DRIVE}]]}}"#),
         r#"{"SetLiveness":{"node":2,"incarnation":5,"is_up":true}}"#,
         r#"{"Shutdown":{"node":2,"incarnation":5}}"#,
         r#"{"SetLivenessOfNodes":[{"node":2,"incarnation":5,"is_up":true}]}"#,

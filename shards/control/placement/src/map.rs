@@ -16,7 +16,8 @@ pub use self::drive::{
     drives_without_root_key,
 };
 use self::incarnation::{
-    drive_with_incarnation, register_drive, replace_drive, running_drive, set_liveness, stop_drive,
+    drive_with_incarnation, register_drive, register_drives, replace_drive, running_drive, set_liveness,
+    stop_drive,
 };
 use crate::{
     ClusterGeneration, ClusterVersion, DriveSpace, ErasureChange, ErasureState, PlacementException,
@@ -253,6 +254,9 @@ pub enum MapChange {
     },
     /// Replaces the [`ClusterMap::exceptions`] of these PGs.
     SetExceptions(Vec<(u16, Vec<PlacementException>)>),
+    /// Records the starts of several drives, except those that are recorded already. The first is
+    /// the proposer, whose rejection rejects the change. Any other rejected drive is skipped.
+    RegisterDrives(Vec<(DriveId, Drive)>),
 }
 
 /// The reason why a [`MapChange`] was rejected. The map is unchanged.
@@ -402,6 +406,7 @@ impl ClusterMap {
         let mut next = self.clone();
         match change {
             MapChange::RegisterDrive(id, drive) => register_drive(&mut next, *id, drive)?,
+            MapChange::RegisterDrives(drives) => register_drives(&mut next, drives)?,
             MapChange::Admin(signature, _) if has_seen_signature(self, signature) => {
                 return Err(MapError::Replayed);
             }

@@ -18,7 +18,7 @@ use stria_supervisor::HEARTBEAT_INTERVAL;
 use stria_supervisor::{Heartbeat, Peer, RaftStatus, TransportError, reachable_peers};
 use tokio::time::sleep;
 
-use super::member_record::MemberRecord;
+use super::{member_record::MemberRecord, registration::RegistrationQueue};
 use crate::admin::cluster::ClusterHandle;
 
 /// A drive's implementation of [`LocalDrive`]. Clones share their state.
@@ -32,16 +32,22 @@ pub struct ServerDrive {
     /// The number of restarts in the cluster when this drive last left a gap in the bucket ids.
     restarts_at_gap: Arc<AtomicU64>,
     record: MemberRecord,
+    pub(super) registrations: RegistrationQueue,
 }
 
 impl ServerDrive {
-    pub fn new(cluster: ClusterHandle, record: MemberRecord) -> Self {
+    pub(super) fn new(
+        cluster: ClusterHandle,
+        record: MemberRecord,
+        registrations: RegistrationQueue,
+    ) -> Self {
         Self {
             cluster,
             is_raft_enabled: Arc::default(),
             is_stopping: Arc::default(),
             restarts_at_gap: Arc::default(),
             record,
+            registrations,
         }
     }
 

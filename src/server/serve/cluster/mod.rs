@@ -19,6 +19,7 @@ pub mod integrity;
 pub mod join;
 mod local_drive;
 pub mod member_record;
+mod registration;
 mod startup;
 mod supervisor;
 mod transitions;
@@ -50,6 +51,7 @@ pub use self::{
 use self::{
     local_drive::{PeerRaftTransport, ServerDrive},
     member_record::MemberRecord,
+    registration::RegistrationQueue,
 };
 use crate::{
     admin::cluster::{ClusterHandle, UpgradeHold},
@@ -73,6 +75,7 @@ pub struct ShardHandle {
 #[derive(Clone, Default)]
 pub struct Siblings {
     raft: LocalDrives,
+    registrations: RegistrationQueue,
     /// Held by the drive that logs the cluster's transitions.
     logger: Arc<tokio::sync::Mutex<()>>,
 }
@@ -228,7 +231,7 @@ impl ClusterMember {
             rebalance_bytes_per_s: config.rebalance_bytes_per_s,
             root_credentials_hash: bundle.root_credentials_hash,
         };
-        let local = ServerDrive::new(cluster.clone(), record.clone());
+        let local = ServerDrive::new(cluster.clone(), record.clone(), siblings.registrations);
         let attachment = connections.attach(local.clone(), config.secret(), bundle);
         let attachment = Arc::new(attachment.map_err(JoinError::Attach)?);
         attachment.spawn(move || transitions::log_transitions(cluster, siblings.logger));

@@ -2,7 +2,7 @@
 //!
 //! 1. Become a Raft member. A drive without a Raft log follows `stria_supervisor::bootstrap`.
 //! 2. If the metadata store was lost, wait until Raft has recovered it from the other drives.
-//! 3. Register this incarnation and its address in the cluster map.
+//! 3. Register this incarnation and its address in the cluster map, together with its siblings.
 //! 4. Wait until the cluster time is known.
 //! 5. Wait until the leader has created the initial PG mappings. The leader first adds the initial
 //!    drives that do not vote as learners, so that they can register.
@@ -15,11 +15,12 @@ use std::{sync::atomic::Ordering, time::Duration};
 use stria_meta::{Command, Consensus, ControlError, MetaError};
 use stria_peer::clock::{self, mono_now};
 use stria_placement::{
-    ClusterGeneration, ClusterMap, Drive, DriveName, MapChange, RaftPosition, VersionChange,
+    ClusterGeneration, ClusterMap, Drive, DriveId, DriveName, MapChange, RaftPosition, VersionChange,
 };
 use stria_supervisor::{
     MembershipChange,
     bootstrap::{BootstrapError, BootstrapStep, StartingDrive},
+    reachable_peers,
 };
 use tokio::time::{Instant, sleep};
 
@@ -30,6 +31,8 @@ use crate::admin::cluster::ClusterHandle;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time between two log messages about such a condition.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// The longest wait for a sibling to register this drive, because that sibling may hang.
+const SIBLING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Paces the polling loops and rate-limits their log messages.
 struct Poller {
@@ -85,7 +88,7 @@ pub(super) async fn join(starting: &StartingDrive, local: &ServerDrive) -> Resul
     while cluster.raft_status().is_recovering {
         poller.wait(log_pending_recovery).await;
     }
-    register(starting, cluster, stored, &mut poller).await?;
+    register(starting, local, stored, &mut poller).await?;
     while !clock::is_known() {
         poller
             .wait(|| {
@@ -183,23 +186,46 @@ async fn initialize_version(starting: &StartingDrive, cluster: &ClusterHandle) -
     }
 }
 
+/// Returns the siblings that belong to this drive's cluster, and have yet to register their start.
+fn unregistered_siblings(cluster: &ClusterHandle) -> Vec<DriveId> {
+    let map = cluster.state().cluster.clone();
+    let raft = cluster.raft_status();
+    cluster.connections.with_table(|table| {
+        let siblings = reachable_peers(&table.peers, mono_now()).filter(|(id, peer)| {
+            peer.is_sibling()
+                && (raft.voters.contains(id) || raft.learners.contains(id))
+                && map.drives.get(id).is_none_or(|known| known.incarnation < peer.heartbeat.incarnation)
+        });
+        siblings.map(|(id, _)| id).collect()
+    })
+}
+
+/// Makes one attempt to register `entry`. If a sibling proposes it, only the map shows the outcome.
+async fn propose_registration(local: &ServerDrive, entry: Drive) -> Result<(), ControlError> {
+    let cluster = &local.cluster;
+    let batch = local.registrations.batch(cluster.drive, entry, || unregistered_siblings(cluster)).await;
+    let Some(change) = batch else {
+        sleep(SIBLING_TIMEOUT).await;
+        return Err(ControlError::OutcomeUnknown);
+    };
+    cluster.raft.propose(Command::Cluster(change)).await.map(drop)
+}
+
 /// Registers this incarnation in the cluster map.
 async fn register(
     starting: &StartingDrive,
-    cluster: &ClusterHandle,
+    local: &ServerDrive,
     stored: Option<StoredMetadata>,
     poller: &mut Poller,
 ) -> Result<(), JoinError> {
-    let is_this_start = |drive: &Drive| {
-        (drive.process_id, drive.incarnation) == (starting.drive.process_id, starting.drive.incarnation)
-            && drive.boot_ids == starting.drive.boot_ids
-    };
+    let cluster = &local.cluster;
+    let is_this_start = |drive: &Drive| drive.is_same_start(&starting.drive);
     let is_registered = |map: &ClusterMap| map.drives.get(&starting.id).is_some_and(is_this_start);
     loop {
         // A peer may have started only now.
         check_peers(starting, cluster, stored, poller).await?;
         let table = cluster.connections.table();
-        // An attempt that timed out may have committed. Another would mark an initial drive down.
+        // An attempt that timed out may have committed.
         if is_registered(&cluster.state().cluster) {
             return Ok(());
         }
@@ -214,15 +240,14 @@ async fn register(
             // In an existing cluster, the supervisor marks the drive up once its shards serve.
             let is_up = !cluster.state().cluster.has_mappings();
             let drive = Drive { address: address.to_string(), is_up, ..starting.drive.clone() };
-            let command = Command::Cluster(MapChange::RegisterDrive(starting.id, drive));
             let mut states = cluster.raft.snapshots();
             let outcome = tokio::select! {
-                outcome = cluster.raft.propose(command) => outcome,
-                // A proposal that reaches this drive within a snapshot has no outcome.
+                outcome = propose_registration(local, drive) => outcome,
+                // A sibling's proposal has no outcome here, nor has one that arrives in a snapshot.
                 Ok(_) = states.wait_for(|state| is_registered(&state.cluster)) => return Ok(()),
             };
             match outcome {
-                Ok(_) => return Ok(()),
+                Ok(()) => return Ok(()),
                 Err(ControlError::Refused(MetaError::Cluster(error))) => {
                     return Err(BootstrapError::from(error).into());
                 }

@@ -196,6 +196,14 @@ impl Drive {
         self.state == DriveState::Active && !self.is_slow && !self.has_wrong_clock && !self.space.is_bypassed
     }
 
+    /// Whether both entries describe the same start of a drive.
+    #[must_use]
+    pub fn is_same_start(&self, other: &Self) -> bool {
+        self.process_id == other.process_id
+            && self.incarnation == other.incarnation
+            && self.boot_ids == other.boot_ids
+    }
+
     /// Checks that `next` is a restart of this drive with the same, current data directory.
     ///
     /// # Errors

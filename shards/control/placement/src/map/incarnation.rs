@@ -33,6 +33,21 @@ pub(super) fn register_drive(map: &mut ClusterMap, id: DriveId, drive: &Drive) -
     Ok(())
 }
 
+/// Applies [`MapChange::RegisterDrives`](super::MapChange::RegisterDrives).
+pub(super) fn register_drives(map: &mut ClusterMap, drives: &[(DriveId, Drive)]) -> Result<(), MapError> {
+    for (index, (id, drive)) in drives.iter().enumerate() {
+        if map.drives.get(id).is_some_and(|known| known.is_same_start(drive)) {
+            continue;
+        }
+        // A rejection leaves the map unchanged.
+        let outcome = register_drive(map, *id, drive);
+        if index == 0 {
+            outcome?;
+        }
+    }
+    Ok(())
+}
+
 /// Applies [`MapChange::Replace`](super::MapChange::Replace).
 pub(super) fn replace_drive(map: &mut ClusterMap, old: DriveId, new: DriveId) -> Result<(), MapError> {
     let placement_id = map.drives.get(&old).ok_or(MapError::NoSuchDrive)?.placement_id.unwrap_or(old);
@@ -142,6 +157,32 @@ mod tests {
     fn epochs(map: &ClusterMap, pg: PgId) -> (u32, u32) {
         let mapping = map.mapping(pg).expect("placed");
         (mapping.stopped_epoch, mapping.epoch)
+    }
+
+    fn restarted(map: &ClusterMap, id: DriveId) -> (DriveId, Drive) {
+        (id, Drive { incarnation: 1, is_up: false, ..map.drives[&id].clone() })
+    }
+
+    #[test]
+    fn a_repeated_batch_of_registrations_marks_no_drive_down() {
+        let map = cluster(6);
+        let batch = MapChange::RegisterDrives(map.drives.keys().map(|id| restarted(&map, *id)).collect());
+        let map = map.apply(&batch).expect("accepted");
+        assert!(map.drives.values().all(|drive| drive.incarnation == 1 && !drive.is_up));
+        let up = MapChange::SetLiveness { drive: DRIVE, incarnation: 1, is_up: true };
+        let map = map.apply(&up).expect("accepted");
+        assert_eq!(map.apply(&batch).expect("accepted"), map);
+    }
+
+    #[test]
+    fn only_the_rejection_of_its_proposer_rejects_a_batch_of_registrations() {
+        let map = cluster(6);
+        let foreign = (DRIVE, Drive { store: "other".into(), ..restarted(&map, DRIVE).1 });
+        let mut entries = vec![restarted(&map, DriveId(1)), foreign, restarted(&map, DriveId(3))];
+        let next = map.apply(&MapChange::RegisterDrives(entries.clone())).expect("accepted");
+        assert_eq!([1, 2, 3].map(|id| next.drives[&DriveId(id)].incarnation), [1, 0, 1]);
+        entries.swap(0, 1);
+        assert_eq!(map.apply(&MapChange::RegisterDrives(entries)), Err(MapError::DifferentStore));
     }
 
     #[test]
