@@ -28,7 +28,7 @@ use crate::{
     drive_tables::DriveTableCache,
     error::PeerError,
     frames::Envelope,
-    heartbeats::HostHeader,
+    heartbeats::{DriveTable, HostHeader},
     join::JoinBundle,
     port::{AttachedDrives, Host},
     trust::Distrust,
@@ -295,7 +295,8 @@ impl AttachedDrive {
 
     /// Whether this drive serves requests from the sender of `peer`.
     pub fn admits(&self, peer: &Heartbeat, tables: &DriveTableCache) -> bool {
-        check_peer(&self.local.cluster_map(), peer, tables).is_ok()
+        let map = self.local.cluster_map();
+        check_peer(&map, &tables.table_of(&map), peer, tables).is_ok()
     }
 
     /// Handles a request from the admitted drive `source`. Returns `None` to decline it, and as
@@ -335,6 +336,7 @@ impl AttachedDrive {
         tables: &DriveTableCache,
     ) {
         let (map, mut rejection) = (self.local.cluster_map(), None);
+        let own_table = tables.table_of(&map);
         self.warn_of_other_credentials(responses);
         self.connections.view.send_modify(|view| {
             if self.is_detached() {
@@ -348,7 +350,7 @@ impl AttachedDrive {
                 if matches!(route, Route::Sibling(it) if id == self.connections.drive || it.is_detached()) {
                     continue;
                 }
-                match check_peer(&map, &peer.heartbeat, tables)
+                match check_peer(&map, &own_table, &peer.heartbeat, tables)
                     .and_then(|()| view.check_unique(id, route, attached))
                     .and_then(|()| Ok(trust?))
                 {
@@ -416,11 +418,16 @@ impl AttachedDrive {
 /// A matching secret is not enough. The peer may belong to a cluster that was recreated with the
 /// same secret, whose elections must not affect this one. It may also have lost its data directory,
 /// and would then vote without the entries that it acknowledged.
-fn check_peer(map: &Arc<ClusterMap>, peer: &Heartbeat, tables: &DriveTableCache) -> Result<(), PeerError> {
+fn check_peer(
+    map: &ClusterMap,
+    own_table: &DriveTable,
+    peer: &Heartbeat,
+    tables: &DriveTableCache,
+) -> Result<(), PeerError> {
     if !peer.is_compatible(map.version.required) {
         return Err(PeerError::IncompatibleRelease);
     }
-    if peer.has_conflicting_store(&map.drives) || tables.have_conflict(&tables.table_of(map), &peer.drives) {
+    if peer.has_conflicting_store(&map.drives) || tables.have_conflict(own_table, &peer.drives) {
         return Err(PeerError::DifferentCluster(peer.drive));
     }
     if !admits_generation(map, peer) {

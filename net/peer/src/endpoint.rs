@@ -99,7 +99,7 @@ pub(crate) async fn run(
             _ = attached.changed() => true,
             Some(spawn) = tasks.recv() => {
                 spawn();
-                false
+                continue;
             }
         };
         let drives = endpoint.host.drives();

@@ -12,7 +12,7 @@ use std::{
 };
 
 use stria_placement::DriveId;
-use stria_supervisor::{DriveStats, MonoTime, PeerTable};
+use stria_supervisor::{DriveStats, MonoTime, PeerTable, reachable_peers};
 
 /// The summary of one drive's peer table.
 #[derive(Clone)]
@@ -33,11 +33,17 @@ impl ReachabilityCache {
         if let Some(known) = self.0.get(&drive) {
             return known.clone();
         }
-        let mut drives = table.reachable(now);
-        drives.insert(drive);
-        let equal = self.0.values().find(|sibling| *sibling.drives == drives);
+        let peers = || reachable_peers(&table.peers, now).map(|(id, _)| id);
+        let equal = self.0.values().find(|sibling| {
+            sibling.drives.contains(&drive)
+                && sibling.drives.iter().copied().filter(|id| *id != drive).eq(peers())
+        });
+        let drives = match equal {
+            Some(sibling) => sibling.drives.clone(),
+            None => Arc::new(peers().chain([drive]).collect()),
+        };
         let summary = Reachability {
-            drives: equal.map_or_else(|| Arc::new(drives), |sibling| sibling.drives.clone()),
+            drives,
             round_trip_us: DriveStats::default().with_round_trip(&table.peers, now).round_trip_us,
         };
         self.0.insert(drive, summary.clone());

@@ -111,8 +111,11 @@ impl ClusterMap {
     #[must_use]
     pub fn unprepared_drives(&self) -> Vec<DriveId> {
         let ClusterVersion { active, required, prepared } = &self.version;
+        if required <= active {
+            return Vec::new();
+        }
         let members = self.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
-        members.map(|(id, _)| *id).filter(|id| required > active && !prepared.contains(id)).collect()
+        members.map(|(id, _)| *id).filter(|id| !prepared.contains(id)).collect()
     }
 
     pub(crate) fn change_version(&mut self, change: VersionChange) -> Result<(), MapError> {

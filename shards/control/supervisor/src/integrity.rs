@@ -35,6 +35,14 @@ impl DigestComparison {
     }
 }
 
+/// Whether two drives have different digests at some log index.
+#[must_use]
+pub fn digests_conflict(own: StateDigests, theirs: StateDigests) -> bool {
+    own.iter()
+        .flatten()
+        .any(|own| theirs.iter().flatten().any(|theirs| own.index == theirs.index && own.hash != theirs.hash))
+}
+
 /// Compares this drive's digests with those of its peers, wherever the log indexes match.
 #[must_use]
 pub fn compare_digests(
@@ -88,6 +96,19 @@ mod tests {
         assert!(!outvoted(at(9, 2), at(9, 1)), "only drive 2 differs, and drive 4 is not a voter");
         assert!(!outvoted(at(9, 2), at(9, 3)), "if all three recovered, no state would be left");
         assert!(!outvoted(at(10, 2), at(10, 2)), "the others are ahead");
+    }
+
+    #[test]
+    fn digests_conflict_exactly_if_the_comparison_finds_a_difference() {
+        let at = |index, hash| Some(StateDigest { index, hash });
+        let own = [at(64, 1), at(70, 2)];
+        for checkpoint in [None, at(0, 9), at(64, 1), at(64, 9)] {
+            for latest in [None, at(64, 9), at(70, 2), at(70, 9), at(71, 9)] {
+                let theirs = [checkpoint, latest];
+                let comparison = compare_digests(own, &[(DriveId(2), theirs)].into(), &BTreeSet::new());
+                assert_eq!(digests_conflict(own, theirs), !comparison.differing.is_empty(), "{theirs:?}");
+            }
+        }
     }
 
     #[test]

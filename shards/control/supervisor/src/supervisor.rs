@@ -332,9 +332,10 @@ impl Supervisor {
     fn decide(&mut self, now: MonoTime, observed: &Observations<'_>) -> Vec<SupervisorCommand> {
         let Observations { map, raft, peers, .. } = *observed;
         let local = self.config.drive;
-        let up = map.drives.iter().filter(|(_, drive)| drive.is_up).map(|(id, _)| *id).collect();
-        if self.up != up {
-            (self.up, self.up_changed_at) = (up, now);
+        let up = map.drives.iter().filter(|(_, drive)| drive.is_up).map(|(id, _)| id);
+        if !self.up.iter().eq(up.clone()) {
+            self.up = up.copied().collect();
+            self.up_changed_at = now;
         }
         for (id, peer) in peers {
             let (incarnation, seen) = (peer.heartbeat.incarnation, peer.last_seen);

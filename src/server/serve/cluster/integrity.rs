@@ -12,7 +12,10 @@ use std::{collections::BTreeSet, fs, io, path::Path};
 
 use stria_meta::DATA_FILE;
 use stria_placement::{ClusterMap, DriveId, DriveName, DriveState};
-use stria_supervisor::{RaftFailure, integrity::compare_digests};
+use stria_supervisor::{
+    RaftFailure,
+    integrity::{compare_digests, digests_conflict},
+};
 
 use crate::admin::cluster::ClusterHandle;
 
@@ -22,16 +25,26 @@ const CORRUPT_FILE: &str = "data.mdb.corrupt";
 /// Compares metadata digests with the peers. Returns a description of the problem once this drive's
 /// metadata is found to be corrupt.
 pub(super) async fn monitor(cluster: &ClusterHandle) -> String {
+    let status = cluster.raft.status();
     loop {
         cluster.connections.next_tick().await;
-        let raft = cluster.raft_status();
-        if let Some(RaftFailure::Corrupt(reason)) = raft.failure {
+        let failure = status.borrow().failure.clone();
+        if let Some(RaftFailure::Corrupt(reason)) = failure {
             return reason;
         }
+        // Every drive runs this at every tick, so the usual case builds no sets of peers.
+        let own = cluster.raft.digests();
+        let is_undisputed = cluster.connections.with_table(|table| {
+            !table.peers.values().any(|peer| digests_conflict(own, peer.heartbeat.digests))
+        });
+        if is_undisputed && cluster.diverged_peers.borrow().is_empty() {
+            continue;
+        }
+        let raft = cluster.raft_status();
         let digests = cluster
             .connections
             .with_table(|table| table.peers.iter().map(|(id, peer)| (*id, peer.heartbeat.digests)).collect());
-        let comparison = compare_digests(cluster.raft.digests(), &digests, &raft.voters);
+        let comparison = compare_digests(own, &digests, &raft.voters);
         if comparison.is_outvoted {
             return "its digest differs from that of a majority of the drives".to_owned();
         }

@@ -5,8 +5,8 @@ use stria_meta::{Command, Consensus, Snapshot};
 use stria_peer::clock;
 use stria_placement::{DriveName, DriveState};
 use stria_supervisor::{
-    ExitReason, MonoTime, Observations, PeerTable, Supervisor, SupervisorCommand, SupervisorConfig,
-    SupervisorEvent, bootstrap::StartingDrive,
+    ExitReason, MonoTime, Observations, PeerTable, RaftStatus, Supervisor, SupervisorCommand,
+    SupervisorConfig, SupervisorEvent, bootstrap::StartingDrive,
 };
 use tokio::task::JoinSet;
 
@@ -33,9 +33,15 @@ pub(super) async fn run(local: &ServerDrive, starting: &StartingDrive, phi_thres
         let raft = cluster.raft.clone();
         proposals.spawn_local(async move { drop(raft.propose(command).await) });
     };
+    let mut statuses = cluster.raft.status();
+    let mut raft = statuses.borrow_and_update().clone();
     loop {
         cluster.connections.next_tick().await;
         let (now, state) = (clock::mono_now(), cluster.state());
+        // The status lists all drives, and rarely changes. A closed channel has Raft's failure.
+        if statuses.has_changed().unwrap_or(true) {
+            raft.clone_from(&statuses.borrow_and_update());
+        }
         let commands = cluster.connections.with_table(|table| {
             if !state.cluster.has_mappings()
                 && let Some(initial) = starting.initial_drives(table, now)
@@ -44,7 +50,7 @@ pub(super) async fn run(local: &ServerDrive, starting: &StartingDrive, phi_thres
                 config.initial_drives = initial.len();
                 supervisor = Supervisor::new(config, now);
             }
-            tick(&mut supervisor, local, &state, table, now)
+            tick(&mut supervisor, local, &state, &raft, table, now)
         });
         for command in commands {
             match command {
@@ -81,11 +87,11 @@ fn tick(
     supervisor: &mut Supervisor,
     local: &ServerDrive,
     state: &Snapshot,
+    raft: &RaftStatus,
     table: &PeerTable,
     now: MonoTime,
 ) -> Vec<SupervisorCommand> {
     let cluster = &local.cluster;
-    let raft = cluster.raft_status();
     // Only the leader acts on the clocks, and reading them visits every peer.
     let is_leader = raft.leader == Some(cluster.drive);
     let clock_skew_ms = if is_leader { clock::skew_ms(cluster.drive, &table.peers) } else { [].into() };
@@ -93,7 +99,7 @@ fn tick(
         map: &state.cluster,
         locks: &state.locks,
         buckets: &state.states,
-        raft: &raft,
+        raft,
         peers: &table.peers,
         clock_skew_ms: &clock_skew_ms,
         local_stats: cluster.local_stats(),
