@@ -166,7 +166,7 @@ fn a_copy_onto_itself_keeps_the_body_only_under_the_same_key() {
         let id = started.element("UploadId").expect("an id");
         let part =
             (method.read)(put(&format!("{target}?partNumber=1&uploadId={id}"), text.clone())).expect(200);
-        complete(&target, &id, &[(1, part.must("etag"))]).expect(200);
+        multipart::complete(&target, &id, &[(1, part.must("etag"))]).expect(200);
         let copy = || {
             let request = put(&target, "")
                 .with("x-amz-copy-source", &target)

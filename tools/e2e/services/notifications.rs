@@ -78,7 +78,7 @@ fn a_copy_that_keeps_its_parts_is_reported_as_one_copy() {
     store.ok(put("/plain", ""));
     let id = store.ok(post("/plain/k?uploads", "")).element("UploadId").expect("an id");
     let part = store.ok(put(&format!("/plain/k?partNumber=1&uploadId={id}"), "hello"));
-    store.ok(complete("/plain/k", &id, &[(1, part.must("etag"))]));
+    store.ok(multipart::complete("/plain/k", &id, &[(1, part.must("etag"))]));
     store.ok(notification("plain", &[("hook", ALL_WRITES)]));
     store.run("bucket changes enable plain");
     store.ok(put("/plain/k", "")
