@@ -190,7 +190,7 @@ impl<'a> Request<'a> {
         stria_s3::request::version_id(self.route.query)
     }
 
-    /// The cause of this request's changes to `bucket`; `None` if nobody receives their events.
+    /// The cause of this request's changes to `bucket`; `None` if their events have no receiver.
     pub fn cause(&self, bucket: BucketId) -> Option<Box<Cause>> {
         if !self.state.has_listeners(bucket) {
             return None;

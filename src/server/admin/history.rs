@@ -136,7 +136,7 @@ impl History {
         serde_json::to_vec(&shared).expect("samples encode as JSON")
     }
 
-    /// Adds samples of `host`, and drops all that are too old or that lie in the future.
+    /// Adds samples of `host`, and drops all that are too old or that are in the future.
     fn add(&self, host: HostId, samples: HostSamples, now_slot: u64) {
         let kept = now_slot.saturating_sub(SLOTS_SHOWN + SLOTS_PENDING)..=now_slot + 1;
         self.samples.send_modify(|all| {

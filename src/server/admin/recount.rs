@@ -1,6 +1,6 @@
 //! Limits the cost of a count that scans the whole store, however often it is requested.
 //!
-//! One count runs at a time, and it finishes even if nobody waits for it. Its result is reused for
+//! One count runs at a time, and it finishes even if its caller has left. Its result is reused for
 //! a time that grows with its cost. Runs on the control thread.
 
 use std::time::{Duration, Instant};

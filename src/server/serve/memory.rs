@@ -66,14 +66,14 @@ pub(super) async fn lend_index_memory(core: Rc<CoreState>, config: Arc<Config>) 
     loop {
         let recovery_bytes = core.transport.as_ref().map_or(0, stria_pg::Transport::recovery_bytes);
         withheld = withheld_bytes(withheld, recovery_bytes + core.transit_memory.used_bytes());
-        let mut lent_bytes: u64 = 0;
+        let mut spare_bytes: u64 = 0;
         for shard in core.open_shards() {
             let fraction = shard.router.engine().index_bytes_max() as f64 / config.index_bytes as f64;
             // The surcharge covers the allocator's overhead and checkpoints.
             let needed_bytes = shard.store().index_bytes() * 3 / 2;
-            lent_bytes += ((lendable as f64 * fraction) as u64).saturating_sub(needed_bytes);
+            spare_bytes += ((lendable as f64 * fraction) as u64).saturating_sub(needed_bytes);
         }
-        BodyCache::resize(&core.cache, &core.env, lent_bytes.saturating_sub(withheld) as usize).await;
+        BodyCache::resize(&core.cache, &core.env, spare_bytes.saturating_sub(withheld) as usize).await;
         core.env.next_poll(LENDING_INTERVAL_NS).await;
     }
 }
@@ -151,7 +151,7 @@ pub struct MemoryShares {
     /// Memory for the in-memory PG logs of the shards in a cluster, in bytes. It is subtracted from
     /// `cache`.
     pub pg_log: usize,
-    /// Memory for rebuilds, moves and conversions, in bytes. The part in use is not lent to the
+    /// Memory for rebuilds, moves and conversions, in bytes. The part in use is withheld from the
     /// cache.
     pub recovery: usize,
 }

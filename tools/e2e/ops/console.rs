@@ -189,7 +189,7 @@ fn links_show_only_passive_types_and_always_in_a_sandbox() {
 }
 
 #[test]
-fn stalled_transfers_are_bounded_and_keep_nobody_out() {
+fn stalled_transfers_are_bounded_and_block_no_other_client() {
     let folder = tempfile::tempdir().expect("a directory");
     let server = Server::start(folder.path());
     put("/docs", "").send_to(server.ports.s3).expect(200);

@@ -102,7 +102,7 @@ fn rotated_log_is_reopened() {
 #[ignore = "slow: load"]
 fn stalled_log_reader_blocks_no_core() {
     let folder = tempfile::tempdir().expect("a directory");
-    // Standard output is a FIFO that nobody reads, so it is full after 64 KiB.
+    // Standard output is a FIFO that is never read, so it is full after 64 KiB.
     let fifo = folder.path().join("output");
     let through = ["sh", "-c", r#"mkfifo "$0" && exec "$@" 1<>"$0""#, fifo.to_str().expect("UTF-8")];
     let server = Server::start_through(&through, &folder.path().join("data"), &["--request-log", "-"]);

@@ -1,4 +1,4 @@
-//! The number of requests in flight, counted at an endpoint that responds only when told to.
+//! The number of requests in flight, counted at an endpoint that withholds its responses.
 
 use std::{sync::Arc, time::Duration};
 

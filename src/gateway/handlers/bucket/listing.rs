@@ -85,7 +85,7 @@ impl Listing {
         }
     }
 
-    /// Appends as much of a part as the response has room for. Returns whether another may follow.
+    /// Appends as much of a part as fits into the response. Returns whether another may follow.
     fn add(&mut self, mut part: ListPage, encodes_url: bool) -> bool {
         let mut count = 0;
         for entry in part.entries() {

@@ -115,7 +115,7 @@ async fn exchange(
         .max_headers(HEADERS_MAX)
         .handshake(stream)
         .await?;
-    // This task ends with the response's body, or when nobody waits for that any more.
+    // This task ends with the response's body, or when its receiver is dropped.
     task::spawn(connection);
     *request.version_mut() = Version::HTTP_11;
     NOT_FORWARDED.into_iter().for_each(|name| drop(request.headers_mut().remove(name)));

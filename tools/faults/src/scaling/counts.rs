@@ -112,7 +112,7 @@ pub fn increases(before: &Metrics, after: &Metrics, name: &str, label: &str) -> 
     Ok(increases)
 }
 
-/// Returns the CPU time of the living threads of a process, in microseconds.
+/// Returns the CPU time of the running threads of a process, in microseconds.
 pub fn cpu_us(pid: u32) -> u64 {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let statistics = threads.filter_map(|thread| fs::read_to_string(thread.path().join("schedstat")).ok());

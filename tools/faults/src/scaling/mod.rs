@@ -129,7 +129,7 @@ fn compare(
         rounds.push(on_both(pair.each_mut(), |subject| subject.round(probe))?);
         result.rounds = number;
         result.cpu_us = [0, 1].map(|side: usize| rounds.iter().map(|it| it[side].cpu_us).min().unwrap_or(0));
-        result.counters = verdict::judge(&rounds, result.sizes, budgets);
+        result.counters = verdict::evaluate(&rounds, result.sizes, budgets);
         result.failures.clear();
         for (counter, growth) in result.counters.iter().filter(|(_, growth)| growth.is_excessive()) {
             let [small, large, limit] = [growth.small, growth.large, growth.limit].map(abbreviated);

@@ -13,7 +13,7 @@ pub struct Comparison {
     pub probe: String,
     pub rounds: usize,
     pub counters: BTreeMap<Counter, Growth>,
-    /// The least CPU time of each server's main process. It is measured, so it is never judged.
+    /// The least CPU time of each server's main process. It is measured, so it has no limit.
     pub cpu_us: [u64; 2],
     /// The reasons of the budgets that apply.
     pub reasons: Vec<String>,

@@ -1,6 +1,6 @@
 //! Compares the rounds of one probe on two servers with its budgets.
 //!
-//! Background work only adds to a count. The large server is therefore judged by its cheapest
+//! Background work only adds to a count. The large server is therefore rated by its cheapest
 //! round, less the noise of that round, and the limit follows from the small server's median. A
 //! busy machine thus makes the check less sensitive, instead of making it fail.
 
@@ -42,8 +42,8 @@ impl Growth {
     }
 }
 
-/// Judges all counters. `rounds` is not empty, and has the small server first in each pair.
-pub fn judge(rounds: &[[Round; 2]], sizes: [u64; 2], budgets: &[&Budget]) -> BTreeMap<Counter, Growth> {
+/// Evaluates all counters. `rounds` is not empty, and has the small server first in each pair.
+pub fn evaluate(rounds: &[[Round; 2]], sizes: [u64; 2], budgets: &[&Budget]) -> BTreeMap<Counter, Growth> {
     let [small_size, large_size] = sizes.map(|size| size as f64);
     let growth = |counter: Counter| {
         let mut of_small = Vec::from_iter(rounds.iter().map(|pair| pair[0].counts[&counter]));
@@ -71,7 +71,7 @@ mod tests {
         let round =
             |rows: u32| Round { counts: counts(|_| rows.into()), noise: counts(|_| noise), cpu_us: 0 };
         let rounds = Vec::from_iter(rows.iter().map(|pair| pair.map(round)));
-        judge(&rounds, [10, 100], &[budget])[&Counter::Rows].is_excessive()
+        evaluate(&rounds, [10, 100], &[budget])[&Counter::Rows].is_excessive()
     }
 
     #[test]

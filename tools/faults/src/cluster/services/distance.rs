@@ -1,4 +1,4 @@
-//! Measures the replication of small objects to a server next door, and to one 50 ms away.
+//! Measures the replication of small objects to a local server, and to one 50 ms away.
 
 use std::{
     io,
