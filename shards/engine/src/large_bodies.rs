@@ -7,7 +7,7 @@ use std::{
 };
 
 use stria_base::{BucketId, DataId, PgId};
-use stria_env::Env;
+use stria_env::{Env, TimeSlice};
 use stria_store::{BodyRef, Change, NewBody, RowView, retired_key};
 
 use crate::{
@@ -157,7 +157,7 @@ impl<E: Env> Engine<E> {
         let (store, mut referenced) = (&self.0.store, BTreeSet::new());
         let start_seq = store.published_seq(pg);
         // A body only ever moves from an object row to a version row, which the scan reaches later.
-        let scan = store.scan_rows(pg, Bound::Unbounded, |_, row| {
+        let scan = store.scan_in_slices(pg, &[], |_, row| {
             referenced.extend(row.coded_body_id());
             ControlFlow::Continue(())
         });
@@ -167,7 +167,9 @@ impl<E: Env> Engine<E> {
         let is_complete =
             |row: RowView<'_>| Layout::decode(row.meta).is_some_and(|layout| layout.current.is_some());
         let mut after = None;
+        let mut slice = TimeSlice::start(store.env());
         loop {
+            slice.step(store.env()).await;
             let page = self.reserved_rows(pg, kind::LAYOUT, after, is_complete).await?;
             let Some((last, _)) = page.last() else { return Ok(()) };
             after = Some(*last);

@@ -7,10 +7,7 @@
 //! Invariant: a repair changes where a body is stored, but neither its id, its length nor its kind.
 //! Runs on the PG's owner shard.
 
-use std::{
-    ops::{Bound, ControlFlow},
-    sync::Arc,
-};
+use std::{ops::ControlFlow, sync::Arc};
 
 use stria_base::{MIB, PgId};
 use stria_env::Env;
@@ -225,7 +222,7 @@ impl<E: Env> Store<E> {
                 contested.extend(self.has_contested_body(pg, &row).then(|| key.into()));
                 ControlFlow::Continue(())
             };
-            self.scan_rows(pg, Bound::Unbounded, collect).await?;
+            self.scan_in_slices(pg, &[], collect).await?;
             for keys in contested.chunks(DELETIONS_PER_RECORD) {
                 let _held = self.resolve(pg, keys).await?;
                 self.check_replica()?;

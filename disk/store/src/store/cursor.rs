@@ -9,7 +9,7 @@ use std::{
 };
 
 use stria_base::PgId;
-use stria_env::Env;
+use stria_env::{Env, TimeSlice};
 
 use crate::{
     error::StoreError,
@@ -25,6 +25,8 @@ use crate::{
 
 /// At most this many rows are shown in one step of a scan.
 const SCAN_ROWS: usize = 256;
+/// A scan that yields by time reads the clock after this many rows.
+const SLICED_SCAN_ROWS: usize = 16;
 /// The maximum read-ahead per run, in pages of 4 KiB. Only a long scan reaches it.
 const PAGES_AHEAD_MAX: usize = 16;
 /// The read-ahead grows by a page for this many keys that a scan has passed. A listing takes few
@@ -270,6 +272,47 @@ impl<E: Env> Store<E> {
             None => ControlFlow::Continue(()),
         };
         while cursor.next(SCAN_ROWS, &mut show).await? {}
+        Ok(())
+    }
+
+    /// Like [`Store::scan_rows`] from the key `from` on, for a scan of unbounded length. It yields
+    /// by time, so rows may change during the scan even if the PG is in memory.
+    ///
+    /// # Errors
+    /// As [`Store::scan_rows`].
+    pub async fn scan_in_slices(
+        &self,
+        pg: PgId,
+        from: &[u8],
+        mut each: impl FnMut(&[u8], RowView<'_>) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        let mut slice = TimeSlice::start(&self.0.env);
+        let mut from = from.to_vec();
+        while self.is_resident(pg) {
+            let mut shown = 0;
+            let mut next = None;
+            self.scan(pg, Bound::Included(&from[..]), |key, row| {
+                if shown == SLICED_SCAN_ROWS {
+                    next = Some(key.to_vec());
+                    return ControlFlow::Break(());
+                }
+                shown += 1;
+                each(key, row)
+            });
+            let Some(next) = next else { return Ok(()) };
+            from = next;
+            slice.step(&self.0.env).await;
+        }
+        // One cursor serves all steps, so that it keeps its read-ahead.
+        let mut cursor = Cursor::new(self, pg, Bound::Included(&from[..]), CursorMode::Rows);
+        cursor.tracks_tombstones = true;
+        let mut show = |key: &[u8], found: RunRowView<'_>| match found.row {
+            Some(row) => each(key, row),
+            None => ControlFlow::Continue(()),
+        };
+        while cursor.next(SLICED_SCAN_ROWS, &mut show).await? {
+            slice.step(&self.0.env).await;
+        }
         Ok(())
     }
 

@@ -400,7 +400,7 @@ impl<'a, E: Env> Queues<'a, E> {
         }
         let (mut rows, mut is_readable) = (LoadedRows::default(), true);
         let first = keys::start(RESERVED_BUCKET, kind::JOB, 0);
-        let scan = self.engine.0.store.scan_rows(pg, Bound::Included(&first), |key, row| {
+        let scan = self.engine.0.store.scan_in_slices(pg, &first, |key, row| {
             let Some(parsed) = parse_key(key) else { return ControlFlow::Break(()) };
             is_readable &= parsed.2.pg_seq > horizon || rows.add(parsed, row).is_some();
             ControlFlow::Continue(())

@@ -26,6 +26,8 @@ use crate::regressions::{
 
 const PG: PgId = PgId(0);
 const BUCKET: BucketId = BucketId(7);
+/// More rows than a scan passes in one time slice of the simulator.
+const MANY_ROWS: u128 = 4_200;
 
 /// Puts a row with the metadata `object`, and one of a part that belongs to nothing. Returns
 /// whether the part is still there after the sweep that removes such parts.
@@ -160,4 +162,26 @@ fn an_upload_that_is_completed_during_a_sweep_keeps_its_parts() {
             Ok(())
         });
     }
+}
+
+#[test]
+fn a_long_scan_yields_and_misses_no_row_if_its_pg_is_paged_out_meanwhile() {
+    with_engine(async |engine| {
+        let store = engine.store();
+        commit(engine, (0..MANY_ROWS).map(part)).await?;
+        assert!(is_pending(pin!(engine.recompute_retired_rows(PG, || true))).await);
+        let mut ids: Vec<u128> = Vec::new();
+        {
+            let mut scan = pin!(store.scan_in_slices(PG, &[], |key, _| {
+                ids.extend(keys::part_of(BUCKET, key).map(|(id, _)| id.0));
+                ControlFlow::Continue(())
+            }));
+            assert!(is_pending(scan.as_mut()).await);
+            store.checkpoint().await?;
+            store.set_index_bytes_max(0);
+            scan.await?;
+        }
+        assert_eq!(ids, Vec::from_iter(0..MANY_ROWS));
+        Ok(())
+    });
 }
