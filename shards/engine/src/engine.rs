@@ -85,6 +85,9 @@ pub(crate) struct Inner<E: Env> {
     pub(crate) key_fence: RefCell<Rc<KeyFence>>,
     pub(crate) cold_reads: ColdReads,
     pub(crate) paged_scans: Rc<Semaphore>,
+    /// Lets one PG at a time search for orphaned parts. A failover starts many sweeps at once,
+    /// whose time slices and memory would otherwise add up.
+    pub(crate) sweep_turn: Rc<Semaphore>,
     pub(crate) pass_requests: PassRequests,
     sink: Box<dyn EventSink>,
 }
@@ -96,9 +99,9 @@ struct PartReaders {
     /// The part bodies returned to readers. Each is pinned individually, because defragmentation
     /// may move a part meanwhile.
     bodies: BTreeSet<DataId>,
-    /// Set once the object is deleted: its PG, the PG's next epoch at that time, and the deferred
-    /// deletions of the part rows.
-    dropped: Option<(PgId, u64, Vec<Change>)>,
+    /// Set once the object is deleted: its PG, the PG's next epoch at that time, and the part rows
+    /// to delete. A sweep may name the same rows again.
+    dropped: Option<(PgId, u64, BTreeSet<Box<[u8]>>)>,
 }
 
 /// A write that has been admitted but is not yet durable. Deleting a bucket, and completing or
@@ -132,6 +135,7 @@ impl<E: Env> Engine<E> {
             key_fence: RefCell::default(),
             cold_reads: ColdReads::default(),
             paged_scans: Semaphore::new(crate::list::PAGED_SCANS_MAX),
+            sweep_turn: Semaphore::new(1),
             pass_requests: PassRequests::default(),
             sink,
         };
@@ -315,11 +319,11 @@ impl<E: Env> Engine<E> {
         for body in bodies {
             self.0.store.unpin(body);
         }
-        if let Some((pg, next_epoch, changes)) = dropped {
+        if let Some((pg, next_epoch, rows)) = dropped {
             // If a new epoch has started, the object's replacement may have been rolled back. Parts
             // left behind here are swept at the next epoch or startup.
             if self.0.store.next_epoch(pg) == next_epoch {
-                self.0.store.commit_later(pg, changes);
+                self.0.store.commit_later(pg, rows.into_iter().map(|key| Change::Delete { key }).collect());
             }
         }
     }
@@ -328,29 +332,24 @@ impl<E: Env> Engine<E> {
     /// are being read, this is deferred until the last reader finishes. Until then they only waste
     /// space.
     pub(crate) fn retire_parts(&self, pg: PgId, bucket: BucketId, parts: &PartTable) {
-        let changes: Vec<Change> = parts
-            .numbers()
-            .map(|number| Change::Delete { key: keys::part(bucket, parts.id, number) })
-            .collect();
+        let rows = parts.numbers().map(|number| keys::part(bucket, parts.id, number));
         if let Some(entry) = self.0.part_readers.borrow_mut().get_mut(&parts.id) {
-            entry.dropped = Some((pg, self.0.store.next_epoch(pg), changes));
+            entry.dropped = Some((pg, self.0.store.next_epoch(pg), rows.collect()));
             return;
         }
-        self.0.store.commit_later(pg, changes);
+        self.0.store.commit_later(pg, rows.map(|key| Change::Delete { key }).collect());
     }
 
     /// Leaves the deletion of an orphaned part's `row` to the last reader of the upload `id`.
-    /// `next_epoch` is that of the PG when the part was known to have no owner. Returns false if
-    /// the upload has no reader.
-    pub(crate) fn defer_part_deletion(&self, pg: PgId, next_epoch: u64, id: UploadId, row: &[u8]) -> bool {
+    /// The part must have been found orphaned in the current epoch. Returns false if the upload has
+    /// no reader.
+    pub(crate) fn defer_part_deletion(&self, pg: PgId, id: UploadId, row: &[u8]) -> bool {
         let mut readers = self.0.part_readers.borrow_mut();
         let Some(PartReaders { dropped, .. }) = readers.get_mut(&id) else { return false };
-        if next_epoch != self.0.store.next_epoch(pg) {
-            return true;
-        }
+        let next_epoch = self.0.store.next_epoch(pg);
         dropped.take_if(|(_, earlier, _)| *earlier != next_epoch);
-        let (.., changes) = dropped.get_or_insert((pg, next_epoch, Vec::new()));
-        changes.push(Change::Delete { key: row.into() });
+        let (.., rows) = dropped.get_or_insert((pg, next_epoch, BTreeSet::new()));
+        rows.insert(row.into());
         true
     }
 

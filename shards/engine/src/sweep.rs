@@ -1,9 +1,13 @@
 //! Removes the rows of deleted buckets, and parts that belong to no upload or object.
 //!
-//! The search for such parts pauses between steps, and rows may change meanwhile. The owner of a
-//! part only ever moves forward: from an upload row to an object row to a version row. The search
-//! reads the parts first, and then those kinds of rows in that order, so it misses no owner. Runs
-//! on the owner shard.
+//! A sweep runs on the owner shard while the PG serves requests. Three rules make that safe:
+//!
+//! - A part is written only after its owner, which only ever moves forward: from an upload row to
+//!   an object row to a version row. The search reads the parts first, and then those kinds of rows
+//!   in that order, so it misses no owner that exists throughout.
+//! - An owner that has gone returns only if a resharding or a restore copies it again, and its
+//!   parts after it. A sweep therefore keeps every part that was written after it began.
+//! - A rollback or a backfill follows neither rule, so it ends the sweep.
 
 use std::{
     collections::BTreeSet,
@@ -24,8 +28,6 @@ use crate::{
 
 /// The largest number of rows that one record drops, so that no record outgrows a frame.
 const ROWS_PER_RECORD: usize = 1_000;
-/// The number of rows after which a scan may yield.
-const ROWS_PER_STEP: usize = 1_024;
 
 impl<E: Env> Engine<E> {
     /// Removes all rows of a deleted bucket. After an error or a crash, [`Engine::sweep`] removes
@@ -83,16 +85,17 @@ impl<E: Env> Engine<E> {
         Ok(())
     }
 
-    /// Like [`Engine::sweep`], but for one PG that is not yet serving requests. It stops once
-    /// `is_wanted` returns false, because rows that looked orphaned may then have an owner.
+    /// Like [`Engine::sweep`], but for one PG, which may be serving requests. `is_primary` must
+    /// return false from the moment at which the current epoch ends.
     ///
     /// # Errors
-    /// As [`Engine::sweep`].
-    pub async fn sweep_pg(&self, pg: PgId, is_wanted: impl Fn() -> bool) -> Result<(), StoreError> {
+    /// As [`Engine::sweep`]. A sweep that outlives its epoch may fail with `RolledBack`.
+    pub async fn sweep_pg(&self, pg: PgId, is_primary: impl Fn() -> bool) -> Result<(), StoreError> {
         let store = &self.0.store;
-        // Read it once: in a later epoch, parts that look orphaned to this scan may have an owner.
-        let next_epoch = store.next_epoch(pg);
-        let mut scan = SweepScan { store, pg, slice: TimeSlice::start(store.env()) };
+        let start_seq = store.published_seq(pg);
+        let rollbacks = store.rollbacks(pg);
+        let is_wanted = || is_primary() && store.rollbacks(pg) == rollbacks;
+        let mut scan = SweepScan { store, pg, is_wanted: &is_wanted, slice: TimeSlice::start(store.env()) };
         let mut from = Some(0u64);
         while let Some(first) = from.filter(|_| is_wanted()) {
             let Some(bucket) = scan.bucket_from(first).await? else { break };
@@ -102,16 +105,44 @@ impl<E: Env> Engine<E> {
                 self.purge_pg(pg, bucket, &is_wanted).await?;
                 continue;
             }
-            let mut dead = Vec::new();
-            for (id, row) in scan.orphaned_parts(bucket).await? {
-                if !self.defer_part_deletion(pg, next_epoch, id, &row) {
-                    dead.push(row);
+            // The turn does not cover the commits, because a PG without a quorum would keep it.
+            let turn = self.0.sweep_turn.take(1).await;
+            let orphans = scan.orphaned_parts(bucket).await?;
+            drop(turn);
+            for rows in orphans.chunks(ROWS_PER_RECORD) {
+                let _held = store.resolve(pg, rows).await?;
+                if !is_wanted() {
+                    return Err(StoreError::RolledBack);
                 }
+                // No wait may separate these checks from the commit.
+                let changes = self.orphan_deletions(pg, bucket, rows, start_seq);
+                if !changes.is_empty() {
+                    store.commit(pg, changes)?.wait().await?;
+                }
+                scan.slice.step(store.env()).await;
             }
-            assert_may_sweep(bucket, state, &dead);
-            self.drop_rows(pg, &dead, &is_wanted).await?;
         }
         Ok(())
+    }
+
+    /// Returns the deletions of those orphaned parts that are unchanged since the record
+    /// `start_seq` and have no reader. The caller holds `rows`.
+    fn orphan_deletions(
+        &self,
+        pg: PgId,
+        bucket: BucketId,
+        rows: &[Box<[u8]>],
+        start_seq: u64,
+    ) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for key in rows {
+            let (id, _) = keys::part_of(bucket, key).expect("a sweep takes only parts from a live bucket");
+            let is_old = self.0.store.newest(pg, key, |row, _| row.is_some_and(|row| row.seq <= start_seq));
+            if is_old && !self.defer_part_deletion(pg, id, key) {
+                changes.push(Change::Delete { key: key.clone() });
+            }
+        }
+        changes
     }
 
     /// Deletes rows of a PG whose primary is this shard, in the given order. It stops early once
@@ -141,6 +172,7 @@ impl<E: Env> Engine<E> {
 struct SweepScan<'a, E: Env> {
     store: &'a Store<E>,
     pg: PgId,
+    is_wanted: &'a dyn Fn() -> bool,
     slice: TimeSlice,
 }
 
@@ -157,8 +189,8 @@ impl<E: Env> SweepScan<'_, E> {
         Ok(found.filter(|bucket| *bucket != keys::RESERVED_BUCKET))
     }
 
-    /// Returns the upload id and the row key of each part that has no owner.
-    async fn orphaned_parts(&mut self, bucket: BucketId) -> Result<Vec<(UploadId, Box<[u8]>)>, StoreError> {
+    /// Returns the row key of each part that has no owner.
+    async fn orphaned_parts(&mut self, bucket: BucketId) -> Result<Vec<Box<[u8]>>, StoreError> {
         let all_parts = keys::start(bucket, kind::PART, 0);
         let mut unowned: BTreeSet<UploadId> = BTreeSet::new();
         let scan = self.visit(&all_parts, |row_key, _| {
@@ -182,12 +214,12 @@ impl<E: Env> SweepScan<'_, E> {
             });
             scan.await?;
         }
-        let mut parts: Vec<(UploadId, Box<[u8]>)> = Vec::new();
+        let mut parts: Vec<Box<[u8]>> = Vec::new();
         for id in unowned {
             let first = keys::part(bucket, id, 0);
             let without_number = &first[..first.len() - size_of::<u16>()];
             let scan = self.visit(without_number, |row_key, _| {
-                parts.push((id, row_key.into()));
+                parts.push(row_key.into());
                 ControlFlow::Continue(())
             });
             scan.await?;
@@ -195,27 +227,25 @@ impl<E: Env> SweepScan<'_, E> {
         Ok(parts)
     }
 
-    /// Shows the rows whose keys start with `prefix` to `each`, until it returns `Break`.
+    /// Shows the rows whose keys start with `prefix` to `each`, until it returns `Break`. Fails
+    /// with `RolledBack` once the sweep is not wanted, so that no caller acts on a partial scan.
     async fn visit(
         &mut self,
         prefix: &[u8],
         mut each: impl FnMut(&[u8], RowView<'_>) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let mut next = Some(prefix.to_vec());
-        while let Some(from) = next.take() {
-            let mut rows = 0;
-            let scan = self.store.scan_prefix(self.pg, prefix, &from, |row_key, row| {
-                if rows == ROWS_PER_STEP {
-                    next = Some(row_key.to_vec());
-                    return ControlFlow::Break(());
-                }
-                rows += 1;
-                each(row_key, row)
-            });
-            scan.await?;
-            self.slice.step(self.store.env()).await;
-        }
-        Ok(())
+        let is_wanted = self.is_wanted;
+        let mut is_cancelled = false;
+        let scan = self.store.scan_in_slices(self.pg, prefix, |row_key, row| {
+            is_cancelled = !is_wanted();
+            if is_cancelled || !row_key.starts_with(prefix) {
+                return ControlFlow::Break(());
+            }
+            each(row_key, row)
+        });
+        scan.await?;
+        self.slice.step(self.store.env()).await;
+        if is_cancelled { Err(StoreError::RolledBack) } else { Ok(()) }
     }
 }
 

@@ -255,7 +255,10 @@ async fn begin_writes(
     if plan.cluster.is_none() {
         stria_drive::accept_incomplete_pgs(engine.store()).await;
     }
-    engine.sweep().await?;
+    // In a cluster, each PG is swept in the background once it serves.
+    if shard.router.cluster().is_none() {
+        engine.sweep().await?;
+    }
     let unknown = outdated_metadata::last_unknown_bucket(shard, &plan.snapshot).await;
     if let Some(last) = unknown {
         tracing::warn!(

@@ -5,9 +5,9 @@
 //!
 //! ```text
 //! writer:    Idle -> Applying -> Idle        records are written by one task at a time
-//!            Idle -> Sweeping | Paused -> Applying
+//!            Idle -> Draining | Paused -> Applying
 //! recovery:  None -> FetchLog | Backfill | RemoveStray -> None
-//! serving:   false -> true (an active primary has deleted orphaned rows) -> false (next epoch)
+//! serving:   false -> true (an active primary has drained earlier calls) -> false (next epoch)
 //! ```
 //!
 //! [`PgState`] summarizes them for operators, and each change of it is logged.
@@ -63,9 +63,8 @@ pub(crate) enum WriterState {
     Idle,
     /// A task performs the queued writes.
     Applying,
-    /// A new primary waits for the calls of earlier epochs to end, then deletes the rows that
-    /// interrupted deletions have orphaned.
-    Sweeping,
+    /// A new primary waits for the calls of earlier epochs to end.
+    Draining,
     /// A backfill or stray removal changes rows directly. Queued writes wait.
     Paused,
 }
@@ -256,7 +255,7 @@ impl PgReplica {
         let is_allowed = match self.writer {
             WriterState::Idle => next != WriterState::Idle,
             WriterState::Applying => next == WriterState::Idle,
-            WriterState::Sweeping | WriterState::Paused => next == WriterState::Applying,
+            WriterState::Draining | WriterState::Paused => next == WriterState::Applying,
         };
         assert!(is_allowed, "invalid writer transition from {:?} to {next:?}", self.writer);
         self.writer = next;
@@ -282,8 +281,8 @@ impl PgReplica {
     pub(crate) fn set_serving(&mut self, is_serving: bool) {
         let is_active = self.peering.role() == Role::Active;
         assert!(
-            !is_serving || is_active && self.writer == WriterState::Sweeping,
-            "only an active primary that has just swept orphaned rows may start serving"
+            !is_serving || is_active && self.writer == WriterState::Draining,
+            "only an active primary that has just drained earlier calls may start serving"
         );
         self.is_serving = is_serving;
     }

@@ -26,8 +26,8 @@ pub enum PgState {
     Peering,
     /// A new primary fetches missing records or rows from the replica with the most up-to-date log.
     Recovering,
-    /// A new primary waits for a quorum to store the first record of its epoch, then deletes the
-    /// rows that interrupted deletions have orphaned.
+    /// A new primary waits for a quorum to store the first record of its epoch, then for the
+    /// calls of earlier epochs to end.
     Activating,
     /// The primary serves requests.
     Active,
@@ -112,9 +112,8 @@ pub enum PgBlocker {
     WriteQuorum(Vec<DriveId>),
     /// The control plane has yet to record the activation, or to name another primary.
     MapUpdate,
-    /// The new primary waits for the calls of earlier epochs to end, then deletes the rows that
-    /// interrupted deletions have orphaned.
-    Sweep,
+    /// The new primary waits for the calls of earlier epochs to end.
+    EarlierCalls,
     /// The primary lacks a quorum of leases. These replicas have not granted one.
     Leases(Vec<DriveId>),
 }
@@ -142,9 +141,7 @@ impl PgBlocker {
                 format!("waiting for a write quorum; {} must catch up", list(drives))
             }
             Self::MapUpdate => "waiting for the cluster map to be updated".into(),
-            Self::Sweep => "deleting orphaned rows after a change of primary; \
-                 the PG will serve requests when that is done"
-                .into(),
+            Self::EarlierCalls => "waiting for the requests of earlier epochs to end".into(),
             Self::Leases(drives) => format!("waiting for leases from {}", list(drives)),
         }
     }
@@ -167,7 +164,7 @@ impl PgBlocker {
             },
             Role::Activating if peering.needs_activation_report() => Self::MapUpdate,
             Role::Activating => Self::WriteQuorum(acting_without(&|drive| progress.is_following(drive))),
-            Role::Active if !replica.is_serving => Self::Sweep,
+            Role::Active if !replica.is_serving => Self::EarlierCalls,
             Role::Active if peering.has_lease() => return None,
             Role::Active => Self::Leases(acting_without(&|drive| {
                 drive == replica.drive || replica.lease_expiry.contains_key(&drive)
@@ -298,9 +295,9 @@ mod tests {
         drop(
             replica.peering.on_message(second, &PeeringMessage::Appended { epoch: 2, flushed: seq_of(2, 0) }),
         );
-        assert_eq!(summary(&replica), (PgState::Activating, Some(PgBlocker::Sweep)));
+        assert_eq!(summary(&replica), (PgState::Activating, Some(PgBlocker::EarlierCalls)));
 
-        replica.set_writer(WriterState::Sweeping);
+        replica.set_writer(WriterState::Draining);
         replica.set_serving(true);
         assert_eq!(summary(&replica), (PgState::Active, Some(PgBlocker::Leases(vec![second, third]))));
         replica.on_lease_granted(third, 2, Duration::from_secs(2));

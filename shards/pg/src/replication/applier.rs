@@ -5,11 +5,7 @@
 //! [`Applier::apply`]. That call queues the requested writes, which one task per PG performs in
 //! order. It also passes the new commit point to the store and schedules outgoing messages.
 
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeMap,
-    rc::Rc,
-};
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
 use bytes::Bytes;
 use stria_base::{DataId, PgId};
@@ -173,7 +169,7 @@ impl<E: Env> Applier<E> {
             signals.log_fetch_due.notify_all();
         }
         if is_active && !replica.is_serving() && replica.writer() == WriterState::Idle {
-            replica.set_writer(WriterState::Sweeping);
+            replica.set_writer(WriterState::Draining);
             shard.env.spawn(self.clone().start_serving(pg));
         }
         shard.activity.mark_unsettled(pg);
@@ -203,31 +199,27 @@ impl<E: Env> Applier<E> {
         }
     }
 
-    /// Starts to serve a newly active PG. First waits for the calls of earlier epochs to end, and
-    /// for the engine to delete the rows that interrupted deletions have orphaned (the sweep).
+    /// Starts to serve a newly active PG, once the calls of earlier epochs have ended. The rows
+    /// that interrupted deletions have orphaned are then deleted in the background.
     ///
-    /// Both waits end early if a new epoch begins. That avoids a deadlock: the calls and the sweep
-    /// may depend on the new epoch's writes, which stay queued until this function returns.
+    /// The wait ends early if a new epoch begins. That avoids a deadlock: the calls may depend on
+    /// the new epoch's writes, which stay queued until this function returns.
     async fn start_serving(self: Rc<Self>, pg: PgId) {
         let (shard, epoch) = (&self.shard, self.shard.replica(pg).epoch());
         let is_current = || shard.is_current(pg, epoch) && shard.replica(pg).peering.role() == Role::Active;
         self.wait_until(|| shard.replica(pg).calls_in_flight() == 0 || !is_current()).await;
-        if is_current() {
-            shard.store().set_primary(pg, true);
-            let is_swept = Rc::new(Cell::new(false));
-            let (task_shard, task_is_swept) = (shard.clone(), is_swept.clone());
-            shard.env.spawn(async move {
-                // Errors are ignored: orphaned rows only waste space, and the next primary tries
-                // again to delete them.
-                let _ = task_shard.engine.sweep_pg(pg, || task_shard.is_current(pg, epoch)).await;
-                task_is_swept.set(true);
-                task_shard.signals.changed.notify_all();
-            });
-            self.wait_until(|| is_swept.get() || !is_current()).await;
-        }
         let is_serving = is_current();
         shard.replica_mut(pg).set_serving(is_serving);
         shard.store().set_primary(pg, is_serving);
+        if is_serving {
+            let primary = shard.clone();
+            shard.env.spawn(async move {
+                let is_primary = || primary.is_current(pg, epoch) && primary.is_serving(pg);
+                // Errors are ignored: orphaned rows only waste space, and the next primary tries
+                // again to delete them.
+                let _ = primary.engine.sweep_pg(pg, is_primary).await;
+            });
+        }
         shard.signals.changed.notify_all();
         shard.signals.leases_due.notify_all();
         shard.replica_mut(pg).set_writer(WriterState::Applying);

@@ -185,3 +185,33 @@ fn a_long_scan_yields_and_misses_no_row_if_its_pg_is_paged_out_meanwhile() {
         Ok(())
     });
 }
+
+/// Stores part 0 without an owner, and runs `change` while a sweep pauses behind the place of that
+/// owner. Asserts that the part stays.
+fn assert_part_outlives(change: impl AsyncFnOnce(&Engine<SimEnv>) -> Result<(), StoreError> + 'static) {
+    with_engine(async move |engine| {
+        commit(engine, (1..MANY_ROWS).map(object).chain([part(0)])).await?;
+        let mut sweep = pin!(engine.sweep_pg(PG, || true));
+        assert!(is_pending(sweep.as_mut()).await);
+        change(engine).await?;
+        assert!(matches!(sweep.await, Ok(()) | Err(StoreError::RolledBack)));
+        assert_eq!(stored_parts(engine).await?, [0]);
+        Ok(())
+    });
+}
+
+/// A resharding that is cancelled and begun again copies the same rows a second time.
+#[test]
+fn a_sweep_keeps_a_part_that_is_copied_again_behind_it() {
+    assert_part_outlives(async |engine| commit(engine, [object(0), part(0)]).await);
+}
+
+#[test]
+fn a_sweep_deletes_nothing_in_a_later_epoch() {
+    assert_part_outlives(async |engine| {
+        let store = engine.store();
+        store.roll_back(PG, store.defer_commits(PG)).await?;
+        store.advance(PG, u64::MAX);
+        commit(engine, [object(0)]).await
+    });
+}

@@ -5,6 +5,7 @@ mod gateways;
 mod in_sync;
 mod listings;
 mod stops;
+mod sweeps;
 mod transfers;
 mod transport;
 
