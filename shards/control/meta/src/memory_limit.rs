@@ -8,6 +8,7 @@ use stria_accounts::{AccountError, Change, RESERVED_BYTES};
 
 use crate::{
     Command, MetaError, Snapshot,
+    services::{RestoreChange, ServiceChange},
     state::{Compile, OwnerUsage},
 };
 
@@ -16,6 +17,9 @@ const BUCKET_BYTES: usize = 2 << 10;
 /// The growth that one change is assumed to cause at most, in bytes. A change that causes more may
 /// cross a limit, but the next one is checked.
 const CHANGE_BYTES: usize = 4 << 20;
+
+const RESTORE_REFUSAL: &str = "The backup's users, policies and buckets exceed their share of the server's \
+                               memory. Raise --memory, and run the restore again to resume it.";
 
 /// A host's limits on one copy of the metadata, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -43,6 +47,17 @@ fn change_count(change: &Change) -> usize {
     }
 }
 
+fn restore_step(command: &Command) -> Option<&RestoreChange> {
+    let Command::Service(change) = command else { return None };
+    let ServiceChange::Restore(step) = &**change else { return None };
+    Some(step)
+}
+
+/// Returns the size of the first `pieces` pieces that a restore has staged.
+fn staged_bytes(state: &Snapshot, pieces: usize) -> usize {
+    state.services.restore_pieces.values().take(pieces).map(|piece| piece.len()).sum()
+}
+
 impl MetadataLimits {
     /// Returns limits under which the copies of all `drives` take at most `memory_bytes`.
     #[must_use]
@@ -57,15 +72,17 @@ impl MetadataLimits {
     /// Whether `command` may cross a limit, and so needs [`Self::check`]. This is cheap.
     #[must_use]
     pub fn may_refuse(&self, state: &Snapshot, command: &Command) -> bool {
+        let config_room = |owner: &str| {
+            self.config_bytes.saturating_sub(state.usage.get(owner).map_or(0, |usage| usage.config_bytes))
+        };
         let (changes, room) = match command {
             Command::Account(command) => {
                 let used = state.accounts.account(&command.account).map_or(0, |it| it.memory_bytes());
                 (change_count(&command.change), self.account_bytes.saturating_sub(used))
             }
-            Command::CreateBucket { .. } | Command::SetConfig { .. } => {
-                (1, self.config_bytes.saturating_sub(state.config_bytes))
-            }
-            _ => return false,
+            Command::CreateBucket { owner, .. } => (1, config_room(owner)),
+            Command::SetConfig { id, .. } => (1, state.owners.get(id).map_or(0, |owner| config_room(owner))),
+            _ => return restore_step(command).is_some(),
         };
         changes * CHANGE_BYTES > room.min(self.store_bytes.saturating_sub(store_bytes(state)))
     }
@@ -76,6 +93,17 @@ impl MetadataLimits {
     /// # Errors
     /// If the command takes an account or the store further above a limit.
     pub fn check(&self, state: &Snapshot, command: &Command, compile: Compile) -> Result<(), MetaError> {
+        if let Some(step) = restore_step(command) {
+            // The limits of accounts do not apply, because a backup cannot be made smaller.
+            let bytes = match step {
+                RestoreChange::Stage(index, piece) => staged_bytes(state, *index) + piece.len(),
+                RestoreChange::Finish if state.services.running_restore().is_some() => {
+                    state.apply_locally(command, compile).map_or(0, |next| store_bytes(&next))
+                }
+                RestoreChange::Begin(_) | RestoreChange::Finish => 0,
+            };
+            return if bytes > self.store_bytes { Err(MetaError::Invalid(RESTORE_REFUSAL)) } else { Ok(()) };
+        }
         let Ok(next) = state.apply_locally(command, compile) else { return Ok(()) };
         let is_store_full = store_bytes(&next) > self.store_bytes;
         for change in next.accounts.changed_accounts(&state.accounts) {
@@ -110,6 +138,7 @@ impl MetadataLimits {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::services::{Restore, export_for_backup};
 
     const COMPILE: Compile = |_, _, _, _| {};
 
@@ -119,6 +148,34 @@ mod tests {
             configs.insert("cors".into(), "x".repeat(1_000_000));
         }
         command
+    }
+
+    #[test]
+    fn settings_of_other_accounts_cause_no_second_evaluation() {
+        let limits = MetadataLimits { account_bytes: 0, config_bytes: CHANGE_BYTES, store_bytes: 1 << 30 };
+        let state = Snapshot::default().apply(&large_bucket("a", "large"), COMPILE).unwrap();
+        assert!(limits.may_refuse(&state, &Command::create("b", "large")));
+        assert!(!limits.may_refuse(&state, &Command::create("b", "small")));
+    }
+
+    #[test]
+    fn a_restore_must_fit_the_limit_of_the_store() {
+        let limits = |store_bytes| MetadataLimits { account_bytes: 0, config_bytes: 0, store_bytes };
+        let original = Snapshot::default().apply(&Command::create("b", "o"), COMPILE).unwrap();
+        let text = export_for_backup(&original);
+        let begin = RestoreChange::Begin(Restore { backup: "one".into(), ..Restore::default() });
+        let mut state = Snapshot::default().apply(&begin.into(), COMPILE).unwrap();
+        for (step, bytes) in [
+            (RestoreChange::Stage(0, text[..9].into()), 9),
+            (RestoreChange::Stage(1, text[9..].into()), text.len()),
+            (RestoreChange::Finish, store_bytes(&original)),
+        ] {
+            let command = Command::from(step);
+            assert!(limits(bytes - 1).may_refuse(&state, &command));
+            assert!(limits(bytes - 1).check(&state, &command, COMPILE).is_err());
+            assert!(limits(bytes).check(&state, &command, COMPILE).is_ok());
+            state = state.apply(&command, COMPILE).unwrap();
+        }
     }
 
     #[test]
