@@ -161,6 +161,8 @@ pub struct Config {
     pub index_bytes: u64,
     /// The part of `memory_bytes` that the drives' metadata processes leave to the server process.
     pub process_memory_bytes: u64,
+    /// The number of drives for which the memory is divided: those at the start, and at least one.
+    pub planned_drives: usize,
     /// The durability policy for acknowledged writes.
     pub sync: Sync,
     /// The kernel interface through which I/O goes.

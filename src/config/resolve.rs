@@ -371,8 +371,15 @@ fn default_index_bytes(memory_bytes: u64, is_in_cluster: bool) -> u64 {
 const METADATA_PROCESS_BYTES: u64 = 5 << 20;
 
 impl Config {
+    /// Returns `service-memory` or its default, in bytes.
+    #[must_use]
+    pub fn service_memory_bytes(&self) -> u64 {
+        self.services.memory_bytes.unwrap_or(self.memory_bytes / 8)
+    }
+
     /// Takes the memory of the metadata processes of this many `drives` out of the budget.
     pub fn reserve_memory_for_drives(&mut self, drives: usize) {
+        self.planned_drives = drives.max(1);
         let processes = if self.cluster.is_some() { drives as u64 } else { 0 };
         self.process_memory_bytes = self.memory_bytes.saturating_sub(processes * METADATA_PROCESS_BYTES);
         if !self.given.contains("index-memory") {
@@ -419,6 +426,7 @@ fn build(values: &Values) -> Result<Config, ConfigError> {
         memory_bytes,
         index_bytes: read.size("index-memory")?.unwrap_or(memory_bytes),
         process_memory_bytes: memory_bytes,
+        planned_drives: 1,
         sync: sync(&read)?,
         io_backend: [IoBackend::Auto, IoBackend::Uring, IoBackend::Epoll]
             [read.choice("io-backend")?.unwrap_or(0)],

@@ -32,6 +32,7 @@ mod erasure;
 mod error;
 mod fragments;
 pub mod limits;
+pub mod memory_limits;
 pub mod peering;
 mod recovery;
 mod repair;

@@ -139,8 +139,7 @@ impl SharedServices {
     pub fn new(config: &Config) -> Self {
         let listeners = [config.listen.ip(), config.admin_listen.ip()];
         let is_on_all = listeners.iter().any(IpAddr::is_unspecified);
-        let memory_bytes = config.services.memory_bytes.unwrap_or(config.memory_bytes / 8);
-        let eighth_bytes = memory_bytes / u64::from(config.cores) / 8;
+        let eighth_bytes = config.service_memory_bytes() / u64::from(config.cores) / 8;
         let connections = stria_config::machine::spare_remote_connections(config) as usize;
         Self {
             config: config.services.clone(),

@@ -57,6 +57,12 @@ impl TransitMemory {
         shares.iter().map(|share| self.semaphore(share).try_take(bytes)).collect()
     }
 
+    /// Returns the most memory that transfers can hold, in bytes.
+    #[must_use]
+    pub fn bytes_max(&self) -> u64 {
+        self.share_bytes(&MemoryShare::AllAccounts) + self.share_bytes(&MemoryShare::AllSites)
+    }
+
     /// Returns the memory that transfers hold, in bytes.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {

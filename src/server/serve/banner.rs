@@ -14,7 +14,7 @@ use stria_config::{BuildInfo, Config, IoBackend, machine, table::DAY_SECONDS};
 use stria_peer::reachable_address;
 use stria_store::ReplayReport;
 
-use super::{Host, ShardReady, incarnation::StoreIdentity};
+use super::{Host, ShardReady, incarnation::StoreIdentity, memory::MemoryPlan};
 
 /// The contents of the startup banner.
 pub struct Banner<'a> {
@@ -91,6 +91,13 @@ impl Banner<'_> {
             print(&format!(
                 "  note        the memory budget exceeds the {} available to this process, so the kernel may kill it; lower --memory",
                 print_size(there_is_bytes)
+            ));
+        }
+        let excess_bytes = MemoryPlan::of(&self.host.config).excess_bytes();
+        if excess_bytes > 0 {
+            print(&format!(
+                "  note        the memory limits add up to {} more than the budget; leave that much free, raise --memory, or lower --cores or --index-memory",
+                print_size(excess_bytes.next_multiple_of(1 << 20))
             ));
         }
         if self.host.config.devices.len() > 1 && self.host.config.cluster.is_none() {

@@ -6,7 +6,7 @@ use stria_config::{Config, IoBackend, machine};
 
 use super::{
     ServeError,
-    memory::{MemoryShares, shards_per_drive},
+    memory::{MemoryPlan, shards_per_drive},
 };
 
 /// Checks that the memory budget and the open file limit suffice for the cores and `drives`.
@@ -16,8 +16,7 @@ use super::{
 pub fn check_budget(config: &Config, drives: usize) -> Result<(), ServeError> {
     let shards = |cores| drives * usize::from(shards_per_drive(cores, drives));
     let fits = |cores| {
-        MemoryShares::of(config.process_memory_bytes, cores)
-            .suffices_for(shards(cores).div_ceil(cores.into()))
+        MemoryPlan::of(config).with_cores(cores).shares().suffices_for(shards(cores).div_ceil(cores.into()))
     };
     if !fits(config.cores) {
         let cores_max = (1..config.cores).rfind(|cores| fits(*cores)).unwrap_or(0);

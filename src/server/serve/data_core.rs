@@ -47,7 +47,7 @@ use stria_qos::FairShare;
 use stria_runtime::{Backend, Core, CoreConfig, InboxReceiver, MeshPort, SlabBuf, SlabConfig, TcpListener};
 use stria_sigv4::KeyCache;
 
-use super::memory::{self, MemoryShares};
+use super::memory::{self, MemoryPlan, MemoryShares};
 use crate::services::{self, S3_HANDLER};
 
 /// The most threads for the file operations of a core in a cluster. They start on demand,
@@ -100,7 +100,8 @@ pub(super) struct CoreNetwork {
 /// # Errors
 /// When the reactor fails.
 pub(super) fn run(start: CoreStart) -> io::Result<()> {
-    let mut shares = MemoryShares::of(start.config.process_memory_bytes, start.config.cores);
+    let plan = MemoryPlan::of(&start.config);
+    let mut shares = plan.shares();
     let mut config = CoreConfig {
         pin_cpu: start.pin_cpu,
         backend: match start.config.io_backend {
@@ -111,7 +112,7 @@ pub(super) fn run(start: CoreStart) -> io::Result<()> {
         slab: SlabConfig { budget_bytes: shares.slab, ..CoreConfig::new(start.core).slab },
         recv_buffers: shares.receive,
         spin_us: start.config.spin_us,
-        send_file_slots: memory::send_file_slots(start.config.process_memory_bytes, start.config.cores),
+        send_file_slots: plan.send_file_slots(),
         ..CoreConfig::new(start.core)
     };
     if matches!(start.links, CoreLinks::Cluster(_)) {
@@ -166,7 +167,7 @@ async fn live(core: Core, start: CoreStart, shares: MemoryShares) {
         interrupt_idle: Notify::default(),
     });
     state.install_snapshot(snapshot);
-    state.env.spawn(memory::lend_index_memory(state.clone(), start.config));
+    state.env.spawn(memory::lend_unused_memory(state.clone(), start.config));
     state.env.spawn(run_tasks(state.clone(), start.handovers));
     exit.run(run_tasks(state.clone(), inbox)).await;
     drop(state.shards.take());

@@ -1,16 +1,28 @@
 //! Divides the memory budget of the process among its cores, their shards and their consumers.
+//!
+//! The index, the services and the metadata have fixed parts of the budget. The cores get the
+//! largest shares with which the sum of all limits fits it, but no less than they need for their
+//! speed. The body cache borrows the memory whose use is counted and which is not in use.
 
 use std::{rc::Rc, sync::Arc};
 
 use stria_config::Config;
 use stria_engine::cache::BodyCache;
 use stria_env::Env;
-use stria_gateway::context::CoreState;
+use stria_gateway::context::{CoreState, transit_memory::TransitMemory};
+use stria_meta::memory_limit::{MetadataLimits, store_bytes};
+use stria_pg::memory_limits::{COPY_BYTES, RECOVERY_BYTES_MIN, coded_write_bytes};
 use stria_qos::{Budgets, Pool};
 use stria_runtime::{CHUNK_BYTES, RecvBufferConfig};
 
 /// Memory that an idle server needs, in bytes: code, tables and empty caches.
 const CODE_BYTES: u64 = 48 << 20;
+/// The memory of the segment that a core packs for a tier, in bytes: a part in a vector of twice
+/// its size, and the list of its bodies.
+const SEGMENT_BYTES: u64 = 20 << 20;
+/// A core's I/O buffers are not reduced below this many bytes to fit the budget. Its transfers may
+/// hold an eighth of them, which is the window of one upload with eight data fragments.
+const REDUCED_SLAB_BYTES_MIN: usize = 96 << 20;
 
 /// Upper bound on the memory that a core uses for the in-memory PG log, in bytes.
 const PG_LOG_BYTES_MAX: usize = 64 << 20;
@@ -27,50 +39,150 @@ const SHARD_SLAB_BYTES: usize = 4 << 20;
 /// The interval at which a core adapts its part of the cache to its index, in nanoseconds.
 const LENDING_INTERVAL_NS: u64 = 250_000_000;
 
-/// Returns the memory that an empty index lends to the body cache, in bytes. It is the index's half
-/// of the budget, less a margin for growth between two adjustments, and for the heap and rings of
-/// each core. The smallest budget has nothing to spare.
-fn lendable_bytes(memory_bytes: u64, cores: u16) -> u64 {
-    let margin_bytes = (64 << 20) + u64::from(cores) * (8 << 20);
-    (memory_bytes / 2).saturating_sub(margin_bytes).min(memory_bytes.saturating_sub(256 << 20))
+/// The division of a host's memory budget. Sizes are in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MemoryPlan {
+    /// The budget, without the drives' metadata processes.
+    memory_bytes: u64,
+    index_bytes: u64,
+    service_bytes: u64,
+    cores: u16,
+    drives: usize,
+    is_in_cluster: bool,
 }
 
-/// Returns the size to which the body cache of a host can grow, in bytes.
-pub(super) fn cache_capacity_bytes(memory_bytes: u64, cores: u16) -> usize {
-    MemoryShares::of(memory_bytes, cores).cache * usize::from(cores)
-        + lendable_bytes(memory_bytes, cores) as usize
+impl MemoryPlan {
+    pub(super) fn of(config: &Config) -> Self {
+        Self {
+            memory_bytes: config.process_memory_bytes,
+            index_bytes: config.index_bytes,
+            service_bytes: config.service_memory_bytes(),
+            cores: config.cores.max(1),
+            drives: config.planned_drives,
+            is_in_cluster: config.cluster.is_some(),
+        }
+    }
+
+    pub(super) fn with_cores(self, cores: u16) -> Self {
+        Self { cores, ..self }
+    }
+
+    /// Returns the shares of each core.
+    pub(super) fn shares(&self) -> MemoryShares {
+        let shards = self.shards().div_ceil(self.cores.into());
+        let slab_min = REDUCED_SLAB_BYTES_MIN.max(2 * (SLAB_BYTES_MIN + shards * SHARD_SLAB_BYTES));
+        let full = self.core_bytes();
+        let least = full.min(4 * slab_min);
+        let mut scale = full;
+        loop {
+            let shares = MemoryShares::of(full, scale);
+            if scale == least || self.total_bytes(&shares) <= self.memory_bytes {
+                return shares;
+            }
+            scale = (scale - scale / 32).max(least);
+        }
+    }
+
+    /// Returns the amount by which the sum of all limits exceeds a budget that is too small.
+    pub(super) fn excess_bytes(&self) -> u64 {
+        self.total_bytes(&self.shares()).saturating_sub(self.memory_bytes)
+    }
+
+    /// Returns the limits on the metadata of a host that now has `drives` drives.
+    pub(super) fn metadata_limits(&self, drives: usize) -> MetadataLimits {
+        MetadataLimits::new(self.memory_bytes as usize, self.metadata_bytes() as usize / drives.max(1))
+    }
+
+    /// Returns the size to which the body cache of the host can grow.
+    pub(super) fn cache_capacity_bytes(&self) -> usize {
+        self.shares().cache * usize::from(self.cores) + self.lendable_bytes() as usize
+    }
+
+    /// Returns the number of pages that a core can prepare for `sendfile`: twice its share of a
+    /// cache of the shortest such pages. All cores together map at most 16 TiB.
+    pub(super) fn send_file_slots(&self) -> u32 {
+        let of_host = (2 * self.cache_capacity_bytes() / (128 << 10)).min(1 << 23);
+        (of_host / usize::from(self.cores)).max(8192) as u32
+    }
+
+    fn shards(&self) -> usize {
+        self.drives * usize::from(shards_per_drive(self.cores, self.drives))
+    }
+
+    /// Returns the budget per core, without the program.
+    fn core_bytes(&self) -> usize {
+        (self.memory_bytes - CODE_BYTES.min(self.memory_bytes / 4)) as usize / usize::from(self.cores)
+    }
+
+    /// Returns the memory for the copies of the metadata of all drives together.
+    fn metadata_bytes(&self) -> u64 {
+        if self.drives == 1 { self.memory_bytes / 8 } else { self.memory_bytes / 16 * 3 }
+    }
+
+    /// Returns the sum of all limits.
+    fn total_bytes(&self, shares: &MemoryShares) -> u64 {
+        let cores = u64::from(self.cores);
+        let mut transfers = TransitMemory::new(self.service_bytes / 4 * 3 / cores).bytes_max();
+        if self.is_in_cluster {
+            transfers += coded_write_bytes(shares.pg_log) + shares.recovery as u64;
+        }
+        self.unlent_bytes(shares) + self.index_bytes + self.metadata_bytes() + cores * transfers
+    }
+
+    /// Returns the sum of the limits whose use [`lend_unused_memory`] does not follow.
+    fn unlent_bytes(&self, shares: &MemoryShares) -> u64 {
+        let receive = u64::from(shares.receive.count) * u64::from(shares.receive.bytes);
+        let pools = (shares.slab + shares.cache + shares.retained + shares.bodies) as u64;
+        let of_shard = if self.is_in_cluster { COPY_BYTES + PG_LOG_BYTES_MIN as u64 } else { 0 };
+        let scans_and_jobs = self.service_bytes / 4;
+        CODE_BYTES
+            + scans_and_jobs
+            + u64::from(self.cores) * (receive + pools + SEGMENT_BYTES)
+            + self.shards() as u64 * of_shard
+    }
+
+    /// Returns the memory that an empty, idle host lends to the body cache: half of the budget, and
+    /// the amount by which the cache's own share was reduced. A margin remains for growth between
+    /// two adjustments, and for the heap and rings of each core. The smallest budget lends nothing.
+    fn lendable_bytes(&self) -> u64 {
+        let cores = u64::from(self.cores);
+        let shares = self.shares();
+        let full = MemoryShares::of(self.core_bytes(), self.core_bytes());
+        let mut bytes = self.memory_bytes / 2 + cores * (full.cache - shares.cache) as u64;
+        // A budget that is too small for all limits at once still needs a useful cache.
+        if self.excess_bytes() == 0 {
+            bytes = bytes.min(self.memory_bytes - self.unlent_bytes(&shares));
+        }
+        let margin_bytes = (64 << 20) + cores * (8 << 20);
+        bytes.saturating_sub(margin_bytes).min(self.memory_bytes.saturating_sub(256 << 20))
+    }
 }
 
-/// Returns the number of pages that a core can prepare for `sendfile`: twice its share of a cache
-/// of the shortest such pages. All cores together map at most 16 TiB.
-pub(super) fn send_file_slots(memory_bytes: u64, cores: u16) -> u32 {
-    let of_host = (2 * cache_capacity_bytes(memory_bytes, cores) / (128 << 10)).min(1 << 23);
-    (of_host / usize::from(cores)).max(8192) as u32
-}
-
-/// Returns the memory that the cache leaves to background transfers, which now hold `used_bytes`.
+/// Returns the memory that the cache leaves to transfers, which now hold `used_bytes`.
 /// It falls slowly, so that the cache does not grow in the pauses between transfers.
 fn withheld_bytes(previous_bytes: u64, used_bytes: u64) -> u64 {
     used_bytes.max(previous_bytes / 16 * 15)
 }
 
-/// Lends the index memory that the open shards of `core` do not use to its partition of the body
-/// cache, and takes it back as they grow or as background transfers need memory. Runs on that core
-/// until it ends.
-pub(super) async fn lend_index_memory(core: Rc<CoreState>, config: Arc<Config>) {
-    let lendable = lendable_bytes(config.process_memory_bytes, config.cores);
+/// Lends memory to the partition of the body cache on `core`, and takes it back as the index, the
+/// metadata or transfers need it. Runs on that core until it ends.
+pub(super) async fn lend_unused_memory(core: Rc<CoreState>, config: Arc<Config>) {
+    let lendable = MemoryPlan::of(&config).lendable_bytes();
     if lendable == 0 {
         return;
     }
     let mut withheld = 0;
     loop {
         let recovery_bytes = core.transport.as_ref().map_or(0, stria_pg::Transport::recovery_bytes);
-        withheld = withheld_bytes(withheld, recovery_bytes + core.transit_memory.used_bytes());
+        let used_bytes = recovery_bytes + core.transit_memory.used_bytes() + core.gateway.used_write_bytes();
+        withheld = withheld_bytes(withheld, used_bytes);
+        let metadata_bytes = store_bytes(&core.snapshot.borrow()) as u64;
         let mut spare_bytes: u64 = 0;
         for shard in core.open_shards() {
             let fraction = shard.router.engine().index_bytes_max() as f64 / config.index_bytes as f64;
             // The surcharge covers the allocator's overhead and checkpoints.
-            let needed_bytes = shard.store().index_bytes() * 3 / 2;
+            let index_bytes = shard.store().index_bytes() * 3 / 2;
+            let needed_bytes = index_bytes + metadata_bytes / u64::from(shard.router.shard_count());
             spare_bytes += ((lendable as f64 * fraction) as u64).saturating_sub(needed_bytes);
         }
         BodyCache::resize(&core.cache, &core.env, spare_bytes.saturating_sub(withheld) as usize).await;
@@ -99,7 +211,7 @@ pub(super) fn divide_among_drives(core: &CoreState, config: &Config, drives: usi
     }
     // Older drives may have more shards than a new one gets.
     let planned = ShardShares::of(config, drives * usize::from(shards_per_drive(config.cores, drives)));
-    let shares = MemoryShares::of(config.process_memory_bytes, config.cores);
+    let shares = MemoryPlan::of(config).shares();
     core.shares.resize(Pool::Buffers, shares.budgets(planned.per_core.max(shards.len())).buffers);
 }
 
@@ -118,7 +230,7 @@ impl ShardShares {
     /// Returns the shares of one of the `shards` shards of all drives together.
     #[must_use]
     pub fn of(config: &Config, shards: usize) -> Self {
-        let of_core = MemoryShares::of(config.process_memory_bytes, config.cores).pg_log;
+        let of_core = MemoryPlan::of(config).shares().pg_log;
         let pg_log =
             (of_core * usize::from(config.cores) / shards).clamp(PG_LOG_BYTES_MIN.min(of_core), of_core);
         Self {
@@ -176,14 +288,11 @@ impl MemoryShares {
         }
     }
 
-    /// The shares of one core, where `memory_bytes` is the budget of the whole process. 48 MiB, at
-    /// most a quarter, and an eighth of the rest are kept for code, stacks, connection state and
-    /// the control thread; the others are for rows (half of the budget at most), I/O
-    /// buffers (a quarter), and for cached bodies and those of requests (an eighth).
-    #[must_use]
-    pub fn of(memory_bytes: u64, cores: u16) -> Self {
-        let per_core = (memory_bytes - CODE_BYTES.min(memory_bytes / 4)) / u64::from(cores.max(1));
-        let (eighth, buffer_bytes) = ((per_core / 8) as usize, 16 << 10);
+    /// Returns the shares of a core whose part of the budget is `core_bytes`, reduced to those of a
+    /// core with `scale_bytes`. `bodies` is not reduced, because it limits the size of a request.
+    fn of(core_bytes: usize, scale_bytes: usize) -> Self {
+        let eighth = scale_bytes / 8;
+        let buffer_bytes: usize = 16 << 10;
         let count = (eighth / 8 / buffer_bytes).clamp(16, 1024);
         let slab = (2 * eighth).min(1 << 30);
         Self {
@@ -192,9 +301,9 @@ impl MemoryShares {
             // The cache also gets the part of their share that the I/O buffers cannot use.
             cache: eighth - eighth / 4 + (2 * eighth - slab),
             retained: eighth - eighth / 4,
-            bodies: eighth / 4,
+            bodies: core_bytes / 32,
             pg_log: (slab / 8).min(PG_LOG_BYTES_MAX),
-            recovery: (eighth / 2).min(RECOVERY_BYTES_MAX),
+            recovery: (eighth / 2).clamp(RECOVERY_BYTES_MIN as usize, RECOVERY_BYTES_MAX),
         }
     }
 }
@@ -211,15 +320,67 @@ mod tests {
         assert_eq!((0..300).fold(busy, |bytes, _| withheld_bytes(bytes, 0)), 0);
     }
 
+    /// Returns a plan with about the default options. Several drives form a cluster.
+    fn plan(memory_bytes: u64, cores: u16, drives: usize) -> MemoryPlan {
+        let is_in_cluster = drives > 1;
+        let index_bytes = memory_bytes / if is_in_cluster { 3 } else { 2 };
+        let service_bytes = memory_bytes / 8;
+        MemoryPlan { memory_bytes, index_bytes, service_bytes, cores, drives, is_in_cluster }
+    }
+
+    fn grid() -> Vec<MemoryPlan> {
+        let mut plans = Vec::new();
+        for cores in [1, 2, 7, 16, 64] {
+            for drives in [1, 2, 6, 24, 384] {
+                plans.extend((28..=40).map(|log2| plan(1 << log2, cores, drives)));
+            }
+        }
+        plans
+    }
+
     #[test]
-    fn the_cache_can_hold_half_of_the_budget_and_stays_within_it() {
-        for (memory_bytes, cores_max) in [(4 << 30, 16), (512 << 30, 64)] {
-            for cores in [1, cores_max] {
-                let shares = MemoryShares::of(memory_bytes, cores);
-                let cache = cache_capacity_bytes(memory_bytes, cores);
-                let others = (shares.slab + shares.retained + shares.bodies) * usize::from(cores);
-                assert!((cache - shares.pg_log * usize::from(cores)) as u64 >= memory_bytes / 2);
-                assert!((cache + others) as u64 + CODE_BYTES <= memory_bytes);
+    fn all_limits_fit_the_budget_or_the_excess_is_reported() {
+        for plan in grid() {
+            let shares = plan.shares();
+            let cores = u64::from(plan.cores);
+            let pools = cores * ((shares.slab + shares.retained + shares.bodies) as u64 + SEGMENT_BYTES);
+            let mut sum = CODE_BYTES + pools + cores * shares.cache as u64;
+            sum += plan.index_bytes + plan.service_bytes + plan.metadata_bytes();
+            if plan.is_in_cluster {
+                sum += cores * (coded_write_bytes(shares.pg_log) + shares.recovery as u64);
+                sum += plan.shards() as u64 * COPY_BYTES;
+            }
+            assert!(sum <= plan.memory_bytes + plan.excess_bytes(), "{plan:?}");
+            if plan.memory_bytes >= (cores << 30) + ((plan.drives as u64) << 27) {
+                assert_eq!(plan.excess_bytes(), 0, "{plan:?}");
+                let with_full_cache = CODE_BYTES + pools + plan.cache_capacity_bytes() as u64;
+                assert!(with_full_cache <= plan.memory_bytes, "{plan:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn reduced_shares_keep_no_host_from_starting() {
+        for plan in grid() {
+            let shards = plan.shards().div_ceil(plan.cores.into());
+            let full = MemoryShares::of(plan.core_bytes(), plan.core_bytes());
+            assert_eq!(plan.shares().suffices_for(shards), full.suffices_for(shards), "{plan:?}");
+        }
+    }
+
+    #[test]
+    fn six_drives_with_four_gibibytes_have_room_for_ten_thousand_customers() {
+        // A user with a key counts 3 KiB and a bucket 2 KiB, which leaves 8 KiB for a policy.
+        assert!(plan((4096 - 6 * 5) << 20, 16, 6).metadata_bytes() / 6 >= 10_000 * (13 << 10));
+    }
+
+    #[test]
+    fn the_cache_can_hold_half_of_the_budget() {
+        for (memory_bytes, cores) in [(4 << 30, 1), (4 << 30, 16), (512 << 30, 1), (512 << 30, 64)] {
+            for drives in [1, 6] {
+                let plan = plan(memory_bytes, cores, drives);
+                let cache = plan.cache_capacity_bytes() - plan.shares().pg_log * usize::from(cores);
+                assert!(cache as u64 >= memory_bytes / 2, "{plan:?}");
             }
         }
     }

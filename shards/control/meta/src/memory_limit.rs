@@ -32,7 +32,9 @@ pub struct MetadataLimits {
     store_bytes: usize,
 }
 
-fn store_bytes(state: &Snapshot) -> usize {
+/// Returns the estimated memory of the accounts and buckets of `state`, in bytes. This is cheap.
+#[must_use]
+pub fn store_bytes(state: &Snapshot) -> usize {
     state.accounts.memory_bytes() + state.buckets.len() * BUCKET_BYTES + state.config_bytes
 }
 
@@ -59,14 +61,10 @@ fn staged_bytes(state: &Snapshot, pieces: usize) -> usize {
 }
 
 impl MetadataLimits {
-    /// Returns limits under which the copies of all `drives` take at most `memory_bytes`.
+    /// Returns the limits of a host whose budget of `memory_bytes` has `store_bytes` for each copy.
     #[must_use]
-    pub fn new(memory_bytes: usize, drives: usize) -> Self {
-        Self {
-            account_bytes: memory_bytes / 8,
-            config_bytes: memory_bytes / 16,
-            store_bytes: memory_bytes / drives.max(2),
-        }
+    pub fn new(memory_bytes: usize, store_bytes: usize) -> Self {
+        Self { account_bytes: memory_bytes / 8, config_bytes: memory_bytes / 16, store_bytes }
     }
 
     /// Whether `command` may cross a limit, and so needs [`Self::check`]. This is cheap.
@@ -126,8 +124,7 @@ impl MetadataLimits {
             }
             if is_store_full && owner_bytes(new) > owner_bytes(old).max(RESERVED_BYTES) {
                 return Err(MetaError::Invalid(
-                    "All accounts and buckets may take the server's --memory divided by its drives, and at \
-                     most half of it. Raise --memory.",
+                    "All accounts and buckets together have filled their share of the memory. Raise --memory.",
                 ));
             }
         }
@@ -180,8 +177,8 @@ mod tests {
 
     #[test]
     fn copies_of_all_drives_fit_and_are_checked_only_near_the_limit() {
-        let one_drive = MetadataLimits::new(256 << 20, 1);
-        let many_drives = MetadataLimits::new(256 << 20, 24);
+        let one_drive = MetadataLimits::new(256 << 20, 32 << 20);
+        let many_drives = MetadataLimits::new(256 << 20, (256 << 20) / 24);
         let mut state = Snapshot::default();
         for nth in 0..12 {
             let command = large_bucket(&format!("b{nth}"), "large");

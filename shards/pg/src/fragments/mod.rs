@@ -30,7 +30,7 @@ use std::{
     time::Duration,
 };
 
-use stria_base::{DataId, MIB};
+use stria_base::DataId;
 use stria_engine::layout::{Fragment, FragmentSet, PendingSet};
 use stria_env::{
     Env,
@@ -53,10 +53,6 @@ use crate::{
     shard::ClusterView,
     timeouts::{self, Clock},
 };
-
-/// Bounds of the memory that one shard or gateway uses for coded writes, in bytes.
-const WRITE_MEMORY_BYTES_MIN: u64 = 32 * MIB;
-const WRITE_MEMORY_BYTES_MAX: u64 = 256 * MIB;
 
 /// The sizes and delays of erasure coding. Only tests use others than the defaults.
 #[derive(Clone, Copy, Debug)]
@@ -93,6 +89,7 @@ pub(crate) struct FragmentClient<E: Env> {
     pub(crate) options: Cell<ErasureOptions>,
     /// Bytes for the parity and the queued cells of coded writes.
     pub(crate) write_memory: Rc<Semaphore>,
+    write_bytes_max: u64,
     /// The part of `write_memory` that is never spare.
     reserved_write_bytes: u64,
     pub(crate) counters: RefCell<ErasureCounters>,
@@ -111,13 +108,14 @@ impl<E: Env> FragmentClient<E> {
             Origin::Drive(drive) => (drive.0, incarnation),
             Origin::Gateway(process) => (0, process.0),
         };
-        let memory = (4 * memory_bytes as u64).clamp(WRITE_MEMORY_BYTES_MIN, WRITE_MEMORY_BYTES_MAX);
+        let memory = crate::memory_limits::coded_write_bytes(memory_bytes);
         let (options, counters, repair_rate, refused_at) = Default::default();
         Self {
             view,
             writer,
             options,
             write_memory: Semaphore::new(memory),
+            write_bytes_max: memory,
             // Cells beyond `memory_bytes` would be copied out of their I/O buffers.
             reserved_write_bytes: memory - (memory_bytes as u64).min(memory / 4),
             counters,
@@ -125,6 +123,10 @@ impl<E: Env> FragmentClient<E> {
             repair_rate,
             refused_at,
         }
+    }
+
+    pub(crate) fn used_write_bytes(&self) -> u64 {
+        self.write_bytes_max - self.write_memory.free()
     }
 
     /// Takes memory for a larger window, unless other writes are using much of it.

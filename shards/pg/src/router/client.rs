@@ -174,6 +174,12 @@ impl<E: Env> PgClient<E> {
         self.client().map_or(0, |client| client.fragments.hedging.hedged_reads())
     }
 
+    /// Returns the memory that the coded writes of this handle hold, in bytes.
+    #[must_use]
+    pub fn used_write_bytes(&self) -> u64 {
+        self.client().map_or(0, |client| client.fragments.used_write_bytes())
+    }
+
     /// Moves the count of the bytes that this handle has decoded to a shard of the same core, whose
     /// drive reports it to the cluster.
     pub fn report_decoded_bytes(&self, shard: &Cluster<E>) {

@@ -5,16 +5,12 @@
 
 use std::{rc::Rc, time::Duration};
 
-use stria_base::MIB;
 use stria_env::{
     Env,
     sync::{Either, Permit, Semaphore, race},
 };
 
-use crate::timeouts::Clock;
-
-/// The least memory for the rebuilds of a core, in bytes. A transfer of 8+4 needs up to 7.5 MiB.
-const REBUILD_BYTES_MIN: u64 = 8 * MIB;
+use crate::{memory_limits::RECOVERY_BYTES_MIN, timeouts::Clock};
 
 /// A number of bytes, which transfers get in the order of their arrival.
 pub(crate) struct TransferBudget {
@@ -65,7 +61,7 @@ pub(crate) struct RecoveryMemory {
 
 impl RecoveryMemory {
     pub(super) fn new(bytes_max: u64) -> Self {
-        let rebuild_bytes = (bytes_max / 2).max(REBUILD_BYTES_MIN);
+        let rebuild_bytes = bytes_max.max(RECOVERY_BYTES_MIN) / 2;
         Self {
             rebuilds: TransferBudget::new(rebuild_bytes),
             moves: TransferBudget::new(rebuild_bytes / 2),
@@ -89,6 +85,7 @@ impl RecoveryMemory {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use stria_base::MIB;
 
     use super::*;
 

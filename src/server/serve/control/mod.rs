@@ -15,7 +15,6 @@ use stria_gateway::{
     context::control::{ControlRequest, ServerStats},
     telemetry::process,
 };
-use stria_meta::memory_limit::MetadataLimits;
 use tokio::{
     sync::{Semaphore, mpsc},
     task::JoinSet,
@@ -64,8 +63,7 @@ fn dispatch(
     match request {
         ControlRequest::Change { command, reply } => {
             let Some(writer) = host.writer() else { return };
-            let memory_bytes = host.config.process_memory_bytes as usize;
-            let limits = MetadataLimits::new(memory_bytes, host.drive_count.get());
+            let limits = super::memory::MemoryPlan::of(&host.config).metadata_limits(host.drive_count.get());
             in_flight
                 .spawn_local(async move { drop(reply.send(writer.commit_within(limits, command).await)) });
         }

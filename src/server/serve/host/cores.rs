@@ -140,7 +140,7 @@ impl DataCores {
 
 /// Creates the shared part of the body cache. Its few offers at a time use the cores' `inboxes`.
 fn host_cache(config: &Config, inboxes: Vec<Inbox<CoreTask>>) -> Arc<HostCache> {
-    let capacity_bytes = memory::cache_capacity_bytes(config.process_memory_bytes, config.cores);
+    let capacity_bytes = memory::MemoryPlan::of(config).cache_capacity_bytes();
     HostCache::new(config.cores, capacity_bytes, move |core, offer| {
         let task: CoreTask = Box::new(move |state| state.cache.borrow_mut().accept(offer));
         inboxes[usize::from(core.0)].try_send(task).is_ok()

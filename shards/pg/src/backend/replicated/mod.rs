@@ -61,8 +61,8 @@ use crate::{
 
 /// Largest part of a body in one request or response, in bytes.
 pub(crate) const CHUNK_BYTES: u64 = MIB;
-/// Memory for the chunks of concurrent copies of bodies, in bytes.
-const COPY_BUDGET_BYTES: u64 = 4 * CHUNK_BYTES;
+/// The size of each of the two budgets for copies of bodies, in bytes.
+const COPY_BUDGET_BYTES: u64 = crate::memory_limits::COPY_BYTES / 2;
 /// Number of failed attempts to read a drive's copy of a body after which that copy is treated as
 /// lost.
 const READ_ATTEMPTS_MAX: u32 = 5;
