@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use stria_base::SiteName;
-use stria_meta::services::{SharedState, SitePosition};
+use stria_meta::services::{SharedDelta, SharedState, SitePosition};
 
 /// A store's description of itself to the primary that is about to add it.
 #[derive(Serialize, Deserialize)]
@@ -41,6 +41,24 @@ pub struct PollResponse {
     pub behind_ms: u64,
     /// Whether it owes the caller versions of unknown age, because of scans, gaps or failed jobs.
     pub is_incomplete: bool,
+}
+
+/// The shared state that a site has when it asks for a newer one.
+#[derive(Serialize, Deserialize)]
+pub struct KnownState {
+    /// Its position.
+    pub position: SitePosition,
+    /// Its digest under the transport key; `None` asks for the whole state.
+    pub sealed_digest: Option<String>,
+}
+
+/// The response to a [`KnownState`]. Secrets are under the transport key.
+#[derive(Serialize, Deserialize)]
+pub enum NewerState {
+    /// The changes since the known state.
+    Delta(SharedDelta),
+    /// The whole state, because the sender cannot tell those changes.
+    Whole(SharedState),
 }
 
 /// A shared command on its way to the primary site.

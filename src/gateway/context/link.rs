@@ -5,14 +5,14 @@
 
 use serde_json::Value;
 use stria_api::{
-    link::{EmptinessQuery, ForwardedCommand},
+    link::{EmptinessQuery, ForwardedCommand, KnownState, NewerState},
     routes::{ApplyCommand, Call, CheckEmpty, FetchSharedState},
 };
 use stria_base::{MIB, SiteName};
 use stria_identity::transport::TransportKey;
 use stria_meta::{
     Command, ControlError, Snapshot,
-    services::{SharedState, SiteChange, SitePosition, Sites},
+    services::{SharedState, SiteChange, SitePosition, Sites, shared_delta, shared_digest},
 };
 use stria_remote::{HttpRequest, RemoteError, RequestBody};
 use stria_s3::{ErrorCode, S3Error, config::settings::compile};
@@ -24,6 +24,10 @@ use super::{
 
 /// The largest message between sites. The control plane accepts no larger command.
 pub const MESSAGE_BYTES_MAX: usize = 8 * MIB as usize;
+/// The number of deltas that a site tries before it asks for the whole state.
+const DELTA_ATTEMPTS: usize = 4;
+/// The name under which the digest of a shared state is encrypted.
+const DIGEST_NAME: &str = "site:digest";
 
 /// The bucket that a shared command changes, with its local id if the command has one.
 pub fn bucket_of(command: &mut Command) -> Option<(&str, Option<&mut stria_base::BucketId>)> {
@@ -87,6 +91,22 @@ impl SiteLink<'_> {
         let mut state = self.0.snapshot.borrow().shared_state()?;
         reseal_state(&mut state, &|id, sealed| self.export_secret(key, id, sealed));
         Some(state)
+    }
+
+    /// Returns the changes since `known` if possible, or else the whole state; `None` if this site
+    /// has nothing newer.
+    #[must_use]
+    pub fn export_newer(self, key: &TransportKey, known: &KnownState) -> Option<NewerState> {
+        if self.position() <= known.position {
+            return None;
+        }
+        let delta = known.sealed_digest.as_ref().and_then(|sealed| {
+            let digest = key.open(DIGEST_NAME, sealed)?.parse().ok()?;
+            shared_delta(&self.0.snapshot.borrow(), known.position, digest)
+        });
+        let Some(mut delta) = delta else { return self.export_state(key).map(NewerState::Whole) };
+        reseal_state(&mut delta.written, &|id, sealed| self.export_secret(key, id, sealed));
+        Some(NewerState::Delta(delta))
     }
 
     /// Prepares a state from another site for this store.
@@ -168,13 +188,36 @@ impl SiteLink<'_> {
     /// # Errors
     /// If the site is unreachable, or the state cannot be committed.
     pub async fn sync_with(self, site: SiteName) -> Result<(), RemoteError> {
-        let Some(state) = self.call::<FetchSharedState>(site, &self.position()).await? else { return Ok(()) };
-        let state = self.import_state(&self.transport_key(site).await?, state);
-        match self.0.propose_locally(SiteChange::Sync(state).into()).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(local_error(&error.to_string())),
-            Err(error) => Err(local_error(error.message())),
+        let key = self.transport_key(site).await?;
+        let mut target = None;
+        // A delta has no effect if a concurrent call has moved this site on from its base.
+        for attempt in 0..=DELTA_ATTEMPTS {
+            let digest = shared_digest(&self.0.snapshot.borrow());
+            let sealed_digest =
+                (attempt < DELTA_ATTEMPTS).then(|| key.seal(DIGEST_NAME, &digest.to_string()));
+            let known = KnownState { position: self.position(), sealed_digest };
+            let (position, change) = match self.call::<FetchSharedState>(site, &known).await? {
+                None => return Ok(()),
+                Some(NewerState::Whole(state)) => {
+                    tracing::debug!(%site, "fetched the whole shared state");
+                    (state.mesh.position, SiteChange::Sync(self.import_state(&key, state)))
+                }
+                Some(NewerState::Delta(mut delta)) => {
+                    delta.written = self.import_state(&key, delta.written);
+                    (delta.written.mesh.position, SiteChange::Patch(delta))
+                }
+            };
+            let is_delta = matches!(change, SiteChange::Patch(_));
+            let needed = *target.get_or_insert(position);
+            match self.0.propose_locally(change.into()).await {
+                Ok(Ok(_)) if !is_delta || self.position() >= needed => return Ok(()),
+                Ok(Ok(_)) => {}
+                Ok(Err(ControlError::Refused(_))) if is_delta => {}
+                Ok(Err(error)) => return Err(local_error(&error.to_string())),
+                Err(error) => return Err(local_error(error.message())),
+            }
         }
+        Err(local_error("the site has not sent its whole state"))
     }
 
     /// Has the primary site apply a shared command, and returns once this site has the result.

@@ -63,7 +63,7 @@ fn the_keys_of_a_site_sign_only_in_its_name_and_only_until_its_removal() {
     let invitation: Value = serde_json::from_slice(&invitations.try_recv().expect("it was sent")).unwrap();
     let reads_state_as = |name: &&str| {
         let sender = SiteName::parse(name).expect("a valid name");
-        let position = json!({"term": 0, "primary": "east", "version": 0}).to_string();
+        let position = json!({"position": {"term": 0, "primary": "east", "version": 0}}).to_string();
         secrets(&invitation, sender).into_iter().any(|secret| {
             let request =
                 post("/-/v1/site/state", &*position).by(link_access_key(sender).leak(), secret.leak());

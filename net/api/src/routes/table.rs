@@ -4,7 +4,7 @@
 //! access, the audit class, and the types of the request and the response. Only Stria's own
 //! programs exchange the messages of an `internal` row, so the OpenAPI document just names them.
 
-use stria_meta::services::{SharedState, SitePosition};
+use stria_meta::services::SitePosition;
 use stria_s3::Op;
 
 use super::{Access::*, Audit, Call, Done, MANAGE_REMOTE, Opaque, Port, Route, USE_REMOTE};
@@ -302,7 +302,7 @@ routes! {
     PollSite: S3 POST "/-/v1/site/poll", Site, Denials, Option<SitePosition> => PollResponse, internal;
     /// Returns the shared state if it is newer.
     FetchSharedState: S3 POST "/-/v1/site/state",
-        Site, Denials, SitePosition => Option<SharedState>, internal;
+        Site, Denials, KnownState => Option<NewerState>, internal;
     /// Applies a change that another site has authorized.
     ApplyCommand: S3 POST "/-/v1/site/command", Site, Always, ForwardedCommand => ForwardResult, internal;
     /// Says whether a bucket is empty here.

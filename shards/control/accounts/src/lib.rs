@@ -16,6 +16,7 @@ mod derive;
 pub mod directory;
 mod external;
 mod index;
+mod patch;
 mod quota;
 mod record;
 mod session;

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
 use stria_base::{SharedMap, SharedSet, shared_map::EntryChange};
 use stria_iam::{Policy, Principal, PrincipalIds, PrincipalPattern};
 use zeroize::Zeroizing;
@@ -12,6 +12,7 @@ use crate::{
     builtin,
     callers::Identity,
     index::{AccountIndex, Relation, key_holder},
+    patch::set_record,
     record::{AccessKey, AccountRecord, Document, Entity, Kind, ManagedPolicy, Provider},
 };
 
@@ -447,19 +448,7 @@ impl Accounts {
         for (account, name, text) in rest {
             // A record without its account cannot be: both are written in one transaction.
             let Some(account) = accounts.get_mut(account) else { continue };
-            let (table, name) = name.split_once('/').unwrap_or((name, ""));
-            let name = name.to_owned();
-            match table {
-                "policy" => drop(account.policies.insert(name, read(text)?)),
-                "member" => load_member(account, &name)?,
-                "key" => drop(account.keys.insert(name, read(text)?)),
-                "provider" => drop(account.providers.insert(name, read(text)?)),
-                _ => {
-                    if let Some(kind) = Kind::ALL.into_iter().find(|kind| kind.name() == table) {
-                        account.insert_entity(kind, read(text)?);
-                    }
-                }
-            }
+            set_record(account, name, Some(text))?;
         }
         let mut loaded = Self { opener, ..Self::default() };
         for (id, account) in accounts {
@@ -530,18 +519,6 @@ impl Accounts {
     }
 }
 
-/// Adds the member that the record `GROUP/USER` stands for. Names contain no slash.
-fn load_member(account: &mut Account, name: &str) -> Result<(), serde_json::Error> {
-    let (group, user) = name.split_once('/').unwrap_or_default();
-    let Some(group) = account.entities.get_mut(&(Kind::Group, group.to_owned())) else {
-        return Err(serde::de::Error::custom(format!("the member {name} has no group")));
-    };
-    let group = Arc::make_mut(group);
-    group.members.insert(user.to_owned());
-    group.has_member_records = true;
-    Ok(())
-}
-
 /// Divides an entity into its own record, and the members that have theirs.
 fn stored_parts(entity: Option<&Arc<Entity>>) -> (Option<Arc<Entity>>, SharedSet<String>) {
     let mut record = entity.cloned();
@@ -563,10 +540,6 @@ fn entity_records(id: &str, change: &EntryChange<'_, (Kind, String), Arc<Entity>
         records.push((format!("{id}/member/{name}/{}", member.key), member.new.map(|_| b"{}".to_vec())));
     }
     records
-}
-
-fn read<T: DeserializeOwned>(text: &[u8]) -> Result<Arc<T>, serde_json::Error> {
-    serde_json::from_slice(text).map(Arc::new)
 }
 
 fn write<T: Serialize>(record: &Arc<T>) -> Vec<u8> {

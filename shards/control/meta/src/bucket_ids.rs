@@ -35,7 +35,10 @@ pub fn may_allocate(command: &Command) -> bool {
             **change,
             ServiceChange::Ledger(LedgerChange::Create(..))
                 | ServiceChange::Sites(
-                    SiteChange::CreateFor(..) | SiteChange::Join(..) | SiteChange::Sync(_)
+                    SiteChange::CreateFor(..)
+                        | SiteChange::Join(..)
+                        | SiteChange::Sync(_)
+                        | SiteChange::Patch(_)
                 )
         ),
         _ => false,

@@ -28,7 +28,7 @@ use stria_placement::{ClusterMap, DriveId, ErasureState, StoragePolicy};
 use crate::{
     MetaStoreError,
     database::{Table, TableWrite},
-    services::Services,
+    services::{Services, SharedJournal},
     state::{BUCKET_FORMAT, Bucket, BucketRecord, Command, Compile, Snapshot},
 };
 
@@ -262,6 +262,7 @@ pub(crate) fn load(
         state.put_bucket(Bucket::new(record, compile));
     }
     crate::quotas::update(&Snapshot::default(), &mut state);
+    state.shared_journal = SharedJournal::of(&state);
     Ok(state)
 }
 

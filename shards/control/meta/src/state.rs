@@ -19,7 +19,7 @@ pub use self::error::MetaError;
 use crate::{
     bucket_index::{BucketIndex, BucketProperty},
     quotas::{self, HolderQuotas},
-    services::{BucketServices, ServiceChange, Services},
+    services::{BucketServices, ServiceChange, Services, SharedJournal},
 };
 
 /// The format version of stored bucket records.
@@ -304,6 +304,8 @@ pub struct Snapshot {
     pub services: Arc<Services>,
     /// The outbox rules that follow from the buckets and `services`.
     pub outbox: Arc<OutboxRules>,
+    /// The size and the recent changes of the state that sites share.
+    pub shared_journal: Arc<SharedJournal>,
 }
 
 impl Snapshot {
@@ -312,13 +314,16 @@ impl Snapshot {
     /// # Errors
     /// If the command is rejected.
     pub fn apply(&self, command: &Command, compile: Compile) -> Result<Self, MetaError> {
-        if !self.is_shared(command) {
-            return self.apply_locally(command, compile);
+        let is_shared = self.is_shared(command);
+        if is_shared {
+            self.check_is_primary_site()?;
         }
-        self.check_is_primary_site()?;
         let mut next = self.apply_locally(command, compile)?;
-        crate::services::shared_size::check_shared_size(self, command, &next)?;
-        next.count_shared_change();
+        if is_shared {
+            crate::services::shared_size::check_shared_size(self, command, &next)?;
+            next.count_shared_change();
+        }
+        next.shared_journal = SharedJournal::of(&next);
         Ok(next)
     }
 
@@ -586,5 +591,7 @@ impl Command {
 
 #[cfg(test)]
 mod scaling_tests;
+#[cfg(test)]
+mod site_tests;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,8 @@
 //! The routes below `site/` that other sites call with their link key (see `context::link`).
 
-use stria_api::link::{EmptinessQuery, ForwardResult, ForwardedCommand, PollResponse};
+use stria_api::link::{
+    EmptinessQuery, ForwardResult, ForwardedCommand, KnownState, NewerState, PollResponse,
+};
 use stria_bucket::outbox::Destination;
 use stria_engine::outbox::QueueStats;
 use stria_env::Env;
@@ -15,7 +17,7 @@ use stria_gateway::{
 };
 use stria_meta::{
     Command, ControlError,
-    services::{Handover, ServiceChange, SharedState, SiteChange, SitePosition},
+    services::{Handover, ServiceChange, SiteChange, SitePosition},
 };
 use stria_s3::{ErrorCode, S3Error};
 
@@ -28,10 +30,9 @@ pub(super) const DRAIN_MS_MAX: u64 = 25_000;
 pub(super) async fn shared_state(
     request: &Request<'_>,
     site: &PeerSite,
-    known: SitePosition,
-) -> Result<Option<SharedState>, Failure> {
-    let link = SiteLink(request.state);
-    Ok((link.position() > known).then(|| link.export_state(&site.transport)).flatten())
+    known: KnownState,
+) -> Result<Option<NewerState>, Failure> {
+    Ok(SiteLink(request.state).export_newer(&site.transport, &known))
 }
 
 pub(super) async fn check_empty(

@@ -391,6 +391,8 @@ mod tests {
             .with::<Candidate>("response of site/candidate")
             .with::<Invitation>("request of site/join")
             .with::<PollResponse>("response of site/poll")
+            .with::<KnownState>("request of site/state")
+            .with::<NewerState>("response of site/state")
             .with::<ForwardedCommand>("request of site/command")
             .with::<ForwardResult>("response of site/command")
             .with::<EmptinessQuery>("request of site/empty")

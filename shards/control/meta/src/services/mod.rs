@@ -7,8 +7,10 @@ mod ledger_names;
 mod restore;
 mod rewrap;
 mod rules;
+pub(crate) mod shared_journal;
 pub(crate) mod shared_size;
 mod site_members;
+mod site_sync;
 mod sites;
 mod tier;
 
@@ -30,6 +32,7 @@ pub use self::restore::{Restore, RestoreChange, export_for_backup, exported_buck
 pub use self::rewrap::{
     OldKeyState, OldKeys, ROOT_KEY_NAME, RewrapChange, check_no_bucket_names_key, removal_fence_lift,
 };
+pub use self::shared_journal::{SharedDelta, SharedJournal, shared_delta, shared_digest};
 pub use self::sites::{
     Handover, SITES_MAX, SharedBucket, SharedState, Site, SiteChange, SiteMesh, SiteMode, SitePlacement,
     SitePosition, Sites,
@@ -344,6 +347,14 @@ impl Snapshot {
             ServiceChange::Sites(change) => self.change_sites(change, compile)?,
         }
         match change {
+            // These have compiled the rules that they affect.
+            ServiceChange::Sites(
+                SiteChange::Place(..)
+                | SiteChange::CreateFor(..)
+                | SiteChange::ReserveName(..)
+                | SiteChange::ReleaseName(..)
+                | SiteChange::Patch(_),
+            ) => {}
             ServiceChange::Sites(_) | ServiceChange::Restore(_) => self.compile_all_outbox_rules(),
             ServiceChange::PutRemote(_) | ServiceChange::RemoveRemote(_) => {
                 for bucket in self.clone().buckets_with(crate::BucketProperty::RemoteRules, "") {

@@ -5,7 +5,7 @@
 
 use stria_accounts::AccountError;
 
-use super::{ServiceChange, SiteChange};
+use super::{ServiceChange, SiteChange, shared_journal::shared_bytes};
 use crate::{Command, MetaError, Snapshot};
 
 /// The largest shared state, as JSON. A command may have 7 MiB.
@@ -14,10 +14,6 @@ const SHARED_BYTES_MAX: usize = 6 << 20;
 pub(crate) const CROWDED_BYTES: usize = 4 << 20;
 /// The most bytes of bucket configurations and IAM state that a small account has.
 const SMALL_ACCOUNT_BYTES: usize = 512 << 10;
-
-fn shared_bytes(state: &Snapshot) -> usize {
-    serde_json::to_vec(&state.shared_state()).map_or(usize::MAX, |encoded| encoded.len())
-}
 
 /// Refuses the shared `command`, which leads to `next`, if it enlarges the state too far.
 pub(crate) fn check_shared_size(

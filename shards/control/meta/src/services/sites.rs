@@ -1,9 +1,9 @@
 //! Sites: whole stores or clusters that share their buckets and accounts.
 //!
 //! The shared state has one writer, the *primary site*. The others forward their commands to it,
-//! fetch its [`SharedState`] and apply that through their own consensus. A [`SitePosition`] orders
-//! the states, so any site can pass the newest one on. Last-writer-wins would not do here, because
-//! it could revive a revoked access key.
+//! fetch a [`SharedDelta`] or its whole [`SharedState`], and apply that through their own
+//! consensus. A [`SitePosition`] orders the states, so any site can pass the newest one on.
+//! Last-writer-wins would not do here, because it could revive a revoked access key.
 //!
 //! Bucket ids are local. Across sites a bucket is identified by its name and creation time.
 
@@ -14,10 +14,10 @@ use stria_accounts::{Accounts, Quota};
 use stria_base::SiteName;
 
 use super::{
-    BucketServices, LedgerReservation, Remote, ServiceChange, ServiceError, Services, ledger_names,
+    LedgerReservation, Remote, ServiceChange, ServiceError, Services, SharedDelta, ledger_names,
     site_members::{add_site, force_promotion, log_replaced_records, promote, removable_site, remove_site},
 };
-use crate::state::{BUCKET_FORMAT, Bucket, BucketRecord, Command, Compile, MetaError, Snapshot};
+use crate::state::{Bucket, BucketRecord, Command, Compile, MetaError, Snapshot};
 
 /// The largest number of sites in a mesh.
 pub const SITES_MAX: usize = 8;
@@ -76,6 +76,12 @@ pub struct SitePosition {
     pub primary: SiteName,
     /// Rises with every change of the shared state.
     pub version: u64,
+}
+
+impl SitePosition {
+    pub(super) fn is_same_term(self, other: Self) -> bool {
+        (self.term, self.primary) == (other.term, other.primary)
+    }
 }
 
 /// The membership of a mesh, which all its sites share.
@@ -189,6 +195,29 @@ pub struct SharedBucket {
     pub placement: SitePlacement,
 }
 
+impl SharedBucket {
+    /// Returns `None` if only this site knows the bucket.
+    pub(super) fn of(bucket: &Arc<Bucket>) -> Option<Self> {
+        let placement = bucket.services.placement?;
+        let BucketRecord {
+            name, created_ms, owner, region, pgs, configs, creator, quota, is_deleting, ..
+        } = bucket.record().clone();
+        Some(Self {
+            authors: bucket.services.authors.clone(),
+            name,
+            created_ms,
+            owner,
+            region,
+            pgs,
+            configs,
+            creator,
+            quota,
+            is_deleting,
+            placement,
+        })
+    }
+}
+
 /// Everything that the sites share. Its secrets are encrypted with the keys of whoever holds it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedState {
@@ -235,6 +264,8 @@ pub enum SiteChange {
     Join(SiteName, SharedState, Option<String>),
     /// Applies a state from another site, unless it is outdated.
     Sync(SharedState),
+    /// Applies changes from another site, unless this site has left their base.
+    Patch(SharedDelta),
 }
 
 impl From<SiteChange> for Command {
@@ -300,38 +331,10 @@ impl Snapshot {
     /// Returns the state that other sites need; `None` if this store has no sites.
     #[must_use]
     pub fn shared_state(&self) -> Option<SharedState> {
-        let shared = |bucket: &Arc<Bucket>| {
-            let BucketRecord {
-                name,
-                created_ms,
-                owner,
-                region,
-                pgs,
-                configs,
-                creator,
-                quota,
-                is_deleting,
-                ..
-            } = bucket.record().clone();
-            let placement = bucket.services.placement?;
-            Some(SharedBucket {
-                authors: bucket.services.authors.clone(),
-                name,
-                created_ms,
-                owner,
-                region,
-                pgs,
-                configs,
-                creator,
-                quota,
-                is_deleting,
-                placement,
-            })
-        };
         let records = self.accounts.changed_since(&Accounts::default()).into_iter();
         Some(SharedState {
             mesh: self.services.sites.as_ref()?.mesh.clone(),
-            buckets: self.buckets.values().filter_map(shared).collect(),
+            buckets: self.buckets.values().filter_map(SharedBucket::of).collect(),
             accounts: records
                 .filter_map(|(key, text)| Some((key, serde_json::from_slice(&text?).ok()?)))
                 .collect(),
@@ -391,7 +394,10 @@ impl Snapshot {
                 self.apply_shared_state(state, compile)?;
                 log_replaced_records(&before, self);
             }
-            SiteChange::Sync(_) => {}
+            SiteChange::Patch(delta) if delta.base == self.sites_mut()?.mesh.position => {
+                self.apply_shared_delta(delta, compile)?
+            }
+            SiteChange::Sync(_) | SiteChange::Patch(_) => {}
         }
         Ok(())
     }
@@ -413,7 +419,7 @@ impl Snapshot {
     }
 
     /// Sets a bucket's placement, and enables versioning if it is replicated.
-    fn place(&mut self, bucket: &Bucket, placement: Option<SitePlacement>, compile: Compile) {
+    pub(super) fn place(&mut self, bucket: &Bucket, placement: Option<SitePlacement>, compile: Compile) {
         // A ledger has one order and one key, so it stays at the site that created it.
         if bucket.services.ledger.is_some() {
             return;
@@ -485,109 +491,6 @@ impl Snapshot {
                 Some("The joining site must have no users, access keys or further accounts.")
             }
             () => None,
-        }
-    }
-
-    fn apply_shared_state(&mut self, state: &SharedState, compile: Compile) -> Result<(), MetaError> {
-        let (epoch, sites) = (self.epoch, self.sites_mut()?);
-        let (before, after) = (sites.mesh.position, state.mesh.position);
-        let is_same_term = (before.term, before.primary) == (after.term, after.primary);
-        // After a forced promotion, the counters of two primaries may be equal by chance.
-        if sites.mesh.resyncs != state.mesh.resyncs || !is_same_term && sites.is_primary() {
-            sites.resync_epoch = epoch;
-        }
-        (sites.mesh, sites.handover) = (state.mesh.clone(), None);
-        sites.is_removed = !sites.mesh.members.contains_key(&sites.local);
-        let texts: Vec<_> = state.accounts.iter().map(|(key, record)| (key, record.to_string())).collect();
-        let accounts =
-            self.accounts.replaced_by(texts.iter().map(|(key, text)| (key.as_str(), text.as_bytes())));
-        let accounts =
-            accounts.map_err(|_| MetaError::Invalid("the accounts of another site are unreadable"))?;
-        if accounts != *self.accounts {
-            self.accounts = Arc::new(accounts);
-        }
-        let shared: BTreeMap<_, _> = state.buckets.iter().map(|bucket| (&bucket.name, bucket)).collect();
-        let old = self.buckets.clone();
-        for bucket in old.values().filter(|bucket| bucket.services.placement.is_some()) {
-            if shared.get(&bucket.name).is_some_and(|shared| shared.created_ms == bucket.created_ms) {
-                continue;
-            }
-            // A bucket is deleted only after this site has confirmed that it is empty. Any other
-            // bucket that the primary does not know keeps its objects, and is no longer shared.
-            if bucket.is_deleting {
-                self.end_deletion(&bucket.name, bucket.bucket_id(), is_same_term)?;
-            }
-            if let Some(kept) = self.buckets.get(&bucket.name).cloned() {
-                tracing::warn!(bucket = %kept.name, "the primary site does not know this bucket; keeping it here");
-                self.place(&kept, None, compile);
-            }
-        }
-        state.buckets.iter().try_for_each(|bucket| self.apply_shared_bucket(bucket, compile))?;
-        for bucket in self.buckets.clone().values() {
-            self.pin_changed_configs(bucket, old.get(&bucket.name).filter(|old| old.id == bucket.id));
-        }
-        Ok(())
-    }
-
-    fn apply_shared_bucket(&mut self, shared: &SharedBucket, compile: Compile) -> Result<(), MetaError> {
-        let SharedBucket {
-            authors,
-            name,
-            created_ms,
-            owner,
-            region,
-            pgs,
-            configs,
-            creator,
-            quota,
-            is_deleting,
-            placement,
-        } = shared.clone();
-        let local = self.buckets.get(&name).cloned();
-        let mut record = BucketRecord {
-            format: BUCKET_FORMAT,
-            id: local.as_ref().map_or(self.next_bucket_id, |local| local.id),
-            pgs: local.as_ref().map_or(pgs, |local| local.pgs),
-            reshard: local.as_ref().and_then(|local| local.reshard.clone()),
-            services: BucketServices { created_epoch: self.epoch, ..BucketServices::default() },
-            name,
-            created_ms,
-            owner,
-            region,
-            configs,
-            creator,
-            quota,
-            is_deleting,
-        };
-        local.iter().for_each(|local| record.services = local.services.clone());
-        let was_replicated = record.services.is_replicated_between_sites();
-        (record.services.placement, record.services.authors) = (Some(placement), authors);
-        match local {
-            None if !pgs.is_power_of_two() => {
-                return Err(MetaError::Invalid("a bucket has an invalid PG count"));
-            }
-            None => self.create_bucket(record, compile)?,
-            // This site keeps a bucket of its own under that name.
-            Some(local) if local.created_ms != created_ms || *local.record() == record => {}
-            Some(_) => {
-                if record.services.is_replicated_between_sites() && !was_replicated {
-                    record.services.replicated_epoch = self.epoch;
-                }
-                self.put_bucket(Bucket::new(record, compile));
-            }
-        }
-        Ok(())
-    }
-
-    fn pin_changed_configs(&mut self, bucket: &Bucket, old: Option<&Arc<Bucket>>) {
-        let mut services = bucket.services.clone();
-        for (config, text) in &bucket.configs {
-            if old.is_none_or(|old| old.configs.get(config) != Some(text)) {
-                self.note_config_change(&mut services, &bucket.settings, config);
-            }
-        }
-        if services != bucket.services {
-            self.put_bucket(bucket.with_record(BucketRecord { services, ..bucket.record().clone() }));
         }
     }
 }

@@ -10,15 +10,15 @@ use crate::{database::TableWrite, records};
 
 const QUOTA: Option<Quota> = Some(Quota { bytes: Some(1), objects: None });
 
-fn compile(settings: &mut Settings, _: &str, _: &str, _: Option<&str>) {
+pub(super) fn compile(settings: &mut Settings, _: &str, _: &str, _: Option<&str>) {
     settings.versioning = Versioning::Enabled;
 }
 
-fn of_account(change: Change) -> Command {
+pub(super) fn of_account(change: Change) -> Command {
     Command::Account(stria_accounts::Command { account: "1".into(), change }.into())
 }
 
-fn entity(name: &str) -> Entity {
+pub(super) fn entity(name: &str) -> Entity {
     Entity { name: name.into(), id: name.into(), path: "/".into(), ..Entity::default() }
 }
 
@@ -31,7 +31,7 @@ fn links(name: &str, is_set: bool) -> [Change; 2] {
 }
 
 /// Returns the commands that add the customer whose bucket gets the id `nth`.
-fn arrival(nth: u64) -> Vec<Command> {
+pub(super) fn arrival(nth: u64) -> Vec<Command> {
     let name = || format!("c{nth}");
     let id = BucketId(nth);
     let document =
@@ -77,7 +77,7 @@ fn arrival(nth: u64) -> Vec<Command> {
     commands
 }
 
-fn departure(nth: u64) -> Vec<Command> {
+pub(super) fn departure(nth: u64) -> Vec<Command> {
     let name = || format!("c{nth}");
     let changes = links(&name(), false).into_iter().chain([
         Change::SetTags { kind: Kind::User, name: name(), tags: [(name(), Some(name()))].into() },
@@ -96,7 +96,7 @@ fn departure(nth: u64) -> Vec<Command> {
     changes.map(of_account).chain(others).collect()
 }
 
-fn with_customers(count: u64) -> Snapshot {
+pub(super) fn with_customers(count: u64) -> Snapshot {
     let setup = [
         Change::CreateAccount { name: "a".into(), canonical_id: "owner".into(), now_ms: 0, root_key: None },
         Change::Create(Kind::Group, entity("all")),
