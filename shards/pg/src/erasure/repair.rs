@@ -207,6 +207,10 @@ impl<E: Env> RepairSource<'_, E> {
             }
         }
         rebuilder.map_or(Ok(()), StripeRebuilder::verify)?;
+        // The layout's records wait for the PG's drives. If one of those hangs, the other shards of
+        // this core still need the memory.
+        streams.drain().await?;
+        transfer.release_memory();
         Ok((transfer, read_bytes))
     }
 

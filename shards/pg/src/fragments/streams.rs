@@ -141,6 +141,12 @@ impl<E: Env> FragmentStreams<E> {
         self.wait_until(|| self.excess_cells() == 0).await
     }
 
+    /// Waits until the holders have acknowledged all pieces. Stalls and errors are handled as in
+    /// [`Self::write`].
+    pub(crate) async fn drain(&self) -> Result<(), EngineError> {
+        self.wait_until(|| self.streams.borrow().iter().flatten().all(|it| it.queued_bytes == 0)).await
+    }
+
     fn enqueue(self: &Rc<Self>, pieces: Vec<(usize, Attachment<E::Buf>)>) {
         for (index, mut piece) in pieces {
             let Some(stream) = &mut self.streams.borrow_mut()[index] else { continue };

@@ -198,9 +198,14 @@ impl<E: Env> Pacer<E> {
         if !pause.is_zero() {
             env.sleep_for(pause).await;
         }
-        let _memory = self.shard.peers.transport().recovery_memory().budget(work).take(memory_bytes).await;
+        let memory = self.shard.peers.transport().recovery_memory().budget(work).take(memory_bytes).await;
         self.in_flight.update(|count| count + 1);
-        Transfer { pacer: self, started: env.now(), baseline_from_ms: self.baseline_from_ms(), _memory }
+        Transfer {
+            pacer: self,
+            started: env.now(),
+            baseline_from_ms: self.baseline_from_ms(),
+            memory: Some(memory),
+        }
     }
 
     fn baseline_from_ms(&self) -> Option<u64> {
@@ -223,10 +228,15 @@ pub(crate) struct Transfer<'a, E: Env> {
     started: Duration,
     /// Identifies the window in which the transfer began.
     baseline_from_ms: Option<u64>,
-    _memory: Permit,
+    memory: Option<Permit>,
 }
 
 impl<E: Env> Transfer<'_, E> {
+    /// Returns the memory of a transfer that has no more buffers. It keeps its slot.
+    pub(crate) fn release_memory(&mut self) {
+        drop(self.memory.take());
+    }
+
     /// Ends a transfer that has succeeded, and has read `bytes`.
     pub(crate) fn finish(self, bytes: u64) {
         // The queues of an earlier, larger window must not become part of the baseline.

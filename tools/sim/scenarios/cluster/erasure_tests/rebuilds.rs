@@ -79,6 +79,36 @@ fn a_rebuild_holds_memory_of_its_core_only_while_it_runs() {
 }
 
 #[test]
+fn a_rebuild_that_waits_for_its_hung_drive_holds_no_memory() {
+    on_drives(5, async |cluster| {
+        fill(&cluster, 0).await;
+        let hung = cluster.primary(PG);
+        // If both drives have parity, the rebuild neither reads nor writes a cell on the hung one.
+        let victim = loop {
+            let (_, set) = put_coded(&cluster).await;
+            let parity: Vec<u16> = set.fragments().skip(2).map(|fragment| fragment.drive).collect();
+            let outsider = outsiders(&cluster).into_iter().find(|drive| parity.contains(drive));
+            if let Some(victim) = outsider.filter(|_| parity.contains(&hung)) {
+                break victim;
+            }
+            delete(&primary(&cluster), KEY).await.expect("all drives are up");
+            wait_until(&cluster, |it| it.fragments == 0).await;
+        };
+        let transports = cluster.transports(hung);
+        let held_bytes = || transports.iter().map(stria_pg::Transport::recovery_bytes).sum::<u64>();
+        lose(&cluster, victim).await;
+        let until_ns = cluster.world.now_ns() + 10 * SECOND_NS;
+        while held_bytes() == 0 {
+            assert!(cluster.world.now_ns() < until_ns, "no transfer was charged");
+            sleep(&cluster, SECOND_NS / 20_000).await;
+        }
+        cluster.set_hung(hung, true);
+        wait_until(&cluster, |_| held_bytes() == 0).await;
+        assert_eq!((cluster.primary(PG), stats(&cluster).counters.repaired_bytes), (hung, 0));
+    });
+}
+
+#[test]
 fn repairs_do_not_wait_for_a_survey_that_a_holder_stalls() {
     on_drives(7, async |cluster| {
         fill(&cluster, 30).await;
