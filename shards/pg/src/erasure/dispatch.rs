@@ -146,9 +146,14 @@ impl<E: Env> ErasureMaintenance<E> {
                 if assessment.margin < 0 {
                     this.failed_salvages.borrow_mut().insert(id, env.now() + timeouts::SALVAGE_RETRY);
                 }
-                this.on_failure(group);
-                // The next bodies may fail for the same reason, such as a drive that has just died.
-                env.sleep_for(timeouts::RECOVERY_RETRY).await;
+                if matches!(error, EngineError::LayoutChanged) {
+                    // A deletion or the previous primary came first, which affects no other body.
+                    this.plane.layouts.update(group.pg, |state| state.is_stale = true);
+                } else {
+                    this.on_failure(group);
+                    // The next bodies may fail for the same reason, such as a drive that has died.
+                    env.sleep_for(timeouts::RECOVERY_RETRY).await;
+                }
             } else {
                 this.on_repaired(&body, &assessment, &this.assess(&body, &damaged));
             }

@@ -172,7 +172,8 @@ impl<E: Env> ErasureMaintenance<E> {
         let (mut samples, mut tracked_version) = (VecDeque::new(), None);
         loop {
             let tick = self.shard.env.next_period(timeouts::ERASURE_TICK);
-            race(self.shard.signals.topology_changed.notified(), tick).await;
+            let topology_changed = self.shard.signals.topology_changed.notified();
+            race(race(topology_changed, self.until_serving_with_lost_drive()), tick).await;
             self.measure_repair_rate(&mut samples);
             self.shard.peers.transport().sample_clients();
             let roles_version = self.shard.activity.roles_version();
@@ -189,6 +190,17 @@ impl<E: Env> ErasureMaintenance<E> {
             self.failed_salvages.borrow_mut().retain(|_, retry_at| now < *retry_at);
             reaper::reap(&self.plane).await;
             self.plane.layouts.send_releases().await;
+        }
+    }
+
+    /// Waits until a PG starts serving while a drive is lost. The PGs of that drive peer in the
+    /// middle of its rebuild, when their backfills end, and often get another primary.
+    async fn until_serving_with_lost_drive(&self) {
+        loop {
+            self.shard.signals.started_serving.notified().await;
+            if self.shard.map().drives.values().any(is_lost) {
+                return;
+            }
         }
     }
 
@@ -231,6 +243,7 @@ impl<E: Env> ErasureMaintenance<E> {
             state.evacuated = None;
             state.request_survey();
             self.surveys_due.notify_all();
+            self.queue_changed.notify_all();
             if known.is_none() && has_lost_drive {
                 self.search_for_rebuilds(pg);
             }

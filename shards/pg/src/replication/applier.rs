@@ -221,7 +221,8 @@ impl<E: Env> Applier<E> {
             });
         }
         shard.signals.changed.notify_all();
-        shard.signals.leases_due.notify_all();
+        shard.activity.on_roles_changed();
+        shard.signals.started_serving.notify_all();
         shard.replica_mut(pg).set_writer(WriterState::Applying);
         self.clone().write_queued(pg).await;
     }

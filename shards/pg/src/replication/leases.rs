@@ -92,7 +92,7 @@ impl<E: Env> LeaseRenewer<E> {
         let shard = &self.shard;
         let mut needed = self.needed_leases();
         loop {
-            let leases_due = shard.signals.leases_due.notified();
+            let started_serving = shard.signals.started_serving.notified();
             if needed.roles_version != shard.activity.roles_version() {
                 needed = self.needed_leases();
             }
@@ -101,7 +101,7 @@ impl<E: Env> LeaseRenewer<E> {
                     shard.env.spawn(self.clone().renew(*peer, epochs.clone()));
                 }
             }
-            race(leases_due, shard.env.next_period(self.renewal_interval(&needed))).await;
+            race(started_serving, shard.env.next_period(self.renewal_interval(&needed))).await;
         }
     }
 

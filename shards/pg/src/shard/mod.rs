@@ -74,8 +74,8 @@ pub(crate) struct PgSignals {
     pub(crate) acknowledged: Notify,
     /// A primary has something to report to the control plane.
     pub(crate) report_due: Notify,
-    /// A PG has started serving and needs leases at once.
-    pub(crate) leases_due: Notify,
+    /// A PG has started serving. It needs leases at once, and may have a rebuild to continue.
+    pub(crate) started_serving: Notify,
     /// A new primary must fetch the authoritative log.
     pub(crate) log_fetch_due: Notify,
     /// The topology has changed, for example because a drive is out.

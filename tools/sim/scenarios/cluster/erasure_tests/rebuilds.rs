@@ -122,6 +122,27 @@ fn repairs_do_not_wait_for_a_survey_that_a_holder_stalls() {
 }
 
 #[test]
+fn a_new_primary_searches_for_lost_fragments_without_waiting_for_a_tick() {
+    for seed in 1..=3 {
+        on_seed(seed, 6, async move |cluster| {
+            fill(&cluster, 2).await;
+            lose(&cluster, outsiders(&cluster)[0]).await;
+            // Each seed moves the primary in another phase of the tick.
+            sleep(&cluster, seed * SECOND_NS / 6).await;
+            let first = cluster.primary(PG);
+            cluster.change(&MapChange::SetState(DriveId(first), DriveState::Drained));
+            wait_until(&cluster, |_| {
+                cluster.primary(PG) != first && cluster.is_serving(cluster.primary(PG), PG)
+            })
+            .await;
+            sleep(&cluster, SECOND_NS / 20).await;
+            let counters = primary(&cluster).cluster().expect("it has one").erasure_stats().counters;
+            assert!(counters.scanned_layouts > 0, "seed {seed}");
+        });
+    }
+}
+
+#[test]
 fn a_second_failure_puts_the_endangered_bodies_first() {
     on_drives(7, async |cluster| {
         fill(&cluster, 90).await;
