@@ -129,6 +129,15 @@ impl<E: Env> ErasureMaintenance<E> {
         false
     }
 
+    /// Returns the PGs with repairs of `urgency`, relative to the primaries of an average shard.
+    /// Hashing gives some shards of a large cluster several times as many as others.
+    fn relative_backlog(&self, urgency: Urgency) -> f64 {
+        let map = self.shard.map();
+        let shards: usize = map.storage_drives().map(|(_, drive)| usize::from(drive.shards.max(1))).sum();
+        let mean_pgs = map.pgs.len() as f64 / shards.max(1) as f64;
+        self.queue.borrow().count_pgs(urgency) as f64 / mean_pgs.max(1.0)
+    }
+
     fn start_repair(self: &Rc<Self>, mut body: CodedLayout, damaged: &Rc<DamagedFragments>) {
         // The cluster may have changed while the body was waiting.
         let assessment = self.assess(&body, damaged);
@@ -136,6 +145,7 @@ impl<E: Env> ErasureMaintenance<E> {
         let id = body.locator.body;
         let group = RepairGroup { urgency: plan.urgency, pg: body.locator.pg };
         self.queue.borrow_mut().running.insert(id, group);
+        self.pacer(plan.urgency).set_weight(self.relative_backlog(plan.urgency));
         let this = self.clone();
         let damaged = damaged.clone();
         self.shard.env.spawn(async move {

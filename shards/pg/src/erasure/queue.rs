@@ -103,6 +103,11 @@ impl RepairQueue {
         self.ranges.is_empty() && self.running.is_empty()
     }
 
+    /// Returns the number of PGs that have queued repairs of `urgency`.
+    pub(super) fn count_pgs(&self, urgency: Urgency) -> usize {
+        self.ranges.keys().filter(|group| group.urgency == urgency).count()
+    }
+
     /// Returns the number of running repairs that are at least as urgent as `urgency`.
     pub(super) fn count_running(&self, urgency: Urgency) -> usize {
         self.running.values().filter(|group| group.urgency <= urgency).count()

@@ -6,6 +6,9 @@
 //! transfers grows while their latency is below a target, and shrinks above it. A window below one
 //! means pauses between transfers. The window never falls below a minimum share.
 //!
+//! Windows that share a bottleneck settle in proportion to their minimum shares. A shard with more
+//! work than others therefore gets a larger one, its *weight*, so that it does not finish last.
+//!
 //! The target derives from a *baseline*: the latency with a small window. While clients are active,
 //! the target is just above it. Otherwise the target only keeps queues far from any timeout.
 //!
@@ -32,9 +35,11 @@ use crate::{
 
 /// The smallest window of work that restores redundancy: one transfer, for this part of the time.
 const MINIMUM_SHARE: f64 = 0.125;
+/// With this weight, the baseline is measured with a window of one.
+const WEIGHT_MAX: f64 = 4.0;
 const WINDOW_MAX: f64 = 32.0;
 /// The target latency while clients are active, as a multiple of the baseline.
-const SLOWDOWN_WITH_CLIENTS: f64 = 1.25;
+const SLOWDOWN_WITH_CLIENTS: f64 = 1.2;
 /// The target latency without clients, unless the baseline is more than half of it.
 const IDLE_LATENCY: Duration = Duration::from_millis(100);
 /// The round trips and flushes of a transfer count as this many bytes.
@@ -55,6 +60,13 @@ struct Conditions {
     wall_ms: u64,
 }
 
+impl Conditions {
+    /// Returns the window with which the baseline is measured.
+    fn baseline_window(self) -> f64 {
+        self.share * if self.has_clients { 2.0 } else { 32.0 }
+    }
+}
+
 /// The number of transfers that may be in flight, as a pure state machine.
 struct CongestionWindow {
     size: f64,
@@ -70,7 +82,7 @@ struct CongestionWindow {
 impl CongestionWindow {
     fn new(conditions: Conditions) -> Self {
         Self {
-            size: conditions.share * if conditions.has_clients { 2.0 } else { 32.0 },
+            size: conditions.baseline_window(),
             conditions,
             baseline_from_ms: conditions.wall_ms,
             baseline_until_ms: 0,
@@ -103,6 +115,8 @@ impl CongestionWindow {
         let Conditions { has_clients, share, wall_ms } = self.conditions;
         let cost = (bytes + OVERHEAD_BYTES) as f64;
         if self.baseline_transfers < BASELINE_TRANSFERS || wall_ms < self.baseline_until_ms {
+            // The weight grows while surveys find the work.
+            self.size = self.conditions.baseline_window();
             self.baseline_transfers += 1;
             self.baseline_sum += latency.as_secs_f64() / cost;
         } else {
@@ -137,6 +151,8 @@ pub(crate) enum Priority {
 pub(crate) struct Pacer<E: Env> {
     shard: Rc<Shard<E>>,
     priority: Priority,
+    /// The factor of the minimum share at normal priority, while clients are active.
+    weight: Cell<f64>,
     /// `None` before the first use.
     window: RefCell<Option<CongestionWindow>>,
     /// A lock that the next transfer holds while it waits, so that transfers take turns.
@@ -153,6 +169,7 @@ impl<E: Env> Pacer<E> {
         Self {
             shard,
             priority,
+            weight: Cell::new(1.0),
             window: RefCell::default(),
             queue: Semaphore::new(1),
             in_flight: Cell::new(0),
@@ -160,6 +177,11 @@ impl<E: Env> Pacer<E> {
             paused_until: Cell::default(),
             peer_has_clients_until: Cell::default(),
         }
+    }
+
+    /// Sets the work of this shard, as a multiple of that of a typical one.
+    pub(crate) fn set_weight(&self, weight: f64) {
+        self.weight.set(weight.clamp(1.0, WEIGHT_MAX));
     }
 
     /// Notes whether another drive that takes part in the work has clients.
@@ -176,6 +198,7 @@ impl<E: Env> Pacer<E> {
         let conditions = Conditions {
             has_clients: has_clients && self.priority != Priority::Critical,
             share: match self.priority {
+                Priority::Normal if has_clients => MINIMUM_SHARE * self.weight.get(),
                 Priority::Critical | Priority::Normal => MINIMUM_SHARE,
                 Priority::Low => MINIMUM_SHARE.min(1.0 / shard.map().drives.len() as f64),
             },

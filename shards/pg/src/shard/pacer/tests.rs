@@ -55,7 +55,7 @@ fn an_outdated_baseline_is_replaced_in_the_next_period() {
     assert_eq!(window.slots(), 1, "the other shards may still be measuring");
     window.update(conditions(true, BASELINE_PERIOD_MS + BASELINE_TIME_MS));
     run(&mut window, 10 * LATENCY, 4.0);
-    assert_eq!(window.slots(), 5);
+    assert_eq!(window.slots(), 4);
 }
 
 #[test]
@@ -65,4 +65,19 @@ fn an_unused_window_does_not_grow() {
         window.record(MIB, LATENCY, 1);
     }
     assert_eq!(window.slots(), 4);
+}
+
+#[test]
+fn the_window_is_proportional_to_the_weight_from_the_first_transfer() {
+    for weight in [1.0, 3.0] {
+        let share = weight * MINIMUM_SHARE;
+        let mut window = CongestionWindow::new(conditions(true, 0));
+        window.update(Conditions { share, ..conditions(true, 0) });
+        for _ in 0..BASELINE_TRANSFERS {
+            window.record(MIB, LATENCY, 1);
+        }
+        assert_eq!((window.size / share).round() as u32, 2);
+        run(&mut window, LATENCY.mul_f64(1.1 * SLOWDOWN_WITH_CLIENTS), WINDOW_MAX);
+        assert_eq!((window.size / share).round() as u32, 10);
+    }
 }
