@@ -136,6 +136,9 @@ const STEPS: &[Step] = &[
     }),
     step(S3_TESTS, 0, ceph_suite),
     after_install("disk faults", 60, || has_no_failure(&mut faults::start(TESTED, "fault-disk", &[]))),
+    step("scaling", 100, || {
+        has_no_failure(&mut faults::start(TESTED, "scaling", &["--quick", "--part", &turn().part()]))
+    }),
     step("raw devices", 20, || has_no_failure(&mut faults::start(TESTED, "devices", &[]))),
     step("overload", 60, || has_no_failure(&mut faults::start(TESTED, "overload", &["--quick"]))),
     step("configuration page", 1, config_page),
