@@ -126,7 +126,7 @@ async fn shallow_pass<E: Env>(maintenance: &Maintenance<E>) -> Result<(), Engine
     store.scrub_shallow().await?;
     let collect = async {
         let mut spaces = Vec::new();
-        for shard in router.shards() {
+        for shard in store.space_check_shards() {
             spaces.push(router.run_on(shard, GetReferencedSpace { owner: store.env().shard() }).await??);
         }
         Ok(spaces)

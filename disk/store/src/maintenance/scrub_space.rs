@@ -5,6 +5,10 @@
 //! writes are never misreported. The shard that owns the volumes runs the check, and scans its rows
 //! once. Another shard scans only those PGs that have extents there, which happens after the number
 //! of shards has changed. The [referenced blocks](BlockRuns) take about one byte per extent.
+//!
+//! New bodies go to the volumes of their own shard. Once a check has found that this shard's rows
+//! explain all allocated space, the next one therefore asks no other shard. A leak must be seen by
+//! two checks, so it is never reported without the rows of all shards.
 
 use std::{
     collections::BTreeMap,
@@ -32,7 +36,11 @@ const STEP_ITEMS: usize = 512;
 
 /// The blocks that the rows of one shard reference on the volumes of a shard.
 #[derive(Clone, Debug, Default)]
-pub struct ReferencedSpace(BTreeMap<VolumeId, ReferencedBlocks>);
+pub struct ReferencedSpace {
+    volumes: BTreeMap<VolumeId, ReferencedBlocks>,
+    /// Whether the rows and the volumes belong to the same shard.
+    is_local: bool,
+}
 
 #[derive(Clone, Debug, Default)]
 struct ReferencedBlocks {
@@ -43,14 +51,25 @@ struct ReferencedBlocks {
 
 impl ReferencedSpace {
     fn add(&mut self, extent: &Extent) {
-        let ReferencedBlocks { all, twice } = self.0.entry(extent.volume).or_default();
+        let ReferencedBlocks { all, twice } = self.volumes.entry(extent.volume).or_default();
         all.add_reporting(extent.offset, extent.bytes.into(), |start, bytes| twice.add(start, bytes));
     }
 }
 
 impl<E: Env> Store<E> {
+    /// Returns the shards whose rows the next [`Store::check_space`] needs.
+    #[must_use]
+    pub fn space_check_shards(&self) -> Vec<ShardId> {
+        if self.0.scrub.is_space_local.get() {
+            vec![self.0.env.shard()]
+        } else {
+            (0..self.0.config.shards).map(ShardId).collect()
+        }
+    }
+
     /// Checks the space of this shard's volumes, and records the corruption found. `collect` must
-    /// return the [`Store::referenced_space`] of every shard, and must not have started.
+    /// return the [`Store::referenced_space`] of each of the [`Store::space_check_shards`], and
+    /// must not have started.
     ///
     /// # Errors
     /// The error of `collect`.
@@ -62,13 +81,17 @@ impl<E: Env> Store<E> {
             volume.alloc.borrow_mut().touched = Some(BlockRuns::default());
         }
         let shards = collect.await;
+        self.0.scrub.is_space_local.set(false);
         for volume in &self.0.own_volumes {
             if let Ok(shards) = &shards {
                 self.check_volume(volume, shards).await;
             }
             volume.alloc.borrow_mut().touched = None;
         }
-        shards.map(drop)
+        let is_local = shards?.iter().all(|shard| shard.is_local || shard.volumes.is_empty());
+        let may_leak = self.0.own_volumes.iter().any(|volume| volume.alloc.borrow().has_unreferenced());
+        self.0.scrub.is_space_local.set(is_local && !may_leak);
+        Ok(())
     }
 
     /// Returns the blocks that this shard's rows reference on the volumes of the shard `owner`.
@@ -78,12 +101,13 @@ impl<E: Env> Store<E> {
     /// errors of [`Store::scan_rows`].
     pub async fn referenced_space(&self, owner: ShardId) -> Result<ReferencedSpace, StoreError> {
         self.check_present()?;
-        let pgs: Vec<PgId> = if owner == self.0.env.shard() {
+        let is_local = owner == self.0.env.shard();
+        let pgs: Vec<PgId> = if is_local {
             self.pgs().collect()
         } else {
             self.0.scrub.foreign_extents.borrow().get(&owner).into_iter().flatten().copied().collect()
         };
-        let mut space = ReferencedSpace::default();
+        let mut space = ReferencedSpace { volumes: BTreeMap::new(), is_local };
         let mut slice = TimeSlice::start(&self.0.env);
         let mut begun_ns = self.0.env.mono_ns();
         let mut items = 0;
@@ -117,7 +141,7 @@ impl<E: Env> Store<E> {
     }
 
     async fn check_volume(&self, volume: &Volume<E>, shards: &[ReferencedSpace]) {
-        let rows = Vec::from_iter(shards.iter().filter_map(|shard| shard.0.get(&volume.id)));
+        let rows = Vec::from_iter(shards.iter().filter_map(|shard| shard.volumes.get(&volume.id)));
         let mut checkpoints = BlockRuns::default();
         for extent in self.checkpoint_extents_all().iter().filter(|extent| extent.volume == volume.id) {
             checkpoints.add(extent.offset, extent.bytes.into());

@@ -67,6 +67,11 @@ impl Allocator {
         self.by_start.iter().for_each(|(&start, &bytes)| each(start, bytes));
     }
 
+    /// Whether the next space check may report a leak.
+    pub fn has_unreferenced(&self) -> bool {
+        !self.suspects.is_empty()
+    }
+
     /// Takes the ranges that a space check found allocated but unreferenced, and returns the leaks
     /// among them: ranges that have been in that state for `LEAK_AGE_NS`. Younger ranges may belong
     /// to uploads in progress.

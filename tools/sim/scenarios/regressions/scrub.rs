@@ -30,12 +30,14 @@ fn a_space_check_scans_other_shards_only_where_they_have_extents() {
     }
     let local = check_space(&machine, &drive);
     assert!((ROWS..ROWS * 3 / 2).contains(&local), "{local} rows");
+    assert!(drive.stores.iter().all(|store| store.space_check_shards() == [store.env().shard()]));
 
     // PG 3 moves to shard 1, and its extents stay on a volume of shard 0.
     stop(&machine, &drive);
     let drive = up(&machine, 2);
     let moved = check_space(&machine, &drive);
     assert!((local + 1..2 * local).contains(&moved), "{moved} rows after {local}");
+    assert_eq!(drive.stores[0].space_check_shards().len(), 2);
     run(&machine, drive.envs[0].sleep(13 * 3_600_000_000_000));
     check_space(&machine, &drive);
     assert!(drive.stores.iter().all(|store| store.corruptions().is_empty()), "no extent counts as leaked");

@@ -34,7 +34,7 @@ impl Drive {
         Ok(())
     }
 
-    /// Checks the volumes of one shard against the rows of all.
+    /// Checks the volumes of one shard against the rows that may reference them.
     ///
     /// # Errors
     /// An error of any shard.
@@ -44,7 +44,8 @@ impl Drive {
     ) -> Result<(), StoreError> {
         let collect = async {
             let mut spaces = Vec::new();
-            for other in &self.stores {
+            for shard in store.space_check_shards() {
+                let other = &self.stores[usize::from(shard.0)];
                 spaces.push(other.referenced_space(store.env().shard()).await?);
             }
             Ok(spaces)
