@@ -49,8 +49,7 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let share = table.dimensions.iter().skip(options.part - 1).step_by(options.parts);
     for dimension in share.filter(|dimension| is_selected(&options.dimensions, &dimension.name)) {
         let name = &dimension.name;
-        let home = std::path::absolute(options.data.join(format!("scaling-{name}-{}", options.seed)))?;
-        let comparisons = run_dimension(options, &table, dimension, &home).unwrap_or_else(|error| {
+        let comparisons = run_dimension(options, &table, dimension, &output).unwrap_or_else(|error| {
             failures.push(format!("{name}: {error}"));
             Vec::new()
         });
@@ -61,11 +60,6 @@ pub fn run(options: &Options) -> io::Result<bool> {
         }
         compared += comparisons.len();
         fs::write(output.join(format!("{name}.json")), serde_json::to_vec_pretty(&comparisons)?)?;
-        for side in SIDES {
-            // A server that could not be spawned has no log.
-            let _ = fs::copy(home.join(side).join("server.log"), output.join(format!("{name}-{side}.log")));
-        }
-        fs::remove_dir_all(&home)?;
     }
     println!(
         "\n{compared} comparisons, {} failures; results and logs are in {}",
@@ -85,10 +79,40 @@ fn is_selected(selection: &[String], name: &String) -> bool {
     selection.is_empty() || selection.contains(name)
 }
 
+/// Runs the selected probes, and repeats those that exceed a limit on new servers. Further rounds
+/// would not undo an unlucky placement or a failover.
 fn run_dimension(
     options: &Options,
     table: &Table,
     dimension: &Dimension,
+    output: &Path,
+) -> io::Result<Vec<Comparison>> {
+    let attempt = |name: &str, selection: &[String]| -> io::Result<Vec<Comparison>> {
+        let home = std::path::absolute(options.data.join(format!("scaling-{name}-{}", options.seed)))?;
+        let comparisons = run_probes(options, table, dimension, selection, &home);
+        for side in SIDES {
+            // A server that could not be spawned has no log.
+            let _ = fs::copy(home.join(side).join("server.log"), output.join(format!("{name}-{side}.log")));
+        }
+        fs::remove_dir_all(&home)?;
+        comparisons
+    };
+    let mut comparisons = attempt(&dimension.name, &options.probes)?;
+    let failed = comparisons.iter().filter(|comparison| !comparison.failures.is_empty());
+    let failed = Vec::from_iter(failed.map(|comparison| comparison.probe.clone()));
+    if !failed.is_empty() && !comparisons.iter().any(Comparison::has_error) {
+        println!("Repeating the failed probes on new servers.");
+        comparisons.retain(|comparison| comparison.failures.is_empty());
+        comparisons.extend(attempt(&format!("{}-again", dimension.name), &failed)?);
+    }
+    Ok(comparisons)
+}
+
+fn run_probes(
+    options: &Options,
+    table: &Table,
+    dimension: &Dimension,
+    selection: &[String],
     home: &Path,
 ) -> io::Result<Vec<Comparison>> {
     let sizes = if options.is_quick { dimension.quick } else { dimension.full };
@@ -98,7 +122,7 @@ fn run_dimension(
     })?;
     let mut comparisons = Vec::new();
     let probes = table.probes.iter().filter(|probe| probe.applies_to(dimension, options.is_quick));
-    for probe in probes.filter(|probe| is_selected(&options.probes, &probe.name)) {
+    for probe in probes.filter(|probe| is_selected(selection, &probe.name)) {
         let budgets = table.budgets_of(dimension, probe);
         let mut comparison = Comparison {
             dimension: dimension.name.clone(),
@@ -107,11 +131,17 @@ fn run_dimension(
             reasons: budgets.iter().map(|budget| budget.reason.clone()).collect(),
             ..Comparison::default()
         };
+        let begun = Instant::now();
         if let Err(error) = compare(&mut pair, probe, &budgets, &mut comparison) {
             comparison.failures.push(error.to_string());
         }
+        comparison.seconds = begun.elapsed().as_secs_f64();
         comparison.print();
+        let is_hung = comparison.has_error() && begun.elapsed() >= TIMEOUT;
         comparisons.push(comparison);
+        if is_hung {
+            break;
+        }
     }
     Ok(comparisons)
 }

@@ -12,6 +12,8 @@ pub struct Comparison {
     pub sizes: [u64; 2],
     pub probe: String,
     pub rounds: usize,
+    /// The wall time of all rounds.
+    pub seconds: f64,
     pub counters: BTreeMap<Counter, Growth>,
     /// The least CPU time of each server's main process. It is measured, so it has no limit.
     pub cpu_us: [u64; 2],
@@ -21,6 +23,11 @@ pub struct Comparison {
 }
 
 impl Comparison {
+    /// Whether the probe has failed in another way than by exceeding limits.
+    pub fn has_error(&self) -> bool {
+        self.failures.len() > self.counters.values().filter(|growth| growth.is_excessive()).count()
+    }
+
     pub fn print(&self) {
         let verdict = if self.failures.is_empty() { "" } else { "FAILED" };
         print_row(&self.probe, self.counters.values().map(cell).chain([verdict.to_owned()]));

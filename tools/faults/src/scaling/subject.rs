@@ -18,6 +18,7 @@ use super::{
     verdict::Round,
 };
 use crate::{
+    faults::ensure,
     options::Options,
     server::{Metrics, Server, Setup},
 };
@@ -41,6 +42,8 @@ pub struct Subject {
     idle_cost: Counts,
     /// The number of times that this round has polled the server.
     polls: u32,
+    /// The number of times that this round has got the metrics.
+    scrapes: u32,
     /// The metrics at the end of the last round, unless a step has run since. Scrapes cost more
     /// than most probes.
     last_metrics: Option<Metrics>,
@@ -83,6 +86,7 @@ impl Subject {
             scrape_cost: counts(|_| 0.0),
             idle_cost: counts(|_| 0.0),
             polls: 0,
+            scrapes: 0,
             last_metrics: None,
         };
         for steps in [&dimension.configure, &table.fixture, &dimension.fill] {
@@ -120,6 +124,7 @@ impl Subject {
         let metrics = self.last_metrics.take().map_or_else(|| self.metrics(), Ok)?;
         let cpu_before_us = self.cpu_us();
         self.polls = 0;
+        self.scrapes = 0;
         let begun = Instant::now();
         let before = Reading { metrics, heap: self.heap()? };
         steps.iter().try_for_each(|step| self.run(step, &before.metrics))?;
@@ -130,10 +135,10 @@ impl Subject {
         let after = Reading { metrics: self.metrics()?, heap };
         let total = after.since(&before)?;
         self.last_metrics = Some(after.metrics);
-        // The heap is read between the two scrapes, whereas the metrics include one of them.
+        // A scrape calls every shard. What it allocates varies too much to be subtracted.
         let own = |counter| match counter {
             Counter::Allocated | Counter::Retained => total[&counter],
-            _ => (total[&counter] - self.scrape_cost[&counter]).max(0.0),
+            _ => (total[&counter] - f64::from(self.scrapes) * self.scrape_cost[&counter]).max(0.0),
         };
         // Background work is no noise for the probe that asks about it.
         let is_idle = matches!(steps, [Step::Action(Action::Idle)]);
@@ -203,13 +208,18 @@ impl Subject {
     }
 
     fn settle(&mut self) -> io::Result<()> {
-        poll("the end of background work", || {
-            let before = self.read()?;
+        let begun = Instant::now();
+        let mut before = self.read()?;
+        loop {
             thread::sleep(QUIET);
-            let work = self.read()?.since(&before)?;
-            let is_quiet = work[&Counter::Io] == 0.0 && work[&Counter::Rows] <= Counter::Rows.slack();
-            Ok(is_quiet.then_some(()))
-        })
+            let after = self.read()?;
+            let work = after.since(&before)?;
+            if work[&Counter::Io] == 0.0 && work[&Counter::Rows] <= Counter::Rows.slack() {
+                return Ok(());
+            }
+            ensure(begun.elapsed() < TIMEOUT, || "the background work does not end".to_owned())?;
+            before = after;
+        }
     }
 
     fn read(&mut self) -> io::Result<Reading> {
@@ -220,6 +230,7 @@ impl Subject {
         if self.server.is_none() {
             return Ok(Metrics::default());
         }
+        self.scrapes += 1;
         // The page is an error message while a core does not respond in time.
         poll("the metrics", || {
             self.polls += 1;
