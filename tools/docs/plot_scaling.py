@@ -109,13 +109,20 @@ def full_store(path):
 
 
 def metadata(path):
-    rows = re.findall(r"^(\w+) +([\d.]+) ms +([\d.]+) ms", path.read_text(), re.MULTILINE)
-    figure = new_figure("Measured: CPU per request among few and many users", 1 + 0.34 * len(rows))
-    axes = figure.subplots()
-    series = {"10 users": [float(row[1]) for row in rows], "10,000 users": [float(row[2]) for row in rows]}
-    draw_bars(axes, [row[0] for row in rows], series, "%.2f")
-    axes.set_xlabel("Milliseconds")
-    axes.legend()
+    runs = records(path)
+    drive_counts = sorted({run["drives"] for run in runs})
+    operations = list(dict.fromkeys(run["operation"] for run in runs))
+    figure = new_figure("Measured: CPU per request among few and many users", 1.4 + 0.34 * len(operations))
+    panels = figure.subplots(1, len(drive_counts), sharey=True, squeeze=False)[0]
+    for axes, drives in zip(panels, drive_counts):
+        by_operation = {run["operation"]: run for run in runs if run["drives"] == drives}
+        series = {
+            f"{users:,} users": [by_operation[name]["cpu_us"][side] / 1000 for name in operations]
+            for side, users in enumerate(by_operation[operations[0]]["users"])
+        }
+        draw_bars(axes, operations, series, "%.2f")
+        axes.set_xlabel("Milliseconds, " + ("standalone" if drives == 1 else f"{drives} drives"))
+        axes.legend(loc="lower left", bbox_to_anchor=(0, 1), ncols=2, borderaxespad=0)
     return figure
 
 
@@ -153,7 +160,7 @@ def windows(path):
 def main():
     matplotlib.rcParams.update(STYLE)
     plots = {
-        "counts.jsonl": counts, "full-store.jsonl": full_store, "metadata.txt": metadata, "rebuild.jsonl": rebuild,
+        "counts.jsonl": counts, "full-store.jsonl": full_store, "metadata.jsonl": metadata, "rebuild.jsonl": rebuild,
         "windows.jsonl": windows,
     }
     for name, plot in plots.items():
