@@ -138,6 +138,12 @@ pub(crate) trait Database: Any + Send + Sync {
     /// [`MetaStoreError::Corrupt`] if either check fails or the checksums are missing.
     fn verify(&self) -> Result<(), MetaStoreError>;
 
+    /// Runs [`Self::verify`] on another thread, while writes continue between the calls.
+    ///
+    /// The first call pins the current state and returns `false`. A later call returns `true` or
+    /// the error once the scrub has ended, and blocks until then if `should_wait` is set.
+    fn poll_scrub(&self, should_wait: bool) -> Result<bool, MetaStoreError>;
+
     /// A digest of the replicated state, equal on all drives that have applied the same log
     /// entries.
     fn digest(&self) -> Result<u64, MetaStoreError>;

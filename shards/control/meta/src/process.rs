@@ -237,6 +237,10 @@ impl Database for RemoteDatabase {
         self.call(&DatabaseRequest::Verify)
     }
 
+    fn poll_scrub(&self, should_wait: bool) -> Result<bool, MetaStoreError> {
+        self.call(&DatabaseRequest::PollScrub { should_wait })
+    }
+
     fn digest(&self) -> Result<u64, MetaStoreError> {
         self.call(&DatabaseRequest::Digest)
     }

@@ -10,10 +10,13 @@
 //! LMDB also trusts its own page structure, and may crash on a corrupt one. [`pages`] checks that
 //! structure before LMDB reads it.
 
+#![expect(clippy::disallowed_types, reason = "no data core uses this mutex")]
+
 use std::{
     fs::File,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError, mpsc},
+    thread::{self, JoinHandle},
 };
 
 use heed::{AnyTls, CompactionOption, Env, EnvOpenOptions, RoTxn, RwTxn, types::Bytes};
@@ -50,11 +53,21 @@ fn close_on_exec(file: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
+/// The handles of the databases in an environment.
+#[derive(Clone, Copy)]
+struct TableHandles {
+    records: [heed::Database<Bytes, Bytes>; Table::ALL.len()],
+    checksums: heed::Database<Bytes, Bytes>,
+}
+
+type ScrubThread = JoinHandle<Result<(), MetaStoreError>>;
+
 /// An environment that is mapped into this process.
 pub(crate) struct LmdbDatabase {
     env: Env,
-    tables: [heed::Database<Bytes, Bytes>; Table::ALL.len()],
-    checksums: heed::Database<Bytes, Bytes>,
+    tables: TableHandles,
+    /// The scrub whose result has yet to be returned.
+    scrub: Mutex<Option<ScrubThread>>,
     file: PathBuf,
     reserve: SpaceReserve,
     /// Declared last, so that it is released after the environment is closed.
@@ -65,8 +78,9 @@ impl LmdbDatabase {
     /// Opens or creates the environment in the locked directory, after verifying its pages.
     pub fn open(lock: Arc<DirectoryLock>) -> Result<Self, MetaStoreError> {
         Self::verify_pages_in(&lock)?;
-        let database = Self::open_unverified(lock.directory())?;
-        Ok(Self { _lock: Some(lock), ..database })
+        let mut database = Self::open_unverified(lock.directory())?;
+        database._lock = Some(lock);
+        Ok(database)
     }
 
     /// Verifies the page structure of the environment in the locked directory, if there is one.
@@ -99,11 +113,12 @@ impl LmdbDatabase {
         let file = directory.join(DATA_FILE);
         close_on_exec(&file)?;
         let reserve = SpaceReserve::open(&file)?;
-        Ok(Self { env, tables, checksums, file, reserve, _lock: None })
+        let tables = TableHandles { records: tables, checksums };
+        Ok(Self { env, tables, scrub: Mutex::default(), file, reserve, _lock: None })
     }
 
     fn table(&self, table: Table) -> heed::Database<Bytes, Bytes> {
-        self.tables[table as usize]
+        self.tables.records[table as usize]
     }
 
     fn records(&self, txn: &RoTxn<'_, AnyTls>, scan: &TableScan) -> Result<Vec<TableRecord>, MetaStoreError> {
@@ -127,11 +142,15 @@ impl LmdbDatabase {
 
     fn commit(&self, writes: &[TableWrite]) -> Result<(), MetaStoreError> {
         let mut txn = self.env.write_txn()?;
-        let mut sums = self.stored_checksums(&txn)?.unwrap_or_default();
+        let mut sums = self.tables.stored_checksums(&txn)?.unwrap_or_default();
         for write in writes {
             self.apply(&mut txn, write, &mut sums)?;
         }
-        self.checksums.put(&mut txn, CHECKSUMS.as_bytes(), sums.map(u64::to_le_bytes).as_flattened())?;
+        self.tables.checksums.put(
+            &mut txn,
+            CHECKSUMS.as_bytes(),
+            sums.map(u64::to_le_bytes).as_flattened(),
+        )?;
         Ok(txn.commit()?)
     }
 
@@ -171,6 +190,43 @@ impl LmdbDatabase {
         Ok(())
     }
 
+    /// Starts a thread that verifies the current state. Returns once that state is pinned.
+    fn start_scrub(&self) -> Result<ScrubThread, MetaStoreError> {
+        let roots = pages::TreeRoots::read(&self.file)?;
+        let env = self.env.clone();
+        let tables = self.tables;
+        let (pinning, pinned) = mpsc::channel::<()>();
+        let scrub = move || -> Result<(), MetaStoreError> {
+            // A read transaction belongs to the thread that opens it.
+            let txn = match env.read_txn() {
+                Ok(txn) => txn,
+                // A corrupt meta page may be the cause. The caller still waits, so nothing writes.
+                Err(error) => return roots.verify().and(Err(error.into())),
+            };
+            drop(pinning);
+            roots.verify()?;
+            tables.verify(&txn)
+        };
+        let thread = thread::Builder::new().name("metadata-scrub".into()).spawn(scrub)?;
+        let _ = pinned.recv();
+        Ok(thread)
+    }
+}
+
+impl Drop for LmdbDatabase {
+    fn drop(&mut self) {
+        // A scrub keeps the environment open, so it must end before the lock is released.
+        let scrub = self.scrub.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let _ = scrub.take().map(JoinHandle::join);
+    }
+}
+
+impl TableHandles {
+    /// As [`Self::verify_records`], but missing checksums count as corruption.
+    fn verify(&self, txn: &RoTxn<'_, AnyTls>) -> Result<(), MetaStoreError> {
+        if self.verify_records(txn)? { Ok(()) } else { Err(checksums_missing()) }
+    }
+
     /// The stored checksums; `None` in a new environment.
     fn stored_checksums(&self, txn: &RoTxn<'_, AnyTls>) -> Result<Option<Checksums>, MetaStoreError> {
         let Some(bytes) = self.checksums.get(txn, CHECKSUMS.as_bytes())? else { return Ok(None) };
@@ -181,7 +237,7 @@ impl LmdbDatabase {
 
     fn compute_checksums(&self, txn: &RoTxn<'_, AnyTls>) -> Result<Checksums, MetaStoreError> {
         let mut sums = Checksums::default();
-        for (table, sum) in self.tables.iter().zip(&mut sums) {
+        for (table, sum) in self.records.iter().zip(&mut sums) {
             for record in table.iter(txn)? {
                 let (key, value) = record?;
                 *sum = sum.wrapping_add(record_hash(key, value));
@@ -218,7 +274,8 @@ impl Database for LmdbDatabase {
 
     fn read_state(&self) -> Result<StoredState, MetaStoreError> {
         let txn = self.env.read_txn()?;
-        let mut state = StoredState { tables: Default::default(), has_checksums: self.verify_records(&txn)? };
+        let mut state =
+            StoredState { tables: Default::default(), has_checksums: self.tables.verify_records(&txn)? };
         for (table, records) in Table::STATE.into_iter().zip(&mut state.tables) {
             *records = self.records(&txn, &TableScan::all(table))?;
         }
@@ -245,11 +302,22 @@ impl Database for LmdbDatabase {
 
     fn verify(&self) -> Result<(), MetaStoreError> {
         self.verify_pages()?;
-        if self.verify_records(&*self.env.read_txn()?)? { Ok(()) } else { Err(checksums_missing()) }
+        self.tables.verify(&*self.env.read_txn()?)
+    }
+
+    fn poll_scrub(&self, should_wait: bool) -> Result<bool, MetaStoreError> {
+        let mut scrub = self.scrub.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(thread) = scrub.take_if(|thread| should_wait || thread.is_finished()) {
+            return thread.join().expect("a scrub does not panic").map(|()| true);
+        }
+        if scrub.is_none() {
+            *scrub = Some(self.start_scrub()?);
+        }
+        Ok(false)
     }
 
     fn digest(&self) -> Result<u64, MetaStoreError> {
-        let sums = self.stored_checksums(&*self.env.read_txn()?)?.ok_or_else(checksums_missing)?;
+        let sums = self.tables.stored_checksums(&*self.env.read_txn()?)?.ok_or_else(checksums_missing)?;
         Ok(state_digest(Table::STATE.map(|table| sums[table as usize])))
     }
 
@@ -276,7 +344,44 @@ impl LmdbDatabase {
     /// Removes the checksums, as corruption would.
     pub fn remove_checksums(&self) {
         let mut txn = self.env.write_txn().expect("a transaction");
-        self.checksums.clear(&mut txn).expect("cleared");
+        self.tables.checksums.clear(&mut txn).expect("cleared");
         txn.commit().expect("committed");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Replaces all records several times, so that LMDB reuses every page that it may.
+    fn overwrite(database: &LmdbDatabase) {
+        for round in 1..5 {
+            let record = |key: u8| TableWrite::Record(Table::Log, vec![key], Some(vec![key; round * 700]));
+            database.write(&Vec::from_iter((0..50).map(record))).expect("written");
+        }
+    }
+
+    #[test]
+    fn pinned_pages_pass_verification_after_later_writes() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let database = LmdbDatabase::open_unverified(directory.path()).expect("opens");
+        overwrite(&database);
+        let roots = pages::TreeRoots::read(&database.file).expect("valid");
+        let _reader = database.hold_reader();
+        thread::scope(|scope| scope.spawn(|| overwrite(&database)).join()).expect("written");
+        roots.verify().expect("the pages are unchanged");
+    }
+
+    #[test]
+    fn a_scrub_verifies_the_state_at_its_start_while_writes_continue() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let database = LmdbDatabase::open_unverified(directory.path()).expect("opens");
+        overwrite(&database);
+        assert!(!database.poll_scrub(false).expect("starts"));
+        database.corrupt(Table::Buckets, "a", Some(b"corrupt"));
+        overwrite(&database);
+        assert!(database.poll_scrub(true).expect("the corruption is newer"));
+        assert!(!database.poll_scrub(false).expect("starts again"));
+        assert!(database.poll_scrub(true).is_err_and(|error| error.is_corruption()));
     }
 }

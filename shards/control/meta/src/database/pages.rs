@@ -68,27 +68,47 @@ fn read(file: &File, page: u64, offset: u64, length: usize) -> VerifyResult<Vec<
 /// # Errors
 /// [`MetaStoreError::Corrupt`] names the first inconsistent page.
 pub(super) fn verify(path: &Path) -> VerifyResult {
-    let file = File::options().read(true).open(path)?;
-    let first = MetaPage::read(&file, 0, 0)?;
-    let second = MetaPage::read(&file, 1, first.page_bytes)?;
-    ensure(first.page_bytes == second.page_bytes, 1, "the page sizes differ")?;
-    let (newest, previous) = if second.txn > first.txn { (second, first) } else { (first, second) };
-    let are_consecutive = newest.txn % META_PAGES == newest.number && newest.txn - previous.txn == 1;
-    ensure(are_consecutive || newest.txn == 0, newest.number, "the transaction ids are not consecutive")?;
+    TreeRoots::read(path)?.verify()
+}
 
-    let mut walk = TreeWalk::new(&file, &newest);
-    walk.tree(&newest.free_tree, TreeKind::Free, newest.number)?;
-    walk.tree(&newest.main_tree, TreeKind::Main, newest.number)?;
-    let is_complete = newest.last_page.checked_sub(walk.seen.len() as u64) == Some(META_PAGES - 1);
-    ensure(is_complete, newest.number, "some pages are neither used nor free")?;
+/// The meta pages of a data file as of one transaction.
+pub(super) struct TreeRoots {
+    file: File,
+    newest: MetaPage,
+    previous: MetaPage,
+}
 
-    // Each transaction records the pages that it frees under its own id. If the previous state has
-    // the later entry, the ids in the meta pages are wrong. Other corruption of the previous state
-    // is harmless.
-    let mut earlier = TreeWalk::new(&file, &previous);
-    let is_readable = earlier.tree(&previous.free_tree, TreeKind::Free, previous.number).is_ok();
-    let is_newest = walk.last_txn <= newest.txn && (!is_readable || earlier.last_txn <= walk.last_txn);
-    ensure(is_newest, newest.number, "the transaction id contradicts the free list")
+impl TreeRoots {
+    /// Reads and checks both meta pages. No other thread or process may write meanwhile.
+    pub fn read(path: &Path) -> VerifyResult<Self> {
+        let file = File::options().read(true).open(path)?;
+        let first = MetaPage::read(&file, 0, 0)?;
+        let second = MetaPage::read(&file, 1, first.page_bytes)?;
+        ensure(first.page_bytes == second.page_bytes, 1, "the page sizes differ")?;
+        let (newest, previous) = if second.txn > first.txn { (second, first) } else { (first, second) };
+        let are_consecutive = newest.txn % META_PAGES == newest.number && newest.txn - previous.txn == 1;
+        ensure(are_consecutive || newest.txn == 0, newest.number, "the transaction ids are not consecutive")?;
+        Ok(Self { file, newest, previous })
+    }
+
+    /// Verifies the trees. Others may write while a read transaction on the newest of the two
+    /// states is open, because LMDB then reuses the pages of neither.
+    pub fn verify(self) -> VerifyResult {
+        let Self { file, newest, previous } = self;
+        let mut walk = TreeWalk::new(&file, &newest);
+        walk.tree(&newest.free_tree, TreeKind::Free, newest.number)?;
+        walk.tree(&newest.main_tree, TreeKind::Main, newest.number)?;
+        let is_complete = newest.last_page.checked_sub(walk.seen.len() as u64) == Some(META_PAGES - 1);
+        ensure(is_complete, newest.number, "some pages are neither used nor free")?;
+
+        // Each transaction records the pages that it frees under its own id. If the previous state
+        // has the later entry, the ids in the meta pages are wrong. Other corruption of the
+        // previous state is harmless.
+        let mut earlier = TreeWalk::new(&file, &previous);
+        let is_readable = earlier.tree(&previous.free_tree, TreeKind::Free, previous.number).is_ok();
+        let is_newest = walk.last_txn <= newest.txn && (!is_readable || earlier.last_txn <= walk.last_txn);
+        ensure(is_newest, newest.number, "the transaction id contradicts the free list")
+    }
 }
 
 /// One of the two meta pages, which LMDB overwrites alternately at each commit.

@@ -83,6 +83,9 @@ impl DatabaseServer {
             (DatabaseRequest::HasSpace, Some(database)) => self.respond(Ok(database.has_space())),
             (DatabaseRequest::VerifyPages, Some(database)) => self.respond(database.verify_pages()),
             (DatabaseRequest::Verify, Some(database)) => self.respond(database.verify()),
+            (DatabaseRequest::PollScrub { should_wait }, Some(database)) => {
+                self.respond(database.poll_scrub(should_wait))
+            }
             (DatabaseRequest::Digest, Some(database)) => self.respond(database.digest()),
             (DatabaseRequest::CopyTo(path), Some(database)) => self.respond(database.copy_to(path.as_ref())),
         }

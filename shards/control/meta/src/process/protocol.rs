@@ -31,6 +31,9 @@ pub(super) enum DatabaseRequest<'r> {
     HasSpace,
     VerifyPages,
     Verify,
+    PollScrub {
+        should_wait: bool,
+    },
     Digest,
     CopyTo(OsString),
 }

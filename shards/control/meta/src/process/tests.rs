@@ -85,6 +85,7 @@ fn a_store_in_a_child_process_is_durable_and_readable_by_others() {
     let mut store = open(&process, directory.path()).expect("opens");
     create(&mut store, "a").expect("durable");
     assert!(store.scrub().expect("readable").is_none());
+    wait_until(|| store.database().poll_scrub(false).expect("intact"));
     let mapped = fs::read_to_string("/proc/self/maps").expect("readable");
     assert!(!mapped.contains(directory.path().to_str().unwrap()), "LMDB is mapped into the parent");
 

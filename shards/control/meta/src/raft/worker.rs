@@ -52,6 +52,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const CAMPAIGN_TIMEOUT: Duration = Duration::from_millis(400);
 /// Longest wait for another drive in the last steps of a shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time between two checks whether a scrub has ended.
+const SCRUB_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time after which Raft waits for a scrub. A read that hangs then shows as a hung drive, instead
+/// of keeping LMDB from reusing pages forever.
+const BACKGROUND_SCRUB_MAX: Duration = Duration::from_secs(300);
 
 fn config(tuning: RaftTuning) -> Config {
     Config {
@@ -252,7 +257,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
                 self.recover().await;
             }
             WorkerRequest::ConfirmState(state) => drop(state.send(self.confirmed_state().await)),
-            WorkerRequest::Scrub(done) => drop(done.send(self.scrub())),
+            WorkerRequest::Scrub(done) => drop(done.send(self.scrub().await)),
             WorkerRequest::Propagate(done) => {
                 let state = self.drive.snapshots.borrow().clone();
                 if self.propagate_to_drives_in_sync(&state).await.is_ok() {
@@ -295,8 +300,16 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         }
     }
 
-    fn scrub(&self) -> Result<(), MetaStoreError> {
-        let error = match self.log.database.verify() {
+    async fn verify_in_background(&self) -> Result<(), MetaStoreError> {
+        let deadline = Instant::now() + BACKGROUND_SCRUB_MAX;
+        while !self.log.database.poll_scrub(Instant::now() >= deadline)? {
+            sleep(SCRUB_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    async fn scrub(&self) -> Result<(), MetaStoreError> {
+        let error = match self.verify_in_background().await {
             Err(error) if error.is_corruption() => error,
             verified => return verified,
         };
