@@ -285,6 +285,16 @@ impl StartingDrive {
         Ok(())
     }
 
+    /// Whether this is an initial drive of a host without members, and members on other hosts
+    /// respond to it, but none of them admits it.
+    #[must_use]
+    pub fn is_ignored_by_cluster(&self, table: &PeerTable) -> bool {
+        let mut members = table.peers.values().filter(|peer| peer.heartbeat.has_cluster);
+        self.host_initial_drives.contains(&self.id)
+            && table.find_cluster_member().is_some()
+            && members.all(|peer| !peer.is_sibling() && !peer.heartbeat.reachable.contains(&self.id))
+    }
+
     /// Whether a peer of the same `generation` has recorded that this drive applied more than
     /// `applied`. Its metadata has then been rolled back, and may lack votes and entries.
     #[must_use]

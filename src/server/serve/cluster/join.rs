@@ -1,7 +1,7 @@
 //! Obtains the join bundle for a new drive, and maps it to and from files in the data directory.
 //!
 //! `stria_peer::join` describes the protocol. These functions run on the thread of the
-//! drive, before the store is opened.
+//! drive while it starts.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -15,7 +15,7 @@ use stria_peer::{
 };
 use stria_placement::MapError;
 use stria_sse::RootKeys;
-use stria_supervisor::bootstrap::BootstrapError;
+use stria_supervisor::bootstrap::{BootstrapError, StartingDrive};
 use tokio::{
     runtime::Builder,
     time::{Instant, sleep},
@@ -23,12 +23,14 @@ use tokio::{
 use zeroize::Zeroizing;
 
 use super::JoinError;
-use crate::serve::ServeError;
+use crate::{admin::cluster::ClusterHandle, serve::ServeError};
 
 /// Pause between two requests of a drive that cannot start without a bundle.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two log messages about that wait.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Pause before a drive that the cluster ignores asks for the reason.
+const REFUSAL_INTERVAL: Duration = Duration::from_secs(3);
 const CREDENTIALS_FILE: &str = "credentials.json";
 const KEYS_FILE: &str = "encryption.keys";
 const OWNERS_FILE: &str = "owners.json";
@@ -113,6 +115,29 @@ pub fn fetch_bundle(
             sleep(RETRY_INTERVAL).await;
         }
     })
+}
+
+/// Returns the refusal that [`fetch_bundle`] has missed because no host responded in time. The
+/// drive would otherwise wait forever to be added. Stays pending unless the drive is refused.
+pub(super) async fn late_refusal(starting: &StartingDrive, cluster: &ClusterHandle) -> JoinError {
+    loop {
+        sleep(REFUSAL_INTERVAL).await;
+        if cluster.raft_status().has_cluster() {
+            break;
+        }
+        let table = cluster.connections.table();
+        if !starting.is_ignored_by_cluster(&table) {
+            continue;
+        }
+        let hosts = table.hosts.processes.keys().cloned().collect();
+        let identity = Identity::new(starting.host, &cluster.secret);
+        match stria_peer::join::fetch_bundle(hosts, &identity, starting.id, &cluster.key).await {
+            Ok(Some(_)) => break,
+            Ok(None) => {}
+            Err(refusal) => return explain_refusal(refusal),
+        }
+    }
+    std::future::pending().await
 }
 
 fn explain_refusal(refusal: Distrust) -> JoinError {

@@ -157,6 +157,7 @@ impl ClusterMember {
                 biased;
                 failure = drive.failure() => Err(JoinError::Failed(failure).into()),
                 joined = startup::join(&starting, &drive.local) => Ok(joined.map(|()| true)?),
+                refusal = join::late_refusal(&starting, &drive.local.cluster) => Err(refusal.into()),
                 () = startup::wait_for_read_only_mode(&drive.local.cluster) => Ok(false),
             }
         })?;

@@ -211,10 +211,11 @@ impl Drive {
     pub fn check_restart(&self, next: &Self) -> Result<(), MapError> {
         let is_known = |boot_id: &u64| next.boot_ids.contains(boot_id);
         match () {
+            // This comes first, because the original data directory would not help either.
+            () if self.state == DriveState::Removed => Err(MapError::Removed),
             () if self.store != next.store || self.keys.public != next.keys.public => {
                 Err(MapError::DifferentStore)
             }
-            () if self.state == DriveState::Removed => Err(MapError::Removed),
             () if self.incarnation > next.incarnation || !self.boot_ids.last().is_none_or(is_known) => {
                 Err(MapError::StaleIncarnation)
             }

@@ -124,6 +124,7 @@ fn a_drive_leaves_when_it_stores_nothing_and_does_not_return() {
     assert_eq!(leaving.drives[&DriveId(2)].state, DriveState::Leaving, "a start changes nothing about that");
     let removed = leaving.apply(&set_state(DriveState::Removed)).expect("it stores nothing");
     assert_eq!(removed.apply(&MapChange::RegisterDrive(DriveId(2), drive("a", 3))), Err(MapError::Removed));
+    assert_eq!(removed.drives[&DriveId(2)].check_restart(&drive("empty", 1)), Err(MapError::Removed));
     assert_eq!(removed.apply(&set_state(DriveState::Active)), Err(MapError::Removed));
 }
 

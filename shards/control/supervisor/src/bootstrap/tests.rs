@@ -227,3 +227,18 @@ fn only_a_host_that_is_alone_registers_its_local_address() {
     Arc::make_mut(&mut table.hosts).external_address = address_of(8).parse().ok();
     assert_eq!(address(&table, &map, &[1, 257, 513]), Some(address_of(8)));
 }
+
+#[test]
+fn a_drive_is_ignored_until_a_member_admits_it_or_a_sibling_joins() {
+    let scenario = Scenario::new(4, 2, 3);
+    let mut table = scenario.table(&[1, 260]);
+    assert!(!scenario.drive.is_ignored_by_cluster(&table), "there is no cluster");
+    heartbeat_of(&mut table, 1).has_cluster = true;
+    assert!(scenario.drive.is_ignored_by_cluster(&table));
+
+    let mut admitted = table.clone();
+    heartbeat_of(&mut admitted, 1).reachable = Arc::new(ids(&[1, 4]));
+    assert!(!scenario.drive.is_ignored_by_cluster(&admitted));
+    heartbeat_of(&mut table, 260).has_cluster = true;
+    assert!(!scenario.drive.is_ignored_by_cluster(&table));
+}
