@@ -389,7 +389,11 @@ impl StartingDrive {
             Some(_) => self.is_initial_host(peer.host),
             None => self.seeds.iter().any(|seed| table.hosts.processes.get(seed) == Some(&peer.process_id)),
         };
-        let announced = heartbeats().filter(is_awaited).flat_map(|peer| peer.initial_drives.iter());
+        // All drives of a process announce the same set.
+        let processes: BTreeMap<(HostId, u64), &Heartbeat> =
+            heartbeats().map(|peer| ((peer.host, peer.process_id), peer)).collect();
+        let announced =
+            processes.into_values().filter(is_awaited).flat_map(|peer| peer.initial_drives.iter());
         let own = self.host_initial_drives.iter().filter(|_| self.is_initial_host(self.host));
         let drives =
             announced.chain(own).copied().filter(|id| *id != self.id && !table.peers.contains_key(id));

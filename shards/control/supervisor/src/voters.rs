@@ -26,6 +26,8 @@ use crate::{Heartbeat, MembershipChange, MonoTime, Peers, RaftStatus};
 
 /// Maximum number of Raft voters.
 const VOTERS_MAX: usize = 9;
+/// Maximum number of learners that one change adds. The leader builds a snapshot for each.
+const NEW_LEARNERS_MAX: usize = 8;
 
 /// Returns the next membership change that the leader should make, if any.
 pub(crate) fn next_membership_change(
@@ -88,10 +90,12 @@ pub(crate) fn next_membership_change(
     }
 
     let is_member = |id: &DriveId| raft.voters.contains(id) || raft.learners.contains(id);
+    // Every change of the membership restarts the replication to all members.
     let joining = peers
         .iter()
-        .find(|(id, peer)| !is_member(id) && is_reachable(id) && may_join(map, **id, &peer.heartbeat));
-    joining.map(|(id, _)| MembershipChange::AddLearners(vec![*id]))
+        .filter(|(id, peer)| !is_member(id) && is_reachable(id) && may_join(map, **id, &peer.heartbeat));
+    let learners = Vec::from_iter(joining.map(|(id, _)| *id).take(NEW_LEARNERS_MAX));
+    (!learners.is_empty()).then_some(MembershipChange::AddLearners(learners))
 }
 
 /// Whether a learner would vote at once. The map alone cannot tell, because it may describe an
@@ -295,6 +299,19 @@ mod tests {
             next(&with_leaving, &[1, 2], &[], &[2, 3]),
             Some(MembershipChange::AddLearners(vec![DriveId(3)])),
             "it started again"
+        );
+    }
+
+    #[test]
+    fn joining_drives_become_learners_in_batches() {
+        let now = MonoTime::default();
+        let raft = RaftStatus { voters: [DriveId(1)].into(), ..RaftStatus::default() };
+        let peers: Peers =
+            (2..50).map(|id| (DriveId(id), Peer::new(Heartbeat::default(), now, now))).collect();
+        let batch = peers.keys().copied().take(NEW_LEARNERS_MAX).collect();
+        assert_eq!(
+            next_membership_change(&cluster(&[(1, true)]), &raft, &peers, now),
+            Some(MembershipChange::AddLearners(batch))
         );
     }
 
