@@ -342,7 +342,9 @@ impl AttachedDrive {
             if self.is_detached() {
                 return;
             }
-            if trust.is_ok() {
+            // A sibling withdraws itself when it detaches, so their routes are not rebuilt.
+            let are_siblings = matches!(responses.first(), Some((_, Route::Sibling(_))));
+            if trust.is_ok() && !are_siblings {
                 view.withdraw_process(sender);
             }
             for (peer, route) in responses {
@@ -355,7 +357,12 @@ impl AttachedDrive {
                     .and_then(|()| Ok(trust?))
                 {
                     Ok(()) => view.admit(peer, route),
-                    Err(error) => drop(rejection.get_or_insert((id, error))),
+                    Err(error) => {
+                        if are_siblings && matches!(view.routes.get(&id), Some(Route::Sibling(_))) {
+                            view.withdraw(id);
+                        }
+                        rejection.get_or_insert((id, error));
+                    }
                 }
             }
             // Update the rejection under the same lock, so that bootstrap never sees a host's

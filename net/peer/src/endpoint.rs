@@ -35,6 +35,9 @@ use crate::{
 
 /// Time between two ticks of a host's timer.
 pub const TICK_INTERVAL: Duration = Duration::from_millis(250);
+/// Once attachments have caused rounds among this many pairs of siblings, further ones wait for the
+/// next tick. A round for each would make the cost of a start cubic in the number of drives.
+const EXTRA_PAIRS_PER_TICK: usize = 1_024;
 
 /// The request that all outbound connections send in one round. Responses are built on demand,
 /// because their receiver reads the clock from them.
@@ -89,14 +92,19 @@ pub(crate) async fn run(
     let (mut dialer, mut ticks) = (Dialer::default(), interval(TICK_INTERVAL));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut next_round_at, mut clock) = (MonoTime::default(), clock::ClockMonitor::default());
+    let mut extra_pairs = 0;
     loop {
         let is_round_due = tokio::select! {
             _ = ticks.tick() => {
                 // The woken tasks run after the rest of this iteration.
                 endpoint.host.tick.notify_waiters();
+                extra_pairs = 0;
                 mono_now() >= next_round_at
             }
-            _ = attached.changed() => true,
+            _ = attached.changed(), if extra_pairs < EXTRA_PAIRS_PER_TICK => {
+                extra_pairs += endpoint.host.drives().len().pow(2);
+                true
+            }
             Some(spawn) = tasks.recv() => {
                 spawn();
                 continue;

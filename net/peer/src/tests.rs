@@ -282,6 +282,17 @@ async fn siblings_need_no_connection_and_see_a_detach_at_once() {
 }
 
 #[tokio::test]
+async fn an_admitted_sibling_loses_its_route_once_it_is_rejected() {
+    let port = start_host(1, &[]);
+    let member = TestDrive::attach(&port, 1);
+    let _foreign = TestDrive::try_attach(&port, FakeDrive::new(257, "theirs"), &secret()).expect("attaches");
+    member.wait_to_reach(&[257]).await;
+    member.drive.record(257, DriveState::Active);
+    member.wait_to_reach(&[]).await;
+    assert_eq!(member.call(257, b"").await, Err(TransportError::NotSent));
+}
+
+#[tokio::test]
 async fn a_hung_drive_delays_no_request_to_its_sibling() {
     let two = start_host(2, &[]);
     let (relay, connections) = counting_relay(&two).await;
