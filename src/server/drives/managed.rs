@@ -171,7 +171,7 @@ impl ManagedDrive {
         let running = self.host.running_drive(DriveId(self.id()));
         let is_hung = running.as_ref().is_some_and(|drive| drive.is_hung.load(Ordering::Relaxed));
         let cluster = running.and_then(|drive| drive.cluster);
-        let is_metadata_full = cluster.as_ref().is_some_and(|it| it.raft_status().is_stalled);
+        let is_metadata_full = cluster.as_ref().is_some_and(|it| it.raft.status().borrow().is_stalled);
         let is_partitioned = cluster.is_some_and(|it| it.is_partitioned());
         match state.phase {
             _ if state.is_removed => (DriveCondition::Removed, None),

@@ -228,7 +228,8 @@ impl DriveManager {
             {
                 return Ok(());
             }
-            sleep(START_POLL_INTERVAL).await;
+            // Each poll visits all drives, and more drives take longer to start.
+            sleep(START_POLL_INTERVAL.max(Duration::from_millis(drives.len() as u64))).await;
         }
     }
 
