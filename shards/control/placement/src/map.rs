@@ -154,7 +154,8 @@ pub struct DriveLiveness {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "changes are rare and short-lived")]
 pub enum MapChange {
-    /// Adds a drive, or records its restart.
+    /// Writes the entry of a drive even if its start is recorded, as the correction of an address
+    /// requires. Starts use [`Self::RegisterDrives`], except in older logs.
     #[serde(rename = "RegisterNode")]
     RegisterDrive(DriveId, Drive),
     /// Marks a drive up or down.

@@ -259,7 +259,7 @@ impl SimCluster {
             let known = known.unwrap_or_else(|| host.new_drive(drive, shards, DriveState::Active));
             let entry =
                 DriveEntry { incarnation, process_id: process.id, is_up: true, is_slow: false, ..known };
-            self.change(&MapChange::RegisterDrive(DriveId(drive), entry));
+            self.change(&MapChange::RegisterDrives(vec![(DriveId(drive), entry)]));
         }
         let me = ClusterOptions {
             drive: DriveId(drive),

@@ -11,7 +11,7 @@ use stria_base::PgId;
 use super::{ClusterMap, Drive, DriveId, DriveLiveness, DriveState, MapError};
 use crate::{balance::inherit_exceptions, plan::fail_over};
 
-/// Applies [`MapChange::RegisterDrive`](super::MapChange::RegisterDrive).
+/// Writes the entry of a drive, alone or as part of a batch.
 pub(super) fn register_drive(map: &mut ClusterMap, id: DriveId, drive: &Drive) -> Result<(), MapError> {
     let known = map.drives.get(&id);
     known.map_or(Ok(()), |known| known.check_restart(drive))?;
@@ -172,6 +172,16 @@ mod tests {
         let up = MapChange::SetLiveness { drive: DRIVE, incarnation: 1, is_up: true };
         let map = map.apply(&up).expect("accepted");
         assert_eq!(map.apply(&batch).expect("accepted"), map);
+    }
+
+    #[test]
+    fn only_a_single_registration_changes_the_address_of_a_recorded_start() {
+        let map = cluster(3);
+        let moved = Drive { address: "10.9.9.9:7000".into(), ..map.drives[&DRIVE].clone() };
+        let address =
+            |change: MapChange| map.apply(&change).expect("accepted").drives[&DRIVE].address.clone();
+        assert_eq!(address(MapChange::RegisterDrive(DRIVE, moved.clone())), moved.address);
+        assert_ne!(address(MapChange::RegisterDrives(vec![(DRIVE, moved.clone())])), moved.address);
     }
 
     #[test]
