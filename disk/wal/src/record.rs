@@ -63,6 +63,9 @@ pub enum RecordKind {
     /// The record has no changes and starts a new epoch of its PG. It rolls back the records
     /// between `kept` and its own sequence number.
     Epoch = 4,
+    /// The record has no changes, and replaces a compacted backfill mark. It discards the
+    /// replicated records above `pg_seq` that are in frames before number `kept` of the same log.
+    Discard = 5,
 }
 
 /// The bits of a PG sequence number from this one upwards hold the epoch.
@@ -143,8 +146,8 @@ pub struct Record<'a> {
     pub pg_seq: u64,
     /// The timestamp assigned when the record was sequenced, or 0 if it relocates rows.
     pub hlc: Hlc,
-    /// In an epoch record, the sequence number of the last earlier record that is kept. Otherwise
-    /// 0.
+    /// In an epoch record, the sequence number of the last earlier record that is kept. See also
+    /// [`RecordKind::Discard`] and [`Record::mark`]. Otherwise 0.
     pub kept: u64,
     /// The whole encoded record.
     pub bytes: &'a [u8],
@@ -210,6 +213,7 @@ fn decode_record(payload: &[u8], at: usize) -> Option<(Record<'_>, usize)> {
         2 => RecordKind::Relocated,
         3 => RecordKind::Replicated,
         4 => RecordKind::Epoch,
+        5 => RecordKind::Discard,
         _ => return None,
     };
     let record = Record {
@@ -341,6 +345,13 @@ impl RecordBuilder {
         // acknowledged sequence number is safe.
         let kept = incomplete_since.map_or(0, |acknowledged| acknowledged.max(1));
         Self { kept, ..Self::new(RecordKind::Relocated, pg, reached, Hlc(0)) }
+    }
+
+    /// Builds a record that discards the records of `pg` above sequence number `reached` in the
+    /// frames before number `frame`.
+    #[must_use]
+    pub fn discard(pg: PgId, reached: u64, frame: u64) -> Self {
+        Self { kept: frame, ..Self::new(RecordKind::Discard, pg, reached, Hlc(0)) }
     }
 
     fn change(&mut self, op: u8, kind: BodyKind, lens: (usize, usize, usize), seq: u64, hlc: Hlc) {

@@ -194,9 +194,21 @@ impl Drive {
         pick: usize,
         only: Option<u16>,
     ) -> Result<bool, StoreError> {
-        let mut oldest = self.stores[shard].oldest_log_segments();
-        oldest.retain(|segment| only.is_none_or(|only| segment.volume.0 == only));
+        let mut oldest = self.stores[shard].compactable_log_segments();
+        oldest.retain(|segment| segment.is_oldest && only.is_none_or(|only| segment.volume.0 == only));
         match oldest.get(pick % oldest.len().max(1)) {
+            Some(segment) => self.run_compaction(shard, *segment).await,
+            None => Ok(false),
+        }
+    }
+
+    /// Compacts number `pick` (modulo their count) of the segments before the replay position.
+    ///
+    /// # Errors
+    /// An error of any shard.
+    pub async fn compact_any(&self, shard: usize, pick: usize) -> Result<bool, StoreError> {
+        let segments = self.stores[shard].compactable_log_segments();
+        match segments.get(pick % segments.len().max(1)) {
             Some(segment) => self.run_compaction(shard, *segment).await,
             None => Ok(false),
         }

@@ -28,6 +28,17 @@ pub(crate) struct ReplayedChange {
     pub(crate) row: Option<Row>,
 }
 
+/// A replayed change that a later record may roll back or discard.
+#[derive(Debug)]
+pub(crate) struct UncommittedChange {
+    pub(crate) key: Box<[u8]>,
+    pub(crate) slot: ReplayedChange,
+    /// The number of the frame with the change.
+    pub(crate) frame: u64,
+    /// Whether the change precedes the replay position.
+    pub(crate) is_before: bool,
+}
+
 /// The newest change of each key, as read from a log.
 pub(crate) type ReplayedChanges = BTreeMap<Box<[u8]>, ReplayedChange>;
 
@@ -62,9 +73,8 @@ pub struct PgRows {
     /// Set if the PG is incomplete (its backfill has not finished): the last sequence number that
     /// it acknowledged before the backfill began.
     pub(crate) incomplete_since: Option<u64>,
-    /// Changes that a later epoch record may roll back, kept aside until the whole log is read. The
-    /// flag is set if the change precedes the replay position.
-    uncommitted: Vec<(Box<[u8]>, ReplayedChange, bool)>,
+    /// Changes that a later epoch record may roll back, kept aside until the whole log is read.
+    uncommitted: Vec<UncommittedChange>,
     /// The epoch records in the log, each as the last sequence number it keeps and its own sequence
     /// number.
     epochs: Vec<(u64, u64)>,
@@ -143,8 +153,13 @@ impl PgRows {
     }
 
     /// Records a change that is valid only if no later epoch rolls it back.
-    pub(crate) fn add_uncommitted(&mut self, key: Box<[u8]>, slot: ReplayedChange, is_before: bool) {
-        self.uncommitted.push((key, slot, is_before));
+    pub(crate) fn add_uncommitted(&mut self, change: UncommittedChange) {
+        self.uncommitted.push(change);
+    }
+
+    /// Discards the uncommitted changes above sequence number `reached` in frames before `frame`.
+    pub(crate) fn discard(&mut self, reached: u64, frame: u64) {
+        self.uncommitted.retain(|change| change.slot.seq <= reached || change.frame >= frame);
     }
 
     /// Records that the sequence numbers between `kept` and `begin` were rolled back.
@@ -161,7 +176,7 @@ impl PgRows {
         let epochs: Vec<(u64, u64)> =
             all.iter().copied().filter(|(_, begin)| !is_rolled_back(*begin)).collect();
         let (mut after, mut earlier) = (ReplayedChanges::new(), ReplayedChanges::new());
-        for (key, slot, is_before) in std::mem::take(&mut self.uncommitted) {
+        for UncommittedChange { key, slot, is_before, .. } in std::mem::take(&mut self.uncommitted) {
             if !epochs.iter().any(|epoch| rolls_back(*epoch, slot.seq)) {
                 put(if is_before { &mut earlier } else { &mut after }, key, slot);
             }
@@ -183,13 +198,9 @@ impl PgRows {
     }
 
     /// Handles a backfill mark in the log. Either the PG was complete up to `reached`, having
-    /// backfilled the rows that the log lacks, or it became incomplete and discarded its records
-    /// above `reached`.
+    /// backfilled the rows that the log lacks, or it became incomplete.
     pub(crate) fn found_mark(&mut self, reached: u64, incomplete_since: Option<u64>) {
         self.incomplete_since = incomplete_since;
-        if incomplete_since.is_some() {
-            self.uncommitted.retain(|(_, slot, _)| slot.seq <= reached);
-        }
         if let Some((_, last)) = &mut self.numbers {
             *last = reached.max(*last);
         }
@@ -201,6 +212,8 @@ impl PgRows {
         // Without a checkpoint the log was never compacted, so the PG's records start at sequence
         // number 1.
         let before = self.base.as_ref().map_or(0, |base| base.pg_seq);
+        // An epoch record that compaction has repeated is followed by a gap, which the runs cover.
+        lost.retain(|(_, last)| *last > before);
         if let Some((first, _)) = self.numbers
             && first > before + 1
             && !begins_epoch(first)
@@ -324,11 +337,17 @@ mod tests {
     #[test]
     fn records_discarded_by_a_backfill_are_not_replayed() {
         let mut rows = PgRows::new(PgId(1));
-        for seq in [8, 9] {
-            rows.add_uncommitted([seq as u8].into(), ReplayedChange { seq, hlc: Hlc(seq), row: None }, false);
+        for seq in [8, 9, 10] {
+            let slot = ReplayedChange { seq, hlc: Hlc(seq), row: None };
+            rows.add_uncommitted(UncommittedChange {
+                key: [seq as u8].into(),
+                slot,
+                frame: seq,
+                is_before: false,
+            });
         }
-        rows.found_mark(8, Some(9));
+        rows.discard(8, 10);
         rows.settle(None);
-        assert_eq!(rows.rows.keys().map(|key| key[0]).collect::<Vec<_>>(), [8]);
+        assert_eq!(rows.rows.keys().map(|key| key[0]).collect::<Vec<_>>(), [8, 10]);
     }
 }

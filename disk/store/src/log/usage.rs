@@ -65,13 +65,19 @@ impl LogUsage {
 
     /// The bytes that compacting a segment would rewrite, excluding frame overhead.
     pub(crate) fn rewrite_bytes(&self, segment: &LogSegment) -> u64 {
-        let of = |all: &Vec<Vec<u64>>| {
-            let segments = all.get(usize::from(segment.volume.0))?;
-            segments.get(segment.segment as usize).copied()
-        };
-        let deletions = if segment.is_oldest { None } else { of(&self.deletions) };
-        of(&self.live).unwrap_or(0) + deletions.unwrap_or(0)
+        let deletions = if segment.is_oldest { 0 } else { self.deletion_bytes(segment) };
+        bytes_in(&self.live, segment) + deletions
     }
+
+    /// The bytes of the tombstones, epoch records and marks in a segment.
+    pub(crate) fn deletion_bytes(&self, segment: &LogSegment) -> u64 {
+        bytes_in(&self.deletions, segment)
+    }
+}
+
+fn bytes_in(all: &[Vec<u64>], segment: &LogSegment) -> u64 {
+    let segments = all.get(usize::from(segment.volume.0));
+    segments.and_then(|segments| segments.get(segment.segment as usize)).copied().unwrap_or(0)
 }
 
 fn entry(all: &mut Vec<Vec<u64>>, volume: VolumeId, segment: u32) -> &mut u64 {
@@ -101,6 +107,8 @@ pub struct LogSegment {
     /// Whether this is the oldest segment of its log. If so, its deletions have no older records
     /// left to hide.
     pub is_oldest: bool,
+    /// Whether the segment cannot wait for older ones, because it is corrupt or space is short.
+    pub is_urgent: bool,
 }
 
 impl LogSegment {

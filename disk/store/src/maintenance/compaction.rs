@@ -10,6 +10,10 @@
 //! index if all runs are lost. Tombstones of PGs that need repair are always rewritten. Rows in
 //! corrupt frames are found through the index (see [`crate::maintenance::compaction_salvage`]).
 //!
+//! Epoch records and backfill marks hide older records too, and are carried like tombstones. They
+//! all must stay in the log that has those records. After a change in the number of shards they
+//! would move to another log, so segments from before that change are freed oldest first.
+//!
 //! Each shard rewrites its own rows. The shard that owns the volume frees the segment once all
 //! shards have finished.
 
@@ -102,6 +106,7 @@ impl<E: Env> Store<E> {
             (CorruptRange::default(), self.step_timer(), Batch::default());
         while let Some(header) = next_frame(&mut window, segment, &mut corrupt_range).await? {
             let payload = window.payload(&header);
+            self.keep_order_if_foreign(payload, segment);
             // Hold the rows until their new location is published. A row paged out earlier would
             // keep the old location.
             let held = self.hold_rows(payload, segment).await?;
@@ -117,7 +122,7 @@ impl<E: Env> Store<E> {
                 self.write_batch(&mut batch).await?;
                 return Err(self.full());
             }
-            if self.relocate_frame(payload, segment, &mut batch) {
+            if self.relocate_frame(header.seq, payload, segment, &mut batch) {
                 batch.held.extend(held);
             }
             window.advance(header.frame_bytes());
@@ -139,6 +144,19 @@ impl<E: Env> Store<E> {
         // only its own reads.
         self.0.pins.log.wait_for_readers().await;
         Ok(())
+    }
+
+    /// On the shard that owns `segment`: makes it wait for all older segments if a frame has
+    /// records of a PG that now writes to another log.
+    fn keep_order_if_foreign(&self, payload: &[u8], segment: LogSegment) {
+        let Some(nth) = self.0.own_volumes.iter().position(|volume| volume.id == segment.volume) else {
+            return;
+        };
+        let is_foreign =
+            |record: Record<'_>| self.0.pgs.get(usize::from(record.pg.0)).is_none_or(Option::is_none);
+        if !segment.is_oldest && (nth > 0 || records(payload).flatten().any(is_foreign)) {
+            self.0.own_volumes[nth].compaction.keep_order_until(segment.generation);
+        }
     }
 
     fn reader_for<'a>(&'a self, segment: LogSegment, disk: &'a E::Disk) -> SegmentReader<'a, E> {
@@ -194,7 +212,7 @@ impl<E: Env> Store<E> {
             let pg = pg.borrow();
             let counting = record.changes().filter(|change| must_rewrite(&pg, change, segment));
             let of_record: u32 = counting.map(|it| self.logged_bytes(it.bytes, it.inline_bytes())).sum();
-            let is_carried = of_record > 0 || record.kind == RecordKind::Epoch;
+            let is_carried = of_record > 0 || hides_records(&record);
             bytes += if is_carried { of_record + self.logged_bytes(RECORD_HEADER_BYTES, 0) } else { 0 };
         }
         bytes.into()
@@ -212,14 +230,15 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// Appends the current rows and the needed tombstones of one frame to the log. Returns whether
-    /// there were any.
-    fn relocate_frame(&self, payload: &[u8], segment: LogSegment, batch: &mut Batch<E>) -> bool {
+    /// Appends the current rows and the needed tombstones of frame number `frame` to the log.
+    /// Returns whether there were any.
+    fn relocate_frame(&self, frame: u64, payload: &[u8], segment: LogSegment, batch: &mut Batch<E>) -> bool {
         let mut by_pg: BTreeMap<PgId, Vec<Change<'_>>> = BTreeMap::new();
         for record in records(payload).flatten() {
             let Some(Some(pg)) = self.0.pgs.get(usize::from(record.pg.0)) else { continue };
-            if record.kind == RecordKind::Epoch && !segment.is_oldest {
-                batch.completion = Some(self.repeat_epoch(&record));
+            // Replay applies such a record only to its own log.
+            if hides_records(&record) && !segment.is_oldest && segment.volume == self.0.own_volumes[0].id {
+                batch.completion = Some(self.carry_record(&record, frame));
                 batch.bytes += RECORD_HEADER_BYTES as u64;
             }
             let pg = pg.borrow();
@@ -247,10 +266,14 @@ impl<E: Env> Store<E> {
         !by_pg.is_empty()
     }
 
-    /// Rewrites an epoch record. While older segments exist, a rebuild from the log alone needs it
-    /// to know which of their records were rolled back.
-    fn repeat_epoch(&self, record: &Record<'_>) -> std::rc::Rc<FrameCompletion> {
-        let builder = RecordBuilder::epoch(record.pg, record.kept, record.pg_seq, record.hlc);
+    /// Rewrites a record of frame number `frame` for which [`hides_records`] holds.
+    fn carry_record(&self, record: &Record<'_>, frame: u64) -> std::rc::Rc<FrameCompletion> {
+        let builder = match record.kind {
+            RecordKind::Epoch => RecordBuilder::epoch(record.pg, record.kept, record.pg_seq, record.hlc),
+            RecordKind::Discard => RecordBuilder::discard(record.pg, record.pg_seq, record.kept),
+            // A copy of the mark would also discard the records that were written since.
+            _ => RecordBuilder::discard(record.pg, record.pg_seq, frame),
+        };
         let bytes = builder.bytes() as u64;
         let moved = PendingRecord::moved(record.pg, Vec::new());
         self.0.log.borrow_mut().append(moved, builder.finish(), bytes)
@@ -296,7 +319,7 @@ impl<E: Env> Store<E> {
     }
 
     /// Frees a log segment on a volume of this shard, after every shard has moved its own rows out
-    /// of the segment.
+    /// of the segment. Keeps a segment that has to wait for older ones.
     ///
     /// # Errors
     /// Device errors.
@@ -304,6 +327,9 @@ impl<E: Env> Store<E> {
         let Some(volume) = self.0.own_volumes.iter().find(|volume| volume.id == segment.volume) else {
             return Err(StoreError::NotAVolume { volume: segment.volume });
         };
+        if !segment.is_oldest && !segment.is_urgent && volume.compaction.is_ordered(segment.generation) {
+            return Ok(());
+        }
         if !volume.free_log(segment.segment, segment.generation, segment.end).await? {
             return Ok(());
         }
@@ -335,6 +361,13 @@ async fn next_frame<E: Env>(
         window.advance(FRAME_ALIGN);
     }
     Ok(None)
+}
+
+/// Whether `record` may roll back or discard earlier records. While older segments exist, a rebuild
+/// from the log alone needs it.
+fn hides_records(record: &Record<'_>) -> bool {
+    matches!(record.kind, RecordKind::Epoch | RecordKind::Discard)
+        || record.mark().flatten().is_some_and(|acknowledged| acknowledged > record.pg_seq)
 }
 
 /// Whether a change that is in the log segment `segment` has to be written again before the segment

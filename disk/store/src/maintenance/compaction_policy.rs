@@ -1,12 +1,22 @@
 //! Chooses the next log segment to compact.
 //!
+//! A log that exceeds twice its live bytes is compacted in a burst, emptiest segment first. The
+//! rewritten rows share the open segment with new writes. One segment at a time would leave them in
+//! sparse segments, to be rewritten again and again. A burst packs them into dense ones, which stay.
+//!
+//! Only the oldest segment drops its tombstones. Once they take much space, all segments that exist
+//! at that time are therefore compacted oldest first.
+//!
 //! Invariant: a segment is compacted only after a checkpoint has advanced the replay position past
 //! it. Runs on the shard that owns the volume.
 
 use stria_env::Env;
 
 use crate::{
-    log::usage::LogSegment, maintenance::compaction::WASTE_BYTES, space::volume::Volume, store::Store,
+    log::usage::LogSegment,
+    maintenance::compaction::WASTE_BYTES,
+    space::{compaction::LogFingerprint, volume::Volume},
+    store::Store,
 };
 
 /// Frame headers and padding add at most one byte per this many bytes of packed rows.
@@ -15,6 +25,12 @@ const FRAMES_SHARE: u64 = 16;
 /// Unless space is short, a log of up to this many segments is not compacted. Neither is a log too
 /// short to trigger a checkpoint.
 const SEGMENTS_UNCOMPACTED_MAX: usize = 4;
+
+/// A burst ends once the log is below its limit by one in this many of its live bytes.
+const BURST_SHARE: u64 = 4;
+
+/// The log is compacted oldest first once it has a byte of tombstones per this many live bytes.
+const TOMBSTONES_SHARE: u64 = 8;
 
 /// When space is short, a log segment is compacted only if at least one in this many of its bytes
 /// is freed.
@@ -30,9 +46,8 @@ const GAIN_SHARE_URGENT: u64 = 64;
 const DEAD_SHARE: u64 = 8;
 
 impl<E: Env> Store<E> {
-    /// The next log segment to compact: the oldest if more than half of the log is dead or, when
-    /// space is short, the emptiest. Returns `None` if no segment is worth it, if a compaction is
-    /// running, or if a checkpoint is needed first.
+    /// The next log segment to compact. Returns `None` if no segment is worth it, if a compaction
+    /// is running, or if a checkpoint is needed first.
     #[must_use]
     pub fn compaction_candidate(&self) -> Option<LogSegment> {
         if self.0.is_compacting.get() || self.is_failed() {
@@ -50,23 +65,82 @@ impl<E: Env> Store<E> {
 
     /// The log segment of a volume that is worth compaction, if there is one.
     fn segment_worth_compacting(&self, volume: &Volume<E>) -> Option<LogSegment> {
-        let (sealed, log_usage) = (self.sealed_log_segments(volume), self.0.log_usage.borrow());
-        if let Some(corrupt) = sealed.iter().find(|segment| self.is_due_for_salvage(volume, segment)) {
-            return Some(*corrupt);
+        let urgent = |segment: LogSegment| LogSegment { is_urgent: true, ..segment };
+        if let Some(corrupt) = self.segment_to_salvage(volume) {
+            return Some(urgent(corrupt));
         }
+        let segments = volume.log_segments().len();
+        if !volume.is_low() || segments < 2 {
+            let next = self.next_of_burst(volume);
+            volume.compaction.is_in_burst.set(next.is_some());
+            return next;
+        }
+        let fingerprint = LogFingerprint {
+            bytes_written: self.0.log.borrow().bytes_written,
+            live_bytes: self.0.log_usage.borrow().live_bytes(),
+            segments,
+            accepts_deletions: self.log_accepts_deletions(),
+        };
+        if volume.compaction.exhausted_at.get() == Some(fingerprint) {
+            return None;
+        }
+        let next = self.next_of_full_volume(volume);
+        volume.compaction.exhausted_at.set(next.is_none().then_some(fingerprint));
+        next.map(urgent)
+    }
+
+    fn segment_to_salvage(&self, volume: &Volume<E>) -> Option<LogSegment> {
+        if self.0.scrub.known.borrow().iter().all(|known| known.corruption.is_repaired) {
+            return None;
+        }
+        self.sealed_log_segments(volume).into_iter().find(|segment| self.is_due_for_salvage(volume, segment))
+    }
+
+    /// The segment that starts or continues a burst. Takes constant time between bursts.
+    fn next_of_burst(&self, volume: &Volume<E>) -> Option<LogSegment> {
+        let log_usage = self.0.log_usage.borrow();
+        let live_bytes = log_usage.live_bytes();
+        let segment_bytes = volume.geometry.segment_bytes();
+        let count = volume.log_segments().len();
+        // The log is measured in whole segments, because each restart may leave a nearly empty
+        // segment that takes as much space as a full one.
+        let exceeds = |bytes: u64| {
+            count > SEGMENTS_UNCOMPACTED_MAX
+                && (count as u64 - 1) * segment_bytes > bytes.max(self.0.config.checkpoint_log_bytes)
+        };
+        let margin = if volume.compaction.is_in_burst.get() { live_bytes / BURST_SHARE } else { 0 };
+        if !exceeds(2 * live_bytes - margin) {
+            return None;
+        }
+        let is_over_limit = exceeds(2 * live_bytes);
+        let sealed = self.sealed_log_segments(volume);
+        let oldest = sealed.first().copied().filter(|segment| segment.is_oldest)?;
+        let is_ordered = || volume.compaction.is_ordered(oldest.generation);
+        let deletion_bytes: u64 = sealed.iter().map(|segment| log_usage.deletion_bytes(segment)).sum();
+        if is_over_limit && !is_ordered() && deletion_bytes > live_bytes / TOMBSTONES_SHARE {
+            volume.compaction.keep_order_until(sealed.last()?.generation);
+        }
+        if is_ordered() {
+            return Some(oldest);
+        }
+        // Only a log that is over its limit is worth an early checkpoint.
+        let needs_checkpoint =
+            |segment: &LogSegment| !volume.is_below_position(segment.generation, segment.end);
+        sealed
+            .into_iter()
+            .filter(|segment| log_usage.rewrite_bytes(segment) < segment_bytes / 2)
+            .filter(|segment| is_over_limit || !needs_checkpoint(segment))
+            .min_by_key(|segment| (needs_checkpoint(segment), log_usage.rewrite_bytes(segment)))
+            .or(is_over_limit.then_some(oldest))
+    }
+
+    /// The segment to compact when space is short, and even a small gain is worthwhile.
+    fn next_of_full_volume(&self, volume: &Volume<E>) -> Option<LogSegment> {
+        let (sealed, log_usage) = (self.sealed_log_segments(volume), self.0.log_usage.borrow());
         let live_bytes = log_usage.live_bytes();
         let segment_bytes = volume.geometry.segment_bytes();
         let sealed_bytes: u64 = sealed.iter().map(|segment| u64::from(segment.end)).sum();
-        let count = volume.log_segments().len();
         let oldest = sealed.first().copied().filter(|segment| segment.is_oldest);
-        if !volume.is_low() || count < 2 {
-            // The log of a volume inherited from a removed shard is compacted as soon as half of it
-            // is dead. Its size is measured in whole segments, because each restart may leave a
-            // nearly empty segment that takes as much space as a full one.
-            let worth_bytes = self.0.config.checkpoint_log_bytes.max(2 * live_bytes);
-            let taken_bytes = sealed.len() as u64 * segment_bytes;
-            return oldest.filter(|_| count > SEGMENTS_UNCOMPACTED_MAX && taken_bytes > worth_bytes);
-        }
         let is_awaited = !self.log_accepts_deletions();
         let gain_min = segment_bytes / if is_awaited { GAIN_SHARE_URGENT } else { GAIN_SHARE };
         let gain = |segment: &LogSegment| {
@@ -89,25 +163,31 @@ impl<E: Env> Store<E> {
         let resume_at = self.0.log.borrow().resume_at.filter(|_| volume.id == self.0.own_volumes[0].id);
         let sealed = |(nth, (segment, generation, end)): (usize, (u32, u64, Option<u32>))| {
             let is_left = resume_at.is_some_and(|open_segment| open_segment.generation == generation);
-            let sealed =
-                LogSegment { volume: volume.id, segment, generation, end: end?, is_oldest: nth == 0 };
+            let sealed = LogSegment {
+                volume: volume.id,
+                segment,
+                generation,
+                end: end?,
+                is_oldest: nth == 0,
+                is_urgent: false,
+            };
             (!is_left).then_some(sealed)
         };
         volume.log_segments().iter().copied().enumerate().filter_map(sealed).collect()
     }
 
-    /// The oldest log segment of each volume of this shard if it is before the replay position,
-    /// whether or not it is worth compacting. This serves to drain an entire volume. Empty while a
-    /// compaction is running.
+    /// The log segments of this shard's volumes that are before the replay position, whether or not
+    /// they are worth compacting. Empty while a compaction is running.
     #[must_use]
-    pub fn oldest_log_segments(&self) -> Vec<LogSegment> {
+    pub fn compactable_log_segments(&self) -> Vec<LogSegment> {
         if self.0.is_compacting.get() || self.is_failed() {
             return Vec::new();
         }
-        let oldest = |volume: &Volume<E>| {
-            let oldest = self.sealed_log_segments(volume).into_iter().find(|segment| segment.is_oldest)?;
-            volume.is_below_position(oldest.generation, oldest.end).then_some(oldest)
+        let compactable = |volume: &Volume<E>| {
+            let mut sealed = self.sealed_log_segments(volume);
+            sealed.retain(|segment| volume.is_below_position(segment.generation, segment.end));
+            sealed
         };
-        self.0.own_volumes.iter().filter_map(oldest).collect()
+        self.0.own_volumes.iter().flat_map(compactable).collect()
     }
 }

@@ -7,6 +7,7 @@ pub(crate) mod block_runs;
 pub(crate) mod blocks;
 pub(crate) mod body;
 pub(crate) mod checksums;
+pub(crate) mod compaction;
 pub(crate) mod contested;
 pub(crate) mod defrag;
 pub(crate) mod discard;

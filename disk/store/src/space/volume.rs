@@ -20,6 +20,7 @@ use crate::{
     row::Extent,
     space::{
         alloc::Allocator,
+        compaction::CompactionState,
         contested::ContestedSpace,
         defrag::DefragState,
         discard::PendingDiscards,
@@ -67,6 +68,7 @@ pub struct Volume<E: Env> {
     free_count: Cell<Option<u64>>,
     /// The log segments; `None` after a change, until they are listed again.
     log_segments: RefCell<Option<LogSegments>>,
+    pub(crate) compaction: CompactionState,
     /// The number of released segments.
     released_count: Cell<u64>,
     pub(crate) spare: Cell<SpareSegments>,
@@ -118,6 +120,7 @@ impl<E: Env> Volume<E> {
             map_writer: Semaphore::new(1),
             free_count: Cell::new(None),
             log_segments: RefCell::default(),
+            compaction: CompactionState::default(),
             withdrawn: RefCell::default(),
             defrag: RefCell::default(),
             discards: supports_discard.then(RefCell::default),

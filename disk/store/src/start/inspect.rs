@@ -295,7 +295,7 @@ fn corrupt_range_at(segment_id: SegmentId, from: u64, to: u64) -> LogEntry {
 
 fn entries(payload: &[u8]) -> Vec<RecordEntry> {
     let entry = |record: stria_wal::Record<'_>| RecordEntry {
-        is_relocated: record.kind == RecordKind::Relocated,
+        is_relocated: matches!(record.kind, RecordKind::Relocated | RecordKind::Discard),
         pg: record.pg,
         pg_seq: record.pg_seq,
         hlc: record.hlc,

@@ -16,7 +16,7 @@ use stria_wal::{
 
 use crate::{
     error::StoreError,
-    index::recovered::{PgRows, ReplayedChange, put},
+    index::recovered::{PgRows, ReplayedChange, UncommittedChange, put},
     log::segment_reader::{SegmentId, SegmentReader},
     row::{LogLocation, row_of},
     space::{
@@ -67,7 +67,7 @@ impl FullReplayRows {
         let follows = match record.kind {
             RecordKind::Changes | RecordKind::Replicated => record.pg_seq == self.number + 1,
             RecordKind::Epoch => self.number >= record.kept && record.pg_seq > self.number,
-            RecordKind::Relocated => false,
+            RecordKind::Relocated | RecordKind::Discard => false,
         };
         if follows {
             self.number = record.pg_seq;
@@ -324,12 +324,23 @@ impl<'a, E: Env> LogReader<'a, E> {
             }
             self.report.records += 1;
             let pg = self.rows.entry(record.pg).or_insert_with(|| PgRows::new(record.pg));
+            if record.kind == RecordKind::Discard {
+                pg.discard(record.pg_seq, record.kept);
+                continue;
+            }
             pg.seq_high = pg.seq_high.max(record.pg_seq);
             if !is_before && record.kind != RecordKind::Relocated {
                 pg.found_number(record.pg_seq);
             }
             if let Some(incomplete_since) = record.mark() {
-                pg.found_mark(record.pg_seq, incomplete_since);
+                if incomplete_since.is_some() {
+                    pg.discard(record.pg_seq, header.seq + 1);
+                }
+                // Before the replay position, the mark that ended the backfill may be compacted.
+                // The checkpoint has marked the PGs again that were still incomplete.
+                if !is_before {
+                    pg.found_mark(record.pg_seq, incomplete_since);
+                }
             }
             if record.kind == RecordKind::Epoch {
                 pg.add_epoch(record.kept, record.pg_seq);
@@ -362,7 +373,7 @@ impl<'a, E: Env> LogReader<'a, E> {
                 }
             }
             for (key, slot) in uncommitted {
-                pg.add_uncommitted(key, slot, is_before);
+                pg.add_uncommitted(UncommittedChange { key, slot, frame: header.seq, is_before });
             }
         }
     }

@@ -87,6 +87,7 @@ fn rebuild_pg(pg: &mut PgRows, log: Option<PgRows>, report: &mut RebuildReport) 
     pg.version_high = before.version_high;
     pg.seq_high = before.seq_high;
     pg.hlc_high = before.hlc_high;
+    pg.incomplete_since = before.incomplete_since;
     let is_intact = log.as_ref().is_some_and(|log| !log.suspect);
     if let Some(log) = log {
         pg.seq_high = pg.seq_high.max(log.seq_high);

@@ -79,7 +79,7 @@ async fn visit_records<E: Env>(
                 RecordKind::Replicated => record.pg_seq.checked_sub(1),
                 RecordKind::Epoch => Some(record.kept),
                 RecordKind::Relocated if record.mark().is_some() => None,
-                RecordKind::Changes | RecordKind::Relocated => continue,
+                RecordKind::Changes | RecordKind::Relocated | RecordKind::Discard => continue,
             };
             visit(LoggedRecord { pg: record.pg, pg_seq: record.pg_seq, previous, bytes: record.bytes });
         }

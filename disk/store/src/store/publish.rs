@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use stria_base::PgId;
 use stria_env::Env;
-use stria_wal::{FRAME_HEADER_BYTES, RecordBuilder, next_epoch};
+use stria_wal::{FRAME_HEADER_BYTES, RECORD_HEADER_BYTES, RecordBuilder, next_epoch};
 
 use crate::{
     error::StoreError,
@@ -202,6 +202,11 @@ impl<E: Env> Store<E> {
 
     fn publish_record(&self, id: PgId, pg: &mut Pg, record: WrittenRecord, origin: Origin) {
         let WrittenRecord { changes, segment, frame_at, frame, .. } = record;
+        if changes.is_empty() {
+            // Compaction carries epoch records and marks as it does tombstones.
+            let bytes = self.logged_bytes(RECORD_HEADER_BYTES, 0);
+            self.0.log_usage.borrow_mut().add_deletion(self.0.own_volumes[0].id, segment, bytes);
+        }
         let moved = moved_extents(&changes);
         for change in changes {
             if change.row.is_none() {

@@ -71,7 +71,7 @@ impl ReplicatedRecord {
         let kept = match record.kind {
             RecordKind::Changes | RecordKind::Replicated => None,
             RecordKind::Epoch => Some(record.kept),
-            RecordKind::Relocated => return None,
+            RecordKind::Relocated | RecordKind::Discard => return None,
         };
         let changes = record.changes().map(|change| change_of(bytes, &change)).collect::<Option<_>>()?;
         Some(Self { pg_seq: record.pg_seq, hlc: record.hlc, kept, changes })

@@ -5,6 +5,7 @@
 
 mod backfill;
 mod compaction;
+mod compaction_order;
 mod defrag;
 mod discard;
 mod early_reads;

@@ -172,7 +172,14 @@ fn a_segment_freed_during_compaction_is_not_freed_again() {
         for segment in 0..(store.stats().volume_bytes / (2 * MIB)) as u32 {
             let (volume, generation) = (VolumeId(0), 0);
             store
-                .free_log_segment(LogSegment { volume, segment, generation, end: 0, is_oldest: true })
+                .free_log_segment(LogSegment {
+                    volume,
+                    segment,
+                    generation,
+                    end: 0,
+                    is_oldest: true,
+                    is_urgent: false,
+                })
                 .await?;
         }
         Ok::<_, StoreError>(())

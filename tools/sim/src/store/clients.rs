@@ -530,6 +530,10 @@ impl Boot {
                     let any = self.rng(|rng| rng.below(64)) as usize;
                     self.drive.stores[shard].defragment_any(any).await
                 }
+                _ if pick == 5 => {
+                    let any = self.rng(|rng| rng.below(64)) as usize;
+                    self.drive.compact_any(shard, any).await
+                }
                 _ => self.drive.compact(shard).await,
             };
             match cleaned {

@@ -12,6 +12,7 @@ pub(crate) mod early_reads;
 pub mod faults;
 pub mod interruptions;
 pub mod model;
+pub mod rebuild;
 pub(crate) mod scrub;
 pub mod space;
 pub mod value;
@@ -358,6 +359,10 @@ impl Run {
     fn finish(&mut self, shards: u16, mut end: End) {
         self.plan.faults = Faults::default();
         self.plan.refuse_buffers = 0;
+        // After a change in the number of shards, a rebuild may bring back deleted rows.
+        if !self.plan.changes_shards && self.outcome.cleaned > 0 {
+            rebuild::check(&self.machine);
+        }
         let drive = self.bring_up(shards, &mut end);
         self.check_restart(&drive, end, &BTreeSet::new());
         match self.world().rng(|rng| rng.below(4)) {
