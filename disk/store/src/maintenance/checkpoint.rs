@@ -346,11 +346,17 @@ impl<E: Env> Store<E> {
         let rows = match merged {
             _ if all => Rows::All,
             0 => Rows::Changed,
-            _ if self.is_resident(id) => Rows::All,
+            count if count == entry.runs.len() && self.is_resident(id) => Rows::All,
             count if count == entry.runs.len() => Rows::Merged(CursorMode::Rows),
             count => Rows::Merged(CursorMode::Newest(count)),
         };
-        let written = self.write_run(id, rows, &mut draft.extents).await?;
+        let written = self.write_run(id, rows, &mut draft.extents).await.inspect_err(|error| {
+            // If the PG is resident, the next attempt does not need the unreadable run.
+            if matches!((rows, error), (Rows::Merged(_), StoreError::Corrupt { .. } | StoreError::Io { .. }))
+            {
+                self.replace_runs(id);
+            }
+        })?;
         entry.runs.drain(..merged);
         if let Some(Written { run, view }) = written {
             draft.views.insert(run.id, Rc::new(view));

@@ -127,7 +127,8 @@ impl<E: Env> Cursor<E> {
                 is_over = flow.is_break();
                 if shown == most { ControlFlow::Break(()) } else { flow }
             };
-            let is_end = if pg.pages.is_paged {
+            // A merge of only the newer runs needs their tombstones, which are not in memory.
+            let is_end = if pg.pages.is_paged || self.runs.len() < pg.pages.views.len() {
                 self.step(&pg, most.min(FIRST_STEP_CHANGES + self.passed), &mut count)?
             } else {
                 self.step_in_memory(&pg, &mut count)

@@ -21,6 +21,8 @@ use crate::{
 
 /// When a PG has this many runs, some or all of them are merged.
 const RUNS_MAX: usize = 6;
+/// A resident PG keeps its oldest run while that is this many times as large as all newer ones.
+const BASE_RUN_FACTOR: u64 = 4;
 /// Fewer obsolete rows than this take too little memory to merge all runs of a PG for it.
 const OBSOLETE_ROWS_MIN: u64 = 256;
 /// Passing fewer tombstones than this costs less than a checkpoint.
@@ -64,6 +66,7 @@ impl<E: Env> Store<E> {
         let bytes: u64 = manifest.entries.iter().map(Entry::stored_bytes).sum();
         let share = if bytes > half { half / manifest.entries.len() as u64 } else { u64::MAX };
         let is_memory_short = self.run_index_bytes() > self.0.index_bytes_max.get() / 2;
+        let is_low = volume.is_low();
         let mut worn: Vec<(&Vec<Run>, PgId, usize)> = Vec::new();
         for entry in &manifest.entries {
             let Some(Some(pg)) = self.0.pgs.get(usize::from(entry.pg.0)) else { continue };
@@ -87,7 +90,7 @@ impl<E: Env> Store<E> {
             let count =
                 if is_in_the_way || is_long || frees_memory || speeds_scans || self.has_corrupt_run(entry) {
                     entry.runs.len()
-                } else if is_paged {
+                } else if is_paged || (keeps_base_run(&pg.borrow(), &entry.runs) && !is_low) {
                     count_of_paged(&entry.runs)
                 } else {
                     count_of_resident(&entry.runs)
@@ -130,6 +133,16 @@ pub(crate) fn slows_scans(pg: &Pg) -> bool {
 fn has_many_obsolete_rows(pg: &Pg, runs: &[Run]) -> bool {
     let stored = runs.iter().map(|run| run.rows).sum::<u64>() + pg.changed.as_ref().map_or(0, Changed::len);
     stored.saturating_sub(pg.rows) >= OBSOLETE_ROWS_MIN.max(stored / 4)
+}
+
+/// Whether a resident PG has changed so little that it merges only its newer runs, as a paged PG
+/// does. Rewriting all rows would make the cost of a change grow with the PG.
+fn keeps_base_run(pg: &Pg, runs: &[Run]) -> bool {
+    let Some((base, deltas)) = runs.split_last() else { return false };
+    let delta_bytes: u64 = deltas.iter().map(|run| run.bytes).sum();
+    base.bytes > BASE_RUN_FACTOR * delta_bytes
+        && pg.pages.views.len() == runs.len()
+        && !has_many_obsolete_rows(pg, runs)
 }
 
 /// How many runs are merged of a PG whose rows are in memory: all when there are many, or when the

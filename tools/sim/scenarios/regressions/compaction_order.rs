@@ -126,3 +126,20 @@ fn overwrites_of_a_few_keys_do_not_relocate_the_others() {
     assert!(stats.relocated_bytes < stats.live_log_bytes / 4, "{stats:?}");
     assert!(stats.log_segments <= ((2 * stats.live_log_bytes) >> machine.segment_log2) + 2, "{stats:?}");
 }
+
+#[test]
+fn checkpoints_of_a_few_changes_do_not_rewrite_a_resident_pg() {
+    let machine = machine(100);
+    let drive = up(&machine, 1);
+    load(&machine, &drive, 0..1_200);
+    checkpoint(&machine, &drive);
+    let base_bytes = drive.stores[0].stats().checkpoints.bytes_written;
+    for number in 0..12 {
+        change(&machine, &drive, Change::Delete { key: [0, number].into() }).expect("no faults");
+        checkpoint(&machine, &drive);
+    }
+    let stats = drive.stores[0].stats().checkpoints;
+    assert!(stats.runs <= 6 && stats.bytes_written < 2 * base_bytes, "{stats:?}");
+    cut(&machine);
+    assert_eq!(up(&machine, 1).stores[0].stats().rows, 1_188);
+}
