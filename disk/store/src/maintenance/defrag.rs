@@ -27,6 +27,8 @@ use crate::{
 
 /// The log needs a segment soon, so a few are freed even if most of their bytes must be moved.
 const FOR_LOG: DefragLimits = DefragLimits { segments_max: 4, free_eighths_min: 1 };
+/// A large shard frees one segment for the log per this many rows, which pays for their scan.
+const ROWS_PER_SEGMENT: u64 = 250_000;
 /// Returning space to a file system is not urgent, so it must be cheap.
 const FOR_RELEASE: DefragLimits = DefragLimits { segments_max: 1024, free_eighths_min: 6 };
 /// Segments are freed for release only if they amount to one in this many of the bytes in use, or
@@ -118,7 +120,9 @@ impl<E: Env> Store<E> {
             return Ok(false);
         }
         let segments = if is_low {
-            volume.defrag_candidates(FOR_LOG)
+            let for_scan = (self.0.key_usage.borrow().rows() / ROWS_PER_SEGMENT) as usize;
+            let segments_max = for_scan.clamp(FOR_LOG.segments_max, FOR_RELEASE.segments_max);
+            volume.defrag_candidates(DefragLimits { segments_max, ..FOR_LOG })
         } else {
             // The search walks all free pieces, so it is not repeated at every poll.
             backoff.update(|it| DefragBackoff { next_ns: now_ns + RETRY_NS, ..it });
