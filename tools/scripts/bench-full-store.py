@@ -3,6 +3,9 @@
 
 Both servers have six drives, and run at the same time on the first CPU. The clients get the other
 CPUs. Objects have 100 bytes. Each result is printed as one line of JSON.
+
+Compaction works in bursts, and first has to pack the rows of the load. PUT therefore warms up with
+one request per two objects, and each round has one request per ten objects or more.
 """
 
 import argparse
@@ -46,7 +49,7 @@ def parse_options():
     parser.add_argument("--load-seconds", type=int, default=7200, help="stop loading after this time")
     parser.add_argument("--index-memory", default="5G", help="lower this to page the index")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--duration", default="3s", help="the length of a round")
+    parser.add_argument("--duration", default="3s", help="the length of a round of GET or LIST")
     parser.add_argument("--port", type=int, default=19500, help="the first of six ports")
     return parser.parse_args()
 
@@ -125,9 +128,15 @@ def result_of(client):
     return json.loads(output)
 
 
-def cpu_per_request_us(servers, arguments):
-    clients = [server.start_bench(arguments) for server in servers]
-    return [1e6 * sum(run["server_cpu_seconds"]) / run["total"]["count"] for run in map(result_of, clients)]
+def cpu_per_request_us(servers, arguments, requests_min):
+    """Repeats a benchmark until each server has answered `requests_min` requests."""
+    seconds, counts = [0] * len(servers), [0] * len(servers)
+    while min(counts) < requests_min:
+        clients = [server.start_bench(arguments) for server in servers]
+        for nth, run in enumerate(map(result_of, clients)):
+            seconds[nth] += sum(run["server_cpu_seconds"])
+            counts[nth] += run["total"]["count"]
+    return [1e6 * cpu / count for cpu, count in zip(seconds, counts)]
 
 
 def main():
@@ -143,15 +152,21 @@ def main():
         loaded = full.load(options.objects)
         for name, case in CASES.items():
             arguments = f"{case} --warmup 1s --duration {options.duration}"
-            rounds = [cpu_per_request_us([small, full], arguments) for _ in range(options.rounds)]
+            requests_min, average = 1, statistics.median
+            if name == "PUT" and not options.minio:
+                arguments = f"{case} --warmup 0 --duration 20s"
+                cpu_per_request_us([small, full], arguments, loaded["objects"] // 2)
+                # A median would hide the bursts.
+                requests_min, average = loaded["objects"] // 10, statistics.mean
+            rounds = [cpu_per_request_us([small, full], arguments, requests_min) for _ in range(options.rounds)]
             ratios = sorted(full_us / small_us for small_us, full_us in rounds)
             print(json.dumps({
                 "system": "MinIO" if options.minio else "Stria",
                 **loaded,
                 "paged_pgs": full.paged_pgs(),
                 "request": name,
-                "small_us": round(statistics.median(small_us for small_us, _ in rounds), 1),
-                "full_us": round(statistics.median(full_us for _, full_us in rounds), 1),
+                "small_us": round(average(small_us for small_us, _ in rounds), 1),
+                "full_us": round(average(full_us for _, full_us in rounds), 1),
                 "ratios": [round(ratio, 2) for ratio in ratios],
             }), flush=True)
 
