@@ -235,7 +235,12 @@ impl<E: Env> Store<E> {
     /// Advances a run's cursor to the first key at or above `from`, reading `ahead` pages at a
     /// time.
     async fn read_more(&self, run: &mut RunCursor, from: &[u8], ahead: usize) -> Result<(), StoreError> {
-        while let Some(numbers) = run.unread(ahead) {
+        loop {
+            // Steps in memory advance only `from`, and the PG may have been paged out since.
+            while run.key().is_some_and(|key| key < from) {
+                run.advance()?;
+            }
+            let Some(numbers) = run.unread(ahead) else { return Ok(()) };
             let end = numbers.end;
             let bytes = match numbers.len() {
                 1 => self.read_block(&run.view, numbers.start).await?,
@@ -243,11 +248,7 @@ impl<E: Env> Store<E> {
             };
             run.push_blocks(end, bytes);
             run.advance()?;
-            while run.key().is_some_and(|key| key < from) {
-                run.advance()?;
-            }
         }
-        Ok(())
     }
 
     /// Shows the visible rows of a PG to `each`, in key order from the bound `from` on, until

@@ -2,6 +2,7 @@
 //! them, but must not remove others.
 
 use std::{
+    cell::RefCell,
     ops::{Bound, ControlFlow},
     pin::pin,
     sync::Arc,
@@ -182,6 +183,33 @@ fn a_long_scan_yields_and_misses_no_row_if_its_pg_is_paged_out_meanwhile() {
             scan.await?;
         }
         assert_eq!(ids, Vec::from_iter(0..MANY_ROWS));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_scan_repeats_no_row_if_its_pg_is_paged_in_and_out_meanwhile() {
+    with_engine(async |engine| {
+        let store = engine.store();
+        commit(engine, (0..2 * MANY_ROWS).map(part)).await?;
+        store.checkpoint().await?;
+        store.set_index_bytes_max(0);
+        let ids = RefCell::new(Vec::new());
+        let mut scan = pin!(store.scan_in_slices(PG, &[], |key, _| {
+            ids.borrow_mut().extend(keys::part_of(BUCKET, key).map(|(id, _)| id.0));
+            ControlFlow::Continue(())
+        }));
+        assert!(is_pending(scan.as_mut()).await);
+        store.set_index_bytes_max(1 << 30);
+        assert!(store.page_in(PG).await?);
+        while ids.borrow().is_empty() {
+            assert!(is_pending(scan.as_mut()).await);
+            store.env().sleep(1_000_000).await;
+        }
+        store.set_index_bytes_max(0);
+        assert!(!store.is_resident(PG));
+        scan.await?;
+        assert_eq!(*ids.borrow(), Vec::from_iter(0..2 * MANY_ROWS));
         Ok(())
     });
 }
