@@ -252,10 +252,11 @@ impl<E: Env> ErasureMaintenance<E> {
                 state.survey_at = now + timeouts::ERASURE_TICK;
                 return;
             };
-            if progress.stats.unreadable_bodies > state.tally.stats.unreadable_bodies {
+            // A holder that is down may only be starting. The health check counts its bodies too.
+            if walk.tally.lost_bodies > state.tally.lost_bodies {
                 tracing::error!(
                     pg = pg.0,
-                    bodies = progress.stats.unreadable_bodies,
+                    bodies = walk.tally.lost_bodies,
                     "too few fragments are available to read some objects; see `stria cluster damage`"
                 );
             }
@@ -414,6 +415,7 @@ impl<E: Env> ErasureMaintenance<E> {
         if let Some(plan) = &assessment.plan {
             self.queue_repairs(walk.pg, plan.urgency, BodyRange::of(body.locator.body));
         }
+        walk.tally.lost_bodies += u64::from(assessment.is_lost);
         let Tally { unreadable, names_leaving_drive, has_too_wide_body, .. } = &mut walk.tally;
         *names_leaving_drive |= self.names_leaving_drive(&body.set);
         *has_too_wide_body |= assessment.unplaced > 0 && self.is_too_wide(&body.set);

@@ -100,6 +100,8 @@ pub(crate) struct RepairPlan {
 pub(crate) struct Assessment {
     /// The number of readable fragments minus `k`. The body is unreadable if this is negative.
     pub(crate) margin: i8,
+    /// Whether the body stays unreadable even if the holders that are down return.
+    pub(crate) is_lost: bool,
     /// The number of whole failure domains that the body can lose.
     pub(crate) domain_margin: u8,
     /// The number of lost or leaving fragments for which there is no drive.
@@ -133,7 +135,8 @@ impl RepairPlanner<'_> {
         let margin = readable.clone().count() as i8 - set.data as i8;
         let domain_margin = domain_margin(self.topology.domains(), readable, set.data);
         if margin < 0 {
-            return Assessment { margin, domain_margin, unplaced: 0, plan: None };
+            let down = health.iter().filter(|health| **health == SlotHealth::Down).count() as i8;
+            return Assessment { margin, is_lost: margin + down < 0, domain_margin, unplaced: 0, plan: None };
         }
         for (health, holder) in health.iter_mut().zip(&holders) {
             if *health == SlotHealth::Down && margin == 0 && holder.is_some_and(self.is_long_down) {
@@ -156,7 +159,7 @@ impl RepairPlanner<'_> {
         let is_paused = self.map.rebalance_paused && urgency >= Urgency::Evacuate;
         let plan =
             (new.iter().any(Option::is_some) && !is_paused).then_some(RepairPlan { urgency, holders: new });
-        Assessment { margin, domain_margin, unplaced, plan }
+        Assessment { margin, is_lost: false, domain_margin, unplaced, plan }
     }
 
     /// Plans to rebuild the lost fragments of a body that has fewer than `k` intact ones. That

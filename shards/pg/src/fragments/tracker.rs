@@ -39,6 +39,8 @@ pub(crate) struct Tally {
     pub(crate) retired_bytes: u64,
     /// The first bodies with fewer than `k` readable fragments.
     pub(crate) unreadable: BTreeSet<DataId>,
+    /// The number of bodies that stay unreadable even if the holders that are down return.
+    pub(crate) lost_bodies: u64,
     /// Whether some layout names a drive that is being removed.
     pub(crate) names_leaving_drive: bool,
     /// Whether some body must be converted because it has more slots than the cluster has drives.

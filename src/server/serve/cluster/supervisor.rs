@@ -113,6 +113,8 @@ fn tick(
 
 /// Logs a decision of the supervisor, with the names that its drives have in `state`.
 fn log(event: &SupervisorEvent, state: &Snapshot) {
+    /// The number of PGs or drives that one line names.
+    const LISTED_MAX: usize = 8;
     match event {
         SupervisorEvent::MarkingDown { drive, reason } => {
             let DriveName { host, path } = DriveName::of(&state.cluster, *drive);
@@ -145,11 +147,13 @@ fn log(event: &SupervisorEvent, state: &Snapshot) {
                 .drives
                 .iter()
                 .filter(|(_, drive)| !drive.is_up && drive.state != DriveState::Removed);
-            let drives_down: Vec<String> = down.map(|(id, drive)| drive.name.describe(*id)).collect();
+            let first_drives: Vec<String> =
+                down.clone().take(LISTED_MAX).map(|(id, drive)| drive.name.describe(*id)).collect();
             tracing::warn!(
                 count = pgs.len(),
-                ?drives_down,
-                ?pgs,
+                first_pgs = ?&pgs[..pgs.len().min(LISTED_MAX)],
+                drives_down_or_starting = down.count(),
+                ?first_drives,
                 "placement groups have no quorum; they are neither served nor backfilled"
             );
         }

@@ -68,12 +68,20 @@ fn missing_holders_leave_parity_slots_empty() {
 fn a_holder_that_is_down_is_replaced_only_without_redundancy() {
     let (mut map, set) = (cluster("abcde"), set(2, &[1, 2, 3, 4]));
     fail(&mut map, 1, DriveState::Active);
-    assert_eq!(assess(&map, &set, &[]), Assessment { margin: 1, domain_margin: 1, unplaced: 0, plan: None });
+    assert_eq!(
+        assess(&map, &set, &[]),
+        Assessment { margin: 1, is_lost: false, domain_margin: 1, unplaced: 0, plan: None }
+    );
     fail(&mut map, 2, DriveState::Active);
     assert_eq!(assess(&map, &set, &[]).unplaced, 1);
     assert_eq!(plan(assess(&map, &set, &[])), Some((Urgency::Rebuild(0), vec![5, 0, 0, 0])));
     fail(&mut map, 3, DriveState::Active);
-    assert_eq!(assess(&map, &set, &[]), Assessment { margin: -1, domain_margin: 0, unplaced: 0, plan: None });
+    assert_eq!(
+        assess(&map, &set, &[]),
+        Assessment { margin: -1, is_lost: false, domain_margin: 0, unplaced: 0, plan: None }
+    );
+    assert!(!assess(&map, &set, &[1, 4]).is_lost);
+    assert!(assess(&map, &set, &[1, 2, 4]).is_lost);
 }
 
 #[test]
@@ -86,7 +94,10 @@ fn the_holder_of_a_corrupt_fragment_gets_the_same_slot_again() {
 fn a_repair_does_not_put_more_than_m_fragments_into_a_domain() {
     let (mut map, set) = (cluster("aaabb"), set(2, &[1, 2, 4, 5]));
     fail(&mut map, 5, DriveState::Out);
-    assert_eq!(assess(&map, &set, &[]), Assessment { margin: 1, domain_margin: 0, unplaced: 1, plan: None });
+    assert_eq!(
+        assess(&map, &set, &[]),
+        Assessment { margin: 1, is_lost: false, domain_margin: 0, unplaced: 1, plan: None }
+    );
     // Without drive 5 the cluster will never offer a better place.
     fail(&mut map, 5, DriveState::Leaving);
     assert_eq!(plan(assess(&map, &set, &[])), Some((Urgency::Rebuild(1), vec![0, 0, 0, 3])));
