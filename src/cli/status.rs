@@ -116,9 +116,7 @@ pub(super) fn run(target: &Target) -> Outcome {
         objects: buckets.map(|all| all.iter().map(|bucket| bucket.objects).sum()),
         stored_bytes: buckets.map(|all| all.iter().map(|bucket| bucket.bytes).sum()),
         reclaimable: buckets.map(|all| reclaimable::totals(all)).unwrap_or_default(),
-        drives_up: cluster
-            .as_ref()
-            .map_or(health.drives_up.unwrap_or(1), |it| it.count_drives(|drive| drive.is_up)),
+        drives_up: cluster.as_ref().map_or(health.drives_up.unwrap_or(1), |it| count_drives_up(it, &drives)),
         drives: cluster.as_ref().map_or(drives.len().max(1), |it| it.drives.len()),
         running_jobs: jobs.iter().filter(|job| job.state == "running").map(describe).collect(),
         recovery: recovery.iter().flat_map(|text| text.lines()).map(str::to_owned).collect(),
@@ -128,6 +126,13 @@ pub(super) fn run(target: &Target) -> Outcome {
     };
     Ok(Report::new(render(&status, cluster.as_ref(), &drives), &status)
         .with_problem(!status.problems.is_empty()))
+}
+
+/// Counts the drives that are up. The cluster map lags, and cannot change without a quorum, so a
+/// `local` drive that is listed as a problem does not count.
+fn count_drives_up(cluster: &ClusterStatus, local: &[LocalDriveStatus]) -> usize {
+    let has_problem = |id| local.iter().any(|it| it.drive_id == Some(id) && drive_problem(it).is_some());
+    cluster.drives.iter().filter(|drive| drive.is_up && !has_problem(drive.drive_id)).count()
 }
 
 /// Returns the health of the store. That of a host covers neither other hosts' drives nor tiers.
@@ -223,7 +228,7 @@ fn pause_problem(job: &JobSummary, jobs: &[JobSummary]) -> Option<Problem> {
         REMOTE_JOB => {
             let queues = jobs.iter().filter(|queue| queue.state == "paused" && queue.remote == job.subject);
             let entries: u64 = queues.filter_map(|queue| queue.remaining).sum();
-            let wait = if entries == 1 { "entry waits" } else { "entries wait" };
+            let wait = if entries == 1 { "entry or PG scan waits" } else { "entries or PG scans wait" };
             Problem::new(
                 format!("remote {subject} is paused, and {entries} {wait} for it on this host"),
                 unless_copy(&format!("`stria remote resume {subject}`")),
@@ -482,7 +487,10 @@ mod tests {
         let jobs = Vec::from_iter(names.into_iter().map(paused).chain([queue]));
         let problems = Vec::from_iter(jobs.iter().filter_map(|job| pause_problem(job, &jobs)));
         assert_eq!(problems.len(), names.len());
-        assert_eq!(problems[0].problem, "remote far is paused, and 32 entries wait for it on this host");
+        assert_eq!(
+            problems[0].problem,
+            "remote far is paused, and 32 entries or PG scans wait for it on this host"
+        );
         assert!(jobs.iter().all(|job| job_problem(job).is_none()));
     }
 
@@ -513,6 +521,15 @@ mod tests {
         assert_eq!(store_health("ok".to_owned(), Some(&cluster), &[]), "degraded");
         cluster.erasure.degraded_bytes = 1024;
         assert!(erasure_problem(&cluster).is_some());
+    }
+
+    #[test]
+    fn an_unavailable_drive_is_not_up_although_the_map_says_so() {
+        let drives = vec![DriveStatus { drive_id: 2, is_up: true, ..Default::default() }];
+        let cluster = ClusterStatus { drives, ..ClusterStatus::default() };
+        let local = |state| [LocalDriveStatus { drive_id: Some(2), state, ..Default::default() }];
+        assert_eq!(count_drives_up(&cluster, &local(DriveCondition::Up)), 1);
+        assert_eq!(count_drives_up(&cluster, &local(DriveCondition::Unavailable)), 0);
     }
 
     #[test]
