@@ -82,7 +82,8 @@ pub fn run(verb: TierVerb, services: &mut Services) -> Result<Report, IamError> 
                 services.wait_with_flag::<RunTiering>("verify", verify, &[&bucket])
             })?;
             let shown = format!(
-                "Moved {} ({}), deleted {}, and verified {}.",
+                "This run moved {} ({}), deleted {}, and verified {}.\n\
+                 Background passes may have moved more; `stria tier list` shows the totals.",
                 counted(result.moved_bodies, "object or part", "objects and parts"),
                 indicatif::BinaryBytes(result.moved_bytes),
                 counted(result.deleted_segments, "unused segment", "unused segments"),
