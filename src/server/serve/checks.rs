@@ -15,12 +15,19 @@ use super::{
 /// [`ServeError::Memory`] or [`ServeError::Descriptors`].
 pub fn check_budget(config: &Config, drives: usize) -> Result<(), ServeError> {
     let shards = |cores| drives * usize::from(shards_per_drive(cores, drives));
-    let fits = |cores| {
+    let fits = |config: &Config, cores| {
         MemoryPlan::of(config).with_cores(cores).shares().suffices_for(shards(cores).div_ceil(cores.into()))
     };
-    if !fits(config.cores) {
-        let cores_max = (1..config.cores).rfind(|cores| fits(*cores)).unwrap_or(0);
-        return Err(ServeError::Memory { cores: config.cores, cores_max });
+    if !fits(config, config.cores) {
+        let cores_max = (1..config.cores).rfind(|cores| fits(config, *cores)).unwrap_or(0);
+        let mut larger = config.clone();
+        // The I/O buffers of a core have an upper limit, so it may be that no budget suffices.
+        let needed_mib = (64..=(256u64 << 10)).step_by(64).find(|mib| {
+            larger.memory_bytes = *mib << 20;
+            larger.reserve_memory_for_drives(drives);
+            fits(&larger, config.cores)
+        });
+        return Err(ServeError::Memory { cores: config.cores, cores_max, needed_mib });
     }
     let needed = machine::descriptors_needed(config.cores, drives, shards(config.cores));
     match stria_runtime::raise_descriptor_limit() {

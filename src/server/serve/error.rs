@@ -81,12 +81,14 @@ pub enum ServeError {
     #[error("{0}\nhint: to fall back to epoll instead, use --io-backend auto")]
     Uring(stria_runtime::UringMissing),
     /// The memory budget is too small for the cores.
-    #[error("{}", memory_message(*cores, *cores_max))]
+    #[error("{}", memory_message(*cores, *cores_max, *needed_mib))]
     Memory {
         /// The configured number of cores.
         cores: u16,
         /// The number of cores that fit in the budget.
         cores_max: u16,
+        /// A budget with which all cores start, in MiB, if there is one.
+        needed_mib: Option<u64>,
     },
     /// The store cannot start with this number of cores.
     #[error(transparent)]
@@ -193,11 +195,12 @@ fn bind_hint(option: &str, error: &std::io::Error, holder: Option<&ListeningProc
     }
 }
 
-fn memory_message(cores: u16, cores_max: u16) -> String {
+fn memory_message(cores: u16, cores_max: u16, needed_mib: Option<u64>) -> String {
+    let size = needed_mib.map(|mib| format!(" to {mib}M")).unwrap_or_default();
     match cores_max {
-        0 => "the memory budget is too small for one core\nhint: raise --memory".to_owned(),
+        0 => format!("the memory budget is too small for one core\nhint: raise --memory{size}"),
         _ => format!(
-            "the memory budget is enough for {cores_max} cores, not {cores}\nhint: raise --memory or lower --cores"
+            "the memory budget is enough for {cores_max} cores, not {cores}\nhint: raise --memory{size} or lower --cores"
         ),
     }
 }
