@@ -4,8 +4,8 @@
 Both servers have six drives, and run at the same time on the first CPU. The clients get the other
 CPUs. Objects have 100 bytes. Each result is printed as one line of JSON.
 
-Compaction works in bursts, and first has to pack the rows of the load. PUT therefore warms up with
-one request per two objects, and each round has one request per ten objects or more.
+Compaction works in bursts. Each round of PUT therefore has at least one request per 40 objects,
+so that five rounds include several bursts.
 """
 
 import argparse
@@ -102,7 +102,7 @@ class Server:
         """Fills the store, and returns the number of its objects and the seconds that they took."""
         record = self.folder / "loaded.json"
         loaded = json.loads(record.read_text()) if record.exists() else {"objects": 0, "load_seconds": 0}
-        put = f"put --once --keep --threads 1 --connections {32 if self.options.minio else 256}"
+        put = f"put --once --keep --threads 1 --connections {32 if self.options.minio else 1000}"
         while loaded["objects"] < objects and loaded["load_seconds"] < self.options.load_seconds:
             count = loaded["objects"]
             seconds_left = self.options.load_seconds - loaded["load_seconds"]
@@ -154,12 +154,11 @@ def main():
             arguments = f"{case} --warmup 1s --duration {options.duration}"
             requests_min, average = 1, statistics.median
             if name == "PUT" and not options.minio:
-                arguments = f"{case} --warmup 0 --duration 20s"
-                cpu_per_request_us([small, full], arguments, loaded["objects"] // 2)
+                arguments = f"{case} --warmup 0 --duration 10s"
                 # A median would hide the bursts.
-                requests_min, average = loaded["objects"] // 10, statistics.mean
+                requests_min, average = loaded["objects"] // 40, statistics.mean
             rounds = [cpu_per_request_us([small, full], arguments, requests_min) for _ in range(options.rounds)]
-            ratios = sorted(full_us / small_us for small_us, full_us in rounds)
+            ratios = [full_us / small_us for small_us, full_us in rounds]
             print(json.dumps({
                 "system": "MinIO" if options.minio else "Stria",
                 **loaded,
