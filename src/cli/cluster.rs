@@ -38,18 +38,29 @@ pub fn render_status(status: &ClusterStatus) -> String {
     )
 }
 
-/// Renders the progress of the running backfills, if there are any.
+/// Renders the progress of all running and waiting backfills, and the rate that limits a recovery.
 pub(super) fn render_backfills(status: &ClusterStatus) -> String {
-    let Some(percent) = status.backfill_percent else { return String::new() };
-    let mut text = format!("backfill: the running copies of PGs are {percent} % done");
-    if let Some(seconds) = status.backfill_eta_seconds {
-        let left = humantime::format_duration(std::time::Duration::from_secs(seconds));
-        let _ = write!(text, ", with about {left} left");
+    let mut text = String::new();
+    if let Some(percent) = status.recovery_percent {
+        let time = |seconds| humantime::format_duration(std::time::Duration::from_secs(seconds));
+        let left = match (status.recovery_eta_seconds, status.backfill_eta_seconds) {
+            _ if status.is_rebalance_paused => "rebalancing is paused".to_owned(),
+            (Some(seconds), _) => format!("about {} left", time(seconds)),
+            (None, Some(seconds @ 1..)) => format!("at least {} left", time(seconds)),
+            (None, _) => "the time left is not known yet".to_owned(),
+        };
+        let pgs = counted(status.pgs_to_backfill, "PG", "PGs");
+        let _ = writeln!(text, "backfill: {percent} % done, {pgs} to go; {left}");
     }
-    if status.pgs_misplaced > 0 {
-        let _ = write!(text, "; {} to move in all", counted(status.pgs_misplaced as u64, "PG", "PGs"));
+    let erasure = &status.erasure;
+    let work =
+        [status.pgs_to_backfill, erasure.rebuild_bytes, erasure.repair_bytes, erasure.unconverted_bytes];
+    if let Some(rate) = status.rebalance_bytes_per_second.filter(|_| work.iter().any(|left| *left > 0)) {
+        let rate = print_size(rate);
+        let _ =
+            writeln!(text, "limit: {rate}/s into each drive; `stria cluster set rebalance-rate` changes it");
     }
-    text + "\n"
+    text
 }
 
 /// Renders how objects are stored, and which failures they survive.
@@ -122,6 +133,13 @@ fn space_problems(status: &ClusterStatus) -> Vec<Problem> {
 /// Names the drives that lack acknowledged writes, and says how much they lack.
 fn sync_problem(status: &ClusterStatus) -> Option<Problem> {
     let drives = status.drives.iter().filter(|drive| drive.sync != SyncState::InSync);
+    let is_replaced =
+        |drive: &DriveStatus| !drive.is_up && matches!(drive.state, DriveRole::Leaving | DriveRole::Out);
+    let remedy = if drives.clone().all(is_replaced) {
+        "keep the working drives running; the missing replicas are rebuilt on them"
+    } else {
+        "a drive that stays in the cluster catches up by itself once it is up and as fast as the others"
+    };
     let names = Vec::from_iter(drives.map(DriveStatus::describe)).join(", ");
     (status.records_at_risk > 0).then(|| {
         let count = status.records_at_risk;
@@ -130,7 +148,7 @@ fn sync_problem(status: &ClusterStatus) -> Option<Problem> {
                 "at least {} less redundancy than configured; out of sync: {names}",
                 counted(count, "log record has", "log records have")
             ),
-            "a drive catches up by itself once it is up and as fast as the others",
+            remedy,
         )
     })
 }
@@ -413,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn the_status_shows_the_progress_of_all_backfills_and_the_time_of_the_slowest() {
+    fn the_status_shows_the_progress_of_the_whole_recovery_and_its_limit() {
         let status_after_a_minute = |rows_done: &[u64]| {
             let of_drive = |rows_done: &u64| DriveStats {
                 backfill: BackfillStats::new(1_000, *rows_done, std::time::Duration::from_secs(60)),
@@ -423,14 +441,27 @@ mod tests {
             summarize(&three_drives(), &stats, None)
         };
         assert_eq!(render_backfills(&status_after_a_minute(&[])), "");
-        assert_eq!(
-            render_backfills(&status_after_a_minute(&[0])),
-            "backfill: the running copies of PGs are 0 % done\n"
-        );
-        assert_eq!(
-            render_backfills(&ClusterStatus { pgs_misplaced: 7, ..status_after_a_minute(&[200, 600]) }),
-            "backfill: the running copies of PGs are 40 % done, with about 4m left; 7 PGs to move in all\n"
-        );
+        let mut status = ClusterStatus {
+            pgs_to_backfill: 7,
+            recovery_percent: Some(0),
+            ..status_after_a_minute(&[200, 600])
+        };
+        assert_eq!(status.backfill_percent, Some(40));
+        assert_eq!(render_backfills(&status), "backfill: 0 % done, 7 PGs to go; at least 4m left\n");
+        status.recovery_eta_seconds = Some(600);
+        status.rebalance_bytes_per_second = Some(1 << 20);
+        assert!(render_backfills(&status).contains("about 10m left\nlimit: 1 MiB/s into each drive"));
+    }
+
+    #[test]
+    fn a_replaced_drive_is_not_expected_to_catch_up() {
+        let hint = |state| {
+            let drives = vec![DriveStatus { state, sync: SyncState::OutOfSync, ..DriveStatus::default() }];
+            let status = ClusterStatus { drives, records_at_risk: 1, ..ClusterStatus::default() };
+            sync_problem(&status).expect("a problem").to_string()
+        };
+        assert!(hint(DriveRole::Active).contains("catches up"));
+        assert!(hint(DriveRole::Leaving).contains("are rebuilt"));
     }
 
     #[test]

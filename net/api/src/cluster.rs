@@ -63,6 +63,14 @@ pub struct ClusterStatus {
     pub backfill_percent: Option<u64>,
     /// The time that the slowest running backfill still needs, if that is known.
     pub backfill_eta_seconds: Option<u64>,
+    /// Number of PGs whose backfill is running or has yet to start.
+    pub pgs_to_backfill: u64,
+    /// The percentage of the PGs of the whole recovery that are done; `None` without one.
+    pub recovery_percent: Option<u64>,
+    /// The time that all running and waiting backfills still need, if that is known.
+    pub recovery_eta_seconds: Option<u64>,
+    /// The rebalance rate of the cluster, or else of the reporting host; `None` without a limit.
+    pub rebalance_bytes_per_second: Option<u64>,
     /// The bytes of large objects that still fit, after redundancy.
     pub usable_bytes: u64,
     /// Whether the reporting host serves only reads, because it lacks a quorum.

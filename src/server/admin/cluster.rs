@@ -8,6 +8,7 @@ mod handle;
 pub mod membership;
 mod pg;
 pub mod plan;
+pub mod progress;
 pub mod recover;
 mod reshard;
 mod settings;

@@ -219,6 +219,7 @@ impl AdminPort {
             if state.info.console.is_some() {
                 task::spawn(history::record(state.clone()));
             }
+            task::spawn(cluster::progress::measure(state.clone()));
             self.state.send_replace(Some(state));
         }
     }

@@ -53,7 +53,7 @@ fn a_new_cluster_has_the_newest_version_and_changes_its_replica_count() {
 
     expect_output(&one, &["set", "erasure", "8+4"], "needs 12 storage drives, but the cluster has 3");
     expect_output(&one, &["set", "replicas", "4"], "use 1, 2, 3, 5 or auto");
-    expect_output(&one, &["set", "rebalance-rate", "50M"], "the setting is saved");
+    expect_output(&one, &["set", "rebalance-rate", "50M"], "limited to 50 MiB/s");
     put("/kept", "").send_to(one.ports.s3).expect(200);
     put("/kept/key", "text").send_to(one.ports.s3).expect(200);
     expect_output(&one, &["set", "replicas", "2"], "PGs have 2 replicas");

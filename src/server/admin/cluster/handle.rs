@@ -46,6 +46,8 @@ pub struct ClusterHandle {
     pub shards: Arc<OnceLock<Shards>>,
     /// The load history of this drive's host. The control thread sets it together with the shards.
     pub history: Arc<OnceLock<History>>,
+    /// The progress of the cluster's recovery, as this drive's host has measured it.
+    pub recovery: watch::Sender<super::progress::RecoveryMeter>,
     /// The operator's hold on an upgrade.
     pub upgrade_hold: super::UpgradeHold,
     /// The host's `--rebalance-rate`, which applies to each drive unless the cluster has a rate.

@@ -1,7 +1,7 @@
 //! `POST /cluster/settings/NAME?value=VALUE`: changes one setting of the storage policy.
 
 use hyper::StatusCode;
-use stria_base::counted;
+use stria_base::{counted, units::print_size};
 use stria_config::parse_size;
 use stria_http::Query;
 use stria_placement::{ClusterMap, MapChange, PolicyChange, PolicyError};
@@ -40,6 +40,12 @@ pub(super) fn check(map: &ClusterMap, name: &str, query: Query<'_>) -> Result<Ma
 
 /// Describes the effect of a new setting, with a warning if it weakens the cluster.
 pub(super) fn describe(map: &ClusterMap, change: &MapChange) -> String {
+    if let MapChange::SetPolicy(PolicyChange::RebalanceRate(rate)) = change {
+        let limit = rate.map_or("its host's --rebalance-rate, if any".to_owned(), |rate| {
+            format!("{}/s", print_size(rate))
+        });
+        return format!("the setting is saved; rebuilds and moves into each drive are limited to {limit}");
+    }
     let next = map.apply(change).unwrap_or_else(|_| map.clone());
     let (replicas, profile) = (next.replicas(), next.erasure_profile());
     let coding = profile.map_or("replicated".to_owned(), |profile| format!("erasure coded with {profile}"));

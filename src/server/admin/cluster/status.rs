@@ -13,7 +13,7 @@ use stria_placement::{
 };
 use stria_supervisor::{DriveStats, drive_stats, tolerance::Quorums};
 
-use super::ClusterHandle;
+use super::{ClusterHandle, progress::remaining_pgs};
 
 /// Returns the cluster map with the best available liveness information. A drive of this host that
 /// does not run is down before the leader says so. Without a quorum the map is not updated, so
@@ -58,7 +58,14 @@ pub fn cluster_status(cluster: &ClusterHandle) -> ClusterStatus {
     for drive in &mut status.drives {
         drive.clock_offset_seconds = skew_ms.get(&DriveId(drive.drive_id)).map(|ms| *ms as f64 / 1e3);
     }
+    let pgs_to_backfill = remaining_pgs(status.pgs_misplaced, &stats);
+    let meter = *cluster.recovery.borrow();
+    let seconds_left = meter.seconds_left(pgs_to_backfill).filter(|_| !map.rebalance_paused);
     ClusterStatus {
+        pgs_to_backfill,
+        recovery_percent: meter.percent(pgs_to_backfill),
+        recovery_eta_seconds: seconds_left.map(|all| all.max(status.backfill_eta_seconds.unwrap_or(0))),
+        rebalance_bytes_per_second: map.policy.rebalance_bytes_per_s.or(cluster.rebalance_bytes_per_s),
         reported_by: cluster.drive.0,
         voters: raft.voters.iter().map(|id| id.0).collect(),
         unavailable_buckets: buckets_using(&cluster.state(), status.unavailable_pgs.iter().copied()),

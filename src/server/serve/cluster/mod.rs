@@ -228,6 +228,7 @@ impl ClusterMember {
             stats,
             shards: Arc::default(),
             history: Arc::default(),
+            recovery: watch::Sender::default(),
             upgrade_hold,
             rebalance_bytes_per_s: config.rebalance_bytes_per_s,
             root_credentials_hash: bundle.root_credentials_hash,
