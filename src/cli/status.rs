@@ -1,6 +1,6 @@
 //! `stria status`: the state of the whole store on one screen.
 
-use std::{fmt, path::Path};
+use std::{collections::BTreeMap, fmt, path::Path};
 
 use serde::Serialize;
 use stria_api::{
@@ -118,7 +118,7 @@ pub(super) fn run(target: &Target) -> Outcome {
         reclaimable: buckets.map(|all| reclaimable::totals(all)).unwrap_or_default(),
         drives_up: cluster.as_ref().map_or(health.drives_up.unwrap_or(1), |it| count_drives_up(it, &drives)),
         drives: cluster.as_ref().map_or(drives.len().max(1), |it| it.drives.len()),
-        running_jobs: jobs.iter().filter(|job| job.state == "running").map(describe).collect(),
+        running_jobs: running_jobs(&jobs),
         recovery: recovery.iter().flat_map(|text| text.lines()).map(str::to_owned).collect(),
         health: store_health(health.status, cluster.as_ref(), &jobs),
         version: health.version,
@@ -166,6 +166,18 @@ fn name_and_sort(mut jobs: Vec<JobSummary>, drives: &[LocalDriveStatus]) -> Vec<
 
 fn describe(job: &JobSummary) -> String {
     job.subject.as_ref().map_or_else(|| job.name.clone(), |subject| format!("{} of {subject}", job.name))
+}
+
+/// Describes each kind of running job once, however many drives or queues run it.
+fn running_jobs(jobs: &[JobSummary]) -> Vec<String> {
+    let mut by_name = BTreeMap::<&str, Vec<&JobSummary>>::new();
+    for job in jobs.iter().filter(|job| job.state == "running") {
+        by_name.entry(job.name.as_str()).or_default().push(job);
+    }
+    Vec::from_iter(by_name.iter().map(|(name, group)| match group.as_slice() {
+        [job] => describe(job),
+        _ => format!("{name} ({} jobs)", group.len()),
+    }))
 }
 
 fn job_remedy(job: &JobSummary) -> String {
@@ -443,6 +455,17 @@ mod tests {
     use stria_api::cluster::DriveStatus;
 
     use super::*;
+
+    #[test]
+    fn each_kind_of_running_job_is_named_once() {
+        let jobs = [("scrub", "/a"), ("defrag", "/a"), ("scrub", "/b")].map(|(name, path)| JobSummary {
+            name: name.to_owned(),
+            subject: Some(path.to_owned()),
+            state: "running".to_owned(),
+            ..JobSummary::default()
+        });
+        assert_eq!(running_jobs(&jobs), ["defrag of /a", "scrub (2 jobs)"]);
+    }
 
     #[test]
     fn the_redundancy_of_a_cluster_without_status_is_unknown() {
