@@ -11,7 +11,7 @@ use stria_api::{
     client::ApiClient,
     drives::LocalDriveStatus,
     routes::{GetClusterStatus, GetHealth, GetScrub, GetUsage, ListDrives},
-    server::{Health, ScrubStatus, ShardScrub, Usage},
+    server::{Health, JobSummary, ScrubStatus, ShardScrub, Usage},
 };
 use stria_base::{counted, units::print_size};
 use stria_bench::report::format;
@@ -270,7 +270,7 @@ fn describe_admin_port(
     if let read_only @ 1.. = details.pgs_needing_repair {
         line("READ-ONLY", format!("{read_only} PGs need repair; stop the server and run `stria fsck`"));
     }
-    describe_scrub(&scrub, line);
+    describe_scrub(&scrub, &[], line);
     json!({ "server": server })
 }
 
@@ -357,15 +357,15 @@ fn describe_usage(
 
 /// Formats scrub progress and known corruption.
 #[must_use]
-pub fn scrub_text(scrub: &ScrubStatus) -> String {
+pub fn scrub_text(scrub: &ScrubStatus, jobs: &[JobSummary]) -> String {
     let mut out = String::new();
-    describe_scrub(scrub, &mut |name, value| {
+    describe_scrub(scrub, jobs, &mut |name, value| {
         let _ = writeln!(out, "{name:<15} {value}");
     });
     out
 }
 
-fn describe_scrub(scrub: &ScrubStatus, line: &mut impl FnMut(&str, String)) {
+fn describe_scrub(scrub: &ScrubStatus, jobs: &[JobSummary], line: &mut impl FnMut(&str, String)) {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for shard in &scrub.shards {
         groups.entry(&shard.label.drive).or_default().push(shard);
@@ -376,13 +376,18 @@ fn describe_scrub(scrub: &ScrubStatus, line: &mut impl FnMut(&str, String)) {
             0 => String::new(),
             count => format!(", corruptions found: {count}"),
         };
-        let state = if shards.iter().any(|shard| shard.is_paused) {
-            ", deep scrub PAUSED"
+        let mut state = String::new();
+        if shards.iter().any(|shard| shard.is_paused) {
+            state += ", deep scrub PAUSED";
         } else if values(|it| it.deep_begun_ms).any(|ms| ms > 0) {
-            ", deep scrub in progress"
-        } else {
-            ""
-        };
+            let verified: u64 = values(|it| it.bytes_of_pass).sum();
+            let total: u64 = values(|it| it.bytes_in_use).sum();
+            let _ = write!(state, ", deep scrub {} % done", (100 * verified / total.max(1)).min(99));
+        }
+        let mut of_drive = jobs.iter().filter(|job| job.subject.as_ref() == Some(drive));
+        if of_drive.any(|job| job.name == "shallow-scrub" && job.state == "running") {
+            state += ", shallow scrub in progress";
+        }
         line(
             "scrub",
             format!(
@@ -413,4 +418,23 @@ fn ago(then_ms: u64) -> String {
     let seconds = now.as_secs().saturating_sub(then_ms / 1000);
     let unit = [86_400, 3_600, 60, 1].into_iter().find(|unit| seconds >= *unit).unwrap_or(1);
     format!("{} ago", print_duration(seconds / unit * unit))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn running_scrubs_of_both_kinds_are_shown() {
+        let shard =
+            ShardScrub { deep_begun_ms: 1, bytes_of_pass: 1, bytes_in_use: 4, ..ShardScrub::default() };
+        let job = JobSummary {
+            name: "shallow-scrub".to_owned(),
+            subject: Some(shard.label.drive.clone()),
+            state: "running".to_owned(),
+            ..JobSummary::default()
+        };
+        let text = scrub_text(&ScrubStatus { shards: vec![shard], ..ScrubStatus::default() }, &[job]);
+        assert!(text.contains("deep scrub 25 % done, shallow scrub in progress"), "{text}");
+    }
 }

@@ -1,7 +1,7 @@
 //! `stria scrub`: starts or pauses a scrub of a running server, or shows its progress.
 
 use clap::Args;
-use stria_api::routes::{GetScrub, PauseScrub, ResumeScrub, StartDeepScrub, StartShallowScrub};
+use stria_api::routes::{GetScrub, ListJobs, PauseScrub, ResumeScrub, StartDeepScrub, StartShallowScrub};
 
 use crate::{
     info,
@@ -40,7 +40,8 @@ pub fn run(ScrubArgs { shallow, deep, pause, resume }: ScrubArgs, target: &Targe
         eprintln!("deep scrub {}", admin.call::<ResumeScrub>(&[])?.trim_end());
     }
     let status = admin.call::<GetScrub>(&[])?;
+    let jobs = admin.call::<ListJobs>(&[]).map(|list| list.jobs).unwrap_or_default();
     let is_corrupt = status.metadata_lost || status.corruptions.iter().any(|found| !found.repaired);
     let is_query = !(shallow || deep || pause || resume);
-    Ok(Report::new(info::scrub_text(&status), &status).with_problem(is_corrupt && is_query))
+    Ok(Report::new(info::scrub_text(&status, &jobs), &status).with_problem(is_corrupt && is_query))
 }

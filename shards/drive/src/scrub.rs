@@ -94,7 +94,10 @@ impl<E: Env> Job for ScrubJob<E> {
             // store.
             Pass::Deep => POLL_INTERVAL_NS.max(self.config.deep_ns / 1000),
         };
-        Schedule { initial_delay_ns: 0, interval_ns, retry_ns: RETRY_NS }
+        // A pass over a volume that was just formatted would verify nothing, yet count as the last.
+        let mark = self.maintenance.store().scrub_stats().mark;
+        let is_first = self.pass == Pass::Deep && mark.deep_begun_ms == 0 && mark.deep_done_ms == 0;
+        Schedule { initial_delay_ns: if is_first { interval_ns } else { 0 }, interval_ns, retry_ns: RETRY_NS }
     }
 
     fn is_due(&self) -> bool {
