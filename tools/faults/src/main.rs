@@ -63,6 +63,8 @@ stria-faults COMMAND [--binary PATH] [--data DIR] [--seed S]
   services [--only PART] [--kills N]
                       check that no event or replica is lost. PART: kills (of three hosts), minio, sites, or a
                       broker that is restarted: amqp, aws, jetstream, kafka, mqtt, nats, postgres, redis
+  services --only distance [--quick]
+                      compare the rate of replication to a local server and to one 50 ms away
   restart             fill a log with 200 MiB, kill, time the replay
   index [--objects N] [--before PATH]
                       fill with objects of 1 KiB, time restarts from the log and from runs
