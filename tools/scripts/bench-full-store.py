@@ -48,6 +48,7 @@ def parse_options():
     parser.add_argument("--objects", type=int, default=5_000_000, help="the size of the full store")
     parser.add_argument("--load-seconds", type=int, default=7200, help="stop loading after this time")
     parser.add_argument("--index-memory", default="5G", help="lower this to page the index")
+    parser.add_argument("--requests", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--duration", default="3s", help="the length of a round of GET or LIST")
     parser.add_argument("--port", type=int, default=19500, help="the first of six ports")
@@ -113,12 +114,23 @@ class Server:
             record.write_text(json.dumps(loaded))
         return loaded
 
-    def paged_pgs(self):
+    def wait_until_compacted(self):
+        """Waits for the compaction that earlier writes have caused, so that reads do not pay for it."""
+        previous = None
+        for _ in range(360):
+            current = self.metric_sum("stria_log_segments_compacted_total")
+            if current == previous:
+                return
+            previous = current
+            time.sleep(10)
+        sys.exit(f"error: compaction does not end; see {self.folder}/log")
+
+    def metric_sum(self, name):
         if self.options.minio:
             return None
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         metrics = opener.open(f"http://127.0.0.1:{self.port + 1}/metrics").read().decode()
-        return sum(map(int, re.findall(r"^stria_pgs_paged\S* (\d+)$", metrics, re.MULTILINE)))
+        return sum(map(int, re.findall(rf"^{name}\S* (\d+)$", metrics, re.MULTILINE)))
 
 
 def result_of(client):
@@ -150,7 +162,9 @@ def main():
         full.wait_until_ready()
         small.load(HOT_OBJECTS)
         loaded = full.load(options.objects)
-        for name, case in CASES.items():
+        full.wait_until_compacted()
+        for name in options.requests:
+            case = CASES[name]
             arguments = f"{case} --warmup 1s --duration {options.duration}"
             requests_min, average = 1, statistics.median
             if name == "PUT" and not options.minio:
@@ -162,7 +176,7 @@ def main():
             print(json.dumps({
                 "system": "MinIO" if options.minio else "Stria",
                 **loaded,
-                "paged_pgs": full.paged_pgs(),
+                "paged_pgs": full.metric_sum("stria_pgs_paged"),
                 "request": name,
                 "small_us": round(average(small_us for small_us, _ in rounds), 1),
                 "full_us": round(average(full_us for _, full_us in rounds), 1),
