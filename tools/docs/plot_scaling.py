@@ -8,7 +8,6 @@ The figures have a white background, so that they are also legible on dark pages
 import json
 import math
 import re
-import statistics
 import sys
 from pathlib import Path
 
@@ -95,7 +94,7 @@ def full_store(path):
     labels = []
     for row, run in enumerate(runs):
         series = f"{run['system']}, {run['objects']:,} objects" + (", paged" if run["paged_pgs"] else "")
-        ratio = statistics.median(run["ratios"])
+        ratio = run["full_us"] / run["small_us"]
         axes.barh(row, ratio, 0.6, color=colors.setdefault(series, f"C{len(colors)}"))
         axes.plot(run["ratios"], [row] * len(run["ratios"]), "o", color="black", markerfacecolor="white", markersize=4)
         text = f"{ratio:.2f}× ({run['small_us']:,.0f} → {run['full_us']:,.0f} µs)"
@@ -104,7 +103,7 @@ def full_store(path):
     axes.axvline(1, color="black", linestyle=":", linewidth=1)
     axes.set_yticks(range(len(labels)), labels)
     axes.invert_yaxis()
-    axes.set_xlabel("Ratio. Dots are rounds; each number is a separate median.")
+    axes.set_xlabel("Ratio. Dots are rounds.")
     return figure
 
 
