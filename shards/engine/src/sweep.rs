@@ -134,6 +134,7 @@ impl<E: Env> Engine<E> {
         rows: &[Box<[u8]>],
         start_seq: u64,
     ) -> Vec<Change> {
+        assert_ne!(bucket, keys::RESERVED_BUCKET, "the reserved bucket has no parts to sweep");
         let mut changes = Vec::new();
         for key in rows {
             let (id, _) = keys::part_of(bucket, key).expect("a sweep takes only parts from a live bucket");

@@ -2,7 +2,7 @@
 //!
 //! A log that exceeds twice its live bytes is compacted in a burst, emptiest segment first. The
 //! rewritten rows share the open segment with new writes. One segment at a time would leave them in
-//! sparse segments, to be rewritten again and again. A burst packs them into dense ones, which stay.
+//! sparse segments, to be rewritten repeatedly. A burst packs them into dense ones, which stay.
 //!
 //! Only the oldest segment drops its tombstones. Once they take much space, all segments that exist
 //! at that time are therefore compacted oldest first.

@@ -200,7 +200,7 @@ pub(crate) struct ScrubState {
     pub(crate) body_check_requested: Notify,
     /// For each other shard, the PGs that have had extents on its volumes since startup.
     pub(crate) foreign_extents: RefCell<BTreeMap<ShardId, BTreeSet<PgId>>>,
-    /// Whether the last space check found neither unreferenced space nor references of other shards.
+    /// Whether the last check found neither unreferenced space nor references of other shards.
     pub(crate) is_space_local: Cell<bool>,
     pub(crate) fresh: ReadBackQueue,
     pub(crate) is_expedited: Cell<bool>,

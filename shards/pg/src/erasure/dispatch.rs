@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, rc::Rc};
 use stria_base::{DataId, PgId};
 use stria_engine::EngineError;
 use stria_env::{Env, TimeSlice, sync::race};
-use stria_placement::ErasureStats;
+use stria_placement::{ClusterMap, ErasureStats};
 
 use super::{
     ErasureMaintenance,
@@ -129,15 +129,6 @@ impl<E: Env> ErasureMaintenance<E> {
         false
     }
 
-    /// Returns the PGs with repairs of `urgency`, relative to the primaries of an average shard.
-    /// Hashing gives some shards of a large cluster several times as many as others.
-    fn relative_backlog(&self, urgency: Urgency) -> f64 {
-        let map = self.shard.map();
-        let shards: usize = map.storage_drives().map(|(_, drive)| usize::from(drive.shards.max(1))).sum();
-        let mean_pgs = map.pgs.len() as f64 / shards.max(1) as f64;
-        self.queue.borrow().count_pgs(urgency) as f64 / mean_pgs.max(1.0)
-    }
-
     fn start_repair(self: &Rc<Self>, mut body: CodedLayout, damaged: &Rc<DamagedFragments>) {
         // The cluster may have changed while the body was waiting.
         let assessment = self.assess(&body, damaged);
@@ -145,7 +136,8 @@ impl<E: Env> ErasureMaintenance<E> {
         let id = body.locator.body;
         let group = RepairGroup { urgency: plan.urgency, pg: body.locator.pg };
         self.queue.borrow_mut().running.insert(id, group);
-        self.pacer(plan.urgency).set_weight(self.relative_backlog(plan.urgency));
+        let queued_pgs = self.queue.borrow().count_pgs(plan.urgency);
+        self.pacer(plan.urgency).set_weight(relative_backlog(&self.shard.map(), queued_pgs));
         let this = self.clone();
         let damaged = damaged.clone();
         self.shard.env.spawn(async move {
@@ -210,4 +202,12 @@ impl<E: Env> ErasureMaintenance<E> {
             });
         }
     }
+}
+
+/// Returns the number of PGs with repairs, relative to the primaries of an average shard.
+/// Hashing gives some shards of a large cluster several times as many as others.
+fn relative_backlog(map: &ClusterMap, queued_pgs: usize) -> f64 {
+    let shards: usize = map.storage_drives().map(|(_, drive)| usize::from(drive.shards.max(1))).sum();
+    let mean_pgs = map.pgs.len() as f64 / shards.max(1) as f64;
+    queued_pgs as f64 / mean_pgs.max(1.0)
 }

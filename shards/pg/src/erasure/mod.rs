@@ -173,7 +173,7 @@ impl<E: Env> ErasureMaintenance<E> {
         loop {
             let tick = self.shard.env.next_period(timeouts::ERASURE_TICK);
             let topology_changed = self.shard.signals.topology_changed.notified();
-            race(race(topology_changed, self.until_serving_with_lost_drive()), tick).await;
+            race(race(topology_changed, until_serving_with_lost_drive(&self.shard)), tick).await;
             self.measure_repair_rate(&mut samples);
             self.shard.peers.transport().sample_clients();
             let roles_version = self.shard.activity.roles_version();
@@ -190,17 +190,6 @@ impl<E: Env> ErasureMaintenance<E> {
             self.failed_salvages.borrow_mut().retain(|_, retry_at| now < *retry_at);
             reaper::reap(&self.plane).await;
             self.plane.layouts.send_releases().await;
-        }
-    }
-
-    /// Waits until a PG starts serving while a drive is lost. The PGs of that drive peer in the
-    /// middle of its rebuild, when their backfills end, and often get another primary.
-    async fn until_serving_with_lost_drive(&self) {
-        loop {
-            self.shard.signals.started_serving.notified().await;
-            if self.shard.map().drives.values().any(is_lost) {
-                return;
-            }
         }
     }
 
@@ -325,5 +314,16 @@ impl<E: Env> Cluster<E> {
         let mut report = ErasureReport::default();
         join_all(requests).await.iter().flatten().for_each(|part| report.merge(part));
         report
+    }
+}
+
+/// Waits until a PG starts serving while a drive is lost. The PGs of that drive peer in the
+/// middle of its rebuild, when their backfills end, and often get another primary.
+async fn until_serving_with_lost_drive<E: Env>(shard: &Shard<E>) {
+    loop {
+        shard.signals.started_serving.notified().await;
+        if shard.map().drives.values().any(is_lost) {
+            return;
+        }
     }
 }

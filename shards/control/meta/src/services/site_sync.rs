@@ -51,7 +51,7 @@ impl Snapshot {
         Ok(())
     }
 
-    /// Adopts the mesh and the buckets of `state`, and stops sharing those of `names` that it lacks.
+    /// Adopts the mesh and buckets of `state`, and stops sharing those of `names` that it lacks.
     fn apply_mesh_and_buckets(
         &mut self,
         state: &SharedState,
@@ -83,73 +83,77 @@ impl Snapshot {
                 self.place(&kept, None, compile);
             }
         }
-        state.buckets.iter().try_for_each(|bucket| self.apply_shared_bucket(bucket, compile))?;
+        state.buckets.iter().try_for_each(|bucket| apply_shared_bucket(self, bucket, compile))?;
         let new = self.buckets.clone();
         for bucket in shared.into_keys().filter_map(|name| new.get(name)) {
-            self.pin_changed_configs(bucket, old.get(&bucket.name).filter(|old| old.id == bucket.id));
+            pin_changed_configs(self, bucket, old.get(&bucket.name).filter(|old| old.id == bucket.id));
         }
         Ok(())
     }
+}
 
-    fn apply_shared_bucket(&mut self, shared: &SharedBucket, compile: Compile) -> Result<(), MetaError> {
-        let SharedBucket {
-            authors,
-            name,
-            created_ms,
-            owner,
-            region,
-            pgs,
-            configs,
-            creator,
-            quota,
-            is_deleting,
-            placement,
-        } = shared.clone();
-        let local = self.buckets.get(&name).cloned();
-        let mut record = BucketRecord {
-            format: BUCKET_FORMAT,
-            id: local.as_ref().map_or(self.next_bucket_id, |local| local.id),
-            pgs: local.as_ref().map_or(pgs, |local| local.pgs),
-            reshard: local.as_ref().and_then(|local| local.reshard.clone()),
-            services: BucketServices { created_epoch: self.epoch, ..BucketServices::default() },
-            name,
-            created_ms,
-            owner,
-            region,
-            configs,
-            creator,
-            quota,
-            is_deleting,
-        };
-        local.iter().for_each(|local| record.services = local.services.clone());
-        let was_replicated = record.services.is_replicated_between_sites();
-        (record.services.placement, record.services.authors) = (Some(placement), authors);
-        match local {
-            None if !pgs.is_power_of_two() => {
-                return Err(MetaError::Invalid("a bucket has an invalid PG count"));
-            }
-            None => self.create_bucket(record, compile)?,
-            // This site keeps a bucket of its own under that name.
-            Some(local) if local.created_ms != created_ms || *local.record() == record => {}
-            Some(_) => {
-                if record.services.is_replicated_between_sites() && !was_replicated {
-                    record.services.replicated_epoch = self.epoch;
-                }
-                self.put_bucket(Bucket::new(record, compile));
-            }
+fn apply_shared_bucket(
+    state: &mut Snapshot,
+    shared: &SharedBucket,
+    compile: Compile,
+) -> Result<(), MetaError> {
+    let SharedBucket {
+        authors,
+        name,
+        created_ms,
+        owner,
+        region,
+        pgs,
+        configs,
+        creator,
+        quota,
+        is_deleting,
+        placement,
+    } = shared.clone();
+    let local = state.buckets.get(&name).cloned();
+    let mut record = BucketRecord {
+        format: BUCKET_FORMAT,
+        id: local.as_ref().map_or(state.next_bucket_id, |local| local.id),
+        pgs: local.as_ref().map_or(pgs, |local| local.pgs),
+        reshard: local.as_ref().and_then(|local| local.reshard.clone()),
+        services: BucketServices { created_epoch: state.epoch, ..BucketServices::default() },
+        name,
+        created_ms,
+        owner,
+        region,
+        configs,
+        creator,
+        quota,
+        is_deleting,
+    };
+    local.iter().for_each(|local| record.services = local.services.clone());
+    let was_replicated = record.services.is_replicated_between_sites();
+    (record.services.placement, record.services.authors) = (Some(placement), authors);
+    match local {
+        None if !pgs.is_power_of_two() => {
+            return Err(MetaError::Invalid("a bucket has an invalid PG count"));
         }
-        Ok(())
+        None => state.create_bucket(record, compile)?,
+        // This site keeps a bucket of its own under that name.
+        Some(local) if local.created_ms != created_ms || *local.record() == record => {}
+        Some(_) => {
+            if record.services.is_replicated_between_sites() && !was_replicated {
+                record.services.replicated_epoch = state.epoch;
+            }
+            state.put_bucket(Bucket::new(record, compile));
+        }
     }
+    Ok(())
+}
 
-    fn pin_changed_configs(&mut self, bucket: &Bucket, old: Option<&Arc<Bucket>>) {
-        let mut services = bucket.services.clone();
-        for (config, text) in &bucket.configs {
-            if old.is_none_or(|old| old.configs.get(config) != Some(text)) {
-                self.note_config_change(&mut services, &bucket.settings, config);
-            }
+fn pin_changed_configs(state: &mut Snapshot, bucket: &Bucket, old: Option<&Arc<Bucket>>) {
+    let mut services = bucket.services.clone();
+    for (config, text) in &bucket.configs {
+        if old.is_none_or(|old| old.configs.get(config) != Some(text)) {
+            state.note_config_change(&mut services, &bucket.settings, config);
         }
-        if services != bucket.services {
-            self.put_bucket(bucket.with_record(BucketRecord { services, ..bucket.record().clone() }));
-        }
+    }
+    if services != bucket.services {
+        state.put_bucket(bucket.with_record(BucketRecord { services, ..bucket.record().clone() }));
     }
 }
