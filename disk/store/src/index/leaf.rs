@@ -90,6 +90,14 @@ impl Leaf {
         (offsets.as_chunks::<2>().0, entries)
     }
 
+    /// Overwrites the value at index `at` with one of the same length.
+    fn overwrite(&mut self, at: usize, value: &[u8]) {
+        let (offsets, entries) = self.parts();
+        let next = offsets.get(at + 1).map_or(entries.len(), |offset| u16::from_le_bytes(*offset).into());
+        let end = self.0.len() - entries.len() + next;
+        self.0[end - value.len()..end].copy_from_slice(value);
+    }
+
     /// The entry at index `at` of the leaf: its key without the bytes that all keys of the leaf
     /// start with, and its value.
     #[inline]
@@ -109,16 +117,12 @@ impl Leaf {
         let Some(rest) = key.strip_prefix(prefix) else {
             return Err(if key < prefix { 0 } else { self.len() });
         };
-        let (mut low, mut high) = (0, self.len());
-        while low < high {
-            let middle = low.midpoint(high);
-            match self.entry(middle).0.cmp(rest) {
-                std::cmp::Ordering::Less => low = middle + 1,
-                std::cmp::Ordering::Equal => return Ok(middle),
-                std::cmp::Ordering::Greater => high = middle,
-            }
-        }
-        Err(low)
+        let (offsets, entries) = self.parts();
+        offsets.binary_search_by(|offset| {
+            let mut entry = &entries[usize::from(u16::from_le_bytes(*offset))..];
+            let rest_bytes = take_varint(&mut entry) as usize;
+            entry[..rest_bytes].cmp(rest)
+        })
     }
 
     /// A copy of this leaf with one entry put in, replaced or taken out. `new` is a key without the
@@ -296,26 +300,34 @@ impl LeafMap {
 
     /// Sets the value of `key`. If the key had a value, passes it to `old` and returns the result.
     pub(crate) fn put<R>(&mut self, key: &[u8], value: &[u8], old: impl FnOnce(&[u8]) -> R) -> Option<R> {
-        let Some((fence, leaf)) = self.leaf_of(key) else {
+        let range = (Bound::Unbounded, Bound::Included(key));
+        let Some((fence, leaf)) = self.leaves.range_mut::<[u8], _>(range).next_back() else {
             let mut entries = Entries::default();
             entries.push(&[key], value);
             self.insert_leaf(Box::default(), entries.encode(0..1));
             self.entries += 1;
             return None;
         };
-        let fence: Box<[u8]> = fence.into();
         let found = leaf.search(key);
         let (Ok(at) | Err(at)) = found;
         let before = found.ok().map(|at| old(leaf.entry(at).1));
+        if found.is_ok() && leaf.entry(at).1.len() == value.len() {
+            leaf.overwrite(at, value);
+            return before;
+        }
         let position = EditPosition { at, replaces: found.is_ok() };
         let grown = leaf.0.len() + key.len() + value.len() + HEADER_BYTES;
         let most = if at == leaf.len() { LEAF_BYTES_FILLED } else { LEAF_BYTES_MAX };
         match key.strip_prefix(leaf.prefix()) {
             Some(rest) if grown <= most => {
                 let edited = leaf.edited(position, Some((rest, value)));
-                self.replace_leaf(&fence, edited);
+                self.bytes = self.bytes + edited.0.len() - leaf.0.len();
+                *leaf = edited;
             }
-            _ => self.rebuild(fence, position, (key, value)),
+            _ => {
+                let fence = fence.clone();
+                self.rebuild(fence, position, (key, value));
+            }
         }
         self.entries += u64::from(!position.replaces);
         before
@@ -512,9 +524,9 @@ mod tests {
         #[test]
         fn is_the_map_it_stands_for(steps in prop::collection::vec((0u16..600, 0usize..9, any::<bool>()), 0..900)) {
             let (mut map, mut model) = (LeafMap::default(), BTreeMap::new());
-            for (number, size, removes) in steps {
+            for (step, (number, size, removes)) in steps.into_iter().enumerate() {
                 let key = key_of(number);
-                let value = vec![number as u8; if size == 8 { 5000 } else { size * 40 }];
+                let value = vec![step as u8; if size == 8 { 5000 } else { size * 40 }];
                 if removes {
                     prop_assert_eq!(map.remove(&key, <[u8]>::to_vec), model.remove(&key));
                 } else {
