@@ -111,14 +111,7 @@ impl<E: Env> Store<E> {
             // keep the old location.
             let held = self.hold_rows(payload, segment).await?;
             // Backfill marks may have used space that was free before.
-            let need = || {
-                let carried = self.rewrite_bytes(payload, segment) + 2 * FRAME_OVERHEAD_BYTES;
-                let log = self.0.log.borrow();
-                // At the end of a log segment some space is wasted.
-                carried
-                    + if log.segment_bytes_left() >= log.waiting_bytes() + carried { 0 } else { WASTE_BYTES }
-            };
-            if self.0.replicator.get().is_some() && self.log_free_bytes() < need() {
+            if self.0.replicator.get().is_some() && !self.has_space_to_rewrite(payload, segment) {
                 self.write_batch(&mut batch).await?;
                 return Err(self.full());
             }
@@ -144,6 +137,19 @@ impl<E: Env> Store<E> {
         // only its own reads.
         self.0.pins.log.wait_for_readers().await;
         Ok(())
+    }
+
+    /// Whether the log has space for the part of a frame's payload that has to be rewritten.
+    fn has_space_to_rewrite(&self, payload: &[u8], segment: LogSegment) -> bool {
+        let free_bytes = self.log_free_bytes();
+        let fits = |bytes: u64| {
+            let carried = bytes + 2 * FRAME_OVERHEAD_BYTES;
+            let log = self.0.log.borrow();
+            let fills_segment = log.segment_bytes_left() < log.waiting_bytes() + carried;
+            free_bytes >= carried + if fills_segment { WASTE_BYTES } else { 0 }
+        };
+        // The exact size takes a lookup of every row.
+        fits(self.logged_bytes(payload.len(), 0).into()) || fits(self.rewrite_bytes(payload, segment))
     }
 
     /// On the shard that owns `segment`: makes it wait for all older segments if a frame has

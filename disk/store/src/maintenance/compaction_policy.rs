@@ -29,6 +29,9 @@ const SEGMENTS_UNCOMPACTED_MAX: usize = 4;
 /// A burst ends once the log is below its limit by one in this many of its live bytes.
 const BURST_SHARE: u64 = 4;
 
+/// An early checkpoint is taken to cost as much as rewriting one in this many bytes of a segment.
+const CHECKPOINT_SHARE: u64 = 4;
+
 /// The log is compacted oldest first once it has a byte of tombstones per this many live bytes.
 const TOMBSTONES_SHARE: u64 = 8;
 
@@ -123,14 +126,19 @@ impl<E: Env> Store<E> {
         if is_ordered() {
             return Some(oldest);
         }
-        // Only a log that is over its limit is worth an early checkpoint.
         let needs_checkpoint =
             |segment: &LogSegment| !volume.is_below_position(segment.generation, segment.end);
+        let cost = |segment: &LogSegment| {
+            let checkpoint_bytes =
+                if needs_checkpoint(segment) { segment_bytes / CHECKPOINT_SHARE } else { 0 };
+            log_usage.rewrite_bytes(segment) + checkpoint_bytes
+        };
         sealed
             .into_iter()
             .filter(|segment| log_usage.rewrite_bytes(segment) < segment_bytes / 2)
+            .min_by_key(cost)
+            // Only a log that is over its limit is worth an early checkpoint.
             .filter(|segment| is_over_limit || !needs_checkpoint(segment))
-            .min_by_key(|segment| (needs_checkpoint(segment), log_usage.rewrite_bytes(segment)))
             .or(is_over_limit.then_some(oldest))
     }
 
