@@ -95,9 +95,11 @@ impl<E: Env> Job for ScrubJob<E> {
             Pass::Deep => POLL_INTERVAL_NS.max(self.config.deep_ns / 1000),
         };
         // A pass over a volume that was just formatted would verify nothing, yet count as the last.
-        let mark = self.maintenance.store().scrub_stats().mark;
+        let store = self.maintenance.store();
+        let mark = store.scrub_stats().mark;
         let is_first = self.pass == Pass::Deep && mark.deep_begun_ms == 0 && mark.deep_done_ms == 0;
-        Schedule { initial_delay_ns: if is_first { interval_ns } else { 0 }, interval_ns, retry_ns: RETRY_NS }
+        let is_new = is_first && store.stats().rows == 0;
+        Schedule { initial_delay_ns: if is_new { interval_ns } else { 0 }, interval_ns, retry_ns: RETRY_NS }
     }
 
     fn is_due(&self) -> bool {
