@@ -52,6 +52,7 @@ use crate::{
     admin::{drives::DriveSender, period::next_period},
     serve::{
         DriveFault, Host, HostDrives, Ports, ServeError, StopSignals, banner::Banner, cluster::JoinError,
+        fit_cores_to_memory,
     },
     task,
 };
@@ -91,6 +92,7 @@ pub fn serve(mut config: Config, print: &mut dyn FnMut(&str)) -> Result<(), Driv
     let found = FoundDrives::find_at_start(&drives);
     let count = found.drives.len();
     config.reserve_memory_for_drives(count);
+    fit_cores_to_memory(&mut config);
     let ports = Ports::bind(&config, count)?;
     let Inventory { members, idle } = prepare_drives(&config, &found)?;
     for spec in found.ignored() {

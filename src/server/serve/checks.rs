@@ -9,15 +9,39 @@ use super::{
     memory::{MemoryPlan, shards_per_drive},
 };
 
+/// Lowers an automatic number of cores until the sum of all memory limits fits the memory that is
+/// available to the process. A container often has all CPUs of its host, but little of its memory.
+pub fn fit_cores_to_memory(config: &mut Config) {
+    // The banner reports a budget that is too large by itself.
+    let Some(spare_bytes) = machine::memory_bytes().checked_sub(config.memory_bytes) else { return };
+    let cores = MemoryPlan::of(config).cores_within(spare_bytes);
+    if config.are_cores_automatic && cores < config.cores && has_buffers(config, cores, config.planned_drives)
+    {
+        tracing::warn!(
+            cores,
+            cpus = config.cores,
+            "using fewer cores than CPUs, because more could exhaust the available memory; to override this, set --cores"
+        );
+        config.cores = cores;
+    }
+}
+
+fn shard_count(cores: u16, drives: usize) -> usize {
+    drives * usize::from(shards_per_drive(cores, drives))
+}
+
+/// Whether each of `cores` cores would get enough I/O buffers for its shards.
+fn has_buffers(config: &Config, cores: u16, drives: usize) -> bool {
+    let shares = MemoryPlan::of(config).with_cores(cores).shares();
+    shares.suffices_for(shard_count(cores, drives).div_ceil(cores.into()))
+}
+
 /// Checks that the memory budget and the open file limit suffice for the cores and `drives`.
 ///
 /// # Errors
 /// [`ServeError::Memory`] or [`ServeError::Descriptors`].
 pub fn check_budget(config: &Config, drives: usize) -> Result<(), ServeError> {
-    let shards = |cores| drives * usize::from(shards_per_drive(cores, drives));
-    let fits = |config: &Config, cores| {
-        MemoryPlan::of(config).with_cores(cores).shares().suffices_for(shards(cores).div_ceil(cores.into()))
-    };
+    let fits = |config: &Config, cores| has_buffers(config, cores, drives);
     if !fits(config, config.cores) {
         let cores_max = (1..config.cores).rfind(|cores| fits(config, *cores)).unwrap_or(0);
         let mut larger = config.clone();
@@ -29,7 +53,7 @@ pub fn check_budget(config: &Config, drives: usize) -> Result<(), ServeError> {
         });
         return Err(ServeError::Memory { cores: config.cores, cores_max, needed_mib });
     }
-    let needed = machine::descriptors_needed(config.cores, drives, shards(config.cores));
+    let needed = machine::descriptors_needed(config.cores, drives, shard_count(config.cores, drives));
     match stria_runtime::raise_descriptor_limit() {
         Ok(limit) if limit < needed => Err(ServeError::Descriptors { cores: config.cores, needed, limit }),
         _ => Ok(()),

@@ -10,7 +10,10 @@ use stria_config::Config;
 use stria_engine::cache::BodyCache;
 use stria_env::Env;
 use stria_gateway::context::{CoreState, transit_memory::TransitMemory};
-use stria_meta::memory_limit::{MetadataLimits, store_bytes};
+use stria_meta::{
+    memory_limit::{MetadataLimits, store_bytes},
+    services::JOURNAL_BYTES_MAX,
+};
 use stria_pg::memory_limits::{COPY_BYTES, RECOVERY_BYTES_MIN, coded_write_bytes};
 use stria_qos::{Budgets, Pool};
 use stria_runtime::{CHUNK_BYTES, RecvBufferConfig};
@@ -88,6 +91,12 @@ impl MemoryPlan {
         self.total_bytes(&self.shares()).saturating_sub(self.memory_bytes)
     }
 
+    /// Returns the largest number of cores, up to the planned one, with which the limits exceed the
+    /// budget by at most `spare_bytes`. One core comes closest if none does.
+    pub(super) fn cores_within(&self, spare_bytes: u64) -> u16 {
+        (1..=self.cores).rfind(|cores| self.with_cores(*cores).excess_bytes() <= spare_bytes).unwrap_or(1)
+    }
+
     /// Returns the limits on the metadata of a host that now has `drives` drives.
     pub(super) fn metadata_limits(&self, drives: usize) -> MetadataLimits {
         MetadataLimits::new(self.memory_bytes as usize, self.metadata_bytes() as usize / drives.max(1))
@@ -137,6 +146,7 @@ impl MemoryPlan {
         let scans_and_jobs = self.service_bytes / 4;
         CODE_BYTES
             + scans_and_jobs
+            + (self.drives * JOURNAL_BYTES_MAX) as u64
             + u64::from(self.cores) * (receive + pools + SEGMENT_BYTES)
             + self.shards() as u64 * of_shard
     }
@@ -357,6 +367,15 @@ mod tests {
                 assert!(with_full_cache <= plan.memory_bytes, "{plan:?}");
             }
         }
+    }
+
+    #[test]
+    fn cores_are_given_up_only_if_their_limits_exceed_the_available_memory() {
+        let plan = plan(8 << 30, 64, 6);
+        assert_eq!(plan.cores_within(24 << 30), 64);
+        let cores = plan.cores_within(0);
+        assert!((7..32).contains(&cores), "{cores}");
+        assert_eq!(plan.with_cores(cores).excess_bytes(), 0);
     }
 
     #[test]

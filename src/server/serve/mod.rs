@@ -25,7 +25,7 @@ mod shard_count;
 mod store_layout;
 
 pub use self::{
-    checks::check_budget,
+    checks::{check_budget, fit_cores_to_memory},
     control::signals::StopSignals,
     error::{DriveFault, ServeError},
     host::{Host, HostDrives, Ports},

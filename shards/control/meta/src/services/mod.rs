@@ -32,7 +32,7 @@ pub use self::restore::{Restore, RestoreChange, export_for_backup, exported_buck
 pub use self::rewrap::{
     OldKeyState, OldKeys, ROOT_KEY_NAME, RewrapChange, check_no_bucket_names_key, removal_fence_lift,
 };
-pub use self::shared_journal::{SharedDelta, SharedJournal, shared_delta, shared_digest};
+pub use self::shared_journal::{JOURNAL_BYTES_MAX, SharedDelta, SharedJournal, shared_delta, shared_digest};
 pub use self::sites::{
     Handover, SITES_MAX, SharedBucket, SharedState, Site, SiteChange, SiteMesh, SiteMode, SitePlacement,
     SitePosition, Sites,

@@ -20,7 +20,7 @@ use super::{SharedBucket, SharedState, SitePosition};
 use crate::state::{Buckets, Snapshot};
 
 /// The size of the entries that a journal keeps, in bytes.
-const JOURNAL_BYTES_MAX: usize = 1 << 20;
+pub const JOURNAL_BYTES_MAX: usize = 1 << 20;
 /// The size of an entry without its records, in bytes.
 const ENTRY_BYTES: usize = 512;
 
