@@ -302,7 +302,9 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
 
     async fn verify_in_background(&self) -> Result<(), MetaStoreError> {
         let deadline = Instant::now() + BACKGROUND_SCRUB_MAX;
-        while !self.log.database.poll_scrub(Instant::now() >= deadline)? {
+        let database = &self.log.database;
+        // A running scrub keeps pages from being reused, so commits would consume the reserve.
+        while !database.poll_scrub(Instant::now() >= deadline || !database.has_space())? {
             sleep(SCRUB_POLL_INTERVAL).await;
         }
         Ok(())
