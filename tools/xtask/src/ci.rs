@@ -103,7 +103,7 @@ const STEPS: &[Step] = &[
         suites::pass_selected(&suites::built(), &[], &[], |tests| turn().share(tests.slow))
     }),
     step("tests of the tools", 40, || quick_tests(Suite::is_of_tool)),
-    after_install("tests with prerequisites", 45, || prerequisites::pass(&suites::built(), &[], &[])),
+    after_install("tests with prerequisites", 45, || prerequisites::pass(&suites::built(), &[], &[], turn())),
     step("end-to-end tests of S3, epoll", 20, epoll),
     step("io_uring refused by seccomp", 20, seccomp),
     simulated("simulator, scenarios", 250, || {
@@ -144,12 +144,12 @@ const STEPS: &[Step] = &[
     step("configuration page", 1, config_page),
     Step { after: &[INSTALL], ..computing("book", 10, docs::book) },
     after_install("tutorials", 50, || docs::tutorials(&["--binary".into(), TESTED.path("stria")])),
-    after_install("clients", 200, || {
+    after_install("clients", 100, || {
         let run = |more: &str| {
             let all = format!("--quick --binary {} {more}", TESTED.path("stria"));
             clients::run(&words(&all)) == ExitCode::SUCCESS
         };
-        run("") && run("--tls protection aws-sdk-js")
+        turn().share(clients::quick_names().chain(["--tls protection aws-sdk-js"])).into_iter().all(run)
     }),
     after_install("console", 60, || clients::console::run(&["--binary".into(), TESTED.path("stria")])),
 ];

@@ -170,6 +170,11 @@ pub fn names() -> impl Iterator<Item = &'static str> {
     CLIENTS.iter().map(|client| client.name)
 }
 
+/// The names of the clients that CI tests.
+pub fn quick_names() -> impl Iterator<Item = &'static str> {
+    CLIENTS.iter().filter(|client| client.in_ci).map(|client| client.name)
+}
+
 /// Tests the server with all clients, or with those that are named.
 pub fn run(arguments: &[String]) -> ExitCode {
     match parse(arguments).and_then(|options| run_clients(&options)) {

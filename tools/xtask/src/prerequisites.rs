@@ -11,6 +11,7 @@ use stria_harness::skip;
 
 use crate::{
     clients::programs::debian,
+    rotation::Turn,
     run::{command, output, succeeds, target},
     suites::Suite,
 };
@@ -64,8 +65,8 @@ pub fn search_path() -> String {
 
 /// Runs the ignored tests of `suites` whose prerequisites this machine meets, and reports each
 /// other one as skipped. The other arguments are those of [`crate::suites::pass`].
-/// Returns whether no test failed.
-pub fn pass(suites: &[Suite], under: &[String], environment: &[(&str, &str)]) -> bool {
+/// Returns whether no test of `turn` failed.
+pub fn pass(suites: &[Suite], under: &[String], environment: &[(&str, &str)], turn: Turn) -> bool {
     let path = search_path();
     let mut passed = true;
     for suite in suites {
@@ -75,7 +76,7 @@ pub fn pass(suites: &[Suite], under: &[String], environment: &[(&str, &str)]) ->
             continue;
         };
         let mut runnable = Vec::new();
-        for (test, reason) in &tests.with_prerequisite {
+        for (test, reason) in turn.share(&tests.with_prerequisite) {
             match PROBES.iter().find(|(known, _)| *known == reason) {
                 Some((_, probe))
                     if output(Command::new("sh").args(["-c", probe]).env("PATH", &path)).is_some() =>

@@ -9,6 +9,7 @@ use std::{
 
 use crate::{
     ci, clients, conformance, copies, faults, loom, mutate_sim, prerequisites,
+    rotation::Turn,
     run::{Profile, Programs, cargo, command, has_no_failure, output, succeeds, target, top},
     simulator, suites,
 };
@@ -401,7 +402,7 @@ pub const PARTS: &[Part] = &[
             let (under, auto) = ([suites::without_uring()], [("STRIA_TEST_IO_BACKEND", "auto")]);
             prerequisites::install_servers()
                 & suites::pass(&suites, &under, &auto)
-                & prerequisites::pass(&suites, &under, &auto)
+                & prerequisites::pass(&suites, &under, &auto, Turn::ALL)
         }),
         ..SERVER
     },
