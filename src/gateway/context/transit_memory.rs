@@ -57,6 +57,22 @@ impl TransitMemory {
         shares.iter().map(|share| self.semaphore(share).try_take(bytes)).collect()
     }
 
+    /// Takes a unit of `reserved`, which stands for `bytes` that are already set aside. If none is
+    /// free, takes spare memory of `shares` instead. If there is none either, waits for the unit.
+    pub async fn take_reserved_or_spare(
+        &self,
+        reserved: &Rc<Semaphore>,
+        shares: &[MemoryShare],
+        bytes: u64,
+    ) -> Vec<Permit> {
+        if reserved.free() == 0
+            && let Some(spare) = self.try_reserve(shares, bytes)
+        {
+            return spare;
+        }
+        vec![reserved.take(1).await]
+    }
+
     /// Returns the most memory that transfers can hold, in bytes.
     #[must_use]
     pub fn bytes_max(&self) -> u64 {
@@ -96,7 +112,29 @@ impl TransitMemory {
 
 #[cfg(test)]
 mod tests {
+    use std::{
+        pin::pin,
+        task::{Context, Waker},
+    };
+
     use super::*;
+
+    #[test]
+    fn spare_memory_is_taken_only_while_the_reserved_memory_is_in_use() {
+        let memory = TransitMemory::new(8 * MIB);
+        let reserved = Semaphore::new(1);
+        let shares = [MemoryShare::TierUploads, MemoryShare::AllAccounts];
+        let take = || {
+            let taking = pin!(memory.take_reserved_or_spare(&reserved, &shares, 2 * MIB));
+            taking.poll(&mut Context::from_waker(Waker::noop()))
+        };
+        let first = take();
+        assert_eq!(memory.used_bytes(), 0);
+        let second = take();
+        assert_eq!(memory.used_bytes(), 2 * MIB);
+        assert!(first.is_ready() && second.is_ready());
+        assert!(take().is_pending());
+    }
 
     #[test]
     fn tiers_and_replication_together_stay_within_the_memory() {

@@ -98,12 +98,28 @@ impl From<Failure> for JobError {
 
 /// Estimates the memory that the transfer of a version takes.
 fn transfer_memory_bytes(meta: &ObjectMeta) -> u64 {
+    body_memory_bytes(meta) + parts_memory_bytes(meta.etag.part_count.into(), meta.seal.len())
+}
+
+/// Estimates the memory that each body of a version takes while it is transferred.
+pub(super) fn body_memory_bytes(meta: &ObjectMeta) -> u64 {
     // Small objects count for a fixed part, which also bounds the number of requests.
     let chunks_bytes = meta.size.clamp(TRANSFER_BYTES_MAX / 16, TRANSFER_BYTES_MAX);
     // The frames of a tier are read ahead, and held both as stored and as decoded.
     let may_be_tiered = meta.tier.is_some() || meta.storage_class != StorageClass::Standard;
     let ahead_bytes = if may_be_tiered { meta.size.min(READ_AHEAD_FRAMES as u64 * FRAME_BYTES) } else { 0 };
-    chunks_bytes.max(2 * ahead_bytes) + parts_memory_bytes(meta.etag.part_count.into(), meta.seal.len())
+    chunks_bytes.max(2 * ahead_bytes)
+}
+
+/// Returns the shares to which a transfer of the account `owner` to `destination` is charged.
+pub(super) fn transfer_shares(owner: &str, destination: &Destination) -> Vec<MemoryShare> {
+    let endpoint = if let Destination::RemoteBucket(id, _) = destination { *id } else { destination.id() };
+    let mut shares = vec![MemoryShare::Endpoint(endpoint)];
+    match destination {
+        Destination::Site(_) => shares.push(MemoryShare::AllSites),
+        _ => shares.extend([MemoryShare::Account(owner.to_owned()), MemoryShare::AllAccounts]),
+    }
+    shares
 }
 
 /// The [`Courier`] of the server.
@@ -124,14 +140,8 @@ impl ServiceCourier {
         destination: &Destination,
         meta: &ObjectMeta,
     ) -> Vec<Permit> {
-        let endpoint =
-            if let Destination::RemoteBucket(id, _) = destination { *id } else { destination.id() };
-        let mut wanted = vec![MemoryShare::Endpoint(endpoint)];
-        match destination {
-            Destination::Site(_) => wanted.push(MemoryShare::AllSites),
-            _ => wanted.extend([MemoryShare::Account(owner.to_owned()), MemoryShare::AllAccounts]),
-        }
-        self.state.transit_memory.reserve(&wanted, transfer_memory_bytes(meta)).await
+        let bytes = transfer_memory_bytes(meta);
+        self.state.transit_memory.reserve(&transfer_shares(owner, destination), bytes).await
     }
 }
 

@@ -15,6 +15,7 @@ mod kms;
 mod logins;
 mod minio_rules;
 mod notifications;
+mod pipelining;
 mod remotes;
 pub mod replica_access;
 mod replication;

@@ -4,7 +4,7 @@
 //! therefore leaves a duplicate, and a late one can hide a newer version. Whenever that may have
 //! happened, a later check compares the endpoint's current version with ours and sends ours again.
 
-use std::sync::Arc;
+use std::{cell::Cell, collections::BTreeMap, sync::Arc};
 
 use stria_bucket::TagSet;
 use stria_engine::{
@@ -12,6 +12,7 @@ use stria_engine::{
     object::{ObjectMeta, StorageClass},
     outbox::{JobResult, SentVersion},
 };
+use stria_env::sync::{Semaphore, join_all};
 use stria_gateway::{
     conn::failure::Failure,
     context::{
@@ -34,8 +35,11 @@ use stria_sse::{Kek, KeyEnvelope, Method};
 use super::{BodySender, RESPONSE_BYTES_MAX, Transfer, sent, upload};
 use crate::services::{
     bodies::{OpenVersion, completion_document},
-    courier::JobError,
+    courier::{JobError, body_memory_bytes, transfer_shares},
 };
+
+/// The most parts of one version that are in flight.
+const CONCURRENT_PARTS_MAX: usize = 8;
 
 type Headers = Vec<(String, Vec<u8>)>;
 
@@ -283,23 +287,52 @@ impl S3Destination<'_> {
         Ok(version_id(&completed?))
     }
 
+    /// Uploads the parts and completes the upload. The transfer's reservation covers one part at a
+    /// time. Each further one takes spare memory, and returns it before the next begins.
     async fn put_parts(
         &self,
         source: &CopySource<'_>,
         upload_id: &str,
     ) -> Result<BufferedResponse, JobError> {
-        let mut etags = Vec::new();
-        for (index, (number, _)) in source.version.parts.iter().enumerate() {
-            let request =
-                self.request("PUT", &[("partNumber", &number.to_string()), ("uploadId", upload_id)]);
-            let response = self.put_body(source, index, request).await?;
-            let etag = response.part_etag().ok_or_else(|| {
-                JobError::Permanent("the destination has returned no valid ETag for a part".into())
-            })?;
-            etags.push((number, etag.to_owned()));
+        let transfer = self.transfer;
+        let memory = &transfer.courier.state.transit_memory;
+        let shares = transfer_shares(&transfer.source.owner, &transfer.delivery.job.destination);
+        let bytes = body_memory_bytes(&source.version.meta);
+        let reserved = Semaphore::new(1);
+        let parts = &source.version.parts;
+        let next = Cell::new(0);
+        let workers = (0..CONCURRENT_PARTS_MAX).map(|_| async {
+            let mut etags = Vec::new();
+            loop {
+                let _memory = memory.take_reserved_or_spare(&reserved, &shares, bytes).await;
+                let index = next.replace(next.get() + 1);
+                let Some((number, _)) = parts.get(index) else { return Ok::<_, JobError>(etags) };
+                let etag = self.put_part(source, index, upload_id).await;
+                // After a failure no part begins. Those in flight end before the upload is aborted.
+                etags.push((*number, etag.inspect_err(|_| next.set(parts.len()))?));
+            }
+        });
+        let mut etags = BTreeMap::<u16, String>::new();
+        for uploaded in join_all(workers).await {
+            etags.extend(uploaded?);
         }
-        let document = completion_document(etags.into_iter().map(|(number, etag)| (*number, etag)));
+        let document = completion_document(etags.into_iter());
         self.send_document(self.request("POST", &[("uploadId", upload_id)]), document).await
+    }
+
+    /// Uploads the part at `index`, and returns its ETag.
+    async fn put_part(
+        &self,
+        source: &CopySource<'_>,
+        index: usize,
+        upload_id: &str,
+    ) -> Result<String, JobError> {
+        let (number, _) = &source.version.parts[index];
+        let request = self.request("PUT", &[("partNumber", &number.to_string()), ("uploadId", upload_id)]);
+        let response = self.put_body(source, index, request).await?;
+        response.part_etag().map(str::to_owned).ok_or_else(|| {
+            JobError::Permanent("the destination has returned no valid ETag for a part".into())
+        })
     }
 
     async fn put_body(

@@ -1,0 +1,71 @@
+//! Background transfers send further requests while an earlier one has no response.
+
+use std::{
+    io::{self, BufRead, BufReader, Write},
+    net::{Shutdown, TcpListener, TcpStream},
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
+    thread,
+};
+
+use stria_harness::{
+    server::Topology,
+    store::{ROOT, Store},
+    *,
+};
+
+use super::replication::{MARKERS, rule};
+
+fn start() -> (Store, Store) {
+    let store = Store::start_in(Topology::Drive, &["--bucket-pgs", "1", "--memory", "4G"]);
+    (store, Store::start_in(Topology::Drive, &[]))
+}
+
+/// Relays the S3 API of the port `to`, and returns the relay's port. Each request is held until
+/// `may_pass` accepts its head.
+fn relay(to: u16, may_pass: fn(&str) -> bool) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let port = listener.local_addr().expect("an address").port();
+    thread::spawn(move || {
+        for client in listener.incoming().map_while(Result::ok) {
+            thread::spawn(move || forward(client, to, may_pass));
+        }
+    });
+    port
+}
+
+fn forward(mut client: TcpStream, to: u16, may_pass: fn(&str) -> bool) -> io::Result<()> {
+    let mut reader = BufReader::new(client.try_clone()?);
+    let lines = (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
+    let head = String::from_iter(lines.map(|line| line + "\r\n"));
+    if head.contains(" /-/") {
+        return client.write_all(b"HTTP/1.1 404 x\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+    }
+    wait_for("a later request", || may_pass(&head).then_some(()));
+    let mut server = TcpStream::connect(("127.0.0.1", to))?;
+    write!(server, "{head}connection: close\r\n\r\n")?;
+    let mut upstream = server.try_clone()?;
+    thread::spawn(move || io::copy(&mut reader, &mut upstream));
+    io::copy(&mut server, &mut client)?;
+    client.shutdown(Shutdown::Both)
+}
+
+#[test]
+fn parts_of_a_replica_are_sent_concurrently() {
+    static HAS_SECOND: AtomicBool = AtomicBool::new(false);
+    let (store, far) = start();
+    let port = relay(far.ports.s3, |head| {
+        let is_first = head.contains("partNumber=1&");
+        HAS_SECOND.fetch_or(head.contains("partNumber=") && !is_first, SeqCst) || !is_first
+    });
+    far.create_versioned("copy");
+    store.create_versioned("docs");
+    store.run(&format!(
+        "remote add far s3+http://127.0.0.1:{port} --remote-access-key {} --remote-secret-key {}",
+        ROOT.0, ROOT.1
+    ));
+    store.ok(rule("docs", "far::copy", "", MARKERS));
+    let content = store.upload_in_parts(post("/docs/k?uploads", ""));
+    store.drain();
+    far.ok(get("/copy/k")).expect_body(&content);
+    assert!(HAS_SECOND.load(SeqCst));
+}
