@@ -231,8 +231,8 @@ pub struct CoreState {
     pub access_logs: access_log::AccessLogs,
     /// The clients of remotes and sites that this core has used.
     pub endpoints: remotes::Endpoints,
-    /// Lets one of the core's shards at a time write segments to tiers. That takes 20 MiB,
-    /// besides the parts that are charged to `transit_memory`.
+    /// Stands for the 20 MiB with which one of the core's shards writes segments to tiers. Further
+    /// writers and parts are charged to `transit_memory`.
     pub tier_writer: Rc<Semaphore>,
     /// The memory for the bodies that replication and tiers have in transit.
     pub transit_memory: transit_memory::TransitMemory,

@@ -17,7 +17,7 @@ pub const TRANSFER_BYTES_MAX: u64 = MIB;
 pub enum MemoryShare {
     /// The transfers to the destination with this id.
     Endpoint(u64),
-    /// The parts of segments that are uploaded in the background, to any tier.
+    /// The segments and parts that are written to any tier, beyond the core's first.
     TierUploads,
     /// The transfers of one account.
     Account(String),

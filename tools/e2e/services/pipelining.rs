@@ -3,13 +3,14 @@
 use std::{
     io::{self, BufRead, BufReader, Write},
     net::{Shutdown, TcpListener, TcpStream},
-    sync::atomic::{AtomicBool, Ordering::SeqCst},
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
     thread,
 };
 
 use stria_harness::{
     server::Topology,
     store::{ROOT, Store},
+    tier::{Port, in_class},
     *,
 };
 
@@ -68,4 +69,33 @@ fn parts_of_a_replica_are_sent_concurrently() {
     store.drain();
     far.ok(get("/copy/k")).expect_body(&content);
     assert!(HAS_SECOND.load(SeqCst));
+}
+
+#[test]
+fn the_next_segment_is_uploaded_while_one_is_checked() {
+    static UPLOADS: AtomicUsize = AtomicUsize::new(0);
+    let (store, far) = start();
+    // The first check waits for its own data and index, and for the data of the second segment.
+    let tier = relay(far.ports.s3, |head| {
+        let is_of_segment = head.contains(".seg HTTP/") || head.contains(".json HTTP/");
+        let uploads = UPLOADS.fetch_add(usize::from(is_of_segment && head.starts_with("PUT")), SeqCst);
+        uploads >= 3 || !is_of_segment || !head.starts_with("HEAD")
+    });
+    let port = Port(store.ports.s3);
+    let classes = ["STANDARD_IA", "GLACIER_IR"];
+    far.ok(put("/cold", ""));
+    store.ok(put("/hot", ""));
+    port.set_tier(Port(tier), &classes);
+    // One pass must find both objects.
+    store.ok(post("/-/v1/remotes/far/pause", ""));
+    port.run_pass("hot");
+    for class in classes {
+        store.ok(in_class(class, put(&format!("/hot/{class}"), body(50_000, 1))));
+    }
+    store.ok(post("/-/v1/remotes/far/resume", ""));
+    port.run_pass("hot");
+    assert_eq!(port.tiered("objects"), 2);
+    for class in classes {
+        port.expect_content(&format!("/hot/{class}"), &body(50_000, 1));
+    }
 }

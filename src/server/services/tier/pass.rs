@@ -36,12 +36,13 @@ use stria_services::{
     garbage::{GarbageCollector, MarkedSegment, Tiers, VERIFIED_SEGMENTS_MAX},
     scrub::ScrubRotation,
 };
+use tokio::sync::mpsc;
 
 use super::{
     BucketsById, COPIES_KEPT_PERCENT, TierError,
     garbage::BucketTiers,
     grace_ms, is_below,
-    segment_writer::{SegmentWriter, SourceBody},
+    segment_writer::{SegmentWriter, SourceBody, UPLOAD_SHARES, WRITER_BYTES},
     writable_tier,
 };
 use crate::services::bodies::OpenVersion;
@@ -58,6 +59,12 @@ pub(super) struct FailedTiers {
     pub(super) all: BTreeSet<StorageClass>,
     /// These have failed such a probe, and get no request at all.
     unreadable: BTreeSet<StorageClass>,
+}
+
+/// A segment whose data is uploaded, and the memory of its index.
+struct FlushedSegment<'a> {
+    writer: SegmentWriter<'a>,
+    memory: Vec<Permit>,
 }
 
 pub(super) struct TierPass<'a> {
@@ -84,8 +91,10 @@ pub(super) struct TierPass<'a> {
     logged_losses: usize,
     /// The segment that is being written to each tier.
     writers: BTreeMap<StorageClass, SegmentWriter<'a>>,
-    /// Held from the first body that the pass reads until it ends.
-    writer_permit: Option<Permit>,
+    /// Held from the first body that the pass reads until its last segment is flushed.
+    writer_permit: Option<Vec<Permit>>,
+    /// The queue of the segments that are finished while the next ones are packed.
+    flushed: Option<mpsc::Sender<FlushedSegment<'a>>>,
     outcome: PassOutcome,
     /// Whether the pass has removed the local copy of a tiered body.
     pub(super) has_evicted: bool,
@@ -118,6 +127,7 @@ impl<'a> TierPass<'a> {
             logged_losses: 0,
             writers,
             writer_permit,
+            flushed: None,
             outcome,
             has_evicted,
         }
@@ -129,12 +139,7 @@ impl<'a> TierPass<'a> {
             self.collect_garbage(true).await;
         }
         if let Some(bucket) = self.bucket.clone() {
-            let moved = self.move_bodies(&bucket).await;
-            self.record(moved);
-            for class in Vec::from_iter(self.writers.keys().copied()) {
-                let finished = self.finish_segment(class).await;
-                self.record(finished);
-            }
+            self.write_segments(&bucket).await;
         }
         if self.outcome.moved_bodies > 0 {
             // This brings the usage of the old and the new segments up to date.
@@ -283,6 +288,42 @@ impl<'a> TierPass<'a> {
         }
     }
 
+    /// Packs segments, and finishes the earlier ones meanwhile. All have ended when this returns,
+    /// so the collector never sees one whose pointers are still to come.
+    async fn write_segments(&mut self, bucket: &Bucket) {
+        let (sender, mut flushed) = mpsc::channel::<FlushedSegment<'a>>(1);
+        self.flushed = Some(sender);
+        let failed_tiers = self.failed_tiers;
+        let packing = async {
+            let moved = self.move_bodies(bucket).await;
+            self.record(moved);
+            for class in Vec::from_iter(self.writers.keys().copied()) {
+                let finished = self.finish_segment(class).await;
+                self.record(finished);
+            }
+            self.writer_permit = None;
+            self.flushed = None;
+        };
+        let mut committed = PassOutcome::default();
+        let mut errors: Vec<TierError> = Vec::new();
+        let finishing = async {
+            while let Some(FlushedSegment { writer, memory }) = flushed.recv().await {
+                let finished = writer.finish(&mut committed).await;
+                drop(memory);
+                if let Err(TierError::Remote(class, _)) = &finished {
+                    failed_tiers.borrow_mut().all.insert(*class);
+                }
+                errors.extend(finished.err());
+            }
+        };
+        tokio::join!(Box::pin(packing), Box::pin(finishing));
+        self.outcome.moved_bodies += committed.moved_bodies;
+        self.outcome.moved_bytes += committed.moved_bytes;
+        for error in errors {
+            self.record(Err(error));
+        }
+    }
+
     async fn move_bodies(&mut self, bucket: &Bucket) -> Result<(), TierError> {
         let (state, pg, mut rows) = (self.state, self.pg, keys::objects_and_versions(self.bucket_id));
         let archive = ledger_archive(state, bucket);
@@ -347,7 +388,12 @@ impl<'a> TierPass<'a> {
                 continue;
             };
             if self.writer_permit.is_none() {
-                self.writer_permit = Some(state.tier_writer.take(1).await);
+                let taking = state.transit_memory.take_reserved_or_spare(
+                    &state.tier_writer,
+                    &UPLOAD_SHARES,
+                    WRITER_BYTES,
+                );
+                self.writer_permit = Some(taking.await);
             }
             let open = match &opened {
                 Some(open) => open,
@@ -477,9 +523,17 @@ impl<'a> TierPass<'a> {
         (is_open && !has_failed(target) && !source_tier(body).is_some_and(has_failed)).then_some(target)
     }
 
+    /// Flushes the segment of `class`, and queues it. Without spare memory, finishes it at once.
     async fn finish_segment(&mut self, class: StorageClass) -> Result<(), TierError> {
-        let Some(writer) = self.writers.remove(&class) else { return Ok(()) };
-        writer.finish(&mut self.outcome).await
+        let Some(mut writer) = self.writers.remove(&class) else { return Ok(()) };
+        writer.flush().await.map_err(|error| TierError::Remote(class, error))?;
+        let memory = self.state.transit_memory.try_reserve(&UPLOAD_SHARES, writer.index_memory_bytes());
+        let Some((queue, memory)) = self.flushed.clone().zip(memory) else {
+            return writer.finish(&mut self.outcome).await;
+        };
+        let queued = queue.send(FlushedSegment { writer, memory }).await;
+        assert!(queued.is_ok(), "the queue is read until it is closed");
+        Ok(())
     }
 
     fn locate(&self, body: &BodyRow) -> RowLocator {

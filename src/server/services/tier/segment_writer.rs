@@ -46,6 +46,10 @@ const SEGMENT_BODIES_MAX: usize = 4096;
 const PART_BYTES: usize = 8 * MIB as usize;
 /// The most parts that are uploaded while the next one is packed.
 const BACKGROUND_PARTS_MAX: usize = 7;
+/// The memory that a writer takes besides those parts.
+pub(super) const WRITER_BYTES: u64 = 20 * MIB;
+/// The shares that are charged for everything beyond a core's first writer.
+pub(super) const UPLOAD_SHARES: [MemoryShare; 2] = [MemoryShare::TierUploads, MemoryShare::AllAccounts];
 
 /// A body that is to be moved, and the object that it belongs to.
 pub(super) struct SourceBody {
@@ -199,8 +203,7 @@ impl<'a> SegmentWriter<'a> {
         });
         self.uploading.push_back(response);
         if self.part_memory.len() < self.uploading.len().min(BACKGROUND_PARTS_MAX) {
-            let shares = [MemoryShare::TierUploads, MemoryShare::AllAccounts];
-            self.part_memory.extend(self.state.transit_memory.try_reserve(&shares, PART_BYTES as u64));
+            self.part_memory.extend(self.state.transit_memory.try_reserve(&UPLOAD_SHARES, PART_BYTES as u64));
         }
         self.await_parts(self.part_memory.len()).await
     }
@@ -216,27 +219,49 @@ impl<'a> SegmentWriter<'a> {
         Ok(())
     }
 
-    async fn finish_upload(&mut self) -> Result<(), RemoteError> {
+    /// Uploads the rest of the data, and frees its memory. Only [`Self::finish`] may follow.
+    pub(super) async fn flush(&mut self) -> Result<(), RemoteError> {
         let unsent = std::mem::take(&mut self.unsent);
-        if let Some(id) = self.upload_id.clone() {
+        if self.upload_id.is_some() {
             self.upload_part(unsent).await?;
             self.await_parts(0).await?;
-            self.send("POST", "seg", &[("uploadId", &id)], completion_document((1..).zip(&self.etags)))
-                .await?;
-        } else {
+        } else if !unsent.is_empty() {
             self.send("PUT", "seg", &[], unsent).await?;
         }
-        // A completion may be cut off after its status, and the local bodies are about to go.
-        let stored = self.send("HEAD", "seg", &[], Vec::new()).await?;
-        if stored.header("content-length") != Some(&self.stored_bytes.to_string()) {
-            return Err(local_error("it does not have the whole segment that it has accepted"));
-        }
-        let index = json!({ "format": 1, "bucket": self.bucket_name, "bodies": self.index });
-        self.send("PUT", "json", &[], index.to_string().into()).await.map(drop)
+        self.part_memory.clear();
+        Ok(())
     }
 
-    /// Ends the upload, commits the pointers, and counts them in `outcome`.
-    pub(super) async fn finish(mut self, outcome: &mut PassOutcome) -> Result<(), TierError> {
+    /// Estimates the memory that a flushed segment takes until it is finished. A key is held in its
+    /// row's locator and in the copies of the index, one of which may have it escaped.
+    pub(super) fn index_memory_bytes(&self) -> u64 {
+        let bytes = |body: &ArchivedBody| 2048 + 9 * body.row.row.len() + 128 * body.pointer.frames.len();
+        self.bodies.iter().map(bytes).sum::<usize>() as u64
+    }
+
+    async fn finish_upload(&self) -> Result<(), RemoteError> {
+        if let Some(id) = &self.upload_id {
+            self.send(
+                "POST",
+                "seg",
+                &[("uploadId", id.as_str())],
+                completion_document((1..).zip(&self.etags)),
+            )
+            .await?;
+        }
+        let index = json!({ "format": 1, "bucket": self.bucket_name, "bodies": self.index }).to_string();
+        let checking = self.send("HEAD", "seg", &[], Vec::new());
+        let indexing = self.send("PUT", "json", &[], index.into());
+        let (stored, indexed) = tokio::join!(checking, indexing);
+        // A completion may be cut off after its status, and the local bodies are about to go.
+        if stored?.header("content-length") != Some(&self.stored_bytes.to_string()) {
+            return Err(local_error("it does not have the whole segment that it has accepted"));
+        }
+        indexed.map(drop)
+    }
+
+    /// Ends the upload of a flushed segment, commits the pointers, and counts them in `outcome`.
+    pub(super) async fn finish(self, outcome: &mut PassOutcome) -> Result<(), TierError> {
         if self.stored_bytes == 0 {
             return Ok(self.segment.abandon().await?);
         }
