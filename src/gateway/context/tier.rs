@@ -1,6 +1,6 @@
 //! Access to the objects of cold tiers, and verified reads of the bodies in them.
 
-use std::{collections::VecDeque, ops::Range, rc::Rc, sync::Arc, time::Duration};
+use std::{any::Any, collections::VecDeque, ops::Range, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use stria_base::{BucketId, DataId, hash::hash64};
@@ -8,24 +8,26 @@ use stria_client::retry;
 use stria_engine::{
     EngineError,
     object::StorageClass,
-    tier::{SegmentKey, TierPointer},
+    tier::{FRAME_BYTES, SegmentKey, TierPointer},
 };
 use stria_env::{
     Env,
     sync::{Receiver, oneshot},
 };
 use stria_meta::services::Tier;
-use stria_qos::MemoryReservation;
 use stria_remote::{HttpRequest, RemoteError, RemoteErrorKind};
 use stria_services::{frames::decode_frames, scrub::FrameBatch};
 
 use super::{
     CoreState,
     remotes::{BufferedResponse, Endpoint, Remotes, local_error},
+    transit_memory::MemoryShare,
 };
 
 /// The number of frames that one request fetches if memory permits.
 pub const READ_AHEAD_FRAMES: usize = 4;
+/// The most requests that background work has in flight for one body.
+const PREFETCHES_MAX: usize = 8;
 /// The largest response without a body's bytes that is read.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// A read fails after this time without progress, so that the client gets its 503 in time.
@@ -175,8 +177,8 @@ pub async fn offload<T: Send + 'static>(
 struct FramePrefetch {
     frames: Range<usize>,
     contents: Receiver<Result<Vec<Bytes>, EngineError>>,
-    /// Shared with the task, which continues if the client disconnects.
-    memory: Rc<MemoryReservation>,
+    /// The reservation. It is shared with the task, which continues if the client disconnects.
+    memory: Rc<dyn Any>,
 }
 
 /// Reads the frames of one tiered body in ascending order. Each is verified before it is returned.
@@ -187,7 +189,7 @@ pub struct TierReader {
     /// The frames that were fetched ahead, with their indexes.
     fetched: VecDeque<(usize, Bytes)>,
     /// The memory of `fetched`, if those frames were prefetched.
-    fetched_memory: Option<Rc<MemoryReservation>>,
+    fetched_memory: Option<Rc<dyn Any>>,
     /// The requests for the frames after `fetched`, in order and without gaps.
     prefetches: VecDeque<FramePrefetch>,
     uses_cache: bool,
@@ -244,8 +246,8 @@ impl TierReader {
     }
 
     /// Starts a request for `frames`, which must follow those that are read or requested.
-    pub(crate) fn prefetch(&mut self, frames: Range<usize>, memory: MemoryReservation) {
-        let memory = Rc::new(memory);
+    pub(crate) fn prefetch(&mut self, frames: Range<usize>, memory: impl Any) {
+        let memory: Rc<dyn Any> = Rc::new(memory);
         let (sender, contents) = oneshot();
         self.prefetches.push_back(FramePrefetch { frames: frames.clone(), contents, memory: memory.clone() });
         let reader = Self::of_shared_pointer(&self.state, self.bucket, self.pointer.clone());
@@ -253,6 +255,27 @@ impl TierReader {
             sender.send(reader.fetch(frames).await);
             drop(memory);
         });
+    }
+
+    /// Requests the frames from `index` on, as far as `shares` have spare memory. The caller must
+    /// have reserved the memory for one request, and must read that frame next.
+    pub fn read_ahead(&mut self, index: usize, shares: &[MemoryShare]) {
+        self.skip_to(index);
+        while self.prefetches.len() < PREFETCHES_MAX {
+            let is_idle = self.requested_end() <= index;
+            let start = if is_idle { index + READ_AHEAD_FRAMES } else { self.requested_end() };
+            let frames = start..self.pointer.frames.len().min(start + READ_AHEAD_FRAMES);
+            if frames.is_empty() {
+                return;
+            }
+            // A frame exists twice while it is decoded.
+            let bytes = 2 * FRAME_BYTES * frames.len() as u64;
+            let Some(memory) = self.state.transit_memory.try_reserve(shares, bytes) else { return };
+            if is_idle {
+                self.prefetch(index..start, ());
+            }
+            self.prefetch(frames, memory);
+        }
     }
 
     /// Returns the content of the first of `frames`. If that takes a request, it fetches the others

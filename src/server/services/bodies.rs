@@ -22,6 +22,7 @@ use stria_gateway::{
         CoreState,
         kms::Kms,
         tier::{READ_AHEAD_FRAMES, TierReader},
+        transit_memory::MemoryShare,
     },
     handlers::quota_reservation::QuotaReservation,
 };
@@ -145,7 +146,7 @@ impl OpenVersion {
             }
             None => None,
         };
-        Ok(BodyReader { source, decryptor, at: 0, length, unread: Bytes::new() })
+        Ok(BodyReader { source, decryptor, at: 0, length, unread: Bytes::new(), read_ahead_shares: None })
     }
 }
 
@@ -171,6 +172,8 @@ pub(super) struct BodyReader {
     pub(super) length: u64,
     /// The rest of the last chunk, which [`Self::read_exact`] has yet to return.
     unread: Bytes,
+    /// The shares in whose spare memory a tiered body is read ahead, if any.
+    pub(super) read_ahead_shares: Option<Vec<MemoryShare>>,
 }
 
 impl BodyReader {
@@ -202,6 +205,9 @@ impl BodyReader {
             StoredBody::Bytes(bytes) => bytes.clone(),
             StoredBody::Tiered(reader) => {
                 let frame = (self.at / FRAME_BYTES) as usize;
+                if let Some(shares) = &self.read_ahead_shares {
+                    reader.read_ahead(frame, shares);
+                }
                 reader.read(frame..frame + READ_AHEAD_FRAMES).await?
             }
             StoredBody::Large(source) => {

@@ -10,7 +10,7 @@ use std::{
 use stria_harness::{
     server::Topology,
     store::{ROOT, Store},
-    tier::{Port, in_class},
+    tier::{Port, in_class, restore},
     *,
 };
 
@@ -98,4 +98,29 @@ fn the_next_segment_is_uploaded_while_one_is_checked() {
     for class in classes {
         port.expect_content(&format!("/hot/{class}"), &body(50_000, 1));
     }
+}
+
+#[test]
+fn a_restore_reads_ahead() {
+    static HOLDS_FIRST: AtomicBool = AtomicBool::new(false);
+    let (store, far) = start();
+    let tier = relay(far.ports.s3, |head| {
+        let is_first = head.contains("bytes=0-");
+        if head.contains("bytes=") && !is_first {
+            HOLDS_FIRST.store(false, SeqCst);
+        }
+        !is_first || !HOLDS_FIRST.load(SeqCst)
+    });
+    let port = Port(store.ports.s3);
+    let content = body(5 << 20, 1);
+    far.ok(put("/cold", ""));
+    store.ok(put("/hot", ""));
+    port.set_tier(Port(tier), &["GLACIER"]);
+    store.ok(in_class("GLACIER", put("/hot/k", content.clone())));
+    port.run_pass("hot");
+    assert_eq!(port.tiered("objects"), 1);
+    HOLDS_FIRST.store(true, SeqCst);
+    store.send(restore("/hot/k", 1)).expect(202);
+    wait_for("the restore", || port.is_restored("/hot/k").then_some(()));
+    port.expect_content("/hot/k", &content);
 }

@@ -9,14 +9,14 @@ use stria_engine::{
     rewrite::RowLocator,
     tier::{BodyMove, MoveBody, Restore},
 };
-use stria_gateway::conn::failure::Failure;
+use stria_gateway::{conn::failure::Failure, context::transit_memory::MemoryShare};
 use stria_s3::ErrorCode;
 use stria_services::outbox::Delivery;
 
 use super::{COPIES_PERCENT_MAX, is_below};
 use crate::services::{
     bodies::{OpenVersion, locate, write_body},
-    courier::{JobError, ServiceCourier},
+    courier::{JobError, ServiceCourier, transfer_shares},
 };
 
 /// Makes one attempt. Each part that an attempt has fetched is kept for the next.
@@ -57,8 +57,9 @@ async fn restore(
     };
     // Restores share the operator's tiers, so they count as the transfers of one account.
     let _memory = courier.reserve_transfer("", &delivery.job.destination, &version.meta).await;
+    let shares = transfer_shares("", &delivery.job.destination);
     let is_requested = version.meta.storage_class.is_archive();
-    let (until_ms, result) = match fetch_bodies(courier, &version).await {
+    let (until_ms, result) = match fetch_bodies(courier, &version, &shares).await {
         Err(Failure::Error(error)) if !is_requested && error.code == ErrorCode::InsufficientStorage => {
             (None, JobResult::Done)
         }
@@ -77,7 +78,11 @@ async fn restore(
     Ok(result)
 }
 
-async fn fetch_bodies(courier: &ServiceCourier, version: &OpenVersion) -> Result<(), Failure> {
+async fn fetch_bodies(
+    courier: &ServiceCourier,
+    version: &OpenVersion,
+    shares: &[MemoryShare],
+) -> Result<(), Failure> {
     let (state, locator) = (&courier.state, &version.locator);
     if !version.meta.storage_class.is_archive() && !is_below(state, COPIES_PERCENT_MAX, version.meta.size) {
         return Err(ErrorCode::InsufficientStorage.into());
@@ -85,6 +90,7 @@ async fn fetch_bodies(courier: &ServiceCourier, version: &OpenVersion) -> Result
     for (index, meta) in version.bodies().into_iter().enumerate() {
         let mut reader = version.read(index, None).await?;
         let Some(expected) = reader.tiered_identity() else { continue };
+        reader.read_ahead_shares = Some(shares.to_vec());
         let (body, _quota) = write_body(state, (locator, true), &mut meta.clone(), None, &mut reader).await?;
         let row = match version.meta.parts.as_ref().zip(version.parts.get(index)) {
             Some((table, (number, _))) => RowLocator::of_part(locator, table.id, *number),
