@@ -126,11 +126,11 @@ pub(super) async fn run(request: &Request<'_>) -> Result<Rewrapped, Failure> {
     if failed.is_empty() {
         return Ok(Rewrapped { rows, secrets });
     }
+    let names = BTreeMap::from_iter(snapshot.buckets.values().map(|it| (it.bucket_id(), &*it.name)));
     let mut message = String::new();
     for (id, (bucket_id, cause)) in failed {
-        let name = snapshot.buckets.iter().find(|(_, it)| it.bucket_id() == bucket_id).map(|(name, _)| name);
-        let (name, cause) =
-            (name.map_or("", |name| name), cause.message.as_deref().unwrap_or(cause.code.name()));
+        let name = names.get(&bucket_id).copied().unwrap_or_default();
+        let cause = cause.message.as_deref().unwrap_or(cause.code.name());
         message += &format!("Cannot rewrap key version {} in the bucket {name}: {cause} ", KeyId(id));
     }
     Err(S3Error::new(ErrorCode::OperationAborted, message + "All other versions are rewrapped.").into())
