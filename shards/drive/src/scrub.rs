@@ -62,7 +62,12 @@ pub(crate) fn start<E: Env>(maintenance: &Rc<Maintenance<E>>, config: ScrubConfi
         );
     }
     for pass in [Pass::Deep, Pass::Shallow] {
-        maintenance.scheduler().add(ScrubJob { maintenance: maintenance.clone(), config, pass });
+        maintenance.scheduler().add(ScrubJob {
+            maintenance: maintenance.clone(),
+            config,
+            pass,
+            interrupted: None,
+        });
     }
     maintenance.scheduler().add(ReadBackJob { maintenance: maintenance.clone(), has_loaded_findings: false });
 }
@@ -72,6 +77,14 @@ struct ScrubJob<E: Env> {
     maintenance: Rc<Maintenance<E>>,
     config: ScrubConfig,
     pass: Pass,
+    /// The position of the last shallow pass, if that has failed.
+    interrupted: Option<ShallowProgress>,
+}
+
+/// The position of a shallow pass in the runs.
+struct ShallowProgress {
+    begun_ns: u64,
+    next_pg: PgId,
 }
 
 impl<E: Env> Job for ScrubJob<E> {
@@ -117,8 +130,16 @@ impl<E: Env> Job for ScrubJob<E> {
         let result = match self.pass {
             Pass::Deep => store.scrub_deep().await.map(|()| store.expedite_scrub(false)).map_err(Into::into),
             Pass::Shallow => {
-                self.maintenance.is_shallow_scrub_requested.set(false);
-                shallow_pass(&self.maintenance).await
+                let is_requested = self.maintenance.is_shallow_scrub_requested.take();
+                let now_ns = store.env().mono_ns();
+                // All runs are verified on request, and once per period even if no pass ends.
+                let mut progress = match self.interrupted.take() {
+                    Some(last) if !is_requested && now_ns - last.begun_ns < self.config.shallow_ns => last,
+                    _ => ShallowProgress { begun_ns: now_ns, next_pg: PgId(0) },
+                };
+                let result = shallow_pass(&self.maintenance, &mut progress.next_pg).await;
+                self.interrupted = result.is_err().then_some(progress);
+                result
             }
         };
         report(store);
@@ -126,9 +147,9 @@ impl<E: Env> Job for ScrubJob<E> {
     }
 }
 
-async fn shallow_pass<E: Env>(maintenance: &Maintenance<E>) -> Result<(), EngineError> {
+async fn shallow_pass<E: Env>(maintenance: &Maintenance<E>, next_pg: &mut PgId) -> Result<(), EngineError> {
     let (store, router) = (maintenance.store(), &maintenance.router);
-    store.scrub_shallow().await?;
+    store.scrub_shallow(next_pg).await?;
     let collect = async {
         let mut spaces = Vec::new();
         for shard in store.space_check_shards() {

@@ -155,12 +155,11 @@ impl<E: Env> Store<E> {
         Ok(Some(ScrubStep::Runs(PgId(pg.0 + 1))))
     }
 
-    /// Verifies all runs that manifests of this shard reference.
-    pub(crate) async fn scrub_all_runs(&self) -> Result<(), StoreError> {
-        let mut from = PgId(0);
-        while let Some((pg, runs)) = self.held_runs(from) {
+    /// Verifies all runs that manifests of this shard reference, from `next_pg` on.
+    pub(crate) async fn scrub_all_runs(&self, next_pg: &mut PgId) -> Result<(), StoreError> {
+        while let Some((pg, runs)) = self.held_runs(*next_pg) {
             self.scrub_runs(pg, &runs, false).await?;
-            from = PgId(pg.0 + 1);
+            *next_pg = PgId(pg.0 + 1);
         }
         Ok(())
     }

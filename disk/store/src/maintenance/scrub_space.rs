@@ -206,13 +206,14 @@ impl<E: Env> Store<E> {
     }
 
     /// Runs the shard-local part of a shallow scrub: verifies the runs and all copies of the
-    /// superblock, device map and manifest.
+    /// superblock, device map and manifest. It skips the runs of the PGs below `next_pg`, which it
+    /// advances, so that the caller can resume an interrupted pass.
     ///
     /// # Errors
     /// `Failed` when the store is being shut down; device errors when it fails as a whole.
-    pub async fn scrub_shallow(&self) -> Result<(), StoreError> {
+    pub async fn scrub_shallow(&self, next_pg: &mut PgId) -> Result<(), StoreError> {
         self.scrub_headers().await?;
-        self.scrub_all_runs().await
+        self.scrub_all_runs(next_pg).await
     }
 
     /// Records that a shallow pass of scrubbing ends now.

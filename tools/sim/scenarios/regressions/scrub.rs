@@ -5,7 +5,7 @@ use stria_env::{Env, sync::race};
 use stria_sim::drive::{Drive, Machine};
 use stria_store::ScrubStep;
 
-use super::{machine, put_large_in, run, stop, up};
+use super::{checkpoint, machine, put_large_in, run, stop, up};
 
 /// Checks the space of all shards, and returns the number of rows that this visited.
 fn check_space(machine: &Machine, drive: &Drive) -> u64 {
@@ -69,4 +69,23 @@ fn a_deep_scrub_resumes_within_a_pg() {
         store.scrub_stats().pass_bytes / BODY_BYTES
     };
     assert_eq!([scrub(), scrub()], [4, 10]);
+}
+
+#[test]
+fn a_shallow_scrub_resumes_at_the_next_pg() {
+    let machine = machine(100);
+    let drive = up(&machine, 1);
+    (0..4).for_each(|pg| put_large_in(&machine, &drive, PgId(pg), pg.into()).expect("there is space"));
+    checkpoint(&machine, &drive);
+    let store = drive.stores[0].clone();
+    run(&machine, async move {
+        let mut bytes = Vec::new();
+        for mut next_pg in [0, 2, 4].map(PgId) {
+            let before = store.scrub_stats().bytes;
+            store.scrub_shallow(&mut next_pg).await.expect("no faults");
+            assert!(next_pg >= PgId(4));
+            bytes.push(store.scrub_stats().bytes - before);
+        }
+        assert!(bytes[0] > bytes[1] && bytes[1] > bytes[2], "{bytes:?}");
+    });
 }

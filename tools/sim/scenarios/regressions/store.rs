@@ -380,7 +380,7 @@ fn corruption_deep_inside_a_run_is_found() {
     let byte = machine.disks[0].peek(at, 1)[0];
     machine.disks[0].poke(at, &[byte ^ 1]);
     let store = drive.stores[0].clone();
-    run(&machine, async move { store.scrub_shallow().await }).expect("the pass ends");
+    run(&machine, async move { store.scrub_shallow(&mut PgId(0)).await }).expect("the pass ends");
     let found: Vec<_> = drive.stores[0].corruptions().iter().map(|damage| damage.kind).collect();
     assert_eq!(found, [stria_store::CorruptionKind::Run]);
 }

@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 
-use stria_base::{VolumeId, units::align_up};
+use stria_base::{PgId, VolumeId, units::align_up};
 use stria_env::Env;
 use stria_store::{Corruption, CorruptionKind, Extent, StoreError, SyncPolicy};
 
@@ -22,7 +22,7 @@ impl Drive {
     /// An error of any shard.
     pub async fn scrub(&self) -> Result<(), StoreError> {
         for store in &self.stores {
-            store.scrub_shallow().await?;
+            store.scrub_shallow(&mut PgId(0)).await?;
             match self.check_space(store).await {
                 Err(StoreError::Corrupt { .. }) => {}
                 checked => checked?,
