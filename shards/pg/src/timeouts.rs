@@ -151,8 +151,8 @@ pub(crate) const FIRST_COMPARISON: Duration = secs(3_600);
 pub(crate) const COMPARISON_INTERVAL: Duration = secs(86_400);
 /// Delay before a PG is compared again after a failed comparison or a repair.
 pub(crate) const COMPARISON_RETRY: Duration = secs(60);
-/// Pause before each page of keys that a comparison reads.
-pub(crate) const COMPARISON_PAUSE: Duration = ms(2);
+/// The longest pause after a page of a comparison. A request's pages must fit into [`DATA_RPC`].
+pub(crate) const COMPARISON_PAUSE_MAX: Duration = ms(50);
 /// How long an outvoted replica refuses records while it waits for its backfill to begin.
 pub(crate) const RESYNC: Duration = secs(10);
 

@@ -15,6 +15,9 @@
 //! primary steps down for that. The PG is only reported if some row has no majority, or if it
 //! exists only on a minority: an earlier backfill may have spread its loss, and another would
 //! delete the last copy.
+//!
+//! Within an epoch, a failed comparison resumes after the keys in which it found no difference.
+//! Votes are not kept, because the rows may be rewritten before the retry.
 
 use std::{
     cell::RefCell,
@@ -46,12 +49,20 @@ const LISTING_ATTEMPTS_MAX: u32 = 50;
 /// At most this many differing rows of a PG are logged.
 const LOGGED_ROWS_MAX: u64 = 10;
 
+/// The position at which a failed comparison resumes.
+struct ComparisonCursor {
+    epoch: Epoch,
+    after: Key,
+}
+
 /// One comparison of a PG.
 struct Comparison {
     pg: PgId,
     epoch: Epoch,
     /// The acting set, without this drive.
     others: Vec<DriveId>,
+    /// No row up to this key differs.
+    equal_until: Option<Key>,
     rows_differing: u64,
     outvoted: BTreeSet<DriveId>,
     /// Whether some row cannot be repaired safely.
@@ -59,6 +70,30 @@ struct Comparison {
 }
 
 impl Comparison {
+    fn new(pg: PgId, epoch: Epoch, others: Vec<DriveId>, cursor: Option<ComparisonCursor>) -> Self {
+        let equal_until = cursor.filter(|cursor| cursor.epoch == epoch).map(|cursor| cursor.after);
+        Self {
+            pg,
+            epoch,
+            others,
+            equal_until,
+            rows_differing: 0,
+            outvoted: BTreeSet::new(),
+            is_undecided: false,
+        }
+    }
+
+    /// Notes that all rows up to the key `end` have been compared.
+    fn advance(&mut self, end: &[u8]) {
+        if self.rows_differing == 0 {
+            self.equal_until = Some(end.into());
+        }
+    }
+
+    fn cursor(&self) -> Option<ComparisonCursor> {
+        self.equal_until.clone().map(|after| ComparisonCursor { epoch: self.epoch, after })
+    }
+
     /// Counts a row of which the drives have these versions. `None` stands for no row.
     fn vote(&mut self, key: &[u8], versions: &[(DriveId, Option<u64>)]) {
         let votes = |version: &Option<u64>| versions.iter().filter(|(_, other)| other == version).count();
@@ -87,6 +122,7 @@ pub(crate) struct AntiEntropy<E: Env> {
     recovery: Rc<Recovery<E>>,
     /// The PGs that wait for a comparison, with the time at which it is due.
     due: RefCell<BTreeMap<PgId, Duration>>,
+    cursors: RefCell<BTreeMap<PgId, ComparisonCursor>>,
     requested: Notify,
     /// The PGs whose last comparison found a difference that needs an operator.
     inconsistent: RefCell<BTreeSet<PgId>>,
@@ -94,8 +130,8 @@ pub(crate) struct AntiEntropy<E: Env> {
 
 impl<E: Env> AntiEntropy<E> {
     pub(crate) fn new(shard: Rc<Shard<E>>, recovery: Rc<Recovery<E>>) -> Self {
-        let (due, inconsistent) = Default::default();
-        Self { shard, recovery, due, requested: Notify::default(), inconsistent }
+        let (due, cursors, inconsistent) = Default::default();
+        Self { shard, recovery, due, cursors, requested: Notify::default(), inconsistent }
     }
 
     /// Returns the number of PGs of which this shard is the primary and that need an operator.
@@ -110,7 +146,7 @@ impl<E: Env> AntiEntropy<E> {
             let replica = replica.borrow();
             let mapping = replica.mapping();
             if mapping.primary == self.shard.drive() {
-                self.schedule(pg, Duration::ZERO);
+                self.request(pg);
             } else if mapping.acting.contains(&self.shard.drive())
                 && let Some(peer) = self.shard.peer(mapping.primary, pg)
             {
@@ -128,7 +164,7 @@ impl<E: Env> AntiEntropy<E> {
 
     /// On the primary: handles [`CompareReplicas`].
     pub(crate) fn on_request(&self, pgs: Vec<PgId>) {
-        pgs.into_iter().filter(|pg| self.is_primary(*pg)).for_each(|pg| self.schedule(pg, Duration::ZERO));
+        pgs.into_iter().filter(|pg| self.is_primary(*pg)).for_each(|pg| self.request(pg));
     }
 
     /// On a replica: handles [`Resync`] from `from`.
@@ -140,6 +176,12 @@ impl<E: Env> AntiEntropy<E> {
         let committed = self.shard.replica(pg).peering.committed();
         self.recovery.request_backfill(pg, from, committed);
         Ok(())
+    }
+
+    /// Has all rows of `pg` compared, including those that a failed comparison has covered.
+    fn request(&self, pg: PgId) {
+        self.cursors.borrow_mut().remove(&pg);
+        self.schedule(pg, Duration::ZERO);
     }
 
     fn schedule(&self, pg: PgId, delay: Duration) {
@@ -185,6 +227,10 @@ impl<E: Env> AntiEntropy<E> {
         let Some(mut comparison) = self.begin(pg) else { return false };
         if let Err(error) = self.compare(&mut comparison).await {
             tracing::debug!(pg = pg.0, %error, "failed to compare the replicas; retrying");
+            let is_requested_again = self.due.borrow().contains_key(&pg);
+            if !is_requested_again && let Some(cursor) = comparison.cursor() {
+                self.cursors.borrow_mut().insert(pg, cursor);
+            }
             return false;
         }
         let Comparison { epoch, others, rows_differing, outvoted, is_undecided, .. } = comparison;
@@ -232,18 +278,15 @@ impl<E: Env> AntiEntropy<E> {
         let is_ready = |drive: &DriveId| {
             self.shard.is_reachable(*drive) && replica.peering.progress().is_caught_up(*drive)
         };
-        (may_serve && others.iter().all(is_ready)).then(|| Comparison {
-            pg,
-            epoch: replica.epoch(),
-            others,
-            rows_differing: 0,
-            outvoted: BTreeSet::new(),
-            is_undecided: false,
+        (may_serve && others.iter().all(is_ready)).then(|| {
+            let cursor = self.cursors.borrow_mut().remove(&pg);
+            Comparison::new(pg, replica.epoch(), others, cursor)
         })
     }
 
     async fn compare(&self, comparison: &mut Comparison) -> Result<(), ReplicationError> {
-        let (pg, epoch, mut after) = (comparison.pg, comparison.epoch, None::<Key>);
+        let (pg, epoch) = (comparison.pg, comparison.epoch);
+        let mut after = comparison.equal_until.clone();
         loop {
             let (mut ends, mut leaves) = (Vec::<Option<Key>>::new(), Vec::new());
             while ends.len() < LEAVES_PER_ROOT && ends.last().is_none_or(Option::is_some) {
@@ -275,9 +318,8 @@ impl<E: Env> AntiEntropy<E> {
             if !self.shard.is_current(pg, epoch) {
                 return Err(ReplicationError::EpochChanged);
             }
-            if after.is_none() {
-                return Ok(());
-            }
+            let Some(end) = &after else { return Ok(()) };
+            comparison.advance(end);
         }
     }
 
@@ -331,5 +373,21 @@ impl<E: Env> AntiEntropy<E> {
         }
         pages.push((self.shard.drive(), Page::read(&self.shard, pg, after.map(|key| &key[..])).await?));
         Ok(pages)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_comparison_resumes_within_its_epoch_and_before_any_difference() {
+        let mut failed = Comparison::new(PgId(0), 1, Vec::new(), None);
+        failed.advance(b"a");
+        failed.vote(b"b", &[(DriveId(1), Some(7)), (DriveId(2), None)]);
+        failed.advance(b"c");
+        let resume = |epoch| Comparison::new(PgId(0), epoch, Vec::new(), failed.cursor()).equal_until;
+        assert_eq!(resume(1).as_deref(), Some(b"a".as_slice()));
+        assert_eq!(resume(2), None);
     }
 }

@@ -3,9 +3,9 @@
 //! A leaf is the digest of the (key, fingerprint) pairs in a key range. The primary chooses the
 //! ranges so that each holds one page of its keys. A root covers the leaves of one request.
 
-use std::ops::{Bound, ControlFlow};
+use std::ops::ControlFlow;
 
-use stria_base::{PgId, hash::hash64};
+use stria_base::{PgId, Throttle, hash::hash64};
 use stria_env::Env;
 use stria_store::StoreError;
 
@@ -14,8 +14,12 @@ use crate::{
     recovery::{KEYS_PER_PAGE, row_fingerprint},
     rpc::DigestRows,
     shard::Shard,
-    timeouts::{self, Clock},
+    timeouts,
 };
+
+/// Limits the share of time in which a comparison reads rows.
+const THROTTLE: Throttle =
+    Throttle::time_share(25).with_pause_ns_max(timeouts::COMPARISON_PAUSE_MAX.as_nanos() as u64);
 
 /// The key of a row.
 pub(super) type Key = Box<[u8]>;
@@ -27,25 +31,26 @@ pub(super) struct Page {
 }
 
 impl Page {
-    /// Reads the local page that follows the key `after`.
+    /// Reads the local page that follows the key `after`. It yields, so a page is no snapshot.
     pub(super) async fn read<E: Env>(
         shard: &Shard<E>,
         pg: PgId,
         after: Option<&[u8]>,
     ) -> Result<Self, StoreError> {
-        // A scan of a resident PG does not yield, so clients get their turn between pages.
-        shard.env.sleep_for(timeouts::COMPARISON_PAUSE).await;
+        let begun_ns = shard.env.mono_ns();
+        // Appending a zero gives the smallest key above `after`.
+        let from: Vec<u8> = after.map_or_else(Vec::new, |key| [key, &[0]].concat());
         let mut page = Self { rows: Vec::new(), has_more: false };
-        let scan =
-            shard.store().scan_rows(pg, after.map_or(Bound::Unbounded, Bound::Excluded), |key, row| {
-                page.has_more = page.rows.len() == KEYS_PER_PAGE;
-                if page.has_more {
-                    return ControlFlow::Break(());
-                }
-                page.rows.push((key.into(), row_fingerprint(&row)));
-                ControlFlow::Continue(())
-            });
+        let scan = shard.store().scan_in_slices(pg, &from, |key, row| {
+            page.has_more = page.rows.len() == KEYS_PER_PAGE;
+            if page.has_more {
+                return ControlFlow::Break(());
+            }
+            page.rows.push((key.into(), row_fingerprint(&row)));
+            ControlFlow::Continue(())
+        });
         scan.await?;
+        shard.env.sleep(THROTTLE.pause_ns(shard.env.mono_ns() - begun_ns)).await;
         Ok(page)
     }
 
