@@ -26,7 +26,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream};
-use stria_base::{Hlc, PgId};
+use stria_base::{Hlc, MIB, PgId};
 use stria_env::Env;
 use stria_placement::{BackfillStats, is_up_and_in_sync};
 use stria_store::{Change, NewBody, ReplicatedRecord, StoreError};
@@ -95,6 +95,17 @@ fn row_after(change: Change, hlc: Hlc) -> Option<RemoteRow> {
         NewBody::Coded { body, .. } => RemoteBody::Coded(body),
     };
     Some(RemoteRow { key, hlc, meta, body })
+}
+
+/// Returns how many of `rows` fill a window of `slots` MiB. Only rows older than `begun` count,
+/// because newer ones are not throttled.
+fn rows_within_window(rows: &[RemoteRow], begun: Hlc, slots: usize) -> usize {
+    let mut bytes = 0;
+    let fills_window = |row: &RemoteRow| {
+        bytes += if row.hlc < begun { row.bytes() } else { 0 };
+        bytes >= slots as u64 * MIB
+    };
+    rows.iter().position(fills_window).map_or(rows.len(), |at| at + 1)
 }
 
 /// Performs the backfills of one shard.
@@ -383,7 +394,10 @@ impl<E: Env> Backfiller<E> {
             let mut rows = fetched.rows;
             let Some(last_key) = rows.last().map(|row| row.key.clone()) else { break };
             while !rows.is_empty() {
-                let len = self.batch_len(pg, &rows)?;
+                let mut len = self.batch_len(pg, &rows)?;
+                if self.is_paced(pg) && self.pacer.has_clients() {
+                    len = rows_within_window(&rows[..len], progress.run.begun, self.pacer.slots());
+                }
                 let uncopied = progress.missing.iter().filter(|key| **key > rows[len - 1].key).count();
                 let pause = self.copy_batch(progress.run, rows.drain(..len).collect(), started).await?;
                 self.publish_progress(progress, uncopied);
@@ -507,5 +521,22 @@ impl<E: Env> Backfiller<E> {
         let drive = self.shard.drive();
         // The primary may get the map that makes this drive a learner before the drive does.
         !is_urgent && (mapping.learners.contains(&drive) || !mapping.acting.contains(&drive))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_paced_batch_has_one_mebibyte_of_older_rows_per_slot() {
+        let rows = [512 << 10; 8].map(|bytes: usize| RemoteRow {
+            key: Box::default(),
+            hlc: Hlc(1),
+            meta: vec![0_u8; bytes].into(),
+            body: RemoteBody::None,
+        });
+        assert_eq!([1, 3, 32].map(|slots| rows_within_window(&rows, Hlc(2), slots)), [2, 6, 8]);
+        assert_eq!(rows_within_window(&rows, Hlc(1), 1), 8, "newer rows are not throttled");
     }
 }

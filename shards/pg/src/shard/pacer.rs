@@ -191,10 +191,15 @@ impl<E: Env> Pacer<E> {
         }
     }
 
+    /// Whether clients are active on this core, or on another drive that takes part in the work.
+    pub(crate) fn has_clients(&self) -> bool {
+        self.shard.has_clients() || self.shard.env.now() < self.peer_has_clients_until.get()
+    }
+
     /// Returns the number of transfers that may be in flight, which is at least one.
     pub(crate) fn slots(&self) -> usize {
         let shard = &self.shard;
-        let has_clients = shard.has_clients() || shard.env.now() < self.peer_has_clients_until.get();
+        let has_clients = self.has_clients();
         let conditions = Conditions {
             has_clients: has_clients && self.priority != Priority::Critical,
             share: match self.priority {
