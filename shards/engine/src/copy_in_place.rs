@@ -66,7 +66,12 @@ impl<E: Env> Engine<E> {
         let body = self.body_for_rewrite(&row).await?;
         let hlc = self.0.store.next_hlc();
         let modified_ms = self.modified_ms(hlc);
-        let meta = ObjectMeta { modified_ms, tier: row.meta.tier.clone(), ..call.meta.clone() };
+        let mut meta = ObjectMeta { modified_ms, tier: row.meta.tier.clone(), ..call.meta.clone() };
+        if meta.storage_class.is_archive() {
+            // A new archived object is not restored. Its local body may be the last copy, so only
+            // the tiering pass, which probes the tier, may evict it.
+            meta.replace_restore(None);
+        }
         let changes = vec![Change::Put { key, meta: codec::encode(&meta), body }];
         let change = ObjectChange::created(locator, &meta);
         let commit = self.commit_in_mode(lock, Versioning::Off, change, Some(&row), changes).await?;

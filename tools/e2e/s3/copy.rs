@@ -84,6 +84,30 @@ fn a_copy_onto_itself_writes_the_body_only_for_another_encryption_or_class() {
 }
 
 #[test]
+fn a_copy_onto_itself_keeps_the_parts_if_they_allow_its_checksum() {
+    let target = bucket("copy-self-checksum") + "/key";
+    let data = body(100_000, 1);
+    let create = post(&format!("{target}?uploads"), "").with("x-amz-checksum-algorithm", "CRC32");
+    let id = create.expect(200).element("UploadId").expect("an upload id");
+    let part = put(&format!("{target}?partNumber=1&uploadId={id}"), data.clone()).expect(200);
+    let (etag, crc) = (part.must("etag"), part.must("x-amz-checksum-crc32"));
+    let document = format!(
+        "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag>\
+        <ChecksumCRC32>{crc}</ChecksumCRC32></Part></CompleteMultipartUpload>"
+    );
+    post(&format!("{target}?uploadId={id}"), document).expect(200);
+    for (algorithm, keeps_parts) in
+        [(Algorithm::Crc32, true), (Algorithm::Crc64Nvme, true), (Algorithm::Crc32c, false)]
+    {
+        let request = copy(&target, &target).with("x-amz-metadata-directive", "REPLACE");
+        request.with("x-amz-checksum-algorithm", algorithm.name()).expect(200);
+        let copied = get(&target).with("x-amz-checksum-mode", "ENABLED").expect(200).expect_body(&data);
+        assert_eq!(copied.must(algorithm.header()), Hasher::of(algorithm, &data).to_base64());
+        assert_eq!(copied.must("etag").ends_with("-1\""), keeps_parts, "{}", algorithm.name());
+    }
+}
+
+#[test]
 fn copy_honours_source_preconditions() {
     let bucket = bucket("copy-conditions");
     let (from, to) = (format!("{bucket}/from"), format!("{bucket}/to"));

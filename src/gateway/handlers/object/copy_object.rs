@@ -97,7 +97,8 @@ pub async fn copy_object(request: &Request<'_>, body: &mut Body<'_>) -> Result<R
     };
     let copying = async {
         if keeps_body {
-            let checksum = match found.meta.parts.is_some() || has_full_checksum(&found.meta, algorithm) {
+            let inherits_checksum = found.meta.parts.is_some() && wanted.checksum_algorithm.is_none();
+            let checksum = match inherits_checksum || has_full_checksum(&found.meta, algorithm) {
                 true => found.meta.checksum.clone(),
                 false => Some(Box::pin(compute_checksum(request, open(None), algorithm)).await?),
             };
@@ -132,12 +133,14 @@ fn result_document(made: &CreatedObject<'_>) -> Vec<u8> {
     out
 }
 
-/// Whether a copy that asks for this checksum can take over the body of `source`. The copy of an
-/// archived object must not inherit its restore. A multipart object cannot change its checksum,
-/// because that must agree with those of its parts.
+/// Whether a copy that asks for this checksum can take over the body of `source`. A multipart
+/// object can get only a full-object checksum that an upload of the same parts could have had.
 fn allows_copy_in_place(source: &ObjectMeta, asked: Option<Algorithm>) -> bool {
-    !source.storage_class.is_archive()
-        && (source.parts.is_none() || asked.is_none_or(|algorithm| has_full_checksum(source, algorithm)))
+    match asked.filter(|_| source.parts.is_some()) {
+        None | Some(Algorithm::Crc64Nvme) => true,
+        Some(algorithm @ (Algorithm::Crc32 | Algorithm::Crc32c)) => source_algorithm(source) == algorithm,
+        Some(algorithm) => has_full_checksum(source, algorithm),
+    }
 }
 
 fn has_full_checksum(meta: &ObjectMeta, algorithm: Algorithm) -> bool {

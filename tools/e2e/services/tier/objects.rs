@@ -113,6 +113,30 @@ fn a_copy_onto_itself_stays_in_the_tier_unless_its_class_changes() {
     store.ok(get("/hot/k")).expect_body(&content);
 }
 
+#[test]
+fn an_archived_copy_onto_itself_keeps_its_segment_but_not_its_restore() {
+    let (store, port, tier) = start(&[], &["GLACIER"]);
+    let content = text(900, 1);
+    let restore_and_read = || {
+        store.send(restore("/hot/k", 1)).expect(202);
+        wait_for("the restore", || port.is_restored("/hot/k").then_some(()));
+        port.expect_content("/hot/k", &content);
+    };
+    store.ok(in_class("GLACIER", put("/hot/k", content.clone())));
+    store.run("tier run hot");
+    assert_eq!(port.tiered("objects"), 1);
+    let segments = Port(tier.ports.s3).cold_keys();
+    restore_and_read();
+
+    let copy = put("/hot/k", "").with("x-amz-copy-source", "/hot/k");
+    store.ok(in_class("GLACIER", copy.with("x-amz-metadata-directive", "REPLACE")));
+    store.send(get("/hot/k")).expect_error(403, "InvalidObjectState");
+    store.run("tier run hot");
+    assert_eq!(Port(tier.ports.s3).cold_keys(), segments, "nothing is uploaded again");
+    wait_for("freed space", || (local_bytes(&store) == 0).then_some(()));
+    restore_and_read();
+}
+
 /// With this much memory, the frames after the first request and the second part are prefetched.
 #[test]
 fn prefetched_frames_and_parts_are_returned_in_order() {
