@@ -20,7 +20,7 @@ use stria_datadir::volumes::{StoreFiles, StoreOptions, VolumePath};
 use stria_drive::FlushChoice;
 use stria_engine::{
     Engine, EngineConfig, ObjectMeta,
-    calls::{List, Lookup, ObjectLocator, Operation, PutObject},
+    calls::{List, Lookup, ObjectLocator, Operation, PutObject, ReadRange},
     events::CountingSink,
     list::{ListKind, ListMarker, ListQuery},
     object::VersionSelector,
@@ -128,7 +128,8 @@ impl Fixture {
             Case::Append(records) => self.append(records).await,
             Case::Lookup | Case::LookupMissing => {
                 let locator = self.random.one_of(&self.locators);
-                let lookup = Lookup { locator, version: VersionSelector::Current, body: false };
+                let lookup =
+                    Lookup { locator, version: VersionSelector::Current, body: false, range: ReadRange::All };
                 assert_eq!(black_box(lookup.run(&self.engine).await).is_ok(), matches!(case, Case::Lookup));
             }
             Case::List => {

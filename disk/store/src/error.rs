@@ -137,6 +137,9 @@ pub enum StoreError {
     /// The store is shutting down cleanly, and has refused or abandoned the operation.
     #[error("the drive is shutting down")]
     Stopping,
+    /// A body that was looked up for a range was used beyond it. This is a bug; the data is intact.
+    #[error("the body was looked up without the checksums of this range")]
+    MissingChecksums,
 }
 
 /// The name of an operation. The alias keeps `serde` from borrowing it from a message.
@@ -192,6 +195,7 @@ impl StoreError {
             | Self::RolledBack
             | Self::VolumeMissing { .. }
             | Self::Starting
+            | Self::MissingChecksums
             | Self::Stopping => ErrorClass::Retry,
             Self::Full { .. } => ErrorClass::Full,
             Self::Corrupt { .. }

@@ -24,6 +24,7 @@ mod error;
 mod index;
 mod log;
 mod maintenance;
+mod read_range;
 mod row;
 mod space;
 mod start;
@@ -43,6 +44,7 @@ pub use index::run::Run;
 pub use log::frames::{Commit, CommitInfo, FlushMethod, SyncPolicy, Ticket};
 pub use log::usage::LogSegment;
 pub use maintenance::scrub_space::ReferencedSpace;
+pub use read_range::ReadRange;
 pub use row::{
     Allocation, BodyRef, Change, CodedBody, Extent, ExtentBody, InlineRef, LogLocation, NewBody, Row,
     block_log2,

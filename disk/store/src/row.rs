@@ -2,7 +2,7 @@
 //! docs/internals/format/rows.md.
 
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use stria_base::{
@@ -11,6 +11,8 @@ use stria_base::{
     limits::{EXTENT_BYTES_MAX, INLINE_BYTES_MAX},
 };
 use stria_wal::{BodyKind, INLINE_HEADER_BYTES, InlineHeader};
+
+use crate::ReadRange;
 
 /// A contiguous range of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -65,12 +67,14 @@ pub struct ExtentBody {
     pub block_log2: u8,
     /// The extents that hold the body, in order.
     pub extents: Vec<Extent>,
-    /// The checksum of each block of the body.
+    /// The block that the first of `crcs` belongs to. It is 0 in a row, and is not stored.
+    pub first_block: u32,
+    /// The checksum of each block of the body, or of those that a [`ReadRange`] has selected.
     pub crcs: Vec<u32>,
 }
 
 /// Bodies up to this size use small checksum blocks, and larger bodies use large ones.
-const SMALL_BLOCK_BODY_BYTES_MAX: u64 = 64 * MIB;
+pub(crate) const SMALL_BLOCK_BODY_BYTES_MAX: u64 = 64 * MIB;
 pub(crate) const BLOCK_LOG2_SMALL: u8 = 16;
 const BLOCK_LOG2_LARGE: u8 = 20;
 const DESCRIPTION_HEADER_BYTES: usize = 40;
@@ -87,7 +91,18 @@ pub fn block_log2(bytes: u64) -> u8 {
     if bytes <= SMALL_BLOCK_BODY_BYTES_MAX { BLOCK_LOG2_SMALL } else { BLOCK_LOG2_LARGE }
 }
 
+fn covers(first_block: u32, crcs: &[u32], block_log2: u8, range: Range<u64>) -> bool {
+    let first = u64::from(first_block);
+    (first << block_log2) <= range.start && range.end <= ((first + crcs.len() as u64) << block_log2)
+}
+
 impl ExtentBody {
+    /// Whether this description can verify the bytes `range` of the body.
+    #[must_use]
+    pub fn has_checksums(&self, range: Range<u64>) -> bool {
+        covers(self.first_block, &self.crcs, self.block_log2, range)
+    }
+
     /// The description of the body as stored in a log record.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -123,10 +138,10 @@ impl ExtentBody {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let covers_body =
             |body: &Self| body.extents.iter().map(|e| u64::from(e.bytes)).sum::<u64>() >= body.bytes;
-        Self::decode_description(bytes).filter(covers_body)
+        Self::decode_description(bytes, ReadRange::All).filter(covers_body)
     }
 
-    fn decode_description(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn decode_description(bytes: &[u8], range: ReadRange) -> Option<Self> {
         let head = bytes.first_chunk::<DESCRIPTION_HEADER_BYTES>()?;
         let u32_at = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
         let extent_count = u32_at(28) as usize;
@@ -139,7 +154,7 @@ impl ExtentBody {
         }
         let (extents, crcs) = bytes[DESCRIPTION_HEADER_BYTES..].split_at(extent_count * EXTENT_BYTES);
         let (extents, crcs) = (extents.as_chunks::<EXTENT_BYTES>().0, crcs.as_chunks::<4>().0);
-        let body = Self {
+        let mut body = Self {
             drive: 0,
             id: DataId(u128::from_le_bytes(head[..16].try_into().ok()?)),
             bytes: u64::from_le_bytes(head[16..24].try_into().ok()?),
@@ -152,9 +167,16 @@ impl ExtentBody {
                     offset: u64::from_le_bytes([e[8], e[9], e[10], e[11], e[12], e[13], e[14], e[15]]),
                 })
                 .collect(),
-            crcs: crcs.iter().map(|crc| u32::from_le_bytes(*crc)).collect(),
+            first_block: 0,
+            crcs: Vec::new(),
         };
-        body.is_consistent().then_some(body)
+        if !body.is_consistent(crc_count) {
+            return None;
+        }
+        let blocks = range.blocks(body.bytes, body.block_log2);
+        body.first_block = blocks.start as u32;
+        body.crcs = crcs[blocks].iter().map(|crc| u32::from_le_bytes(*crc)).collect();
+        Some(body)
     }
 
     /// Bytes of the body that one checksum covers.
@@ -163,9 +185,9 @@ impl ExtentBody {
         1 << self.block_log2
     }
 
-    fn is_consistent(&self) -> bool {
+    fn is_consistent(&self, crc_count: usize) -> bool {
         let blocks_fit = (12..=26).contains(&self.block_log2)
-            && self.bytes.div_ceil(self.block_bytes()) == self.crcs.len() as u64;
+            && self.bytes.div_ceil(self.block_bytes()) == crc_count as u64;
         let aligned = self.extents.iter().all(|e| {
             e.offset.is_multiple_of(4096)
                 && e.bytes.is_multiple_of(4096)
@@ -187,23 +209,36 @@ pub struct CodedBody {
     pub bytes: u64,
     /// The base-2 logarithm of the checksum block size.
     pub block_log2: u8,
-    /// The checksum of each block of the body.
+    /// The block that the first of `crcs` belongs to. It is 0 in a row, and is not stored.
+    pub first_block: u32,
+    /// The checksum of each block of the body, or of those that a [`ReadRange`] has selected.
     pub crcs: Vec<u32>,
 }
 
 impl CodedBody {
+    /// Whether this description can verify the bytes `range` of the body.
+    #[must_use]
+    pub fn has_checksums(&self, range: Range<u64>) -> bool {
+        covers(self.first_block, &self.crcs, self.block_log2, range)
+    }
+
     /// The description of the body as stored in a log record: that of a body without extents.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let Self { id, bytes, block_log2, crcs } = self.clone();
-        ExtentBody { drive: 0, id, bytes, block_log2, extents: Vec::new(), crcs }.encode()
+        let Self { id, bytes, block_log2, first_block, crcs } = self.clone();
+        ExtentBody { drive: 0, id, bytes, block_log2, extents: Vec::new(), first_block, crcs }.encode()
     }
 
     /// Decodes the stored description; `None` when it is malformed.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let ExtentBody { id, bytes, block_log2, extents, crcs, .. } = ExtentBody::decode_description(bytes)?;
-        (extents.is_empty() && bytes > 0).then_some(Self { id, bytes, block_log2, crcs })
+        Self::decode_range(bytes, ReadRange::All)
+    }
+
+    pub(crate) fn decode_range(bytes: &[u8], range: ReadRange) -> Option<Self> {
+        let ExtentBody { id, bytes, block_log2, extents, first_block, crcs, .. } =
+            ExtentBody::decode_description(bytes, range)?;
+        (extents.is_empty() && bytes > 0).then_some(Self { id, bytes, block_log2, first_block, crcs })
     }
 
     /// A checksum of the whole body: the CRC32C of its block checksums.
@@ -364,6 +399,7 @@ mod tests {
             bytes: 131_073,
             block_log2: 16,
             extents: vec![extent(4096, 131_072), extent(1 << 30, 4096)],
+            first_block: 0,
             crcs: vec![1, 2, 3],
         }
     }

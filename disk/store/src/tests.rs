@@ -41,11 +41,19 @@ fn line(text: &mut String, name: &str, bytes: &[u8]) {
 }
 
 fn extent_body() -> ExtentBody {
-    ExtentBody { drive: 0, id: DataId(5), bytes: 5000, block_log2: 16, extents: vec![EXTENT], crcs: vec![9] }
+    ExtentBody {
+        drive: 0,
+        id: DataId(5),
+        bytes: 5000,
+        block_log2: 16,
+        extents: vec![EXTENT],
+        first_block: 0,
+        crcs: vec![9],
+    }
 }
 
 fn coded_body() -> CodedBody {
-    CodedBody { id: DataId(6), bytes: 300_000, block_log2: 18, crcs: vec![7, 8] }
+    CodedBody { id: DataId(6), bytes: 300_000, block_log2: 18, first_block: 0, crcs: vec![7, 8] }
 }
 
 fn header(text: &mut String) {

@@ -5,7 +5,7 @@ use std::{ops::ControlFlow, sync::Arc};
 use bytes::Bytes;
 use stria_base::PgId;
 use stria_env::Env;
-use stria_store::{BodyRef, CodedBody, ExtentBody, InlineRef, RowView};
+use stria_store::{BodyRef, CodedBody, ExtentBody, InlineRef, ReadRange, RowView};
 
 use crate::{
     calls::{
@@ -38,14 +38,18 @@ pub(crate) fn decode_row(row: RowView<'_>) -> Result<ObjectMeta, EngineError> {
     codec::decode(row.meta).ok_or(EngineError::UnreadableRow)
 }
 
+/// Without a `range`, the body is left out.
 #[inline]
-fn snapshot_row(row: Option<RowView<'_>>) -> Option<Result<RowSnapshot, EngineError>> {
+fn snapshot_row(
+    row: Option<RowView<'_>>,
+    range: Option<ReadRange>,
+) -> Option<Result<RowSnapshot, EngineError>> {
     let row = row?;
     Some(decode_row(row).map(|meta| RowSnapshot {
         seq: row.seq,
         meta,
         hlc: row.hlc,
-        row: match row.body() {
+        row: match range.map_or(BodyRef::None, |range| row.body_for(range)) {
             BodyRef::None => RowBody::None,
             BodyRef::Inline(inline) => RowBody::Inline(inline),
             BodyRef::Extents(extents) => RowBody::Extents(extents),
@@ -56,7 +60,7 @@ fn snapshot_row(row: Option<RowView<'_>>) -> Option<Result<RowSnapshot, EngineEr
 
 impl<E: Env> Engine<E> {
     pub(crate) async fn lookup(&self, call: Lookup) -> Result<Found, EngineError> {
-        let read = self.read_version(&call.locator, call.version, call.body).await;
+        let read = self.read_version(&call.locator, call.version, call.body.then_some(call.range)).await;
         let RowSnapshot { meta, row, hlc, .. } =
             read.map_err(|error| self.unless_moved(&call.locator, error))?;
         if !call.body {
@@ -114,18 +118,24 @@ impl<E: Env> Engine<E> {
     }
 
     /// Copies a row; if its PG is paged, the row is first read into memory.
-    async fn read_row(&self, pg: PgId, row_key: &[u8]) -> Result<Option<RowSnapshot>, EngineError> {
+    async fn read_row(
+        &self,
+        pg: PgId,
+        row_key: &[u8],
+        range: Option<ReadRange>,
+    ) -> Result<Option<RowSnapshot>, EngineError> {
         let _held = self.0.store.resolve(pg, &[row_key]).await?;
-        self.0.store.row(pg, row_key, snapshot_row).transpose()
+        self.0.store.row(pg, row_key, |row| snapshot_row(row, range)).transpose()
     }
 
     async fn read_version_row(
         &self,
         locator: &ObjectLocator,
         id: VersionId,
+        range: Option<ReadRange>,
     ) -> Result<RowSnapshot, EngineError> {
         let row_key = keys::version(locator.bucket, &locator.key, id);
-        self.read_row(locator.pg, &row_key).await?.ok_or(EngineError::NoSuchVersion)
+        self.read_row(locator.pg, &row_key, range).await?.ok_or(EngineError::NoSuchVersion)
     }
 
     /// Calls `read` with the key and the visible version row of a key's `null` version, if any.
@@ -163,19 +173,19 @@ impl<E: Env> Engine<E> {
         Ok(found)
     }
 
-    /// The row of a key's current version. `with_body` asks for the row that carries the body.
+    /// The row of a key's current version. A `range` asks for the row that carries the body.
     async fn read_current(
         &self,
         locator: &ObjectLocator,
-        with_body: bool,
+        range: Option<ReadRange>,
     ) -> Result<RowSnapshot, EngineError> {
         let row_key = keys::object(locator.bucket, &locator.key);
         loop {
-            let Some(seen) = self.read_row(locator.pg, &row_key).await? else {
+            let Some(seen) = self.read_row(locator.pg, &row_key, range).await? else {
                 return Err(self.no_current_error(locator).await?);
             };
-            let Some(version) = seen.meta.version.filter(|_| with_body) else { return Ok(seen) };
-            match self.read_version_row(locator, version.id).await {
+            let Some(version) = seen.meta.version.filter(|_| range.is_some()) else { return Ok(seen) };
+            match self.read_version_row(locator, version.id, range).await {
                 // Another version became current in the meantime: start again.
                 Err(EngineError::NoSuchVersion)
                     if !self.is_visible(locator.pg, &row_key, seen.seq).await? => {}
@@ -185,30 +195,31 @@ impl<E: Env> Engine<E> {
     }
 
     async fn is_visible(&self, pg: PgId, row_key: &[u8], seq: u64) -> Result<bool, EngineError> {
-        Ok(self.read_row(pg, row_key).await?.is_some_and(|seen| seen.seq == seq))
+        Ok(self.read_row(pg, row_key, None).await?.is_some_and(|seen| seen.seq == seq))
     }
 
-    /// The row of the wanted version. `with_body` asks for the row that carries the body: the row
+    /// The row of the wanted version. A `range` asks for the row that carries the body: the row
     /// of the current version may carry none.
     async fn read_version(
         &self,
         locator: &ObjectLocator,
         wanted: VersionSelector,
-        with_body: bool,
+        range: Option<ReadRange>,
     ) -> Result<RowSnapshot, EngineError> {
         let seen = match wanted {
-            VersionSelector::Current => self.read_current(locator, with_body).await?,
+            VersionSelector::Current => self.read_current(locator, range).await?,
             VersionSelector::Null => {
-                let current = self.read_row(locator.pg, &keys::object(locator.bucket, &locator.key)).await?;
+                let current =
+                    self.read_row(locator.pg, &keys::object(locator.bucket, &locator.key), range).await?;
                 match current.filter(|seen| seen.meta.version.is_none()) {
                     Some(seen) => seen,
                     None => {
-                        let read = self.read_null_version(locator, |_, row| snapshot_row(Some(row)));
+                        let read = self.read_null_version(locator, |_, row| snapshot_row(Some(row), range));
                         Box::pin(read).await?.flatten().ok_or(EngineError::NoSuchVersion)??
                     }
                 }
             }
-            VersionSelector::Id(id) => self.read_version_row(locator, id).await?,
+            VersionSelector::Id(id) => self.read_version_row(locator, id, range).await?,
         };
         let by_number = matches!(wanted, VersionSelector::Id(_));
         match seen.meta.version {
@@ -248,7 +259,7 @@ impl<E: Env> Engine<E> {
 
     pub(crate) async fn find_part(&self, call: FindPart) -> Result<FoundPart, EngineError> {
         let row_key = keys::part(call.locator.bucket, call.id, call.number);
-        let seen = self.read_row(call.locator.pg, &row_key).await?;
+        let seen = self.read_row(call.locator.pg, &row_key, Some(call.range)).await?;
         let seen = seen.ok_or_else(|| {
             self.unless_moved(&call.locator, EngineError::InvalidPart { number: call.number })
         })?;

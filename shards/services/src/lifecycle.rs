@@ -13,7 +13,9 @@ use stria_bucket::{
 };
 use stria_engine::{
     EngineError,
-    calls::{AbortUpload, List, Lookup, MetadataChange, ObjectLocator, UpdateMetadata, UploadLocator},
+    calls::{
+        AbortUpload, List, Lookup, MetadataChange, ObjectLocator, ReadRange, UpdateMetadata, UploadLocator,
+    },
     codec::RowHead,
     expire::{self, Expire},
     list::{ListEntry, ListKind, ListMarker, ListPage, ListQuery},
@@ -251,7 +253,12 @@ impl<E: Env, B: LifecycleBucket> LifecyclePass<'_, E, B> {
         let locator = self.locate(&listed.key);
         let mut tags = None;
         if self.rules.has_tags() && !listed.version.1.is_delete_marker {
-            let lookup = Lookup { locator: locator.clone(), version: listed.selector(), body: false };
+            let lookup = Lookup {
+                locator: locator.clone(),
+                version: listed.selector(),
+                body: false,
+                range: ReadRange::All,
+            };
             tags = Some(TagSet::decode(&self.scan.call(lookup).await?.meta.tags));
         }
         // The rules may have changed while the page was listed.

@@ -26,7 +26,7 @@ use stria_bucket::{
 };
 use stria_engine::{
     EngineError,
-    calls::{Found, Lookup},
+    calls::{Found, Lookup, ReadRange},
     object::{ObjectMeta, VersionSelector},
 };
 use stria_http::Head;
@@ -507,7 +507,7 @@ pub async fn find(
     bucket: &Bucket,
     body: bool,
 ) -> Result<(Found, Option<PinGuard>), Failure> {
-    find_version(request, bucket, requested_version(request)?, body).await
+    find_range(request, bucket, requested_version(request)?, body, ReadRange::All).await
 }
 
 /// Looks up a version of the request's object and authorizes the request's operation on it.
@@ -520,7 +520,18 @@ pub async fn find_version(
     version: VersionSelector,
     body: bool,
 ) -> Result<(Found, Option<PinGuard>), Failure> {
-    let lookup = Lookup { locator: request.locator(bucket), version, body };
+    find_range(request, bucket, version, body, ReadRange::All).await
+}
+
+/// Like [`find_version`], for a caller that reads only `range` of the body.
+pub(crate) async fn find_range(
+    request: &Request<'_>,
+    bucket: &Bucket,
+    version: VersionSelector,
+    body: bool,
+    range: ReadRange,
+) -> Result<(Found, Option<PinGuard>), Failure> {
+    let lookup = Lookup { locator: request.locator(bucket), version, body, range };
     let found = look_up(request, bucket, lookup, required_access::of(request.route.op())).await?;
     found.map_err(|error| match error {
         // These operations return `MethodNotAllowed` for a delete marker, even when the request

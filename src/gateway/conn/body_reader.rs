@@ -29,6 +29,10 @@ const BUFFER_WAIT_NS_MAX: u64 = 30_000_000_000;
 
 const _: () =
     assert!(READ_CHUNK_BYTES.is_multiple_of(CHUNK_BYTES as u64), "spans end between encrypted chunks");
+const _: () = assert!(
+    stria_base::MIB.is_multiple_of(PAGE_BYTES) && TAG_BYTES * 4_000 < PLAIN_BYTES,
+    "a `ReadRange` covers whole pages and the overhead of encryption"
+);
 
 /// The client for which an object is read. It outlasts the readers of the object's parts.
 pub(super) struct Consumer {

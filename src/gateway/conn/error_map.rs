@@ -125,6 +125,7 @@ pub fn store_error(error: &StoreError) -> S3Error {
             tracing::error!("{error}");
             ErrorCode::ServiceUnavailable.into()
         }
+        StoreError::MissingChecksums => ErrorCode::InternalError.into(),
         StoreError::TooLarge { .. } => ErrorCode::EntityTooLarge.into(),
         StoreError::Corrupt { .. }
         | StoreError::NotAVolume { .. }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use stria_base::MIB;
 use stria_engine::{
     EngineError,
-    calls::{FindPart, FoundBody, ObjectLocator},
+    calls::{FindPart, FoundBody, ObjectLocator, ReadRange},
     keys,
     object::{PartAt, PartTable},
 };
@@ -61,7 +61,13 @@ pub(super) struct MultipartRange {
 impl MultipartRange {
     async fn open(&self, state: &Rc<CoreState>, part: PartAt) -> Result<OpenPart, EngineError> {
         let ObjectLocator { pg, bucket, .. } = self.locator;
-        let call = FindPart { locator: self.locator.clone(), id: self.table.id, number: part.number };
+        let range = self.range.start.saturating_sub(part.start)..part.bytes.min(self.range.end - part.start);
+        let call = FindPart {
+            locator: self.locator.clone(),
+            id: self.table.id,
+            number: part.number,
+            range: ReadRange::between(range.start, range.end),
+        };
         let found = state.call(pg, call).await?;
         if found.meta.size != part.bytes {
             return Err(EngineError::UnreadableRow);
@@ -88,7 +94,6 @@ impl MultipartRange {
             FoundBody::Coded(body, set) => BodySource::coded(&state.gateway, body, pg, *set),
             FoundBody::None | FoundBody::Parts => return Err(EngineError::UnreadableRow),
         };
-        let range = self.range.start.saturating_sub(part.start)..part.bytes.min(self.range.end - part.start);
         Ok(OpenPart::Stored(Box::new(BodyReader::new(body, keys.as_ref(), range))))
     }
 }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use stria_base::Amount;
 use stria_engine::{
     EngineError,
-    calls::{Lookup, ObjectLocator},
+    calls::{Lookup, ObjectLocator, ReadRange},
     object::VersionSelector,
     quota::{QuotaShortage, ReleaseQuota, ReservationId, ReserveOutcome, ReserveQuota},
 };
@@ -146,7 +146,12 @@ async fn reserve(
 }
 
 async fn exists(state: &CoreState, locator: &ObjectLocator) -> bool {
-    let lookup = Lookup { locator: locator.clone(), version: VersionSelector::Current, body: false };
+    let lookup = Lookup {
+        locator: locator.clone(),
+        version: VersionSelector::Current,
+        body: false,
+        range: ReadRange::All,
+    };
     state.gateway.call(locator.pg, lookup).await.is_ok()
 }
 

@@ -9,7 +9,7 @@ use stria_base::{Amount, limits::INLINE_BYTES_MAX};
 use stria_bucket::DefaultEncryption;
 use stria_engine::{
     EngineError,
-    calls::{FindPart, FoundBody, FoundPart, Lookup, ObjectLocator},
+    calls::{FindPart, FoundBody, FoundPart, Lookup, ObjectLocator, ReadRange},
     keys,
     lock::Retention,
     object::{ObjectMeta, VersionSelector},
@@ -81,12 +81,14 @@ impl OpenVersion {
         locator: &ObjectLocator,
         version: VersionSelector,
     ) -> Result<Self, EngineError> {
-        let found =
-            state.gateway.call(locator.pg, Lookup { locator: locator.clone(), version, body: true }).await?;
+        let found = state
+            .gateway
+            .call(locator.pg, Lookup { locator: locator.clone(), version, body: true, range: ReadRange::All })
+            .await?;
         let (_pin, mut parts) = (PinGuard::for_lookup(&state.gateway, locator.pg, &found), Vec::new());
         if let Some(table) = &found.meta.parts {
             for number in table.numbers() {
-                let find = FindPart { locator: locator.clone(), id: table.id, number };
+                let find = FindPart { locator: locator.clone(), id: table.id, number, range: ReadRange::All };
                 parts.push((number, state.gateway.call(locator.pg, find).await?.meta));
             }
         }
@@ -114,7 +116,12 @@ impl OpenVersion {
         let (gateway, locator) = (&self.state.gateway, &self.locator);
         let (FoundPart { meta, body }, rows) = match self.meta.parts.as_ref().zip(self.parts.get(index)) {
             Some((table, (number, _))) => {
-                let find = FindPart { locator: locator.clone(), id: table.id, number: *number };
+                let find = FindPart {
+                    locator: locator.clone(),
+                    id: table.id,
+                    number: *number,
+                    range: ReadRange::All,
+                };
                 (gateway.call(locator.pg, find).await?, vec![keys::part(locator.bucket, table.id, *number)])
             }
             None => {

@@ -13,7 +13,7 @@ use stria_bucket::{TagSet, lifecycle, reports::Inventory};
 use stria_drive::jobs::{Job, JobError, Priority, Schedule};
 use stria_engine::{
     EngineError,
-    calls::{List, Lookup},
+    calls::{List, Lookup, ReadRange},
     codec::RowHead,
     list::{ListEntry, ListKind, ListQuery},
     object::{ObjectMeta, Version, VersionSelector},
@@ -243,7 +243,10 @@ impl<'a> InventoryRun<'a> {
         match self
             .state
             .gateway
-            .call(locator.pg, Lookup { locator, version: VersionSelector::Current, body: false })
+            .call(
+                locator.pg,
+                Lookup { locator, version: VersionSelector::Current, body: false, range: ReadRange::All },
+            )
             .await
         {
             Err(EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. }) => Ok(false),
@@ -267,7 +270,12 @@ impl<'a> InventoryRun<'a> {
         if !head.is_delete_marker && self.columns.iter().any(|column| column.needs_meta) {
             let locator = locate(self.state, self.bucket, Bytes::copy_from_slice(entry.key));
             let version = if head.is_null { VersionSelector::Null } else { VersionSelector::Id(*id) };
-            match self.state.gateway.call(locator.pg, Lookup { locator, version, body: false }).await {
+            match self
+                .state
+                .gateway
+                .call(locator.pg, Lookup { locator, version, body: false, range: ReadRange::All })
+                .await
+            {
                 Err(EngineError::NoSuchVersion | EngineError::IsDeleteMarker { .. }) => return Ok(None),
                 found => listed.meta = Some(found?.meta),
             }

@@ -89,3 +89,48 @@ fn aws_chunked_bodies_are_decoded_across_buffers() {
         }
     }
 }
+
+/// Reads ranges of bodies that are just large enough for their lookups to omit checksums.
+fn expect_ranges_of_huge_bodies(port: u16) {
+    let data = body(65 * MIB + 77, 5);
+    let size = data.len();
+    put("/huge", "").send_to(port).expect(200);
+    put("/huge/plain", data.clone()).send_to(port).expect(200);
+    put("/huge/sse", data.clone()).with("x-amz-server-side-encryption", "AES256").send_to(port).expect(200);
+    let id = post("/huge/parts?uploads", "").send_to(port).expect(200).element("UploadId").expect("an id");
+    let part =
+        put(&format!("/huge/parts?partNumber=1&uploadId={id}"), data.clone()).send_to(port).expect(200);
+    multipart::complete("/huge/parts", &id, &[(1, part.must("etag"))]).send_to(port).expect(200);
+    for key in ["/huge/plain", "/huge/sse", "/huge/parts"] {
+        for (header, range) in [
+            ("bytes=0-9".to_owned(), 0..10),
+            (format!("bytes={}-{}", 30 * MIB - 1, 33 * MIB - 1), 30 * MIB - 1..33 * MIB),
+            (format!("bytes=-{MIB}"), size - MIB..size),
+            (format!("bytes={}-", 63 * MIB), 63 * MIB..size),
+        ] {
+            // Repeated reads are extended to the pages that the cache admits.
+            for _ in 0..3 {
+                get(key).with("range", &header).send_to(port).expect(206).expect_body(&data[range.clone()]);
+            }
+        }
+        get(key).with("range", &format!("bytes={}-", 2 * size)).send_to(port).expect(416);
+        let stale = get(key).with("range", "bytes=0-9").with("if-range", "\"other\"");
+        stale.send_to(port).expect(200).expect_body(&data);
+    }
+}
+
+#[test]
+#[ignore = "slow: load"]
+fn ranges_of_huge_bodies_are_exact() {
+    let store = store::Store::start_in(server::Topology::Drive, &["--memory=512M"]);
+    expect_ranges_of_huge_bodies(store.setup.listen.port());
+}
+
+#[test]
+#[ignore = "slow: load"]
+fn ranges_of_huge_coded_bodies_are_exact() {
+    let server = drives::DriveServer::start(5, &["--pg-count=8"]);
+    wait_for("new threshold", || server.run(&["cluster", "set", "ec-threshold", "1M"]).ok());
+    expect_ranges_of_huge_bodies(server.ports.s3);
+    server.wait_for_status("three bodies with 3+2", |status| status.erasure.fragments == 3 * 5);
+}

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use stria_base::{DataId, Hlc, VolumeId};
 
 use crate::{
+    ReadRange,
     index::leaf::{put_varint, take_varint},
     row::{BodyRef, CodedBody, ExtentBody, InlineRef, LogLocation, Row},
 };
@@ -64,6 +65,45 @@ impl RowView<'_> {
             BodyView::DescribedCoded(bytes) => {
                 BodyRef::Coded(Arc::new(CodedBody::decode(bytes).expect("encoded by this process")))
             }
+        }
+    }
+
+    /// Like [`Self::body`], but may omit the checksums that a read of `range` does not need. The
+    /// result must not be stored in a row.
+    ///
+    /// # Panics
+    /// As [`Self::body`].
+    #[must_use]
+    #[inline]
+    pub fn body_for(&self, range: ReadRange) -> BodyRef {
+        match self.body {
+            _ if range == ReadRange::All => self.body(),
+            BodyView::Described(bytes) => {
+                let body = ExtentBody::decode_description(bytes, range);
+                BodyRef::Extents(Arc::new(body.expect("encoded by this process")))
+            }
+            BodyView::DescribedCoded(bytes) => {
+                let body = CodedBody::decode_range(bytes, range);
+                BodyRef::Coded(Arc::new(body.expect("encoded by this process")))
+            }
+            BodyView::Extents(body) => {
+                let blocks = range.blocks(body.bytes, body.block_log2);
+                BodyRef::Extents(Arc::new(ExtentBody {
+                    extents: body.extents.clone(),
+                    first_block: blocks.start as u32,
+                    crcs: body.crcs[blocks].to_vec(),
+                    ..**body
+                }))
+            }
+            BodyView::Coded(body) => {
+                let blocks = range.blocks(body.bytes, body.block_log2);
+                BodyRef::Coded(Arc::new(CodedBody {
+                    first_block: blocks.start as u32,
+                    crcs: body.crcs[blocks].to_vec(),
+                    ..**body
+                }))
+            }
+            _ => self.body(),
         }
     }
 
@@ -233,6 +273,7 @@ mod tests {
             bytes: 70_000,
             block_log2: 16,
             extents: vec![Extent { volume: VolumeId(1), offset: 1 << 22, bytes: 73_728 }],
+            first_block: 0,
             crcs: vec![1, 2],
         };
         for body in [BodyRef::None, BodyRef::Inline(inline), BodyRef::Extents(Arc::new(extents))] {

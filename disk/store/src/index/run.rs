@@ -362,6 +362,7 @@ mod tests {
                         bytes: 4000,
                         block_log2: 16,
                         extents: vec![Extent { volume: VolumeId(0), offset: 1 << 22, bytes: 4096 }],
+                        first_block: 0,
                         crcs: vec![9],
                     })),
                 )),

@@ -148,15 +148,19 @@ impl BlockRead {
     /// Returns the bytes that were asked for from `blocks`, the contents of [`Self::range`].
     ///
     /// # Errors
-    /// `Corrupt` if a block fails verification or is missing.
+    /// `Corrupt` if a block fails verification or is missing; `MissingChecksums`.
     pub fn verify(&self, body: &ExtentBody, blocks: Bytes) -> Result<Bytes, StoreError> {
+        if !body.has_checksums(self.start..self.start + self.range.bytes) {
+            return Err(StoreError::MissingChecksums);
+        }
+        let skipped = body.first_block as usize;
         let first = self.start / body.block_bytes();
         let corrupt = |block| StoreError::Corrupt { id: body.id, block, volume: self.range.volume };
         if blocks.len() as u64 != self.range.bytes {
             return Err(corrupt(first));
         }
         for (index, bytes) in (first..).zip(blocks.chunks(body.block_bytes() as usize)) {
-            if body.crcs.get(index as usize) != Some(&block_crc(body.id, index, bytes)) {
+            if body.crcs.get(index as usize - skipped) != Some(&block_crc(body.id, index, bytes)) {
                 return Err(corrupt(index));
             }
         }
@@ -363,6 +367,7 @@ impl<E: Env> BodyWriter<E> {
             bytes: self.bytes,
             block_log2: self.checksums.block_log2(),
             extents: self.given,
+            first_block: 0,
             crcs: self.checksums.finish(),
         };
         Ok((body, unused))

@@ -371,10 +371,12 @@ impl<E: Env> Store<E> {
                         BodyRef::Inline(InlineRef { id, volume, bytes, crc, offset: at as u64 })
                     }
                     NewBody::Extents(extents) => {
+                        assert!(extents.has_checksums(0..extents.bytes), "a row has all checksums");
                         builder.put(&key, &meta, Some(&extents.encode()), seq, hlc);
                         BodyRef::Extents(Arc::from(extents))
                     }
                     NewBody::Coded { body, .. } => {
+                        assert!(body.has_checksums(0..body.bytes), "a row has all checksums");
                         builder.put_coded(&key, &meta, &body.encode(), seq, hlc);
                         BodyRef::Coded(Arc::from(body))
                     }

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use stria_base::{Amount, BucketId, DataId, Hlc, PgId};
 use stria_env::{Env, OutOfLine};
+pub use stria_store::ReadRange;
 use stria_store::{
     Allocation, CodedBody, Extent, ExtentBody, LogSegment, MigrationPhase, NewBody, ReferencedSpace,
     StoreError,
@@ -311,6 +312,8 @@ pub struct Lookup {
     pub version: VersionSelector,
     /// Whether the body will be read: then its space is pinned until [`Unpin`].
     pub body: bool,
+    /// The range that will be read. The body may lack the checksums of other bytes.
+    pub range: ReadRange,
 }
 
 /// The result of [`Lookup`].
@@ -365,6 +368,8 @@ pub struct FindPart {
     pub id: UploadId,
     /// The part's number.
     pub number: u16,
+    /// The range that will be read. The body may lack the checksums of other bytes.
+    pub range: ReadRange,
 }
 
 /// The result of [`FindPart`].

@@ -9,7 +9,7 @@ use stria_env::Env;
 
 use super::{Cause, Job, JobBatch, ObjectEvent};
 use crate::{
-    calls::{Lookup, ObjectLocator},
+    calls::{Lookup, ObjectLocator, ReadRange},
     error::EngineError,
     facets::Feeds,
     object::{Etag, ObjectMeta, Version, VersionSelector},
@@ -74,7 +74,7 @@ impl<E: Env> Feeds<'_, E> {
         let rules = self.engine.0.outbox.rules(call.locator.bucket)?;
         rules.notifications_of(call.name, &call.locator.key).find(|(_, rule)| rule.is_minio)?;
         let version = VersionSelector::of(call.version);
-        let lookup = Lookup { locator: call.locator.clone(), version, body: false };
+        let lookup = Lookup { locator: call.locator.clone(), version, body: false, range: ReadRange::All };
         let meta = Box::pin(self.engine.lookup(lookup)).await.ok()?.meta;
         (meta.etag == call.etag).then(|| Box::new(meta))
     }

@@ -11,7 +11,7 @@ use stria_env::Env;
 
 use super::Restore;
 use crate::{
-    calls::{Lookup, ObjectLocator},
+    calls::{Lookup, ObjectLocator, ReadRange},
     error::EngineError,
     facets::Tiering,
     object::{ObjectMeta, VersionSelector},
@@ -91,7 +91,11 @@ impl<E: Env> Tiering<'_, E> {
     pub(crate) async fn restore_object(self, call: RestoreObject) -> Result<RestoreOutcome, EngineError> {
         let RestoreObject { locator, bucket, version, trigger } = call;
         let _in_flight = self.engine.begin_write(&locator)?;
-        let found = self.engine.lookup(Lookup { locator: locator.clone(), version, body: false }).await?.meta;
+        let found = self
+            .engine
+            .lookup(Lookup { locator: locator.clone(), version, body: false, range: ReadRange::All })
+            .await?
+            .meta;
         let (row, now_ms) = (RowLocator::of_version(&locator, &found), self.engine.0.store.wall_ms());
         let before = found.active_restore(now_ms);
         let (restore, outcome) = match (&trigger, before) {

@@ -58,6 +58,9 @@ impl<E: Env> CodedSource<E> {
         pg_client: &PgClient<E>,
         blocks: Range<u64>,
     ) -> Result<Pieces, EngineError> {
+        if !self.body.has_checksums(blocks.clone()) {
+            return Err(StoreError::MissingChecksums.into());
+        }
         let mut error = EngineError::TooFewFragments;
         for _ in 0..ATTEMPTS_MAX {
             let reader = self.reader.borrow().clone();
@@ -101,13 +104,13 @@ impl<E: Env> CodedSource<E> {
 
     /// Verifies whole blocks, and returns the range of the first corrupt one.
     fn first_corrupt_block(&self, pieces: &Pieces) -> Option<Range<u64>> {
-        let CodedBody { id, block_log2, crcs, bytes } = &*self.body;
+        let CodedBody { id, block_log2, first_block, crcs, bytes } = &*self.body;
         let starts = pieces.range().step_by(1 << block_log2);
         starts.map(|start| start..(start + (1 << block_log2)).min(*bytes)).find(|block| {
             let index = block.start >> block_log2;
             let mut crc = Crc32c::default();
             pieces.slices(block.clone()).for_each(|slice| crc.update(slice));
-            crcs[index as usize] != seed_crc(block_seed(*id, index), crc.finish())
+            crcs[index as usize - *first_block as usize] != seed_crc(block_seed(*id, index), crc.finish())
         })
     }
 }

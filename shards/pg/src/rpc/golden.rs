@@ -15,7 +15,15 @@ const PG: PgId = PgId(7);
 const ID: DataId = DataId(9);
 
 fn body() -> Box<ExtentBody> {
-    Box::new(ExtentBody { drive: 1, id: ID, bytes: 2, block_log2: 12, extents: Vec::new(), crcs: vec![3] })
+    Box::new(ExtentBody {
+        drive: 1,
+        id: ID,
+        bytes: 2,
+        block_log2: 12,
+        extents: Vec::new(),
+        first_block: 0,
+        crcs: vec![3],
+    })
 }
 
 fn key() -> Box<[u8]> {

@@ -6,7 +6,7 @@
 
 use stria_engine::{
     EngineError,
-    calls::Lookup,
+    calls::{Lookup, ReadRange},
     list::{ListKind, ListPage},
     object::VersionSelector,
     tier::Restore,
@@ -97,7 +97,8 @@ async fn of_object(
 ) -> Result<ListedMetadata, Failure> {
     // Policy evaluation does not yield, so other connections get a turn between objects.
     stria_env::yield_now().await;
-    let lookup = Lookup { locator: request.locator_of(bucket, key), version, body: false };
+    let lookup =
+        Lookup { locator: request.locator_of(bucket, key), version, body: false, range: ReadRange::All };
     let meta = match request.state.call(lookup.locator.pg, lookup).await {
         Ok(found) => found.meta,
         Err(EngineError::NoSuchKey | EngineError::NoSuchVersion | EngineError::IsDeleteMarker { .. }) => {

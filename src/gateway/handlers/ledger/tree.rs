@@ -8,7 +8,7 @@ use std::ops::Range;
 use serde_json::{Value, json};
 use stria_engine::{
     EngineError,
-    calls::Lookup,
+    calls::{Lookup, ReadRange},
     ledger::{GetLedgerHead, LedgerStatus, ReadEntries, ReadHashes, ReadSegments},
     object::VersionSelector,
 };
@@ -118,6 +118,7 @@ async fn newest_index(request: &Request<'_>, view: LedgerView<'_>, key: &str) ->
         locator: request.locator_of(view.bucket, key),
         version: VersionSelector::Current,
         body: false,
+        range: ReadRange::All,
     };
     let version = match request.state.call(view.locator.pg, lookup).await {
         Err(EngineError::IsDeleteMarker { version, .. }) => version,

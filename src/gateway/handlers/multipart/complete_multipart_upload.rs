@@ -8,7 +8,10 @@ use stria_base::{
 };
 use stria_engine::{
     EngineError,
-    calls::{CompleteUpload, ListParts, Lookup, PartEntry, PartsPage, PickedPart, UploadLocator, Written},
+    calls::{
+        CompleteUpload, ListParts, Lookup, PartEntry, PartsPage, PickedPart, ReadRange, UploadLocator,
+        Written,
+    },
     object::{Etag, ObjectMeta, VersionSelector},
 };
 use stria_http::{Head, response};
@@ -165,7 +168,7 @@ async fn completed_before(
 ) -> Result<Reply, Failure> {
     let missing = || S3Error::from(ErrorCode::NoSuchUpload).with("UploadId", wanted.upload_id.as_bytes());
     let version = VersionSelector::Current;
-    let lookup = Lookup { locator: upload.locator.clone(), version, body: false };
+    let lookup = Lookup { locator: upload.locator.clone(), version, body: false, range: ReadRange::All };
     let found = request.state.call(upload.locator.pg, lookup).await.map_err(|error| match error {
         EngineError::NoSuchKey | EngineError::NoSuchVersion | EngineError::IsDeleteMarker { .. } => {
             missing().into()

@@ -5,7 +5,7 @@ use std::{pin::pin, sync::Arc};
 use stria_base::Versioning;
 use stria_engine::{
     EngineError,
-    calls::{Found, Lookup, ObjectLocator},
+    calls::{Found, Lookup, ObjectLocator, ReadRange},
     object::{ObjectMeta, StoredChecksum},
 };
 use stria_http::response;
@@ -207,7 +207,7 @@ pub async fn find_source(
     )?;
     check_owner_and_payer(request, &bucket, "x-amz-source-expected-bucket-owner")?;
     let locator = request.locator_of(&bucket, &source.key);
-    let lookup = Lookup { locator: locator.clone(), version, body: true };
+    let lookup = Lookup { locator: locator.clone(), version, body: true, range: ReadRange::All };
     let (mut found, pin) = match look_up(request, &bucket, lookup, required_access::READ).await? {
         Err(EngineError::IsDeleteMarker { named: true, .. }) => {
             let message =

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use stria_engine::{
     EngineError,
-    calls::{self, Deleted, Lookup, ObjectLocator, Written},
+    calls::{self, Deleted, Lookup, ObjectLocator, ReadRange, Written},
     codec::owner_of_acl,
     object::{ObjectMeta, VersionSelector, Versioning},
     outbox::Cause,
@@ -171,7 +171,12 @@ pub(super) async fn condition_on_own(
     owner: &str,
     condition: WriteCondition,
 ) -> Result<WriteCondition, S3Error> {
-    let lookup = Lookup { locator: locator.clone(), version: VersionSelector::Current, body: false };
+    let lookup = Lookup {
+        locator: locator.clone(),
+        version: VersionSelector::Current,
+        body: false,
+        range: ReadRange::All,
+    };
     match state.call(locator.pg, lookup).await {
         Ok(found) if owner_of_acl(&found.meta.acl) == owner.as_bytes() => {
             condition.evaluate(Some(&found.meta)).map_err(s3_error)?;

@@ -1,7 +1,7 @@
 //! The S3 operations GetObject and HeadObject.
 
 use stria_engine::{
-    calls::{FindPart, Found, FoundBody},
+    calls::{FindPart, Found, FoundBody, ReadRange},
     object::{ObjectMeta, PartTable},
 };
 use stria_identity::keyring::BodyKeys;
@@ -22,7 +22,10 @@ use super::{
     restore_object, versions,
 };
 use crate::{
-    auth::{find, request::Request},
+    auth::{
+        find_range,
+        request::{Request, requested_version},
+    },
     conn::{
         failure::Failure,
         reply::{Reply, ReplyBody, field},
@@ -45,8 +48,20 @@ struct Selected {
 pub async fn get_object(request: &Request<'_>) -> Result<Reply, Failure> {
     let wanted = GetObject::parse(request.route, request.head, request.signer.is_none())?;
     let bucket = request.bucket()?;
-    let found = find(request, bucket, !request.to.is_head).await?;
+    let version = requested_version(request)?;
+    let range = read_range(&wanted, request.head);
+    let found = find_range(request, bucket, version, !request.to.is_head, range).await?;
     send_object(request, &wanted, bucket, found, 200).await
+}
+
+/// Returns a range that covers what [`send_object`] will read, whichever object is found.
+fn read_range(wanted: &GetObject, head: &stria_http::Head) -> ReadRange {
+    match wanted.range.filter(|_| wanted.part_number.is_none() && head.get("if-range").is_none()) {
+        None => ReadRange::All,
+        Some(Range::From(first)) => ReadRange::between(first, u64::MAX),
+        Some(Range::Between(first, last)) => ReadRange::between(first, last.saturating_add(1)),
+        Some(Range::Suffix(bytes)) => ReadRange::suffix(bytes),
+    }
 }
 
 /// Checks the conditions and sends the wanted range of an object that was found; `status` is the
@@ -142,7 +157,12 @@ async fn checksum_of_part(
 ) -> Result<Option<Checksum>, Failure> {
     let Some(part) = parts.at_ordinal(ordinal) else { return Ok(None) };
     let locator = request.locator(bucket);
-    let find = FindPart { locator: locator.clone(), id: parts.id, number: part.number };
+    let find = FindPart {
+        locator: locator.clone(),
+        id: parts.id,
+        number: part.number,
+        range: ReadRange::between(0, 0),
+    };
     let found = request.state.call(locator.pg, find).await?;
     Ok(found.meta.checksum.as_ref().and_then(wire_checksum).map(|(checksum, _)| checksum))
 }

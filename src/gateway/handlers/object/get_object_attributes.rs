@@ -1,7 +1,7 @@
 //! The S3 operation GetObjectAttributes.
 
 use stria_engine::{
-    calls::{FindPart, ObjectLocator},
+    calls::{FindPart, ObjectLocator, ReadRange},
     object::{ObjectMeta, PartTable},
 };
 use stria_s3::{
@@ -81,7 +81,8 @@ async fn parts_of(
     let mut parts = Vec::new();
     for ordinal in first..=last {
         let Some(part) = table.at_ordinal(ordinal).filter(|_| asked) else { break };
-        let find = FindPart { locator: locator.clone(), id: table.id, number: part.number };
+        let find =
+            FindPart { locator: locator.clone(), id: table.id, number: part.number, range: ReadRange::All };
         let found = request.state.call(locator.pg, find).await?;
         if let Some((checksum, _)) = found.meta.checksum.as_ref().and_then(wire_checksum) {
             parts.push(PartAttributes { number: part.number, bytes: part.bytes, checksum });

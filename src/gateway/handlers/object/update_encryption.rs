@@ -4,7 +4,12 @@
 //! its row names, so an interrupted request does no harm and can be repeated.
 
 use stria_bucket::DefaultEncryption;
-use stria_engine::{EngineError, calls::FindPart, rewrap::RewrapRow, rewrite::RowLocator};
+use stria_engine::{
+    EngineError,
+    calls::{FindPart, ReadRange},
+    rewrap::RewrapRow,
+    rewrite::RowLocator,
+};
 use stria_iam::{Key, kms_key_name};
 use stria_s3::{ErrorCode, Op, S3Error, request::UpdateObjectEncryption};
 use stria_sse::{KeyEnvelope, Method};
@@ -59,8 +64,12 @@ pub async fn update_object_encryption(request: &Request<'_>, body: &mut Body<'_>
     };
     if let Some(parts) = &meta.parts {
         for number in parts.numbers() {
-            let part =
-                state.call(locator.pg, FindPart { locator: locator.clone(), id: parts.id, number }).await?;
+            let part = state
+                .call(
+                    locator.pg,
+                    FindPart { locator: locator.clone(), id: parts.id, number, range: ReadRange::All },
+                )
+                .await?;
             rewrap(RowLocator::of_part(&locator, parts.id, number), part.meta.seal).await?;
         }
     }

@@ -3,7 +3,7 @@
 
 use stria_engine::{
     EngineError,
-    calls::Lookup,
+    calls::{Lookup, ReadRange},
     codec::RowHead,
     list::{ListEntry, ListKind, ListMarker, ListQuery},
     object::{Version, VersionId, VersionSelector, Versioning},
@@ -139,8 +139,12 @@ fn row<'r>(
 /// The id of a key's null version, so that a page of the listing can begin after it. If that
 /// version is gone, its position is unknown, and the page begins with the key's newest version.
 async fn null_of(request: &Request<'_>, bucket: &Bucket, key: &str) -> Result<VersionId, Failure> {
-    let lookup =
-        Lookup { locator: request.locator_of(bucket, key), version: VersionSelector::Null, body: false };
+    let lookup = Lookup {
+        locator: request.locator_of(bucket, key),
+        version: VersionSelector::Null,
+        body: false,
+        range: ReadRange::All,
+    };
     match request.state.call(lookup.locator.pg, lookup).await {
         Ok(found) => {
             let plain = VersionId::of_plain(found.meta.modified_ms, found.hlc);

@@ -10,7 +10,7 @@ use stria_base::{BucketId, PgId};
 use stria_engine::{
     EngineError,
     backup::{ScanCursor, ScanRows, ScannedRow},
-    calls::{FindPart, Found, FoundBody, Lookup, ObjectLocator},
+    calls::{FindPart, Found, FoundBody, Lookup, ObjectLocator, ReadRange},
     codec, keys,
     object::{ObjectMeta, VersionId, VersionSelector},
     tier::{FRAME_BYTES, SegmentId, SegmentKey, TierPointer},
@@ -214,8 +214,15 @@ impl WantedObject {
     /// Returns the object as it is now, with its bodies pinned, or `None` if it is gone. A plain
     /// object that has become a version counts as gone, because the scan has yet to reach that.
     async fn look_up(&self, state: &CoreState) -> Result<Option<PinnedObject>, EngineError> {
-        let (pg, lookup) =
-            (self.locator.pg, Lookup { locator: self.locator.clone(), version: self.version, body: true });
+        let (pg, lookup) = (
+            self.locator.pg,
+            Lookup {
+                locator: self.locator.clone(),
+                version: self.version,
+                body: true,
+                range: ReadRange::All,
+            },
+        );
         let object = match state.gateway.call(pg, lookup).await {
             Ok(found) => {
                 let _pin = PinGuard::for_lookup(&state.gateway, pg, &found);
@@ -310,7 +317,7 @@ impl ObjectSender<'_> {
         self.send_row(*pg, (row, &object.meta), object.body, locator.rows(version)).await?;
         let Some(parts) = &object.meta.parts else { return Ok(()) };
         for number in parts.numbers() {
-            let find = FindPart { locator: locator.clone(), id: parts.id, number };
+            let find = FindPart { locator: locator.clone(), id: parts.id, number, range: ReadRange::All };
             let (part, row) =
                 (self.request.state.gateway.call(*pg, find).await?, keys::part(*bucket, parts.id, number));
             self.send_row(*pg, (row.clone(), &part.meta), part.body, vec![row]).await?;

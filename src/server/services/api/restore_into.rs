@@ -13,7 +13,7 @@ use stria_base::BucketId;
 use stria_engine::{
     EngineError,
     backup::ScannedRow,
-    calls::{Lookup, ObjectLocator},
+    calls::{Lookup, ObjectLocator, ReadRange},
     codec, keys,
     object::{ObjectMeta, VersionSelector},
     precondition::WriteCondition,
@@ -197,7 +197,12 @@ async fn check_message(
 ) -> Result<ObjectVerdict, Failure> {
     let Message::Row(row) = message else { return Err(malformed()) };
     let object = BackedUpObject::parse(state, bucket, &row).ok_or_else(malformed)?;
-    let lookup = Lookup { locator: object.locator.clone(), version: VersionSelector::Current, body: false };
+    let lookup = Lookup {
+        locator: object.locator.clone(),
+        version: VersionSelector::Current,
+        body: false,
+        range: ReadRange::All,
+    };
     let is_same = |meta: &ObjectMeta| {
         let ObjectMeta { etag, user, headers, tags, .. } = &object.meta;
         (&meta.etag, &meta.user, &meta.headers, &meta.tags) == (etag, user, headers, tags)

@@ -7,7 +7,7 @@
 use stria_api::tiers::Reversion;
 use stria_engine::{
     EngineError,
-    calls::Lookup,
+    calls::{Lookup, ReadRange},
     lock::Lock,
     object::{ObjectMeta, StorageClass, VersionSelector, Versioning},
     precondition::WriteCondition,
@@ -66,7 +66,12 @@ pub(super) async fn revert(request: &Request<'_>, (name, key): (&str, &str)) -> 
         return Err(ErrorCode::AccessDenied.into());
     }
 
-    let lookup = Lookup { locator: locator.clone(), version: VersionSelector::Current, body: false };
+    let lookup = Lookup {
+        locator: locator.clone(),
+        version: VersionSelector::Current,
+        body: false,
+        range: ReadRange::All,
+    };
     let is_changed = match state.gateway.call(locator.pg, lookup).await {
         Ok(current) => !is_same(&current.meta, &meta, method.as_ref()),
         Err(EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. }) => true,

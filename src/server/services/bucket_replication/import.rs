@@ -9,7 +9,7 @@ use stria_base::limits::PART_COUNT_MAX;
 use stria_engine::{
     EngineError,
     bucket_replication::{Arrival, ReplicationMeta, SenderId},
-    calls::{Lookup, PartEntry, UploadLocator},
+    calls::{Lookup, PartEntry, ReadRange, UploadLocator},
     lock::{Lock, Retention},
     object::{Etag, ObjectMeta, Version, VersionId, VersionSelector, Versioning},
     precondition::WriteCondition,
@@ -86,7 +86,7 @@ pub async fn progress(
     imported: &ImportedVersion,
 ) -> Result<ImportProgress, Failure> {
     let locator = receiver.locator.clone();
-    let lookup = Lookup { locator, version: VersionSelector::Null, body: false };
+    let lookup = Lookup { locator, version: VersionSelector::Null, body: false, range: ReadRange::All };
     let source = match receiver.state.gateway.call(receiver.locator.pg, lookup).await {
         Ok(found) => found.meta.import_source(),
         Err(EngineError::NoSuchKey | EngineError::NoSuchVersion | EngineError::IsDeleteMarker { .. }) => None,

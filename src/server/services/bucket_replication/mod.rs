@@ -19,7 +19,7 @@ use stria_bucket::{
 use stria_engine::{
     EngineError,
     bucket_replication::{DestinationState, ReplicationStatus, VersionState},
-    calls::{Lookup, ObjectLocator},
+    calls::{Lookup, ObjectLocator, ReadRange},
     object::{ObjectMeta, VersionSelector},
     outbox::{JobResult, ReplicationTask, SentVersion, Task},
 };
@@ -108,7 +108,12 @@ impl Transfer<'_> {
     }
 
     async fn is_current(&self, meta: &ObjectMeta) -> Result<bool, EngineError> {
-        let lookup = Lookup { locator: self.locator.clone(), version: VersionSelector::Current, body: false };
+        let lookup = Lookup {
+            locator: self.locator.clone(),
+            version: VersionSelector::Current,
+            body: false,
+            range: ReadRange::All,
+        };
         match self.courier.state.gateway.call(self.locator.pg, lookup).await {
             Err(EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. }) => Ok(false),
             found => Ok(found?.meta.version == meta.version),

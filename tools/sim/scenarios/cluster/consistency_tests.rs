@@ -5,7 +5,7 @@ use std::{cell::Cell, rc::Rc};
 use stria_base::consistency::WriteConsistency::{self, Local, Replicated};
 use stria_engine::{
     ObjectMeta,
-    calls::{Lookup, PutObject},
+    calls::{Lookup, PutObject, ReadRange},
     object::VersionSelector,
     precondition::WriteCondition,
 };
@@ -36,7 +36,12 @@ fn roles(cluster: &SimCluster) -> [u16; 3] {
 
 /// Returns the number of the write that the replica on `drive` shows, or `None` if it declines.
 async fn read_one(cluster: &SimCluster, drive: u16, key: u64) -> Option<u64> {
-    let lookup = Lookup { locator: locator(key), version: VersionSelector::Current, body: false };
+    let lookup = Lookup {
+        locator: locator(key),
+        version: VersionSelector::Current,
+        body: false,
+        range: ReadRange::All,
+    };
     let found = Levels(cluster.gateways(drive).first()?).lookup_on_replica(&lookup).await?;
     Some(found.meta.size >> 32)
 }

@@ -7,7 +7,7 @@ use stria_engine::{
     EngineError, ObjectMeta,
     calls::{
         CompleteUpload, CreateUpload, FindPart, FoundBody, ListParts, Lookup, ObjectLocator, PickedPart,
-        PutPart, UploadLocator,
+        PutPart, ReadRange, UploadLocator,
     },
     object::{VersionSelector, Versioning},
     precondition::WriteCondition,
@@ -255,8 +255,10 @@ fn a_part_can_be_read_to_its_end_while_it_moves() {
         let (condition, mode, id) = (WriteCondition::Always, Versioning::Off, upload.id);
         router.call(PG, CompleteUpload { upload, parts, meta, condition, mode, reservation: None }).await?;
         let version = VersionSelector::Current;
-        let found = router.call(PG, Lookup { locator: locator.clone(), version, body: true }).await?;
-        let part = router.call(PG, FindPart { locator, id, number: 1 }).await?;
+        let found = router
+            .call(PG, Lookup { locator: locator.clone(), version, body: true, range: ReadRange::All })
+            .await?;
+        let part = router.call(PG, FindPart { locator, id, number: 1, range: ReadRange::All }).await?;
         let FoundBody::Extents(body) = part.body else { panic!("it is large") };
         Ok::<_, EngineError>((
             body,

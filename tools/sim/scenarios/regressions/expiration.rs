@@ -5,7 +5,7 @@ use bytes::Bytes;
 use stria_base::{BucketId, DataId, PgId};
 use stria_engine::{
     Engine, EngineConfig, EngineError, ObjectMeta,
-    calls::{List, Lookup, ObjectLocator, Operation, PutObject, PutVersion, Written},
+    calls::{List, Lookup, ObjectLocator, Operation, PutObject, PutVersion, ReadRange, Written},
     events::CollectingSink,
     expire::{Expire, VersionState},
     list::{ListKind, ListQuery},
@@ -51,7 +51,12 @@ impl Key {
 
     /// The number with which the current object was put; `None` when there is no object.
     async fn number(&self) -> Option<u8> {
-        let lookup = Lookup { locator: self.locator(), version: VersionSelector::Current, body: false };
+        let lookup = Lookup {
+            locator: self.locator(),
+            version: VersionSelector::Current,
+            body: false,
+            range: ReadRange::All,
+        };
         match lookup.run(&self.engine).await {
             Ok(found) => Some(found.meta.etag.md5[0]),
             Err(EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. }) => None,

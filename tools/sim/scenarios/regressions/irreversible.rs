@@ -10,7 +10,7 @@ use stria_engine::{
     Engine, EngineConfig, EngineError, ObjectMeta,
     calls::{
         CompleteUpload, CreateUpload, DeleteObject, DeleteVersion, FindUpload, Lookup, ObjectLocator,
-        Operation, PutObject, PutPart, PutVersion, UploadLocator,
+        Operation, PutObject, PutPart, PutVersion, ReadRange, UploadLocator,
     },
     events::CollectingSink,
     expire::{Expire, VersionState},
@@ -68,7 +68,8 @@ fn with_object_in(
 
 /// Returns the number with which a version was put.
 async fn number_of(engine: &Engine<SimEnv>, version: VersionSelector) -> Result<u8, EngineError> {
-    let found = Lookup { locator: locator(), version, body: false }.run(engine).await?;
+    let found =
+        Lookup { locator: locator(), version, body: false, range: ReadRange::All }.run(engine).await?;
     Ok(found.meta.etag.md5[0])
 }
 
@@ -185,7 +186,12 @@ fn a_write_that_waits_while_versioning_is_resumed_keeps_the_null_version() {
 #[test]
 fn an_expiration_that_waits_while_versioning_is_enabled_keeps_the_object() {
     with_object_in(StoreConfig { index_bytes_max: 0, ..config(1) }, async |engine| {
-        let lookup = Lookup { locator: locator(), version: VersionSelector::Current, body: false };
+        let lookup = Lookup {
+            locator: locator(),
+            version: VersionSelector::Current,
+            body: false,
+            range: ReadRange::All,
+        };
         let found = lookup.run(engine).await?;
         let version = Version { id: VersionId::of_plain(found.meta.modified_ms, found.hlc), is_null: true };
         let expire =

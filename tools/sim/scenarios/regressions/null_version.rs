@@ -7,7 +7,7 @@ use stria_base::{BucketId, PgId};
 use stria_engine::{
     Engine, EngineConfig, ObjectMeta,
     backup::{RowsPage, ScanCursor, ScanRows},
-    calls::{Lookup, ObjectLocator, Operation, PutVersion},
+    calls::{Lookup, ObjectLocator, Operation, PutVersion, ReadRange},
     codec,
     events::CollectingSink,
     keys,
@@ -119,7 +119,12 @@ fn a_lookup_in_a_paged_pg_finds_a_null_version_that_is_being_replaced() {
     run(&machine, async move {
         let read = async {
             for _ in 0..20 {
-                let lookup = Lookup { locator: locator(), version: VersionSelector::Null, body: false };
+                let lookup = Lookup {
+                    locator: locator(),
+                    version: VersionSelector::Null,
+                    body: false,
+                    range: ReadRange::All,
+                };
                 lookup.run(&engine).await.expect("the key always has a null version");
             }
         };
@@ -139,7 +144,12 @@ fn repeated_lookups_of_a_null_version_cost_the_same_among_few_and_many_versions(
         run(&machine, async move {
             let look_up = async || {
                 let before = engine.store().stats().rows_visited;
-                let lookup = Lookup { locator: locator(), version: VersionSelector::Null, body: false };
+                let lookup = Lookup {
+                    locator: locator(),
+                    version: VersionSelector::Null,
+                    body: false,
+                    range: ReadRange::All,
+                };
                 let is_found = lookup.run(&engine).await.is_ok();
                 (is_found, engine.store().stats().rows_visited - before)
             };
@@ -162,8 +172,10 @@ fn concurrent_first_lookups_of_a_null_version_yield_and_share_one_scan() {
     let machine = machine(100);
     let (_drive, engine, _) = with_versions(&machine, 1_200);
     run(&machine, async move {
-        let look_up =
-            || Lookup { locator: locator(), version: VersionSelector::Null, body: false }.run(&engine);
+        let look_up = || {
+            Lookup { locator: locator(), version: VersionSelector::Null, body: false, range: ReadRange::All }
+                .run(&engine)
+        };
         let before = engine.store().stats().rows_visited;
         let mut first = pin!(look_up());
         assert!(is_pending(first.as_mut()).await);

@@ -12,8 +12,8 @@ use stria_engine::{
     Call, Engine, EngineConfig, EngineError, ObjectMeta,
     calls::{
         CompleteUpload, CopyInPlace, CreateUpload, DeleteVersion, FoundBody, ListParts, Lookup,
-        MetadataChange, ObjectLocator, Operation, PickedPart, PutObject, PutPart, PutVersion, UpdateMetadata,
-        UploadLocator,
+        MetadataChange, ObjectLocator, Operation, PickedPart, PutObject, PutPart, PutVersion, ReadRange,
+        UpdateMetadata, UploadLocator,
     },
     events::CollectingSink,
     expire::{Expire, VersionState},
@@ -67,7 +67,9 @@ fn tag(value: u8) -> UpdateMetadata {
 /// Returns the content and the tags of the current version.
 async fn current(engine: &Engine<SimEnv>) -> Result<(u8, Vec<u8>), EngineError> {
     let found =
-        Lookup { locator: locator(), version: VersionSelector::Current, body: true }.run(engine).await?;
+        Lookup { locator: locator(), version: VersionSelector::Current, body: true, range: ReadRange::All }
+            .run(engine)
+            .await?;
     let FoundBody::Bytes(body) = found.body else { panic!("the body is inline") };
     Ok((body[0], found.meta.tags.into()))
 }
@@ -206,7 +208,12 @@ fn a_completion_survives_a_duplicate_of_a_part_but_no_other_content() {
         engine.env().sleep(SECOND_NS).await;
         part(1).run(engine).await?;
         complete.run(engine).await?;
-        let lookup = Lookup { locator: locator(), version: VersionSelector::Current, body: false };
+        let lookup = Lookup {
+            locator: locator(),
+            version: VersionSelector::Current,
+            body: false,
+            range: ReadRange::All,
+        };
         assert_eq!(lookup.run(engine).await?.meta.etag.part_count, 1, "the engine counts the parts");
         Ok(())
     });

@@ -8,7 +8,7 @@ use stria_base::{BucketId, PgId, ShardId};
 use stria_drive::sync_migration_phase;
 use stria_engine::{
     EngineError, ObjectMeta,
-    calls::{GetMigrationPhase, IsEmpty, Lookup, ObjectLocator, PutObject},
+    calls::{GetMigrationPhase, IsEmpty, Lookup, ObjectLocator, PutObject, ReadRange},
     object::VersionSelector,
     precondition::WriteCondition,
 };
@@ -272,7 +272,8 @@ fn every_call_gets_its_own_answer() {
             let written = join_all((0..KEYS).map(|number| any(number).call(locator(number).pg, put(number))));
             assert!(written.await.iter().all(Result::is_ok));
             let version = VersionSelector::Current;
-            let find = |number| Lookup { locator: locator(number), version, body: false };
+            let find =
+                |number| Lookup { locator: locator(number), version, body: false, range: ReadRange::All };
             let found = join_all((0..KEYS).map(|number| any(number).call(locator(number).pg, find(number))));
             for (number, found) in (0..).zip(found.await) {
                 assert_eq!(found.expect("it was put").meta.size, number);

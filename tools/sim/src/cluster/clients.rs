@@ -14,7 +14,9 @@ use bytes::Bytes;
 use stria_base::{BucketId, DataId, PgId};
 use stria_engine::{
     EngineError, ObjectMeta,
-    calls::{DeleteObject, DeleteVersion, FoundBody, Lookup, ObjectLocator, PutObject, PutVersion},
+    calls::{
+        DeleteObject, DeleteVersion, FoundBody, Lookup, ObjectLocator, PutObject, PutVersion, ReadRange,
+    },
     object::{VersionSelector, Versioning},
     precondition::WriteCondition,
 };
@@ -170,7 +172,12 @@ pub async fn delete(entry: &dyn EntryPoint, key: u64) -> Result<(), EngineError>
 /// there is none.
 pub async fn get(entry: &dyn EntryPoint, key: u64) -> Result<u64, EngineError> {
     let gateway = entry.gateway();
-    let lookup = Lookup { locator: locator(key), version: VersionSelector::Current, body: true };
+    let lookup = Lookup {
+        locator: locator(key),
+        version: VersionSelector::Current,
+        body: true,
+        range: ReadRange::All,
+    };
     let found = match gateway.call(pg_of(key), lookup).await {
         Ok(found) => found,
         Err(EngineError::NoSuchKey | EngineError::IsDeleteMarker { .. }) => return Ok(0),

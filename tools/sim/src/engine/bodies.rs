@@ -10,7 +10,7 @@ use bytes::Bytes;
 use stria_base::{BucketId, DataId, PgId, ShardId};
 use stria_engine::{
     EngineError,
-    calls::{FindPart, FoundBody, Lookup, ObjectLocator, Operation},
+    calls::{FindPart, FoundBody, Lookup, ObjectLocator, Operation, ReadRange},
     object::VersionSelector,
 };
 use stria_env::Env;
@@ -165,7 +165,7 @@ impl EngineBoot {
     ) -> Result<Opened, EngineError> {
         let locator = self.locator(bucket, key);
         let (router, _connected) = self.connect().await;
-        let lookup = Lookup { locator: locator.clone(), version, body: true };
+        let lookup = Lookup { locator: locator.clone(), version, body: true, range: ReadRange::All };
         let found = self.await_response(router.call(locator.pg, lookup)).await?;
         let _pin = stria_pg::PinGuard::for_lookup(&router.pg_client(), locator.pg, &found);
         Ok(Opened { object: object_of(&found.meta), body: found.body, router, locator, _pin })
@@ -183,7 +183,7 @@ impl EngineBoot {
         };
         let id = object.upload.expect("only multipart objects have parts");
         for (number, body, bytes) in &object.parts {
-            let call = FindPart { locator: locator.clone(), id, number: *number };
+            let call = FindPart { locator: locator.clone(), id, number: *number, range: ReadRange::All };
             let part = self.await_response(router.call(locator.pg, call)).await;
             let part = part.unwrap_or_else(|error| panic!("part {number} of {:?}: {error}", locator.key));
             self.check_body(&router, part.body, (*body, *bytes), pause_ns_max).await;

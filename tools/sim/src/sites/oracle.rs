@@ -3,7 +3,7 @@
 use stria_engine::{
     ObjectMeta,
     bucket_replication::ListConflicts,
-    calls::{Lookup, Operation},
+    calls::{Lookup, Operation, ReadRange},
     lock::{Lock, Retention},
     object::{VersionId, VersionSelector},
 };
@@ -114,7 +114,12 @@ pub(super) async fn check(mesh: &Mesh, key: u8) {
                 "sites 0 and {site} diverge after {effects:?}:\n{ours:?}\n{theirs:?}"
             );
         }
-        let lookup = Lookup { locator: locator(key), version: VersionSelector::Current, body: false };
+        let lookup = Lookup {
+            locator: locator(key),
+            version: VersionSelector::Current,
+            body: false,
+            range: ReadRange::All,
+        };
         let current = lookup.run(mesh.engine(site)).await.ok().map(|found| found.meta);
         assert_eq!(
             current.as_ref(),

@@ -7,7 +7,7 @@ use std::{cell::Cell, collections::VecDeque, ops::Range, rc::Rc, sync::Arc};
 use stria_base::{GIB, MIB, PgId};
 use stria_engine::{
     EngineError, ObjectMeta,
-    calls::{FoundBody, Lookup, ObjectLocator, PutObject},
+    calls::{FoundBody, Lookup, ObjectLocator, PutObject, ReadRange},
     object::VersionSelector,
     precondition::WriteCondition,
 };
@@ -230,7 +230,12 @@ impl Testbed {
     /// Reads an object in the spans that the gateway's `BodyReader` uses for a fast client.
     async fn get(&self, gateway: &PgClient<SimEnv>, locator: ObjectLocator) -> Result<(), EngineError> {
         let pg = locator.pg;
-        let lookup = Lookup { locator: locator.clone(), version: VersionSelector::Current, body: true };
+        let lookup = Lookup {
+            locator: locator.clone(),
+            version: VersionSelector::Current,
+            body: true,
+            range: ReadRange::All,
+        };
         let found = gateway.call(pg, lookup).await?;
         let _pin = PinGuard::for_lookup(gateway, pg, &found);
         let source = match found.body {

@@ -213,6 +213,7 @@ fn inline_body_metadata(inline: &InlineRef) -> Box<ExtentBody> {
         bytes,
         block_log2: block_log2(bytes),
         extents: Vec::new(),
+        first_block: 0,
         crcs,
     })
 }

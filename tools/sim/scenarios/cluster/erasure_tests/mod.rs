@@ -13,6 +13,7 @@ use stria_engine::{
     EngineError, ObjectMeta,
     calls::{
         CancelLayout, CommitLayout, FoundBody, LayoutLocator, Lookup, OpenLayout, PutObject, PutVersion,
+        ReadRange,
     },
     keys,
     layout::{Fragment, FragmentSet, PendingSet},
@@ -251,7 +252,15 @@ fn a_read_outlives_the_deletion_of_its_object_and_the_move_of_all_fragments() {
         put_coded(&cluster).await;
         let gateway = primary(&cluster);
         let found = gateway
-            .call(PG, Lookup { locator: locator(KEY), version: VersionSelector::Current, body: true })
+            .call(
+                PG,
+                Lookup {
+                    locator: locator(KEY),
+                    version: VersionSelector::Current,
+                    body: true,
+                    range: ReadRange::All,
+                },
+            )
             .await
             .expect("found");
         let pin = PinGuard::for_lookup(&gateway.pg_client(), PG, &found);

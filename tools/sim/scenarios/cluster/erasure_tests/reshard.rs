@@ -34,7 +34,9 @@ async fn write(router: &Router<SimEnv>, locator: ObjectLocator, key: u64) -> Res
 
 async fn read(router: &Router<SimEnv>, locator: ObjectLocator) -> Result<Bytes, EngineError> {
     let pg = locator.pg;
-    let found = router.call(pg, Lookup { locator, version: VersionSelector::Current, body: true }).await?;
+    let found = router
+        .call(pg, Lookup { locator, version: VersionSelector::Current, body: true, range: ReadRange::All })
+        .await?;
     let _pin = PinGuard::for_lookup(&router.pg_client(), pg, &found);
     let source = match found.body {
         FoundBody::Bytes(bytes) => return Ok(bytes),

@@ -6,7 +6,7 @@ use stria_engine::{
     EngineError, ObjectMeta,
     calls::{
         CompleteUpload, CreateUpload, FindPart, Found, FoundBody, ListParts, Lookup, PickedPart, PutPart,
-        UploadLocator,
+        ReadRange, UploadLocator,
     },
     keys,
     object::{VersionSelector, Versioning},
@@ -36,7 +36,9 @@ async fn put_multipart(gateway: &PgClient<SimEnv>) -> Result<(), EngineError> {
 async fn source_of(gateway: &PgClient<SimEnv>, found: &Found) -> Result<BodySource<SimEnv>, EngineError> {
     let (body, rows) = match &found.meta.parts {
         Some(parts) => {
-            let part = gateway.call(PG, FindPart { locator: locator(KEY), id: parts.id, number: 1 }).await?;
+            let part = gateway
+                .call(PG, FindPart { locator: locator(KEY), id: parts.id, number: 1, range: ReadRange::All })
+                .await?;
             (part.body, vec![keys::part(locator(KEY).bucket, parts.id, 1)])
         }
         None => (found.body.clone(), locator(KEY).rows(None)),
@@ -49,7 +51,12 @@ async fn source_of(gateway: &PgClient<SimEnv>, found: &Found) -> Result<BodySour
 }
 
 async fn look_up(gateway: &PgClient<SimEnv>) -> (Found, PinGuard<SimEnv>) {
-    let lookup = Lookup { locator: locator(KEY), version: VersionSelector::Current, body: true };
+    let lookup = Lookup {
+        locator: locator(KEY),
+        version: VersionSelector::Current,
+        body: true,
+        range: ReadRange::All,
+    };
     let found = gateway.call(PG, lookup).await.expect("the object exists");
     let pin = PinGuard::for_lookup(gateway, PG, &found).expect("the object is large");
     (found, pin)

@@ -1,7 +1,7 @@
 //! Drives that stop and start again in a running process.
 
 use stria_engine::{
-    calls::{FoundBody, Lookup},
+    calls::{FoundBody, Lookup, ReadRange},
     object::VersionSelector,
 };
 use stria_env::Env;
@@ -46,7 +46,12 @@ fn a_late_release_does_not_free_the_pin_of_a_later_incarnation() {
         let (primary, gateway) = (cluster.primary(PG), gateway(&cluster, 1));
         put(&gateway, KEY, 1, LARGE_BYTES).await.expect("all drives are up");
         let pin = async || {
-            let lookup = Lookup { locator: locator(KEY), version: VersionSelector::Current, body: true };
+            let lookup = Lookup {
+                locator: locator(KEY),
+                version: VersionSelector::Current,
+                body: true,
+                range: ReadRange::All,
+            };
             let found = gateway.call(PG, lookup).await.expect("the object exists");
             let FoundBody::Extents(body) = &found.body else { panic!("the body is large") };
             assert_eq!(found.pin_drive, primary);

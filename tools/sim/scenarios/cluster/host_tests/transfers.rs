@@ -4,7 +4,7 @@ use std::{future::poll_fn, pin::pin};
 
 use stria_engine::{
     EngineError,
-    calls::{FoundBody, Lookup},
+    calls::{FoundBody, Lookup, ReadRange},
     object::VersionSelector,
 };
 use stria_env::sync::join_all;
@@ -29,7 +29,12 @@ async fn attachments_of(cluster: &SimCluster, work: impl Future) -> u64 {
 
 /// Returns a reader of the large body of [`KEY`].
 async fn source_of_key(gateway: &PgClient<SimEnv>) -> BodySource<SimEnv> {
-    let lookup = Lookup { locator: locator(KEY), version: VersionSelector::Current, body: true };
+    let lookup = Lookup {
+        locator: locator(KEY),
+        version: VersionSelector::Current,
+        body: true,
+        range: ReadRange::All,
+    };
     match gateway.call(PG, lookup).await.expect("the key exists").body {
         FoundBody::Extents(body) => BodySource::new(gateway, body, PG, Vec::new),
         FoundBody::Coded(body, set) => BodySource::coded(gateway, body, PG, *set),

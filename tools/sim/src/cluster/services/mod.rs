@@ -16,7 +16,7 @@ use bytes::Bytes;
 use stria_base::{BucketId, PgId, Throttle};
 use stria_engine::{
     EngineError, ObjectMeta,
-    calls::{Lookup, ObjectLocator, Operation},
+    calls::{Lookup, ObjectLocator, Operation, ReadRange},
     object::VersionSelector,
 };
 use stria_env::Env;
@@ -100,7 +100,12 @@ impl Run {
     }
 
     async fn look_up(&self, key: u8) -> Option<ObjectMeta> {
-        let lookup = Lookup { locator: locator(key), version: VersionSelector::Current, body: false };
+        let lookup = Lookup {
+            locator: locator(key),
+            version: VersionSelector::Current,
+            body: false,
+            range: ReadRange::All,
+        };
         Some(self.call(lookup).await?.meta)
     }
 
