@@ -154,6 +154,7 @@ fn compare(
     result: &mut Comparison,
 ) -> io::Result<()> {
     let allowed_rounds = if probe.is_job { 1..=3 } else { 2..=9 };
+    on_both(pair.each_mut(), |subject| subject.run_uncounted(&probe.configure))?;
     let mut rounds = Vec::new();
     for number in 1..=*allowed_rounds.end() {
         rounds.push(on_both(pair.each_mut(), |subject| subject.round(probe))?);

@@ -2,7 +2,14 @@
 
 use std::{collections::BTreeMap, io, thread};
 
-use stria_harness::{Connection, Payload, Request, Response, iam::iam, server::Ports, store::document};
+use stria_harness::{
+    Connection, Payload, Request, Response,
+    form::{BOUNDARY, Form},
+    iam::iam,
+    minio_admin::zip_archive,
+    server::Ports,
+    store::document,
+};
 
 use super::{
     poll,
@@ -72,7 +79,7 @@ impl TableClient {
         let mut was_unavailable = false;
         let response = poll(&step.send, || {
             let (port, request) = self.build(step)?;
-            let response = self.exchange(port, &request);
+            let response = self.exchange(port, &request, step.form_key.is_some());
             was_unavailable |= response.as_ref().is_some_and(|response| response.status == 503);
             Ok(response.filter(|response| response.status != 503))
         })?;
@@ -92,9 +99,12 @@ impl TableClient {
         Ok(())
     }
 
-    fn exchange(&mut self, port: u16, request: &Request) -> Option<Response> {
+    fn exchange(&mut self, port: u16, request: &Request, is_form: bool) -> Option<Response> {
         let mut connection = self.connections.remove(&port).unwrap_or_else(|| Connection::open_to(port));
-        connection.write(&request.bytes());
+        // The signature of a form is in its body.
+        let (mut bytes, body) = if is_form { request.unsigned_parts() } else { request.parts() };
+        bytes.extend(body);
+        connection.write(&bytes);
         let response = connection.try_response(request.method)?;
         if response.header("connection") != Some("close") {
             self.connections.insert(port, connection);
@@ -117,8 +127,13 @@ impl TableClient {
     /// Returns the request of a step, and the port to which it goes.
     fn build(&self, step: &RequestStep) -> io::Result<(u16, Request)> {
         let line = self.expand(&step.send);
+        let s3_port: u16 = if step.to_remote {
+            self.expand("{remote-port}").parse().map_err(io::Error::other)?
+        } else {
+            self.ports.s3
+        };
         if let Some(form) = line.strip_prefix("IAM ") {
-            return Ok((self.ports.s3, iam(&format!("Action={form}"))));
+            return Ok((s3_port, iam(&format!("Action={form}"))));
         }
         let for_admin = line.strip_prefix("ADMIN ");
         let (method, target) = for_admin.unwrap_or(&line).split_once(' ').unwrap_or_default();
@@ -127,14 +142,16 @@ impl TableClient {
         let mut request = stria_harness::request(method, target);
         if let Some(kib) = &step.body_kib {
             request = request.body(vec![b'x'; self.amount(kib)? as usize * 1024]).payload(Payload::Unsigned);
+        } else if let Some(key) = &step.form_key {
+            let form = Form::signed(target, key, "").file(self.expand(&step.body));
+            let content_type = format!("multipart/form-data; boundary={BOUNDARY}");
+            request = request.body(form.bytes()).with("content-type", &content_type);
+        } else if let Some(name) = &step.zip_entry {
+            request = request.body(zip_archive(name, self.expand(&step.body).as_bytes()));
         } else if !step.body.is_empty() {
             request = Request { method, ..document(target, &self.expand(&step.body)) };
         }
         request.headers.extend(step.headers.iter().map(|(name, value)| (name.clone(), self.expand(value))));
-        Ok(if for_admin.is_some() {
-            (self.ports.admin, request.for_admin())
-        } else {
-            (self.ports.s3, request)
-        })
+        Ok(if for_admin.is_some() { (self.ports.admin, request.for_admin()) } else { (s3_port, request) })
     }
 }

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use stria_harness::{Topology, server::Ports};
+use stria_harness::{Topology, server::Ports, webhook::Webhook};
 
 use super::{
     TIMEOUT,
@@ -33,6 +33,9 @@ pub struct Subject {
     setup: Setup,
     server: Option<Server>,
     client: TableClient,
+    remotes: Vec<Server>,
+    /// It responds only until it is dropped.
+    _webhook: Webhook,
     heap_file: PathBuf,
     idle_time: Duration,
     rounds: u64,
@@ -68,6 +71,12 @@ impl Subject {
         let mut client = TableClient::new(Ports::of(&setup));
         client.set("{size}", size);
         client.set("{padding}", "x".repeat(900));
+        client.set("{folder}", home.display());
+        client.set("{endpoint}", setup.endpoint());
+        client.set("{access-key}", &setup.access_key);
+        client.set("{secret-key}", &setup.secret_key);
+        let webhook = Webhook::start();
+        client.set("{webhook}", &webhook.url);
         if let Some(drives) = &dimension.drives {
             setup.topology = Topology::Drives;
             setup.drive_count = client.amount(drives)? as usize;
@@ -80,6 +89,8 @@ impl Subject {
             server: Some(setup.start()?),
             setup,
             client,
+            remotes: Vec::new(),
+            _webhook: webhook,
             heap_file,
             idle_time: if options.is_quick { 2 * QUIET } else { LONG_IDLE },
             rounds: 0,
@@ -151,7 +162,7 @@ impl Subject {
         Ok(Round { counts: counts(own), noise: counts(noise), cpu_us })
     }
 
-    fn run_uncounted(&mut self, steps: &[Step]) -> io::Result<()> {
+    pub fn run_uncounted(&mut self, steps: &[Step]) -> io::Result<()> {
         let waits = steps.iter().any(|step| matches!(step, Step::Wait(_)));
         let before = if waits { self.metrics()? } else { Metrics::default() };
         steps.iter().try_for_each(|step| self.run(step, &before))
@@ -170,6 +181,11 @@ impl Subject {
             }),
             Step::Request(request) => self.client.send(request),
             Step::Wait(wait) => poll(&wait.wait, || Ok(self.is_over(wait, before)?.then_some(()))),
+            Step::StartWith { start_with } => self.start(start_with),
+            Step::Command { stria } => {
+                let words = Vec::from_iter(stria.iter().map(|word| self.client.expand(word)));
+                self.setup.run(&Vec::from_iter(words.iter().map(String::as_str))).map(drop)
+            }
         }
     }
 
@@ -186,10 +202,7 @@ impl Subject {
 
     fn act(&mut self, action: Action) -> io::Result<()> {
         match action {
-            Action::Start => {
-                self.server.insert(Server::spawn(&self.setup)?).wait_for_banner()?;
-                poll("the index", || Ok((self.metrics()?.sum("stria_starting") == 0.0).then_some(())))?;
-            }
+            Action::Start => self.start(&[])?,
             Action::Stop => {
                 self.client.disconnect();
                 self.server.take().map_or(Ok(()), Server::stop)?;
@@ -203,7 +216,38 @@ impl Subject {
                 poll("the removal of a drive", || Ok(fs::remove_dir_all(&drive).ok()))?;
                 fs::create_dir_all(&drive)?;
             }
+            Action::CreateDrive => {
+                let drive = self.setup.data.join(format!("new-{}", self.rounds));
+                fs::create_dir_all(&drive)?;
+                self.client.set("{new-drive}", drive.display());
+            }
+            Action::AddRootKey => {
+                for drive in self.setup.drives() {
+                    let path = drive.join("encryption.keys");
+                    let keys = fs::read_to_string(&path)?;
+                    fs::write(&path, format!("{keys}{:064x}\n", self.rounds))?;
+                }
+            }
+            Action::StartRemote => self.start_remote()?,
         }
+        Ok(())
+    }
+
+    fn start(&mut self, flags: &[String]) -> io::Result<()> {
+        let mut setup = self.setup.clone();
+        setup.flags.extend(flags.iter().map(|flag| self.client.expand(flag)));
+        self.server.insert(Server::spawn(&setup)?).wait_for_banner()?;
+        poll("the index", || Ok((self.metrics()?.sum("stria_starting") == 0.0).then_some(())))
+    }
+
+    fn start_remote(&mut self) -> io::Result<()> {
+        let data = self.setup.data.with_file_name(format!("remote-{}", self.remotes.len()));
+        let mut setup = Setup::small(&self.setup.binary, &data, Topology::Drive)?;
+        setup.timeout = TIMEOUT;
+        setup.is_temporary = true;
+        self.client.set("{remote-port}", setup.listen.port());
+        let site_url = format!("--site-url={}", setup.endpoint());
+        self.remotes.push(setup.with_flags(&["--site=remote", site_url.as_str()]).start()?);
         Ok(())
     }
 

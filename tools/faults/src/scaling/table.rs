@@ -41,7 +41,7 @@ pub struct Dimension {
     pub fill: Vec<Step>,
 }
 
-/// A request or a background job. Its steps must be repeatable, and only `run` is counted.
+/// A request or a background job. Its rounds must be repeatable, and only `run` is counted.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Probe {
@@ -55,6 +55,8 @@ pub struct Probe {
     pub is_job: bool,
     /// The counter that proves that the probe has done its work.
     pub evidence: Counter,
+    /// Runs once, before the first round. Later probes meet what it leaves behind.
+    pub configure: Vec<Step>,
     pub prepare: Vec<Step>,
     pub run: Vec<Step>,
     pub clean_up: Vec<Step>,
@@ -101,6 +103,14 @@ pub enum Step {
     Line(String),
     Request(RequestStep),
     Wait(WaitStep),
+    /// Like [`Action::Start`], with further flags that last until the next stop.
+    StartWith {
+        start_with: Vec<String>,
+    },
+    /// Runs the `stria` command with these arguments.
+    Command {
+        stria: Vec<String>,
+    },
 }
 
 #[derive(Clone, Copy, Deserialize)]
@@ -114,6 +124,12 @@ pub enum Action {
     Idle,
     /// Empties the directory `{drive}`.
     DestroyDrive,
+    /// Creates the directory `{new-drive}`.
+    CreateDrive,
+    /// Appends a root key to the key file of each drive. The next start activates it.
+    AddRootKey,
+    /// Starts an empty store with the site name `remote` on `{remote-port}`. It is not counted.
+    StartRemote,
 }
 
 #[derive(Default, Deserialize)]
@@ -125,6 +141,12 @@ pub struct RequestStep {
     pub body: String,
     /// The size of a generated body, in KiB.
     pub body_kib: Option<Amount>,
+    /// Sends the body in a signed browser form, as the object with this key.
+    pub form_key: Option<String>,
+    /// Sends the body in a ZIP archive, as the file with this name.
+    pub zip_entry: Option<String>,
+    /// Whether the request goes to `{remote-port}`.
+    pub to_remote: bool,
     /// The expected status; by default any success.
     pub status: Option<u16>,
     /// Texts that the response must contain, once its spaces are removed.
