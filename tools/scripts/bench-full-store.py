@@ -167,6 +167,9 @@ def main():
             case = CASES[name]
             arguments = f"{case} --warmup 1s --duration {options.duration}"
             requests_min, average = 1, statistics.median
+            if name == "GET":
+                # The load has evicted these objects from the cache of the full store only.
+                cpu_per_request_us([small, full], f"{case} --once --duration 1h", 1)
             if name == "PUT" and not options.minio:
                 arguments = f"{case} --warmup 0 --duration 10s"
                 # A median would hide the bursts.
