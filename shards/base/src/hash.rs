@@ -18,10 +18,9 @@ pub fn hash64(key: u64, bytes: &[u8]) -> u64 {
     for word in &mut words {
         absorb(&mut v, u64::from_le_bytes(word.try_into().expect("chunks_exact(8) yields 8 bytes")));
     }
-    let mut last = [0u8; 8];
-    last[..words.remainder().len()].copy_from_slice(words.remainder());
-    last[7] = bytes.len() as u8;
-    absorb(&mut v, u64::from_le_bytes(last));
+    // Copying these bytes into an array would call `memcpy`, and stall the load that follows.
+    let last = words.remainder().iter().rfold(0_u64, |word, byte| (word << 8) | u64::from(*byte));
+    absorb(&mut v, last | (u64::from(bytes.len() as u8) << 56));
     v[2] ^= 0xff;
     for _ in 0..3 {
         round(&mut v);
