@@ -1,6 +1,7 @@
 //! Chooses the number of shards of each drive, and gives the host enough cores for them.
 
 use std::{
+    path::Path,
     sync::mpsc,
     thread,
     time::{Duration, Instant},
@@ -38,8 +39,7 @@ pub(super) fn choose_count(
         check_shard_change(config, drives, &drive.spec.directory, record, config.cores)?;
         return Ok(config.cores);
     }
-    // A raw device cannot get more volumes.
-    let wanted = if record.volumes.iter().any(|volume| volume.bytes.is_some()) {
+    let wanted = if is_on_devices(record) {
         volumes.min(config.cores)
     } else {
         shards_of_existing_drive(config.cores, drives, volumes)
@@ -61,6 +61,34 @@ pub(super) fn check_device(spec: &DriveSpec, cores: u16, drives: usize) -> Resul
     Ok(())
 }
 
+/// The numbers of cores with which a drive can start.
+struct CoreLimits {
+    /// The number of the host's cores that the drive can use.
+    usable_cores: u16,
+    /// Set if the drive cannot change its shards to that number.
+    oversized: Option<OversizedIndex>,
+}
+
+impl CoreLimits {
+    /// Returns `None` for an unreadable store, which the drive reports when it starts. Blocks while
+    /// the drive hangs.
+    fn read(config: &Config, drives: usize, directory: &Path) -> Option<Self> {
+        let (record, _) = load_store(directory).ok()?;
+        let volumes = record.volumes.len() as u16;
+        let is_standalone = config.cluster.is_none();
+        let is_fixed = is_standalone && config.are_cores_automatic && is_on_devices(&record);
+        let usable_cores = if is_fixed { volumes.min(config.cores) } else { config.cores };
+        let oversized = (is_standalone || volumes > usable_cores)
+            .then(|| check_shard_change(config, drives, directory, &record, usable_cores).err());
+        Some(Self { usable_cores, oversized: oversized.flatten() })
+    }
+}
+
+/// Whether the store is on raw devices, which cannot get more volumes.
+fn is_on_devices(record: &StoreRecord) -> bool {
+    record.volumes.iter().any(|volume| volume.bytes.is_some())
+}
+
 /// Raises the number of cores if one of the `members` cannot reduce its shards to it. A standalone
 /// server may also lower it. A drive that does not respond in time is checked when it starts.
 ///
@@ -71,26 +99,23 @@ pub(super) fn ensure_cores(
     drives: usize,
     members: &[MemberDrive],
 ) -> Result<(), ServeError> {
-    let (sender, oversized) = mpsc::channel::<OversizedIndex>();
+    let (sender, receiver) = mpsc::channel();
     for drive in members {
         let directory = drive.spec.directory.clone();
         let config = config.clone();
         let sender = sender.clone();
-        let check = move || {
-            // The drive reports an unreadable store when it starts.
-            let Ok((record, volumes)) = load_store(&directory) else { return };
-            if (config.cluster.is_none() || volumes.len() > usize::from(config.cores))
-                && let Err(index) = check_shard_change(&config, drives, &directory, &record, config.cores)
-            {
-                let _ = sender.send(index);
-            }
-        };
+        let check = move || sender.send(CoreLimits::read(&config, drives, &directory)).is_ok();
         thread::Builder::new().spawn(check).map_err(ServeError::Reactor)?;
     }
     drop(sender);
     let deadline = Instant::now() + CHECK_TIMEOUT;
-    let receive = || oversized.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
-    match std::iter::from_fn(receive).max_by_key(|index| index.shards) {
+    let receive = || receiver.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
+    let limits = Vec::from_iter(std::iter::from_fn(receive).flatten());
+    if let Some(cores) = limits.iter().map(|drive| drive.usable_cores).find(|cores| *cores < config.cores) {
+        tracing::warn!(cores, "using only as many cores as the raw devices were divided for");
+        config.cores = cores;
+    }
+    match limits.iter().filter_map(|drive| drive.oversized).max_by_key(|index| index.shards) {
         Some(index) if config.cluster.is_none() || index.shards > config.cores => {
             index.keep_cores(config, drives)
         }

@@ -272,6 +272,8 @@ fn refusals(options: &Options, home: &Path, used: &Loop, sector_bytes: u32) -> i
             let _ = std::fs::remove_dir_all(home.join("other"));
             let setup = setup(options, &home.join("other"), &[&device.path])?;
             launch(&setup, 1, &home.join("server.log"))?.0.stop()?;
+            // With an automatic number of cores, it keeps the one for which the device was divided.
+            launch(&Setup { flags: Vec::new(), ..setup }, 0, &home.join("server.log"))?.0.stop()?;
         }
     }
     Ok(count)
