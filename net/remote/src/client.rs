@@ -104,8 +104,12 @@ impl Client {
     ///
     /// # Errors
     /// `InvalidConfig` for other kinds of remotes, and `Refused` if HTTP cannot carry the request.
+    /// `Busy` for a speculative request while the limit is nearly reached.
     pub async fn request(&self, request: HttpRequest) -> Result<HttpResponse, RemoteError> {
         let client = self.s3()?;
+        if request.is_speculative && !self.window.has_spare_slot() {
+            return Err(RemoteError::new(RemoteErrorKind::Busy, "other requests to the remote come first"));
+        }
         let has_waited = self.window.is_full();
         let slot = match request.timeout {
             None => self.slot().await,

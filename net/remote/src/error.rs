@@ -23,6 +23,8 @@ pub enum RemoteErrorKind {
     AddressNotAllowed,
     /// Nothing was sent, or the connection broke.
     Unreachable,
+    /// A speculative request was not sent, because others need the connections.
+    Busy,
     /// The remote did not respond in time. The request may still take effect.
     TimedOut,
     /// The remote responded with an error that may go away, such as 403, 404 or 503.

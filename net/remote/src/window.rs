@@ -20,6 +20,8 @@ use crate::http::HttpClient;
 pub(crate) const REQUESTS_MIN: usize = 32;
 /// The most requests in flight to one remote, which allow 20,000 per second at 50 ms.
 const REQUESTS_MAX: usize = 1024;
+/// The slots that speculative requests leave free for those that a client waits for.
+const RESERVED_SLOTS: usize = REQUESTS_MIN / 4;
 /// A slower response has waited for bandwidth or in a queue, so more requests would not help.
 const PROMPT: Duration = Duration::from_secs(1);
 /// For this long after an overload, the window grows by one per round trip.
@@ -76,6 +78,11 @@ impl RequestWindow {
 
     pub fn is_full(&self) -> bool {
         self.slots.available_permits() == 0
+    }
+
+    /// Whether a speculative request may be sent.
+    pub fn has_spare_slot(&self) -> bool {
+        self.slots.available_permits() > RESERVED_SLOTS
     }
 
     /// Waits until one more request may be in flight.

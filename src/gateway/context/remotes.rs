@@ -415,6 +415,7 @@ impl Remotes<'_> {
             endpoint.record(match &response {
                 Ok(response) if response.status == 403 || response.status >= 500 => Err(response.describe()),
                 Ok(_) => Ok(()),
+                Err(error) if error.kind == RemoteErrorKind::Busy => return response,
                 Err(error) => Err(error.to_string()),
             });
             response

@@ -35,6 +35,13 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time within which a failed request is repeated. A client may be waiting for it.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadKind {
+    Demand,
+    /// It fails while the remote has few free connections, and is then repeated on demand.
+    Prefetch,
+}
+
 /// The client of one tier.
 pub struct TierClient<'a> {
     state: &'a CoreState,
@@ -125,7 +132,7 @@ impl<'a> TierClient<'a> {
     /// # Errors
     /// If the tier does not respond, or responds with another error.
     pub async fn has_segment(&self, segment: SegmentKey, bytes: u64) -> Result<bool, RemoteError> {
-        Ok(self.read(segment, bytes.max(1) - 1..bytes.max(1)).await?.is_some())
+        Ok(self.read(segment, bytes.max(1) - 1..bytes.max(1), ReadKind::Demand).await?.is_some())
     }
 
     /// Whether the tier has these frames of the segment, and they match their checksums.
@@ -133,15 +140,23 @@ impl<'a> TierClient<'a> {
     /// # Errors
     /// As [`Self::has_segment`].
     pub async fn has_frames(&self, segment: SegmentKey, batch: FrameBatch) -> Result<bool, RemoteError> {
-        let Some(stored) = self.read(segment, batch.range.clone()).await? else { return Ok(false) };
+        let Some(stored) = self.read(segment, batch.range.clone(), ReadKind::Demand).await? else {
+            return Ok(false);
+        };
         offload(self.state, move || batch.is_intact(&stored)).await
     }
 
     /// Fetches a range of a segment. Returns `None` if the tier does not have those bytes.
-    async fn read(&self, segment: SegmentKey, range: Range<u64>) -> Result<Option<Bytes>, RemoteError> {
+    async fn read(
+        &self,
+        segment: SegmentKey,
+        range: Range<u64>,
+        kind: ReadKind,
+    ) -> Result<Option<Bytes>, RemoteError> {
         let mut request = self.request("GET", &self.segment_key(segment, "seg"), &[]);
         request.headers.push(("range".into(), format!("bytes={}-{}", range.start, range.end - 1).into()));
         request.timeout = Some(READ_TIMEOUT);
+        request.is_speculative = kind == ReadKind::Prefetch;
         let length = (range.end - range.start) as usize;
         let response = self.fetch(request, length.max(RESPONSE_BYTES_MAX)).await?;
         match response.status {
@@ -252,7 +267,7 @@ impl TierReader {
         self.prefetches.push_back(FramePrefetch { frames: frames.clone(), contents, memory: memory.clone() });
         let reader = Self::of_shared_pointer(&self.state, self.bucket, self.pointer.clone());
         self.state.env.spawn(async move {
-            sender.send(reader.fetch(frames).await);
+            sender.send(reader.fetch(frames, ReadKind::Prefetch).await);
             drop(memory);
         });
     }
@@ -299,14 +314,14 @@ impl TierReader {
             let contents = match prefetch.contents.await {
                 Some(Ok(contents)) => contents,
                 // The cause of an error may be gone by now.
-                _ => self.fetch(prefetch.frames.clone()).await?,
+                _ => self.fetch(prefetch.frames.clone(), ReadKind::Demand).await?,
             };
             self.fetched = prefetch.frames.zip(contents).filter(|(of, _)| *of >= index).collect();
             self.fetched_memory = Some(prefetch.memory);
         }
         if self.fetched.front().is_none_or(|(of, _)| *of != index) {
             let frames = index..frames.end.min(self.pointer.frames.len());
-            self.fetched = frames.clone().zip(self.fetch(frames).await?).collect();
+            self.fetched = frames.clone().zip(self.fetch(frames, ReadKind::Demand).await?).collect();
         }
         let (_, content) = self.fetched.pop_front().ok_or(EngineError::UnreadableRow)?;
         let mut cache = cache.borrow_mut();
@@ -323,12 +338,12 @@ impl TierReader {
         DataId(self.pointer.segment.0 ^ (hash << 64 | hash))
     }
 
-    async fn fetch(&self, frames: Range<usize>) -> Result<Vec<Bytes>, EngineError> {
+    async fn fetch(&self, frames: Range<usize>, kind: ReadKind) -> Result<Vec<Bytes>, EngineError> {
         let (pointer, segment) =
             (self.pointer.clone(), SegmentKey { bucket: self.bucket, id: self.pointer.segment });
         let fetching = async {
             let client = TierClient::of_class(&self.state, pointer.class).await?;
-            let Some(stored) = client.read(segment, pointer.range_of(frames.clone())).await? else {
+            let Some(stored) = client.read(segment, pointer.range_of(frames.clone()), kind).await? else {
                 return Ok(None);
             };
             offload(&self.state, move || decode_frames(&pointer, frames, &stored)).await

@@ -77,13 +77,23 @@ pub struct HttpRequest {
     pub body: RequestBody,
     /// Replaces the timeout of 30 s without progress, and also bounds the wait for a turn.
     pub timeout: Option<Duration>,
+    /// Whether nobody waits for the response yet, as with a prefetch. Such a request fails with
+    /// `Busy` rather than delay others.
+    pub is_speculative: bool,
 }
 
 impl HttpRequest {
     /// Returns a request without query, headers or body.
     pub fn new(method: &'static str, path: impl Into<String>) -> Self {
-        let (query, headers) = (Vec::new(), Vec::new());
-        Self { method, path: path.into(), query, headers, body: RequestBody::Empty, timeout: None }
+        Self {
+            method,
+            path: path.into(),
+            query: Vec::new(),
+            headers: Vec::new(),
+            body: RequestBody::Empty,
+            timeout: None,
+            is_speculative: false,
+        }
     }
 
     /// Returns a copy, unless the body is a stream.

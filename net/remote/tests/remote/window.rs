@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use stria_remote::{ConnectionBudget, HttpRequest};
+use stria_remote::{ConnectionBudget, HttpRequest, RemoteErrorKind};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
     net::{TcpListener, TcpStream},
@@ -21,7 +21,7 @@ struct Subject {
     senders: JoinSet<()>,
     /// The listener and each open connection hold a clone.
     sockets: Arc<()>,
-    _client: stria_remote::Client,
+    client: stria_remote::Client,
 }
 
 async fn serve(
@@ -61,7 +61,7 @@ impl Subject {
                 }
             });
         }
-        Self { arrivals, stalled: Vec::new(), senders, sockets, _client: client }
+        Self { arrivals, stalled: Vec::new(), senders, sockets, client }
     }
 
     /// Responds to the stalled requests, and returns how many arrive next.
@@ -96,6 +96,27 @@ async fn requests_in_flight_grow_with_successes_within_the_budget_and_shrink_aft
     first.settle_at(200, 32 + 64).await;
     Subject::start(&budget).await.settle_at(200, 32 + 32).await;
     first.settle_at(503, 32).await;
+}
+
+#[tokio::test]
+async fn speculative_requests_leave_slots_for_others() {
+    let mut subject = Subject::start(&ConnectionBudget::new(0)).await;
+    subject.settle_at(204, 0).await;
+    let mut prefetches = JoinSet::new();
+    for client in std::iter::repeat_n(subject.client.clone(), 40) {
+        let request = HttpRequest { is_speculative: true, ..HttpRequest::new("GET", "/b/k") };
+        prefetches.spawn(async move { client.request(request).await.err().map(|error| error.kind) });
+    }
+    for _ in 24..40 {
+        let refused = timeout(Duration::from_secs(20), prefetches.join_next()).await.expect("no wait");
+        assert_eq!(refused.unwrap().unwrap(), Some(RemoteErrorKind::Busy));
+    }
+    let client = subject.client.clone();
+    tokio::spawn(async move { client.request(HttpRequest::new("GET", "/b/k")).await.is_ok() });
+    for _ in 0..24 + 1 {
+        let arrival = timeout(Duration::from_secs(20), subject.arrivals.recv()).await;
+        subject.stalled.push(arrival.expect("a free slot").unwrap());
+    }
 }
 
 #[tokio::test]
