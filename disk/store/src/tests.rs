@@ -71,10 +71,10 @@ fn header(text: &mut String) {
         discarded_tail: Writers::Shards(6),
         scrub: ScrubProgress {
             next: ScrubStep::Log { nth: 1, generation: 7 },
-            key: superblock::ScrubKey::FIRST,
             deep_begun_ms: 12,
             deep_done_ms: 13,
             shallow_done_ms: 14,
+            ..ScrubProgress::default()
         },
     };
     line(text, "superblock", &superblock::encode(&info, 1));

@@ -189,7 +189,7 @@ fn broken_settings(snapshot: &Snapshot, keyring: &Keyring) -> Vec<JobSummary> {
 fn scrub_progress(drive: &RunningDrive, reports: &[CoreReport]) -> Progress {
     let shards = metrics::shards(reports).filter(|shard| shard.drive == drive.drive);
     shards.fold(Progress { done: 0, total: 0, unit: "bytes" }, |sum, shard| Progress {
-        done: sum.done + shard.store.scrub.pass_bytes,
+        done: sum.done + shard.store.scrub.mark.pass_bytes,
         total: sum.total + shard.store.scrub.total_bytes,
         ..sum
     })

@@ -250,7 +250,7 @@ pub(super) async fn scrub_status(state: &AdminState) -> Response {
             label: label_of(&report.drive),
             core: report.core,
             bytes_verified: scrub.bytes,
-            bytes_of_pass: scrub.pass_bytes,
+            bytes_of_pass: scrub.mark.pass_bytes,
             bytes_in_use: scrub.total_bytes,
             position: scrub.position(report.pg_count),
             is_paused: scrub.is_paused,

@@ -40,7 +40,7 @@ impl<E: Env> Store<E> {
     /// If `is_expedited`, a deep pass runs as fast as its throttle allows. Otherwise it is spread
     /// over its period. Expediting ends a pause, because a repair may depend on the pass.
     pub fn expedite_scrub(&self, is_expedited: bool) {
-        self.0.scrub.is_expedited.set(is_expedited);
+        self.0.scrub.mark.update(|mark| ScrubProgress { is_expedited, ..mark });
         self.0.scrub.expedited.notify_all();
         if is_expedited {
             self.pause_scrub(false);
@@ -153,26 +153,26 @@ impl<E: Env> Store<E> {
     /// share of the device's time, and spreads a deep pass over its period.
     pub(crate) async fn throttle_scrub(&self, bytes: u64, took_ns: u64, is_deep: bool) {
         let state = &self.0.scrub;
-        state.update(|stats| {
-            stats.bytes += bytes;
-            stats.pass_bytes += if is_deep { bytes } else { 0 };
-        });
+        state.update(|stats| stats.bytes += bytes);
+        if is_deep {
+            state.mark.update(|mark| ScrubProgress { pass_bytes: mark.pass_bytes + bytes, ..mark });
+        }
         let config = state.config.get();
         let share_pause_ns = config.throttle().pause_ns(took_ns);
-        let period_pause_ns = if is_deep && !state.is_expedited.get() {
-            let pass_ns = u128::from(config.deep_ns) * PASS_SHARE_PERCENT / 100;
-            // Bodies may be on volumes of other shards, so a pass may read more than this shard's
-            // volumes have in use.
-            let total = self.bytes_in_use().max(state.stats.get().pass_bytes).max(1);
-            let rest = pass_ns * u128::from(bytes) / u128::from(total);
-            u64::try_from(rest).unwrap_or(u64::MAX)
-        } else {
-            0
-        };
         self.0.env.sleep(share_pause_ns).await;
+        // No wait may separate this check from `notified`, or a request to expedite would be lost.
+        let mark = state.mark.get();
+        if !is_deep || mark.is_expedited {
+            return;
+        }
+        let pass_ns = u128::from(config.deep_ns) * PASS_SHARE_PERCENT / 100;
+        // Bodies may be on volumes of other shards, so a pass may read more than this shard's
+        // volumes have in use.
+        let total = self.bytes_in_use().max(mark.pass_bytes).max(1);
+        let period_pause_ns = pass_ns * u128::from(bytes) / u128::from(total);
+        let period_pause_ns = u64::try_from(period_pause_ns).unwrap_or(u64::MAX);
         if period_pause_ns > share_pause_ns {
-            let expedited = state.expedited.notified();
-            race(self.0.env.sleep(period_pause_ns - share_pause_ns), expedited).await;
+            race(self.0.env.sleep(period_pause_ns - share_pause_ns), state.expedited.notified()).await;
         }
     }
 

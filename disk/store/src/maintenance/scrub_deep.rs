@@ -44,9 +44,8 @@ impl<E: Env> Store<E> {
         let state = &self.0.scrub;
         let now_ms = self.0.env.wall_ms();
         if state.mark.get().deep_begun_ms == 0 {
-            self.update_scrub_progress(|mark| mark.deep_begun_ms = now_ms).await?;
+            self.update_scrub_progress(|mark| (mark.deep_begun_ms, mark.pass_bytes) = (now_ms, 0)).await?;
         }
-        state.update(|stats| stats.pass_bytes = 0);
         loop {
             self.wait_until_scrub_resumes().await;
             self.check_running()?;

@@ -212,6 +212,7 @@ pub fn encode(info: &VolumeInfo, copy: u32) -> [u8; SUPERBLOCK_BYTES] {
     };
     out[128..130].copy_from_slice(&kind.to_le_bytes());
     out[130..132].copy_from_slice(&of.to_le_bytes());
+    out[132] = info.scrub.is_expedited.into();
     out[136..144].copy_from_slice(&generation.to_le_bytes());
     let times = [info.scrub.deep_begun_ms, info.scrub.deep_done_ms, info.scrub.shallow_done_ms];
     for (at, time_ms) in (144..).step_by(8).zip(times) {
@@ -221,6 +222,7 @@ pub fn encode(info: &VolumeInfo, copy: u32) -> [u8; SUPERBLOCK_BYTES] {
     let key = info.scrub.key.as_bytes();
     out[170] = key.len() as u8;
     out[171..][..key.len()].copy_from_slice(key);
+    out[432..440].copy_from_slice(&info.scrub.pass_bytes.to_le_bytes());
     let hash = hash64(info.epoch, &out[..HASH_AT]);
     out[HASH_AT..HASH_AT + 8].copy_from_slice(&hash.to_le_bytes());
     let crc = crc32c(&out[..CRC_AT]);
@@ -303,6 +305,8 @@ pub fn decode(bytes: &[u8], copy: u32) -> Result<VolumeInfo, BadCopy> {
     let scrub = ScrubProgress {
         next,
         key: ScrubKey::new(&bytes[171..][..usize::from(bytes[170])]),
+        pass_bytes: u64_at(432),
+        is_expedited: bytes[132] != 0,
         deep_begun_ms: u64_at(144),
         deep_done_ms: u64_at(152),
         shallow_done_ms: u64_at(160),
@@ -400,6 +404,10 @@ pub struct ScrubProgress {
     pub next: ScrubStep,
     /// With [`ScrubStep::Rows`], the PG's rows up to this key are verified.
     pub key: ScrubKey,
+    /// The bytes that the running deep pass has verified, or else the last one.
+    pub pass_bytes: u64,
+    /// Whether the deep pass runs as fast as its throttle allows, instead of over its period.
+    pub is_expedited: bool,
     /// When the deep pass that is running began, in milliseconds since 1970; 0 when none is
     /// running.
     pub deep_begun_ms: u64,
@@ -414,6 +422,8 @@ impl Default for ScrubProgress {
         Self {
             next: ScrubStep::Log { nth: 0, generation: 0 },
             key: ScrubKey::FIRST,
+            pass_bytes: 0,
+            is_expedited: false,
             deep_begun_ms: 0,
             deep_done_ms: 0,
             shallow_done_ms: 0,
@@ -441,6 +451,8 @@ mod tests {
             scrub: ScrubProgress {
                 next: ScrubStep::Rows(PgId(7)),
                 key: ScrubKey::new(&[5; 300]),
+                pass_bytes: 15,
+                is_expedited: true,
                 deep_begun_ms: 12,
                 deep_done_ms: 13,
                 shallow_done_ms: 14,

@@ -155,8 +155,6 @@ pub struct ScrubStats {
     /// How many shallow passes, which check runs, the use of space, and the copies of superblock,
     /// device map and manifest, have ended.
     pub shallow_passes: u64,
-    /// Bytes that the deep pass has verified since it began, or since the store was opened.
-    pub pass_bytes: u64,
     /// About how many bytes a deep pass has to verify.
     pub total_bytes: u64,
     /// The progress of the scrub passes.
@@ -203,7 +201,6 @@ pub(crate) struct ScrubState {
     /// Whether the last check found neither unreferenced space nor references of other shards.
     pub(crate) is_space_local: Cell<bool>,
     pub(crate) fresh: ReadBackQueue,
-    pub(crate) is_expedited: Cell<bool>,
     pub(crate) expedited: Notify,
     pub(crate) resumed: Notify,
     pub(crate) progress_saved_ns: Cell<u64>,

@@ -185,7 +185,7 @@ fn a_read_back_is_not_spread_over_the_scrub_period() {
     };
     run(&machine, read_later).expect("no faults");
     assert!(store.scrub_stats().read_back > 0);
-    assert_eq!(store.scrub_stats().pass_bytes, 0, "the deep pass has paced it");
+    assert_eq!(store.scrub_stats().mark.pass_bytes, 0, "the deep pass has paced it");
 }
 
 /// Regression: a deep scrub is paced by the space used on the shard's own volumes. After a restart

@@ -3,7 +3,7 @@
 use stria_base::PgId;
 use stria_env::{Env, sync::race};
 use stria_sim::drive::{Drive, Machine};
-use stria_store::ScrubStep;
+use stria_store::{ScrubConfig, ScrubStep};
 
 use super::{checkpoint, machine, put_large_in, run, stop, up};
 
@@ -66,9 +66,39 @@ fn a_deep_scrub_resumes_within_a_pg() {
     let scrub = || {
         let scrubbing = store.clone();
         run(&machine, async move { scrubbing.scrub_deep().await }).expect("no faults");
-        store.scrub_stats().pass_bytes / BODY_BYTES
+        let stats = store.scrub_stats();
+        [stats.bytes / BODY_BYTES, stats.mark.pass_bytes / BODY_BYTES]
     };
-    assert_eq!([scrub(), scrub()], [4, 10]);
+    assert_eq!([scrub(), scrub()], [[4, 10], [14, 10]], "bodies since the start, and in the pass");
+}
+
+/// A request that arrived while the pass paused for its share of the drive had no effect until the
+/// longer pause for its period had ended.
+#[test]
+fn a_deep_scrub_is_expedited_at_any_moment_and_across_a_restart() {
+    const DAY_NS: u64 = 86_400_000_000_000;
+    let machine = machine(100);
+    let drive = up(&machine, 1);
+    (0..4).for_each(|number| put_large_in(&machine, &drive, PgId(2), number).expect("there is space"));
+    let store = drive.stores[0].clone();
+    store.configure_scrub(ScrubConfig {
+        deep_ns: 3_000 * DAY_NS,
+        share_percent: 1,
+        ..ScrubConfig::default()
+    });
+    run(&machine, async move {
+        let request = async {
+            while store.scrub_stats().bytes == 0 {
+                store.env().sleep(1_000).await;
+            }
+            store.expedite_scrub(true);
+            store.env().sleep(DAY_NS / 24).await;
+        };
+        race(store.scrub_deep(), request).await;
+        assert_eq!(store.scrub_stats().deep_passes, 1);
+    });
+    stop(&machine, &drive);
+    assert!(up(&machine, 1).stores[0].scrub_stats().mark.is_expedited);
 }
 
 #[test]
