@@ -205,7 +205,7 @@ pub(crate) const REPAIR_RETRY: Duration = secs(5);
 /// Shortest delay before a body that could not be decoded from corrupt fragments is tried again.
 pub(crate) const SALVAGE_RETRY: Duration = secs(3_600);
 /// The time over which the rate of repairs is averaged.
-pub(crate) const REPAIR_RATE_WINDOW: Duration = secs(30);
+pub(crate) const REPAIR_RATE_WINDOW: Duration = secs(10);
 /// Age at which the primary cancels an unfinished write: in general, and if it keeps a drive from
 /// being removed.
 pub(crate) const PENDING_MAX: Duration = secs(86_400);

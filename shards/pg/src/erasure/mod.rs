@@ -194,10 +194,12 @@ impl<E: Env> ErasureMaintenance<E> {
     }
 
     /// Updates the repair rate. `samples` has the repaired bytes at each recent tick. A shard
-    /// without repairs starts over, so that the wait for a new drive does not lower the rate.
+    /// without recent repairs starts over, so that the wait for a new drive does not lower the
+    /// rate. One that has just finished keeps its rate, because the others take over its share.
     fn measure_repair_rate(&self, samples: &mut VecDeque<(Duration, u64)>) {
         let (now, bytes) = (self.shard.env.now(), self.plane.fragments.counters.borrow().repaired_bytes);
-        let is_idle = self.queue.borrow().is_empty();
+        let has_repaired = samples.front().is_some_and(|(_, before)| *before < bytes);
+        let is_idle = !has_repaired && self.queue.borrow().is_empty();
         samples.retain(|(at, _)| !is_idle && now < *at + timeouts::REPAIR_RATE_WINDOW);
         let oldest = samples.front().filter(|(at, _)| *at < now);
         let rate = oldest.map_or(0.0, |(at, before)| (bytes - before) as f64 / (now - *at).as_secs_f64());

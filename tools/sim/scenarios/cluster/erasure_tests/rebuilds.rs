@@ -174,6 +174,12 @@ fn a_rebuild_keeps_to_the_rate_and_reports_its_progress() {
         assert!((allowed / 3..=allowed).contains(&repaired), "{repaired} of {allowed}");
         assert!((stats.rebuild_bytes / FRAGMENT_BYTES).abs_diff(lost - repaired) <= 5, "{stats:?} of {lost}");
         assert!(stats.repair_bytes_per_s > 0);
+        // The rates of all shards are added up, so each must count for as long as the others.
+        wait_until(&cluster, |it| it.degraded_bytes == 0).await;
+        sleep(&cluster, 2 * SECOND_NS).await;
+        assert!(self::stats(&cluster).repair_bytes_per_s > 0);
+        sleep(&cluster, 60 * SECOND_NS).await;
+        assert_eq!(self::stats(&cluster).repair_bytes_per_s, 0);
     });
 }
 
