@@ -93,10 +93,12 @@ fn summary_line(status: &ClusterStatus) -> String {
             let _ = write!(line, ", {count} {label}");
         }
     }
-    match status.replicas_missing.max(backfilling) {
+    match status.replicas_missing {
+        0 if backfilling > 0 => {
+            let _ = write!(line, "; {} being backfilled", counted(backfilling, "replica", "replicas"));
+        }
         0 if up == status.drives.len() => line.push_str("; all replicas complete"),
         0 => {}
-        1 => line.push_str("; 1 replica missing"),
         missing => line.push_str(&format!("; {} missing", counted(missing, "replica", "replicas"))),
     }
     if status.is_rebalance_paused {
@@ -505,6 +507,9 @@ mod tests {
         };
         let counts = |status: ClusterStatus| (status.replicas_missing, status.pgs_degraded);
         assert!(render_status(&status(&map, 0)).contains("all replicas complete"));
+        let mut growing = status(&map, 0);
+        growing.drives[2].pgs_backfilling = 4;
+        assert!(summary_line(&growing).ends_with("60 PGs; 4 replicas being backfilled"));
         let text = render_status(&status(&map, 7));
         assert!(
             !text.contains("all replicas complete") && text.contains("drive h2:/srv (id 2) has 7 corrupt"),

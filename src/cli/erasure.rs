@@ -127,18 +127,20 @@ pub(super) fn render_erasure(status: &ErasureStatus, pgs_unevacuated: usize) -> 
 pub(super) fn render_repairs(status: &ErasureStatus) -> String {
     let mut text = String::new();
     let rate = status.repair_bytes_per_second;
-    let mut line = |label: &str, bytes: u64, what: &str| {
+    let mut line = |label: &str, bytes: u64, what: &str, earlier_bytes: u64| {
         let _ = write!(text, "{label}: {} of fragments {what}", print_size(bytes));
         if rate > 0 {
-            let left = humantime::format_duration(Duration::from_secs(bytes.div_ceil(rate)));
+            let seconds = (earlier_bytes + bytes).div_ceil(rate);
+            let left = humantime::format_duration(Duration::from_secs(seconds));
             let _ = write!(text, ", at {}/s; about {left} left", print_size(rate));
         }
         text.push('\n');
     };
     if status.rebuild_bytes > 0 {
-        line("rebuild", status.rebuild_bytes, "to restore");
-    } else if status.repair_bytes > 0 {
-        line("repair", status.repair_bytes, "to move");
+        line("rebuild", status.rebuild_bytes, "to restore", 0);
+    }
+    if status.repair_bytes > status.rebuild_bytes {
+        line("repair", status.repair_bytes - status.rebuild_bytes, "to move", status.rebuild_bytes);
     }
     if status.unconverted_bytes > 0 {
         let _ = writeln!(text, "re-encoding: {} left", print_size(status.unconverted_bytes));
@@ -175,7 +177,8 @@ mod tests {
         let stats = ErasureStats { rebuild_bytes: 200 << 20, ..stats };
         assert_eq!(
             render_repairs(&ErasureStatus::from(&stats)),
-            "rebuild: 200 MiB of fragments to restore, at 10 MiB/s; about 20s left\n"
+            "rebuild: 200 MiB of fragments to restore, at 10 MiB/s; about 20s left\n\
+             repair: 700 MiB of fragments to move, at 10 MiB/s; about 1m 30s left\n"
         );
     }
 }

@@ -224,6 +224,7 @@ fn render(status: &StoreStatus, cluster: Option<&ClusterStatus>, local: &[LocalD
     }
     text.extend(status.recovery.iter().flat_map(|line| [line.as_str(), "\n"]));
     match status.problems.is_empty() {
+        true if health != "ok" => text + "\nThe store is recovering by itself.",
         true => text + "\nNothing needs attention.",
         false => text + "\n" + &String::from_iter(status.problems.iter().map(Problem::to_string)),
     }
