@@ -104,6 +104,8 @@ fn a_copy_onto_itself_keeps_the_parts_if_they_allow_its_checksum() {
         let copied = get(&target).with("x-amz-checksum-mode", "ENABLED").expect(200).expect_body(&data);
         assert_eq!(copied.must(algorithm.header()), Hasher::of(algorithm, &data).to_base64());
         assert_eq!(copied.must("etag").ends_with("-1\""), keeps_parts, "{}", algorithm.name());
+        let part = get(&format!("{target}?partNumber=1")).with("x-amz-checksum-mode", "ENABLED").send();
+        assert_eq!(part.header("x-amz-checksum-crc32").is_some(), algorithm == Algorithm::Crc32);
     }
 }
 

@@ -102,7 +102,7 @@ pub async fn send_object(
     };
     let part_checksum = match (&found.meta.parts, wanted.part_number) {
         (Some(parts), Some(number)) if wanted.checksum_mode => {
-            checksum_of_part(request, bucket, parts, number).await?
+            checksum_of_part(request, bucket, &found.meta, parts, number).await?
         }
         _ => None,
     };
@@ -152,6 +152,7 @@ pub(super) fn not_modified(request: &Request<'_>, bucket: &Bucket, meta: &Object
 async fn checksum_of_part(
     request: &Request<'_>,
     bucket: &Bucket,
+    object: &ObjectMeta,
     parts: &PartTable,
     ordinal: u16,
 ) -> Result<Option<Checksum>, Failure> {
@@ -164,7 +165,9 @@ async fn checksum_of_part(
         range: ReadRange::between(0, 0),
     };
     let found = request.state.call(locator.pg, find).await?;
-    Ok(found.meta.checksum.as_ref().and_then(wire_checksum).map(|(checksum, _)| checksum))
+    let of = |meta: &ObjectMeta| meta.checksum.as_ref().and_then(wire_checksum).map(|(checksum, _)| checksum);
+    // A copy onto itself may have given the object a checksum of another algorithm.
+    Ok(of(&found.meta).filter(|part| of(object).is_none_or(|whole| whole.algorithm == part.algorithm)))
 }
 
 async fn start_stream(
