@@ -105,6 +105,11 @@ fn stored(acl: &Acl, bucket_owner: &str) -> String {
     if acl.is_private_of(bucket_owner) { String::new() } else { acl.encode() }
 }
 
+/// Like [`stored`] for the private ACL of `owner`. The usual write allocates nothing for it.
+fn stored_private(owner: &str, bucket_owner: &str) -> String {
+    if owner == bucket_owner { String::new() } else { Acl::private(owner).encode() }
+}
+
 fn check_public(bucket: &Bucket, acl: &Acl) -> Result<(), S3Error> {
     if acl.is_public() && bucket.settings.public_access.block_public_acls {
         return Err(ErrorCode::AccessDenied.into());
@@ -133,7 +138,7 @@ pub fn of_upload(request: &Request<'_>, bucket: &Bucket) -> Result<Box<[u8]>, S3
     let owner = request.writer(bucket);
     if bucket.settings.ownership == Ownership::Enforced {
         return if acl::is_harmless(request.head) {
-            Ok(stored(&Acl::private(owner), bucket_owner).into_bytes().into())
+            Ok(stored_private(owner, bucket_owner).into_bytes().into())
         } else {
             Err(ErrorCode::AccessControlListNotSupported.into())
         };
@@ -155,7 +160,7 @@ pub fn of_marker(request: &Request<'_>, bucket: &Bucket) -> Box<[u8]> {
     if bucket.settings.versioning == Versioning::Off {
         return Box::default();
     }
-    let acl = stored(&Acl::private(request.writer(bucket)), &bucket.owner);
+    let acl = stored_private(request.writer(bucket), &bucket.owner);
     of_completed(bucket, acl.as_bytes())
 }
 
