@@ -214,6 +214,11 @@ impl TierJob {
             error = error.or(pass.run().await.error);
             self.has_no_copies.update(|has_none| has_none && !pass.has_evicted);
         }
+        // A PG that has moved away is no failure. If it returns, it is due again.
+        if !self.state.router.is_serving(pg) {
+            self.schedule.0.borrow_mut().remove(&pg);
+            return Ok(());
+        }
         if error.is_some() || !failed_tiers.borrow().all.is_empty() {
             self.schedule
                 .0
