@@ -74,7 +74,7 @@ const SERVER_OPTIONS: &[OptionRow] = &[
         "N",
         Kind::Count { min: 0, max: 1024 },
         "0",
-        "Number of data cores, each with its own thread; 0 uses all available CPUs",
+        "Number of data cores, each with its own thread; 0 uses the available CPUs, or fewer if memory is short",
     ),
     row("pin", "BOOL", Kind::Bool, "true", "Pin each core's thread to a CPU"),
     row(

@@ -93,10 +93,17 @@ impl Banner<'_> {
                 print_size(there_is_bytes)
             ));
         }
+        let Config { index_bytes, process_memory_bytes, given, .. } = &self.host.config;
+        if given.contains("index-memory") && *index_bytes == process_memory_bytes / 2 {
+            print(&format!(
+                "  note        the index gets {}, because --index-memory is limited to half of --memory",
+                print_size(*index_bytes)
+            ));
+        }
         let excess_bytes = MemoryPlan::of(&self.host.config).excess_bytes();
         if excess_bytes > 0 {
             print(&format!(
-                "  note        the memory limits add up to {} more than the budget; leave that much free, raise --memory, or lower --cores or --index-memory",
+                "  note        the memory limits add up to {} more than the budget; leave that much free, raise --memory, or lower --cores, --index-memory or --service-memory",
                 print_size(excess_bytes.next_multiple_of(1 << 20))
             ));
         }
