@@ -56,11 +56,13 @@ measure_remote() {
 
 # Writes $1 large objects to an empty server, and checks that it stores them with the layout's parity.
 write_coded_objects() {
+    local keep=--keep
     # Just after its start, a host of MinIO may still write without the drives of a peer.
     for _ in 1 2 3 4 5; do
-        bench put --size "$large_bytes" --objects "$1" --connections 8 --prefix coded/ --once --keep --duration 1h \
+        bench put --size "$large_bytes" --objects "$1" --connections 8 --prefix coded/ --once "$keep" --duration 1h \
             "${target[@]}" >>"$work/log" 2>&1 || fail_with_log "cannot write objects"
         if [ "$kind" != minio ] || has_fragments_for $(($1 * large_bytes)) &>/dev/null; then break; fi
+        keep=--reuse
         sleep 2
     done
     wait_for 60 "fragments with parity $parity" has_fragments_for $(($1 * large_bytes))
