@@ -94,6 +94,8 @@ measure_rebuild() {
     local bytes=$(($2 * large_bytes)) replaced repair_start
     progress rebuild
     evict_page_cache
+    # Stria's recovery yields to the clients of the previous case for up to four seconds.
+    sleep 5
     rm "$1"
     mkdir "$1"
     replaced=$(date +%s.%N)
