@@ -318,7 +318,7 @@ def scrub(options, start):
 
 
 def listing(options, start):
-    """Compare a page of objects with one of versions or uploads, on one server that has half as many of those."""
+    """Compare a page of objects with one of versions, uploads or folders, on one server."""
     server = start(0)
     server.wait_until_ready()
     server.send("PUT", "/plain")
@@ -344,6 +344,19 @@ def listing(options, start):
     for operation, target in targets.items():
         rounds = [[page_us(f"/plain?list-type=2&max-keys={entries}"), page_us(target)] for _ in range(options.rounds)]
         report(operation, rounds, against="ListObjectsV2", objects=options.objects, entries=entries)
+
+    # Each of the 100 folders has keys in nearly all PGs.
+    server.send("PUT", "/folders")
+    server.load(options.objects, lambda client, key: client.send("PUT", f"/folders/{key[-2:]}/{key}"))
+
+    def get_folders(client, target):
+        if client.send("GET", target).count("<CommonPrefixes>") != 100:
+            sys.exit(f"error: {target} does not list 100 folders")
+
+    folders = ["/folders?delimiter=%2F&list-type=2"] * options.requests
+    objects = f"/plain?list-type=2&max-keys={entries}"
+    rounds = [[page_us(objects), server.cpu_per_request_us(get_folders, folders)] for _ in range(options.rounds)]
+    report("100 folders", rounds, against="ListObjectsV2", objects=options.objects, entries=entries)
 
 
 def main():
