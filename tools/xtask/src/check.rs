@@ -36,16 +36,16 @@ pub fn run() -> ExitCode {
     exit(
         step("format", || succeeds(&mut cargo(&["fmt", "--all", "--check"])))
             && step("tidy", || tidy::run() == ExitCode::SUCCESS)
-            && step("clippy", || succeeds(&mut clippy()))
+            && step("clippy", || succeeds(&mut clippy(&["--all-targets"])))
             && step("build", suites::build)
             && step("tests", || tests(&changed))
             && (!simulates || step("simulator", simulate)),
     )
 }
 
-/// The Clippy command that every change has to pass.
-pub fn clippy() -> Command {
-    cargo(&["clippy", "--workspace", "--all-targets", "--quiet", "--", "-D", "warnings"])
+/// Returns the Clippy command for the targets that these options of Cargo select.
+pub fn clippy(targets: &[&str]) -> Command {
+    cargo(&[&["clippy", "--workspace", "--quiet"], targets, &["--", "-D", "warnings"]].concat())
 }
 
 fn simulate() -> bool {

@@ -97,7 +97,7 @@ const STEPS: &[Step] = &[
     // It mostly uses one core, so it must not be left for the end.
     step(SIMULATOR_BUILD, 600, suites::build_simulator),
     // Clippy waits for both builds, because it would hold Cargo's lock at idle priority.
-    simulated("clippy", 340, || succeeds(&mut check::clippy())),
+    simulated("clippy", 340, clippy),
     step(TESTS, 600, || quick_tests(|suite| !suite.is_of_tool())),
     step("slow tests", 250, || {
         suites::pass_selected(&suites::built(), &[], &[], |tests| turn().share(tests.slow))
@@ -161,6 +161,13 @@ const SIMULATOR: Programs = Programs::built(Profile::Simulator);
 /// Returns the turn of the step that this process runs.
 fn turn() -> Turn {
     Turn::selected().expect("the parent process has set a valid turn")
+}
+
+/// Lints the libraries and programs. Tests and benchmarks take about as long again, so they are
+/// linted only in a run of all turns, and by `cargo xtask check`.
+fn clippy() -> bool {
+    let targets: &[&str] = if turn() == Turn::ALL { &["--all-targets"] } else { &["--lib", "--bins"] };
+    succeeds(&mut check::clippy(targets))
 }
 
 fn quick_tests(is_selected: fn(&Suite) -> bool) -> bool {
