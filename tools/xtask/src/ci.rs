@@ -163,8 +163,8 @@ fn turn() -> Turn {
     Turn::selected().expect("the parent process has set a valid turn")
 }
 
-/// Lints the libraries and programs. Tests and benchmarks take about as long again, so they are
-/// linted only in a run of all turns, and by `cargo xtask check`.
+/// Lints the libraries and programs. Tests and benchmarks would add two thirds to the time, so they
+/// are linted only in a run of all turns, and by `cargo xtask check`.
 fn clippy() -> bool {
     let targets: &[&str] = if turn() == Turn::ALL { &["--all-targets"] } else { &["--lib", "--bins"] };
     succeeds(&mut check::clippy(targets))
