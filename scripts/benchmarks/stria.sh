@@ -38,9 +38,11 @@ stria_is_healthy() {
         and .pgs_unavailable + .pgs_degraded + .pgs_misplaced + .erasure.degraded_bytes == 0"
 }
 
+# The PGs of the failed drive get new replicas at once. Those backfills must not count as the CPU
+# time of degraded reads.
 stria_is_degraded() {
     stria_status "([.drives[] | select(.is_up)] | length) == $drives - 1
-        and .pgs_unavailable == 0 and .erasure.margin == $parity - 1
+        and .pgs_unavailable + .pgs_degraded == 0 and .erasure.margin == $parity - 1
         and .erasure.bytes_by_margin[\"$parity\"] == 0"
 }
 
