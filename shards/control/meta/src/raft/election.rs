@@ -14,8 +14,10 @@
 //! drive campaigns while a campaign can still win, for up to [`LOCAL_RPC_TIMEOUT`].
 //!
 //! **A hung leader.** A drive that times out waiting for the leader marks it as suspected. The
-//! leader removes the mark from within openraft's main loop, and after each write. If one mark
-//! stays for three election timeouts, the voters campaign. Until then it counts as the leader.
+//! leader removes the mark from within openraft's main loop, after each write, and after each read
+//! of entries for a follower. If one mark stays for three election timeouts, the voters campaign.
+//! Until then it counts as the leader. A leader that is merely busy must stay, because its
+//! successor would have to send the same entries again.
 //!
 //! **Heartbeats.** The leader sends them while a running member does not follow it or has applied
 //! less than it has. A restarted member thus learns the commit index, and a former leader learns
@@ -186,7 +188,7 @@ impl<T: RaftTransport> Elections<T> {
     ) -> Self {
         let (id, incarnation) = proposer;
         let drives = local.clone();
-        runtime::observe_writes(move || drives.answer_probe(id, incarnation));
+        runtime::observe_progress(move || drives.answer_probe(id, incarnation));
         let pre_vote = PreVote::start(raft.clone(), transport.clone(), tuning);
         let step = Cell::new(ElectionStep::Idle);
         Self { raft, transport, local, id, incarnation, tuning, step, votes, pre_vote }

@@ -98,7 +98,7 @@ pub(super) async fn retry_while_full(
         written = write();
     }
     super::runtime::set_stalled(false);
-    super::runtime::report_write();
+    super::runtime::report_progress();
     written.map_err(storage_error)
 }
 
@@ -203,7 +203,9 @@ impl RaftLogReader<RaftTypes> for RaftLog {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> StorageResult<Vec<Entry>> {
-        self.read_limited(start..end).map_err(storage_error)
+        let entries = self.read_limited(start..end).map_err(storage_error)?;
+        super::runtime::report_progress();
+        Ok(entries)
     }
 }
 

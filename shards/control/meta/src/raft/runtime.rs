@@ -31,7 +31,7 @@ struct RaftInstance {
     is_tick_paused: watch::Sender<bool>,
     timeout_min: Cell<Duration>,
     is_stalled: Cell<bool>,
-    write_observer: OnceCell<Box<dyn Fn()>>,
+    progress_observer: OnceCell<Box<dyn Fn()>>,
 }
 
 tokio::task_local! {
@@ -66,16 +66,21 @@ pub(super) fn use_local_timeouts(is_one_host: bool) {
     INSTANCE.with(|instance| instance.timeout_min.set(timeout_min));
 }
 
-/// Has `observer` called after each write. Writes block the thread, so no task could observe them
-/// in time.
-pub(super) fn observe_writes(observer: impl Fn() + 'static) {
-    let is_first = INSTANCE.with(|instance| instance.write_observer.set(Box::new(observer)).is_ok());
+/// Has `observer` called after each write, and after each read of log entries. They block the
+/// thread, one after another, so no task could observe them in time.
+pub(super) fn observe_progress(observer: impl Fn() + 'static) {
+    let is_first = INSTANCE.with(|instance| instance.progress_observer.set(Box::new(observer)).is_ok());
     assert!(is_first, "an instance has one observer");
 }
 
-/// Calls the observer of [`observe_writes`], if there is one.
-pub(super) fn report_write() {
-    let _ = INSTANCE.try_with(|instance| instance.write_observer.get().map(|observer| observer()));
+/// Calls the observer of [`observe_progress`], if there is one. Reads continue while a write waits
+/// for free space, and are no progress then.
+pub(super) fn report_progress() {
+    let _ = INSTANCE.try_with(|instance| {
+        if let Some(observer) = instance.progress_observer.get().filter(|_| !instance.is_stalled.get()) {
+            observer();
+        }
+    });
 }
 
 /// Pauses or resumes the tick, which sends heartbeats and starts timed elections.

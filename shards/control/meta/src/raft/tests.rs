@@ -46,6 +46,8 @@ struct Net {
     loses_heartbeats: bool,
     /// The time that an `AppendEntries` request of more than 40,000 bytes takes to arrive.
     large_append_delay: Duration,
+    /// The time for which an `AppendEntries` request with entries occupies its sender's thread.
+    append_cost: Duration,
     /// The drives that share a host. Each has its store in a metadata process.
     local: BTreeSet<DriveId>,
     /// The drives that have their stores in regions.
@@ -89,6 +91,11 @@ impl RaftTransport for TestTransport {
         let is_append = request.starts_with(b"{\"AppendEntries\"");
         if is_append && self.net.borrow().without_appends == Some(drive) {
             return Err(TransportError::NoResponse);
+        }
+        if is_append && !is_heartbeat() {
+            let cost = self.net.borrow().append_cost;
+            #[expect(clippy::disallowed_methods, reason = "it stands for work that blocks the thread")]
+            std::thread::sleep(cost);
         }
         if is_append && request.len() > 40_000 {
             let delay = self.net.borrow().large_append_delay;

@@ -171,6 +171,22 @@ async fn a_leader_that_writes_slowly_is_not_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "slow: real timeouts"]
+async fn a_leader_that_is_busy_sending_entries_is_not_replaced() {
+    let cluster = form_tuned_host(&FIVE, RaftTuning::default()).await;
+    let leader = cluster.leader(&FIVE).await;
+    let follower = cluster.drive(leader % 5 + 1);
+    eventually(async || follower.confirmed_state().await).await;
+    let term = cluster.drive(leader).applied().term;
+    // Sending one entry to all followers takes longer than a leader may stall.
+    cluster.net.send_modify(|net| net.append_cost = Duration::from_millis(1_200));
+    let _ = follower.propose(mark_down(leader)).await;
+    cluster.net.send_modify(|net| net.append_cost = Duration::ZERO);
+    eventually(async || follower.propose(mark_down(leader)).await.ok()).await;
+    assert_eq!(follower.applied().term, term);
+}
+
+#[tokio::test]
 async fn a_hung_candidate_does_not_prevent_an_election() {
     let mut cluster = form_host(&FIVE).await;
     let old = cluster.leader(&FIVE).await;
