@@ -17,14 +17,14 @@ use stria_pg::PgClient;
 
 /// The eviction of local copies in one pass. Its evidence must not outlast that pass.
 #[derive(Default)]
-pub struct Evictor {
+pub(crate) struct Evictor {
     /// The length of each segment that a probe has confirmed.
     confirmed_bytes: BTreeMap<SegmentId, u64>,
 }
 
 impl Evictor {
     /// Records that a probe has found the first `bytes` of `segment`.
-    pub fn confirm(&mut self, segment: SegmentId, bytes: u64) {
+    pub(crate) fn confirm(&mut self, segment: SegmentId, bytes: u64) {
         self.confirmed_bytes.insert(segment, bytes);
     }
 
@@ -37,7 +37,7 @@ impl Evictor {
     ///
     /// # Errors
     /// Those of [`MoveBody`].
-    pub async fn evict<E: Env>(
+    pub(crate) async fn evict<E: Env>(
         &mut self,
         gateway: &PgClient<E>,
         row: RowLocator,

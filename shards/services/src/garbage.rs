@@ -7,76 +7,45 @@ use std::collections::{BTreeMap, BTreeSet};
 use stria_base::PgId;
 use stria_engine::{
     EngineError,
-    object::StorageClass,
     survey::RowSurvey,
     tier::{
         ListSegments, Segment, SegmentId, SegmentKey, SegmentState, SegmentUsage, TierPointer, UpdateSegment,
     },
 };
 use stria_env::Env;
+use stria_pg::PgClient;
 
-use crate::{BucketScan, scrub::FrameBatch};
+use crate::{
+    BucketScan,
+    scrub::FrameBatch,
+    tiers::{TierError, TierStatus, Tiers},
+};
 
 const PAGE_SEGMENTS: usize = 1024;
 /// The number of segments for one call of [`GarbageCollector::plan_verification`], which holds all
 /// their pointers in memory.
-pub const VERIFIED_SEGMENTS_MAX: usize = 32;
-
-/// The cold tiers, and the metadata that says whether a scan has seen every pointer into them.
-pub trait Tiers {
-    /// A failure of a tier or of the engine.
-    type Error: From<EngineError>;
-
-    /// Returns the PGs that may have pointers into the segments which this one wrote when the
-    /// bucket had `bucket_pgs`.
-    fn pgs_with_pointers(&self, bucket_pgs: u16) -> Vec<PgId>;
-
-    /// Returns whether a scan of `pgs` that has just ended is complete evidence. It is not while
-    /// a PG may yet get lost rows back.
-    ///
-    /// # Errors
-    /// If rows may have moved between the PGs during the scan.
-    fn is_scan_complete(&self, pgs: &[PgId]) -> Result<bool, EngineError>;
-
-    /// Returns whether the tier of `class` exists, but must be left alone for now.
-    fn is_paused(&self, class: StorageClass) -> bool;
-
-    /// Returns whether the tier has the segment, with its whole length.
-    fn has_segment(&self, marked: &MarkedSegment) -> impl Future<Output = Result<bool, Self::Error>>;
-
-    /// Reads some frames of the segment, and returns whether they match their checksums.
-    fn has_frames(
-        &self,
-        marked: &MarkedSegment,
-        batch: FrameBatch,
-    ) -> impl Future<Output = Result<bool, Self::Error>>;
-
-    /// Deletes the segment from its tier. It may be absent, and so may the tier.
-    fn delete_segment(&self, marked: &MarkedSegment) -> impl Future<Output = Result<(), Self::Error>>;
-}
+pub(crate) const VERIFIED_SEGMENTS_MAX: usize = 32;
 
 /// A segment row as it was before a complete scan, and what that scan has found.
-pub struct MarkedSegment {
+pub(crate) struct MarkedSegment {
     /// The key of the row.
-    pub key: SegmentKey,
+    pub(crate) key: SegmentKey,
     /// The row.
-    pub row: Segment,
+    pub(crate) row: Segment,
     /// The bodies that point into the segment.
-    pub live: SegmentUsage,
+    pub(crate) live: SegmentUsage,
     /// Whether the last scrub has found the segment missing or corrupt.
     is_missing: bool,
 }
 
 impl MarkedSegment {
     /// Whether less than half of the segment is live, so that it is worth rewriting.
-    #[must_use]
-    pub fn is_sparse(&self) -> bool {
+    pub(crate) fn is_sparse(&self) -> bool {
         2 * self.live.stored_bytes < self.row.stored_bytes && !self.is_missing
     }
 
     /// Whether rows point to the segment although it is missing or corrupt.
-    #[must_use]
-    pub fn is_lost(&self) -> bool {
+    pub(crate) fn is_lost(&self) -> bool {
         self.is_missing && self.live.stored_bytes > 0
     }
 
@@ -93,13 +62,13 @@ impl MarkedSegment {
 }
 
 /// The collector of one PG's segments of one bucket.
-pub struct GarbageCollector<'a, E: Env, T> {
+pub(crate) struct GarbageCollector<'a, E: Env, T> {
     /// The rows.
-    pub scan: BucketScan<'a, E>,
+    pub(crate) scan: BucketScan<'a, E>,
     /// The tiers.
-    pub tiers: &'a T,
+    pub(crate) tiers: &'a T,
     /// The time for which an unreferenced segment is kept, in milliseconds.
-    pub grace_ms: u64,
+    pub(crate) grace_ms: u64,
 }
 
 impl<E: Env, T: Tiers> GarbageCollector<'_, E, T> {
@@ -107,8 +76,8 @@ impl<E: Env, T: Tiers> GarbageCollector<'_, E, T> {
     /// that scan is no complete evidence.
     ///
     /// # Errors
-    /// Those of the scan and of [`Tiers::is_scan_complete`].
-    pub async fn mark(&self) -> Result<Vec<MarkedSegment>, EngineError> {
+    /// Those of the scan, and `Resharding` if rows may have moved between the PGs meanwhile.
+    pub(crate) async fn mark(&self) -> Result<Vec<MarkedSegment>, EngineError> {
         let segments = self.list_segments().await?;
         let Some(bucket_pgs) = segments.iter().map(|(_, row)| row.bucket_pgs).min() else {
             return Ok(Vec::new());
@@ -137,7 +106,7 @@ impl<E: Env, T: Tiers> GarbageCollector<'_, E, T> {
         pointers_into: BTreeSet<SegmentId>,
         mut each: impl FnMut(RowSurvey),
     ) -> Result<bool, EngineError> {
-        let pgs = self.tiers.pgs_with_pointers(bucket_pgs);
+        let pgs = self.pgs_with_pointers(bucket_pgs);
         for scan in pgs.iter().map(|pg| self.scan.in_pg(*pg)) {
             let mut survey = scan.survey_with_pointers(0, pointers_into.clone());
             while let Some(page) = survey.next_page().await? {
@@ -145,7 +114,21 @@ impl<E: Env, T: Tiers> GarbageCollector<'_, E, T> {
             }
         }
         self.scan.check()?;
-        self.tiers.is_scan_complete(&pgs)
+        if !self.tiers.has_kept_its_pgs() {
+            return Err(EngineError::Resharding);
+        }
+        Ok(!pgs.iter().any(|pg| self.tiers.is_recovered(*pg)))
+    }
+
+    /// Returns the PGs that may have pointers into the segments which this one wrote when the
+    /// bucket had `bucket_pgs`: this one, and those that have taken over some of its keys.
+    fn pgs_with_pointers(&self, bucket_pgs: u16) -> Vec<PgId> {
+        let all = self.tiers.bucket_pgs();
+        let step = usize::from(bucket_pgs.max(1));
+        match all.iter().position(|pg| *pg == self.scan.pg) {
+            Some(index) => all.into_iter().skip(index % step).step_by(step).collect(),
+            None => vec![self.scan.pg],
+        }
     }
 
     async fn list_segments(&self) -> Result<Vec<(SegmentKey, Segment)>, EngineError> {
@@ -167,16 +150,32 @@ impl<E: Env, T: Tiers> GarbageCollector<'_, E, T> {
     ///
     /// # Errors
     /// If the tier fails.
-    pub async fn scrub(&self, marked: &mut MarkedSegment) -> Result<bool, T::Error> {
+    pub(crate) async fn scrub(&self, marked: &mut MarkedSegment) -> Result<bool, TierError> {
         if marked.live.stored_bytes == 0
             || marked.row.stored_bytes == 0
-            || self.tiers.is_paused(marked.row.class)
+            || self.tiers.status(marked.row.class) == TierStatus::Paused
         {
             return Ok(false);
         }
-        let exists = self.tiers.has_segment(marked).await?;
-        marked.is_missing |= !exists;
+        let Segment { class, stored_bytes, .. } = marked.row;
+        let probed = self.tiers.has_segment(class, marked.key, stored_bytes).await;
+        let exists = probed.map_err(|error| TierError::Remote(class, error))?;
+        if !exists {
+            self.report_loss(marked, "missing or truncated");
+        }
         Ok(exists)
+    }
+
+    fn report_loss(&self, marked: &mut MarkedSegment, fault: &str) {
+        marked.is_missing = true;
+        self.tiers.count_lost_segment();
+        tracing::error!(
+            class = marked.row.class.name(),
+            bucket_id = marked.key.bucket.0,
+            segment = %marked.key.id,
+            objects = marked.live.objects,
+            "a segment of a cold tier is {fault}"
+        );
     }
 
     /// Returns the requests that verify each of `segments`, in their order. It surveys the rows
@@ -184,7 +183,7 @@ impl<E: Env, T: Tiers> GarbageCollector<'_, E, T> {
     ///
     /// # Errors
     /// Those of [`Self::mark`], and `Unreachable` if the survey is no complete evidence.
-    pub async fn plan_verification(
+    pub(crate) async fn plan_verification(
         &self,
         segments: &[MarkedSegment],
     ) -> Result<Vec<Vec<FrameBatch>>, EngineError> {
@@ -204,11 +203,17 @@ impl<E: Env, T: Tiers> GarbageCollector<'_, E, T> {
     ///
     /// # Errors
     /// If the tier fails, and that of the scan's guard. The segment then keeps its state.
-    pub async fn verify(&self, marked: &mut MarkedSegment, batches: Vec<FrameBatch>) -> Result<(), T::Error> {
+    pub(crate) async fn verify(
+        &self,
+        marked: &mut MarkedSegment,
+        batches: Vec<FrameBatch>,
+    ) -> Result<(), TierError> {
+        let class = marked.row.class;
         for batch in batches {
             self.scan.check()?;
-            if !self.tiers.has_frames(marked, batch).await? {
-                marked.is_missing = true;
+            let read = self.tiers.has_frames(class, marked.key, batch).await;
+            if !read.map_err(|error| TierError::Remote(class, error))? {
+                self.report_loss(marked, "corrupt");
                 return Ok(());
             }
         }
@@ -221,12 +226,12 @@ impl<E: Env, T: Tiers> GarbageCollector<'_, E, T> {
     ///
     /// # Errors
     /// If the tier fails, and `ConcurrentUpdate` if the row has changed since the mark.
-    pub async fn sweep(&self, marked: MarkedSegment, now_ms: u64) -> Result<bool, T::Error> {
+    pub(crate) async fn sweep(&self, marked: MarkedSegment, now_ms: u64) -> Result<bool, TierError> {
         let (pg, MarkedSegment { key, row, live, .. }) = (self.scan.pg, &marked);
         let update = async |expected, new| {
             self.scan.call(UpdateSegment { pg, key: *key, expected: Some(expected), new }).await
         };
-        if self.tiers.is_paused(row.class) {
+        if self.tiers.status(row.class) == TierStatus::Paused {
             return Ok(false);
         }
         let next = Segment { live: *live, state: marked.next_state(now_ms, self.grace_ms), ..*row };
@@ -241,15 +246,40 @@ impl<E: Env, T: Tiers> GarbageCollector<'_, E, T> {
             matches!(row.state, SegmentState::Unreferenced { .. } | SegmentState::Condemned),
             "a segment is deleted although it could get pointers during the scan"
         );
-        self.tiers.delete_segment(&marked).await?;
+        // A row of a removed tier is left by a crash, before anything was uploaded.
+        if self.tiers.status(row.class) != TierStatus::Absent {
+            let deleted = self.tiers.delete_segment(*key, row).await;
+            deleted.map_err(|error| TierError::Remote(row.class, error))?;
+        }
         update(next, None).await?;
         Ok(true)
     }
 }
 
+/// Returns the row of a segment to which `pg` points. After a resharding, that row may be in any
+/// of `bucket_pgs` from which `pg` has taken keys.
+pub(crate) async fn find_segment<E: Env>(
+    gateway: &PgClient<E>,
+    bucket_pgs: &[PgId],
+    pg: PgId,
+    key: SegmentKey,
+) -> Result<Option<Segment>, EngineError> {
+    let index = bucket_pgs.iter().position(|it| *it == pg).unwrap_or_default();
+    let earlier_counts = (1..=bucket_pgs.len()).filter(|count| bucket_pgs.len().is_multiple_of(*count));
+    let after = SegmentKey { id: SegmentId(key.id.0.saturating_sub(1)), ..key };
+    for pg in BTreeSet::from_iter(earlier_counts.map(|count| bucket_pgs[index % count])) {
+        let next = gateway.call(pg, ListSegments { pg, after, limit: 1 }).await?;
+        if let Some((_, row)) = next.into_iter().find(|(found, _)| *found == key) {
+            return Ok(Some(row));
+        }
+    }
+    Ok(None)
+}
+
 #[cfg(test)]
 mod tests {
     use stria_base::BucketId;
+    use stria_engine::object::StorageClass;
 
     use super::*;
 

@@ -1,5 +1,5 @@
-//! The scans of buckets that delete or rewrite data: lifecycle rules, the commit and the
-//! collection of tier segments, the eviction of local copies, and the rewrapping of data keys.
+//! The scans of buckets that delete or rewrite data: lifecycle rules, the passes that move
+//! bodies to cold tiers and collect the garbage there, and the rewrapping of data keys.
 //!
 //! Each reads the rows of one bucket and PG through a [`BucketScan`], and changes them only by
 //! compare-and-set. Tiers, keys and the cluster's metadata are behind a small trait for each
@@ -11,14 +11,20 @@
 //! Invariant: nothing is deleted on the evidence of a scan that has not run to its end.
 
 pub mod bucket_replication;
-pub mod eviction;
+mod eviction;
 pub mod frames;
-pub mod garbage;
+mod garbage;
 pub mod lifecycle;
 pub mod outbox;
+mod pinned_version;
 pub mod rewrap;
 mod scan;
 pub mod scrub;
-pub mod segment;
+mod segment;
+pub mod tier_pass;
+pub mod tiers;
 
-pub use self::scan::{BucketScan, ScanGuard, Survey};
+pub use self::{
+    pinned_version::PinnedVersion,
+    scan::{BucketScan, ScanGuard, Survey},
+};

@@ -73,7 +73,7 @@ impl<'a, E: Env> BucketScan<'a, E> {
     ///
     /// # Errors
     /// That of the guard.
-    pub async fn begin_page(&self) -> Result<(), EngineError> {
+    pub(crate) async fn begin_page(&self) -> Result<(), EngineError> {
         let env = self.gateway.env();
         if let Some(begun_ns) = self.page_begun_ns.get() {
             env.sleep(self.throttle.pause_ns(env.mono_ns() - begun_ns)).await;

@@ -2,15 +2,14 @@
 //!
 //! Chunks are copied to the heap, so a slow remote never holds an I/O buffer.
 
-use std::rc::Rc;
+use std::{ops::Deref, rc::Rc};
 
 use bytes::Bytes;
 use stria_base::{Amount, limits::INLINE_BYTES_MAX};
 use stria_bucket::DefaultEncryption;
 use stria_engine::{
     EngineError,
-    calls::{FindPart, FoundBody, FoundPart, Lookup, ObjectLocator, ReadRange},
-    keys,
+    calls::{FoundBody, FoundPart, ObjectLocator},
     lock::Retention,
     object::{ObjectMeta, VersionSelector},
     tier::{BodyIdentity, FRAME_BYTES},
@@ -27,10 +26,11 @@ use stria_gateway::{
     handlers::quota_reservation::QuotaReservation,
 };
 use stria_identity::keyring::BodyEncryption;
-use stria_linux::env::{LinuxEnv, PinGuard};
+use stria_linux::env::LinuxEnv;
 use stria_meta::Bucket;
 use stria_pg::{BodySink, BodySource, FragmentsRequired, new_data_id};
 use stria_s3::{S3Error, xml::Writer};
+use stria_services::{PinnedVersion, tiers::SourceReader};
 use stria_sse::{CHUNK_BYTES, Decryptor, Kek, Method, PLAIN_BYTES, TAG_BYTES, encrypted_bytes, seal_whole};
 use stria_store::NewBody;
 
@@ -49,15 +49,18 @@ pub(super) fn parts_memory_bytes(parts: usize, seal_bytes: usize) -> u64 {
     (parts * COPIES * (size_of::<ObjectMeta>() + seal_bytes)) as u64
 }
 
-/// A version whose bodies stay in place until this is dropped.
+/// A pinned version, and the core that reads its bodies.
 pub(super) struct OpenVersion {
     state: Rc<CoreState>,
-    pub(super) locator: ObjectLocator,
-    pub(super) meta: ObjectMeta,
-    /// The number and metadata of each part; empty for an object that was put in one piece.
-    pub(super) parts: Vec<(u16, ObjectMeta)>,
-    body: FoundBody,
-    _pin: Option<PinGuard>,
+    pinned: PinnedVersion<LinuxEnv>,
+}
+
+impl Deref for OpenVersion {
+    type Target = PinnedVersion<LinuxEnv>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.pinned
+    }
 }
 
 impl OpenVersion {
@@ -68,8 +71,7 @@ impl OpenVersion {
         meta: ObjectMeta,
     ) -> Result<Self, EngineError> {
         if meta.is_delete_marker {
-            let (state, locator) = (state.clone(), locator.clone());
-            return Ok(Self { state, locator, meta, parts: Vec::new(), body: FoundBody::None, _pin: None });
+            return Ok(Self { state: state.clone(), pinned: PinnedVersion::of_delete_marker(locator, meta) });
         }
         let version = Self::find(state, locator, VersionSelector::of(meta.version)).await?;
         if version.meta.version == meta.version { Ok(version) } else { Err(EngineError::NoSuchVersion) }
@@ -81,79 +83,13 @@ impl OpenVersion {
         locator: &ObjectLocator,
         version: VersionSelector,
     ) -> Result<Self, EngineError> {
-        let found = state
-            .gateway
-            .call(locator.pg, Lookup { locator: locator.clone(), version, body: true, range: ReadRange::All })
-            .await?;
-        let (_pin, mut parts) = (PinGuard::for_lookup(&state.gateway, locator.pg, &found), Vec::new());
-        if let Some(table) = &found.meta.parts {
-            for number in table.numbers() {
-                let find = FindPart { locator: locator.clone(), id: table.id, number, range: ReadRange::All };
-                parts.push((number, state.gateway.call(locator.pg, find).await?.meta));
-            }
-        }
-        Ok(Self {
-            state: state.clone(),
-            locator: locator.clone(),
-            meta: found.meta,
-            parts,
-            body: found.body,
-            _pin,
-        })
+        let pinned = PinnedVersion::find(&state.gateway, locator, version).await?;
+        Ok(Self { state: state.clone(), pinned })
     }
 
-    /// The metadata of each body: of the parts, or else of the version itself.
-    pub(super) fn bodies(&self) -> Vec<&ObjectMeta> {
-        if self.parts.is_empty() {
-            vec![&self.meta]
-        } else {
-            self.parts.iter().map(|(_, meta)| meta).collect()
-        }
-    }
-
-    /// Starts reading the body at `index` of [`Self::bodies`]. With `kek`, it is decrypted.
+    /// Starts reading the body at `index` of the version. With `kek`, it is decrypted.
     pub(super) async fn read(&self, index: usize, kek: Option<&Kek>) -> Result<BodyReader, EngineError> {
-        let (gateway, locator) = (&self.state.gateway, &self.locator);
-        let (FoundPart { meta, body }, rows) = match self.meta.parts.as_ref().zip(self.parts.get(index)) {
-            Some((table, (number, _))) => {
-                let find = FindPart {
-                    locator: locator.clone(),
-                    id: table.id,
-                    number: *number,
-                    range: ReadRange::All,
-                };
-                (gateway.call(locator.pg, find).await?, vec![keys::part(locator.bucket, table.id, *number)])
-            }
-            None => {
-                let whole = FoundPart { meta: self.meta.clone(), body: self.body.clone() };
-                (whole, locator.rows(self.meta.version.map(|version| version.id)))
-            }
-        };
-        let (source, length) = match body {
-            FoundBody::None | FoundBody::Parts => (StoredBody::Bytes(Bytes::new()), 0),
-            FoundBody::Bytes(bytes) => (StoredBody::Bytes(bytes.clone()), bytes.len() as u64),
-            FoundBody::Extents(body) => {
-                StoredBody::large(BodySource::new(gateway, body, locator.pg, || rows))
-            }
-            FoundBody::Coded(body, set) => {
-                StoredBody::large(BodySource::coded(gateway, body, locator.pg, *set))
-            }
-            FoundBody::Tiered => {
-                let pointer = meta.pointer().ok_or(EngineError::UnreadableRow)?;
-                let reader = TierReader::new(&self.state, locator.bucket, pointer).without_cache();
-                (StoredBody::Tiered(reader), pointer.bytes)
-            }
-        };
-        if length != stored_bytes(&meta) {
-            return Err(EngineError::UnreadableRow);
-        }
-        let decryptor = match kek.filter(|_| length > 0) {
-            Some(kek) => {
-                Some(Kms(&self.state).body_keys(&meta.seal, locator.bucket, kek).await?.opener(length))
-            }
-            None => None,
-        };
-        Ok(BodyReader { source, decryptor, at: 0, length, unread: Bytes::new(), read_ahead_shares: None })
+        BodyReader::open(&self.state, &self.pinned, index, kek).await
     }
 }
 
@@ -176,7 +112,7 @@ pub(super) struct BodyReader {
     decryptor: Option<Decryptor>,
     at: u64,
     /// The length of the body as it is stored.
-    pub(super) length: u64,
+    length: u64,
     /// The rest of the last chunk, which [`Self::read_exact`] has yet to return.
     unread: Bytes,
     /// The shares in whose spare memory a tiered body is read ahead, if any.
@@ -184,24 +120,43 @@ pub(super) struct BodyReader {
 }
 
 impl BodyReader {
+    /// Starts reading the body at `index` of `version`. With `kek`, it is decrypted.
+    pub(super) async fn open(
+        state: &Rc<CoreState>,
+        version: &PinnedVersion<LinuxEnv>,
+        index: usize,
+        kek: Option<&Kek>,
+    ) -> Result<Self, EngineError> {
+        let (gateway, locator) = (&state.gateway, &version.locator);
+        let (FoundPart { meta, body }, rows) = version.find_body(gateway, index).await?;
+        let (source, length) = match body {
+            FoundBody::None | FoundBody::Parts => (StoredBody::Bytes(Bytes::new()), 0),
+            FoundBody::Bytes(bytes) => (StoredBody::Bytes(bytes.clone()), bytes.len() as u64),
+            FoundBody::Extents(body) => {
+                StoredBody::large(BodySource::new(gateway, body, locator.pg, || rows))
+            }
+            FoundBody::Coded(body, set) => {
+                StoredBody::large(BodySource::coded(gateway, body, locator.pg, *set))
+            }
+            FoundBody::Tiered => {
+                let pointer = meta.pointer().ok_or(EngineError::UnreadableRow)?;
+                let reader = TierReader::new(state, locator.bucket, pointer).without_cache();
+                (StoredBody::Tiered(reader), pointer.bytes)
+            }
+        };
+        if length != stored_bytes(&meta) {
+            return Err(EngineError::UnreadableRow);
+        }
+        let decryptor = match kek.filter(|_| length > 0) {
+            Some(kek) => Some(Kms(state).body_keys(&meta.seal, locator.bucket, kek).await?.opener(length)),
+            None => None,
+        };
+        Ok(Self { source, decryptor, at: 0, length, unread: Bytes::new(), read_ahead_shares: None })
+    }
+
     /// The identity of the body if it is read from a tier.
     pub(super) fn tiered_identity(&self) -> Option<BodyIdentity> {
         if let StoredBody::Tiered(reader) = &self.source { Some(reader.pointer().identity()) } else { None }
-    }
-
-    /// Returns exactly the next `bytes` bytes. Do not mix this with [`Self::next`].
-    pub(super) async fn read_exact(&mut self, bytes: usize) -> Result<Bytes, EngineError> {
-        let mut joined = Vec::new();
-        while joined.len() + self.unread.len() < bytes {
-            joined.extend_from_slice(&self.unread);
-            self.unread = self.next().await?.ok_or(EngineError::UnreadableRow)?;
-        }
-        let rest = self.unread.split_to(bytes - joined.len());
-        if joined.is_empty() {
-            return Ok(rest);
-        }
-        joined.extend_from_slice(&rest);
-        Ok(joined.into())
     }
 
     /// Returns the next chunk, or `None` at the end.
@@ -228,6 +183,27 @@ impl BodyReader {
             vec![0; stored.chunks(CHUNK_BYTES).map(|chunk| chunk.len().saturating_sub(TAG_BYTES)).sum()];
         decryptor.open(first_chunk, &stored, &mut plain).map_err(|_| EngineError::UnreadableRow)?;
         Ok(Some(plain.into()))
+    }
+}
+
+impl SourceReader for BodyReader {
+    fn length(&self) -> u64 {
+        self.length
+    }
+
+    /// Do not mix this with [`Self::next`].
+    async fn read_exact(&mut self, bytes: usize) -> Result<Bytes, EngineError> {
+        let mut joined = Vec::new();
+        while joined.len() + self.unread.len() < bytes {
+            joined.extend_from_slice(&self.unread);
+            self.unread = self.next().await?.ok_or(EngineError::UnreadableRow)?;
+        }
+        let rest = self.unread.split_to(bytes - joined.len());
+        if joined.is_empty() {
+            return Ok(rest);
+        }
+        joined.extend_from_slice(&rest);
+        Ok(joined.into())
     }
 }
 

@@ -165,7 +165,7 @@ async fn put_remote(
     request.headers = headers.into_iter().map(|(name, value)| (name.to_owned(), value.into())).collect();
     let framed_bytes = bodies
         .into_iter()
-        .flat_map(OpenVersion::bodies)
+        .flat_map(|version| version.bodies())
         .map(|body| stored_bytes(body) + CHECKSUM_BYTES as u64);
     let length = manifest.len() as u64 + framed_bytes.sum::<u64>();
     let produce = async |sender: BodySender| send_bodies(manifest, bodies, &sender).await;

@@ -1,13 +1,12 @@
-//! Moves bodies to cold tiers and back, and collects the garbage there. `stria_engine::tier`
-//! describes the protocol.
+//! Schedules the [passes](stria_services::tier_pass) that move bodies to cold tiers and collect the
+//! garbage there, and restores bodies. `stria_engine::tier` describes the protocol.
 //!
 //! The primary of a PG makes a *pass* over each of its buckets daily, after lifecycle transitions,
 //! and on request. One task per shard makes all passes, so two never work on the same rows.
 
-mod garbage;
-mod pass;
+mod host;
 pub(super) mod restore;
-mod segment_writer;
+mod upload;
 
 use std::{
     cell::{Cell, RefCell},
@@ -22,18 +21,19 @@ use stria_drive::jobs::{Job, JobError, Priority, Progress, Schedule};
 use stria_engine::{
     EngineError,
     object::StorageClass,
-    tier::{
-        ListSegments, PassOutcome, PassRequest, RunTierPass, SegmentId, SegmentKey, SumSegments, TierUsage,
-    },
+    tier::{ListSegments, PassOutcome, PassRequest, RunTierPass, SegmentKey, SumSegments, TierUsage},
 };
 use stria_env::Env;
 use stria_gateway::context::{CoreState, ShardState};
+use stria_linux::env::LinuxEnv;
 use stria_meta::{Bucket, services::Tier};
 use stria_placement::Fullness;
-use stria_remote::RemoteError;
-use stria_services::scrub::ScrubRotation;
+use stria_services::{
+    scrub::ScrubRotation,
+    tier_pass::{FailedTiers, PassContext, TierPass},
+};
 
-use self::pass::{FailedTiers, TierPass};
+use self::host::BucketTiers;
 
 const POLL_INTERVAL_NS: u64 = 250_000_000;
 /// The default of `--tier-grace`, in lifecycle days.
@@ -47,19 +47,6 @@ const COPIES_KEPT_PERCENT: u64 = 75;
 const EVICTION_PERCENT: u64 = 80;
 
 type BucketsById = BTreeMap<BucketId, Arc<Bucket>>;
-
-/// The reason why a pass has left work undone.
-#[derive(Debug, thiserror::Error)]
-enum TierError {
-    #[error(transparent)]
-    Engine(#[from] EngineError),
-    #[error("the tier of {}: {}", .0.name(), .1)]
-    Remote(StorageClass, #[source] RemoteError),
-    #[error("the tier of {} lacks segment {}, or has corrupted it", .0.name(), .1)]
-    MissingSegment(StorageClass, SegmentId),
-    #[error("the tier of {} is paused, and was not verified", .0.name())]
-    Paused(StorageClass),
-}
 
 /// The time of each PG's next pass, in milliseconds since 1970. A PG without an entry is due.
 #[derive(Clone, Default)]
@@ -76,17 +63,6 @@ impl TierSchedule {
 fn grace_ms(state: &CoreState) -> u64 {
     let services = &state.shared.services;
     services.config.tier_grace_s.map_or(GRACE_DAYS * services.day_ms, |seconds| seconds * 1000)
-}
-
-/// The tier of `class`, unless its remote is paused or this host's metadata may be stale. A
-/// change also needs [`stria_gateway::context::tier::TierClient::check_owner`].
-fn writable_tier(state: &CoreState, class: StorageClass) -> Option<Arc<Tier>> {
-    let is_active = |tier: &Arc<Tier>| {
-        let snapshot = state.snapshot.borrow();
-        snapshot.services.remote_by_id(tier.remote).is_some_and(|it| !it.is_paused)
-            && !snapshot.cluster.is_from_copies
-    };
-    state.tier(class).filter(|tier| is_active(tier) && state.shared.lease.allows_writes())
 }
 
 fn is_held(state: &CoreState) -> bool {
@@ -173,20 +149,33 @@ impl TierJob {
             .collect()
     }
 
+    /// Returns the context of a scheduled pass.
+    fn pass_context<'a>(&'a self, failed_tiers: &'a RefCell<FailedTiers>) -> PassContext<'a, LinuxEnv> {
+        PassContext {
+            gateway: &self.state.gateway,
+            router: &self.state.router,
+            throttle: self.throttle,
+            failed_tiers,
+            rotation: &self.rotation,
+            verifies_all: false,
+            grace_ms: grace_ms(&self.state),
+            day_ms: self.state.shared.services.day_ms,
+        }
+    }
+
     /// Makes the passes that `stria tier run` waits for, at full speed.
     async fn serve_requests(&self) {
         let engine = self.state.router.engine();
         while let Some(request) = engine.tiering().requested_tier_pass() {
             let failed_tiers = RefCell::default();
-            let mut pass = TierPass::new(
-                &self.state,
-                (request.pg, request.bucket),
-                &self.buckets_by_id(),
-                Throttle::time_share(100),
-                &failed_tiers,
-                &self.rotation,
-            );
-            pass.verifies_all = request.verifies_all;
+            let context = PassContext {
+                throttle: Throttle::UNLIMITED,
+                verifies_all: request.verifies_all,
+                ..self.pass_context(&failed_tiers)
+            };
+            let bucket = self.buckets_by_id().remove(&request.bucket);
+            let host = BucketTiers { state: &self.state, bucket_id: request.bucket, bucket: bucket.as_ref() };
+            let mut pass = TierPass::new(context, &host, request.pg, request.bucket);
             engine.tiering().finish_tier_pass(request, pass.run().await);
         }
     }
@@ -210,23 +199,17 @@ impl TierJob {
             .unwrap_or_default()
         {
             self.serve_requests().await;
-            let mut pass = TierPass::new(
-                &self.state,
-                (pg, bucket),
-                buckets,
-                self.throttle,
-                failed_tiers,
-                &self.rotation,
-            );
+            let host = BucketTiers { state: &self.state, bucket_id: bucket, bucket: buckets.get(&bucket) };
+            let mut pass = TierPass::new(self.pass_context(failed_tiers), &host, pg, bucket);
             error = error.or(pass.run().await.error);
-            self.has_no_copies.update(|has_none| has_none && !pass.has_evicted);
+            self.has_no_copies.update(|has_none| has_none && !pass.has_evicted());
         }
         // A PG that has moved away or is on hold is no failure. Afterwards it is due again.
         if !self.state.router.is_serving(pg) || is_held(&self.state) {
             self.schedule.0.borrow_mut().remove(&pg);
             return Ok(());
         }
-        if error.is_some() || !failed_tiers.borrow().all.is_empty() {
+        if error.is_some() || !failed_tiers.borrow().is_empty() {
             self.schedule
                 .0
                 .borrow_mut()

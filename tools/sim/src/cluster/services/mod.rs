@@ -1,11 +1,11 @@
-//! The services workload: lifecycle rules, the collection of tier segments, evictions and rewraps
-//! run on any drive of a failing cluster, while clients change the same objects.
+//! The services workload: lifecycle rules, tier passes and rewraps run in a failing cluster, while
+//! clients change the same objects.
 //!
 //! Each service has a bucket and an oracle of its own, and a seed picks one.
 
-mod eviction;
 mod lifecycle;
 mod rewrap;
+mod tier_host;
 mod tiers;
 
 use std::{
@@ -43,7 +43,7 @@ const KEYS: u8 = 3;
 
 /// A service with its clients and its oracle.
 trait Scenario: 'static {
-    /// Makes one change of `key`, as a client does.
+    /// Makes one change as the client of `key`, which may stand for a group of keys.
     async fn write(self: &Rc<Self>, run: &Run, key: u8);
 
     /// Runs the service once. Returns whether it has run to its end.
@@ -134,8 +134,7 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     let run = Rc::new(Run { cluster, is_over: Cell::new(false), acked: Cell::new(0) });
     let acked = match seed % 3 {
         0 => world.run(run_scenario(run, lifecycle::Expiry::default(), rounds)),
-        1 if seed.is_multiple_of(2) => world.run(run_scenario(run, eviction::Eviction::default(), rounds)),
-        1 => world.run(run_scenario(run, tiers::Collection::default(), rounds)),
+        1 => world.run(run_scenario(run, tiers::Tiering::default(), rounds)),
         _ => world.run(run_scenario(run, rewrap::Rotation::default(), rounds)),
     };
     super::finish_run(&world, acked.expect("it ends"), rounds)

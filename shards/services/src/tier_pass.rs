@@ -3,19 +3,18 @@
 //! is dropped only after a probe has found its segment, and is uploaded again if that is lost.
 //!
 //! The pass reads the local rows, which may be outdated. Every change is a compare-and-set.
+//! [`stria_engine::tier`] describes the protocol, and [`crate::tiers`] what the pass needs.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     rc::Rc,
-    sync::Arc,
 };
 
-use stria_base::{BucketId, BucketState, PgId, Throttle};
-use stria_bucket::lifecycle::DAY_MS;
+use futures_util::future::join;
+use stria_base::{BucketId, PgId, Throttle};
 use stria_engine::{
     EngineError,
-    calls::ObjectLocator,
     codec::RowHead,
     keys,
     object::{StorageClass, VersionSelector},
@@ -24,29 +23,18 @@ use stria_engine::{
 };
 use stria_env::{
     Env,
-    sync::{Permit, join_all},
+    sync::{Notify, Permit, join_all},
 };
-use stria_gateway::{
-    conn::version_id::print_version,
-    context::{CoreState, ShardState, tier::TierClient},
-};
-use stria_meta::Bucket;
-use stria_services::{
-    BucketScan,
-    eviction::Evictor,
-    garbage::{GarbageCollector, MarkedSegment, Tiers, VERIFIED_SEGMENTS_MAX},
-    scrub::ScrubRotation,
-};
-use tokio::sync::mpsc;
+use stria_pg::{PgClient, Router};
 
-use super::{
-    BucketsById, COPIES_KEPT_PERCENT, TierError,
-    garbage::BucketTiers,
-    grace_ms, is_below, is_held,
-    segment_writer::{SegmentWriter, SourceBody, UPLOAD_SHARES, WRITER_BYTES},
-    writable_tier,
+use crate::{
+    BucketScan, PinnedVersion,
+    eviction::Evictor,
+    garbage::{GarbageCollector, MarkedSegment, VERIFIED_SEGMENTS_MAX, find_segment},
+    scrub::ScrubRotation,
+    segment::SegmentWriter,
+    tiers::{SourceBody, SourceReader, TierError, TierHost, TierStatus},
 };
-use crate::services::bodies::OpenVersion;
 
 /// The number of objects in lost segments that one pass names in the log.
 const LOGGED_LOSSES_MAX: usize = 100;
@@ -55,31 +43,89 @@ const CONCURRENT_SEGMENTS: usize = 16;
 
 /// The tiers that have failed in a round of passes. Each further request could take a timeout.
 #[derive(Default)]
-pub(super) struct FailedTiers {
+pub struct FailedTiers {
     /// These get only the probes that precede evictions, because they may still serve reads.
-    pub(super) all: BTreeSet<StorageClass>,
+    all: BTreeSet<StorageClass>,
     /// These have failed such a probe, and get no request at all.
     unreadable: BTreeSet<StorageClass>,
 }
 
+impl FailedTiers {
+    /// Whether no tier has failed.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+}
+
+/// The shard that makes a pass, and its settings.
+pub struct PassContext<'a, E: Env> {
+    /// Carries the calls of the pass, which thus follow a failover.
+    pub gateway: &'a PgClient<E>,
+    /// The shard. The pass moves bodies only while this is the primary of the PG.
+    pub router: &'a Router<E>,
+    /// The share of time that scans may take.
+    pub throttle: Throttle,
+    /// The tiers that this pass, or an earlier one of its round, has seen failing.
+    pub failed_tiers: &'a RefCell<FailedTiers>,
+    /// Chooses the segments whose bytes are verified.
+    pub rotation: &'a ScrubRotation,
+    /// Whether the other segments are verified too, including those that the pass writes.
+    pub verifies_all: bool,
+    /// The time for which an unreferenced segment is kept, in milliseconds.
+    pub grace_ms: u64,
+    /// The length of a day of `rotation`, in milliseconds.
+    pub day_ms: u64,
+}
+
 /// A segment whose data is uploaded, and the memory of its index.
-struct FlushedSegment<'a> {
-    writer: SegmentWriter<'a>,
+struct FlushedSegment<'a, E: Env, U> {
+    writer: SegmentWriter<'a, E, U>,
     memory: Vec<Permit>,
 }
 
-pub(super) struct TierPass<'a> {
-    state: &'a Rc<ShardState>,
+/// A queue with room for one item, between two futures of the same task.
+struct SingleSlotQueue<T> {
+    slot: RefCell<Option<T>>,
+    is_closed: Cell<bool>,
+    changed: Notify,
+}
+
+impl<T> SingleSlotQueue<T> {
+    fn new() -> Self {
+        Self { slot: RefCell::new(None), is_closed: Cell::new(false), changed: Notify::default() }
+    }
+
+    async fn push(&self, item: T) {
+        assert!(!self.is_closed.get(), "a closed queue is no longer read");
+        while self.slot.borrow().is_some() {
+            self.changed.notified().await;
+        }
+        self.slot.replace(Some(item));
+        self.changed.notify_all();
+    }
+
+    /// Returns `None` once the queue is closed and empty.
+    async fn pop(&self) -> Option<T> {
+        while self.slot.borrow().is_none() && !self.is_closed.get() {
+            self.changed.notified().await;
+        }
+        self.changed.notify_all();
+        self.slot.take()
+    }
+
+    fn close(&self) {
+        self.is_closed.set(true);
+        self.changed.notify_all();
+    }
+}
+
+/// One pass. A shard must not run two at a time over the same rows.
+pub struct TierPass<'a, E: Env, H: TierHost<E>> {
+    context: PassContext<'a, E>,
+    host: &'a H,
     pg: PgId,
     bucket_id: BucketId,
-    /// `None` if the bucket was deleted, or this host does not know it.
-    bucket: Option<Arc<Bucket>>,
-    throttle: Throttle,
-    failed_tiers: &'a RefCell<FailedTiers>,
-    /// Chooses the segments whose bytes are verified.
-    rotation: &'a ScrubRotation,
-    /// Whether the other segments are verified too, including those that the pass writes.
-    pub(super) verifies_all: bool,
     /// The segments that the pass has scrubbed. It scrubs none twice.
     scrubbed: BTreeSet<SegmentId>,
     /// The segments that are less than half live.
@@ -90,66 +136,61 @@ pub(super) struct TierPass<'a> {
     evictor: Evictor,
     logged_losses: usize,
     /// The segment that is being written to each tier.
-    writers: BTreeMap<StorageClass, SegmentWriter<'a>>,
+    writers: BTreeMap<StorageClass, SegmentWriter<'a, E, H::Upload>>,
     /// Held from the first body that the pass reads until its last segment is flushed.
     writer_permit: Option<Vec<Permit>>,
     /// The queue of the segments that are finished while the next ones are packed.
-    flushed: Option<mpsc::Sender<FlushedSegment<'a>>>,
+    flushed: Rc<SingleSlotQueue<FlushedSegment<'a, E, H::Upload>>>,
     outcome: PassOutcome,
-    /// Whether the pass has removed the local copy of a tiered body.
-    pub(super) has_evicted: bool,
+    has_evicted: bool,
 }
 
-impl<'a> TierPass<'a> {
-    pub(super) fn new(
-        state: &'a Rc<ShardState>,
-        (pg, bucket_id): (PgId, BucketId),
-        buckets: &BucketsById,
-        throttle: Throttle,
-        failed_tiers: &'a RefCell<FailedTiers>,
-        rotation: &'a ScrubRotation,
-    ) -> Self {
-        let bucket = buckets.get(&bucket_id).cloned();
-        let (sparse, writers, writer_permit, outcome, has_evicted) = Default::default();
+impl<'a, E: Env, H: TierHost<E>> TierPass<'a, E, H> {
+    /// Prepares a pass over the bucket of `host`, whose id is `bucket_id`.
+    #[must_use]
+    pub fn new(context: PassContext<'a, E>, host: &'a H, pg: PgId, bucket_id: BucketId) -> Self {
         Self {
-            state,
+            context,
+            host,
             pg,
             bucket_id,
-            bucket,
-            throttle,
-            failed_tiers,
-            rotation,
-            verifies_all: false,
             scrubbed: BTreeSet::new(),
-            sparse,
+            sparse: BTreeSet::new(),
             is_lost: BTreeMap::new(),
             evictor: Evictor::default(),
             logged_losses: 0,
-            writers,
-            writer_permit,
-            flushed: None,
-            outcome,
-            has_evicted,
+            writers: BTreeMap::new(),
+            writer_permit: None,
+            flushed: Rc::new(SingleSlotQueue::new()),
+            outcome: PassOutcome::default(),
+            has_evicted: false,
         }
     }
 
-    pub(super) async fn run(&mut self) -> PassOutcome {
-        if is_held(self.state) {
+    /// Whether the pass has removed the local copy of a tiered body.
+    #[must_use]
+    pub fn has_evicted(&self) -> bool {
+        self.has_evicted
+    }
+
+    /// Makes the pass. Call this only once.
+    pub async fn run(&mut self) -> PassOutcome {
+        if self.host.is_held() {
             return PassOutcome {
                 error: Some("the cluster is on hold".to_owned()),
                 ..PassOutcome::default()
             };
         }
-        let is_deleted = self.state.snapshot.borrow().states.of(self.bucket_id) == BucketState::Gone;
-        if is_deleted || self.bucket.is_some() {
+        let is_known = !self.host.bucket_pgs().is_empty();
+        if is_known || self.host.is_bucket_deleted() {
             self.collect_garbage(true).await;
         }
-        if let Some(bucket) = self.bucket.clone() {
-            self.write_segments(&bucket).await;
+        if is_known {
+            self.write_segments().await;
         }
         if self.outcome.moved_bodies > 0 {
             // This brings the usage of the old and the new segments up to date.
-            self.collect_garbage(self.verifies_all).await;
+            self.collect_garbage(self.context.verifies_all).await;
         }
         let PassOutcome { moved_bodies, moved_bytes, deleted_segments, .. } = self.outcome;
         if moved_bodies + deleted_segments > 0 {
@@ -175,7 +216,7 @@ impl<'a> TierPass<'a> {
             )) => {}
             Err(error) => {
                 if let TierError::Remote(class, _) = &error {
-                    self.failed_tiers.borrow_mut().all.insert(*class);
+                    self.context.failed_tiers.borrow_mut().all.insert(*class);
                     self.writers.remove(class);
                 }
                 self.outcome.error.get_or_insert_with(|| error.to_string());
@@ -184,35 +225,35 @@ impl<'a> TierPass<'a> {
     }
 
     async fn collect_garbage(&mut self, scrubs: bool) {
-        let state: &CoreState = self.state;
-        let tiers = &BucketTiers { state, pg: self.pg, bucket: self.bucket.clone() };
+        let PassContext { gateway, throttle, rotation, verifies_all, grace_ms, day_ms, .. } = self.context;
+        let host = self.host;
         // Without the lease, the metadata may lack a resharding or a recovery.
-        let is_current = || state.shared.lease.allows_writes() && !state.stopping.get() && !is_held(state);
+        let is_current = || host.has_lease() && !host.is_stopping() && !host.is_held();
         let guard = || is_current().then_some(()).ok_or(EngineError::Unreachable);
-        let scan = BucketScan::new(&state.gateway, (self.pg, self.bucket_id), self.throttle, &guard);
-        let collector = GarbageCollector { scan, tiers, grace_ms: grace_ms(state) };
+        let scan = BucketScan::new(gateway, (self.pg, self.bucket_id), throttle, &guard);
+        let collector = GarbageCollector { scan, tiers: host, grace_ms };
         let mut segments = match collector.mark().await {
             Ok(segments) => segments,
             Err(error) => return self.record(Err(error.into())),
         };
-        if self.verifies_all && state.snapshot.borrow().cluster.is_recovered(self.pg) {
+        if verifies_all && host.is_recovered(self.pg) {
             // Nothing is marked in a PG whose rows may be incomplete.
             let error = || format!("PG {} is not verified until its recovery is finished", self.pg.0);
             self.outcome.error.get_or_insert_with(error);
         }
-        let day = state.now_ms() / state.shared.services.day_ms;
+        let day = self.now_ms() / day_ms;
         let mut due = Vec::new();
         while !segments.is_empty() {
             let mut group = segments.split_off(segments.len().saturating_sub(CONCURRENT_SEGMENTS));
             let found = if scrubs { self.scrub(&collector, &mut group).await } else { BTreeSet::new() };
             for class in group.iter().map(|marked| marked.row.class) {
-                if self.verifies_all && tiers.is_paused(class) {
+                if verifies_all && host.status(class) == TierStatus::Paused {
                     self.record(Err(TierError::Paused(class)));
                 }
             }
             due.extend(group.extract_if(.., |marked| {
                 found.contains(&marked.key.id)
-                    && (self.verifies_all || marked.is_lost() || self.rotation.is_due(marked.key.id, day))
+                    && (verifies_all || marked.is_lost() || rotation.is_due(marked.key.id, day))
             }));
             self.sweep(&collector, group).await;
         }
@@ -224,9 +265,9 @@ impl<'a> TierPass<'a> {
     }
 
     /// Probes those of `segments` that the pass has not probed yet, and returns the ones it finds.
-    async fn scrub<E: Env>(
+    async fn scrub(
         &mut self,
-        collector: &GarbageCollector<'_, E, BucketTiers<'_>>,
+        collector: &GarbageCollector<'_, E, H>,
         segments: &mut [MarkedSegment],
     ) -> BTreeSet<SegmentId> {
         let mut probed = Vec::from_iter(segments);
@@ -244,13 +285,13 @@ impl<'a> TierPass<'a> {
     }
 
     fn has_failed(&self, class: StorageClass) -> bool {
-        self.failed_tiers.borrow().all.contains(&class)
+        self.context.failed_tiers.borrow().all.contains(&class)
     }
 
     /// Verifies the live bytes of `segments` by their checksums.
-    async fn verify<E: Env>(
+    async fn verify(
         &mut self,
-        collector: &GarbageCollector<'_, E, BucketTiers<'_>>,
+        collector: &GarbageCollector<'_, E, H>,
         segments: &mut [MarkedSegment],
         day: u64,
     ) {
@@ -264,7 +305,7 @@ impl<'a> TierPass<'a> {
             }
             let verified = collector.verify(marked, batches).await;
             if verified.is_ok() && !marked.is_lost() {
-                self.rotation.record(marked.key.id, day);
+                self.context.rotation.record(marked.key.id, day);
                 self.outcome.verified_bytes += marked.live.stored_bytes;
             }
             self.record(verified);
@@ -272,11 +313,7 @@ impl<'a> TierPass<'a> {
     }
 
     /// Reports and records the findings for `segments`, and deletes those that are condemned.
-    async fn sweep<E: Env>(
-        &mut self,
-        collector: &GarbageCollector<'_, E, BucketTiers<'_>>,
-        segments: Vec<MarkedSegment>,
-    ) {
+    async fn sweep(&mut self, collector: &GarbageCollector<'_, E, H>, segments: Vec<MarkedSegment>) {
         let mut sweeps = Vec::new();
         for marked in segments {
             if marked.is_lost() {
@@ -285,7 +322,7 @@ impl<'a> TierPass<'a> {
             self.is_lost.insert(marked.key.id, Some(marked.is_lost()));
             self.sparse.extend(marked.is_sparse().then_some(marked.key.id));
             if !self.has_failed(marked.row.class) {
-                sweeps.push(collector.sweep(marked, self.state.now_ms()));
+                sweeps.push(collector.sweep(marked, self.now_ms()));
             }
         }
         for swept in join_all(sweeps).await {
@@ -296,24 +333,23 @@ impl<'a> TierPass<'a> {
 
     /// Packs segments, and finishes the earlier ones meanwhile. All have ended when this returns,
     /// so the collector never sees one whose pointers are still to come.
-    async fn write_segments(&mut self, bucket: &Bucket) {
-        let (sender, mut flushed) = mpsc::channel::<FlushedSegment<'a>>(1);
-        self.flushed = Some(sender);
-        let failed_tiers = self.failed_tiers;
+    async fn write_segments(&mut self) {
+        let flushed = self.flushed.clone();
+        let failed_tiers = self.context.failed_tiers;
         let packing = async {
-            let moved = self.move_bodies(bucket).await;
+            let moved = self.move_bodies().await;
             self.record(moved);
             for class in Vec::from_iter(self.writers.keys().copied()) {
                 let finished = self.finish_segment(class).await;
                 self.record(finished);
             }
             self.writer_permit = None;
-            self.flushed = None;
+            flushed.close();
         };
         let mut committed = PassOutcome::default();
         let mut errors: Vec<TierError> = Vec::new();
         let finishing = async {
-            while let Some(FlushedSegment { writer, memory }) = flushed.recv().await {
+            while let Some(FlushedSegment { writer, memory }) = flushed.pop().await {
                 let finished = writer.finish(&mut committed).await;
                 drop(memory);
                 if let Err(TierError::Remote(class, _)) = &finished {
@@ -322,7 +358,7 @@ impl<'a> TierPass<'a> {
                 errors.extend(finished.err());
             }
         };
-        tokio::join!(Box::pin(packing), Box::pin(finishing));
+        join(Box::pin(packing), Box::pin(finishing)).await;
         self.outcome.moved_bodies += committed.moved_bodies;
         self.outcome.moved_bytes += committed.moved_bytes;
         for error in errors {
@@ -330,9 +366,11 @@ impl<'a> TierPass<'a> {
         }
     }
 
-    async fn move_bodies(&mut self, bucket: &Bucket) -> Result<(), TierError> {
-        let (state, pg, mut rows) = (self.state, self.pg, keys::objects_and_versions(self.bucket_id));
-        let archive = ledger_archive(state, bucket);
+    async fn move_bodies(&mut self) -> Result<(), TierError> {
+        let PassContext { gateway, router, throttle, .. } = self.context;
+        let (host, pg) = (self.host, self.pg);
+        let mut rows = keys::objects_and_versions(self.bucket_id);
+        let archive = host.ledger_archive();
         let class_of = |class, modified_ms| match archive {
             Some((archived, before_ms)) if class == StorageClass::Standard && modified_ms <= before_ms => {
                 archived
@@ -341,40 +379,35 @@ impl<'a> TierPass<'a> {
         };
         let is_cold =
             |head: &RowHead| class_of(head.storage_class, head.modified_ms) != StorageClass::Standard;
-        let is_primary = || !state.stopping.get() && state.router.is_serving(pg);
+        let is_primary = || !host.is_stopping() && router.is_serving(pg);
         let guard = || is_primary().then_some(()).ok_or(EngineError::WrongShard);
-        let scan = BucketScan::new(&state.gateway, (pg, self.bucket_id), self.throttle, &guard);
+        let scan = BucketScan::new(gateway, (pg, self.bucket_id), throttle, &guard);
         loop {
             scan.begin_page().await?;
-            let Some(page) =
-                state.router.engine().tiering().next_body_rows(self.pg, &mut rows, is_cold).await?
+            let Some(page) = router.engine().tiering().next_body_rows(self.pg, &mut rows, is_cold).await?
             else {
                 return Ok(());
             };
             for version in page {
                 guard()?;
                 let class = class_of(version.meta.storage_class, version.meta.modified_ms);
-                let placed = self.place_version(bucket, version, class).await;
+                let placed = self.place_version(version, class).await;
                 self.record(placed);
             }
         }
     }
 
     /// Puts the bodies of a version where its storage class `class` and its restore say.
-    async fn place_version(
-        &mut self,
-        bucket: &Bucket,
-        version: BodyRow,
-        class: StorageClass,
-    ) -> Result<(), TierError> {
-        let (state, at) = (self.state, self.locate(&version));
+    async fn place_version(&mut self, version: BodyRow, class: StorageClass) -> Result<(), TierError> {
+        let PassContext { gateway, router, .. } = self.context;
+        let (host, at) = (self.host, self.locate(&version));
         let (locator, mut opened) = (at.object().ok_or(EngineError::UnreadableRow)?, None);
-        let is_restored = keeps_copy(state, &version);
+        let is_restored = self.keeps_copy(&version);
         let mut parts = Vec::new();
         if let Some(mut rows) = version.meta.parts.as_ref().map(|table| keys::parts(self.bucket_id, table.id))
         {
             while let Some(page) =
-                state.router.engine().tiering().next_body_rows(self.pg, &mut rows, |_| true).await?
+                router.engine().tiering().next_body_rows(self.pg, &mut rows, |_| true).await?
             {
                 parts.extend(page);
             }
@@ -382,9 +415,10 @@ impl<'a> TierPass<'a> {
         let mut has_logged_loss = false;
         for (index, body) in parts.iter().enumerate().chain([(0, &version)]) {
             let is_lost = self.has_lost_segment(body).await?;
-            if is_lost && body.local.is_none() && !has_logged_loss {
+            if is_lost && body.local.is_none() && !has_logged_loss && self.logged_losses < LOGGED_LOSSES_MAX {
                 has_logged_loss = true;
-                self.log_loss(bucket, &locator, &version);
+                self.logged_losses += 1;
+                host.log_lost_object(&locator.key, version.meta.version);
             }
             if !is_restored {
                 self.evict(body, is_lost).await?;
@@ -394,17 +428,12 @@ impl<'a> TierPass<'a> {
                 continue;
             };
             if self.writer_permit.is_none() {
-                let taking = state.transit_memory.take_reserved_or_spare(
-                    &state.tier_writer,
-                    &UPLOAD_SHARES,
-                    WRITER_BYTES,
-                );
-                self.writer_permit = Some(taking.await);
+                self.writer_permit = Some(host.reserve_writer().await);
             }
             let open = match &opened {
                 Some(open) => open,
                 None => &*opened.insert(
-                    OpenVersion::find(state, &locator, VersionSelector::of(version.meta.version)).await?,
+                    PinnedVersion::find(gateway, &locator, VersionSelector::of(version.meta.version)).await?,
                 ),
             };
             // A null version may have been replaced. Its parts would still pass the
@@ -422,14 +451,14 @@ impl<'a> TierPass<'a> {
                 part,
                 is_encrypted,
             };
-            let reader = open.read(index, None).await?;
-            if self.writers.get(&target).is_some_and(|writer| !writer.has_capacity_for(reader.length)) {
+            let reader = host.read_body(open, index).await?;
+            if self.writers.get(&target).is_some_and(|writer| !writer.has_capacity_for(reader.length())) {
                 self.finish_segment(target).await?;
             }
             let writer = match self.writers.entry(target) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => {
-                    entry.insert(SegmentWriter::begin(state, self.pg, bucket, target).await?)
+                    entry.insert(SegmentWriter::begin(gateway, host, self.pg, self.bucket_id, target).await?)
                 }
             };
             writer.append(source, reader).await.inspect_err(|error| self.note_source(body, error))?;
@@ -439,21 +468,21 @@ impl<'a> TierPass<'a> {
 
     /// Drops the local copy of a tiered body and its expired restore, if [`Evictor`] allows it.
     async fn evict(&mut self, body: &BodyRow, is_lost: bool) -> Result<(), EngineError> {
-        let (state, failed_tiers, row) = (self.state, self.failed_tiers, self.locate(body));
+        let PassContext { gateway, failed_tiers, .. } = self.context;
+        let (host, row) = (self.host, self.locate(body));
         let mut failure = None;
         let probe = async |class: StorageClass, key: SegmentKey, end: u64| {
             if failed_tiers.borrow().unreadable.contains(&class) {
                 return false;
             }
-            let probing = async { TierClient::of_class(state, class).await?.has_segment(key, end).await };
-            failure = Some(match probing.await {
+            failure = Some(match host.has_segment(class, key, end).await {
                 Ok(true) => return true,
                 Ok(false) => TierError::MissingSegment(class, key.id),
                 Err(error) => TierError::Remote(class, error),
             });
             false
         };
-        self.has_evicted |= self.evictor.evict(&state.gateway, row, body, is_lost, probe).await?;
+        self.has_evicted |= self.evictor.evict(gateway, row, body, is_lost, probe).await?;
         match &failure {
             Some(TierError::MissingSegment(_, segment)) => _ = self.is_lost.insert(*segment, Some(true)),
             Some(TierError::Remote(class, _)) => _ = failed_tiers.borrow_mut().unreadable.insert(*class),
@@ -469,45 +498,43 @@ impl<'a> TierPass<'a> {
             Entry::Occupied(entry) => entry.get().ok_or(EngineError::Unreachable),
             Entry::Vacant(entry) => {
                 let is_lost = entry.insert(None);
-                let tiers = BucketTiers { state: self.state, pg: self.pg, bucket: self.bucket.clone() };
-                let row =
-                    tiers.find_segment(SegmentKey { bucket: self.bucket_id, id: pointer.segment }).await?;
+                let key = SegmentKey { bucket: self.bucket_id, id: pointer.segment };
+                let row = find_segment(self.context.gateway, &self.host.bucket_pgs(), self.pg, key).await?;
                 Ok(*is_lost.insert(row.is_some_and(|row| row.state == SegmentState::Missing)))
             }
         }
     }
 
-    fn log_loss(&mut self, bucket: &Bucket, locator: &ObjectLocator, version: &BodyRow) {
-        if self.logged_losses < LOGGED_LOSSES_MAX {
-            self.logged_losses += 1;
-            tracing::error!(
-                bucket = %bucket.name,
-                key = ?String::from_utf8_lossy(&locator.key),
-                version = version.meta.version.map(print_version),
-                "an object has data in a missing or corrupt segment of a cold tier"
-            );
+    /// Whether the local copy of a tiered version stays. One that no client has requested yields to
+    /// new data.
+    fn keeps_copy(&self, version: &BodyRow) -> bool {
+        match version.meta.active_restore(self.now_ms()) {
+            Some(Restore::Done { .. }) if !version.meta.storage_class.is_archive() => {
+                self.host.has_room_for_copies()
+            }
+            restore => restore.is_some(),
         }
     }
 
     /// Marks the tier from which `body` was being read as failed, if it has caused `error`.
     fn note_source(&self, body: &BodyRow, error: &TierError) {
         if matches!(error, TierError::Engine(EngineError::TierUnavailable)) {
-            self.failed_tiers.borrow_mut().all.extend(source_tier(body));
+            self.context.failed_tiers.borrow_mut().all.extend(source_tier(body));
         }
     }
 
     /// The tier to which a body has to be written, if any. `class` is that of its version.
     fn target_of(&self, body: &BodyRow, class: StorageClass, is_restored: bool) -> Option<StorageClass> {
-        let target = match (body.meta.pointer(), self.state.tier(class)) {
+        let target = match (body.meta.pointer(), self.host.status(class)) {
             (None, _) if is_restored => return None,
-            (Some(pointer), tier) if pointer.class == class || tier.is_none() => {
+            (Some(pointer), status) if pointer.class == class || status == TierStatus::Absent => {
                 let has_last_copy =
                     body.local.is_some() && self.is_lost.get(&pointer.segment) == Some(&Some(true));
                 (has_last_copy || self.sparse.contains(&pointer.segment)).then_some(pointer.class)?
             }
             _ => class,
         };
-        let is_open = writable_tier(self.state, target).is_some_and(|tier| tier.closed_by.is_none());
+        let is_open = self.host.status(target) == TierStatus::Open;
         let has_failed = |class| self.has_failed(class);
         (is_open && !has_failed(target) && !source_tier(body).is_some_and(has_failed)).then_some(target)
     }
@@ -515,14 +542,16 @@ impl<'a> TierPass<'a> {
     /// Flushes the segment of `class`, and queues it. Without spare memory, finishes it at once.
     async fn finish_segment(&mut self, class: StorageClass) -> Result<(), TierError> {
         let Some(mut writer) = self.writers.remove(&class) else { return Ok(()) };
-        writer.flush().await.map_err(|error| TierError::Remote(class, error))?;
-        let memory = self.state.transit_memory.try_reserve(&UPLOAD_SHARES, writer.index_memory_bytes());
-        let Some((queue, memory)) = self.flushed.clone().zip(memory) else {
+        writer.flush().await?;
+        let Some(memory) = self.host.try_reserve(writer.index_memory_bytes()) else {
             return writer.finish(&mut self.outcome).await;
         };
-        let queued = queue.send(FlushedSegment { writer, memory }).await;
-        assert!(queued.is_ok(), "the queue is read until it is closed");
+        self.flushed.push(FlushedSegment { writer, memory }).await;
         Ok(())
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.context.gateway.env().wall_ms()
     }
 
     fn locate(&self, body: &BodyRow) -> RowLocator {
@@ -530,29 +559,7 @@ impl<'a> TierPass<'a> {
     }
 }
 
-/// Whether the local copy of a tiered version stays. One that no client has requested yields to
-/// new data.
-fn keeps_copy(state: &ShardState, version: &BodyRow) -> bool {
-    match version.meta.active_restore(state.now_ms()) {
-        Some(Restore::Done { .. }) if !version.meta.storage_class.is_archive() => {
-            is_below(state, COPIES_KEPT_PERCENT, 0)
-        }
-        restore => restore.is_some(),
-    }
-}
-
 /// The tier from which a body is read; `None` if it has a local copy.
 fn source_tier(body: &BodyRow) -> Option<StorageClass> {
     body.meta.pointer().filter(|_| body.local.is_none()).map(|pointer| pointer.class)
-}
-
-/// The class to which a ledger archives, and the time up to which its values are due.
-fn ledger_archive(state: &CoreState, bucket: &Bucket) -> Option<(StorageClass, u64)> {
-    let archive = bucket.services.ledger.as_ref()?.archive.as_ref()?;
-    let after_ms =
-        u128::from(archive.after_s) * 1000 * u128::from(state.shared.services.day_ms) / u128::from(DAY_MS);
-    Some((
-        StorageClass::from_name(archive.class.as_bytes())?,
-        state.now_ms().checked_sub(after_ms.try_into().ok()?)?,
-    ))
 }
