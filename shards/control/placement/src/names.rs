@@ -25,11 +25,13 @@ impl DriveName {
         map.drives.get(&id).map(|drive| drive.name.clone()).unwrap_or_default()
     }
 
-    /// Splits `HOST:PATH`, whose path is absolute. Any other text is returned without a host.
+    /// Splits `HOST:PATH`, whose path is absolute or `spdk:ADDRESS`. Any other text is returned
+    /// without a host.
     #[must_use]
     pub fn split_host(text: &str) -> (Option<&str>, &str) {
-        match text.split_once(":/") {
-            Some((host, _)) if !host.contains(['/', '=']) => (Some(host), &text[host.len() + 1..]),
+        let colon = [":/", ":spdk:"].into_iter().filter_map(|start| text.find(start)).min();
+        match colon.map(|at| &text[..at]) {
+            Some(host) if !host.contains(['/', '=']) => (Some(host), &text[host.len() + 1..]),
             _ => (None, text),
         }
     }
@@ -116,6 +118,10 @@ mod tests {
     #[test]
     fn a_host_name_is_not_taken_for_a_directory() {
         assert_eq!(DriveName::split_host("a:/mnt/d1=/dev/sda"), (Some("a"), "/mnt/d1=/dev/sda"));
+        for path in ["spdk:0000:01:00.0", "spdk:trtype=tcp,subnqn=nqn.a:/b", "/mnt/a:spdk:b"] {
+            assert_eq!(DriveName::split_host(&format!("a:{path}")), (Some("a"), path));
+            assert_eq!(DriveName::split_host(path), (None, path));
+        }
         for text in ["d1", "/mnt/a:/d1", "d1=spdk:0000:01:00.0"] {
             assert_eq!(DriveName::split_host(text), (None, text));
         }
