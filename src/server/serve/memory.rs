@@ -158,11 +158,8 @@ impl MemoryPlan {
         let cores = u64::from(self.cores);
         let shares = self.shares();
         let full = MemoryShares::of(self.core_bytes(), self.core_bytes());
-        let mut bytes = self.memory_bytes / 2 + cores * (full.cache - shares.cache) as u64;
-        // A budget that is too small for all limits at once still needs a useful cache.
-        if self.excess_bytes() == 0 {
-            bytes = bytes.min(self.memory_bytes - self.unlent_bytes(&shares));
-        }
+        let wanted_bytes = self.memory_bytes / 2 + cores * (full.cache - shares.cache) as u64;
+        let bytes = wanted_bytes.min(self.memory_bytes + self.excess_bytes() - self.unlent_bytes(&shares));
         let margin_bytes = (64 << 20) + cores * (8 << 20);
         bytes.saturating_sub(margin_bytes).min(self.memory_bytes.saturating_sub(256 << 20))
     }
@@ -365,6 +362,17 @@ mod tests {
                 assert_eq!(plan.excess_bytes(), 0, "{plan:?}");
                 let with_full_cache = CODE_BYTES + pools + plan.cache_capacity_bytes() as u64;
                 assert!(with_full_cache <= plan.memory_bytes, "{plan:?}");
+            }
+        }
+    }
+
+    /// With a small index, the cache of a budget that was too small grew beyond the reported sum.
+    #[test]
+    fn the_cache_stays_within_the_reported_excess() {
+        for plan in grid() {
+            for plan in [plan, MemoryPlan { index_bytes: 1 << 20, ..plan }] {
+                let used_bytes = plan.unlent_bytes(&plan.shares()) + plan.lendable_bytes();
+                assert!(used_bytes <= plan.memory_bytes + plan.excess_bytes(), "{plan:?}");
             }
         }
     }
