@@ -304,6 +304,12 @@ fn a_member_that_joined_with_a_token_outlives_its_data_directory() {
     member.setup = with_drive;
     member.restart();
     member.send(&get("/kept")).expect(200);
+
+    // With no drive mounted, the host served an empty store of its own.
+    member.stop();
+    std::fs::remove_dir_all(&added).expect("removed");
+    let refusal = refused(&member.setup);
+    assert!(refusal.contains("all drives of host 2 are empty"), "{refusal}");
 }
 
 fn upload_in_two_parts(server: &DriveServer, target: &str, data: &[u8]) {

@@ -24,6 +24,11 @@ pub enum InventoryError {
         /// The file that overrides this check.
         marker: PathBuf,
     },
+    /// All drives are empty, and the options are those with which a host restarts that has joined.
+    #[error(
+        "all drives of host {0} are empty, and it has no seeds or join token, so it would create a separate, empty store\nhint: if it has served before, attach and mount its drives; if they are lost, replace the host as docs/how-to/manage-hosts.md describes; to join a cluster, pass --cluster-token; to create a new store, omit --node-id"
+    )]
+    EmptyMember(u16),
     /// Two drives each hold the store of a server with `--data`.
     #[error(
         "{} and {} both hold a store, and stores cannot be merged\nhint: list one of them with empty drives, and copy the other with `stria migrate`", .0.display(), .1.display()

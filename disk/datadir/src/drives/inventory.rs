@@ -243,11 +243,22 @@ impl Inventory {
 
     /// Formats the drives of a new server. Unless it joins other servers, its drives form a cluster
     /// of their own.
+    ///
+    /// A host that has joined restarts with only its id, which is above 1. Such a host is therefore
+    /// not taken for a new one, unless the operator declares that.
     pub fn format(
         config: &DrivesConfig,
         drives: &[InspectedDrive],
         has_secret: bool,
     ) -> Result<Self, InventoryError> {
+        let is_declared_new =
+            |drive: &InspectedDrive| drive.spec.directory.join(list::NEW_HOST_FILE).exists();
+        if let Some(id @ 2..) = config.host_id
+            && !config.joins_other_servers
+            && !drives.iter().any(is_declared_new)
+        {
+            return Err(InventoryError::EmptyMember(id));
+        }
         let secret = if config.joins_other_servers { None } else { new_secret(has_secret) };
         check_formattable(config, drives)?;
         let members = number_drives(config.host_id.unwrap_or(1), drives.iter(), drives.len())?;
@@ -447,6 +458,19 @@ pub(super) mod tests {
         fs::write(folder.path().join("c"), "a file").expect("written");
         assert!(matches!(format(&of("abc")), Err(InventoryError::NotEmpty { .. })));
         assert_eq!(fs::read_dir(folder.path()).expect("readable").count(), 1);
+    }
+
+    #[test]
+    fn a_host_that_has_joined_creates_no_store_on_empty_drives() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let of = |names| DrivesConfig { host_id: Some(2), ..config(folder.path(), names) };
+        assert!(matches!(format(&of("ab")), Err(InventoryError::EmptyMember(2))));
+        assert_eq!(fs::read_dir(folder.path()).expect("readable").count(), 0);
+        format(&DrivesConfig { joins_other_servers: true, ..of("ab") }).expect("it joins");
+        format(&DrivesConfig { host_id: Some(1), ..of("c") }).expect("it is the first host");
+        fs::create_dir(folder.path().join("d")).expect("created");
+        fs::write(folder.path().join("d").join(list::NEW_HOST_FILE), "").expect("written");
+        assert_eq!(drive_ids(&format(&of("d")).expect("it is declared new")), [2]);
     }
 
     #[test]
