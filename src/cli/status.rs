@@ -485,7 +485,7 @@ fn server_problems(health: &Health, is_cluster: bool) -> Vec<Problem> {
             "stop the server and run `stria fsck`",
         ),
         (it.objects_unreadable > 0, "some objects are unreadable", "`stria cluster damage` lists them"),
-        (it.corruptions_unrepaired > 0, "a scrub has found corruption", "`stria scrub` lists it"),
+        (it.corruptions_unrepaired > 0, "a read or a scrub has found corruption", "`stria scrub` lists it"),
         (
             !it.root_keys_missing.is_empty(),
             "the key file lacks a root key that was in use",

@@ -166,8 +166,8 @@ async fn shallow_pass<E: Env>(maintenance: &Maintenance<E>, next_pg: &mut PgId) 
     }
 }
 
-/// Reads back a sample of recent writes. It also logs new findings, and keeps the open ones across
-/// restarts.
+/// Reads back a sample of recent writes, and has the data verified that clients could not read. It
+/// also logs new findings, and keeps the open ones across restarts.
 struct ReadBackJob<E: Env> {
     maintenance: Rc<Maintenance<E>>,
     has_loaded_findings: bool,
@@ -196,7 +196,13 @@ impl<E: Env> Job for ReadBackJob<E> {
         if !std::mem::replace(&mut self.has_loaded_findings, true) && store.load_findings().await {
             self.maintenance.is_shallow_scrub_requested.set(true);
         }
-        let result = store.read_back().await;
+        if store.take_run_check() {
+            self.maintenance.is_shallow_scrub_requested.set(true);
+        }
+        let mut result = store.read_back().await;
+        if self.maintenance.router.cluster().is_none() {
+            result = result.and(store.check_queued_bodies().await);
+        }
         report(store);
         Ok(store.save_findings().await.and(result)?)
     }

@@ -5,7 +5,7 @@ use std::{ops::ControlFlow, sync::Arc};
 use bytes::Bytes;
 use stria_base::PgId;
 use stria_env::Env;
-use stria_store::{BodyRef, CodedBody, ExtentBody, InlineRef, ReadRange, RowView};
+use stria_store::{BodyRef, CodedBody, ExtentBody, InlineRef, ReadRange, RowView, StoreError};
 
 use crate::{
     calls::{
@@ -88,7 +88,13 @@ impl<E: Env> Engine<E> {
         let (body, pin) = match row {
             RowBody::None if meta.pointer().is_some() => (FoundBody::Tiered, None),
             RowBody::None => (FoundBody::None, None),
-            RowBody::Inline(inline) => (FoundBody::Bytes(self.inline_body(&inline).await?), None),
+            RowBody::Inline(inline) => {
+                let rows = || call.locator.rows(meta.version.map(|version| version.id));
+                let read = self.inline_body(&inline).await;
+                let body =
+                    read.inspect_err(|error| self.check_unreadable(error, call.locator.pg, &rows()))?;
+                (FoundBody::Bytes(body), None)
+            }
             RowBody::Extents(extents) => {
                 self.0.store.pin(extents.id);
                 let pin = Pin::Data(extents.id);
@@ -257,6 +263,13 @@ impl<E: Env> Engine<E> {
         Ok(body)
     }
 
+    /// Has the body in one of `rows` verified if `error` says that it is corrupt or unreadable.
+    fn check_unreadable(&self, error: &EngineError, pg: PgId, rows: &[Box<[u8]>]) {
+        if let EngineError::Store(StoreError::Corrupt { .. } | StoreError::Io { .. }) = error {
+            rows.iter().for_each(|row_key| self.0.store.request_body_check(pg, row_key));
+        }
+    }
+
     pub(crate) async fn find_part(&self, call: FindPart) -> Result<FoundPart, EngineError> {
         let row_key = keys::part(call.locator.bucket, call.id, call.number);
         let seen = self.read_row(call.locator.pg, &row_key, Some(call.range)).await?;
@@ -266,7 +279,13 @@ impl<E: Env> Engine<E> {
         let body = match seen.row {
             RowBody::None if seen.meta.pointer().is_some() => FoundBody::Tiered,
             RowBody::None => FoundBody::None,
-            RowBody::Inline(inline) => FoundBody::Bytes(self.inline_body(&inline).await?),
+            RowBody::Inline(inline) => {
+                let read = self.inline_body(&inline).await;
+                let check = |error: &EngineError| {
+                    self.check_unreadable(error, call.locator.pg, &[row_key[..].into()])
+                };
+                FoundBody::Bytes(read.inspect_err(check)?)
+            }
             RowBody::Extents(extents) => {
                 self.pin_part_body(call.id, extents.id);
                 FoundBody::Extents(extents)

@@ -84,7 +84,7 @@ function serverProblems(health, sample) {
     cores("cores_with_missing_volume", "A volume is missing"),
     [health.pgs_needing_repair, "bad", `${count(health.pgs_needing_repair, "placement group")} need repair.`],
     ...(health.drives_down ?? []).map((path) => [true, "bad", describeDrive(path)]),
-    [corruptions, "bad", `Scrubbing has found ${count(corruptions, "unrepaired corruption")}.`],
+    [corruptions, "bad", `Reads or scrubs have found ${count(corruptions, "unrepaired corruption")}.`],
   ];
 }
 

@@ -1,7 +1,7 @@
 //! More keys than the index has memory for: objects are found, listed, overwritten and deleted as
 //! in any other store.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, process::Command};
 
 use stria_harness::{
     drives::DriveServer,
@@ -126,6 +126,29 @@ fn index_serves_more_keys_than_fit_in_memory() {
     assert!(folder.path().join("volumes/0002").exists());
     check(&server, 200);
     assert_eq!(metric(&server, "stria_pgs_paged") as usize, 0);
+}
+
+/// Lookups failed with 500, and nothing was reported until the next scrub.
+#[test]
+#[ignore = "slow: load"]
+fn a_lookup_in_a_corrupt_run_is_reported() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start_with(folder.path(), &FLAGS);
+    let port = server.ports.s3;
+    put("/many", "").send_to(port).expect(200);
+    // Longer keys fill the index sooner.
+    let targets = || (0..KEYS / 4).map(|nth| format!("/many/{}", name(nth).repeat(6)));
+    requests(port, targets().map(|target| put(&target, "")), "PUT", 200);
+    post("/scrub/pause", "").for_admin().send_to(server.ports.admin).expect(202);
+    for volume in volumes::volumes(folder.path()) {
+        // The superblocks stay, so that only a read can notice.
+        let mut punch = Command::new("fallocate");
+        punch.args(["--punch-hole", "--offset=4M", "--length=1T"]).arg(volume);
+        assert!(punch.status().expect("it runs").success());
+    }
+    assert!(targets().any(|target| head(&target).send_to(port).status == 500));
+    let findings = || get("/scrub").for_admin().send_to(server.ports.admin).text();
+    wait_for("a finding", || findings().contains(r#""kind":"run""#).then_some(()));
 }
 
 /// Each of three drives has all rows, in two shards. They exceed only its share of the memory.

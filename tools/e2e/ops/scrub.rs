@@ -83,6 +83,31 @@ fn corrupt_bodies_are_reported_and_never_served() {
     assert_eq!(scrub_status(), Some(0));
 }
 
+/// A standalone server responded with 500, and reported no problem until a deep scrub came by.
+#[test]
+fn a_read_of_a_corrupt_body_is_reported_without_a_scrub() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start(folder.path());
+    let port = server.ports.s3;
+    put("/read", "").send_to(port).expect(200);
+    let sizes = [2_000, 500_000];
+    for bytes in sizes {
+        put(&format!("/read/{bytes}"), body(bytes, bytes as u64)).send_to(port).expect(200);
+    }
+    // The restart empties the cache, and drops the sample of writes that are read back.
+    server.stop();
+    let server = Server::start(folder.path());
+    post("/scrub/pause", "").for_admin().send_to(server.ports.admin).expect(202);
+    for bytes in sizes {
+        let (volume, at) = places(folder.path(), &body(bytes, bytes as u64)[1_000..1_100]).swap_remove(0);
+        flip_at(&volume, at + 50);
+        get(&format!("/read/{bytes}")).send_to(server.ports.s3).expect(500);
+    }
+    wait_for(&server, |output| output.matches("\"kind\":\"body\"").count() == 2);
+    let status = stria(&["status", "--data", folder.path().to_str().expect("UTF-8")]);
+    assert!(status.contains("has found corruption"), "{status}");
+}
+
 #[test]
 fn redundant_structures_and_runs_are_repaired() {
     let folder = tempfile::tempdir().expect("a directory");

@@ -32,11 +32,11 @@ const BODY_CHECKS_MAX: usize = 10_000;
 const DELETIONS_PER_RECORD: usize = 1_000;
 
 impl<E: Env> Store<E> {
-    /// Queues the body of a row for verification and repair, after a read of it has failed. Does
-    /// nothing on a standalone server, which has no other copy.
+    /// Queues the body of a row for verification, after a read of it has failed. A cluster also
+    /// repairs it.
     pub fn request_body_check(&self, pg: PgId, key: &[u8]) {
         let mut checks = self.0.scrub.body_checks.borrow_mut();
-        if self.0.replicator.get().is_some() && checks.len() < BODY_CHECKS_MAX {
+        if checks.len() < BODY_CHECKS_MAX {
             checks.insert((pg, key.into()));
             self.0.scrub.body_check_requested.notify_all();
         }
@@ -51,6 +51,28 @@ impl<E: Env> Store<E> {
             }
             requested.await;
         }
+    }
+
+    /// Verifies the queued bodies of a standalone server, which has no task that repairs them.
+    ///
+    /// # Errors
+    /// The errors of [`Store::resolve`].
+    pub async fn check_queued_bodies(&self) -> Result<(), StoreError> {
+        for (pg, key) in self.0.scrub.body_checks.take() {
+            self.check_running()?;
+            if !self.0.scrub.known.borrow().iter().any(|known| is_body_of(&known.corruption, pg, &key)) {
+                self.find_corrupt_body(pg, &key).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a lookup has met a corrupt run since the last call, and no such run is known.
+    #[must_use]
+    pub fn take_run_check(&self) -> bool {
+        let is_open_run = |it: &Corruption| it.kind == CorruptionKind::Run && !it.is_repaired;
+        self.0.scrub.has_read_corrupt_run.take()
+            && !self.0.scrub.known.borrow().iter().any(|known| is_open_run(&known.corruption))
     }
 
     /// Reads the body of a row. If it is corrupt, records that and returns its location.

@@ -206,6 +206,7 @@ impl<E: Env> Store<E> {
         }
         let bytes = self.read_blocks(view, number..number + 1).await?;
         if !view.verifies(number, &bytes) {
+            self.0.scrub.has_read_corrupt_run.set(true);
             return Err(corrupt(view, number));
         }
         let block = Rc::new(bytes);

@@ -7,6 +7,7 @@ use stria_base::{DataId, PgId, VolumeId};
 use stria_engine::{
     EngineError,
     cache::{PAGE_BYTES, page_key},
+    calls::RequestBodyCheck,
     layout::FragmentSet,
 };
 use stria_env::{Env, sync::race};
@@ -16,7 +17,6 @@ use super::{coded_source::CodedSource, pieces::Pieces, replica_selector::Replica
 use crate::{
     PgClient,
     backend::replicated::CHUNK_BYTES,
-    cluster::ClusterClient,
     timeouts::{self, Clock},
 };
 
@@ -55,9 +55,15 @@ pub struct BodySource<E: Env> {
 
 #[derive(Clone)]
 enum SourceKind<E: Env> {
-    /// The selector is `None` on a standalone server.
-    Extents(Arc<ExtentBody>, Option<Rc<ReplicaSelector<E>>>),
+    Extents(Arc<ExtentBody>, BodyCopies<E>),
     Coded(Rc<CodedSource<E>>),
+}
+
+#[derive(Clone)]
+enum BodyCopies<E: Env> {
+    /// The only copy of a standalone server, with the request that follows a failed read of it.
+    Single(Rc<RequestBodyCheck>),
+    Replicas(Rc<ReplicaSelector<E>>),
 }
 
 impl<E: Env> BodySource<E> {
@@ -70,10 +76,16 @@ impl<E: Env> BodySource<E> {
         pg: PgId,
         keys: impl FnOnce() -> Vec<Box<[u8]>>,
     ) -> Self {
-        let selector =
-            |client: &ClusterClient<E>| ReplicaSelector::new(client.view.clone(), pg, keys(), body.clone());
-        let replicas = pg_client.client().map(selector).map(Rc::new);
-        Self { pg_client: pg_client.clone(), kind: SourceKind::Extents(body, replicas) }
+        let copies = match pg_client.client() {
+            Some(client) => BodyCopies::Replicas(Rc::new(ReplicaSelector::new(
+                client.view.clone(),
+                pg,
+                keys(),
+                body.clone(),
+            ))),
+            None => BodyCopies::Single(Rc::new(RequestBodyCheck { pg, rows: keys() })),
+        };
+        Self { pg_client: pg_client.clone(), kind: SourceKind::Extents(body, copies) }
     }
 
     /// Creates a reader of an erasure-coded `body` of `pg`, whose fragments were last known as
@@ -242,12 +254,20 @@ impl<E: Env> BodySource<E> {
     async fn read_some(&self, range: Range<u64>) -> Result<Pieces, EngineError> {
         let bytes = range.end - range.start;
         let piece = match &self.kind {
-            SourceKind::Extents(_, Some(replicas)) => {
+            SourceKind::Extents(_, BodyCopies::Replicas(replicas)) => {
                 replicas.read(&self.pg_client, range.start, bytes).await?
             }
-            SourceKind::Extents(body, None) => {
+            SourceKind::Extents(body, BodyCopies::Single(check)) => {
                 let router = self.pg_client.router().expect("a standalone server has one drive");
-                read_extents(router.engine().volumes(), body, range.start, bytes).await?
+                let read = read_extents(router.engine().volumes(), body, range.start, bytes).await;
+                if let Err(StoreError::Corrupt { .. } | StoreError::Io { .. }) = read {
+                    let router = router.clone();
+                    let check = RequestBodyCheck::clone(check);
+                    self.pg_client.env().spawn(async move {
+                        let _ = router.run_on(router.owner(check.pg), check).await;
+                    });
+                }
+                read?
             }
             SourceKind::Coded(source) => {
                 let blocks = self.align(range.clone(), self.block_bytes());
