@@ -104,6 +104,10 @@ pub(super) fn run(target: &Target) -> Outcome {
     };
     let names = cluster.as_ref().map(ClusterStatus::names).unwrap_or_default();
     problems.extend(health.details.as_ref().and_then(|details| network_problem(details, &names)));
+    problems.extend(health.details.iter().flat_map(|it| &it.drives_overwritten).map(|path| {
+        let remedy = "end that program, and run `stria backup add` before any restart; see docs/how-to/recover-from-failures.md#a-drive-was-overwritten";
+        Problem::new(format!("another program has overwritten the drive {path}"), remedy)
+    }));
     problems.extend(drives.iter().filter_map(drive_problem));
     problems.extend(cluster.iter().flat_map(|cluster| member_problems(cluster, &drives)));
     problems.extend(cluster.iter().flat_map(cluster::problems));

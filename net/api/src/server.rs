@@ -68,6 +68,9 @@ pub struct HealthDetails {
     pub drives_unreachable: Vec<u16>,
     /// The drives whose metadata differs from that of the reporting drive.
     pub drives_with_different_metadata: Vec<u16>,
+    /// The drives that another program has overwritten, and that still run because they are needed.
+    #[serde(default)]
+    pub drives_overwritten: Vec<String>,
     /// The declared buckets, identities and remotes that could not be applied.
     pub declarations_failed: usize,
     /// The ids of root keys that were in use, and that the key file lacks.

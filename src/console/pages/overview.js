@@ -77,6 +77,7 @@ function serverProblems(health, sample) {
     [health.drive_not_responding, "bad", "A drive that the server needs does not respond."],
     [health.metadata_lost, "bad", "The metadata database is corrupt or missing."],
     [health.drives_with_different_metadata?.length, "bad", "The drives have different metadata; see the server's log."],
+    [health.drives_overwritten?.length, "bad", "Another program has overwritten a drive; see stria status."],
     [health.drives_unreachable?.length, "bad", "This host cannot reach some drives that are up; check the network."],
     [health.root_keys_missing?.length, "bad", "A root key is missing from the key file; its objects cannot be read."],
     cores("cores_not_responding", "A core does not respond"),

@@ -71,7 +71,8 @@ pub(super) async fn health(state: &AdminState) -> Response {
         (first(&outages), first(&[("degraded", is_degraded), ("full", !full.is_empty())]));
     let findings = Findings::of(state, &reports);
     let full_index = cores(|shard| shard.is_index_full);
-    let is_ok = findings == Findings::default() && full_index.is_empty();
+    let overwritten = overwritten_drives(state);
+    let is_ok = findings == Findings::default() && full_index.is_empty() && overwritten.is_empty();
     let status = outage.or(problem).unwrap_or(if is_ok { "ok" } else { "degraded" });
     let details = HealthDetails {
         s3: info.s3.clone(),
@@ -93,6 +94,7 @@ pub(super) async fn health(state: &AdminState) -> Response {
         drives_slow: findings.slow_drives,
         drives_unreachable: findings.unreachable_drives,
         drives_with_different_metadata: findings.diverged_drives,
+        drives_overwritten: overwritten,
         declarations_failed: findings.setup_errors,
         root_keys_missing: info.missing_root_keys.clone(),
         sync: info.sync.clone(),
@@ -100,6 +102,14 @@ pub(super) async fn health(state: &AdminState) -> Response {
     // A restart would end the reads of a read-only host.
     let is_healthy = outage.map_or(problem.is_none() || has_several_drives, |outage| outage == "read-only");
     health_response(is_healthy, status, Some(details), drives)
+}
+
+/// Returns the paths of the running drives that another program has overwritten. They do not fail
+/// the health check, because a restart could lose what they still serve.
+fn overwritten_drives(state: &AdminState) -> Vec<String> {
+    let drives = state.info.drives.borrow();
+    let overwritten = drives.iter().filter(|drive| drive.is_overwritten.load(Ordering::Relaxed));
+    overwritten.map(|drive| drive.drive.to_string()).collect()
 }
 
 /// `GET /health` before any drive serves.

@@ -31,6 +31,8 @@ pub struct RunningDrive {
     pub is_database_lost: Arc<AtomicBool>,
     /// Whether the drive hangs, and still runs only because the host or a quorum needs it.
     pub is_hung: Arc<AtomicBool>,
+    /// Whether another program has overwritten a volume, or the front of a raw drive.
+    pub is_overwritten: Arc<AtomicBool>,
     /// The use of the space for metadata on the smallest raw drive of the store, if it has one.
     pub metadata_space: tokio::sync::watch::Receiver<Option<MetadataSpace>>,
     /// Starts a verification of the metadata database.

@@ -1,6 +1,7 @@
 //! Checks that the volumes and the metadata database are still in place. A file that was removed,
 //! unmounted or unplugged keeps accepting writes while it is open, but these writes do not survive
-//! a restart.
+//! a restart. The same reads show whether another program has overwritten a device: `dd` ignores
+//! its exclusive use.
 //!
 //! A lost file stays lost until its drive restarts. A single failed check is tolerated. Runs on the
 //! control thread and on blocking threads, which may hang on a drive.
@@ -9,6 +10,7 @@ use std::{
     convert::Infallible,
     fs::Metadata,
     io,
+    ops::Range,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{
@@ -19,7 +21,7 @@ use std::{
 };
 
 use stria_base::VolumeId;
-use stria_datadir::{DeviceReader, volumes::VolumePath};
+use stria_datadir::{DeviceReader, raw, volumes::VolumePath};
 
 use super::{RunningDrive, period::next_period};
 
@@ -33,6 +35,38 @@ const BLOCK_BYTES: usize = 4096;
 /// Offsets of the first and last superblock copies. The last is read if the first fails, because
 /// one bad sector does not mean a lost drive.
 const PROBES: [u64; 2] = [0, (4 << 20) - BLOCK_BYTES as u64];
+/// The position of the UUID in a superblock, and in the label and the records of a raw drive.
+const UUID_BYTES: Range<usize> = 16..32;
+
+/// Two blocks with the same UUID, of which one is read at each check.
+struct Probe {
+    offsets: [u64; 2],
+    /// `None` if the blocks did not agree at the start.
+    uuid: Option<Vec<u8>>,
+}
+
+impl Probe {
+    fn new(reader: &DeviceReader, offsets: [u64; 2]) -> Self {
+        let [first, second] = offsets.map(|at| read_uuid(reader, at).ok());
+        let uuid = first.filter(|uuid| second.as_ref() == Some(uuid) && uuid.iter().any(|byte| *byte != 0));
+        Self { offsets, uuid }
+    }
+
+    fn check(&self, reader: &DeviceReader) -> Option<Loss> {
+        let loss_at = |at: u64| match read_uuid(reader, at) {
+            Ok(found) => self.uuid.as_ref().filter(|uuid| **uuid != found).map(|_| Loss::Overwritten),
+            Err(error) => Some(Loss::Unreadable(error)),
+        };
+        match (loss_at(self.offsets[0])?, loss_at(self.offsets[1])?) {
+            (first @ Loss::Unreadable(_), Loss::Unreadable(_)) => Some(first),
+            _ => Some(Loss::Overwritten),
+        }
+    }
+}
+
+fn read_uuid(reader: &DeviceReader, offset: u64) -> io::Result<Vec<u8>> {
+    Ok(reader.read_at(offset, BLOCK_BYTES)?[UUID_BYTES].to_vec())
+}
 
 /// A volume or the metadata database, as opened at startup.
 pub struct WatchedFile {
@@ -40,8 +74,8 @@ pub struct WatchedFile {
     volume: Option<VolumeId>,
     path: PathBuf,
     reader: DeviceReader,
-    /// Offsets that are read to see whether the drive still answers.
-    probes: Vec<u64>,
+    /// The blocks that show whether the drive still responds, and still holds this file.
+    probes: Vec<Probe>,
     space: Arc<FileSystemSpace>,
 }
 
@@ -74,18 +108,23 @@ pub enum Loss {
     /// All probe reads failed.
     #[error("the drive cannot read it: {0}")]
     Unreadable(#[source] io::Error),
+    /// The probed blocks have other contents.
+    #[error("it was overwritten")]
+    Overwritten,
 }
 
 impl WatchedFile {
     /// Opens the volumes that are in place now, to watch them.
     fn volumes(volumes: &[VolumePath]) -> Vec<Self> {
-        let watched = |volume: &VolumePath| {
-            let probes = PROBES.iter().map(|at| volume.base_bytes + at).collect();
+        let watched = |(nth, volume): (usize, &VolumePath)| {
+            let mut probes = vec![PROBES.map(|at| volume.base_bytes + at)];
+            // A raw drive has its records and its metadata before the first volume.
+            probes.extend(raw::front_offsets(&volume.path).filter(|_| nth == 0));
             let watched = Self::open(Some(volume.id), volume.path.clone(), probes)?;
             watched.pin_label(volume.base_bytes);
             Some(watched)
         };
-        volumes.iter().filter_map(watched).collect()
+        volumes.iter().enumerate().filter_map(watched).collect()
     }
 
     /// Opens the volumes that are in place now, and the metadata database in the directory
@@ -97,8 +136,9 @@ impl WatchedFile {
         all
     }
 
-    fn open(volume: Option<VolumeId>, path: PathBuf, probes: Vec<u64>) -> Option<Self> {
+    fn open(volume: Option<VolumeId>, path: PathBuf, probes: Vec<[u64; 2]>) -> Option<Self> {
         let reader = DeviceReader::open(&path).ok()?;
+        let probes = probes.into_iter().map(|offsets| Probe::new(&reader, offsets)).collect();
         let space = Arc::new(FileSystemSpace { path: path.clone(), bytes: Default::default() });
         let watched = Self { volume, path, reader, probes, space };
         watched.update_space();
@@ -140,9 +180,7 @@ impl WatchedFile {
             return Some(loss);
         }
         self.update_space();
-        let read = |at: &u64| self.reader.read_at(*at, BLOCK_BYTES);
-        let errors: Vec<io::Error> = self.probes.iter().map(|at| read(at).err()).collect::<Option<_>>()?;
-        errors.into_iter().next().map(Loss::Unreadable)
+        self.probes.iter().find_map(|probe| probe.check(&self.reader))
     }
 
     /// Checks that the path still leads to the open file. An NVMe namespace that has vanished fails
@@ -184,6 +222,14 @@ pub async fn run(watched: Arc<Vec<WatchedFile>>, drive: &RunningDrive, on_checke
         next_period(LOOK_INTERVAL).await;
         let remaining = Vec::from_iter((0..watched.len()).filter(|nth| failures[*nth] < FAILURES_MAX));
         for (nth, loss) in check_all(&watched, remaining).await {
+            // The volume stays in use, because it may have the only copy of what is left.
+            if let Some(Loss::Overwritten) = loss {
+                if !drive.is_overwritten.swap(true, Ordering::Relaxed) {
+                    let file = watched[nth].path.display();
+                    tracing::error!(drive = %drive.drive, %file, "another program has overwritten the drive; see `stria status`");
+                }
+                continue;
+            }
             failures[nth] = if loss.is_some() { failures[nth] + 1 } else { 0 };
             let Some(loss) = loss.filter(|_| failures[nth] == FAILURES_MAX) else { continue };
             match &drive.cluster {
@@ -222,9 +268,23 @@ async fn check_all(watched: &Arc<Vec<WatchedFile>>, selected: Vec<usize>) -> Vec
 
 #[cfg(test)]
 mod tests {
-    use std::fs::File;
+    use std::{fs::File, os::unix::fs::FileExt};
 
     use super::*;
+
+    #[test]
+    fn a_volume_is_overwritten_if_both_probes_have_changed() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let fill = |at: u64, byte| file.as_file().write_all_at(&[byte; BLOCK_BYTES], at).expect("written");
+        PROBES.into_iter().for_each(|at| fill(at, 7));
+        let path = file.path().to_owned();
+        let volume = VolumePath { id: VolumeId(3), path, base_bytes: 0, bytes: None, new: None };
+        let watched = WatchedFile::volumes(&[volume]).pop().expect("it is there");
+        fill(PROBES[0], 0);
+        assert!(watched.check().is_none(), "a scrub repairs one copy");
+        fill(PROBES[1], 0);
+        assert!(matches!(watched.check(), Some(Loss::Overwritten)));
+    }
 
     #[test]
     fn every_way_to_lose_a_file_is_seen() {

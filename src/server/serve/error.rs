@@ -133,6 +133,9 @@ pub enum DriveFault {
     /// The drive makes no progress.
     #[error("it does not respond")]
     Hung,
+    /// The device no longer holds what the drive has written.
+    #[error("another program has overwritten it")]
+    Overwritten,
     /// The metadata database was removed or unmounted, or is corrupt.
     #[error("its metadata database is lost")]
     MetadataLost,

@@ -260,6 +260,26 @@ fn one_device_has_its_credentials_and_is_protected_from_other_programs() {
     tool(&["blkid", "--probe", &device]).expect_err("it has no signature");
 }
 
+/// `dd` ignores the exclusive use of a device, and the status said that nothing needs attention.
+#[test]
+#[ignore = "needs loop devices (root)"]
+fn an_overwritten_drive_stops_unless_it_is_needed() {
+    let bay = Bay::new(3);
+    let server = bay.start(&[0, 1, 2]);
+    wait_for_drives(&server, &[1, 257, 513]);
+    write_objects(&server);
+    must(tool(&["blkdiscard", "--force", "--zeroout", &bay.name(2)]));
+    wait_for("a stop", || server.log().contains("another program has overwritten it").then_some(()));
+    let status = || server.run(&["status"]).err().unwrap_or_default();
+    wait_for("a failed drive", || status().contains("(id 513) has failed").then_some(()));
+    check_objects(&server);
+
+    bay.overwrite(0, 0, &vec![0; 4 << 20]);
+    let warning = format!("another program has overwritten the drive {}", bay.name(0));
+    wait_for("a warning", || status().contains(&warning).then_some(()));
+    check_objects(&server);
+}
+
 #[test]
 #[ignore = "needs loop devices (root)"]
 fn a_clone_of_a_crashed_drive_is_kept_out() {

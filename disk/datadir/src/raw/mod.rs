@@ -99,6 +99,13 @@ pub(crate) fn held(path: &Path) -> Option<Arc<RawDrive>> {
     lock(&HELD).get(&path).cloned()
 }
 
+/// Returns the offsets of the first label and of the first copy of the records, if this process
+/// holds a raw drive at `path`. Both blocks have the drive's UUID in their bytes 16 to 31.
+#[must_use]
+pub fn front_offsets(path: &Path) -> Option<[u64; 2]> {
+    held(path).map(|drive| [drive.label.start, drive.label.record_positions()[0]])
+}
+
 /// Returns [`DataDirError::Held`] if this process or a trusted one holds the drive at `path`.
 #[must_use]
 pub fn held_error(path: &Path) -> Option<DataDirError> {

@@ -307,6 +307,7 @@ mod tests {
             file_systems: Arc::default(),
             is_database_lost: Arc::default(),
             is_hung: Arc::default(),
+            is_overwritten: Arc::default(),
             metadata_space: consensus.space(),
             scrub_metadata: Arc::default(),
         };

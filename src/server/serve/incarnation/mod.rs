@@ -240,6 +240,7 @@ impl DriveIncarnation {
             file_systems: self.files.watched.iter().map(WatchedFile::file_system).collect(),
             is_database_lost: Arc::default(),
             is_hung: Arc::default(),
+            is_overwritten: Arc::default(),
             metadata_space: self.consensus.space(),
             scrub_metadata: Arc::default(),
         };

@@ -33,8 +33,8 @@ impl DriveIncarnation {
     }
 }
 
-/// Returns when a drive of a cluster has lost its metadata, or hangs and is not needed. The only
-/// drive of a host is just reported as hung. Adds the time that passes to `silence`, which each
+/// Returns when a drive of a cluster has lost its metadata, or hangs or was overwritten and is not
+/// needed. A needed drive is just reported. Adds the time that passes to `silence`, which each
 /// completed check of the drive's files resets.
 async fn monitor_drive(
     host: &Host,
@@ -51,6 +51,13 @@ async fn monitor_drive(
         silence.update(|silence| silence + CHECK_INTERVAL);
         if can_stop && running.is_database_lost.load(Ordering::Relaxed) {
             return DriveFault::MetadataLost;
+        }
+        if can_stop && running.is_overwritten.load(Ordering::Relaxed) {
+            let _one_at_a_time = host.stopping_drive.lock().await;
+            if host.is_dispensable(running.shards.drive).await {
+                host.withdraw(&running.shards);
+                return DriveFault::Overwritten;
+            }
         }
         hung_checks = if is_hung() { hung_checks + 1 } else { 0 };
         running.is_hung.store(hung_checks >= CHECKS_BEFORE_WARNING, Ordering::Relaxed);
