@@ -155,8 +155,7 @@ fn space_problems(status: &ClusterStatus) -> Vec<Problem> {
     for (drive, problem) in status.drives.iter().filter_map(|drive| Some((drive, problem(drive)?))) {
         drives.entry(problem).or_default().push(drive.describe());
     }
-    let remedy =
-        "free space on their file systems, run `stria drive add`, or delete objects and their versions";
+    let remedy = "free space on their file systems, run `stria drive add`, or delete objects and their versions; to enlarge one, see docs/how-to/grow.md";
     let describe =
         |(problem, names): (String, Vec<String>)| format!("these drives are {problem}: {}", names.join(", "));
     drives.into_iter().map(|drives| Problem::new(describe(drives), remedy)).collect()
@@ -531,7 +530,7 @@ mod tests {
             2 of 3 drives are up; drive h3:/srv (id 3) is the leader; 60 PGs, 20 UNAVAILABLE, 60 degraded; 60 replicas missing
             storage: 3 replicas, spread over drives
             warning: these drives are full; new objects are rejected with 507: drive h1:/srv (id 1)
-            hint: free space on their file systems, run `stria drive add`, or delete objects and their versions
+            hint: free space on their file systems, run `stria drive add`, or delete objects and their versions; to enlarge one, see docs/how-to/grow.md
             warning: some PGs accept no writes, and may serve no reads; their objects may be missing from the totals above
             hint: if this persists, bring back the drives that are down; `stria cluster recover` says what their loss would cost
             affected PGs: 1, 2, 7, 8, 13, 14, 19, 20, 25, 26, 31, 32, 37, 38, 43, 44, ... (see --json)
