@@ -51,8 +51,6 @@ pub struct MemberIdentity {
 pub struct MemberDrive {
     /// The drive's Raft instance and control connections.
     pub cluster: MemberHandle,
-    /// Set once the bootstrap checks allow this drive to respond to Raft requests.
-    pub(crate) is_raft_enabled: Arc<AtomicBool>,
     /// Set when a graceful shutdown begins.
     is_stopping: Arc<AtomicBool>,
     identity: MemberIdentity,
@@ -69,14 +67,7 @@ impl MemberDrive {
         registrations: RegistrationQueue,
         services: Arc<dyn DriveServices>,
     ) -> Self {
-        Self {
-            cluster,
-            is_raft_enabled: Arc::default(),
-            is_stopping: Arc::default(),
-            identity,
-            registrations,
-            services,
-        }
+        Self { cluster, is_stopping: Arc::default(), identity, registrations, services }
     }
 
     /// Whether the shards have started and no shutdown has begun.
@@ -154,12 +145,7 @@ impl LocalDrive for MemberDrive {
     }
 
     fn handle_raft_request(&self, request: Vec<u8>) -> PendingResponse<'_> {
-        Box::pin(async move {
-            if !self.is_raft_enabled.load(Ordering::Acquire) {
-                return None;
-            }
-            self.cluster.raft.handle_request(request).await
-        })
+        Box::pin(self.cluster.raft.handle_request(request))
     }
 
     fn replica_status(&self, pg: PgId) -> PendingResponse<'_> {

@@ -10,7 +10,7 @@
 //! Each step waits indefinitely for other drives, and periodically logs what it is waiting for.
 //! Runs on the thread of the drive.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::time::Duration;
 
 use stria_meta::{Command, Consensus, ControlError, MetaError};
 use stria_peer::clock::{self, mono_now};
@@ -158,7 +158,7 @@ async fn become_raft_member(
         let table = cluster.connections.table();
         let step = starting.next_step(&table, mono_now())?;
         if step != BootstrapStep::WaitForPeers {
-            local.is_raft_enabled.store(true, Ordering::Release);
+            cluster.raft.enable();
         }
         if let BootstrapStep::Initialize(voters) = step {
             cluster.raft.bootstrap(voters).await;
@@ -170,7 +170,7 @@ async fn become_raft_member(
             })
             .await;
     }
-    local.is_raft_enabled.store(true, Ordering::Release);
+    cluster.raft.enable();
     Ok(())
 }
 

@@ -50,6 +50,8 @@ pub struct RaftMember {
     pub(super) published: watch::Sender<u64>,
     pub(super) applied: watch::Sender<RaftPosition>,
     pub(super) local: LocalDrives,
+    /// See [`Self::enable`].
+    pub(super) is_enabled: watch::Sender<bool>,
     digests: watch::Receiver<StateDigests>,
     space: watch::Receiver<Option<MetadataSpace>>,
 }
@@ -156,8 +158,10 @@ impl RaftMember {
         };
         local.insert(proposer.0, entry);
         let handle = RaftThread { local: local.clone(), proposer, stop: Some(stop), thread: None };
+        let is_enabled = watch::Sender::new(false);
+        let space = store.space();
         let drive =
-            Self { requests, snapshots, status, published, applied, local, digests, space: store.space() };
+            Self { requests, snapshots, status, published, applied, local, is_enabled, digests, space };
         let this = drive.clone();
         let worker = move || -> WorkerTask {
             Box::pin(async move {
@@ -171,6 +175,15 @@ impl RaftMember {
             })
         };
         (drive, handle, worker)
+    }
+
+    /// Lets this drive exchange votes and entries with the others. Call it once they have had the
+    /// chance to show that its store is outdated.
+    ///
+    /// openraft resumes a stored leadership at once. A rolled-back leader would reuse the log ids
+    /// of entries that it has forgotten, and its followers could not tell the two apart.
+    pub fn enable(&self) {
+        self.is_enabled.send_replace(true);
     }
 
     /// Marks an empty store as the replacement of a lost one. A drive that starts with it recovers
@@ -225,6 +238,9 @@ impl RaftMember {
     /// Handles a request that arrived from another drive's [`RaftTransport`]. Returns `None` if
     /// Raft has stopped or this drive may not respond yet.
     pub async fn handle_request(&self, request: Vec<u8>) -> Option<Vec<u8>> {
+        if !*self.is_enabled.borrow() {
+            return None;
+        }
         self.call(|response| WorkerRequest::HandleRpc(request, response)).await
     }
 

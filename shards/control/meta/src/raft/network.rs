@@ -136,6 +136,7 @@ pub(super) struct RaftClientFactory<T> {
     pub transport: T,
     pub votes: watch::Sender<VoteRequests>,
     pub recovery: Rc<MetadataRecovery>,
+    pub is_enabled: watch::Receiver<bool>,
 }
 
 /// openraft's client for one other drive.
@@ -143,8 +144,8 @@ pub(super) struct RaftClient<T> {
     transport: T,
     drive: DriveId,
     votes: watch::Sender<VoteRequests>,
-    /// A rolled-back store sends nothing, although openraft resumes the leadership that it records.
     recovery: Rc<MetadataRecovery>,
+    is_enabled: watch::Receiver<bool>,
     in_flight: Option<LargeAppend>,
     /// The outcome of a large append that openraft has abandoned, until a repetition confirms it.
     late: Option<LateResponse>,
@@ -172,6 +173,7 @@ impl<T: RaftTransport + Sync> RaftNetworkFactory<RaftTypes> for RaftClientFactor
             drive,
             votes: self.votes.clone(),
             recovery: self.recovery.clone(),
+            is_enabled: self.is_enabled.clone(),
             in_flight: None,
             late: None,
         }
@@ -179,13 +181,21 @@ impl<T: RaftTransport + Sync> RaftNetworkFactory<RaftTypes> for RaftClientFactor
 }
 
 impl<T: RaftTransport> RaftClient<T> {
+    /// Waits until the store has been [checked](crate::RaftMember::enable). A rolled-back one sends
+    /// nothing, although openraft resumes the leadership that it records.
+    async fn may_send(&mut self) -> bool {
+        !self.recovery.is_rolled_back()
+            && self.is_enabled.wait_for(|is_enabled| *is_enabled).await.is_ok()
+            && !self.recovery.is_rolled_back()
+    }
+
     /// Sends a request without a timeout, because openraft applies its own.
-    async fn call<A, E>(&self, request: RaftRequest) -> Result<A, RPCError<DriveId, (), E>>
+    async fn call<A, E>(&mut self, request: RaftRequest) -> Result<A, RPCError<DriveId, (), E>>
     where
         A: DeserializeOwned,
         E: std::error::Error + DeserializeOwned,
     {
-        if self.recovery.is_rolled_back() {
+        if !self.may_send().await {
             return into_rpc_result(self.drive, Err(TransportError::NotSent));
         }
         into_rpc_result(self.drive, call(&self.transport, self.drive, &request).await)
@@ -193,7 +203,7 @@ impl<T: RaftTransport> RaftClient<T> {
 
     /// Sends entries. If they are large, the request survives the cancellation of this future.
     async fn append(&mut self, request: AppendEntriesRequest<RaftTypes>) -> AppendResult {
-        if self.recovery.is_rolled_back() {
+        if !self.may_send().await {
             return into_rpc_result(self.drive, Err(TransportError::NotSent));
         }
         let last = request.entries.last().map(|entry| entry.log_id);

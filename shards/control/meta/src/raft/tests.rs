@@ -173,6 +173,12 @@ impl Cluster {
     }
 
     fn start(&mut self, id: u16) {
+        self.start_unchecked(id);
+        self.drive(id).enable();
+    }
+
+    /// Starts a drive that has yet to be compared with its peers' records.
+    fn start_unchecked(&mut self, id: u16) {
         self.incarnation += 1;
         let path = self.folders.entry(id).or_insert_with(|| tempfile::tempdir().expect("a directory")).path();
         let region = self.net.borrow().regions.get(&id).cloned();
@@ -228,6 +234,26 @@ impl Cluster {
             assert_eq!(**reached.expect("in time").expect("the drive runs"), *state, "drive {id}");
         }
     }
+}
+
+/// A leader whose store was rolled back replicated new entries under the ids of forgotten ones,
+/// until its start found that out.
+#[tokio::test]
+async fn a_restarted_leader_sends_no_entries_before_its_store_is_checked() {
+    let mut cluster = Cluster::form_in(Net::default(), &[1, 2]).await;
+    let leader = cluster.leader(&[1, 2]).await;
+    let follower = cluster.drive(3 - leader);
+    cluster.stop(leader);
+    cluster.start_unchecked(leader);
+    let mut states = follower.snapshots();
+    let mut creation = std::pin::pin!(cluster.create(leader, "early"));
+    tokio::select! {
+        _ = &mut creation => panic!("the command has ended"),
+        _ = states.wait_for(|state| state.buckets.contains_key("early")) => panic!("it was replicated"),
+        () = sleep(Duration::from_secs(1)) => {}
+    }
+    cluster.drive(leader).enable();
+    creation.await.expect("a majority is there");
 }
 
 #[tokio::test]

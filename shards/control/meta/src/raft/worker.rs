@@ -123,6 +123,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             transport: transport.clone(),
             votes: votes.clone(),
             recovery: recovery.clone(),
+            is_enabled: drive.is_enabled.subscribe(),
         };
         let raft = Raft::new(proposer.0, config, clients, log.clone(), machine.clone()).await;
         let raft = raft.map_err(|error| MetaStoreError::Raft(error.to_string()))?;
