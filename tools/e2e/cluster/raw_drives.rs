@@ -381,3 +381,31 @@ fn drives_with_directories_follow_their_devices_and_are_converted() {
     wait_for_drives(&server, &ids);
     check_objects(&server);
 }
+
+/// Such a drive fetched the metadata again and again, and meanwhile claimed to wait for a leader.
+#[test]
+#[ignore = "needs loop devices (root)"]
+fn a_new_drive_that_is_too_small_for_the_metadata_fails_and_can_be_removed() {
+    let bay = Bay::new(1);
+    let server = DriveServer::start(1, &["--memory=6G"]);
+    let rule = |nth| {
+        format!(
+            "<Rule><ID>{nth:0250}</ID><Status>Disabled</Status><Filter><Prefix>{nth:0700}</Prefix></Filter>\
+             <Expiration><Days>9</Days></Expiration></Rule>"
+        )
+    };
+    let rules =
+        format!("<LifecycleConfiguration>{}</LifecycleConfiguration>", String::from_iter((0..800).map(rule)));
+    for nth in 0..21 {
+        server.send(&put(&format!("/large-{nth}"), "")).expect(200);
+        server.send(&stria_harness::store::document(&format!("/large-{nth}?lifecycle"), &rules)).expect(200);
+    }
+    // The command reports the failure only if that comes soon enough.
+    drop(server.run(&["drive", "add", &bay.name(0)]));
+    let has_failed = |drive: &LocalDriveStatus| drive.state == DriveCondition::Failed;
+    let problem = wait_for("the refusal", || drives(&server).into_iter().find(has_failed)?.problem);
+    assert!(problem.starts_with("this drive is too small"), "{problem}");
+    expect_text(&server.run(&["status"]).unwrap_err().to_string(), "too small");
+    change(&server, &["drive", "remove", &bay.name(0)]);
+    wait_for_drives(&server, &[1]);
+}

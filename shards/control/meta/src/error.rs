@@ -18,7 +18,7 @@ pub enum MetaStoreError {
     Full,
     /// The state of the cluster exceeds the limit of a new raw drive.
     #[error(
-        "this drive is too small for the cluster's metadata: that has {state_bytes} bytes, and the drive accepts {limit_bytes}\nhint: use a larger device, or a directory; a device accepts 1/2048 of its size, from 16 to 512 MiB"
+        "this drive is too small for the cluster's metadata: that has {state_bytes} bytes, and the drive accepts {limit_bytes}\nhint: give it up with `stria drive remove`, and use a larger device or a directory; a device accepts 1/2048 of its size, from 16 to 512 MiB"
     )]
     TooSmall {
         /// The size of the state.

@@ -13,6 +13,8 @@ pub enum RaftFailure {
     Corrupt(String),
     /// The drive failed.
     Storage(String),
+    /// The cluster's state exceeds the limit of this new drive. The text has a hint.
+    TooSmall(String),
 }
 
 /// One drive's view of Raft membership, leadership and health.

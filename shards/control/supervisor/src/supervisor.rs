@@ -228,6 +228,9 @@ pub enum ExitReason {
     /// The drive with the Raft log failed.
     #[error("Raft storage failed: {0}. The drive stops; check the device with its metadata")]
     RaftStorageFailed(String),
+    /// See [`RaftFailure::TooSmall`]. Another start would only fetch the state again.
+    #[error("{0}")]
+    TooSmall(String),
     /// The drive has been removed from the cluster.
     #[error(
         "this drive was removed from the cluster, and stops. Its objects are on other drives, so its data directory can be deleted"
@@ -602,8 +605,10 @@ impl Supervisor {
 }
 
 fn exit_reason(local: DriveId, observed: &Observations<'_>) -> Option<ExitReason> {
-    if let Some(RaftFailure::Storage(error)) = &observed.raft.failure {
-        return Some(ExitReason::RaftStorageFailed(error.clone()));
+    match &observed.raft.failure {
+        Some(RaftFailure::Storage(error)) => return Some(ExitReason::RaftStorageFailed(error.clone())),
+        Some(RaftFailure::TooSmall(refusal)) => return Some(ExitReason::TooSmall(refusal.clone())),
+        Some(RaftFailure::Corrupt(_)) | None => {}
     }
     // A removed drive no longer receives the Raft log, so it learns of its removal from heartbeats.
     let mut entries = observed.peers.values().filter_map(|peer| peer.heartbeat.drives.get(&local));

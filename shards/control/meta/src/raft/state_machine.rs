@@ -8,7 +8,7 @@
 //! heartbeats. openraft makes one call at a time, so the state does not change during that work.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, OnceCell, RefCell},
     collections::BTreeMap,
     io::Cursor,
     rc::Rc,
@@ -65,6 +65,8 @@ struct SharedMachineState {
     proposer: (DriveId, u64),
     waiting: RefCell<BTreeMap<u64, oneshot::Sender<CommandOutcome>>>,
     next_sequence: Cell<u64>,
+    /// Set once a snapshot has exceeded the limit of this new drive.
+    size_refusal: OnceCell<String>,
 }
 
 impl StateMachine {
@@ -90,6 +92,7 @@ impl StateMachine {
             proposer,
             waiting,
             next_sequence,
+            size_refusal: OnceCell::new(),
         }));
         machine.publish()?;
         Ok(machine)
@@ -108,6 +111,11 @@ impl StateMachine {
     /// The position of the last applied entry.
     pub fn applied(&self) -> RaftPosition {
         self.0.applied.borrow().last.map(super::reset::position_of).unwrap_or_default()
+    }
+
+    /// Returns the reason why this drive has refused a snapshot as too large, if it has.
+    pub fn size_refusal(&self) -> Option<String> {
+        self.0.size_refusal.get().cloned()
     }
 
     /// This drive's view of the other drives' leases.
@@ -263,7 +271,11 @@ impl RaftStateMachine<RaftTypes> for StateMachine {
         let evaluator = self.0.store.borrow().evaluator();
         let mut transaction =
             off_thread(move || evaluator.import(snapshot.get_ref())).await?.map_err(storage_error)?;
-        self.0.store.borrow().check_fits(self.0.proposer.0, &transaction).map_err(storage_error)?;
+        let fits = self.0.store.borrow().check_fits(self.0.proposer.0, &transaction);
+        if let Err(error) = fits {
+            self.0.size_refusal.get_or_init(|| error.to_string());
+            return Err(storage_error(error));
+        }
         if let Some(last) = applied.last {
             transaction.writes.extend(log::purge_writes(last, &applied));
         }

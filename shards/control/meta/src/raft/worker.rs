@@ -228,7 +228,10 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         let members = metrics.membership_config.membership();
         let fatal = metrics.running_state.as_ref().err().map(|fatal| match self.log.database.verify() {
             Err(error) if error.is_corruption() => RaftFailure::Corrupt(error.to_string()),
-            _ => RaftFailure::Storage(fatal.to_string()),
+            _ => self
+                .machine
+                .size_refusal()
+                .map_or(RaftFailure::Storage(fatal.to_string()), RaftFailure::TooSmall),
         });
         let status = RaftStatus {
             voters: members.voter_ids().collect(),

@@ -97,7 +97,7 @@ async fn a_new_drive_that_is_too_small_for_the_state_is_refused() {
         cluster.drive(3).status().borrow().failure.clone()
     })
     .await;
-    assert!(matches!(&failure, RaftFailure::Storage(text) if text.contains("too small")), "{failure:?}");
+    assert!(matches!(&failure, RaftFailure::TooSmall(text) if text.contains("too small")), "{failure:?}");
 }
 
 #[tokio::test]
