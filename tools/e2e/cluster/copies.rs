@@ -188,6 +188,28 @@ fn a_missing_copy_is_given_up_only_on_request() {
     expect_objects(server.ports.s3, 0..16);
 }
 
+/// The second recovery forgot the lost drive, which then kept its host from starting.
+#[test]
+#[ignore = "slow: several starts of a host with two drives"]
+fn a_lost_drive_that_returns_after_a_second_recovery_stays_out() {
+    let folder = must(tempfile::tempdir());
+    let mut server = DriveServer::start(2, &["--pg-count=8"]);
+    server.setup.is_temporary = false;
+    server.send(&put("/kept", "")).expect(200);
+    write(server.ports.s3, 0..4);
+    server.stop();
+    copy(&server.path(1), &folder.path().join("lost"));
+    must(fs::remove_dir_all(server.path(1)));
+    for flags in [&["--lost=257"][..], &[]] {
+        let (hosts, _) = recover(std::slice::from_ref(&server.setup), flags);
+        hosts.into_iter().for_each(|host| must(host.stop()));
+    }
+    copy(&folder.path().join("lost"), &server.path(1));
+    server.restart();
+    assert!(server.log().contains("has given it up"), "{}", server.log());
+    expect_objects(server.ports.s3, 0..4);
+}
+
 /// Such a cluster never elected a leader. A rehearsal that met its original would have stopped it.
 #[test]
 #[ignore = "slow: two clusters"]

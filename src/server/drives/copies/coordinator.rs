@@ -228,7 +228,10 @@ impl FoundCopies {
         let id = recovery.id;
         let members = BTreeSet::from_iter(recovery.addresses.keys().copied());
         let with_records = self.copies().filter(|copy| !copy.replicas.is_empty()).map(|copy| copy.drive);
-        let given_up = with_records.chain(lost.iter().copied()).filter(|id| !members.contains(id));
+        // A drive that was removed earlier may be absent now, and must have no say if it returns.
+        let known = self.newest(lost).into_iter().flat_map(|newest| newest.drives.keys().copied());
+        let given_up =
+            with_records.chain(lost.iter().copied()).chain(known).filter(|id| !members.contains(id));
         let given_up = Vec::from_iter(BTreeSet::from_iter(given_up));
         // Only the leader needs the mappings.
         let pgs = std::mem::take(&mut recovery.pgs);

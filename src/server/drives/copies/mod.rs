@@ -70,7 +70,7 @@ struct RecoveryOrder {
     log_end: RaftPosition,
     /// The members that are removed.
     lost: Vec<DriveId>,
-    /// Those, and all other drives whose copies take no part.
+    /// Those, the former members, and all other drives whose copies take no part.
     given_up: Vec<DriveId>,
     last_bucket_id: Option<u64>,
     recovery: CopyRecovery,
