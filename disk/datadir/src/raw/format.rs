@@ -68,7 +68,13 @@ pub(super) fn survey(path: &Path, device: &impl Sectors) -> Result<Survey, DataD
     let identify = || devices::identify(|offset, bytes| device.read(offset, bytes), device.size_bytes());
     let label = match read_label(path, device) {
         Ok(Some(label)) => label,
-        Ok(None) => return identify().map_err(failed)?.map(refusal).map_or(Ok(Survey::Blank), Err),
+        Ok(None) => {
+            let Some(contents) = identify().map_err(failed)? else { return Ok(Survey::Blank) };
+            return Err(match read_signature(device, TABLE_BYTES) {
+                Ok((TableState::Intact, None)) => damaged(path, "both copies of its label are lost"),
+                _ => refusal(contents),
+            });
+        }
         // The label may be that of a drive in the last of several partitions.
         Err(error) => {
             let (_, contents) = read_signature(device, TABLE_BYTES).map_err(failed)?;

@@ -267,6 +267,20 @@ fn any_remnant_of_a_drive_forbids_formatting() {
     }
 }
 
+/// Its own table passed for that of another program, so the only hint was to wipe it.
+#[test]
+fn a_drive_without_labels_is_reported_as_damaged_and_can_be_erased() {
+    let (device, label) = used_drive(true);
+    for position in [label.start, label.start + label.partition_bytes - BLOCK_BYTES as u64] {
+        device.store(position, &[0; BLOCK_BYTES]);
+    }
+    let error = survey(&device).expect_err("it has no label");
+    assert!(matches!(error, DataDirError::Device(DeviceError::DamagedDrive { .. })), "{error}");
+    assert!(format::erase(PATH.as_ref(), &device).expect("erased"));
+    assert!(!device.contains(b"secret"));
+    format(&device, true).expect("formatted");
+}
+
 #[test]
 fn a_reused_or_truncated_device_is_neither_opened_nor_repaired() {
     let (intact, label) = used_drive(true);
