@@ -82,8 +82,7 @@ pub(super) fn open(
             open_existing().inspect_err(|_| drop(revert_to_standalone(directory)))?
         }
         Some(drive) if has_served => {
-            let set_aside = |reason: &str| set_aside(&path, region.clone(), reason);
-            open_or_recover(set_aside, || open(drive.last_joined()))?
+            open_or_recover(region.is_none().then_some(path.as_path()), || open(drive.last_joined()))?
         }
         _ => open_existing()?,
     };
@@ -94,13 +93,24 @@ pub(super) fn open(
 
 /// Opens the store of a drive that has served before. A corrupt or missing store is replaced with
 /// an empty one, which the drive fills from the other drives before it votes or serves.
+///
+/// Only a store in a `directory` can be moved aside. A region is overwritten, so it stays until a
+/// leader can replace it: it may be the last copy, and the fault may be that of one read.
 fn open_or_recover(
-    set_aside: impl FnOnce(&str) -> Result<(), MetaStoreError>,
+    directory: Option<&Path>,
     open: impl Fn() -> Result<MetaStore, MetaStoreError>,
 ) -> Result<MetaStore, MetaStoreError> {
     let meta = match open() {
         Err(error) if error.is_corruption() => {
-            set_aside(&error.to_string())?;
+            let reason = error.to_string();
+            let Some(directory) = directory else {
+                tracing::error!(
+                    reason,
+                    "this drive's metadata is corrupt; keeping it until a leader can replace it"
+                );
+                return RaftMember::placeholder_store(compile);
+            };
+            integrity::set_aside(directory, &reason)?;
             open()?
         }
         opened => opened?,
@@ -112,13 +122,6 @@ fn open_or_recover(
     Ok(meta)
 }
 
-/// Replaces the corrupt store in `region`, or else in the directory `path`, with an empty one.
-fn set_aside(path: &Path, region: Option<Arc<DatabaseRegion>>, reason: &str) -> Result<(), MetaStoreError> {
-    let Some(region) = region else { return Ok(integrity::set_aside(path, reason)?) };
-    tracing::error!(reason, "this drive's metadata is corrupt; recovering it from the other drives");
-    MetaStore::format_region(region)
-}
-
 /// Replaces the corrupt metadata of the stopped drive at `path`, so that its next start recovers
 /// it. Blocks while the drive hangs.
 ///
@@ -126,7 +129,11 @@ fn set_aside(path: &Path, region: Option<Arc<DatabaseRegion>>, reason: &str) -> 
 /// If the drive cannot be written.
 pub fn set_aside_metadata(path: &Path, reason: &str) -> Result<(), ServeError> {
     let directory = stria_datadir::raw::is_device(path).then(|| DataDir::hold(path)).transpose()?;
-    Ok(set_aside(&path.join(META), directory.as_ref().and_then(DataDir::database_region), reason)?)
+    let Some(region) = directory.as_ref().and_then(DataDir::database_region) else {
+        return Ok(integrity::set_aside(&path.join(META), reason).map_err(MetaStoreError::from)?);
+    };
+    tracing::error!(reason, "this drive's metadata is corrupt; recovering it from the other drives");
+    Ok(MetaStore::format_region(region)?)
 }
 
 /// Starts Raft, and joins the cluster.

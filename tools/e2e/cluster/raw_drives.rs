@@ -409,3 +409,28 @@ fn a_new_drive_that_is_too_small_for_the_metadata_fails_and_can_be_removed() {
     change(&server, &["drive", "remove", &bay.name(0)]);
     wait_for_drives(&server, &[1]);
 }
+
+/// The start formatted the database, although no other drive had the metadata.
+#[test]
+#[ignore = "needs loop devices (root)"]
+fn the_only_copy_of_the_metadata_is_kept_while_it_reads_as_corrupt() {
+    let bay = Bay::new(1);
+    let mut server = bay.start(&[0]);
+    write_objects(&server);
+    server.stop();
+    // These are the second frame in both mirrors of the first slot.
+    let offsets = [8 << 20, 136 << 20].map(|mirror| mirror + 2 * 4096);
+    let mut frame = [0; 4096];
+    must(must(File::open(bay.name(0))).read_exact_at(&mut frame, offsets[0]));
+    offsets.iter().for_each(|offset| bay.overwrite(0, *offset, &[0; 4096]));
+
+    let waiting = must(stria_harness::Server::spawn(&server.setup));
+    let admin = format!("--admin-listen={}", server.setup.admin);
+    wait_for("the way out", || {
+        stria(&["status", &admin]).err().filter(|status| status.contains("#corrupt-metadata"))
+    });
+    must(waiting.kill());
+    bay.overwrite(0, offsets[0], &frame);
+    server.restart();
+    check_objects(&server);
+}

@@ -11,6 +11,7 @@ use crate::admin::cluster::ClusterHandle;
 
 /// Maximum number of drives that are named.
 const NAMED_MAX: usize = 8;
+const RECOVERING: &str = "it waits for the other drives to replace its metadata; if most drives are old copies, start every host with --from-copies; if no other drive can, see docs/how-to/recover-from-failures.md#corrupt-metadata";
 
 /// The drives of a host that wait for their cluster. Clones refer to the same table.
 #[derive(Clone, Default)]
@@ -34,6 +35,9 @@ impl JoiningDrives {
     pub fn describe_wait(&self, drive: DriveId) -> Option<String> {
         let drives = self.0.borrow();
         let (starting, cluster) = drives.get(&drive)?;
+        if cluster.raft_status().is_recovering {
+            return Some(RECOVERING.to_owned());
+        }
         let map = cluster.state().cluster.clone();
         let awaited = cluster.connections.with_table(|table| {
             if !map.has_mappings() {

@@ -1,6 +1,7 @@
-//! A database in memory, for the simulator. It outlives the simulated processes that open it.
+//! A database in memory. In the simulator, it outlives the processes that open it. A server uses
+//! one in place of a corrupt region.
 
-#![expect(clippy::disallowed_types, reason = "only the simulator uses the lock, on its one thread")]
+#![expect(clippy::disallowed_types, reason = "no data core takes this lock")]
 
 use std::{
     collections::BTreeMap,

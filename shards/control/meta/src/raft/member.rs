@@ -15,7 +15,7 @@ use super::{
     worker::{RaftWorker, StatePublishers},
 };
 use crate::{
-    Command, Consensus, ControlError, LeaseBasis, MetaStore, MetaStoreError, Snapshot,
+    Command, Compile, Consensus, ControlError, LeaseBasis, MemoryDisk, MetaStore, MetaStoreError, Snapshot,
     space_limit::MetadataSpace,
 };
 
@@ -194,6 +194,18 @@ impl RaftMember {
     pub fn prepare_recovery(store: &MetaStore) -> Result<(), MetaStoreError> {
         crate::repairs::record();
         MetadataRecovery::begin(store)
+    }
+
+    /// Returns an empty store in memory, which stands in for one that cannot be opened. A drive
+    /// that starts with it takes no part in Raft. Its status reports the store as corrupt only once
+    /// a leader can replace it.
+    ///
+    /// # Errors
+    /// Never in practice, because the store does no I/O.
+    pub fn placeholder_store(compile: Compile) -> Result<MetaStore, MetaStoreError> {
+        let store = MetaStore::open_in_memory(&MemoryDisk::default(), || true, compile)?;
+        MetadataRecovery::mark_placeholder(&store)?;
+        Ok(store)
     }
 
     /// Durably withdraws this drive from Raft, because its store is older than the cluster has

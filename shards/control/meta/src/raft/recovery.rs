@@ -27,6 +27,9 @@
 //! and performs only step 1. Once a barrier proves that the others have a quorum, the drive reports
 //! the store as corrupt, and recovers as above. A second durable flag records the rollback, because
 //! the peer that has revealed it may be absent at the next start.
+//!
+//! A corrupt region cannot be moved aside, and is kept in the same way. Its drive performs step 1
+//! with an empty *placeholder* in memory.
 
 use std::cell::Cell;
 
@@ -58,6 +61,11 @@ impl MetadataRecovery {
     /// Durably marks an empty store as that of a drive that has lost its state.
     pub fn begin(store: &MetaStore) -> Result<(), MetaStoreError> {
         store.database().write(&[log::put(RECOVERING_KEY, &true)])
+    }
+
+    /// Marks an empty store as a placeholder, which only waits for a leader.
+    pub fn mark_placeholder(store: &MetaStore) -> Result<(), MetaStoreError> {
+        store.database().write(&[log::put(ROLLED_BACK_KEY, &true)])
     }
 
     /// Returns the writes that forget a rollback, and set whether the drive must recover.

@@ -603,7 +603,8 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
 
     /// Recovers this drive's state from the leader; see `recovery`.
     async fn recover(self: Rc<Self>) {
-        if self.recovery.is_rolled_back() {
+        let is_placeholder = self.machine.applied().index == 0;
+        if self.recovery.is_rolled_back() && !is_placeholder {
             tracing::warn!(
                 "the metadata was rolled back; keeping it, without voting, until a leader can replace it; if most drives were restored, start every host with --from-copies"
             );
@@ -617,7 +618,10 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             sleep(Duration::from_millis(self.tuning.heartbeat_ms)).await;
         };
         if self.recovery.is_rolled_back() {
-            let reason = "it is older than the cluster has recorded, so the drive was rolled back";
+            let reason = match is_placeholder {
+                true => "it cannot be opened, and a leader can replace it now",
+                false => "it is older than the cluster has recorded, so the drive was rolled back",
+            };
             self.status.send_modify(|status| status.failure = Some(RaftFailure::Corrupt(reason.to_owned())));
             return;
         }
