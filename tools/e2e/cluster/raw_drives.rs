@@ -427,7 +427,11 @@ fn the_only_copy_of_the_metadata_is_kept_while_it_reads_as_corrupt() {
     let waiting = must(stria_harness::Server::spawn(&server.setup));
     let admin = format!("--admin-listen={}", server.setup.admin);
     wait_for("the way out", || {
-        stria(&["status", &admin]).err().filter(|status| status.contains("#corrupt-metadata"))
+        server
+            .setup
+            .run(&["status", &admin])
+            .err()
+            .filter(|status| status.to_string().contains("#corrupt-metadata"))
     });
     must(waiting.kill());
     bay.overwrite(0, offsets[0], &frame);
