@@ -117,6 +117,9 @@ struct Client {
     /// The client's requests to the control thread, indexed by [`WorkClass`]. Those at the front
     /// are in flight.
     requests: [Queue; 3],
+    /// Like `requests`, with at most one request of each signer. One user of an account thus cannot
+    /// shut out the administrator who revokes it.
+    first_requests: [Queue; 3],
     /// The requests that wait in [`FairShare::take_in_order`].
     reservations: Queue,
     /// The event loop iteration of the client's last step, the time of its first step in that
@@ -134,6 +137,8 @@ pub struct ConnBudget {
     client: RefCell<(ClientId, Rc<Client>)>,
     /// The network of the peer, or behind a proxy that of the last request.
     address: Cell<IpAddr>,
+    /// A hash of the user or role that has signed the last request; 0 if none has.
+    signer: Cell<u64>,
     /// Index of the connection in `Client::holders`.
     nth: Cell<usize>,
     held_bytes: [Cell<u64>; POOLS],
@@ -144,6 +149,16 @@ pub struct ConnBudget {
 }
 
 impl ConnBudget {
+    /// Records a hash of the user or role that has signed the current request, or 0.
+    pub fn set_signer(&self, signer: u64) {
+        self.signer.set(signer);
+    }
+
+    /// Returns the last value of [`Self::set_signer`].
+    pub fn signer(&self) -> u64 {
+        self.signer.get()
+    }
+
     /// Returns and clears the flag that the last request was rejected because its client had too
     /// many requests queued.
     pub fn take_refusal(&self) -> bool {
@@ -281,6 +296,7 @@ impl FairShare {
             address: Cell::new(address),
             held_bytes: Default::default(),
             waits_since_ns: Cell::new(now_ns),
+            signer: Cell::new(0),
             is_refused: Cell::new(false),
             breaker,
         });

@@ -47,6 +47,8 @@ pub(super) type Queue = RefCell<VecDeque<QueueEntry>>;
 /// An entry in a client's queue.
 pub(super) struct QueueEntry {
     number: u64,
+    /// The [signer](ConnBudget::signer) of a request to the control thread.
+    signer: u64,
     /// Wakes the task when it reaches the front; `None` before the first poll.
     waker: Option<Waker>,
 }
@@ -58,6 +60,8 @@ pub(super) enum QueueKind {
     Steps,
     /// The requests to the control thread.
     Requests(WorkClass),
+    /// The requests to the control thread whose signers had no other, and would have had to wait.
+    FirstRequests(WorkClass),
     /// The requests that wait for a large reservation.
     Reservations,
 }
@@ -68,6 +72,7 @@ impl QueueKind {
             Self::Steps => &client.queue,
             Self::Reservations => &client.reservations,
             Self::Requests(class) => &client.requests[class as usize],
+            Self::FirstRequests(class) => &client.first_requests[class as usize],
         }
     }
 
@@ -75,7 +80,7 @@ impl QueueKind {
     fn concurrency(self) -> usize {
         match self {
             Self::Steps | Self::Reservations => 1,
-            Self::Requests(_) => IN_FLIGHT_MAX as usize,
+            Self::Requests(_) | Self::FirstRequests(_) => IN_FLIGHT_MAX as usize,
         }
     }
 }
@@ -90,9 +95,13 @@ pub struct QueuePosition {
 impl QueuePosition {
     /// Takes the position at the end of a queue.
     pub(super) fn last(client: Rc<Client>, kind: QueueKind) -> Self {
+        Self::last_for(client, kind, 0)
+    }
+
+    fn last_for(client: Rc<Client>, kind: QueueKind, signer: u64) -> Self {
         let queue = kind.of(&client);
         let number = queue.borrow().back().map_or(0, |last| last.number + 1);
-        queue.borrow_mut().push_back(QueueEntry { number, waker: None });
+        queue.borrow_mut().push_back(QueueEntry { number, signer, waker: None });
         Self { client, kind, number }
     }
 
@@ -136,6 +145,20 @@ fn waiting(holder: &ConnBudget, kind: WorkClass) -> u32 {
     (queued as u32).saturating_sub(IN_FLIGHT_MAX)
 }
 
+/// Returns the queue for the connection's next request of this kind, or `None` if that is full.
+fn queue_for(holder: &ConnBudget, kind: WorkClass) -> Option<QueueKind> {
+    let client = holder.client.borrow().1.clone();
+    let (usual, first) = (QueueKind::Requests(kind), QueueKind::FirstRequests(kind));
+    let length = |queue: QueueKind| queue.of(&client).borrow().len() as u32;
+    let has_room = |queue: &QueueKind| length(*queue) < IN_FLIGHT_MAX + WAITING_MAX;
+    let has_signer =
+        |queue: QueueKind| queue.of(&client).borrow().iter().any(|entry| entry.signer == holder.signer());
+    let is_first = length(usual) >= IN_FLIGHT_MAX && !has_signer(usual) && !has_signer(first);
+    let queue = is_first.then_some(first).into_iter().chain([usual]).find(has_room);
+    holder.is_refused.set(queue.is_none());
+    queue
+}
+
 impl FairShare {
     /// Whether the client may start another request, whose state will be charged to
     /// [`Pool::Retained`]. A request that waits for the server cannot be evicted, so only a refusal
@@ -173,7 +196,7 @@ impl FairShare {
     /// Whether the client may queue another bucket change. Check this before reading the request
     /// body: configuration documents are large, and rejected clients retry.
     pub fn may_change(&self, holder: &ConnBudget) -> bool {
-        self.may_wait(holder, WorkClass::Change)
+        queue_for(holder, WorkClass::Change).is_some()
     }
 
     /// The pause after a request of this kind, as a multiple of its duration. It is zero if the
@@ -183,20 +206,12 @@ impl FairShare {
         (waiting(holder, kind) * IN_FLIGHT_MAX).div_ceil(WAITING_MAX)
     }
 
-    fn may_wait(&self, holder: &ConnBudget, kind: WorkClass) -> bool {
-        let may = waiting(holder, kind) < WAITING_MAX;
-        holder.is_refused.set(!may);
-        may
-    }
-
     /// Waits until the client may send another request of this kind to the control thread. Returns
     /// `None` after 30 seconds, or if the client has too many requests queued.
     pub async fn turn(&self, env: &impl Env, holder: &ConnBudget, kind: WorkClass) -> Option<QueuePosition> {
-        if !self.may_wait(holder, kind) {
-            return None;
-        }
+        let queue = queue_for(holder, kind)?;
         let client = holder.client.borrow().1.clone();
-        let position = QueuePosition::last(client, QueueKind::Requests(kind));
+        let position = QueuePosition::last_for(client, queue, holder.signer());
         let outcome = race(position.reach_front(), env.sleep(WAIT_NS_MAX)).await;
         matches!(outcome, Either::First(())).then_some(position)
     }
@@ -233,6 +248,21 @@ mod tests {
             assert!(later.as_mut().poll(&mut context).is_pending(), "a new request overtakes none");
             assert!(waits.await.is_some());
             assert!(later.await.is_some());
+        });
+    }
+
+    #[test]
+    fn a_signer_that_fills_the_queue_of_its_client_delays_no_other() {
+        on_core(async |env| {
+            let shares = shares();
+            let (busy, other) = (enter(&shares, "192.0.2.1", 0), enter(&shares, "192.0.2.1", 0));
+            other.holder.set_signer(1);
+            let client = busy.holder.client.borrow().1.clone();
+            let enqueue = |_| QueuePosition::last(client.clone(), QueueKind::Requests(WorkClass::Change));
+            let _full = Vec::from_iter((0..IN_FLIGHT_MAX + WAITING_MAX).map(enqueue));
+            assert!(!shares.may_change(&busy.holder));
+            let first = shares.turn(&env, &other.holder, WorkClass::Change).await;
+            assert!(first.is_some() && !shares.may_change(&other.holder));
         });
     }
 

@@ -66,6 +66,9 @@ pub async fn admit<'a>(
         let operator = &state.shared.identities.operator().principal.canonical_id;
         let tenant = signer.map(|it| &it.principal.canonical_id).filter(|account| *account != operator);
         let tenant = tenant.map(|it| stria_base::hash::hash64(0, it.as_bytes()));
+        // All sessions of a role count as one signer.
+        let entity = signer.and_then(|it| it.principal.id.split(':').next());
+        to.holder.set_signer(entity.map_or(0, |id| stria_base::hash::hash64(0, id.as_bytes())));
         // The request was admitted within the share of the connection's previous client.
         if state.shares.assign_to_tenant(to.holder, tenant)
             && !state.shares.admits_request(to.holder, state.env.runtime().now_ns())

@@ -2,9 +2,9 @@
 //!
 //! A change that is on its way to the log must not undo the revocation of its caller. It therefore
 //! commits only if the setting still has the value under which the caller was authorized. So that a
-//! caller who keeps rewriting the setting cannot make all other changes fail, each host runs them
-//! in the order of their arrival. A change that loses against another host keeps its turn, is
-//! authorized again, and is repeated.
+//! caller who keeps rewriting the setting cannot make all other changes fail, the signers on each
+//! host take turns. A change that loses against another host keeps its turn, is authorized again,
+//! and is repeated.
 
 use std::convert::Infallible;
 
@@ -36,7 +36,8 @@ pub async fn change_access(
     state.record_change(caller, &command);
     let Command::SetConfig { id, .. } = command else { unreachable!("only a configuration grants access") };
     let attempts = async {
-        let turn = state.send_control(|reply| ControlRequest::TakeAccessTurn(id, reply)).await?;
+        let signer = caller.holder.signer();
+        let turn = state.send_control(|reply| ControlRequest::TakeAccessTurn(id, signer, reply)).await?;
         let _turn = turn.map_err(|_| ErrorCode::ServiceUnavailable)?;
         for attempt in 0..ATTEMPTS_MAX {
             if !state.is_still_authorized(caller) {

@@ -33,8 +33,9 @@ pub enum ControlRequest {
         /// Receives the new state as soon as every core knows it, or the error.
         reply: oneshot::Sender<Result<Arc<Snapshot>, ControlError>>,
     },
-    /// Waits for the turn to change who may access a bucket.
-    TakeAccessTurn(BucketId, oneshot::Sender<Result<super::access_changes::AccessTurn, ControlError>>),
+    /// Waits for the turn of a [signer](stria_qos::ConnBudget::signer) to change who may access a
+    /// bucket.
+    TakeAccessTurn(BucketId, u64, oneshot::Sender<Result<super::access_changes::AccessTurn, ControlError>>),
     /// Responds once all drives have the current state; see [`stria_meta::Consensus::propagate`].
     Propagate(oneshot::Sender<Result<(), ControlError>>),
     /// Reports the progress of these PGs in these epochs to the cluster map.

@@ -84,7 +84,7 @@ fn a_policy_in_flight_does_not_undo_the_revocation_of_its_author() {
     store.send(get("/docs/k").by(ann.0, ann.1)).expect_error(403, "AccessDenied");
 }
 
-fn revoke_a_user_who_keeps_rewriting_the_policy(topology: Topology) {
+fn revoke_a_user_who_keeps_rewriting_the_policy(topology: Topology, connections: usize) {
     let store = Store::start_in(topology, &[]);
     let ann = share_bucket(&store);
     let admin = user(&|request| store.ok(request), "admin", r#"["s3:*"]"#);
@@ -103,10 +103,10 @@ fn revoke_a_user_who_keeps_rewriting_the_policy(topology: Topology) {
     for round in 1..=3 {
         let before = rewrites.load(SeqCst);
         let status = std::thread::scope(|scope| {
-            for port in ports.iter().cycle().take(6) {
+            for port in ports.iter().cycle().take(connections) {
                 scope.spawn(|| rewrite(*port));
             }
-            wait_for("the rewrites", || (rewrites.load(SeqCst) > before + 12).then_some(()));
+            wait_for("the rewrites", || (rewrites.load(SeqCst) > before + 2 * connections).then_some(()));
             let status =
                 delete("/docs?policy").by(admin.0, admin.1).send_to(ports[round % ports.len()]).status;
             if status != 204 {
@@ -122,13 +122,20 @@ fn revoke_a_user_who_keeps_rewriting_the_policy(topology: Topology) {
 
 #[test]
 fn any_administrator_revokes_a_user_who_keeps_rewriting_the_policy() {
-    revoke_a_user_who_keeps_rewriting_the_policy(Topology::Drive);
+    revoke_a_user_who_keeps_rewriting_the_policy(Topology::Drive, 6);
 }
 
 #[test]
 #[ignore = "slow: load on three hosts"]
 fn any_administrator_revokes_a_user_who_keeps_rewriting_the_policy_on_all_hosts() {
-    revoke_a_user_who_keeps_rewriting_the_policy(Topology::Hosts);
+    revoke_a_user_who_keeps_rewriting_the_policy(Topology::Hosts, 6);
+}
+
+/// The user filled the queue of changes that it shared with the administrator.
+#[test]
+#[ignore = "slow: many connections"]
+fn any_administrator_revokes_a_user_who_rewrites_the_policy_on_many_connections() {
+    revoke_a_user_who_keeps_rewriting_the_policy(Topology::Drive, 200);
 }
 
 #[test]

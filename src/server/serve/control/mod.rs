@@ -72,8 +72,9 @@ fn dispatch(
             let Some(writer) = host.writer() else { return };
             in_flight.spawn_local(async move { drop(reply.send(writer.propagate().await)) });
         }
-        ControlRequest::TakeAccessTurn(bucket, reply) => {
-            task::spawn(access_turns::grant(bucket, host.config.cluster.is_some(), reply));
+        ControlRequest::TakeAccessTurn(bucket, signer, reply) => {
+            let Some(writer) = host.writer() else { return };
+            task::spawn(access_turns::grant(bucket, signer, access_turns::rivals(&writer.snapshot()), reply));
         }
         ControlRequest::Progress(pgs) => reports.add(pgs),
         ControlRequest::ReportSync(report) => reports.add_sync_report(report),
