@@ -158,12 +158,14 @@ impl Identities {
     /// `None` if the session's parent access key or role no longer exists.
     #[must_use]
     pub fn with_session(&self, key: &TemporaryKey, token: &[u8]) -> Option<Self> {
+        let parent = |mark: u64| self.by_access_key(&key.parent).filter(|it| it.secret_mark() == mark);
         let identity = match &key.of {
-            SessionKind::Holder { secret_mark } => {
-                let holder = self.by_access_key(&key.parent)?;
-                (holder.secret_mark() == *secret_mark).then(|| key.of_holder(holder))?
+            SessionKind::Holder { secret_mark } => key.of_holder(parent(*secret_mark)?),
+            SessionKind::Role { parent_mark: None, .. } => self.accounts.of_role(key)?,
+            SessionKind::Role { parent_mark: Some(mark), .. } => {
+                let ends = [parent(*mark)?.expires_ms, Some(key.expires_ms)];
+                Identity { expires_ms: ends.into_iter().flatten().min(), ..self.accounts.of_role(key)? }
             }
-            SessionKind::Role { .. } => self.accounts.of_role(key)?,
             SessionKind::Login { .. } => self.accounts.of_login(key)?,
         };
         let session = OpenSession { identity, token: token.into(), key: key.clone() };

@@ -47,8 +47,8 @@ pub struct Request<'a> {
     pub form: Query<'a>,
     /// The caller.
     pub principal: &'a Principal,
-    /// The mark of the secret key with which the request was signed
-    /// ([`stria_accounts::Identity::secret_mark`]); 0 without a signature.
+    /// The mark of the caller's permanent key, or of the one that began its session
+    /// ([`stria_accounts::Identity::secret_mark`]); 0 if there is none.
     pub secret_mark: u64,
     /// The request context, for policy conditions.
     pub context: &'a dyn Context,

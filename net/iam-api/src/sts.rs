@@ -147,7 +147,9 @@ impl ApiCall<'_> {
             return Err(denied());
         }
         let seconds = self.role_seconds(terms.session_s_max)?;
-        let of = SessionKind::Role { id: role.id.clone(), session: session.clone() };
+        let has_parent = !self.request.principal.permanent_key().is_empty();
+        let parent_mark = has_parent.then_some(self.request.secret_mark);
+        let of = SessionKind::Role { id: role.id.clone(), session: session.clone(), parent_mark };
         let made = self
             .request
             .temporary(&self.form, SessionRequest { account, of, seconds, web_identity: None })?;

@@ -136,7 +136,7 @@ impl<'a> WebIdentityLogin<'a> {
         let mut audiences = identity.claims["aud"].iter();
         let client = audiences.find(|audience| self.provider.client_ids.contains(*audience));
         shown.extend(client.map(|client| ("Audience", client.as_str().into())));
-        let of = SessionKind::Role { id: role.id.clone(), session };
+        let of = SessionKind::Role { id: role.id.clone(), session, parent_mark: None };
         let wanted = SessionRequest { account: self.account, of, seconds, web_identity: Some(identity) };
         shown.extend(request.temporary(&self.form, wanted)?);
         Ok(Response::with(shown).of(ACTION))

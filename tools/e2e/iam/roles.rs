@@ -71,6 +71,42 @@ fn role_is_assumed_restricted_and_revoked() {
     get("/docs/k").by_session(&role).send_to(port).expect_error(403, "InvalidAccessKeyId");
 }
 
+/// The thief of a key kept its access by assuming a role again and again.
+#[test]
+fn role_sessions_end_with_the_key_that_began_them() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let server = Server::start(folder.path());
+    let port = server.ports.s3;
+    let account = account(port);
+    let trust = trusting(
+        &format!(r#"{{"AWS":"{account}"}}"#),
+        "sts:AssumeRole",
+        r#"{"StringEquals":{"sts:RoleSessionName":"ab"}}"#,
+    );
+    let policy = "PolicyArn=arn:aws:iam::aws:policy/AdministratorAccess";
+    do_all(
+        port,
+        &[
+            "Action=CreateUser&UserName=ann",
+            &format!("Action=AttachUserPolicy&UserName=ann&{policy}"),
+            &format!("Action=CreateRole&RoleName=all&AssumeRolePolicyDocument={trust}"),
+            &format!("Action=AttachRolePolicy&RoleName=all&{policy}"),
+        ],
+    );
+    let ann = Key::of(port, "ann");
+    let assume =
+        || iam(&format!("Action=AssumeRole&RoleArn=arn:aws:iam::{account}:role/all&RoleSessionName=ab"));
+    let first = TemporaryKey::of(&ann.send(port, assume()).expect(200));
+    let chained = TemporaryKey::of(&assume().by_session(&first).send_to(port).expect(200));
+    let delete_key = format!("DeleteAccessKey&AccessKeyId={}", ann.0);
+    for (action, status) in [("DisableUser", 403), ("EnableUser", 200), (delete_key.as_str(), 403)] {
+        do_all(port, &[&format!("Action={action}&UserName=ann")]);
+        for session in [&first, &chained] {
+            get("/").by_session(session).send_to(port).expect(status);
+        }
+    }
+}
+
 #[test]
 fn session_has_the_permissions_of_its_user() {
     let folder = tempfile::tempdir().expect("a directory");

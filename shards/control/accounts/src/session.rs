@@ -1,8 +1,8 @@
 //! Temporary credentials: an access key whose session token identifies its principal.
 //!
 //! The server keeps no list of sessions. A session has the current permissions of its parent key or
-//! role, so changing or removing those takes effect immediately. The token is encrypted with a root
-//! key of the store, so only the store can issue one.
+//! role, so changing or removing those takes effect immediately. A role session needs both. The
+//! token is encrypted with a root key of the store, so only the store can issue one.
 
 use std::sync::Arc;
 
@@ -30,6 +30,9 @@ pub enum SessionKind {
         id: String,
         /// Name of the session.
         session: String,
+        /// The [`Identity::secret_mark`] of the parent key, if the session ends with that key.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        parent_mark: Option<u64>,
     },
     /// The user with this id, who has signed in through a provider or a directory.
     Login {

@@ -100,7 +100,7 @@ pub(super) fn with_parsed_request<T>(
     ask(&stria_iam_api::Request {
         form: Query::new(form),
         principal,
-        secret_mark: request.signer.as_deref().map(Identity::secret_mark).unwrap_or_default(),
+        secret_mark: identities.by_access_key(principal.permanent_key()).map_or(0, Identity::secret_mark),
         context: &auth::caller_context(request),
         accounts: identities.accounts(),
         logins: &state.shared.login_policy,

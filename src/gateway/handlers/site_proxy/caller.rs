@@ -81,6 +81,10 @@ impl ProxiedRequest {
                 session.parent = operator.principal.access_key.to_string();
                 session.of = stria_accounts::SessionKind::Holder { secret_mark: operator.secret_mark() };
             }
+            // The first site has checked the parent key, which may exist only there.
+            Some(TemporaryKey { of: stria_accounts::SessionKind::Role { parent_mark, .. }, .. }) => {
+                *parent_mark = None;
+            }
             None if caller.is_operator => caller.access_key = Some(operator.principal.access_key.to_string()),
             _ => {}
         }

@@ -72,7 +72,7 @@ fn an_author_ends_with_its_login_also_behind_a_role() {
         secret_key: String::new(),
         account: ID.into(),
         parent: "AK1".into(),
-        of: SessionKind::Role { id: "AROAwriter".into(), session: "s".into() },
+        of: SessionKind::Role { id: "AROAwriter".into(), session: "s".into(), parent_mark: None },
         issued_ms: 0,
         expires_ms: 1,
         limits: Vec::new(),

@@ -111,7 +111,11 @@ fn records_keep_their_stored_names() {
 
 #[test]
 fn session_tokens_keep_their_stored_names() {
-    for of in [json!({"Holder": {"secret_mark": 7}}), json!({"Role": {"id": "AROA1", "session": "s"}})] {
+    for of in [
+        json!({"Holder": {"secret_mark": 7}}),
+        json!({"Role": {"id": "AROA1", "session": "s"}}),
+        json!({"Role": {"id": "AROA1", "session": "s", "parent_mark": 7}}),
+    ] {
         assert_round_trip::<TemporaryKey>(&json!({
             "access_key": "ASIA1", "secret_key": "s", "account": "123456789012", "parent": "AKIA1", "of": of,
             "issued_ms": 1, "expires_ms": 2, "limits": [POLICY],

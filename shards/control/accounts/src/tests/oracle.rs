@@ -210,7 +210,7 @@ fn may(identity: &Identity, (action, bucket): (usize, usize)) -> bool {
 fn session(store: &Store, is_of_role: bool, rule: Option<Rule>) -> Option<Identity> {
     let of = match is_of_role {
         false => SessionKind::Holder { secret_mark: 0 },
-        true => SessionKind::Role { id: format!("AROA{}", ROLES[0]), session: "s".into() },
+        true => SessionKind::Role { id: format!("AROA{}", ROLES[0]), session: "s".into(), parent_mark: None },
     };
     let key = TemporaryKey {
         web_identity: None,
