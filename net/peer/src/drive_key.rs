@@ -125,21 +125,19 @@ impl Invitation {
         is_signature(&self.token, &invitation_message(drive, key), &self.token_signature)
     }
 
-    /// Checks that a member among `drives` has issued the token under a current secret, and that
-    /// the token is valid at `now_s`. `authorities` are the public keys of the CAs of those
-    /// secrets.
+    /// Checks that a member among `drives` has issued the token under the current secrets, and that
+    /// the token is valid at `now_s`. `authorities` are the [`authority_keys`] of those secrets.
+    ///
+    /// [`authority_keys`]: crate::token::authority_keys
     pub(crate) fn check<'a>(
         &self,
         mut drives: impl Iterator<Item = &'a Drive>,
         authorities: &[[u8; KEY_BYTES]],
         now_s: u64,
     ) -> Result<(), TokenError> {
-        let is_issued_under = |authority| {
-            let message = token_message(authority, self.until_s, &self.token);
-            is_signature(&self.issuer, &message, &self.issuer_signature)
-        };
+        let message = token_message(authorities, self.until_s, &self.token);
         if !drives.any(|drive| is_member_with(drive, &self.issuer))
-            || !authorities.iter().any(is_issued_under)
+            || !is_signature(&self.issuer, &message, &self.issuer_signature)
         {
             return Err(TokenError::Invalid);
         }
@@ -181,8 +179,8 @@ fn is_signature(key: &str, message: &[u8], signature: &str) -> bool {
     })
 }
 
-pub(crate) fn token_message(authority: &[u8; KEY_BYTES], until_s: u64, key: &str) -> Vec<u8> {
-    [&b"stria token "[..], authority, &until_s.to_le_bytes(), key.as_bytes()].concat()
+pub(crate) fn token_message(authorities: &[[u8; KEY_BYTES]], until_s: u64, key: &str) -> Vec<u8> {
+    [&b"stria token "[..], authorities.as_flattened(), &until_s.to_le_bytes(), key.as_bytes()].concat()
 }
 
 fn proof_message(drive: DriveId, certificate: CertificateId) -> Vec<u8> {

@@ -6,7 +6,7 @@
 //! 0   CRC32C of the following bytes u32
 //! 4   expiry time in seconds since the Unix epoch u64
 //! 12  public key of the drive that issued it
-//! 44  that drive's signature of the CA's key, the expiry time and the token's public key
+//! 44  that drive's signature of the keys of its CAs, the expiry time and the token's public key
 //! 108 seed of the token's own private key
 //! 140 public key of the cluster's certificate authority (CA)
 //! 172 number of members u8, and the first 16 bytes of the public key of each
@@ -18,8 +18,8 @@
 //! [`Invitation`]. A removed host still has the CA, so the new host believes only a server that has
 //! the key of one of the listed members.
 //!
-//! A server verifies the signature with the CAs of its own secrets, so a change of the secret also
-//! revokes a token, whichever CA its bearer writes into it.
+//! A server verifies the signature with the CAs of all its own secrets, because it sends them all.
+//! The first step of a rotation thus revokes a token, whichever CA its bearer writes into it.
 
 use std::fmt;
 
@@ -74,10 +74,17 @@ pub enum TokenError {
     /// The token's expiry time has passed.
     #[error("it has expired")]
     Expired,
-    /// The token was not issued by a member under a current secret, has been modified, or expires
-    /// too late.
+    /// The token was not issued by a member under the current secrets, has been modified, or
+    /// expires too late.
     #[error("it was modified, it lasts too long, the cluster secret has changed, or its issuer is no member")]
     Invalid,
+}
+
+/// Returns the public keys of the CAs of all secrets in `secret`, whatever their order.
+pub(crate) fn authority_keys(secret: &Secret) -> Vec<[u8; KEY_BYTES]> {
+    let mut keys = Vec::from_iter(secret::each(secret).map(|secret| identity::authority_key(&secret)));
+    keys.sort_unstable();
+    keys
 }
 
 impl JoinToken {
@@ -102,7 +109,8 @@ impl JoinToken {
             authority,
             addresses,
         };
-        token.signature = issuer.sign(&token_message(&authority, until_s, &token.key().public()));
+        token.signature =
+            issuer.sign(&token_message(&authority_keys(secret), until_s, &token.key().public()));
         token
     }
 
@@ -181,7 +189,7 @@ impl JoinToken {
     /// Whether the token was issued by the cluster that has this secret.
     #[must_use]
     pub fn matches_secret(&self, secret: &Secret) -> bool {
-        secret::each(secret).any(|secret| self.authority == identity::authority_key(&secret))
+        authority_keys(secret).contains(&self.authority)
     }
 }
 
@@ -269,15 +277,21 @@ mod tests {
         let holds = |token: JoinToken, authorities: &[[u8; KEY_BYTES]]| {
             token.invite(DriveId(4), &DriveKey::random()).check(members.iter(), authorities, NOW_S).is_ok()
         };
-        assert!(holds(token(), &[new, old]));
+        assert!(holds(token(), &[old]));
         assert!(!holds(token(), &[new]));
+        // A host would send both secrets during a rotation.
+        let both = Secret(format!("{}\n{}", secret("ours").0, secret("next").0));
+        assert!(!holds(token(), &authority_keys(&both)));
+        let issuer = DriveKey::from_seed("issuer".into());
+        let newer = JoinToken::new(&both, &issuer, NOW_S + LIFETIME_S, Vec::new(), &[]);
+        assert!(holds(newer, &authority_keys(&both)));
         for edited in [
             JoinToken { authority: new, ..token() },
             JoinToken { members: Vec::new(), ..token() },
             JoinToken { addresses: Vec::new(), ..token() },
             JoinToken { seed: [1; KEY_BYTES].into(), ..token() },
         ] {
-            assert!(!holds(edited, &[new, old]));
+            assert!(!holds(edited, &[old]));
         }
     }
 }

@@ -33,9 +33,9 @@ use crate::{
     clock::{self, mono_now},
     drive_key::{DriveProof, Invitation},
     error::PeerError,
-    identity::{KEY_BYTES, authority_key},
+    identity::KEY_BYTES,
     secret,
-    token::TokenError,
+    token::{TokenError, authority_keys},
 };
 
 /// The SHA-256 of a host's certificate, which is new at every start.
@@ -158,7 +158,7 @@ pub(crate) struct PeerProcesses {
 
 impl PeerProcesses {
     pub fn new(secret: &Secret, trusted: TrustedHosts) -> Self {
-        let authorities = secret::each(secret).map(|secret| authority_key(&secret)).collect();
+        let authorities = authority_keys(secret);
         Self { secrets: secret::ids(secret), authorities, trusted, processes: RefCell::default() }
     }
 

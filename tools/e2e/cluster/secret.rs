@@ -56,6 +56,9 @@ fn a_new_secret_revokes_join_tokens() {
             .concat()
     };
     let mut old = issue(&hosts.start_three()[0]);
+    let rotating = start_three_with(&hosts, &format!("{SECRET} {OTHER_SECRET}"));
+    assert!(refused_with(&data, &flags(&old)).contains("the cluster rejected the join token"));
+    drop(rotating);
     let after = start_three_with(&hosts, OTHER_SECRET);
     old.authority = authority_key(&Secret(OTHER_SECRET.into()));
     assert!(refused_with(&data, &flags(&old)).contains("the cluster rejected the join token"));
