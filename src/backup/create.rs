@@ -68,9 +68,13 @@ pub fn create(
     check_stable(&store, &store)?;
     let (previous_ms, previous) = previous_backup(repository, (&store, keys), options.is_full)?;
     let (checkpointed, existing) = (checkpoint::load(storage, keys, previous_ms)?, repository.packs()?);
-    // A clock that was set back must not lead to the name of an existing pack.
-    let latest_ms = existing.last().map_or(0, |pack| pack.started_ms).max(previous_ms);
-    let sequence = PackSequence { started_ms: now_ms().max(latest_ms + 1), ..PackSequence::default() };
+    // A clock that was set back must not lead to the name of an existing pack. Anyone can add a
+    // pack, so its name must not decide the id of the backup either.
+    let mut started_ms = now_ms().max(previous_ms + 1);
+    for pack in &existing {
+        started_ms += u64::from(pack.started_ms == started_ms);
+    }
+    let sequence = PackSequence { started_ms, ..PackSequence::default() };
     let transfer = Transfer::new("backup", (store.pg_count.into(), "PGs"), options.transfer);
     let new_copier = || Copier {
         server,

@@ -70,6 +70,8 @@ fn pruning_counts_no_forged_or_foreign_backup() {
     assert_eq!(pruned["unauthenticated"], Value::from(FORGED_IDS));
     run(port, &format!("backup verify {repository} --online --backup {}", second.as_str().unwrap()));
 
+    // After a pack beyond the year 9999, all backups got the same id and replaced each other.
+    fs::write(format!("{repository}/packs/999999999999999999-0"), "junk").unwrap();
     assert!(run(port, &add)["id"].as_str() < Some(FORGED_IDS[1]));
     expect_message(0, &prune, 1, "pass --encryption-keys");
     let keys = save_keys(&store.setup.drive(0), store.folder.path());
