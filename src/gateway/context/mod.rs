@@ -327,7 +327,7 @@ impl CoreState {
 
     fn record_change(&self, caller: Caller<'_>, command: &Command) {
         if let Some(subject) = caller.subject {
-            subject.borrow_mut().record_change(command, self.identities.borrow().accounts());
+            subject.borrow_mut().record_change(command, &self.snapshot.borrow());
         }
     }
 

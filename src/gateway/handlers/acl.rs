@@ -27,7 +27,8 @@ use crate::{
         find, find_version, object_acl,
         request::{Request, name_key, requested_version},
     },
-    conn::{body::Body, failure::Failure, reply::Reply},
+    conn::{body::Body, failure::Failure, reply::Reply, version_id::print_version},
+    telemetry::logs::ChangeRecord,
 };
 
 /// Returns the ACL of the bucket or object. Where there is none or ACLs are disabled, it shows full
@@ -83,6 +84,10 @@ pub async fn put_acl(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply
     let parties = Parties { owner, bucket_owner: Some(bucket_owner), directory: identities };
     let acl = acl::of_put(request.head, &xml, &parties)?;
     check_public(bucket, &acl)?;
+    request.to.note(|subject| {
+        let record = ChangeRecord::new("SetAcl").with_all("VersionId", found.meta.version.map(print_version));
+        subject.record(record.with_grants(&acl));
+    });
     let change = MetadataChange::Acl {
         authorized_acl: found.meta.acl,
         acl: stored(&acl, bucket_owner).into_bytes().into(),

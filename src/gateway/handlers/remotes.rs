@@ -20,6 +20,7 @@ use crate::{
         remotes::{RemoteSecrets, Remotes, fetch, local_error},
         tier_marker::{MARKER_BYTES_MAX, TierMarker},
     },
+    telemetry::logs::ChangeRecord,
 };
 
 const NAME_BYTES_MAX: usize = 128;
@@ -101,6 +102,14 @@ pub async fn put(
     if old_kind.is_some_and(|old| old != kind && !(old.accepts_events() && kind.accepts_events())) {
         let message = "Only a notification target can become a remote of another kind. Remove it first.";
         return Err(S3Error::new(ErrorCode::InvalidArgument, message));
+    }
+    // The command has the login only in sealed form.
+    if let Some(login) = &login {
+        request.to.note(|subject| {
+            let record = ChangeRecord::new("SetLogin").with("Method", format!("{:?}", login.method));
+            let record = record.with_all("Role", &login.role).with_all("File", &login.file);
+            subject.record(login.at.iter().fold(record, |record, at| record.with_origin(at)));
+        });
     }
     let remote = Remote {
         owner: owner.to_owned(),

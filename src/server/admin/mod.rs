@@ -344,6 +344,8 @@ impl AdminService {
         let signed = admitted.as_ref().ok().and_then(Option::as_ref);
         signed.inspect(|signed| client.counted_as.signer.set(&signed.access_key));
         let (access_key, address) = (signed.map(|signed| signed.access_key.to_string()), client.address);
+        // A parameter in the path takes precedence over one in the query.
+        let used = Vec::from_iter(route.query.iter().copied().filter(|name| path.optional(name).is_none()));
         let response = match admitted {
             Ok(signed) => {
                 run(
@@ -361,7 +363,7 @@ impl AdminService {
         {
             let (access_key, path) = (access_key.as_deref(), uri.path());
             let query = stria_http::Query::new(uri.query().unwrap_or_default().as_bytes());
-            let about = describe_parameters(&query, route.query.iter().copied(), status < 400);
+            let about = describe_parameters(&query, used.into_iter(), status < 400);
             let about = about.as_deref();
             state.info.logs.audit(&AdminEntry { client: address, access_key, method, path, about, status });
         }

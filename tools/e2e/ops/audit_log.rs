@@ -180,6 +180,33 @@ fn a_caller_cannot_choose_what_its_line_says() {
     assert_eq!(field("AssumeRoleWithLDAPIdentity", "user"), r#""ann""#);
     post("/cluster/leave?other=1&node=3", "").for_admin().send_to(store.ports.admin);
     assert_eq!(field("/cluster/leave", "about"), r#""node=3""#);
+    post("/cluster/nodes/4/decommission?node=3", "").for_admin().send_to(store.ports.admin);
+    assert_eq!(field("/decommission", "about"), "null");
+
+    let made = store.ok(iam("Action=AssumeRole&RoleArn=arn:xxx:iam::1:role/decoy&RoleSessionName=decoy"));
+    let line = line_with(&format!("CreateSession AccessKeyId={}", TemporaryKey::of(&made).access_key));
+    assert!(!line.contains("decoy"), "{line}");
+}
+
+#[test]
+fn changes_of_acls_and_locks_are_logged_with_their_targets_and_values() {
+    let (store, line_with) = audited_store();
+    let create = put("/docs", "").with("x-amz-bucket-object-lock-enabled", "true");
+    store.ok(create.with("x-amz-object-ownership", "ObjectWriter"));
+    store.ok(delete("/docs?publicAccessBlock"));
+    store.ok(put("/docs/k", "text"));
+    let version = store.ok(get("/docs?versions")).element("VersionId").expect("it is listed");
+    store.ok(put("/docs?acl", "").with("x-amz-acl", "public-read-write"));
+    assert!(line_with("PutBucketAcl").contains("Grant=WRITE:AllUsers"));
+    store.ok(put("/docs/k?acl", "").with("x-amz-acl", "public-read"));
+    assert!(line_with(&format!("SetAcl VersionId={version}")).contains("Grant=READ:AllUsers"));
+    store.ok(put("/docs/k?legal-hold", "<LegalHold><Status>OFF</Status></LegalHold>"));
+    line_with(&format!("SetLegalHold VersionId={version} Status=OFF"));
+    let list = format!("<Delete><Object><Key>k</Key><VersionId>{version}</VersionId></Object></Delete>");
+    let md5 = Hasher::of(Algorithm::Md5, list.as_bytes()).to_base64();
+    let deletion = post("/docs?delete", list).with("content-md5", &md5);
+    store.ok(deletion.with("x-amz-bypass-governance-retention", "true"));
+    line_with(&format!("BypassRetention Key=k VersionId={version}"));
 }
 
 #[test]
@@ -191,6 +218,11 @@ fn the_url_of_a_topic_is_not_logged() {
     store.ok(create);
     let line = line_with("CreateTopic");
     assert!(line.contains("Name=events") && !line.contains("hidden"), "{line}");
+    let arn = format!("arn:aws:sns:{}:{}:events", "x".repeat(500), store.account());
+    let mut delete = iam(&format!("Action=DeleteTopic&TopicArn={arn}"));
+    delete.signer.service = "sns";
+    store.ok(delete);
+    line_with("RemoveRemote Name=events");
 }
 
 #[test]

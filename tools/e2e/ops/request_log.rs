@@ -80,7 +80,7 @@ fn rotated_log_is_reopened() {
     put("/moved", "").send_to(port).expect(200);
     let line = lines(&log, 1).remove(0);
     assert!(
-        line.contains(" operation=CreateBucket bucket=moved ") && line.contains(" status=200 "),
+        line.contains(" operation=CreateBucket ") && line.contains(" bucket=moved status=200 "),
         "{line}"
     );
     fs::rename(&log, &moved).expect("moved");

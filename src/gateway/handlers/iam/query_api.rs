@@ -27,6 +27,7 @@ use crate::{
     conn::{body::Body, failure::Failure, reply::Reply},
     context::control::ControlRequest,
     handlers::object::store_body::read_form,
+    telemetry::logs::ChangeRecord,
 };
 
 /// The most names of claims in a line of the log.
@@ -107,7 +108,10 @@ pub(super) fn with_parsed_request<T>(
         now_ms: state.now_ms(),
         random: &random_text,
         seal: &|key, secret| state.shared.keyring.seal_secret(key, secret),
-        seal_session: &|key| state.shared.keyring.seal_session(key),
+        seal_session: &|key| {
+            request.to.note(|subject| subject.record(ChangeRecord::of_session(key, identities.accounts())));
+            state.shared.keyring.seal_session(key)
+        },
         knows: &|pattern| identities.know(pattern),
         buckets: &BucketsNow(&snapshot),
     })

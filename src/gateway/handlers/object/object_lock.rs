@@ -8,7 +8,7 @@ use stria_bucket::{LockSettings, settings::DefaultRetention};
 use stria_engine::{
     calls::{MetadataChange, UpdateMetadata},
     lock::{Lock, Retention as Stored},
-    object::ObjectMeta,
+    object::{ObjectMeta, Version, VersionSelector},
 };
 use stria_http::response;
 use stria_iam::Key;
@@ -35,7 +35,9 @@ use crate::{
         body::Body,
         failure::Failure,
         reply::{Reply, field},
+        version_id::print_version,
     },
+    telemetry::logs::ChangeRecord,
 };
 
 /// First configurations of a bucket that is created with object lock.
@@ -84,7 +86,18 @@ pub fn of_new(request: &Request<'_>, bucket: &Bucket, asked: Lock) -> Lock {
 pub fn bypasses(request: &Request<'_>, bucket: &Bucket, target: &Target<'_>) -> bool {
     let bypasses =
         requests_bypass(request.head) && check(request, bucket, required_access::BYPASS, target).is_ok();
-    request.to.note(|subject| subject.is_privileged |= bypasses);
+    if bypasses {
+        request.to.note(|subject| {
+            let version = match target.version {
+                VersionSelector::Current => None,
+                VersionSelector::Null => Some("null".to_owned()),
+                VersionSelector::Id(id) => Some(print_version(Version { id, is_null: false })),
+            };
+            let record = ChangeRecord::new("BypassRetention").with_all("Key", target.key);
+            subject.record(record.with_all("VersionId", version));
+            subject.is_privileged = true;
+        });
+    }
     bypasses
 }
 
@@ -124,6 +137,12 @@ pub async fn put(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Fa
         )
     };
     let (authorized_acl, now_ms) = (found.meta.acl.clone(), request.state.now_ms());
+    let note = |verb: &str, values: &[(&str, &str)]| {
+        request.to.note(|subject| {
+            let record = ChangeRecord::new(verb).with_all("VersionId", found.meta.version.map(print_version));
+            subject.record(values.iter().fold(record, |record, (name, value)| record.with(name, value)));
+        });
+    };
     let change = match request.route.op() {
         Op::PutObjectRetention => {
             let retention = parse_retention(&xml, now_ms)?;
@@ -132,12 +151,17 @@ pub async fn put(request: &Request<'_>, body: &mut Body<'_>) -> Result<Reply, Fa
                 [(Key::LockMode, *mode), (Key::LockRetainUntil, &**until), (Key::LockRemainingDays, &**days)]
             });
             let values = values.as_ref().map_or(&[][..], |values| values);
+            match &texts {
+                Some((mode, until, _)) => note("SetRetention", &[("Mode", *mode), ("Until", &**until)]),
+                None => note("RemoveRetention", &[]),
+            }
             check_with(values)?;
             let bypass = bypasses(request, bucket, &Target { values: Some(values), ..target });
             MetadataChange::Retention { authorized_acl, retention: retention.map(stored), bypass }
         }
         _ => {
             let on = parse_hold(&xml)?;
+            note("SetLegalHold", &[("Status", hold_word(on))]);
             check_with(&[(Key::LegalHold, hold_word(on))])?;
             MetadataChange::Hold { authorized_acl, on }
         }

@@ -5,12 +5,24 @@
 
 use std::fmt::{Display, Write};
 
-use stria_accounts::{AccessKey, Account, Accounts, Change, Entity, Kind, Quota, TagChanges};
-use stria_meta::{Command, services::ServiceChange};
-use stria_s3::checksum::{Algorithm, Hasher};
+use stria_accounts::{
+    AccessKey, Account, Accounts, Change, Entity, Kind, Quota, SessionKind, TagChanges, TemporaryKey,
+};
+use stria_bucket::{Acl, Grantee};
+use stria_meta::{
+    Command, Snapshot,
+    services::{KmsChange, ServiceChange, SiteChange, TierChange},
+};
+use stria_s3::{
+    checksum::{Algorithm, Hasher},
+    config::settings::ACL,
+};
 
 /// The longest value, in characters. Valid names and ARNs are shorter.
 const VALUE_CHARS_MAX: usize = 2048;
+/// The configurations of a bucket that are only a few switches, and therefore appear in full.
+const SHORT_CONFIGS: [&str; 6] =
+    ["encryption", "object-lock", "ownershipControls", "publicAccessBlock", "requestPayment", "versioning"];
 
 /// Appends ` NAME=VALUE` to `text`. A value that could pass for several is quoted.
 pub(super) fn append(text: &mut String, name: &str, value: &str) {
@@ -23,25 +35,76 @@ pub(super) fn append(text: &mut String, name: &str, value: &str) {
 }
 
 /// The description of one change.
-pub(super) struct ChangeRecord {
+pub struct ChangeRecord {
     /// The kind of the change, followed by its targets and values.
-    pub text: String,
+    pub(super) text: String,
     /// The user that it is about, or else the group.
-    pub user: Option<String>,
+    pub(super) user: Option<String>,
 }
 
 impl ChangeRecord {
-    fn new(verb: &str) -> Self {
+    /// Begins the description of a change of the kind `verb`.
+    #[must_use]
+    pub fn new(verb: &str) -> Self {
         Self { text: verb.to_owned(), user: None }
     }
 
-    fn with(mut self, name: &str, value: impl Display) -> Self {
+    /// Adds a target or a value.
+    #[must_use]
+    pub fn with(mut self, name: &str, value: impl Display) -> Self {
         append(&mut self.text, name, &format!("{:.VALUE_CHARS_MAX$}", value.to_string()));
         self
     }
 
-    fn with_all(self, name: &str, values: impl IntoIterator<Item = impl Display>) -> Self {
+    /// Adds each of `values` under the same name.
+    #[must_use]
+    pub fn with_all(self, name: &str, values: impl IntoIterator<Item = impl Display>) -> Self {
         values.into_iter().fold(self, |record, value| record.with(name, value))
+    }
+
+    /// Adds the origin of `url`. Its path and its query may be secrets.
+    #[must_use]
+    pub fn with_origin(self, url: &str) -> Self {
+        self.with("Origin", Vec::from_iter(url.split(['/', '?']).take(3)).join("/"))
+    }
+
+    /// Adds each grant of `acl`, as `PERMISSION:GRANTEE`.
+    #[must_use]
+    pub fn with_grants(self, acl: &Acl) -> Self {
+        acl.grants.iter().fold(self, |record, grant| {
+            let grantee: &str = match &grant.grantee {
+                Grantee::Id(id) => id,
+                group => group.uri().and_then(|uri| uri.rsplit('/').next()).unwrap_or_default(),
+            };
+            record.with("Grant", format!("{}:{grantee}", grant.permission.name()))
+        })
+    }
+
+    /// Describes temporary credentials by the role or user that the server has resolved.
+    #[must_use]
+    pub fn of_session(key: &TemporaryKey, accounts: &Accounts) -> Self {
+        let record = Self::new("CreateSession").with("AccessKeyId", &key.access_key);
+        let name = |kind: Kind, id: &str| {
+            accounts.account(&key.account)?.entity_by_id(kind, id).map(|entity| entity.name.clone())
+        };
+        let record = match &key.of {
+            SessionKind::Holder { .. } => record,
+            SessionKind::Role { id, session, .. } => {
+                record.with_all("RoleName", name(Kind::Role, id)).with("RoleSessionName", session)
+            }
+            SessionKind::Login { id } => record.with_all("UserName", name(Kind::User, id)),
+        };
+        let record = key.limits.iter().fold(record, |record, policy| record.with_document(policy.text()));
+        record.with("ExpiresMs", key.expires_ms).with("AccountId", &key.account)
+    }
+
+    /// Adds the stored `value` of the bucket's configuration `name`.
+    fn with_config(self, name: &str, value: &str) -> Self {
+        match Acl::decode(value.as_bytes()).filter(|_| name == ACL) {
+            Some(acl) => self.with_grants(&acl),
+            None if SHORT_CONFIGS.contains(&name) => self.with("Value", value),
+            None => self.with_document(stria_iam::split_bindings(value).0),
+        }
     }
 
     fn with_document(self, text: &str) -> Self {
@@ -108,31 +171,66 @@ impl ChangeRecord {
     }
 }
 
-/// Describes the changes of `command`, which `accounts` do not have yet. Those that the path of
+/// Describes the changes of `command`, which `state` does not have yet. Those that the path of
 /// their request describes are left out.
-pub(super) fn describe(command: &Command, accounts: &Accounts) -> Vec<ChangeRecord> {
+pub(super) fn describe(command: &Command, state: &Snapshot) -> Vec<ChangeRecord> {
     let record = match command {
         Command::Account(command) => {
             let mut records = Vec::new();
-            let account = accounts.account(&command.account).map(|account| &**account);
+            let account = state.accounts.account(&command.account).map(|account| &**account);
             add_account_changes(&mut records, account, &command.change);
             return records.into_iter().map(|record| record.with("AccountId", &command.account)).collect();
         }
-        Command::SetConfig { config, value: Some(value), .. } => ChangeRecord::new("SetConfig")
-            .with("Name", config)
-            .with_document(stria_iam::split_bindings(value).0),
+        Command::CreateBucket { name, configs, .. } => {
+            let record = ChangeRecord::new("CreateBucket").with("Bucket", name);
+            let record = record.with_all("Config", configs.keys());
+            configs.get(ACL).into_iter().fold(record, |record, acl| record.with_config(ACL, acl))
+        }
+        Command::SetConfig { config, value: Some(value), .. } => {
+            ChangeRecord::new("SetConfig").with("Name", config).with_config(config, value)
+        }
         Command::SetConfig { config, .. } => ChangeRecord::new("DeleteConfig").with("Name", config),
         Command::SetQuota { bucket, quota, .. } => {
             ChangeRecord::new("SetQuota").with("Bucket", bucket).with_quota(*quota)
         }
-        Command::Service(change) if let ServiceChange::PutRemote(remote) = &**change => {
-            // The path and the query of the URL may be secrets.
-            let origin = Vec::from_iter(remote.url.split(['/', '?']).take(3)).join("/");
-            ChangeRecord::new("PutRemote").with("Name", &remote.name).with("Origin", origin)
-        }
+        Command::Service(change) => return Vec::from_iter(describe_service_change(change, state)),
         _ => return Vec::new(),
     };
     vec![record]
+}
+
+fn describe_service_change(change: &ServiceChange, state: &Snapshot) -> Option<ChangeRecord> {
+    let new = ChangeRecord::new;
+    let remote_name = |id: u64| state.services.remote_by_id(id).map(|remote| remote.name.clone());
+    Some(match change {
+        ServiceChange::PutRemote(remote) => {
+            let grants = remote.grants.iter().map(|grant| format!("{}:{}", grant.owner, grant.bucket));
+            let record = new("PutRemote").with("Name", &remote.name).with_origin(&remote.url);
+            record.with("Shared", remote.is_shared).with_all("Grant", grants)
+        }
+        ServiceChange::RemoveRemote(id) => new("RemoveRemote").with_all("Name", remote_name(*id)),
+        ServiceChange::Kms(KmsChange::Add(name, key)) => new("AddKey")
+            .with("Name", name)
+            .with_all("Remote", remote_name(key.remote))
+            .with("KeyId", &key.external_id)
+            .with_all("Allow", &key.accounts),
+        ServiceChange::Kms(KmsChange::ChangeAccounts(name, allowed, disallowed)) => {
+            new("ShareKey").with("Name", name).with_all("Allow", allowed).with_all("Disallow", disallowed)
+        }
+        ServiceChange::Tier(class, TierChange::Set(tier)) => new("SetTier")
+            .with("StorageClass", class)
+            .with_all("Remote", remote_name(tier.remote))
+            .with("Bucket", &tier.bucket)
+            .with("Prefix", &tier.prefix),
+        ServiceChange::Sites(SiteChange::Add(name, site)) => {
+            new("AddSite").with("Name", name).with_origin(&site.url).with("ReadOnly", site.is_read_only)
+        }
+        ServiceChange::Sites(SiteChange::Place(bucket, placement)) => new("PlaceBucket")
+            .with("Bucket", bucket)
+            .with("Mode", format!("{:?}", placement.mode))
+            .with("Home", placement.home),
+        _ => return None,
+    })
 }
 
 fn add_account_changes(records: &mut Vec<ChangeRecord>, account: Option<&Account>, change: &Change) {

@@ -25,6 +25,7 @@ use stria_s3::{ErrorCode, Op, S3Error, Scope};
 
 pub use self::{
     access::ObjectAccess,
+    changes::ChangeRecord,
     collector::Collector,
     drive::{TextFormat, drive_span},
     escape::EscapingWriter,
@@ -116,6 +117,8 @@ impl Entry<'_> {
                 let bytes_max = match name {
                     "agent" => AGENT_BYTES_MAX,
                     "about" if changes.is_some() => usize::MAX,
+                    // That of the management API has a path, which escapes can make longer.
+                    "action" if self.subject.signer.is_some() && self.served.status < 400 => usize::MAX,
                     _ => VALUE_BYTES_MAX,
                 };
                 put(name, Value::Text(&value[..value.len().min(bytes_max)]));
@@ -341,7 +344,8 @@ impl Writers {
             entry.access_key.inspect(|key| put("access_key", Value::Text(key.as_bytes())));
             put("method", Value::Text(entry.method.as_bytes()));
             put("operation", Value::Text(b"AdminPort"));
-            put("path", Value::Text(&entry.path.as_bytes()[..entry.path.len().min(VALUE_BYTES_MAX)]));
+            let bytes_max = if entry.status < 400 { usize::MAX } else { VALUE_BYTES_MAX };
+            put("path", Value::Text(&entry.path.as_bytes()[..entry.path.len().min(bytes_max)]));
             entry.about.inspect(|about| put("about", Value::Text(about.as_bytes())));
             put("status", Value::Number(entry.status.into()));
         });

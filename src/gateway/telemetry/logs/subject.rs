@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use stria_accounts::{Accounts, Identity};
+use stria_accounts::Identity;
 use stria_http::Query;
-use stria_meta::{Bucket, Command};
+use stria_meta::{Bucket, Command, Snapshot};
 use stria_s3::Route;
 
 use super::{
     ObjectAccess,
-    changes::{append, describe},
+    changes::{ChangeRecord, append, describe},
 };
 
 /// Details of a request that a handler records for the logs.
@@ -162,9 +162,10 @@ impl Subject {
             ("GroupName", &["Group"]),
         ];
         self.user = user.iter().find(|(_, parts)| has_any(parts)).and_then(|(name, _)| parameter(form, name));
+        let account = (!action.starts_with("AssumeRoleWith")).then_some("AccountId");
         let names =
             LOGGED_PARAMETERS.iter().filter(|(name, parts)| is_used(name, parts)).map(|(name, _)| *name);
-        self.about = describe_parameters(form, names.chain(["AccountId"]), false);
+        self.about = describe_parameters(form, names.chain(account), false);
     }
 
     /// Records the name of a call of another API, and the user that it asks about.
@@ -183,20 +184,23 @@ impl Subject {
         self.about = describe_parameters(query, names.iter().copied(), false);
     }
 
-    /// Records that the request proposes `command`, which `accounts` do not have yet.
-    pub fn record_change(&mut self, command: &Command, accounts: &Accounts) {
-        let records = describe(command, accounts);
+    /// Records that the request proposes `command`, which `state` does not have yet.
+    pub fn record_change(&mut self, command: &Command, state: &Snapshot) {
+        let records = describe(command, state);
         if self.changes.is_empty() && !records.is_empty() {
             self.user = records.iter().find_map(|record| record.user.clone());
         }
-        for record in records {
-            match self.changes.last_mut() {
-                Some(line) if line.len() + record.text.len() < CHANGES_BYTES_MAX => {
-                    *line += "; ";
-                    *line += &record.text;
-                }
-                _ => self.changes.push(record.text),
+        records.into_iter().for_each(|record| self.record(record));
+    }
+
+    /// Records a change that no command describes.
+    pub fn record(&mut self, record: ChangeRecord) {
+        match self.changes.last_mut() {
+            Some(line) if line.len() + record.text.len() < CHANGES_BYTES_MAX => {
+                *line += "; ";
+                *line += &record.text;
             }
+            _ => self.changes.push(record.text),
         }
     }
 
