@@ -117,6 +117,22 @@ impl<'a> BackgroundCaller<'a> {
         self.check(bucket, &ask, Some(object))
     }
 
+    /// Checks that the caller may report the inventory field `name` of `object`.
+    ///
+    /// # Errors
+    /// As [`Self::check_read`].
+    pub fn check_field(
+        &self,
+        (bucket, key): (&Bucket, &str),
+        object: &ObjectMeta,
+        is_version: bool,
+        name: &str,
+    ) -> Result<(), S3Error> {
+        let Some(want) = required_access::of_inventory_field(name) else { return Ok(()) };
+        let context = &AccessContext::new(self, Some(object), None);
+        self.check(bucket, &AuthzRequest { want, key: Some(key), is_version, context }, None)
+    }
+
     /// Checks the access `want`, which does not depend on an object, to `key`.
     ///
     /// # Errors

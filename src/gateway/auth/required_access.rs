@@ -47,6 +47,18 @@ pub const REPLICATE_DELETE: RequiredAccess = owner(&[ReplicateDelete]);
 /// Permission to change the tags of a replica.
 pub const REPLICATE_TAGS: RequiredAccess = owner(&[ReplicateTags]);
 
+/// The permission that an optional field of an inventory needs for each object, besides the one to
+/// list it. A report also has the objects of other accounts, so their ACLs do not decide.
+#[must_use]
+pub fn of_inventory_field(name: &str) -> Option<RequiredAccess> {
+    match name {
+        "ObjectAccessControlList" => Some(owner(&[GetObjectAcl])),
+        "ObjectLockMode" | "ObjectLockRetainUntilDate" => Some(owner(&[GetObjectRetention])),
+        "ObjectLockLegalHoldStatus" => Some(owner(&[GetObjectLegalHold])),
+        _ => None,
+    }
+}
+
 /// The permissions that an operation needs. Source: S3 user guide, "Required permissions for Amazon
 /// S3 API operations".
 pub fn of(op: Op) -> RequiredAccess {

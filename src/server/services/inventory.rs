@@ -20,6 +20,7 @@ use stria_engine::{
 };
 use stria_env::{Env, sync::join_all};
 use stria_gateway::{
+    auth::background::BackgroundCaller,
     conn::{failure::Failure, version_id::print_version},
     context::{CoreState, ShardState},
     handlers::{
@@ -256,7 +257,11 @@ impl<'a> InventoryRun<'a> {
     }
 
     /// Returns the row of an entry; `None` if it is not listed, or was deleted meanwhile.
-    async fn row(&self, entry: ListEntry<'_>) -> Result<Option<Vec<Cell>>, EngineError> {
+    async fn row(
+        &self,
+        entry: ListEntry<'_>,
+        author: &BackgroundCaller<'_>,
+    ) -> Result<Option<Vec<Cell>>, Failure> {
         let is_listed = |(_, head): &(_, RowHead)| {
             self.inventory.has_all_versions || entry.is_latest() && !head.is_delete_marker
         };
@@ -280,6 +285,12 @@ impl<'a> InventoryRun<'a> {
             {
                 Err(EngineError::NoSuchVersion | EngineError::IsDeleteMarker { .. }) => return Ok(None),
                 found => listed.meta = Some(found?.meta),
+            }
+        }
+        if let Some(meta) = &listed.meta {
+            let key = String::from_utf8_lossy(entry.key);
+            for column in &self.columns {
+                author.check_field((self.bucket, &key), meta, !entry.is_latest(), column.name)?;
             }
         }
         Ok(Some(self.columns.iter().map(|column| (column.value)(&listed).unwrap_or(Cell::Null)).collect()))
@@ -322,8 +333,9 @@ impl<'a> InventoryRun<'a> {
         loop {
             let begun_ns = state.env.mono_ns();
             let page = state.gateway.list(&list).await?;
+            let author = self.writer.author()?;
             for (entry, row) in
-                page.entries().zip(join_all(page.entries().map(|entry| self.row(entry))).await)
+                page.entries().zip(join_all(page.entries().map(|entry| self.row(entry, &author))).await)
             {
                 rows.extend(
                     row?.inspect(|row| {

@@ -121,6 +121,23 @@ fn an_inventory_lists_and_writes_only_while_its_author_may() {
     store.ok(of_versions());
     restrict(&store, &[deny("s3:ListBucketVersions", "docs")]);
     assert!(run().expect(403).text().contains("s3:ListBucketVersions"));
+
+    store.ok(put("/docs/hidden", "text"));
+    for (field, action) in [
+        ("ObjectAccessControlList", "s3:GetObjectAcl"),
+        ("ObjectLockMode", "s3:GetObjectRetention"),
+        ("ObjectLockLegalHoldStatus", "s3:GetObjectLegalHold"),
+    ] {
+        let fields = format!("<OptionalFields><Field>{field}</Field></OptionalFields><Schedule>");
+        let request = document("/docs?inventory&id=all", &inventory.replace("<Schedule>", &fields));
+        restrict(&store, &[deny(action, "docs/*")]);
+        store.send(request.clone().by(ann.0, ann.1)).expect(403);
+        restrict(&store, &[deny(action, "docs/hidden")]);
+        store.ok(request.by(ann.0, ann.1));
+        assert!(run().expect(403).text().contains(action));
+    }
+    restrict(&store, &[]);
+    run().expect(200);
 }
 
 #[test]

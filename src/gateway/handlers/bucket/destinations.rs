@@ -234,6 +234,10 @@ fn check_inventory(request: &Request<'_>, bucket: &Bucket, document: &Element) -
     if inventory.has_all_versions {
         auth::check(request, bucket, required_access::LIST_VERSIONS, &listed)?;
     }
+    let keys = format!("{}*", inventory.filter_prefix);
+    for want in inventory.fields.iter().filter_map(|field| required_access::of_inventory_field(field)) {
+        auth::check(request, bucket, want, &Target { key: Some(&keys), ..Target::BUCKET })?;
+    }
     let folder = if inventory.prefix.is_empty() {
         String::new()
     } else {
