@@ -1,8 +1,8 @@
 //! Limits the wrong passwords that reach the directory, for each address and for each person.
 //!
 //! Each has an allowance of failures, which refills slowly. A login takes from both before it runs,
-//! so concurrent guesses count too, and gives back what it took unless the password was wrong. The
-//! person is the entry's DN, because a directory matches many spellings of a name.
+//! so concurrent guesses count too, and gives back what it took if it succeeds or tries no
+//! password. The person is the entry's DN, because a directory matches many spellings of a name.
 //!
 //! Anyone can use up a person's allowance. A name that has signed in from an address before
 //! therefore has an allowance of its own there, and needs neither of the others. Runs on the

@@ -65,6 +65,12 @@ fn respond(stream: &mut TcpStream, has_changed: bool) -> io::Result<()> {
         name => name,
     };
     let response = match name {
+        _ if request[3] == BIND_REQUEST && request.ends_with(b"locked") => {
+            message(result(BIND_RESPONSE, 19, b""))
+        }
+        _ if request[3] == BIND_REQUEST && request.ends_with(b"busy") => {
+            message(result(BIND_RESPONSE, 51, b""))
+        }
         _ if request[3] == BIND_REQUEST => message(result(BIND_RESPONSE, 0, b"")),
         _ if request[3] != SEARCH_REQUEST => vec![SEQUENCE, 0],
         _ if text.contains("ou=groups") => [message(entry("staff")), done].concat(),
@@ -154,6 +160,15 @@ fn a_bad_response_to_a_search_fails_only_its_login() {
     wait_for("three reports of the limits", || (too_large() == 3).then_some(()));
     assert_eq!(sign_in(port, "nested").element("Code").unwrap(), "IDPCommunicationError");
     sign_in(port, "ann").expect(200);
+}
+
+#[test]
+fn guesses_are_limited_whatever_the_directory_answers() {
+    let store = Store::start(&[&start_directory(Arc::default())[..], &["--ldap-starttls=false"]].concat());
+    let guess =
+        |password| begin_login([127, 0, 0, 1].into(), store.ports.s3, "[ann]", password).response("POST");
+    guess("locked").expect_error(403, "AccessDenied");
+    assert!((0..30).any(|_| guess("busy").status == 503));
 }
 
 #[test]

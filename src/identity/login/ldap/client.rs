@@ -26,8 +26,9 @@ use super::{DirectoryError, DirectoryResponse, process::Progress};
 const ERROR_CHARS_MAX: usize = 500;
 /// The attributes that identify an entry for its lifetime, in OpenLDAP and in Active Directory.
 const UNIQUE_IDS: [&str; 2] = ["entryUUID", "objectGUID"];
-/// The result code of a wrong password.
-const INVALID_CREDENTIALS: u32 = 49;
+/// The result codes of a refused password: `invalidCredentials`, and those with which directories
+/// report an entry that is locked, has no password or is disabled. They must all look alike.
+const BIND_REFUSALS: [u32; 4] = [49, 19, 48, 53];
 /// The result codes of a DN that names no entry: `noSuchObject` and `invalidDNSyntax`.
 const NO_ENTRY: [u32; 2] = [32, 34];
 /// The RDN with which a login of an unknown name binds.
@@ -148,7 +149,7 @@ impl DirectoryClient {
             return Err(DirectoryError::Busy);
         }
         let bound = ldap.simple_bind(&dn, password).await?;
-        let Some(user) = user.filter(|_| bound.rc != INVALID_CREDENTIALS) else { return Ok(None) };
+        let Some(user) = user.filter(|_| !BIND_REFUSALS.contains(&bound.rc)) else { return Ok(None) };
         bound.success()?;
         self.bind_as_searcher(ldap).await?;
         self.describe(ldap, &user, &name).await

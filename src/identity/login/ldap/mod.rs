@@ -109,7 +109,12 @@ impl Directory {
         let started = Instant::now();
         let mut guess = self.guesses.begin(client, name, started).ok_or(DirectoryError::Busy)?;
         let request = DirectoryRequest::Login { name: name.to_owned(), password: password.0.clone() };
-        let user = self.exchange(&request, |person| guess.is_allowed_for(person)).await.and_then(as_user);
+        let mut has_tried = false;
+        let may_bind = |person: &str| {
+            has_tried = guess.is_allowed_for(person);
+            has_tried
+        };
+        let user = self.exchange(&request, may_bind).await.and_then(as_user);
         drop(slot);
         match &user {
             Ok(Some(_)) => guess.succeed(),
@@ -118,6 +123,8 @@ impl Directory {
                 let steps = started.elapsed().div_duration_f64(REFUSAL_STEP).ceil();
                 sleep_until(started + REFUSAL_STEP.mul_f64(steps)).await;
             }
+            // The directory may answer a wrong password with an error, or very late.
+            Err(_) if has_tried => guess.fail(),
             Err(_) => {}
         }
         user
