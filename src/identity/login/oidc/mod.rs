@@ -98,6 +98,8 @@ struct CacheEntry {
     provider: Weak<Provider>,
     source: Arc<ProviderKeys>,
     last_used: Instant,
+    /// Whether the operator has registered the provider. The keys of tenants are evicted first.
+    is_operators: bool,
 }
 
 /// The key sets of the providers that were used recently.
@@ -111,6 +113,7 @@ impl KeyCache {
             provider: Arc::downgrade(provider),
             source: Arc::default(),
             last_used: Instant::now(),
+            is_operators: provider.by_operator,
         });
         entry.last_used = Instant::now();
         let source = entry.source.clone();
@@ -118,7 +121,10 @@ impl KeyCache {
         while self.bytes() > CACHE_BYTES_MAX {
             // An entry that is in use limits the fetches from its provider, so it stays.
             let idle = self.0.iter().filter(|(_, entry)| Arc::strong_count(&entry.source) == 1);
-            let Some((&oldest, _)) = idle.min_by_key(|(_, entry)| entry.last_used) else { break };
+            let Some((&oldest, _)) = idle.min_by_key(|(_, entry)| (entry.is_operators, entry.last_used))
+            else {
+                break;
+            };
             self.0.remove(&oldest);
         }
         source
@@ -289,11 +295,13 @@ mod tests {
         let mut cache = KeyCache::default();
         let providers: Vec<_> = (0..100).map(|_| provider()).collect();
         let busy = Arc::downgrade(&cache.source(&providers[0]));
+        let operators = Arc::new(Provider { by_operator: true, ..Provider::clone(&providers[0]) });
+        let idle = Arc::downgrade(&cache.source(&operators));
         for provider in &providers[1..] {
             cache.source(provider).key_bytes.store(200 << 10, Ordering::Relaxed);
             cache.source(&providers[0]);
             assert!(cache.bytes() <= CACHE_BYTES_MAX);
         }
-        assert!(busy.upgrade().is_some());
+        assert!(busy.upgrade().is_some() && idle.upgrade().is_some());
     }
 }
