@@ -106,6 +106,9 @@ pub fn versioning(document: &mut Element) -> Checked {
 
 /// Completes a public access block: switches that the document leaves out are stored as off.
 pub fn public_access_block(document: &mut Element) -> Checked {
+    if document.children.is_empty() {
+        return Err(request("A public access block must have at least one setting."));
+    }
     for name in ["BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets"] {
         if document.child(name).is_none() {
             document.children.push(leaf(name, "false".into()));

@@ -66,6 +66,11 @@ pub struct CopyObject {
 }
 
 fn source(head: &Head) -> Result<CopySource, S3Error> {
+    // An empty body in `aws-chunked` encoding has a length too.
+    let is_zero = |name: &str| head.get(name).map(|digits| digits.iter().all(|digit| *digit == b'0'));
+    if is_zero("content-length") == Some(false) && is_zero("x-amz-decoded-content-length") != Some(true) {
+        return Err(S3Error::new(ErrorCode::InvalidRequest, "A copy must not have a body."));
+    }
     let duplicate = || S3Error::argument("The copy source is repeated", "x-amz-copy-source", b"");
     let value = head.get_single("x-amz-copy-source").map_err(|_| duplicate())?;
     CopySource::parse(value.unwrap_or_default())
@@ -92,6 +97,10 @@ impl CopyObject {
     /// `InvalidArgument`, `InvalidRequest`, `NotImplemented`.
     pub fn parse(route: &Route<'_>, head: &Head) -> Result<Self, S3Error> {
         let source = source(head)?;
+        if let Some(range) = head.get("x-amz-copy-source-range") {
+            let message = "Only UploadPartCopy copies a range.";
+            return Err(S3Error::argument(message, "x-amz-copy-source-range", range));
+        }
         // No object has annotations, so copying them and excluding them are the same.
         if let Some(other) = head.get(ANNOTATION_DIRECTIVE).filter(|it| !matches!(*it, b"COPY" | b"EXCLUDE"))
         {
