@@ -173,14 +173,8 @@ impl<'a, E: Env, H: TierHost<E>> TierPass<'a, E, H> {
         self.has_evicted
     }
 
-    /// Makes the pass. Call this only once.
+    /// Makes the pass. Call this only once. A hold ends it after the present object.
     pub async fn run(&mut self) -> PassOutcome {
-        if self.host.is_held() {
-            return PassOutcome {
-                error: Some("the cluster is on hold".to_owned()),
-                ..PassOutcome::default()
-            };
-        }
         let is_known = !self.host.bucket_pgs().is_empty();
         if is_known || self.host.is_bucket_deleted() {
             self.collect_garbage(true).await;
@@ -191,6 +185,9 @@ impl<'a, E: Env, H: TierHost<E>> TierPass<'a, E, H> {
         if self.outcome.moved_bodies > 0 {
             // This brings the usage of the old and the new segments up to date.
             self.collect_garbage(self.context.verifies_all).await;
+        }
+        if self.host.is_held() {
+            self.outcome.error = Some("the cluster is on hold".to_owned());
         }
         let PassOutcome { moved_bodies, moved_bytes, deleted_segments, .. } = self.outcome;
         if moved_bodies + deleted_segments > 0 {
@@ -243,7 +240,7 @@ impl<'a, E: Env, H: TierHost<E>> TierPass<'a, E, H> {
         }
         let day = self.now_ms() / day_ms;
         let mut due = Vec::new();
-        while !segments.is_empty() {
+        while !segments.is_empty() && !host.is_held() {
             let mut group = segments.split_off(segments.len().saturating_sub(CONCURRENT_SEGMENTS));
             let found = if scrubs { self.scrub(&collector, &mut group).await } else { BTreeSet::new() };
             for class in group.iter().map(|marked| marked.row.class) {
@@ -257,7 +254,7 @@ impl<'a, E: Env, H: TierHost<E>> TierPass<'a, E, H> {
             }));
             self.sweep(&collector, group).await;
         }
-        while !due.is_empty() {
+        while !due.is_empty() && !host.is_held() {
             let mut group = due.split_off(due.len().saturating_sub(VERIFIED_SEGMENTS_MAX));
             self.verify(&collector, &mut group, day).await;
             self.sweep(&collector, group).await;
@@ -339,6 +336,10 @@ impl<'a, E: Env, H: TierHost<E>> TierPass<'a, E, H> {
         let packing = async {
             let moved = self.move_bodies().await;
             self.record(moved);
+            if self.host.is_held() {
+                // The primary would refuse their pointers.
+                self.writers.clear();
+            }
             for class in Vec::from_iter(self.writers.keys().copied()) {
                 let finished = self.finish_segment(class).await;
                 self.record(finished);
@@ -379,8 +380,8 @@ impl<'a, E: Env, H: TierHost<E>> TierPass<'a, E, H> {
         };
         let is_cold =
             |head: &RowHead| class_of(head.storage_class, head.modified_ms) != StorageClass::Standard;
-        let is_primary = || !host.is_stopping() && router.is_serving(pg);
-        let guard = || is_primary().then_some(()).ok_or(EngineError::WrongShard);
+        let may_move = || !host.is_stopping() && !host.is_held() && router.is_serving(pg);
+        let guard = || may_move().then_some(()).ok_or(EngineError::WrongShard);
         let scan = BucketScan::new(gateway, (pg, self.bucket_id), throttle, &guard);
         loop {
             scan.begin_page().await?;

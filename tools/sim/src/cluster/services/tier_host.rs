@@ -46,6 +46,8 @@ pub(super) struct SimTierHost {
     pub(super) cluster: Rc<SimCluster>,
     pub(super) gateway: PgClient<SimEnv>,
     pub(super) remote: Rc<SimRemote>,
+    /// The number of bodies that the pass has read under a hold; `None` until one begins.
+    pub(super) reads_under_hold: Rc<Cell<Option<usize>>>,
 }
 
 impl SimTierHost {
@@ -65,6 +67,9 @@ impl SimTierHost {
     ) -> Result<T, RemoteFailure> {
         self.delay().await;
         let now_ns = self.cluster.world.now_ns();
+        if self.is_faulty(200) {
+            self.reads_under_hold.update(|count| count.or(Some(0)));
+        }
         if self.is_faulty(300) {
             self.remote.down_until_ns.set(now_ns + 2 * SECOND_NS);
         }
@@ -131,7 +136,7 @@ impl TierHost<SimEnv> for SimTierHost {
     }
 
     fn is_held(&self) -> bool {
-        false
+        self.reads_under_hold.get().is_some()
     }
 
     fn is_stopping(&self) -> bool {
@@ -164,6 +169,8 @@ impl TierHost<SimEnv> for SimTierHost {
         version: &PinnedVersion<SimEnv>,
         index: usize,
     ) -> Result<SimReader, EngineError> {
+        self.reads_under_hold.update(|count| count.map(|count| count + 1));
+        assert!(self.reads_under_hold.get() <= Some(version.bodies().len()), "a pass continues under a hold");
         let (found, _) = version.find_body(&self.gateway, index).await?;
         if let FoundBody::Bytes(bytes) = found.body {
             return Ok(SimReader { length: found.meta.size, unread: Ok(bytes) });

@@ -332,7 +332,12 @@ impl Scenario for Tiering {
             Some((drive, router, cluster.gateways(drive).pop()?))
         });
         let Some((drive, router, gateway)) = idle_primary else { return false };
-        let host = SimTierHost { cluster: cluster.clone(), gateway, remote: self.remote.clone() };
+        let host = SimTierHost {
+            cluster: cluster.clone(),
+            gateway,
+            remote: self.remote.clone(),
+            reads_under_hold: Rc::default(),
+        };
         let verifies_all = cluster.world.rng(|rng| rng.chance(1, 8));
         let running = Rc::new(());
         let pass = Rc::downgrade(&running);
