@@ -302,11 +302,27 @@ impl Remotes<'_> {
         .await
     }
 
+    /// Checks that this store may act on its tiers and sites. A store that was recovered from
+    /// copies may be a rehearsal, and they cannot tell it from its original.
+    ///
+    /// # Errors
+    /// Until the operator has resumed such a store.
+    pub fn check_resumed(self) -> Result<(), RemoteError> {
+        if !self.0.snapshot.borrow().cluster.is_from_copies {
+            return Ok(());
+        }
+        Err(local_error(
+            "this store was recovered from copies, and leaves its tiers and sites alone; \
+             unless it is a rehearsal, run `stria cluster recover --resume`",
+        ))
+    }
+
     /// A client of another site, which signs with this site's link key.
     ///
     /// # Errors
-    /// If that site is no longer a member.
+    /// If that site is no longer a member, and as [`Self::check_resumed`].
     pub async fn site(self, name: SiteName, lane: Lane) -> Result<Arc<Endpoint>, RemoteError> {
+        self.check_resumed()?;
         let config = || {
             let sites = self.0.snapshot.borrow().services.sites.clone()?;
             let (peer, access_key) = (sites.mesh.members.get(&name)?, link_access_key(sites.local));

@@ -67,7 +67,7 @@ fn run(setup: &Setup, words: &[&str]) -> Result<String, String> {
 }
 
 /// Starts hosts from copies and confirms the recovery. Returns them with the printed report.
-pub(super) fn recover(setups: &[Setup], flags: &[&str]) -> (Vec<Server>, String) {
+pub fn recover(setups: &[Setup], flags: &[&str]) -> (Vec<Server>, String) {
     let mut hosts = Vec::from_iter(setups.iter().map(spawn_waiting));
     let report = run(&setups[0], &[&CONFIRM, flags].concat()).expect("recovered");
     hosts.iter_mut().for_each(|host| must(host.wait_for_banner()));

@@ -2,7 +2,7 @@
 
 pub mod consistency;
 pub mod control_plane;
-mod copies;
+pub mod copies;
 pub mod diagnostics;
 pub mod disaster;
 pub mod discovery;

@@ -16,6 +16,7 @@ mod kms;
 mod logins;
 mod minio_rules;
 mod notifications;
+mod pauses;
 mod pipelining;
 mod remotes;
 pub mod replica_access;

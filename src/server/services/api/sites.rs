@@ -159,6 +159,7 @@ async fn call_joining<C: Call>(
     config: &RemoteConfig,
     message: &C::Request,
 ) -> Result<C::Response, Failure> {
+    Remotes(state).check_resumed().map_err(|error| conflict(format!("No site can join: {error}.")))?;
     let body = C::encode(message).map_or(RequestBody::Empty, |body| RequestBody::Bytes(body.into()));
     let request = HttpRequest { body, ..HttpRequest::new(C::METHOD, C::path(&[])) };
     let config = config.clone();

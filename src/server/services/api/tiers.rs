@@ -16,7 +16,12 @@ use stria_env::{Env, sync::join_all};
 use stria_gateway::{
     auth::request::Request,
     conn::failure::Failure,
-    context::{CoreState, remotes::local_error, tier::TierClient, tier_marker::TierMarker},
+    context::{
+        CoreState,
+        remotes::{Remotes, local_error},
+        tier::TierClient,
+        tier_marker::TierMarker,
+    },
     handlers::remotes,
 };
 use stria_meta::services::{ServiceChange, Tier, TierChange};
@@ -61,6 +66,12 @@ fn parse_class(name: &str) -> Result<StorageClass, S3Error> {
     }
 }
 
+fn check_resumed(state: &CoreState) -> Result<(), S3Error> {
+    let refusal =
+        |error| S3Error::new(ErrorCode::InvalidRequest, format!("The tier was not changed: {error}."));
+    Remotes(state).check_resumed().map_err(refusal)
+}
+
 async fn change(request: &Request<'_>, class: StorageClass, change: TierChange) -> Result<(), S3Error> {
     remotes::change(request, ServiceChange::Tier(class.name().to_owned(), change)).await
 }
@@ -72,6 +83,7 @@ pub(super) async fn set(
 ) -> Result<TierList, Failure> {
     let class = parse_class(path.get("class"))?;
     let (state, remote) = (request.state, remotes::find(request, &settings.remote)?);
+    check_resumed(state)?;
     let invalid = |message: String| Err(S3Error::new(ErrorCode::InvalidArgument, message).into());
     let prefix = settings.prefix.unwrap_or_default().trim_matches('/').to_owned();
     let gzip_level = settings.gzip.unwrap_or(GZIP_LEVEL_DEFAULT);
@@ -146,6 +158,7 @@ async fn claim(request: &Request<'_>, class: StorageClass, client: &TierClient<'
 /// Makes this store the owner of a tier, in place of the store from which it was restored.
 pub(super) async fn take_over(request: &Request<'_>, class: StorageClass) -> Result<(), Failure> {
     let (state, name) = (request.state, class.name());
+    check_resumed(state)?;
     let old = existing_tier(state, class)?;
     let id = if old.id.is_empty() { random_id(state) } else { old.id.clone() };
     let tier = Tier { id, owner: Some(random_id(state)), ..Tier::clone(&old) };
@@ -225,6 +238,7 @@ fn endangers_segments(rule: &Rule, prefix: &str) -> bool {
 
 pub(super) async fn remove(request: &Request<'_>, class: StorageClass) -> Result<(), Failure> {
     let (state, name) = (request.state, class.name());
+    check_resumed(state)?;
     let tier = existing_tier(state, class)?;
     let check_empty = async || match tier_usage(state).await?.get(&class) {
         Some(TierUsage { segments, live, .. }) => {
@@ -301,6 +315,7 @@ pub(super) async fn run_now(request: &Request<'_>, name: &str) -> Result<Tiering
         let message = "The cluster is on hold. Try again after `stria cluster release`.";
         return Err(S3Error::new(ErrorCode::ServiceUnavailable, message).into());
     }
+    check_resumed(state)?;
     lifecycle::run_now(state, &bucket).await?;
     let outcome = tier::run_now(state, &bucket, has_flag(request, "verify")).await?;
     if let Some(error) = outcome.error {
