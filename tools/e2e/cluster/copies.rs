@@ -188,6 +188,33 @@ fn a_missing_copy_is_given_up_only_on_request() {
     expect_objects(server.ports.s3, 0..16);
 }
 
+/// The two old drives often formed a quorum before they had heard of the third, and then served
+/// their old objects.
+#[test]
+#[ignore = "slow: several starts of a host with three drives"]
+fn old_copies_of_most_drives_do_not_outrun_a_current_drive_that_starts_with_them() {
+    let old = must(tempfile::tempdir());
+    let mut server = DriveServer::start(3, &["--pg-count=8"]);
+    server.setup.is_temporary = false;
+    server.send(&put("/kept", "")).expect(200);
+    server.stop();
+    (0..2).for_each(|nth| copy(&server.path(nth), &old.path().join(nth.to_string())));
+    server.restart();
+    write(server.ports.s3, 0..8);
+    server.stop();
+    for _ in 0..4 {
+        (0..2).for_each(|nth| copy(&old.path().join(nth.to_string()), &server.path(nth)));
+        let host = must(Server::spawn(&server.setup));
+        wait_for("two refusals", || {
+            assert!(!host.log().contains("Raft leader elected"), "{}", host.log());
+            (host.log().matches("has seen a later restart").count() >= 2).then_some(())
+        });
+        must(host.kill());
+    }
+    let _hosts = recover(std::slice::from_ref(&server.setup), &[]);
+    expect_objects(server.ports.s3, 0..8);
+}
+
 /// The second recovery forgot the lost drive, which then kept its host from starting.
 #[test]
 #[ignore = "slow: several starts of a host with two drives"]

@@ -19,7 +19,7 @@ use stria_placement::{
 };
 use stria_supervisor::{
     MembershipChange,
-    bootstrap::{BootstrapError, BootstrapStep, StartingDrive},
+    bootstrap::{BootstrapError, BootstrapStep, PEER_WAIT, StartingDrive},
     reachable_peers,
 };
 use tokio::time::{Instant, sleep};
@@ -139,6 +139,24 @@ pub async fn wait_for_read_only_mode(cluster: &MemberHandle) {
     }
 }
 
+/// Waits for the members that start at the same time, until none has appeared for [`PEER_WAIT`].
+async fn wait_for_members(starting: &StartingDrive, cluster: &MemberHandle) {
+    let map = cluster.state().cluster.clone();
+    let mut fewest_silent = usize::MAX;
+    let mut deadline = Instant::now();
+    loop {
+        let silent = cluster.connections.with_table(|table| starting.count_silent_members(table, &map));
+        if silent < fewest_silent {
+            fewest_silent = silent;
+            deadline = Instant::now() + PEER_WAIT;
+        }
+        if silent == 0 || Instant::now() >= deadline {
+            return;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
 async fn become_raft_member(
     starting: &StartingDrive,
     local: &MemberDrive,
@@ -153,6 +171,7 @@ async fn become_raft_member(
     ) {
         poller.wait(|| log_missing_quorum(starting, cluster)).await;
     }
+    wait_for_members(starting, cluster).await;
     check_peers(starting, cluster, stored, poller).await?;
     while !cluster.raft_status().has_cluster() {
         let table = cluster.connections.table();

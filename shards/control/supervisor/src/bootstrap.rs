@@ -217,6 +217,20 @@ impl StartingDrive {
             && (quorum_needs_peer || now.duration_since(self.started_at) < PEER_WAIT)
     }
 
+    /// Counts the members of the stored `map` whose first heartbeat is worth a short wait.
+    ///
+    /// The first peer may be an old copy too, and the two could form a quorum just before a
+    /// current drive responds. A peer that serves has a quorum already, and so ends the wait.
+    #[must_use]
+    pub fn count_silent_members(&self, table: &PeerTable, map: &ClusterMap) -> usize {
+        if table.peers.values().any(|peer| peer.heartbeat.is_serving) {
+            return 0;
+        }
+        let is_expected = |drive: &Drive| !matches!(drive.state, DriveState::Out | DriveState::Removed);
+        let expected = map.drives.iter().filter(|(id, drive)| **id != self.id && is_expected(drive));
+        expected.filter(|(id, _)| !table.peers.contains_key(id)).count()
+    }
+
     /// Returns the address to register in the cluster map, or `None` while it is unknown.
     ///
     /// That is the address at which other hosts have connected. A host with all voters must start

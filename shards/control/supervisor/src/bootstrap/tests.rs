@@ -213,6 +213,19 @@ fn a_voter_stops_waiting_for_other_hosts_only_if_its_own_has_a_majority() {
 }
 
 #[test]
+fn a_drive_awaits_all_members_unless_one_serves() {
+    let scenario = Scenario::new(1, 4, 0);
+    let drives = [1, 257, 513, 769].map(|id| (DriveId(id), Drive::default()));
+    let mut map = ClusterMap { drives: drives.into(), ..ClusterMap::default() };
+    let mut table = scenario.table(&[257]);
+    assert_eq!(scenario.drive.count_silent_members(&table, &map), 2);
+    map.drives.insert(DriveId(769), Drive { state: DriveState::Out, ..Drive::default() });
+    assert_eq!(scenario.drive.count_silent_members(&table, &map), 1);
+    heartbeat_of(&mut table, 257).is_serving = true;
+    assert_eq!(scenario.drive.count_silent_members(&table, &map), 0);
+}
+
+#[test]
 fn only_a_host_that_is_alone_registers_its_local_address() {
     let alone = Scenario::new(1, 3, 0);
     let (mut table, mut map) = (alone.table(&[257, 513]), ClusterMap::default());
