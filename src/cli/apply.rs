@@ -4,7 +4,8 @@
 //! Each step reads before it writes where a repeated write would have an effect, so applying the
 //! same declarations again changes nothing. Each setting is a step of its own, so that a wrong one
 //! does not hold back another that takes access away. But a user whose policies have failed gets no
-//! new permission or key, because they may have the denials that restrict it.
+//! new permission or key, because they may have the denials that restrict it. The same holds for
+//! the policy of a bucket that it may reach.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +20,7 @@ use stria_base::{Credentials, Secret};
 use stria_bucket::cors::Cors;
 use stria_client::{Request, RequestError, S3Client, listing::Bucket};
 use stria_config::{Config, public_policy, setup::*};
-use stria_iam::{Dialect, kms_key_name};
+use stria_iam::{Dialect, Policy, kms_key_name};
 use stria_migrate::public_access_block;
 use stria_s3::config::tree::Element;
 
@@ -108,27 +109,38 @@ fn apply(setup: &Setup, client: &Client) -> Vec<SetupFailure> {
         failed_policies.extend(outcome.is_err().then_some(name.as_str()));
         step("policy", name, outcome);
     }
+    let created = Vec::from_iter(setup.user.iter().map(|user| create_user(client, &user.name)));
+    setup.remote.iter().for_each(|remote| step("remote", &remote.name, apply_remote(client, remote)));
+    let mut account = None;
+    let mut unprotected = Vec::new();
+    for bucket in &setup.bucket {
+        let outcomes =
+            own_account(client, &mut account).and_then(|owner| apply_bucket(client, owner, bucket));
+        for (resource, outcome) in outcomes.unwrap_or_else(|error| vec![("policy", Err(error))]) {
+            if resource == "policy" && outcome.is_err() && has_denial(bucket) {
+                unprotected.push(bucket.name.as_str());
+            }
+            step("bucket", &bucket.name, outcome);
+        }
+    }
     let mut frozen_users = Vec::new();
-    for user in &setup.user {
-        let created = create_user(client, user, &failed_policies);
-        frozen_users.extend(created.is_err().then_some(user.name.as_str()));
-        let outcomes = apply_user(client, user, created.is_ok());
-        [created].into_iter().chain(outcomes).for_each(|outcome| step("user", &user.name, outcome));
+    for (user, created) in setup.user.iter().zip(created) {
+        let attached = created.and_then(|()| attach_policies(client, user, &failed_policies, &unprotected));
+        frozen_users.extend(attached.is_err().then_some(user.name.as_str()));
+        let outcomes = apply_user(client, user, attached.is_ok());
+        [attached].into_iter().chain(outcomes).for_each(|outcome| step("user", &user.name, outcome));
     }
     for key in &setup.key {
         let is_frozen = frozen_users.iter().any(|user| user.eq_ignore_ascii_case(&key.user));
         step("key", &key.name, apply_key(client, key, !is_frozen));
     }
-    setup.remote.iter().for_each(|remote| step("remote", &remote.name, apply_remote(client, remote)));
-    let mut account = None;
-    for bucket in &setup.bucket {
-        let outcomes =
-            own_account(client, &mut account).and_then(|owner| apply_bucket(client, owner, bucket));
-        for outcome in outcomes.unwrap_or_else(|error| vec![Err(error)]) {
-            step("bucket", &bucket.name, outcome);
-        }
-    }
     failures
+}
+
+/// Whether the declared policy of `bucket` denies anything.
+fn has_denial(bucket: &DeclaredBucket) -> bool {
+    let parsed = bucket.policy.as_ref().map(|text| Policy::parse(text.as_bytes(), &bucket.name));
+    parsed.is_some_and(|parsed| parsed.is_ok_and(|policy| policy.has_denial()))
 }
 
 /// Checks that the remotes and keys that buckets name exist.
@@ -239,11 +251,29 @@ fn key_state(client: &Client, user: &str, key: &str, secret: &Secret) -> Result<
     }
 }
 
-/// Creates the user if it is missing, and gives it its managed policies.
-fn create_user(client: &Client, declared: &DeclaredUser, failed_policies: &[&str]) -> Result {
-    let user = IamEntity::user(&declared.name);
+/// Creates the user if it is missing.
+fn create_user(client: &Client, name: &str) -> Result {
+    let user = IamEntity::user(name);
     if unless("NoSuchEntity", user.call(client, "Get{}", &[]))?.is_none() {
         user.call(client, "Create{}", &[])?;
+    }
+    Ok(())
+}
+
+/// Gives a user its managed policies. Fails if one of them is among `failed_policies`, or if the
+/// user may reach one of the `unprotected` buckets, whose denials are not stored.
+fn attach_policies(
+    client: &Client,
+    declared: &DeclaredUser,
+    failed_policies: &[&str],
+    unprotected: &[&str],
+) -> Result {
+    let has_policies = declared.policies.as_ref().is_some_and(|names| !names.is_empty());
+    let may_reach = |bucket: &&&str| {
+        has_policies || declared.can.as_ref().is_none_or(|can| can.contains(**bucket) || can.contains('*'))
+    };
+    if let Some(bucket) = unprotected.iter().find(may_reach) {
+        return Err(format!("the policy of bucket {bucket} is not applied, so it gets no new access").into());
     }
     let Some(names) = &declared.policies else { return Ok(()) };
     let has_failed =
@@ -438,8 +468,12 @@ fn settings(bucket: &DeclaredBucket) -> Vec<(&'static str, Option<String>)> {
     all.into_iter().filter_map(|(resource, document)| Some((resource, document?))).collect()
 }
 
-/// Creates the bucket if it is missing. Returns the outcome of each of its settings.
-fn apply_bucket(client: &Client, owner: &str, bucket: &DeclaredBucket) -> Result<Vec<Result>> {
+/// Creates the bucket if it is missing. Returns the name and the outcome of each of its settings.
+fn apply_bucket(
+    client: &Client,
+    owner: &str,
+    bucket: &DeclaredBucket,
+) -> Result<Vec<(&'static str, Result)>> {
     let path = &format!("/{}", bucket.name);
     let owned =
         Bucket { store: &client.api.server, name: &bucket.name, is_versioned: false, owner: Some(owner) };
@@ -451,7 +485,7 @@ fn apply_bucket(client: &Client, owner: &str, bucket: &DeclaredBucket) -> Result
     let mut outcomes = Vec::new();
     for (resource, document) in settings(bucket) {
         let Some(document) = document else {
-            outcomes.push(send(client, request("DELETE", resource)));
+            outcomes.push((resource, send(client, request("DELETE", resource))));
             continue;
         };
         let content = |xml: &[u8]| Element::read(xml).ok().map(|root| root.children);
@@ -467,25 +501,27 @@ fn apply_bucket(client: &Client, owner: &str, bucket: &DeclaredBucket) -> Result
         // A rule may name a remote that is added later.
         let put = request("PUT", resource).header("x-amz-skip-destination-validation", "true");
         let put = put.header(Dialect::HEADER, "aws").body(document);
-        outcomes.push(match if is_settled { Ok(()) } else { send(client, put.clone()) } {
+        let outcome = match if is_settled { Ok(()) } else { send(client, put.clone()) } {
             Err(error) if error.to_string().contains("BlockPublicPolicy") => {
                 let unblock = request("PUT", "publicAccessBlock").body(public_access_block(false));
                 send(client, unblock).and_then(|()| send(client, put))
             }
             outcome => outcome,
-        });
+        };
+        outcomes.push((resource, outcome));
     }
     if bucket.object_lock == Some(false) && current("object-lock").is_some() {
-        outcomes.push(Err("Object Lock is enabled, and cannot be disabled".to_owned().into()));
+        outcomes
+            .push(("object-lock", Err("Object Lock is enabled, and cannot be disabled".to_owned().into())));
     }
     if bucket.object_lock == Some(true) && current("object-lock").is_none() {
         let enabled = element("ObjectLockConfiguration", element("ObjectLockEnabled", "Enabled"));
-        outcomes.push(send(client, request("PUT", "object-lock").body(enabled)));
+        outcomes.push(("object-lock", send(client, request("PUT", "object-lock").body(enabled))));
     }
     if let Some(bytes) = bucket.quota {
         let quota = json!({ "size": if bytes == u64::MAX { 0 } else { bytes } }).to_string();
         let put = Request::new("PUT", "/minio/admin/v3/set-bucket-quota").query("bucket", &bucket.name);
-        outcomes.push(send(client, put.body(quota)));
+        outcomes.push(("quota", send(client, put.body(quota))));
     }
     Ok(outcomes)
 }

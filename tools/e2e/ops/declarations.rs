@@ -254,6 +254,17 @@ fn a_user_whose_policies_fail_gets_no_new_access() {
     assert_eq!(apply(&mut store, "read:docs", ""), [200, 200, 403]);
     assert_eq!(apply(&mut store, "read:docs,read:other", "'misspelled'"), [200, 200, 403]);
     assert_eq!(apply(&mut store, "read:other", "'misspelled'"), [403; 3]);
+
+    let mut denial = iam::statement("Deny", "s3:GetObject", "arn:aws:s3:::docs/secret");
+    denial["Principal"] = json!({ "AWS": format!("arn:aws:iam::{}:user/misspelled", store.account()) });
+    let user = |name: &str, bucket: &str| {
+        format!("[[user]]\nname = '{name}'\nsecret_file = 'FOLDER/secret'\ncan = 'read:{bucket}'\n")
+    };
+    let bucket = format!("[[bucket]]\nname = 'docs'\npolicy = '{}'", iam::document(json!([denial])));
+    declare(&mut store, &(user("near", "docs") + &user("far", "other") + &bucket), "the-secret");
+    store.try_run(ROOT, &format!("apply --config {}", config_of(&store))).unwrap_err();
+    store.send(get("/docs").by("near", "the-secret")).expect(403);
+    store.ok(get("/other").by("far", "the-secret"));
 }
 
 #[test]
