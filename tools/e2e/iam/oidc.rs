@@ -240,6 +240,12 @@ fn an_older_token_restores_no_permission() {
         let session = TemporaryKey::of(&login.send(&claims).expect(200));
         store.send(put("/docs/key", "").by_session(&session)).expect(status);
     }
+    // Every later token would be older than the first, and all people would share the second.
+    for claims in
+        [json!({ "policy": "readwrite", "iat": now() + 86_400 }), json!({ "policy": "readwrite", "sub": "" })]
+    {
+        login.send(&claims).expect_error(400, "InvalidIdentityToken");
+    }
 }
 
 #[test]

@@ -39,6 +39,10 @@ const TRANSIENT_CLAIMS: [&str; 16] = [
     "uti",
 ];
 
+/// The time by which a token's `iat` may be ahead of this host's clock, in seconds. Until then, no
+/// other token can take its claims away.
+const ISSUED_AHEAD_S_MAX: u64 = 900;
+
 /// The person behind a credential, and its login name.
 type Person = Result<Result<(External, String), ApiError>, Failure>;
 
@@ -168,7 +172,18 @@ async fn check_token(request: &Request<'_>, token: &str) -> Person {
     let (provider, oidc) =
         shared.login_provider.as_ref().zip(shared.logins.oidc.as_ref()).expect("it is offered");
     let claims = verify_token(request, provider, Reachable::Anywhere, token).await?;
-    Ok(claims.and_then(|claims| identity_of(provider, &claims)).map(|identity| person_of(oidc, identity)))
+    let identity = claims.and_then(|claims| identity_of(provider, &claims));
+    Ok(identity.map(|identity| person_of(oidc, identity)).and_then(|(external, name)| {
+        let latest_s = request.state.now_ms() / 1000 + ISSUED_AHEAD_S_MAX;
+        let problem = if external.subject.is_empty() {
+            "The token names no subject."
+        } else if external.issued_s > Some(latest_s) {
+            "The token was issued in the future. Check the clocks of the provider and the server."
+        } else {
+            return Ok((external, name));
+        };
+        Err(ApiError::new(Code::InvalidIdentityToken, problem.to_owned()))
+    }))
 }
 
 fn person_of(oidc: &OidcConfig, mut identity: WebIdentity) -> (External, String) {
