@@ -25,7 +25,7 @@ use stria_store::{
 use crate::{
     error::OfflineError,
     flags::invalid_value,
-    info, offline,
+    offline,
     offline::{Progress, name_of, open_disks, write_index},
     output::{Format, Outcome, Report},
     table::Table,
@@ -64,7 +64,7 @@ pub fn run(args: FsckArgs, target: &Target, format: Format) -> Outcome {
     if !options.repairs && !options.accept_loss.is_empty() {
         return Err("--accept-loss requires --repair".into());
     }
-    let drives = match info::named_drives(target) {
+    let drives = match target.named_drives() {
         _ if !args.directories.is_empty() => args.directories,
         Some(_) => target.drives.with_added().into_iter().map(|drive| drive.directory).collect(),
         None => vec![target.data.clone()],

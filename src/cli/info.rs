@@ -46,7 +46,7 @@ pub fn run(config: &Target) -> Outcome {
 }
 
 fn describe(config: &Target, line: &mut impl FnMut(&str, String)) -> Result<Value, OfflineError> {
-    if let Some(drives) = named_drives(config) {
+    if let Some(drives) = config.named_drives() {
         return Ok(describe_drives(config, drives, line));
     }
     let has_store = stria_datadir::has_store(&config.data);
@@ -70,13 +70,6 @@ fn describe(config: &Target, line: &mut impl FnMut(&str, String)) -> Result<Valu
         line("store", "none yet; the first `stria serve` creates it".to_owned());
     }
     Ok(json!({"options": options, "drives": [{"path": path, "store": store}]}))
-}
-
-/// Returns the drives of `--drive`, unless `--data` selects a store. A command can thus share the
-/// server's configuration file, and still be applied to one drive.
-pub fn named_drives(config: &Target) -> Option<&[DriveSpec]> {
-    let selects_store = config.given.contains("data") && stria_datadir::has_store(&config.data);
-    config.drives.given().filter(|_| !selects_store)
 }
 
 /// Describes the server that runs on `drives`, or else each of them.

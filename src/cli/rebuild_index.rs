@@ -3,10 +3,11 @@
 //! It locks the data directory. The old index stays valid until the new checkpoint is complete, so
 //! a crash changes nothing. Runs on a single core.
 
+use std::path::Path;
+
 use clap::Args;
 use serde_json::json;
 use stria_base::counted;
-use stria_config::Config;
 use stria_store::{RebuildReport, rebuild};
 
 use crate::{
@@ -27,7 +28,7 @@ pub struct RebuildArgs {
 }
 
 pub fn run(args: RebuildArgs, target: &Target) -> Outcome {
-    let report = rebuild_index(target, args)?;
+    let report = rebuild_index(target.only_drive()?, args)?;
     let mut lines = lines(&report);
     lines.extend(args.dry_run.then(|| "dry run: nothing was written".to_owned()));
     let numbers = |pgs: &[stria_base::PgId]| Vec::from_iter(pgs.iter().map(|pg| pg.0));
@@ -42,15 +43,15 @@ pub fn run(args: RebuildArgs, target: &Target) -> Outcome {
     Ok(Report::lines(lines, json).with_problem(!report.incomplete.is_empty()))
 }
 
-/// Rebuilds the index of the store of `config.data`.
+/// Rebuilds the index of the store on `drive`.
 ///
 /// # Errors
 /// When the store cannot be read or written; its index is then as it was.
-fn rebuild_index(config: &Config, args: RebuildArgs) -> Result<RebuildReport, OfflineError> {
-    let mut opened = hold(&config.data)?;
+fn rebuild_index(drive: &Path, args: RebuildArgs) -> Result<RebuildReport, OfflineError> {
+    let mut opened = hold(drive)?;
     if !args.dry_run {
         opened.require_all_volumes()?;
-        freeze_ledgers(&config.data)?;
+        freeze_ledgers(drive)?;
     }
     let (uuid, paths) = (opened.uuid(), opened.paths.clone());
     let pg_count = opened.record.as_ref().map_or(0, |record| record.pg_count);

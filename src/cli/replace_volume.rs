@@ -4,12 +4,14 @@
 //! reported loss. The new volume gets a new path, so that the old drive cannot be mistaken for it
 //! if it returns. The command locks the data directory and runs on a single core.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use clap::Args;
 use serde_json::json;
 use stria_base::{ShardId, VolumeId, counted, ids::pg_in_bucket};
-use stria_config::Config;
 use stria_datadir::{
     DataDirError, StoreRecord, VolumeRecord,
     layout::existing_geometry,
@@ -41,7 +43,7 @@ pub struct ReplaceArgs {
 }
 
 pub fn run(ReplaceArgs { number, accept_loss }: ReplaceArgs, target: &Target) -> Outcome {
-    let Some(loss) = replace_volume(target, number, accept_loss)? else {
+    let Some(loss) = replace_volume(target.only_drive()?, number, accept_loss)? else {
         let text = format!("volume {number} is readable, so nothing is lost");
         return Ok(Report::new(text, json!({"volume": number, "is_readable": true})));
     };
@@ -96,11 +98,11 @@ pub struct Loss {
 /// # Errors
 /// If another volume is unreadable, the store has no such volume or no other one, or the new volume
 /// cannot be created. Nothing is changed in these cases.
-pub fn replace_volume(config: &Config, number: u16, accepts: bool) -> Result<Option<Loss>, OfflineError> {
-    let opened = offline::hold(&config.data)?;
+pub fn replace_volume(drive: &Path, number: u16, accepts: bool) -> Result<Option<Loss>, OfflineError> {
+    let opened = offline::hold(drive)?;
     let (directory, record) = (&opened.directory, &opened.record);
     let (Some(directory), Some(record)) = (directory, record) else {
-        return Err(DataDirError::NoStore(config.data.clone()).into());
+        return Err(DataDirError::NoStore(drive.to_owned()).into());
     };
     offline::check_may_discard_data(directory.path())?;
     let mut others = opened.paths.clone();
@@ -118,7 +120,7 @@ pub fn replace_volume(config: &Config, number: u16, accepts: bool) -> Result<Opt
     if !accepts {
         return Ok(Some(loss));
     }
-    offline::freeze_ledgers(&config.data)?;
+    offline::freeze_ledgers(drive)?;
     let name = (1..).map(|nth| PathBuf::from(format!("volumes/{number:04}-{nth}")));
     let name = name.into_iter().find(|name| !directory.path().join(name).exists()).unwrap_or_default();
     let path = directory.path().join(&name);

@@ -4,7 +4,8 @@
 //!
 //! 1. that of a URL, from `--endpoint` or `AWS_ENDPOINT_URL`;
 //! 2. that of the options of `stria serve`: the process that has locked a drive or the data
-//!    directory, or else the one at `admin-listen`.
+//!    directory, or else the one at `admin-listen`. The default port counts for `--drive` only if
+//!    its server has such a drive.
 //!
 //! A configuration file or `STRIA_DATA` may lead to no store, because the server got its drives
 //! from its command line. It then stands for the only server on this machine.
@@ -19,6 +20,7 @@ use std::{
     net::{Ipv4Addr, SocketAddr, ToSocketAddrs},
     ops::Deref,
     os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -126,6 +128,24 @@ impl Target {
     /// Returns whether a URL names the server, which may then be on another machine.
     pub fn has_url(&self) -> bool {
         self.url.is_some()
+    }
+
+    /// Returns the drives of `--drive`, unless `--data` selects a store. A command can thus share
+    /// the server's configuration file, and still be applied to one drive.
+    pub fn named_drives(&self) -> Option<&[DriveSpec]> {
+        self.drives.given().filter(|_| !(self.given.contains("data") && has_store(&self.data)))
+    }
+
+    /// Returns the directory or device for a command that works on one stopped drive.
+    ///
+    /// # Errors
+    /// If the options name several drives.
+    pub fn only_drive(&self) -> Result<&Path, String> {
+        match self.named_drives() {
+            None => Ok(&self.data),
+            Some([drive]) => Ok(&drive.directory),
+            Some(_) => Err("this command works on only one drive\nhint: select it with --data".to_owned()),
+        }
     }
 
     /// Makes the command ignore a URL, because it works on the files of a local store.
@@ -276,6 +296,7 @@ impl Target {
             running.find_map(|drive| read_credentials(&drive.path?).ok()?).or_else(given)
         };
         let kept = match read_credentials(&self.data) {
+            _ if self.named_drives().is_some() => on_drives(),
             Ok(kept) => kept.or_else(on_drives),
             Err(error) => Some(on_drives().ok_or_else(|| error.to_string())?),
         };
@@ -291,7 +312,8 @@ impl Target {
     fn explain_missing_credentials(&self) -> String {
         let served = self.served_drives().into_iter().find(is_serving);
         let served = served.and_then(|drive| drive.path);
-        match Some(self.data.as_path()).filter(|path| has_store(path)).or(served.as_deref()) {
+        let named = self.named_drives().and_then(<[_]>::first).map_or(&self.data, |drive| &drive.directory);
+        match Some(named.as_path()).filter(|path| has_store(path)).or(served.as_deref()) {
             Some(path) => {
                 format!(
                     "no credentials: {} has no credentials.json\nhint: {ROOT_OPTIONS_HINT}",
@@ -300,7 +322,7 @@ impl Target {
             }
             None => format!(
                 "no credentials: {} holds no store\nhint: pass --access-key and --secret-key, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or set --data to the server's data directory",
-                self.data.display()
+                named.display()
             ),
         }
     }
@@ -352,7 +374,7 @@ impl Target {
     /// Returns the id of the user that owns the store's files.
     fn owner(&self) -> Option<u32> {
         let drives = self.drives.given().into_iter().flatten().map(|drive| &drive.directory);
-        let owner_of = |path: &std::path::PathBuf| {
+        let owner_of = |path: &PathBuf| {
             let owned = if raw::is_device(path) { path.clone() } else { path.join("lock") };
             Some(std::fs::metadata(owned).ok()?.uid())
         };
@@ -389,6 +411,9 @@ impl Target {
         if let Some(admin) = self.drives.given().into_iter().flatten().find_map(admin_on) {
             return admin;
         }
+        if let Some(drives) = self.named_drives().filter(|_| !self.may_search) {
+            return self.configured_admin_for(drives);
+        }
         // Any user of the machine can create a socket with such a name.
         let search = || stria_api::only_local_port().map(|it| self.client_of(it)).filter(ApiClient::is_local);
         let held = probe_holder(&self.data);
@@ -415,6 +440,28 @@ impl Target {
                 self.data.display()
             )),
             _ => Ok(self.client_of(self.admin_listen)),
+        }
+    }
+
+    /// Returns the port of the option `admin-listen` for `drives` that no known process holds.
+    ///
+    /// # Errors
+    /// If that is the default port, and its server has none of the drives. It may be the original
+    /// of which they are copies, and would then accept their credentials.
+    fn configured_admin_for(&self, drives: &[DriveSpec]) -> Result<ApiClient, String> {
+        let admin = self.client_of(self.admin_listen);
+        if self.given.contains("admin-listen") {
+            return Ok(admin);
+        }
+        let is_named = |path: &PathBuf| drives.iter().any(|drive| drive.directory == *path);
+        let has_drive = |drive: &LocalDriveStatus| drive.path.iter().chain(&drive.device).any(is_named);
+        match admin.call::<ListDrives>(&[]) {
+            Ok(served) if !served.iter().any(has_drive) => Err(format!(
+                "no server is running on {}, and the one at {} has other drives\nhint: start it, name a drive of a running server, or set --admin-listen",
+                drives[0].directory.display(),
+                self.admin_listen
+            )),
+            _ => Ok(admin),
         }
     }
 

@@ -199,10 +199,7 @@ impl CopyReport {
 /// # Errors
 /// See [`CopyError`]. What was copied until then stays, with a note that it is incomplete.
 fn copy_store(config: &Target, target: &Path, rate: Option<u64>) -> Result<CopyReport, CopyError> {
-    let (begun, data) = (Instant::now(), &config.data);
-    if info::named_drives(config).is_some() {
-        return Err(CopyError::SeveralDrives);
-    }
+    let (begun, data) = (Instant::now(), config.only_drive().map_err(|_| CopyError::SeveralDrives)?);
     // A store that cannot be copied is refused before the destination is created.
     load_store(data)?;
     let inside = std::path::absolute(target).and_then(|path| Ok(path.starts_with(data.canonicalize()?)));

@@ -1,6 +1,6 @@
 //! The addresses that a host binds, prints and hands to others.
 
-use std::process::Command;
+use std::{path::Path, process::Command};
 
 use stria_harness::{drives::DriveServer, *};
 
@@ -48,4 +48,23 @@ fn a_host_without_a_gateway_serves_and_advertises_either_family() {
             "{token}"
         );
     }
+}
+
+/// A command for a stopped copy changed the original, which has the same credentials.
+#[test]
+#[ignore = "needs network namespaces (root) and iproute2"]
+fn a_command_for_a_stopped_drive_does_not_reach_the_server_at_the_default_port() {
+    let mut server = DriveServer::new(1, &["--pg-count=8", "--cores=1"]);
+    let network = "ip link set lo up; exec \"$@\"";
+    server.setup.through = ["unshare", "--net", "sh", "-ec", network, "sh"].map(str::to_owned).into();
+    server.setup.admin = "127.0.0.1:8080".parse().expect("an address");
+    server.restart();
+    let list_drives = |drive: &Path| {
+        let mut command = Command::new("nsenter");
+        command.args(["--net", "--target", &server.running().pid().to_string()]).arg(&server.setup.binary);
+        must(command.args(["drive", "list", "--drive"]).arg(drive).output())
+    };
+    assert!(list_drives(&server.path(0)).status.success());
+    let refusal = String::from_utf8_lossy(&list_drives(&server.path(1)).stderr).into_owned();
+    assert!(refusal.contains("127.0.0.1:8080 has other drives"), "{refusal}");
 }

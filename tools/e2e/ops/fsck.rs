@@ -61,6 +61,26 @@ fn flipped_bit_is_reported_and_never_served() {
     }
 }
 
+/// These commands ignored `--drive`, and worked on the store in the default data directory.
+#[test]
+fn a_named_drive_takes_precedence_over_the_default_data_directory() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let mut setup = server::setup_in(server::Topology::Drive, &folder.path().join("stria-data"));
+    setup.is_temporary = false;
+    let running = setup.start().expect("started");
+    let refusal = |words: &str| {
+        let out = stria_command().current_dir(folder.path()).args(words.split(' ')).output().expect("runs");
+        assert_eq!(out.status.code(), Some(1), "{words}");
+        String::from_utf8_lossy(&out.stderr).into_owned()
+    };
+    refusal("status --drive other");
+    running.stop().expect("stopped");
+    for command in ["tools rebuild-index", "tools replace-volume 0", "tools copy new"] {
+        assert!(refusal(&format!("{command} --drive other")).contains("other holds no store"), "{command}");
+        assert!(refusal(&format!("{command} --drive a --drive b")).contains("only one drive"), "{command}");
+    }
+}
+
 #[test]
 fn a_directory_without_a_store_is_refused() {
     let folder = tempfile::tempdir().expect("a directory");
