@@ -61,16 +61,25 @@ fn stays(member: &Member) -> bool {
 }
 
 /// Refuses to give up a drive without which some quorum is lost.
-fn check_not_needed(member: &Member) -> Result<(), DriveError> {
+fn check_not_needed(member: &Member, membership: &Membership) -> Result<(), DriveError> {
     let needed_by = match member.dependent_pgs {
         0 if !member.is_needed_for_raft => return Ok(()),
         0 => "the Raft voters have".to_owned(),
         pgs => format!("{pgs} placement groups have"),
     };
-    refused(format!(
-        "{needed_by} no quorum without {}\nhint: bring back the drives that are down; if they are lost for good, see `stria cluster recover`",
-        member.describe()
-    ))
+    let is_other = |other: &&Member| other.drive_id != member.drive_id && other.state != DriveRole::Removed;
+    let others = Vec::from_iter(membership.drives.iter().filter(is_other));
+    let hint = match others[..] {
+        _ if others.iter().any(|other| !other.is_up) => {
+            "if the server has just started, retry in a few seconds; otherwise bring back the drives that are down; if they are permanently lost, see `stria cluster recover`"
+        }
+        [] => "add another drive first",
+        [_] if member.is_up => {
+            "add another drive first; to give up one drive of a mirror, restart the server without it, and repeat this command"
+        }
+        _ => "retry once `stria cluster status` shows no unavailable or misplaced PGs",
+    };
+    refused(format!("{needed_by} no quorum without {}\nhint: {hint}", member.describe()))
 }
 
 impl DriveManager {
@@ -129,8 +138,12 @@ impl DriveManager {
             Err(error) if is_addition => return Err(error),
             _ => return self.change_mirror(change, drive, drive_id).await,
         };
+        let is_on_hold = self.cluster().is_some_and(|cluster| cluster.state().cluster.hold.is_some());
         match (change, drive) {
             (DriveChange::Remove, drive) => self.remove(drive.as_ref(), drive_id, &membership).await,
+            _ if is_on_hold => refused(
+                "the cluster is on hold, and its copies would lack a new drive\nhint: run `stria cluster release` once the drives are copied",
+            ),
             (DriveChange::Add, Some(drive)) => self.add(drive, &membership).await,
             (DriveChange::Replace, Some(drive)) => self.replace(drive, drive_id, &membership).await,
             (_, None) => refused("no drive is given\nhint: name its directory or device"),
@@ -316,8 +329,13 @@ impl DriveManager {
                     .iter()
                     .any(|drive| !drive.is_removed() && drive.member.record.replaces == Some(id))
             };
-            let missing = self.missing_members(membership).into_iter().filter(|member| stays(member));
-            let mut missing = Vec::from_iter(missing.filter(|member| !is_replaced(member.drive_id)));
+            let mut missing = self.missing_members(membership);
+            // The kernel gives a new device another name than the failed one still has.
+            if !self.is_known(&spec) {
+                let failed = self.local_drives().into_iter().filter(|it| it.state == DriveCondition::Failed);
+                missing.extend(failed.filter_map(|drive| membership.drive(drive.drive_id?)));
+            }
+            missing.retain(|member| stays(member) && !is_replaced(member.drive_id));
             let was_here = |member: &&Member| spec.directory == Path::new(&member.name.path);
             if missing.iter().any(was_here) {
                 missing.retain(was_here);
@@ -353,7 +371,7 @@ impl DriveManager {
                 old.describe()
             ));
         }
-        check_not_needed(old)?;
+        check_not_needed(old, membership)?;
         let added = self.start_new_drive(spec, membership, Some(old.drive_id)).await?;
         Ok(format!("replacing {}: {added}", old.describe()))
     }
@@ -520,7 +538,9 @@ impl DriveManager {
         membership: &Membership,
     ) -> Result<String, DriveError> {
         let expected_at = |spec: &DriveSpec| {
-            self.expected_drives().into_iter().find(|it| it.path.as_ref() == Some(&spec.directory))?.drive_id
+            let (drives, path) = (self.expected_drives(), Some(&spec.directory));
+            let by_path = drives.iter().find(|drive| drive.path.as_ref() == path);
+            by_path.or_else(|| drives.iter().find(|drive| drive.device.as_ref() == path))?.drive_id
         };
         let named = drive_id.or_else(|| expected_at(spec?));
         let member = named.and_then(|drive| membership.drive(drive));
@@ -535,7 +555,7 @@ impl DriveManager {
                 "this is not a drive of the cluster\nhint: see `stria drive list`; name a drive of another host as HOST:PATH",
             );
         };
-        check_not_needed(member)?;
+        check_not_needed(member, membership)?;
         let remains = |other: &&Member| {
             other.drive_id != member.drive_id
                 && other.is_up

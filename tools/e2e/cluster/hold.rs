@@ -21,6 +21,8 @@ fn a_hold_pauses_lifecycle_rules_and_writes_until_it_is_released_or_expires() {
     assert!(refusal(&["cluster", "hold", "--for=10m"]).contains("on hold already"));
     assert!(refusal(&["status"]).contains("the cluster is on hold for"));
     server.send(&put("/kept/b", "text")).expect(200);
+    let new_drive = server.path(3).display().to_string();
+    assert!(refusal(&["drive", "add", &new_drive]).contains("is on hold"));
     assert!(refusal(&["tier", "run", "docs"]).contains("is on hold"));
     send(get("/docs/old")).expect(200);
     server.run(&["cluster", "release", first_id]).expect("released");

@@ -41,6 +41,8 @@ fn either_drive_of_a_running_mirror_is_replaced_with_one_command() {
     let server = start_mirror();
     let status = server.run(&["cluster", "status"]).expect("a status");
     assert!(status.contains("storage: 2 replicas"), "{status}");
+    let refusal = change(&server, "remove", 0).expect_err("both drives work");
+    assert!(refusal.contains("restart the server without it"), "{refusal}");
     for (lost, survivor) in [(0, 1), (1, 0)] {
         server.destroy(&[lost]);
         server.wait_for_drive(lost, DriveCondition::Failed);

@@ -280,6 +280,23 @@ fn an_overwritten_drive_stops_unless_it_is_needed() {
     check_objects(&server);
 }
 
+/// The command responded that no drive had failed, unless the new device had the old one's name.
+#[test]
+#[ignore = "needs loop devices (root)"]
+fn a_failed_drive_is_replaced_by_a_device_with_another_name() {
+    let bay = Bay::new(4);
+    let server = bay.start(&[0, 1, 2]);
+    wait_for_drives(&server, &[1, 257, 513]);
+    write_objects(&server);
+    expect_text(&server.run(&["drive", "replace", &bay.name(3)]).unwrap_err(), "no such failed drive");
+    must(must(File::options().write(true).open(bay.image(2))).set_len(0));
+    must(tool(&["losetup", "--set-capacity", &bay.name(2)]));
+    write_objects(&server);
+    expect_text(&change(&server, &["drive", "replace", &bay.name(3)]), "id 513");
+    wait_for_drives(&server, &[1, 257, 769]);
+    check_objects(&server);
+}
+
 #[test]
 #[ignore = "needs loop devices (root)"]
 fn a_clone_of_a_crashed_drive_is_kept_out() {
