@@ -214,7 +214,7 @@ fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
     if status.pgs_frozen > 0 {
         warn(
             &format!("{} PGs were recovered after a disaster, and free no fragments", status.pgs_frozen),
-            "check your data, then run `stria cluster recover --resume`",
+            "unless this store is a copy for a test, run `stria cluster recover --resume` after checking the data",
         );
     }
     for drive in &status.drives {

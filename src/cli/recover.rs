@@ -48,7 +48,8 @@ pub struct RecoverArgs {
     /// Recover the hosts that were started with --from-copies, and lose all later changes
     #[arg(long, group = "loss")]
     from_copies: bool,
-    /// Let the recovered placement groups free space again
+    /// Let a recovered store delete data and write to other systems again; never use this in a
+    /// rehearsal
     #[arg(long, conflicts_with_all = ["lost", "accept_loss", "from_copies"])]
     resume: bool,
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, path::Path};
 use serde::Serialize;
 use stria_api::{
     cluster::{ClusterStatus, DriveRole},
-    drives::{DriveCondition, LocalDriveStatus},
+    drives::{AWAITS_RECOVERY_FROM_COPIES, DriveCondition, LocalDriveStatus},
     routes::{GetClusterStatus, GetHealth, GetUsage, ListDrives, ListJobs},
     server::{
         CREDENTIALS_JOB, DIRECTORY_JOB, FAILED_ENTRIES_JOB, Health, HealthDetails, JobSummary,
@@ -15,7 +15,7 @@ use stria_api::{
 };
 use stria_base::{counted, units::print_size};
 use stria_bench::report::format;
-use stria_datadir::volumes::LOST_VOLUME_REMEDY;
+use stria_datadir::{raw::has_device_name, volumes::LOST_VOLUME_REMEDY};
 use stria_placement::{DriveId, DriveName, DriveNames};
 
 use crate::{
@@ -222,8 +222,14 @@ fn is_standalone(drives: &[LocalDriveStatus]) -> bool {
 fn waiting_problem(drives: &[LocalDriveStatus]) -> Option<Problem> {
     let mut starting = drives.iter().filter(|drive| drive.state == DriveCondition::Starting);
     let reason = starting.find_map(|drive| drive.problem.as_ref())?;
-    let remedy =
-        "start the other hosts; if they have new addresses, restart this one and list them with --seeds";
+    let remedy = match reason.as_str() {
+        AWAITS_RECOVERY_FROM_COPIES => {
+            "start all hosts with --from-copies, and run that command; without --accept-loss it only shows the plan"
+        }
+        _ => {
+            "name every drive of this host with --drive, and start the other hosts; if they have new addresses, restart this one and list them with --seeds"
+        }
+    };
     Some(Problem::new(format!("this host does not serve yet: {reason}"), remedy))
 }
 
@@ -362,14 +368,17 @@ fn drive_problem(drive: &LocalDriveStatus) -> Option<Problem> {
             "a standalone server has no other copy; see docs/how-to/recover-from-failures.md".to_owned()
         }
         DriveCondition::Failed | DriveCondition::Empty if drive.device.is_some() => {
-            format!("repair or mount it, or empty the directory and run `stria drive replace {path}=DEVICE`")
+            "repair or mount it, or run `stria drive replace DEVICE` with an empty device".to_owned()
+        }
+        DriveCondition::Failed | DriveCondition::Empty if has_device_name(Path::new(&path)) => {
+            "repair it, or correct its name in the options; otherwise run `stria drive replace DEVICE` with an empty device".to_owned()
         }
         DriveCondition::Failed => {
             format!("repair it, or mount an empty one and run `stria drive replace {path}`")
         }
         DriveCondition::Empty => format!("mount it, or run `stria drive replace {path}` to rebuild it"),
         DriveCondition::Missing if drive.path.is_none() => {
-            format!("unless another drive is replacing it, run `stria drive remove --id {id}`")
+            format!("if it has a new name, add that with --drive and restart; otherwise, unless another drive is replacing it, run `stria drive replace` with an empty one, or `stria drive remove --id {id}`")
         }
         DriveCondition::Missing => {
             format!("name it with --drive again, or run `stria drive remove --id {id}`")
@@ -610,6 +619,22 @@ mod tests {
         let local = |state| [LocalDriveStatus { drive_id: Some(2), state, ..Default::default() }];
         assert_eq!(count_drives_up(&cluster, &local(DriveCondition::Up)), 1);
         assert_eq!(count_drives_up(&cluster, &local(DriveCondition::Unavailable)), 0);
+    }
+
+    #[test]
+    fn the_remedy_fits_the_kind_and_the_state_of_a_drive() {
+        let drive = |state, path: Option<&str>| LocalDriveStatus {
+            drive_id: Some(257),
+            path: path.map(Into::into),
+            state,
+            problem: Some(AWAITS_RECOVERY_FROM_COPIES.to_owned()),
+            ..Default::default()
+        };
+        let remedy = |state, path| drive_problem(&drive(state, path)).expect("a problem").remedy;
+        assert!(!remedy(DriveCondition::Failed, Some("/dev/ng0n1")).contains("mount"));
+        assert!(remedy(DriveCondition::Missing, None).starts_with("if it has a new name"));
+        let waiting = waiting_problem(&[drive(DriveCondition::Starting, None)]).expect("a problem");
+        assert!(waiting.remedy.contains("--from-copies"));
     }
 
     #[test]

@@ -137,7 +137,7 @@ impl ClusterConfig {
                 "the join token belongs to another cluster than this host's secret\nhint: remove the token; or, to join that cluster, use an empty data directory and no secret"
             }
             (None, None) => {
-                "a cluster needs a secret to keep unauthorized hosts out\nhint: generate one with `openssl rand -hex 32` and pass its file to all hosts with --cluster-secret-file, or join an existing cluster with --cluster-token"
+                "a cluster needs a secret to keep unauthorized hosts out\nhint: pass its file to all hosts with --cluster-secret-file; for a new cluster, generate one with `openssl rand -hex 32`; or join an existing cluster with --cluster-token"
             }
             _ => return Ok(Self { secret, secret_file, ..self }),
         };

@@ -10,9 +10,9 @@ use stria_base::MIB;
 
 use super::Config;
 
-/// Smallest default of the memory budget, in bytes; a machine with less than twice as much memory
-/// gets half of its memory instead.
-const BUDGET_BYTES_MIN: u64 = 256 * MIB;
+/// Smallest value of `--memory`, in bytes. A machine with less than twice as much memory gets half
+/// of its memory by default.
+pub const BUDGET_BYTES_MIN: u64 = 256 * MIB;
 
 /// Returns the machine's host name; empty if it is unknown.
 #[must_use]

@@ -93,7 +93,7 @@ const SERVER_OPTIONS: &[OptionRow] = &[
     row(
         "memory",
         "SIZE",
-        Kind::Size { min: 256 * MIB, max: 1 << 50 },
+        Kind::Size { min: crate::machine::BUDGET_BYTES_MIN, max: 1 << 50 },
         "",
         "Memory budget of the process; by default a quarter of the machine's or cgroup's memory (at least 256M, at most half)",
     ),

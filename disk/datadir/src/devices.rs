@@ -103,7 +103,7 @@ pub enum DeviceError {
         path: PathBuf,
     },
     /// The device has a known signature, such as that of a file system.
-    #[error("{} contains {what}\nhint: if its data is no longer needed, erase the signature with: {}", path.display(), erase_command(path, |device| format!("wipefs --all {device}")))]
+    #[error("{} contains {what}\nhint: check with `stria tools devices` that this is the right device; if its data is no longer needed, erase the signature with: {}", path.display(), erase_command(path, |device| format!("wipefs --all {device}")))]
     HasSignature {
         /// Path of the device.
         path: PathBuf,

@@ -13,6 +13,21 @@ use crate::{
     raw::has_device_name,
 };
 
+/// Returns the command that creates the missing key file `path`. A raw drive has no files.
+fn new_key_command(path: &Path) -> String {
+    match has_device_name(path) {
+        true => "openssl rand -hex 32 > FILE, and pass --encryption-keys FILE".to_owned(),
+        false => format!("openssl rand -hex 32 > {}", path.display()),
+    }
+}
+
+fn no_store_hint(path: &Path) -> &'static str {
+    match has_device_name(path) {
+        true => "`stria tools devices` shows what each device contains",
+        false => "set --data to a store's data directory, or create one with `stria serve`",
+    }
+}
+
 /// The data directory cannot be used. Where a remedy is known, the message ends with a `hint:`
 /// line.
 #[derive(Debug, thiserror::Error)]
@@ -56,7 +71,7 @@ pub enum DataDirError {
         admin: Option<SocketAddr>,
     },
     /// Neither a file nor an option gives a root key, and objects may be encrypted with one.
-    #[error("no option gives a root key and {path} is missing, so encrypted objects cannot be read\nhint: if the key came from MINIO_KMS_SECRET_KEY, --kms-secret-key or --encryption-keys, set that again. If it was in this file, restore it from a backup, or copy it from another host of the cluster. If it is permanently lost, create a new key, and the next start says how to abandon those objects: openssl rand -hex 32 > {path}", path = path.display())]
+    #[error("no option gives a root key and {path} is missing, so encrypted objects cannot be read\nhint: if the key came from MINIO_KMS_SECRET_KEY, --kms-secret-key or --encryption-keys, set that again. If it was in this file, restore it from a backup, or copy it from another host of the cluster. If it is permanently lost, create a new key, and the next start says how to abandon those objects: {command}", path = path.display(), command = new_key_command(path))]
     KeysMissing {
         /// The default path of the file of root keys.
         path: PathBuf,
@@ -155,7 +170,7 @@ pub enum DataDirError {
         path: PathBuf,
     },
     /// The data directory holds no store.
-    #[error("{} holds no store\nhint: set --data to a store's data directory, or create one with `stria serve`", .0.display())]
+    #[error("{} holds no store\nhint: {}", .0.display(), no_store_hint(.0))]
     NoStore(PathBuf),
     /// No volume of the store can be read; the text says why for the first one.
     #[error(

@@ -7,6 +7,9 @@ use stria_placement::{DriveId, DriveName};
 
 use crate::cluster::DriveRole;
 
+/// The problem of a drive that `stria serve --from-copies` has read.
+pub const AWAITS_RECOVERY_FROM_COPIES: &str = "it waits for `stria cluster recover --from-copies`";
+
 /// One drive of a server. `GET /drives` returns a list of these.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

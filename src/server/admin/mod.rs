@@ -166,6 +166,7 @@ struct PortSettings {
     drives: DriveSender,
     read_only: ReadOnlySwitch,
     is_standalone: bool,
+    is_from_copies: bool,
 }
 
 impl PortSettings {
@@ -201,6 +202,7 @@ impl AdminPort {
             drives,
             read_only,
             is_standalone: config.cluster.is_none(),
+            is_from_copies: config.is_from_copies,
         });
         let (state, waits_until) = (watch::Sender::default(), tokio::time::Instant::now() + STARTUP_WAIT);
         let service = AdminService { settings: settings.clone(), state: state.subscribe(), waits_until };
@@ -428,7 +430,13 @@ async fn run_on_cluster(state: &AdminState, call: AdminCall<'_>) -> Response {
 }
 
 fn still_starting(settings: &PortSettings) -> Response {
-    let hint = if settings.is_standalone { "" } else { drives::RECOVERY_HINT };
+    let hint = match settings {
+        PortSettings { is_from_copies: true, .. } => {
+            "hint: unless you have done so, run `stria cluster recover --from-copies`"
+        }
+        PortSettings { is_standalone: true, .. } => "",
+        _ => drives::RECOVERY_HINT,
+    };
     let message = format!("the server is still starting; its log shows what it is waiting for\n{hint}");
     text(StatusCode::SERVICE_UNAVAILABLE, &message)
 }

@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use stria_base::{CoreId, ShardId};
-use stria_config::tls::TlsError;
+use stria_base::{CoreId, MIB, ShardId};
+use stria_config::{machine::BUDGET_BYTES_MIN, tls::TlsError};
 use stria_datadir::{
     DataDirError,
     devices::DeviceError,
@@ -199,11 +199,18 @@ fn bind_hint(option: &str, error: &std::io::Error, holder: Option<&ListeningProc
 }
 
 fn memory_message(cores: u16, cores_max: u16, needed_mib: Option<u64>) -> String {
-    let size = needed_mib.map(|mib| format!(" to {mib}M")).unwrap_or_default();
+    let remedy = match needed_mib {
+        // Only the default can be that low, and it is then half of the available memory.
+        Some(mib) if mib * MIB < BUDGET_BYTES_MIN => {
+            format!("raise the memory limit of the machine or container to {}M", 2 * mib)
+        }
+        Some(mib) => format!("raise --memory to {mib}M"),
+        None => "raise --memory".to_owned(),
+    };
     match cores_max {
-        0 => format!("the memory budget is too small for one core\nhint: raise --memory{size}"),
+        0 => format!("the memory budget is too small for one core\nhint: {remedy}"),
         _ => format!(
-            "the memory budget is enough for {cores_max} cores, not {cores}\nhint: raise --memory{size} or lower --cores"
+            "the memory budget is enough for {cores_max} cores, not {cores}\nhint: {remedy} or lower --cores"
         ),
     }
 }
@@ -211,5 +218,16 @@ fn memory_message(cores: u16, cores_max: u16, needed_mib: Option<u64>) -> String
 impl From<JoinError> for ServeError {
     fn from(error: JoinError) -> Self {
         Self::Join(error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_budget_that_the_option_refuses_is_not_suggested() {
+        assert!(memory_message(1, 0, Some(128)).ends_with("container to 256M"));
+        assert!(memory_message(1, 0, Some(256)).ends_with("raise --memory to 256M"));
     }
 }

@@ -97,7 +97,7 @@ fn a_mirror_starts_on_one_drive_on_command_and_does_not_readmit_the_other() {
     server.wait_for_drive(0, DriveCondition::Removed);
     server.send(&get("/kept/later")).expect(200).expect_body(b"new");
     let refusal = change(&server, "add", 0).expect_err("it is not empty");
-    assert!(refusal.contains("holds the data of drive 1"), "{refusal}");
+    assert!(refusal.contains("holds the data of drive 1") && refusal.contains("with --drive"), "{refusal}");
 
     wait_for("marker", || server.path(0).join("removed").exists().then_some(()));
     server.stop();

@@ -92,6 +92,14 @@ pub enum InventoryError {
         /// The reason why the drive does not count as empty.
         problem: String,
     },
+    /// A drive that must be empty has been formatted for this server before.
+    #[error("cannot format {}: it holds the data of drive {id}\nhint: if `stria drive list` shows that drive as missing, name this path with --drive and restart the server; otherwise {}", path.display(), empty_drive_hint(path))]
+    OwnDrive {
+        /// The drive's directory or device.
+        path: PathBuf,
+        /// The id of the drive.
+        id: u16,
+    },
     /// The server has used up its drive ids.
     #[error(
         "this server has no id left for another drive\nhint: a server can format 256 drives in its lifetime; move the drives to a server with a new --node-id"

@@ -129,7 +129,7 @@ pub fn check_addable(
     let inspected = inspect_all(std::slice::from_ref(spec));
     let problem = match &inspected[0].contents {
         DriveContents::Formatted(found) if found.record.server == server => {
-            format!("it holds the data of drive {}", found.record.id)
+            return Err(InventoryError::OwnDrive { path: spec.directory.clone(), id: found.record.id });
         }
         DriveContents::Formatted(found) => {
             format!(

@@ -291,5 +291,5 @@ fn log_missing_quorum(starting: &StartingDrive, cluster: &MemberHandle) {
     let missing = starting.describe_wait(&table, &unreachable);
     let describe = |id: &_| DriveName::of(&cluster.state().cluster, *id).describe(*id);
     let names = Vec::from_iter(unreachable.iter().map(describe)).join(", ");
-    tracing::warn!(%missing, unreachable = names, "waiting for a majority of the cluster to respond; if the hosts have new addresses, list them with --seeds; `stria cluster read-only on` serves reads meanwhile");
+    tracing::warn!(%missing, unreachable = names, "waiting for a majority of the cluster to respond; name every drive with --drive; if the hosts have new addresses, list them with --seeds; `stria cluster read-only on` serves reads meanwhile");
 }

@@ -193,7 +193,7 @@ impl ClusterHandle {
                 "rebalancing is paused until `stria cluster resume`; failover stays enabled".to_owned()
             }
             MapChange::SetState(drive, DriveState::Active) => format!("{} is active again", named(drive)),
-            MapChange::ResumeRecovery => "the recovered placement groups will free space again".to_owned(),
+            MapChange::ResumeRecovery => "the store will free space again, and the background work that the recovery has paused is resumed".to_owned(),
             MapChange::SetState(drive, DriveState::Out) => {
                 format!("{} is out; its replicas are rebuilt on the other drives", named(drive))
             }

@@ -14,7 +14,7 @@ mod restore_id;
 use std::{cell::RefCell, collections::BTreeMap, path::PathBuf, rc::Rc, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use stria_api::drives::{DriveCondition, LocalDriveStatus};
+use stria_api::drives::{AWAITS_RECOVERY_FROM_COPIES, DriveCondition, LocalDriveStatus};
 use stria_datadir::{
     drives::inventory::{Inventory, MemberDrive},
     read_credentials,
@@ -41,8 +41,6 @@ use crate::{
     task,
 };
 
-/// The problem of a drive that has been read.
-const WAITING: &str = "it waits for `stria cluster recover --from-copies`";
 /// The longest time for which a request waits for a drive that is being read or written.
 const DRIVE_WAIT: Duration = Duration::from_secs(30);
 /// A drive that takes longer to read no longer delays the others, because it may hang.
@@ -248,7 +246,9 @@ impl WaitingHost {
                     }
                     DriveRequest::RootCredentials(reply) => drop(reply.send(this.root_credentials().await)),
                     DriveRequest::Change { reply, .. } => {
-                        drop(reply.send(Err(format!("the drives cannot change now: {WAITING}"))));
+                        drop(reply.send(Err(format!(
+                            "the drives cannot change now: {AWAITS_RECOVERY_FROM_COPIES}"
+                        ))));
                     }
                     DriveRequest::RecoverFromCopies { lost, commits, reply } => {
                         drop(reply.send(coordinator::recover(&this, &lost, commits).await));
@@ -268,7 +268,8 @@ impl WaitingHost {
             ..LocalDriveStatus::default()
         };
         let members = self.drives.iter().map(|drive| {
-            let problem = drive.inspect(|_| ()).err().unwrap_or_else(|| WAITING.to_owned());
+            let problem =
+                drive.inspect(|_| ()).err().unwrap_or_else(|| AWAITS_RECOVERY_FROM_COPIES.to_owned());
             let status = status(&drive.member.spec.directory, DriveCondition::Starting, problem);
             LocalDriveStatus { drive_id: Some(drive.id().0), ..status }
         });

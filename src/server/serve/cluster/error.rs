@@ -33,7 +33,7 @@ pub enum JoinError {
     NoPeerAddresses,
     /// The data directory was copied from a drive that had not been shut down cleanly.
     #[error(
-        "this data directory is a copy of drive {0}, taken while it was running or after a crash, and may lack acknowledged writes\nhint: start the original; if all drives are copies, start every host with --from-copies; otherwise start a replacement with a new --node-id and an empty data directory, then run `stria cluster remove-node {0}`"
+        "this data directory is a copy of drive {0}, taken while it was running or after a crash, and may lack acknowledged writes\nhint: start the original; if all drives are copies, start every host with --from-copies; otherwise run `stria drive replace` with an empty drive, or if the host has no other drive, start an empty one with a new --node-id and run `stria cluster remove-node {0}`"
     )]
     CopiedDataDirectory(DriveId),
     /// The volumes have epochs or buckets that the cluster does not know; the text names one.

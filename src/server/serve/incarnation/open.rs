@@ -252,7 +252,7 @@ fn credentials(config: &Config, directory: &DataDir) -> Result<(Credentials, boo
         };
         if stria_datadir::read_credentials(directory.path()).ok().flatten().is_some_and(differs) {
             tracing::warn!(
-                "the options override the root credentials in credentials.json; delete that file, or a start without the options makes them valid again"
+                "the options override the root credentials in credentials.json; delete that file (on a raw drive with `stria drive record remove`), or a start without the options makes them valid again"
             );
         }
         return Ok((given, false));
