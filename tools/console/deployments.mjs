@@ -112,6 +112,8 @@ describe("deployments", { timeout: 600_000 }, () => {
     await tab.see("Resume rebalancing");
     await tab.go("overview");
     await tab.see("Rebalancing is paused.");
+    await server.cli("cluster", "hold", "--for=10m", "--writes");
+    await tab.see("The cluster is on hold, so repairs and the changes of clients are paused.");
     await tab.close();
   });
 });

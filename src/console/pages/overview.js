@@ -37,6 +37,7 @@ const QUEUE_AGE_WARNING_SECONDS = 300;
 function clusterProblems(cluster) {
   const pgs = (value) => count(value, "placement group");
   const { unreadable_bodies: unreadable, degraded_bytes: degraded } = cluster.erasure ?? {};
+  const heldWrites = cluster.hold?.pauses_writes ? " and the changes of clients" : "";
   const fullEffect = (drive) => (drive.is_bypassed ? "writes continue with less redundancy" : "uploads are rejected");
   return [
     [cluster.leader === null, "bad", "The cluster has no leader, so buckets and users cannot be changed."],
@@ -47,6 +48,8 @@ function clusterProblems(cluster) {
     [cluster.pgs_degraded, "warning", `Replicas are missing in ${pgs(cluster.pgs_degraded)}.`],
     [degraded, "warning", `${bytes(degraded)} of erasure-coded objects lack fragments.`],
     [cluster.is_rebalance_paused, "warning", "Rebalancing is paused."],
+    [cluster.hold, "warning", `The cluster is on hold, so repairs${heldWrites} are paused.`],
+    [cluster.pgs_frozen, "warning", `After a recovery, fragments are not freed in ${pgs(cluster.pgs_frozen)}.`],
     ...(cluster.shared_hardware ?? []).map(({ name, drives, is_allowed: isAllowed }) => [
       !isAllowed,
       "warning",
@@ -134,6 +137,7 @@ const PAUSE_TEXTS = {
   "lifecycle-rules": () => "The lifecycle rules of some buckets are paused.",
   "tier-ownership": (subject) => `The tier of ${subject} is read-only, because it belongs to another store.`,
   "ledger-appends": (subject) => `The ledger ${subject} is frozen.`,
+  "recovered-copies": () => "The store was recovered from copies, so lifecycle rules and deliveries are paused.",
   "deep-scrub": () => "Scrubbing is paused.",
 };
 
