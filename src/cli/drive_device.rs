@@ -9,7 +9,12 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use stria_base::units::print_size;
 use stria_datadir::{
-    DataDir, DriveRecords, drives::record::DRIVE_FILE, has_store, raw, read_drive_id, read_store,
+    DataDir, DriveRecords,
+    drives::{
+        DriveSpec,
+        record::{DRIVE_FILE, REMOVED_FILE, inspect_all},
+    },
+    has_store, raw, read_drive_id, read_store,
 };
 
 use crate::{
@@ -59,7 +64,13 @@ pub fn inspect(path: &Path) -> Outcome {
     let drive = raw::report(path)?;
     let (id, store) = (read_drive_id(path)?, read_store(path)?);
     let is_held = raw::held_error(path).is_some();
+    let inspected = inspect_all(&[DriveSpec { directory: path.to_owned(), device: None }]);
+    let record = inspected[0].formatted().map(|found| &found.record);
+    let is_removed = drive.records.contains_key(REMOVED_FILE);
+    let host =
+        record.map_or_else(|| "unknown".to_owned(), |it| format!("id {}, uuid {}", it.host_id(), it.server));
     let state = match () {
+        () if is_removed => "removed from its cluster",
         () if drive.is_copy => "a clone of a drive that was serving or had crashed",
         () if is_held => "in use",
         () if drive.is_unclean => "not shut down cleanly, or in use by another user",
@@ -70,6 +81,7 @@ pub fn inspect(path: &Path) -> Outcome {
             "drive           {}",
             id.map_or_else(|| "not started yet".to_owned(), |id| format!("id {id}"))
         ),
+        format!("host            {host}"),
         format!("state           {state}"),
         format!("uuid            {} (format {})", drive.uuid, drive.format),
         format!("hardware        {}", drive.hardware_id),
@@ -89,6 +101,9 @@ pub fn inspect(path: &Path) -> Outcome {
     lines.extend(drive.records.iter().map(|(name, bytes)| format!("  {name:<20}{bytes} bytes")));
     let mut json = serde_json::to_value(&drive)?;
     json["drive_id"] = json!(id.map(|id| id.0));
+    json["host_id"] = json!(record.map(|it| it.host_id()));
+    json["host_uuid"] = json!(record.map(|it| &it.server));
+    json["is_removed"] = json!(is_removed);
     json["is_in_use"] = json!(is_held);
     Ok(Report::lines(lines, json))
 }
@@ -163,6 +178,9 @@ impl RecordName {
 
 pub fn erase(path: &Path, confirmation: &Confirmation) -> Outcome {
     check_is_device(path)?;
+    if let Some(held) = raw::held_error(path) {
+        return Err(held.into());
+    }
     let drive =
         read_drive_id(path).ok().flatten().map(|id| format!(", which is drive {id}")).unwrap_or_default();
     confirmation

@@ -181,6 +181,8 @@ fn raw_drives_survive_a_crash_a_new_boot_disk_new_names_and_a_lost_drive() {
     wait_for_drives(&server, &[1, 257, 769, 1025]);
     server.stop();
     must(stria(&["fsck", &bay.name(0), &bay.name(3)]));
+    let [old, new] = [0, 3].map(|nth| must(stria(&["drive", "inspect", &bay.name(nth)])));
+    expect_text(&new, old.lines().find(|line| line.starts_with("host            id 1, ")).expect("a host"));
 
     // The database of one drive is destroyed, and the front of another.
     bay.overwrite(0, 8 << 20, &vec![0; 256 << 20]);
@@ -207,7 +209,8 @@ fn one_device_has_its_credentials_and_is_protected_from_other_programs() {
     let claim = File::options().read(true).custom_flags(libc::O_EXCL).open(&device);
     assert_eq!(claim.unwrap_err().kind(), ErrorKind::ResourceBusy);
     expect_text(&tool(&["mkfs.ext4", "-F", &device]).unwrap_err(), "in use");
-    for words in [&["fsck", &device][..], &["drive", "erase", &device, "--yes"]] {
+    for words in [&["fsck", &device][..], &["drive", "erase", &device, "--yes"], &["drive", "erase", &device]]
+    {
         expect_text(&stria(words).unwrap_err(), "in use by another process (pid ");
     }
     must(stria(&["tools", "inspect", &device]));
