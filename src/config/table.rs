@@ -95,7 +95,7 @@ const SERVER_OPTIONS: &[OptionRow] = &[
         "SIZE",
         Kind::Size { min: crate::machine::BUDGET_BYTES_MIN, max: 1 << 50 },
         "",
-        "Memory budget of the process; by default a quarter of the machine's or cgroup's memory (at least 256M, at most half)",
+        "Memory budget of the process; by default a quarter of the machine's or cgroup's memory (at least 256M, at most half). If it is too small for the cores, the banner names the real limit",
     ),
     row(
         "index-memory",

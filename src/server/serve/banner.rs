@@ -112,8 +112,8 @@ impl Banner<'_> {
             ));
         } else if excess_bytes > 0 {
             print(&format!(
-                "  note        the memory limits add up to {} more than the budget; leave that much free, raise --memory, or lower --cores, --index-memory or --service-memory",
-                print_size(excess_bytes.next_multiple_of(1 << 20))
+                "  note        the memory limits add up to {}, which exceeds the budget; allow the process that much, raise --memory, or lower --cores, --index-memory or --service-memory",
+                print_size((self.host.config.memory_bytes + excess_bytes).next_multiple_of(1 << 20))
             ));
         }
         if self.host.config.devices.len() > 1 && self.host.config.cluster.is_none() {

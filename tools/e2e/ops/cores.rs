@@ -95,3 +95,12 @@ fn connections_are_balanced_after_a_burst_and_after_uneven_closes() {
     let key = format!("--tls-key={}/first.key", tls::FIXTURES);
     connections_are_balanced(&[&certificate, &key], tls::connect);
 }
+
+#[test]
+fn the_banner_names_the_real_limit_of_a_budget_that_is_too_small() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let mut server = Server::start_with(folder.path(), &["--cores=1", "--memory=256M"]);
+    server.running.wait_for_banner().expect("it serves");
+    let banner = server.running.log();
+    assert!(banner.contains("the memory limits add up to 363 MiB, which exceeds the budget"), "{banner}");
+}
