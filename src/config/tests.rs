@@ -113,6 +113,13 @@ fn keys_that_protect_nothing_are_refused() {
 }
 
 #[test]
+fn an_address_without_a_host_includes_ipv6_if_the_machine_has_it() {
+    let has_ipv6 = std::net::UdpSocket::bind("[::1]:0").is_ok();
+    let listen = from(&["--listen", ":9000"], &[]).expect("valid").listen;
+    assert_eq!(listen.to_string(), if has_ipv6 { "[::]:9000" } else { "0.0.0.0:9000" });
+}
+
+#[test]
 fn inconsistent_options_are_rejected() {
     let message = |flags: &[&str]| from(flags, &[]).expect_err("invalid").to_string();
     let same = message(&["--listen", ":9000", "--admin-listen", "127.0.0.1:9000"]);

@@ -248,6 +248,8 @@ fn a_standalone_server_lists_its_drive_and_explains_how_to_add_one() {
     assert!(drive.available_bytes > Some(0) && !drive.host.is_empty(), "{drive:?}");
     let refusal = server.run(&["drive", "add", "/mnt/other"]).expect_err("refused");
     assert!(refusal.contains(&format!("--drive {}", server.setup.data.display())), "{refusal}");
+    let refusal = server.run(&["cluster", "status"]).expect_err("refused");
+    assert!(refusal.contains("`stria status` shows its state"), "{refusal}");
 }
 
 #[test]

@@ -25,6 +25,9 @@ const TEXT: u8 = 4;
 /// The number of searches that have got no response.
 static STALLED_SEARCHES: AtomicUsize = AtomicUsize::new(0);
 
+/// The number of binds with the password `[counted]`.
+static COUNTED_BINDS: AtomicUsize = AtomicUsize::new(0);
+
 /// Encodes a BER element.
 fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     [&[tag, 0x84][..], &(content.len() as u32).to_be_bytes(), content].concat()
@@ -71,10 +74,15 @@ fn respond(stream: &mut TcpStream, has_changed: bool) -> io::Result<()> {
         _ if request[3] == BIND_REQUEST && request.ends_with(b"busy") => {
             message(result(BIND_RESPONSE, 51, b""))
         }
+        "counted" if request[3] == BIND_REQUEST => {
+            COUNTED_BINDS.fetch_add(1, SeqCst);
+            message(result(BIND_RESPONSE, 49, b""))
+        }
         _ if request[3] == BIND_REQUEST => message(result(BIND_RESPONSE, 0, b"")),
         _ if request[3] != SEARCH_REQUEST => vec![SEQUENCE, 0],
         _ if text.contains("ou=groups") => [message(entry("staff")), done].concat(),
         "bob" if has_changed => done,
+        "unknown" => done,
         "stalled" => {
             STALLED_SEARCHES.fetch_add(1, SeqCst);
             return io::copy(stream, &mut io::sink()).map(drop);
@@ -143,6 +151,16 @@ fn a_malformed_response_to_starttls_fails_only_the_login() {
     let store = Store::start(&start_directory(Arc::default()));
     assert_eq!(sign_in(store.ports.s3, "ann").element("Code").unwrap(), "IDPCommunicationError");
     store.ok(get("/docs"));
+}
+
+/// An unknown name was refused without a bind, so the time of the refusal showed who exists.
+#[test]
+fn an_unknown_name_causes_a_bind_like_a_wrong_password() {
+    let store = Store::start(&[&start_directory(Arc::default())[..], &["--ldap-starttls=false"]].concat());
+    for (name, binds) in [("[ann]", 1), ("[unknown]", 2)] {
+        begin_login([127, 0, 0, 1].into(), store.ports.s3, name, "[counted]").response("POST").expect(403);
+        assert_eq!(COUNTED_BINDS.load(SeqCst), binds, "{name}");
+    }
 }
 
 #[test]
