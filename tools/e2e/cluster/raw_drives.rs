@@ -263,6 +263,29 @@ fn one_device_has_its_credentials_and_is_protected_from_other_programs() {
     tool(&["blkid", "--probe", &device]).expect_err("it has no signature");
 }
 
+/// Follows docs/how-to/grow.md for a host that has no further drive.
+#[test]
+#[ignore = "needs loop devices (root)"]
+fn an_enlarged_drive_gets_its_space_when_it_is_rebuilt_in_place() {
+    let bay = Bay::new(2);
+    let device = bay.name(1);
+    let mut server = bay.start(&[0, 1]);
+    wait_for_drives(&server, &[1, 257]);
+    write_objects(&server);
+    must(must(File::options().write(true).open(bay.image(1))).set_len(2 * GIB));
+    must(tool(&["losetup", "--set-capacity", &device]));
+    expect_text(&must(stria(&["drive", "inspect", &device])), "1 GiB; see docs/how-to/grow.md");
+
+    server.stop();
+    must(stria(&["drive", "erase", &device, "--yes"]));
+    server.spawn();
+    change(&server, &["drive", "replace", &device]);
+    wait_for_drives(&server, &[1, 513]);
+    check_objects(&server);
+    let has_space = |drive: &LocalDriveStatus| drive.available_bytes > Some(GIB);
+    wait_for("the new space", || drives(&server).iter().any(has_space).then_some(()));
+}
+
 /// `dd` ignores the exclusive use of a device, and the status said that nothing needs attention.
 #[test]
 #[ignore = "needs loop devices (root)"]
