@@ -47,8 +47,9 @@ impl StubLog {
         self.0.insert(epoch_of(seq), seq);
     }
 
+    /// Whether the log reaches `seq`. Every log reaches 0, which precedes the first record.
     pub fn contains(&self, seq: PgSeq) -> bool {
-        self.0.get(&epoch_of(seq)).is_some_and(|last| seq <= *last)
+        seq == 0 || self.0.get(&epoch_of(seq)).is_some_and(|last| seq <= *last)
     }
 }
 
