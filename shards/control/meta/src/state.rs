@@ -9,7 +9,7 @@ use stria_accounts::{AccountError, Accounts, Change, Quota};
 use stria_base::{
     BucketId, BucketState, BucketStates, Quotas, SharedMap, Versioning,
     limits::{ACCOUNT_CONFIG_BYTES_MAX, BUCKET_CONFIG_BYTES_MAX, BUCKETS_MAX},
-    reshard::{Reshard, ReshardChange, Sharding},
+    reshard::{Reshard, ReshardChange, ReshardPhase, Sharding},
 };
 use stria_bucket::{BucketView, Settings, outbox::OutboxRules, settings::Conflict};
 use stria_locks::Locks;
@@ -373,6 +373,7 @@ impl Snapshot {
                 change_map(&mut next, change)?;
                 if command.may_lose_writes() {
                     crate::services::freeze_ledgers(&mut next);
+                    next.restart_reshardings();
                 }
             }
             Command::Lock { name, change } => {
@@ -431,6 +432,18 @@ impl Snapshot {
         let (pgs, reshard) = (sharding.pgs, Some(sharding.reshard));
         self.put_bucket(known.with_record(BucketRecord { pgs, reshard, ..known.record.clone() }));
         Ok(())
+    }
+
+    /// Begins the copying phase of each resharding again. The new PGs may have lost rows that are
+    /// reported as copied, and the cleaning would then delete the only ones.
+    fn restart_reshardings(&mut self) {
+        let is_copying = |reshard: &&Reshard| reshard.phase == ReshardPhase::Copying;
+        for bucket in self.buckets.clone().values() {
+            let Some(old) = bucket.reshard.as_ref().filter(is_copying) else { continue };
+            let pending = (0..bucket.pgs).collect();
+            let reshard = Some(Reshard { attempt: old.attempt + 1, pending, ..old.clone() });
+            self.put_bucket(bucket.with_record(BucketRecord { reshard, ..bucket.record.clone() }));
+        }
     }
 
     /// Sets a configuration of a bucket, or removes it.

@@ -12,6 +12,22 @@ fn compile(settings: &mut Settings, _: &str, name: &str, stored: Option<&str>) {
     }
 }
 
+/// A PG counted as copied although its rows were lost at their destination, so they were deleted.
+#[test]
+fn a_recovery_makes_a_resharding_copy_all_pgs_again() {
+    let apply = |state: &Snapshot, command| state.apply(&command, compile).expect("accepted");
+    let cluster = Arc::new(ClusterMap { pgs: vec![Arc::default(); 8], ..ClusterMap::default() });
+    let mut state = apply(&Snapshot { cluster, ..Snapshot::default() }, Command::create("a", "root"));
+    let id = state.buckets["a"].bucket_id();
+    let step = |change| Command::Reshard { bucket: "a".into(), id, change };
+    let done = |index| step(ReshardChange::Done { attempt: 1, phase: ReshardPhase::Copying, index });
+    let recovery = Command::Cluster(MapChange::RecoverFromCopies(Default::default()));
+    for command in [step(ReshardChange::Begin(8)), done(0), recovery, done(1)] {
+        state = apply(&state, command);
+    }
+    assert_eq!(state.buckets["a"].reshard.as_ref().expect("it continues").pending, [0, 1, 2, 3].into());
+}
+
 #[test]
 fn configurations_belong_to_one_bucket_id() {
     let one = Snapshot::default().apply(&Command::create("a", "root"), compile).expect("the name is free");
