@@ -48,8 +48,8 @@ pub enum ClusterVerb {
     /// List the erasure-coded objects that cannot be read. Exit codes: 0 none; 1 the check failed
     /// or is incomplete; 3 some objects are unreadable
     Damage,
-    /// Give up drives that are lost for good together with a quorum; without --accept-loss, only
-    /// show what would be lost
+    /// Give up permanently lost drives, or recover from copies; without --accept-loss, only show
+    /// what would be lost
     Recover(recover::RecoverArgs),
     /// Serve reads on this host without a quorum; objects and credentials may be stale
     ReadOnly {

@@ -324,7 +324,7 @@ fn render(report: &RecoveryReport, names: &DriveNames, is_offline: bool) -> Stri
                 .to_owned()
         }
         (false, _) => format!(
-            "nothing was changed; if these drives are lost for good, run the command again with --lost {} --accept-loss, which cannot be undone",
+            "nothing was changed; if these drives are permanently lost, run the command again with --lost {} --accept-loss, which cannot be undone",
             join(&report.lost_drives, ",")
         ),
         (true, true) => "the voters are reset; start the server, check your data, replace the lost drives, and then run `stria cluster recover --resume`".to_owned(),

@@ -130,7 +130,7 @@ pub enum DeviceError {
         /// A description of the damage.
         problem: &'static str,
     },
-    /// The device has no room for the metadata database and one volume.
+    /// The device is too small for the metadata database and one volume.
     #[error("{} has {}, which is too little for a drive\nhint: use a device of at least 1 GiB", path.display(), print_size(*bytes))]
     TooSmallForDrive {
         /// Path of the device.

@@ -71,7 +71,7 @@ fn blame(capability: Capability, path: &Path) -> impl FnOnce(io::Error) -> DataD
     }
 }
 
-/// Returns the error of a lock in `directory` that could not be taken although nobody holds it.
+/// Returns the error of a lock in `directory` that is free but could not be taken.
 pub(crate) fn lock_error(directory: &Path, error: io::Error) -> DataDirError {
     blame(Capability::Locks, directory)(error)
 }

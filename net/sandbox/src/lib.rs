@@ -9,7 +9,7 @@
 //!
 //! Invariant: a panic, a huge allocation or an exploit in a child ends or controls only that child.
 //! The server limits the length of each frame, and trusts no more of it than the foreign system
-//! could have said itself.
+//! could have sent itself.
 
 mod confinement;
 pub mod frame;

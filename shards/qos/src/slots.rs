@@ -150,11 +150,11 @@ fn queue_for(holder: &ConnBudget, kind: WorkClass) -> Option<QueueKind> {
     let client = holder.client.borrow().1.clone();
     let (usual, first) = (QueueKind::Requests(kind), QueueKind::FirstRequests(kind));
     let length = |queue: QueueKind| queue.of(&client).borrow().len() as u32;
-    let has_room = |queue: &QueueKind| length(*queue) < IN_FLIGHT_MAX + WAITING_MAX;
+    let has_capacity = |queue: &QueueKind| length(*queue) < IN_FLIGHT_MAX + WAITING_MAX;
     let has_signer =
         |queue: QueueKind| queue.of(&client).borrow().iter().any(|entry| entry.signer == holder.signer());
     let is_first = length(usual) >= IN_FLIGHT_MAX && !has_signer(usual) && !has_signer(first);
-    let queue = is_first.then_some(first).into_iter().chain([usual]).find(has_room);
+    let queue = is_first.then_some(first).into_iter().chain([usual]).find(has_capacity);
     holder.is_refused.set(queue.is_none());
     queue
 }

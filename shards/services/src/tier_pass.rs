@@ -511,7 +511,7 @@ impl<'a, E: Env, H: TierHost<E>> TierPass<'a, E, H> {
     fn keeps_copy(&self, version: &BodyRow) -> bool {
         match version.meta.active_restore(self.now_ms()) {
             Some(Restore::Done { .. }) if !version.meta.storage_class.is_archive() => {
-                self.host.has_room_for_copies()
+                self.host.has_space_for_copies()
             }
             restore => restore.is_some(),
         }

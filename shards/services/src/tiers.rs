@@ -107,7 +107,7 @@ pub trait TierHost<E: Env>: Tiers {
     fn has_lease(&self) -> bool;
 
     /// Returns whether there is space for local copies that no client has requested.
-    fn has_room_for_copies(&self) -> bool;
+    fn has_space_for_copies(&self) -> bool;
 
     /// Returns the class to which the bucket's ledger archives, and the time up to which its values
     /// are due, in milliseconds since 1970.

@@ -107,7 +107,7 @@ pub fn run(verb: KmsVerb, services: &mut Services) -> Result<Report, IamError> {
         }
         KmsVerb::Retire { name, id, confirmation } => {
             confirmation.ask(&match name == ROOT_KEY_NAME {
-                true => format!("This retires the root key {id} for good; it stays in the key file"),
+                true => format!("This permanently retires the root key {id}; it stays in the key file"),
                 false => format!("This destroys version {id} of key {name}, which older backups may need"),
             })?;
             let next = match name == ROOT_KEY_NAME {

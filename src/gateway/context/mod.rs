@@ -397,7 +397,7 @@ impl CoreState {
     /// Proposes a change to this store's control plane.
     ///
     /// # Errors
-    /// `SlowDown` if the control queue is full, `InsufficientStorage` if the metadata has no room
+    /// `SlowDown` if the control queue is full, `InsufficientStorage` if the metadata is too full
     /// to grow, and `InvalidArgument` for a command that cannot be stored.
     pub async fn propose_locally(&self, command: Command) -> Result<Changed, S3Error> {
         match self.send_control(|reply| ControlRequest::Change { command, reply }).await? {

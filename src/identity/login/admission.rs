@@ -142,9 +142,9 @@ mod tests {
         let clients = 2 * SLOTS;
         let mut flood =
             Vec::from_iter((0..2 * WAITING_MAX).map(|nth| admission.request(address(nth % clients))));
-        let mut newcomer = admission.request(address(99));
+        let mut late_request = admission.request(address(99));
         let mut finished = 0;
-        while matches!(newcomer.try_recv(), Err(TryRecvError::Empty)) {
+        while matches!(late_request.try_recv(), Err(TryRecvError::Empty)) {
             drop(flood.iter_mut().find_map(|request| request.try_recv().ok()).expect("a request runs"));
             finished += 1;
         }

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn guesses_from_elsewhere_lock_nobody_out_of_a_familiar_address() {
+    fn guesses_from_elsewhere_lock_no_user_out_of_a_familiar_address() {
         let (limits, now) = (GuessLimits::default(), Instant::now());
         let sign_in = |last: u8| {
             let Some(mut guess) = limits.begin([192, 0, 2, last].into(), "ann", now) else { return false };

@@ -50,7 +50,7 @@ const FORMAT_WAIT: Duration = Duration::from_secs(25);
 /// A command waits this long for a new drive to serve.
 const START_WAIT: Duration = Duration::from_secs(8);
 
-pub(super) const NO_QUORUM: &str = "the cluster has no Raft quorum\nhint: bring back the drives that are down; if they are lost for good, see `stria cluster recover`";
+pub(super) const NO_QUORUM: &str = "the cluster has no Raft quorum\nhint: bring back the drives that are down; if they are permanently lost, see `stria cluster recover`";
 
 pub(super) fn refused<T>(message: impl Into<String>) -> Result<T, DriveError> {
     Err(DriveError::Refused(message.into()))
@@ -472,7 +472,7 @@ impl DriveManager {
     /// Checks, lists and then formats a new drive.
     ///
     /// The drive is checked twice. The check here protects the list: an entry displaces any other
-    /// at its path, and the first one turns the directory of `--data` into a drive for good. The
+    /// at its path, and the first one makes the directory of `--data` a permanent drive. The
     /// check in [`inventory::add_drive`] protects the directory, which may have been mounted or
     /// unmounted during the wait for the other drives to store the list.
     async fn write_records(

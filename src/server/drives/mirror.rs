@@ -219,7 +219,7 @@ fn reset_voters(
     };
     let incomplete = |what: String| {
         refused(format!(
-            "{} lacks {what}\nhint: bring back the other drive; if it is lost for good, stop the server and run `stria cluster recover` with its options",
+            "{} lacks {what}\nhint: bring back the other drive; if it is permanently lost, stop the server and run `stria cluster recover` with its options",
             directory.path().display()
         ))
     };

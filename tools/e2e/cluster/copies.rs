@@ -188,7 +188,7 @@ fn a_missing_copy_is_given_up_only_on_request() {
     expect_objects(server.ports.s3, 0..16);
 }
 
-/// The two old drives often formed a quorum before they had heard of the third, and then served
+/// The two old drives often formed a quorum before they had reached the third, and then served
 /// their old objects.
 #[test]
 #[ignore = "slow: several starts of a host with three drives"]

@@ -286,7 +286,7 @@ fn an_enlarged_drive_gets_its_space_when_it_is_rebuilt_in_place() {
     wait_for("the new space", || drives(&server).iter().any(has_space).then_some(()));
 }
 
-/// `dd` ignores the exclusive use of a device, and the status said that nothing needs attention.
+/// `dd` ignores the exclusive use of a device, and the status reported no problem.
 #[test]
 #[ignore = "needs loop devices (root)"]
 fn an_overwritten_drive_stops_unless_it_is_needed() {

@@ -84,7 +84,7 @@ fn a_server_holds_its_device_exclusively() {
     let claim = || File::options().read(true).custom_flags(libc::O_EXCL).open(device);
 
     let data = folder.path().join("data");
-    // The device has room for one volume, so automatic cores are reduced to one.
+    // The device fits only one volume, so automatic cores are reduced to one.
     let flags = ["--device", device, "--create-bucket=docs", "--cores=0", "--memory=2G"];
     let server = Server::start_with(&data, &flags);
     put("/docs/k", "text").send_to(server.ports.s3).expect(200);

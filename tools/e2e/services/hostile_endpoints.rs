@@ -44,7 +44,7 @@ const CHILD_MEMORY_KIB: u64 = 96 << 10;
 const CHILDREN_MAX: usize = 16 + 4 + 1;
 const CLIENTS: usize = 8;
 /// The server gives up on every response well within this time.
-const PATIENCE: Duration = Duration::from_secs(150);
+const TIMEOUT: Duration = Duration::from_secs(150);
 
 #[derive(Clone, Copy)]
 enum Fault {
@@ -163,12 +163,12 @@ impl HostileProxy {
                 }
             },
         };
-        server.set_write_timeout(Some(PATIENCE))?;
+        server.set_write_timeout(Some(TIMEOUT))?;
         server.write_all(start)?;
         self.unfinished.fetch_add(1, SeqCst);
         let begun = Instant::now();
         while self.is_hostile.load(SeqCst) && !is_closed.load(SeqCst) {
-            if begun.elapsed() > PATIENCE {
+            if begun.elapsed() > TIMEOUT {
                 println!(
                     "the server still reads {:?}",
                     String::from_utf8_lossy(&start[..start.len().min(80)])
@@ -246,7 +246,7 @@ impl Target {
     /// Returns the body of a successful response, which may have been cut short.
     fn fetch(&self, request: Request) -> Option<Vec<u8>> {
         let mut stream = must(TcpStream::connect(("127.0.0.1", self.port)));
-        must(stream.set_read_timeout(Some(2 * PATIENCE)));
+        must(stream.set_read_timeout(Some(2 * TIMEOUT)));
         let _ = stream.write_all(&request.unsigned("connection", "close").bytes());
         let mut response = Vec::new();
         let ended = stream.read_to_end(&mut response);

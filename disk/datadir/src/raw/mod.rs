@@ -208,7 +208,7 @@ pub(crate) fn database_to_read(path: &Path) -> Result<Arc<DatabaseRegion>, DataD
     Ok(DatabaseRegion::new(IoThread::start(device).map_err(device_error(path))?, &label))
 }
 
-/// Identifies the medium behind a device as `KIND:VALUE`, so that a clone can be told from its
+/// Identifies the medium behind a device as `KIND:VALUE`, which distinguishes a clone from its
 /// original. An NVMe namespace has the same id through all back ends.
 fn hardware_id(path: &Path, device: &Device) -> String {
     let block_device = BlockDevice::of(path);

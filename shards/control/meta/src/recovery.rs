@@ -15,7 +15,7 @@ const BUCKETS_MAX: usize = 1_000;
 pub enum RecoverError {
     /// Raft has no quorum.
     #[error(
-        "the cluster has no Raft quorum\nhint: if a majority of the voters is lost for good, stop one surviving server and run this command with its --data or --drive options; if the drives were restored from copies, start every host with --from-copies"
+        "the cluster has no Raft quorum\nhint: if a majority of the voters is permanently lost, stop one surviving server and run this command with its --data or --drive options; if the drives were restored from copies, start every host with --from-copies"
     )]
     NoQuorum,
     /// A drive that was declared lost does not exist.
@@ -25,7 +25,9 @@ pub enum RecoverError {
     #[error("{0} is running, so it is not lost\nhint: stop its host, or omit it from --lost")]
     Alive(String),
     /// A drive is neither reachable nor declared lost. Holds the description of the drive.
-    #[error("{0} does not respond\nhint: start its host, or add the drive to --lost if it is lost for good")]
+    #[error(
+        "{0} does not respond\nhint: start its host, or add the drive to --lost if it is permanently lost"
+    )]
     Unreachable(String),
     /// No drive is left that could store a PG.
     #[error("no storage drive survives\nhint: restore a backup")]

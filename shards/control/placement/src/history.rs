@@ -1,6 +1,6 @@
 //! Recognizes drives whose metadata has continued a common past in different ways.
 //!
-//! If a majority of the voters resumes from old copies while the other drives are down, nobody
+//! If a majority of the voters resumes from old copies while the other drives are down, none
 //! remembers anything newer. The cluster then gives out Raft terms and PG epochs a second time. A
 //! drive that returns with the forgotten past has other entries and records under the same numbers,
 //! which neither Raft nor peering can tell apart.

@@ -99,7 +99,7 @@ pub enum CopiesError {
     NoMetadata,
     /// These members have no copy, and are not declared lost.
     #[error(
-        "there is no usable copy of {}\nhint: attach every drive, start every host with --from-copies, and list all hosts in --seeds; only if a copy is lost for good, add its drive to --lost",
+        "there is no usable copy of {}\nhint: attach every drive, start every host with --from-copies, and list all hosts in --seeds; only if a copy is permanently lost, add its drive to --lost",
         .0.join(", ")
     )]
     Missing(Vec<String>),

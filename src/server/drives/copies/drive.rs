@@ -4,7 +4,7 @@
 //! can always be recovered again, and meanwhile reaches no original:
 //!
 //! 1. The restore id, which cuts the drive off from all drives that lack it.
-//! 2. The metadata, in one transaction: the new generation, or the duty to fetch it.
+//! 2. The metadata, in one transaction: the new generation, or a mark to fetch it.
 //! 3. The incarnation and the boot id that the new cluster map expects.
 //! 4. The removal of the mark by which the directory is refused as a copy.
 

@@ -78,7 +78,7 @@ impl Logins {
 }
 
 /// Updates all users of the directory. One whose own check or update fails is suspended, because
-/// the directory may have taken rights away. An outage of the whole directory suspends nobody.
+/// the directory may have taken rights away. An outage of the whole directory suspends no user.
 async fn sync(host: &Host, directory: &Directory, lifetime: Duration) -> Result<(), String> {
     let Some(writer) = host.writer() else { return Ok(()) };
     let snapshot = writer.snapshot();

@@ -132,7 +132,7 @@ impl<'a> TierHost<LinuxEnv> for BucketTiers<'a> {
         self.state.shared.lease.allows_writes()
     }
 
-    fn has_room_for_copies(&self) -> bool {
+    fn has_space_for_copies(&self) -> bool {
         is_below(self.state, COPIES_KEPT_PERCENT, 0)
     }
 

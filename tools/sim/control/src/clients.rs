@@ -12,7 +12,7 @@ use crate::{oracle::Fact, server::Server};
 pub async fn run(server: Rc<Server>) {
     let timeline = &server.environment.timeline;
     loop {
-        // Long pauses matter too: an entry that a deposed leader cannot commit blocks its reads.
+        // Long pauses matter too: an entry that a former leader cannot commit blocks its reads.
         sleep(timeline.millis(if timeline.one_in(4) { 0..12_000 } else { 0..1_000 })).await;
         let (server, number) = (server.clone(), timeline.number(100_000_000_000..1_000_000_000_000));
         if timeline.one_in(2) {

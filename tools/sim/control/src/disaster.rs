@@ -82,7 +82,7 @@ pub fn lose_majority(world: &mut World) {
     world.host(returning).restarts = true;
     let is_rejected = |_: &mut World| disks.iter().all(|disk| disk.is_rejected.get());
     let has_ended = world.run_until(Duration::from_millis(500), Duration::from_secs(30), is_rejected);
-    assert!(has_ended, "host {returning} was given up, but is not told so");
+    assert!(has_ended, "host {returning} was given up, but is not notified");
     world.host(returning).restarts = false;
     world.expect_recovery();
 }

@@ -28,7 +28,7 @@ const WINDOW_BYTES: u32 = if cfg!(test) { 16 << 10 } else { 4 << 20 };
 /// Longest wait for room in the log. The request is then repeated.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Decides whether a drive has room for new log entries.
+/// Decides whether a drive has free space for new log entries.
 pub(super) struct Admission {
     database: Arc<dyn Database>,
     space: watch::Receiver<Option<MetadataSpace>>,

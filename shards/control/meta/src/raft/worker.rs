@@ -464,7 +464,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         written.is_ok()
     }
 
-    /// Returns a proposal whose outcome nobody awaits.
+    /// Returns a proposal whose outcome is not awaited.
     fn own_proposal(&self, change: MapChange) -> Proposal {
         let (sequence, _) = self.machine.register_proposal();
         Proposal { proposer: self.proposer, sequence, command: Command::Cluster(change) }

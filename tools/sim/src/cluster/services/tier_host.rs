@@ -147,7 +147,7 @@ impl TierHost<SimEnv> for SimTierHost {
         !self.is_faulty(100)
     }
 
-    fn has_room_for_copies(&self) -> bool {
+    fn has_space_for_copies(&self) -> bool {
         !self.is_faulty(2)
     }
 

@@ -1,5 +1,5 @@
 //! The primary makes tier passes, while clients overwrite, delete and restore the same objects and
-//! the [remote](SimRemote) fails. A deposed primary may still be in a pass when the next begins.
+//! the [remote](SimRemote) fails. A former primary may still be in a pass when the next begins.
 //!
 //! Every key must have its last acknowledged write, or one whose outcome is unknown, with all its
 //! bytes on the drives or in the tier. In the end the tier has all cold bodies and no garbage, and
