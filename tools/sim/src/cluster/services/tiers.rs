@@ -372,10 +372,13 @@ impl Scenario for Tiering {
         self.wait_for_passes(run).await;
         let mut passes = 0;
         while let Some(work) = self.remaining_work(run).await {
-            assert!(passes < 20, "the passes leave work undone: {work}");
+            assert!(passes < 30, "the passes leave work undone: {work}");
             passes += 1;
             self.serve(run).await;
-            sleep(&run.cluster, SECOND_NS).await;
+            // A reader that has crashed pins the parts of a replaced object for five minutes, and
+            // their rows keep their segments.
+            let pause_s = if passes <= 10 { 1 } else { 30 };
+            sleep(&run.cluster, pause_s * SECOND_NS).await;
         }
         run.serve_to_the_end(self).await;
         for key in 0..KEYS * KEYS_PER_CLIENT {
