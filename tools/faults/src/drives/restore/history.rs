@@ -136,17 +136,23 @@ impl Writer {
     /// The store must have every change that was acknowledged before `uncertain`, unless the key
     /// was changed again before the end of `uncertain`. If that range is empty, the copies show
     /// one instant, and no key may be unreadable or older than its last acknowledged change.
+    /// `is_reported` tells whether the cluster lists the object with this path as damaged.
     ///
     /// # Errors
     /// The first key that violates this.
-    pub fn audit(&self, uncertain: &Range<Instant>, audit: &mut Audit) -> io::Result<()> {
+    pub fn audit(
+        &self,
+        uncertain: &Range<Instant>,
+        is_reported: &dyn Fn(&str) -> bool,
+        audit: &mut Audit,
+    ) -> io::Result<()> {
         let mut client = Client::new(self.address);
         for (path, changes) in &self.changes {
             let copied = &changes[..changes.partition_point(|change| change.sent < uncertain.end)];
             let last_durable = copied.iter().rposition(|it| it.was_acknowledged_before(uncertain.start));
             let is_settled =
                 last_durable.is_some_and(|last| uncertain.is_empty() || last + 1 == copied.len());
-            let response = read(&mut client, path)?;
+            let response = read(&mut client, path, || !is_settled && is_reported(path))?;
             let status = response.status;
             match last_durable {
                 Some(last) if is_settled => {
@@ -165,7 +171,7 @@ impl Writer {
             let durable = copied.iter().filter(|it| it.was_acknowledged_before(uncertain.start));
             for change in durable.filter(|change| change.body_seed.is_some()) {
                 let Some(version_id) = &change.version_id else { continue };
-                let response = read(&mut client, &format!("{path}?versionId={version_id}"))?;
+                let response = read(&mut client, &format!("{path}?versionId={version_id}"), || false)?;
                 ensure(change.is_result_of(&response), || format!("{path} has lost version {version_id}"))?;
                 audit.promised += 1;
             }
@@ -174,11 +180,11 @@ impl Writer {
     }
 }
 
-/// Reads an object. A store that is still recovering gets a few seconds.
-fn read(client: &mut Client, target: &str) -> io::Result<Response> {
+/// Reads an object. A store that is still recovering gets a few seconds, unless `is_damaged`.
+fn read(client: &mut Client, target: &str, is_damaged: impl Fn() -> bool) -> io::Result<Response> {
     for _ in 0..10 {
         match client.request("GET", target, b"") {
-            Ok(response) if response.status != 503 => return Ok(response),
+            Ok(response) if response.status != 503 || is_damaged() => return Ok(response),
             _ => thread::sleep(Duration::from_secs(1)),
         }
     }

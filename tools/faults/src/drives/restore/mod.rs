@@ -248,18 +248,18 @@ fn follow_messages(setup: &Setup) -> io::Result<(Server, bool)> {
 
 /// Checks the promise, and that the cluster reports every object that it cannot read.
 fn audit(setup: &Setup, writers: &[Writer], uncertain: &Range<Instant>) -> io::Result<Audit> {
+    let is_reported = |path: &str| {
+        let response = Client::of_admin(setup.admin).request("GET", "/cluster/damage", b"").ok();
+        let damage = response.and_then(|response| serde_json::from_slice::<Damage>(&response.body).ok());
+        damage.is_some_and(|damage| {
+            damage.objects.iter().any(|object| path == format!("/{}/{}", object.bucket, object.key))
+        })
+    };
     let mut audit = Audit::default();
-    writers.iter().try_for_each(|writer| writer.audit(uncertain, &mut audit))?;
+    writers.iter().try_for_each(|writer| writer.audit(uncertain, &is_reported, &mut audit))?;
     ensure(audit.promised > 0, || "no write was acknowledged".to_owned())?;
-    let is_reported = |damage: &Damage, path: &String| {
-        damage.objects.iter().any(|object| *path == format!("/{}/{}", object.bucket, object.key))
-    };
-    let is_complete = |damage: &Damage| audit.unreadable.iter().all(|path| is_reported(damage, path));
-    let mut admin = Client::of_admin(setup.admin);
-    let report = || {
-        let response = admin.request("GET", "/cluster/damage", b"").ok()?;
-        serde_json::from_slice(&response.body).ok().filter(is_complete)
-    };
-    wait_for(&format!("report of {:?}", audit.unreadable), report)?;
+    for path in &audit.unreadable {
+        wait_for(&format!("report of {path}"), || is_reported(path).then_some(()))?;
+    }
     Ok(audit)
 }
