@@ -253,7 +253,7 @@ impl DriveManager {
             let drives = self.drives();
             let is_up = |state| matches!(state, DriveCondition::Up | DriveCondition::Unavailable);
             let up = drives.iter().filter(|drive| is_up(drive.condition().0)).count();
-            let failed = drives.iter().filter(|drive| drive.failures() > 0).count();
+            let failed = drives.iter().filter(|drive| drive.failures() > 0 || drive.is_removed()).count();
             // The other drives have the same metadata, and might wait forever for a quorum.
             if let Some(error) = drives.iter().find_map(|drive| drive.outdated_metadata()) {
                 return Err(error.into());
