@@ -4,6 +4,8 @@
 //! ids in `store.json`, which has one. That comes first, so that truncated or corrupt files never
 //! outvote the last copy of a key.
 
+use std::collections::BTreeSet;
+
 use stria_sse::RootKeys;
 
 use super::{
@@ -28,12 +30,22 @@ fn lacks_only_old_keys(present: &[String], all: &[String]) -> bool {
 /// Marks a drive as unusable if its key file lacks a key that its store has used, and that another
 /// drive still has. A key that no drive has may be retired, or be given by an option. The
 /// removal of an old key, which may be retired too, is left to the vote.
+///
+/// A drive also needs the keys that another one has added to the same file and used. Older copies
+/// of most drives would otherwise outvote the only file with the newest key.
 fn set_aside_drives_without_keys(drives: &mut [InspectedDrive]) {
+    let has_used = |drive: &InspectedDrive, id: &String| {
+        drive.formatted().is_some_and(|it| it.used_key_ids.contains(id))
+    };
+    let formatted = drives.iter().filter_map(InspectedDrive::formatted);
+    let used = BTreeSet::from_iter(formatted.flat_map(|drive| &drive.used_key_ids));
     let problem_of = |drive: &InspectedDrive| {
         let present = key_ids(drive)?;
-        drive.formatted()?.used_key_ids.iter().filter(|id| !present.contains(id)).find_map(|id| {
+        used.iter().copied().filter(|id| !present.contains(id)).find_map(|id| {
             let holder = drives.iter().find(|other| key_ids(other).is_some_and(|ids| ids.contains(id)))?;
-            if lacks_only_old_keys(&present, &key_ids(holder)?) {
+            let all = key_ids(holder)?;
+            let is_needed = has_used(drive, id) || has_used(holder, id) && all.starts_with(&present);
+            if !is_needed || lacks_only_old_keys(&present, &all) {
                 return None;
             }
             Some(format!(
@@ -145,6 +157,15 @@ mod tests {
             let DriveContents::Unusable(problem) = &drives[2].contents else { panic!("it is usable") };
             assert!(problem.contains("move that file away and keep it"), "{problem}");
         }
+    }
+
+    /// The hint was to replace the only file that had the key.
+    #[test]
+    fn older_copies_do_not_outvote_a_new_key_that_is_in_use() {
+        let mut copies = [drive("a", "1", "1"), drive("b", "1", "1"), drive("c", "12", "12")];
+        assert_eq!(usable_after_vote(&mut copies), ["c"]);
+        let mut returned = [drive("a", "23", "23"), drive("b", "23", "23"), drive("c", "12", "12")];
+        assert_eq!(usable_after_vote(&mut returned), ["a", "b"]);
     }
 
     #[test]
