@@ -143,7 +143,14 @@ impl Machine {
     }
 
     /// Boots the guest. Its console is appended to `console.log`.
+    ///
+    /// An emulated CPU sometimes executes a breakpoint that the booting kernel has already patched
+    /// away, and the kernel panics. No drive has been touched then, so the boot is repeated once.
     pub fn boot(&self) -> io::Result<Guest> {
+        self.try_boot().or_else(|_| self.try_boot())
+    }
+
+    fn try_boot(&self) -> io::Result<Guest> {
         let mut log = OpenOptions::new().create(true).append(true).open(self.home.join("console.log"))?;
         let mut qemu =
             self.command().stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log.try_clone()?).spawn()?;
