@@ -79,6 +79,12 @@ impl Subject {
         Ok(response.body)
     }
 
+    /// Waits until both buckets can be listed, which needs all their PGs.
+    pub fn wait_for_service(&self) -> io::Result<()> {
+        let can_list = |bucket| self.expect("GET", &format!("/{bucket}?list-type=2"), b"").is_ok();
+        wait_for("all PGs", || Ok([BUCKET, "sizes"].into_iter().all(can_list)))
+    }
+
     /// Creates the buckets, and one object of each size.
     pub fn fill(&self) -> io::Result<()> {
         self.expect("PUT", &format!("/{BUCKET}"), b"")?;

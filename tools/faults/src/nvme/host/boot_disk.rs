@@ -63,6 +63,9 @@ fn run_scenarios(host: &mut Host<PcieTestbed>, options: &Options) -> io::Result<
     host.admin.wait_for_cluster("the failover", |status| {
         status.count_drives(|drive| drive.is_up) == DRIVES - 1 && status.pgs_unavailable == 0
     })?;
+    // A PG waits for the missing drive if the power cut has torn the WAL of another replica. The
+    // status reports that only after some seconds.
+    host.subject[0].wait_for_service()?;
     host.subject[0].verify_sizes()?;
     audit(&mut host.subject)?;
     verify_user(host, &user)?;
