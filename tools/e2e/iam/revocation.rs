@@ -1,6 +1,6 @@
 //! Requests that began before their caller lost its key, or its access to a bucket.
 
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 
 use serde_json::json;
 use stria_harness::{
@@ -89,9 +89,9 @@ fn revoke_a_user_who_keeps_rewriting_the_policy(topology: Topology, connections:
     let ann = share_bucket(&store);
     let admin = user(&|request| store.ok(request), "admin", r#"["s3:*"]"#);
     let ports = Vec::from_iter(store.setup.hosts().iter().map(|host| host.listen.port()));
-    let rewrites = AtomicUsize::new(0);
+    let (rewrites, has_failed) = (AtomicUsize::new(0), AtomicBool::new(false));
     let rewrite = |port: u16| {
-        for _ in 0..10_000 {
+        for _ in (0..10_000).take_while(|_| !has_failed.load(SeqCst)) {
             let mut policy: serde_json::Value =
                 serde_json::from_slice(&put_policy("Allow").body).expect("JSON");
             policy["Id"] = rewrites.fetch_add(1, SeqCst).to_string().into();
@@ -109,9 +109,7 @@ fn revoke_a_user_who_keeps_rewriting_the_policy(topology: Topology, connections:
             wait_for("the rewrites", || (rewrites.load(SeqCst) > before + 2 * connections).then_some(()));
             let status =
                 delete("/docs?policy").by(admin.0, admin.1).send_to(ports[round % ports.len()]).status;
-            if status != 204 {
-                store.ok(delete("/docs?policy"));
-            }
+            has_failed.store(status != 204, SeqCst);
             status
         });
         assert_eq!(status, 204);
