@@ -59,6 +59,8 @@ pub(crate) struct RaftLog {
     pub database: Arc<dyn Database>,
     /// Bytes appended since [`RaftLog::purge_point`] last scanned the log.
     appended: Rc<Cell<usize>>,
+    /// This drive, if it must not [resume its leadership](RaftLog::without_leadership_of).
+    restarted_voter: Option<DriveId>,
 }
 
 /// Encodes a value as JSON, prefixed with its CRC32C.
@@ -141,7 +143,16 @@ fn decode_entries(records: &[TableRecord]) -> Result<Vec<Entry>, MetaStoreError>
 
 impl RaftLog {
     pub fn new(database: Arc<dyn Database>) -> Self {
-        Self { database, appended: Rc::default() }
+        Self { database, appended: Rc::default(), restarted_voter: None }
+    }
+
+    /// Returns the log as openraft must see it when `voter` starts.
+    ///
+    /// openraft resumes a stored leadership without an election. A leader that was restored from a
+    /// copy would then write new entries under the ids of those that it has forgotten, and no
+    /// follower could tell them apart. Its vote is therefore presented as that of a candidate.
+    pub fn without_leadership_of(&self, voter: Option<DriveId>) -> Self {
+        Self { restarted_voter: voter, ..self.clone() }
     }
 
     /// The index up to which the log should be purged because of its size; `None` if it is small.
@@ -225,7 +236,9 @@ impl RaftLogStorage<RaftTypes> for RaftLog {
     }
 
     async fn read_vote(&mut self) -> StorageResult<Option<Vote<DriveId>>> {
-        self.record(VOTE_KEY).map_err(storage_error)
+        let vote: Option<Vote<DriveId>> = self.record(VOTE_KEY).map_err(storage_error)?;
+        let is_own = |vote: &Vote<DriveId>| self.restarted_voter == Some(vote.leader_id.node_id);
+        Ok(vote.map(|vote| Vote { committed: vote.committed && !is_own(&vote), ..vote }))
     }
 
     async fn append<I: IntoIterator<Item = Entry>>(

@@ -182,7 +182,7 @@ impl<T: RaftTransport + Sync> RaftNetworkFactory<RaftTypes> for RaftClientFactor
 
 impl<T: RaftTransport> RaftClient<T> {
     /// Waits until the store has been [checked](crate::RaftMember::enable). A rolled-back one sends
-    /// nothing, although openraft resumes the leadership that it records.
+    /// nothing.
     async fn may_send(&mut self) -> bool {
         !self.recovery.is_rolled_back()
             && self.is_enabled.wait_for(|is_enabled| *is_enabled).await.is_ok()

@@ -236,26 +236,6 @@ impl Cluster {
     }
 }
 
-/// A leader whose store was rolled back replicated new entries under the ids of forgotten ones,
-/// until its start found that out.
-#[tokio::test]
-async fn a_restarted_leader_sends_no_entries_before_its_store_is_checked() {
-    let mut cluster = Cluster::form_in(Net::default(), &[1, 2]).await;
-    let leader = cluster.leader(&[1, 2]).await;
-    let follower = cluster.drive(3 - leader);
-    cluster.stop(leader);
-    cluster.start_unchecked(leader);
-    let mut states = follower.snapshots();
-    let mut creation = std::pin::pin!(cluster.create(leader, "early"));
-    tokio::select! {
-        _ = &mut creation => panic!("the command has ended"),
-        _ = states.wait_for(|state| state.buckets.contains_key("early")) => panic!("it was replicated"),
-        () = sleep(Duration::from_secs(1)) => {}
-    }
-    cluster.drive(leader).enable();
-    creation.await.expect("a majority is there");
-}
-
 #[tokio::test]
 async fn an_acknowledged_command_is_visible_on_every_drive() {
     let cluster = Cluster::form().await;

@@ -6,7 +6,7 @@
 
 use std::{cell::Cell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 
-use openraft::{ChangeMembers, Config, LogId, Raft, RaftMetrics, SnapshotPolicy};
+use openraft::{ChangeMembers, Config, LogId, Raft, RaftMetrics, SnapshotPolicy, StorageHelper};
 use serde::de::DeserializeOwned;
 use stria_placement::{DriveId, MapChange, SyncReport, SyncState};
 use tokio::{
@@ -125,7 +125,12 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             recovery: recovery.clone(),
             is_enabled: drive.is_enabled.subscribe(),
         };
-        let raft = Raft::new(proposer.0, config, clients, log.clone(), machine.clone()).await;
+        // A leader that was removing itself cannot campaign, and may alone have that entry.
+        let membership = StorageHelper::new(&mut log.clone(), &mut machine.clone()).get_membership().await;
+        let membership = membership.map_err(|error| MetaStoreError::Raft(error.to_string()))?;
+        let voter = membership.effective().voter_ids().find(|voter| *voter == proposer.0);
+        let raft =
+            Raft::new(proposer.0, config, clients, log.without_leadership_of(voter), machine.clone()).await;
         let raft = raft.map_err(|error| MetaStoreError::Raft(error.to_string()))?;
         // Raft's metrics lack the stored membership until its task serves requests. A failure shows
         // in the status.

@@ -95,9 +95,53 @@ async fn a_cold_start_elects_the_voter_with_the_longest_log() {
     [follower, leader].into_iter().for_each(|id| cluster.stop(id));
     [3, follower].into_iter().for_each(|id| cluster.start(id));
     assert_eq!(cluster.leader(&[3, follower]).await, follower);
-    // The old leader resumes its term, and has to learn that it was replaced.
+    // The old leader has to learn that it was replaced.
     cluster.start(leader);
     cluster.leader(&DRIVES).await;
+    cluster.wait_for_state(&state).await;
+}
+
+/// A leader whose store was rolled back replicated new entries under the ids of forgotten ones,
+/// until its start found that out.
+#[tokio::test]
+async fn a_restarted_leader_sends_no_entries_before_its_store_is_checked() {
+    let mut cluster = form_host(&[1, 2]).await;
+    let leader = cluster.leader(&[1, 2]).await;
+    let follower = cluster.drive(3 - leader);
+    cluster.stop(leader);
+    cluster.start_unchecked(leader);
+    let mut states = follower.snapshots();
+    let mut creation = std::pin::pin!(cluster.create(leader, "early"));
+    tokio::select! {
+        _ = &mut creation => panic!("the command has ended"),
+        _ = states.wait_for(|state| state.buckets.contains_key("early")) => panic!("it was replicated"),
+        () = sleep(Duration::from_secs(1)) => {}
+    }
+    cluster.drive(leader).enable();
+    creation.await.expect("a majority is there");
+}
+
+/// The rollback is too short for the recorded positions to reveal it.
+#[tokio::test]
+async fn a_leader_that_restarts_from_an_older_copy_does_not_resume_its_term() {
+    let mut cluster = form_host(&DRIVES).await;
+    let leader = cluster.leader(&DRIVES).await;
+    let state = cluster.create(leader, "early").await.expect("a quorum runs");
+    cluster.wait_for_state(&state).await;
+    let copy = tempfile::tempdir().expect("a temporary directory");
+    for file in std::fs::read_dir(cluster.folders[&leader].path()).expect("it is listed") {
+        let file = file.expect("it is listed");
+        std::fs::copy(file.path(), copy.path().join(file.file_name())).expect("it is copied");
+    }
+    let state = cluster.create(leader, "forgotten").await.expect("a quorum runs");
+    cluster.wait_for_state(&state).await;
+    let followers = without(&DRIVES, leader);
+    followers.iter().chain([&leader]).for_each(|id| cluster.stop(*id));
+
+    cluster.folders.insert(leader, copy);
+    [leader].iter().chain(&followers).for_each(|id| cluster.start(*id));
+    let state = cluster.create(leader, "late").await.expect("a quorum runs");
+    assert!(state.buckets.contains_key("forgotten"));
     cluster.wait_for_state(&state).await;
 }
 
