@@ -373,7 +373,7 @@ impl Snapshot {
                 change_map(&mut next, change)?;
                 if command.may_lose_writes() {
                     crate::services::freeze_ledgers(&mut next);
-                    next.restart_reshardings();
+                    restart_reshardings(&mut next);
                 }
             }
             Command::Lock { name, change } => {
@@ -432,18 +432,6 @@ impl Snapshot {
         let (pgs, reshard) = (sharding.pgs, Some(sharding.reshard));
         self.put_bucket(known.with_record(BucketRecord { pgs, reshard, ..known.record.clone() }));
         Ok(())
-    }
-
-    /// Begins the copying phase of each resharding again. The new PGs may have lost rows that are
-    /// reported as copied, and the cleaning would then delete the only ones.
-    fn restart_reshardings(&mut self) {
-        let is_copying = |reshard: &&Reshard| reshard.phase == ReshardPhase::Copying;
-        for bucket in self.buckets.clone().values() {
-            let Some(old) = bucket.reshard.as_ref().filter(is_copying) else { continue };
-            let pending = (0..bucket.pgs).collect();
-            let reshard = Some(Reshard { attempt: old.attempt + 1, pending, ..old.clone() });
-            self.put_bucket(bucket.with_record(BucketRecord { reshard, ..bucket.record.clone() }));
-        }
     }
 
     /// Sets a configuration of a bucket, or removes it.
@@ -561,6 +549,18 @@ fn release_from_owner(state: &mut Snapshot, bucket: &Bucket) {
         0 => state.usage.remove(&bucket.owner),
         _ => state.usage.insert(bucket.owner.clone(), usage),
     };
+}
+
+/// Begins the copying phase of each resharding again. The new PGs may have lost rows that are
+/// reported as copied, and the cleaning would then delete the only ones.
+fn restart_reshardings(state: &mut Snapshot) {
+    let is_copying = |reshard: &&Reshard| reshard.phase == ReshardPhase::Copying;
+    for bucket in state.buckets.clone().values() {
+        let Some(old) = bucket.reshard.as_ref().filter(is_copying) else { continue };
+        let pending = (0..bucket.pgs).collect();
+        let reshard = Some(Reshard { attempt: old.attempt + 1, pending, ..old.clone() });
+        state.put_bucket(bucket.with_record(BucketRecord { reshard, ..bucket.record.clone() }));
+    }
 }
 
 fn change_map(state: &mut Snapshot, change: &MapChange) -> Result<(), MetaError> {
