@@ -37,6 +37,7 @@ const COPY_INTERVAL: Duration = Duration::from_secs(7);
 const START_FLAG: &str = "--from-copies";
 const RECOVER: [&str; 3] = ["cluster", "recover", START_FLAG];
 const CONFIRM_FLAG: &str = "--accept-loss";
+const RELEASE: [&str; 2] = ["cluster", "release"];
 const RESUME: [&str; 3] = ["cluster", "recover", "--resume"];
 
 /// How the drives are copied.
@@ -173,7 +174,7 @@ fn copy_and_crash(media: &Media, server: Server, scenario: Scenario) -> io::Resu
     }
     let last_copy = Instant::now();
     if scenario != Scenario::Unprepared {
-        setup.run(&["cluster", "release"])?;
+        setup.run(&RELEASE)?;
     }
     // The original moves on, so that even the newest copy is outdated.
     thread::sleep(COPY_INTERVAL);
@@ -226,6 +227,11 @@ fn follow_messages(setup: &Setup) -> io::Result<(Server, bool)> {
         (is_refused() || is_serving(setup)).then_some(())
     })?;
     if !is_refused() {
+        // Only a recovery ends the hold that the copies contain.
+        let status = setup.run(&["status"]).unwrap_or_else(|error| error.to_string());
+        if status.contains(&RELEASE.join(" ")) {
+            setup.run(&RELEASE)?;
+        }
         return Ok((server, false));
     }
     drop(server);
