@@ -92,7 +92,8 @@ pub(super) fn run(target: &Target) -> Outcome {
     };
     problems.extend(unknown.map(|problem| Problem::new(problem, "the server's log shows the reason")));
     let (cluster, drives) = (cluster.ok(), drives.unwrap_or_default());
-    problems.extend(waiting_problem(&drives).filter(|_| !serves));
+    let is_any_up = drives.iter().any(|drive| drive.state == DriveCondition::Up);
+    problems.extend(waiting_problem(&drives).filter(|_| !serves || !is_any_up));
     let jobs = match admin.call::<ListJobs>(&[]) {
         Ok(list) => name_and_sort(list.jobs, &drives),
         Err(error) if serves => {

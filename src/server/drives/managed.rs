@@ -79,6 +79,8 @@ struct RunStatus {
     final_error: Option<DriveError>,
     /// The evidence that the cluster's metadata is older than this drive's volumes.
     outdated_metadata: Option<String>,
+    /// The evidence that the metadata of this raw drive is corrupt, while it is still kept.
+    metadata_corruption: Option<String>,
     /// Whether the drive starts although its shards have panicked repeatedly.
     ignores_panics: bool,
     metadata_pid: Option<u32>,
@@ -243,7 +245,7 @@ impl ManagedDrive {
     fn ends_host(&self, error: &DriveError) -> bool {
         let is_repairable = matches!(
             error,
-            DriveError::Serve(ServeError::Join(JoinError::Failed(DriveFailure::MetadataCorrupt(_))))
+            DriveError::Serve(ServeError::Join(JoinError::Failed(DriveFailure::MetadataCorrupt { .. })))
         );
         let may_restart = self.host.config.cluster.is_some() && (self.host.is_ready() || is_repairable);
         self.is_only_drive() && (error.is_rejection() || !may_restart)
@@ -267,13 +269,17 @@ impl ManagedDrive {
                 state.final_error = Some(error);
                 return;
             }
-            if let DriveError::Serve(ServeError::Join(JoinError::Failed(DriveFailure::MetadataCorrupt(
+            if let DriveError::Serve(ServeError::Join(JoinError::Failed(DriveFailure::MetadataCorrupt {
                 reason,
-            )))) = error
+                is_replaceable,
+            }))) = error
             {
-                let path = self.member.spec.directory.clone();
+                let (path, evidence) = (self.member.spec.directory.clone(), reason.clone());
                 // If this fails, the next start finds the same problem.
-                let _ = blocking(move || set_aside_metadata(&path, &reason)).await;
+                let is_set_aside =
+                    blocking(move || set_aside_metadata(&path, &evidence, is_replaceable)).await;
+                self.state.borrow_mut().metadata_corruption =
+                    matches!(is_set_aside, Ok(false)).then_some(reason);
             }
             let delay = (RESTART_DELAY_MIN * (1 << (self.failures() - 1).min(8))).min(RESTART_DELAY_MAX);
             self.ended.run(sleep(delay)).await;
@@ -353,7 +359,8 @@ impl ManagedDrive {
             check_in_place(&drive, &config, is_first_start)?;
             drive_options(&drive, config, drives, watch)
         };
-        let options = blocking(prepare).await?;
+        let mut options = blocking(prepare).await?;
+        options.metadata_corruption.clone_from(&self.state.borrow().metadata_corruption);
         if options.watch.is_aborted() {
             blocking(move || drop(options)).await;
             return Err(ServeError::from(DriveFault::Hung).into());
@@ -456,7 +463,7 @@ pub(super) fn drive_options(
     let shards = shards::choose_count(&config, drives, drive, store.as_ref()).map_err(ServeError::from)?;
     let shards = shards.min(directory.volumes_max());
     let drive = Arc::new(LocalDriveName { id: DriveId(drive.record.id), path });
-    Ok(DriveOptions { config, shards, directory, drive, watch })
+    Ok(DriveOptions { config, shards, directory, drive, watch, metadata_corruption: None })
 }
 
 /// Returns the banner's line about a drive that does not serve.

@@ -36,6 +36,8 @@ pub(super) struct StoreOwnership<'a> {
     pub process: Option<&'a MetadataProcess>,
     /// `None` for a directory.
     pub region: Option<Arc<DatabaseRegion>>,
+    /// The evidence that the database is corrupt, if that is known already.
+    pub corruption: Option<String>,
 }
 
 /// Loads the identities that may sign requests, and opens the database of buckets and accounts.
@@ -44,7 +46,7 @@ pub(super) fn open(
     directory: &DataDir,
     credentials: &Credentials,
     keyring: &Arc<Keyring>,
-    StoreOwnership { record: store, drive, process, region }: StoreOwnership<'_>,
+    StoreOwnership { record: store, drive, process, region, corruption }: StoreOwnership<'_>,
 ) -> Result<(StaticIdentities, MetaStore), ServeError> {
     let root_id = owner_ids::keep(directory, credentials, &mut config.identities)?;
     let identities =
@@ -77,6 +79,7 @@ pub(super) fn open(
         Ok(meta)
     };
     let mut meta = match drive {
+        Some(_) if let Some(evidence) = &corruption => keep_until_replaceable(evidence)?,
         // A standalone store that is about to bootstrap a cluster has no peer to recover from.
         Some(drive) if drive.bootstraps_alone && drive.incarnation == 1 => {
             open_existing().inspect_err(|_| drop(revert_to_standalone(directory)))?
@@ -103,13 +106,7 @@ fn open_or_recover(
     let meta = match open() {
         Err(error) if error.is_corruption() => {
             let reason = error.to_string();
-            let Some(directory) = directory else {
-                tracing::error!(
-                    reason,
-                    "this drive's metadata is corrupt; keeping it until a leader can replace it"
-                );
-                return RaftMember::placeholder_store(compile);
-            };
+            let Some(directory) = directory else { return keep_until_replaceable(&reason) };
             integrity::set_aside(directory, &reason)?;
             open()?
         }
@@ -122,18 +119,29 @@ fn open_or_recover(
     Ok(meta)
 }
 
+/// Returns the store with which a drive starts while its region is corrupt.
+fn keep_until_replaceable(reason: &str) -> Result<MetaStore, MetaStoreError> {
+    tracing::error!(reason, "this drive's metadata is corrupt; keeping it until a leader can replace it");
+    RaftMember::placeholder_store(compile)
+}
+
 /// Replaces the corrupt metadata of the stopped drive at `path`, so that its next start recovers
-/// it. Blocks while the drive hangs.
+/// it. Returns `false`, and changes nothing, if that would overwrite the metadata of a raw drive
+/// before it `is_replaceable`. Blocks while the drive hangs.
 ///
 /// # Errors
 /// If the drive cannot be written.
-pub fn set_aside_metadata(path: &Path, reason: &str) -> Result<(), ServeError> {
+pub fn set_aside_metadata(path: &Path, reason: &str, is_replaceable: bool) -> Result<bool, ServeError> {
     let directory = stria_datadir::raw::is_device(path).then(|| DataDir::hold(path)).transpose()?;
     let Some(region) = directory.as_ref().and_then(DataDir::database_region) else {
-        return Ok(integrity::set_aside(&path.join(META), reason).map_err(MetaStoreError::from)?);
+        integrity::set_aside(&path.join(META), reason).map_err(MetaStoreError::from)?;
+        return Ok(true);
     };
-    tracing::error!(reason, "this drive's metadata is corrupt; recovering it from the other drives");
-    Ok(MetaStore::format_region(region)?)
+    if is_replaceable {
+        tracing::error!(reason, "this drive's metadata is corrupt; recovering it from the other drives");
+        MetaStore::format_region(region)?;
+    }
+    Ok(is_replaceable)
 }
 
 /// Starts Raft, and joins the cluster.

@@ -164,7 +164,7 @@ impl ServeError {
                 JoinError::Token(RedeemError::NoResponse(_))
                     | JoinError::Cancelled
                     | JoinError::Failed(
-                        DriveFailure::MetadataCorrupt(_)
+                        DriveFailure::MetadataCorrupt { .. }
                             | DriveFailure::Exit(ExitReason::RaftStorageFailed(_))
                     )
                     | JoinError::Bootstrap(BootstrapError::NewDriveKeyMismatch(_))

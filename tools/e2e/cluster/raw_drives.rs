@@ -481,3 +481,28 @@ fn the_only_copy_of_the_metadata_is_kept_while_it_reads_as_corrupt() {
     server.restart();
     check_objects(&server);
 }
+
+/// All drives erased their metadata at once, after a fault that they shared.
+#[test]
+#[ignore = "needs loop devices (root)"]
+fn metadata_that_a_scrub_finds_corrupt_is_kept_until_a_leader_can_replace_it() {
+    let bay = Bay::new(3);
+    let mut server = bay.start(&[0, 1, 2]);
+    write_objects(&server);
+    // These are the first frame in both mirrors of the first slot.
+    let offsets = [8 << 20, 136 << 20].map(|mirror| mirror + 4096);
+    let frames = [0, 1, 2].map(|nth| {
+        let mut frame = [0; 4096];
+        must(must(File::open(bay.name(nth))).read_exact_at(&mut frame, offsets[0]));
+        offsets.iter().for_each(|offset| bay.overwrite(nth, *offset, &[0; 4096]));
+        frame
+    });
+    let _ = server.run(&["scrub", "--shallow"]);
+    let is_stopped = |status: &String| status.contains("#corrupt-metadata");
+    let admin = format!("--admin-listen={}", server.setup.admin);
+    wait_for("the way out", || server.run(&["status", &admin]).err().filter(is_stopped));
+    server.stop();
+    frames.iter().enumerate().for_each(|(nth, frame)| bay.overwrite(nth, offsets[0], frame));
+    server.restart();
+    check_objects(&server);
+}

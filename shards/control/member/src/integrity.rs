@@ -16,17 +16,23 @@ use stria_supervisor::{
     integrity::{compare_digests, digests_conflict},
 };
 
-use crate::MemberHandle;
+use crate::{DriveFailure, MemberHandle};
 
-/// Compares metadata digests with the peers. Returns a description of the problem once this drive's
-/// metadata is found to be corrupt.
-pub(super) async fn monitor(cluster: &MemberHandle) -> String {
+/// Compares metadata digests with the peers. Returns once this drive's metadata is found to be
+/// corrupt.
+pub(super) async fn monitor(cluster: &MemberHandle) -> DriveFailure {
     let status = cluster.raft.status();
     loop {
         cluster.connections.next_tick().await;
         let failure = status.borrow().failure.clone();
-        if let Some(RaftFailure::Corrupt(reason)) = failure {
-            return reason;
+        match failure {
+            Some(RaftFailure::Corrupt(reason)) => {
+                return DriveFailure::MetadataCorrupt { reason, is_replaceable: false };
+            }
+            Some(RaftFailure::Replaceable(reason)) => {
+                return DriveFailure::MetadataCorrupt { reason, is_replaceable: true };
+            }
+            _ => {}
         }
         // Every drive runs this at every tick, so the usual case builds no sets of peers.
         let own = cluster.raft.digests();
@@ -42,7 +48,8 @@ pub(super) async fn monitor(cluster: &MemberHandle) -> String {
             .with_table(|table| table.peers.iter().map(|(id, peer)| (*id, peer.heartbeat.digests)).collect());
         let comparison = compare_digests(own, &digests, &raft.voters);
         if comparison.is_outvoted {
-            return "its digest differs from that of a majority of the drives".to_owned();
+            let reason = "its digest differs from that of a majority of the drives".to_owned();
+            return DriveFailure::MetadataCorrupt { reason, is_replaceable: true };
         }
         let before = cluster.diverged_peers.borrow().clone();
         let mut diverged = comparison.diverged(&before);

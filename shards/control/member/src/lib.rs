@@ -30,8 +30,14 @@ pub use self::{
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DriveFailure {
     /// The drive recovers if it is started again with an empty metadata store.
-    #[error("this drive's metadata is corrupt: {0}")]
-    MetadataCorrupt(String),
+    #[error("this drive's metadata is corrupt: {reason}")]
+    MetadataCorrupt {
+        /// The evidence.
+        reason: String,
+        /// Whether other drives have shown that they have the metadata. Until then, the store may
+        /// be the last copy, and must not be overwritten.
+        is_replaceable: bool,
+    },
     /// A newer generation of the cluster excludes this drive permanently.
     #[error(
         "the cluster was recovered without this drive, or without its latest metadata, so it cannot rejoin. Its data is untouched; to reuse the machine, start it with an empty data directory and a new --node-id"
@@ -58,7 +64,7 @@ pub async fn supervise(
     tokio::select! {
         biased;
         () = generation::watch(&local.cluster, complete_recovery) => DriveFailure::Superseded,
-        reason = integrity::monitor(&local.cluster) => DriveFailure::MetadataCorrupt(reason),
+        failure = integrity::monitor(&local.cluster) => failure,
         reason = supervisor::run(local, starting, phi_threshold) => DriveFailure::Exit(reason),
     }
 }

@@ -11,6 +11,8 @@ use stria_placement::DriveId;
 pub enum RaftFailure {
     /// The stored state is corrupt. The drive can recover it from the others.
     Corrupt(String),
+    /// The stored state is rolled back or corrupt, and a leader has proved that it can replace it.
+    Replaceable(String),
     /// The drive failed.
     Storage(String),
     /// The cluster's state exceeds the limit of this new drive. The text has a hint.

@@ -608,7 +608,7 @@ fn exit_reason(local: DriveId, observed: &Observations<'_>) -> Option<ExitReason
     match &observed.raft.failure {
         Some(RaftFailure::Storage(error)) => return Some(ExitReason::RaftStorageFailed(error.clone())),
         Some(RaftFailure::TooSmall(refusal)) => return Some(ExitReason::TooSmall(refusal.clone())),
-        Some(RaftFailure::Corrupt(_)) | None => {}
+        Some(RaftFailure::Corrupt(_) | RaftFailure::Replaceable(_)) | None => {}
     }
     // A removed drive no longer receives the Raft log, so it learns of its removal from heartbeats.
     let mut entries = observed.peers.values().filter_map(|peer| peer.heartbeat.drives.get(&local));

@@ -67,6 +67,9 @@ pub struct DriveOptions {
     pub drive: Arc<LocalDriveName>,
     /// Observes the start, and can abort it.
     pub watch: Arc<StartWatch>,
+    /// The evidence with which an earlier incarnation has found the metadata corrupt. Opening it
+    /// might not: a corrupt end of its journal looks like an interrupted write.
+    pub metadata_corruption: Option<String>,
 }
 
 /// The resources whose release blocks while the drive hangs.

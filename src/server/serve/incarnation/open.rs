@@ -80,7 +80,7 @@ pub(super) struct OpenedDrive {
 }
 
 pub(super) fn open(options: DriveOptions, host: HostAccess) -> Result<OpenedDrive, ServeError> {
-    let DriveOptions { mut config, shards, mut directory, watch, .. } = options;
+    let DriveOptions { mut config, shards, mut directory, watch, metadata_corruption, .. } = options;
     // The survivor of a mirror waits below for a command on that port.
     directory.record_admin_address(host.admin)?;
     let drive = begin_as_member(&mut config, &directory, host.port.as_ref(), &watch)?;
@@ -102,6 +102,7 @@ pub(super) fn open(options: DriveOptions, host: HostAccess) -> Result<OpenedDriv
         drive: drive.as_ref(),
         process,
         region: host.region,
+        corruption: metadata_corruption,
     };
     let (mut identities, meta) = control_plane::open(&mut config, &directory, &credentials, &keyring, store)?;
     keyring.check_not_replaced(&record.encryption_keys, &meta.snapshot())?;

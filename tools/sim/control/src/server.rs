@@ -184,7 +184,7 @@ impl Server {
             }
             self.environment.timeline.note(format_args!("drive {} stops: {failure}", disk.id));
             match failure {
-                DriveFailure::MetadataCorrupt(_) if disk.has_forgotten.get() => {
+                DriveFailure::MetadataCorrupt { .. } if disk.has_forgotten.get() => {
                     disk.contents.borrow_mut().metadata = MemoryDisk::default();
                 }
                 DriveFailure::Exit(ExitReason::RaftStorageFailed(_)) if disk.is_failing.load(Relaxed) => {}

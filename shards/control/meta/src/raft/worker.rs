@@ -627,7 +627,8 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
                 true => "it cannot be opened, and a leader can replace it now",
                 false => "it is older than the cluster has recorded, so the drive was rolled back",
             };
-            self.status.send_modify(|status| status.failure = Some(RaftFailure::Corrupt(reason.to_owned())));
+            self.status
+                .send_modify(|status| status.failure = Some(RaftFailure::Replaceable(reason.to_owned())));
             return;
         }
         self.recovery.set_barrier(barrier);
