@@ -3,9 +3,13 @@
 //!
 //! Each step reads before it writes where a repeated write would have an effect, so applying the
 //! same declarations again changes nothing. Each setting is a step of its own, so that a wrong one
-//! does not hold back another that takes access away. But a user whose policies have failed gets no
-//! new permission or key, because they may have the denials that restrict it. The same holds for
-//! the policy of a bucket that it may reach.
+//! does not hold back another that takes access away.
+//!
+//! Any denial may restrict any grant, so the steps have two rules. Restrictions come first: a
+//! policy that would allow more gets only its new denials at that point. And once a restriction has
+//! failed, no step grants anything.
+
+mod restrictions;
 
 use std::collections::BTreeSet;
 
@@ -24,6 +28,7 @@ use stria_iam::{Dialect, Policy, kms_key_name};
 use stria_migrate::public_access_block;
 use stria_s3::config::tree::Element;
 
+use self::restrictions::{add_denials, may_widen};
 use crate::{
     iam::{
         IamError,
@@ -90,51 +95,119 @@ pub(super) fn at_start(config: &Config, url: &str, credentials: Credentials) -> 
     apply(&config.setup, &Client { api, account: None })
 }
 
-fn failure(kind: &str, name: &str, error: &IamError) -> SetupFailure {
+fn is_transient(error: &IamError) -> bool {
     let is_unreachable =
         matches!(error, IamError::Api(it) if matches!(*it.cause, RequestError::Connection { .. }));
-    let is_transient = is_unreachable || TRANSIENT.iter().any(|code| error.is(code));
-    SetupFailure { subject: format!("{kind} {name}"), error: error.to_string(), is_transient }
+    is_unreachable || TRANSIENT.iter().any(|code| error.is(code))
 }
 
-/// Applies every declaration after those that it may name.
-fn apply(setup: &Setup, client: &Client) -> Vec<SetupFailure> {
-    let mut failures = Vec::new();
-    let mut step = |kind: &str, name: &str, outcome: Result| {
-        failures.extend(outcome.err().map(|error| failure(kind, name, &error)));
-    };
-    let mut failed_policies = Vec::new();
-    for DeclaredPolicy { name, document, .. } in &setup.policy {
-        let outcome = policy::set(client, name, document.as_deref().unwrap_or_default()).map(drop);
-        failed_policies.extend(outcome.is_err().then_some(name.as_str()));
-        step("policy", name, outcome);
+fn failure(kind: &str, name: &str, error: &IamError) -> SetupFailure {
+    let subject = format!("{kind} {name}");
+    SetupFailure { subject, error: error.to_string(), is_transient: is_transient(error) }
+}
+
+/// The failures of one run.
+#[derive(Default)]
+struct ApplyProgress {
+    failures: Vec<SetupFailure>,
+    has_failed_restriction: bool,
+}
+
+impl ApplyProgress {
+    fn may_grant(&self) -> bool {
+        !self.has_failed_restriction
     }
-    let created = Vec::from_iter(setup.user.iter().map(|user| create_user(client, &user.name)));
-    setup.remote.iter().for_each(|remote| step("remote", &remote.name, apply_remote(client, remote)));
-    let mut account = None;
-    let mut unprotected = Vec::new();
-    for bucket in &setup.bucket {
-        let outcomes =
-            own_account(client, &mut account).and_then(|owner| apply_bucket(client, owner, bucket));
-        for (resource, outcome) in outcomes.unwrap_or_else(|error| vec![("policy", Err(error))]) {
-            if resource == "policy" && outcome.is_err() && has_denial(bucket) {
-                unprotected.push(bucket.name.as_str());
+
+    /// Records the outcome of a step. If one that `restricts` has failed, grants end.
+    fn record<T>(&mut self, kind: &str, name: &str, restricts: bool, outcome: Result<T>) -> Option<T> {
+        if let Err(error) = &outcome {
+            self.failures.push(failure(kind, name, error));
+            if restricts && !std::mem::replace(&mut self.has_failed_restriction, true) {
+                let why = "no declaration grants new access until this is corrected".to_owned();
+                self.failures.push(failure(kind, name, &why.into()));
             }
-            step("bucket", &bucket.name, outcome);
+        }
+        outcome.ok()
+    }
+}
+
+/// Applies every declaration after those that it may name, and every grant after all restrictions.
+fn apply(setup: &Setup, client: &Client) -> Vec<SetupFailure> {
+    let mut run = ApplyProgress::default();
+    let mut widened_policies = Vec::new();
+    for DeclaredPolicy { name, document, .. } in &setup.policy {
+        let document = document.as_deref().unwrap_or_default();
+        if run.record("policy", name, true, restrict_policy(client, name, document)) == Some(Grants::Pending)
+        {
+            widened_policies.push((name, document));
         }
     }
-    let mut frozen_users = Vec::new();
-    for (user, created) in setup.user.iter().zip(created) {
-        let attached = created.and_then(|()| attach_policies(client, user, &failed_policies, &unprotected));
-        frozen_users.extend(attached.is_err().then_some(user.name.as_str()));
-        let outcomes = apply_user(client, user, attached.is_ok());
-        [attached].into_iter().chain(outcomes).for_each(|outcome| step("user", &user.name, outcome));
+    let mut users = Vec::new();
+    for user in &setup.user {
+        let created = create_user(client, &user.name);
+        let found =
+            created.and_then(|()| user.policies.as_deref().map(|it| find_policies(client, it)).transpose());
+        users.extend(
+            run.record("user", &user.name, user.policies.is_some(), found).map(|it| (&user.name, it)),
+        );
+    }
+    for remote in &setup.remote {
+        run.record("remote", &remote.name, false, apply_remote(client, remote));
+    }
+    let mut account = None;
+    let mut buckets = Vec::new();
+    for bucket in &setup.bucket {
+        let owned =
+            own_account(client, &mut account).and_then(|owner| OwnedBucket::create(client, owner, bucket));
+        if let Some(owned) = run.record("bucket", &bucket.name, has_denial(bucket), owned) {
+            let grants = owned.apply(&mut run);
+            buckets.push((owned, grants));
+        }
+    }
+    for (user, arns) in users {
+        let outcome = arns.map_or(Ok(()), |arns| attach_policies(client, user, &arns, run.may_grant()));
+        run.record("user", user, true, outcome);
+    }
+    for (name, document) in widened_policies {
+        if run.may_grant() {
+            run.record("policy", name, true, policy::set(client, name, document));
+        }
+    }
+    for (bucket, grants) in buckets {
+        for (resource, document) in grants {
+            if run.may_grant() {
+                let outcome = bucket.grant(resource, document.as_deref());
+                run.record("bucket", &bucket.declared.name, false, outcome);
+            }
+        }
+    }
+    for user in &setup.user {
+        for outcome in apply_user(client, user, run.may_grant()) {
+            run.record("user", &user.name, false, outcome);
+        }
     }
     for key in &setup.key {
-        let is_frozen = frozen_users.iter().any(|user| user.eq_ignore_ascii_case(&key.user));
-        step("key", &key.name, apply_key(client, key, !is_frozen));
+        run.record("key", &key.name, false, apply_key(client, key, run.may_grant()));
     }
-    failures
+    run.failures
+}
+
+/// Whether a setting still has to be written once all restrictions are.
+#[derive(PartialEq)]
+enum Grants {
+    None,
+    Pending,
+}
+
+/// Stores what a managed policy restricts. A new one is attached to nobody, so all of it is stored.
+fn restrict_policy(client: &Client, name: &str, document: &str) -> Result<Grants> {
+    let write = |document: &str| policy::set(client, name, document).map(drop);
+    match policy::stored(client, name)?.filter(|stored| may_widen(Some(stored), Some(document))) {
+        Some(stored) => {
+            add_denials(Some(&stored), Some(document), write, is_transient).map(|()| Grants::Pending)
+        }
+        None => write(document).map(|()| Grants::None),
+    }
 }
 
 /// Whether the declared policy of `bucket` denies anything.
@@ -260,30 +333,6 @@ fn create_user(client: &Client, name: &str) -> Result {
     Ok(())
 }
 
-/// Gives a user its managed policies. Fails if one of them is among `failed_policies`, or if the
-/// user may reach one of the `unprotected` buckets, whose denials are not stored.
-fn attach_policies(
-    client: &Client,
-    declared: &DeclaredUser,
-    failed_policies: &[&str],
-    unprotected: &[&str],
-) -> Result {
-    let has_policies = declared.policies.as_ref().is_some_and(|names| !names.is_empty());
-    let may_reach = |bucket: &&&str| {
-        has_policies || declared.can.as_ref().is_none_or(|can| can.contains(**bucket) || can.contains('*'))
-    };
-    if let Some(bucket) = unprotected.iter().find(may_reach) {
-        return Err(format!("the policy of bucket {bucket} is not applied, so it gets no new access").into());
-    }
-    let Some(names) = &declared.policies else { return Ok(()) };
-    let has_failed =
-        |name: &&String| failed_policies.iter().any(|it| it.eq_ignore_ascii_case(short_name(name)));
-    match names.iter().find(has_failed) {
-        Some(name) => Err(format!("its policy {name} is not applied, so it gets no new access").into()),
-        None => apply_policies(client, &declared.name, names),
-    }
-}
-
 /// Returns the outcome of each other setting of a user. Unless `may_grant`, they only take access
 /// away.
 fn apply_user(client: &Client, declared: &DeclaredUser, may_grant: bool) -> Vec<Result> {
@@ -303,16 +352,35 @@ fn short_name(policy: &str) -> &str {
     policy.rsplit('/').next().unwrap_or(policy)
 }
 
+/// Returns the ARNs of the policies with these names or ARNs.
+fn find_policies(client: &Client, names: &[String]) -> Result<BTreeSet<String>> {
+    let find = |name: &String| -> Result<String> {
+        let arn = policy::arn(client, name)?;
+        if arn == *name {
+            client.call("GetPolicy", &[("PolicyArn", &arn)])?;
+        }
+        Ok(arn)
+    };
+    names.iter().map(find).collect()
+}
+
 /// Replaces the managed policies of a user in one change, because each may have the denials that
-/// restrict the others.
-fn apply_policies(client: &Client, user: &str, names: &[String]) -> Result {
-    let wanted = names.iter().map(|name| policy::arn(client, name)).collect::<Result<BTreeSet<_>>>()?;
-    if wanted == BTreeSet::from_iter(IamEntity::user(user).policies(client)?.1) {
+/// restrict the others. Unless `may_grant`, does so only if that allows nothing new.
+fn attach_policies(client: &Client, user: &str, wanted: &BTreeSet<String>, may_grant: bool) -> Result {
+    let attached = BTreeSet::from_iter(IamEntity::user(user).policies(client)?.1);
+    if *wanted == attached {
         return Ok(());
     }
+    for arn in wanted.symmetric_difference(&attached).filter(|_| !may_grant) {
+        let document = policy::document(client, arn)?;
+        let in_set = |arns: &BTreeSet<String>| arns.contains(arn).then_some(document.as_str());
+        if may_widen(in_set(&attached), in_set(wanted)) {
+            return Ok(());
+        }
+    }
     // Only MinIO's admin API has such a call. It takes names, which it separates by commas.
-    for arn in &wanted {
-        if arn.contains(',') || names.contains(arn) && policy::arn(client, short_name(arn))? != *arn {
+    for arn in wanted {
+        if arn.contains(',') || policy::arn(client, short_name(arn))? != *arn {
             let hint = "hint: use a policy whose name is unique and has no comma";
             return Err(format!("{arn} cannot be attached by its name\n{hint}").into());
         }
@@ -323,7 +391,7 @@ fn apply_policies(client: &Client, user: &str, names: &[String]) -> Result {
 }
 
 fn withheld_key() -> IamError {
-    "the key is not created until the policies of its user are applied".to_owned().into()
+    "the key is not created until all policies are applied".to_owned().into()
 }
 
 /// Sets the secret of the key that has the user's name, and keeps the user's status.
@@ -468,60 +536,121 @@ fn settings(bucket: &DeclaredBucket) -> Vec<(&'static str, Option<String>)> {
     all.into_iter().filter_map(|(resource, document)| Some((resource, document?))).collect()
 }
 
-/// Creates the bucket if it is missing. Returns the name and the outcome of each of its settings.
-fn apply_bucket(
-    client: &Client,
-    owner: &str,
-    bucket: &DeclaredBucket,
-) -> Result<Vec<(&'static str, Result)>> {
-    let path = &format!("/{}", bucket.name);
-    let owned =
-        Bucket { store: &client.api.server, name: &bucket.name, is_versioned: false, owner: Some(owner) };
-    let request = |method, resource| owned.request(method, resource);
-    let current = |resource| client.api.server.fetch_optional(&request("GET", resource)).ok().flatten();
-    if client.api.server.fetch(&owned.request_for("HEAD", path)).is_err() {
-        unless("BucketAlreadyOwnedByYou", send(client, Request::new("PUT", path)))?;
+/// A declared bucket that exists. Its requests fail if it belongs to another account.
+struct OwnedBucket<'a> {
+    client: &'a Client,
+    owner: String,
+    declared: &'a DeclaredBucket,
+}
+
+impl<'a> OwnedBucket<'a> {
+    /// Creates the bucket if it is missing.
+    fn create(client: &'a Client, owner: &str, declared: &'a DeclaredBucket) -> Result<Self> {
+        let (owned, path) =
+            (Self { client, owner: owner.to_owned(), declared }, format!("/{}", declared.name));
+        if client.api.server.fetch(&owned.bucket().request_for("HEAD", &path)).is_err() {
+            unless("BucketAlreadyOwnedByYou", send(client, Request::new("PUT", &path)))?;
+        }
+        Ok(owned)
     }
-    let mut outcomes = Vec::new();
-    for (resource, document) in settings(bucket) {
+
+    fn bucket(&self) -> Bucket<'_> {
+        let store = &self.client.api.server;
+        Bucket { store, name: &self.declared.name, is_versioned: false, owner: Some(&self.owner) }
+    }
+
+    /// Returns a stored setting, and whether it has the semantics of AWS.
+    fn stored(&self, resource: &'static str) -> Result<Option<(String, bool)>> {
+        let api = &self.client.api;
+        let found = api.server.fetch_optional(&self.bucket().request("GET", resource));
+        let found = unless("AccessDenied", found.map_err(|error| api.explain(error).into()))?;
+        Ok(found.flatten().map(|found| {
+            let is_aws = found.headers.get(Dialect::HEADER).is_none_or(|it| it == "aws");
+            (String::from_utf8_lossy(&found.body).into_owned(), is_aws)
+        }))
+    }
+
+    /// Stores a setting unless it is stored already. `None` removes it.
+    fn write(&self, resource: &'static str, document: Option<&str>) -> Result {
         let Some(document) = document else {
-            outcomes.push((resource, send(client, request("DELETE", resource))));
-            continue;
+            return send(self.client, self.bucket().request("DELETE", resource));
         };
-        let content = |xml: &[u8]| Element::read(xml).ok().map(|root| root.children);
-        let is_settled = current(resource).is_some_and(|found| match content(&found.body) {
-            // A bucket that never had versioning need not suspend it.
-            Some(children) if children.is_empty() && document.contains(">Suspended<") => true,
-            Some(children) => Some(children) == content(document.as_bytes()),
-            None => {
-                found.body == document.as_bytes()
-                    && found.headers.get(Dialect::HEADER).is_none_or(|it| it == "aws")
-            }
-        });
+        let content = |xml: &str| Element::read(xml.as_bytes()).ok().map(|root| root.children);
+        let is_settled =
+            self.stored(resource).ok().flatten().is_some_and(|(found, is_aws)| match content(&found) {
+                // A bucket that never had versioning need not suspend it.
+                Some(children) if children.is_empty() && document.contains(">Suspended<") => true,
+                Some(children) => Some(children) == content(document),
+                None => found == document && is_aws,
+            });
+        if is_settled {
+            return Ok(());
+        }
         // A rule may name a remote that is added later.
-        let put = request("PUT", resource).header("x-amz-skip-destination-validation", "true");
-        let put = put.header(Dialect::HEADER, "aws").body(document);
-        let outcome = match if is_settled { Ok(()) } else { send(client, put.clone()) } {
-            Err(error) if error.to_string().contains("BlockPublicPolicy") => {
-                let unblock = request("PUT", "publicAccessBlock").body(public_access_block(false));
-                send(client, unblock).and_then(|()| send(client, put))
+        let put = self.bucket().request("PUT", resource).header("x-amz-skip-destination-validation", "true");
+        send(self.client, put.header(Dialect::HEADER, "aws").body(document.to_owned()))
+    }
+
+    /// Like [`Self::write`], and lifts a public access block that is in the way.
+    fn grant(&self, resource: &'static str, document: Option<&str>) -> Result {
+        match self.write(resource, document) {
+            Err(error) if is_blocked(&error) => {
+                self.write("publicAccessBlock", Some(&public_access_block(false)))?;
+                self.write(resource, document)
             }
             outcome => outcome,
-        };
-        outcomes.push((resource, outcome));
+        }
     }
-    if bucket.object_lock == Some(false) && current("object-lock").is_some() {
-        outcomes
-            .push(("object-lock", Err("Object Lock is enabled, and cannot be disabled".to_owned().into())));
+
+    /// Stores what the bucket's policy restricts.
+    fn restrict_policy(&self, declared: Option<&str>) -> Result<Grants> {
+        // The statements of MinIO's dialect would mean more if they were stored again.
+        let stored = self.stored("policy")?.filter(|(_, is_aws)| *is_aws).map(|(document, _)| document);
+        if !may_widen(stored.as_deref(), declared) {
+            match self.write("policy", declared) {
+                Err(error) if is_blocked(&error) => {}
+                outcome => return outcome.map(|()| Grants::None),
+            }
+        }
+        let write = |document: &str| self.write("policy", Some(document));
+        add_denials(stored.as_deref(), declared, write, is_transient).map(|()| Grants::Pending)
     }
-    if bucket.object_lock == Some(true) && current("object-lock").is_none() {
-        let enabled = element("ObjectLockConfiguration", element("ObjectLockEnabled", "Enabled"));
-        outcomes.push(("object-lock", send(client, request("PUT", "object-lock").body(enabled))));
+
+    /// Applies the settings that grant nothing, and returns the others.
+    fn apply(&self, run: &mut ApplyProgress) -> Vec<(&'static str, Option<String>)> {
+        let (client, bucket) = (self.client, self.declared);
+        let mut grants = Vec::new();
+        for (resource, document) in settings(bucket) {
+            let outcome = match resource {
+                "policy" => self.restrict_policy(document.as_deref()),
+                "publicAccessBlock" if bucket.public != Some(PublicAccess::None) => Ok(Grants::Pending),
+                _ => self.write(resource, document.as_deref()).map(|()| Grants::None),
+            };
+            let restricts = resource == "policy" && has_denial(bucket);
+            if run.record("bucket", &bucket.name, restricts, outcome) == Some(Grants::Pending) {
+                grants.push((resource, document));
+            }
+        }
+        let is_locked = || self.stored("object-lock").is_ok_and(|found| found.is_some());
+        if bucket.object_lock == Some(false) && is_locked() {
+            let refusal: Result = Err("Object Lock is enabled, and cannot be disabled".to_owned().into());
+            run.record("bucket", &bucket.name, false, refusal);
+        }
+        if bucket.object_lock == Some(true) && !is_locked() {
+            let enabled = element("ObjectLockConfiguration", element("ObjectLockEnabled", "Enabled"));
+            let put = self.bucket().request("PUT", "object-lock").body(enabled);
+            run.record("bucket", &bucket.name, false, send(client, put));
+        }
+        if let Some(bytes) = bucket.quota {
+            let quota = json!({ "size": if bytes == u64::MAX { 0 } else { bytes } }).to_string();
+            let put = Request::new("PUT", "/minio/admin/v3/set-bucket-quota").query("bucket", &bucket.name);
+            run.record("bucket", &bucket.name, false, send(client, put.body(quota)));
+        }
+        grants
     }
-    if let Some(bytes) = bucket.quota {
-        let quota = json!({ "size": if bytes == u64::MAX { 0 } else { bytes } }).to_string();
-        let put = Request::new("PUT", "/minio/admin/v3/set-bucket-quota").query("bucket", &bucket.name);
-        outcomes.push(("quota", send(client, put.body(quota))));
-    }
-    Ok(outcomes)
+}
+
+/// Whether the public access block has refused a policy.
+fn is_blocked(error: &IamError) -> bool {
+    error.to_string().contains("BlockPublicPolicy")
 }

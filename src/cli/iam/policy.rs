@@ -151,11 +151,25 @@ fn list(client: &Client) -> Result<Report, IamError> {
 }
 
 /// Returns the default version of a managed policy's document.
-fn document(client: &Client, arn: &str) -> Result<String, IamError> {
+///
+/// # Errors
+/// Those of [`Client::call`].
+pub fn document(client: &Client, arn: &str) -> Result<String, IamError> {
     let policy = client.call("GetPolicy", &[("PolicyArn", arn)])?;
     let version = text(&policy["Policy"], "DefaultVersionId");
     let found = client.call("GetPolicyVersion", &[("PolicyArn", arn), ("VersionId", version)])?;
     Ok(plain(text(&found["PolicyVersion"], "Document")))
+}
+
+/// Returns the document of the account's policy with this name, if there is one.
+///
+/// # Errors
+/// Those of [`Client::call`].
+pub fn stored(client: &Client, name: &str) -> Result<Option<String>, IamError> {
+    let all = client.list("ListPolicies", &[], "Policies")?;
+    let named = all.iter().filter(|policy| text(policy, "PolicyName").eq_ignore_ascii_case(name));
+    let arn = named.map(|policy| text(policy, "Arn")).find(|arn| !is_built_in(arn));
+    arn.map(|arn| document(client, arn)).transpose()
 }
 
 fn show(client: &Client, name: &str, holder: Option<IamEntity<'_>>) -> Result<Report, IamError> {

@@ -235,13 +235,15 @@ fn a_user_whose_policies_fail_gets_no_new_access() {
     let too_long =
         iam::document(json!([iam::statement("Deny", "s3:*", &format!("arn:aws:s3:::{}", "x".repeat(7000)))]));
     let apply = |store: &mut Store, can: &str, policy: &str| {
+        let broken = format!("[[policy]]\nname = 'broken'\ndocument = '{too_long}'\n");
+        let broken = if policy == "'broken'" { &*broken } else { "" };
         let text = format!(
-            "[[policy]]\nname = 'broken'\ndocument = '{too_long}'\n\
-             [[user]]\nname = 'app'\nsecret_file = 'FOLDER/secret'\ncan = '{can}'\npolicies = [{policy}]\n\
+            "{broken}[[user]]\nname = 'app'\nsecret_file = 'FOLDER/secret'\ncan = '{can}'\npolicies = [{policy}]\n\
              [[key]]\nname = 'nightly'\nuser = 'app'\nsecret_file = 'FOLDER/secret'"
         );
         declare(store, &text, "the-secret");
-        store.try_run(ROOT, &format!("apply --config {}", config_of(store))).unwrap_err();
+        let applied = store.try_run(ROOT, &format!("apply --config {}", config_of(store)));
+        assert_eq!(applied.is_ok(), policy.is_empty(), "{applied:?}");
         [("app", "/docs"), ("nightly", "/docs"), ("app", "/other")]
             .map(|(key, path)| store.send(get(path).by(key, "the-secret")).status)
     };
@@ -254,17 +256,47 @@ fn a_user_whose_policies_fail_gets_no_new_access() {
     assert_eq!(apply(&mut store, "read:docs", ""), [200, 200, 403]);
     assert_eq!(apply(&mut store, "read:docs,read:other", "'misspelled'"), [200, 200, 403]);
     assert_eq!(apply(&mut store, "read:other", "'misspelled'"), [403; 3]);
+}
 
-    let mut denial = iam::statement("Deny", "s3:GetObject", "arn:aws:s3:::docs/secret");
-    denial["Principal"] = json!({ "AWS": format!("arn:aws:iam::{}:user/misspelled", store.account()) });
-    let user = |name: &str, bucket: &str| {
-        format!("[[user]]\nname = '{name}'\nsecret_file = 'FOLDER/secret'\ncan = 'read:{bucket}'\n")
+#[test]
+fn nothing_is_granted_in_a_run_in_which_a_restriction_fails() {
+    let mut store = Store::start_in(Topology::Drive, &["--create-bucket=docs", "--create-bucket=other"]);
+    let (account, port) = (store.account(), store.ports.s3);
+    let listing = |effect: &str, bucket: &str| {
+        iam::statement(effect, "s3:ListBucket", &format!("arn:aws:s3:::{bucket}"))
     };
-    let bucket = format!("[[bucket]]\nname = 'docs'\npolicy = '{}'", iam::document(json!([denial])));
-    declare(&mut store, &(user("near", "docs") + &user("far", "other") + &bucket), "the-secret");
-    store.try_run(ROOT, &format!("apply --config {}", config_of(&store))).unwrap_err();
-    store.send(get("/docs").by("near", "the-secret")).expect(403);
-    store.ok(get("/other").by("far", "the-secret"));
+    // Returns who may list what: `app` through a shared policy, `new` through `can`, and anyone.
+    let mut apply = |is_wide: bool, policy: &str, denied: &str| {
+        let mut denial = iam::statement("Deny", "s3:GetObject", "arn:aws:s3:::docs/secret");
+        denial["Principal"] = json!({ "AWS": format!("arn:aws:iam::{account}:user/{denied}") });
+        let mut public = listing("Allow", "docs");
+        public["Principal"] = json!("*");
+        let (shared, of_bucket, can) = match is_wide {
+            true => (
+                json!([listing("Allow", "*"), listing("Deny", "third")]),
+                json!([public, denial]),
+                "read:other",
+            ),
+            false => (json!([listing("Allow", "docs")]), json!([denial]), ""),
+        };
+        let text = format!(
+            "[[policy]]\nname = 'shared'\ndocument = '{}'\n[[bucket]]\nname = 'docs'\npolicy = '{}'\n\
+             [[user]]\nname = 'new'\nsecret_file = 'FOLDER/secret'\ncan = '{can}'\n\
+             [[user]]\nname = 'app'\nsecret_file = 'FOLDER/secret'\npolicies = ['shared', {policy}]",
+            iam::document(shared),
+            iam::document(of_bucket)
+        );
+        declare(&mut store, &text, "the-secret");
+        let applied = store.try_run(ROOT, &format!("apply --config {}", config_of(&store)));
+        assert_eq!(applied.is_ok(), policy.is_empty() && denied == "app", "{applied:?}");
+        let [app, new] = ["app", "new"].map(|key| store.send(get("/other").by(key, "the-secret")).status);
+        [app, new, get("/docs").send_anonymously_to(port).status]
+    };
+    assert_eq!(apply(false, "", "app"), [403; 3]);
+    assert_eq!(apply(true, "'misspelled'", "app"), [403; 3]);
+    assert_eq!(apply(true, "", "misspelled"), [403; 3]);
+    assert_eq!(apply(true, "", "app"), [200; 3]);
+    assert_eq!(apply(false, "'misspelled'", "app")[1..], [403; 2], "revocations are not held back");
 }
 
 #[test]
