@@ -170,12 +170,12 @@ impl Verifier {
         }
         let source = self.cache.lock().await.source(provider);
         let fetch = async {
-            let _slot = self.admission.admit(client).await?;
             let url = provider.url.clone();
             let fetched = tokio::task::spawn_blocking(move || fetch_keys(&url, reachable)).await;
-            Some(fetched.unwrap_or_else(|error| Err(error.to_string())))
+            fetched.unwrap_or_else(|error| Err(error.to_string()))
         };
-        let key = source.key(&provider.url, header.kid.as_deref(), fetch).await?;
+        let admit = || self.admission.admit(client);
+        let key = source.key(&provider.url, header.kid.as_deref(), admit, fetch).await?;
         let key = DecodingKey::from_jwk(&key).map_err(|error| token_error(error.kind()))?;
         let mut wanted = Validation::new(header.alg);
         wanted.validate_nbf = true;
@@ -191,24 +191,34 @@ impl Verifier {
 
 impl ProviderKeys {
     /// Returns the provider's key with this id; without an id, its only key. Runs `fetch` if that
-    /// is due, which yields `None` if it is not admitted.
-    async fn key(
+    /// is due, with a slot from `admit`.
+    ///
+    /// No request waits for a slot while it has the lock, because other clients would then wait for
+    /// its client's turn. None waits for the lock while it has a slot, which other logins need.
+    async fn key<S, A: Future<Output = Option<S>>>(
         &self,
         url: &str,
         id: Option<&str>,
-        fetch: impl Future<Output = Option<Result<(JwkSet, usize), String>>>,
+        admit: impl Fn() -> A,
+        fetch: impl Future<Output = Result<(JwkSet, usize), String>>,
     ) -> Result<Jwk, TokenError> {
         if let Some(key) = self.cached(id).await {
             return Ok(key);
         }
-        let mut last_attempt = self.last_attempt.lock().await;
-        let attempt = match last_attempt.filter(|attempt| attempt.ended.elapsed() < KEYS_AGE_MIN) {
-            Some(recent) => recent,
-            None => {
-                let fetched = fetch.await.ok_or(TokenError::Busy)?;
+        let recent =
+            |last: Option<FetchAttempt>| last.filter(|attempt| attempt.ended.elapsed() < KEYS_AGE_MIN);
+        let attempt = loop {
+            if let Some(attempt) = recent(*self.last_attempt.lock().await) {
+                break attempt;
+            }
+            let _slot = admit().await.ok_or(TokenError::Busy)?;
+            if let Ok(mut last_attempt) = self.last_attempt.try_lock()
+                && recent(*last_attempt).is_none()
+            {
+                let fetched = fetch.await;
                 let attempt = FetchAttempt { ended: Instant::now(), has_failed: fetched.is_err() };
                 self.store(url, fetched).await;
-                *last_attempt.insert(attempt)
+                break *last_attempt.insert(attempt);
             }
         };
         let missing = || if attempt.has_failed { unreachable_now(url) } else { unknown_key() };
@@ -258,6 +268,8 @@ fn token_error(kind: &ErrorKind) -> TokenError {
 
 #[cfg(test)]
 mod tests {
+    use std::future::{pending, ready};
+
     use super::*;
 
     fn provider() -> Arc<Provider> {
@@ -265,19 +277,36 @@ mod tests {
         Arc::new(serde_json::from_str(record).expect("a provider"))
     }
 
+    fn first_key() -> Result<(JwkSet, usize), String> {
+        let keys = serde_json::from_str(r#"{"keys":[{"kty":"RSA","kid":"first","n":"AQAB","e":"AQAB"}]}"#);
+        keys.map(|keys| (keys, 0)).map_err(|error| error.to_string())
+    }
+
     /// Anyone can cause a fetch, with a token that has an unknown key id.
     #[tokio::test]
     async fn cached_keys_stay_in_use_during_and_after_a_failed_fetch() {
-        let keys = serde_json::from_str(r#"{"keys":[{"kty":"RSA","kid":"first","n":"AQAB","e":"AQAB"}]}"#);
         let source = ProviderKeys::default();
-        source.store("url", Ok((keys.expect("a key set"), 0))).await;
-        let is_usable = async || source.key("url", Some("first"), async { None }).await.is_ok();
+        source.store("url", first_key()).await;
+        let is_usable =
+            async || source.key("url", Some("first"), || ready(None::<()>), pending()).await.is_ok();
         let failing = async {
             assert!(is_usable().await);
-            Some(Err("the provider is down".to_owned()))
+            Err("the provider is down".to_owned())
         };
-        assert_eq!(source.key("url", Some("other"), failing).await, Err(unreachable_now("url")));
+        let outcome = source.key("url", Some("other"), || ready(Some(())), failing).await;
+        assert_eq!(outcome, Err(unreachable_now("url")));
         assert!(is_usable().await);
+    }
+
+    #[tokio::test]
+    async fn a_client_that_waits_for_admission_delays_no_other() {
+        let source = ProviderKeys::default();
+        tokio::select! {
+            biased;
+            _ = source.key("url", Some("other"), pending::<Option<()>>, pending()) => panic!("it has no slot"),
+            key = source.key("url", Some("first"), || ready(Some(())), ready(first_key())) => assert!(key.is_ok()),
+            () = ready(()) => panic!("the admitted client waits"),
+        }
     }
 
     #[test]
