@@ -125,11 +125,17 @@ fn a_refusal_names_its_cause() {
             400,
             "element Days has invalid",
         ),
-        (notifying(&["Scanner:BigPrefix"]), 501, "event s3:Scanner:BigPrefix"),
         (notifying(&["Unknown"]), 400, "element Event has invalid"),
         (rule("source", "other::docs", "", MARKERS), 400, "must have versioning enabled"),
     ] {
         let text = store.send(request).expect(status).text();
         assert!(text.contains(cause), "{text}");
+    }
+    let events = "ObjectAccessed:GetRetention ObjectAccessed:GetLegalHold ObjectAccessed:Attributes \
+        ObjectRemoved:DeleteAllVersions ObjectRemoved:NoOP Replication:OperationCompletedReplication \
+        Scanner:BigPrefix Scanner:LargeVersions LifecycleDelMarkerExpiration:Delete BucketCreated:* BucketRemoved:*";
+    for event in events.split(' ') {
+        let text = store.send(notifying(&[event])).expect(501).text();
+        assert!(text.contains(&format!("event s3:{event} ")), "{text}");
     }
 }
