@@ -213,14 +213,16 @@ fn copy_store(config: &Target, target: &Path, rate: Option<u64>) -> Result<CopyR
     let (record, paths) = load_store(directory.path())?;
     fence_previous_writer(&directory, &paths, std::thread::sleep)?;
     crate::offline::verified_buckets(data)?;
-    let target = begin(target)?;
-    let part = copy_meta(&directory, &target)?;
+    let part = stored_pgs(&directory)?;
     let is_member = part.is_some() || directory.records().contains(MEMBER_FILE);
     if is_member && has_coded_bodies(&record, &paths)? {
         return Err(CopyError::CodedBodies);
     }
+    let images = images(&paths)?;
+    let target = begin(target)?;
+    copy_meta(&directory, &target)?;
     let mut copier = Copier::new(rate);
-    copy(data, &target, &images(&paths)?, &mut copier)?;
+    copy(data, &target, &images, &mut copier)?;
     // A restore that is only a test must not send events again, or write to other sites.
     let has_suspended_services = open_meta(&target.join("meta"))?.suspend_services()?;
     finish(data, &target)?;
@@ -236,27 +238,34 @@ fn copy_store(config: &Target, target: &Path, rate: Option<u64>) -> Result<CopyR
     })
 }
 
-/// Copies the metadata database, converting that of a cluster to a standalone one. For a drive
-/// of a cluster, returns the number of PGs that it stores and the total number.
-fn copy_meta(from: &DataDir, target: &Path) -> Result<Option<(usize, usize)>, CopyError> {
+/// For a drive of a cluster, returns the number of PGs that it stores and the total number.
+fn stored_pgs(from: &DataDir) -> Result<Option<(usize, usize)>, CopyError> {
+    let metadata = from.metadata()?.open()?;
+    let map = metadata.snapshot().cluster.clone();
+    if !map.has_mappings() {
+        return Ok(None);
+    }
+    if metadata.snapshot().states.reshardings().next().is_some() {
+        return Err(CopyError::Resharding);
+    }
+    // Without node.json, no PG is known to be current, unless the cluster has only one drive.
+    let only_drive = map.drives.keys().next().copied().filter(|_| map.drives.len() == 1);
+    let drive = read_drive_id(from.path())?.or(only_drive).unwrap_or_default();
+    let stored = map.pgs.iter().filter(|entry| entry.last_acting.contains(&drive)).count();
+    Ok(Some((stored, map.pgs.len())))
+}
+
+/// Copies the metadata database, converting that of a cluster to a standalone one.
+fn copy_meta(from: &DataDir, target: &Path) -> Result<(), CopyError> {
     let to = target.join("meta");
     from.metadata()?.open()?.copy_to(&to)?;
     let mut copy = open_meta(&to)?;
     // The original may sign entries that the copy lacks.
     copy.freeze_ledgers()?;
-    let map = copy.snapshot().cluster.clone();
-    if !map.has_mappings() {
-        return Ok(None);
+    if copy.snapshot().cluster.has_mappings() {
+        copy.leave_cluster()?;
     }
-    // Without node.json, no PG is known to be current, unless the cluster has only one drive.
-    let only_drive = map.drives.keys().next().copied().filter(|_| map.drives.len() == 1);
-    let drive = read_drive_id(from.path())?.or(only_drive).unwrap_or_default();
-    if copy.snapshot().states.reshardings().next().is_some() {
-        return Err(CopyError::Resharding);
-    }
-    copy.leave_cluster()?;
-    let stored = map.pgs.iter().filter(|entry| entry.last_acting.contains(&drive)).count();
-    Ok(Some((stored, map.pgs.len())))
+    Ok(())
 }
 
 /// Creates the destination with its incomplete marker. Only the owner may access it, because it

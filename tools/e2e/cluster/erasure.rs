@@ -100,6 +100,7 @@ fn coded_objects_outlive_a_drive_and_change_their_profile() {
             .expect_err("refused")
             .contains("backup add")
     );
+    assert!(!std::path::Path::new(&copy).exists(), "a refused copy leaves nothing behind");
 }
 
 #[test]
