@@ -186,6 +186,11 @@ async fn join_token(cluster: &ClusterHandle, signed: &Verified, signature: Strin
     if let Err(error) = cluster.consume_signature(signature).await {
         return text_response(StatusCode::CONFLICT, error);
     }
+    // The new host would wait for the end of the hold, and its token might expire meanwhile.
+    if cluster.state().cluster.hold.is_some() {
+        let refusal = "the cluster is on hold, and its copies would lack a new host\nhint: run `stria cluster release` once the drives are copied";
+        return text_response(StatusCode::CONFLICT, refusal);
+    }
     // The token's lifetime starts at the time of the signature.
     let signed_at_s = parse_basic(&signed.amz_date).expect("a verified request has a date");
     json_response::<api::CreateToken>(StatusCode::OK, &cluster.create_token(signed_at_s))

@@ -1,6 +1,11 @@
 //! `stria cluster hold`, which pauses the cluster while its drives are copied.
 
-use stria_harness::{drives::DriveServer, iam::iam, *};
+use stria_harness::{
+    drives::DriveServer,
+    hosts::{Hosts, cluster, drive_status},
+    iam::iam,
+    *,
+};
 
 const EXPIRY: &str = "<LifecycleConfiguration><Rule><Filter/><Status>Enabled</Status>\
     <Expiration><Date>2020-01-01T00:00:00Z</Date></Expiration></Rule></LifecycleConfiguration>";
@@ -23,6 +28,7 @@ fn a_hold_pauses_lifecycle_rules_and_writes_until_it_is_released_or_expires() {
     server.send(&put("/kept/b", "text")).expect(200);
     let new_drive = server.path(3).display().to_string();
     assert!(refusal(&["drive", "add", &new_drive]).contains("is on hold"));
+    assert!(refusal(&["cluster", "token"]).contains("is on hold"));
     assert!(refusal(&["tier", "run", "docs"]).contains("is on hold"));
     send(get("/docs/old")).expect(200);
     server.run(&["cluster", "release", first_id]).expect("released");
@@ -43,4 +49,19 @@ fn a_hold_pauses_lifecycle_rules_and_writes_until_it_is_released_or_expires() {
     server.wait_for_status("the end of the hold", |status| status.hold.is_none());
     server.send(&put("/kept/c", "text")).expect(200);
     assert!(refusal(&["cluster", "release"]).contains("has expired"));
+}
+
+/// A host that has the cluster secret needs no token.
+#[test]
+#[ignore = "slow: waits for a periodic log message"]
+fn a_new_host_waits_for_the_end_of_a_hold() {
+    let hosts = Hosts::new();
+    let [first, _second, _third] = hosts.start_three();
+    assert!(cluster(&first, &["hold", "--for=10m"]).contains("is on hold"));
+    let setup = server::setup(&hosts.folder.path().join("4")).with_flags(&hosts.flags(4));
+    let mut fourth = must(Server::spawn(&setup));
+    wait_for("the wait for the release", || fourth.log().contains("waiting to join").then_some(()));
+    assert!(drive_status(4, &first).is_null());
+    cluster(&first, &["release"]);
+    must(fourth.wait_for_banner());
 }

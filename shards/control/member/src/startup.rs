@@ -3,6 +3,7 @@
 //! 1. Become a Raft member. A drive without a Raft log follows `stria_supervisor::bootstrap`.
 //! 2. If the metadata store was lost, wait until Raft has recovered it from the other drives.
 //! 3. Register this incarnation and its address in the cluster map, together with its siblings.
+//!    A new drive first waits for the end of a hold.
 //! 4. Wait until the cluster time is known.
 //! 5. Wait until the leader has created the initial PG mappings. The leader first adds the initial
 //!    drives that do not vote as learners, so that they can register.
@@ -15,7 +16,8 @@ use std::time::Duration;
 use stria_meta::{Command, Consensus, ControlError, MetaError};
 use stria_peer::clock::{self, mono_now};
 use stria_placement::{
-    ClusterGeneration, ClusterMap, Drive, DriveId, DriveName, MapChange, RaftPosition, VersionChange,
+    ClusterGeneration, ClusterMap, Drive, DriveId, DriveName, MapChange, MapError, RaftPosition,
+    VersionChange,
 };
 use stria_supervisor::{
     MembershipChange,
@@ -249,6 +251,10 @@ async fn register(
         if is_registered(&cluster.state().cluster) {
             return Ok(());
         }
+        if cluster.state().cluster.is_join_deferred(starting.id) {
+            poller.wait(log_hold).await;
+            continue;
+        }
         // A new drive learns the Raft membership before it has installed its first snapshot. Until
         // then, an existing cluster looks like one without mappings.
         let has_state = cluster.raft.applied().index > 0;
@@ -268,6 +274,8 @@ async fn register(
             };
             match outcome {
                 Ok(()) => return Ok(()),
+                // This drive has yet to learn of the hold.
+                Err(ControlError::Refused(MetaError::Cluster(MapError::HoldExists))) => {}
                 Err(ControlError::Refused(MetaError::Cluster(error))) => {
                     return Err(error.into());
                 }
@@ -277,6 +285,12 @@ async fn register(
         }
         poller.wait(|| log_missing_quorum(starting, cluster)).await;
     }
+}
+
+fn log_hold() {
+    tracing::warn!(
+        "waiting to join, because the cluster is on hold and its copies would lack a new drive; run `stria cluster release` once the drives are copied"
+    );
 }
 
 fn log_pending_recovery() {

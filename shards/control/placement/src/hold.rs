@@ -10,7 +10,7 @@
 use serde::{Deserialize, Serialize};
 use stria_base::PgId;
 
-use crate::{ClusterMap, MapError};
+use crate::{ClusterMap, DriveId, MapError};
 
 /// A pause of the background work of all hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +29,12 @@ impl ClusterMap {
     #[must_use]
     pub fn is_deletion_paused(&self, pg: PgId) -> bool {
         self.hold.is_some() || self.is_from_copies || self.is_recovered(pg)
+    }
+
+    /// Whether `drive` is new and must wait for the end of a hold, whose copies would lack it.
+    #[must_use]
+    pub fn is_join_deferred(&self, drive: DriveId) -> bool {
+        self.hold.is_some() && !self.drives.contains_key(&drive)
     }
 
     /// Whether no PG may start to move, and no body may be converted.
@@ -51,7 +57,7 @@ pub(crate) fn end(map: &mut ClusterMap, id: u32) -> Result<(), MapError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ClusterGeneration, MapChange};
+    use crate::{ClusterGeneration, Drive, MapChange};
 
     const HOLD: ClusterHold = ClusterHold { id: 1, until_ms: 2, pauses_writes: true };
 
@@ -68,6 +74,17 @@ mod tests {
         assert_eq!(held_again.apply(&MapChange::EndHold(1)), Err(MapError::NoSuchHold));
         let restored = held.apply(&MapChange::StartGeneration(ClusterGeneration::default(), Vec::new()));
         assert_eq!(restored.expect("no drive is lost").hold, None);
+    }
+
+    #[test]
+    fn a_drive_can_restart_under_a_hold_but_not_join() {
+        let start = |id, incarnation| {
+            MapChange::RegisterDrives(vec![(DriveId(id), Drive { incarnation, ..Drive::default() })])
+        };
+        let map = ClusterMap::default().apply(&start(1, 1)).expect("it is new");
+        let held = map.apply(&MapChange::BeginHold(HOLD)).expect("there is none");
+        assert!(held.apply(&start(1, 2)).is_ok());
+        assert_eq!(held.apply(&start(2, 1)), Err(MapError::HoldExists));
     }
 
     #[test]

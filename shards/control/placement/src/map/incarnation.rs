@@ -40,7 +40,10 @@ pub(super) fn register_drives(map: &mut ClusterMap, drives: &[(DriveId, Drive)])
             continue;
         }
         // A rejection leaves the map unchanged.
-        let outcome = register_drive(map, *id, drive);
+        let outcome = match map.is_join_deferred(*id) {
+            true => Err(MapError::HoldExists),
+            false => register_drive(map, *id, drive),
+        };
         if index == 0 {
             outcome?;
         }
