@@ -115,10 +115,18 @@ impl Dialer {
 /// Connects to `address` and reconnects after every failure. Returns if the address is this host's
 /// own.
 async fn maintain_connection(address: String, endpoint: Rc<Endpoint>, connections: OpenConnections) {
-    let mut has_warned = false;
+    let (mut has_warned, mut has_other_restore_id) = (false, false);
     loop {
-        let dialed =
-            timeout(HEARTBEAT_TIMEOUT, dial(&address, &endpoint)).await.unwrap_or(Err(PeerError::Timeout));
+        let dialed = timeout(HEARTBEAT_TIMEOUT, async {
+            match dial(&address, &endpoint).await {
+                Err(PeerError::IncompatibleRelease) if has_other_restore_id => {
+                    Err(PeerError::DifferentRestoreId)
+                }
+                Err(PeerError::IncompatibleRelease) => Err(explain_refusal(&address, &endpoint).await),
+                dialed => dialed,
+            }
+        });
+        let dialed = dialed.await.unwrap_or(Err(PeerError::Timeout));
         let error = match dialed {
             Ok(None) => return,
             Ok(Some(connection)) => {
@@ -148,13 +156,24 @@ async fn maintain_connection(address: String, endpoint: Rc<Endpoint>, connection
             }
             Err(error) => error,
         };
-        if matches!(error, PeerError::IncompatibleRelease) && !std::mem::replace(&mut has_warned, true) {
+        has_other_restore_id = matches!(error, PeerError::DifferentRestoreId);
+        let is_refused = has_other_restore_id || matches!(error, PeerError::IncompatibleRelease);
+        if is_refused && !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(%address, %error, "rejected a peer");
         }
         endpoint
             .update_hosts(|hosts| drop(hosts.connection_errors.insert(address.clone(), error.to_string())));
         sleep(RECONNECT_DELAY).await;
     }
+}
+
+/// Finds out why the host at `address` has refused our ALPN name, which has the protocol's version
+/// and the restore id. The name for guests has only the version.
+async fn explain_refusal(address: &str, endpoint: &Endpoint) -> PeerError {
+    let guest = endpoint.credentials.identity.guest.clone();
+    let connected =
+        async { start_tls(endpoint.network.connect(address).await?, CONTROL_CHANNEL, guest).await };
+    connected.await.map_or_else(PeerError::from, |_| PeerError::DifferentRestoreId)
 }
 
 /// Opens a TLS connection to `channel` on the host at `address`.

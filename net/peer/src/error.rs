@@ -23,9 +23,13 @@ pub(crate) enum PeerError {
     #[error("the peer has a different cluster secret")]
     DifferentSecret,
     #[error(
-        "the peer runs an incompatible release; install the same release on both (see docs/how-to/upgrade.md). It is also refused if only one of both has taken part in a recovery from copies"
+        "the peer runs an incompatible release; install the same release on both (see docs/how-to/upgrade.md)"
     )]
     IncompatibleRelease,
+    #[error(
+        "the peer has another restore id, because the two have not taken part in the same recovery from copies (see docs/how-to/start-from-copies.md)"
+    )]
+    DifferentRestoreId,
     #[error("drive {0} has lost its data directory, or belongs to another cluster with the same secret")]
     DifferentCluster(DriveId),
     #[error("drive {0} was left out of a disaster recovery, or was recovered separately")]

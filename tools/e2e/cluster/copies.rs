@@ -264,8 +264,10 @@ fn staggered_snapshots_of_three_hosts_are_recovered_beside_their_original() {
     let refusal = run(&setups[0], &CONFIRM).expect_err("two hosts are missing");
     assert!(refusal.contains("no usable copy") && refusal.contains("does not wait"), "{refusal}");
     drop(first);
-    let (_restored, report) = recover(&setups, &[]);
+    let (restored, report) = recover(&setups, &[]);
     assert!(report.contains("the copies differ in") && !report.contains("given up"), "{report}");
+    wait_for("the refusal", || restored[0].log().contains("the peer has another restore id").then_some(()));
+    assert!(!restored[0].log().contains("incompatible release"), "{}", restored[0].log());
 
     let restored_port = setups[0].listen.port();
     send(restored_port, &head("/round-2")).expect(200);
