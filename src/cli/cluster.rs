@@ -1,6 +1,10 @@
 //! Renders the responses of the `/cluster` routes as text for `stria cluster`.
 
-use std::{collections::BTreeMap, fmt::Write, net::SocketAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write,
+    net::SocketAddr,
+};
 
 use serde_json::{Value, json};
 use stria_api::cluster::{
@@ -12,7 +16,7 @@ use stria_base::{
     counted,
     space::{BACKFILL_FULL_PERCENT, NEAR_FULL_PERCENT},
 };
-use stria_placement::{DriveId, DriveNames, Fullness, SyncState};
+use stria_placement::{DRIVE_ID_STRIDE, DriveId, DriveNames, Fullness, SyncState};
 
 use crate::status::Problem;
 use crate::{
@@ -27,6 +31,7 @@ const LISTED_MAX: usize = 16;
 /// Renders the output of `stria cluster status`.
 #[must_use]
 pub fn render_status(status: &ClusterStatus) -> String {
+    let status = &with_former_names(status.clone());
     format!(
         "{}\n{}{}{}{}{}{}",
         summary_line(status),
@@ -41,6 +46,19 @@ pub fn render_status(status: &ClusterStatus) -> String {
         affected(status),
         drive_table(&status.drives)
     )
+}
+
+/// Marks the path of a drive that is down if a running drive of its host has that path now. A
+/// reboot can give the name of a missing device to another one.
+fn with_former_names(mut status: ClusterStatus) -> ClusterStatus {
+    let place = |drive: &DriveStatus| (drive.drive_id % DRIVE_ID_STRIDE, drive.name.to_string());
+    let taken = BTreeSet::from_iter(status.drives.iter().filter(|drive| drive.is_up).map(place));
+    for drive in &mut status.drives {
+        if !drive.is_up && !drive.name.is_empty() && taken.contains(&place(drive)) {
+            drive.name.path = format!("(formerly {})", drive.name.path);
+        }
+    }
+    status
 }
 
 /// Returns the usable space; `None` until a drive has reported its own.
@@ -93,6 +111,7 @@ pub(super) fn redundancy(status: &ClusterStatus) -> String {
 
 /// Returns the problems of the cluster that need an operator.
 pub(super) fn problems(status: &ClusterStatus) -> Vec<Problem> {
+    let status = &with_former_names(status.clone());
     let problems = space_problems(status).into_iter().chain(sync_problem(status));
     problems.chain(hardware_problems(status)).chain(other_problems(status)).collect()
 }
@@ -501,6 +520,17 @@ mod tests {
         status.recovery_eta_seconds = Some(600);
         status.rebalance_bytes_per_second = Some(1 << 20);
         assert!(render_backfills(&status).contains("about 10m left\nlimit: 1 MiB/s into each drive"));
+    }
+
+    #[test]
+    fn a_missing_drive_is_not_shown_under_the_path_of_a_running_one() {
+        let mut map = three_drives();
+        let missing = Drive { is_up: false, ..map.drives[&DriveId(1)].clone() };
+        map.drives.insert(DriveId(1 + DRIVE_ID_STRIDE), missing);
+        map.drives.get_mut(&DriveId(2)).expect("exists").is_up = false;
+        let text = render_status(&summarize(&map, &BTreeMap::new(), None));
+        let marked = Vec::from_iter(text.lines().filter(|line| line.contains(" (formerly /srv) ")));
+        assert!(matches!(marked[..], [line] if line.contains(" 257 ")), "{text}");
     }
 
     #[test]
