@@ -128,25 +128,49 @@ fn index_serves_more_keys_than_fit_in_memory() {
     assert_eq!(metric(&server, "stria_pgs_paged") as usize, 0);
 }
 
-/// Lookups failed with 500, and nothing was reported until the next scrub.
+/// Lookups and listings failed with 500, and nothing was reported until the next scrub.
 #[test]
 #[ignore = "slow: load"]
-fn a_lookup_in_a_corrupt_run_is_reported() {
+fn a_lookup_or_listing_in_a_corrupt_run_is_reported() {
+    read_corrupt_run(false);
+    read_corrupt_run(true);
+}
+
+fn read_corrupt_run(is_listing: bool) {
     let folder = tempfile::tempdir().expect("a directory");
-    let server = Server::start_with(folder.path(), &FLAGS);
+    let start = || {
+        Server::start_with(
+            folder.path(),
+            &[FLAGS[0], FLAGS[1], "--bucket-pgs=1", "--pg-count=8", "--cores=1"],
+        )
+    };
+    let server = start();
     let port = server.ports.s3;
     put("/many", "").send_to(port).expect(200);
     // Longer keys fill the index sooner.
     let targets = || (0..KEYS / 4).map(|nth| format!("/many/{}", name(nth).repeat(6)));
-    requests(port, targets().map(|target| put(&target, "")), "PUT", 200);
+    for target in targets() {
+        // A write gets 503 while the index waits for a checkpoint.
+        wait_for("a write", || (put(&target, "").send_to(port).status == 200).then_some(()));
+    }
+    // The restart drops the sample of writes that are read back, which would find the damage.
+    server.stop();
+    let server = start();
+    let port = server.ports.s3;
     post("/scrub/pause", "").for_admin().send_to(server.ports.admin).expect(202);
+    // This caches the first blocks. A long scan reads the later ones several at a time.
+    let list = || get("/many?list-type=2&max-keys=200").send_to(port).status;
+    assert_eq!(list(), 200);
     for volume in volumes::volumes(folder.path()) {
         // The superblocks stay, so that only a read can notice.
         let mut punch = Command::new("fallocate");
         punch.args(["--punch-hole", "--offset=4M", "--length=1T"]).arg(volume);
         assert!(punch.status().expect("it runs").success());
     }
-    assert!(targets().any(|target| head(&target).send_to(port).status == 500));
+    match is_listing {
+        true => assert_eq!(list(), 500),
+        false => assert!(targets().any(|target| head(&target).send_to(port).status == 500)),
+    }
     let findings = || get("/scrub").for_admin().send_to(server.ports.admin).text();
     wait_for("a finding", || findings().contains(r#""kind":"run""#).then_some(()));
 }

@@ -67,7 +67,7 @@ impl<E: Env> Store<E> {
         Ok(())
     }
 
-    /// Whether a lookup has met a corrupt run since the last call, and no such run is known.
+    /// Whether a read has met a corrupt run since the last call, and no such run is known.
     #[must_use]
     pub fn take_run_check(&self) -> bool {
         let is_open_run = |it: &Corruption| it.kind == CorruptionKind::Run && !it.is_repaired;

@@ -102,6 +102,10 @@ impl<E: Env> Cursor<E> {
     /// Shows the next rows of the PG to `each`, at most `most`. Returns true when there may be more
     /// rows and `each` did not return `Break`.
     pub(crate) async fn next(&mut self, most: usize, each: &mut Visitor<'_>) -> Result<bool, StoreError> {
+        self.show_next(most, each).await.inspect_err(|error| self.store.note_failed_read(error))
+    }
+
+    async fn show_next(&mut self, most: usize, each: &mut Visitor<'_>) -> Result<bool, StoreError> {
         let store = self.store.clone();
         loop {
             let start = self.tracks_tombstones.then(|| self.skip_empty_range());

@@ -104,7 +104,7 @@ impl<E: Env> Store<E> {
                 }
                 pg.pages.views.clone()
             };
-            let found = self.find(&views, key).await?;
+            let found = self.find(&views, key).await.inspect_err(|error| self.note_failed_read(error))?;
             let mut pg = self.pg(pg).borrow_mut();
             let row = match &pg.unread {
                 Some(unread) => unread.newest_of(key, found),
@@ -198,6 +198,13 @@ impl<E: Env> Store<E> {
         Ok(None)
     }
 
+    /// Has the runs verified if a lookup or a scan has failed on one of their blocks.
+    pub(crate) fn note_failed_read(&self, error: &StoreError) {
+        if matches!(error, StoreError::Corrupt { .. }) {
+            self.0.scrub.has_read_corrupt_run.set(true);
+        }
+    }
+
     /// Block `number` of a run, verified, from the cache or from the disk.
     pub(crate) async fn read_block(&self, view: &RunView, number: usize) -> Result<Rc<Vec<u8>>, StoreError> {
         if let Some(block) = self.0.block_cache.borrow_mut().get(view.run.id, number as u32) {
@@ -206,7 +213,6 @@ impl<E: Env> Store<E> {
         }
         let bytes = self.read_blocks(view, number..number + 1).await?;
         if !view.verifies(number, &bytes) {
-            self.0.scrub.has_read_corrupt_run.set(true);
             return Err(corrupt(view, number));
         }
         let block = Rc::new(bytes);

@@ -196,7 +196,7 @@ pub(crate) struct ScrubState {
     /// The rows whose bodies wait to be verified and repaired from another replica.
     pub(crate) body_checks: RefCell<BTreeSet<(PgId, Box<[u8]>)>>,
     pub(crate) body_check_requested: Notify,
-    /// Whether a lookup has failed on a block of a run, so that the runs need to be verified.
+    /// Whether a read has failed on a block of a run, so that the runs need to be verified.
     pub(crate) has_read_corrupt_run: Cell<bool>,
     /// For each other shard, the PGs that have had extents on its volumes since startup.
     pub(crate) foreign_extents: RefCell<BTreeMap<ShardId, BTreeSet<PgId>>>,
