@@ -446,8 +446,8 @@ impl Target {
     /// Returns the port of the option `admin-listen` for `drives` that no known process holds.
     ///
     /// # Errors
-    /// If that is the default port, and its server has none of the drives. It may be the original
-    /// of which they are copies, and would then accept their credentials.
+    /// If that is the default port, and its server does not list one of the drives. It may be the
+    /// original of which they are copies, and would then accept their credentials.
     fn configured_admin_for(&self, drives: &[DriveSpec]) -> Result<ApiClient, String> {
         let admin = self.client_of(self.admin_listen);
         if self.given.contains("admin-listen") {
@@ -455,14 +455,16 @@ impl Target {
         }
         let is_named = |path: &PathBuf| drives.iter().any(|drive| drive.directory == *path);
         let has_drive = |drive: &LocalDriveStatus| drive.path.iter().chain(&drive.device).any(is_named);
-        match admin.call::<ListDrives>(&[]) {
-            Ok(served) if !served.iter().any(has_drive) => Err(format!(
-                "no server is running on {}, and the one at {} has other drives\nhint: start it, name a drive of a running server, or set --admin-listen",
-                drives[0].directory.display(),
-                self.admin_listen
-            )),
-            _ => Ok(admin),
-        }
+        let finding = match admin.call::<ListDrives>(&[]) {
+            Ok(served) if served.iter().any(has_drive) => return Ok(admin),
+            Ok(_) => "has other drives".to_owned(),
+            Err(error) => format!("does not list its drives ({})", error.cause),
+        };
+        Err(format!(
+            "no server is known to run on {}, and the default admin port {} {finding}\nhint: start it, name a drive of a running server, run the command as that server's user, or set --admin-listen",
+            drives[0].directory.display(),
+            self.admin_listen
+        ))
     }
 
     /// Returns the admin port of the process `pid`, which has `noted` it in a lock file. The

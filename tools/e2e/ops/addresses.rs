@@ -67,4 +67,10 @@ fn a_command_for_a_stopped_drive_does_not_reach_the_server_at_the_default_port()
     assert!(list_drives(&server.path(0)).status.success());
     let refusal = String::from_utf8_lossy(&list_drives(&server.path(1)).stderr).into_owned();
     assert!(refusal.contains("127.0.0.1:8080 has other drives"), "{refusal}");
+
+    // In a namespace of its own, the command gets no list of drives.
+    let mut command = Command::new("unshare");
+    command.arg("--net").arg(&server.setup.binary).args(["drive", "list", "--drive"]).arg(server.path(1));
+    let refusal = String::from_utf8_lossy(&must(command.output()).stderr).into_owned();
+    assert!(refusal.contains("does not list its drives") && refusal.contains("--admin-listen"), "{refusal}");
 }
