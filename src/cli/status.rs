@@ -90,7 +90,10 @@ pub(super) fn run(target: &Target) -> Outcome {
         }
         _ => None,
     };
-    problems.extend(unknown.map(|problem| Problem::new(problem, "the server's log shows the reason")));
+    problems.extend(unknown.map(|problem| match problem.split_once("\nhint: ") {
+        Some((problem, remedy)) => Problem::new(problem, remedy.trim_end().replace(char::is_control, " ")),
+        None => Problem::new(problem, "the server's log shows the reason"),
+    }));
     let (cluster, drives) = (cluster.ok(), drives.unwrap_or_default());
     let is_any_up = drives.iter().any(|drive| drive.state == DriveCondition::Up);
     problems.extend(waiting_problem(&drives).filter(|_| !serves || !is_any_up));
