@@ -6,12 +6,11 @@ use stria_sim::cluster::clients::KEYS;
 
 use super::*;
 
-/// Writes coded and replicated bodies until the cluster keeps refusing them.
+/// Writes coded bodies until the cluster keeps refusing them. They fill all drives alike.
 async fn fill(cluster: &Rc<SimCluster>) {
     let mut refusals = 0;
     for number in 0.. {
-        let bytes = if number % 3 == 0 { 200_000 } else { 30_000 };
-        if put(&primary(cluster), number * KEYS + number % 11, 1, bytes).await.is_err() {
+        if put(&primary(cluster), number * KEYS + number % 11, 1, 200_000).await.is_err() {
             refusals += 1;
             sleep(cluster, SECOND_NS).await;
         }
