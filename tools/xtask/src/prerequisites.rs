@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Traces a process that is not a descendant of the tracer, which Yama may forbid.
-const PTRACE: &str = r#"sleep 5 >/dev/null 2>&1 & python3 -c "
+const PTRACE: &str = r#"sleep 120 >/dev/null 2>&1 & python3 -c "
 import ctypes, sys
 sys.exit(ctypes.CDLL(None).ptrace(0x4206, $!, None, None) != 0)"; status=$?; kill $!; exit $status"#;
 
