@@ -5,6 +5,7 @@
 //! diverged although its checksums are valid (see `stria_supervisor::integrity`). In both cases the
 //! drive stops, and its metadata store is renamed. It then starts with an empty store, which Raft
 //! fills using the recovery protocol in `stria_meta`. The drive's objects are not affected.
+//! A raw drive cannot rename its store, and keeps it until other drives can replace it.
 //!
 //! A difference that no majority decides remains, and is reported in `/health` and the metrics.
 
