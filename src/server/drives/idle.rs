@@ -14,6 +14,8 @@ use crate::{admin::period::next_period, serve::blocking};
 
 /// The time between two inspections of an idle drive.
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(2);
+/// The most inspections between two attempts to admit a refused drive.
+const INSPECTIONS_PER_ATTEMPT_MAX: u64 = 32;
 
 impl DriveManager {
     fn is_idle(&self, spec: &DriveSpec) -> bool {
@@ -21,11 +23,19 @@ impl DriveManager {
     }
 
     /// Inspects an idle drive until it runs. A drive that hangs occupies one thread.
+    ///
+    /// An attempt to admit the drive reads all drives of the host, so the attempts back off
+    /// exponentially for as long as a refused drive stays in place.
     pub(super) async fn await_return(self: Rc<Self>, spec: DriveSpec) {
+        let mut times_seen: u64 = 0;
         while self.is_idle(&spec) {
             next_period(INSPECTION_INTERVAL).await;
             let to_inspect = spec.clone();
-            if blocking(move || inspect(to_inspect).formatted().is_some()).await {
+            let is_formatted = blocking(move || inspect(to_inspect).formatted().is_some()).await;
+            times_seen = if is_formatted { times_seen + 1 } else { 0 };
+            let is_due =
+                times_seen.is_power_of_two() || times_seen.is_multiple_of(INSPECTIONS_PER_ATTEMPT_MAX);
+            if is_formatted && is_due {
                 self.admit(&spec).await;
             }
         }
