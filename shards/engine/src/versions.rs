@@ -39,7 +39,6 @@ impl<E: Env> Engine<E> {
         current: Option<&SequencedRow>,
     ) -> Result<(Hlc, VersionId), EngineError> {
         let hlc = self.0.store.next_hlc();
-        let drawn = u128::from(hlc.0) << 64 | u128::from(hash64(hlc.0, &locator.key));
         let newest = self.newest_id(locator, current).await?;
         if self.0.outbox.is_replicated(locator.bucket) {
             let id = Box::pin(self.replication().next_replicated_id(locator, newest)).await?;
@@ -47,8 +46,10 @@ impl<E: Env> Engine<E> {
             // The id of an expiration's delete marker is older than the expiration.
             return Ok((if self.is_lifecycle() { hlc } else { id.hlc() }, id));
         }
-        let least = newest.map_or(0, |id| id.0 + 1);
-        Ok((hlc, VersionId(drawn.max(least))))
+        // The newest id may be ahead of the clock. The hash then keeps this id apart from those of
+        // deleted versions, which have had the same predecessor.
+        let rank = newest.map_or(hlc.0, |id| hlc.0.max(id.hlc().0.saturating_add(1)));
+        Ok((hlc, VersionId(u128::from(rank) << 64 | u128::from(hash64(hlc.0, &locator.key)))))
     }
 
     /// Prepares the existing rows for a new latest version. An object from before versioning

@@ -16,7 +16,7 @@ use stria_engine::{
     Call, EngineError, Reply,
     calls::{DeleteVersion, PutObject, PutVersion},
     list::{ListKind, ListQuery},
-    object::{VersionId, VersionSelector, Versioning},
+    object::{Version, VersionId, VersionSelector, Versioning},
     precondition::WriteCondition,
 };
 use stria_env::sync::join_all;
@@ -58,11 +58,19 @@ pub struct VersionModel {
     begun: BTreeMap<usize, u64>,
     /// Keys that were written while versioning was enabled or suspended.
     versioned: BTreeSet<usize>,
+    /// The id of each version that was acknowledged, with its key, even if it has been deleted.
+    issued: BTreeSet<(usize, VersionId)>,
 }
 
 impl VersionModel {
     fn versions(&self, key: usize) -> Vec<ModelVersion> {
         self.keys.get(&key).cloned().unwrap_or_default()
+    }
+
+    /// Checks that the id of a new version is new. A repeated deletion would otherwise remove it.
+    fn issue(&mut self, key: usize, version: Option<Version>) {
+        let is_new = version.is_none_or(|version| self.issued.insert((key, version.id)));
+        assert!(is_new, "{version:?} of {:?} has the id of an earlier version", KEYS[key]);
     }
 }
 
@@ -160,6 +168,7 @@ impl EngineBoot {
         };
         let written = done.unwrap_or_else(|error| panic!("putting a version of {:?}: {error}", KEYS[key]));
         assert_eq!(written.version.is_none_or(|version| version.is_null), mode != Versioning::Enabled);
+        self.model.borrow_mut().versions.issue(key, written.version);
         after[0].id = written.version.map(|version| version.id);
         self.acknowledge_versions(key, after, 1);
     }
@@ -185,6 +194,7 @@ impl EngineBoot {
         let deleted = self.call(pg, call).await;
         let deleted = deleted.unwrap_or_else(|error| panic!("marking {:?}: {error}", KEYS[key]));
         assert!(deleted.is_delete_marker, "{deleted:?}");
+        self.model.borrow_mut().versions.issue(key, deleted.version);
         after[0].id = deleted.version.map(|version| version.id);
         self.acknowledge_versions(key, after, 1);
     }
@@ -236,12 +246,14 @@ impl EngineBoot {
         let changes = calls.into_iter().enumerate().map(async |(nth, call)| {
             let is_removal = states[nth + 1].len() < states[nth].len();
             let adds = !matches!(&call, Call::DeleteVersion(it) if it.version != VersionSelector::Current);
-            match call.run(&self.engines[usize::from(owner.0)]).await {
-                Reply::PutVersion(Ok(_)) => {}
-                Reply::DeleteVersion(Ok(deleted)) => assert!(adds || deleted.existed == is_removal),
+            let added = match call.run(&self.engines[usize::from(owner.0)]).await {
+                Reply::PutVersion(Ok(written)) => written.version,
+                Reply::DeleteVersion(Ok(deleted)) if adds => deleted.version,
+                Reply::DeleteVersion(Ok(deleted)) if deleted.existed == is_removal => None,
                 reply => panic!("change {nth} of a burst on {:?}: {reply:?}", KEYS[key]),
-            }
+            };
             let mut model = self.model.borrow_mut();
+            model.versions.issue(key, added);
             model.acked += 1;
             model.events += u64::from(adds || is_removal);
             let later = &states[nth + 2..];
