@@ -30,7 +30,7 @@ use stria_services::{
     lifecycle::{ActionCounts, LifecycleAction, LifecycleBucket, LifecycleChange, LifecyclePass},
 };
 
-use super::tier::TierSchedule;
+use super::{retry_delays::RetryDelays, tier::TierSchedule};
 
 /// Interval at which the job checks whether rules are due, in nanoseconds.
 const POLL_INTERVAL_NS: u64 = 250_000_000;
@@ -40,6 +40,7 @@ struct LastPasses {
     rules: Lifecycle,
     /// For each PG, the time in which they need not be applied again, in milliseconds since 1970.
     valid_ms: BTreeMap<PgId, Range<u64>>,
+    retry_delays: RetryDelays,
 }
 
 /// The conditions under which no pass is due.
@@ -92,13 +93,10 @@ impl LifecycleJob {
         self.state.router.is_serving(pg) && !is_deletion_paused(&self.state, pg)
     }
 
-    /// Makes the passes over a bucket that `valid_ms` does not cover, and returns the new times.
-    /// The next pass is due at midnight, or sooner after a failure.
-    async fn apply(
-        &self,
-        (bucket, rules): (&Bucket, &Lifecycle),
-        mut valid_ms: BTreeMap<PgId, Range<u64>>,
-    ) -> BTreeMap<PgId, Range<u64>> {
+    /// Makes the passes over a bucket that `last` does not cover, and records them there. The next
+    /// pass is due at midnight, or sooner after a failure.
+    async fn apply(&self, bucket: &Bucket, last: &mut LastPasses) {
+        let LastPasses { rules, valid_ms, retry_delays } = last;
         let (state, run) = (&self.state, BucketRun::new(&self.state, bucket, rules));
         let (now_ms, day_ms) = (state.now_ms(), state.shared.services.day_ms);
         valid_ms.retain(|pg, valid_ms| valid_ms.contains(&now_ms) && state.router.is_serving(*pg));
@@ -113,19 +111,20 @@ impl LifecycleJob {
             if failure.is_some() && is_deletion_paused(state, pg) {
                 continue;
             }
-            let is_done = failure.is_none();
+            let due_ms = if failure.is_some() {
+                state.now_ms() + retry_delays.record_failure(pg, day_ms)
+            } else {
+                retry_delays.record_success(pg);
+                (now_ms / day_ms + 1) * day_ms
+            };
+            valid_ms.insert(pg, now_ms..due_ms);
             let failure = failure.map(|error| format!("bucket {}: {error}", bucket.name));
             self.failure.set(self.failure.take().or(failure));
-            valid_ms.insert(
-                pg,
-                now_ms..if is_done { (now_ms / day_ms + 1) * day_ms } else { now_ms + day_ms.div_ceil(24) },
-            );
             if transitions() > before {
                 self.tiering.wake(pg);
             }
         }
         run.log_actions();
-        valid_ms
     }
 }
 
@@ -183,9 +182,12 @@ impl Job for LifecycleJob {
                 Progress { done: passes.len() as u64, total: with_rules.len() as u64, unit: "buckets" };
             self.state.maintenance.scheduler().report(self.name(), progress);
             let last = self.last_passes.remove(&bucket.id).filter(|last| last.rules == *rules);
-            let mut last =
-                last.unwrap_or_else(|| LastPasses { rules: rules.clone(), valid_ms: BTreeMap::new() });
-            last.valid_ms = self.apply((bucket, rules), last.valid_ms).await;
+            let mut last = last.unwrap_or_else(|| LastPasses {
+                rules: rules.clone(),
+                valid_ms: BTreeMap::new(),
+                retry_delays: RetryDelays::default(),
+            });
+            self.apply(bucket, &mut last).await;
             passes.insert(bucket.id, last);
         }
         let ranges = || passes.values().flat_map(|last| last.valid_ms.values());

@@ -14,6 +14,7 @@ mod lifecycle;
 mod notify;
 mod object_writer;
 mod reports;
+mod retry_delays;
 mod rewrap;
 mod sites;
 mod tier;

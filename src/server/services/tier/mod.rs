@@ -34,6 +34,7 @@ use stria_services::{
 };
 
 use self::host::BucketTiers;
+use super::retry_delays::RetryDelays;
 
 const POLL_INTERVAL_NS: u64 = 250_000_000;
 /// The default of `--tier-grace`, in lifecycle days.
@@ -88,12 +89,21 @@ pub(super) struct TierJob {
     /// Whether passes have found no copy to evict, and the space has stayed short since.
     has_no_copies: Cell<bool>,
     rotation: ScrubRotation,
+    retry_delays: RefCell<RetryDelays>,
 }
 
 impl TierJob {
     pub(super) fn new(state: Rc<ShardState>, throttle: Throttle, schedule: TierSchedule) -> Self {
         let rotation = ScrubRotation::new(state.shared.services.config.tier_scrub_days);
-        Self { state, throttle, schedule, tiers: BTreeMap::new(), has_no_copies: Cell::new(false), rotation }
+        Self {
+            state,
+            throttle,
+            schedule,
+            tiers: BTreeMap::new(),
+            has_no_copies: Cell::new(false),
+            rotation,
+            retry_delays: RefCell::default(),
+        }
     }
 
     /// Whether the space has become short enough to evict copies, or has stopped being short.
@@ -209,12 +219,15 @@ impl TierJob {
             self.schedule.0.borrow_mut().remove(&pg);
             return Ok(());
         }
-        if error.is_some() || !failed_tiers.borrow().is_empty() {
-            self.schedule
-                .0
-                .borrow_mut()
-                .insert(pg, next_ms.min(self.state.now_ms() + (day_ms / 24).max(1000)));
-        }
+        let delay_ms = if !failed_tiers.borrow().is_empty() {
+            RetryDelays::max_ms(day_ms)
+        } else if error.is_some() {
+            self.retry_delays.borrow_mut().record_failure(pg, day_ms)
+        } else {
+            self.retry_delays.borrow_mut().record_success(pg);
+            return Ok(());
+        };
+        self.schedule.0.borrow_mut().insert(pg, next_ms.min(self.state.now_ms() + delay_ms));
         error.map_or(Ok(()), |error| Err(error.into()))
     }
 }
