@@ -135,6 +135,7 @@ fn a_host_whose_state_differs_from_the_majority_recovers() {
 }
 
 #[test]
+#[ignore = "slow: a further fault of a cluster"]
 fn a_host_with_an_old_copy_of_its_metadata_or_none_recovers() {
     let hosts = Hosts::new();
     let [one, two, _three] = hosts.start_three();
@@ -209,6 +210,7 @@ fn a_paused_host_serves_no_request_with_old_settings() {
 }
 
 #[test]
+#[ignore = "slow: a further fault of a cluster"]
 fn a_repeated_change_is_acknowledged_only_when_it_holds_on_every_host() {
     let hosts = Hosts::new();
     let servers = hosts.start_three();

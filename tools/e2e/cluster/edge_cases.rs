@@ -93,6 +93,7 @@ fn rejected_admin_command_cannot_be_replayed() {
 }
 
 #[test]
+#[ignore = "slow: many waiting clients"]
 fn locks_are_authorized_by_policy_and_allow_many_waiters() {
     const PARTIES: usize = 80;
     let hosts = Hosts::new();

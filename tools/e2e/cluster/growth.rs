@@ -168,6 +168,7 @@ fn one_drive_grows_to_four_without_a_restart_and_the_host_remembers_them() {
 }
 
 #[test]
+#[ignore = "slow: drains a drive"]
 fn a_removed_drive_is_forgotten() {
     let mut server = DriveServer::start(3, &["--pg-count=8", "--location=host=alpha"]);
     change_drive(&server, "add", 3);
@@ -212,6 +213,7 @@ fn an_added_drive_that_cannot_start_is_reported_and_can_be_removed() {
 
 /// Without an entry for the removed drive, the host would take it for a new one and format it.
 #[test]
+#[ignore = "slow: drains a drive"]
 fn a_host_finds_its_store_after_the_only_named_drive_was_removed_and_erased() {
     let mut server = DriveServer::start(1, &["--pg-count=8"]);
     server.send(&put("/kept", "")).expect(200);

@@ -4,6 +4,7 @@ use stria_harness::{drives::DriveServer, server::refused, *};
 
 /// Follows docs/how-to/move-drives.md for the second of two hosts, which both get new addresses.
 #[test]
+#[ignore = "slow: a further fault of a cluster"]
 fn the_drives_of_a_dead_host_are_served_at_a_new_address() {
     let secret = format!("--cluster-secret={}", hosts::SECRET);
     let new_addresses = || [(); 2].map(|()| must(free_address()));

@@ -171,6 +171,7 @@ fn one_of_two_hosts_keeps_serving_with_a_witness() {
 }
 
 #[test]
+#[ignore = "slow: backfills two hosts"]
 fn a_store_with_objects_becomes_a_cluster() {
     let hosts = Hosts::new();
     let data = hosts.folder.path().join("1");

@@ -26,6 +26,7 @@ fn snapshot_metadata(server: &Server, to: &Path) {
 
 /// A host discarded such metadata at once, even if no quorum was left to replace it.
 #[test]
+#[ignore = "slow: a further fault of a cluster"]
 fn rolled_back_metadata_is_kept_until_a_leader_can_replace_it() {
     let hosts = Hosts::new();
     let path = |name: &str| hosts.folder.path().join(name);
@@ -82,6 +83,7 @@ fn expect_refusal(server: &DriveServer) -> String {
 /// The restored cluster repeated epochs, and panicked. It also repeated bucket ids, and exposed
 /// objects.
 #[test]
+#[ignore = "slow: a further fault of a cluster"]
 fn directories_that_are_older_than_their_volumes_are_refused_until_the_newest_return() {
     let copies = must(tempfile::tempdir());
     let mut server = DriveServer::start(4, &["--pg-count=8"]);

@@ -45,6 +45,7 @@ fn a_new_secret_invalidates_session_tokens() {
 /// Only the new host compared the CA in its token, so its bearer could insert the new one, which is
 /// public, and obtain the new secret.
 #[test]
+#[ignore = "slow: restarts a cluster"]
 fn a_new_secret_revokes_join_tokens() {
     let hosts = Hosts::new();
     let issue = |server: &Server| {
@@ -86,6 +87,7 @@ fn different_root_credentials_are_reported_on_both_sides() {
 }
 
 #[test]
+#[ignore = "slow: starts several clusters"]
 fn weak_secret_cannot_bootstrap_but_existing_cluster_runs_and_grows() {
     let hosts = Hosts::new();
     let (weak, data) = (flags_with(&hosts, 1, WEAK_SECRET), |name: &str| hosts.folder.path().join(name));
@@ -149,6 +151,7 @@ fn a_removed_host_gets_no_keys() {
 }
 
 #[test]
+#[ignore = "slow: restarts three hosts in turn"]
 fn the_secret_and_the_root_key_rotate_while_the_cluster_serves() {
     let hosts = Hosts::new();
     let mut servers = Vec::from(hosts.start_three());

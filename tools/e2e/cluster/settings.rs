@@ -18,6 +18,7 @@ fn wait_for_output(server: &Server, words: &[&str], expected: &str) {
 }
 
 #[test]
+#[ignore = "slow: backfills every PG"]
 fn a_new_cluster_has_the_newest_version_and_changes_its_replica_count() {
     let hosts = Hosts::new();
     let [one, two, three] = hosts.start_three_with(|id| {

@@ -68,6 +68,7 @@ fn objects_pass_through_the_admin_port_of_several_drives() {
 }
 
 #[test]
+#[ignore = "slow: starts three hosts"]
 fn objects_pass_through_the_admin_port_of_three_hosts() {
     objects_pass_through_the_admin_port(Topology::Hosts);
 }
@@ -263,6 +264,7 @@ fn newest(history: &LoadHistory) -> &HistoryPoint {
 }
 
 #[test]
+#[ignore = "slow: waits for several samples"]
 fn the_history_of_several_drives_covers_an_hour_and_tells_idle_from_unknown() {
     const BYTES: usize = 16 << 20;
     let folder = tempfile::tempdir().expect("a directory");

@@ -534,6 +534,7 @@ fn replica_that_missed_a_rewrap_serves_every_object_after_the_retirement() {
 }
 
 #[test]
+#[ignore = "slow: restarts several drives"]
 fn a_start_warns_until_the_drives_reveal_no_root_key() {
     let restart_and_count_warnings = |server: &mut DriveServer| {
         server.stop();

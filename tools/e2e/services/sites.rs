@@ -52,6 +52,7 @@ fn a_new_site_receives_existing_buckets_objects_and_users() {
 }
 
 #[test]
+#[ignore = "slow: starts several sites"]
 fn sites_with_several_drives_or_hosts_receive_the_shared_state() {
     let east = site("east", &[]);
     east.ok(put("/docs", ""));

@@ -8,7 +8,7 @@ use crate::run::{command, output};
 
 /// The environment variable that selects a turn, counting from 1, or `all`.
 pub const VARIABLE: &str = "STRIA_CI_TURN";
-const TURNS: usize = 4;
+const TURNS: usize = 6;
 
 /// A share of the cases. It is displayed as the value of [`VARIABLE`] that selects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,9 +87,9 @@ mod tests {
 
     #[test]
     fn a_printed_turn_selects_itself() {
-        for text in ["1", "4", "all"] {
+        for text in ["1", "6", "all"] {
             assert_eq!(Turn::parse(text).expect("a turn").to_string(), text);
         }
-        assert_eq!(["0", "5", ""].map(Turn::parse), [None; 3]);
+        assert_eq!(["0", "7", ""].map(Turn::parse), [None; 3]);
     }
 }

@@ -127,6 +127,7 @@ fn taken(shards: &[Shard]) -> Amount {
 /// No interleaving exceeds the limit, even while the limit changes. A change reaches the shards one
 /// by one, and the next change starts once all have it.
 #[test]
+#[ignore = "slow: many generated cases"]
 fn no_order_of_steps_exceeds_the_limit() {
     for seed in 1..=4_000 {
         let mut rng = TestRng::new(seed);

@@ -267,6 +267,7 @@ fn no_move_is_planned_while_rebalancing_is_paused() {
 }
 
 #[test]
+#[ignore = "slow: simulates an hour"]
 fn the_hold_down_grows_while_stalls_recur_and_starts_over_after_a_quiet_hour() {
     let mut cluster = TestCluster::new(3);
     let primary = cluster.map.pgs[0].primary;

@@ -56,6 +56,7 @@ async fn change_membership(
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for several election timeouts"]
 async fn an_idle_host_sends_no_messages_and_keeps_its_leader() {
     let cluster = form_tuned_host(&FIVE, RaftTuning::default()).await;
     let made = cluster.create(1, "a").await.expect("made");
