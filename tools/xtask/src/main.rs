@@ -37,7 +37,7 @@ Tiers:
   check              Run tidy, lints, the tests of changed packages, and 200 simulator seeds
   ci [NAME]          Run everything that a change must pass, or the named steps. Needs root, and
                      installs what is missing. [--after-tests] leaves out `cargo test`.
-                     Costly suites rotate by commit; STRIA_CI_TURN=1..4|all selects their cases
+                     Costly suites rotate by commit; STRIA_CI_TURN=1..6|all selects their cases
   nightly --hours N  Run the long tests, resuming the last run; results go to target/nightly
 
 Packages, which go to target/package:
