@@ -35,6 +35,7 @@ const PROBES: &[(&str, &str)] = &[
     ("needs loop devices (root) and btrfs-progs", r#"[ -w "$(losetup --find)" ] && mkfs.btrfs --version"#),
     ("needs loop devices (root) and xfsprogs", r#"[ -w "$(losetup --find)" ] && mkfs.xfs -V"#),
     ("needs FUSE (root) and mergerfs", "[ -w /dev/fuse ] && unshare --mount true && command -v mergerfs"),
+    ("needs network namespaces (root) and iproute2", "unshare --net ip link"),
     ("needs network namespaces (root), iproute2 and curl", "unshare --net ip link && curl --version"),
     ("needs python3 and ptrace", PTRACE),
     ("needs io_uring and 64 MiB of locked memory", URING),
@@ -73,7 +74,7 @@ pub fn search_path() -> String {
 
 /// Runs the ignored tests of `suites` whose prerequisites this machine meets, and reports each
 /// other one as skipped. The other arguments are those of [`crate::suites::pass`].
-/// Returns whether no test of `turn` failed.
+/// Returns whether no test of `turn` failed, and the tests of all turns have a probe.
 pub fn pass(suites: &[Suite], under: &[String], environment: &[(&str, &str)], turn: Turn) -> bool {
     let path = search_path();
     let mut passed = true;
@@ -84,8 +85,9 @@ pub fn pass(suites: &[Suite], under: &[String], environment: &[(&str, &str)], tu
             continue;
         };
         let mut runnable = Vec::new();
-        for (test, reason) in turn.share(&tests.with_prerequisite) {
+        for (position, (test, reason)) in tests.with_prerequisite.iter().enumerate() {
             match PROBES.iter().find(|(known, _)| *known == reason) {
+                Some(_) if !turn.has(position) => {}
                 Some((_, probe))
                     if output(Command::new("sh").args(["-c", probe]).env("PATH", &path)).is_some() =>
                 {
