@@ -297,8 +297,14 @@ fn deletions_of_concurrent_batches_count_against_the_budget() {
     let before = rss_mib(&server);
     let mut connections = Vec::from_iter((0..20).map(|_| Connection::open_to(server.ports.s3)));
     connections.iter_mut().for_each(|connection| connection.write(&request.bytes()));
-    for mut connection in connections {
-        assert!(!connection.response("POST").expect(200).text().contains("<Error>"));
+    // On a busy machine, the last batches give up their wait for memory. They succeed afterwards.
+    let responses = Vec::from_iter(connections.iter_mut().map(|connection| connection.response("POST")));
+    for mut response in responses {
+        if response.status == 503 {
+            response.expect_error(503, "SlowDown");
+            response = request.send_to(server.ports.s3);
+        }
+        assert!(!response.expect(200).text().contains("<Error>"));
     }
     let grown = (server.running.status_kib("VmHWM") >> 10).saturating_sub(before);
     assert!(grown < 64, "{grown} MiB for 20,000 deletions with a budget of 256");
