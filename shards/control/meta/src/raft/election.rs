@@ -11,7 +11,9 @@
 //! retries with exponential backoff, and the others follow at longer intervals in case it fails.
 //!
 //! A vote takes as long as the drives need to store it, and a new campaign would void it. So no
-//! drive campaigns while a campaign can still win, for up to [`LOCAL_RPC_TIMEOUT`].
+//! drive campaigns while a campaign can still win, for up to [`LOCAL_RPC_TIMEOUT`]. Nor does one
+//! abandon its leader then. It would do so in the same term, and openraft orders the votes of a term
+//! by drive id, so it could depose the winner again and again.
 //!
 //! **A hung leader.** A drive that times out waiting for the leader marks it as suspected. The
 //! leader removes the mark from within openraft's main loop, after each write, and after each read
@@ -256,7 +258,7 @@ impl<T: RaftTransport> Elections<T> {
                 self.step.set(ElectionStep::AwaitingLeader(now));
             }
             let mut due = self.view(|view| self.next_step_due(view, now));
-            if matches!(self.step.get(), ElectionStep::Campaigning { .. }) {
+            if matches!(self.step.get(), ElectionStep::AwaitingLeader(_) | ElectionStep::Campaigning { .. }) {
                 let drives = self.local.running.borrow();
                 due = drives.values().filter_map(|drive| drive.campaign_deadline).fold(due, Instant::max);
             }
