@@ -37,7 +37,7 @@ use std::{
     ops::Range,
     process::{Command, ExitCode, Stdio},
     sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use tracing::Level;
@@ -56,6 +56,10 @@ the seed's faults and the command that repeats it, and exits with 1. --log print
 standard error; STRIA_SIM_LOG selects other events, as in `stria=debug,openraft=info`. --only names the
 faults or the disaster to use, as the report of a violation names them.
 ";
+
+/// The processor time that a seed may use for each fault. It is ten times what a development build
+/// needs.
+const PROCESSOR_S_PER_FAULT: u64 = 15;
 
 struct Options {
     seeds: Range<u64>,
@@ -123,6 +127,8 @@ fn print_product_log() {
 /// Simulates one seed in this process, and prints its outcome for [`run_child`].
 fn simulate(seed: u64, options: &Options) -> ! {
     os::start(seed);
+    // A livelock may keep the simulated time from advancing, so that no deadline passes.
+    os::limit_processor_time(Duration::from_secs(PROCESSOR_S_PER_FAULT * options.faults.max(10)));
     let mut repeat =
         format!("cargo xtask sim --workload control --seeds {seed}..{} --ops {}", seed + 1, options.faults);
     repeat.extend(options.only.iter().map(|name| format!(" --only '{name}'")));
