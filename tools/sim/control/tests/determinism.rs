@@ -1,4 +1,4 @@
-//! Checks that a seed of the control plane's simulator repeats exactly.
+//! Checks that a seed of the control plane's simulator repeats exactly, and repeats failed ones.
 
 use std::process::Command;
 
@@ -19,4 +19,13 @@ fn a_seed_repeats_exactly() {
     assert!(first.1.contains("the cluster has recovered"), "{}", first.1);
     assert_eq!(first, second);
     assert_ne!(first.0, trace_and_log(4).0);
+}
+
+/// After a restart of one host, two voters took turns at deposing the third, which had the longest
+/// log and the lowest id.
+#[test]
+fn the_drives_of_one_host_keep_the_leader_that_they_have_elected() {
+    let mut simulator = Command::new(env!("CARGO_BIN_EXE_stria-control-sim"));
+    let output = simulator.args(["--seeds", "11276..11277"]).output().expect("the simulator starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }
