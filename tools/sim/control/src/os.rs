@@ -41,7 +41,7 @@ pub fn start(seed: u64) {
 /// Makes the kernel end this process with `SIGXCPU` once it has used `limit` of processor time.
 pub fn limit_processor_time(limit: Duration) {
     let limits = libc::rlimit { rlim_cur: limit.as_secs(), rlim_max: limit.as_secs() + 1 };
-    // SAFETY: `limits` is valid for the duration of the call. It fails only if a lower limit exists.
+    // SAFETY: `limits` outlives the call, which fails only if a lower limit exists.
     unsafe { libc::setrlimit(libc::RLIMIT_CPU, &raw const limits) };
 }
 

@@ -12,8 +12,8 @@
 //!
 //! A vote takes as long as the drives need to store it, and a new campaign would void it. So no
 //! drive campaigns while a campaign can still win, for up to [`LOCAL_RPC_TIMEOUT`]. Nor does one
-//! abandon its leader then. It would do so in the same term, and openraft orders the votes of a term
-//! by drive id, so it could depose the winner again and again.
+//! abandon its leader then. It would do so in the same term, and openraft orders the votes of a
+//! term by drive id, so it could depose the winner again and again.
 //!
 //! **A hung leader.** A drive that times out waiting for the leader marks it as suspected. The
 //! leader removes the mark from within openraft's main loop, after each write, and after each read
