@@ -296,11 +296,12 @@ fn deletions_of_concurrent_batches_count_against_the_budget() {
     let request = post("/hub?delete", batch).with("content-md5", &digest);
     let before = rss_mib(&server);
     let mut connections = Vec::from_iter((0..20).map(|_| Connection::open_to(server.ports.s3)));
+    let sent_at = std::time::Instant::now();
     connections.iter_mut().for_each(|connection| connection.write(&request.bytes()));
-    // On a busy machine, the last batches give up their wait for memory. They succeed afterwards.
-    let responses = Vec::from_iter(connections.iter_mut().map(|connection| connection.response("POST")));
-    for mut response in responses {
-        if response.status == 503 {
+    let responses = connections.iter_mut().map(|connection| (connection.response("POST"), sent_at.elapsed()));
+    for (mut response, waited) in Vec::from_iter(responses) {
+        // The server refuses a batch only after 30 s of waiting for memory, as on a busy machine.
+        if response.status == 503 && waited.as_secs() >= 30 {
             response.expect_error(503, "SlowDown");
             response = request.send_to(server.ports.s3);
         }
