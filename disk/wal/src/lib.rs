@@ -16,7 +16,7 @@ pub use frame::{FRAME_ALIGN, FRAME_HEADER_BYTES, Frame, FrameHeader, Seed, decod
 pub use outline::{OutlineBuilder, logged_bytes, restore_frame};
 pub use record::{
     BodyKind, Change, INLINE_HEADER_BYTES, InlineHeader, RECORD_HEADER_BYTES, Record, RecordBuilder,
-    RecordKind, begins_epoch, change_bytes, next_epoch, number_of, records, rolls_back,
+    RecordKind, begins_epoch, change_bytes, keys_of, next_epoch, number_of, records, rolls_back,
 };
 pub use tail::{Chain, End, find_end};
 

@@ -197,6 +197,24 @@ pub fn number_of(payload: &[u8]) -> Option<u64> {
     payload.get(..RECORD_HEADER_BYTES).map(|head| u64_at(head, 24))
 }
 
+/// The keys that one record changes, without verifying it or allocating. `pieces` is either what
+/// [`RecordBuilder::finish`] has returned, or the whole record in one piece.
+pub fn keys_of(mut pieces: &[Bytes]) -> impl Iterator<Item = &[u8]> {
+    let mut at = RECORD_HEADER_BYTES;
+    std::iter::from_fn(move || {
+        // Only the data of an inline body continues a change in another piece.
+        while at >= pieces.first()?.len() {
+            at -= pieces[0].len();
+            pieces = &pieces[1..];
+        }
+        let (head, rest) = pieces[0][at..].split_at_checked(CHANGE_HEADER_BYTES)?;
+        let key = rest.get(..usize::from(u16::from_le_bytes([head[2], head[3]])))?;
+        let body_bytes = usize::try_from(u64_at(head, 8)).ok()?;
+        at = (at + change_bytes(key.len(), u32_at(head, 4) as usize, 0)).checked_add(body_bytes)?;
+        Some(key)
+    })
+}
+
 fn decode_record(payload: &[u8], at: usize) -> Option<(Record<'_>, usize)> {
     let head = payload.get(at..at + RECORD_HEADER_BYTES)?;
     let bytes = u32_at(head, 0) as usize;
@@ -500,6 +518,22 @@ mod tests {
         assert_eq!((changes[2].body_kind, changes[2].body), (BodyKind::Extents, &b"described"[..]));
         assert_eq!(found[1].kind, RecordKind::Relocated);
         assert_eq!(found[1].changes().next().map(|c| (c.seq, c.hlc)), Some((7, Hlc(8))));
+    }
+
+    #[test]
+    fn keys_are_found_in_the_pieces_of_a_record_and_in_their_concatenation() {
+        let header = InlineHeader { id: DataId(5), crc: 6 };
+        let mut record = RecordBuilder::new(RecordKind::Replicated, PgId(3), 10, Hlc(99));
+        record.put_inline(b"inline", b"meta", header, &Bytes::from(vec![1; 100]), 10, Hlc(99));
+        record.put_inline(b"empty", b"", header, &Bytes::new(), 10, Hlc(99));
+        record.delete(b"deleted", 10, Hlc(99));
+        record.put(b"large", b"m", Some(b"described"), 10, Hlc(99));
+        record.put_inline(b"last", b"", header, &Bytes::from(vec![1; 100]), 10, Hlc(99));
+        let pieces = record.finish();
+        let expected = ["inline", "empty", "deleted", "large", "last"].map(str::as_bytes);
+        assert_eq!(Vec::from_iter(keys_of(&pieces)), expected);
+        assert_eq!(Vec::from_iter(keys_of(&[pieces.concat().into()])), expected);
+        assert_eq!(keys_of(&RecordBuilder::epoch(PgId(3), 5, 1 << 40, Hlc(9)).finish()).count(), 0);
     }
 
     #[test]

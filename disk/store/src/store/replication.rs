@@ -57,6 +57,12 @@ impl ReplicatedRecord {
         stria_wal::number_of(bytes)
     }
 
+    /// The keys that an encoded record changes, without verifying it. `pieces` are those that
+    /// [`Replicator::sequenced`] has received, or the whole record in one piece.
+    pub fn keys(pieces: &[Bytes]) -> impl Iterator<Item = &[u8]> {
+        stria_wal::keys_of(pieces)
+    }
+
     /// Whether a change has a body in extents.
     #[must_use]
     pub fn references_extents(&self) -> bool {
