@@ -20,11 +20,11 @@ use crate::{
         AbortBody, Append, Attachment, AwaitInSync, BeginRelay, BeginUpload, CheckBody, CheckFragments,
         CheckLayouts, ChunkRead, CompareReplicas, DigestRows, Echo, ExecuteCall, FetchLog, FetchRows,
         FinishBody, FreezeCredit, GetErasureReport, GetLogEnds, GetUsage, GrantCredit, HoldStandbyPins,
-        IsClean, IsHeld, ListKeys, ListOnHost, LocateBody, Origin, PgMessage, ProbeFragments, PullBody,
-        ReadBlocks, ReadBody, ReadFragment, ReadWithoutQuorum, ReleaseFragments, ReleasePins, RenewLeases,
-        RenewPins, ReportFragmentDamage, Request, RequestLimit, ReserveRebuildRate, Response, Resync,
-        RunOnShard, SealFragment, Service, UploadBody, Verification, WriteChunk, WriteFragment, reject,
-        respond,
+        IsClean, IsHeld, ListChangedKeys, ListKeys, ListOnHost, LocateBody, Origin, PgMessage,
+        ProbeFragments, PullBody, ReadBlocks, ReadBody, ReadFragment, ReadWithoutQuorum, ReleaseFragments,
+        ReleasePins, RenewLeases, RenewPins, ReportFragmentDamage, Request, RequestLimit, ReserveRebuildRate,
+        Response, Resync, RunOnShard, SealFragment, Service, UploadBody, Verification, WriteChunk,
+        WriteFragment, reject, respond,
     },
     shard::ClusterOptions,
 };
@@ -201,6 +201,9 @@ async fn on_drive_request<E: Env>(plane: &DataPlane<E>, from: DriveId, request: 
         }
         Request::FetchLog(request) => respond::<FetchLog>(plane.source.fetch_log(request)),
         Request::ListKeys(request) => respond::<ListKeys>(plane.source.list_keys(from, request).await),
+        Request::ListChangedKeys(request) => {
+            respond::<ListChangedKeys>(plane.source.list_changed_keys(from, &request))
+        }
         Request::GetLogEnds(request) => respond::<GetLogEnds>(Ok(plane.tails.log_ends(&request))),
         Request::IsClean(request) => respond::<IsClean>(plane.strays.on_is_clean(from, request)),
         Request::ReadBody(request) => on_read_body(plane, from, request).await,

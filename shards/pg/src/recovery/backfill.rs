@@ -12,6 +12,9 @@
 //! and batches, it applies the source's new records to the keys that it has listed so far, and
 //! advances the base. The remaining keys are listed later, so they reflect those records anyway.
 //!
+//! A [catch-up](super::catch_up) is a backfill whose pages have only the keys that may differ. It
+//! applies the new records to all keys.
+//!
 //! A deletion cannot be undone, so a third replica is asked first if one is up.
 //!
 //! The replica is durably marked incomplete before its first row changes. After a crash it
@@ -20,7 +23,6 @@
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
-    ops::{Bound, ControlFlow},
     rc::Rc,
     time::Duration,
 };
@@ -32,7 +34,9 @@ use stria_placement::{BackfillStats, is_up_and_in_sync, replaces_full_drive};
 use stria_store::{Change, NewBody, ReplicatedRecord, StoreError};
 
 use super::{
-    BACKFILLS_MAX, KEYS_PER_PAGE, row_fingerprint,
+    BACKFILLS_MAX, KEYS_PER_PAGE,
+    catch_up::{CatchUpPlan, CatchUpPlanner},
+    pages::{KeyPager, LOOKUPS_PER_PAGE, local_fingerprints},
     source::{ROW_BATCH_BYTES, inline_bytes},
 };
 use crate::{
@@ -40,7 +44,7 @@ use crate::{
     error::ReplicationError,
     peering::{DamagedLog, DriveId, Epoch, EpochHistory, PgSeq, epoch_of},
     replication::Applier,
-    rpc::{FetchLog, FetchRows, KeyPage, ListKeys, RemoteBody, RemoteRow},
+    rpc::{FetchLog, FetchRows, KeyPage, KeySelection, ListKeys, RemoteBody, RemoteRow},
     shard::{Pacer, Priority, Shard},
     timeouts::Clock,
 };
@@ -53,8 +57,14 @@ const ROW_BYTES_MIN: u64 = 16 << 10;
 const UNPACED_COPIES: usize = 4;
 /// A backfill follows the log at this interval while it copies a page, or is throttled.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
-/// A key above all rows. The page after it has only the source's position in the log.
-const END_KEY: [u8; 16] = [u8::MAX; 16];
+
+/// The keys that a backfill must compare at least.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BackfillScope {
+    /// Those that have changed, or all if these are unknown.
+    ChangedKeys,
+    AllKeys,
+}
 
 /// The parameters of one backfill.
 #[derive(Clone, Copy)]
@@ -74,15 +84,13 @@ struct BackfillProgress {
     run: BackfillRun,
     /// The source's history up to the base.
     history: EpochHistory,
-    /// The last key of the pages that have been compared, or `None` after the last page.
-    listed_until: Option<Box<[u8]>>,
+    pager: KeyPager,
     /// The listed keys whose rows have yet to be copied.
     missing: BTreeSet<Box<[u8]>>,
     followed_at: Duration,
     started: Duration,
-    /// The number of rows that the source has, and of those in the pages that have been compared.
+    /// The number of keys in all pages.
     rows: u64,
-    listed_rows: u64,
 }
 
 /// Returns the row that a change with the timestamp `hlc` leaves, or `None` for a deletion.
@@ -114,6 +122,7 @@ pub(super) struct Backfiller<E: Env> {
     applier: Rc<Applier<E>>,
     backend: Rc<Backend<E>>,
     pacer: Pacer<E>,
+    catch_ups: CatchUpPlanner<E>,
     /// The progress of the running backfills.
     stats: RefCell<BTreeMap<PgId, BackfillStats>>,
 }
@@ -121,19 +130,29 @@ pub(super) struct Backfiller<E: Env> {
 impl<E: Env> Backfiller<E> {
     pub(super) fn new(shard: Rc<Shard<E>>, applier: Rc<Applier<E>>, backend: Rc<Backend<E>>) -> Self {
         let pacer = Pacer::new(shard.clone(), Priority::Normal);
-        Self { shard, applier, backend, pacer, stats: RefCell::default() }
+        let catch_ups = CatchUpPlanner::new(shard.clone(), applier.clone());
+        Self { shard, applier, backend, pacer, catch_ups, stats: RefCell::default() }
     }
 
     pub(super) fn stats(&self) -> BackfillStats {
         self.stats.borrow().values().copied().fold(BackfillStats::default(), BackfillStats::merge)
     }
 
+    /// Notes that the rows of `pg` are about to change outside a backfill and outside its log.
+    pub(super) fn require_full_backfill(&self, pg: PgId) {
+        self.catch_ups.set_resumable(pg, false);
+    }
+
     /// Backfills `pg` from `source`. The caller must have started a recovery task on the replica.
-    pub(super) async fn run(&self, pg: PgId, source: DriveId) -> Result<(), ReplicationError> {
-        let (store, epoch) = (self.shard.store(), self.shard.replica(pg).epoch());
-        let mut run = BackfillRun { pg, epoch, source, base: 0, begun: store.next_hlc() };
-        let first_page = self.list_keys(run, None).await?;
-        run.base = first_page.history.last();
+    pub(super) async fn run(
+        &self,
+        pg: PgId,
+        source: DriveId,
+        scope: BackfillScope,
+    ) -> Result<(), ReplicationError> {
+        let store = self.shard.store();
+        let (progress, first_page) = self.begin(pg, source, scope).await?;
+        let (run, is_catch_up) = (progress.run, progress.pager.is_catch_up());
         if DamagedLog::of(&self.shard.replica(pg).peering).is_some_and(|log| !log.is_repaired_by(run.base)) {
             return Err(ReplicationError::SourceBehind);
         }
@@ -146,12 +165,17 @@ impl<E: Env> Backfiller<E> {
             return Err(ReplicationError::SourceBehind);
         }
         self.shard.replica_mut(pg).peering.mark_incomplete();
-        let copied = self.copy_all(run, first_page).await;
+        let copied = self.copy_all(progress, first_page).await;
+        self.catch_ups.set_resumable(pg, is_catch_up && copied.is_err());
         self.stats.borrow_mut().remove(&pg);
         let writes = match &copied {
             Ok(history) => {
                 store.finish_repair(pg);
-                self.shard.repairs.update(|stats| stats.damaged_pgs_repaired += u64::from(needs_repair));
+                self.shard.repairs.update(|stats| {
+                    stats.damaged_pgs_repaired += u64::from(needs_repair);
+                    stats.catch_ups += u64::from(is_catch_up);
+                    stats.full_backfills += u64::from(!is_catch_up);
+                });
                 self.shard.log.borrow_mut().reset(pg, history.last());
                 self.shard.replica_mut(pg).peering.on_backfill_done(history.clone())
             }
@@ -164,29 +188,48 @@ impl<E: Env> Backfiller<E> {
         copied.map(drop)
     }
 
-    /// Returns the source's history up to the final base.
-    async fn copy_all(&self, run: BackfillRun, mut page: KeyPage) -> Result<EpochHistory, ReplicationError> {
-        self.shard.store().set_incomplete(run.pg, None).await?;
-        let mut progress = BackfillProgress {
-            run,
-            history: page.history.clone(),
-            listed_until: None,
-            missing: BTreeSet::new(),
-            followed_at: self.shard.env.now(),
-            started: self.shard.env.now(),
-            rows: 0,
-            listed_rows: 0,
+    /// Chooses the keys to compare and the base, and lists the first page. Changes nothing.
+    async fn begin(
+        &self,
+        pg: PgId,
+        source: DriveId,
+        scope: BackfillScope,
+    ) -> Result<(BackfillProgress, KeyPage), ReplicationError> {
+        let (epoch, started) = (self.shard.replica(pg).epoch(), self.shard.env.now());
+        let mut run = BackfillRun { pg, epoch, source, base: 0, begun: self.shard.store().next_hlc() };
+        let plan = match scope {
+            BackfillScope::ChangedKeys => self.catch_ups.plan(pg, epoch, source).await?,
+            BackfillScope::AllKeys => None,
         };
-        let mut after: Option<Box<[u8]>> = None;
+        let (pager, planned_history) = match plan {
+            Some(CatchUpPlan { history, keys }) => {
+                (KeyPager::changed_keys(keys, self.shard.options.backfill_page_keys), Some(history))
+            }
+            None => (KeyPager::all_keys(), None),
+        };
+        let page = self.list_keys(run, pager.selection().expect("there is a first page").clone()).await?;
+        // The keys of a catch-up do not cover the records that the source has applied since.
+        let history = planned_history.unwrap_or_else(|| page.history.clone());
+        run.base = history.last();
+        let missing = BTreeSet::new();
+        Ok((BackfillProgress { run, history, pager, missing, followed_at: started, started, rows: 0 }, page))
+    }
+
+    /// Returns the source's history up to the final base.
+    async fn copy_all(
+        &self,
+        mut progress: BackfillProgress,
+        mut page: KeyPage,
+    ) -> Result<EpochHistory, ReplicationError> {
+        let run = progress.run;
+        self.shard.store().set_incomplete(run.pg, None).await?;
         // If space runs out, stop copying but keep comparing pages: that deletes obsolete rows,
         // which frees space for the next attempt.
         let mut space = Ok(());
-        loop {
-            progress.missing = self.compare_page(progress.run, after.as_deref(), &page).await?;
-            after = page.keys.last().filter(|_| page.has_more).map(|(key, _)| key.clone());
-            progress.listed_until.clone_from(&after);
-            progress.rows = page.pg_rows;
-            progress.listed_rows += page.keys.len() as u64;
+        while let Some(selection) = progress.pager.selection() {
+            progress.missing = self.compare_page(progress.run, selection, &page).await?;
+            progress.pager.advance(&page);
+            progress.rows = progress.pager.total(&page);
             self.publish_progress(&progress, progress.missing.len());
             if space.is_ok() {
                 let copying = async {
@@ -198,10 +241,9 @@ impl<E: Env> Backfiller<E> {
                     copied => copied?,
                 }
             }
-            if !page.has_more {
-                break;
+            if let Some(next) = progress.pager.selection() {
+                page = self.list_keys(run, next.clone()).await?;
             }
-            page = self.list_keys(run, after.clone()).await?;
         }
         space?;
         self.shard.store().set_incomplete(run.pg, Some(progress.run.base)).await?;
@@ -211,7 +253,7 @@ impl<E: Env> Backfiller<E> {
     /// Updates the statistics of a backfill that has yet to copy `uncopied` of its listed rows.
     fn publish_progress(&self, progress: &BackfillProgress, uncopied: usize) {
         let elapsed = self.shard.env.now() - progress.started;
-        let stats = BackfillStats::new(progress.rows, progress.listed_rows - uncopied as u64, elapsed);
+        let stats = BackfillStats::new(progress.rows, progress.pager.listed() - uncopied as u64, elapsed);
         self.stats.borrow_mut().insert(progress.run.pg, stats);
     }
 
@@ -240,7 +282,7 @@ impl<E: Env> Backfiller<E> {
             }
             progress.history.clone_from(visible);
             progress.history.truncate(progress.run.base);
-            changed.retain(|key, _| progress.listed_until.as_ref().is_none_or(|end| key <= end));
+            changed.retain(|key, _| !progress.pager.will_list(key));
             progress.missing.retain(|key| !changed.contains_key(key));
             self.check_epoch(progress.run)?;
             let deleted = changed.iter().filter(|(_, row)| row.is_none()).map(|(key, _)| key.clone());
@@ -263,8 +305,9 @@ impl<E: Env> Backfiller<E> {
         let env = &self.shard.env;
         let end = env.now() + pause;
         loop {
+            // A page without keys has only the source's position in the log.
             if env.now() >= progress.followed_at + FOLLOW_INTERVAL
-                && let Ok(page) = self.list_keys(progress.run, Some(END_KEY.into())).await
+                && let Ok(page) = self.list_keys(progress.run, KeySelection::Among(Vec::new())).await
             {
                 self.follow_log(progress, &page.history).await?;
             }
@@ -280,45 +323,37 @@ impl<E: Env> Backfiller<E> {
     async fn list_keys(
         &self,
         run: BackfillRun,
-        after: Option<Box<[u8]>>,
+        selection: KeySelection,
     ) -> Result<KeyPage, ReplicationError> {
         let BackfillRun { pg, epoch, source, .. } = run;
         let last_seq = {
             let peering = &self.shard.replica(pg).peering;
             peering.is_complete().then(|| peering.history().last())
         };
-        let page = self.shard.call(source, pg, ListKeys { pg, epoch, after, last_seq }).await?;
+        let page = self.shard.call(source, pg, ListKeys { pg, epoch, selection, last_seq }).await?;
         self.pacer.on_peer_load(page.has_clients);
         self.check_epoch(run).map(|()| page)
     }
 
-    /// Deletes the local rows that are within the key range of `page` but not listed in it. Returns
+    fn count_examined_rows(&self, rows: u64) {
+        self.shard.repairs.update(|stats| stats.backfill_rows_examined += rows);
+    }
+
+    /// Deletes the local rows that the source has looked for, but has not listed in `page`. Returns
     /// the listed keys whose rows are missing or different on this drive.
     async fn compare_page(
         &self,
         run: BackfillRun,
-        after: Option<&[u8]>,
+        selection: &KeySelection,
         page: &KeyPage,
     ) -> Result<BTreeSet<Box<[u8]>>, ReplicationError> {
-        let store = self.shard.store();
-        let range_end = page.keys.last().filter(|_| page.has_more).map(|(key, _)| key);
-        let mut local: BTreeMap<Box<[u8]>, u64> = BTreeMap::new();
-        let scan = store.scan_rows(run.pg, after.map_or(Bound::Unbounded, Bound::Excluded), |key, row| {
-            if range_end.is_some_and(|end| key > &end[..]) {
-                return ControlFlow::Break(());
-            }
-            // Flipping a bit makes the row differ from the source's, so that it is copied again.
-            local.insert(
-                key.into(),
-                row_fingerprint(&row) ^ u64::from(store.has_contested_body(run.pg, &row)),
-            );
-            ControlFlow::Continue(())
-        });
-        scan.await?;
+        let mut local = local_fingerprints(self.shard.store(), run.pg, selection, page).await?;
+        self.count_examined_rows(selection.examined_rows(page.keys.len()));
+        self.count_examined_rows(selection.examined_rows(local.len()));
         let differs = |(key, remote): &&(Box<[u8]>, u64)| local.remove(key) != Some(*remote);
         let differing = page.keys.iter().filter(differs).map(|(key, _)| key.clone()).collect();
         if !local.is_empty() {
-            self.spare_confirmed_rows(run, after, page, &mut local).await;
+            self.spare_confirmed_rows(run, page, &mut local).await;
         }
         self.delete_keys(run, local.into_keys()).await?;
         Ok(differing)
@@ -347,7 +382,6 @@ impl<E: Env> Backfiller<E> {
     async fn spare_confirmed_rows(
         &self,
         run: BackfillRun,
-        after: Option<&[u8]>,
         page: &KeyPage,
         obsolete: &mut BTreeMap<Box<[u8]>, u64>,
     ) {
@@ -361,15 +395,19 @@ impl<E: Env> Backfiller<E> {
         // While a PG is peering, its replicas may show rows that are not committed.
         let is_active = source == mapping.primary && epoch_of(page.history.last()) == epoch;
         let Some(third) = mapping.acting.iter().find(is_third).filter(|_| is_active) else { return };
-        let request = ListKeys { pg, epoch, after: after.map(Box::from), last_seq: None };
-        let Ok(listed) = shard.call(*third, pg, request).await else { return };
-        if listed.history.last() < page.history.last() {
-            return;
-        }
         let before = obsolete.len();
-        for (key, fingerprint) in &listed.keys {
-            if obsolete.get(key) == Some(fingerprint) {
-                obsolete.remove(key);
+        for keys in Vec::from_iter(obsolete.keys().cloned()).chunks(LOOKUPS_PER_PAGE) {
+            let selection = KeySelection::Among(keys.to_vec());
+            let listed = shard.call(*third, pg, ListKeys { pg, epoch, selection, last_seq: None }).await;
+            let Ok(listed) = listed else { break };
+            self.count_examined_rows(keys.len() as u64);
+            if listed.history.last() < page.history.last() {
+                break;
+            }
+            for (key, fingerprint) in &listed.keys {
+                if obsolete.get(key) == Some(fingerprint) {
+                    obsolete.remove(key);
+                }
             }
         }
         if obsolete.len() < before {

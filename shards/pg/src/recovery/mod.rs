@@ -7,12 +7,15 @@
 //! *Backfill* ([`backfill`]) compares and copies rows instead. It is needed when the records have
 //! been trimmed, or when the local rows reflect records that were rolled back. [`Recovery`] decides
 //! between the two and limits concurrent backfills. [`RecoverySource`] is the sending side of both.
+//! A backfill is a [`catch_up`] if it needs to compare only the keys that have changed.
 //!
 //! [`StrayRemover`] deletes the rows of PGs that have moved away. [`DiscardedTailRecovery`] catches
 //! replicas up after crash recovery has discarded a corrupt WAL tail, which may have held
 //! acknowledged records.
 
 mod backfill;
+mod catch_up;
+mod pages;
 mod source;
 mod stray;
 mod survivor;
@@ -31,7 +34,7 @@ use stria_env::Env;
 use stria_placement::{BackfillStats, quorum};
 use stria_store::{ReplicatedRecord, RowView};
 
-use self::backfill::Backfiller;
+use self::backfill::{BackfillScope, Backfiller};
 pub(crate) use self::{source::RecoverySource, stray::StrayRemover, tail::DiscardedTailRecovery};
 use crate::{
     backend::Backend,
@@ -207,7 +210,16 @@ impl<E: Env> Recovery<E> {
             self.shard.step_down(pg, Some(source));
             return false;
         }
-        self.backfiller.run(pg, source).await.is_ok()
+        self.backfiller.run(pg, source, self.backfill_scope(pg)).await.is_ok()
+    }
+
+    /// An outvoted replica differs in keys that no log names.
+    fn backfill_scope(&self, pg: PgId) -> BackfillScope {
+        if self.resyncs.borrow().contains_key(&pg) {
+            BackfillScope::AllKeys
+        } else {
+            BackfillScope::ChangedKeys
+        }
     }
 
     /// Starts queued backfills while there are free slots, the urgent ones first.
@@ -246,7 +258,8 @@ impl<E: Env> Recovery<E> {
 
     async fn backfill_replica(self: Rc<Self>, pg: PgId, primary: DriveId) {
         let (env, started) = (&self.shard.env, self.shard.env.now());
-        if let Err(error) = self.backfiller.run(pg, primary).await {
+        let scope = self.backfill_scope(pg);
+        if let Err(error) = self.backfiller.run(pg, primary, scope).await {
             if !self.shard.store().is_stopping()
                 && let Some(failures) = self.shard.failures_to_log(RetriedOperation::Backfill, primary)
             {
@@ -257,7 +270,7 @@ impl<E: Env> Recovery<E> {
             let full_delay = (env.now() - started)
                 .clamp(timeouts::FULL_BACKFILL_RETRY_MIN, timeouts::FULL_BACKFILL_RETRY_MAX);
             env.sleep_for(if error.is_full() { full_delay } else { timeouts::RECOVERY_RETRY }).await;
-        } else if self.resyncs.borrow_mut().remove(&pg).is_some() {
+        } else if scope == BackfillScope::AllKeys && self.resyncs.borrow_mut().remove(&pg).is_some() {
             self.shard.repairs.update(|stats| stats.resyncs += 1);
         }
         self.running.set(self.running.get() - 1);

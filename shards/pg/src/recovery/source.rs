@@ -17,13 +17,16 @@ use std::{
 use stria_base::PgId;
 use stria_env::{Env, TimeSlice, sync::join_all};
 
-use super::row_fingerprint;
+use super::{pages::look_up_fingerprints, row_fingerprint};
 use crate::{
     backend::replicated::read_row_for_peer,
     error::PgError,
     peering::{DriveId, Epoch, EpochHistory, PgSeq, Role, epoch_of, seq_of},
     replica::BackfillRequest,
-    rpc::{FetchLog, FetchRows, FetchedLog, FetchedRows, KeyPage, ListKeys, Origin, RemoteBody, RemoteRow},
+    rpc::{
+        ChangedKeys, FetchLog, FetchRows, FetchedLog, FetchedRows, KeyPage, KeySelection, ListChangedKeys,
+        ListKeys, Origin, RemoteBody, RemoteRow,
+    },
     shard::Shard,
     timeouts::{self, Clock},
 };
@@ -37,6 +40,16 @@ const CONCURRENT_ROW_READS: usize = 8;
 pub(super) fn inline_bytes(row: &RemoteRow) -> usize {
     let body_bytes = if let RemoteBody::Inline(_, body) = &row.body { body.len() } else { 0 };
     row.key.len() + row.meta.len() + body_bytes
+}
+
+/// The parts of a request for keys on which its admission depends.
+struct ListingRequest {
+    from: DriveId,
+    pg: PgId,
+    epoch: Epoch,
+    /// The requester's last record, or `None` if it is incomplete.
+    last_seq: Option<PgSeq>,
+    is_first_page: bool,
 }
 
 /// Serves records, keys and rows of one shard's PGs to recovering replicas.
@@ -66,30 +79,46 @@ impl<E: Env> RecoverySource<E> {
         Ok(FetchedLog { history, records: records.into_iter().map(|(_, record)| record).collect() })
     }
 
+    /// Handles [`ListChangedKeys`].
+    pub(crate) fn list_changed_keys(
+        &self,
+        from: DriveId,
+        request: &ListChangedKeys,
+    ) -> Result<Option<ChangedKeys>, PgError> {
+        let ListChangedKeys { pg, epoch, is_complete, .. } = *request;
+        let last_seq = is_complete.then(|| request.history.last());
+        let history =
+            self.begin_listing(&ListingRequest { from, pg, epoch, last_seq, is_first_page: true })?;
+        // The key log is searched instead of `history`, because that has only the last few epochs.
+        let visible = history.last();
+        let is_common = |seq| (1..=visible).contains(&seq) && request.history.contains(seq);
+        let changed = self.shard.log.borrow().keys_since(pg, visible, is_common);
+        Ok(changed.map(|found| ChangedKeys { history, since: found.since, keys: Vec::from_iter(found.keys) }))
+    }
+
     /// Handles [`ListKeys`].
     pub(crate) async fn list_keys(&self, from: DriveId, request: ListKeys) -> Result<KeyPage, PgError> {
-        let pg = request.pg;
-        self.check_epoch(pg, request.epoch)?;
-        if self.shard.needs_repair(pg) {
-            return Err(PgError::Incomplete);
-        }
-        self.admit_backfill(from, &request)?;
-        if self.shard.replica(pg).must_send_uncommitted_rows_to(from) {
-            self.shard.expose_uncommitted_rows(pg);
-        }
-        self.check_complete(pg)?;
-        let history = self.history_up_to(pg, self.last_visible_seq(pg)).ok_or(PgError::Busy)?;
-        let start = request.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let ListKeys { pg, epoch, selection, last_seq } = request;
+        let is_first_page = selection == KeySelection::After(None);
+        let history = self.begin_listing(&ListingRequest { from, pg, epoch, last_seq, is_first_page })?;
         let (mut keys, mut has_more) = (Vec::new(), false);
-        let scan = self.shard.store().scan_rows(pg, start, |key, row| {
-            if keys.len() == self.shard.options.backfill_page_keys {
-                has_more = true;
-                return ControlFlow::Break(());
+        match selection {
+            KeySelection::Among(wanted) => {
+                keys = look_up_fingerprints(self.shard.store(), pg, &wanted).await?
             }
-            keys.push((key.into(), row_fingerprint(&row)));
-            ControlFlow::Continue(())
-        });
-        scan.await?;
+            KeySelection::After(after) => {
+                let start = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+                let scan = self.shard.store().scan_rows(pg, start, |key, row| {
+                    if keys.len() == self.shard.options.backfill_page_keys {
+                        has_more = true;
+                        return ControlFlow::Break(());
+                    }
+                    keys.push((key.into(), row_fingerprint(&row)));
+                    ControlFlow::Continue(())
+                });
+                scan.await?;
+            }
+        }
         // Check again: if this drive began to delete its replica during the scan, the page may lack
         // keys.
         self.check_complete(pg)?;
@@ -140,9 +169,25 @@ impl<E: Env> RecoverySource<E> {
         if self.shard.replica(pg).peering.is_complete() { Ok(()) } else { Err(PgError::Incomplete) }
     }
 
-    /// Checks that `from` may backfill from this replica right now.
-    fn admit_backfill(&self, from: DriveId, request: &ListKeys) -> Result<(), PgError> {
-        let mut replica = self.shard.replica_mut(request.pg);
+    /// Admits a request for keys, and returns the history that the visible rows reflect.
+    fn begin_listing(&self, request: &ListingRequest) -> Result<EpochHistory, PgError> {
+        let ListingRequest { from, pg, epoch, .. } = *request;
+        self.check_epoch(pg, epoch)?;
+        if self.shard.needs_repair(pg) {
+            return Err(PgError::Incomplete);
+        }
+        self.admit_backfill(request)?;
+        if self.shard.replica(pg).must_send_uncommitted_rows_to(from) {
+            self.shard.expose_uncommitted_rows(pg);
+        }
+        self.check_complete(pg)?;
+        self.history_up_to(pg, self.last_visible_seq(pg)).ok_or(PgError::Busy)
+    }
+
+    /// Checks that the requester may backfill from this replica right now.
+    fn admit_backfill(&self, request: &ListingRequest) -> Result<(), PgError> {
+        let ListingRequest { from, pg, last_seq, is_first_page, .. } = *request;
+        let mut replica = self.shard.replica_mut(pg);
         // Uncommitted rows must not be made visible while writes are pending, because one of them
         // may start a new epoch and roll those rows back.
         let may_roll_back = replica.must_send_uncommitted_rows_to(from) && !replica.peering.is_flushed();
@@ -155,7 +200,6 @@ impl<E: Env> RecoverySource<E> {
         if replica.peering.role() != Role::Activating {
             return Ok(());
         }
-        let (last_seq, is_first_page) = (request.last_seq, request.after.is_none());
         // A quorum of more than three replicas may need several backfills, one after another.
         let (following, lagging): (Vec<DriveId>, Vec<DriveId>) = replica
             .mapping()

@@ -143,7 +143,7 @@ impl<E: Env> StrayRemover<E> {
             return false;
         }
         // This drive never receives the commit of records that were pending when the PG moved away.
-        // They block WAL compaction until the replica is marked incomplete.
+        // They block WAL compaction until they are visible, or the replica is marked incomplete.
         let blocks_compaction =
             !self.shard.store().is_incomplete(pg) && self.shard.has_uncommitted_records(pg);
         blocks_compaction
@@ -202,11 +202,19 @@ impl<E: Env> StrayRemover<E> {
         if is_empty && !has_uncommitted && !needs_repair {
             return Ok(true);
         }
+        if self.shard.replica(pg).peering.is_complete() && self.will_be_placed_here_again(pg) {
+            // The replica stays complete, as after a restart, so that it can catch up later.
+            if has_uncommitted && self.shard.replica(pg).peering.is_flushed() {
+                self.shard.expose_uncommitted_rows(pg);
+            }
+            return Ok(false);
+        }
         let is_clean = self.primary_confirms_clean(pg).await;
         if self.is_mapped(pg) || !is_clean && !has_uncommitted {
             return Ok(false);
         }
         self.recovery.applier.pause(pg).await;
+        self.recovery.backfiller.require_full_backfill(pg);
         let removed = self.delete_rows(pg, is_clean).await;
         self.recovery.applier.resume(pg);
         removed

@@ -37,7 +37,7 @@ use crate::{
     error::{PgError, ReplicationError},
     peering::{DriveId, Epoch, PgSeq},
     recovery::Recovery,
-    rpc::{CompareReplicas, DigestRows, ListKeys, Resync},
+    rpc::{CompareReplicas, DigestRows, KeySelection, ListKeys, Resync},
     shard::Shard,
     timeouts::{self, Clock},
 };
@@ -359,7 +359,8 @@ impl<E: Env> AntiEntropy<E> {
         for drive in &comparison.others {
             let mut attempts = 0;
             let listed = loop {
-                let request = ListKeys { pg, epoch, after: after.cloned(), last_seq: None };
+                let selection = KeySelection::After(after.cloned());
+                let request = ListKeys { pg, epoch, selection, last_seq: None };
                 let listed = self.shard.call(*drive, pg, request).await?;
                 attempts += 1;
                 if listed.history.last() >= visible {

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     backend::{Backend, BodyBackend, BodyOwnerRow},
     error::ReplicationError,
-    peering::{DriveId, Epoch, Flushed, PgSeq, Role, WalWrite, seq_of},
+    peering::{DriveId, Epoch, Flushed, PgSeq, Role, WalWrite, index_of, seq_of},
     replica::{QueuedWrite, WriterState},
     rpc::PgMessage,
     shard::{RetriedOperation, Shard},
@@ -58,6 +58,10 @@ impl<E: Env> Applier<E> {
     /// Called by the store when it has sequenced a record, whether created here or replicated.
     pub(crate) fn on_sequenced(&self, pg: PgId, seq: PgSeq, buffers: &[Bytes]) {
         self.shard.log.borrow_mut().push(pg, seq, buffers);
+        // No catch-up may reach back across a disaster recovery, even after that has ended.
+        if index_of(seq) == 0 && self.shard.map().is_recovered(pg) {
+            self.shard.log.borrow_mut().forget_keys(pg, seq);
+        }
         let role = self.shard.replica(pg).peering.role();
         self.shard.activity.mark_unsettled(pg);
         if role == Role::Active {

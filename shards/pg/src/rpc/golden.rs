@@ -57,7 +57,8 @@ fn requests(text: &mut String) {
     rpc(text, FetchLog { pg: PG, epoch: 1, after: 2 }, log);
     let page =
         KeyPage { history: history(), keys: vec![(key(), 3)], has_more: true, pg_rows: 4, has_clients: true };
-    rpc(text, ListKeys { pg: PG, epoch: 1, after: Some(key()), last_seq: Some(2) }, page);
+    let selection = KeySelection::After(Some(key()));
+    rpc(text, ListKeys { pg: PG, epoch: 1, selection, last_seq: Some(2) }, page);
     let inline = RemoteBody::Inline(ID, data.clone());
     let bodies = [RemoteBody::None, inline, RemoteBody::Extents(body()), RemoteBody::Unreadable(body())];
     let rows = bodies.map(|body| RemoteRow { key: key(), hlc: Hlc(4), meta: [6].into(), body }).into();
@@ -139,6 +140,13 @@ fn repair_and_consistency_requests_keep_their_encoding() {
     let call = Box::new(Call::AwaitReplicas(stria_engine::calls::AwaitReplicas));
     rpc(&mut text, ExecuteCall { pgs: vec![PG], call }, Box::new(reply));
     line(&mut text, encode(&PeeringMessage::Abstain { epoch: 2 }));
+    let changed = ChangedKeys { history: history(), since: 2, keys: vec![key()] };
+    rpc(
+        &mut text,
+        ListChangedKeys { pg: PG, epoch: 1, history: history(), is_complete: true },
+        Some(changed),
+    );
+    line(&mut text, encode(&KeySelection::Among(vec![key()])));
     expect_file!["golden_repair.txt"].assert_eq(&text);
 }
 

@@ -117,6 +117,7 @@ rpcs! {
     Echo => Bytes,
     ListOnHost => Result<ListPage, EngineError>,
     IsHeld => bool,
+    ListChangedKeys => Option<ChangedKeys>,
 }
 
 /// Asks whether the receiving shard enforces the hold with this id, and has finished the writes
@@ -186,13 +187,53 @@ pub(crate) struct FetchedLog {
     pub(crate) records: Vec<Bytes>,
 }
 
-/// Requests the next page of a PG's keys during a backfill.
+/// Begins a catch-up. The response is `None` if the receiver does not know all keys that have
+/// changed since the last record that it shares with the sender.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ListChangedKeys {
+    pub(crate) pg: PgId,
+    pub(crate) epoch: Epoch,
+    /// The history of the sender's log.
+    pub(crate) history: EpochHistory,
+    /// False if an earlier catch-up has already begun to overwrite the sender's rows.
+    pub(crate) is_complete: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ChangedKeys {
+    /// The history of the responding replica's log, up to the last record that its rows reflect.
+    pub(crate) history: EpochHistory,
+    /// The last of these records that the requester's log is known to contain.
+    pub(crate) since: PgSeq,
+    /// The keys that the later records have changed.
+    pub(crate) keys: Vec<Box<[u8]>>,
+}
+
+/// The keys that a [`KeyPage`] is about.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum KeySelection {
+    /// A page of the keys after this one, or from the first.
+    After(Option<Box<[u8]>>),
+    /// Only these keys, which are in ascending order.
+    Among(Vec<Box<[u8]>>),
+}
+
+impl KeySelection {
+    /// Returns the number of rows that a replica has examined to find `found` of these keys.
+    pub(crate) fn examined_rows(&self, found: usize) -> u64 {
+        match self {
+            Self::After(_) => found as u64,
+            Self::Among(keys) => keys.len() as u64,
+        }
+    }
+}
+
+/// Requests those of the selected keys that have a row.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ListKeys {
     pub(crate) pg: PgId,
     pub(crate) epoch: Epoch,
-    /// The last key of the previous page.
-    pub(crate) after: Option<Box<[u8]>>,
+    pub(crate) selection: KeySelection,
     /// The sender's last record, or `None` if a backfill has already begun to overwrite its rows.
     pub(crate) last_seq: Option<PgSeq>,
 }

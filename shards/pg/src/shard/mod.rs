@@ -1,6 +1,7 @@
 //! The state that the replication and recovery components of one shard share.
 
 mod activity;
+mod key_log;
 mod pacer;
 mod pg_log;
 mod repair_stats;
@@ -52,8 +53,8 @@ pub struct ClusterOptions {
     pub is_new: bool,
     /// The flushed WAL frames of the whole drive at this start. `stria_drive::begin` sets it.
     pub frames_at_start: u64,
-    /// Memory for the recent records of the shard's PGs, in bytes. A replica that needs older
-    /// records is backfilled.
+    /// Memory for the recent records of the shard's PGs and for their keys, in bytes. A replica
+    /// that needs older records is backfilled.
     pub log_bytes_max: usize,
     /// The most bytes per second that the whole drive receives from rebuilds and moves, unless the
     /// cluster has a rate of its own.

@@ -4,6 +4,9 @@
 //! records are never trimmed: their changes are not in the rows yet, so a backfill, which copies
 //! rows, could not deliver them to a replica.
 //!
+//! A part of the limit goes to the [`KeyLog`], which gets the keys of each record as it is
+//! appended. They outlast the record, however that is trimmed.
+//!
 //! A crash leaves the replicas of a busy PG a few records apart. The log is therefore read back
 //! from the end of the WAL at startup. Otherwise the PG would wait for a backfill.
 
@@ -14,10 +17,13 @@ use stria_base::PgId;
 use stria_env::Env;
 use stria_store::{Change, LoggedRecord, NewBody, PgState, ReplicatedRecord, Store};
 
-use crate::peering::{EpochHistory, PgSeq};
+use super::key_log::{KeyLog, KeysSince};
+use crate::peering::{EpochHistory, PgSeq, epoch_of};
 
 /// Memory charged per record in addition to its length, for bookkeeping and buffer slack.
 const RECORD_OVERHEAD_BYTES: usize = 512;
+/// The key log gets one in this many bytes of the memory limit.
+const KEY_LOG_SHARE: usize = 4;
 /// [`PgLog::records_after`] stops adding records to a batch at this size.
 const BATCH_BYTES: usize = 512 << 10;
 /// Startup reads this many bytes of WAL per byte of the memory limit, because the WAL also holds
@@ -40,7 +46,10 @@ pub(crate) struct PgLog {
     pgs: BTreeMap<PgId, LogSuffix>,
     /// All retained records, oldest first.
     arrival_order: VecDeque<(PgId, PgSeq)>,
+    keys: KeyLog,
+    /// The memory charged for the records.
     bytes: usize,
+    /// The limit for the records and the keys together.
     bytes_max: usize,
 }
 
@@ -50,7 +59,8 @@ fn charged_bytes(buffers: &[Bytes]) -> usize {
 
 impl PgLog {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { pgs: BTreeMap::new(), arrival_order: VecDeque::new(), bytes: 0, bytes_max }
+        let keys = KeyLog::new(bytes_max / KEY_LOG_SHARE);
+        Self { pgs: BTreeMap::new(), arrival_order: VecDeque::new(), keys, bytes: 0, bytes_max }
     }
 
     /// Reads the recent records back from the WAL. Also returns the history of each PG of `store`.
@@ -103,27 +113,50 @@ impl PgLog {
         history.push(pg_seq);
         self.commit(pg, pg_seq);
         self.push(pg, pg_seq, &[Bytes::copy_from_slice(bytes)]);
+        // A disaster recovery skips an epoch. So does a failed peering, but the WAL cannot tell.
+        if epoch_of(pg_seq) > epoch_of(previous) + 1 {
+            self.forget_keys(pg, pg_seq);
+        }
     }
 
-    /// Returns the memory charged for all records, in bytes.
+    /// Returns the memory charged for all records and keys, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + self.keys.bytes()
     }
 
     /// Changes the memory limit, and trims the records that exceed it.
     pub(crate) fn set_bytes_max(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;
+        self.keys.set_bytes_max(bytes_max / KEY_LOG_SHARE);
         self.trim();
     }
 
-    /// Drops all in-memory records of `pg`, and continues its log after the record `last`.
+    /// Drops all in-memory records and keys of `pg`, and continues its log after the record `last`.
     pub(crate) fn reset(&mut self, pg: PgId, last: PgSeq) {
-        self.truncate(pg, 0);
+        self.truncate_records(pg, 0);
+        self.forget_keys(pg, last);
         self.pgs.insert(pg, LogSuffix { trimmed: last, committed: last, records: VecDeque::new() });
+    }
+
+    /// Forgets the keys that the records of `pg` have changed. `last` is its last record.
+    pub(crate) fn forget_keys(&mut self, pg: PgId, last: PgSeq) {
+        self.keys.reset(pg, last);
+    }
+
+    /// Returns the keys that `pg` has changed since the newest record that satisfies `is_start`,
+    /// up to the record `last` at least. Returns `None` if they are not all known, or too many.
+    pub(crate) fn keys_since(
+        &self,
+        pg: PgId,
+        last: PgSeq,
+        is_start: impl Fn(PgSeq) -> bool,
+    ) -> Option<KeysSince> {
+        self.keys.keys_since(pg, last, is_start)
     }
 
     /// Appends a record, and trims old ones if the limit is exceeded.
     pub(crate) fn push(&mut self, pg: PgId, seq: PgSeq, buffers: &[Bytes]) {
+        self.keys.push(pg, seq, ReplicatedRecord::keys(buffers));
         self.bytes += charged_bytes(buffers);
         self.pgs.entry(pg).or_default().records.push_back((seq, buffers.to_vec()));
         self.arrival_order.push_back((pg, seq));
@@ -174,11 +207,11 @@ impl PgLog {
     pub(crate) fn can_append(&self, pg: PgId) -> bool {
         let has_uncommitted =
             |log: &LogSuffix| log.records.back().is_some_and(|(seq, _)| *seq > log.committed);
-        self.bytes <= 2 * self.bytes_max || !self.pgs.get(&pg).is_some_and(has_uncommitted)
+        self.bytes() <= 2 * self.bytes_max || !self.pgs.get(&pg).is_some_and(has_uncommitted)
     }
 
     fn trim(&mut self) {
-        while self.bytes > self.bytes_max {
+        while self.bytes > self.bytes_max - self.bytes_max / KEY_LOG_SHARE {
             let is_committed =
                 |(pg, seq): &(PgId, PgSeq)| self.pgs.get(pg).is_some_and(|log| *seq <= log.committed);
             let oldest = self.arrival_order.iter().position(is_committed);
@@ -191,6 +224,11 @@ impl PgLog {
 
     /// Drops the records after `kept`, which have been rolled back.
     pub(crate) fn truncate(&mut self, pg: PgId, kept: PgSeq) {
+        self.truncate_records(pg, kept);
+        self.keys.truncate(pg, kept);
+    }
+
+    fn truncate_records(&mut self, pg: PgId, kept: PgSeq) {
         let Some(log) = self.pgs.get_mut(&pg) else { return };
         let len = log.records.partition_point(|(seq, _)| *seq <= kept);
         log.trimmed = log.trimmed.min(kept);
@@ -241,13 +279,22 @@ mod tests {
 
     const PG: PgId = PgId(3);
 
+    /// Returns a log in which the records may take `bytes`.
+    fn with_record_bytes(bytes: usize) -> PgLog {
+        PgLog::new(bytes / (KEY_LOG_SHARE - 1) * KEY_LOG_SHARE)
+    }
+
+    fn has_keys_since(log: &PgLog, since: PgSeq) -> bool {
+        log.keys_since(PG, since, |seq| seq == since).is_some()
+    }
+
     fn seqs_after(log: &PgLog, after: PgSeq) -> Option<Vec<PgSeq>> {
         Some(log.records_after(PG, after)?.into_iter().map(|(seq, _)| seq).collect())
     }
 
     #[test]
     fn records_are_available_until_they_are_trimmed() {
-        let mut log = PgLog::new(3 * (RECORD_OVERHEAD_BYTES + 100));
+        let mut log = with_record_bytes(3 * (RECORD_OVERHEAD_BYTES + 100));
         log.reset(PG, 4);
         log.commit(PG, 5);
         (5..=8).for_each(|seq| log.push(PG, seq, &[Bytes::from(vec![0; 60]), Bytes::from(vec![0; 40])]));
@@ -278,6 +325,34 @@ mod tests {
     }
 
     #[test]
+    fn keys_outlast_their_records_within_the_same_limit() {
+        let mut log = with_record_bytes(3 * RECORD_OVERHEAD_BYTES);
+        for seq in 1..=100 {
+            log.push(PG, seq, &[Bytes::new()]);
+            log.commit(PG, seq);
+            assert!(log.bytes() <= log.bytes_max);
+        }
+        // An empty record cannot be decoded, and so counts as having a replaced body.
+        log.trim_replaced_bodies(PG, 0);
+        assert_eq!(seqs_after(&log, 99), None);
+        assert!(has_keys_since(&log, 80) && !has_keys_since(&log, 50));
+        log.reset(PG, 200);
+        assert!(has_keys_since(&log, 200) && !has_keys_since(&log, 100));
+    }
+
+    #[test]
+    fn replay_forgets_the_keys_before_a_skipped_epoch() {
+        let (mut log, mut history) = (PgLog::new(1 << 20), EpochHistory::default());
+        let mut previous = 0;
+        for epoch in [1, 3, 4] {
+            let pg_seq = seq_of(epoch, 0);
+            log.replay(LoggedRecord { pg: PG, pg_seq, previous: Some(previous), bytes: &[] }, &mut history);
+            previous = pg_seq;
+        }
+        assert!(has_keys_since(&log, seq_of(3, 0)) && !has_keys_since(&log, seq_of(1, 0)));
+    }
+
+    #[test]
     fn a_lower_limit_trims_only_committed_records() {
         let mut log = PgLog::new(4 * RECORD_OVERHEAD_BYTES);
         (1..=4).for_each(|seq| log.push(PG, seq, &[Bytes::new()]));
@@ -288,7 +363,7 @@ mod tests {
 
     #[test]
     fn uncommitted_records_of_one_pg_do_not_block_others() {
-        let mut log = PgLog::new(3 * RECORD_OVERHEAD_BYTES);
+        let mut log = with_record_bytes(3 * RECORD_OVERHEAD_BYTES);
         log.push(PgId(9), 1, &[Bytes::new()]);
         for seq in 1..=20 {
             log.push(PG, seq, &[Bytes::new()]);

@@ -13,6 +13,13 @@ pub struct RepairStats {
     pub body_repair_failures: u64,
     /// Number of replicas that were backfilled because their WAL or index was damaged.
     pub damaged_pgs_repaired: u64,
+    /// Number of completed backfills that compared only the changed keys.
+    pub catch_ups: u64,
+    /// Number of completed backfills that compared all keys.
+    pub full_backfills: u64,
+    /// Number of rows that this shard's backfills of both kinds have examined: on their sources,
+    /// here, and on the replicas that confirm deletions. The lookup of an absent row counts too.
+    pub backfill_rows_examined: u64,
     /// Number of completed comparisons of a PG's replicas, on its primary.
     pub comparisons: u64,
     /// Number of rows in which those comparisons found the replicas to differ.

@@ -31,7 +31,8 @@ fn a_backfill_that_outlasts_the_log_ends_while_writes_continue() {
         let behind = primary % 3 + 1;
         let router = &cluster.routers(primary)[0];
         for number in 0..ROWS {
-            if number == ROWS - 200 {
+            // The keys of the remaining writes exceed the log too, so all keys are compared.
+            if number == ROWS - 400 {
                 cluster.kill(behind, false);
             }
             put(router, key(number), 1, 100).await.expect("two drives are up");

@@ -132,8 +132,9 @@ fn a_backfill_keeps_a_row_that_only_its_source_has_lost() {
         let primary = cluster.primary(pg_of(KEY));
         let behind = primary % 3 + 1;
         cluster.kill(behind, false);
-        for key in (10..20).map(|nth| KEY + 12 * nth) {
-            put(&cluster.routers(primary)[0], key, 1, 20_000).await.expect("two drives are up");
+        // The log cannot hold even the keys of these writes.
+        for key in (10..60).map(|nth| KEY + 12 * nth) {
+            put(&cluster.routers(primary)[0], key, 1, 2_000).await.expect("two drives are up");
         }
         sleep_ms(&cluster, 2_000).await;
         remove_row(&cluster, primary, KEY).await;
