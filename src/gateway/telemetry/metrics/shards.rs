@@ -22,6 +22,24 @@ const METRICS: &[Metric] = &[
         r.lag.backfilling_pgs as f64
     }),
     (
+        "stria_backfill_catch_ups_total",
+        "Completed backfills of replicas on this drive that compared only the changed keys.",
+        Counter,
+        |r| r.repairs.catch_ups as f64,
+    ),
+    (
+        "stria_backfill_full_total",
+        "Completed backfills of replicas on this drive that compared all keys.",
+        Counter,
+        |r| r.repairs.full_backfills as f64,
+    ),
+    (
+        "stria_backfill_rows_examined_total",
+        "Rows that the backfills of this drive have examined, here and on the other replicas.",
+        Counter,
+        |r| r.repairs.backfill_rows_examined as f64,
+    ),
+    (
         "stria_replication_lag_records",
         "Log records of the current epoch that replicas are missing, in PGs whose primary is this drive.",
         Gauge,
@@ -29,7 +47,7 @@ const METRICS: &[Metric] = &[
     ),
     (
         "stria_replication_record_bytes",
-        "Memory used by recent log records, which are kept for lagging replicas or await a flush or replication.",
+        "Memory used by recent log records and their keys, which are kept for lagging replicas or await a flush or replication.",
         Gauge,
         |r| r.lag.log_bytes as f64,
     ),
