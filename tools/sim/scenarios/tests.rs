@@ -12,6 +12,7 @@ fn invariants_hold_over_a_few_seeds() {
     for workload in [Workload::Store, Workload::Engine, Workload::Cluster] {
         let sum = run_many(workload, 0..20, 100, 1);
         assert!(sum.acked > 250 && sum.crashes > 20, "the workload does little: {sum:?}");
+        assert!(workload != Workload::Cluster || sum.catch_ups > 5, "few replicas catch up: {sum:?}");
     }
 }
 

@@ -162,7 +162,7 @@ fn main() -> ExitCode {
         let seconds = start.elapsed().as_secs_f64();
         let simulated = sum.simulated_ns as f64 / 1e9;
         println!(
-            "{}: {count} seeds in {seconds:.1} s ({:.1} seeds/s), {simulated:.0} s simulated ({:.0} x), {} writes acknowledged, {} crashes, {} torn tails, {} segments compacted, {} checkpoints, {} restarts from runs, cut in the middle: {} bodies, {} exchanges between shards, {} segments that some shards had left, {} that all had left, one shard failed alone: in {} starts, beside {} bodies, beside {} compactions, trace {:016x}",
+            "{}: {count} seeds in {seconds:.1} s ({:.1} seeds/s), {simulated:.0} s simulated ({:.0} x), {} writes acknowledged, {} crashes, {} torn tails, {} segments compacted, {} checkpoints, {} restarts from runs, {} catch-ups, cut in the middle: {} bodies, {} exchanges between shards, {} segments that some shards had left, {} that all had left, one shard failed alone: in {} starts, beside {} bodies, beside {} compactions, trace {:016x}",
             workload.name(),
             count as f64 / seconds,
             simulated / seconds,
@@ -172,6 +172,7 @@ fn main() -> ExitCode {
             sum.cleaned,
             sum.checkpoints,
             sum.from_runs,
+            sum.catch_ups,
             sum.cuts.bodies,
             sum.cuts.exchanges,
             sum.cuts.moves,

@@ -107,6 +107,7 @@ impl Outcome {
         self.cleaned += other.cleaned;
         self.checkpoints += other.checkpoints;
         self.from_runs += other.from_runs;
+        self.catch_ups += other.catch_ups;
         self.cuts.add(&other.cuts);
         self.simulated_ns += other.simulated_ns;
     }

@@ -1,6 +1,7 @@
 //! Directed tests of a simulated cluster.
 
 mod backfill_tests;
+mod catch_up_tests;
 mod consistency_tests;
 mod copies_tests;
 mod correlated_tests;

@@ -1,10 +1,15 @@
-//! Compares the rows and bodies on the disks of each PG's replicas. The cluster must be clean and
-//! have no clients.
+//! Compares the rows and bodies on the disks of each PG's replicas.
 
-use std::{collections::BTreeMap, ops::Bound};
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+    ops::{Bound, ControlFlow},
+    rc::Rc,
+};
 
 use bytes::Bytes;
 use stria_base::{Hlc, PgId};
+use stria_pg::peering::epoch_of;
 use stria_store::{BodyRef, Row, StoreError, read_extents};
 
 use super::{COMMIT_POINT_NS_MAX, SimCluster, erasure::sleep};
@@ -13,10 +18,65 @@ use crate::drive::Drive;
 /// Number of comparisons of one PG that background writes may disturb.
 const ATTEMPTS_MAX: u32 = 100;
 
+/// Interval at which [`check_catch_ups`] looks at the drives, in nanoseconds.
+const CATCH_UP_POLL_NS: u64 = 20_000_000;
+
 /// The timestamp, metadata and body of each row of a PG, by key.
 type Rows = BTreeMap<Vec<u8>, (Hlc, Vec<u8>, Bytes)>;
 
-/// Compares all rows and bodies of each PG's replicas.
+/// Compares a drive's rows with those of its primaries soon after each of its catch-ups, before
+/// later writes hide a mistake. Counts the catch-ups in `total`. Never returns.
+///
+/// # Panics
+/// If the rows differ.
+pub(super) async fn check_catch_ups(cluster: Rc<SimCluster>, total: Rc<Cell<u64>>) {
+    let mut counts = BTreeMap::new();
+    let mut unchecked = BTreeSet::new();
+    loop {
+        sleep(&cluster, CATCH_UP_POLL_NS).await;
+        for drive in 1..=cluster.count() {
+            let routers = cluster.routers(drive);
+            let shards = routers.iter().filter_map(|router| router.cluster());
+            let count: u64 = shards.map(|shard| shard.repair_stats().catch_ups).sum();
+            let new = count.saturating_sub(counts.insert(drive, count).unwrap_or(0));
+            if new > 0 {
+                total.update(|total| total + new);
+                unchecked.extend((0..cluster.config.pg_count).map(|pg| (drive, PgId(pg))));
+            }
+        }
+        unchecked.retain(|(drive, pg)| !try_compare_with_primary(&cluster, *drive, *pg));
+    }
+}
+
+/// Compares the rows of a replica and its primary, without their bodies. Returns false unless both
+/// are in memory and reflect the same record of the newest epoch.
+fn try_compare_with_primary(cluster: &SimCluster, drive: u16, pg: PgId) -> bool {
+    let primary = cluster.primary(pg);
+    if !cluster.serves(drive) || !cluster.is_serving(primary, pg) {
+        return false;
+    }
+    let stores = [primary, drive].map(|drive| cluster.drive(drive).store_of(pg).clone());
+    let visible = stores[0].published_seq(pg);
+    let is_comparable = stores
+        .iter()
+        .all(|store| store.published_seq(pg) == visible && store.is_resident(pg) && !store.is_incomplete(pg));
+    if !is_comparable || epoch_of(visible) != cluster.map.borrow().pgs[usize::from(pg.0)].epoch {
+        return false;
+    }
+    let [expected, found] = stores.map(|store| {
+        let mut rows = Vec::new();
+        store.scan(pg, Bound::Unbounded, |key, row| {
+            rows.push((key.to_vec(), row.hlc, row.meta.to_vec()));
+            ControlFlow::Continue(())
+        });
+        rows
+    });
+    assert!(found == expected, "drive {drive} differs in PG {} after a catch-up{}", pg.0, cluster.describe());
+    true
+}
+
+/// Compares all rows and bodies of each PG's replicas. The cluster must be clean and have no
+/// clients.
 ///
 /// # Panics
 /// If two replicas differ.
@@ -66,7 +126,7 @@ pub async fn corrupt_bodies(cluster: &SimCluster, drive: u16, pg_count: u16) -> 
                 BodyRef::Inline(inline) => Some((inline.volume, inline.offset)),
                 BodyRef::Extents(body) => Some((body.extents[0].volume, body.extents[0].offset)),
             });
-            std::ops::ControlFlow::Continue(())
+            ControlFlow::Continue(())
         };
         let store = cluster.drive(drive).store_of(pg).clone();
         store.scan_rows(pg, Bound::Unbounded, each).await.expect("the drives are intact");
@@ -83,7 +143,7 @@ async fn rows_of(drive: &Drive, pg: PgId) -> Result<Rows, StoreError> {
     let mut found: Vec<(Vec<u8>, Row)> = Vec::new();
     let each = |key: &[u8], row: stria_store::RowView<'_>| {
         found.push((key.to_vec(), row.to_row()));
-        std::ops::ControlFlow::Continue(())
+        ControlFlow::Continue(())
     };
     store.scan_rows(pg, Bound::Unbounded, each).await?;
     let mut rows = Rows::new();

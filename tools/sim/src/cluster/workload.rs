@@ -112,8 +112,10 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
     cluster.scrubs.set(plan.scrubs);
     let world = cluster.world.clone();
     let rounds = ops.div_ceil(OPS_PER_ROUND);
+    let catch_ups = Rc::default();
+    world.spawn(rows::check_catch_ups(cluster.clone(), Rc::clone(&catch_ups)));
     let acked = world.run(run_faults(cluster, plan, rounds)).expect("it ends");
-    super::finish_run(&world, acked, rounds)
+    Outcome { catch_ups: catch_ups.get(), ..super::finish_run(&world, acked, rounds) }
 }
 
 /// The membership changes between rounds of faults.

@@ -61,6 +61,8 @@ pub struct Outcome {
     pub checkpoints: u64,
     /// How many restarts read rows from runs, not only from the log.
     pub from_runs: u64,
+    /// Number of catch-ups that replicas completed in the cluster workload.
+    pub catch_ups: u64,
     /// The operations that crashes interrupted.
     pub cuts: Interruptions,
     /// Simulated time, in nanoseconds.
