@@ -1,5 +1,6 @@
 //! Clusters of several hosts.
 
+mod catch_up;
 pub mod consistency;
 pub mod control_plane;
 pub mod copies;
