@@ -205,8 +205,9 @@ async fn dial(address: &str, endpoint: &Endpoint) -> Result<Option<OutboundConne
     let (senders, mut codec) = (endpoint.host.drives(), HeartbeatCodec::default());
     let mut request = endpoint.heartbeat(&senders);
     request.header.listener_address = Some(dialed);
-    let response = frames::round_trip(&mut stream, MessageKind::Heartbeat, codec.encode(&request)).await?;
-    let response = codec.decode(&response)?;
+    let request = codec.encode(&request, &endpoint.drive_tables);
+    let response = frames::round_trip(&mut stream, MessageKind::Heartbeat, request).await?;
+    let response = codec.decode(&response, &endpoint.drive_tables)?;
     let peer = &response.header;
     if let Some(accepted) = peer
         .listener_address
@@ -320,9 +321,10 @@ impl OutboundConnection {
             while rounds.changed().await.is_ok() {
                 let round = rounds.borrow_and_update().clone();
                 let (senders, sent_at) = (round.senders.clone(), mono_now());
-                let call = connection.call(MessageKind::Heartbeat, codec.encode(&round.request));
+                let request = codec.encode(&round.request, &endpoint.drive_tables);
+                let call = connection.call(MessageKind::Heartbeat, request);
                 let Ok(Ok(response)) = timeout(HEARTBEAT_TIMEOUT, call).await else { return };
-                let Ok(response) = codec.decode(&response) else { return };
+                let Ok(response) = codec.decode(&response, &endpoint.drive_tables) else { return };
                 if (response.header.id, response.header.process_id) != (host, process_id)
                     || process.add_proofs(&response.proofs).is_err()
                 {

@@ -14,8 +14,8 @@ pub(crate) enum PeerError {
     Io(io::Error),
     #[error("invalid message: {0}")]
     InvalidMessage(#[from] serde_json::Error),
-    #[error("invalid message: a heartbeat refers to a drive table that was not sent")]
-    UnknownDriveTable,
+    #[error("invalid message: a heartbeat does not follow from the previous one")]
+    InconsistentHeartbeat,
     #[error("timed out")]
     Timeout,
     #[error("connection lost")]

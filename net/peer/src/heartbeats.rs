@@ -1,10 +1,24 @@
 //! The encoding of a host's heartbeat, which has an entry for each attached drive.
 //!
-//! Common fields are sent once: the [`HostHeader`], the set of reachable peers, and the drive table
-//! of the cluster map. Siblings can have different tables, because one may lag or belong to another
-//! cluster, so a heartbeat lists each distinct table. A table that was in the previous heartbeat in
-//! the same direction of the connection is sent as a reference to it. The proof of a drive is sent
-//! once on each connection.
+//! A message carries only the differences from the previous heartbeat in the same direction of its
+//! connection. The first one is compared with an empty heartbeat. Connections deliver in order and
+//! close after any error, so both ends always agree on the previous heartbeat.
+//!
+//! The [`HostHeader`] is sent once for all drives. So are the drive table of the cluster map and
+//! the set of reachable peers. Siblings can have different ones, because one may lag or belong to
+//! another cluster, so a message lists each distinct table and set, and drives refer to them by
+//! index. The proof of a drive is sent once on each connection.
+//!
+//! The receiver gets back the sender's heartbeat, except for [`Drive::position`]. Under writes,
+//! that changes for all drives at once, but only a starting drive reads it from its peers, and only
+//! its own. A table therefore has the positions of just those drives that the other end has
+//! announced with a newer incarnation than the table's. A drive records only the responses to
+//! requests that announced it, so each of them has its current position.
+
+mod collections;
+mod fields;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,14 +30,17 @@ use serde::{Deserialize, Serialize};
 use stria_placement::{Drive, DriveId, HostId, VERSION_MIN, version_max};
 use stria_supervisor::Heartbeat;
 
-use crate::{drive_key::DriveProof, error::PeerError, frames::to_json};
+use self::{
+    collections::{DriveSet, EncodedSet, EncodedTable, SentTable, distinct, index_of},
+    fields::{FieldChanges, HeaderChanges, HeartbeatChanges, Readings},
+};
+use crate::{drive_key::DriveProof, drive_tables::DriveTableCache, error::PeerError, frames::to_json};
 
 /// The drives of a cluster map.
 pub(crate) type DriveTable = Arc<BTreeMap<DriveId, Drive>>;
 
 /// The fields of a heartbeat that describe the host. [`Heartbeat`] documents those that it shares.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HostHeader {
     /// The receiver checks the id against the connection's TLS certificate.
     pub id: HostId,
@@ -32,7 +49,6 @@ pub(crate) struct HostHeader {
     pub version_max: u16,
     pub clock_ms: Option<u64>,
     pub cluster_time_ms: Option<u64>,
-    #[serde(rename = "initial_nodes")]
     pub initial_drives: Arc<BTreeSet<DriveId>>,
     /// Whether the sender finds its peers by broadcast or DNS instead of a seed list.
     pub uses_discovery: bool,
@@ -68,6 +84,7 @@ impl HostHeader {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HostHeartbeat {
     pub header: HostHeader,
+    /// The heartbeats in the order of their drive ids.
     pub drives: Vec<Arc<Heartbeat>>,
     /// The proofs of the drives. A decoded heartbeat has only those that are new on its connection.
     pub proofs: Vec<Arc<DriveProof>>,
@@ -76,158 +93,182 @@ pub(crate) struct HostHeartbeat {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct EncodedHeartbeat {
-    host: HostHeader,
-    /// The union of [`Heartbeat::reachable`] of all drives of the host.
-    reachable: Arc<BTreeSet<DriveId>>,
+    host: HeaderChanges,
     tables: Vec<EncodedTable>,
-    #[serde(rename = "nodes")]
-    drives: Vec<EncodedDrive>,
+    reachable: Vec<EncodedSet>,
+    /// The drives that are new, or have changed in more than their readings.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    drives: BTreeMap<DriveId, EncodedDrive>,
+    /// The drives of the previous heartbeat that this one lacks.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    detached: Vec<DriveId>,
+    /// Each entry also applies to the drives after it, up to the next entry.
+    readings: BTreeMap<DriveId, Readings>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     proofs: Vec<Arc<DriveProof>>,
 }
 
-#[derive(Serialize, Deserialize)]
-enum EncodedTable {
-    /// The table at this index in the previous heartbeat.
-    Previous(usize),
-    New(DriveTable),
-}
-
-#[derive(Serialize, Deserialize)]
+/// The changes of a [`ListedDrive`].
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
 struct EncodedDrive {
-    state: Arc<Heartbeat>,
-    /// The index of the drive's table.
-    table: usize,
-    /// The drives that a sibling reaches, but this drive does not.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    unreachable: Vec<DriveId>,
+    #[serde(skip_serializing_if = "FieldChanges::is_empty")]
+    state: HeartbeatChanges,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    table: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reachable: Option<usize>,
 }
 
-/// Encodes and decodes the heartbeats of one connection. Each one that it encodes must be sent.
+impl EncodedDrive {
+    fn between(old: &ListedDrive, new: &ListedDrive) -> Self {
+        Self {
+            state: HeartbeatChanges::between(&old.heartbeat, &new.heartbeat),
+            table: (old.table != new.table).then_some(new.table),
+            reachable: (old.reachable != new.reachable).then_some(new.reachable),
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.state.is_empty() && self.table.is_none() && self.reachable.is_none()
+    }
+
+    fn apply_to(self, drive: &mut ListedDrive) {
+        self.state.apply_to(Arc::make_mut(&mut drive.heartbeat));
+        drive.table = self.table.unwrap_or(drive.table);
+        drive.reachable = self.reachable.unwrap_or(drive.reachable);
+    }
+}
+
+/// The heartbeat of a drive, with the indexes of its table and of its set of reachable peers.
+#[derive(Default)]
+struct ListedDrive {
+    heartbeat: Arc<Heartbeat>,
+    table: usize,
+    reachable: usize,
+}
+
+/// The previous heartbeat in one direction of a connection.
+#[derive(Default)]
+struct PreviousHeartbeat<Table> {
+    header: HostHeader,
+    drives: BTreeMap<DriveId, ListedDrive>,
+    tables: Vec<Table>,
+    sets: Vec<DriveSet>,
+}
+
+/// Encodes and decodes the heartbeats of one connection. Each one that it encodes must be sent, and
+/// the connection must be closed if one fails to decode.
 #[derive(Default)]
 pub(crate) struct HeartbeatCodec {
-    sent_tables: Vec<DriveTable>,
-    received_tables: Vec<DriveTable>,
+    sent: PreviousHeartbeat<SentTable>,
+    received: PreviousHeartbeat<DriveTable>,
     sent_proofs: BTreeMap<DriveId, Arc<DriveProof>>,
 }
 
 impl HeartbeatCodec {
-    /// Encodes a heartbeat. Tables count as equal only if they share their allocation.
-    pub fn encode(&mut self, heartbeat: &HostHeartbeat) -> Vec<u8> {
-        let position = |tables: &[DriveTable], table| tables.iter().position(|it| Arc::ptr_eq(it, table));
-        let mut sets = Vec::from_iter(heartbeat.drives.iter().map(|drive| &drive.reachable));
-        sets.dedup_by(|one, other| Arc::ptr_eq(one, other));
-        let reachable = Arc::new(BTreeSet::from_iter(sets.into_iter().flat_map(|set| set.iter().copied())));
-        let (mut tables, mut drives) = (Vec::new(), Vec::new());
-        for drive in &heartbeat.drives {
-            let table = position(&tables, &drive.drives).unwrap_or_else(|| {
-                tables.push(drive.drives.clone());
-                tables.len() - 1
-            });
-            let mut unreachable = Vec::new();
-            if drive.reachable.len() < reachable.len() {
-                unreachable.extend(reachable.difference(&drive.reachable));
-            }
-            drives.push(EncodedDrive { state: drive.clone(), table, unreachable });
-        }
-        let encoded_tables = tables.iter().map(|table| match position(&self.sent_tables, table) {
-            Some(index) => EncodedTable::Previous(index),
-            None => EncodedTable::New(table.clone()),
-        });
-        let host = heartbeat.header.clone();
+    /// Encodes a heartbeat. That takes time in proportion to its drives, as long as its tables and
+    /// sets keep their allocations.
+    pub fn encode(&mut self, heartbeat: &HostHeartbeat, cache: &DriveTableCache) -> Vec<u8> {
+        let tables = distinct(heartbeat.drives.iter().map(|drive| &drive.drives));
+        let sets = distinct(heartbeat.drives.iter().map(|drive| &drive.reachable));
+        let list = |drive: &Arc<Heartbeat>| {
+            let table = index_of(&tables, &drive.drives);
+            let reachable = index_of(&sets, &drive.reachable);
+            (drive.drive, ListedDrive { heartbeat: drive.clone(), table, reachable })
+        };
+        let drives = heartbeat.drives.iter().map(list).collect();
+        let receivers = || self.received.drives.values().map(|drive| &*drive.heartbeat);
+        let tables = tables.into_iter().map(|table| SentTable::new(table, receivers())).collect();
+        let next = PreviousHeartbeat { header: heartbeat.header.clone(), drives, tables, sets };
         let mut proofs = heartbeat.proofs.clone();
         proofs.retain(|proof| self.sent_proofs.insert(proof.drive, proof.clone()).as_ref() != Some(proof));
-        let encoded =
-            to_json(&EncodedHeartbeat { host, reachable, tables: encoded_tables.collect(), drives, proofs });
-        self.sent_tables = tables;
-        encoded
+        let encoded = EncodedHeartbeat { proofs, ..self.sent.changes_to(&next, cache) };
+        self.sent = next;
+        to_json(&encoded)
     }
 
     /// Decodes a heartbeat, and checks that all its drives belong to the host that it names.
-    pub fn decode(&mut self, bytes: &[u8]) -> Result<HostHeartbeat, PeerError> {
-        let EncodedHeartbeat { host, reachable, tables, drives, proofs } = serde_json::from_slice(bytes)?;
-        let tables = tables.into_iter().map(|table| match table {
-            EncodedTable::Previous(index) => self.received_tables.get(index).cloned(),
-            EncodedTable::New(table) => Some(table),
-        });
-        self.received_tables = tables.collect::<Option<_>>().ok_or(PeerError::UnknownDriveTable)?;
-        let decode_drive = |EncodedDrive { state, table, unreachable }| {
-            let state = Arc::unwrap_or_clone(state);
-            if !state.drive.belongs_to(host.id) {
-                return Err(PeerError::ForeignDrive(state.drive));
-            }
-            let drives = self.received_tables.get(table).ok_or(PeerError::UnknownDriveTable)?.clone();
-            let mut reachable = reachable.clone();
-            for id in &unreachable {
-                Arc::make_mut(&mut reachable).remove(id);
-            }
-            Ok(Arc::new(host.complete(Heartbeat { drives, reachable, ..state })))
-        };
-        let drives = drives.into_iter().map(decode_drive).collect::<Result<_, _>>()?;
-        Ok(HostHeartbeat { header: host, drives, proofs })
+    pub fn decode(&mut self, bytes: &[u8], cache: &DriveTableCache) -> Result<HostHeartbeat, PeerError> {
+        let encoded: EncodedHeartbeat = serde_json::from_slice(bytes)?;
+        let received = &mut self.received;
+        encoded.host.apply_to(&mut received.header);
+        received.update_drives(encoded.drives, &encoded.detached)?;
+        // Each table or set may copy a large one, however short its encoding is.
+        if encoded.tables.len().max(encoded.reachable.len()) > received.drives.len() {
+            return Err(PeerError::InconsistentHeartbeat);
+        }
+        let tables = encoded.tables.into_iter().map(|table| table.decode(&received.tables, cache));
+        received.tables = tables.collect::<Result<_, _>>()?;
+        let sets = encoded.reachable.into_iter().map(|set| set.decode(&received.sets));
+        received.sets = sets.collect::<Result<_, _>>()?;
+        let drives = received.complete_drives(&encoded.readings)?;
+        Ok(HostHeartbeat { header: received.header.clone(), drives, proofs: encoded.proofs })
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn table(store: &str) -> DriveTable {
-        Arc::new([(DriveId(1), Drive { store: store.into(), ..Drive::default() })].into())
-    }
-
-    /// Builds a heartbeat of host 1 from the id, the table and the reachable peers of each drive.
-    fn heartbeat(drives: &[(u16, &DriveTable, &[u16])]) -> HostHeartbeat {
-        let header = HostHeader { process_id: 7, clock_ms: Some(8), ..HostHeader::new(HostId(1)) };
-        let entry = |(id, table, reachable): &(u16, &DriveTable, &[u16])| {
-            Arc::new(header.complete(Heartbeat {
-                drive: DriveId(*id),
-                drives: DriveTable::clone(table),
-                reachable: Arc::new(reachable.iter().chain([id]).copied().map(DriveId).collect()),
-                ..Heartbeat::default()
-            }))
+impl PreviousHeartbeat<SentTable> {
+    /// Returns the message that turns this heartbeat into `next`, without proofs.
+    fn changes_to(&self, next: &Self, cache: &DriveTableCache) -> EncodedHeartbeat {
+        let encode_table = |(index, table)| {
+            let user = next.drives.iter().find(|(_, drive)| drive.table == index);
+            let former = user.and_then(|(id, _)| self.drives.get(id)).map(|drive| drive.table);
+            EncodedTable::new(&self.tables, former, table, cache)
         };
-        HostHeartbeat { drives: drives.iter().map(entry).collect(), header, proofs: Vec::new() }
-    }
-
-    #[test]
-    fn a_drive_table_is_sent_once_and_each_drive_keeps_its_own() {
-        let (old, new) = (table("old-store"), table("new-store"));
-        let (mut sender, mut receiver) = (HeartbeatCodec::default(), HeartbeatCodec::default());
-        for (heartbeat, tables_sent) in [
-            (heartbeat(&[(1, &old, &[2, 257]), (257, &old, &[1])]), 1),
-            (heartbeat(&[(1, &old, &[2, 257]), (257, &old, &[1, 2])]), 0),
-            (heartbeat(&[(1, &new, &[]), (257, &old, &[1, 2])]), 1),
-            (heartbeat(&[(1, &new, &[]), (257, &old, &[1, 2])]), 0),
-        ] {
-            let bytes = sender.encode(&heartbeat);
-            assert_eq!(String::from_utf8_lossy(&bytes).matches("-store").count(), tables_sent);
-            assert_eq!(receiver.decode(&bytes).expect("decodes"), heartbeat);
+        let encode_drive = |(id, drive): (&DriveId, &ListedDrive)| match self.drives.get(id) {
+            Some(old) => Some((*id, EncodedDrive::between(old, drive))).filter(|(_, it)| !it.is_empty()),
+            None => Some((*id, EncodedDrive::between(&ListedDrive::default(), drive))),
+        };
+        let mut readings =
+            Vec::from_iter(next.drives.iter().map(|(id, it)| (*id, Readings::of(&it.heartbeat))));
+        readings.dedup_by_key(|(_, readings)| *readings);
+        EncodedHeartbeat {
+            host: HeaderChanges::between(&self.header, &next.header),
+            tables: next.tables.iter().enumerate().map(encode_table).collect(),
+            reachable: next.sets.iter().map(|set| EncodedSet::new(&self.sets, set)).collect(),
+            drives: next.drives.iter().filter_map(encode_drive).collect(),
+            detached: self.drives.keys().copied().filter(|id| !next.drives.contains_key(id)).collect(),
+            readings: readings.into_iter().collect(),
+            proofs: Vec::new(),
         }
-        let bytes = sender.encode(&heartbeat(&[(1, &new, &[])]));
-        assert!(matches!(HeartbeatCodec::default().decode(&bytes), Err(PeerError::UnknownDriveTable)));
+    }
+}
+
+impl PreviousHeartbeat<DriveTable> {
+    fn update_drives(
+        &mut self,
+        changed: BTreeMap<DriveId, EncodedDrive>,
+        detached: &[DriveId],
+    ) -> Result<(), PeerError> {
+        for id in detached {
+            self.drives.remove(id);
+        }
+        for (id, changes) in changed {
+            let drive = self.drives.entry(id).or_default();
+            changes.apply_to(drive);
+            Arc::make_mut(&mut drive.heartbeat).drive = id;
+        }
+        match self.drives.keys().find(|id| !id.belongs_to(self.header.id)) {
+            Some(id) => Err(PeerError::ForeignDrive(*id)),
+            None => Ok(()),
+        }
     }
 
-    /// A copy for each sibling would make decoding proportional to siblings × all drives.
-    #[test]
-    fn decoded_siblings_share_their_set_of_reachable_drives() {
-        let table = table("");
-        let sent = heartbeat(&[(1, &table, &[2, 257]), (257, &table, &[1, 2])]);
-        let bytes = HeartbeatCodec::default().encode(&sent);
-        let drives = HeartbeatCodec::default().decode(&bytes).expect("decodes").drives;
-        assert!(Arc::ptr_eq(&drives[0].reachable, &drives[1].reachable));
-    }
-
-    #[test]
-    fn heartbeats_keep_their_schema() {
-        let schema = stria_schema::Schema::default().with::<EncodedHeartbeat>("heartbeat");
-        expect_test::expect_file!["heartbeats_schema.txt"].assert_eq(&schema.to_string());
-    }
-
-    #[test]
-    fn a_host_cannot_speak_for_the_drives_of_another() {
-        let bytes = HeartbeatCodec::default().encode(&heartbeat(&[(258, &table(""), &[])]));
-        let decoded = HeartbeatCodec::default().decode(&bytes);
-        assert!(matches!(decoded, Err(PeerError::ForeignDrive(DriveId(258)))));
+    /// Returns the heartbeats of the drives, with all that siblings share.
+    fn complete_drives(
+        &self,
+        readings: &BTreeMap<DriveId, Readings>,
+    ) -> Result<Vec<Arc<Heartbeat>>, PeerError> {
+        let complete = |(id, drive): (&DriveId, &ListedDrive)| {
+            let mut heartbeat = Heartbeat {
+                drives: self.tables.get(drive.table)?.clone(),
+                reachable: self.sets.get(drive.reachable)?.clone(),
+                ..Heartbeat::clone(&drive.heartbeat)
+            };
+            let (_, readings) = readings.range(..=id).next_back()?;
+            readings.apply_to(&mut heartbeat);
+            Some(Arc::new(self.header.complete(heartbeat)))
+        };
+        self.drives.iter().map(complete).collect::<Option<_>>().ok_or(PeerError::InconsistentHeartbeat)
     }
 }

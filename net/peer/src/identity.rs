@@ -42,12 +42,13 @@ use crate::{
     trust::{CertificateId, TrustedHosts},
 };
 
-/// The ALPN name for control and data connections. It changes when the framing changes.
-const PROTOCOL: &[u8] = b"stria-node/5";
+/// The ALPN name for control and data connections. It changes with the framing, and with any
+/// encoding of heartbeats in which the previous release could not find the protocol versions.
+const PROTOCOL: &[u8] = b"stria-node/6";
 /// The ALPN name for single requests of a client that need not know the restore id.
-const GUEST_PROTOCOL: &[u8] = b"stria-guest/5";
+const GUEST_PROTOCOL: &[u8] = b"stria-guest/6";
 /// The ALPN name for the join channel.
-const JOIN_PROTOCOL: &[u8] = b"stria-join/5";
+const JOIN_PROTOCOL: &[u8] = b"stria-join/6";
 /// Size of an Ed25519 key (private or public), and of every key derived from the cluster secret.
 pub const KEY_BYTES: usize = 32;
 /// Size of the HMAC that follows the preamble of a data connection.

@@ -29,6 +29,7 @@ use crate::{
     CONTROL_CHANNEL, JOIN_CHANNEL, PeerSocket,
     connections::connect,
     drive_key::{DriveKey, DriveProof},
+    drive_tables::DriveTableCache,
     endpoint::Endpoint,
     error::PeerError,
     frames::{self, Envelope, Message, MessageKind, to_json},
@@ -98,8 +99,10 @@ async fn handshake(
         proofs: Vec::from_iter(drive.map(|(drive, key)| Arc::new(key.prove(drive, identity.certificate)))),
     };
     let mut codec = HeartbeatCodec::default();
-    let response = frames::round_trip(&mut stream, MessageKind::Heartbeat, codec.encode(&request)).await?;
-    Ok((stream, codec.decode(&response)?))
+    let request = codec.encode(&request, &DriveTableCache::default());
+    let response = frames::round_trip(&mut stream, MessageKind::Heartbeat, request).await?;
+    let response = codec.decode(&response, &DriveTableCache::default())?;
+    Ok((stream, response))
 }
 
 /// Requests the join bundle for `drive` from all `seeds` at once, and returns the first one.

@@ -129,14 +129,14 @@ impl InboundPeer {
     /// Handles a heartbeat after the handshake, and returns the response. Rejected and removed
     /// drives get one too, from which they learn the reason.
     fn exchange_heartbeats(&mut self, request: &[u8], endpoint: &Endpoint) -> Result<Vec<u8>, PeerError> {
-        let heartbeat = self.codec.decode(request)?;
+        let heartbeat = self.codec.decode(request, &endpoint.drive_tables)?;
         if heartbeat.header.id != self.heartbeat.header.id {
             return Err(PeerError::CertificateMismatch(heartbeat.header.id));
         }
         self.process.add_proofs(&heartbeat.proofs)?;
         self.heartbeat = heartbeat;
         self.record_addresses(endpoint);
-        Ok(self.codec.encode(&endpoint.heartbeat(&endpoint.host.drives())))
+        Ok(self.codec.encode(&endpoint.heartbeat(&endpoint.host.drives()), &endpoint.drive_tables))
     }
 
     /// Removes the envelope from a request. Returns the heartbeat of its source, and its target.
@@ -155,7 +155,7 @@ async fn control_handshake(
     let mut stream = TlsAcceptor::from(endpoint.credentials.identity.server.clone()).accept(stream).await?;
     let request = frames::read(&mut stream, BODY_BYTES_MAX).await?;
     let mut codec = HeartbeatCodec::default();
-    let heartbeat = codec.decode(&request.body)?;
+    let heartbeat = codec.decode(&request.body, &endpoint.drive_tables)?;
     let header = &heartbeat.header;
     let certificate = identity::certificate_of_host(stream.get_ref().1.peer_certificates(), header.id);
     let process =
@@ -167,7 +167,8 @@ async fn control_handshake(
         header.listener_address.filter(|dialed| !uses_discovery || is_direct_connection(*dialed, accepted));
     let mut response = endpoint.heartbeat(&endpoint.host.drives());
     response.header.listener_address = Some(accepted);
-    frames::write(&mut stream, &Message { body: codec.encode(&response), ..request }).await?;
+    let body = codec.encode(&response, &endpoint.drive_tables);
+    frames::write(&mut stream, &Message { body, ..request }).await?;
     let peer = InboundPeer { process, address: stream.get_ref().0.peer_addr()?, codec, heartbeat, dialed };
     peer.record_addresses(endpoint);
     Ok((peer, stream))

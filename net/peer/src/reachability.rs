@@ -25,16 +25,21 @@ pub(crate) struct Reachability {
 
 /// The summaries of the attached drives in the current round.
 #[derive(Default)]
-pub(crate) struct ReachabilityCache(BTreeMap<DriveId, Reachability>);
+pub(crate) struct ReachabilityCache {
+    current: BTreeMap<DriveId, Reachability>,
+    /// The summaries of the previous round. A set that keeps its allocation need not be compared
+    /// on every connection.
+    previous: BTreeMap<DriveId, Reachability>,
+}
 
 impl ReachabilityCache {
     /// Returns the summary of `table`, which is the peer table of `drive`.
     pub fn summary(&mut self, drive: DriveId, table: &PeerTable, now: MonoTime) -> Reachability {
-        if let Some(known) = self.0.get(&drive) {
+        if let Some(known) = self.current.get(&drive) {
             return known.clone();
         }
         let peers = || reachable_peers(&table.peers, now).map(|(id, _)| id);
-        let equal = self.0.values().find(|sibling| {
+        let equal = self.current.values().chain(self.previous.get(&drive)).find(|sibling| {
             sibling.drives.contains(&drive)
                 && sibling.drives.iter().copied().filter(|id| *id != drive).eq(peers())
         });
@@ -46,20 +51,20 @@ impl ReachabilityCache {
             drives,
             round_trip_us: DriveStats::default().with_round_trip(&table.peers, now).round_trip_us,
         };
-        self.0.insert(drive, summary.clone());
+        self.current.insert(drive, summary.clone());
         summary
     }
 
     /// Discards the summary of `drive` if it lacks one of the peers that it has just `reached`.
     pub fn on_reached(&mut self, drive: DriveId, mut reached: impl Iterator<Item = DriveId>) {
-        if self.0.get(&drive).is_some_and(|known| reached.any(|peer| !known.drives.contains(&peer))) {
-            self.0.remove(&drive);
+        if self.current.get(&drive).is_some_and(|known| reached.any(|peer| !known.drives.contains(&peer))) {
+            self.current.remove(&drive);
         }
     }
 
     /// Discards all summaries.
     pub fn start_round(&mut self) {
-        self.0.clear();
+        self.previous = std::mem::take(&mut self.current);
     }
 }
 
@@ -95,5 +100,7 @@ mod tests {
         let first = summarize(&mut cache, 1, &[2, 257, 513]);
         assert!(Arc::ptr_eq(&first, &summarize(&mut cache, 257, &[1, 2, 513])));
         assert_eq!(*summarize(&mut cache, 513, &[1, 257]), [1, 257, 513].map(DriveId).into());
+        cache.start_round();
+        assert!(Arc::ptr_eq(&first, &summarize(&mut cache, 1, &[2, 257, 513])), "and keep it");
     }
 }

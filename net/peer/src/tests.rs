@@ -23,10 +23,12 @@ use tokio::{
 };
 
 use crate::{
-    AttachError, Attachment, LocalDrive, MessageKind, PeerConnections, PeerPort, PendingResponse,
-    PortOptions,
+    AttachError, Attachment, CONTROL_CHANNEL, LocalDrive, MessageKind, PeerConnections, PeerPort,
+    PendingResponse, PortOptions,
     clock::mono_now,
+    connections::connect,
     drive_key::DriveKey,
+    error::PeerError,
     identity::Identity,
     join::{JoinBundle, fetch_bundle, fetch_heartbeats, redeem_token},
     listener::REQUESTS_MAX,
@@ -48,6 +50,10 @@ pub(crate) fn count_scan() {
     SCANS.set(SCANS.get() + 1);
 }
 
+pub(crate) fn scans_of_this_thread() -> usize {
+    SCANS.get()
+}
+
 fn secret() -> Secret {
     Secret("0123456789abcdef0123456789abcdef".into())
 }
@@ -61,6 +67,7 @@ fn key_of(id: u16) -> DriveKey {
 struct FakeDrive {
     id: u16,
     store: &'static str,
+    incarnation: u64,
     key: DriveKey,
     map: watch::Sender<Arc<ClusterMap>>,
     hung_requests: Arc<AtomicUsize>,
@@ -68,7 +75,14 @@ struct FakeDrive {
 
 impl FakeDrive {
     fn new(id: u16, store: &'static str) -> Self {
-        Self { id, store, key: key_of(id), map: watch::Sender::default(), hung_requests: Arc::default() }
+        Self {
+            id,
+            store,
+            incarnation: 0,
+            key: key_of(id),
+            map: watch::Sender::default(),
+            hung_requests: Arc::default(),
+        }
     }
 
     /// Adds an entry for the drive `id` to this drive's cluster map.
@@ -85,7 +99,12 @@ impl FakeDrive {
 
 impl LocalDrive for FakeDrive {
     fn heartbeat(&self) -> Heartbeat {
-        Heartbeat { store: self.store.into(), has_cluster: true, ..Heartbeat::default() }
+        Heartbeat {
+            store: self.store.into(),
+            incarnation: self.incarnation,
+            has_cluster: true,
+            ..Heartbeat::default()
+        }
     }
 
     fn cluster_map(&self) -> Arc<ClusterMap> {
@@ -367,7 +386,44 @@ async fn drive_tables_are_compared_once_per_change_and_pair_of_hosts() {
         drive.drive.record(10, DriveState::Out);
     }
     exchange().await;
-    assert_eq!(observer.scans().await, before + 2, "the table arrives on the connection of each host");
+    assert_eq!(observer.scans().await, before + 2, "both connections share one copy and one comparison");
+}
+
+#[tokio::test]
+async fn a_drive_that_starts_on_a_connected_host_learns_its_recorded_position() {
+    let one = start_host(1, &[]);
+    let two = start_host(2, &[one.local_address()]);
+    let (peer, sibling) = (TestDrive::attach(&one, 1), TestDrive::attach(&two, 2));
+    peer.drive.record(258, DriveState::Active);
+    sibling.wait_to_reach(&[1]).await;
+    peer.drive.map.send_modify(|map| {
+        Arc::make_mut(map).drives.entry(DriveId(258)).and_modify(|drive| drive.position.last.frames = 7);
+    });
+    let frames_seen_by = |drive: &TestDrive| {
+        let heartbeat = drive.connections.with_table(|table| table.peers[&DriveId(1)].heartbeat.clone());
+        heartbeat.drives[&DriveId(258)].position.last.frames
+    };
+    sibling.wait_for_heartbeats(1).await;
+    assert_eq!(frames_seen_by(&sibling), 0);
+
+    let restarted = FakeDrive { incarnation: 1, ..FakeDrive::new(258, "ours") };
+    let restarted = TestDrive::try_attach(&two, restarted, &secret()).expect("attaches");
+    restarted.wait_to_reach(&[1, 2]).await;
+    assert_eq!(frames_seen_by(&restarted), 7);
+}
+
+/// Protocol version 25 uses these ALPN names, and cannot decode the present heartbeats.
+#[tokio::test]
+async fn a_host_of_the_previous_release_is_rejected_as_incompatible() {
+    let port = start_host(1, &[]);
+    let _drive = TestDrive::attach(&port, 1);
+    let address = port.local_address().to_string();
+    for name in ["stria-node/5", "stria-guest/5"] {
+        let mut tls = rustls::ClientConfig::clone(&Identity::new(HostId(2), &secret()).client);
+        tls.alpn_protocols = vec![name.into()];
+        let refusal = connect(&address, CONTROL_CHANNEL, Arc::new(tls)).await.map(drop).expect_err(name);
+        assert!(PeerError::from(refusal).to_string().contains("incompatible release"), "{name}");
+    }
 }
 
 #[tokio::test]

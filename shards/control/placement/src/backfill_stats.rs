@@ -34,10 +34,4 @@ impl BackfillStats {
             seconds_left: self.seconds_left.max(other.seconds_left),
         }
     }
-
-    /// Whether no backfill is copying rows.
-    #[must_use]
-    pub fn is_idle(&self) -> bool {
-        self.rows == 0
-    }
 }

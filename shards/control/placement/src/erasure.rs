@@ -291,12 +291,6 @@ impl ErasureStats {
         &mut self.bytes_by_margin[(margin.clamp(*MARGINS.start(), *MARGINS.end()) - MARGINS.start()) as usize]
     }
 
-    /// Whether nothing has been counted.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-
     /// Returns the lowest margin of any body, or `None` without bodies.
     #[must_use]
     pub fn margin(&self) -> Option<i8> {

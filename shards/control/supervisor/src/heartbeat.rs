@@ -9,9 +9,8 @@
 //!
 //! A drive checks in each heartbeat that the peer has a compatible protocol version and belongs to
 //! the same cluster. Heartbeats also carry the inputs of failure detection, clock checks and
-//! metadata integrity checks, so none of these needs a message of its own. They are sent as JSON
-//! and are never stored. Unknown fields are ignored and missing ones get their default, so that
-//! adjacent releases can exchange heartbeats before they know each other's versions.
+//! metadata integrity checks, so none of these needs a message of its own. They are never stored.
+//! `stria-peer` defines their encoding, which carries only what has changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +19,6 @@ use std::{
     time::Duration,
 };
 
-use serde::{Deserialize, Serialize};
 use stria_base::SpaceUsage;
 use stria_placement::{
     BackfillStats, ClusterGeneration, Drive, DriveId, DurablePosition, ErasureStats, HostId, PgSizes,
@@ -34,29 +32,21 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A peer that has not responded to a heartbeat for this long is unreachable.
 pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A drive's description of itself and of its view of the cluster. The fields that serialization
-/// skips are sent once for all drives of a host.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+/// A drive's description of itself and of its view of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Heartbeat {
     /// The sender's drive id.
-    #[serde(rename = "node")]
     pub drive: DriveId,
     /// The id of the sender's host, which the connection's TLS certificate proves.
-    #[serde(skip)]
     pub host: HostId,
     /// The drives with which the sender's host takes part in a bootstrap, even if they are still
     /// starting.
-    #[serde(skip)]
     pub initial_drives: Arc<BTreeSet<DriveId>>,
     /// The oldest cluster protocol version that the sender supports.
-    #[serde(skip)]
     pub version_min: u16,
     /// The newest cluster protocol version that the sender supports.
-    #[serde(skip)]
     pub version_max: u16,
     /// A random id of the sending process, by which a host recognizes a connection to itself.
-    #[serde(skip)]
     pub process_id: u64,
     /// The sender's incarnation, which increases with every start of the drive.
     pub incarnation: u64,
@@ -75,37 +65,29 @@ pub struct Heartbeat {
     /// The sender's storage and replication statistics.
     pub stats: DriveStats,
     /// The sender's wall clock, in milliseconds since the Unix epoch.
-    #[serde(skip)]
     pub clock_ms: Option<u64>,
     /// The sender's estimate of the cluster time, in milliseconds since the Unix epoch.
-    #[serde(skip)]
     pub cluster_time_ms: Option<u64>,
     /// Digests of the sender's metadata, for detecting divergence.
     pub digests: StateDigests,
     /// Whether the file system that holds the sender's metadata is full.
     pub is_metadata_full: bool,
     /// The sender and the peers that respond to its heartbeats. Siblings usually share the set.
-    #[serde(skip)]
     pub reachable: Arc<BTreeSet<DriveId>>,
     /// The Raft voters. Set only if the sender is the leader and has a quorum.
     pub voters: Option<BTreeSet<DriveId>>,
-    /// The drives in the sender's copy of the cluster map.
-    #[serde(skip)]
+    /// The drives in the sender's copy of the cluster map. A peer on another host includes the
+    /// [position](Drive::position) only for drives of this host whose start it has yet to record.
     pub drives: Arc<BTreeMap<DriveId, Drive>>,
     /// The sender's generation of the cluster; `None` for the first.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub generation: Option<ClusterGeneration>,
     /// The last Raft entry that the sender has applied; `None` if it has lost its metadata.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub applied: Option<RaftPosition>,
     /// The position of the sender's metadata in its history.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub history: Option<stria_placement::HistoryPosition>,
     /// The protocol version whose automatic finalization the operator has suspended, if any.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub upgrade_hold: Option<u16>,
     /// The sizes of the PGs of which the sender is the primary.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub pg_sizes: PgSizes,
 }
 
@@ -125,24 +107,19 @@ impl Heartbeat {
 }
 
 /// Storage and replication statistics of a drive, or of one of its shards.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DriveStats {
     /// WAL flush latency of the slowest shard, in microseconds; `None` while the drive is idle.
     pub flush_us: Option<u64>,
     /// For how many milliseconds a shard has not run; `None` while all shards do.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub stalled_ms: Option<u64>,
     /// The latest heartbeat round trip to the nearest other host, in microseconds, if there is one.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub round_trip_us: Option<u64>,
     /// Number of this drive's PG replicas that are still being backfilled.
     pub pgs_backfilling: u64,
     /// The part of `pgs_backfilling` that are learners, and so in no acting set yet.
-    #[serde(skip_serializing_if = "is_zero")]
     pub learners_backfilling: u64,
     /// The progress of those backfills that are running.
-    #[serde(skip_serializing_if = "BackfillStats::is_idle")]
     pub backfill: BackfillStats,
     /// Number of replicas on other drives that lag far behind a primary on this drive.
     pub lagging_replicas: u64,
@@ -151,7 +128,6 @@ pub struct DriveStats {
     /// Bytes in use on the drive's volumes.
     pub used_bytes: u64,
     /// The live data and the free space of all shards; `None` until one has reported them.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub space: Option<SpaceUsage>,
     /// The [`SpaceUsage::percent`] of the fullest shard.
     pub used_percent: u8,
@@ -160,20 +136,13 @@ pub struct DriveStats {
     /// Number of this drive's replicas with corruption that scrubbing could not repair.
     pub corrupt_replicas: u64,
     /// The state of the coded bodies of this drive's primaries, and of the fragments that it holds.
-    #[serde(skip_serializing_if = "ErasureStats::is_empty")]
     pub erasure: ErasureStats,
     /// Number of this drive's primaries whose part of `erasure` is missing or outdated.
-    #[serde(skip_serializing_if = "is_zero")]
     pub pgs_unsurveyed: u64,
     /// The calls that this drive's primaries have recently executed.
-    #[serde(skip_serializing_if = "CallLoad::is_idle")]
     pub load: CallLoad,
     /// How far the drive has durably got. A shard reports only its frames.
     pub position: DurablePosition,
-}
-
-fn is_zero(count: &u64) -> bool {
-    *count == 0
 }
 
 impl DriveStats {
@@ -341,20 +310,5 @@ mod tests {
             assert_eq!(peer.is_compatible(ours), before_upgrade, "{versions:?}");
             assert_eq!(peer.is_compatible(ours + 1), after_upgrade, "{versions:?}");
         }
-    }
-
-    /// Fields may be added, but must keep their names, because adjacent releases exchange them.
-    #[test]
-    fn heartbeats_keep_their_encoding() {
-        let json = concat!(
-            r#"{"node":1,"incarnation":4,"store":"s","pg_count":8,"#,
-            r#""key_ids":["k"],"root_credentials_hash":5,"has_cluster":true,"is_serving":true,"#,
-            r#""stats":{"flush_us":1,"pgs_backfilling":2,"lagging_replicas":3,"is_full":true,"#,
-            r#""used_bytes":4,"used_percent":7,"lag_records":5,"corrupt_replicas":6,"#,
-            r#""position":{"frames":1,"applied":{"term":2,"index":3},"time_ms":4}},"#,
-            r#""digests":[null,{"index":8,"hash":9}],"is_metadata_full":true,"voters":[1],"upgrade_hold":11}"#,
-        );
-        let heartbeat: Heartbeat = serde_json::from_str(json).expect("decodes");
-        assert_eq!(serde_json::to_string(&heartbeat).expect("encodes"), json);
     }
 }

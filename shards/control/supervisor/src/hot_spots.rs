@@ -49,12 +49,6 @@ impl CallLoad {
         let busier = if other.busiest_shard > self.busiest_shard { other } else { self };
         Self { total: self.total + other.total, ..busier }
     }
-
-    /// Whether there are no calls.
-    #[must_use]
-    pub fn is_idle(&self) -> bool {
-        self.total == 0
-    }
 }
 
 /// Watches the load of the shards on the Raft leader.

@@ -8,7 +8,7 @@ use crate::{DriveStats, MonoTime};
 
 /// The shortest time between two records, which bounds the rollbacks that remain undetected.
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
-/// Hosts exchange the entries of all drives after a change, so large clusters record less often.
+/// Every drive receives the positions of all others, so large clusters record less often.
 const INTERVAL_PER_DRIVE: Duration = Duration::from_millis(25);
 
 /// Decides when positions are recorded. An idle cluster records none.
