@@ -210,8 +210,24 @@ pub(super) fn describe_hold(hold: &HoldStatus) -> String {
     format!("the cluster is on hold for {left}: repairs, moves and background deletions are paused{writes}")
 }
 
+/// Names the excluded host, and the other ends of its broken links.
+fn exclusion_problem(status: &ClusterStatus) -> Option<Problem> {
+    let excluded = status.drives.iter().find(|drive| !drive.broken_links.is_empty())?;
+    let describe = |drive: &DriveStatus| format!("{} ({})", drive.name.host, drive.address);
+    let far_ends =
+        Vec::from_iter(excluded.broken_links.iter().filter_map(|id| status.drive(*id)).map(describe));
+    Some(Problem::new(
+        format!(
+            "host {} is excluded because of a broken link to {}",
+            describe(excluded),
+            far_ends.join(", ")
+        ),
+        "check the firewall and the MTU between these hosts; the host fails its health check, and returns by itself after the repair",
+    ))
+}
+
 fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
-    let mut problems = Vec::new();
+    let mut problems = Vec::from_iter(exclusion_problem(status));
     let mut warn = |problem: &str, remedy: &str| problems.push(Problem::new(problem, remedy));
     if status.is_read_only {
         warn(
@@ -375,6 +391,8 @@ fn location_label(drive: &DriveStatus) -> String {
 
 fn state_label(drive: &DriveStatus) -> String {
     match (drive.is_up, drive.state) {
+        (true, _) if !drive.broken_links.is_empty() => "EXCLUDED".to_owned(),
+        (false, _) if !drive.broken_links.is_empty() => "DOWN, excluded".to_owned(),
         (true, _) if drive.has_wrong_clock => "WRONG CLOCK".to_owned(),
         (true, DriveRole::Active) if drive.is_full || drive.is_bypassed => "FULL".to_owned(),
         (true, DriveRole::Active) if drive.is_slow => "slow".to_owned(),
@@ -571,6 +589,15 @@ mod tests {
               h3    10.0.0.3:7000  /srv    3  slow             1   60       20            0       3 GiB  -           60.0
         "#]].assert_eq(&render_status(&summarize(&map, &stats, Some(DriveId(3)))));
         assert!(render_status(&summarize(&map, &stats, None)).contains("NO LEADER"));
+    }
+
+    #[test]
+    fn the_status_names_both_ends_of_a_broken_link() {
+        let mut map = three_drives();
+        map.drives.get_mut(&DriveId(3)).expect("exists").broken_links = vec![DriveId(2)];
+        let text = render_status(&summarize(&map, &BTreeMap::new(), Some(DriveId(1))));
+        let warning = "host h3 (10.0.0.3:7000) is excluded because of a broken link to h2 (10.0.0.2:7000)";
+        assert!(text.contains(warning) && text.contains("EXCLUDED"), "{text}");
     }
 
     #[test]

@@ -411,7 +411,11 @@ fn drive_problem(drive: &LocalDriveStatus) -> Option<Problem> {
 fn member_problems(cluster: &ClusterStatus, drives: &[LocalDriveStatus]) -> Vec<Problem> {
     let problem = |drive: &stria_api::cluster::DriveStatus| {
         let (name, id) = (drive.describe(), drive.drive_id);
-        if !drive.is_up && drives.iter().all(|local| local.drive_id != Some(id)) {
+        // The drives of an excluded host are intact, and the cluster's problems name that host.
+        if !drive.is_up
+            && drive.broken_links.is_empty()
+            && drives.iter().all(|local| local.drive_id != Some(id))
+        {
             let remedy = format!(
                 "check it and its host; another machine can serve the drives of a dead one (docs/how-to/move-drives.md); if the drive is lost, run `stria cluster remove-node {id}`, which gives up its copy of the data"
             );
@@ -459,7 +463,7 @@ fn erasure_problem(cluster: &ClusterStatus) -> Option<Problem> {
 fn network_problem(health: &HealthDetails, names: &DriveNames) -> Option<Problem> {
     let drives = cluster::list_drives(names, &health.drives_unreachable);
     let problem = format!("this host cannot reach drives that are up: {drives}");
-    let remedy = "check the network and its MTU; if the other hosts reach them, take this one out of the load balancer";
+    let remedy = "check the firewall and the MTU; the cluster excludes one host at most, so take any other with broken links out of the load balancer";
     (!drives.is_empty()).then(|| Problem::new(problem, remedy))
 }
 

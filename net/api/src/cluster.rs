@@ -165,6 +165,8 @@ pub struct DriveStatus {
     pub has_wrong_clock: bool,
     /// How far its host's wall clock is ahead of the cluster time.
     pub clock_offset_seconds: Option<f64>,
+    /// While its host is excluded, one drive of each host to which a link is broken.
+    pub broken_links: Vec<u16>,
     /// Number of shards.
     pub shards: u16,
     /// Number of times that the drive has started.

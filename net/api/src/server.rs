@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Health {
-    /// `ok`, or the first problem: `stopping`, `starting`, `read-only`, `partitioned`, `wrong
-    /// clock`, `failing`, `degraded` or `full`.
+    /// `ok`, or the first problem: `stopping`, `starting`, `read-only`, `excluded`, `partitioned`,
+    /// `wrong clock`, `failing`, `degraded` or `full`.
     pub status: String,
     /// Its release.
     pub version: String,

@@ -96,6 +96,7 @@ fn drive_status(map: &ClusterMap, id: DriveId, drive: &Drive, stats: Option<&Dri
             .map(|stats| stats.used_percent.max(percent_min)),
         available_bytes: stats.and_then(|stats| stats.space).map(|space| space.available_bytes),
         has_wrong_clock: drive.has_wrong_clock,
+        broken_links: drive.broken_links.iter().map(|id| id.0).collect(),
         shards: drive.shards,
         incarnation: drive.incarnation,
         zone: drive.zone.clone(),

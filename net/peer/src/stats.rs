@@ -5,12 +5,13 @@
 #![expect(clippy::disallowed_types, reason = "a data core only tries the lock, and never waits for it")]
 
 use std::{
+    collections::BTreeSet,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use stria_base::ShardId;
-use stria_placement::PgSizes;
+use stria_placement::{DriveId, PgSizes};
 use stria_supervisor::{DriveStats, MonoTime};
 
 use crate::clock::mono_now;
@@ -24,6 +25,7 @@ const STALL_MIN: Duration = Duration::from_secs(1);
 struct Published {
     stats: DriveStats,
     pg_sizes: Arc<PgSizes>,
+    failed_probes: BTreeSet<DriveId>,
     /// When a reader last saw these statistics; `None` until the shard has started.
     read_at: Option<MonoTime>,
     /// For how long readers have seen no newer ones.
@@ -54,9 +56,21 @@ impl LocalStats {
 
     /// Publishes the statistics of `shard`, unless another thread is reading them at this moment.
     /// Shards publish periodically, so a skipped update is soon made up for.
-    pub fn set(&self, shard: ShardId, stats: DriveStats, pg_sizes: Arc<PgSizes>) {
+    pub fn set(
+        &self,
+        shard: ShardId,
+        stats: DriveStats,
+        pg_sizes: Arc<PgSizes>,
+        failed_probes: BTreeSet<DriveId>,
+    ) {
         if let Ok(mut entry) = self.0[usize::from(shard.0)].try_lock() {
-            *entry = Published { stats, pg_sizes, read_at: Some(mono_now()), silence: Duration::ZERO };
+            *entry = Published {
+                stats,
+                pg_sizes,
+                failed_probes,
+                read_at: Some(mono_now()),
+                silence: Duration::ZERO,
+            };
         }
     }
 
@@ -68,6 +82,16 @@ impl LocalStats {
             sizes.extend(entry.lock().unwrap_or_else(PoisonError::into_inner).pg_sizes.iter());
         }
         sizes
+    }
+
+    /// Returns the drives that some shard, or the gateway on its core, keeps failing to reach.
+    #[must_use]
+    pub fn failed_probes(&self) -> BTreeSet<DriveId> {
+        let mut drives = BTreeSet::new();
+        for entry in self.0.iter() {
+            drives.extend(&entry.lock().unwrap_or_else(PoisonError::into_inner).failed_probes);
+        }
+        drives
     }
 
     /// Returns the combined statistics of all shards.

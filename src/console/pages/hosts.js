@@ -43,6 +43,7 @@ function driveState(drive) {
     [drive.is_full, "Full", "bad"],
     [isNearlyFull(drive), "Nearly full", "warning"],
     [drive.has_wrong_clock, "Wrong clock", "warning"],
+    [drive.broken_links.length, "Excluded", "bad"],
     [drive.corrupt_replicas, "Corruption", "bad"],
     [drive.pgs_backfilling, "Backfilling", "neutral"],
   ];

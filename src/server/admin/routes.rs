@@ -27,6 +27,7 @@ use stria_gateway::{
     },
 };
 use stria_meta::Bucket;
+use stria_placement::HostExclusion;
 use stria_supervisor::{drive_stats, redundancy::unavailable_pgs};
 
 use super::{AdminState, PortSettings, cluster, drives, reply, text};
@@ -60,6 +61,7 @@ pub(super) async fn health(state: &AdminState) -> Response {
         ("starting", !info.is_ready.load(Ordering::Relaxed)),
         ("failing", !state.settings.is_standalone && drives.up == 0),
         ("read-only", info.lease.is_read_only()),
+        ("excluded", is_excluded(state)),
         ("partitioned", !info.lease.is_worth_waiting_for()),
         ("wrong clock", stria_peer::clock::is_wrong()),
         ("failing", !hung.is_empty() || has_failed && !has_several_drives),
@@ -102,6 +104,12 @@ pub(super) async fn health(state: &AdminState) -> Response {
     // A restart would end the reads of a read-only host.
     let is_healthy = outage.map_or(problem.is_none() || has_several_drives, |outage| outage == "read-only");
     health_response(is_healthy, status, Some(details), drives)
+}
+
+/// Whether the supervisor has taken this host out of service, because of a broken link.
+fn is_excluded(state: &AdminState) -> bool {
+    let cluster = state.best_drive().and_then(|drive| drive.cluster);
+    cluster.is_some_and(|it| HostExclusion::applies_to(&it.state().cluster, it.connections.process_id()))
 }
 
 /// Returns the paths of the running drives that another program has overwritten. They do not fail

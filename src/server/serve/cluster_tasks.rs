@@ -80,6 +80,7 @@ async fn monitor(state: Rc<ShardState>, plan: Arc<ShardPlan>) {
             state.env.shard(),
             stria_drive::shard_stats(state.store(), cluster),
             Arc::clone(&pg_sizes),
+            &state.router.pg_client().failed_probes() | &state.gateway.failed_probes(),
         );
         // Clients get 503 until the drive has stopped, and SDKs try only three times.
         race(state.store().next_failure(), state.env.next_poll(MONITOR_INTERVAL.as_nanos() as u64)).await;

@@ -1,6 +1,6 @@
 //! Clusters of several hosts.
 
-mod catch_up;
+mod broken_links;
 pub mod consistency;
 pub mod control_plane;
 pub mod copies;

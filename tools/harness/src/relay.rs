@@ -61,6 +61,35 @@ impl Relay {
         Ok(address)
     }
 
+    /// Like [`Self::open`] on 127.0.0.1, but delays and cuts only the connections whose first bytes
+    /// `is_affected` accepts.
+    ///
+    /// # Errors
+    /// When no port is free.
+    pub fn open_selective<const BYTES: usize>(
+        &self,
+        to: SocketAddr,
+        is_affected: fn(&[u8; BYTES]) -> bool,
+    ) -> io::Result<SocketAddr> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let address = listener.local_addr()?;
+        let relay = self.clone();
+        let connect = move |mut near: TcpStream| {
+            let mut first = [0; BYTES];
+            near.read_exact(&mut first)?;
+            let mut far = TcpStream::connect(to)?;
+            far.write_all(&first)?;
+            if is_affected(&first) { relay.join(near, far) } else { Self::default().join(near, far) }
+        };
+        thread::spawn(move || {
+            for near in listener.incoming().flatten() {
+                let connect = connect.clone();
+                thread::spawn(move || connect(near));
+            }
+        });
+        Ok(address)
+    }
+
     fn join(&self, near: TcpStream, far: TcpStream) -> io::Result<()> {
         self.pass(near.try_clone()?, far.try_clone()?)?;
         self.pass(far, near)

@@ -105,6 +105,7 @@ field_changes!(HeartbeatChanges of Heartbeat {
         is_serving: bool,
         digests: StateDigests,
         is_metadata_full: bool,
+        failed_probes: BTreeSet<DriveId>,
         voters: Option<BTreeSet<DriveId>>,
         generation: Option<ClusterGeneration>,
         applied: Option<RaftPosition>,

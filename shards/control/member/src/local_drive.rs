@@ -124,6 +124,7 @@ impl LocalDrive for MemberDrive {
             is_serving: self.is_serving(),
             stats: self.cluster.local_stats(),
             pg_sizes: self.cluster.stats.pg_sizes(),
+            failed_probes: self.cluster.stats.failed_probes(),
             digests: self.cluster.raft.digests(),
             is_metadata_full: raft.is_disk_full,
             voters: (raft.leader == Some(self.cluster.drive)).then_some(raft.voters),

@@ -103,6 +103,7 @@ fn tick(
         clock_skew_ms: &clock_skew_ms,
         local_stats: cluster.local_stats(),
         local_pg_sizes: &cluster.stats.pg_sizes(),
+        local_failed_probes: &cluster.stats.failed_probes(),
         is_serving: local.is_serving(),
         has_quorum: cluster.lease.has_quorum(),
         external_address: table.hosts.external_address,

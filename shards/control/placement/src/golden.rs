@@ -29,6 +29,8 @@ fn map_changes_keep_their_stored_names() {
         r#"{"SetWrongClock":{"node":2,"incarnation":5,"is_wrong":true}}"#,
         r#"{"Admin":["signature",{"PauseRebalance":true}]}"#,
         r#"{"SetState":[2,"leaving"]}"#,
+        r#"{"SetExclusion":{"process":7,"broken_links":[2]}}"#,
+        r#"{"SetExclusion":null}"#,
         &format!(r#"{{"SetMappings":[[9,{MAPPING}]]}}"#),
     ] {
         round_trip::<MapChange>(json);
@@ -58,6 +60,7 @@ fn versions_and_policies_keep_their_stored_names() {
     }
     round_trip::<Drive>(&DRIVE.replace('}', r#","location":{"region":"e","rack":"r","host":"h"}}"#));
     round_trip::<Drive>(&DRIVE.replace('}', r#","name":{"host":"h","drive":"/d"}}"#));
+    round_trip::<Drive>(&DRIVE.replace('}', r#","broken_links":[2]}"#));
     round_trip::<ClusterVersion>(r#"{"active":19,"required":20,"prepared":[2]}"#);
     round_trip::<ErasureState>(concat!(
         r#"{"buckets":{"1":{"erasure":"auto","threshold":2,"reencode":{"profile":{"data":4,"parity":2},"#,

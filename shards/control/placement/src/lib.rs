@@ -12,6 +12,7 @@ mod backfill_stats;
 mod balance;
 mod copies;
 mod erasure;
+mod exclusion;
 mod forecast;
 #[cfg(test)]
 mod golden;
@@ -35,6 +36,7 @@ pub use copies::CopyRecovery;
 pub use erasure::{
     BodyForm, BucketErasure, ErasureChange, ErasureCounters, ErasureState, ErasureStats, Evacuation, MARGINS,
 };
+pub use exclusion::HostExclusion;
 pub use forecast::Forecast;
 pub use history::{HistoryPosition, MetadataHistory};
 pub use hold::ClusterHold;

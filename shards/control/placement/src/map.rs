@@ -274,6 +274,8 @@ pub enum MapChange {
     /// Begins the commands of the leader in this process. The metadata's state machine, which knows
     /// its epoch, adds the mark to [`ClusterMap::history`].
     MarkHistory(ProcessId),
+    /// Excludes a host or none, and ends the exclusion of any other.
+    SetExclusion(Option<crate::HostExclusion>),
 }
 
 /// The reason why a [`MapChange`] was rejected. The map is unchanged.
@@ -488,6 +490,9 @@ impl ClusterMap {
             }
             MapChange::RecoverFromCopies(recovery) => recovery.apply_to(&mut next),
             MapChange::MarkHistory(_) => {}
+            MapChange::SetExclusion(exclusion) => {
+                crate::exclusion::set_exclusion(&mut next, exclusion.as_ref())
+            }
             MapChange::ResumeRecovery => next.resume_recovered_pgs(),
             MapChange::FinishRecovery(pgs) => next.finish_recovery(pgs),
             MapChange::PreferPrimary(pg, drive) => drop(next.preferred_primaries.insert(*pg, *drive)),

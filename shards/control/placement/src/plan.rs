@@ -285,6 +285,10 @@ pub fn plan_changes_with_hold_downs(
             changes.push((pg as u16, next_epoch(map, mapping, primary)));
             continue;
         }
+        if let Some(successor) = crate::exclusion::successor_of_excluded_primary(map, mapping, &preference) {
+            changes.push((pg as u16, next_epoch(map, mapping, successor)));
+            continue;
+        }
         if target_set == [mapping.primary] && mapping.acting.len() > 1 {
             // The PG shrinks to its primary, so no replica has to catch up first.
             let alone = PgMapping {

@@ -74,6 +74,9 @@ pub struct Heartbeat {
     pub is_metadata_full: bool,
     /// The sender and the peers that respond to its heartbeats. Siblings usually share the set.
     pub reachable: Arc<BTreeSet<DriveId>>,
+    /// The drives of other hosts that the sender's cores keep failing to reach over their data
+    /// connections. Such a drive stays listed when it is marked down.
+    pub failed_probes: BTreeSet<DriveId>,
     /// The Raft voters. Set only if the sender is the leader and has a quorum.
     pub voters: Option<BTreeSet<DriveId>>,
     /// The drives in the sender's copy of the cluster map. A peer on another host includes the

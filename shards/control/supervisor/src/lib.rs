@@ -13,6 +13,7 @@ mod balancer;
 pub mod bootstrap;
 pub mod clock;
 pub mod copies;
+mod data_links;
 pub mod disaster;
 mod heartbeat;
 mod hold_down;

@@ -7,61 +7,91 @@
 //! the other.
 //!
 //! Each heartbeat lists the peers that its sender reaches, which gives the leader the full
-//! connectivity matrix. The leader resolves the partition by *excluding* one host: it marks those
-//! of its drives down that have a broken connection, so that their PGs fail over. Siblings share
-//! their connections, so that usually means all of them. They stay down until they reach the others
-//! again.
+//! connectivity matrix. It adds the [links that pass only heartbeats](crate::data_links). The
+//! leader resolves the partition by [excluding](HostExclusion) one host until its links work again.
 //!
-//! The leader excludes at most one host, and only while the storage drives of all other hosts are
-//! up, every PG keeps its quorums, and every coded body stays readable.
+//! The leader also marks those of its drives down that have a broken connection, so that their PGs
+//! fail over and no request waits for them. Siblings share their connections, so that usually means
+//! all of them. It does so only while the storage drives of all other hosts are up, every PG keeps
+//! its quorums, and every coded body stays readable.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
-use stria_placement::{ClusterMap, DRIVE_ID_STRIDE, DriveId, ErasureStats, HostId, ProcessId};
+use stria_placement::{
+    ClusterMap, DRIVE_ID_STRIDE, DriveId, ErasureStats, HostExclusion, HostId, MapChange, ProcessId,
+};
 
 use crate::{
-    DriveStats, HEARTBEAT_TIMEOUT, MonoTime, Peers, reachable_peers, slow_drives::is_storage_drive,
+    DriveStats, HEARTBEAT_TIMEOUT, MonoTime, Observations, Peers,
+    data_links::{DataLinkTracker, Link},
+    reachable_peers,
+    slow_drives::is_storage_drive,
     tolerance::pg_quorums,
 };
 
-/// Chooses the drives to mark down in a partial partition.
+/// Chooses the host to exclude in a partial partition, and the drives to mark down.
 #[derive(Default)]
 pub(crate) struct PartialPartitionDetector {
+    data_links: DataLinkTracker,
     /// The drives that would be marked down, and since when each has been the choice.
     candidates: BTreeMap<DriveId, MonoTime>,
+    /// The exclusion that the map should have, and since when that has been the choice.
+    exclusion: Option<HostExclusion>,
+    exclusion_since: Option<MonoTime>,
 }
 
 impl PartialPartitionDetector {
     /// Returns the drives that must be marked down or kept down. They are on one host. A partition
     /// has to last for [`HEARTBEAT_TIMEOUT`] first, because a drive that has just started reaches
     /// no peer yet.
-    pub fn detect(
+    pub fn observe(
         &mut self,
-        map: &ClusterMap,
-        connectivity: &Connectivity,
+        observed: &Observations<'_>,
         stats: &BTreeMap<DriveId, DriveStats>,
         leader: DriveId,
         now: MonoTime,
     ) -> Vec<DriveId> {
-        let broken = broken_connections(map, connectivity);
-        // Only the hosts that are cut off from the most others are candidates. If none of them may
-        // be excluded, no host is: excluding a better-connected one would not end the partition.
+        let connectivity = connectivity(observed.peers, leader, now);
+        let data_links = self.data_links.observe(observed, &connectivity, leader, now);
+        self.detect(observed.map, &connectivity, &data_links, stats, leader, now)
+    }
+
+    /// Returns the change that records the excluded host, or that there is none, once that choice
+    /// has lasted for [`HEARTBEAT_TIMEOUT`].
+    pub fn due_change(&self, map: &ClusterMap, now: MonoTime) -> Option<MapChange> {
+        let is_due = now.duration_since(self.exclusion_since?) >= HEARTBEAT_TIMEOUT
+            && !HostExclusion::is_recorded(map, self.exclusion.as_ref());
+        is_due.then(|| MapChange::SetExclusion(self.exclusion.clone()))
+    }
+
+    fn detect(
+        &mut self,
+        map: &ClusterMap,
+        connectivity: &Connectivity,
+        data_links: &BTreeSet<Link>,
+        stats: &BTreeMap<DriveId, DriveStats>,
+        leader: DriveId,
+        now: MonoTime,
+    ) -> Vec<DriveId> {
+        let broken = broken_connections(map, connectivity, data_links);
+        // Excluding a better-connected host would not end the partition.
         let most = broken.values().map(|of_host| of_host.remote_hosts.len()).max();
-        let candidates = broken.iter().filter(|(host, of_host)| {
-            Some(of_host.remote_hosts.len()) == most && may_exclude(map, stats, **host, &of_host.drives)
-        });
-        // Prefer a host with incomplete replicas, then the highest id. The leader's host comes
-        // last, because its counterpart does not reach the leader and so cannot serve anyway.
-        let is_backfilling = |id: &DriveId| stats.get(id).is_some_and(|stats| stats.pgs_backfilling > 0);
-        let chosen = candidates.map(|(_, of_host)| &of_host.drives).max_by_key(|drives| {
-            (!drives.contains(&leader), drives.iter().any(is_backfilling), drives.last().copied())
-        });
+        let worst = broken.iter().filter(|(_, of_host)| Some(of_host.remote_hosts.len()) == most);
+        let ranked =
+            worst.map(|(host, it)| (Rank::of(map, connectivity, stats, leader, *host, &it.drives), *host));
+        let chosen = ranked.max().map(|(rank, host)| (rank, host, &broken[&host]));
+        let exclusion = chosen.and_then(|(_, host, of_host)| of_host.exclusion(map, connectivity, host));
+        if self.exclusion_since.is_none() || exclusion != self.exclusion {
+            self.exclusion = exclusion;
+            self.exclusion_since = Some(now);
+        }
+        let dispensable = chosen.filter(|(rank, ..)| rank.is_dispensable);
         let before = std::mem::take(&mut self.candidates);
         let mut confirmed = Vec::new();
-        for id in chosen.into_iter().flatten() {
+        for id in dispensable.into_iter().flat_map(|(.., of_host)| &of_host.drives) {
             let since = before.get(id).copied().unwrap_or(now);
             self.candidates.insert(*id, since);
             if !map.drives[id].is_up || now.duration_since(since) >= HEARTBEAT_TIMEOUT {
@@ -72,9 +102,44 @@ impl PartialPartitionDetector {
     }
 }
 
+/// The reasons to exclude a host rather than another with as many broken links, strongest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// A host that does not reach the leader gets no lease, and so cannot serve anyway.
+    misses_leader: bool,
+    /// The choice must not change with the reasons below, or with the leader.
+    is_excluded: bool,
+    is_dispensable: bool,
+    is_follower: bool,
+    is_backfilling: bool,
+    highest_drive: Option<DriveId>,
+}
+
+impl Rank {
+    /// Ranks `host`, whose `drives` have broken connections.
+    fn of(
+        map: &ClusterMap,
+        connectivity: &Connectivity,
+        stats: &BTreeMap<DriveId, DriveStats>,
+        leader: DriveId,
+        host: ProcessId,
+        drives: &BTreeSet<DriveId>,
+    ) -> Self {
+        let is_follower = !drives.contains(&leader);
+        Self {
+            misses_leader: is_follower && drives.iter().any(|id| !connectivity[id].contains(&leader)),
+            is_excluded: HostExclusion::applies_to(map, host),
+            is_dispensable: may_mark_down(map, stats, host, drives),
+            is_follower,
+            is_backfilling: drives.iter().any(|id| stats.get(id).is_some_and(|it| it.pgs_backfilling > 0)),
+            highest_drive: drives.last().copied(),
+        }
+    }
+}
+
 /// Whether the cluster serves all data without `drives`, which run on `host`. Marking them down
 /// does not change the result, so the leader does not alternate between hosts.
-fn may_exclude(
+fn may_mark_down(
     map: &ClusterMap,
     stats: &BTreeMap<DriveId, DriveStats>,
     host: ProcessId,
@@ -98,7 +163,7 @@ fn may_exclude(
 pub(crate) type Connectivity = BTreeMap<DriveId, Arc<BTreeSet<DriveId>>>;
 
 /// Builds the connectivity matrix from the heartbeats that `leader` has received.
-pub(crate) fn connectivity(peers: &Peers, leader: DriveId, now: MonoTime) -> Connectivity {
+fn connectivity(peers: &Peers, leader: DriveId, now: MonoTime) -> Connectivity {
     let own = reachable_peers(peers, now).map(|(id, _)| id).collect();
     reachable_peers(peers, now)
         .map(|(id, peer)| (id, peer.heartbeat.reachable.clone()))
@@ -115,11 +180,38 @@ struct BrokenConnections {
     remote_hosts: BTreeSet<ProcessId>,
 }
 
+impl BrokenConnections {
+    /// Returns the exclusion of `host`, unless some of its drives have no broken connection.
+    fn exclusion(
+        &self,
+        map: &ClusterMap,
+        connectivity: &Connectivity,
+        host: ProcessId,
+    ) -> Option<HostExclusion> {
+        let by_host = responding_drives(map, connectivity);
+        let mut broken_links = Vec::from_iter(self.remote_hosts.iter().map(|remote| by_host[remote][0]));
+        broken_links.sort_unstable();
+        (by_host[&host].len() == self.drives.len()).then_some(HostExclusion { process: host, broken_links })
+    }
+}
+
+/// Returns the storage drives of each host that the leader reaches, in ascending order.
+fn responding_drives(map: &ClusterMap, connectivity: &Connectivity) -> BTreeMap<ProcessId, Vec<DriveId>> {
+    let mut by_host = BTreeMap::<ProcessId, Vec<DriveId>>::new();
+    for (id, drive) in &map.drives {
+        if is_storage_drive(drive) && connectivity.contains_key(id) {
+            by_host.entry(drive.process_id).or_default().push(*id);
+        }
+    }
+    by_host
+}
+
 /// Returns the broken connections of each host that has any. A failure in either direction counts,
 /// because each host sends its requests over connections that it opened.
 fn broken_connections(
     map: &ClusterMap,
     connectivity: &Connectivity,
+    data_links: &BTreeSet<Link>,
 ) -> BTreeMap<ProcessId, BrokenConnections> {
     let is_storage = |id: &DriveId| map.drives.get(id).is_some_and(is_storage_drive);
     let drives: BTreeSet<DriveId> = connectivity.keys().copied().filter(is_storage).collect();
@@ -140,7 +232,25 @@ fn broken_connections(
             }
         }
     }
+    if !data_links.is_empty() {
+        add_data_links(&mut broken, &responding_drives(map, connectivity), data_links);
+    }
     broken
+}
+
+/// Adds the links whose ends both still respond. They affect all drives of those hosts.
+fn add_data_links(
+    broken: &mut BTreeMap<ProcessId, BrokenConnections>,
+    by_host: &BTreeMap<ProcessId, Vec<DriveId>>,
+    data_links: &BTreeSet<Link>,
+) {
+    for [one, other] in data_links.iter().filter(|link| link.iter().all(|host| by_host.contains_key(host))) {
+        for (near, far) in [(one, other), (other, one)] {
+            let of_host = broken.entry(*near).or_default();
+            of_host.drives.extend(&by_host[near]);
+            of_host.remote_hosts.insert(*far);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -171,7 +281,8 @@ mod tests {
         let (now, mut detector) = (MonoTime::default(), PartialPartitionDetector::default());
         let sets = reachable.iter().map(|ids| Arc::new(ids.iter().copied().map(DriveId).collect()));
         let connectivity = (1..).map(DriveId).zip(sets).collect();
-        let mut detect = |at| detector.detect(map, &connectivity, &BTreeMap::new(), DriveId(9), at);
+        let mut detect =
+            |at| detector.detect(map, &connectivity, &BTreeSet::new(), &BTreeMap::new(), DriveId(9), at);
         assert!(detect(now).iter().all(|id| !map.drives[id].is_up), "a drive may have just started");
         let down = detect(now + HEARTBEAT_TIMEOUT);
         assert!(down.len() <= 1, "{down:?}");
@@ -202,7 +313,7 @@ mod tests {
         for matrix in 0..1_u16 << 9 {
             let reaches = |from: DriveId, to: DriveId| matrix & (1 << (3 * (from.0 - 1) + to.0 - 1)) != 0;
             let set_of = |from| Arc::new(ids.into_iter().filter(|to| reaches(from, *to)).collect());
-            let broken = broken_connections(&three, &ids.map(|id| (id, set_of(id))).into());
+            let broken = broken_connections(&three, &ids.map(|id| (id, set_of(id))).into(), &BTreeSet::new());
             for id in ids {
                 let is_broken =
                     |other: &DriveId| *other != id && !(reaches(id, *other) && reaches(*other, id));

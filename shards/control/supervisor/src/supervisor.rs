@@ -16,7 +16,7 @@
 //!    waits until the set of drives that are up has been stable for
 //!    [`SupervisorConfig::rebalance_delay`]. It returns no primary to a drive that has recently
 //!    stepped down for a stall.
-//! 6. Let drives that are out of sync rejoin.
+//! 6. Record which host is excluded, and let drives that are out of sync rejoin.
 //! 7. Mark a leaving drive as removed, once it stores nothing and does not vote.
 //! 8. Mark a drive out after it has been down for [`SupervisorConfig::down_out_interval`], so that
 //!    its replicas are rebuilt elsewhere.
@@ -49,7 +49,7 @@ use crate::{
     hold_down::HoldDownTracker,
     hot_spots::HotSpotDetector,
     lock_leases::LockLeaseTable,
-    partial_partition::{PartialPartitionDetector, connectivity},
+    partial_partition::PartialPartitionDetector,
     phi_accrual::PhiAccrual,
     planner::Planner,
     positions::PositionRecorder,
@@ -132,6 +132,8 @@ pub struct Observations<'a> {
     pub local_stats: DriveStats,
     /// The sizes of the PGs of which the local drive is the primary.
     pub local_pg_sizes: &'a PgSizes,
+    /// The local drive's [`failed_probes`](crate::Heartbeat::failed_probes).
+    pub local_failed_probes: &'a BTreeSet<DriveId>,
     /// Whether the local drive's shards are serving requests.
     pub is_serving: bool,
     /// Whether a leader with a quorum has recently responded to the local drive.
@@ -402,9 +404,8 @@ impl Supervisor {
             }
         }
         if impaired.keys().all(|id| !map.drives[id].is_up) {
-            let connectivity = connectivity(observed.peers, self.config.drive, now);
             let detector = &mut self.timers.partial_partitions;
-            for id in detector.detect(map, &connectivity, &stats, self.config.drive, now) {
+            for id in detector.observe(observed, &stats, self.config.drive, now) {
                 impaired.entry(id).or_insert(DownReason::PartialPartition);
             }
         }
@@ -422,6 +423,7 @@ impl Supervisor {
             .or_else(|| self.liveness_change(observed, &impaired, now))
             .or_else(|| space.map(without_event))
             .or_else(|| self.mapping_change(map, now).map(without_event))
+            .or_else(|| self.timers.partial_partitions.due_change(map, now).map(without_event))
             .or_else(|| rejoin.or(relief).map(without_event))
             .or_else(|| next_removal(map, observed.raft).map(without_event))
             .or_else(|| self.drive_to_mark_out(map, &impaired, now).map(without_event))

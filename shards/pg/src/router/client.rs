@@ -22,7 +22,7 @@ use stria_engine::{
     list::{self, FetchCost, ListPage},
 };
 use stria_env::{Env, OutOfLine, sync::join_all};
-use stria_placement::{ClusterMap, DriveId};
+use stria_placement::{ClusterMap, DriveId, HostExclusion};
 
 use super::{
     RingStats, Router,
@@ -166,6 +166,20 @@ impl<E: Env> PgClient<E> {
     #[must_use]
     pub fn unreachable_drives(&self) -> BTreeSet<DriveId> {
         self.client().map(|client| client.monitor.unreachable_drives()).unwrap_or_default()
+    }
+
+    /// Like [`Self::unreachable_drives`], but includes the drives that were marked down since.
+    #[must_use]
+    pub fn failed_probes(&self) -> BTreeSet<DriveId> {
+        self.client().map(|client| client.monitor.failed_probes()).unwrap_or_default()
+    }
+
+    /// Whether the supervisor has taken this host out of service, because of a broken link.
+    #[must_use]
+    pub fn is_excluded(&self) -> bool {
+        self.client().is_some_and(|client| {
+            HostExclusion::applies_to(&client.view.map(), client.view.peers.transport().process())
+        })
     }
 
     /// Returns the number of extra reads that this handle has sent because others were late.

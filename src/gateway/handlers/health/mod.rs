@@ -61,6 +61,7 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
         () if state.shared.lease.is_read_only() => {
             (if head.path() == b"/minio/health/cluster" { 503 } else { 200 }, "read-only")
         }
+        () if state.gateway.is_excluded() => (503, "excluded"),
         () if !state.shared.lease.is_worth_waiting_for() => (503, "partitioned"),
         () if clock::is_wrong() => (503, "wrong clock"),
         () if store.failed => (503, "failing"),
@@ -73,8 +74,8 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
         () => {
             let map = &state.snapshot.borrow().cluster;
             // Every host would fail alike, and a load balancer would cut off the other PGs too.
-            // That includes an unreachable drive: the fault may be at its end, and affect all
-            // hosts.
+            // That includes an unreachable drive: the fault may be at its end, so only the
+            // supervisor can choose the host to exclude.
             let is_ok =
                 map.pgs.iter().all(|pg| pg.is_available(map)) && state.unreachable_drives().is_empty();
             let word = if is_ok { "ok" } else { "degraded" };

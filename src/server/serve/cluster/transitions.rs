@@ -9,10 +9,10 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use stria_api::{cluster::DriveRole, operations::ClusterSettings};
 use stria_meta::Consensus;
-use stria_placement::{ClusterMap, Drive, DriveId, DriveName, DriveSpace, SyncState};
+use stria_placement::{ClusterMap, Drive, DriveId, DriveName, DriveSpace, HostExclusion, SyncState};
 use stria_supervisor::RaftStatus;
 use tokio::sync::Mutex;
-use tracing::{Level, field::display, info};
+use tracing::{Level, field::display, info, warn};
 
 use crate::admin::cluster::ClusterHandle;
 
@@ -70,6 +70,7 @@ fn log_map_changes(before: &ClusterMap, after: &ClusterMap) {
             }
         }
     }
+    log_exclusion_changes(before, after);
     if before.rebalance_paused != after.rebalance_paused {
         info!(paused = after.rebalance_paused, "rebalancing setting changed");
     }
@@ -92,6 +93,24 @@ fn log_map_changes(before: &ClusterMap, after: &ClusterMap) {
             rebalance_bytes_per_second = settings.rebalance_bytes_per_second,
             placement = %settings.placement,
             "storage policy changed"
+        );
+    }
+}
+
+fn log_exclusion_changes(before: &ClusterMap, after: &ClusterMap) {
+    let (old, new) = (HostExclusion::of(before), HostExclusion::of(after));
+    let describe = |drive: &Drive| format!("{} ({})", drive.name.host, drive.address);
+    let excluded_host =
+        |map: &ClusterMap| map.drives.values().find(|drive| drive.is_excluded()).map(describe);
+    if old.as_ref().is_some_and(|old| !HostExclusion::applies_to(after, old.process)) {
+        info!(host = excluded_host(before), "host is no longer excluded");
+    }
+    if let Some(new) = new.filter(|new| old.as_ref() != Some(new)) {
+        let far_ends = new.broken_links.iter().filter_map(|id| after.drives.get(id));
+        warn!(
+            host = excluded_host(after),
+            broken_links_to = ?Vec::from_iter(far_ends.map(describe)),
+            "host is excluded, and fails its health check until its links work again; check the firewall and the MTU between these hosts"
         );
     }
 }

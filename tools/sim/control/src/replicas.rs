@@ -339,6 +339,7 @@ impl StubShard {
             ShardId(0),
             DriveStats { position, ..DriveStats::default() },
             Default::default(),
+            Default::default(),
         );
     }
 

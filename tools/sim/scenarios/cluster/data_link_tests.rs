@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, rc::Rc, time::Duration};
 use stria_base::PgId;
 use stria_sim::cluster::{
     SimCluster, address,
-    clients::{PGS, get, put},
+    clients::{KEYS, PGS, get, put},
     erasure::sleep,
     workload::{Topology, new_cluster},
 };
@@ -39,6 +39,10 @@ fn unavailable_pgs(cluster: &SimCluster) -> usize {
     map.pgs.iter().filter(|mapping| !mapping.is_available(&map)).count()
 }
 
+fn excluded_drives(cluster: &SimCluster) -> Vec<u16> {
+    cluster.map.borrow().drives.iter().filter(|(_, drive)| drive.is_excluded()).map(|(id, _)| id.0).collect()
+}
+
 /// Returns the drives that some shard of `drive` reports as unreachable.
 fn unreachable_from(cluster: &SimCluster, drive: u16) -> Vec<u16> {
     let routers = cluster.routers(drive);
@@ -66,8 +70,13 @@ fn a_primary_without_data_connections_is_reported_and_replaced_once() {
         }
         cluster.cut_links(old, true, true);
         wait_until(&cluster, 15, || unavailable_pgs(&cluster) > 0).await;
-        sleep(&cluster, 15 * SECOND_NS).await;
-        assert!(cluster.are_all_up() && unavailable_pgs(&cluster) == 0, "{}", cluster.describe());
+        sleep(&cluster, 20 * SECOND_NS).await;
+        assert_eq!(
+            (excluded_drives(&cluster), unavailable_pgs(&cluster)),
+            (vec![old], 0),
+            "{}",
+            cluster.describe()
+        );
         put(&gateway, KEY, 2, 100).await.expect("the other drives are a quorum");
         sleep(&cluster, 60 * SECOND_NS).await;
         assert_eq!(epochs(&cluster), expected, "{}", cluster.describe());
@@ -80,18 +89,41 @@ fn a_primary_without_data_connections_is_reported_and_replaced_once() {
 }
 
 #[test]
-fn a_short_outage_and_a_single_broken_link_cause_no_failover() {
+fn a_short_outage_causes_no_failover() {
     with_intact_heartbeats(async |cluster| {
         let before = epochs(&cluster);
         cluster.cut_links(1, true, true);
         sleep(&cluster, 5 * SECOND_NS).await;
         cluster.cut_links(1, false, true);
-        sleep(&cluster, 10 * SECOND_NS).await;
-        cluster.network.cut(address(1), address(2));
-        cluster.network.cut(address(2), address(1));
         sleep(&cluster, 60 * SECOND_NS).await;
         assert_eq!((epochs(&cluster), unavailable_pgs(&cluster)), (before, 0), "{}", cluster.describe());
     });
+}
+
+/// With only one direction broken, the reports may all come from the host that stays.
+#[test]
+fn one_end_of_a_broken_link_is_excluded_until_the_link_works() {
+    for ways in [&[(1, 2), (2, 1)][..], &[(1, 2)], &[(2, 1)]] {
+        with_intact_heartbeats(async move |cluster| {
+            ways.iter().for_each(|(from, to)| cluster.network.cut(address(*from), address(*to)));
+            wait_until(&cluster, 40, || !excluded_drives(&cluster).is_empty()).await;
+            let [excluded @ (1 | 2)] = excluded_drives(&cluster)[..] else {
+                panic!("{}", cluster.describe())
+            };
+            for _ in 0..120 {
+                sleep(&cluster, SECOND_NS).await;
+                assert!(excluded_drives(&cluster) == [excluded] && !cluster.are_all_up(), "{ways:?}");
+            }
+            for key in 0..KEYS {
+                put(&cluster.routers(3 - excluded)[0], key, 2, 100).await.expect("two drives are a quorum");
+                assert_eq!(get(&cluster.routers(3)[0], key).await.expect("two drives are a quorum"), 2);
+            }
+
+            cluster.network.heal_all();
+            assert!(cluster.wait_until_clean(90).await, "{}", cluster.describe());
+            assert_eq!(get(&cluster.routers(excluded)[0], KEY).await.expect("all drives are up"), 2);
+        });
+    }
 }
 
 #[test]
@@ -105,6 +137,7 @@ fn a_primary_that_the_others_cannot_replace_only_reports_its_stall() {
         cluster.cut_links(primary, true, true);
         wait_until(&cluster, 15, is_stalled).await;
         sleep(&cluster, 45 * SECOND_NS).await;
+        assert_eq!(excluded_drives(&cluster).len(), 1, "{}", cluster.describe());
         cluster.cut_links(primary, false, true);
         wait_until(&cluster, 10, || !is_stalled()).await;
         assert_eq!(epochs(&cluster)[0], epoch, "{}", cluster.describe());

@@ -513,7 +513,7 @@ impl SimCluster {
         let must_rejoin = |(id, drive): (&DriveId, &stria_placement::Drive)| {
             drive.is_up && !drive.is_slow && self.serves(id.0) && !map.sync.is_in_sync(*id)
         };
-        if map.drives.iter().any(must_rejoin) {
+        if map.drives.iter().any(must_rejoin) || map.drives.values().any(|drive| drive.is_excluded()) {
             return false;
         }
         let is_unconfirmed =

@@ -50,6 +50,7 @@ impl SimCluster {
                 clock_skew_ms: &BTreeMap::new(),
                 local_stats: DriveStats::default(),
                 local_pg_sizes: &BTreeMap::new(),
+                local_failed_probes: &Default::default(),
                 is_serving: true,
                 has_quorum: true,
                 external_address: None,
@@ -97,6 +98,9 @@ impl SimCluster {
                     .iter()
                     .filter_map(of_shard)
                     .fold(DriveStats::default(), DriveStats::merge);
+                let clients = self.routers(drive).into_iter().map(|router| router.pg_client());
+                heartbeat.failed_probes =
+                    clients.chain(self.gateways(drive)).flat_map(|client| client.failed_probes()).collect();
                 if self.world.now_ns() % (PG_SIZE_INTERVAL.as_nanos() as u64) < TICK_NS {
                     let routers = self.routers(drive);
                     let shards = routers.iter().filter_map(|router| router.cluster());

@@ -171,6 +171,10 @@ pub struct Drive {
     /// limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metadata_limit_bytes: Option<u64>,
+    /// While the drive's host is [excluded](crate::HostExclusion), one drive of each host to which
+    /// its link is broken. Otherwise the list is empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub broken_links: Vec<DriveId>,
 }
 
 impl Drive {
@@ -197,7 +201,17 @@ impl Drive {
     /// Whether the drive is a preferred primary, provided that it is up.
     #[must_use]
     pub fn is_preferred_primary(&self) -> bool {
-        self.state == DriveState::Active && !self.is_slow && !self.has_wrong_clock && !self.space.is_bypassed
+        self.state == DriveState::Active
+            && !self.is_slow
+            && !self.has_wrong_clock
+            && !self.space.is_bypassed
+            && !self.is_excluded()
+    }
+
+    /// Whether the drive's host is [excluded](crate::HostExclusion).
+    #[must_use]
+    pub fn is_excluded(&self) -> bool {
+        !self.broken_links.is_empty()
     }
 
     /// Whether both entries describe the same start of a drive.

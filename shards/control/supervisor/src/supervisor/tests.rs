@@ -6,6 +6,7 @@ use stria_placement::{HostId, Location, PgMapping, PgReport, ProcessId, apply_re
 use super::*;
 use crate::{Heartbeat, Peer};
 
+mod data_links;
 mod partial_partitions;
 
 const TICK: Duration = Duration::from_millis(250);
@@ -22,6 +23,7 @@ struct TestCluster {
     peers: Peers,
     /// The heartbeats with which the running peers respond.
     running: BTreeMap<DriveId, Heartbeat>,
+    local_failed_probes: BTreeSet<DriveId>,
 }
 
 impl TestCluster {
@@ -53,6 +55,7 @@ impl TestCluster {
             map: ClusterMap::default(),
             buckets: BucketStates::default(),
             peers: Peers::new(),
+            local_failed_probes: BTreeSet::new(),
             running: ids.iter().skip(1).map(heartbeat).collect(),
             raft: RaftStatus { voters: ids, leader: Some(LEADER), ..RaftStatus::default() },
         }
@@ -81,6 +84,7 @@ impl TestCluster {
                 clock_skew_ms: &BTreeMap::new(),
                 local_stats: DriveStats::default(),
                 local_pg_sizes: &BTreeMap::new(),
+                local_failed_probes: &self.local_failed_probes,
                 is_serving: true,
                 has_quorum: true,
                 external_address: None,

@@ -2,18 +2,18 @@
 
 use super::*;
 
-const HOST_2: [u16; 3] = [2, 258, 514];
-const HOST_3: [u16; 3] = [3, 259, 515];
+pub(super) const HOST_2: [u16; 3] = [2, 258, 514];
+pub(super) const HOST_3: [u16; 3] = [3, 259, 515];
 
 /// Returns three hosts with three drives each, whose PGs are mapped.
-fn three_hosts() -> TestCluster {
+pub(super) fn three_hosts() -> TestCluster {
     let mut cluster = new_hosts(3, 3);
     cluster.run(1);
     cluster
 }
 
 /// Breaks the connections that host `from` opens to host `to`.
-fn cut(cluster: &mut TestCluster, from: u16, to: u16) {
+pub(super) fn cut(cluster: &mut TestCluster, from: u16, to: u16) {
     for (_, heartbeat) in cluster.running.iter_mut().filter(|(id, _)| id.belongs_to(HostId(from))) {
         Arc::make_mut(&mut heartbeat.reachable).retain(|id| !id.belongs_to(HostId(to)));
     }
@@ -34,7 +34,7 @@ fn all_drives_of_one_host_are_down_until_the_repair() {
             cut(&mut cluster, *from, *to);
         }
         assert_eq!(count_map_changes(&cluster.run(1)), 0, "{links:?}: a host may have just started");
-        assert_eq!(count_map_changes(&cluster.run(2)), 2, "{links:?}: the second change is the failover");
+        assert_eq!(count_map_changes(&cluster.run(2)), 3, "{links:?}: down, failover, exclusion");
         assert_eq!(cluster.down_drives(), expected, "{links:?}");
         assert!(cluster.map.pgs.iter().all(|mapping| !expected.contains(&mapping.primary.0)), "{links:?}");
         assert_eq!(count_map_changes(&cluster.run(20)), 0, "{links:?}");
@@ -95,10 +95,11 @@ fn a_drive_that_alone_reaches_no_peer_leaves_its_siblings_up() {
     cluster.heartbeat(258).reachable = Arc::default();
     cluster.run(5);
     assert_eq!(cluster.down_drives(), [258]);
+    assert_eq!(stria_placement::HostExclusion::of(&cluster.map), None);
 }
 
 #[test]
-fn a_host_that_a_quorum_needs_is_not_excluded() {
+fn a_host_that_a_quorum_needs_is_not_marked_down() {
     let mut cluster = three_hosts();
     cut(&mut cluster, 2, 3);
     let mut needs_host = cluster.map.clone();
@@ -113,7 +114,7 @@ fn a_host_that_a_quorum_needs_is_not_excluded() {
 }
 
 #[test]
-fn a_host_that_a_coded_body_needs_is_not_excluded() {
+fn a_host_that_a_coded_body_needs_is_not_marked_down() {
     for (domain_margin, expected) in [(0, Vec::new()), (1, HOST_3.to_vec())] {
         let mut cluster = three_hosts();
         let erasure = &mut cluster.heartbeat(257).stats.erasure;
