@@ -41,6 +41,9 @@ pub struct PollResponse {
     pub behind_ms: u64,
     /// Whether it owes the caller versions of unknown age, because of scans, gaps or failed jobs.
     pub is_incomplete: bool,
+    /// The other sites that respond to its own polls.
+    #[serde(default)]
+    pub reachable: Vec<SiteName>,
 }
 
 /// The shared state that a site has when it asks for a newer one.

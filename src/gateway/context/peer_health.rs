@@ -7,7 +7,7 @@ use stria_base::{SiteName, hlc::HLC_SKEW_MS_MAX};
 use super::CoreState;
 
 /// The time after the last response at which a site counts as down, in milliseconds.
-const DOWN_AFTER_MS: u64 = 3_000;
+pub const DOWN_AFTER_MS: u64 = 3_000;
 
 /// The last poll of one site. The fields are independent, so a reader may mix two polls.
 #[derive(Default)]
@@ -17,6 +17,7 @@ pub struct PeerHealth {
     rtt_us: AtomicU64,
     clock_offset_ms: AtomicI64,
     behind_ms: AtomicU64,
+    presumed_dead_ms: AtomicU64,
 }
 
 /// A copy of a [`PeerHealth`].
@@ -30,6 +31,8 @@ pub struct PeerStatus {
     pub clock_offset_ms: i64,
     /// The time for which this site had lacked versions or settings of it, in milliseconds.
     pub behind_ms: u64,
+    /// The last time since its response at which the site was presumed dead; 0 if it was not.
+    pub presumed_dead_ms: u64,
 }
 
 impl PeerStatus {
@@ -50,6 +53,13 @@ impl PeerStatus {
     pub fn lag_ms(&self, now_ms: u64) -> u64 {
         self.behind_ms + now_ms.saturating_sub(self.responded_ms + DOWN_AFTER_MS)
     }
+
+    /// Like [`Self::lag_ms`], but assumes that the site accepted no writes while it was presumed
+    /// dead. That is good enough to route clients, but not to delete anything.
+    #[must_use]
+    pub fn presumed_lag_ms(&self, now_ms: u64) -> u64 {
+        Self { responded_ms: self.responded_ms.max(self.presumed_dead_ms), ..*self }.lag_ms(now_ms)
+    }
 }
 
 impl CoreState {
@@ -59,13 +69,14 @@ impl CoreState {
         let status = |name: SiteName| {
             let slot =
                 self.shared.services.peers.iter().filter(|slot| slot.site.load(Relaxed) == name.code());
-            slot.max_by_key(|slot| slot.responded_ms.load(Relaxed)).map_or_else(PeerStatus::default, |slot| {
-                PeerStatus {
-                    responded_ms: slot.responded_ms.load(Relaxed),
-                    rtt_us: slot.rtt_us.load(Relaxed),
-                    clock_offset_ms: slot.clock_offset_ms.load(Relaxed),
-                    behind_ms: slot.behind_ms.load(Relaxed),
-                }
+            let recency =
+                |slot: &&PeerHealth| (slot.responded_ms.load(Relaxed), slot.presumed_dead_ms.load(Relaxed));
+            slot.max_by_key(recency).map_or_else(PeerStatus::default, |slot| PeerStatus {
+                responded_ms: slot.responded_ms.load(Relaxed),
+                rtt_us: slot.rtt_us.load(Relaxed),
+                clock_offset_ms: slot.clock_offset_ms.load(Relaxed),
+                behind_ms: slot.behind_ms.load(Relaxed),
+                presumed_dead_ms: slot.presumed_dead_ms.load(Relaxed),
             })
         };
         let snapshot = self.snapshot.borrow();
@@ -86,6 +97,7 @@ impl CoreState {
         slot.rtt_us.store(status.rtt_us, Relaxed);
         slot.clock_offset_ms.store(status.clock_offset_ms, Relaxed);
         slot.behind_ms.store(status.behind_ms, Relaxed);
+        slot.presumed_dead_ms.store(status.presumed_dead_ms, Relaxed);
         slot.site.store(name.code(), Relaxed);
     }
 }

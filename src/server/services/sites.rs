@@ -1,5 +1,7 @@
 //! The background work of a site: polls the other sites, and expires tombstones and conflicts.
 
+mod dead_sites;
+
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc};
 
 use stria_api::{link::PollResponse, routes::PollSite};
@@ -7,8 +9,14 @@ use stria_base::{SiteName, Throttle};
 use stria_drive::jobs::{Job, JobError, Priority, Schedule};
 use stria_engine::bucket_replication::ExpireSiteRows;
 use stria_env::Env;
-use stria_gateway::context::{CoreState, ShardState, link::SiteLink, peer_health::PeerStatus};
+use stria_gateway::context::{
+    CoreState, ShardState,
+    link::SiteLink,
+    peer_health::{DOWN_AFTER_MS, PeerStatus},
+};
 use stria_meta::services::SitePosition;
+
+use self::dead_sites::DeadSiteDetector;
 
 /// The longest time for which a site holds a poll, and the pause after a failed one.
 pub(super) const POLL_NS: u64 = 1_000_000_000;
@@ -68,16 +76,22 @@ impl LagMeter {
     }
 }
 
-/// Keeps one polling task running for each other site. Runs on the first core of every host.
+/// Keeps one polling task running for each other site, and notes which of them are presumed dead.
+/// Runs on the first core of every host.
 pub(super) async fn poll_peers(state: Rc<CoreState>) {
-    let polled: Rc<RefCell<BTreeSet<SiteName>>> = Rc::default();
+    let detector: Rc<RefCell<DeadSiteDetector>> = Rc::default();
     while !state.stopping.get() {
-        for (site, _) in state.peer_statuses() {
-            if !state.snapshot.borrow().cluster.is_from_copies && polled.borrow_mut().insert(site) {
-                let (task_state, polled) = (state.clone(), polled.clone());
+        let now_ms = state.now_ms();
+        let dead = detector.borrow_mut().detect(now_ms.saturating_sub(DOWN_AFTER_MS));
+        for (site, status) in state.peer_statuses() {
+            if dead.contains(&site) {
+                state.record_peer_status(site, PeerStatus { presumed_dead_ms: now_ms, ..status });
+            }
+            if !state.snapshot.borrow().cluster.is_from_copies && detector.borrow_mut().watch(site, now_ms) {
+                let (task_state, detector) = (state.clone(), detector.clone());
                 state.env.spawn(async move {
-                    poll_peer(&task_state, site).await;
-                    polled.borrow_mut().remove(&site);
+                    poll_peer(&task_state, site, &detector).await;
+                    detector.borrow_mut().forget(site);
                 });
             }
         }
@@ -93,7 +107,7 @@ fn is_turn_to_sync(state: &CoreState) -> bool {
     state.env.random().is_multiple_of(hosts.len().max(1) as u64)
 }
 
-async fn poll_peer(state: &CoreState, site: SiteName) {
+async fn poll_peer(state: &CoreState, site: SiteName, detector: &RefCell<DeadSiteDetector>) {
     let (link, mut last_error, mut is_first) = (SiteLink(state), None, true);
     let mut lag = LagMeter::default();
     while !state.stopping.get() && state.peer_statuses().iter().any(|(name, _)| *name == site) {
@@ -108,8 +122,10 @@ async fn poll_peer(state: &CoreState, site: SiteName) {
                 rtt_us,
                 clock_offset_ms,
                 behind_ms: lag.measure(&response, link.position(), state.now_ms()),
+                presumed_dead_ms: 0,
             };
             state.record_peer_status(site, status);
+            detector.borrow_mut().on_response(site, response.reachable, status.responded_ms);
             match response.position > link.position() {
                 true if is_turn_to_sync(state) => link.sync_with(site).await?,
                 true => state.env.sleep(POLL_NS / 10).await,
@@ -204,7 +220,14 @@ mod tests {
     }
 
     fn response(version: u64, is_incomplete: bool) -> PollResponse {
-        PollResponse { position: at(version), time_ms: 0, held_us: 0, behind_ms: 0, is_incomplete }
+        PollResponse {
+            position: at(version),
+            time_ms: 0,
+            held_us: 0,
+            behind_ms: 0,
+            is_incomplete,
+            reachable: Vec::new(),
+        }
     }
 
     #[test]

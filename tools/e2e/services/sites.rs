@@ -1,6 +1,6 @@
 //! Two sites: shared buckets and identities, bucket modes, conflicts, clock skew and failover.
 
-use std::fs;
+use std::{fs, thread, time::Duration};
 
 use stria_harness::{
     iam::iam,
@@ -217,6 +217,57 @@ fn a_key_that_has_not_arrived_is_fetched_from_a_peer() {
     west.send(get("/docs/missing")).expect_error(404, "NoSuchKey");
     until(&west, get("/-/health?max-lag=1"), 503);
     west.ok(get("/-/health"));
+}
+
+fn lag_check() -> Request {
+    get("/-/health?max-lag=2")
+}
+
+/// Waits until the silence of the sites that were just killed would exceed [`lag_check`].
+fn outlast_the_allowed_lag() {
+    thread::sleep(Duration::from_secs(7));
+}
+
+#[test]
+#[ignore = "slow: real timeouts"]
+fn the_survivor_of_two_sites_passes_its_lag_check() {
+    let (mut east, mut west) = pair(&[]);
+    until(&west, lag_check(), 200);
+    east.kill();
+    outlast_the_allowed_lag();
+    until(&west, lag_check(), 200);
+    west.restart();
+    until(&west, lag_check(), 200);
+}
+
+#[test]
+#[ignore = "slow: starts several sites"]
+fn one_of_three_sites_fails_its_lag_check_only_if_it_loses_both_peers_at_once() {
+    let (east, mut west) = pair(&[]);
+    let mut north = site("north", &[]);
+    link(&east, "north", &north);
+    let wait_until_healthy = |sites: &[&Store]| {
+        // Each site must first have learned of the others, and have been polled since.
+        until(sites[sites.len() - 1], head("/docs"), 200);
+        outlast_the_allowed_lag();
+        sites.iter().for_each(|site| drop(until(site, lag_check(), 200)));
+    };
+    wait_until_healthy(&[&east, &west, &north]);
+    north.kill();
+    wait_until_healthy(&[&east, &west]);
+    north.restart();
+    wait_until_healthy(&[&east, &west, &north]);
+
+    // To the last site, this is the same as being cut off.
+    thread::scope(|scope| {
+        scope.spawn(|| west.kill());
+        north.kill();
+    });
+    outlast_the_allowed_lag();
+    assert_eq!(east.send(lag_check()).expect(503).text(), "lagging\n");
+    east.ok(get("/-/health"));
+    west.restart();
+    until(&east, lag_check(), 200);
 }
 
 #[test]

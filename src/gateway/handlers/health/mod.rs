@@ -42,7 +42,7 @@ pub fn is_key(state: &CoreState, head: &Head) -> bool {
 fn is_lagging(state: &CoreState, head: &Head) -> bool {
     let Some(value) = stria_http::Query::new(head.query()).get_raw("max-lag") else { return false };
     let lag_ms_max = String::from_utf8_lossy(value).parse::<f64>().unwrap_or(0.0) * 1e3;
-    state.peer_statuses().iter().any(|(_, status)| status.lag_ms(state.now_ms()) as f64 > lag_ms_max)
+    state.peer_statuses().iter().any(|(_, status)| status.presumed_lag_ms(state.now_ms()) as f64 > lag_ms_max)
 }
 
 /// The response to a health check; `None` for any other request.

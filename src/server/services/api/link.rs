@@ -87,12 +87,14 @@ pub(super) async fn poll(
     }
     let backlog = backlog(&state.all_queues().await?, site.name);
     let oldest_ms = backlog.as_ref().and_then(|stats| stats.oldest_ms);
+    let responding = state.peer_statuses().into_iter().filter(|(_, status)| status.is_up(state.now_ms()));
     Ok(PollResponse {
         position: link.position(),
         time_ms: state.site_clock_ms(),
         held_us: (state.env.mono_ns() - begun_ns) / 1000,
         behind_ms: oldest_ms.map_or(0, |oldest_ms| state.now_ms().saturating_sub(oldest_ms)),
         is_incomplete: backlog.as_ref().is_some_and(is_incomplete),
+        reachable: responding.map(|(name, _)| name).collect(),
     })
 }
 
