@@ -61,6 +61,11 @@ pub(crate) struct ConnectionHandle {
 }
 
 impl ConnectionHandle {
+    #[cfg(test)]
+    pub fn closed() -> Self {
+        Self { address: "".into(), requests: mpsc::channel(1).0 }
+    }
+
     pub fn is_open(&self) -> bool {
         !self.requests.is_closed()
     }

@@ -1,5 +1,7 @@
 //! Tests of hosts with several drives, over real sockets.
 
+mod costs;
+
 use std::{
     cell::Cell,
     collections::BTreeSet,
@@ -56,6 +58,10 @@ pub(crate) fn scans_of_this_thread() -> usize {
 
 fn secret() -> Secret {
     Secret("0123456789abcdef0123456789abcdef".into())
+}
+
+fn bundle() -> JoinBundle {
+    JoinBundle { pg_count: 8, key_ids: Vec::new(), root_credentials_hash: 0, restore_id: 0, files: [].into() }
 }
 
 fn key_of(id: u16) -> DriveKey {
@@ -148,14 +154,7 @@ struct TestDrive {
 impl TestDrive {
     fn try_attach(port: &PeerPort, drive: FakeDrive, secret: &Secret) -> Result<Self, AttachError> {
         let connections = port.connections(DriveId(drive.id));
-        let bundle = JoinBundle {
-            pg_count: 8,
-            key_ids: Vec::new(),
-            root_credentials_hash: 0,
-            restore_id: 0,
-            files: [].into(),
-        };
-        let attachment = connections.attach(drive.clone(), secret, bundle)?;
+        let attachment = connections.attach(drive.clone(), secret, bundle())?;
         Ok(Self { drive, connections, attachment })
     }
 

@@ -42,6 +42,7 @@ pub use heartbeat::{
 };
 pub use hot_spots::CallLoad;
 pub use peer_table::{HostTable, OwnSeedAddress, PeerTable};
+pub use positions::position_interval;
 pub use raft::{MembershipChange, RaftFailure, RaftStatus, StateDigest, StateDigests, TransportError};
 pub use slow_drives::HUNG_TIMEOUT;
 pub use supervisor::{

@@ -11,6 +11,12 @@ const INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// Every drive receives the positions of all others, so large clusters record less often.
 const INTERVAL_PER_DRIVE: Duration = Duration::from_millis(25);
 
+/// Returns the time between two records of the positions while the drives of `map` write.
+#[must_use]
+pub fn position_interval(map: &ClusterMap) -> Duration {
+    INTERVAL_MIN.max(INTERVAL_PER_DRIVE * map.drives.len() as u32)
+}
+
 /// Decides when positions are recorded. An idle cluster records none.
 #[derive(Default)]
 pub(crate) struct PositionRecorder {
@@ -35,7 +41,7 @@ impl PositionRecorder {
         if positions.is_empty() {
             return None;
         }
-        if now.duration_since(since) < INTERVAL_MIN.max(INTERVAL_PER_DRIVE * map.drives.len() as u32) {
+        if now.duration_since(since) < position_interval(map) {
             self.outdated_since = Some(since);
             return None;
         }
