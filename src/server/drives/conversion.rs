@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use stria_datadir::drives::{DriveSpec, record::DriveContents, record::inspect};
+use stria_placement::{DriveId, DriveState};
 use tokio::time::timeout;
 
 use super::DriveManager;
@@ -32,6 +33,10 @@ impl DriveManager {
                 return None;
             }
         }
-        Some((DriveSpec { directory: spec.device.clone().or(old.device)?, device: None }, old.drive_id))
+        // The options may still pair the device with the directory of a drive that is long gone.
+        let map = self.cluster().map(|cluster| cluster.state().cluster.clone()).unwrap_or_default();
+        let is_removed = |id| map.drives.get(&DriveId(id)).is_some_and(|it| it.state == DriveState::Removed);
+        let replaced = old.drive_id.filter(|id| !is_removed(*id));
+        Some((DriveSpec { directory: spec.device.clone().or(old.device)?, device: None }, replaced))
     }
 }
