@@ -279,7 +279,22 @@ fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
         status.count_drives(|drive| matches!(drive.state, DriveRole::Active | DriveRole::Drained));
     let leaving = status.drives.iter().filter(|drive| drive.state == DriveRole::Leaving && drive.pgs > 0);
     let leaving = Vec::from_iter(leaving.map(DriveStatus::describe)).join(", ");
-    if status.pgs_unavailable > 0 && status.count_drives(|drive| !drive.is_up) > 0 {
+    if status.pgs_below_min_copies > 0 {
+        warn(
+            &format!(
+                "new data is refused in {} with fewer than {} copies",
+                counted(status.pgs_below_min_copies, "PG", "PGs"),
+                status.settings.min_copies
+            ),
+            "wait until they are copied, or bring back the drives that are down; `stria cluster set min-copies 1` accepts the risk",
+        );
+    }
+    if status.settings.is_pair && status.leader.is_none() {
+        warn(
+            "the pair accepts no writes without its other host",
+            "bring that host back; if it is permanently lost, make sure that it is off, and run `stria cluster recover`",
+        );
+    } else if status.pgs_unavailable > 0 && status.count_drives(|drive| !drive.is_up) > 0 {
         warn(
             "some PGs accept no writes, and may serve no reads; their objects may be missing from the totals above",
             "if this persists, bring back the drives that are down; `stria cluster recover` says what their loss would cost",
@@ -666,7 +681,7 @@ mod tests {
         }));
         let text = redundancy(&ClusterStatus { failures_tolerated, ..ClusterStatus::default() });
         assert!(
-            text.ends_with("can lose: no drive and keep serving; 2 drives and keep all data\n"),
+            text.ends_with("tolerance: all data survives the loss of any 2 drives, but one failure may stop reads or writes\n"),
             "{text}"
         );
     }

@@ -29,6 +29,8 @@ const SETTINGS: &str = "Settings:
   erasure         auto, off, or DATA+PARITY such as 8+4; applies to new objects
   ec-threshold    Size from which objects are erasure coded, such as 1M
   replicas        1, 2, 3, 5, or auto to follow the erasure profile
+  min-copies      Copies below which a placement group takes no new data, or auto
+  pair            on lets each of two hosts serve reads without the other, and neither write alone; or off
   rebalance-rate  Bytes per second that each drive may receive, or auto for its host's --rebalance-rate
   placement       straw2, ring or modulo";
 
@@ -155,7 +157,7 @@ impl DriveArg {
 #[derive(Args)]
 #[command(after_help = SETTINGS)]
 pub struct SettingArgs {
-    #[arg(value_parser = ["erasure", "ec-threshold", "replicas", "rebalance-rate", "placement"])]
+    #[arg(value_parser = ["erasure", "ec-threshold", "replicas", "min-copies", "pair", "rebalance-rate", "placement"])]
     setting: String,
     value: String,
 }
@@ -256,23 +258,33 @@ pub(super) fn render_redundancy(
     if let Some(profile) = &settings.erasure_profile {
         let _ = write!(text, "; erasure coding {profile} from {}", print_size(settings.ec_threshold_bytes));
     }
+    if settings.is_pair {
+        text.push_str("; the two hosts are a pair");
+    }
     text.push('\n');
-    let list = |count: fn(&FailuresTolerated) -> usize| {
-        let of = |it: &FailuresTolerated| {
-            format!("{} {}{}", count(it), it.domain, if count(it) == 1 { "" } else { "s" })
-        };
-        let some = Vec::from_iter(tolerated.iter().filter(|it| count(it) > 0).map(of));
-        if some.is_empty() { "no drive".to_owned() } else { some.join(" or ") }
-    };
     if !tolerated.is_empty() {
-        let _ = writeln!(
-            text,
-            "can lose: {} and keep serving; {} and keep all data",
-            list(|it| it.service),
-            list(|it| it.data)
-        );
+        let _ = writeln!(text, "tolerance: {}", tolerance_sentence(tolerated));
     }
     text
+}
+
+/// States in one sentence which further failures the store survives.
+fn tolerance_sentence(tolerated: &[FailuresTolerated]) -> String {
+    let list = |count: fn(&FailuresTolerated) -> usize| {
+        let of = |it: &FailuresTolerated| counted(count(it), &it.domain, &format!("{}s", it.domain));
+        let some = Vec::from_iter(tolerated.iter().filter(|it| count(it) > 0).map(of));
+        (!some.is_empty()).then(|| format!("the loss of any {}", some.join(" or ")))
+    };
+    match (list(|it| it.service), list(|it| it.data)) {
+        (_, None) => "one failure may lose data".to_owned(),
+        (None, Some(data)) => format!("all data survives {data}, but one failure may stop reads or writes"),
+        (Some(service), Some(data)) if service == data => {
+            format!("reads and writes continue through {service}")
+        }
+        (Some(service), Some(data)) => {
+            format!("reads and writes continue through {service}, and all data survives {data}")
+        }
+    }
 }
 
 /// Renders the output of `stria cluster plan`.

@@ -154,7 +154,8 @@ fn reset_voters(
     let running = probe(config, (local, stopped[&local].path()), remote.values().cloned().collect())?;
     let lost =
         lost.unwrap_or_else(|| remote.keys().copied().filter(|id| !running.contains_key(id)).collect());
-    let map = without_lost_drives(&state.cluster, &lost)?;
+    without_lost_drives(&state.cluster, &lost)?;
+    let map = state.cluster.after_reset(&lost)?;
     for id in remote.keys() {
         match (running.get(id), lost.contains(id)) {
             (None, true) => {}
@@ -313,12 +314,16 @@ fn render(report: &RecoveryReport, names: &DriveNames, is_offline: bool) -> Stri
         );
     }
     text += &match report.pgs.is_empty() {
-        true => "every PG keeps its quorum\n".to_owned(),
+        true if report.is_pair => "this host of the pair has every acknowledged write\n".to_owned(),
+        true => "every PG continues without them\n".to_owned(),
         false => format!("affected buckets: {}\n", list(report.buckets.clone())),
     };
     text += &render_coded_losses(report);
     text + &match (report.is_committed, is_offline) {
-        (false, false) if report.pgs.is_empty() && report.damage.as_ref().is_none_or(|it| it.unreadable_bodies == 0) => {
+        (true, false) if report.is_pair => {
+            "recovered; this host accepts writes again, WITHOUT A SECOND HOST; add one with `stria cluster token`".to_owned()
+        }
+        (false, false) if !report.is_pair && report.pgs.is_empty() && report.damage.as_ref().is_none_or(|it| it.unreadable_bodies == 0) => {
             "no recovery is needed, and nothing was changed\n\
              hint: give up a failed drive with `stria drive replace`, or the drives of a lost host with `stria cluster remove-node`"
                 .to_owned()
@@ -327,6 +332,7 @@ fn render(report: &RecoveryReport, names: &DriveNames, is_offline: bool) -> Stri
             "nothing was changed; if these drives are permanently lost, run the command again with --lost {} --accept-loss, which cannot be undone",
             join(&report.lost_drives, ",")
         ),
+        (true, true) if report.is_pair && report.pgs.is_empty() => "the voters are reset; start the server".to_owned(),
         (true, true) => "the voters are reset; start the server, check your data, replace the lost drives, and then run `stria cluster recover --resume`".to_owned(),
         (true, false) => "recovered; check your data, and then run `stria cluster recover --resume`".to_owned(),
     }

@@ -492,7 +492,7 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "N",
         Kind::Count { min: 1, max: 16 },
         "8",
-        "Suspicion level at which a silent drive is marked down, after 2 to 10 seconds; a higher one tolerates more jitter",
+        "Suspicion level at which a silent drive is marked down, after 1.4 to 10 seconds; a higher one tolerates more jitter",
     ),
     row(
         "raft-heartbeat-ms",
@@ -506,7 +506,7 @@ const SERVICE_OPTIONS: &[OptionRow] = &[
         "N",
         Kind::Count { min: 300, max: 1_500 },
         "800",
-        "Shortest Raft election timeout in milliseconds; a silent leader is replaced after three to four times as long. Use the same on all hosts",
+        "Raft election timeout in milliseconds; a silent leader whose host still responds gets three times as long. Use the same on all hosts",
     ),
     row("raft-batch", "N", Kind::Count { min: 1, max: 16 }, "16", "Maximum Raft log entries per message"),
     row("node-listen", "ADDR", Kind::Address, "127.0.0.1:7000", "Address for connections from other hosts"),

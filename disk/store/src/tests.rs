@@ -69,6 +69,7 @@ fn header(text: &mut String) {
         manifest: Some(ManifestRef { offsets: [1 << 22, 1 << 23], bytes: 4096, hash: 11 }),
         lost: Writers::Mixed,
         discarded_tail: Writers::Shards(6),
+        is_rolled_back: false,
         scrub: ScrubProgress {
             next: ScrubStep::Log { nth: 1, generation: 7 },
             deep_begun_ms: 12,

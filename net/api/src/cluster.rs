@@ -39,6 +39,8 @@ pub struct ClusterStatus {
     pub pgs_degraded: u64,
     /// Number of PGs whose primary is down, that have no quorum, or that make no progress.
     pub pgs_unavailable: usize,
+    /// Number of PGs that refuse new data, because they have fewer copies than `min_copies`.
+    pub pgs_below_min_copies: usize,
     /// Number of PGs that were restarted from a single survivor, and wait for `recover --resume`.
     pub pgs_frozen: usize,
     /// Number of replicas that are down, out of sync, incomplete or corrupt.

@@ -11,6 +11,10 @@ use stria_placement::{ClusterMap, DriveName, FailureDomains};
 pub struct ClusterSettings {
     /// Number of replicas of each PG.
     pub replicas: usize,
+    /// The number of copies below which a PG refuses new data.
+    pub min_copies: usize,
+    /// Whether the cluster is a pair of hosts, of which neither writes alone.
+    pub is_pair: bool,
     /// The erasure setting: `auto`, `off` or a profile such as `8+4`.
     pub erasure: String,
     /// The profile of new large objects; `None` if they are replicated.
@@ -29,6 +33,8 @@ impl From<&ClusterMap> for ClusterSettings {
     fn from(map: &ClusterMap) -> Self {
         Self {
             replicas: map.replicas(),
+            min_copies: map.redundancy().min_copies(),
+            is_pair: map.is_pair(),
             erasure: map.policy.erasure.to_string(),
             erasure_profile: map.erasure_profile().map(|profile| profile.to_string()),
             ec_threshold_bytes: map.policy.erasure_threshold,

@@ -25,6 +25,8 @@ pub struct RecoveryReport {
     /// The coded objects that are unreadable now, as far as their PGs have a quorum. `None` if
     /// that is unknown.
     pub damage: Option<Damage>,
+    /// Whether the lost drives are those of one host of a pair.
+    pub is_pair: bool,
     /// Whether the recovery was carried out, and not just planned.
     pub is_committed: bool,
 }
@@ -48,6 +50,7 @@ impl RecoveryReport {
             lost_drives: lost.iter().map(|id| id.0).collect(),
             outdated_survivors: outdated.map(|id| (id.0, in_sync_ms(id))).collect(),
             exceeded_profiles: exceeded.into_iter().collect(),
+            is_pair: before.pair().is_host_of_pair(lost),
             pgs,
             ..Self::default()
         }

@@ -417,6 +417,18 @@ impl AttachedDrive {
         }
     }
 
+    /// Withdraws the drives of a process that has closed its connection and refuses new ones.
+    pub fn on_refused(&self, process_id: u64) {
+        self.connections.view.send_modify(|view| {
+            for (id, peer) in &mut Arc::make_mut(&mut view.table).peers {
+                if peer.heartbeat.process_id == process_id {
+                    (peer.is_withdrawn, peer.refuses_connections) = (true, true);
+                    view.routes.remove(id);
+                }
+            }
+        });
+    }
+
     /// Forgets why this drive rejected drives of a process that is no longer connected.
     pub fn forget_rejection(&self, process_id: u64) {
         let forget =

@@ -41,6 +41,9 @@ use crate::{
 
 /// Delay before an address is dialed again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
+/// The pause before each attempt to connect after a connection has closed, and their number.
+const REFUSAL_PROBE_INTERVAL: Duration = Duration::from_millis(25);
+const REFUSAL_PROBES_MAX: u32 = 4;
 /// A discovered address is forgotten unless it is reported again within this time.
 const DISCOVERED_ADDRESS_TTL: Duration = Duration::from_secs(5);
 /// Maximum number of requests that wait to be written to one connection.
@@ -153,6 +156,9 @@ async fn maintain_connection(address: String, endpoint: Rc<Endpoint>, connection
                     tracing::debug!(%host, %address, "control connection lost");
                     connections.borrow_mut().remove(&certificate);
                     endpoint.host.drives().values().for_each(|drive| drive.forget_rejection(process_id));
+                    if refuses_connections(&address, &endpoint).await {
+                        endpoint.host.drives().values().for_each(|drive| drive.on_refused(process_id));
+                    }
                 }
                 while is_connected() {
                     sleep(HEARTBEAT_TIMEOUT).await;
@@ -170,6 +176,25 @@ async fn maintain_connection(address: String, endpoint: Rc<Endpoint>, connection
             .update_hosts(|hosts| drop(hosts.connection_errors.insert(address.clone(), error.to_string())));
         sleep(RECONNECT_DELAY).await;
     }
+}
+
+/// Whether two attempts to connect to `address` are refused, as they are after its process has
+/// ended. A firewall can have the same effect, so this is no proof.
+async fn refuses_connections(address: &str, endpoint: &Endpoint) -> bool {
+    let mut refusals = 0;
+    // A process that is exiting may close its listener after its connections.
+    for _ in 0..REFUSAL_PROBES_MAX {
+        sleep(REFUSAL_PROBE_INTERVAL).await;
+        match timeout(RECONNECT_DELAY, endpoint.network.connect(address)).await {
+            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => refusals += 1,
+            Ok(_) => refusals = 0,
+            Err(_) => return false,
+        }
+        if refusals == 2 {
+            return true;
+        }
+    }
+    false
 }
 
 /// Finds out why the host at `address` has refused our ALPN name, which has the protocol's version

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, io, sync::Arc};
 
 use stria_base::VolumeId;
 use stria_env::{Disk, Durability, Env, LocalBoxFuture};
-use stria_pg::{Cluster, ClusterOptions, DeliveryFailure, Router, Transport};
+use stria_pg::{Cluster, ClusterOptions, DeliveryFailure, HasMetadataLease, Router, Transport};
 use stria_placement::ClusterMap;
 use stria_store::{
     ExtentsInUse, FlushMethod, Geometry, IndexBudget, LogReplay, PgRows, ReplayReport, Replayed, Store,
@@ -192,6 +192,8 @@ pub struct ClusterJoin<E: Env> {
     pub transport: Transport<E>,
     /// The identity and settings of this drive.
     pub me: ClusterOptions,
+    /// The drive's metadata lease, without which its primaries do not serve.
+    pub has_metadata_lease: HasMetadataLease,
     /// The last cluster map that this drive has stored durably.
     pub map: Arc<ClusterMap>,
 }
@@ -214,16 +216,16 @@ pub async fn begin<E: Env>(
     }
     // No shard reports its new position before all have passed this exchange.
     exchange_extents(router, store).await?;
-    if let Some(ClusterJoin { transport, me, map }) = joining {
+    if let Some(ClusterJoin { transport, me, has_metadata_lease, map }) = joining {
         let drive = me.drive;
         let is_alone = map.drives.keys().all(|id| *id == drive);
         if is_alone && store.pgs().any(|pg| store.is_incomplete(pg)) {
             store.start()?;
             accept_incomplete_pgs(store).await;
-            router.join(Cluster::start(router.engine(), transport, me, map).await);
+            router.join(Cluster::start(router.engine(), transport, me, has_metadata_lease, map).await);
             return Ok(report);
         }
-        router.join(Cluster::start(router.engine(), transport, me, map).await);
+        router.join(Cluster::start(router.engine(), transport, me, has_metadata_lease, map).await);
     }
     store.start()?;
     Ok(report)
@@ -245,7 +247,12 @@ async fn check_rollback<E: Env>(
             "the WAL has lost writes that were flushed: the drive was rolled back, or ignores \
              flushes; catching up from the other replicas"
         );
-        store.mark_tail_discarded().await?;
+        store.mark_rolled_back().await?;
+    }
+    // After a change of the number of shards, the mark may be on the volume of another.
+    let marks = router.exchange(vec![store.is_rolled_back(); usize::from(router.shard_count())]).await?;
+    if marks.contains(&true) && store.has_discarded_tail() && !store.is_rolled_back() {
+        store.mark_rolled_back().await?;
     }
     Ok(frames)
 }

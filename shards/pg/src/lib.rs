@@ -56,4 +56,4 @@ pub use replica::{PgBlocker, PgState, PgStatus, ReplicaStatus};
 pub use reshard::ReshardTask;
 pub use router::{GatewayOptions, Levels, PgClient, PinGuard, QuotaShard, RingStats, Router, RouterMessage};
 pub use rpc::{ErasureReport, HostMessage, Transport, TransportOptions, UnreadableObject};
-pub use shard::{ClusterOptions, DegradedReads, RepairStats};
+pub use shard::{ClusterOptions, DegradedReads, HasMetadataLease, RepairStats};

@@ -50,13 +50,13 @@ pub(crate) const PEER_PROBE: Duration = secs(1);
 // Leases.
 
 /// How long a primary relies on a lease, measured from when it sent the request.
-pub(crate) const LEASE: Duration = secs(2);
-/// How long a replica waits after granting a lease before it replies to a `Fence`. It is twice
-/// [`LEASE`], so clock rates may differ by a factor of two (as in PacificA).
-pub(crate) const LEASE_WAIT: Duration = secs(4);
+pub(crate) const LEASE: Duration = ms(1_250);
+/// How long a replica waits after granting a lease before it replies to a `Fence`. It exceeds
+/// [`LEASE`] by a fifth, so clock rates may differ by that much, as for metadata leases.
+pub(crate) const LEASE_WAIT: Duration = ms(1_500);
 /// Interval at which a primary renews its leases.
 pub(crate) const LEASE_RENEWAL: Duration = ms(500);
-/// Renewal interval of a shard that has had no call for [`LOAD_WINDOW`]. It is well below
+/// Renewal interval of a shard that has had no call for [`LOAD_WINDOW`]. It is below
 /// [`LEASE`], so the next call finds the leases valid.
 pub(crate) const IDLE_LEASE_RENEWAL: Duration = secs(1);
 /// Renewal interval while a serving PG lacks a quorum of leases.
@@ -97,8 +97,8 @@ pub(crate) const STATUS_DELAY: Duration = secs(2);
 /// the others is in sync, and if not. The latter is for a host that is still booting.
 pub(crate) const DOWN_REPLICA_WAIT: Duration = secs(10);
 pub(crate) const DOWN_REPLICA_WAIT_DEGRADED: Duration = secs(60);
-/// A primary reports its PG as stalled if that is not active after this long. It is well above
-/// [`LEASE_WAIT`].
+/// A primary reports its PG as stalled if that is not active after this long. It exceeds
+/// the wait for metadata leases, after which a PG re-forms.
 pub(crate) const PEERING_STALL: Duration = secs(8);
 /// An active primary reports its PG as stalled after this long without progress. Calls time out.
 pub(crate) const PROGRESS_STALL: Duration = secs(30);

@@ -298,8 +298,14 @@ impl CoreState {
         }
         self.gateway.on_map(&snapshot.cluster);
         self.shared.keyring.activate(&snapshot);
+        self.shared.lease.read_only().set_pair_mode(snapshot.cluster.policy.pair);
         let previous = self.snapshot.replace(snapshot);
         self.install_services(&previous);
+        self.shards
+            .borrow()
+            .iter()
+            .filter(|shard| shard.is_open.get())
+            .for_each(|shard| shard.install_settings());
         self.snapshot_installed.notify_all();
     }
 

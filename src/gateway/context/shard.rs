@@ -6,8 +6,7 @@ use stria_drive::Maintenance;
 use stria_engine::{outbox::OutboxConfig, rewrap::KeyFence};
 use stria_env::Env;
 use stria_linux::env::{LinuxEnv, Router};
-use stria_meta::Snapshot;
-use stria_placement::DriveId;
+use stria_placement::{ClusterMap, DriveId};
 use stria_store::Store;
 
 use super::CoreState;
@@ -50,9 +49,18 @@ impl ShardState {
         self.router.engine().store()
     }
 
-    /// Gives the engine and the replicas a snapshot, which must be durable on this shard's drive.
-    /// The core must already have it, or a newer one.
-    pub fn install_durable_snapshot(&self, snapshot: &Snapshot) {
+    /// Gives the replicas a cluster map, which must be durable on this shard's drive.
+    pub fn install_durable_map(&self, map: &Arc<ClusterMap>) {
+        // Applying a map visits all drives and PGs, but most commands leave the map as it is.
+        if let Some(cluster) = self.router.cluster().filter(|cluster| !cluster.has_map(map)) {
+            cluster.on_map(map.clone());
+        }
+    }
+
+    /// Gives the engine the buckets and settings of the core's snapshot, which may come from any
+    /// drive of the host. They never regress, because a drive registers before it writes again.
+    pub fn install_settings(&self) {
+        let snapshot = self.snapshot.borrow().clone();
         let (engine, services) = (self.router.engine(), &self.shared.services);
         engine.set_quotas(&snapshot.quotas);
         let owners = snapshot.owners.clone();
@@ -61,12 +69,6 @@ impl ShardState {
             let engine = engine.clone();
             // If an error or a crash interrupts the purge, the next start drops the remaining rows.
             self.env.spawn(async move { drop(engine.purge(bucket).await) });
-        }
-        // Applying a map visits all drives and PGs, but most commands leave the map as it is.
-        if let Some(cluster) = self.router.cluster()
-            && !cluster.has_map(&snapshot.cluster)
-        {
-            cluster.on_map(snapshot.cluster.clone());
         }
         engine.outbox().configure(OutboxConfig {
             queue_rows_max: services.config.outbox_limit,

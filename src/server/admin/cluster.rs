@@ -77,7 +77,11 @@ pub(super) fn text_response(status: StatusCode, message: impl std::fmt::Display)
 }
 
 /// Runs an admitted request below `/cluster`. `cluster` is `None` on a standalone server.
-pub(super) async fn handle(call: AdminCall<'_>, cluster: Option<&ClusterHandle>) -> AdminResponse {
+pub(super) async fn handle(
+    call: AdminCall<'_>,
+    cluster: Option<&ClusterHandle>,
+    drives: &super::drives::DriveSender,
+) -> AdminResponse {
     let Some(cluster) = cluster else {
         return text_response(
             StatusCode::NOT_FOUND,
@@ -85,6 +89,12 @@ pub(super) async fn handle(call: AdminCall<'_>, cluster: Option<&ClusterHandle>)
         );
     };
     let query = Query::new(call.request.uri().query().unwrap_or_default().as_bytes());
+    if matches!(call.route.endpoint, Endpoint::Recover | Endpoint::PlanRecovery)
+        && recover::is_broken_pair(cluster)
+    {
+        let commits = call.route.endpoint == Endpoint::Recover && call.signed.is_some();
+        return recover::leave_pair(drives, query, commits).await;
+    }
     match &call.signed {
         Some(signed) if call.route.method != "GET" => command(cluster, &call, query, signed).await,
         _ => page(cluster, &call, query).await,
@@ -115,7 +125,7 @@ async fn command(
         ResumeRebalance => Ok(MapChange::PauseRebalance(false)),
         BeginHold => return hold::begin(cluster, query, signature).await,
         ReleaseHold => hold::check_release(cluster, query),
-        ChangeSetting => settings::check(&cluster.state().cluster, path.get("name"), query),
+        ChangeSetting => return settings::change(cluster, path.get("name"), query, signature).await,
         SetBucketErasure => erasure::check_bucket_change(&cluster.state(), path.get("bucket"), query),
         Reshard => return reshard::command(cluster, path.get("bucket"), query, signature).await,
         HoldUpgrade => return upgrade::command(cluster, true, signature).await,

@@ -12,7 +12,7 @@ use stria_base::{Credentials, SpaceUsage};
 use stria_datadir::drives::DriveSpec;
 use stria_gateway::telemetry::metrics::{CoreReport, shards};
 use stria_http::Query;
-use stria_placement::DriveName;
+use stria_placement::{DriveId, DriveName};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{AdminState, PortSettings, reply, text};
@@ -46,6 +46,15 @@ pub enum DriveRequest {
         commits: bool,
         /// Receives the plan, or the refusal.
         reply: oneshot::Sender<Result<stria_api::recovery::CopiesReport, String>>,
+    },
+    /// Plans to continue without the other host of a pair.
+    LeavePair {
+        /// The drives of that host, unless the operator has named none.
+        lost: Vec<DriveId>,
+        /// Whether to carry out the plan.
+        commits: bool,
+        /// Receives the plan, or the refusal.
+        reply: oneshot::Sender<Result<stria_api::recovery::RecoveryReport, String>>,
     },
     /// Changes the drives.
     Change {

@@ -96,6 +96,10 @@ impl DriveManager {
                         let refusal = "this server does not wait for a recovery from copies\nhint: if its drives are copies, stop all hosts, and start each with --from-copies";
                         drop(reply.send(Err(refusal.to_owned())));
                     }
+                    DriveRequest::LeavePair { lost, commits, reply } => {
+                        let outcome = this.leave_pair(lost, commits).await;
+                        drop(reply.send(outcome.map_err(|error| error.to_string())));
+                    }
                     DriveRequest::Change { change, host, drive, drive_id, reply } => {
                         let outcome = this.change(change, host, drive, drive_id).await;
                         drop(reply.send(outcome.map_err(|error| error.to_string())));

@@ -1,18 +1,12 @@
 //! Gives up one drive of a mirror, on the operator's command, so that the other serves alone.
 //!
-//! Both drives of a mirror vote, so the survivor cannot commit the removal. It is stopped
-//! instead, and a [`RaftReset`] makes it the only voter of a new generation. That is one
-//! transaction, so a crash leaves either the mirror or the survivor alone. The new generation does
-//! not admit the other drive, which can therefore return only as an empty one.
+//! Both drives of a mirror vote, so the survivor cannot commit the removal, and `reset`s the voters
+//! instead.
 //!
 //! Every committed Raft entry is in the logs of both voters. The survivor's log therefore has all
 //! metadata, and shows whether it has all objects. The command is refused unless nothing is lost.
 
-use std::{
-    path::{Path, PathBuf},
-    rc::Rc,
-    time::Duration,
-};
+use std::{path::Path, rc::Rc};
 
 use stria_api::{
     cluster::DriveRole,
@@ -20,33 +14,24 @@ use stria_api::{
 };
 use stria_base::counted;
 use stria_datadir::{
-    DataDir, MetadataLocation,
-    drives::{
-        DriveSpec, inventory,
-        record::{REMOVED_FILE, inspect_all},
-    },
+    drives::{DriveSpec, inventory, record::inspect_all},
     random_uuid,
 };
-use stria_meta::{MetaStore, MetadataProcess, raft::RaftReset};
+use stria_meta::raft::RaftReset;
 use stria_placement::{ClusterMap, DriveId, DriveName, DriveState, is_mirror};
-use stria_s3::config::settings::compile;
 use stria_supervisor::disaster::pgs_without_quorum;
-use tokio::time::{sleep, timeout};
 
 use super::{
-    DriveError, DriveManager, START_POLL_INTERVAL,
+    DriveError, DriveManager,
     commands::{NO_QUORUM, refused},
     managed::ManagedDrive,
+    reset::{wait_until_up, with_log},
     shards,
 };
 use crate::{
     admin::drives::DriveChange,
-    serve::{ServeError, blocking, end_process},
-    task,
+    serve::{ServeError, blocking},
 };
-
-/// The longest wait for the survivor to stop, for its reset, and for it to serve.
-const SURVIVOR_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl DriveManager {
     /// Whether the cluster is a mirror of this server, and one of its drives is down or hangs.
@@ -87,21 +72,15 @@ impl DriveManager {
             // The reset checks this again in the log, but only after it has stopped the survivor.
             other_drive(&cluster.state().cluster, DriveId(survivor.id()), named.map(DriveId))?;
         }
-        let (lost, survivor) = self.continue_alone(&survivor, named).await?;
-        let (path, is_up) = (&survivor.member.spec, || survivor.condition().0 == DriveCondition::Up);
-        let serving = async {
-            while !is_up() {
-                sleep(START_POLL_INTERVAL).await;
-            }
-        };
-        let _ = timeout(SURVIVOR_TIMEOUT, serving).await;
+        let (lost, is_up) = self.continue_alone(&survivor, named).await?;
+        let path = &survivor.member.spec;
         let name = self.cluster().map(|cluster| DriveName::of(&cluster.state().cluster, lost));
         let lost = name.unwrap_or_default().describe(lost);
         match replacement {
             None => Ok(format!(
                 "removed {lost}; {path} continues WITHOUT REDUNDANCY until you run `stria drive add`\ntake the old drive out of the server's options; it holds an outdated copy of all objects, so keep it until the redundancy is restored, and then erase it"
             )),
-            Some(_) if !is_up() => refused(format!(
+            Some(_) if !is_up => refused(format!(
                 "removed {lost}, but {path} is still starting\nhint: run `stria drive add` once it is up"
             )),
             Some(spec) => {
@@ -147,89 +126,43 @@ impl DriveManager {
     }
 
     /// Restarts `survivor` without the other drive of its mirror, which must be `named` if that is
-    /// given. Returns the id of that drive, and the restarted survivor.
+    /// given. Returns the id of that drive, and whether the survivor serves again.
     async fn continue_alone(
         &self,
         survivor: &Rc<ManagedDrive>,
         named: Option<u16>,
-    ) -> Result<(DriveId, Rc<ManagedDrive>), DriveError> {
+    ) -> Result<(DriveId, bool), DriveError> {
         let (path, id) = (survivor.member.spec.directory.clone(), DriveId(survivor.id()));
-        let lost = match timeout(SURVIVOR_TIMEOUT, survivor.stop()).await {
-            Ok(()) => reset_in_child(path, id, named.map(DriveId)).await,
-            // The directory stays locked until the old incarnation has released it.
-            Err(_) => {
-                refused(format!("{} does not respond\nhint: name the drive that has failed", path.display()))
-            }
-        };
-        let restarted = ManagedDrive::start(survivor.member.clone(), &self.host);
-        for drive in self.drives.borrow_mut().iter_mut() {
-            if Rc::ptr_eq(drive, survivor) {
-                *drive = restarted.clone();
-            } else if lost.as_ref().is_ok_and(|lost| lost.0 == drive.id()) {
-                drive.retire();
-            }
-        }
+        let reset = with_log(path.clone(), move |log| reset_voters(log, &path, id, named.map(DriveId)));
+        let (lost, restarted) = self.while_stopped(std::slice::from_ref(survivor), reset).await;
         let lost = lost?;
+        self.drives().iter().filter(|drive| drive.id() == lost.0).for_each(|drive| drive.retire());
         tracing::warn!(drive_id = %lost, survivor = %survivor.member.spec, "gave up a drive of the mirror; there is no redundancy");
-        Ok((lost, restarted))
+        Ok((lost, wait_until_up(&restarted).await))
     }
-}
-
-/// Runs [`reset_voters`] with a metadata process, so that a failing survivor can neither crash the
-/// server nor block later commands.
-async fn reset_in_child(
-    directory: PathBuf,
-    survivor: DriveId,
-    named: Option<DriveId>,
-) -> Result<DriveId, DriveError> {
-    let spawned = blocking(|| MetadataProcess::spawn(MetadataProcess::command())).await;
-    let (process, control) = spawned.map_err(ServeError::Reactor)?;
-    let reset = blocking(move || reset_voters(&process, &directory, survivor, named));
-    let outcome = timeout(SURVIVOR_TIMEOUT, reset).await;
-    // The survivor's next metadata process waits for the lock of this one.
-    task::spawn_local(async move { end_process(Some(&control)).await });
-    outcome.unwrap_or_else(|_| {
-        refused(
-            "the remaining drive does not respond, so the outcome is unknown\nhint: see `stria drive list`",
-        )
-    })
 }
 
 /// Makes the stopped drive `survivor` in `directory` the only member of its mirror. Returns the
 /// drive that it has removed. Blocks on disk I/O.
 fn reset_voters(
-    process: &MetadataProcess,
+    log: Option<RaftReset>,
     directory: &Path,
     survivor: DriveId,
     named: Option<DriveId>,
 ) -> Result<DriveId, DriveError> {
-    let directory = DataDir::hold(directory)?;
-    if directory.records().contains(REMOVED_FILE) {
-        return refused(format!(
-            "{} was given up earlier, and lacks all later writes\nhint: bring back the drive that has continued without it",
-            directory.path().display()
-        ));
-    }
-    let metadata = directory.metadata()?;
-    let read = || match &metadata {
-        MetadataLocation::Directory(path) => {
-            RaftReset::read(MetaStore::open_to_read_in(process, path, compile)?)
-        }
-        region => RaftReset::read(region.open()?),
-    };
     let incomplete = |what: String| {
         refused(format!(
             "{} lacks {what}\nhint: bring back the other drive; if it is permanently lost, stop the server and run `stria cluster recover` with its options",
-            directory.path().display()
+            directory.display()
         ))
     };
-    let Some(log) = read().map_err(ServeError::from)? else { return incomplete("the metadata".into()) };
+    let Some(log) = log else { return incomplete("the metadata".into()) };
     let map = log.state().cluster.clone();
     let lost = other_drive(&map, survivor, named)?;
     if !log.is_voter(survivor) {
         return incomplete("the metadata".into());
     }
-    let alone = map.without_lost_drives(&[lost]).expect("the map has the drive");
+    let alone = map.after_reset(&[lost]).expect("the map has the drive");
     if let pgs @ 1.. = pgs_without_quorum(&alone).count() {
         return incomplete(format!(
             "a complete copy of {}",

@@ -9,7 +9,8 @@
 //!   keeps failing is marked out, so that its data is rebuilt at once.
 //! - It starts a drive that returns after it was missing at the start (`idle`).
 //! - It lists, adds, removes and replaces drives (`commands`), and remembers them (`remembered`).
-//! - It lets one drive of a mirror continue without the other, on command (`mirror`).
+//! - On command, it lets one drive of a mirror continue without the other (`mirror`), or one host
+//!   of a pair (`pair`).
 //! - With `--from-copies`, it starts no drive until the operator has recovered them (`copies`).
 //! - It ends the host once no drive is left that could serve again.
 //!
@@ -23,8 +24,10 @@ mod idle;
 mod managed;
 mod mirror;
 mod names;
+mod pair;
 mod remembered;
 mod removal;
+mod reset;
 mod shards;
 
 use std::{

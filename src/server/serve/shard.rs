@@ -212,7 +212,7 @@ async fn open(shard: &ShardState, plan: &ShardPlan) -> Result<(), OpenError> {
     };
     let config = EngineConfig { cache: shard.cache.clone(), index_bytes_max: plan.shares.index };
     shard.router.attach(Engine::new(opened.store, opened.volumes, config, Box::new(shard.events.clone())));
-    shard.install_durable_snapshot(&plan.snapshot);
+    shard.install_settings();
     shard.is_open.set(true);
     let mut loading = std::pin::pin!(begin_writes(shard, plan, ready.missing.is_some()));
     let load_timeout = async {
@@ -305,7 +305,13 @@ fn cluster_join(shard: &ShardState, plan: &ShardPlan) -> Option<ClusterJoin<Linu
         backfill_page_keys: stria_pg::KEYS_PER_PAGE,
         async_lag_max: cluster.async_lag_max,
     };
-    Some(ClusterJoin { me, transport: shard.transport.clone()?, map: plan.snapshot.cluster.clone() })
+    let lease = plan.cluster.as_ref()?.lease.clone();
+    Some(ClusterJoin {
+        me,
+        transport: shard.transport.clone()?,
+        has_metadata_lease: std::rc::Rc::new(move || lease.is_valid()),
+        map: plan.snapshot.cluster.clone(),
+    })
 }
 
 fn log_index_load(state: &CoreState, report: &ReplayReport) {

@@ -53,7 +53,7 @@ fn cluster_pg_shows_replica_progress_and_what_blocks_the_pg() {
     wait_for("the transition in both logs", || {
         [1, 2].iter().all(|id| log(*id).contains("drive is down drive_id=3 ")).then_some(())
     });
-    assert!((log(1) + &log(2)).contains("marking drive down drive_id=3 reason=\"heartbeat timeout\""));
+    assert!((log(1) + &log(2)).contains("marking drive down drive_id=3 reason=\"connection refused\""));
     assert!(log(1).contains("Raft leader elected"));
 
     drop(two);

@@ -36,11 +36,11 @@ fn objects_with_a_surviving_replica_are_readable_after_recovery() {
         }
     };
 
-    // Two of five voters are lost, and with them the quorum of some PGs.
+    // Two of five voters are lost, and with them most replicas of some PGs. Those re-form.
     server.destroy(&[0, 1]);
     let recovered = server.run(&["cluster", "recover", "--lost=1,257", "--accept-loss"]).expect("recovered");
-    assert!(recovered.contains("lose no acknowledged write") && recovered.contains("kept"), "{recovered}");
-    server.wait_for_status("three voters", |status| status.voters.len() == 3 && status.pgs_frozen > 0);
+    assert!(recovered.contains("every PG continues without them"), "{recovered}");
+    server.wait_for_status("three voters", |status| status.voters.len() == 3 && status.pgs_frozen == 0);
     expect_objects(&server, &|_| true);
 
     // Two of the three remaining voters are lost.
@@ -61,6 +61,7 @@ fn objects_with_a_surviving_replica_are_readable_after_recovery() {
     server.restart();
     expect_objects(&server, &|key| on_last_drive[key as usize]);
     server.send(&put("/kept/new", "written afterwards")).expect(200);
+    server.wait_for_status("frozen PGs", |status| status.pgs_frozen > 0);
     server.run(&["cluster", "recover", "--resume"]).expect("resumed");
     server.wait_for_status("no frozen PG", |status| status.pgs_frozen == 0);
 }

@@ -33,7 +33,7 @@ fn a_new_cluster_has_the_newest_version_and_changes_its_replica_count() {
     wait_for_output(
         &one,
         &["status"],
-        "1 drive or 1 host and keep serving; 2 drives or 2 hosts and keep all data",
+        "continue through the loss of any 1 drive or 1 host, and all data survives the loss of any 2 drives or 2 hosts",
     );
     expect_output(&one, &["status"], "rack=r\n  h3 ");
     let metrics = admin(one.ports, "/metrics").expect(200).text();
@@ -67,7 +67,7 @@ fn a_new_cluster_has_the_newest_version_and_changes_its_replica_count() {
         (&settings["replicas"], &settings["rebalance_bytes_per_second"]),
         (&json!(2), &json!(50 << 20))
     );
-    wait_for_output(&one, &["status"], "1 drive or 1 host and keep all data");
+    wait_for_output(&one, &["status"], "through the loss of any 1 drive or 1 host\n");
 
     drop(three);
     wait_for_output(&one, &["ok-to-stop", "2"], "only 1 of the 3 Raft voters would remain");

@@ -147,5 +147,5 @@ fn subvolumes_of_one_disk_tolerate_no_failure() {
     });
     assert_eq!(Vec::from_iter(status.shared_hardware.iter().map(|it| &it.drives)), [&[1, 257, 513]]);
     let text = server.run(&["status"]).expect_err("it needs attention");
-    assert!(text.contains("no drive and keep all data") && text.contains("would fail together"), "{text}");
+    assert!(text.contains("one failure may lose data") && text.contains("would fail together"), "{text}");
 }

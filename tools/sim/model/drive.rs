@@ -6,8 +6,8 @@
 use std::collections::VecDeque;
 
 use stria_pg::peering::{
-    DamagedLog, DriveId, EpochHistory, Flushed, PeeringMessage, PeeringState, PgMapping, Role, WalWrite,
-    epoch_of, seq_of,
+    DamagedLog, DriveId, EpochHistory, Flushed, LogIntegrity, PeeringMessage, PeeringState, PgMapping, Role,
+    WalWrite, epoch_of, seq_of,
 };
 
 use crate::model::Bounds;
@@ -85,6 +85,18 @@ pub enum Fault {
     StopFlagCopied,
     /// A `Fence` that needs no wait makes a replica forget all leases that it has granted.
     FenceCancelsLeases,
+    /// A primary commits with a majority, whichever replicas are in sync.
+    CommitsByMajority,
+    /// A new primary re-forms the PG while the metadata lease of its predecessor may be valid.
+    MetadataLeaseNotAwaited,
+    /// A replica that is not in sync is treated as if it were by the primary of the next epoch.
+    InSyncSetRetained,
+    /// A primary confirms a rejoining replica that lacks committed records.
+    ConfirmedWhileBehind,
+    /// A primary confirms a rejoining replica for which commits do not wait yet.
+    ConfirmedWithoutWaiting,
+    /// A drive that has lost flushed records counts as one with a torn tail.
+    RollbackAccepted,
 }
 
 /// The state in which a restart finds the end of the WAL.
@@ -136,6 +148,10 @@ pub enum Event<'a> {
     GrantLease,
     LeaseGranted(DriveId),
     LeaseExpired(DriveId),
+    /// The new primary has waited for the metadata leases of its predecessors.
+    EarlierPrimariesStopped,
+    /// The primary makes commits wait for this rejoining replica, or for none.
+    AwaitRejoining(Option<DriveId>),
 }
 
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -151,6 +167,8 @@ pub struct Drive {
     pub is_incomplete: bool,
     /// The superblock's mark of a discarded tail. It is cleared as early as the protocol allows.
     pub has_discarded_tail: bool,
+    /// The superblock's mark that this tail had been flushed.
+    is_rolled_back: bool,
     /// The store's mark that the PG needs repair. It lasts until a backfill has finished.
     pub is_damaged: bool,
     /// The base of the last unfinished backfill. A later backfill must not have a lower one.
@@ -159,6 +177,8 @@ pub struct Drive {
     pub backfill: Option<(EpochHistory, Vec<Record>)>,
     /// On the primary: bit `n` is set while it holds a lease from drive `n`.
     pub leases: u8,
+    /// On the primary: the replica for which commits wait until the map lists it as in sync.
+    rejoining: Option<DriveId>,
     /// The last `Fence` that this drive has sent, which may still be in flight.
     pub late_fence: Option<Envelope>,
 }
@@ -191,10 +211,12 @@ impl Drive {
             in_flight: VecDeque::new(),
             is_incomplete: false,
             has_discarded_tail: false,
+            is_rolled_back: false,
             is_damaged: false,
             backfill_base: 0,
             backfill: None,
             leases: 0,
+            rejoining: None,
             late_fence: None,
         }
     }
@@ -253,12 +275,22 @@ impl Drive {
     /// Applies an event and returns whether it was enabled.
     pub fn change(&mut self, event: &Event<'_>, bounds: Bounds) -> bool {
         let had_begun = self.peering.role().is_replicating();
+        if let Event::Restart(Recovery::Corrupt(_)) = event {
+            self.is_rolled_back |= bounds.detects_rollbacks && bounds.fault != Fault::RollbackAccepted;
+        }
         let can = self.apply_event(event, bounds.fault);
+        if bounds.detects_rollbacks && self.peering.role() == Role::Peering {
+            // A primary that gives up later could only do less.
+            let others = (0..bounds.drives as u16).map(DriveId).filter(|id| *id != self.me);
+            let writes = self.peering.declare_replicas_lost(others.collect());
+            self.write(writes, &[], bounds.fault);
+        }
         if bounds.has_late_fences && self.peering.role() == Role::Peering {
             let fence = (0..bounds.drives as u16).find_map(|to| self.envelope_for(DriveId(to), false));
             self.late_fence = fence.or(self.late_fence.take());
         }
         self.has_discarded_tail &= !self.peering.is_confirmed();
+        self.is_rolled_back &= self.has_discarded_tail;
         if !had_begun && self.peering.role().is_replicating() {
             // Merges states that differ only in `previous_primary_stopped`.
             let (epoch, log) = (self.peering.mapping().epoch, EpochHistory::default());
@@ -266,7 +298,7 @@ impl Drive {
                 epoch,
                 history: log,
                 is_complete: false,
-                is_confirmed: true,
+                integrity: LogIntegrity::Confirmed,
                 last_active_epoch: epoch - 1,
             };
             assert!(self.peering.on_message(self.me, &stopped).is_empty(), "a late reply changes nothing");
@@ -278,9 +310,16 @@ impl Drive {
         let (writes, records) = match event {
             Event::NewMapping(entry) => {
                 if self.peering.mapping().epoch != entry.epoch {
-                    self.leases = 0;
+                    (self.leases, self.rejoining) = (0, None);
                 }
-                (self.peering.on_mapping(PgMapping::clone(entry)), &[][..])
+                let rejoined = self.rejoining.take_if(|drive| entry.in_sync.contains(drive));
+                let mut entry = PgMapping::clone(entry);
+                if fault == Fault::CommitsByMajority && entry.acting == entry.last_acting {
+                    entry.in_sync.clear();
+                }
+                let writes = self.peering.on_mapping(entry);
+                rejoined.inspect(|drive| self.peering.set_awaited(*drive, false));
+                (writes, &[][..])
             }
             Event::Flush => {
                 let Some(item) = self.in_flight.pop_front() else { return false };
@@ -296,6 +335,17 @@ impl Drive {
                     writes.extend(self.peering.on_granted_leases_expired());
                 }
                 (writes, &records[..])
+            }
+            Event::EarlierPrimariesStopped => {
+                if self.peering.role() != Role::Peering {
+                    return false;
+                }
+                (self.peering.on_earlier_primaries_stopped(), &[][..])
+            }
+            Event::AwaitRejoining(drive) => {
+                self.rejoining.inspect(|ended| self.peering.set_awaited(*ended, false));
+                self.rejoining = drive.inspect(|drive| self.peering.set_awaited(*drive, true));
+                return true;
             }
             Event::Forget(of) => (self.peering.discard_fence_response(*of), &[][..]),
             Event::Fetch(from) => return self.fetch(from, fault),
@@ -440,7 +490,7 @@ impl Drive {
         self.has_discarded_tail |= is_discarded && fault != Fault::TailIgnored;
         self.incarnation += 1;
         self.in_flight.clear();
-        (self.backfill, self.leases) = (None, 0);
+        (self.backfill, self.leases, self.rejoining) = (None, 0, None);
         let mut log = EpochHistory::default();
         // Crash recovery does not find records that a faulty disk wrote out of order.
         for (number, _) in &self.durable {
@@ -452,7 +502,9 @@ impl Drive {
         if self.is_incomplete && fault != Fault::IncompleteForgotten {
             self.peering.mark_incomplete();
         }
-        if self.has_discarded_tail {
+        if self.is_rolled_back {
+            self.peering.mark_rolled_back();
+        } else if self.has_discarded_tail {
             self.peering.mark_wal_tail_discarded();
         }
         if self.is_damaged {

@@ -134,7 +134,8 @@ pub fn random_walks(bounds: Bounds, walks: u64, steps: usize) -> Option<Vec<Stri
                 let world = model.world(next);
                 let is_epoch = world.entries.len() > before.entries.len() && random.below(200) > 0;
                 let is_restart = world.restarts > before.restarts && random.below(30) > 0;
-                *next != state && !is_epoch && !is_restart
+                let is_sync_change = world.sync_changes > before.sync_changes && random.below(30) > 0;
+                *next != state && !is_epoch && !is_restart && !is_sync_change
             });
             if next.is_empty() {
                 continue;

@@ -1,4 +1,4 @@
-//! The liveness check: a PG serves again once failures stop, also if one drive stays dead.
+//! The liveness check: a PG serves again once failures stop, also if drives stay dead.
 //!
 //! From the checked state on, all other drives are up, messages arrive, leases expire, and the map
 //! follows `stria_placement`. The PG has recovered when a new write commits, the primary holds its
@@ -9,11 +9,12 @@ use std::{collections::BTreeMap, sync::Arc};
 use stria_base::{FixedSet, PgId};
 use stria_pg::peering::{DamagedLog, DriveId, PgMapping};
 use stria_placement::{
-    ClusterMap, Drive, PgReport, RebalanceLimits, apply_report, plan_changes, target_replicas,
+    ClusterMap, Drive, DriveLiveness, MapChange, PgReport, RebalanceLimits, SyncReport, apply_report,
+    plan_changes, target_replicas,
 };
 
 use crate::{
-    model::{DRIVES_MAX, Model, NONE, State},
+    model::{Bounds, DRIVES_MAX, Model, NONE, State},
     step::{EventId, Step, WorldChange},
 };
 
@@ -26,58 +27,82 @@ const LAST_WRITE: u8 = 15;
 /// The cache of live states is cleared at this size, to bound memory.
 const KNOWN_MAX: usize = 20_000_000;
 
-/// The quiescent states from which the PG is known to recover, per dead drive. The last entry is
-/// for no dead drive.
+/// The drives that stay dead. Bit `n` stands for drive `n`.
+#[derive(Clone, Copy)]
+pub struct DeadDrives(u8);
+
+impl DeadDrives {
+    /// Returns no drive, each drive, and with replicas that are in sync also all drives but one.
+    pub fn all(bounds: Bounds) -> impl Iterator<Item = Self> {
+        let is_checked = move |dead: &Self| {
+            dead.len() <= 1 || bounds.sync_changes.is_some() && dead.len() + 1 == bounds.drives
+        };
+        (0..1 << bounds.drives).map(Self).filter(is_checked)
+    }
+
+    fn contains(self, at: usize) -> bool {
+        self.0 >> at & 1 == 1
+    }
+
+    fn len(self) -> usize {
+        self.0.count_ones() as usize
+    }
+
+    fn iter(self) -> impl Iterator<Item = usize> {
+        (0..DRIVES_MAX).filter(move |at| self.contains(*at))
+    }
+}
+
+/// The quiescent states from which the PG is known to recover, for each set of dead drives.
 #[derive(Default)]
-pub struct Liveness([FixedSet<State>; DRIVES_MAX + 1]);
+pub struct Liveness([FixedSet<State>; 1 << DRIVES_MAX]);
 
 impl Liveness {
     /// Checks that the PG recovers from `state`, with all drives and without each drive that it can
     /// afford to lose. The error lists the steps and the final violation.
     pub fn serves(&mut self, model: &mut Model, state: &State) -> Result<(), Vec<String>> {
-        (0..=model.bounds.drives).rev().try_for_each(|dead| self.serves_without(model, state, dead))
+        DeadDrives::all(model.bounds).try_for_each(|dead| self.serves_without(model, state, dead))
     }
 
-    /// Checks that the PG recovers without the drive `dead`. The number of drives stands for none.
+    /// Checks that the PG recovers without the `dead` drives.
     pub fn serves_without(
         &mut self,
         model: &mut Model,
         state: &State,
-        dead: usize,
+        dead: DeadDrives,
     ) -> Result<(), Vec<String>> {
         if !can_lose(model, state, dead) {
             return Ok(());
         }
         let mut rest = FailureFreeRun { model, dead, steps: Vec::new() };
-        let Err(error) = rest.begin(&mut self.0[dead], state) else { return Ok(()) };
+        let Err(error) = rest.begin(&mut self.0[usize::from(dead.0)], state) else { return Ok(()) };
         let steps = rest.steps;
-        let loss =
-            if dead == model.bounds.drives { String::new() } else { format!(", and drive {dead} is dead") };
-        let start = std::iter::once(format!("nothing fails from here on{loss}"));
+        let dead = Vec::from_iter(dead.iter());
+        let start = std::iter::once(format!("nothing fails from here on; dead drives: {dead:?}"));
         Err(start.chain(steps.iter().map(|step| model.describe(step))).chain([error]).collect())
     }
 }
 
 /// Returns the part of drive `at` on which [`Liveness::serves_without`] depends: its quiescent
 /// state, and the inputs of `can_lose`.
-pub fn view(model: &mut Model, state: &State, at: usize, dead: usize) -> (u32, [bool; 2], u64) {
-    if at == dead {
+pub fn view(model: &mut Model, state: &State, at: usize, dead: DeadDrives) -> (u32, [bool; 2], u64) {
+    if dead.contains(at) {
         return (NONE, [false; 2], 0);
     }
     let newest = *model.world(state).entries.last().expect("there is one");
-    let forgets = (dead < model.bounds.drives).then_some(EventId::Forget(dead as u8));
+    let forgets = dead.iter().map(|of| EventId::Forget(of as u8));
     let step = |state, event_id| model.at(&state, at, event_id).unwrap_or(state);
-    let rested = forgets.into_iter().chain([EventId::Quiesce(newest)]).fold(*state, step);
+    let rested = forgets.chain([EventId::Quiesce(newest)]).fold(*state, step);
     let peering = &model.drive(state, at).peering;
     (rested.drives[at], [peering.is_complete(), peering.is_confirmed()], peering.history().last())
 }
 
-/// Whether the PG should recover without the drive `dead`: a peering quorum of the last acting set
-/// is alive, and a complete replica has the longest log. Unconfirmed replicas count only if all are
-/// alive.
-fn can_lose(model: &Model, state: &State, dead: usize) -> bool {
-    let last_acting = &model.newest(state).last_acting;
-    let lives = |id: &&DriveId| usize::from(id.0) != dead;
+/// Whether the PG should recover without the `dead` drives: a peering quorum of the last acting set
+/// is alive or its only survivor is in sync, and a complete replica has the longest log.
+/// Unconfirmed replicas count only if all are alive.
+fn can_lose(model: &Model, state: &State, dead: DeadDrives) -> bool {
+    let PgMapping { last_acting, in_sync, .. } = &**model.newest(state);
+    let lives = |id: &&DriveId| !dead.contains(id.0.into());
     let peering = |id: &DriveId| &model.drive(state, usize::from(id.0)).peering;
     let live_drives: Vec<&DriveId> = last_acting.iter().filter(lives).collect();
     let best = live_drives.iter().map(|id| peering(id).history().last()).max();
@@ -85,14 +110,14 @@ fn can_lose(model: &Model, state: &State, dead: usize) -> bool {
     let confirmed = live_drives.iter().filter(|id| peering(id).is_confirmed()).count();
     let has_quorum =
         confirmed >= last_acting.len() - last_acting.len() / 2 || live_drives.len() == last_acting.len();
-    has_quorum && live_drives.into_iter().any(|id| has_all(&id))
+    let may_re_form = confirmed == 1 && matches!(live_drives[..], [survivor] if in_sync.contains(survivor));
+    (has_quorum || may_re_form) && live_drives.into_iter().any(|id| has_all(&id))
 }
 
 /// A run of the model without failures.
 struct FailureFreeRun<'a> {
     model: &'a mut Model,
-    /// The drive that stays dead, or the number of drives for none.
-    dead: usize,
+    dead: DeadDrives,
     steps: Vec<Step>,
 }
 
@@ -101,10 +126,10 @@ impl FailureFreeRun<'_> {
     fn begin(&mut self, known: &mut FixedSet<State>, state: &State) -> Result<(), String> {
         let newest = self.newest(state);
         let mut state = *state;
-        if self.dead < self.model.bounds.drives {
-            state = self.model.without(&state, self.dead);
+        for dead in self.dead.iter() {
+            state = self.model.without(&state, dead);
             for at in self.live_drives() {
-                state = self.model.at(&state, at, EventId::Forget(self.dead as u8)).unwrap_or(state);
+                state = self.model.at(&state, at, EventId::Forget(dead as u8)).unwrap_or(state);
             }
         }
         let state = self.rest(&state, newest);
@@ -149,7 +174,7 @@ impl FailureFreeRun<'_> {
 
     fn live_drives(&self) -> impl Iterator<Item = usize> + use<> {
         let dead = self.dead;
-        (0..self.model.bounds.drives).filter(move |at| *at != dead)
+        (0..self.model.bounds.drives).filter(move |at| !dead.contains(*at))
     }
 
     /// Returns the state after all leases have expired, all writes are durable, and every drive has
@@ -191,11 +216,14 @@ impl FailureFreeRun<'_> {
         let newest = self.model.newest(state);
         let peering = &self.model.drive(state, usize::from(newest.primary.0)).peering;
         let map = self.map(state);
-        let progress = if usize::from(newest.primary.0) == self.dead {
+        if *map.pgs[0] != **newest {
+            return Some(PgMapping::clone(&map.pgs[0]));
+        }
+        let progress = if self.dead.contains(newest.primary.0.into()) {
             None
         } else if let Some(best) = peering.fence_responses().better_primary() {
             Some(PgReport::SteppedDown(Some(best)))
-        } else if peering.needs_activation_report() {
+        } else if peering.progress().needs_activation_report() {
             Some(PgReport::Activated)
         } else {
             Some(peering.progress().promotable_drives())
@@ -212,15 +240,30 @@ impl FailureFreeRun<'_> {
         reported.or_else(|| plan_changes(&map, pace).pop()).map(|(_, entry)| entry)
     }
 
+    /// Returns the map in which the control plane has marked the dead drives down.
     fn map(&self, state: &State) -> ClusterMap {
+        let has_in_sync_set = self.model.bounds.sync_changes.is_some();
         let drive = |at: usize| {
             let incarnation = self.model.drive(state, at).incarnation;
-            let (store, is_up) = (at.to_string(), at != self.dead);
+            let (store, is_up) = (at.to_string(), has_in_sync_set || !self.dead.contains(at));
             (DriveId(at as u16), Drive { shards: 1, store, incarnation, is_up, ..Drive::default() })
         };
         let drives: BTreeMap<DriveId, Drive> = (0..self.model.bounds.drives).map(drive).collect();
         let pgs = vec![Arc::new(PgMapping::clone(self.model.newest(state)))];
-        ClusterMap { drives, pgs, ..ClusterMap::default() }
+        let map = ClusterMap { drives, pgs, ..ClusterMap::default() };
+        if !has_in_sync_set {
+            return map;
+        }
+        let lagging = map.drives.keys().copied().filter(|id| !map.pgs[0].in_sync.contains(id)).collect();
+        let down = |at: usize| {
+            let drive = DriveId(at as u16);
+            DriveLiveness { drive, incarnation: map.drives[&drive].incarnation, is_up: false }
+        };
+        let changes = [
+            MapChange::ReportSync(SyncReport { lagging, ..SyncReport::default() }),
+            MapChange::SetLivenessOfDrives(self.dead.iter().map(down).collect()),
+        ];
+        changes.iter().try_fold(map.clone(), |map, change| map.apply(change)).expect("valid changes")
     }
 
     /// Writes to a converged PG, and checks that the write commits and reaches all replicas.
@@ -228,12 +271,12 @@ impl FailureFreeRun<'_> {
         let entry = PgMapping::clone(self.model.newest(&state));
         let primary = usize::from(entry.primary.0);
         let taken = self.model.at(&state, primary, EventId::TakeWrite(LAST_WRITE));
-        let Some(next) = taken.filter(|_| primary != self.dead) else {
+        let Some(next) = taken.filter(|_| !self.dead.contains(primary)) else {
             return Err(format!("{primary} takes no write in {entry:?}"));
         };
         self.steps.push(Step::Drive(primary, EventId::TakeWrite(LAST_WRITE)));
         let mut state = self.settle(next)?;
-        for member in entry.acting.iter().map(|id| usize::from(id.0)).filter(|at| *at != self.dead) {
+        for member in entry.acting.iter().map(|id| usize::from(id.0)).filter(|at| !self.dead.contains(*at)) {
             state = self.model.grant(&state, member, primary).unwrap_or(state);
         }
         let state = self.model.check_safety(&state)?;
@@ -252,8 +295,7 @@ impl FailureFreeRun<'_> {
                 && drive.peering.history().last() == last
         };
         // A drive that has just died is not replaced yet.
-        let is_one_dead = self.dead < self.model.bounds.drives;
-        let wanted = target_replicas(&self.map(&state)) - usize::from(is_one_dead);
+        let wanted = target_replicas(&self.map(&state)) - self.dead.len();
         let copies = entry.acting.iter().filter(has_all).count();
         if copies < wanted {
             return Err(format!("{copies} of {wanted} replicas are complete in {entry:?}"));
@@ -264,8 +306,9 @@ impl FailureFreeRun<'_> {
 
 /// Runs a healthy cluster until it is quiescent.
 pub fn settle(model: &mut Model, state: State) -> State {
-    let dead = model.bounds.drives;
-    FailureFreeRun { model, dead, steps: Vec::new() }.settle(state).expect("nothing is amiss yet")
+    FailureFreeRun { model, dead: DeadDrives(0), steps: Vec::new() }
+        .settle(state)
+        .expect("nothing is amiss yet")
 }
 
 /// Returns the events that the drive `from` can cause on the drive `at`.

@@ -9,6 +9,7 @@
 mod closure;
 mod drive;
 mod explore;
+mod in_sync;
 mod interner;
 mod liveness;
 mod model;
@@ -51,6 +52,8 @@ const FAILOVER: Bounds = Bounds {
     reports_stops: false,
     discards_tails: false,
     damages_logs: false,
+    detects_rollbacks: false,
+    sync_changes: None,
     fault: Fault::None,
 };
 
@@ -69,10 +72,22 @@ const STOP: Bounds = Bounds { writes: 0, restarts: 1, reports_stops: true, ..TWO
 /// Two failovers, during which a `Fence` may be overtaken by any other event.
 const LATE_FENCE: Bounds = Bounds { writes: 0, has_late_fences: true, ..TWO };
 
+/// A failover to any acting set, which may be a single replica that is in sync.
+const RE_FORM: Bounds = Bounds { any_acting_set: true, sync_changes: Some(1), ..FAILOVER };
+
+/// A replica goes out of sync and rejoins before that failover.
+const REJOIN: Bounds = Bounds { sync_changes: Some(2), ..RE_FORM };
+
+/// That failover, and a restart that may discard the tail of the WAL.
+const RE_FORM_TAIL: Bounds = Bounds { any_acting_set: true, sync_changes: Some(0), ..TAIL };
+
+/// The same, if a primary makes do with a torn tail.
+const ROLLBACK: Bounds = Bounds { detects_rollbacks: true, ..RE_FORM_TAIL };
+
 /// Each setting's name, whether it is explored exhaustively by default, and its bounds.
 /// `STRIA_PROTOCOL_SETTING` selects one setting and explores it exhaustively, unless it has
 /// messages in flight.
-const SETTINGS: [(&str, bool, Bounds); 31] = [
+const SETTINGS: [(&str, bool, Bounds); 39] = [
     ("takeover", true, FAILOVER),
     ("two-takeovers", true, TWO),
     ("restart", true, Bounds { restarts: 1, ..FAILOVER }),
@@ -86,6 +101,14 @@ const SETTINGS: [(&str, bool, Bounds); 31] = [
     ("damage", true, DAMAGE),
     ("stop", true, STOP),
     ("late-fence", true, LATE_FENCE),
+    ("re-form", true, RE_FORM),
+    ("re-form-tail", false, RE_FORM_TAIL),
+    ("rollback", false, ROLLBACK),
+    ("rejoin", false, REJOIN),
+    ("re-form-restart", false, Bounds { restarts: 1, reports_stops: true, ..RE_FORM }),
+    ("re-form-copies", false, Bounds { copies: true, ..RE_FORM }),
+    ("re-form-damage", false, Bounds { copies: true, damages_logs: true, ..RE_FORM_TAIL }),
+    ("re-form-twice", false, Bounds { epochs: 3, sync_changes: Some(0), ..RE_FORM }),
     ("stop-late-fence", false, Bounds { has_late_fences: true, ..STOP }),
     ("stop-pair", false, Bounds { drives: 2, any_acting_set: true, has_messages_in_flight: true, ..STOP }),
     ("damage-members", false, Bounds { any_acting_set: true, ..DAMAGE }),
@@ -157,6 +180,8 @@ fn long_run(any_acting_set: bool, fault: Fault) -> Bounds {
         reports_stops: false,
         discards_tails: false,
         damages_logs: false,
+        detects_rollbacks: false,
+        sync_changes: None,
         fault,
     }
 }
@@ -173,6 +198,34 @@ fn random_walks_find_no_violation() {
     let damage = Bounds { discards_tails: true, damages_logs: true, ..long_run(true, Fault::None) };
     let violation = random_walks(damage, WALKS, 400);
     assert!(violation.is_none(), "{:#?}", violation.unwrap_or_default());
+}
+
+#[test]
+fn random_walks_with_re_forming_find_no_violation() {
+    let base = Bounds { sync_changes: Some(6), reports_stops: true, ..long_run(true, Fault::None) };
+    let tails = Bounds { discards_tails: true, ..base };
+    let (damage, rollbacks) =
+        (Bounds { damages_logs: true, ..tails }, Bounds { detects_rollbacks: true, ..tails });
+    for bounds in [base, Bounds { drives: 4, ..base }, tails, damage, rollbacks] {
+        let violation = random_walks(bounds, WALKS, 400);
+        assert!(violation.is_none(), "{:#?}", violation.unwrap_or_default());
+    }
+}
+
+#[test]
+fn each_rule_for_re_forming_is_needed() {
+    for (fault, bounds, message) in [
+        (Fault::CommitsByMajority, RE_FORM, "writes"),
+        (Fault::MetadataLeaseNotAwaited, RE_FORM, "holds leases"),
+        (Fault::InSyncSetRetained, RE_FORM, "writes"),
+        (Fault::TailIgnored, RE_FORM_TAIL, "writes"),
+        (Fault::RollbackAccepted, ROLLBACK, "writes"),
+        (Fault::ConfirmedWhileBehind, REJOIN, "writes"),
+        (Fault::ConfirmedWithoutWaiting, REJOIN, "writes"),
+    ] {
+        let violation = symbolic::explore(Bounds { fault, ..bounds }).expect_err("a violation");
+        assert!(violation.last().is_some_and(|last| last.contains(message)), "{fault:?}: {violation:?}");
+    }
 }
 
 /// Shows that the checks can fail, by breaking each assumption about the environment.

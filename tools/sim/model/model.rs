@@ -64,12 +64,19 @@ pub struct Bounds {
     /// Whether the host of a restarting drive reports its stop to the control plane.
     pub reports_stops: bool,
     /// Whether a restart may discard the tail of the WAL. Any number of tails may be torn, and one
-    /// may have been flushed and corrupted. Every epoch then has two members or more, because no
-    /// protocol survives the corruption of the only copy.
+    /// may have been flushed and corrupted. No protocol survives the corruption of the only copy,
+    /// so epochs have two members or more. With `sync_changes`, they may have one, which then
+    /// suffers no corruption.
     pub discards_tails: bool,
     /// Whether the one corruption that `discards_tails` allows destroys the whole log instead of
     /// its tail. It needs `copies`.
     pub damages_logs: bool,
+    /// Whether every tail that had been flushed is recognized as such. A primary then stops waiting
+    /// for other replicas at once, as it does for those that stay down.
+    pub detects_rollbacks: bool,
+    /// How often a replica may go out of sync or begin to rejoin. All start in sync, except with
+    /// `None`, which leaves only majorities.
+    pub sync_changes: Option<u8>,
     pub fault: Fault,
 }
 
@@ -80,18 +87,20 @@ impl Bounds {
         let primaries =
             move |acting: u8| (0..count).filter(move |at| acting >> at & 1 == 1).map(move |at| (acting, at));
         (if self.any_acting_set { 1 } else { all }..=all)
-            .filter(move |acting| !self.discards_tails || acting.count_ones() > 1)
+            .filter(move |acting| {
+                !self.discards_tails || acting.count_ones() > 1 || self.sync_changes.is_some()
+            })
             .flat_map(primaries)
     }
 
-    /// The ways in which a drive can restart in `world`.
-    pub fn recoveries(self, world: &World) -> &'static [Recovery] {
+    /// The ways in which a drive can restart in `world`, whose newest mapping is `newest`.
+    pub fn recoveries(self, world: &World, newest: &PgMapping) -> &'static [Recovery] {
         const ALL: [Recovery; 4] =
             [Recovery::Clean, Recovery::Torn, Recovery::Corrupt(1), Recovery::Corrupt(2)];
         match () {
             () if world.restarts >= self.restarts => &[],
             () if !self.discards_tails => &ALL[..1],
-            () if world.was_corrupted => &ALL[..2],
+            () if world.was_corrupted || newest.last_acting.len() == 1 => &ALL[..2],
             () if self.damages_logs => &[Recovery::Damaged],
             () => &ALL,
         }
@@ -129,6 +138,11 @@ pub struct World {
     pub writes: u8,
     pub restarts: u8,
     pub was_corrupted: bool,
+    pub sync_changes: u8,
+    /// The replica that the primary of the newest epoch may confirm.
+    pub rejoining: Option<u8>,
+    /// Bit `n` is set once the primary of epoch `n` has waited for the earlier metadata leases.
+    pub lease_waits: u8,
     /// The message from drive `a` to drive `b`, at `a * drives + b`.
     pub links: Vec<u32>,
 }
@@ -215,6 +229,7 @@ impl Model {
             incarnation: 1,
             acting: all.clone(),
             last_acting: all.clone(),
+            in_sync: if bounds.sync_changes.is_some() { all.clone() } else { Vec::new() },
             ..PgMapping::default()
         };
         let entry = model.intern_mapping(entry);
@@ -225,6 +240,9 @@ impl Model {
             writes: 0,
             restarts: 0,
             was_corrupted: false,
+            sync_changes: 0,
+            rejoining: None,
+            lease_waits: 0,
             links,
         };
         let mut first = State { world: model.worlds.intern(world).0, ..State::default() };
@@ -260,6 +278,10 @@ impl Model {
 
     pub fn drive(&self, state: &State, at: usize) -> &Rc<Drive> {
         self.drives.get(state.drives[at])
+    }
+
+    pub fn drive_by_id(&self, drive: u32) -> &Drive {
+        self.drives.get(drive)
     }
 
     pub fn world(&self, state: &State) -> &Rc<World> {
@@ -317,7 +339,7 @@ impl Model {
                 records,
                 rows,
                 incarnation: drive.incarnation as u8,
-                log_end: peering.log_end(),
+                log_end: peering.progress().log_end(),
                 needs_catch_up_target: peering.needs_catch_up_target(),
                 progress: drive.progress(),
                 committed: drive.committed(),
@@ -328,7 +350,7 @@ impl Model {
                 is_activating: peering.role() == Role::Activating,
                 is_replicating: peering.role().is_replicating(),
                 has_lease: peering.has_lease(),
-                needs_activation_report: peering.needs_activation_report(),
+                needs_activation_report: peering.progress().needs_activation_report(),
                 is_incomplete: drive.is_incomplete,
                 is_peering: primary == drive.me && !peering.role().is_replicating(),
                 is_writing: !drive.in_flight.is_empty(),
@@ -373,7 +395,9 @@ impl Model {
         let lose = (0..self.bounds.drives as u8).map(EventId::LeaseExpired);
         let begin =
             lose.chain([EventId::GrantedLeasesExpired]).chain(flushes).chain([EventId::FinishBackfill]);
-        for event_id in begin.chain(flushes).chain([EventId::NewMapping(entry)]).chain(flushes) {
+        let waits = [EventId::AwaitRejoining(None), EventId::EarlierPrimariesStopped];
+        let waits = self.bounds.sync_changes.map(|_| waits).into_iter().flatten();
+        for event_id in begin.chain(flushes).chain([EventId::NewMapping(entry)]).chain(waits).chain(flushes) {
             let after = self.after(drive, event_id);
             drive = if after == NONE { drive } else { after };
         }
@@ -399,6 +423,8 @@ impl Model {
             EventId::GrantLease => Event::GrantLease,
             EventId::LeaseGranted(from) => Event::LeaseGranted(id(from)),
             EventId::LeaseExpired(from) => Event::LeaseExpired(id(from)),
+            EventId::EarlierPrimariesStopped => Event::EarlierPrimariesStopped,
+            EventId::AwaitRejoining(of) => Event::AwaitRejoining(of.map(id)),
             EventId::Quiesce(_) => unreachable!("several events"),
         };
         if !drive.change(&event, self.bounds) {
@@ -446,12 +472,16 @@ impl Model {
                     (epoch.into(), DriveId(primary.into()), incarnation.into());
                 let learns = |id: &DriveId| self.bounds.copies && !acting.contains(id);
                 let learners = (0..self.bounds.drives as u16).map(DriveId).filter(learns).collect();
+                let is_retained = self.bounds.fault == Fault::InSyncSetRetained;
+                let in_sync = if is_retained { &last_acting } else { &before.in_sync }.clone();
+                world.rejoining.take_if(|_| place > newest);
                 let entry = PgMapping {
                     epoch,
                     primary,
                     incarnation,
                     acting,
                     last_acting,
+                    in_sync,
                     learners,
                     stopped_epoch,
                     ..PgMapping::default()
@@ -462,6 +492,22 @@ impl Model {
                 entry.last_acting.clone_from(&entry.acting);
                 world.entries[newest] = self.intern_mapping(entry);
             }
+            WorldChange::WentOutOfSync(drive) => {
+                entry.in_sync.retain(|id| *id != DriveId(drive.into()));
+                world.entries[newest] = self.intern_mapping(entry);
+                world.sync_changes += 1;
+            }
+            WorldChange::BeganRejoin(drive) => {
+                world.rejoining = Some(drive);
+                world.sync_changes += 1;
+            }
+            WorldChange::Rejoined(drive) => {
+                entry.in_sync.push(DriveId(drive.into()));
+                entry.in_sync.sort_unstable();
+                world.entries[newest] = self.intern_mapping(entry);
+                world.rejoining = None;
+            }
+            WorldChange::MetadataLeasesExpired(epoch) => world.lease_waits |= 1 << epoch,
             WorldChange::Wrote => world.writes += 1,
             WorldChange::Restarted { recovery, stopped_epoch } => {
                 entry.stopped_epoch = entry.stopped_epoch.max(stopped_epoch.into());
@@ -477,7 +523,7 @@ impl Model {
             }
             WorldChange::Named(entry) => {
                 (world.entries, world.writes, world.restarts) = (vec![entry], 0, 0);
-                world.was_corrupted = false;
+                (world.was_corrupted, world.sync_changes, world.rejoining) = (false, 0, None);
                 world.links.fill(NONE);
             }
         }
@@ -497,6 +543,14 @@ impl Model {
             is_active,
             has_lease,
         }
+    }
+
+    /// Whether drive `at` may serve reads: it has the leases of its PG, and its metadata lease may
+    /// be valid.
+    fn serves_reads(&self, state: &State, at: usize) -> bool {
+        let View { epoch, has_lease, .. } = self.view(state.drives[at]);
+        let is_outwaited = self.world(state).lease_waits.checked_ilog2().is_some_and(|last| epoch < last);
+        has_lease && (!is_outwaited || self.bounds.fault == Fault::MetadataLeaseNotAwaited)
     }
 
     /// Lets clients observe all committed writes, and checks the safety properties.
@@ -519,8 +573,9 @@ impl Model {
             }
         }
         let lacks = |at: &usize| {
-            let View { has_lease, acknowledged, .. } = self.view(state.drives[*at]);
-            has_lease && acknowledged.is_some_and(|committed| committed.len() < seen.len())
+            let acknowledged = self.view(state.drives[*at]).acknowledged;
+            self.serves_reads(state, *at)
+                && acknowledged.is_some_and(|committed| committed.len() < seen.len())
         };
         match (0..self.bounds.drives).find(lacks) {
             Some(at) => Err(format!("{at} serves reads without some of the writes {seen:?}")),
@@ -536,7 +591,7 @@ impl Model {
     fn check_leases(&self, state: &State) -> Result<(), String> {
         let views = (0..self.bounds.drives).map(|at| self.view(state.drives[at]));
         let newest = views.clone().filter(|view| view.is_active).map(|view| view.epoch).max().unwrap_or(0);
-        match views.enumerate().find(|(_, view)| view.has_lease && view.epoch < newest) {
+        match views.enumerate().find(|(at, view)| self.serves_reads(state, *at) && view.epoch < newest) {
             Some((at, _)) => Err(format!("{at} holds leases although epoch {newest} is active")),
             None => Ok(()),
         }

@@ -89,7 +89,15 @@ impl Model {
             let after = self.at(state, at, event_id).map(|after| self.turn(&after, WorldChange::Wrote));
             next.extend(after.map(|after| (Step::Drive(at, event_id), after)));
         }
-        for &recovery in self.bounds.recoveries(world) {
+        let newest = self.newest(state).clone();
+        for change in self.in_sync_changes(state, at) {
+            let mut after = *state;
+            after.drives[at] = self.take_part(state.drives[at], change, &newest);
+            if after.drives[at] != NONE {
+                next.push((Step::World(change), self.turn(&after, change)));
+            }
+        }
+        for &recovery in self.bounds.recoveries(world, &newest) {
             let event_id = EventId::Restart(recovery);
             let turn =
                 WorldChange::Restarted { recovery, stopped_epoch: self.bounds.stopped_epoch(&summary) };

@@ -19,6 +19,8 @@ pub enum EventId {
     GrantLease,
     LeaseGranted(u8),
     LeaseExpired(u8),
+    EarlierPrimariesStopped,
+    AwaitRejoining(Option<u8>),
     /// All leases expire, all writes become durable, and the drive receives this mapping.
     Quiesce(u32),
 }
@@ -34,6 +36,14 @@ pub enum WorldChange {
         incarnation: u8,
     },
     Activated,
+    /// A replica leaves the in-sync set of the newest epoch.
+    WentOutOfSync(u8),
+    /// A replica begins to rejoin, and the primary of the newest epoch makes commits wait for it.
+    BeganRejoin(u8),
+    /// That primary confirms the replica, which enters the in-sync set.
+    Rejoined(u8),
+    /// No primary of an epoch before this one has a metadata lease any more.
+    MetadataLeasesExpired(u8),
     Wrote,
     /// A drive restarts. Its host reports `stopped_epoch` to the control plane, unless that is 0.
     Restarted {

@@ -12,7 +12,7 @@ use stria_base::FixedMap;
 
 use crate::{
     closure::Closure,
-    liveness::{self, Liveness},
+    liveness::{self, DeadDrives, Liveness},
     model::{Bounds, Model, NONE, State, View},
     sets::{Branch, EMPTY, END, Set},
     step::{EventId, WorldChange},
@@ -74,7 +74,9 @@ impl SymbolicSearch {
         let world = self.model.world(state);
         let entries = world.entries.iter().map(|entry| self.model.entry(*entry));
         let last_acting = entries.filter(|entry| entry.last_acting == entry.acting);
-        let events = usize::from(world.writes + world.restarts) + world.seen.len() as usize;
+        let sync_events = 2 * world.sync_changes + u8::from(world.rejoining.is_none());
+        let events = usize::from(world.writes + world.restarts + sync_events)
+            + (world.seen.len() + world.lease_waits.count_ones()) as usize;
         // Every step into another world increases this rank.
         let turn = [
             self.model.entry(world.entries[0]).epoch as usize,
@@ -97,7 +99,7 @@ impl SymbolicSearch {
                 self.enter(&State { world, ..*state }, part);
             }
         }
-        for dead in (0..=self.model.bounds.drives).rev() {
+        for dead in DeadDrives::all(self.model.bounds) {
             let mut representatives = Representatives::default();
             let set = self.closure.sets.map(stays, &mut |at, drive| {
                 let mut state = *state;
@@ -142,7 +144,7 @@ impl SymbolicSearch {
 
     /// Checks liveness for the tuples that consist of the first `at` drives of `state` and a tuple
     /// of `set`.
-    fn serves(&mut self, mut state: State, at: usize, set: Set, dead: usize) -> Result<(), Violation> {
+    fn serves(&mut self, mut state: State, at: usize, set: Set, dead: DeadDrives) -> Result<(), Violation> {
         if set == END {
             return self.liveness.serves_without(&mut self.model, &state, dead);
         }
@@ -169,7 +171,11 @@ impl SymbolicSearch {
                 let write = EventId::TakeWrite(world.writes + 1);
                 turns.push((WorldChange::Wrote, self.at(set, at, |model, drive| model.after(drive, write))));
             }
-            for &recovery in bounds.recoveries(&world) {
+            for change in self.model.in_sync_changes(state, at) {
+                turns
+                    .push((change, self.at(set, at, |model, drive| model.take_part(drive, change, &newest))));
+            }
+            for &recovery in bounds.recoveries(&world, &newest) {
                 for stopped_epoch in 0..=if bounds.reports_stops { bounds.epochs as u8 } else { 0 } {
                     let restarts = |model: &mut Model, drive| {
                         let is_reported = bounds.stopped_epoch(model.summary_of(drive)) == stopped_epoch;

@@ -64,6 +64,8 @@ pub struct VolumeInfo {
     /// determines which PGs may have lost records. `Writers::None` if no tail was discarded, or
     /// once peers have confirmed all those PGs.
     pub discarded_tail: Writers,
+    /// Whether the records that `discarded_tail` stands for are known to include flushed ones.
+    pub is_rolled_back: bool,
     /// The scrub progress of a shard. Only the shard's first volume stores it.
     pub scrub: ScrubProgress,
 }
@@ -93,6 +95,7 @@ impl VolumeInfo {
             manifest: None,
             lost: Writers::None,
             discarded_tail: Writers::None,
+            is_rolled_back: false,
             scrub: ScrubProgress::default(),
         }
     }
@@ -213,6 +216,7 @@ pub fn encode(info: &VolumeInfo, copy: u32) -> [u8; SUPERBLOCK_BYTES] {
     out[128..130].copy_from_slice(&kind.to_le_bytes());
     out[130..132].copy_from_slice(&of.to_le_bytes());
     out[132] = info.scrub.is_expedited.into();
+    out[133] = info.is_rolled_back.into();
     out[136..144].copy_from_slice(&generation.to_le_bytes());
     let times = [info.scrub.deep_begun_ms, info.scrub.deep_done_ms, info.scrub.shallow_done_ms];
     for (at, time_ms) in (144..).step_by(8).zip(times) {
@@ -327,6 +331,7 @@ pub fn decode(bytes: &[u8], copy: u32) -> Result<VolumeInfo, BadCopy> {
         manifest: (manifest.bytes > 0).then_some(manifest),
         lost: Writers::from_stored(u16_at(62)),
         discarded_tail: Writers::from_stored(u16_at(168)),
+        is_rolled_back: bytes[133] != 0,
     })
 }
 
@@ -447,6 +452,7 @@ mod tests {
             position: Some(Position { generation: 8, offset: 4096, next_seq: 9, prev_hash: 10 }),
             lost: Writers::Shards(3),
             discarded_tail: Writers::Shards(2),
+            is_rolled_back: true,
             manifest: Some(ManifestRef { offsets: [1 << 22, 1 << 23], bytes: 4096, hash: 11 }),
             scrub: ScrubProgress {
                 next: ScrubStep::Rows(PgId(7)),

@@ -165,18 +165,25 @@ impl<E: Env> Store<E> {
         self.0.log.borrow().flushed_seq + self.0.inactive_frames
     }
 
-    /// Durably records that any PG of this shard may lack its last records, as if this start had
-    /// discarded a tail.
+    /// Whether the drive is known to have lost flushed records. Stays true across restarts until
+    /// [`Store::confirm_tail`].
+    #[must_use]
+    pub fn is_rolled_back(&self) -> bool {
+        self.0.own_volumes.iter().any(|volume| volume.info().is_rolled_back)
+    }
+
+    /// Durably records that the drive has lost flushed records, so that any PG of this shard may
+    /// lack its last ones. [`Store::has_discarded_tail`] is then true as well.
     ///
     /// # Errors
     /// Device errors; the log has failed then.
-    pub async fn mark_tail_discarded(&self) -> Result<(), StoreError> {
+    pub async fn mark_rolled_back(&self) -> Result<(), StoreError> {
         self.check_present()?;
         let _turn = self.0.checkpoints.lock_checkpoints().await;
         let volume = &self.0.own_volumes[0];
         let discarded_tail = volume.info().discarded_tail.joined_by(self.0.config.shards);
         volume
-            .write_superblock(VolumeInfo { discarded_tail, ..volume.info() })
+            .write_superblock(VolumeInfo { discarded_tail, is_rolled_back: true, ..volume.info() })
             .await
             .inspect_err(|_| self.fail_log())
     }
@@ -191,7 +198,8 @@ impl<E: Env> Store<E> {
         self.check_running()?;
         for volume in self.0.own_volumes.iter().filter(|volume| volume.info().discarded_tail != Writers::None)
         {
-            let confirmed = VolumeInfo { discarded_tail: Writers::None, ..volume.info() };
+            let confirmed =
+                VolumeInfo { discarded_tail: Writers::None, is_rolled_back: false, ..volume.info() };
             volume.write_superblock(confirmed).await.inspect_err(|_| self.fail_log())?;
         }
         Ok(())

@@ -13,7 +13,7 @@ use stria_peer::{
     LocalDrive, MessageKind, PeerConnections, PendingResponse, clock::mono_now, drive_key::DriveKey,
 };
 use stria_placement::{ClusterMap, DriveId};
-use stria_placement::{Drive, DriveState, MapChange};
+use stria_placement::{Drive, MapChange};
 use stria_supervisor::HEARTBEAT_INTERVAL;
 use stria_supervisor::{Heartbeat, Peer, RaftStatus, TransportError, reachable_peers};
 use tokio::time::sleep;
@@ -76,20 +76,20 @@ impl MemberDrive {
         *self.cluster.raft.published().borrow() != u64::MAX && !self.is_stopping.load(Ordering::Relaxed)
     }
 
-    /// Hands this drive's primaries to other drives before a graceful shutdown. The new primaries
-    /// can then peer with this drive at once, instead of waiting for its leases to expire as after
-    /// a crash.
+    /// Announces a graceful shutdown, so that writes stop waiting for this drive, and hands its
+    /// primaries to other drives. Those can then peer with this drive at once, instead of waiting
+    /// for its leases to expire as after a crash.
     pub async fn hand_over_primaries(&self) {
         let (raft, drive) = (&self.cluster.raft, self.cluster.drive);
-        let has_primaries_to_move = |state: &Arc<Snapshot>| {
-            let can_take_over = |(id, other): (&DriveId, &Drive)| {
-                *id != drive && other.is_up && matches!(other.state, DriveState::Active | DriveState::Drained)
-            };
-            state.cluster.drives.iter().any(can_take_over)
-                && state.cluster.pgs.iter().any(|mapping| mapping.primary == drive)
+        let is_pending = |state: &Arc<Snapshot>| {
+            let map = &state.cluster;
+            let can_take_over =
+                |(id, other): (&DriveId, &Drive)| *id != drive && other.is_up && other.is_target();
+            map.drives.iter().any(can_take_over)
+                && (map.is_up(drive) || map.pgs.iter().any(|mapping| mapping.primary == drive))
         };
         let mut states = raft.snapshots();
-        if !has_primaries_to_move(&states.borrow()) {
+        if !is_pending(&states.borrow()) {
             return;
         }
         self.is_stopping.store(true, Ordering::Relaxed);
@@ -98,7 +98,7 @@ impl MemberDrive {
         sleep(HEARTBEAT_INTERVAL * 2).await;
         let shutdown = MapChange::Shutdown { drive, incarnation: self.identity.incarnation };
         let _ = raft.propose(Command::Cluster(shutdown)).await;
-        let _ = states.wait_for(|state| !has_primaries_to_move(state)).await;
+        let _ = states.wait_for(|state| !is_pending(state)).await;
         // Stay up while the new primaries peer with this drive.
         sleep(HEARTBEAT_INTERVAL * 2).await;
     }
@@ -186,6 +186,11 @@ impl RaftTransport for PeerRaftTransport {
 
     fn peers(&self) -> Vec<DriveId> {
         self.connections.with_table(|table| table.reachable(mono_now())).into_iter().collect()
+    }
+
+    fn is_suspected(&self, drive: DriveId) -> bool {
+        self.connections
+            .with_table(|table| table.peers.get(&drive).is_none_or(|it| it.is_suspected(mono_now())))
     }
 
     fn is_any_peer_full(&self) -> bool {

@@ -1,14 +1,16 @@
 //! The conditions under which a host serves reads although it has no quorum.
 //!
 //! A host that runs all drives of its cluster, and has had a quorum since it started, knows that
-//! its metadata is current. It serves reads from the replicas that are in sync without being asked.
-//! Any other host may have missed deletions and revoked keys, so its operator must turn the mode
-//! on.
+//! its metadata is current. So does a host of a [pair](stria_placement::PairMode). Either serves
+//! reads from the replicas that are in sync without being asked. Any other host may have missed
+//! deletions and revoked keys, so its operator must turn the mode on.
 
 use std::sync::{
     Arc,
     atomic::{AtomicBool, Ordering::Relaxed},
 };
+
+use stria_placement::PairMode;
 
 /// The control thread's findings about the quorums of its host.
 #[derive(Clone, Copy, Debug, Default)]
@@ -28,6 +30,8 @@ struct ReadOnlyFlags {
     is_on: AtomicBool,
     is_unneeded: AtomicBool,
     is_metadata_current: AtomicBool,
+    has_had_lease: AtomicBool,
+    is_pair: AtomicBool,
     lacks_voters: AtomicBool,
 }
 
@@ -60,6 +64,7 @@ impl ReadOnlySwitch {
         let is_unneeded = status.has_lease && status.have_pgs_quorums && !status.lacks_voters;
         self.0.is_unneeded.store(is_unneeded, Relaxed);
         self.0.lacks_voters.store(status.lacks_voters, Relaxed);
+        self.0.has_had_lease.fetch_or(status.has_lease, Relaxed);
         if status.has_lease || !status.is_only_host {
             self.0.is_metadata_current.store(status.is_only_host, Relaxed);
         }
@@ -68,9 +73,16 @@ impl ReadOnlySwitch {
         }
     }
 
+    /// Records the mode in the host's newest cluster map. This must precede the confirmation of
+    /// that map, after which the other host may write alone.
+    pub fn set_pair_mode(&self, mode: PairMode) {
+        self.0.is_pair.store(mode == PairMode::On, Relaxed);
+    }
+
     /// Whether the host serves reads without a quorum, with or without the operator.
     pub(super) fn allows_reads(&self) -> bool {
-        self.is_on() || self.0.is_metadata_current.load(Relaxed)
+        let is_current_in_pair = self.0.is_pair.load(Relaxed) && self.0.has_had_lease.load(Relaxed);
+        self.is_on() || self.0.is_metadata_current.load(Relaxed) || is_current_in_pair
     }
 
     pub(super) fn lacks_voters(&self) -> bool {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use stria_meta::{Command, Consensus, ControlError, MetaError};
 use stria_peer::clock::{self, mono_now};
 use stria_placement::{
-    ClusterGeneration, ClusterMap, Drive, DriveId, DriveName, MapChange, MapError, RaftPosition,
+    ClusterGeneration, ClusterMap, Drive, DriveId, DriveName, MapChange, MapError, RaftPosition, VERSION_MIN,
     VersionChange,
 };
 use stria_supervisor::{
@@ -195,17 +195,21 @@ async fn become_raft_member(
     Ok(())
 }
 
-/// Gives a new cluster the newest protocol version that all its initial drives support. Returns
-/// `false` if the attempt must be repeated before this drive registers.
+/// Gives a new cluster the newest protocol version that all its initial drives support, and an
+/// older cluster the oldest that this binary supports. Returns `false` if the attempt must be
+/// repeated before this drive registers.
 async fn initialize_version(starting: &StartingDrive, cluster: &MemberHandle) -> bool {
     let (map, voters) = (cluster.state().cluster.clone(), cluster.raft_status().voters);
-    match cluster.connections.with_table(|table| starting.initial_version(table, &voters, mono_now())) {
+    let initial =
+        cluster.connections.with_table(|table| starting.initial_version(table, &voters, mono_now()));
+    let change = match initial {
         Some(version) if map.drives.is_empty() && version > map.version.active => {
-            let change = MapChange::Version(VersionChange::Initialize(version));
-            cluster.raft.propose(Command::Cluster(change)).await.is_ok()
+            VersionChange::Initialize(version)
         }
-        _ => true,
-    }
+        _ if map.version.active < VERSION_MIN => VersionChange::Raise(VERSION_MIN),
+        _ => return true,
+    };
+    cluster.raft.propose(Command::Cluster(MapChange::Version(change))).await.is_ok()
 }
 
 /// Returns the siblings that belong to this drive's cluster, and have yet to register their start.

@@ -2,7 +2,7 @@
 
 use stria_meta::{Command, Consensus, Snapshot};
 use stria_peer::clock;
-use stria_placement::{DriveName, DriveState};
+use stria_placement::{DriveName, DriveState, MapChange};
 use stria_supervisor::{
     ExitReason, MonoTime, Observations, PeerTable, RaftStatus, Supervisor, SupervisorCommand,
     SupervisorConfig, SupervisorEvent, bootstrap::StartingDrive,
@@ -34,8 +34,11 @@ pub(super) async fn run(local: &MemberDrive, starting: &StartingDrive, phi_thres
     };
     let mut statuses = cluster.raft.status();
     let mut raft = statuses.borrow_and_update().clone();
+    let mut is_failover_due = false;
     loop {
-        cluster.connections.next_tick().await;
+        if !std::mem::take(&mut is_failover_due) {
+            cluster.connections.next_tick().await;
+        }
         let (now, state) = (clock::mono_now(), cluster.state());
         // The status lists all drives, and rarely changes. A closed channel has Raft's failure.
         if statuses.has_changed().unwrap_or(true) {
@@ -54,7 +57,10 @@ pub(super) async fn run(local: &MemberDrive, starting: &StartingDrive, phi_thres
         for command in commands {
             match command {
                 SupervisorCommand::ChangeMap(change) => {
-                    drop(cluster.raft.propose(Command::Cluster(change)).await)
+                    let is_liveness = matches!(change, MapChange::SetLivenessOfDrives(_));
+                    let next = cluster.raft.propose(Command::Cluster(change)).await;
+                    is_failover_due =
+                        is_liveness && next.is_ok_and(|next| next.cluster.drives != state.cluster.drives);
                 }
                 SupervisorCommand::ChangeMembership(change) => cluster.raft.change_membership(change).await,
                 SupervisorCommand::ChangeLock { name, change } => {
@@ -136,6 +142,13 @@ fn log(event: &SupervisorEvent, state: &Snapshot) {
                 drive = %path,
                 ?duration,
                 "a stalled primary has stepped down; holding its drive down; check its network and MTU"
+            );
+        }
+        SupervisorEvent::ReForming(pgs) => {
+            tracing::warn!(
+                count = pgs.len(),
+                first_pgs = ?&pgs[..pgs.len().min(LISTED_MAX)],
+                "placement groups have lost a majority of their replicas; re-forming them from the rest"
             );
         }
         SupervisorEvent::UnavailablePgs(pgs) if pgs.is_empty() => {

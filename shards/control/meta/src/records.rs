@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use stria_accounts::{Accounts, SecretDecryptor};
 use stria_base::BucketStates;
 use stria_locks::Locks;
-use stria_placement::{ClusterMap, DriveId, ErasureState, StoragePolicy};
+use stria_placement::{ClusterMap, ClusterVersion, DriveId, ErasureState, Feature, StoragePolicy};
 
 use crate::{
     MetaStoreError,
@@ -38,7 +38,10 @@ pub(crate) const FORMAT: u16 = 6;
 const FORMAT_WITH_MEMBERS: u16 = 7;
 /// The format version of a store with a hold, marks of its history or a recovery from copies. An
 /// older reader would call those records corrupt.
-pub(crate) const NEWEST_FORMAT: u16 = 8;
+const FORMAT_WITH_HISTORY: u16 = 8;
+/// The format version of a cluster whose PGs may re-form. An older reader would overlook which
+/// replicas are in sync.
+pub(crate) const NEWEST_FORMAT: u16 = 9;
 pub(crate) const HEADER_KEY: &str = "header";
 const TOMBSTONES: &str = "deleted/";
 const LOCK: &str = "lock/";
@@ -72,7 +75,9 @@ pub(crate) fn header(state: &Snapshot) -> TableWrite {
     let has_new_records = state.accounts.has_member_records() || !state.services.restore_pieces.is_empty();
     let format = if has_new_records { FORMAT_WITH_MEMBERS } else { FORMAT };
     let map = &state.cluster;
-    let needs_newest = map.hold.is_some() || map.is_from_copies || map.history.position(0).marks > 0;
+    let has_history = map.hold.is_some() || map.is_from_copies || map.history.position(0).marks > 0;
+    let format = if has_history { FORMAT_WITH_HISTORY } else { format };
+    let needs_newest = !map.drives.is_empty() && map.supports(Feature::ReForming);
     let format = if needs_newest { NEWEST_FORMAT } else { format };
     let header = StoreHeader { format, epoch: state.epoch, next_bucket_id: state.next_bucket_id };
     json(Table::Header, HEADER_KEY, Some(&header))
@@ -175,6 +180,11 @@ fn tombstones(before: &BucketStates, next: &BucketStates) -> Vec<TableWrite> {
         .collect()
 }
 
+/// Returns the version of `map`, unless the absence of a record stands for it.
+fn recorded_version(map: &ClusterMap) -> Option<&ClusterVersion> {
+    Some(&map.version).filter(|version| **version != ClusterVersion::unrecorded(!map.drives.is_empty()))
+}
+
 /// Returns the writes for the records that differ between two maps. Drives and PGs are never
 /// deleted from a map.
 fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<TableWrite> {
@@ -192,8 +202,8 @@ fn cluster_map(before: &ClusterMap, next: &ClusterMap) -> Vec<TableWrite> {
     if before.admin_signatures != next.admin_signatures {
         writes.push(json(Table::Cluster, "signatures/0", Some(&next.admin_signatures)));
     }
-    if before.version != next.version {
-        writes.push(json(Table::Cluster, "version/0", Some(&next.version)));
+    if recorded_version(before) != recorded_version(next) {
+        writes.push(json(Table::Cluster, "version/0", recorded_version(next)));
     }
     if before.policy != next.policy {
         let policy = Some(&next.policy).filter(|policy| **policy != StoragePolicy::default());
@@ -283,6 +293,7 @@ pub(crate) fn load(
 
 fn load_cluster(records: &[(&str, &[u8])]) -> Result<(ClusterMap, Locks), MetaStoreError> {
     let (mut map, mut locks) = (ClusterMap::default(), Vec::new());
+    map.version = ClusterVersion::unrecorded(records.iter().any(|(key, _)| key.starts_with("node/")));
     for (key, value) in records {
         match key.split_once('/') {
             Some(("lock", name)) => locks.push((name.to_owned(), serde_json::from_slice(value)?)),

@@ -40,6 +40,7 @@ impl CopyRecovery {
             *known = Arc::new(mapping.clone());
             map.recovered.insert(pg, RecoveryPhase::Frozen);
         }
+        crate::recovery::mark_all_out_of_sync(map);
         map.generation.is_pending = false;
         map.is_from_copies = true;
     }

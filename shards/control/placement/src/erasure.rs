@@ -144,45 +144,6 @@ impl ClusterMap {
             .as_ref()
             .map_or(0, |evacuation| placed.filter(|(pg, _)| !evacuation.pgs.contains(pg)).count())
     }
-
-    pub(crate) fn change_erasure(&mut self, change: &ErasureChange) -> Result<(), PolicyError> {
-        match *change {
-            ErasureChange::SetBucket { threshold: Some(..ERASURE_THRESHOLD_MIN), .. } => {
-                return Err(PolicyError::ThresholdTooLow);
-            }
-            ErasureChange::SetBucket { bucket, erasure, threshold, reencode, ref deleted } => {
-                if let Some(ErasureSetting::Fixed(profile)) = erasure {
-                    self.check_profile(profile)?;
-                }
-                self.erasure.buckets.insert(bucket, BucketErasure { erasure, threshold, reencode: None });
-                let reencode = reencode.then(|| self.body_form(BucketId(bucket)));
-                self.erasure.buckets.insert(bucket, BucketErasure { erasure, threshold, reencode });
-                self.erasure
-                    .buckets
-                    .retain(|id, own| !deleted.contains(id) && *own != BucketErasure::default());
-                self.topology += 1;
-            }
-            ErasureChange::Evacuated { topology, ref pgs } => {
-                let current =
-                    self.erasure.evacuation.iter_mut().filter(|evacuation| evacuation.topology == topology);
-                current.for_each(|evacuation| evacuation.pgs.extend(pgs));
-            }
-        }
-        Ok(())
-    }
-
-    /// Starts the evacuation again if a drive has begun to leave since the map `before`, and ends
-    /// it once no drive is leaving.
-    pub(crate) fn update_evacuation(&mut self, before: &Self) {
-        let mut leaving =
-            self.drives.iter().filter(|(_, drive)| drive.state == DriveState::Leaving).peekable();
-        let is_new = |id| before.drives.get(id).is_none_or(|drive| drive.state != DriveState::Leaving);
-        if leaving.peek().is_none() {
-            self.erasure.evacuation = None;
-        } else if leaving.any(|(id, _)| is_new(id)) {
-            self.erasure.evacuation = Some(Evacuation { topology: self.topology, pgs: BTreeSet::new() });
-        }
-    }
 }
 
 /// The margins by which bodies are counted. The first and the last include all beyond them.
@@ -339,5 +300,41 @@ impl ErasureStats {
         self.counters.deleted_fragments += other.counters.deleted_fragments;
         self.counters.scanned_layouts += other.counters.scanned_layouts;
         self.counters.scanned_fragments += other.counters.scanned_fragments;
+    }
+}
+
+pub(crate) fn change_erasure(map: &mut ClusterMap, change: &ErasureChange) -> Result<(), PolicyError> {
+    match *change {
+        ErasureChange::SetBucket { threshold: Some(..ERASURE_THRESHOLD_MIN), .. } => {
+            return Err(PolicyError::ThresholdTooLow);
+        }
+        ErasureChange::SetBucket { bucket, erasure, threshold, reencode, ref deleted } => {
+            if let Some(ErasureSetting::Fixed(profile)) = erasure {
+                map.check_profile(profile)?;
+            }
+            map.erasure.buckets.insert(bucket, BucketErasure { erasure, threshold, reencode: None });
+            let reencode = reencode.then(|| map.body_form(BucketId(bucket)));
+            map.erasure.buckets.insert(bucket, BucketErasure { erasure, threshold, reencode });
+            map.erasure.buckets.retain(|id, own| !deleted.contains(id) && *own != BucketErasure::default());
+            map.topology += 1;
+        }
+        ErasureChange::Evacuated { topology, ref pgs } => {
+            let current =
+                map.erasure.evacuation.iter_mut().filter(|evacuation| evacuation.topology == topology);
+            current.for_each(|evacuation| evacuation.pgs.extend(pgs));
+        }
+    }
+    Ok(())
+}
+
+/// Starts the evacuation again if a drive has begun to leave since the map `before`, and ends
+/// it once no drive is leaving.
+pub(crate) fn update_evacuation(map: &mut ClusterMap, before: &ClusterMap) {
+    let mut leaving = map.drives.iter().filter(|(_, drive)| drive.state == DriveState::Leaving).peekable();
+    let is_new = |id| before.drives.get(id).is_none_or(|drive| drive.state != DriveState::Leaving);
+    if leaving.peek().is_none() {
+        map.erasure.evacuation = None;
+    } else if leaving.any(|(id, _)| is_new(id)) {
+        map.erasure.evacuation = Some(Evacuation { topology: map.topology, pgs: BTreeSet::new() });
     }
 }

@@ -18,13 +18,16 @@ mod forecast;
 mod golden;
 mod history;
 mod hold;
+mod lease;
 mod map;
 mod names;
+mod pair;
 mod plan;
 mod policy;
 mod position;
 pub mod quorum;
 mod recovery;
+mod redundancy;
 mod space;
 mod sync;
 mod topology;
@@ -40,14 +43,16 @@ pub use exclusion::HostExclusion;
 pub use forecast::Forecast;
 pub use history::{HistoryPosition, MetadataHistory};
 pub use hold::ClusterHold;
+pub use lease::{METADATA_LEASE, METADATA_LEASE_EXPIRY};
 pub use map::{
     ClusterMap, DEFAULT_WEIGHT, DELEGATED_PREFIX, DRIVE_ID_STRIDE, Drive, DriveId, DriveKeys, DriveLiveness,
     DriveState, HostId, MapChange, MapError, PgMapping, ProcessId, drives_without_root_key,
 };
 pub use names::{DriveName, DriveNameError, DriveNames};
+pub use pair::{PairMode, PairRules};
 pub use plan::{
-    PgReport, REPLICATION_FACTOR, RebalanceLimits, apply_report, drives_reserved_for_replicas,
-    initial_mappings, is_mirror, min_replicas, misplaced_pgs, plan_changes, plan_changes_with_hold_downs,
+    PgReport, PlanningHints, REPLICATION_FACTOR, RebalanceLimits, apply_report, drives_reserved_for_replicas,
+    initial_mappings, is_mirror, min_replicas, misplaced_pgs, plan_changes, plan_changes_with_hints,
     should_store, target_replicas,
 };
 pub use policy::{
@@ -56,6 +61,7 @@ pub use policy::{
 };
 pub use position::{DurablePosition, RecordedPosition};
 pub use recovery::{ClusterGeneration, PgSurvivor, RaftPosition, Recovery, RecoveryPhase};
+pub use redundancy::PgRedundancy;
 pub use space::{
     DriveSpace, Fullness, dead_predecessor, must_stay_full, refuses_single_copy, replaces_full_drive,
     space_of,

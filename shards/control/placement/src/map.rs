@@ -20,9 +20,9 @@ use self::incarnation::{
     stop_drive,
 };
 use crate::{
-    ClusterGeneration, ClusterHold, ClusterVersion, DriveSpace, ErasureChange, ErasureState,
-    PlacementException, PolicyChange, PolicyError, Recovery, RecoveryPhase, SharedTopology, StoragePolicy,
-    SyncReport, SyncTable, VersionChange, quorum, sync,
+    ClusterGeneration, ClusterHold, ClusterVersion, DriveSpace, ErasureChange, ErasureState, Feature,
+    PgRedundancy, PlacementException, PolicyChange, PolicyError, Recovery, RecoveryPhase, SharedTopology,
+    StoragePolicy, SyncReport, SyncTable, VersionChange, quorum, sync,
 };
 
 /// The drives that store a PG in one epoch.
@@ -41,6 +41,15 @@ pub struct PgMapping {
     /// The last acting set that was activated. A quorum of it holds every committed record, so a
     /// new primary peers with it. It is set to `acting` when the primary activates the epoch.
     pub last_acting: Vec<DriveId>,
+    /// The replicas that have every committed record, as far as they are in `last_acting`. Commits
+    /// wait for those in `acting`, so one of them suffices for peering. Only the map changes this
+    /// list, and ignores it in proposals; see [`crate::SyncState`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub in_sync: Vec<DriveId>,
+    /// The replicas without which the PG has re-formed. The map clears the list once the PG has all
+    /// its replicas again, and one of these has returned or all have been given up.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former: Vec<DriveId>,
     /// Drives that are being backfilled in order to join the acting set. They receive records but
     /// do not count towards a quorum.
     pub learners: Vec<DriveId>,
@@ -69,6 +78,12 @@ impl PgMapping {
     #[must_use]
     pub fn includes(&self, drive: DriveId) -> bool {
         [&self.acting, &self.last_acting, &self.learners].iter().any(|drives| drives.contains(&drive))
+    }
+
+    /// Whether the PG has continued without a majority of its replicas, and is not restored yet.
+    #[must_use]
+    pub fn is_re_formed(&self) -> bool {
+        !self.former.is_empty()
     }
 
     /// Whether the PG serves requests, as far as `map` knows.
@@ -393,19 +408,30 @@ impl ClusterMap {
         self.pgs.iter().any(|mapping| mapping.acting.contains(&id) && !mapping.acting.iter().any(is_other_up))
     }
 
+    /// Whether a drive exists and is up.
+    #[must_use]
+    pub fn is_up(&self, id: DriveId) -> bool {
+        self.drives.get(&id).is_some_and(|drive| drive.is_up)
+    }
+
     /// Counts those of `drives` that are up.
     #[must_use]
     pub fn count_up_drives(&self, drives: &[DriveId]) -> usize {
-        drives.iter().filter(|id| self.drives.get(id).is_some_and(|drive| drive.is_up)).count()
+        drives.iter().filter(|id| self.is_up(**id)).count()
     }
 
     /// Whether enough replicas of a PG are up to peer and to commit, and peering is not blocked.
     #[must_use]
     pub fn has_quorum(&self, mapping: &PgMapping) -> bool {
-        let can_peer = self.count_up_drives(&mapping.last_acting)
-            >= quorum::peering(mapping.last_acting.len())
-            && !mapping.is_blocked;
-        can_peer && self.count_up_drives(&mapping.acting) >= quorum::write(mapping.acting.len())
+        let can_commit = self.count_up_drives(&mapping.acting) >= quorum::write(mapping.acting.len())
+            && (!self.is_pair() || self.pair().is_up_on_both_hosts(mapping));
+        can_commit && self.redundancy().can_peer(mapping) && !mapping.is_blocked
+    }
+
+    /// Returns the rules for PGs that lack replicas.
+    #[must_use]
+    pub fn redundancy(&self) -> PgRedundancy<'_> {
+        PgRedundancy(self)
     }
 
     /// Returns the map that results from `change`.
@@ -414,21 +440,17 @@ impl ClusterMap {
     /// See [`MapError`].
     pub fn apply(&self, change: &MapChange) -> Result<Self, MapError> {
         let mut next = self.with_change(change)?;
-        if !self.has_topology_of(&next) || crate::policy::can_widen_since(&next, self) {
+        // The entries of older logs must have the same effect on every drive.
+        if next.supports(Feature::ReForming) {
+            sync::update_in_sync_replicas(&mut next, self);
+        }
+        if !have_same_topology(self, &next) || crate::policy::can_widen_since(&next, self) {
             next.topology += 1;
             next.update_automatic_settings();
-            next.update_evacuation(self);
+            crate::erasure::update_evacuation(&mut next, self);
         }
         next.compiled = SharedTopology::of(&next);
         Ok(next)
-    }
-
-    /// Whether both maps agree in everything that [`Self::topology`] covers.
-    fn has_topology_of(&self, other: &Self) -> bool {
-        let mut pairs = self.drives.iter().zip(&other.drives);
-        self.policy == other.policy
-            && self.drives.len() == other.drives.len()
-            && pairs.all(|((id, drive), (other_id, other))| id == other_id && drive.is_placed_like(other))
     }
 
     fn with_change(&self, change: &MapChange) -> Result<Self, MapError> {
@@ -479,13 +501,11 @@ impl ClusterMap {
             MapChange::Replace { old, new } => replace_drive(&mut next, *old, *new)?,
             MapChange::SetExceptions(changes) => crate::balance::set_exceptions(&mut next, changes),
             MapChange::SetState(id, state) => next.set_state(*id, *state)?,
-            MapChange::Version(change) => next.change_version(*change)?,
+            MapChange::Version(change) => crate::version::change_version(&mut next, *change)?,
             MapChange::SetPolicy(change) => next.change_policy(*change)?,
             MapChange::Recover(recovery) => next.recover(recovery)?,
             MapChange::StartGeneration(generation, lost) => {
-                next = Self { generation: *generation, hold: None, ..self.without_lost_drives(lost)? };
-                // The survivor may have missed that some of the others went out of sync.
-                self.drives.keys().for_each(|id| next.sync.mark_out_of_sync(*id));
+                next = Self { generation: *generation, hold: None, ..self.after_reset(lost)? };
                 next.drives.values_mut().for_each(|drive| drive.position.last.applied = Default::default());
             }
             MapChange::RecoverFromCopies(recovery) => recovery.apply_to(&mut next),
@@ -493,10 +513,10 @@ impl ClusterMap {
             MapChange::SetExclusion(exclusion) => {
                 crate::exclusion::set_exclusion(&mut next, exclusion.as_ref())
             }
-            MapChange::ResumeRecovery => next.resume_recovered_pgs(),
-            MapChange::FinishRecovery(pgs) => next.finish_recovery(pgs),
+            MapChange::ResumeRecovery => crate::recovery::resume_recovered_pgs(&mut next),
+            MapChange::FinishRecovery(pgs) => crate::recovery::finish_recovery(&mut next, pgs),
             MapChange::PreferPrimary(pg, drive) => drop(next.preferred_primaries.insert(*pg, *drive)),
-            MapChange::Erasure(change) => next.change_erasure(change)?,
+            MapChange::Erasure(change) => crate::erasure::change_erasure(&mut next, change)?,
             MapChange::SetMappings(mappings) => {
                 for (pg, mapping) in mappings {
                     next.set_mapping(usize::from(*pg), mapping);
@@ -520,6 +540,9 @@ impl ClusterMap {
             && self.drives.values().filter(stays).count() == crate::REPLICATION_FACTOR
         {
             return Err(MapError::WitnessNeeded);
+        }
+        if state == DriveState::Leaving && self.pair().is_last_drive_of_pair(id) {
+            return Err(PolicyError::IsPair.into());
         }
         if state == DriveState::Removed && self.pgs.iter().any(|mapping| mapping.includes(id)) {
             return Err(MapError::HasPgs);
@@ -547,18 +570,13 @@ impl ClusterMap {
         if self.pgs.len() <= pg {
             self.pgs.resize_with(pg + 1, Arc::default);
         }
-        let known = &mut self.pgs[pg];
-        // Only `MapChange::Stopped` sets this field, and the proposer may have missed one.
-        let mapping = &PgMapping { stopped_epoch: known.stopped_epoch, ..mapping.clone() };
-        if known.epoch.checked_add(1) == Some(mapping.epoch) {
-            // Take `last_acting` from the map, not from the proposal. The proposer may have missed
-            // that the previous epoch was activated, and would then name replicas that lack the
-            // records committed in that epoch.
-            let last_acting =
-                if known.last_acting.is_empty() { &mapping.last_acting } else { &known.last_acting };
-            *known = Arc::new(PgMapping { last_acting: last_acting.clone(), ..mapping.clone() });
-            return;
+        if self.pgs[pg].epoch.checked_add(1) == Some(mapping.epoch) {
+            return begin_epoch(self, pg, mapping.clone());
         }
+        let known = &mut self.pgs[pg];
+        // Other changes set these fields, and the proposer may have missed one.
+        let PgMapping { stopped_epoch, in_sync, former, .. } = PgMapping::clone(known);
+        let mapping = &PgMapping { stopped_epoch, in_sync, former, ..mapping.clone() };
         let PgMapping { last_acting, learners, transfer_target, is_blocked, is_stalled, .. } =
             mapping.clone();
         let next = PgMapping {
@@ -575,6 +593,35 @@ impl ClusterMap {
             *known = Arc::new(next);
         }
     }
+}
+
+/// Replaces the mapping of `pg` with `next`, which has the following epoch.
+fn begin_epoch(map: &mut ClusterMap, pg: usize, mut next: PgMapping) {
+    let known = &map.pgs[pg];
+    if !map.pair().admits_acting_set(known, &next.acting) {
+        return;
+    }
+    // Take `last_acting` from the map, not from the proposal. The proposer may have missed that
+    // the previous epoch was activated, and would then name replicas that lack the records
+    // committed in that epoch.
+    if !known.last_acting.is_empty() {
+        next.last_acting.clone_from(&known.last_acting);
+    }
+    next.stopped_epoch = known.stopped_epoch;
+    next.in_sync.clone_from(&known.in_sync);
+    if map.is_pair() {
+        // A new member may be the only replica of its host, whatever the state of its drive.
+        next.in_sync.extend(next.acting.iter().filter(|id| !known.last_acting.contains(id)));
+    }
+    map.pgs[pg] = Arc::new(next);
+}
+
+/// Whether both maps agree in everything that [`ClusterMap::topology`] covers.
+fn have_same_topology(map: &ClusterMap, other: &ClusterMap) -> bool {
+    let mut pairs = map.drives.iter().zip(&other.drives);
+    map.policy == other.policy
+        && map.drives.len() == other.drives.len()
+        && pairs.all(|((id, drive), (other_id, other))| id == other_id && drive.is_placed_like(other))
 }
 
 #[cfg(test)]

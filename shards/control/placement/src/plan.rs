@@ -8,18 +8,22 @@
 //! move a replica:    add as learner -> backfill, catch up -> in the acting set of the next epoch
 //! move the primary:  set transfer target -> catch up      -> primary of the next epoch
 //! failover:          primary is down or has restarted     -> next epoch with a live replica
+//! re-form:           a majority is down                   -> next epoch with the live replicas
 //! ```
 //!
 //! Only the supervisor on the Raft leader calls [`plan_changes`]. A plan made from an outdated map
 //! is harmless, because the map accepts only the next epoch of each PG.
 
+mod re_form;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use stria_base::PgId;
 
+use self::re_form::{add_substitutes, re_form};
 use crate::{
-    ClusterMap, DRIVE_ID_STRIDE, Drive, DriveId, DriveState, Fullness, PgMapping, Topology,
-    balance::balanced_targets, quorum, replaces_full_drive, space_of,
+    ClusterMap, Drive, DriveId, DriveState, Fullness, PgMapping, Topology, balance::balanced_targets, quorum,
+    replaces_full_drive, space_of,
 };
 
 /// The default number of replicas of each PG, and the size of the smallest cluster.
@@ -162,7 +166,7 @@ fn next_epoch(map: &ClusterMap, mapping: &PgMapping, primary: DriveId) -> PgMapp
 }
 
 fn is_up(map: &ClusterMap, id: &DriveId) -> bool {
-    map.drives.get(id).is_some_and(|drive| drive.is_up)
+    map.is_up(*id)
 }
 
 /// Whether a drive lacks the space for a backfill of the PG with this mapping.
@@ -208,7 +212,7 @@ pub fn initial_mappings(map: &ClusterMap, pg_count: u16) -> Vec<(u16, PgMapping)
 /// count against the limits.
 #[must_use]
 pub fn plan_changes(map: &ClusterMap, limits: RebalanceLimits) -> Vec<(u16, PgMapping)> {
-    plan_changes_with_hold_downs(map, limits, &BTreeSet::new())
+    plan_changes_with_hints(map, limits, &PlanningHints::default())
 }
 
 /// The moves that are in flight, counted against their limits.
@@ -251,20 +255,30 @@ impl MoveBudget {
     }
 }
 
-/// As [`plan_changes`]. A drive in `held_down` keeps its primaries, but gets further ones only if
-/// no other replica is as suitable.
+/// The supervisor's knowledge of drives that the map does not record.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PlanningHints {
+    /// These drives keep their primaries, but get further ones only if no other replica is as
+    /// suitable.
+    pub held_down: BTreeSet<DriveId>,
+    /// These drives are starting or restarting, so no PG re-forms for their absence.
+    pub expected: BTreeSet<DriveId>,
+}
+
+/// As [`plan_changes`], with the supervisor's `hints`.
 #[must_use]
-pub fn plan_changes_with_hold_downs(
+pub fn plan_changes_with_hints(
     map: &ClusterMap,
     limits: RebalanceLimits,
-    held_down: &BTreeSet<DriveId>,
+    hints: &PlanningHints,
 ) -> Vec<(u16, PgMapping)> {
     let topology = Topology::of(map);
     let (mut changes, mut budget) = (Vec::new(), MoveBudget::new(map, limits));
     for (pg, mapping) in least_redundant_first(map) {
         let target_set = target_set(map, &topology, pg as u16, &mapping.acting);
-        let preference = primary_preference(map, mapping, &target_set, held_down);
-        if let Some(next) = fail_over(map, mapping, &preference) {
+        let preference = primary_preference(map, mapping, &target_set, &hints.held_down);
+        let re_formed = re_form(map, mapping, &preference, &hints.expected);
+        if let Some(next) = re_formed.or_else(|| fail_over(map, mapping, &preference)) {
             changes.push((pg as u16, next));
             continue;
         }
@@ -302,6 +316,7 @@ pub fn plan_changes_with_hold_downs(
         let transfer_target = transfer_target(map, mapping, &target_set, primary)
             .filter(|_| mapping.transfer_target.is_some() || budget.try_start_transfer());
         let mut learners = choose_learners(map, mapping, target_set);
+        add_substitutes(map, &topology, pg as u16, mapping, &mut learners);
         let is_urgent = is_backfill_urgent(map, mapping);
         if mapping.learners.is_empty() && !budget.try_start_backfill(&learners, is_urgent) {
             learners.clear();
@@ -311,6 +326,8 @@ pub fn plan_changes_with_hold_downs(
             changes.push((pg as u16, next));
         }
     }
+    // A change that the map rejects would be planned forever, and take the place of all others.
+    changes.retain(|(pg, next)| map.pair().admits_acting_set(&map.pgs[usize::from(*pg)], &next.acting));
     changes
 }
 
@@ -320,7 +337,8 @@ fn is_backfill_urgent(map: &ClusterMap, mapping: &PgMapping) -> bool {
     let is_lost =
         |drive: &Drive| !drive.is_up && matches!(drive.state, DriveState::Leaving | DriveState::Out);
     let has_lost_replica = mapping.acting.iter().filter_map(|id| map.drives.get(id)).any(is_lost);
-    mapping.acting.len() == 1 && map.replicas() > 1 || has_lost_replica && !map.are_moves_paused()
+    mapping.acting.len() == 1 && map.replicas() > 1
+        || (has_lost_replica || map.redundancy().lacks_replicas(mapping)) && !map.are_moves_paused()
 }
 
 /// Returns a mapping with a smaller acting set, if the PG cannot commit because a replica is out of
@@ -367,6 +385,7 @@ pub(crate) fn fail_over(map: &ClusterMap, mapping: &PgMapping, preference: &[Dri
     if mapping.acting.len() == 2
         && !mapping.acting.iter().all(|id| is_up(map, id))
         && !waits_for_mirror(map, mapping)
+        && !map.is_pair()
     {
         // With two replicas, both have every committed record and both are needed for a write. The
         // survivor continues alone; the other is backfilled when it returns.
@@ -389,7 +408,7 @@ pub(crate) fn fail_over(map: &ClusterMap, mapping: &PgMapping, preference: &[Dri
 #[must_use]
 pub fn is_mirror(map: &ClusterMap) -> bool {
     let members = map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
-    let mut hosts = members.map(|(id, _)| id.0 % DRIVE_ID_STRIDE);
+    let mut hosts = members.map(|(id, _)| id.host());
     matches!([hosts.next(), hosts.next(), hosts.next()], [Some(one), Some(other), None] if one == other)
 }
 
@@ -508,7 +527,8 @@ pub fn apply_report(
 }
 
 /// Returns the next epoch of a PG after `drives` have caught up: learners join the acting set, or
-/// the transfer target becomes primary. Returns `None` while a live learner is still behind.
+/// the transfer target becomes primary. Returns `None` while a live learner is still behind, unless
+/// the PG has re-formed with a single copy.
 fn promote(map: &ClusterMap, pg: PgId, mapping: &PgMapping, drives: &[DriveId]) -> Option<PgMapping> {
     if mapping.learners.is_empty() {
         let transfer_target = mapping
@@ -516,7 +536,8 @@ fn promote(map: &ClusterMap, pg: PgId, mapping: &PgMapping, drives: &[DriveId]) 
             .filter(|transfer_target| drives.contains(transfer_target) && is_up(map, transfer_target))?;
         return Some(next_epoch(map, mapping, transfer_target));
     }
-    if mapping.learners.iter().any(|id| is_up(map, id) && !drives.contains(id)) {
+    let is_single_copy = mapping.is_re_formed() && mapping.acting.len() == 1;
+    if !is_single_copy && mapping.learners.iter().any(|id| is_up(map, id) && !drives.contains(id)) {
         return None;
     }
     let has_log =
@@ -527,6 +548,9 @@ fn promote(map: &ClusterMap, pg: PgId, mapping: &PgMapping, drives: &[DriveId]) 
     // one that is up.
     let mut old: Vec<DriveId> = mapping.acting.iter().copied().filter(|id| !acting.contains(id)).collect();
     old.sort_by_key(|id| !is_up(map, id));
+    if map.redundancy().lacks_replicas(mapping) {
+        old.extend(mapping.learners.iter().filter(|id| has_log(id) && !target_set.contains(id)));
+    }
     acting.extend(old.into_iter().take(target_set.len() - acting.len()));
     if acting.len() >= mapping.acting.len() && acting.iter().all(|id| mapping.acting.contains(id)) {
         return None;

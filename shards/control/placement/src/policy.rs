@@ -9,7 +9,7 @@ use std::{fmt, str::FromStr};
 use serde::{Deserialize, Serialize};
 use stria_base::MIB;
 
-use crate::{ClusterMap, DomainLevel, FailureDomains, Feature, REPLICATION_FACTOR};
+use crate::{ClusterMap, DomainLevel, FailureDomains, Feature, PairMode, REPLICATION_FACTOR};
 
 /// Maximum number of fragments of one body.
 pub const FRAGMENTS_MAX: usize = 32;
@@ -148,6 +148,12 @@ pub struct StoragePolicy {
     pub rebalance_bytes_per_s: Option<u64>,
     /// The ranking of drives for PGs and fragments.
     pub placement: PlacementAlgorithm,
+    /// The operator's choice of [`crate::PgRedundancy::min_copies`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_copies: Option<u8>,
+    /// Whether the cluster is a pair of hosts.
+    #[serde(default, skip_serializing_if = "PairMode::is_off")]
+    pub pair: PairMode,
 }
 
 impl Default for StoragePolicy {
@@ -160,6 +166,8 @@ impl Default for StoragePolicy {
             erasure_threshold: 256 << 10,
             rebalance_bytes_per_s: None,
             placement: PlacementAlgorithm::Straw2,
+            min_copies: None,
+            pair: PairMode::Off,
         }
     }
 }
@@ -177,6 +185,10 @@ pub enum PolicyChange {
     RebalanceRate(Option<u64>),
     /// Sets [`StoragePolicy::placement`].
     Placement(PlacementAlgorithm),
+    /// Sets [`StoragePolicy::min_copies`].
+    MinCopies(Option<u8>),
+    /// Sets [`StoragePolicy::pair`]. It goes from `On` to `Off` only through `Leaving`.
+    Pair(PairMode),
 }
 
 /// The reason why a setting is impossible.
@@ -220,6 +232,32 @@ pub enum PolicyError {
     /// The name of the placement algorithm is unknown.
     #[error("unknown placement algorithm\nhint: use straw2, ring or modulo")]
     InvalidPlacement,
+    /// The minimum number of copies is 0, or exceeds the replica count.
+    #[error("invalid minimum of copies\nhint: use auto, or a number from 1 to the replica count")]
+    InvalidMinCopies,
+    /// The change would leave a pair with another number of hosts, or with data on only one.
+    #[error(
+        "the cluster is a pair, which keeps all data on each of exactly two hosts\nhint: run `stria cluster set pair off` first"
+    )]
+    IsPair,
+    /// Only two hosts can be a pair.
+    #[error(
+        "a pair consists of exactly two hosts, neither of which is a witness\nhint: three hosts, or two with a witness, continue by themselves when one fails"
+    )]
+    NotTwoHosts,
+    /// One host of a pair might have too few fragments of a body.
+    #[error(
+        "a pair cannot store erasure-coded objects\nhint: turn erasure coding off, and rewrite the existing objects; see docs/how-to/erasure-coding.md"
+    )]
+    PairIsCoded,
+    /// Some PGs lack a replica that is in sync on one of the hosts.
+    #[error(
+        "{pgs} placement groups have no replica in sync on one of the hosts\nhint: retry once `stria cluster status` shows no missing replicas; the hosts need different names, and at least 2 replicas"
+    )]
+    PairOutOfSync {
+        /// Their number.
+        pgs: usize,
+    },
 }
 
 impl ClusterMap {
@@ -252,6 +290,9 @@ impl ClusterMap {
     /// If the profile is invalid or does not fit.
     pub fn check_profile(&self, profile: ErasureProfile) -> Result<(), PolicyError> {
         check_drive_count(self, profile.check_shape()?.fragments())?;
+        if self.is_pair() {
+            return Err(PolicyError::IsPair);
+        }
         let domains = FailureDomains::of(self);
         if domains.capacity(profile.parity.into()) < profile.fragments() {
             return Err(PolicyError::TooFewDomains { profile, level: domains.level() });
@@ -265,6 +306,7 @@ impl ClusterMap {
             PolicyChange::Replicas(None) => {
                 (self.policy.replicas, self.policy.are_replicas_fixed) = (REPLICATION_FACTOR as u8, false);
             }
+            PolicyChange::Replicas(Some(1)) if self.is_pair() => return Err(PolicyError::IsPair),
             PolicyChange::Replicas(Some(count)) if REPLICA_COUNTS.contains(&count) => {
                 check_drive_count(self, count.into())?;
                 (self.policy.replicas, self.policy.are_replicas_fixed) = (count, true);
@@ -285,6 +327,14 @@ impl ClusterMap {
             }
             PolicyChange::RebalanceRate(rate) => self.policy.rebalance_bytes_per_s = rate,
             PolicyChange::Placement(algorithm) => self.policy.placement = algorithm,
+            PolicyChange::MinCopies(Some(count)) if !(1..=self.policy.replicas).contains(&count) => {
+                return Err(PolicyError::InvalidMinCopies);
+            }
+            PolicyChange::MinCopies(count) => {
+                check_drive_count(self, count.map_or(0, usize::from))?;
+                self.policy.min_copies = count;
+            }
+            PolicyChange::Pair(mode) => crate::pair::set_pair_mode(self, mode)?,
         }
         Ok(())
     }
@@ -309,6 +359,9 @@ fn check_drive_count(map: &ClusterMap, needed: usize) -> Result<(), PolicyError>
 /// Returns the best automatic profile. One that ranks above the present one must fit the storage
 /// drives that are up; for the others, all storage drives count.
 fn best_auto_profile(map: &ClusterMap) -> Option<ErasureProfile> {
+    if map.is_pair() {
+        return None;
+    }
     let all = FailureDomains::of(map);
     let up = all.restricted_to(map.storage_drives().filter(|(_, drive)| drive.is_up).map(|(id, _)| id));
     let mut is_widening = map.has_mappings();

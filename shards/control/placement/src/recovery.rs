@@ -16,7 +16,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use stria_base::PgId;
 
-use crate::{ClusterMap, DriveId, DriveState, MapError, PgMapping};
+use crate::{ClusterMap, DriveId, DriveState, MapError, PairMode, PgMapping};
 
 /// The state of a PG that was restarted from a single survivor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,11 +95,30 @@ impl ClusterMap {
         Ok(next)
     }
 
+    /// Returns this map after a reset of the voters, which gives up the `lost` drives.
+    ///
+    /// The survivor may have missed that some of the others went out of sync, so none stays in
+    /// sync. Only one host of a pair cannot have missed that.
+    ///
+    /// # Errors
+    /// [`MapError::NoSuchDrive`].
+    pub fn after_reset(&self, lost: &[DriveId]) -> Result<Self, MapError> {
+        let mut next = self.without_lost_drives(lost)?;
+        next.policy.pair = PairMode::Off;
+        if !self.pair().is_host_of_pair(lost) {
+            mark_all_out_of_sync(&mut next);
+        }
+        Ok(next)
+    }
+
     pub(crate) fn recover(&mut self, Recovery { lost, survivors }: &Recovery) -> Result<(), MapError> {
         if self.count_up_drives(lost) > 0 {
             return Err(MapError::Outdated);
         }
         *self = self.without_lost_drives(lost)?;
+        if !survivors.is_empty() || self.hosts().len() < 2 {
+            self.policy.pair = PairMode::Off;
+        }
         for &PgSurvivor { pg, epoch, drive } in survivors {
             let is_current = self.mapping(PgId(pg)).is_some_and(|mapping| mapping.epoch == epoch);
             let survivor = self.drives.get(&drive).filter(|drive| is_current && drive.is_up);
@@ -118,15 +137,20 @@ impl ClusterMap {
         self.generation.is_pending = false;
         Ok(())
     }
+}
 
-    pub(crate) fn resume_recovered_pgs(&mut self) {
-        self.is_from_copies = false;
-        self.recovered.values_mut().for_each(|phase| *phase = RecoveryPhase::Resuming);
-    }
+pub(crate) fn mark_all_out_of_sync(map: &mut ClusterMap) {
+    map.drives.keys().for_each(|id| map.sync.mark_out_of_sync(*id));
+    map.pgs.iter_mut().for_each(|mapping| Arc::make_mut(mapping).in_sync.clear());
+}
 
-    pub(crate) fn finish_recovery(&mut self, pgs: &[u16]) {
-        self.recovered.retain(|pg, phase| *phase == RecoveryPhase::Frozen || !pgs.contains(pg));
-    }
+pub(crate) fn finish_recovery(map: &mut ClusterMap, pgs: &[u16]) {
+    map.recovered.retain(|pg, phase| *phase == RecoveryPhase::Frozen || !pgs.contains(pg));
+}
+
+pub(crate) fn resume_recovered_pgs(map: &mut ClusterMap) {
+    map.is_from_copies = false;
+    map.recovered.values_mut().for_each(|phase| *phase = RecoveryPhase::Resuming);
 }
 
 #[cfg(test)]

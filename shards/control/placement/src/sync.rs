@@ -13,13 +13,25 @@
 //! A response omits a drive only after the map says that it is out of sync. A primary confirms a
 //! rejoining drive once it has made its writes wait for the drive, and the drive has all earlier
 //! ones.
+//!
+//! # The in-sync replicas of a PG
+//!
+//! [`PgMapping::in_sync`] follows these states, with one exception. While a PG cannot commit
+//! anyway, a replica stays in the list although its drive is out of sync, like the eligible leader
+//! replicas of Kafka (KIP-966). The PG can then continue from whichever of them returns first.
+//!
+//! Safety depends only on how replicas enter the list, and any may leave it at any time. A replica
+//! enters once its primary has confirmed it, or with the epoch that adds it to the acting set.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize};
 use stria_base::PgId;
 
-use crate::{ClusterMap, Drive, DriveId, DriveState};
+use crate::{ClusterMap, Drive, DriveId, DriveState, PgMapping, pair::keep_both_hosts_in_sync, quorum};
 
 /// Whether a drive has every acknowledged write that it should have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,6 +101,11 @@ impl SyncTable {
         self.drives.iter().filter_map(|(drive, rejoin)| Some((*drive, rejoin.as_ref()?)))
     }
 
+    /// Whether a drive is in sync, or is rejoining and the primary of `pg` has confirmed it.
+    fn is_in_sync_in(&self, drive: DriveId, pg: u16) -> bool {
+        self.is_in_sync(drive) || self.rejoin(drive).is_some_and(|rejoin| rejoin.pgs.contains(&pg))
+    }
+
     pub(crate) fn mark_out_of_sync(&mut self, drive: DriveId) {
         self.drives.insert(drive, None);
     }
@@ -134,6 +151,50 @@ impl SyncReport {
 #[must_use]
 pub fn is_up_and_in_sync(map: &ClusterMap, id: DriveId) -> bool {
     map.sync.is_in_sync(id) && map.drives.get(&id).is_some_and(|drive| drive.is_up)
+}
+
+/// Updates [`PgMapping::in_sync`] and [`PgMapping::former`] of every PG, after a change of the map
+/// `before`.
+pub(crate) fn update_in_sync_replicas(map: &mut ClusterMap, before: &ClusterMap) {
+    for pg in 0..map.pgs.len() {
+        let known = &map.pgs[pg];
+        let in_sync = in_sync_replicas(map, pg as u16, known);
+        let is_restored = known.is_re_formed() && map.redundancy().is_restored(known);
+        if in_sync == known.in_sync && !is_restored {
+            continue;
+        }
+        let leaves = |id: &DriveId| known.in_sync.contains(id) && !in_sync.contains(id);
+        let needs_epoch =
+            map.is_pair() && known.acting.iter().any(leaves) && known.epoch == before.pgs[pg].epoch;
+        let mapping = Arc::make_mut(&mut map.pgs[pg]);
+        mapping.in_sync = in_sync;
+        mapping.epoch += u32::from(needs_epoch);
+        if is_restored {
+            mapping.former.clear();
+        }
+    }
+}
+
+fn in_sync_replicas(map: &ClusterMap, pg: u16, mapping: &PgMapping) -> Vec<DriveId> {
+    let PgMapping { acting, last_acting, in_sync, .. } = mapping;
+    let stays =
+        |id: &DriveId| in_sync.contains(id) && last_acting.contains(id) && !delays_pg(map, mapping, *id);
+    let replicas = acting.iter().chain(last_acting).copied();
+    let mut next = Vec::from_iter(replicas.filter(|id| map.sync.is_in_sync_in(*id, pg) || stays(id)));
+    if map.is_pair() {
+        keep_both_hosts_in_sync(map, mapping, &mut next);
+    }
+    next.sort_unstable();
+    next.dedup();
+    next
+}
+
+/// Whether a PG could peer and commit without the replica `id`, but would wait for it.
+fn delays_pg(map: &ClusterMap, mapping: &PgMapping, id: DriveId) -> bool {
+    let PgMapping { acting, last_acting, .. } = mapping;
+    let can_peer = map.count_up_drives(last_acting) >= quorum::peering(last_acting.len())
+        || !map.is_up(id) && map.redundancy().can_peer(mapping);
+    can_peer && acting.contains(&id) && map.count_up_drives(acting) >= quorum::write(acting.len())
 }
 
 /// Applies [`MapChange::StartRejoin`](crate::MapChange::StartRejoin).

@@ -17,8 +17,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ClusterMap, DriveId, DriveState, MapError};
 
-/// The protocol version of release 0.1. A map that has no record of its version has this one.
-const VERSION_FIRST: u16 = 25;
+/// The protocol version of release 0.1.
+const VERSION_FIRST: u16 = 26;
+/// The version of a cluster that has drives but no record of its version.
+const VERSION_UNRECORDED: u16 = 25;
 /// The oldest cluster protocol version that this binary supports.
 pub const VERSION_MIN: u16 = VERSION_FIRST;
 /// The newest cluster protocol version that this binary implements.
@@ -47,6 +49,8 @@ pub fn version_max() -> u16 {
 /// A behavior that needs messages or stored formats that some supported version lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
+    /// The map tracks the replicas of each PG that are in sync.
+    ReForming,
     /// The rebalance rate may be half as low as otherwise. This is the gate that tests of upgrades
     /// observe; see [`acts_as_next_release`].
     TestOnly,
@@ -57,6 +61,7 @@ impl Feature {
     #[must_use]
     pub const fn version(self) -> u16 {
         match self {
+            Self::ReForming => 26,
             Self::TestOnly => VERSION_MAX + 1,
         }
     }
@@ -85,6 +90,12 @@ impl ClusterVersion {
     pub fn at(version: u16) -> Self {
         Self { active: version, required: version, prepared: BTreeSet::new() }
     }
+
+    /// Returns the version of a stored map that has no record of it.
+    #[must_use]
+    pub fn unrecorded(has_drives: bool) -> Self {
+        if has_drives { Self::at(VERSION_UNRECORDED) } else { Self::default() }
+    }
 }
 
 /// A step towards a new protocol version. Every step is idempotent.
@@ -98,6 +109,9 @@ pub enum VersionChange {
     Prepared(DriveId, u16),
     /// Activates this version, if every drive that is not removed has prepared for it.
     Activate(u16),
+    /// Activates this version at once. The proposer supports no older one, so neither does any
+    /// drive that it can talk to.
+    Raise(u16),
 }
 
 impl ClusterMap {
@@ -117,29 +131,30 @@ impl ClusterMap {
         let members = self.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
         members.map(|(id, _)| *id).filter(|id| !prepared.contains(id)).collect()
     }
+}
 
-    pub(crate) fn change_version(&mut self, change: VersionChange) -> Result<(), MapError> {
-        let ClusterVersion { active, required, .. } = self.version;
-        match change {
-            VersionChange::Initialize(version) if self.drives.is_empty() && version > active => {
-                self.version = ClusterVersion::at(version);
-            }
-            VersionChange::Prepare(version) if version > required => {
-                self.version = ClusterVersion { required: version, ..ClusterVersion::at(active) };
-            }
-            VersionChange::Prepared(drive, version) if version == required && version > active => {
-                self.version.prepared.insert(drive);
-            }
-            VersionChange::Activate(version) if version > active => {
-                if version != required || !self.unprepared_drives().is_empty() {
-                    return Err(MapError::NotPrepared);
-                }
-                self.version = ClusterVersion::at(version);
-            }
-            _ => {}
+pub(crate) fn change_version(map: &mut ClusterMap, change: VersionChange) -> Result<(), MapError> {
+    let ClusterVersion { active, required, .. } = map.version;
+    match change {
+        VersionChange::Initialize(version) if map.drives.is_empty() && version > active => {
+            map.version = ClusterVersion::at(version);
         }
-        Ok(())
+        VersionChange::Raise(version) if version > active => map.version = ClusterVersion::at(version),
+        VersionChange::Prepare(version) if version > required => {
+            map.version = ClusterVersion { required: version, ..ClusterVersion::at(active) };
+        }
+        VersionChange::Prepared(drive, version) if version == required && version > active => {
+            map.version.prepared.insert(drive);
+        }
+        VersionChange::Activate(version) if version > active => {
+            if version != required || !map.unprepared_drives().is_empty() {
+                return Err(MapError::NotPrepared);
+            }
+            map.version = ClusterVersion::at(version);
+        }
+        _ => {}
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -163,6 +178,16 @@ mod tests {
         assert_eq!(new.version, ClusterVersion::at(NEXT));
         let map = register(&ClusterMap::default(), 1);
         assert_eq!(step(&map, VersionChange::Initialize(NEXT)), Ok(map));
+    }
+
+    /// A drive that lags at an upgrade applies old entries, and must reach the state of the others.
+    #[test]
+    fn mappings_list_no_replicas_in_sync_until_the_version_is_raised() {
+        let map =
+            ClusterMap { version: ClusterVersion::unrecorded(true), ..crate::topology::tests::hosts(1, 3) };
+        let map = map.apply(&MapChange::SetMappings(crate::initial_mappings(&map, 1))).expect("accepted");
+        assert_eq!(map.pgs[0].in_sync, []);
+        assert_eq!(step(&map, VersionChange::Raise(VERSION_MIN)).expect("accepted").pgs[0].in_sync.len(), 3);
     }
 
     #[test]

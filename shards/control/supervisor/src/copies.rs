@@ -336,7 +336,9 @@ impl CopiesPlan {
             }
             CopyQuality::Complete => {
                 let trails = replicas.values().any(|other| other.last_seq > replicas[&best].last_seq);
-                (trails || has_lost_replica && !keeps_quorum(old, &survivors))
+                // The replicas may be copies of earlier times, whatever the map says of them.
+                let old = PgMapping { in_sync: Vec::new(), ..PgMapping::clone(old) };
+                (trails || has_lost_replica && !keeps_quorum(&old, &survivors))
                     .then_some(CopyLoss::LatestWrites)
             }
         };

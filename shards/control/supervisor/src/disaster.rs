@@ -48,9 +48,12 @@ pub fn keeps_quorum(mapping: &PgMapping, copies: &BTreeMap<DriveId, SurvivingCop
     let longest = peers().max_by_key(|copy| (copy.last_seq, copy.is_complete));
     // An acting set of two shrinks to its survivor, which has every committed record.
     let needed = if mapping.acting.len() == 2 { 1 } else { quorum::write(mapping.acting.len()) };
-    can_peer
-        && longest.is_some_and(|copy| copy.is_complete)
-        && mapping.acting.iter().filter(|id| copies.contains_key(id)).count() >= needed
+    let has_majority =
+        can_peer && mapping.acting.iter().filter(|id| copies.contains_key(id)).count() >= needed;
+    let is_in_sync =
+        |id| mapping.in_sync.contains(id) && copies.get(id).is_some_and(|copy| copy.is_confirmed);
+    let can_re_form = mapping.last_acting.iter().any(is_in_sync);
+    (has_majority || can_re_form) && longest.is_some_and(|copy| copy.is_complete)
 }
 
 /// Returns the PGs that have no quorum without the removed drives. This is an estimate from the map

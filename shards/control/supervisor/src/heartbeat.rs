@@ -31,6 +31,9 @@ use crate::{CallLoad, MonoTime, StateDigests, clock::ClockOffset};
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A peer that has not responded to a heartbeat for this long is unreachable.
 pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The shortest silence after which a peer is suspected to have failed. It has then missed two
+/// heartbeats, and the timer that finds this fires with the third.
+pub(crate) const SILENCE_MIN: Duration = Duration::from_millis(1_400);
 
 /// A drive's description of itself and of its view of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -209,6 +212,8 @@ pub struct Peer {
     pub round_trip: Option<Duration>,
     /// Whether the peer has stopped, or has been rejected, since that heartbeat.
     pub is_withdrawn: bool,
+    /// Whether its host has closed the connection since that heartbeat, and has refused new ones.
+    pub refuses_connections: bool,
     /// The peer's wall clock; `None` if the round trip was too slow for a reliable reading.
     pub clock: Option<ClockOffset>,
     /// The peer's estimate of the cluster time; `None` if it has none or the reading is unreliable.
@@ -233,6 +238,7 @@ impl Peer {
             last_seen: now,
             round_trip: Some(round_trip),
             is_withdrawn: false,
+            refuses_connections: false,
             clock,
             cluster_time,
         }
@@ -254,6 +260,12 @@ impl Peer {
     #[must_use]
     pub fn is_reachable(&self, now: MonoTime) -> bool {
         !self.is_withdrawn && now.duration_since(self.last_seen) < HEARTBEAT_TIMEOUT
+    }
+
+    /// Whether the peer has probably failed: it is withdrawn, or has missed two heartbeats.
+    #[must_use]
+    pub fn is_suspected(&self, now: MonoTime) -> bool {
+        self.is_withdrawn || now.duration_since(self.last_seen) >= SILENCE_MIN
     }
 
     #[cfg(test)]

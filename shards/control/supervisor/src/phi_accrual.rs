@@ -3,13 +3,13 @@
 //! The detector fits a normal distribution to a drive's recent heartbeat intervals. *Phi* is the
 //! negative decimal logarithm of the probability that a live drive stays silent for as long as this
 //! one has. A drive is suspected when phi reaches a threshold, but never before
-//! [`HEARTBEAT_TIMEOUT`] and always after [`SILENCE_MAX`]. A steady drive is thus detected quickly,
+//! [`SILENCE_MIN`] and always after [`SILENCE_MAX`]. A steady drive is thus detected quickly,
 //! while one with erratic heartbeats does not fail over again and again. Safety rests on leases and
 //! epochs, never on this detector.
 
 use std::{collections::VecDeque, time::Duration};
 
-use crate::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MonoTime};
+use crate::{HEARTBEAT_INTERVAL, MonoTime, heartbeat::SILENCE_MIN};
 
 /// The longest silence that is ever tolerated.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ impl PhiAccrual {
 
     /// Whether a drive with this history has failed if it is silent for `silence`.
     pub fn suspects(&self, silence: Duration, threshold: u8) -> bool {
-        silence >= SILENCE_MAX || silence >= HEARTBEAT_TIMEOUT && self.phi(silence) >= f64::from(threshold)
+        silence >= SILENCE_MAX || silence >= SILENCE_MIN && self.phi(silence) >= f64::from(threshold)
     }
 
     fn phi(&self, silence: Duration) -> f64 {
@@ -81,11 +81,11 @@ mod tests {
     #[test]
     fn the_timeout_follows_the_jitter_within_its_bounds() {
         let erratic = || [500, 500, 500, 1_900].into_iter().cycle().take(200);
-        assert_eq!(timeout([500; 300], false), 20);
-        assert_eq!(timeout([500, 600_000, 500], false), 20, "one outage is not jitter");
+        assert_eq!(timeout([500; 300], false), 14);
+        assert_eq!(timeout([500, 600_000, 500], false), 19, "one outage hardly counts as jitter");
         assert_eq!(timeout(erratic(), false), 41);
         assert_eq!(timeout([500, 9_000].repeat(100), false), 100);
-        assert_eq!(timeout(erratic().chain([500; 200]), false), 20, "old jitter is forgotten");
-        assert_eq!(timeout(erratic(), true), 20, "a new process has a new history");
+        assert_eq!(timeout(erratic().chain([500; 200]), false), 14, "old jitter is forgotten");
+        assert_eq!(timeout(erratic(), true), 14, "a new process has a new history");
     }
 }

@@ -1,16 +1,14 @@
 //! The leader's scans over all PGs. Each result is kept until one of its inputs changes, so an idle
 //! cluster costs a comparison of the map per tick.
 
-use std::collections::BTreeSet;
-
-use stria_placement::{ClusterMap, DriveId, PgMapping, RebalanceLimits, plan_changes_with_hold_downs};
+use stria_placement::{ClusterMap, PgMapping, PlanningHints, RebalanceLimits, plan_changes_with_hints};
 
 use crate::redundancy::unavailable_pgs;
 
-/// The planned mappings, with the limits and hold-downs under which they were planned.
+/// The planned mappings, with the limits and hints under which they were planned.
 struct Plan {
     limits: RebalanceLimits,
-    held_down: BTreeSet<DriveId>,
+    hints: PlanningHints,
     mappings: Vec<(u16, PgMapping)>,
 }
 
@@ -26,19 +24,19 @@ pub(crate) struct Planner {
 }
 
 impl Planner {
-    /// As [`plan_changes_with_hold_downs`].
+    /// As [`plan_changes_with_hints`].
     pub(crate) fn plan_changes(
         &mut self,
         map: &ClusterMap,
         limits: RebalanceLimits,
-        held_down: BTreeSet<DriveId>,
+        hints: PlanningHints,
     ) -> &[(u16, PgMapping)] {
         self.set_map(map);
-        self.plan.take_if(|plan| plan.limits != limits || plan.held_down != held_down);
+        self.plan.take_if(|plan| plan.limits != limits || plan.hints != hints);
         let plan = self.plan.get_or_insert_with(|| {
             self.scans += 1;
-            let mappings = plan_changes_with_hold_downs(map, limits, &held_down);
-            Plan { limits, held_down, mappings }
+            let mappings = plan_changes_with_hints(map, limits, &hints);
+            Plan { limits, hints, mappings }
         });
         &plan.mappings
     }

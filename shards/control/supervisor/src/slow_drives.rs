@@ -6,16 +6,16 @@
 //! threshold, so that primaries do not move back and forth.
 //!
 //! A drive with a hung device or core cannot even hand over its primaries, because that requires
-//! both. The leader marks such a drive down instead, as long as every PG keeps its quorums.
+//! both. The leader marks such a drive down instead, as long as every PG can peer without it.
 //!
 //! Each drive is compared with the median of the others, and only a minority of them is flagged.
 //! Further slow drives go out of sync once they delay a write by a second.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use stria_placement::{ClusterMap, Drive, DriveId, DriveState};
+use stria_placement::{ClusterMap, Drive, DriveId, DriveState, PgMapping};
 
-use crate::{DriveStats, MonoTime, supervisor::DownReason, tolerance::pg_quorums};
+use crate::{DriveStats, MonoTime, supervisor::DownReason};
 
 /// A drive is slow if its write latency exceeds both this minimum and [`SLOW_FACTOR`] times the
 /// typical latency.
@@ -116,8 +116,8 @@ impl SlowDriveDetector {
     }
 }
 
-/// Returns the hung drives that must be down: those that are down already, and one more that no
-/// quorum of a PG needs.
+/// Returns the hung drives that must be down: those that are down already, and one more without
+/// which every PG can peer.
 pub(crate) fn hung_drives(
     map: &ClusterMap,
     stats: &BTreeMap<DriveId, DriveStats>,
@@ -130,8 +130,12 @@ pub(crate) fn hung_drives(
             .or(is_core_hung.then_some(DownReason::HungCore))
     };
     let is_dispensable = |id: DriveId| {
-        let mut quorums = map.pgs.iter().flat_map(|mapping| pg_quorums(mapping));
-        quorums.all(|(drives, needed)| !drives.contains(&id) || map.count_up_drives(drives) > needed)
+        let mut without = map.clone();
+        without.drives.entry(id).and_modify(|drive| drive.is_up = false);
+        let is_needed_by = |mapping: &PgMapping| {
+            mapping.last_acting.contains(&id) && !without.redundancy().can_peer(mapping)
+        };
+        !map.pgs.iter().any(|mapping| is_needed_by(mapping))
     };
     let members = map
         .drives
@@ -220,9 +224,9 @@ mod tests {
         };
         assert_eq!(down_after(3, &[0, 12]), [2]);
         assert_eq!(down_after(3, &[0, 8, 0]), [0; 0]);
-        assert_eq!(down_after(3, &[0, 12, 12]), [2], "the quorum needs the other");
+        assert_eq!(down_after(3, &[0, 12, 12]), [2, 3]);
+        assert_eq!(down_after(3, &[12, 12, 12]), [1, 2], "the PGs need the last");
         assert_eq!(down_after(5, &[12, 0, 12, 0, 0]), [1, 3]);
-        assert_eq!(down_after(5, &[12, 0, 12, 0, 12]), [1, 3]);
     }
 
     #[test]

@@ -12,8 +12,8 @@
 //! 3. Mark drives down or up, all in one change. A drive is down if it misses heartbeats, is hung,
 //!    or belongs to a host that is excluded to resolve a partial partition.
 //! 4. Record how full the drives are.
-//! 5. Remap PGs. Failover and the backfills that replace a dead drive start at once. Rebalancing
-//!    waits until the set of drives that are up has been stable for
+//! 5. Remap PGs. Failover, re-forming and the backfills that replace a dead drive start at once.
+//!    Rebalancing waits until the set of drives that are up has been stable for
 //!    [`SupervisorConfig::rebalance_delay`]. It returns no primary to a drive that has recently
 //!    stepped down for a stall.
 //! 6. Record which host is excluded, and let drives that are out of sync rejoin.
@@ -38,8 +38,8 @@ use std::{
 use stria_base::{BucketId, BucketState, BucketStates};
 use stria_locks::{LockChange, Locks};
 use stria_placement::{
-    ClusterMap, Drive, DriveId, DriveLiveness, DriveState, MapChange, PgSizes, RebalanceLimits,
-    initial_mappings,
+    ClusterMap, Drive, DriveId, DriveLiveness, DriveState, MapChange, PgMapping, PgSizes, PlanningHints,
+    RebalanceLimits, initial_mappings,
 };
 
 use crate::{
@@ -69,6 +69,10 @@ pub const BUCKET_DELETION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The shortest time between two attempts of a slow or full leader to hand over.
 const RESIGNATION_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How long a PG without a majority waits for replicas that are starting, before it re-forms. The
+/// time counts from when a drive last went up or down.
+const START_WAIT: Duration = Duration::from_secs(10);
 
 /// A tick that follows an idle one after this long shows that the process was paused.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -197,6 +201,8 @@ pub enum SupervisorEvent {
         /// The length of the hold-down.
         duration: Duration,
     },
+    /// These PGs are about to continue without a majority of their replicas.
+    ReForming(Vec<u16>),
     /// The set of PGs that remain unavailable after failover has changed. It may now be empty.
     UnavailablePgs(Vec<u16>),
 }
@@ -207,6 +213,9 @@ pub enum DownReason {
     /// The drive has not responded to the leader's heartbeats.
     #[error("heartbeat timeout")]
     HeartbeatTimeout,
+    /// The connection to the drive's host has closed, and the host refuses new ones.
+    #[error("connection refused")]
+    ConnectionRefused,
     /// A WAL flush on the drive does not complete.
     #[error("hung drive")]
     HungDrive,
@@ -422,7 +431,11 @@ impl Supervisor {
             .map(without_event)
             .or_else(|| self.liveness_change(observed, &impaired, now))
             .or_else(|| space.map(without_event))
-            .or_else(|| self.mapping_change(map, now).map(without_event))
+            .or_else(|| {
+                let mappings = self.new_mappings(observed, now)?;
+                let events = Vec::from_iter(re_forming(map, &mappings));
+                Some((MapChange::SetMappings(mappings), events))
+            })
             .or_else(|| self.timers.partial_partitions.due_change(map, now).map(without_event))
             .or_else(|| rejoin.or(relief).map(without_event))
             .or_else(|| next_removal(map, observed.raft).map(without_event))
@@ -512,6 +525,9 @@ impl Supervisor {
             let peer = observed.peers.get(&id).filter(|peer| peer.heartbeat.incarnation == drive.incarnation);
             let last_seen = peer.map(|peer| peer.last_seen).unwrap_or_default();
             let silence = now.duration_since(last_seen.max(self.running_since));
+            if peer.is_some_and(|peer| peer.refuses_connections) {
+                return Liveness::Down(DownReason::ConnectionRefused);
+            }
             let suspects = |history: &PhiAccrual| history.suspects(silence, self.config.phi_threshold);
             if peer.and(self.heartbeats.get(&id)).map_or(silence >= HEARTBEAT_TIMEOUT, suspects) {
                 return Liveness::Down(DownReason::HeartbeatTimeout);
@@ -531,15 +547,36 @@ impl Supervisor {
     }
 
     /// Returns the initial PG mappings, or the remappings for failover and rebalancing.
-    fn mapping_change(&mut self, map: &ClusterMap, now: MonoTime) -> Option<MapChange> {
+    fn new_mappings(&mut self, observed: &Observations<'_>, now: MonoTime) -> Option<Vec<(u16, PgMapping)>> {
+        let map = observed.map;
         if !map.has_mappings() {
             let is_complete = map.drives.len() >= self.config.initial_drives;
-            return is_complete.then(|| MapChange::SetMappings(initial_mappings(map, self.config.pg_count)));
+            return is_complete.then(|| initial_mappings(map, self.config.pg_count));
         }
         let limits =
             if self.may_rebalance(map, now) { self.config.rebalance_limits } else { RebalanceLimits::NONE };
-        let mappings = self.planner.plan_changes(map, limits, self.hold_downs.held_down(now));
-        (!mappings.is_empty()).then(|| MapChange::SetMappings(mappings.to_vec()))
+        let hints = PlanningHints {
+            held_down: self.hold_downs.held_down(now),
+            expected: self.expected_drives(observed, now),
+        };
+        let mappings = self.planner.plan_changes(map, limits, hints);
+        (!mappings.is_empty()).then(|| mappings.to_vec())
+    }
+
+    /// Returns the drives that run but do not serve, because they are starting or stopping. Drives
+    /// start and stop at slightly different times, which must not make their PGs re-form.
+    fn expected_drives(&self, observed: &Observations<'_>, now: MonoTime) -> BTreeSet<DriveId> {
+        if now.duration_since(self.up_changed_at) >= START_WAIT {
+            return BTreeSet::new();
+        }
+        let has_failed = |id: &DriveId, peer: &crate::Peer| {
+            let drive = observed.map.drives.get(id);
+            drive.is_some_and(|drive| drive.has_stopped && drive.incarnation == peer.heartbeat.incarnation)
+        };
+        let idle = reachable_peers(observed.peers, now)
+            .filter(|(id, peer)| !peer.heartbeat.is_serving && !has_failed(id, peer));
+        let local = (!observed.is_serving).then_some(self.config.drive);
+        idle.map(|(id, _)| id).chain(local).collect()
     }
 
     /// Whether this leader should hand over to another voter, because its own drive is slow or full
@@ -645,6 +682,18 @@ fn is_metadata_full(observed: &Observations<'_>, local: DriveId, drive: DriveId)
 /// Whether `drive` runs in the process of `local`.
 fn is_on_host(peers: &Peers, local: DriveId, drive: DriveId) -> bool {
     drive == local || peers.get(&drive).is_some_and(Peer::is_sibling)
+}
+
+/// Returns the event for the PGs that re-form with the new `mappings`.
+fn re_forming(map: &ClusterMap, mappings: &[(u16, PgMapping)]) -> Option<SupervisorEvent> {
+    let drops_replica = |(pg, next): &&(u16, PgMapping)| {
+        let known = map.pgs.get(usize::from(*pg));
+        known.is_some_and(|known| {
+            next.former.iter().any(|id| known.acting.contains(id) && !next.acting.contains(id))
+        })
+    };
+    let pgs = Vec::from_iter(mappings.iter().filter(drops_replica).map(|(pg, _)| *pg));
+    (!pgs.is_empty()).then_some(SupervisorEvent::ReForming(pgs))
 }
 
 #[cfg(test)]

@@ -1,9 +1,11 @@
 //! How many further failures a cluster survives now, and whether given drives may be stopped.
 //!
-//! Both are worst cases over all PGs. *Service* continues while every PG and Raft keep a quorum.
-//! *Data* survives while every PG keeps one replica, although without a quorum the PG stays
-//! unavailable until it is recovered. Both also require that every erasure-coded body keeps enough
-//! fragments. Only drives that are in sync count, so the numbers cover every acknowledged write.
+//! Both are worst cases over all PGs. *Data* survives while every PG keeps one replica, every
+//! erasure-coded body keeps enough fragments, and some drive keeps the metadata. *Service* also
+//! needs a Raft quorum, through which a PG re-forms, and enough drives for its minimum of copies.
+//! Only drives that are in sync count, so the numbers cover every acknowledged write.
+//!
+//! A planned stop is held to more: it must leave every PG its majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -87,15 +89,49 @@ impl<'a> Quorums<'a> {
             spare_domains(domains, drives.iter().copied().filter(|id| self.usable.contains(id)), needed)
         };
         let pgs = || self.map.pgs.iter();
-        let of_pgs =
-            pgs().flat_map(|mapping| pg_quorums(mapping).map(|(drives, needed)| spare(drives, needed)));
-        let of_raft = spare_domains(domains, self.live_voters(), quorum::write(self.voters.len()));
-        let of_fragments = self.erasure.tolerated_failures(self.map, domains);
         let of_rows = pgs().map(|mapping| spare(&mapping.last_acting, 1)).min().unwrap_or(0);
-        Tolerance {
-            service: of_pgs.chain(of_fragments).fold(of_raft, usize::min),
-            data: of_fragments.into_iter().fold(of_rows, usize::min),
+        let of_fragments = self.erasure.tolerated_failures(self.map, domains).unwrap_or(usize::MAX);
+        let data = of_rows.min(of_fragments).min(self.tolerance_of_metadata(domains));
+
+        let of_raft = spare_domains(domains, self.live_voters(), quorum::write(self.voters.len()));
+        let storage = Vec::from_iter(self.map.storage_drives().map(|(id, _)| id));
+        let mut service = data.min(of_raft).min(spare(&storage, self.min_copies()));
+        if self.map.is_pair() {
+            for host in self.map.hosts() {
+                let of_host = |mapping: &PgMapping| {
+                    spare(
+                        &Vec::from_iter(mapping.last_acting.iter().copied().filter(|id| id.host() == host)),
+                        1,
+                    )
+                };
+                service = pgs().map(|mapping| of_host(mapping)).fold(service, usize::min);
+            }
         }
+        Tolerance { service, data }
+    }
+
+    /// Returns the copies that writes need. A PG of two replicas continues alone by default.
+    fn min_copies(&self) -> usize {
+        let may_re_form =
+            self.map.pgs.iter().any(|mapping| mapping.acting.len() > 2 || mapping.is_re_formed());
+        if may_re_form || self.map.policy.min_copies.is_some() {
+            self.map.redundancy().min_copies()
+        } else {
+            1
+        }
+    }
+
+    /// A change of the metadata waits for the voters that are in sync, and for some drive of each
+    /// host.
+    fn tolerance_of_metadata(&self, domains: &FailureDomains) -> usize {
+        let is_in_sync = |id: &DriveId| is_up_and_in_sync(self.map, *id);
+        let mut holders = Vec::from_iter(self.voters.iter().copied().filter(is_in_sync));
+        for id in self.map.drives.keys().copied().filter(is_in_sync) {
+            if holders.iter().all(|holder| holder.host() != id.host()) {
+                holders.push(id);
+            }
+        }
+        spare_domains(domains, holders.into_iter(), 1)
     }
 
     /// Checks that the cluster keeps serving without the drives in `stopped`.
@@ -109,10 +145,12 @@ impl<'a> Quorums<'a> {
             return Err(StopError::NoRaftQuorum { remaining, voters });
         }
         let remains = |id: &&DriveId| self.usable.contains(id) && !stopped.contains(id);
+        let needed_copies = self.map.policy.min_copies.map_or(0, |_| self.map.redundancy().min_copies());
         let is_lost = |mapping: &PgMapping| {
             let mut quorums = pg_quorums(mapping).into_iter();
             stopped.iter().any(|id| mapping.includes(*id))
                 && (mapping.is_blocked
+                    || mapping.acting.iter().filter(remains).count() < needed_copies
                     || quorums.any(|(drives, needed)| drives.iter().filter(remains).count() < needed))
         };
         match (self.map.pgs.iter().filter(|mapping| is_lost(mapping)).count(), self.lagging_replicas) {
@@ -128,7 +166,8 @@ impl<'a> Quorums<'a> {
     }
 }
 
-/// Returns the sets of drives that a PG needs in order to serve, each with its quorum.
+/// Returns the sets of drives that a PG needs in order to serve without re-forming, each with its
+/// quorum.
 pub(crate) fn pg_quorums(mapping: &PgMapping) -> [(&[DriveId], usize); 2] {
     // Of two replicas, the survivor continues alone.
     let to_write = if mapping.acting.len() == 2 { 1 } else { quorum::write(mapping.acting.len()) };
@@ -186,10 +225,12 @@ mod tests {
             ("abc", [(1, 2), (1, 2)]),
             ("abW", [(1, 1), (1, 1)]),
             ("aaaa", [(1, 2), (0, 0)]),
-            ("aaaaaaaaaaaa", [(2, 4), (0, 0)]),
+            ("aaaaaa", [(2, 2), (0, 0)]),
+            ("aaaaaaaaaaaa", [(4, 4), (0, 0)]),
+            ("abcdef", [(2, 2), (2, 2)]),
             ("aabb", [(1, 2), (0, 1)]),
             ("aabbcc", [(2, 3), (1, 1)]),
-            ("aabbccddee", [(2, 3), (1, 1)]),
+            ("aabbccddee", [(3, 3), (1, 1)]),
         ] {
             let map = cluster(hosts);
             assert_eq!(tolerated(&map, &healthy(&map)), expected, "{hosts}");
@@ -214,7 +255,7 @@ mod tests {
     #[test]
     fn a_slow_drive_lowers_each_tolerance_by_at_most_one() {
         for (hosts, expected) in
-            [("aaaa", [(0, 1), (0, 0)]), ("aaaaaaaaaaaa", [(1, 3), (0, 0)]), ("aabbcc", [(1, 2), (0, 1)])]
+            [("aaaa", [(1, 1), (0, 0)]), ("aaaaaaaaaaaa", [(3, 3), (0, 0)]), ("aabbcc", [(2, 2), (1, 1)])]
         {
             let slow = MapChange::SetSlow { drive: DriveId(2), incarnation: 0, is_slow: true };
             let map = cluster(hosts).apply(&slow).expect("known");

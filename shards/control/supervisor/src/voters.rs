@@ -3,8 +3,9 @@
 //! A new drive is first added as a learner, so that it has the metadata before it registers in the
 //! cluster map. Learners are promoted so that the number of voters is odd, because an even number
 //! tolerates no more failures than the odd number below it. There are at most [`VOTERS_MAX`]
-//! voters, since every metadata change waits for a majority of them. The exception is a
-//! [mirror](is_mirror), whose two drives both vote.
+//! voters, since every metadata change waits for a majority of them. The exceptions are a
+//! [mirror](is_mirror), whose two drives both vote, and a pair, whose two hosts have equally many
+//! voters.
 //!
 //! If drives share zones, voters are chosen so that a majority survives the loss of any one zone.
 //! With an odd number `n` of voters, a zone may have at most `n / 2` of them, and the largest
@@ -81,7 +82,11 @@ pub(crate) fn next_membership_change(
 
     let to_promote = if is_even || is_mirror(map) { 1 } else { 2 };
     let candidates = RaftStatus { learners: promotable.iter().copied().collect(), ..raft.clone() };
-    if let Some(voters) = voters_across_domains(map, &candidates) {
+    let chosen = match map.is_pair() {
+        true => Some(voters_of_pair(map, &candidates)),
+        false => voters_across_domains(map, &candidates).or_else(|| voters_after_pair(map, raft)),
+    };
+    if let Some(voters) = chosen {
         if voters != raft.voters && has_reachable_majority(&voters) {
             return Some(MembershipChange::ReplaceVoters(voters));
         }
@@ -151,6 +156,31 @@ fn voters_across_domains(map: &ClusterMap, raft: &RaftStatus) -> Option<BTreeSet
     levels.into_iter().find_map(|level| spread(map, &candidates, &FailureDomains::at(map, level)))
 }
 
+/// Returns equally many voters of both hosts, so that neither has a majority. Returns the present
+/// voters if one host has no candidate.
+fn voters_of_pair(map: &ClusterMap, raft: &RaftStatus) -> BTreeSet<DriveId> {
+    let stays = |id: &DriveId| map.drives.get(id).is_some_and(Drive::is_storage);
+    let mut candidates = Vec::from_iter(raft.voters.union(&raft.learners).copied().filter(stays));
+    candidates.sort_by_key(|id| (raft.leader != Some(*id), !map.is_up(*id), !raft.voters.contains(id)));
+    let of_host = |host| candidates.iter().copied().filter(move |id| id.host() == host);
+    match map.hosts().into_iter().map(|host| of_host(host).count()).fold(VOTERS_MAX / 2, usize::min) {
+        0 => raft.voters.clone(),
+        count => map.hosts().into_iter().flat_map(|host| of_host(host).take(count)).collect(),
+    }
+}
+
+/// Returns an odd number of voters if two hosts still have an even one, and no learner to promote.
+/// The leader's host can then continue alone, as before they were a pair.
+fn voters_after_pair(map: &ClusterMap, raft: &RaftStatus) -> Option<BTreeSet<DriveId>> {
+    let leader = raft.leader.filter(|_| raft.voters.len().is_multiple_of(2) && raft.learners.is_empty())?;
+    let is_settled = |id: &DriveId| map.drives.get(id).is_some_and(|drive| drive.is_up && drive.is_storage());
+    if !raft.voters.iter().all(is_settled) || map.hosts().len() != 2 {
+        return None;
+    }
+    let dropped = raft.voters.iter().rfind(|id| id.host() != leader.host())?;
+    Some(&raft.voters - &[*dropped].into())
+}
+
 /// Chooses voters from `candidates`, which are in the order of preference.
 fn spread(map: &ClusterMap, candidates: &[DriveId], domains: &FailureDomains) -> Option<BTreeSet<DriveId>> {
     // A candidate's rank is the number of preferred candidates in the same domain.
@@ -182,12 +212,15 @@ pub fn settled_voters(map: &ClusterMap) -> BTreeSet<DriveId> {
         map.drives.iter().filter(|(_, drive)| stays(drive)).map(|(id, _)| *id).collect();
     let count = (learners.len().saturating_sub(1) | 1).min(VOTERS_MAX);
     let raft = RaftStatus { learners, ..RaftStatus::default() };
+    if map.is_pair() {
+        return voters_of_pair(map, &raft);
+    }
     voters_across_domains(map, &raft).unwrap_or_else(|| raft.learners.iter().copied().take(count).collect())
 }
 
 #[cfg(test)]
 mod tests {
-    use stria_placement::{Location, initial_mappings};
+    use stria_placement::{Location, PairMode, initial_mappings};
 
     use super::*;
     use crate::Peer;
@@ -334,6 +367,24 @@ mod tests {
             "it has lost its metadata"
         );
         assert_eq!(change(Some(Heartbeat { incarnation: 2, ..ready })), None, "it has not registered yet");
+    }
+
+    #[test]
+    fn the_hosts_of_a_pair_have_equally_many_voters_until_it_ends() {
+        let ids = |ids: &[u16]| BTreeSet::from_iter(ids.iter().copied().map(DriveId));
+        let next = |pair, voters: &[u16], learners: &[u16]| {
+            let mut map = cluster(&Vec::from_iter(voters.iter().chain(learners).map(|id| (*id, true))));
+            map.policy.pair = pair;
+            let (leader, voters, learners) = (Some(DriveId(1)), ids(voters), ids(learners));
+            let peers = map.drives.keys().map(|id| registered(&map, *id)).collect();
+            let raft = RaftStatus { leader, voters, learners, ..RaftStatus::default() };
+            next_membership_change(&map, &raft, &peers, MonoTime::default())
+        };
+        let replace = |voters| Some(MembershipChange::ReplaceVoters(ids(voters)));
+        assert_eq!(next(PairMode::On, &[1], &[2]), replace(&[1, 2]));
+        assert_eq!(next(PairMode::On, &[1, 2, 257], &[258, 513]), replace(&[1, 2, 257, 258]));
+        assert_eq!(next(PairMode::On, &[1, 2, 257, 258], &[513]), None);
+        assert_eq!(next(PairMode::Off, &[1, 2], &[]), replace(&[1]));
     }
 
     #[test]

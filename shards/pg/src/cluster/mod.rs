@@ -207,10 +207,11 @@ impl<E: Env> Cluster<E> {
         engine: &Engine<E>,
         transport: Transport<E>,
         options: ClusterOptions,
+        has_metadata_lease: crate::HasMetadataLease,
         map: Arc<ClusterMap>,
     ) -> Self {
         let (env, store) = (engine.env(), engine.store());
-        let shard = Shard::recover(engine, transport.clone(), options).await;
+        let shard = Shard::recover(engine, transport.clone(), options, has_metadata_lease).await;
         let plane = Rc::new(DataPlane::new(Rc::new(shard)));
         store.enable_replication(Rc::new(StoreListener(Rc::downgrade(&plane.applier))));
         engine.set_layout_observer(Rc::downgrade(&plane.layouts) as _);
@@ -257,7 +258,9 @@ impl<E: Env> Cluster<E> {
                 self.0.applier.apply(pg, writes);
             }
         }
-        self.0.in_sync.on_map();
+        for pg in self.0.in_sync.on_map() {
+            self.0.applier.apply(pg, Vec::new());
+        }
         if before.topology != map.topology {
             shard.signals.topology_changed.notify_all();
         }
@@ -296,9 +299,7 @@ impl<E: Env> Cluster<E> {
             let report_due = shard.signals.report_due.notified();
             let reports = shard.activity.unsettled().into_iter().filter_map(|pg| {
                 let report = shard.replica_mut(pg).report()?;
-                let epoch = shard.replica(pg).epoch();
-                let is_due = report != PgReport::Activated || self.0.in_sync.may_report_activation(pg, epoch);
-                is_due.then_some((pg, epoch, report))
+                Some((pg, shard.replica(pg).epoch(), report))
             });
             let reports: Vec<_> = reports.collect();
             if !reports.is_empty() {
@@ -394,7 +395,9 @@ impl<E: Env> Cluster<E> {
         let mut lags = BTreeMap::new();
         for (_, replica) in self.0.shard.replicas() {
             let peering = &replica.borrow().peering;
-            for drive in peering.mapping().acting.iter().filter(|drive| peering.replicates_to(**drive)) {
+            for drive in
+                peering.mapping().acting.iter().filter(|drive| peering.progress().replicates_to(**drive))
+            {
                 *lags.entry(*drive).or_default() += peering.progress().lag(*drive);
             }
         }

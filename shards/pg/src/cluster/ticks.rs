@@ -60,10 +60,11 @@ impl<E: Env> DataPlane<E> {
         let replica = &mut *guard;
         replica.track_inactivity(now);
         let retransmits = replica.sent.retransmit(&replica.peering, should_probe);
-        let writes = replica.expire_granted_lease(now);
+        let writes =
+            [replica.expire_granted_lease(now), replica.expire_earlier_primaries(&self.shard.map(), now)];
         drop(guard);
-        if retransmits || writes.is_some() {
-            self.applier.apply(pg, writes.unwrap_or_default());
+        if retransmits || writes.iter().any(Option::is_some) {
+            self.applier.apply(pg, writes.into_iter().flatten().flatten().collect());
         }
         let replica = self.shard.replica(pg);
         for drive in replica.sent.peers_with_stale_commit_point(&replica.peering) {

@@ -7,6 +7,9 @@
 //! committed records, and must confirm from its own rows that the fragment is unused. Otherwise one
 //! lost row, or a disaster recovery from a replica that is in sync, could destroy an object. A
 //! recovery from a replica that is out of sync may find layouts without fragments.
+//!
+//! The new replicas of a PG that has re-formed are copies of its survivor, and would confirm any
+//! row that it has lost. Until the PG is restored, only fragments that were released are deleted.
 
 use stria_base::PgId;
 use stria_engine::{decode_layout, keys, layout::Layout};
@@ -27,12 +30,15 @@ pub(crate) async fn check_fragments<E: Env>(
     in_sync: &InSyncTracker<E>,
     request: CheckFragments,
 ) -> Result<Vec<FragmentUse>, PgError> {
-    let CheckFragments { pg, fragments } = request;
+    let CheckFragments { pg, fragments, are_released } = request;
     let epoch = shard.find_replica(pg)?.borrow().epoch();
     let is_authoritative =
         || shard.is_current(pg, epoch) && shard.may_serve(pg) && !shard.map().is_deletion_paused(pg);
     if !is_authoritative() {
         return Err(PgError::NotPrimary);
+    }
+    if !are_released && shard.replica(pg).mapping().is_re_formed() {
+        return Ok(vec![FragmentUse::Current; fragments.len()]);
     }
     let mut uses = uses_in_local_rows(shard, pg, &fragments).await?;
     let unused = fragments.iter().zip(&uses).filter(|(_, of)| **of == FragmentUse::Unused);

@@ -40,13 +40,20 @@ const RELEASED_MAX: usize = 100_000;
 /// Number of fragments that are checked in one step.
 const FRAGMENTS_PER_STEP: usize = 1_024;
 
+/// The reason for asking about a fragment.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Suspicion {
+    Released,
+    Scanned,
+}
+
 /// Finds and deletes the unused fragments of one shard.
 pub(crate) struct FragmentCollector<E: Env> {
     shard: Rc<Shard<E>>,
     client: Rc<FragmentClient<E>>,
     holder: Rc<FragmentHolder<E>>,
     /// The fragments to ask about, each with the earliest time for that.
-    released: RefCell<BTreeMap<DataId, Duration>>,
+    released: RefCell<BTreeMap<(Suspicion, DataId), Duration>>,
     /// The PGs whose fragments the next scan covers.
     unscanned_pgs: RefCell<BTreeSet<PgId>>,
     /// The time of the first failover among `unscanned_pgs`.
@@ -78,7 +85,7 @@ impl<E: Env> FragmentCollector<E> {
     pub(crate) fn release(&self, ids: Vec<DataId>) {
         for id in ids {
             self.holder.discard_unsealed(id);
-            self.check_at(id, self.shard.env.now());
+            self.check_at(id, Suspicion::Released, self.shard.env.now());
         }
     }
 
@@ -100,9 +107,11 @@ impl<E: Env> FragmentCollector<E> {
             self.unscanned_since.set(self.shard.env.now());
         }
         let mappings = (0..).map(PgId).zip(before.pgs.iter().zip(&map.pgs));
-        let failed_over = mappings
-            .filter(|(_, (old, new))| (old.primary, old.incarnation) != (new.primary, new.incarnation));
-        self.unscanned_pgs.borrow_mut().extend(failed_over.map(|(pg, _)| pg));
+        let changed = mappings.filter(|(_, (old, new))| {
+            let is_restored = old.is_re_formed() && !new.is_re_formed();
+            is_restored || (old.primary, old.incarnation) != (new.primary, new.incarnation)
+        });
+        self.unscanned_pgs.borrow_mut().extend(changed.map(|(pg, _)| pg));
     }
 
     /// Checks released fragments, expires unsealed ones and reports damage. Never returns.
@@ -112,10 +121,11 @@ impl<E: Env> FragmentCollector<E> {
             self.holder.expire();
             self.report_damage().await;
             let now = self.shard.env.now();
-            let due: Vec<DataId> =
-                self.released.borrow_mut().extract_if(.., |_, at| *at <= now).map(|(id, _)| id).collect();
-            for ids in due.chunks(FRAGMENTS_PER_STEP) {
-                self.check_released(ids).await;
+            let due: Vec<(Suspicion, DataId)> =
+                self.released.borrow_mut().extract_if(.., |_, at| *at <= now).map(|(key, _)| key).collect();
+            let alike = due.chunk_by(|one, other| one.0 == other.0);
+            for step in alike.flat_map(|alike| alike.chunks(FRAGMENTS_PER_STEP)) {
+                self.check_due(step.iter().map(|(_, id)| *id), step[0].0).await;
             }
         }
     }
@@ -180,22 +190,22 @@ impl<E: Env> FragmentCollector<E> {
             let wanted = page
                 .into_iter()
                 .filter_map(|(id, header)| Some((id, header.filter(|header| is_wanted(header.pg))?)));
-            self.collect(wanted.collect()).await;
+            self.collect(wanted.collect(), Suspicion::Scanned).await;
             slice.step(&self.shard.env).await;
         }
     }
 
-    fn check_at(&self, id: DataId, at: Duration) {
+    fn check_at(&self, id: DataId, suspicion: Suspicion, at: Duration) {
         let mut released = self.released.borrow_mut();
         if released.len() < RELEASED_MAX {
-            released.insert(id, at);
+            released.insert((suspicion, id), at);
         } else {
             self.next_full_scan_at.set(Duration::ZERO);
         }
     }
 
-    fn check_later(&self, id: DataId) {
-        self.check_at(id, self.shard.env.now() + timeouts::FRAGMENT_CHECK_RETRY);
+    fn check_later(&self, id: DataId, suspicion: Suspicion) {
+        self.check_at(id, suspicion, self.shard.env.now() + timeouts::FRAGMENT_CHECK_RETRY);
     }
 
     async fn header(&self, id: DataId) -> Result<Option<FragmentHeader>, PgError> {
@@ -204,26 +214,27 @@ impl<E: Env> FragmentCollector<E> {
         Ok(store.row(pg, &key, |row| FragmentHeader::decode(row?.meta)))
     }
 
-    async fn check_released(&self, ids: &[DataId]) {
+    async fn check_due(&self, ids: impl Iterator<Item = DataId>, suspicion: Suspicion) {
         let mut stored = Vec::new();
-        for id in ids.iter().copied() {
+        for id in ids {
             if self.holder.discard_unsealed(id) {
-                self.check_later(id);
+                self.check_later(id, suspicion);
             } else if let Ok(Some(header)) = self.header(id).await {
                 stored.push((id, header));
             }
         }
-        self.collect(stored).await;
+        self.collect(stored, suspicion).await;
     }
 
     /// Asks the primaries about `fragments`, and deletes those that are unused.
-    async fn collect(&self, fragments: Vec<(DataId, FragmentHeader)>) {
+    async fn collect(&self, fragments: Vec<(DataId, FragmentHeader)>, suspicion: Suspicion) {
         let mut by_pg: BTreeMap<PgId, Vec<FragmentOfBody>> = BTreeMap::new();
         for (id, header) in fragments {
             by_pg.entry(header.pg).or_default().push(FragmentOfBody { id, body: header.body });
         }
         let checks = by_pg.into_iter().map(async |(pg, fragments)| {
-            let request = CheckFragments { pg, fragments: fragments.clone() };
+            let are_released = suspicion == Suspicion::Released;
+            let request = CheckFragments { pg, fragments: fragments.clone(), are_released };
             let uses =
                 async { self.shard.call(self.primary(pg)?, pg, request).await }.await.unwrap_or_default();
             let use_of = |nth| uses.get(nth).copied().unwrap_or(FragmentUse::Undecided);
@@ -233,7 +244,7 @@ impl<E: Env> FragmentCollector<E> {
             join_all(checks).await.into_iter().flatten().map(async |(id, fragment_use)| match fragment_use {
                 FragmentUse::Current => {}
                 FragmentUse::Unused if self.delete(id).await.is_ok() => {}
-                FragmentUse::Unused | FragmentUse::Undecided => self.check_later(id),
+                FragmentUse::Unused | FragmentUse::Undecided => self.check_later(id, suspicion),
             });
         join_all(deletions).await;
     }

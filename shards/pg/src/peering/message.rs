@@ -4,6 +4,19 @@ use serde::{Deserialize, Serialize};
 
 use super::{Epoch, EpochHistory, PgSeq};
 
+/// How certain it is that a log has all records that its replica has acknowledged, in ascending
+/// order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum LogIntegrity {
+    /// The drive has lost flushed records, and the replica has not caught up since.
+    RolledBack,
+    /// A corrupt WAL tail was discarded, and the replica has not caught up since. Almost always,
+    /// that was a write which a power cut had torn, and which was never acknowledged.
+    TornTail,
+    /// The log has all of them.
+    Confirmed,
+}
+
 /// A message between two replicas of one PG.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum PeeringMessage {
@@ -23,9 +36,8 @@ pub enum PeeringMessage {
         history: EpochHistory,
         /// False while the sender is being backfilled.
         is_complete: bool,
-        /// False if the sender discarded a corrupt WAL tail at restart and has not caught up since.
-        /// It may then lack records that it acknowledged.
-        is_confirmed: bool,
+        /// Whether the log may lack records that the sender has acknowledged.
+        integrity: LogIntegrity,
         /// The last epoch in which the sender was the active primary since its restart, or 0.
         last_active_epoch: Epoch,
     },

@@ -3,7 +3,8 @@
 //! The protocol is primary-backup replication with an external configuration service, like Ceph's
 //! RADOS or PacificA. Raft holds only the [`PgMapping`]: for each *epoch*, the primary and the
 //! *acting set* of replicas. The primary orders all writes as *records* in its log and sends them
-//! to the replicas. A record is *committed* once a majority of the acting set has it on disk.
+//! to the replicas. A record is *committed* once it is on the disks of a majority of the acting
+//! set, and of every replica that the mapping lists as [in sync](PgMapping::in_sync).
 //!
 //! # Peering
 //!
@@ -30,6 +31,18 @@
 //! drive has failed. That knowledge holds for one epoch only, because the new primary takes leases
 //! of its own.
 //!
+//! # Re-forming
+//!
+//! When a majority of the acting set is down, the replicas that are up become the acting set of the
+//! next epoch. One reply from a replica that is in sync then takes the place of the peering quorum.
+//! That replica has every committed record, and its promise stops all further commits of earlier
+//! epochs, because those wait for it. An earlier primary may omit it only after a map has removed
+//! it from the list, and no later map lists it again until it has caught up.
+//!
+//! Such a reply does not end the leases that the other replicas grant. A primary therefore also
+//! needs the metadata lease of its drive in order to serve. The new primary waits until those
+//! leases have expired, unless the silent replicas are known to have stopped.
+//!
 //! # Incomplete replicas
 //!
 //! A replica that is too far behind for log replication is *backfilled*: it copies rows instead of
@@ -53,8 +66,10 @@
 //! once all its replicas are back.
 //!
 //! The primary stops waiting for replicas that stay down, since a power cut may also kill a drive.
-//! An *acknowledged* record was stored on every replica that is in sync, so the longest of the
+//! A committed record was stored on every replica that is in sync, so the longest of the
 //! remaining logs contains it unless more copies have failed than the stated tolerance allows.
+//! That argument fails for a replica whose drive was *rolled back*, which is known to have lost
+//! flushed records. If peering depends on its reply, it waits for all other replicas.
 //!
 //! To become *confirmed* again, the restarted replica asks the primary for the last record of the
 //! primary's log. The replica is confirmed once its own log is durable up to that record. It then
@@ -89,6 +104,6 @@ pub use stria_placement::{DriveId, PgMapping};
 
 pub use self::{
     history::{Epoch, EpochHistory, PgSeq, epoch_of, index_of, seq_of},
-    message::{Flushed, PeeringMessage, WalWrite},
+    message::{Flushed, LogIntegrity, PeeringMessage, WalWrite},
     state::{DamagedLog, FenceResponses, PeeringState, ReplicaProgress, Role},
 };

@@ -556,9 +556,11 @@ impl<E: Env> Backfiller<E> {
     /// Whether a backfill yields to clients and keeps to the rebalance rate. That of a replica
     /// of the acting set does not, because its PG is degraded until it finishes. Neither does the
     /// second replica of a PG that should have two, because until then one more failure loses data.
+    /// The same holds for the new replicas of a PG that has re-formed.
     fn is_paced(&self, pg: PgId) -> bool {
         let mapping = self.shard.replica(pg).mapping().clone();
-        let is_urgent = mapping.acting.len() == 1 && stria_placement::min_replicas(&self.shard.map()) == 2;
+        let is_urgent = mapping.acting.len() == 1 && stria_placement::min_replicas(&self.shard.map()) == 2
+            || self.shard.map().redundancy().lacks_replicas(&mapping);
         let drive = self.shard.drive();
         // The primary may get the map that makes this drive a learner before the drive does.
         !is_urgent && (mapping.learners.contains(&drive) || !mapping.acting.contains(&drive))

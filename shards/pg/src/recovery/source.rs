@@ -193,7 +193,7 @@ impl<E: Env> RecoverySource<E> {
         let may_roll_back = replica.must_send_uncommitted_rows_to(from) && !replica.peering.is_flushed();
         // If a quorum has already stored the new epoch's first record, the rows will be committed
         // shortly, so the backfill can wait for that.
-        let is_about_to_commit = replica.peering.needs_activation_report();
+        let is_about_to_commit = replica.peering.progress().needs_activation_report();
         if may_roll_back || is_about_to_commit || !replica.is_valid_backfill_source_for(from) {
             return Err(PgError::Busy);
         }

@@ -48,20 +48,20 @@ impl<E: Env> DiscardedTailRecovery<E> {
     pub(crate) fn begin(self: &Rc<Self>, map: &ClusterMap) {
         let (shard, this) = (&self.shard, self.clone());
         let recorded = map.drives.get(&shard.drive()).map_or(0, |drive| drive.position.last.frames);
-        if shard.store().has_discarded_tail() {
-            shard.env.spawn(this.run());
-        } else if recorded > shard.options.frames_at_start {
+        if recorded > shard.options.frames_at_start && !shard.store().is_rolled_back() {
             tracing::warn!(recorded, "the drive was rolled back; catching up from the other replicas");
             for (_, replica) in
                 shard.replicas().filter(|(_, it)| DamagedLog::of(&it.borrow().peering).is_none())
             {
-                replica.borrow_mut().peering.mark_wal_tail_discarded();
+                replica.borrow_mut().peering.mark_rolled_back();
             }
             shard.env.spawn(async move {
                 // If this write fails, the drive stops.
-                let _ = this.shard.store().mark_tail_discarded().await;
+                let _ = this.shard.store().mark_rolled_back().await;
                 this.run().await;
             });
+        } else if shard.store().has_discarded_tail() {
+            shard.env.spawn(this.run());
         }
     }
 
@@ -115,7 +115,9 @@ impl<E: Env> DiscardedTailRecovery<E> {
 
     /// On the primary: handles [`GetLogEnds`].
     pub(crate) fn log_ends(&self, request: &GetLogEnds) -> Vec<(PgId, PgSeq)> {
-        let end = |pg: &PgId| Some((*pg, self.shard.find_replica(*pg).ok()?.borrow().peering.log_end()?));
+        let end = |pg: &PgId| {
+            Some((*pg, self.shard.find_replica(*pg).ok()?.borrow().peering.progress().log_end()?))
+        };
         request.pgs.iter().filter_map(end).collect()
     }
 
@@ -126,6 +128,7 @@ impl<E: Env> DiscardedTailRecovery<E> {
         let (now, waiting_since) = (self.shard.env.now(), self.waiting_since.take());
         let (mut awaited, mut blocked, mut released) = (BTreeSet::new(), Vec::new(), Vec::new());
         for pg in self.shard.activity.unsettled() {
+            self.continue_without_dispensable_replicas(pg);
             let missing = self.shard.replica(pg).peering.fence_responses().awaited_replicas();
             if missing.is_empty() {
                 continue;
@@ -155,21 +158,32 @@ impl<E: Env> DiscardedTailRecovery<E> {
                 drives = ?awaited.iter().map(|id| self.shard.describe_drive(*id)).collect::<Vec<_>>(),
                 pgs = ?blocked,
                 "placement groups wait for these drives, because another replica discarded a corrupt \
-                 WAL tail and may lack acknowledged writes; they wait at most a minute for a drive \
-                 that is down"
+                 WAL tail and may lack acknowledged writes; unless that replica was rolled back, \
+                 they wait at most a minute for a drive that is down"
             );
         }
         self.awaited.replace(awaited);
     }
 
-    /// Returns how long the peering of `pg` waits for the replicas `missing`, or `None` unless all
-    /// of them are down.
+    /// Stops waiting for replicas that are down, if one that is in sync has replied.
+    fn continue_without_dispensable_replicas(&self, pg: PgId) {
+        let awaited = self.shard.replica(pg).peering.fence_responses().dispensable_replicas();
+        if !awaited.is_empty() && !awaited.iter().any(|id| self.shard.is_reachable(*id)) {
+            let writes = self.shard.replica_mut(pg).peering.declare_replicas_lost(awaited);
+            self.applier.apply(pg, writes);
+        }
+    }
+
+    /// Returns how long the peering of `pg` waits for the replicas `missing`, or `None` if it waits
+    /// until they reply.
     ///
     /// Every replica that is in sync had every acknowledged write. One is therefore lost only if
     /// all of those are down or have corrupted it, which exceeds the stated tolerance.
     fn wait_for_down_replicas(&self, pg: PgId, missing: &[DriveId]) -> Option<Duration> {
         let (map, replica) = (self.shard.map(), self.shard.replica(pg));
-        if missing.iter().any(|id| map.is_participating(*id)) {
+        if missing.iter().any(|id| map.is_participating(*id))
+            || replica.peering.fence_responses().depends_on_rolled_back_replica()
+        {
             return None;
         }
         let last_acting = &replica.mapping().last_acting;

@@ -24,7 +24,7 @@ use std::{
 
 use bytes::Bytes;
 use stria_base::PgId;
-use stria_placement::PgReport;
+use stria_placement::{ClusterMap, METADATA_LEASE_EXPIRY, PgReport};
 
 pub use self::status::{PgBlocker, PgState, PgStatus, ReplicaStatus};
 pub(crate) use self::{
@@ -127,6 +127,8 @@ pub(crate) struct PgReplica {
     step_down: Option<StepDown>,
     /// On a primary that is not active: when a tick first saw that, and for how long it has lasted.
     inactivity: Option<(Duration, Duration)>,
+    /// When a tick first saw this drive peering in this epoch.
+    peering_since: Option<Duration>,
     /// The last epoch in which a tick saw this replica as the active primary, and when it first
     /// did.
     pub(crate) activation: Option<(Epoch, Duration)>,
@@ -155,8 +157,8 @@ impl PgReplica {
     /// Creates the replica from the state that crash recovery found.
     pub(crate) fn new(drive: DriveId, peering: PeeringState, now: Duration) -> Self {
         Self {
-            // After a restart the rows of all records in the WAL are visible.
             abandoned_epoch: None,
+            // After a restart the rows of all records in the WAL are visible.
             exposed: peering.history().last(),
             peering,
             sent: SendState::default(),
@@ -171,6 +173,7 @@ impl PgReplica {
             recent_calls: 0,
             step_down: None,
             inactivity: None,
+            peering_since: None,
             activation: None,
             full: ConsecutiveFailures::default(),
             catch_up_goal: None,
@@ -223,6 +226,7 @@ impl PgReplica {
             self.stall = StallDetector::default();
             self.lease_expiry.clear();
             self.catch_up_goal = None;
+            self.peering_since = None;
         }
         self.peering.on_mapping(mapping)
     }
@@ -414,6 +418,27 @@ impl PgReplica {
         Some(self.peering.on_granted_leases_expired())
     }
 
+    /// On a primary that is peering: informs [`PeeringState`] once no earlier primary can serve,
+    /// and returns the writes that it requests.
+    ///
+    /// An earlier primary that has not replied to the `Fence` may have stopped for good. Otherwise
+    /// it loses its metadata lease unless it sees this epoch.
+    pub(crate) fn expire_earlier_primaries(
+        &mut self,
+        map: &ClusterMap,
+        now: Duration,
+    ) -> Option<Vec<WalWrite>> {
+        if self.peering.role() != Role::Peering
+            || self.peering.fence_responses().have_earlier_primaries_stopped()
+        {
+            return None;
+        }
+        let has_expired = now >= *self.peering_since.get_or_insert(now) + METADATA_LEASE_EXPIRY;
+        let has_stopped = |id: DriveId| map.drives.get(&id).is_some_and(|drive| drive.has_stopped);
+        let is_over = has_expired || self.peering.fence_responses().missing().all(has_stopped);
+        is_over.then(|| self.peering.on_earlier_primaries_stopped())
+    }
+
     /// Measures for how long this drive has been the primary without becoming active, and
     /// notes when it did.
     pub(crate) fn track_inactivity(&mut self, now: Duration) {
@@ -430,17 +455,6 @@ impl PgReplica {
     /// Makes this primary ask for a new epoch.
     pub(crate) fn abandon_epoch(&mut self) {
         self.abandoned_epoch = Some(self.epoch());
-    }
-
-    /// Returns the report that corrects [`PgMapping::is_stalled`], if that is wrong.
-    fn stall_report(&self) -> Option<PgReport> {
-        let is_stalled = match self.peering.role() {
-            Role::Active => self.stall.is_stalled(),
-            Role::Replica => return None,
-            _ if self.inactivity?.1 < timeouts::PEERING_STALL => return None,
-            Role::Peering | Role::Activating => true,
-        };
-        (is_stalled != self.mapping().is_stalled).then_some(PgReport::Stalled(is_stalled))
     }
 
     /// Skips the wait for leases granted before this start to expire. Valid only on a drive that
@@ -467,14 +481,14 @@ impl PgReplica {
         if let Some(successor) = responses.better_primary() {
             return Some(PgReport::SteppedDown(Some(successor)));
         }
-        if self.peering.needs_activation_report() {
+        if self.peering.progress().needs_activation_report() {
             return Some(PgReport::Activated);
         }
         if self.peering.role() != Role::Replica && responses.is_blocked() != self.peering.mapping().is_blocked
         {
             return Some(PgReport::Blocked(responses.is_blocked()));
         }
-        if let Some(report) = self.stall_report() {
+        if let Some(report) = stall_report(self) {
             return Some(report);
         }
         // A learner that is only a few records behind may still be stuck for lack of space. Report
@@ -525,4 +539,15 @@ impl PgReplica {
         let acting = acting.iter().map(|drive| drive.0);
         tracing::debug!(pg = pg.0, epoch, %from, %to, %primary, acting = ?acting.collect::<Vec<_>>(), "PG state changed");
     }
+}
+
+/// Returns the report that corrects [`PgMapping::is_stalled`], if that is wrong.
+fn stall_report(replica: &PgReplica) -> Option<PgReport> {
+    let is_stalled = match replica.peering.role() {
+        Role::Active => replica.stall.is_stalled(),
+        Role::Replica => return None,
+        _ if replica.inactivity?.1 < timeouts::PEERING_STALL => return None,
+        Role::Peering | Role::Activating => true,
+    };
+    (is_stalled != replica.mapping().is_stalled).then_some(PgReport::Stalled(is_stalled))
 }

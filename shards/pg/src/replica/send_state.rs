@@ -58,7 +58,7 @@ impl SendState {
     /// New records are not urgent and may be batched. A new commit point alone is no reason to
     /// send: it travels with the next records, or with the next tick.
     pub(crate) fn pending_for(&self, peering: &PeeringState, to: DriveId) -> Option<bool> {
-        if peering.replicates_to(to) {
+        if peering.progress().replicates_to(to) {
             let sent = self.appends.get(&to);
             let is_backfill_needed_for_quorum = sent.is_none_or(|sent| sent.needs_probe);
             let has_records = sent.is_some_and(|sent| sent.last != peering.history().last());
@@ -71,7 +71,7 @@ impl SendState {
     /// Returns the replicas that have not been sent the current commit point.
     pub(crate) fn peers_with_stale_commit_point(&self, peering: &PeeringState) -> Vec<DriveId> {
         let is_stale = |(to, sent): &(&DriveId, &SentAppend)| {
-            peering.replicates_to(**to) && sent.committed != peering.visible()
+            peering.progress().replicates_to(**to) && sent.committed != peering.visible()
         };
         self.appends.iter().filter(is_stale).map(|(to, _)| *to).collect()
     }

@@ -162,7 +162,7 @@ impl PgBlocker {
                 _ if responses.missing().next().is_none() => Self::OldLease,
                 _ => Self::PeeringQuorum(responses.missing().collect()),
             },
-            Role::Activating if peering.needs_activation_report() => Self::MapUpdate,
+            Role::Activating if peering.progress().needs_activation_report() => Self::MapUpdate,
             Role::Activating => Self::WriteQuorum(acting_without(&|drive| progress.is_following(drive))),
             Role::Active if !replica.is_serving => Self::EarlierCalls,
             Role::Active if peering.has_lease() => return None,
@@ -282,7 +282,7 @@ mod tests {
             epoch: 2,
             history,
             is_complete: true,
-            is_confirmed: true,
+            integrity: crate::peering::LogIntegrity::Confirmed,
             last_active_epoch: 0,
         };
         drop(replica.peering.on_message(second, &fenced));

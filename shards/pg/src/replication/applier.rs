@@ -166,7 +166,7 @@ impl<E: Env> Applier<E> {
             shard.store().set_primary(pg, false);
             signals.changed.notify_all();
         }
-        if replica.peering.needs_activation_report() {
+        if replica.peering.progress().needs_activation_report() {
             signals.report_due.notify_all();
         }
         if !replica.is_recovering() && replica.peering.fence_responses().log_to_fetch().is_some() {

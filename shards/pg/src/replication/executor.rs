@@ -22,7 +22,7 @@ use stria_env::{
     sync::{Either, oneshot, race},
     wait::{self, Wait},
 };
-use stria_store::StoreError;
+use stria_store::{SpaceLevel, StoreError};
 
 use self::{consistency::EarlyWriteTable, hold::HoldGate};
 use super::{GrantedPins, InSyncTracker, SpaceTracker};
@@ -76,12 +76,11 @@ impl<E: Env> Drop for InFlightCall<'_, E> {
     }
 }
 
-/// Whether a write may be acknowledged before every drive that is in sync has it.
+/// Whether a write stores no data yet, or is acknowledged before its commit.
 ///
 /// The reply decides, because a write that asks for a weak consistency level may run at `quorum`,
-/// and is then reported as such. `OpenLayout` is followed by the commit of its layout, which waits
-/// for both records.
-fn is_exempt_from_sync(reply: &Reply) -> bool {
+/// and is then reported as such.
+fn may_have_one_copy(reply: &Reply) -> bool {
     match reply {
         Reply::PutObjectEarly(Ok(written)) => written.uncommitted.is_some(),
         Reply::OpenLayout(_) => true,
@@ -197,7 +196,7 @@ impl<E: Env> CallExecutor<E> {
     }
 
     /// Executes a write whose large body, if it has one, is on the local drive. Then waits until
-    /// every drive that is in sync has it.
+    /// the holders whose fragments its body lacks are out of sync.
     async fn execute_write(&self, pgs: &[PgId], mut call: Call) -> Result<Reply, DeliveryFailure> {
         let admitted = self.hold_gate.admit(&self.shard.map(), &call);
         let Some(_admitted) = admitted else { return Err(Box::pin(self.refuse_held(pgs[0], call)).await) };
@@ -209,29 +208,24 @@ impl<E: Env> CallExecutor<E> {
             }
         }
         let needed = call.required_space();
-        // A replica can then fetch the body even if a later write has replaced it.
-        let (store, body) = (self.shard.store(), call.extent_body_mut().map(|body| body.id));
-        body.inspect(|body| store.pin(*body));
         let replicated_bytes = call.extent_body_mut().map(|body| body.bytes);
         let mut outcome = self.execute_local(pgs, call).await;
-        let is_exempt = outcome.as_ref().is_ok_and(is_exempt_from_sync);
-        for pg in pgs {
-            if !is_exempt
-                && outcome.as_ref().is_ok_and(|reply| reply.error().is_none())
-                && let Err(failure) = self.in_sync.wait(*pg, std::mem::take(&mut absent)).await
-            {
-                outcome = Err(failure);
-            }
+        if !absent.is_empty()
+            && outcome.as_ref().is_ok_and(|reply| reply.error().is_none())
+            && let Err(failure) = Box::pin(self.in_sync.wait(pgs[0], absent)).await
+        {
+            outcome = Err(failure);
         }
         // The PG may have shrunk to this drive since the write was admitted, and committed it
         // alone.
-        if !is_exempt
-            && pgs.iter().any(|pg| self.space.lacks_second_copy(*pg, needed))
+        if !outcome.as_ref().is_ok_and(may_have_one_copy)
+            && pgs
+                .iter()
+                .any(|pg| self.space.lacks_second_copy(*pg, needed) || self.lacks_copies_for(*pg, needed))
             && outcome.as_ref().is_ok_and(|reply| reply.error().is_none())
         {
             outcome = Err(DeliveryFailure::Unreachable);
         }
-        body.inspect(|body| store.unpin(*body));
         if replicated_bytes.is_some_and(|bytes| self.shard.map().may_code(bytes)) {
             self.uncoded_pgs.borrow_mut().insert(pgs[0]);
         }
@@ -254,7 +248,7 @@ impl<E: Env> CallExecutor<E> {
             }
             return self.reject(call, error).await;
         }
-        let in_flight = self.admit(pgs, call.is_read_only()).await?;
+        let in_flight = self.admit(pgs, (!call.is_read_only()).then(|| call.required_space())).await?;
         let damaged = pgs.iter().find(|pg| call.is_client_read() && shard.needs_repair(**pg));
         let refusal = damaged.and_then(|pg| call.error_reply(StoreError::ReadOnly { pg: *pg }));
         let reply = self.reads.execute_with_fallback(pgs[0], call).await;
@@ -321,11 +315,17 @@ impl<E: Env> CallExecutor<E> {
         pgs.iter().all(|pg| primary(pg) == Some(self.shard.drive()))
     }
 
-    /// Waits until all `pgs` may be served and, for a write, have memory for another record.
+    /// Whether a write that needs `needed` stores new data, for which `pg` has too few copies.
+    fn lacks_copies_for(&self, pg: PgId, needed: SpaceLevel) -> bool {
+        needed != SpaceLevel::Deletions && self.shard.is_below_min_copies(pg)
+    }
+
+    /// Waits until all `pgs` may be served. A write, which needs the space `write`, also waits
+    /// until they have memory for another record, and their minimum of copies.
     async fn admit<'a>(
         &'a self,
         pgs: &'a [PgId],
-        is_read_only: bool,
+        write: Option<SpaceLevel>,
     ) -> Result<InFlightCall<'a, E>, DeliveryFailure> {
         let shard = &self.shard;
         let arrived_at = shard.env.now();
@@ -336,8 +336,10 @@ impl<E: Env> CallExecutor<E> {
             if !self.is_primary_in_map(pgs) || shard.env.now() >= deadline {
                 return Err(DeliveryFailure::WrongShard);
             }
-            let has_log_space = is_read_only || pgs.iter().all(|pg| shard.log.borrow().can_append(*pg));
-            if has_log_space && pgs.iter().all(|pg| shard.may_serve(*pg)) {
+            let has_log_space = write.is_none() || pgs.iter().all(|pg| shard.log.borrow().can_append(*pg));
+            let has_copies =
+                write.is_none_or(|needed| !pgs.iter().any(|pg| self.lacks_copies_for(*pg, needed)));
+            if has_log_space && has_copies && pgs.iter().all(|pg| shard.may_serve(*pg)) {
                 let begin = |pg: &PgId| {
                     let mut replica = shard.replica_mut(*pg);
                     replica.begin_call();

@@ -9,7 +9,7 @@
 //!    it is durable.
 //! 4. When a quorum that includes the primary has the record, the primary's applier advances the
 //!    store's commit point. The row becomes visible.
-//! 5. [`InSyncTracker`] lets the call return once every replica that is in sync has the record.
+//! 5. [`InSyncTracker`] reports a replica that delays the commit, so that it goes out of sync.
 //!
 //! [`LeaseRenewer`] runs beside this, and [`SpaceTracker`] keeps replicas from filling up.
 

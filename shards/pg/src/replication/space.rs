@@ -105,7 +105,8 @@ impl<E: Env> SpaceTracker<E> {
         let may_bypass =
             1 + live().filter(|drive| !is_bypassed(drive)).count() >= quorum::write(acting.len());
         let is_full = |drive: &DriveId| match is_bypassed(drive) {
-            true => !may_bypass,
+            // Commits wait for the last replica on a host of a pair, even if it is bypassed.
+            true => !may_bypass || replica.mapping().in_sync.contains(drive),
             false => {
                 self.shard.peer(*drive, pg).and_then(|peer| levels.get(&peer)).is_some_and(|it| *it < needed)
             }

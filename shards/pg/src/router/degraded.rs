@@ -11,7 +11,12 @@ use stria_engine::{Call, Reply};
 use stria_env::Env;
 use stria_placement::DriveId;
 
-use crate::{error::DeliveryFailure, rpc::ReadWithoutQuorum, shard::ClusterView, timeouts};
+use crate::{
+    error::DeliveryFailure,
+    rpc::ReadWithoutQuorum,
+    shard::{ClusterView, DegradedReads},
+    timeouts,
+};
 
 /// Whether the reads of `pg` bypass its primary.
 pub(super) fn is_degraded<E: Env>(view: &ClusterView<E>, pg: PgId) -> bool {
@@ -28,12 +33,19 @@ pub(super) async fn read<E: Env>(
     pg: PgId,
     call: &Call,
 ) -> Result<Reply, DeliveryFailure> {
-    let (map, may_be_stale) = (view.map().clone(), view.degraded_reads().may_be_stale);
+    let (map, DegradedReads { may_be_stale, is_map_frozen, .. }) =
+        (view.map().clone(), view.degraded_reads());
     let mapping = map.mapping(pg).ok_or(DeliveryFailure::WrongShard)?;
     let mut replicas: Vec<DriveId> = mapping.last_acting.clone();
-    replicas.retain(|drive| may_be_stale || map.sync.is_in_sync(*drive));
-    // All gateways use this order, so that consecutive reads see the same records.
-    replicas.sort_by_key(|drive| (!map.sync.is_in_sync(*drive), *drive != mapping.primary));
+    let is_current = |drive: &DriveId| map.redundancy().has_every_commit(mapping, *drive);
+    replicas.retain(|drive| may_be_stale || is_current(drive));
+    // A frozen map does not show that the other host of a pair is down.
+    let is_down = |drive: DriveId| match is_map_frozen && map.is_pair() {
+        true => !view.is_on_this_host(drive),
+        false => !map.is_up(drive),
+    };
+    // The gateways of a host use the same order, so that consecutive reads see the same records.
+    replicas.sort_by_key(|drive| (!is_current(drive), is_down(*drive), *drive != mapping.primary));
     for drive in replicas {
         let request = ReadWithoutQuorum { pg, call: Box::new(call.clone()), may_be_stale };
         if let Ok(reply) = view.call_within(drive, pg, request, timeouts::REPLICA_READ).await {

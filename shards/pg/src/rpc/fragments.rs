@@ -82,6 +82,8 @@ pub(crate) struct FragmentOfBody {
 pub(crate) struct CheckFragments {
     pub(crate) pg: PgId,
     pub(crate) fragments: Vec<FragmentOfBody>,
+    /// Whether some drive has released the fragments. Otherwise a scan has found them.
+    pub(crate) are_released: bool,
 }
 
 /// How a layout row refers to a fragment. The variants are ordered by how certainly it is needed.

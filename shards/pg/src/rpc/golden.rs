@@ -92,7 +92,7 @@ fn messages(text: &mut String) {
         epoch: 2,
         history: history(),
         is_complete: true,
-        is_confirmed: false,
+        integrity: crate::peering::LogIntegrity::TornTail,
         last_active_epoch: 1,
     };
     let records = vec![Bytes::from_static(b"record")];
@@ -165,7 +165,7 @@ fn fragment_requests_keep_their_encoding() {
     rpc(&mut text, ProbeFragments(vec![ID]), vec![(ID, FragmentDamage::Corrupt)]);
     rpc(&mut text, ReleaseFragments(vec![ID]), ());
     let uses = vec![FragmentUse::Unused, FragmentUse::Undecided, FragmentUse::Current];
-    rpc(&mut text, CheckFragments { pg: PG, fragments: fragments.clone() }, uses.clone());
+    rpc(&mut text, CheckFragments { pg: PG, fragments: fragments.clone(), are_released: true }, uses.clone());
     rpc(&mut text, CheckLayouts { pg: PG, epoch: 1, seq: 2, fragments }, uses);
     rpc(&mut text, ReportFragmentDamage { pg: PG }, ());
     rpc(

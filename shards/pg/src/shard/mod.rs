@@ -66,6 +66,10 @@ pub struct ClusterOptions {
     pub async_lag_max: Duration,
 }
 
+/// Says whether the drive holds its metadata lease. The shard then has every cluster map that was
+/// committed more than [`stria_placement::METADATA_LEASE`] ago.
+pub type HasMetadataLease = Rc<dyn Fn() -> bool>;
+
 /// Wakes the tasks that wait for a change in some PG of the shard.
 #[derive(Default)]
 pub(crate) struct PgSignals {
@@ -88,6 +92,7 @@ pub(crate) struct Shard<E: Env> {
     pub(crate) view: Rc<ClusterView<E>>,
     pub(crate) engine: Engine<E>,
     pub(crate) options: ClusterOptions,
+    pub(crate) has_metadata_lease: HasMetadataLease,
     pub(crate) log: RefCell<PgLog>,
     pub(crate) signals: PgSignals,
     pub(crate) activity: PgActivity,
@@ -121,6 +126,7 @@ impl<E: Env> Shard<E> {
         engine: &Engine<E>,
         transport: Transport<E>,
         options: ClusterOptions,
+        has_metadata_lease: HasMetadataLease,
     ) -> Self {
         let (env, store) = (engine.env().clone(), engine.store());
         let (log, histories) = PgLog::recover(store, options.log_bytes_max).await;
@@ -133,7 +139,9 @@ impl<E: Env> Shard<E> {
             if options.is_new {
                 replica.skip_lease_expiry_wait();
             }
-            if store.has_discarded_tail() {
+            if store.is_rolled_back() {
+                replica.peering.mark_rolled_back();
+            } else if store.has_discarded_tail() {
                 replica.peering.mark_wal_tail_discarded();
             }
             (pg, RefCell::new(replica))
@@ -148,6 +156,7 @@ impl<E: Env> Shard<E> {
             replicas,
             engine: engine.clone(),
             options,
+            has_metadata_lease,
             log: RefCell::new(log),
             signals: PgSignals { changed: view.changed.clone(), ..PgSignals::default() },
             view,
@@ -259,13 +268,20 @@ impl<E: Env> Shard<E> {
         self.find_replica(pg).is_ok_and(|replica| replica.borrow().epoch() == epoch)
     }
 
+    /// Whether `pg` refuses new data, because it would commit with too few copies.
+    pub(crate) fn is_below_min_copies(&self, pg: PgId) -> bool {
+        self.find_replica(pg)
+            .is_ok_and(|replica| self.map().redundancy().is_below_min_copies(replica.borrow().mapping()))
+    }
+
     /// Whether this shard is the serving primary of `pg`. It may still lack leases.
     pub(crate) fn is_serving(&self, pg: PgId) -> bool {
         self.find_replica(pg).is_ok_and(|replica| replica.borrow().is_serving())
     }
 
     /// Whether this shard is the serving primary of `pg` and holds a quorum of leases right now.
+    /// It also needs the metadata lease, because the PG may re-form without that quorum.
     pub(crate) fn may_serve(&self, pg: PgId) -> bool {
-        self.replica_mut(pg).may_serve(self.env.now())
+        self.replica_mut(pg).may_serve(self.env.now()) && (self.has_metadata_lease)()
     }
 }

@@ -24,6 +24,7 @@ pub fn cluster_failure(map: &ClusterMap, local: Option<HostId>, head: &Head) -> 
     }
     let can_stop = || {
         !map.drives.is_empty()
+            && !map.is_pair()
             && map
                 .drives
                 .iter()

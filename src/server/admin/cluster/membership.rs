@@ -61,7 +61,7 @@ fn membership(mut map: ClusterMap, voters: &BTreeSet<DriveId>) -> Membership {
                     is_blocked: mapping.is_blocked && drive.is_up,
                     ..PgMapping::clone(mapping)
                 })
-                .filter(|mapping| !map.has_quorum(mapping))
+                .filter(|mapping| !map.redundancy().can_continue(mapping))
                 .count(),
             is_needed_for_raft: voters.contains(&id) && 2 * map.count_up_drives(&voters) <= voters.len(),
         });
@@ -72,12 +72,12 @@ fn membership(mut map: ClusterMap, voters: &BTreeSet<DriveId>) -> Membership {
 
 #[cfg(test)]
 mod tests {
-    use stria_placement::{Drive, MapChange, initial_mappings};
+    use stria_placement::{Drive, MapChange, SyncReport, initial_mappings};
 
     use super::*;
 
     #[test]
-    fn a_drive_is_needed_while_another_replica_of_its_pgs_is_down() {
+    fn a_drive_is_needed_by_the_pgs_whose_last_replica_in_sync_it_has() {
         let drive = |id| (DriveId(id), Drive { is_up: true, ..Drive::default() });
         let map = ClusterMap { drives: (1..=3).map(drive).collect(), ..ClusterMap::default() };
         let mut map = map.apply(&MapChange::SetMappings(initial_mappings(&map, 8))).expect("accepted");
@@ -87,6 +87,11 @@ mod tests {
         };
         assert_eq!(needs(&map), [(0, false); 3]);
         map.drives.entry(DriveId(2)).and_modify(|drive| drive.is_up = false);
-        assert_eq!(needs(&map), [(8, true), (0, false), (8, true)]);
+        assert_eq!(needs(&map), [(0, true), (0, false), (0, true)], "the PGs can re-form");
+        let lag = SyncReport { lagging: [DriveId(3)].into(), ..SyncReport::default() };
+        map.drives.entry(DriveId(2)).and_modify(|drive| drive.is_up = true);
+        map = map.apply(&MapChange::ReportSync(lag)).expect("accepted");
+        map.drives.entry(DriveId(2)).and_modify(|drive| drive.is_up = false);
+        assert_eq!(needs(&map), [(8, true), (0, false), (0, true)]);
     }
 }

@@ -30,6 +30,7 @@ use tokio::{
 use super::{
     AdminResponse, ClusterHandle, execute_checked, json_response, pg::replica_status, text_response,
 };
+use crate::admin::drives::{DriveRequest, DriveSender};
 
 /// A drive that has just failed can look alive for several seconds, and a new Raft leader
 /// takes a few more. A request waits this long for both.
@@ -56,6 +57,34 @@ pub(super) async fn resume(cluster: &ClusterHandle, signature: String) -> AdminR
     execute_checked(cluster, signature, checked).await
 }
 
+/// Parses the parameter `lost`, which a request that `commits` must have.
+fn lost_drives(query: Query<'_>, commits: bool) -> Result<Vec<DriveId>, AdminResponse> {
+    let ids = String::from_utf8_lossy(&query.get("lost").ok().flatten().unwrap_or_default()).into_owned();
+    let lost = ids.split(',').filter(|id| !id.is_empty()).map(|id| id.parse().map(DriveId));
+    let lost = lost.collect::<Result<Vec<_>, _>>().ok().filter(|lost| !lost.is_empty() || !commits);
+    lost.ok_or_else(|| text_response(StatusCode::BAD_REQUEST, "expected /cluster/recover?lost=ID,ID,..."))
+}
+
+/// Whether the cluster is a pair, and no drive of its other host responds.
+pub(super) fn is_broken_pair(cluster: &ClusterHandle) -> bool {
+    let reachable = cluster.connections.with_table(|table| table.reachable(clock::mono_now()));
+    cluster.state().cluster.is_pair() && reachable.iter().all(|id| id.host() == cluster.drive.host())
+}
+
+/// Plans to give up the other host of a pair, and does so if the request `commits`. The port has
+/// recorded its signature, and the other host would refuse it.
+pub(super) async fn leave_pair(drives: &DriveSender, query: Query<'_>, commits: bool) -> AdminResponse {
+    let lost = match lost_drives(query, commits) {
+        Ok(lost) => lost,
+        Err(response) => return response,
+    };
+    match drives.call(|reply| DriveRequest::LeavePair { lost, commits, reply }).await {
+        Some(Ok(report)) => json_response::<routes::Recover>(StatusCode::OK, &report),
+        Some(Err(refusal)) => text_response(StatusCode::CONFLICT, refusal),
+        None => text_response(StatusCode::SERVICE_UNAVAILABLE, "the server is stopping"),
+    }
+}
+
 /// Plans a recovery, and commits it if the request has a `signature`. `shows_keys` must be false
 /// for an unsigned request, which must not see object keys.
 pub(super) async fn recover(
@@ -64,15 +93,12 @@ pub(super) async fn recover(
     signature: Option<String>,
     shows_keys: bool,
 ) -> AdminResponse {
-    let ids = String::from_utf8_lossy(&query.get("lost").ok().flatten().unwrap_or_default()).into_owned();
-    let lost = ids.split(',').filter(|id| !id.is_empty()).map(|id| id.parse().map(DriveId));
-    let lost = match lost.collect::<Result<Vec<_>, _>>() {
-        Ok(lost) if !lost.is_empty() => Some(lost),
-        Ok(_) if signature.is_none() => None,
-        _ => return text_response(StatusCode::BAD_REQUEST, "expected /cluster/recover?lost=ID,ID,..."),
+    let commits = signature.is_some();
+    let lost = match lost_drives(query, commits) {
+        Ok(lost) => Some(lost).filter(|lost| !lost.is_empty()),
+        Err(response) => return response,
     };
     // Consume the signature first, so that a refused request cannot be replayed later.
-    let commits = signature.is_some();
     if let Some(signature) = signature {
         match cluster.consume_signature(signature).await {
             Ok(()) => {}
@@ -136,7 +162,7 @@ impl RecoveryPlan {
             // A former replica may still have a copy.
             let all = copies(cluster, PgId(pg), storage.iter()).await?;
             let (drive, quality) = best_survivor(mapping, &all).ok_or(RecoverError::NoSurvivor)?;
-            let is_current = map.sync.is_in_sync(drive) && mapping.last_acting.contains(&drive);
+            let is_current = map.redundancy().has_every_commit(mapping, drive);
             let loss = match quality {
                 CopyQuality::Complete if is_current && all[&drive].is_confirmed => PgLoss::Nothing,
                 CopyQuality::Complete if mapping.includes(drive) => PgLoss::LatestWrites,

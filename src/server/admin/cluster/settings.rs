@@ -4,9 +4,14 @@ use hyper::StatusCode;
 use stria_base::{counted, units::print_size};
 use stria_config::parse_size;
 use stria_http::Query;
-use stria_placement::{ClusterMap, MapChange, PolicyChange, PolicyError};
+use stria_meta::{Command, Consensus};
+use stria_placement::{ClusterMap, MapChange, PairMode, PolicyChange, PolicyError};
 
-use super::{AdminResponse, parameter, text_response};
+use super::{AdminResponse, ClusterHandle, cluster_status, execute_checked, parameter, text_response};
+
+const PAIR_ON: &str = "the hosts are a pair: every write needs both, and each serves reads without the other\nwarning: restarting either host pauses writes\nhint: with a witness, writes continue when a host fails";
+const PAIR_OFF: &str =
+    "the hosts are no longer a pair; only the host with most Raft voters continues without the other";
 
 fn parse(name: &str, value: &str) -> Result<PolicyChange, String> {
     let size =
@@ -23,8 +28,15 @@ fn parse(name: &str, value: &str) -> Result<PolicyChange, String> {
         ("rebalance-rate", "auto") => PolicyChange::RebalanceRate(None),
         ("rebalance-rate", _) => PolicyChange::RebalanceRate(Some(size()?)),
         ("placement", _) => PolicyChange::Placement(value.parse().map_err(text)?),
+        ("min-copies", "auto") => PolicyChange::MinCopies(None),
+        ("min-copies", _) => {
+            PolicyChange::MinCopies(Some(value.parse().map_err(|_| text(PolicyError::InvalidMinCopies))?))
+        }
+        ("pair", "on") => PolicyChange::Pair(PairMode::On),
+        ("pair", "off") => PolicyChange::Pair(PairMode::Leaving),
+        ("pair", _) => return Err(format!("invalid value '{value}'\nhint: use on or off")),
         _ => {
-            let hint = "use erasure, ec-threshold, replicas, rebalance-rate or placement";
+            let hint = "use erasure, ec-threshold, replicas, min-copies, pair, rebalance-rate or placement";
             return Err(format!("unknown setting '{name}'\nhint: {hint}"));
         }
     })
@@ -38,6 +50,34 @@ pub(super) fn check(map: &ClusterMap, name: &str, query: Query<'_>) -> Result<Ma
     Ok(change)
 }
 
+/// Handles `POST /cluster/settings/NAME`.
+pub(super) async fn change(
+    cluster: &ClusterHandle,
+    name: &str,
+    query: Query<'_>,
+    signature: String,
+) -> AdminResponse {
+    let checked = check(&cluster.state().cluster, name, query).and_then(|change| match change {
+        MapChange::SetPolicy(PolicyChange::Pair(PairMode::On))
+            if cluster_status(cluster).erasure.margin.is_some() =>
+        {
+            Err(text_response(StatusCode::CONFLICT, PolicyError::PairIsCoded))
+        }
+        change => Ok(change),
+    });
+    let set_pair = |mode| MapChange::SetPolicy(PolicyChange::Pair(mode));
+    let ends_pair = checked.as_ref().is_ok_and(|change| *change == set_pair(PairMode::Leaving));
+    let response = execute_checked(cluster, signature, checked).await;
+    // The command has waited until neither host serves reads alone.
+    if ends_pair
+        && response.0.is_success()
+        && let Err(error) = cluster.raft.propose(Command::Cluster(set_pair(PairMode::Off))).await
+    {
+        return text_response(StatusCode::CONFLICT, format!("{error}\nhint: repeat the command"));
+    }
+    response
+}
+
 /// Describes the effect of a new setting, with a warning if it weakens the cluster.
 pub(super) fn describe(map: &ClusterMap, change: &MapChange) -> String {
     if let MapChange::SetPolicy(PolicyChange::RebalanceRate(rate)) = change {
@@ -47,6 +87,16 @@ pub(super) fn describe(map: &ClusterMap, change: &MapChange) -> String {
         return format!("the setting is saved; rebuilds and moves into each drive are limited to {limit}");
     }
     let next = map.apply(change).unwrap_or_else(|_| map.clone());
+    match change {
+        MapChange::SetPolicy(PolicyChange::Pair(PairMode::On)) => return PAIR_ON.to_owned(),
+        MapChange::SetPolicy(PolicyChange::Pair(_)) => return PAIR_OFF.to_owned(),
+        MapChange::SetPolicy(PolicyChange::MinCopies(count)) => {
+            let pg = if count.is_some() { "a PG" } else { "a PG that has re-formed" };
+            let copies = counted(next.redundancy().min_copies(), "copy", "copies");
+            return format!("the setting is saved; {pg} takes new data only while it has {copies}");
+        }
+        _ => {}
+    }
     let (replicas, profile) = (next.replicas(), next.erasure_profile());
     let coding = profile.map_or("replicated".to_owned(), |profile| format!("erasure coded with {profile}"));
     let mut text = format!(

@@ -250,6 +250,9 @@ impl WaitingHost {
                             "the drives cannot change now: {AWAITS_RECOVERY_FROM_COPIES}"
                         ))));
                     }
+                    DriveRequest::LeavePair { reply, .. } => {
+                        drop(reply.send(Err(AWAITS_RECOVERY_FROM_COPIES.to_owned())));
+                    }
                     DriveRequest::RecoverFromCopies { lost, commits, reply } => {
                         drop(reply.send(coordinator::recover(&this, &lost, commits).await));
                     }

@@ -60,6 +60,8 @@ pub struct ShardHandle {
     pub identity: Identity,
     /// The drive's incarnation.
     pub incarnation: u64,
+    /// The drive's metadata lease.
+    pub lease: MetadataLease,
     /// The table in which the shard publishes its statistics for heartbeats.
     pub stats: LocalStats,
     /// The Raft instance, if this start turns a standalone store into a cluster.
@@ -211,9 +213,11 @@ impl ClusterMember {
             config.raft,
         )?;
         let stats = LocalStats::new(shards);
+        let lease = MetadataLease::new(LeaseHolder::Drive(id), read_only);
         let shard_handle = ShardHandle {
             identity,
             incarnation: record.incarnation,
+            lease: lease.clone(),
             stats: stats.clone(),
             bootstrapping_raft: record.bootstraps_alone.then(|| raft.clone()),
         };
@@ -221,7 +225,7 @@ impl ClusterMember {
             drive: id,
             raft,
             connections: connections.clone(),
-            lease: MetadataLease::new(LeaseHolder::Drive(id), read_only),
+            lease,
             diverged_peers: watch::Sender::default(),
             stats,
         };

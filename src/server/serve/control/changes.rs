@@ -30,7 +30,8 @@ const SCRUB_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The cores change to the snapshots of another drive when that is so far ahead.
 const SOURCE_LAG_MAX: Duration = Duration::from_millis(100);
 
-/// Gives the gateways of all cores the newest snapshot that any drive of the host has applied.
+/// Gives the gateways and engines of all cores the newest snapshot that any drive of the host has
+/// applied.
 pub(in crate::serve) struct SnapshotPublisher {
     cores: Cores,
     /// The epoch that all cores have. It is locked while they receive a newer one.
@@ -129,10 +130,8 @@ impl MetadataWriter {
             let snapshot = snapshots.borrow_and_update().clone();
             let epoch = snapshot.epoch;
             self.publisher.publish_from(self.drive.shards.drive, &snapshot).await;
-            self.drive
-                .shards
-                .run(move |shard| async move { shard.install_durable_snapshot(&snapshot) })
-                .await;
+            let map = snapshot.cluster.clone();
+            self.drive.shards.run(move |shard| async move { shard.install_durable_map(&map) }).await;
             self.published.send_replace(epoch);
             if snapshots.changed().await.is_err() {
                 return;

@@ -12,15 +12,15 @@ use std::{
 };
 
 use stria_base::{PgId, ShardId};
-use stria_member::MemberHandle;
+use stria_member::{MemberHandle, lease::MetadataLease};
 use stria_meta::{Command, Consensus};
 use stria_peer::clock::mono_now;
 use stria_pg::peering::{
     Epoch, EpochHistory, Flushed, PeeringMessage, PeeringState, PgSeq, Role, WalWrite, epoch_of, seq_of,
 };
 use stria_placement::{
-    ClusterMap, DRIVE_ID_STRIDE, DriveId, DurablePosition, HostId, MapChange, PgReport, RejoinConfirmation,
-    SyncReport, apply_report,
+    ClusterMap, DriveId, DurablePosition, METADATA_LEASE_EXPIRY, MapChange, PgReport, RejoinConfirmation,
+    SyncReport, SyncState, apply_report,
 };
 use stria_supervisor::{DriveStats, MonoTime, disaster::SurvivingCopy};
 use tokio::{sync::mpsc, time::sleep};
@@ -29,8 +29,10 @@ use crate::{disk::SimDisk, timeline::now, world::Environment};
 
 const TICK: Duration = Duration::from_millis(200);
 /// How long a primary relies on a read lease, and how long a replica waits for it to expire.
-const LEASE: Duration = Duration::from_secs(2);
-const LEASE_WAIT: Duration = Duration::from_secs(4);
+const LEASE: Duration = Duration::from_millis(1_250);
+const LEASE_WAIT: Duration = Duration::from_millis(1_500);
+/// How long a commit waits for a replica before that is reported.
+const LAG_MAX: Duration = Duration::from_secs(1);
 
 /// The last record of each epoch. Unlike an [`EpochHistory`], it forgets no epoch.
 #[derive(Clone, Default)]
@@ -94,6 +96,13 @@ pub struct StubReplica {
     fenced_logs: BTreeMap<DriveId, Rc<StubLog>>,
     leases: BTreeMap<DriveId, MonoTime>,
     granted_at: Option<MonoTime>,
+    lease: MetadataLease,
+    /// When this drive saw the current epoch.
+    epoch_seen_at: MonoTime,
+    /// A record that a majority has had since this time, and that waits for further replicas.
+    delayed: Option<(PgSeq, MonoTime)>,
+    /// The rejoining drives for which commits wait, with their attempts.
+    rejoining: BTreeMap<DriveId, u64>,
 }
 
 impl StubReplica {
@@ -136,7 +145,52 @@ impl StubReplica {
         for (drive, _) in self.leases.extract_if(.., |_, expiry| *expiry <= now) {
             self.peering.on_lease_expired(drive);
         }
-        self.peering.has_lease()
+        self.peering.has_lease() && self.lease.is_valid()
+    }
+
+    /// Applies the mapping of `pg`, and makes commits wait for the drives that rejoin.
+    fn follow_map(&mut self, map: &ClusterMap, pg: u16) {
+        let mapping = &*map.pgs[usize::from(pg)];
+        if mapping.epoch > self.peering.mapping().epoch {
+            self.leases.clear();
+            self.rejoining.clear();
+            (self.epoch_seen_at, self.delayed) = (mono_now(), None);
+        }
+        if mapping != self.peering.mapping() {
+            self.step(|peering| peering.on_mapping(mapping.clone()));
+        }
+        let has_ended = |drive: &DriveId, attempt: &mut u64| {
+            map.sync.rejoin(*drive).is_none_or(|rejoin| rejoin.attempt != *attempt)
+        };
+        for (drive, _) in self.rejoining.extract_if(.., has_ended) {
+            self.peering.set_awaited(drive, false);
+        }
+        for (drive, rejoin) in map.sync.rejoins() {
+            if self.peering.role() == Role::Active && self.peering.progress().is_caught_up(drive) {
+                self.rejoining.insert(drive, rejoin.attempt);
+                self.peering.set_awaited(drive, true);
+            }
+        }
+    }
+
+    /// Acts on the passage of time.
+    fn expire(&mut self) {
+        let now = mono_now();
+        if self.granted_at.take_if(|granted_at| *granted_at + LEASE_WAIT <= now).is_some() {
+            self.step(PeeringState::on_granted_leases_expired);
+        }
+        if self.peering.role() == Role::Peering && self.epoch_seen_at + METADATA_LEASE_EXPIRY <= now {
+            self.step(PeeringState::on_earlier_primaries_stopped);
+        }
+        let progress = self.peering.progress();
+        let delayed = self.delayed.filter(|(seq, _)| progress.awaited_without(*seq).next().is_some());
+        self.delayed = delayed.or(progress.delayed_record().map(|seq| (seq, now)));
+    }
+
+    /// Returns the replicas that have delayed a commit for too long.
+    fn lagging(&self) -> Vec<DriveId> {
+        let overdue = self.delayed.filter(|(_, since)| *since + LAG_MAX <= mono_now());
+        overdue.into_iter().flat_map(|(seq, _)| self.peering.progress().awaited_without(seq)).collect()
     }
 
     /// Handles a message, and returns the response to a request.
@@ -171,12 +225,13 @@ impl StubReplica {
 
     fn request_for(&self, pg: u16, to: DriveId) -> Option<ReplicaMessage> {
         let peering = Some(self.peering.message_for(to)?);
-        let lease = self.peering.replicates_to(to).then(|| (self.peering.mapping().epoch, mono_now()));
+        let lease =
+            self.peering.progress().replicates_to(to).then(|| (self.peering.mapping().epoch, mono_now()));
         Some(ReplicaMessage { pg, peering, log: self.log.clone(), lease, is_request: true })
     }
 
     fn report(&self) -> Option<PgReport> {
-        if self.peering.needs_activation_report() {
+        if self.peering.progress().needs_activation_report() {
             return Some(PgReport::Activated);
         }
         let drives = self.peering.progress().promotable_drives();
@@ -192,10 +247,6 @@ pub struct StubShard {
     pub replicas: RefCell<Vec<StubReplica>>,
 }
 
-fn host_of(drive: DriveId) -> HostId {
-    HostId(drive.0 % DRIVE_ID_STRIDE)
-}
-
 impl StubShard {
     /// Recovers the replicas from the WAL, once the cluster map has recorded this incarnation.
     pub fn recover(environment: Rc<Environment>, disk: Rc<SimDisk>, cluster: MemberHandle) -> Self {
@@ -205,7 +256,7 @@ impl StubShard {
             let log = contents.wal.logs.get(&pg).cloned().unwrap_or_default();
             let mut peering = PeeringState::start(disk.id, contents.incarnation, 0, log.history());
             if contents.wal.is_unconfirmed {
-                peering.mark_wal_tail_discarded();
+                peering.mark_rolled_back();
             }
             StubReplica {
                 peering,
@@ -214,6 +265,10 @@ impl StubShard {
                 fenced_logs: BTreeMap::new(),
                 leases: BTreeMap::new(),
                 granted_at: Some(mono_now()),
+                lease: cluster.lease.clone(),
+                epoch_seen_at: mono_now(),
+                delayed: None,
+                rejoining: BTreeMap::new(),
             }
         };
         let replicas = RefCell::new((0..map.pgs.len() as u16).map(recover).collect());
@@ -273,7 +328,7 @@ impl StubShard {
         let mailbox = self.environment.mailboxes.borrow().get(&to).cloned();
         if let Some(mailbox) = mailbox.filter(|_| !messages.is_empty()) {
             let deliver = move || drop(mailbox.send(ReplicaDatagram { from, messages }));
-            self.environment.network.send_datagram(host_of(from), host_of(to), deliver);
+            self.environment.network.send_datagram(from.host(), to.host(), deliver);
         }
     }
 
@@ -285,15 +340,8 @@ impl StubShard {
         let mut requests: BTreeMap<DriveId, Vec<ReplicaMessage>> = BTreeMap::new();
         for (pg, replica) in (0..).zip(self.replicas.borrow_mut().iter_mut()) {
             let mapping = &*map.pgs[usize::from(pg)];
-            if mapping != replica.peering.mapping() {
-                if mapping.epoch > replica.peering.mapping().epoch {
-                    replica.leases.clear();
-                }
-                replica.step(|peering| peering.on_mapping(mapping.clone()));
-            }
-            if replica.granted_at.take_if(|granted_at| *granted_at + LEASE_WAIT <= mono_now()).is_some() {
-                replica.step(PeeringState::on_granted_leases_expired);
-            }
+            replica.follow_map(&map, pg);
+            replica.expire();
             if replica.peering.role() == Role::Replica {
                 continue;
             }
@@ -354,8 +402,11 @@ impl StubShard {
         if !mappings.is_empty() {
             changes.push(MapChange::SetMappings(mappings));
         }
-        if !confirmations.is_empty() {
-            changes.push(MapChange::ReportSync(SyncReport { confirmations, ..SyncReport::default() }));
+        let mut lagging = BTreeSet::from_iter(replicas.iter().flat_map(StubReplica::lagging));
+        lagging.retain(|drive| map.sync.state(*drive) != SyncState::OutOfSync);
+        let report = SyncReport { lagging, confirmations };
+        if !report.is_empty() {
+            changes.push(MapChange::ReportSync(report));
         }
         changes
     }
@@ -368,8 +419,11 @@ impl StubShard {
                 confirmations.insert(confirm(None));
             }
             for (pg, epoch) in self.active_pgs().into_iter().filter(|(pg, _)| !rejoin.pgs.contains(&pg.0)) {
-                let peering = &replicas[usize::from(pg.0)].peering;
-                if !peering.replicates_to(drive) || peering.progress().is_caught_up(drive) {
+                let StubReplica { peering, rejoining, .. } = &replicas[usize::from(pg.0)];
+                let is_awaited = rejoining.get(&drive) == Some(&rejoin.attempt);
+                if !peering.mapping().acting.contains(&drive)
+                    || is_awaited && peering.progress().may_confirm(drive)
+                {
                     confirmations.insert(confirm(Some((pg, epoch))));
                 }
             }

@@ -1,10 +1,8 @@
 //! Faults that hit several replicas at once, and drives that lose what they have flushed.
 
-use stria_base::PgId;
-use stria_env::sync::race;
 use stria_pg::DegradedReads;
 use stria_sim::cluster::{
-    SimCluster,
+    Reachability, SimCluster,
     clients::{PGS, get, pg_of, put},
     rows, wal,
 };
@@ -147,29 +145,6 @@ fn a_backfill_keeps_a_row_that_only_its_source_has_lost() {
 }
 
 #[test]
-fn a_pg_without_a_quorum_stops_pinning_the_log() {
-    on_three(quiet_cluster(1, 1), async |cluster| {
-        let (pg, primary) = (pg_of(KEY), cluster.primary(pg_of(KEY)));
-        write(&cluster, primary, 1).await;
-        let others = Vec::from_iter((1..=3).filter(|drive| *drive != primary));
-        others.iter().for_each(|drive| cluster.kill(*drive, false));
-        let (router, store) =
-            (cluster.routers(primary).remove(0), cluster.drive(primary).store_of(pg).clone());
-        race(put(&router, KEY, 2, 2_000), sleep_ms(&cluster, 1_000)).await;
-        let is_pinned = |pg: PgId| store.last_record(pg) > store.commit_limit(pg);
-        assert!(is_pinned(pg));
-        sleep_ms(&cluster, 70_000).await;
-        assert!(!is_pinned(pg), "{}", cluster.describe());
-        assert_eq!(read(&cluster, primary).await, None, "the write is not committed");
-        for drive in others {
-            cluster.start(drive).await;
-        }
-        assert!(cluster.wait_until_clean(60).await, "{}", cluster.describe());
-        rows::compare(&cluster, PGS).await;
-    });
-}
-
-#[test]
 fn only_a_replica_that_is_in_sync_serves_reads_without_a_quorum_unasked() {
     for (survivor, may_be_stale, expected) in [(1, false, Some(2)), (3, false, None), (3, true, Some(1))] {
         on_three(quiet_cluster(1, 1), async move |cluster| {
@@ -177,6 +152,9 @@ fn only_a_replica_that_is_in_sync_serves_reads_without_a_quorum_unasked() {
             cluster.kill(3, false);
             sleep_ms(&cluster, 10_000).await;
             write(&cluster, 1, 2).await;
+            // With the control plane, the PG would re-form from a replica that is in sync.
+            let is_map_frozen = survivor == 1;
+            cluster.set_reachability(1, Reachability { receives_maps: false, sends_heartbeats: false });
             [1, 2]
                 .into_iter()
                 .filter(|drive| *drive != survivor)
@@ -186,7 +164,7 @@ fn only_a_replica_that_is_in_sync_serves_reads_without_a_quorum_unasked() {
             }
             sleep_ms(&cluster, 10_000).await;
             assert_eq!(read(&cluster, survivor).await, None);
-            let reads = DegradedReads { are_allowed: true, may_be_stale, is_map_frozen: false };
+            let reads = DegradedReads { are_allowed: true, may_be_stale, is_map_frozen };
             cluster.gateways(survivor)[0].set_degraded_reads(move || reads);
             assert_eq!(read(&cluster, survivor).await, expected);
             assert!(put(&cluster.gateways(survivor)[0], KEY, 3, 2_000).await.is_err());

@@ -92,7 +92,7 @@ fn a_promoted_learner_does_not_count_towards_its_peering_quorum() {
         epoch: 2,
         history,
         is_complete: true,
-        is_confirmed: true,
+        integrity: stria_pg::peering::LogIntegrity::Confirmed,
         last_active_epoch: 0,
     };
     let _ = learner.on_message(DriveId(2), &fenced);

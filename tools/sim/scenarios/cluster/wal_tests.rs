@@ -96,14 +96,31 @@ fn torn_tails_on_all_replicas_block_nothing() {
 }
 
 #[test]
-fn removing_the_lost_replica_unblocks_peering() {
+fn a_pg_re_forms_from_a_replica_with_a_torn_tail_only_after_a_minute() {
     on_three(new_cluster(1, 1, Topology::Three), async |cluster| {
         put(&cluster.routers(1)[0], KEY, 1, 2_000).await.expect("all drives are up");
         sleep(&cluster, 2).await;
         (1..=3).for_each(|drive| cluster.kill(drive, false));
         assert!(corrupt_last_frame(&cluster, 1, pg_of(KEY)).await);
         cluster.start(1).await;
-        cluster.start(3).await;
+        sleep(&cluster, 55).await;
+        assert!(!cluster.is_serving(1, pg_of(KEY)));
+        sleep(&cluster, 25).await;
+        assert!(cluster.is_serving(1, pg_of(KEY)), "{}", cluster.describe());
+        assert_eq!(read(&cluster, 1).await, Some(1));
+    });
+}
+
+#[test]
+fn removing_the_lost_replica_unblocks_peering() {
+    on_three(new_cluster(1, 1, Topology::Three), async |cluster| {
+        put(&cluster.routers(1)[0], KEY, 1, 2_000).await.expect("all drives are up");
+        sleep(&cluster, 2).await;
+        (1..=3).for_each(|drive| cluster.kill(drive, false));
+        for drive in [1, 3] {
+            assert!(corrupt_last_frame(&cluster, drive, pg_of(KEY)).await);
+            cluster.start(drive).await;
+        }
         let is_serving = || cluster.is_serving(cluster.primary(pg_of(KEY)), pg_of(KEY));
         sleep(&cluster, 8).await;
         assert!(!is_serving());

@@ -273,10 +273,12 @@ impl SimCluster {
             async_lag_max: Duration::from_secs(1),
         };
         let (map, process) = (self.map.borrow().clone(), process.clone());
+        let has_metadata_lease: stria_pg::HasMetadataLease = Rc::new(self.metadata_lease(drive));
         let joining = move |env: &SimEnv| {
             let core = &process.cores[usize::from(placement[usize::from(env.shard().0)].0)];
             env.scope().share_core_with(core.env.scope());
-            ClusterJoin { transport: core.transport.clone(), me, map: map.clone() }
+            let has_metadata_lease = has_metadata_lease.clone();
+            ClusterJoin { transport: core.transport.clone(), me, has_metadata_lease, map: map.clone() }
         };
         let machine =
             Machine { host: host.id(), joining: Some(Rc::new(joining)), ..self.machines[nth].clone() };

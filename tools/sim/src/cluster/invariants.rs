@@ -85,7 +85,12 @@ impl InvariantChecker {
     ///
     /// # Errors
     /// A description of the violated invariant.
-    pub(crate) fn check(&self, map: &ClusterMap, drives: &[RefCell<Option<Drive>>]) -> Result<(), String> {
+    pub(crate) fn check(
+        &self,
+        map: &ClusterMap,
+        drives: &[RefCell<Option<Drive>>],
+        has_metadata_lease: impl Fn(DriveId) -> bool,
+    ) -> Result<(), String> {
         for ((pg, history), (turned, last_drive)) in (0..).map(PgId).zip(&self.pgs).zip(&self.turns) {
             let mut history = history.borrow_mut();
             let broken = |what| format!("placement group {}: {what}", pg.0);
@@ -94,7 +99,8 @@ impl InvariantChecker {
                 let cluster =
                     drive.routers[usize::from(pg.owner(drive.shards()).0)].cluster().expect("it joined");
                 let incarnation = map.drives[&id].incarnation;
-                if cluster.inspect(pg, |group| history.see(id, incarnation, group)).map_err(broken)? {
+                let see = |group: &PeeringState| history.see(id, incarnation, has_metadata_lease(id), group);
+                if cluster.inspect(pg, see).map_err(broken)? {
                     last_drive.set(id.0);
                     turned.notify_all();
                 }
@@ -108,7 +114,13 @@ impl InvariantChecker {
 
 impl History {
     /// Records and checks the state of one replica. Returns whether its phase has changed.
-    fn see(&mut self, id: DriveId, incarnation: u64, group: &PeeringState) -> Result<bool, String> {
+    fn see(
+        &mut self,
+        id: DriveId,
+        incarnation: u64,
+        has_metadata_lease: bool,
+        group: &PeeringState,
+    ) -> Result<bool, String> {
         let (drive, entry, log) = (id.0, group.mapping(), group.history());
         let epoch = entry.epoch;
         if group.role() != Role::Replica && (entry.primary, entry.incarnation) != (id, incarnation) {
@@ -116,7 +128,7 @@ impl History {
                 "epoch {epoch} has a second primary: incarnation {incarnation} of drive {drive}"
             ));
         }
-        if group.has_lease() && epoch < self.active_epoch {
+        if group.has_lease() && has_metadata_lease && epoch < self.active_epoch {
             return Err(format!(
                 "drive {drive} serves epoch {epoch} after epoch {} became active",
                 self.active_epoch
@@ -146,9 +158,14 @@ impl History {
         Ok(std::mem::replace(&mut self.drives[usize::from(drive) - 1], seen).phase != phase)
     }
 
-    /// Checks that every acknowledged write is durable on each replica that the tolerance counts.
+    /// Checks that every committed record is durable on each replica from which the PG may re-form,
+    /// and every acknowledged write on each replica that the tolerance counts.
     fn is_on_replicas_in_sync(&self, map: &ClusterMap, pg: PgId) -> Result<(), String> {
-        let replicas = &map.mapping(pg).expect("all have one").last_acting;
+        let PgMapping { last_acting: replicas, in_sync, .. } = &**map.mapping(pg).expect("all have one");
+        let is_behind = |id: &&DriveId| self.drives[usize::from(id.0) - 1].flushed < self.committed;
+        if let Some(id) = replicas.iter().filter(is_behind).find(|id| in_sync.contains(id)) {
+            return Err(format!("drive {id} is in sync without the committed record {:x}", self.committed));
+        }
         let lacks = |id: &&DriveId| self.drives[usize::from(id.0) - 1].flushed < self.acknowledged;
         match replicas.iter().filter(lacks).find(|id| map.sync.is_in_sync(**id)) {
             Some(id) => Err(format!("drive {id} is in sync without record {:x}", self.acknowledged)),

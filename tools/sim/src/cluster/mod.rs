@@ -108,6 +108,9 @@ pub struct SimCluster {
     reached_ns: Vec<Cell<u64>>,
     /// Whether a map is on its way to each drive, in the timing mode.
     awaits_map: Vec<Cell<bool>>,
+    /// For each drive that lacks a committed map: when the oldest such map was committed, in
+    /// nanoseconds.
+    outdated_since_ns: Rc<[Cell<Option<u64>>]>,
     /// Notified when a drive's connectivity changes.
     reachability_changed: Notify,
     /// The `--rebalance-rate` of the drives that start from now on.
@@ -194,6 +197,7 @@ impl SimCluster {
             last_heartbeat_ns: machines.iter().map(|_| Cell::new(0)).collect(),
             reached_ns: machines.iter().map(|_| Cell::new(0)).collect(),
             awaits_map: vec![Cell::new(false); machines.len()],
+            outdated_since_ns: vec![Cell::new(None); machines.len()].into(),
             rebalance_bytes_per_s: Cell::new(Some(4 << 20)),
             reachability_changed: Notify::default(),
             hosts,
@@ -214,7 +218,7 @@ impl SimCluster {
 
     /// Checks the invariants of the protocol.
     fn check(&self) {
-        let looked = self.watch.check(&self.map.borrow(), &self.up);
+        let looked = self.watch.check(&self.map.borrow(), &self.up, |drive| self.metadata_lease(drive.0)());
         if let Err(broken) = looked {
             assert!(!self.checks_invariants.get(), "{broken}{}", self.describe());
         }
@@ -413,7 +417,20 @@ impl SimCluster {
             }
         }
         *self.map.borrow_mut() = Arc::new(map);
+        for since_ns in self.outdated_since_ns.iter() {
+            since_ns.set(since_ns.get().or(Some(self.world.now_ns())));
+        }
         (1..=self.count()).for_each(|drive| self.deliver_map(drive));
+    }
+
+    /// Returns the test of a drive's metadata lease. That lasts as long as the real one could, so
+    /// the drive may have renewed it just before the commit of the first map that it lacks.
+    fn metadata_lease(&self, drive: u16) -> impl Fn() -> bool + 'static {
+        let (world, outdated_since_ns) = (self.world.clone(), self.outdated_since_ns.clone());
+        let lease_ns = stria_placement::METADATA_LEASE.as_nanos() as u64;
+        move || {
+            outdated_since_ns[usize::from(drive) - 1].get().is_none_or(|ns| world.now_ns() < ns + lease_ns)
+        }
     }
 
     /// Delivers the newest map to a drive, and through it to its host's gateways, after a random
@@ -435,6 +452,7 @@ impl SimCluster {
             }
             let map = cluster.map.borrow().clone();
             cluster.awaits_map[usize::from(drive) - 1].set(false);
+            cluster.outdated_since_ns[usize::from(drive) - 1].set(None);
             let mut gateways = cluster.gateways(drive);
             for router in cluster.routers(drive).iter().filter(|it| !it.env().scope().is_cancelled()) {
                 router.cluster().expect("it joined").on_map(map.clone());

@@ -1,7 +1,7 @@
 //! Elections without heartbeats, while all members of the Raft group are drives of one host.
 //!
 //! Such drives see each other's roles in [`LocalDrives`], so they need no timeouts to find out that
-//! the leader has stopped. openraft's timed elections are off, and its tick is paused. As soon as a
+//! the leader has stopped. Timed elections are off, and openraft's tick is paused. As soon as a
 //! drive's membership includes another host, both resume on that drive.
 //!
 //! **Campaigns.** If no running drive leads and a quorum of voters runs, every voter becomes a
@@ -86,7 +86,7 @@ pub(super) struct VoteRequests {
     pub refused_terms: BTreeMap<DriveId, u64>,
 }
 
-/// Chooses between openraft's timers and local elections for one drive, and runs the latter.
+/// Chooses between timed and local elections for one drive, and runs the latter.
 pub(super) struct Elections<T> {
     raft: Raft<RaftTypes>,
     transport: T,

@@ -10,9 +10,9 @@
 //! have the same clock, so they share it: each waits for that state, and its lease lasts from the
 //! time that the asking drive recorded.
 //!
-//! The drive that proposed a change acknowledges it once every other drive has either confirmed the
-//! new state or must have lost every lease that began before the commit. The leader keeps no lease
-//! table, so elections do not affect the argument.
+//! The drive that proposed a change acknowledges it once every host has either confirmed the new
+//! state or must have lost every lease that began before the commit; see `propagation`. The leader
+//! keeps no lease table, so elections do not affect the argument.
 //!
 //! Two rules keep a stopped drive from delaying every change. A drive that is marked down in the
 //! cluster map does not renew its lease, so changes stop waiting for it [`LEASE_EXPIRY`] after it
@@ -21,39 +21,21 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use stria_placement::{ClusterMap, DriveId, DriveState, MapChange};
+pub use stria_placement::METADATA_LEASE as LEASE;
+pub(super) use stria_placement::METADATA_LEASE_EXPIRY as LEASE_EXPIRY;
+use stria_placement::{ClusterMap, DriveId, DriveState};
 use stria_runtime::mono_ns;
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
 };
 
-use crate::{Command, Consensus, LeaseBasis, Snapshot};
+use crate::{Consensus, LeaseBasis, Snapshot};
 
-/// How long a drive may serve after it requested a read index. It outlasts an election.
-pub const LEASE: Duration = Duration::from_secs(5);
-/// How long other drives wait for a lease to expire. Clock rates may differ by a fifth.
-pub(super) const LEASE_EXPIRY: Duration = Duration::from_secs(6);
 /// The greatest age at which a drive uses a read index that it did not request.
 const SHARED_AGE_MAX: Duration = Duration::from_millis(500);
 /// How long a drive waits for another drive's request, because that drive may hang.
 const SHARED_REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
-/// Longest wait for other drives to see a change to a client lock. It is short because the lock's
-/// lease is already running.
-const LOCK_PROPAGATION_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// Returns for how long the proposer of `command` waits until the other drives have it. `None`
-/// means until each has it, or has lost its lease and is out of sync.
-pub(super) fn propagation_wait(command: &Command) -> Option<Duration> {
-    match command {
-        Command::Cluster(MapChange::Admin(..)) => Some(LEASE_EXPIRY),
-        // No client waits for the changes that drives make to the map, and a failover must not wait
-        // for the failed drive.
-        Command::Cluster(_) => Some(Duration::ZERO),
-        Command::Lock { .. } => Some(LOCK_PROPAGATION_TIMEOUT),
-        _ => None,
-    }
-}
 
 /// Whether `drive` may renew its lease in a state with this map.
 #[must_use]

@@ -1,6 +1,6 @@
 //! The state that the Raft instances of one process share in memory; see `election` and `lease`.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, future::poll_fn, task::Poll};
 
 use stria_placement::{DriveId, RaftPosition};
 use tokio::{sync::watch, time::Instant};
@@ -25,6 +25,8 @@ pub(super) struct LocalDrive {
     pub campaign_deadline: Option<Instant>,
     pub status: watch::Receiver<RaftStatus>,
     pub applied: watch::Receiver<RaftPosition>,
+    /// See [`Consensus::published`](crate::Consensus::published).
+    pub published: watch::Receiver<u64>,
 }
 
 /// The part that a running drive plays in the elections on its host.
@@ -94,6 +96,32 @@ impl LocalDrives {
         self.running.send_if_modified(|drives| {
             drives.get_mut(&id).and_then(|drive| drive.campaign_deadline.take()).is_some()
         });
+    }
+
+    /// Waits until some drive has given all cores the state with `epoch`. Returns `false` if no
+    /// drive serves.
+    pub(super) async fn await_published(&self, epoch: u64) -> bool {
+        let mut running = self.running.subscribe();
+        loop {
+            let mut drives =
+                Vec::from_iter(running.borrow_and_update().values().map(|it| it.published.clone()));
+            let epochs = drives.iter_mut().map(|published| *published.borrow_and_update());
+            match epochs.filter(|published| *published != u64::MAX).max() {
+                None => return false,
+                Some(newest) if newest >= epoch => return true,
+                Some(_) => {}
+            }
+            // A drive whose channel closes also leaves `running`.
+            let changes = drives.iter_mut().filter(|published| published.has_changed().is_ok());
+            let mut changes = Vec::from_iter(changes.map(|published| Box::pin(published.changed())));
+            let any_change = poll_fn(|context| {
+                match changes.iter_mut().any(|change| change.as_mut().poll(context).is_ready()) {
+                    true => Poll::Ready(()),
+                    false => Poll::Pending,
+                }
+            });
+            tokio::select! { () = any_change => {}, _ = running.changed() => {} }
+        }
     }
 
     /// Records that a drive works, in case it is a suspected leader.

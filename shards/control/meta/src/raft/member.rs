@@ -4,12 +4,16 @@ use std::{collections::BTreeSet, io, pin::Pin, sync::Arc, thread};
 
 use stria_placement::{DriveId, RaftPosition};
 use stria_supervisor::{MembershipChange, RaftStatus};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time::timeout,
+};
 
 use super::{
     StateDigests,
+    lease::LEASE_EXPIRY,
     local::{LocalDrive, LocalDrives, LocalRole},
-    network::RaftTransport,
+    network::{HostRequest, RaftTransport},
     recovery::MetadataRecovery,
     runtime::run_instance,
     worker::{RaftWorker, StatePublishers},
@@ -155,6 +159,7 @@ impl RaftMember {
             campaign_deadline: None,
             status: status.clone(),
             applied: applied.subscribe(),
+            published: published.subscribe(),
         };
         local.insert(proposer.0, entry);
         let handle = RaftThread { local: local.clone(), proposer, stop: Some(stop), thread: None };
@@ -252,6 +257,10 @@ impl RaftMember {
     pub async fn handle_request(&self, request: Vec<u8>) -> Option<Vec<u8>> {
         if !*self.is_enabled.borrow() {
             return None;
+        }
+        if let Ok(HostRequest::AwaitPublished(epoch)) = serde_json::from_slice(&request) {
+            let is_serving = timeout(LEASE_EXPIRY, self.local.await_published(epoch)).await.ok()?;
+            return serde_json::to_vec(&is_serving).ok();
         }
         self.call(|response| WorkerRequest::HandleRpc(request, response)).await
     }

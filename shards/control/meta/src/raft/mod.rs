@@ -13,6 +13,7 @@ mod log;
 mod member;
 mod network;
 mod pre_vote;
+mod propagation;
 mod recovery;
 mod reset;
 mod runtime;

@@ -48,6 +48,11 @@ pub trait RaftTransport: Clone + Send + 'static {
     /// The other drives that are reachable now.
     fn peers(&self) -> Vec<DriveId>;
 
+    /// Whether the heartbeats of `drive` suggest that it has failed.
+    fn is_suspected(&self, drive: DriveId) -> bool {
+        !self.peers().contains(&drive)
+    }
+
     /// Whether a reachable drive reports that the file system with its metadata is full.
     fn is_any_peer_full(&self) -> bool;
 
@@ -94,6 +99,15 @@ pub(super) enum RaftRequest {
     PreVote,
 }
 
+/// A request that any drive answers for its host. It does not involve the drive's Raft instance,
+/// which may hang.
+#[derive(Serialize, Deserialize)]
+pub(super) enum HostRequest {
+    /// Waits until all cores of the host have the state with this epoch. The response is false if
+    /// none of its drives serves.
+    AwaitPublished(u64),
+}
+
 /// The result of forwarding a proposal to the presumed leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ProposeResponse {
@@ -112,12 +126,12 @@ pub(super) enum ProposeResponse {
 pub(super) async fn call<T: RaftTransport, A: DeserializeOwned>(
     transport: &T,
     drive: DriveId,
-    request: &RaftRequest,
+    request: &impl Serialize,
 ) -> Result<A, TransportError> {
     call_encoded(transport, drive, encode(request)).await
 }
 
-fn encode(request: &RaftRequest) -> Vec<u8> {
+fn encode(request: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(request).expect("requests encode as JSON")
 }
 

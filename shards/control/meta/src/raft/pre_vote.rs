@@ -1,20 +1,26 @@
-//! The pre-vote of Ongaro's dissertation (section 9.6), which openraft 0.9 lacks.
+//! Timed elections, with the pre-vote of Ongaro's dissertation (section 9.6) that openraft 0.9
+//! lacks.
 //!
 //! A voter that misses the leader's heartbeats raises its term, and its next response deposes the
-//! leader. One voter behind a slow or flapping link would do so again and again. openraft's timed
-//! elections are therefore enabled only while a quorum of voters reports that it has no leader,
-//! or the leader reports that it has no quorum. Logs are compared only in the vote itself.
+//! leader. One voter behind a slow or flapping link would do so again and again. A voter therefore
+//! campaigns only if a quorum of voters reports that it has no leader, or the leader reports that
+//! it has no quorum.
 //!
-//! A voter starts to ask after one election timeout of silence. openraft waits three times as long,
-//! so the pre-vote does not delay a failover. Safety does not depend on it.
+//! The leader sends no heartbeats while it flushes, but its host keeps responding to those of the
+//! peer port. A voter therefore asks after one election timeout of silence if those have stopped
+//! too, and otherwise after three. Until then it also leaves the election to voters with longer
+//! logs. Votes wait for flushes, so the pause after a campaign grows while elections fail.
+//!
+//! Safety depends on none of this.
 
 use std::{cell::Cell, collections::BTreeSet, rc::Rc, time::Duration};
 
 use openraft::{
-    Membership, Raft, ServerState,
+    AsyncRuntime, Membership, Raft, ServerState,
     error::RaftError,
-    raft::{AppendEntriesRequest, AppendEntriesResponse},
+    raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse},
 };
+use rand::Rng;
 use serde::{Deserialize, Serialize};
 use stria_placement::DriveId;
 use tokio::{
@@ -26,25 +32,39 @@ use tokio::{
 use super::{
     RaftTransport, RaftTuning, RaftTypes,
     network::{self, RaftRequest},
+    runtime::RaftRuntime,
 };
+
+/// The election timeouts for which a leader may be silent although its host responds.
+const SILENT_TIMEOUTS_MAX: u32 = 3;
+/// How often the pause after a campaign doubles while elections fail.
+const BACKOFF_DOUBLINGS_MAX: u32 = 2;
+/// Time between two checks whether a silent leader is suspected.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A voter's response to [`RaftRequest::PreVote`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum PreVoteResponse {
     /// The voter has received a heartbeat within the election timeout, or leads a quorum.
     HasLeader,
-    Leaderless,
+    Leaderless {
+        last_log_index: Option<u64>,
+    },
     /// The voter leads, but no quorum responds to it. This alone permits a campaign: openraft's
     /// leader does not step down, so its remaining followers could otherwise refuse forever.
     LeadsWithoutQuorum,
 }
 
-/// Decides whether one drive's election timer may start a campaign.
+/// Starts the timed elections of one drive.
 pub(super) struct PreVote {
     raft: Raft<RaftTypes>,
     tuning: RaftTuning,
     /// The time from which the leader counts as silent. Each of its messages postpones it.
     silent_from: Cell<Instant>,
+    /// This drive starts no campaign before this time.
+    paused_until: Cell<Instant>,
+    /// The elections in which this drive has taken part since the last message of a leader.
+    elections: Cell<u32>,
     is_enabled: watch::Sender<bool>,
 }
 
@@ -58,8 +78,14 @@ pub(super) fn is_quorum(membership: &Membership<DriveId, ()>, counts: impl Fn(Dr
 impl PreVote {
     /// Starts the task that asks the other voters. It is idle until [`Self::enable`].
     pub fn start(raft: Raft<RaftTypes>, transport: impl RaftTransport, tuning: RaftTuning) -> Rc<Self> {
-        let silent_from = Cell::new(Instant::now());
-        let pre_vote = Rc::new(Self { raft, tuning, silent_from, is_enabled: watch::Sender::new(false) });
+        let pre_vote = Rc::new(Self {
+            raft,
+            tuning,
+            silent_from: Cell::new(Instant::now()),
+            paused_until: Cell::new(Instant::now()),
+            elections: Cell::new(0),
+            is_enabled: watch::Sender::new(false),
+        });
         spawn_local(pre_vote.clone().run(transport));
         pre_vote
     }
@@ -67,7 +93,9 @@ impl PreVote {
     /// Sets whether this drive takes part in timed elections.
     pub fn enable(&self, is_enabled: bool) {
         if self.is_enabled.send_if_modified(|was| std::mem::replace(was, is_enabled) != is_enabled) {
-            self.raft.runtime_config().elect(false);
+            // A new cluster has begun an election, and a former leader has seen one.
+            self.elections.set(0);
+            self.pause_campaigns();
         }
     }
 
@@ -79,7 +107,21 @@ impl PreVote {
         let response = self.raft.append_entries(request).await?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.silent_from.set(Instant::now() + self.election_timeout());
-            self.raft.runtime_config().elect(false);
+            self.paused_until.set(self.silent_from.get());
+            self.elections.set(0);
+        }
+        Ok(response)
+    }
+
+    /// Passes `request` to Raft. A vote that is granted postpones this drive's own campaign.
+    pub async fn vote(
+        &self,
+        request: VoteRequest<DriveId>,
+    ) -> Result<VoteResponse<DriveId>, RaftError<DriveId>> {
+        let response = self.raft.vote(request).await?;
+        if response.vote_granted {
+            self.elections.update(|count| count.max(1));
+            self.pause_campaigns();
         }
         Ok(response)
     }
@@ -94,27 +136,50 @@ impl PreVote {
             ServerState::Leader if has_quorum => PreVoteResponse::HasLeader,
             ServerState::Leader => PreVoteResponse::LeadsWithoutQuorum,
             _ if Instant::now() < self.silent_from.get() => PreVoteResponse::HasLeader,
-            _ => PreVoteResponse::Leaderless,
+            _ => PreVoteResponse::Leaderless { last_log_index: metrics.last_log_index },
         }
-    }
-
-    fn is_leaderless(&self) -> bool {
-        self.response() == PreVoteResponse::Leaderless
     }
 
     fn election_timeout(&self) -> Duration {
         Duration::from_millis(self.tuning.election_ms)
     }
 
+    /// Lets an election that has just begun finish, before this drive starts another.
+    fn pause_campaigns(&self) {
+        let shortest = self.election_timeout() * (1 << self.elections.get().min(BACKOFF_DOUBLINGS_MAX));
+        let pause = RaftRuntime::thread_rng().gen_range(shortest..2 * shortest);
+        self.paused_until.set(Instant::now() + pause);
+        self.elections.update(|count| count + 1);
+    }
+
+    /// Whether the leader has been silent for longer than its flushes explain.
+    fn is_overdue(&self) -> bool {
+        Instant::now() >= self.silent_from.get() + self.election_timeout() * (SILENT_TIMEOUTS_MAX - 1)
+    }
+
+    fn may_ask(&self, transport: &impl RaftTransport) -> bool {
+        let leader = self.raft.metrics().borrow().current_leader;
+        matches!(self.response(), PreVoteResponse::Leaderless { .. })
+            && *self.is_enabled.borrow()
+            && Instant::now() >= self.paused_until.get()
+            && (self.is_overdue() || leader.is_none_or(|leader| transport.is_suspected(leader)))
+    }
+
     async fn run(self: Rc<Self>, transport: impl RaftTransport) {
         let mut is_enabled = self.is_enabled.subscribe();
         while is_enabled.wait_for(|is_enabled| *is_enabled).await.is_ok() {
-            if self.is_leaderless() {
+            let mut pause = CHECK_INTERVAL;
+            if self.may_ask(&transport) {
                 let has_won = timeout(self.election_timeout(), self.poll(&transport)).await == Ok(true);
-                self.raft.runtime_config().elect(has_won && *is_enabled.borrow() && self.is_leaderless());
+                if has_won && self.may_ask(&transport) {
+                    tracing::debug!("the Raft leader is silent; starting an election");
+                    self.pause_campaigns();
+                    // The worker stops if Raft has failed.
+                    let _ = self.raft.trigger().elect().await;
+                }
+                pause = Duration::from_millis(self.tuning.heartbeat_ms);
             }
-            let retry = Instant::now() + Duration::from_millis(self.tuning.heartbeat_ms);
-            sleep_until(retry.max(self.silent_from.get())).await;
+            sleep_until((Instant::now() + pause).max(self.silent_from.get())).await;
         }
     }
 
@@ -132,7 +197,12 @@ impl PreVote {
         let mut leaderless = BTreeSet::from([metrics.id]);
         while !is_quorum(membership, |voter| leaderless.contains(&voter)) {
             match calls.join_next().await {
-                Some(Ok((voter, Ok(PreVoteResponse::Leaderless)))) => _ = leaderless.insert(voter),
+                // An index alone does not say which log is newer, so it only defers the campaign.
+                Some(Ok((voter, Ok(PreVoteResponse::Leaderless { last_log_index }))))
+                    if last_log_index <= metrics.last_log_index || self.is_overdue() =>
+                {
+                    leaderless.insert(voter);
+                }
                 Some(Ok((_, Ok(PreVoteResponse::LeadsWithoutQuorum)))) => break,
                 Some(_) => {}
                 None => return false,

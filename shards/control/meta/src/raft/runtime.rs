@@ -83,7 +83,7 @@ pub(super) fn report_progress() {
     });
 }
 
-/// Pauses or resumes the tick, which sends heartbeats and starts timed elections.
+/// Pauses or resumes the tick, which sends heartbeats.
 pub(super) fn pause_tick(is_paused: bool) {
     let replace = |was: &mut bool| std::mem::replace(was, is_paused) != is_paused;
     INSTANCE.with(|instance| instance.is_tick_paused.send_if_modified(replace));

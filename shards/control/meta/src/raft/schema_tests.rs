@@ -66,6 +66,7 @@ fn records_and_messages_keep_their_schema() {
         .with::<Result<VoteResponse<DriveId>, RaftError<DriveId>>>("response to Vote")
         .with::<Result<InstallSnapshotResponse<DriveId>, SnapshotError>>("response to InstallSnapshot")
         .with::<PreVoteResponse>("response to PreVote")
+        .with::<super::network::HostRequest>("request to a host")
         .with::<ProposeResponse>("response to Propose")
         .with::<Option<LogId<DriveId>>>("response to Recover");
     expect_file!["schema.txt"].assert_eq(&schema.to_string());

@@ -6,15 +6,16 @@ pub struct RaftTuning {
     /// Interval of the leader's heartbeats, in milliseconds. Entries that a follower has not synced
     /// within it are sent again.
     pub heartbeat_ms: u64,
-    /// The shortest election timeout, in milliseconds; it must exceed `heartbeat_ms`. A slower sync
-    /// of the log causes an election.
+    /// The election timeout, in milliseconds; it must exceed `heartbeat_ms`. A vote must be stored
+    /// within it, and a leader that is silent for three of them is replaced.
     pub election_ms: u64,
     /// Maximum number of log entries in one message. Sixteen entries of the largest size fill one.
     pub batch_entries: u64,
 }
 
 impl RaftTuning {
-    /// Returns the longest election timeout, in milliseconds.
+    /// Returns the time after which a leader that hears no quorum counts as without one, in
+    /// milliseconds.
     pub(super) fn election_ms_max(self) -> u64 {
         2 * self.election_ms
     }

@@ -4,11 +4,11 @@
 //! A proposal is resent to the current leader until one reports its commit, because a leader may
 //! lose it in a restart or an election. It still takes effect only once; see `dedup`.
 
-use std::{cell::Cell, collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
 
 use openraft::{ChangeMembers, Config, LogId, Raft, RaftMetrics, SnapshotPolicy, StorageHelper};
 use serde::de::DeserializeOwned;
-use stria_placement::{DriveId, MapChange, SyncReport, SyncState};
+use stria_placement::{ClusterMap, DriveId, MapChange, SyncReport, SyncState};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::{JoinSet, spawn_local},
@@ -20,10 +20,11 @@ use super::{
     TransportError,
     admission::Admission,
     election::{Elections, Eligibility},
-    lease::{LEASE_EXPIRY, propagation_wait, state_with_epoch},
+    lease::{LEASE_EXPIRY, state_with_epoch},
     log::RaftLog,
     member::WorkerRequest,
     network::{self, ProposeResponse, RaftClientFactory, RaftRequest, RaftTransport},
+    propagation::{Audience, Propagation, Unconfirmed},
     recovery::MetadataRecovery,
     state_machine::StateMachine,
 };
@@ -64,7 +65,10 @@ fn config(tuning: RaftTuning) -> Config {
         cluster_name: "stria".into(),
         heartbeat_interval: tuning.heartbeat_ms,
         election_timeout_min: tuning.election_ms,
-        election_timeout_max: tuning.election_ms_max(),
+        // `PreVote` starts the elections. This is only how long a follower refuses its vote after
+        // a heartbeat.
+        election_timeout_max: tuning.election_ms + 1,
+        enable_elect: false,
         install_snapshot_timeout: SNAPSHOT_CHUNK_TIMEOUT_MS,
         snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
         max_payload_entries: tuning.batch_entries,
@@ -115,9 +119,8 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         let recovery = Rc::new(MetadataRecovery::load(&log)?);
         let admission = Admission::new(&store);
         let machine = StateMachine::new(store, proposer, snapshots, digests)?;
-        // `Elections` enables timed elections when this drive may take part in them.
-        let config = Config { enable_elect: false, ..config(tuning) };
-        let config = Arc::new(config.validate().map_err(|error| MetaStoreError::Raft(error.to_string()))?);
+        let config =
+            Arc::new(config(tuning).validate().map_err(|error| MetaStoreError::Raft(error.to_string()))?);
         let votes = watch::Sender::default();
         let clients = RaftClientFactory {
             transport: transport.clone(),
@@ -276,7 +279,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             WorkerRequest::Scrub(done) => drop(done.send(self.scrub().await)),
             WorkerRequest::Propagate(done) => {
                 let state = self.drive.snapshots.borrow().clone();
-                if self.propagate_to_drives_in_sync(&state).await.is_ok() {
+                if self.propagate(&state, Audience::HostsAndVoters).await.is_ok() {
                     let _ = done.send(());
                 }
             }
@@ -363,7 +366,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             return Err(ControlError::Store(MetaStoreError::Full));
         }
         let (deadline, mut may_be_logged) = (Instant::now() + COMMIT_TIMEOUT, false);
-        let propagation_wait = propagation_wait(&command);
+        let audience = Audience::of(&command);
         let (sequence, outcome) = self.machine.register_proposal();
         let proposal = Proposal { proposer: self.proposer, sequence, command };
         let applied = async {
@@ -378,11 +381,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         };
         // A rejection depends on the latest state, so other drives must see that state too.
         let state = outcome.as_ref().map_or_else(|_| self.drive.snapshots.borrow().clone(), Arc::clone);
-        match propagation_wait {
-            Some(Duration::ZERO) => {}
-            Some(wait) => drop(timeout(wait, self.propagate(&state)).await),
-            None => self.propagate_to_drives_in_sync(&state).await?,
-        }
+        self.propagate(&state, audience).await?;
         outcome.map_err(ControlError::Refused)
     }
 
@@ -475,39 +474,37 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         Proposal { proposer: self.proposer, sequence, command: Command::Cluster(change) }
     }
 
-    /// Like [`Self::propagate`], and takes the drives that have not stored `state` out of sync.
-    async fn propagate_to_drives_in_sync(self: &Rc<Self>, state: &Snapshot) -> Result<(), ControlError> {
-        let mut lagging = self.propagate(state).await;
+    /// Waits until `audience` has `state`, or can no longer serve from an older one.
+    ///
+    /// # Errors
+    /// `OutcomeUnknown` if the state must not be acknowledged.
+    async fn propagate(self: &Rc<Self>, state: &Snapshot, audience: Audience) -> Result<(), ControlError> {
+        let (transport, machine, local) =
+            (self.transport.clone(), self.machine.clone(), self.drive.local.clone());
+        let propagation = Propagation::new(transport, machine, local, self.proposer.0, state);
+        let is_awaited = |map: &ClusterMap, id: &DriveId| map.sync.state(*id) != SyncState::OutOfSync;
+        let Unconfirmed { mut drives, has_host_of_pair } = match audience {
+            Audience::Nobody => Unconfirmed::default(),
+            Audience::HostsWithin(limit) => {
+                timeout(limit, propagation.run(std::iter::empty())).await.unwrap_or_default()
+            }
+            Audience::HostsAndVoters => {
+                let voters = self.status.borrow().voters.clone();
+                propagation.run(voters.into_iter().filter(|id| is_awaited(&state.cluster, id))).await
+            }
+            Audience::AllDrives => propagation.run(state.cluster.drives.keys().copied()).await,
+        };
+        if has_host_of_pair {
+            return Err(ControlError::OutcomeUnknown);
+        }
         let map = self.drive.snapshots.borrow().cluster.clone();
-        lagging.retain(|drive| map.sync.state(*drive) != SyncState::OutOfSync);
-        if lagging.is_empty() {
+        drives.retain(|id| audience == Audience::HostsAndVoters && is_awaited(&map, id));
+        if drives.is_empty() {
             return Ok(());
         }
-        let change = MapChange::ReportSync(SyncReport { lagging, ..SyncReport::default() });
+        let change = MapChange::ReportSync(SyncReport { lagging: drives, ..SyncReport::default() });
         let proposed = Box::pin(self.propose(Command::Cluster(change))).await;
         proposed.map(drop).map_err(|_| ControlError::OutcomeUnknown)
-    }
-
-    /// Waits until no other drive can serve a request from a state older than `state`; see `lease`.
-    /// Returns the drives that have not confirmed it.
-    async fn propagate(self: &Rc<Self>, state: &Snapshot) -> BTreeSet<DriveId> {
-        let (committed, request) = (Instant::now(), Rc::new(RaftRequest::AwaitEpoch(state.epoch)));
-        let mut waits = JoinSet::new();
-        for drive in state.cluster.drives.keys().copied().filter(|drive| *drive != self.proposer.0) {
-            let (this, request) = (self.clone(), request.clone());
-            waits.spawn_local(async move {
-                let expiry = || this.machine.lease_holders().borrow().expiry(drive, committed);
-                while let Some(expiry) = expiry().filter(|expiry| Instant::now() < *expiry) {
-                    match timeout_at(expiry, network::call(&this.transport, drive, &request)).await {
-                        Ok(Err(_)) => sleep(RETRY_INTERVAL).await,
-                        Ok(Ok(true)) => return None,
-                        Ok(Ok(false)) | Err(_) => break,
-                    }
-                }
-                Some(drive)
-            });
-        }
-        waits.join_all().await.into_iter().flatten().collect()
     }
 
     /// As leader, returns the epoch of a state that includes every committed command.
@@ -558,7 +555,9 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         let progress = metrics.replication.into_iter().flatten();
         let voters =
             progress.filter(|(id, _)| peers.contains(id) && self.status.borrow().voters.contains(id));
-        let Some((successor, _)) = voters.max_by_key(|(_, matched)| *matched) else { return };
+        // A sibling would stop together with this drive.
+        let best = voters.max_by_key(|(id, matched)| (!self.transport.is_local(*id), *matched));
+        let Some((successor, _)) = best else { return };
         let has_whole_log = |metrics: &RaftMetrics<DriveId, ()>| {
             let matched = metrics.replication.as_ref().and_then(|progress| *progress.get(&successor)?);
             matched.map(|id| id.index) >= metrics.last_log_index
@@ -658,7 +657,7 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             RaftRequest::AppendEntries(_) | RaftRequest::InstallSnapshot(_) => return None,
             _ if !self.recovery.is_done() => return None,
             RaftRequest::PreVote => serde_json::to_vec(&self.elections.pre_vote.response()),
-            RaftRequest::Vote(request) => serde_json::to_vec(&self.raft.vote(request).await),
+            RaftRequest::Vote(request) => serde_json::to_vec(&self.elections.pre_vote.vote(request).await),
             RaftRequest::Propose(_) if self.raft.current_leader().await != Some(self.proposer.0) => {
                 serde_json::to_vec(&ProposeResponse::NotLeader)
             }

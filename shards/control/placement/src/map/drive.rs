@@ -18,6 +18,12 @@ pub struct DriveId(pub u16);
 pub const DRIVE_ID_STRIDE: u16 = 256;
 
 impl DriveId {
+    /// Returns the host that has formatted this drive.
+    #[must_use]
+    pub fn host(self) -> HostId {
+        HostId(self.0 % DRIVE_ID_STRIDE)
+    }
+
     /// Whether the host with the id `host` may run this drive. A host whose id is not below
     /// [`DRIVE_ID_STRIDE`] has only the drive with that id.
     #[must_use]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use stria_base::PgId;
 
 use super::{ClusterMap, Drive, DriveId, DriveLiveness, DriveState, MapError};
-use crate::{balance::inherit_exceptions, plan::fail_over};
+use crate::{PolicyError, balance::inherit_exceptions, plan::fail_over};
 
 /// Writes the entry of a drive, alone or as part of a batch.
 pub(super) fn register_drive(map: &mut ClusterMap, id: DriveId, drive: &Drive) -> Result<(), MapError> {
@@ -17,6 +17,9 @@ pub(super) fn register_drive(map: &mut ClusterMap, id: DriveId, drive: &Drive) -
     known.map_or(Ok(()), |known| known.check_restart(drive))?;
     if known.is_some_and(|known| known.has_stopped && known.incarnation == drive.incarnation) {
         return Err(MapError::Outdated);
+    }
+    if known.is_none() && map.is_pair() && !map.hosts().contains(&id.host()) {
+        return Err(PolicyError::IsPair.into());
     }
     let state = match known.map(|known| known.state) {
         Some(DriveState::Out) => DriveState::Active,
@@ -117,6 +120,7 @@ pub(super) fn stop_drive(
         // uses floating point. The acting set was created in the order of that ranking.
         if mapping.acting.contains(&id)
             && let Some(next) = fail_over(map, mapping, &mapping.acting)
+            && map.pair().admits_acting_set(mapping, &next.acting)
         {
             map.pgs[pg] = Arc::new(next);
         }

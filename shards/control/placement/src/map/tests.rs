@@ -109,7 +109,8 @@ fn each_epoch_follows_the_last_one() {
     );
     let learns =
         PgMapping { learners: vec![DriveId(3)], transfer_target: Some(DriveId(2)), ..mapping(1, &[1]) };
-    assert_eq!(set_mapping(&map, learns.clone()).mapping(PgId(3)), Some(&Arc::new(learns)));
+    let expected = PgMapping { in_sync: acting.to_vec(), ..learns.clone() };
+    assert_eq!(set_mapping(&map, learns).mapping(PgId(3)), Some(&Arc::new(expected)));
 }
 
 #[test]

@@ -153,9 +153,10 @@ fn count_map_changes(commands: &[SupervisorCommand]) -> usize {
 
 #[test]
 fn pgs_are_mapped_only_after_all_initial_drives_have_registered() {
-    let mut supervisor = Supervisor::new(SupervisorConfig::new(LEADER, 3, 16), MonoTime::default());
-    let map = ClusterMap { drives: [(LEADER, Drive::default())].into(), ..ClusterMap::default() };
-    assert_eq!(supervisor.mapping_change(&map, MonoTime::default()), None);
+    let mut cluster = TestCluster::unregistered((1..=3).map(DriveId).collect(), 16);
+    cluster.map.drives.insert(LEADER, new_drive(LEADER));
+    cluster.run(1);
+    assert!(!cluster.map.has_mappings());
 }
 
 /// Registers the drives of new hosts one by one, and returns the cluster before its next tick.
@@ -430,15 +431,27 @@ fn a_leader_that_no_other_host_reaches_keeps_the_last_replica_of_a_pg_up() {
 }
 
 #[test]
-fn a_hung_drive_is_not_marked_down_together_with_a_failed_one() {
-    let mut cluster = TestCluster::new(4);
-    cluster.running.remove(&DriveId(3));
+fn a_hung_drive_is_not_marked_down_together_with_the_other_replicas_of_a_pg() {
+    let mut cluster = TestCluster::new(7);
+    let others = Vec::from_iter(
+        cluster
+            .map
+            .pgs
+            .iter()
+            .map(|mapping| &mapping.acting)
+            .find_map(|acting| {
+                let is_suitable = acting.contains(&DriveId(2)) && !acting.contains(&LEADER);
+                is_suitable.then(|| acting.iter().copied().filter(|id| *id != DriveId(2)))
+            })
+            .expect("some PG has such replicas"),
+    );
+    cluster.running.retain(|id, _| !others.contains(id));
     // The leader has waited this long for a commit, which is no pause.
     cluster.supervisor.idle_since = None;
     cluster.now = cluster.now + Duration::from_secs(10);
     cluster.heartbeat(2).stats.flush_us = Some(12_000_000);
     assert!(!cluster.run(1).contains(&marking_down(2, DownReason::HungDrive)));
-    assert_eq!(cluster.down_drives(), [3]);
+    assert_eq!(cluster.down_drives().len(), others.len());
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use stria_placement::quorum;
 
-use super::{DamagedLog, DriveId, EpochHistory, PeeringState, PgSeq, Role};
+use super::{DamagedLog, DriveId, EpochHistory, LogIntegrity, PeeringState, PgSeq, Role};
 
 /// The contents of one `Fenced` message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -10,15 +10,21 @@ pub(super) struct FenceResponse {
     pub(super) drive: DriveId,
     pub(super) history: EpochHistory,
     pub(super) is_complete: bool,
-    pub(super) is_confirmed: bool,
+    pub(super) integrity: LogIntegrity,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PeeringQuorum {
     TooFew,
+    /// A replica that is in sync has replied. The listed members of the new acting set are still
+    /// awaited, because they may add writes at the weak levels.
+    InSync(Vec<DriveId>),
     /// Enough replicas have replied, but some of them discarded a WAL tail and may lack records
-    /// that they acknowledged. Peering must therefore also wait for the listed replicas.
-    Unconfirmed(Vec<DriveId>),
+    /// that they acknowledged. Peering also waits for the listed replicas, unless they are lost.
+    TornTails(Vec<DriveId>),
+    /// The replies suffice only with those of replicas that were rolled back. Peering needs all of
+    /// the listed replicas.
+    RolledBack(Vec<DriveId>),
     Reached,
 }
 
@@ -50,9 +56,27 @@ impl<'a> FenceResponses<'a> {
     #[must_use]
     pub fn awaited_replicas(self) -> Vec<DriveId> {
         match self.quorum() {
-            PeeringQuorum::Unconfirmed(awaited) => awaited,
-            PeeringQuorum::TooFew | PeeringQuorum::Reached => Vec::new(),
+            PeeringQuorum::TornTails(awaited) | PeeringQuorum::RolledBack(awaited) => awaited,
+            PeeringQuorum::TooFew | PeeringQuorum::InSync(_) | PeeringQuorum::Reached => Vec::new(),
         }
+    }
+
+    /// Whether peering needs [`Self::awaited_replicas`] even if they are declared lost.
+    #[must_use]
+    pub fn depends_on_rolled_back_replica(self) -> bool {
+        matches!(self.quorum(), PeeringQuorum::RolledBack(_))
+    }
+
+    /// Returns the replicas that peering still waits for, although it could continue without them.
+    #[must_use]
+    pub fn dispensable_replicas(self) -> Vec<DriveId> {
+        if let PeeringQuorum::InSync(awaited) = self.quorum() { awaited } else { Vec::new() }
+    }
+
+    /// Whether it is known that no primary of an earlier epoch serves any more.
+    #[must_use]
+    pub fn have_earlier_primaries_stopped(self) -> bool {
+        self.0.previous_primary_stopped
     }
 
     /// Returns the other replicas of the last acting set that have not replied.
@@ -69,7 +93,8 @@ impl<'a> FenceResponses<'a> {
     /// log belongs to a replica with an unfinished backfill.
     #[must_use]
     pub fn is_blocked(self) -> bool {
-        self.quorum() != PeeringQuorum::TooFew && self.authoritative_log().is_none()
+        !matches!(self.quorum(), PeeringQuorum::TooFew | PeeringQuorum::InSync(_))
+            && self.authoritative_log().is_none()
     }
 
     /// Returns the longest log of a complete replica, once a peering quorum has replied.
@@ -93,12 +118,15 @@ impl<'a> FenceResponses<'a> {
     }
 
     /// Asserts that no committed record follows `kept`, before all that follow it are rolled back.
-    /// At least half of the last acting set has replied, so one reply is from each majority.
+    /// One reply is from each majority of the last acting set, or from a replica that is in sync.
     pub(super) fn assert_keeps_committed(self, kept: PgSeq) {
         let state = self.0;
         let last_acting = &state.mapping.last_acting;
         let replies = state.responses.len() + usize::from(last_acting.contains(&state.drive));
-        assert!(2 * replies >= last_acting.len(), "peering ends with {replies} replies of {last_acting:?}");
+        assert!(
+            2 * replies >= last_acting.len() || self.has_in_sync_reply(LogIntegrity::TornTail),
+            "peering ends with {replies} replies of {last_acting:?}"
+        );
         for history in state.responses.iter().map(|response| &response.history).chain([&state.history]) {
             assert!(history.last() <= kept, "peering keeps {kept:#x}, but a log has {:#x}", history.last());
         }
@@ -109,27 +137,51 @@ impl<'a> FenceResponses<'a> {
         self.0.mapping.last_acting.contains(&self.0.drive) && self.0.is_fenced()
     }
 
+    /// Returns the replicas that have replied, and whose logs have at least the integrity `min`.
+    fn replies(self, min: LogIntegrity) -> impl Iterator<Item = DriveId> {
+        let own = self.counts_local_replica().then_some((self.0.drive, LogIntegrity::of(self.0)));
+        let replies = self.0.responses.iter().map(|other| (other.drive, other.integrity)).chain(own);
+        replies.filter(move |(_, integrity)| *integrity >= min).map(|(drive, _)| drive)
+    }
+
+    /// Whether a replica that is in sync has replied, and so takes the place of a quorum. That does
+    /// not fence the leases of an earlier primary, which must be known to have stopped.
+    fn has_in_sync_reply(self, min: LogIntegrity) -> bool {
+        self.0.previous_primary_stopped && self.replies(min).any(|id| self.0.mapping.in_sync.contains(&id))
+    }
+
+    /// Returns the members of the last acting set that have neither replied nor abstained.
+    fn silent(self) -> impl Iterator<Item = DriveId> {
+        let state = self.0;
+        let abstains = |id: DriveId| {
+            state.abstaining.contains(&id) || id == state.drive && DamagedLog::of(state).is_some()
+        };
+        let has_replied = move |id| self.replies(LogIntegrity::RolledBack).any(|drive| drive == id);
+        state.mapping.last_acting.iter().copied().filter(move |id| !abstains(*id) && !has_replied(*id))
+    }
+
     fn quorum(self) -> PeeringQuorum {
         let state = self.0;
         if state.role != Role::Peering {
             return PeeringQuorum::TooFew;
         }
-        let own = self.counts_local_replica().then_some((state.drive, state.is_confirmed()));
-        let replies = state.responses.iter().map(|other| (other.drive, other.is_confirmed)).chain(own);
         let needed = quorum::peering(state.mapping.last_acting.len());
-        if replies.clone().count() < needed {
-            return PeeringQuorum::TooFew;
-        }
-        if replies.clone().filter(|(_, is_confirmed)| *is_confirmed).count() >= needed {
-            return PeeringQuorum::Reached;
-        }
-        let abstains = |id: &DriveId| {
-            state.abstaining.contains(id) || *id == state.drive && DamagedLog::of(state).is_some()
+        let has_quorum = |min| self.replies(min).count() >= needed;
+        let outstanding = self.silent().filter(|id| !state.lost.contains(id));
+        let wait_for = |awaited: Vec<DriveId>, reason: fn(Vec<DriveId>) -> PeeringQuorum| {
+            if awaited.is_empty() { PeeringQuorum::Reached } else { reason(awaited) }
         };
-        let is_awaited = |id: &DriveId| {
-            !state.lost.contains(id) && !abstains(id) && replies.clone().all(|(drive, _)| drive != *id)
-        };
-        let awaited: Vec<DriveId> = state.mapping.last_acting.iter().copied().filter(is_awaited).collect();
-        if awaited.is_empty() { PeeringQuorum::Reached } else { PeeringQuorum::Unconfirmed(awaited) }
+        if has_quorum(LogIntegrity::Confirmed) {
+            PeeringQuorum::Reached
+        } else if self.has_in_sync_reply(LogIntegrity::Confirmed) {
+            let members = outstanding.filter(|id| state.mapping.acting.contains(id));
+            wait_for(members.collect(), PeeringQuorum::InSync)
+        } else if has_quorum(LogIntegrity::TornTail) || self.has_in_sync_reply(LogIntegrity::TornTail) {
+            wait_for(outstanding.collect(), PeeringQuorum::TornTails)
+        } else if has_quorum(LogIntegrity::RolledBack) {
+            wait_for(self.silent().collect(), PeeringQuorum::RolledBack)
+        } else {
+            PeeringQuorum::TooFew
+        }
     }
 }

@@ -9,7 +9,8 @@ use stria_placement::quorum;
 use self::fence_responses::FenceResponse;
 pub use self::{damage::DamagedLog, fence_responses::FenceResponses, progress::ReplicaProgress};
 use super::{
-    DriveId, Epoch, EpochHistory, Flushed, PeeringMessage, PgMapping, PgSeq, WalWrite, epoch_of, seq_of,
+    DriveId, Epoch, EpochHistory, Flushed, LogIntegrity, PeeringMessage, PgMapping, PgSeq, WalWrite,
+    epoch_of, seq_of,
 };
 
 /// The part that a drive plays in the current epoch of a PG.
@@ -74,6 +75,8 @@ pub struct PeeringState {
     /// False from the start of a backfill to its end.
     is_complete: bool,
     tail: WalTail,
+    /// Whether flushed records are known to be lost. It is false once the log is confirmed.
+    is_rolled_back: bool,
     /// The last durable record of `history`.
     flushed: PgSeq,
     /// The last record known to be committed.
@@ -93,6 +96,9 @@ pub struct PeeringState {
     abstaining: Vec<DriveId>,
     /// On the primary: the last durable record that each replica has acknowledged in this epoch.
     matched: Vec<(DriveId, PgSeq)>,
+    /// On the primary: the replicas for which commits wait although the map does not list them as
+    /// in sync yet, in order.
+    rejoining: Vec<DriveId>,
     /// On the primary: the replicas from which it holds an unexpired lease.
     leases: Vec<DriveId>,
 }
@@ -113,6 +119,7 @@ impl PeeringState {
             history,
             is_complete: true,
             tail: WalTail::Confirmed,
+            is_rolled_back: false,
             committed: 0,
             // The previous process may have granted a lease just before it stopped.
             may_have_granted_lease: true,
@@ -122,6 +129,7 @@ impl PeeringState {
             lost: Vec::new(),
             abstaining: Vec::new(),
             matched: Vec::new(),
+            rejoining: Vec::new(),
             leases: Vec::new(),
         }
     }
@@ -131,7 +139,8 @@ impl PeeringState {
     #[must_use]
     pub fn restarted(&self, history: EpochHistory) -> Self {
         let tail = if let WalTail::ConfirmedAt(_) = self.tail { WalTail::Unconfirmed } else { self.tail };
-        Self { is_complete: self.is_complete, tail, ..Self::start(self.drive, self.incarnation, 0, history) }
+        let Self { is_complete, is_rolled_back, .. } = *self;
+        Self { is_complete, tail, is_rolled_back, ..Self::start(self.drive, self.incarnation, 0, history) }
     }
 
     /// Returns the newest mapping that this drive has seen.
@@ -211,6 +220,7 @@ impl PeeringState {
         self.abstaining.clear();
         self.lost.clear();
         self.matched.clear();
+        self.rejoining.clear();
         self.leases.clear();
         self.check_wal_tail_recovered();
         let is_primary = self.mapping.primary == self.drive && self.mapping.incarnation == self.incarnation;
@@ -252,13 +262,13 @@ impl PeeringState {
                 self.committed = self.committed.max((*committed).min(self.history.last()));
                 writes
             }
-            PeeringMessage::Fenced { history, is_complete, is_confirmed, last_active_epoch, .. } => {
+            PeeringMessage::Fenced { history, is_complete, integrity, last_active_epoch, .. } => {
                 self.previous_primary_stopped |= last_active_epoch + 1 == epoch;
                 if self.role == Role::Peering && self.mapping.last_acting.contains(&from) {
                     // A newer reply replaces the old one: the replica may have finished a backfill.
                     self.responses.retain(|response| response.drive != from);
-                    let (history, is_complete, is_confirmed) = (history.clone(), *is_complete, *is_confirmed);
-                    self.responses.push(FenceResponse { drive: from, history, is_complete, is_confirmed });
+                    let (history, is_complete, integrity) = (history.clone(), *is_complete, *integrity);
+                    self.responses.push(FenceResponse { drive: from, history, is_complete, integrity });
                     self.responses.sort_unstable_by_key(|response| response.drive);
                 }
                 self.advance()
@@ -291,12 +301,14 @@ impl PeeringState {
                 let previous_primary_stopped = self.previous_primary_stopped;
                 is_awaited.then_some(PeeringMessage::Fence { epoch, previous_primary_stopped })
             }
-            Role::Activating | Role::Active => self.replicates_to(to).then(|| PeeringMessage::Append {
-                epoch,
-                history: self.history.clone(),
-                // No replica may show a row before the primary does.
-                committed: self.visible(),
-            }),
+            Role::Activating | Role::Active => {
+                self.progress().replicates_to(to).then(|| PeeringMessage::Append {
+                    epoch,
+                    history: self.history.clone(),
+                    // No replica may show a row before the primary does.
+                    committed: self.visible(),
+                })
+            }
             Role::Replica if to != self.mapping.primary || self.promised != epoch => None,
             Role::Replica if self.is_complete && epoch_of(self.flushed) == epoch => {
                 Some(PeeringMessage::Appended { epoch, flushed: self.flushed })
@@ -306,17 +318,10 @@ impl PeeringState {
                 epoch,
                 history: self.history.clone(),
                 is_complete: self.is_complete,
-                is_confirmed: self.is_confirmed(),
+                integrity: LogIntegrity::of(self),
                 last_active_epoch: self.last_active_epoch,
             }),
         }
-    }
-
-    /// Whether this drive is the primary and sends its records to `to`.
-    #[must_use]
-    pub fn replicates_to(&self, to: DriveId) -> bool {
-        let PgMapping { acting, learners, .. } = &self.mapping;
-        self.role.is_replicating() && to != self.drive && (acting.contains(&to) || learners.contains(&to))
     }
 
     /// Records that a write has become durable. Flushes must be reported in the order of the
@@ -368,19 +373,33 @@ impl PeeringState {
         self.advance()
     }
 
-    /// Stops waiting for replicas that stay down. Peering still needs an ordinary quorum.
+    /// Stops waiting for replicas that stay down. Peering still needs a quorum, or a replica that
+    /// is in sync, and counts no replica that was rolled back.
     #[must_use]
     pub fn declare_replicas_lost(&mut self, lost: Vec<DriveId>) -> Vec<WalWrite> {
         self.lost = lost;
         self.advance()
     }
 
-    /// Whether the cluster map must now record this epoch's acting set as `last_acting`.
+    /// Sets whether commits wait for the rejoining `drive`, at most until the epoch ends. They may
+    /// stop waiting once the map has accepted its confirmation, or can no longer accept it. The
+    /// mapping from that map must have been applied.
+    pub fn set_awaited(&mut self, drive: DriveId, is_awaited: bool) {
+        self.rejoining.retain(|awaited| *awaited != drive);
+        if is_awaited {
+            self.rejoining.push(drive);
+            self.rejoining.sort_unstable();
+        } else {
+            self.advance_commit_point();
+        }
+    }
+
+    /// Records that no primary of an earlier epoch serves any more, because each has seen this
+    /// epoch or has lost its metadata lease.
     #[must_use]
-    pub fn needs_activation_report(&self) -> bool {
-        self.role == Role::Activating
-            && self.progress().quorum_has_epoch_record()
-            && self.mapping.last_acting != self.mapping.acting
+    pub fn on_earlier_primaries_stopped(&mut self) -> Vec<WalWrite> {
+        self.previous_primary_stopped = true;
+        self.advance()
     }
 
     /// Whether this replica has replied to the `Fence` of `primary` and has not yet stored a record
@@ -413,7 +432,7 @@ impl PeeringState {
         let epoch = self.mapping.epoch;
         self.promised = self.promised.max(epoch);
         if DamagedLog::of(self).is_some() {
-            self.tail = WalTail::Confirmed;
+            (self.tail, self.is_rolled_back) = (WalTail::Confirmed, false);
         }
         (self.is_complete, self.flushed, self.history) = (true, history.last(), history);
         let mut writes = self.advance();
@@ -470,6 +489,11 @@ impl PeeringState {
         self.tail = WalTail::Unconfirmed;
     }
 
+    /// Like [`Self::mark_wal_tail_discarded`], if the lost records are known to have been flushed.
+    pub fn mark_rolled_back(&mut self) {
+        (self.tail, self.is_rolled_back) = (WalTail::Unconfirmed, true);
+    }
+
     /// Whether this replica counts towards a peering quorum. False from when it discards a corrupt
     /// WAL tail, which may have held acknowledged records, until it has caught up with a primary.
     #[must_use]
@@ -478,21 +502,15 @@ impl PeeringState {
     }
 
     /// Whether this replica discarded a WAL tail and must still ask its primary for
-    /// [`Self::log_end`], the record up to which it has to catch up.
+    /// [`ReplicaProgress::log_end`], the record up to which it has to catch up.
     #[must_use]
     pub fn needs_catch_up_target(&self) -> bool {
         self.tail == WalTail::Unconfirmed && self.role == Role::Replica && self.mapping.primary != self.drive
     }
 
-    /// Returns the last record of the log if this drive is a primary that has finished peering.
-    #[must_use]
-    pub fn log_end(&self) -> Option<PgSeq> {
-        self.role.is_replicating().then(|| self.history.last())
-    }
-
     /// Sets the record up to which this replica must catch up after discarding a WAL tail.
-    /// `log_end` is a primary's [`Self::log_end`], and must have been requested after this process
-    /// started.
+    /// `log_end` is a primary's [`ReplicaProgress::log_end`], and must have been requested after
+    /// this process started.
     ///
     /// A value from the primary of an older epoch is ignored, because that primary may lack records
     /// that this drive acknowledged.
@@ -515,7 +533,7 @@ impl PeeringState {
         let PgMapping { epoch, acting, last_acting, .. } = &self.mapping;
         let is_voter = acting.contains(&self.drive) || last_acting.contains(&self.drive);
         if has_caught_up || *epoch >= self.promised.max(1) && !is_voter {
-            self.tail = WalTail::Confirmed;
+            (self.tail, self.is_rolled_back) = (WalTail::Confirmed, false);
         }
     }
 
@@ -567,6 +585,13 @@ impl PeeringState {
             self.set_catch_up_target(seq_of(epoch, 0));
         }
         self.check_wal_tail_recovered();
+        self.advance_commit_point();
+        writes
+    }
+
+    /// On the primary: commits what enough replicas have, and becomes active with the epoch record.
+    fn advance_commit_point(&mut self) {
+        let epoch = self.mapping.epoch;
         // Nothing may be committed until the cluster map records this acting set as `last_acting`.
         // Before that, the next primary would peer with the old set and could miss the records.
         let is_recorded = self.mapping.last_acting == self.mapping.acting;
@@ -580,6 +605,15 @@ impl PeeringState {
         if self.role == Role::Activating && self.progress().quorum_has_epoch_record() && is_recorded {
             self.role = Role::Active;
         }
-        writes
+    }
+}
+
+impl LogIntegrity {
+    fn of(state: &PeeringState) -> Self {
+        match state.tail {
+            WalTail::Confirmed => Self::Confirmed,
+            _ if state.is_rolled_back => Self::RolledBack,
+            _ => Self::TornTail,
+        }
     }
 }

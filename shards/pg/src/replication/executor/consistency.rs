@@ -67,6 +67,9 @@ impl<E: Env> CallExecutor<E> {
 
     /// Returns the level at which to execute a write that asks for `level`.
     pub(super) fn level_within_lag_bound(&self, pg: PgId, level: WriteConsistency) -> WriteConsistency {
+        if self.shard.map().is_pair() {
+            return WriteConsistency::Quorum;
+        }
         let early = self.unsettled_early_writes(pg).filter(|_| level == WriteConsistency::Replicated);
         let Some(early) = early else { return level };
         let is_old = !self.is_settled(pg, early.sample)
@@ -102,7 +105,7 @@ impl<E: Env> CallExecutor<E> {
     /// Waits until every replica of `pgs` has the records that are committed now.
     pub(super) async fn await_replicas(&self, pgs: &[PgId]) -> Result<Reply, DeliveryFailure> {
         let shard = &self.shard;
-        let epochs = self.admit(pgs, true).await?.epochs.clone();
+        let epochs = self.admit(pgs, None).await?.epochs.clone();
         let targets: Vec<PgSeq> = pgs.iter().map(|pg| shard.store().published_seq(*pg)).collect();
         for ((pg, epoch), target) in pgs.iter().zip(epochs).zip(targets) {
             let has_all = || {
@@ -140,10 +143,12 @@ impl<E: Env> CallExecutor<E> {
         let replica = shard.find_replica(pg)?;
         let is_readable = || {
             let (replica, map) = (replica.borrow(), shard.map());
-            map.mapping(pg).is_some_and(|mapping| mapping.last_acting.contains(&shard.drive()))
+            let Some(mapping) = map.mapping(pg) else { return false };
+            let is_current =
+                map.redundancy().has_every_commit(mapping, shard.drive()) && replica.peering.is_confirmed();
+            (is_current || may_be_stale && mapping.last_acting.contains(&shard.drive()))
                 && replica.peering.is_complete()
                 && !shard.needs_repair(pg)
-                && (may_be_stale || map.sync.is_in_sync(shard.drive()) && replica.peering.is_confirmed())
         };
         if !call.is_client_read() || !is_readable() {
             return Err(PgError::Incomplete);
@@ -170,6 +175,7 @@ impl<E: Env> CallExecutor<E> {
         let is_readable = || {
             let replica = self.shard.find_replica(pg);
             replica.is_ok_and(|it| it.borrow().may_serve_stale(store.published_seq(pg), self.shard.env.now()))
+                && (self.shard.has_metadata_lease)()
         };
         if !is_readable() || self.reads.are_local_drives_slow() {
             return Err(DeliveryFailure::WrongShard);
