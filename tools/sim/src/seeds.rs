@@ -32,6 +32,8 @@ pub enum Workload {
     Erasure,
     /// One or three hosts with several drives each, which fail alone or together.
     Hosts,
+    /// One host that loses two of six or four of twelve drives at once.
+    Losses,
     /// Three hosts whose writes are notified to an unreliable receiver.
     Outbox,
     /// Three hosts on which lifecycle rules, tier collection and rewraps race with clients.
@@ -42,12 +44,13 @@ pub enum Workload {
 
 impl Workload {
     /// All workloads.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Store,
         Self::Engine,
         Self::Cluster,
         Self::Erasure,
         Self::Hosts,
+        Self::Losses,
         Self::Outbox,
         Self::Services,
         Self::Sites,
@@ -62,6 +65,7 @@ impl Workload {
             Self::Cluster => "cluster",
             Self::Erasure => "erasure",
             Self::Hosts => "hosts",
+            Self::Losses => "losses",
             Self::Outbox => "outbox",
             Self::Services => "services",
             Self::Sites => "sites",
@@ -86,6 +90,7 @@ pub fn run_one(workload: Workload, seed: u64, ops: u64) -> Outcome {
         Workload::Cluster => workload::run(seed, ops),
         Workload::Erasure => erasure::run(seed, ops),
         Workload::Hosts => multi_drive::run(seed, ops),
+        Workload::Losses => multi_drive::run_losses(seed),
         Workload::Outbox => notifications::run(seed, ops),
         Workload::Services => services::run(seed, ops),
         Workload::Sites => sites::run(seed, ops),

@@ -117,6 +117,7 @@ const STEPS: &[Step] = &[
     simulated("simulator, cluster", 50, || simulate("cluster", 300)),
     simulated("simulator, erasure coding", 15, || simulate("erasure", 32)),
     simulated("simulator, hosts with several drives", 15, || simulate("hosts", 48)),
+    simulated("simulator, losses of several drives", 10, || simulate("losses", 60)),
     simulated("simulator, outbox", 10, || simulate("outbox", 32)),
     simulated("simulator, services", 10, || simulate("services", 30)),
     computing("simulator, control plane", 30, || {

@@ -36,8 +36,8 @@ const FAST_PROBE_NS: u64 = SECOND_NS / 5;
 /// Longest time that a clean cluster may take to accept all writes again after losing a drive, in
 /// nanoseconds.
 const SERVICE_NS_MAX: u64 = 10 * SECOND_NS;
-/// Like [`SERVICE_NS_MAX`], after a stop that the host has confirmed. The leases of a primary that
-/// is merely gone delay its successor by at least 2.7 s.
+/// Like [`SERVICE_NS_MAX`], after a stop that the host has confirmed. A PG that re-forms without
+/// that confirmation waits for six seconds.
 const SERVICE_AFTER_STOP_NS_MAX: u64 = 2 * SECOND_NS;
 /// Like [`SERVICE_NS_MAX`], after a power cut. Peering may wait ten seconds for a dead drive.
 const SERVICE_AFTER_POWER_CUT_NS_MAX: u64 = 25 * SECOND_NS;
@@ -380,31 +380,39 @@ impl FaultInjector {
         is_over.set(true);
     }
 
-    /// Stops one drive of a clean cluster. Checks that all PGs serve again without waiting for its
-    /// leases, and that every key can then be written and read through the gateways of its host.
-    pub(crate) async fn stop_in_clean_cluster(&self) {
+    /// Like [`Self::stop_in_clean_cluster`], for the primary of some PG.
+    pub(crate) async fn stop_primary_in_clean_cluster(&self) {
+        wait_until_repaired(&self.cluster).await;
+        self.stop_and_expect_service(&[self.cluster.primary(self.any_pg())]).await;
+    }
+
+    /// Stops `drives` of a clean cluster at once. Checks that all PGs serve again without waiting
+    /// for leases, and that every key can then be written and read through the gateways of their
+    /// host.
+    pub(crate) async fn stop_in_clean_cluster(&self, drives: &[u16]) {
+        wait_until_repaired(&self.cluster).await;
+        self.stop_and_expect_service(drives).await;
+    }
+
+    async fn stop_and_expect_service(&self, drives: &[u16]) {
         let cluster = &self.cluster;
-        wait_until_repaired(cluster).await;
-        let drive = cluster.primary(self.any_pg());
-        oplog::record(self.world().now_ns(), Fault::Stop.name(), [u64::from(drive), 0, 0, 0]);
-        cluster.stop(drive).await;
+        for drive in drives {
+            oplog::record(self.world().now_ns(), Fault::Stop.name(), [u64::from(*drive), 0, 0, 0]);
+        }
+        join_all(drives.iter().map(|drive| cluster.stop(*drive))).await;
         let until_ns = self.world().now_ns() + SERVICE_AFTER_STOP_NS_MAX;
         while !(0..PGS).map(PgId).all(|pg| cluster.is_serving(cluster.primary(pg), pg)) {
-            assert!(
-                self.world().now_ns() < until_ns,
-                "failover from drive {drive} waits{}",
-                cluster.describe()
-            );
+            assert!(self.world().now_ns() < until_ns, "failover from {drives:?} waits{}", cluster.describe());
             self.sleep(SECOND_NS / 100).await;
         }
         // By now the gateways have the map.
         self.sleep(SECOND_NS / 10).await;
         for key in 0..KEYS {
-            let is_served = self.clients.read(drive, key, SERVICE_NS_MAX).await
-                && self.clients.write(drive, key, SERVICE_NS_MAX).await;
-            assert!(is_served, "key {key} is not served without drive {drive}{}", cluster.describe());
+            let is_served = self.clients.read(drives[0], key, SERVICE_NS_MAX).await
+                && self.clients.write(drives[0], key, SERVICE_NS_MAX).await;
+            assert!(is_served, "key {key} is not served without {drives:?}{}", cluster.describe());
         }
-        cluster.start(drive).await;
+        join_all(drives.iter().map(|drive| cluster.start(*drive))).await;
     }
 
     /// Corrupts an acknowledged write on one of the two replicas that have it. The other one often

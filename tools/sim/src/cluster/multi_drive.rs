@@ -131,7 +131,7 @@ async fn run_faults(cluster: Rc<SimCluster>, layout: ClusterLayout, rounds: u64)
         }
         match world.rng(|rng| rng.below(10)) {
             0 => injector.blackout().await,
-            1 | 2 if !is_network_bad => injector.stop_in_clean_cluster().await,
+            1 | 2 if !is_network_bad => injector.stop_primary_in_clean_cluster().await,
             // A second flip could hit the outline of the frame that the first has hit.
             3 if !is_network_bad => injector.power_cut_with_dead_drive(std::mem::take(&mut corrupts)).await,
             3..7 => injector.burst().await,
@@ -140,6 +140,36 @@ async fn run_faults(cluster: Rc<SimCluster>, layout: ClusterLayout, rounds: u64)
     }
     drop(injector);
     erasure::finish(&cluster, clients).await
+}
+
+/// Runs one seed of the losses workload. The first 15 seeds lose each pair of six drives, the next
+/// 495 each quadruple of twelve, and later seeds repeat them with other timings.
+///
+/// # Panics
+/// If a guarantee is violated.
+#[must_use]
+pub fn run_losses(seed: u64) -> Outcome {
+    let thirds_of = |drives: u16| {
+        let masks = (0_u32..1 << drives).filter(move |mask| mask.count_ones() == u32::from(drives / 3));
+        masks.map(move |mask| (drives, mask))
+    };
+    let losses = Vec::from_iter(thirds_of(6).chain(thirds_of(12)));
+    let (drives, mask) = losses[seed as usize % losses.len()];
+    let lost = Vec::from_iter((1..=drives).filter(|drive| mask >> (drive - 1) & 1 == 1));
+    let host = HostLayout { cores: 2, drives };
+    let cluster = new_cluster(seed, ClusterLayout { hosts: 1, host, shards_max: 1, is_coded: true });
+    let world = cluster.world.clone();
+    let run = async move {
+        erasure::start(&cluster).await;
+        let clients = Clients::new(cluster.clone(), Sizes { extents_one_in: 2, relayed_one_in: 0 });
+        for _ in 0..CLIENTS {
+            cluster.world.spawn(clients.clone().work(SECOND_NS / 2));
+        }
+        FaultInjector::new(cluster.clone(), clients.clone(), SECOND_NS).stop_in_clean_cluster(&lost).await;
+        erasure::finish(&cluster, clients).await
+    };
+    let acked = world.run(run).expect("it ends");
+    super::finish_run(&world, acked, 1)
 }
 
 /// Stops a drive of the last host permanently, and adds the spare drive to the running process.

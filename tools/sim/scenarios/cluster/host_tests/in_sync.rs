@@ -1,4 +1,4 @@
-//! The stated tolerance: a response waits for every replica and fragment holder that is in sync.
+//! The stated tolerance: a write waits for every replica and fragment holder that is in sync.
 
 use std::{cell::Cell, collections::BTreeMap};
 
@@ -7,11 +7,10 @@ use stria_pg::peering::epoch_of;
 use stria_placement::{DriveId, MapChange, PgReport, SyncState, apply_report};
 use stria_sim::cluster::{
     Reachability,
-    clients::{KEYS, delete, get, pg_of, put, row_key},
+    clients::{KEYS, delete, get, pg_of, put},
     erasure::Census,
     wal::corrupt_last_frame,
 };
-use stria_store::BodyRef;
 
 use super::*;
 
@@ -32,7 +31,7 @@ fn start_next_epoch(cluster: &Rc<SimCluster>) {
 }
 
 /// Runs `work` while `other` runs too, and returns the result of `work`.
-async fn during<T>(work: impl Future<Output = T>, other: impl Future<Output = ()>) -> T {
+pub(super) async fn during<T>(work: impl Future<Output = T>, other: impl Future<Output = ()>) -> T {
     let endless = async {
         other.await;
         std::future::pending::<()>().await;
@@ -116,22 +115,6 @@ fn a_slow_replica_has_every_acknowledged_write_whenever_it_is_in_sync() {
             during(write, check).await;
         });
     }
-}
-
-#[test]
-fn a_body_stays_pinned_for_the_replicas_that_have_yet_to_fetch_it() {
-    on_hosts(1, replicated(1, 4), async |cluster| {
-        let (store, is_checked) = (cluster.drive(cluster.primary(PG)).store_of(PG).clone(), Cell::new(false));
-        cluster.set_hung(secondary(&cluster), true);
-        let check = async {
-            sleep(&cluster, SECOND_NS / 2).await;
-            let _held = store.resolve(PG, &[row_key(KEY)]).await.expect("the drive works");
-            let body = store.row(PG, &row_key(KEY), |row| row.expect("it has committed").body());
-            is_checked.set(matches!(body, BodyRef::Extents(body) if store.is_pinned(body.id)));
-        };
-        during(put(&gateway(&cluster, 1), KEY, 1, LARGE_BYTES), check).await.expect("it goes out of sync");
-        assert!(is_checked.get());
-    });
 }
 
 #[test]

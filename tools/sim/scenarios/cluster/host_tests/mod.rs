@@ -4,6 +4,7 @@ mod downloads;
 mod gateways;
 mod in_sync;
 mod listings;
+mod re_forming;
 mod stops;
 mod sweeps;
 mod transfers;
