@@ -1,6 +1,7 @@
 //! Clusters of several hosts.
 
 mod broken_links;
+mod catch_up;
 pub mod consistency;
 pub mod control_plane;
 pub mod copies;
@@ -18,8 +19,10 @@ pub mod limits;
 mod mirror;
 mod moved_drives;
 mod names;
+mod pair;
 pub mod peer_port;
 mod raw_drives;
+mod re_forming;
 mod read_only;
 pub mod repair;
 pub mod replication;
