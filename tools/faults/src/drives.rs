@@ -10,7 +10,7 @@ pub mod faults;
 mod footprint;
 pub mod large_host;
 pub mod matrix;
-mod mounted;
+pub mod mounted;
 pub mod restore;
 pub mod soak;
 pub mod throttled;

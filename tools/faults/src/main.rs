@@ -46,6 +46,9 @@ stria-faults COMMAND [--binary PATH] [--data DIR] [--seed S]
                       host, and no read may be stale; --small writes more and smaller objects
   cluster --cost      measure CPU time and latency of a 1 KiB PUT, in a cluster and standalone
   cluster --far       check that a 1 KiB PUT adds one round trip, with up to 10 ms between hosts (needs root)
+  availability [--only PART] [--kills N] [--objects N] [--seconds N] [--nightly]
+                      measure the pauses of clients while hosts and drives fail (needs root); --nightly also checks
+                      them. PART: failover, rolling-restart, six-drives, twelve-drives, busy-cpus, slow-flushes, pair
   drives              hang one of a server's four drives, then destroy and replace each drive under load
   drive-faults [--only FAULT]
                       check that a drive fails alone, on ext4 over FUSE (needs root). FAULT: shutdown, freeze,
@@ -106,6 +109,7 @@ fn main() -> ExitCode {
         }
     };
     let outcome = match command.as_str() {
+        "availability" => cluster::availability::run(&options),
         "churn" => churn::run(&options),
         "container" => container::run(&options),
         "cluster" => cluster::run(&options),

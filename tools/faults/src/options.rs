@@ -59,7 +59,7 @@ pub struct Options {
     pub data: PathBuf,
     /// Whether `overload`, `nvme` and `scaling` take their short forms.
     pub is_quick: bool,
-    /// Whether `overload` also fails when requests become too slow.
+    /// Whether `overload` and `availability` also fail when requests become too slow.
     pub is_gate: bool,
     /// The one attack that `overload` tries, by its name in the report; `None` for every attack.
     pub attack: Option<String>,
@@ -83,6 +83,7 @@ pub struct Options {
 fn is_part(name: &str) -> bool {
     crate::nvme::is_part(name)
         || PARTS.contains(&name)
+        || crate::cluster::availability::is_part(name)
         || crate::drives::faults::is_scenario(name)
         || crate::drives::matrix::is_fault(name)
         || crate::drives::restore::is_layout(name)
@@ -136,6 +137,9 @@ impl Options {
         if command == "soak" {
             options =
                 Self { objects: 5_000_000, memory: "1G".to_owned(), seconds: 7200, rate: 200, ..options };
+        }
+        if command == "availability" {
+            options.seconds = 600;
         }
         const FLAGS: [&str; 8] =
             ["--quick", "--nightly", "--nginx", "--slow", "--small", "--grow", "--cost", "--far"];

@@ -84,6 +84,7 @@ A real server under load (all take --binary PATH):
   drives             Destroy and replace each of four drives under load
   drive-faults       Freeze, suspend and remove drives under load (needs root)
   fault-matrix       Check the stated tolerance on several layouts of drives (needs root)
+  availability       Measure the pauses of clients while hosts and drives fail [--only PART] (needs root)
   restore-drill      Restore stores from copies of their drives [--only LAYOUT] (needs root)
   scaling            Count the cost of requests and jobs at two sizes of each dimension, and check its
                      growth [--quick] [--dimensions A,B] [--probes A,B] [--table FILE] [--output DIR]
@@ -147,7 +148,9 @@ fn dispatch() -> ExitCode {
         "conformance" => conformance::run(rest),
         "crash" | "restart" | "index" | "overload" | "limits" | "container" | "devices" | "churn"
         | "fault-disk" | "nvme" | "upgrade" | "drives" | "drive-faults" | "large-host" | "erasure"
-        | "fault-matrix" | "restore-drill" | "soak" | "scaling" | "services" => faults::run(command, rest),
+        | "availability" | "fault-matrix" | "restore-drill" | "soak" | "scaling" | "services" => {
+            faults::run(command, rest)
+        }
         "timing-model" => faults::run_with_simulator(command, rest),
         "help" | "--help" | "-h" => {
             print!("{HELP}");

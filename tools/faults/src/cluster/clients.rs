@@ -84,6 +84,8 @@ pub struct Record {
     sizes: &'static [usize],
     since: Instant,
     history: Mutex<History>,
+    /// When each client under load began its present call, by its seed.
+    calls_begun: Mutex<BTreeMap<u64, u64>>,
 }
 
 impl Record {
@@ -91,13 +93,19 @@ impl Record {
     #[must_use]
     pub fn new(options: &Options) -> Self {
         let sizes = if options.has_small_objects { &SIZES[..SMALL] } else { &SIZES };
-        Self { sizes, since: Instant::now(), history: Mutex::default() }
+        Self { sizes, since: Instant::now(), history: Mutex::default(), calls_begun: Mutex::default() }
     }
 
     /// Nanoseconds since the record began.
     #[must_use]
     pub fn now(&self) -> u64 {
         self.since.elapsed().as_nanos() as u64
+    }
+
+    /// Whether all calls that were in progress at the time `ns` have ended.
+    #[must_use]
+    pub fn have_all_called_since(&self, ns: u64) -> bool {
+        self.calls_begun.lock().unwrap_or_else(PoisonError::into_inner).values().all(|begun| *begun > ns)
     }
 
     fn note_attempts(&self, attempts: u64) {
@@ -122,6 +130,7 @@ pub struct Caller<'a> {
     failed: Vec<String>,
     /// Number of failed attempts of the present call.
     failures: u64,
+    seed: u64,
     random: Random,
     record: &'a Record,
 }
@@ -138,6 +147,7 @@ impl<'a> Caller<'a> {
             retries: true,
             failed: Vec::new(),
             failures: 0,
+            seed,
             random: Random::new(seed),
             record,
         }
@@ -153,6 +163,8 @@ impl<'a> Caller<'a> {
     /// Sends random requests until `stop` is set.
     pub fn load(&mut self, stop: &AtomicBool) {
         while !stop.load(Ordering::SeqCst) {
+            let calls_begun = &self.record.calls_begun;
+            calls_begun.lock().unwrap_or_else(PoisonError::into_inner).insert(self.seed, self.record.now());
             let (retries, is_first) = (self.retries, Cell::new(true));
             let should_try = || !stop.load(Ordering::SeqCst) && (is_first.replace(false) || retries);
             let keys = if self.random.below(2) == 0 { HOT_KEYS } else { KEYS };

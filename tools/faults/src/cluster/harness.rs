@@ -99,12 +99,30 @@ pub fn waits(waits: &[Wait]) -> String {
     format!("p50 {p50:.1}, p99 {p99:.1}, longest {longest:.0} ms")
 }
 
-/// Reads every key through every host, stops the hosts, checks each key's history and reports.
-/// Leaves the files needed for debugging in `home`. Returns whether the run passed.
+/// Like [`check_histories`], and also checks the logs and the memory of the hosts.
 ///
 /// # Errors
 /// When a file cannot be written.
 pub fn end(hosts: &mut Cluster, record: &Record, home: &Path, report: &mut Report) -> io::Result<bool> {
+    let is_correct = check_histories(hosts, record, home, report)?;
+    let (errors, is_in_budget) = (hosts.errors(), hosts.peak_kib() <= BUDGET_KIB);
+    let above = if is_in_budget { "" } else { ", ABOVE IT" };
+    report.line(&format!("memory        {} MiB at most, budget {BUDGET}{above}", hosts.peak_kib() >> 10));
+    errors.iter().take(20).for_each(|error| report.line(&format!("logged        {error}")));
+    Ok(is_correct && is_in_budget && errors.is_empty())
+}
+
+/// Reads every key through every host, stops the hosts, checks each key's history and reports.
+/// Leaves the files needed for debugging in `home`. Returns whether nothing was wrong.
+///
+/// # Errors
+/// When a file cannot be written.
+pub fn check_histories(
+    hosts: &mut Cluster,
+    record: &Record,
+    home: &Path,
+    report: &mut Report,
+) -> io::Result<bool> {
     let settled = record.now();
     let found = read_all(&hosts.live_hosts(), record);
     hosts.keep_pages(home);
@@ -112,7 +130,6 @@ pub fn end(hosts: &mut Cluster, record: &Record, home: &Path, report: &mut Repor
     let mut history = record.history();
     history.findings.add(found);
     history.findings.wrong.extend(stopped.err().map(|error| error.to_string()));
-    history.findings.wrong.extend(hosts.errors());
     check_all_keys(&mut history, settled, home)?;
     for long in &history.long {
         report.line(&format!("long          {long}"));
@@ -124,16 +141,13 @@ pub fn end(hosts: &mut Cluster, record: &Record, home: &Path, report: &mut Repor
     ));
     report.line(&format!("writes        {}", waits(&history.writes)));
     report.line(&format!("reads         {}", waits(&history.reads)));
-    let is_in_budget = hosts.peak_kib() <= BUDGET_KIB;
-    let above = if is_in_budget { "" } else { ", ABOVE IT" };
-    report.line(&format!("memory        {} MiB at most, budget {BUDGET}{above}", hosts.peak_kib() >> 10));
     report.line(&format!("lost          {}", findings.lost));
     report.line(&format!("torn          {}", findings.torn));
     report.line(&format!("wrong         {}", findings.wrong.len()));
     for wrong in findings.wrong.iter().take(20) {
         report.line(&format!("  {wrong}"));
     }
-    Ok(findings.are_none() && is_in_budget)
+    Ok(findings.are_none())
 }
 
 fn read_all(hosts: &[SocketAddr], record: &Record) -> Findings {

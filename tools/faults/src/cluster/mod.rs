@@ -4,6 +4,7 @@
 //! Invariant: passes only when every acknowledged write is readable through every host and every
 //! history is linearizable. It observes the hosts only from outside.
 
+pub mod availability;
 mod checker;
 mod clients;
 mod cost;

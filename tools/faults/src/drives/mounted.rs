@@ -22,6 +22,8 @@ use crate::{
 const FILLER_FILE: &str = "filler";
 /// The time that a slow device takes for each request.
 const SLOW_REQUEST: Duration = Duration::from_millis(100);
+/// The time that a device with slow flushes takes for each.
+const SLOW_FLUSH: Duration = Duration::from_millis(300);
 /// Calls `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` on the folder in its argument.
 const SHUT_DOWN: &str =
     "import fcntl, os, struct, sys; fcntl.ioctl(os.open(sys.argv[1], 0), 0x8004587d, struct.pack('I', 2))";
@@ -39,6 +41,8 @@ pub enum DriveFault {
     Remove,
     /// The device takes [`SLOW_REQUEST`] for every request.
     Slow,
+    /// The device takes [`SLOW_FLUSH`] for every flush.
+    SlowFlush,
     /// The device accepts writes into its cache, and fails every flush.
     NoFlush,
     /// Another program takes all free space of the file system.
@@ -98,6 +102,7 @@ impl MountedDrive {
             DriveFault::Suspend => self.disk.set(&[Rule::new(On::Any, Fault::Hang)]),
             DriveFault::Remove => self.disk.set(&[Rule::new(On::Any, Fault::Error(libc::EIO))]),
             DriveFault::Slow => self.disk.set(&[Rule::new(On::Any, Fault::Slow(SLOW_REQUEST))]),
+            DriveFault::SlowFlush => self.disk.set(&[Rule::new(On::Flush, Fault::Slow(SLOW_FLUSH))]),
             DriveFault::NoFlush => self.disk.set(&[Rule::new(On::Flush, Fault::Error(libc::EIO))]),
             DriveFault::Fill => {
                 let (filler, mut length) = (fs::File::create(self.mount_point.join(FILLER_FILE))?, 0);
@@ -135,7 +140,7 @@ impl MountedDrive {
         match fault {
             DriveFault::Freeze => execute("fsfreeze", &["--unfreeze"], &self.mount_point)?,
             DriveFault::Fill => fs::remove_file(self.mount_point.join(FILLER_FILE))?,
-            DriveFault::Suspend | DriveFault::Slow => self.disk.set(&[]),
+            DriveFault::Suspend | DriveFault::Slow | DriveFault::SlowFlush => self.disk.set(&[]),
             DriveFault::Shutdown | DriveFault::Remove | DriveFault::NoFlush => {
                 self.unmount()?;
                 self.disk.set(&[]);

@@ -87,6 +87,17 @@ impl Cluster {
         Self { hosts, base_flags: base.flags, cores: CORES, peak_kib: 0 }
     }
 
+    /// Prepares the hosts of `setup`, which may have several drives each.
+    pub fn of(setup: &Setup) -> Self {
+        let host = |(host, id): (Setup, u8)| Host {
+            setup: host,
+            log: setup.data.join(format!("host-{id}.log")),
+            server: None,
+        };
+        let hosts = setup.hosts().into_iter().zip(1..).map(host).collect();
+        Self { hosts, base_flags: setup.flags.clone(), cores: CORES, peak_kib: 0 }
+    }
+
     /// Sets the number of data cores per host.
     #[must_use]
     pub fn with_cores(self, cores: u16) -> Self {

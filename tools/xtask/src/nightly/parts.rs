@@ -28,6 +28,8 @@ const CRASH_PARTS: u64 = 20;
 /// The rows of `stria-faults fault-matrix`.
 const MATRIX_FAULTS: [&str; 9] =
     ["dead", "power", "slow", "flips", "rollback", "one-full", "all-full", "footprint", "hung"];
+const AVAILABILITY_PARTS: [&str; 7] =
+    ["failover", "rolling-restart", "six-drives", "twelve-drives", "busy-cpus", "slow-flushes", "pair"];
 /// Number of mutations of each seed of the fuzz corpora; 2,000 in CI.
 const FUZZ_ROUNDS: &str = "100000";
 
@@ -88,6 +90,12 @@ pub const PARTS: &[Part] = &[
         name: "simulator, hosts with several drives",
         seconds: 300,
         work: Work::Alone(|unit| simulate("hosts", unit)),
+        ..SIMULATOR
+    },
+    Part {
+        name: "simulator, losses of several drives",
+        seconds: 300,
+        work: Work::Alone(|unit| simulate("losses", unit)),
         ..SIMULATOR
     },
     Part {
@@ -176,6 +184,13 @@ pub const PARTS: &[Part] = &[
         units: || MATRIX_FAULTS.map(str::to_owned).into(),
         seconds: 900,
         work: Work::Alone(|fault| load_test("fault-matrix", &["--only", fault])),
+        ..SERVER
+    },
+    Part {
+        name: "availability",
+        units: || AVAILABILITY_PARTS.map(str::to_owned).into(),
+        seconds: 900,
+        work: Work::Alone(|part| load_test("availability", &["--only", part, "--nightly"])),
         ..SERVER
     },
     Part {
