@@ -19,7 +19,7 @@ use super::{
 use crate::{
     backend::{Backend, BodyBackend, BodyOwnerRow},
     error::ReplicationError,
-    peering::{DriveId, Epoch, Flushed, PgSeq, Role, WalWrite, index_of, seq_of},
+    peering::{DriveId, Epoch, Flushed, PgSeq, Role, WalWrite, epoch_of, index_of, seq_of},
     replica::{QueuedWrite, WriterState},
     rpc::PgMessage,
     shard::{RetriedOperation, Shard},
@@ -57,10 +57,10 @@ impl<E: Env> Applier<E> {
 
     /// Called by the store when it has sequenced a record, whether created here or replicated.
     pub(crate) fn on_sequenced(&self, pg: PgId, seq: PgSeq, buffers: &[Bytes]) {
-        self.shard.log.borrow_mut().push(pg, seq, buffers);
-        // No catch-up may reach back across a disaster recovery, even after that has ended.
-        if index_of(seq) == 0 && self.shard.map().is_recovered(pg) {
-            self.shard.log.borrow_mut().forget_keys(pg, seq);
+        if index_of(seq) == 0 {
+            self.log_epoch_record(pg, seq, buffers);
+        } else {
+            self.shard.log.borrow_mut().push(pg, seq, buffers);
         }
         let role = self.shard.replica(pg).peering.role();
         self.shard.activity.mark_unsettled(pg);
@@ -70,6 +70,21 @@ impl<E: Env> Applier<E> {
         }
         if role.is_replicating() {
             self.outbox.schedule_for_all_peers(pg);
+        }
+    }
+
+    /// Logs the first record of an epoch. No catch-up may reach back across a disaster recovery,
+    /// which the map forgets once it has ended. Only the epoch's acting set is sure to see it.
+    fn log_epoch_record(&self, pg: PgId, seq: PgSeq, buffers: &[Bytes]) {
+        let (map, mut log) = (self.shard.map(), self.shard.log.borrow_mut());
+        let mapping = map.mapping(pg).filter(|mapping| mapping.epoch == epoch_of(seq));
+        if mapping.is_some_and(|mapping| mapping.acting.contains(&self.shard.drive())) {
+            log.push(pg, seq, buffers);
+        } else {
+            log.push_past(pg, seq, buffers);
+        }
+        if map.is_recovered(pg) {
+            log.forget_keys(pg, seq);
         }
     }
 

@@ -137,6 +137,11 @@ impl KeyLog {
         Some(KeysSince { since: link.seq, keys })
     }
 
+    /// Returns the last record of `pg`, or 0.
+    pub(super) fn last_record(&self, pg: PgId) -> PgSeq {
+        self.head(pg).seq
+    }
+
     fn head(&self, pg: PgId) -> RecordLink {
         self.heads.get(&pg).copied().unwrap_or_default()
     }

@@ -112,10 +112,16 @@ impl PgLog {
         }
         history.push(pg_seq);
         self.commit(pg, pg_seq);
-        self.push(pg, pg_seq, &[Bytes::copy_from_slice(bytes)]);
-        // A disaster recovery skips an epoch. So does a failed peering, but the WAL cannot tell.
-        if epoch_of(pg_seq) > epoch_of(previous) + 1 {
-            self.forget_keys(pg, pg_seq);
+        self.push_past(pg, pg_seq, &[Bytes::copy_from_slice(bytes)]);
+    }
+
+    /// Appends a record of an epoch about which the map may no longer tell whether it began with a
+    /// disaster recovery. Such a recovery skips an epoch, so a skipped epoch ends the key log.
+    pub(crate) fn push_past(&mut self, pg: PgId, seq: PgSeq, buffers: &[Bytes]) {
+        let previous = self.keys.last_record(pg);
+        self.push(pg, seq, buffers);
+        if epoch_of(seq) > epoch_of(previous) + 1 {
+            self.forget_keys(pg, seq);
         }
     }
 

@@ -348,6 +348,19 @@ fn a_replica_that_was_replaced_catches_up_as_a_learner() {
     });
 }
 
+/// Restarts every PG from `survivor`, gives up the drives in `lost`, and finishes that recovery.
+async fn recover_from(cluster: &Rc<SimCluster>, survivor: u16, lost: Vec<DriveId>) {
+    sleep_ms(cluster, 10_000).await;
+    let epoch = |pg: u16| cluster.map.borrow().pgs[usize::from(pg)].epoch;
+    let drive = DriveId(survivor);
+    let survivors = (0..PGS).map(|pg| PgSurvivor { pg, epoch: epoch(pg), drive }).collect();
+    cluster.change(&MapChange::Recover(Recovery { lost, survivors }));
+    sleep_ms(cluster, 10_000).await;
+    cluster.change(&MapChange::ResumeRecovery);
+    sleep_ms(cluster, 30_000).await;
+    assert!(!cluster.map.borrow().is_recovered(PG));
+}
+
 #[test]
 fn no_catch_up_reaches_back_across_a_finished_disaster_recovery() {
     for survivor_restarts in [false, true] {
@@ -356,15 +369,7 @@ fn no_catch_up_reaches_back_across_a_finished_disaster_recovery() {
             write(cluster, MISSED).await;
             let lost = behind % 3 + 1;
             cluster.kill(lost, false);
-            sleep_ms(cluster, 10_000).await;
-            let epoch = |pg: u16| cluster.map.borrow().pgs[usize::from(pg)].epoch;
-            let drive = DriveId(survivor);
-            let survivors = (0..PGS).map(|pg| PgSurvivor { pg, epoch: epoch(pg), drive }).collect();
-            cluster.change(&MapChange::Recover(Recovery { lost: vec![DriveId(lost)], survivors }));
-            sleep_ms(cluster, 10_000).await;
-            cluster.change(&MapChange::ResumeRecovery);
-            sleep_ms(cluster, 30_000).await;
-            assert!(!cluster.map.borrow().is_recovered(PG));
+            recover_from(cluster, survivor, vec![DriveId(lost)]).await;
             if survivor_restarts {
                 cluster.kill(survivor, true);
                 cluster.start(survivor).await;
@@ -374,4 +379,25 @@ fn no_catch_up_reaches_back_across_a_finished_disaster_recovery() {
             expect_full_backfill(cluster, behind).await;
         });
     }
+}
+
+#[test]
+fn a_source_that_missed_a_disaster_recovery_names_no_keys_from_before_it() {
+    with_log_of(LOG_BYTES, async move |cluster, survivor, behind| {
+        cluster.kill(behind, false);
+        write(cluster, MISSED).await;
+        sleep_ms(cluster, 5_000).await;
+        let source = behind % 3 + 1;
+        cluster.kill(source, false);
+        recover_from(cluster, survivor, Vec::new()).await;
+        cluster.start(source).await;
+        sleep_ms(cluster, 20_000).await;
+        assert_eq!(stats(cluster, source).full_backfills, 0, "the source has replayed the log");
+        cluster.kill(survivor, false);
+        sleep_ms(cluster, 30_000).await;
+        cluster.start(behind).await;
+        sleep_ms(cluster, 30_000).await;
+        cluster.start(survivor).await;
+        expect_full_backfill(cluster, behind).await;
+    });
 }
