@@ -334,6 +334,7 @@ fn render(report: &RecoveryReport, names: &DriveNames, is_offline: bool) -> Stri
         ),
         (true, true) if report.is_pair && report.pgs.is_empty() => "the voters are reset; start the server".to_owned(),
         (true, true) => "the voters are reset; start the server, check your data, replace the lost drives, and then run `stria cluster recover --resume`".to_owned(),
+        (true, false) if report.pgs.is_empty() => "the drives are removed; no PG needed a recovery".to_owned(),
         (true, false) => "recovered; check your data, and then run `stria cluster recover --resume`".to_owned(),
     }
 }
