@@ -172,8 +172,8 @@ fn a_restarted_primary_undoes_its_divergent_records() {
         with_log_of(LOG_BYTES, async move |cluster, primary, _| {
             diverge(cluster, primary).await;
             cluster.kill(primary, true);
-            cluster.cut_links(primary, false, true);
             sleep_ms(cluster, 10_000).await;
+            cluster.cut_links(primary, false, true);
             write(cluster, missed).await;
             cluster.start(primary).await;
             expect_catch_up(cluster, primary).await;

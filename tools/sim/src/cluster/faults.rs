@@ -394,6 +394,17 @@ impl FaultInjector {
         self.stop_and_expect_service(drives).await;
     }
 
+    /// Whether the map knows that `drives` are down, and `pg` serves with enough copies.
+    fn takes_writes_without(&self, drives: &[u16], pg: PgId) -> bool {
+        let map = self.cluster.map.borrow().clone();
+        let mapping = &map.pgs[usize::from(pg.0)];
+        !drives.iter().any(|drive| map.is_up(DriveId(*drive)))
+            && mapping.is_available(&map)
+            && mapping.acting == mapping.last_acting
+            && !map.redundancy().is_below_min_copies(mapping)
+            && self.cluster.is_serving(mapping.primary.0, pg)
+    }
+
     async fn stop_and_expect_service(&self, drives: &[u16]) {
         let cluster = &self.cluster;
         for drive in drives {
@@ -401,15 +412,27 @@ impl FaultInjector {
         }
         join_all(drives.iter().map(|drive| cluster.stop(*drive))).await;
         let until_ns = self.world().now_ns() + SERVICE_AFTER_STOP_NS_MAX;
-        while !(0..PGS).map(PgId).all(|pg| cluster.is_serving(cluster.primary(pg), pg)) {
+        // A PG that has re-formed begins further epochs while it restores its copies.
+        let mut waiting = Vec::from_iter((0..PGS).map(PgId));
+        loop {
+            waiting.retain(|pg| !self.takes_writes_without(drives, *pg));
+            if waiting.is_empty() {
+                break;
+            }
             assert!(self.world().now_ns() < until_ns, "failover from {drives:?} waits{}", cluster.describe());
             self.sleep(SECOND_NS / 100).await;
         }
         // By now the gateways have the map.
         self.sleep(SECOND_NS / 10).await;
+        // Each of those epochs can fail a request, so it gets the three attempts of an SDK.
+        let attempts = if cluster.map.borrow().pgs.iter().any(|it| it.is_re_formed()) { 3 } else { 1 };
         for key in 0..KEYS {
-            let is_served = self.clients.read(drives[0], key, SERVICE_NS_MAX).await
-                && self.clients.write(drives[0], key, SERVICE_NS_MAX).await;
+            let mut is_served = false;
+            for _ in 0..attempts {
+                is_served = is_served
+                    || self.clients.read(drives[0], key, SERVICE_NS_MAX).await
+                        && self.clients.write(drives[0], key, SERVICE_NS_MAX).await;
+            }
             assert!(is_served, "key {key} is not served without {drives:?}{}", cluster.describe());
         }
         join_all(drives.iter().map(|drive| cluster.start(*drive))).await;
