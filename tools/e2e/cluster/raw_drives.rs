@@ -318,6 +318,7 @@ fn a_failed_drive_is_replaced_by_a_device_with_another_name() {
     must(must(File::options().write(true).open(bay.image(2))).set_len(0));
     must(tool(&["losetup", "--set-capacity", &bay.name(2)]));
     write_objects(&server);
+    assert!(!server.log().contains("is full"), "a device without a size has failed: {}", server.log());
     expect_text(&change(&server, &["drive", "replace", &bay.name(3)]), "id 513");
     wait_for_drives(&server, &[1, 257, 769]);
     check_objects(&server);

@@ -166,10 +166,19 @@ impl FileVolume {
             }
         };
         let result = result.map_err(as_storage_full);
-        if !self.is_device && result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull) {
+        let lacks_space = result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
+        if lacks_space && !self.is_device {
             self.has_lacked_space.set(true);
+        } else if lacks_space && Box::pin(self.has_shrunk()).await {
+            return (Err(io::Error::other("the device has been removed, or has shrunk")), buf);
         }
         (result, buf)
+    }
+
+    /// Whether the device is smaller than at first. Linux sets the size of a removed device to 0,
+    /// and then reports a lack of space for each write.
+    async fn has_shrunk(&self) -> bool {
+        !self.run_blocking(FileHandle::len_bytes).await.is_ok_and(|bytes| bytes >= self.len_bytes.get())
     }
 
     fn overwrites_need_space(&self) -> bool {
