@@ -71,6 +71,8 @@ pub(crate) const CALL_RETRY: Duration = ms(50);
 /// Shortest delay before a call is retried. A change in any PG of the shard wakes the call, so
 /// without this delay it could retry in a busy loop.
 pub(crate) const CALL_RETRY_MIN: Duration = ms(5);
+/// Interval at which a call that is still running checks whether its PG has moved away.
+pub(crate) const MEMBERSHIP_CHECK: Duration = ms(250);
 /// How long a client's read waits for one replica before it tries another.
 pub(crate) const REPLICA_READ: Duration = secs(3);
 

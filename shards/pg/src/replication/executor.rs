@@ -13,6 +13,7 @@ use std::{
     collections::BTreeSet,
     pin::pin,
     rc::Rc,
+    time::Duration,
 };
 
 use stria_base::{PgId, VolumeId};
@@ -134,7 +135,7 @@ impl<E: Env> CallExecutor<E> {
         }
         let timeout = timeouts::call(call.extent_body_mut().map_or(0, |body| body.bytes));
         // Most reads complete at once, and then the timer never reads the clock.
-        let timeout = async { self.shard.env.sleep_for(timeout).await };
+        let timeout = self.until_hopeless(pgs[0], timeout);
         if call.is_read_only() {
             return match race(Box::pin(self.execute_local(pgs, call)), timeout).await {
                 Either::First(outcome) => outcome,
@@ -164,6 +165,20 @@ impl<E: Env> CallExecutor<E> {
         match wait::on(Wait::Replication, pin!(race(receiver, timeout))).await {
             Either::First(Some(outcome)) => outcome,
             Either::First(None) | Either::Second(()) => Err(DeliveryFailure::Unreachable),
+        }
+    }
+
+    /// Waits for `timeout`, or until `pg` has moved away from this drive. The drive would never
+    /// learn whether its last records have committed.
+    async fn until_hopeless(&self, pg: PgId, timeout: Duration) {
+        let (shard, deadline) = (&self.shard, self.shard.env.now() + timeout);
+        loop {
+            shard.env.sleep_for(timeouts::MEMBERSHIP_CHECK).await;
+            let is_member =
+                shard.find_replica(pg).is_ok_and(|it| it.borrow().mapping().includes(shard.drive()));
+            if !is_member || shard.env.now() >= deadline {
+                return;
+            }
         }
     }
 

@@ -4,7 +4,7 @@ use std::{cell::Cell, collections::BTreeMap};
 
 use stria_env::sync::{Either, join_all, race};
 use stria_pg::peering::epoch_of;
-use stria_placement::{DriveId, MapChange, PgReport, SyncState, apply_report};
+use stria_placement::{DriveId, DriveState, MapChange, PgMapping, PgReport, SyncState, apply_report};
 use stria_sim::cluster::{
     Reachability,
     clients::{KEYS, delete, get, pg_of, put},
@@ -73,6 +73,45 @@ fn a_pause_of_the_primary_does_not_take_a_replica_out_of_sync() {
         during(put(&gateway(&cluster, 1), KEY, 1, 100), interfere).await.expect("all replicas have it");
         assert!(has_recovered.get());
         assert_eq!(state(&cluster, late), SyncState::InSync);
+    });
+}
+
+/// The former primary waited for the timeout of the call, because nobody tells it the outcome.
+#[test]
+fn a_write_ends_when_its_pg_moves_away_from_the_primary() {
+    on_hosts(1, replicated(1, 4), async |cluster| {
+        let (hung, gateway) = (secondary(&cluster), gateway(&cluster, 1));
+        let old = cluster.primary(PG);
+        cluster.set_hung(hung, true);
+        let move_away = async {
+            sleep(&cluster, SECOND_NS / 5).await;
+            let mut next = PgMapping::clone(&cluster.map.borrow().pgs[0]);
+            next.acting.retain(|drive| drive.0 != old);
+            (next.epoch, next.primary) = (next.epoch + 1, next.acting[0]);
+            cluster.change(&MapChange::SetMappings(vec![(PG.0, next)]));
+            cluster.change(&MapChange::SetState(DriveId(old), DriveState::Leaving));
+            cluster.set_hung(hung, false);
+            sleep(&cluster, 3 * SECOND_NS).await;
+        };
+        let outcome = race(Box::pin(put(&gateway, KEY, 1, 100)), Box::pin(move_away)).await;
+        assert!(matches!(outcome, Either::First(_)), "{}", cluster.describe());
+    });
+}
+
+#[test]
+fn no_drive_goes_out_of_sync_if_all_are_slow() {
+    on_hosts(1, replicated(3, 2), async |cluster| {
+        // An I/O then takes up to 0.8 seconds.
+        (1..=cluster.count()).for_each(|drive| cluster.slow_down(drive, 4_000));
+        let (gateway, attempts) = (gateway(&cluster, 1), cluster.map.borrow().sync.attempts());
+        let write = async |key| {
+            for number in 1..=10 {
+                put(&gateway, key, number, 100).await.expect("all replicas have it");
+                assert!((1..=cluster.count()).all(|drive| state(&cluster, drive) == SyncState::InSync));
+            }
+        };
+        join_all((0..KEYS).map(write)).await;
+        assert_eq!(cluster.map.borrow().sync.attempts(), attempts, "no drive has rejoined");
     });
 }
 
