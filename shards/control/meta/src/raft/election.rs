@@ -306,6 +306,18 @@ impl<T: RaftTransport> Elections<T> {
         }
     }
 
+    /// Makes this drive grant votes at once if it follows `leader`, through a campaign whose
+    /// requests are not sent.
+    pub async fn abandon_leader(&self, leader: DriveId) {
+        if self.raft.current_leader().await != Some(leader) {
+            return;
+        }
+        let term = self.raft.metrics().borrow().current_term + 1;
+        self.votes.send_modify(|votes| votes.muted_term = term);
+        self.pre_vote.pause_campaigns();
+        let _ = self.raft.trigger().elect().await;
+    }
+
     /// Errors are ignored, because the worker stops when Raft has failed.
     async fn take_step(&self, now: Instant) {
         let term = self.raft.metrics().borrow().current_term + 1;
@@ -314,8 +326,7 @@ impl<T: RaftTransport> Elections<T> {
             ElectionStep::AwaitingLeader(_) => {
                 if let Some(leader) = self.raft.current_leader().await {
                     tracing::debug!(%leader, "the Raft leader has stopped or hangs; electing another");
-                    self.votes.send_modify(|votes| votes.muted_term = term);
-                    let _ = self.raft.trigger().elect().await;
+                    self.abandon_leader(leader).await;
                 }
                 ElectionStep::Campaigning { count: 0, last: now }
             }

@@ -18,6 +18,7 @@ mod recovery;
 mod reset;
 mod runtime;
 mod state_machine;
+mod transfer;
 mod tuning;
 mod worker;
 

@@ -97,6 +97,8 @@ pub(super) enum RaftRequest {
     Campaign,
     /// Asks a voter whether it is without a leader too; see `pre_vote`.
     PreVote,
+    /// Asks a voter to grant its vote although it has just heard from this leader; see `transfer`.
+    AbandonLeader(DriveId),
 }
 
 /// A request that any drive answers for its host. It does not involve the drive's Raft instance,

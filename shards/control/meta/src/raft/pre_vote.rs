@@ -145,7 +145,7 @@ impl PreVote {
     }
 
     /// Lets an election that has just begun finish, before this drive starts another.
-    fn pause_campaigns(&self) {
+    pub fn pause_campaigns(&self) {
         let shortest = self.election_timeout() * (1 << self.elections.get().min(BACKOFF_DOUBLINGS_MAX));
         let pause = RaftRuntime::thread_rng().gen_range(shortest..2 * shortest);
         self.paused_until.set(Instant::now() + pause);

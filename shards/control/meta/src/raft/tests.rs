@@ -486,10 +486,14 @@ async fn a_proposal_that_the_leader_lost_is_sent_again() {
 
 #[tokio::test]
 async fn a_stopping_leader_transfers_leadership() {
-    let cluster = Cluster::form().await;
-    let old = cluster.leader(&DRIVES).await;
-    cluster.drive(old).transfer_leadership().await;
-    let is_replaced = async || (cluster.leader(&DRIVES).await != old).then_some(());
+    // With this timeout, the voters would refuse every vote, and none campaigns by itself.
+    let (voters, tuning) = ([1, 2, 3, 4, 5], RaftTuning { election_ms: 3_600_000, ..RaftTuning::default() });
+    let cluster = Cluster::form_in(Net { tuning, ..Net::default() }, &voters).await;
+    let old = cluster.leader(&voters).await;
+    let is_replaced = async || {
+        cluster.drive(old).transfer_leadership().await;
+        (cluster.leader(&voters).await != old).then_some(())
+    };
     eventually(is_replaced).await;
 }
 

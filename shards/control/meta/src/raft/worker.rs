@@ -6,7 +6,7 @@
 
 use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
 
-use openraft::{ChangeMembers, Config, LogId, Raft, RaftMetrics, SnapshotPolicy, StorageHelper};
+use openraft::{ChangeMembers, Config, LogId, Raft, SnapshotPolicy, StorageHelper};
 use serde::de::DeserializeOwned;
 use stria_placement::{ClusterMap, DriveId, MapChange, SyncReport, SyncState};
 use tokio::{
@@ -50,8 +50,6 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 const QUIET_STATUS_INTERVAL: Duration = Duration::from_secs(10);
 /// Pause before a request to another drive is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Time that the successor of a stopping leader gets for each attempt to win an election.
-const CAMPAIGN_TIMEOUT: Duration = Duration::from_millis(400);
 /// Longest wait for another drive in the last steps of a shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time between two checks whether a scrub has ended.
@@ -285,12 +283,16 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             }
             WorkerRequest::TransferLeadership(_done) => {
                 self.is_transferring.set(true);
-                self.transfer_leadership().await;
+                if super::transfer::transfer_leadership(&self.raft, &self.transport).await {
+                    tracing::info!("transferred Raft leadership");
+                }
                 self.is_transferring.set(false);
             }
             WorkerRequest::ReleaseLease(_done) => self.release_lease().await,
             // This fails harmlessly if the cluster is already initialized.
             WorkerRequest::Bootstrap(members) => drop(self.raft.initialize(members).await),
+            // The supervisor of the next leader repeats the request.
+            WorkerRequest::ChangeMembership(_) if self.is_transferring.get() => {}
             WorkerRequest::ChangeMembership(MembershipChange::AddLearners(drives)) => {
                 // The supervisor repeats the request until the drives are learners.
                 if self.purge_log_start().await {
@@ -543,37 +545,6 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
         let _ = timeout(SHUTDOWN_TIMEOUT, calls.join_all()).await;
     }
 
-    /// As leader, makes the most advanced reachable voter start elections until it has taken over.
-    ///
-    /// openraft has no leadership transfer. Followers refuse to vote shortly after a heartbeat, so
-    /// with three voters this drive's vote decides at once, and with more it takes that long. The
-    /// successor can win only with the whole log, so proposals are refused meanwhile (Ongaro's
-    /// dissertation, section 3.10).
-    async fn transfer_leadership(&self) {
-        let deadline = Instant::now() + Duration::from_millis(2 * self.tuning.election_ms_max());
-        let (metrics, peers) = (self.raft.metrics().borrow().clone(), self.transport.peers());
-        let progress = metrics.replication.into_iter().flatten();
-        let voters =
-            progress.filter(|(id, _)| peers.contains(id) && self.status.borrow().voters.contains(id));
-        // A sibling would stop together with this drive.
-        let best = voters.max_by_key(|(id, matched)| (!self.transport.is_local(*id), *matched));
-        let Some((successor, _)) = best else { return };
-        let has_whole_log = |metrics: &RaftMetrics<DriveId, ()>| {
-            let matched = metrics.replication.as_ref().and_then(|progress| *progress.get(&successor)?);
-            matched.map(|id| id.index) >= metrics.last_log_index
-        };
-        let _ = self.raft.wait(Some(CAMPAIGN_TIMEOUT)).metrics(has_whole_log, "successor caught up").await;
-        let mut status = self.status.subscribe();
-        while Instant::now() < deadline && self.call::<()>(successor, &RaftRequest::Campaign).await.is_some()
-        {
-            let replaced =
-                status.wait_for(|status| status.leader.is_some_and(|leader| leader != self.proposer.0));
-            if timeout(CAMPAIGN_TIMEOUT, replaced).await.is_ok() {
-                return tracing::info!("transferred Raft leadership");
-            }
-        }
-    }
-
     /// Takes the next step towards purging the start of the log, and returns `true` once it is
     /// purged. This forces a snapshot transfer to an empty drive, which is required because the log
     /// lacks the state that a standalone server had before it became a cluster.
@@ -677,6 +648,10 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
                 serde_json::to_vec(&())
             }
             RaftRequest::Recover => serde_json::to_vec(&self.commit_barrier().await),
+            RaftRequest::AbandonLeader(leader) => {
+                self.elections.abandon_leader(leader).await;
+                serde_json::to_vec(&())
+            }
             RaftRequest::Campaign => serde_json::to_vec(&self.raft.trigger().elect().await.ok()?),
         };
         Some(encoded.expect("responses encode as JSON"))
