@@ -86,9 +86,19 @@ pub(crate) const FULL_VERDICT: Duration = secs(4);
 
 // Replicas that are in sync.
 
-/// How long a write that enough drives have waits for another, before it reports that as lagging.
-pub(crate) const IN_SYNC_LAG: Duration = secs(1);
-/// How long it waits in all. That includes replacing a Raft leader whose drive hangs.
+/// Returns how long a write that enough drives have waits for another, before it reports that as
+/// lagging, if a flush takes `flush`.
+pub(crate) fn in_sync_lag(flush: Duration) -> Duration {
+    secs(1) + slack(flush)
+}
+
+/// Returns the time by which equally slow drives can differ, if a disk request takes `request`. One
+/// of them may have to grow its volume, and to wait for earlier flushes.
+fn slack(request: Duration) -> Duration {
+    (8 * request).min(secs(7))
+}
+
+/// How long such a write waits in all. That includes replacing a Raft leader whose drive hangs.
 pub(crate) const IN_SYNC_WAIT: Duration = secs(20);
 /// The time within which heartbeats carry a shard's statistics to the other hosts.
 pub(crate) const STATUS_DELAY: Duration = secs(2);
@@ -187,8 +197,6 @@ pub(crate) const SHUTDOWN_UPLOAD_IDLE: Duration = secs(30);
 
 /// How long a write waits for the memory of a coded write, before it replicates the body instead.
 pub(crate) const CODED_WRITE_MEMORY: Duration = secs(1);
-/// A coded write that has made no progress for this long drops its slowest holder, if it can.
-pub(crate) const FRAGMENT_STALL: Duration = secs(2);
 /// A holder discards an unsealed fragment after this long without a piece. It is long, because a
 /// slow client feeds each fragment only once per stripe.
 pub(crate) const FRAGMENT_IDLE: Duration = secs(1_200);
@@ -214,6 +222,12 @@ pub(crate) const REPAIR_RATE_WINDOW: Duration = secs(10);
 /// being removed.
 pub(crate) const PENDING_MAX: Duration = secs(86_400);
 pub(crate) const PENDING_ON_LEAVING_DRIVE: Duration = secs(600);
+
+/// Returns how long a coded write may make no progress before it drops its slowest holder, if the
+/// others have taken up to `response` for a piece.
+pub(crate) fn fragment_stall(response: Duration) -> Duration {
+    secs(2) + slack(response)
+}
 
 /// Returns the shortest pause before a background scan that took `duration` is repeated.
 pub(crate) fn scan_pause(duration: Duration) -> Duration {

@@ -91,6 +91,11 @@ impl FlushTime {
         let mean_ns = counted_in_full.map_or(self.mean_ns, |last| last.mean_ns);
         (is_fresh || in_flight_ns.is_some()).then(|| mean_ns.max(in_flight_ns.unwrap_or(0)))
     }
+
+    /// The latency of the slowest recent frame in nanoseconds. One that hangs does not count.
+    pub(crate) fn peak(&mut self, mono_ns: u64) -> u64 {
+        self.now(mono_ns).map_or(0, |_| self.peak_ns)
+    }
 }
 
 #[cfg(test)]

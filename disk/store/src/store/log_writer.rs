@@ -381,6 +381,12 @@ impl<E: Env> Store<E> {
         self.0.log.borrow_mut().flush_time.now(self.0.env.mono_ns())
     }
 
+    /// Like [`Self::flush_ns`], but for the slowest frame that has ended recently, or 0.
+    #[must_use]
+    pub fn peak_flush_ns(&self) -> u64 {
+        self.0.log.borrow_mut().flush_time.peak(self.0.env.mono_ns())
+    }
+
     /// The number of the last log frame that was written.
     #[must_use]
     pub fn last_written_frame(&self) -> u64 {

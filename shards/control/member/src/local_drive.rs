@@ -15,7 +15,9 @@ use stria_peer::{
 use stria_placement::{ClusterMap, DriveId};
 use stria_placement::{Drive, MapChange};
 use stria_supervisor::HEARTBEAT_INTERVAL;
-use stria_supervisor::{Heartbeat, Peer, RaftStatus, TransportError, reachable_peers};
+use stria_supervisor::{
+    Heartbeat, Peer, RaftStatus, TransportError, is_any_serving, reachable_peers, typical_flush,
+};
 use tokio::time::sleep;
 
 use crate::{MemberHandle, RegistrationQueue};
@@ -191,6 +193,10 @@ impl RaftTransport for PeerRaftTransport {
     fn is_suspected(&self, drive: DriveId) -> bool {
         self.connections
             .with_table(|table| table.peers.get(&drive).is_none_or(|it| it.is_suspected(mono_now())))
+    }
+
+    fn typical_flush(&self) -> std::time::Duration {
+        self.connections.with_table(|table| typical_flush(&table.peers, mono_now()))
     }
 
     fn is_any_peer_full(&self) -> bool {

@@ -44,7 +44,7 @@ pub use hot_spots::CallLoad;
 pub use peer_table::{HostTable, OwnSeedAddress, PeerTable};
 pub use positions::position_interval;
 pub use raft::{MembershipChange, RaftFailure, RaftStatus, StateDigest, StateDigests, TransportError};
-pub use slow_drives::HUNG_TIMEOUT;
+pub use slow_drives::{HUNG_TIMEOUT, typical_flush};
 pub use supervisor::{
     BUCKET_DELETION_TIMEOUT, DownReason, ExitReason, Observations, Supervisor, SupervisorCommand,
     SupervisorConfig, SupervisorEvent,

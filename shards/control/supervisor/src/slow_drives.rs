@@ -9,13 +9,13 @@
 //! both. The leader marks such a drive down instead, as long as every PG can peer without it.
 //!
 //! Each drive is compared with the median of the others, and only a minority of them is flagged.
-//! Further slow drives go out of sync once they delay a write by a second.
+//! Further slow drives go out of sync once they delay a write by a second, or by several flushes.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use stria_placement::{ClusterMap, Drive, DriveId, DriveState, PgMapping};
 
-use crate::{DriveStats, MonoTime, supervisor::DownReason};
+use crate::{DriveStats, MonoTime, Peer, Peers, reachable_peers, supervisor::DownReason};
 
 /// A drive is slow if its write latency exceeds both this minimum and [`SLOW_FACTOR`] times the
 /// typical latency.
@@ -42,6 +42,16 @@ pub(crate) fn write_latencies(stats: &BTreeMap<DriveId, DriveStats>) -> WriteLat
         Some(Duration::from_micros(stats.flush_us?) + link)
     };
     stats.iter().filter_map(|(id, stats)| Some((*id, latency(stats)?))).collect()
+}
+
+/// Returns the lower median of the flush latencies of the reachable peers. An idle drive counts as
+/// fast, or a single hung drive could be the median.
+#[must_use]
+pub fn typical_flush(peers: &Peers, now: MonoTime) -> Duration {
+    let flush_us = |(_, peer): (_, &Peer)| peer.heartbeat.stats.flush_us.unwrap_or(0);
+    let mut sorted = Vec::from_iter(reachable_peers(peers, now).map(flush_us));
+    sorted.sort_unstable();
+    Duration::from_micros(sorted.get(sorted.len().saturating_sub(1) / 2).copied().unwrap_or(0))
 }
 
 /// A decision to set or clear a drive's slow flag, with the measurements behind it.

@@ -9,6 +9,7 @@ use std::{
     collections::VecDeque,
     pin::pin,
     rc::Rc,
+    time::Duration,
 };
 
 use stria_engine::{
@@ -65,6 +66,8 @@ pub(crate) struct FragmentStreams<E: Env> {
     /// The spare memory of each cell that is queued beyond the reserved window.
     spare_cells: RefCell<Vec<Permit>>,
     sealed: Cell<u32>,
+    /// The longest time that a holder has taken for a piece.
+    slowest_response: Cell<Duration>,
     /// Set if a holder has failed for lack of space.
     full: Cell<Option<StoreError>>,
     changed: Notify,
@@ -98,6 +101,7 @@ impl<E: Env> FragmentStreams<E> {
             set,
             spare_cells: RefCell::default(),
             sealed: Cell::new(0),
+            slowest_response: Cell::default(),
             full: Cell::new(None),
             changed: Notify::default(),
         })
@@ -193,7 +197,7 @@ impl<E: Env> FragmentStreams<E> {
             if fits_window() {
                 return Ok(());
             }
-            let stall = self.client.view.env.sleep_for(timeouts::FRAGMENT_STALL);
+            let stall = self.client.view.env.sleep_for(timeouts::fragment_stall(self.slowest_response.get()));
             if let Either::Second(()) = wait::on(Wait::Replication, pin!(race(changed, stall))).await {
                 self.drop_slowest();
             }
@@ -223,11 +227,15 @@ impl<E: Env> FragmentStreams<E> {
                 let wait = if stragglers.fragments().all(is_out) {
                     timeouts::STRAGGLERS
                 } else {
-                    timeouts::IN_SYNC_LAG
+                    timeouts::in_sync_lag(now - started)
                 };
                 deadline = Some(now + wait.max(now - started));
             }
-            if sealed == self.live_slots() || deadline.is_some_and(|deadline| now >= deadline) {
+            if sealed == self.live_slots() {
+                return Ok(sealed);
+            }
+            if deadline.is_some_and(|deadline| now >= deadline) {
+                tracing::debug!(pg = self.locator.pg.0, took = ?(now - started), "a fragment is sealed too late");
                 return Ok(sealed);
             }
             let timeout = env.sleep_for(deadline.map_or(timeouts::DATA_RPC, |deadline| deadline - now));
@@ -314,7 +322,7 @@ impl<E: Env> FragmentStreams<E> {
 
     async fn send_piece(self: Rc<Self>, index: usize, offset: u64, piece: Attachment<E::Buf>) {
         let Some(fragment) = self.streams.borrow()[index].as_ref().map(|it| it.fragment) else { return };
-        let bytes = piece.len();
+        let (bytes, sent_at) = (piece.len(), self.client.view.env.now());
         let request = WriteFragment { id: fragment.id, length: self.fragment_bytes, offset };
         if let Err(error) = self.call(fragment, request, piece).await {
             // Only the first piece that fails has the cause, such as a full drive.
@@ -323,6 +331,7 @@ impl<E: Env> FragmentStreams<E> {
             }
             self.fail(index, error);
         } else if let Some(stream) = &mut self.streams.borrow_mut()[index] {
+            self.slowest_response.update(|time| time.max(self.client.view.env.now() - sent_at));
             stream.acknowledged_bytes += bytes as u64;
             stream.queued_bytes -= bytes;
             stream.pieces_in_flight -= 1;

@@ -1,7 +1,7 @@
 //! Reports the drives that delay writes, and confirms those that rejoin.
 //!
 //! A record commits only when every replica that is in sync has it. A replica that delays a commit
-//! for [`timeouts::IN_SYNC_LAG`] is reported, and the record commits once the cluster map says that
+//! for [`timeouts::in_sync_lag`] is reported, and the record commits once the cluster map says that
 //! the drive is out of sync. If a coded body lacks a fragment, its holder is reported at once, and
 //! the response waits for that map. See [`stria_placement::SyncState`] for the invariant, and for
 //! how a drive rejoins.
@@ -247,7 +247,9 @@ impl<E: Env> InSyncTracker<E> {
                 Some(commit) => DelayedCommit { waited: commit.waited + timeouts::TICK, ..*commit },
                 None => DelayedCommit { seq: newest, waited: timeouts::TICK },
             };
-            if commit.waited > timeouts::IN_SYNC_LAG {
+            if commit.waited > timeouts::in_sync_lag(Duration::from_nanos(self.shard.store().peak_flush_ns()))
+            {
+                tracing::debug!(pg = pg.0, waited = ?commit.waited, "a replica delays a commit");
                 report.lagging.extend(progress.awaited_without(commit.seq));
             }
             delayed.insert(pg, commit);

@@ -48,9 +48,6 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(200);
 /// Backoffs that a voter adds for each candidate that is ahead of it. The one ahead can then try
 /// twice: once to learn the highest term, and once to win.
 const BACKOFFS_PER_RANK: u32 = 3;
-/// The election timeouts for which a leader may stall. Timed elections take about as long, and the
-/// metadata lease outlasts it.
-const LEADER_STALL_TIMEOUTS: u32 = 3;
 /// Time between two checks whether the transport reaches a drive that has started.
 const REACHABILITY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -212,7 +209,11 @@ impl<T: RaftTransport> Elections<T> {
     pub fn has_quorum(&self) -> bool {
         self.view(|view| {
             let silence_ms = view.metrics.millis_since_quorum_ack;
-            let was_acknowledged = silence_ms.is_none_or(|ms| ms <= self.tuning.election_ms_max());
+            let is_recent = |ms: u64| {
+                let silence = Duration::from_millis(ms.saturating_sub(self.tuning.election_ms_max()));
+                silence.is_zero() || silence <= RaftTuning::flush_allowance(self.transport.typical_flush())
+            };
+            let was_acknowledged = silence_ms.is_none_or(is_recent);
             view.has_quorum() || (was_acknowledged && !view.is_one_host)
         })
     }
@@ -279,7 +280,7 @@ impl<T: RaftTransport> Elections<T> {
     }
 
     fn stall_timeout(&self) -> Duration {
-        Duration::from_millis(self.tuning.election_ms) * LEADER_STALL_TIMEOUTS
+        self.tuning.stall_timeout(self.transport.typical_flush())
     }
 
     fn next_step_due(&self, view: &HostView<'_>, now: Instant) -> Instant {

@@ -53,6 +53,11 @@ pub trait RaftTransport: Clone + Send + 'static {
         !self.peers().contains(&drive)
     }
 
+    /// The time that a flush takes on most drives now. A minority of hung drives does not raise it.
+    fn typical_flush(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Whether a reachable drive reports that the file system with its metadata is full.
     fn is_any_peer_full(&self) -> bool;
 

@@ -8,8 +8,9 @@
 //!
 //! The leader sends no heartbeats while it flushes, but its host keeps responding to those of the
 //! peer port. A voter therefore asks after one election timeout of silence if those have stopped
-//! too, and otherwise after three. Until then it also leaves the election to voters with longer
-//! logs. Votes wait for flushes, so the pause after a campaign grows while elections fail.
+//! too, and otherwise after three and a few flushes. Until then it also leaves the election to
+//! voters with longer logs. Votes wait for flushes, so the pause after a campaign grows while
+//! elections fail.
 //!
 //! Safety depends on none of this.
 
@@ -35,8 +36,6 @@ use super::{
     runtime::RaftRuntime,
 };
 
-/// The election timeouts for which a leader may be silent although its host responds.
-const SILENT_TIMEOUTS_MAX: u32 = 3;
 /// How often the pause after a campaign doubles while elections fail.
 const BACKOFF_DOUBLINGS_MAX: u32 = 2;
 /// Time between two checks whether a silent leader is suspected.
@@ -153,8 +152,9 @@ impl PreVote {
     }
 
     /// Whether the leader has been silent for longer than its flushes explain.
-    fn is_overdue(&self) -> bool {
-        Instant::now() >= self.silent_from.get() + self.election_timeout() * (SILENT_TIMEOUTS_MAX - 1)
+    fn is_overdue(&self, transport: &impl RaftTransport) -> bool {
+        let stall_timeout = self.tuning.stall_timeout(transport.typical_flush());
+        Instant::now() + self.election_timeout() >= self.silent_from.get() + stall_timeout
     }
 
     fn may_ask(&self, transport: &impl RaftTransport) -> bool {
@@ -162,7 +162,7 @@ impl PreVote {
         matches!(self.response(), PreVoteResponse::Leaderless { .. })
             && *self.is_enabled.borrow()
             && Instant::now() >= self.paused_until.get()
-            && (self.is_overdue() || leader.is_none_or(|leader| transport.is_suspected(leader)))
+            && (self.is_overdue(transport) || leader.is_none_or(|leader| transport.is_suspected(leader)))
     }
 
     async fn run(self: Rc<Self>, transport: impl RaftTransport) {
@@ -199,7 +199,7 @@ impl PreVote {
             match calls.join_next().await {
                 // An index alone does not say which log is newer, so it only defers the campaign.
                 Some(Ok((voter, Ok(PreVoteResponse::Leaderless { last_log_index }))))
-                    if last_log_index <= metrics.last_log_index || self.is_overdue() =>
+                    if last_log_index <= metrics.last_log_index || self.is_overdue(transport) =>
                 {
                     leaderless.insert(voter);
                 }

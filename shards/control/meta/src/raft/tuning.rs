@@ -1,5 +1,15 @@
 //! The timing and batching of Raft. Safety does not depend on them, so hosts may differ in them.
 
+use std::time::Duration;
+
+/// The election timeouts for which a leader may stall. The metadata lease outlasts them.
+const STALL_TIMEOUTS: u32 = 3;
+/// The further flushes for which it may stall. It stores an entry and then the state, with two
+/// calls each, and a file system turns each call into two flushes.
+const STALL_FLUSHES: u32 = 8;
+/// Slower flushes do not extend the time any further.
+const FLUSH_MAX: Duration = Duration::from_secs(1);
+
 /// The adjustable settings of a drive's Raft instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTuning {
@@ -7,13 +17,24 @@ pub struct RaftTuning {
     /// within it are sent again.
     pub heartbeat_ms: u64,
     /// The election timeout, in milliseconds; it must exceed `heartbeat_ms`. A vote must be stored
-    /// within it, and a leader that is silent for three of them is replaced.
+    /// within it, and a leader that is silent for three of them is replaced, unless all
+    /// drives are slow.
     pub election_ms: u64,
     /// Maximum number of log entries in one message. Sixteen entries of the largest size fill one.
     pub batch_entries: u64,
 }
 
 impl RaftTuning {
+    /// Returns how long a leader whose host responds may be silent, if most drives take `flush`.
+    pub(super) fn stall_timeout(self, flush: Duration) -> Duration {
+        Duration::from_millis(self.election_ms) * STALL_TIMEOUTS + Self::flush_allowance(flush)
+    }
+
+    /// Returns the time for which a voter may be busy with one entry, if most drives take `flush`.
+    pub(super) fn flush_allowance(flush: Duration) -> Duration {
+        flush.min(FLUSH_MAX) * STALL_FLUSHES
+    }
+
     /// Returns the time after which a leader that hears no quorum counts as without one, in
     /// milliseconds.
     pub(super) fn election_ms_max(self) -> u64 {
