@@ -50,6 +50,8 @@ fn either_host_of_a_pair_serves_reads_by_itself_and_writes_after_one_command() {
 
         must(hosts.kill(lost));
         wait_for_status(&hosts, survivor, "read-only host", |status| status.is_read_only);
+        let status = hosts.command(survivor, &["status"]).unwrap_or_else(|error| error.to_string());
+        assert!(status.contains("without its other host") && !status.contains("mirror"), "{status}");
         expect_objects(&hosts, survivor);
         for write in [put("/kept/new", "refused"), put("/other", "")] {
             write.send_once_to(hosts.endpoints()[survivor].port()).expect(503);
@@ -77,4 +79,26 @@ fn a_pair_resumes_writes_with_its_other_host_and_ends_only_with_both() {
     wait_for("the end of the pair", || hosts.command(0, &["set", "pair", "off"]).ok());
     wait_for_status(&hosts, 0, "three voters", |status| status.voters.len() == 3 && !status.settings.is_pair);
     expect_objects(&hosts, 1);
+}
+
+/// The PGs that had a replica on both drives of that host waited for the dead one forever.
+#[test]
+#[ignore = "slow: faults of a cluster"]
+fn a_pair_continues_with_a_drive_that_has_missed_writes() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let mut hosts = start_pair(&folder);
+    let (drives, hidden) = (hosts.alone(1).drives(), folder.path().join("hidden"));
+    for (nth, absent) in drives.iter().enumerate() {
+        must(hosts.kill(1));
+        if nth > 0 {
+            drop(std::fs::remove_dir_all(&drives[0]));
+            must(std::fs::rename(&hidden, &drives[0]));
+        }
+        must(std::fs::rename(absent, &hidden));
+        must(hosts.start(1));
+        for key in 0..4 * KEYS {
+            send(&hosts, 0, &put(&format!("/kept/new-{key}"), "accepted")).expect(200);
+        }
+    }
+    expect_objects(&hosts, 0);
 }

@@ -40,14 +40,14 @@ impl Model {
     pub fn take_part(&mut self, drive: u32, change: WorldChange, newest: &PgMapping) -> u32 {
         let (peering, fault) = (&self.drive_by_id(drive).peering, self.bounds.fault);
         let summary = self.summary_of(drive);
-        let is_active = summary.is_active && summary.epoch == newest.epoch;
+        let is_replicating = summary.is_replicating && summary.epoch == newest.epoch;
         match change {
             WorldChange::WentOutOfSync(_) => drive,
-            WorldChange::BeganRejoin(of) if is_active && peering.mapping() == newest => match fault {
+            WorldChange::BeganRejoin(of) if is_replicating && peering.mapping() == newest => match fault {
                 Fault::ConfirmedWithoutWaiting => drive,
                 _ => self.after(drive, EventId::AwaitRejoining(Some(of))),
             },
-            WorldChange::Rejoined(of) if is_active => {
+            WorldChange::Rejoined(of) if is_replicating => {
                 let (progress, of) = (peering.progress(), DriveId(of.into()));
                 let may_confirm = match fault {
                     Fault::ConfirmedWhileBehind => true,

@@ -198,6 +198,18 @@ mod tests {
     }
 
     #[test]
+    fn a_replica_returns_to_the_acting_set_if_its_substitute_fails() {
+        let pair = apply(&cluster(&[1, 257, 2, 258]), [set(PairMode::On)]);
+        let substituted = planned(&apply(&pair, [set_up(258, false)]));
+        let map = planned(&apply(&substituted, [set_up(2, false), set_up(258, true)]));
+        assert!(map.pgs.iter().all(|mapping| mapping.acting.contains(&DriveId(258))));
+        let suffices = |mapping: &PgMapping| map.redundancy().has_every_commit(mapping, DriveId(258));
+        for (before, after) in substituted.pgs.iter().zip(&map.pgs) {
+            assert!(before.in_sync.contains(&DriveId(258)) || !suffices(after), "it may lack writes");
+        }
+    }
+
+    #[test]
     fn the_mode_needs_two_hosts_in_sync_and_keeps_them() {
         let refusal = |map: &ClusterMap, change| map.apply(&change).expect_err("refused");
         let (two, policy) = (cluster(&[1, 2]), MapError::Policy);

@@ -24,7 +24,7 @@ use stria_store::StoreError;
 
 use crate::{
     error::{DeliveryFailure, PgError},
-    peering::{Epoch, PgSeq, epoch_of},
+    peering::{Epoch, PgSeq, Role, epoch_of},
     rpc::AwaitInSync,
     shard::Shard,
     timeouts::{self, Clock},
@@ -277,7 +277,9 @@ impl<E: Env> InSyncTracker<E> {
                 confirm(None);
             }
             for (pg, replica) in shard.replicas().filter(|(pg, _)| !rejoin.pgs.contains(&pg.0)) {
-                if replica.borrow().is_serving()
+                let is_activating = replica.borrow().peering.role() == Role::Activating;
+                let is_replica = replica.borrow().mapping().acting.contains(&drive);
+                if (replica.borrow().is_serving() || is_activating && is_replica)
                     && self.advance_catch_up(pg, drive, rejoin.attempt)
                     && self.confirms_from.borrow().get(&drive).is_none_or(|from| shard.env.now() >= *from)
                 {

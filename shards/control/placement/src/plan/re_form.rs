@@ -34,18 +34,32 @@ pub(super) fn re_form(
     let in_sync = Vec::from_iter(acting.iter().copied().filter(|id| mapping.in_sync.contains(id)));
     let primary = choose_primary(map, &in_sync, preference).or(choose_primary(map, &acting, preference))?;
     if let Some(absent) = absent_host {
-        let is_substitute = |(id, drive): &(DriveId, &Drive)| {
-            id.host() == absent.host() && drive.is_up && !mapping.last_acting.contains(id)
-        };
-        // The order depends on the absent replica's place, so that its PGs spread over the drives.
-        let mut substitutes = Vec::from_iter(map.storage_drives().filter(is_substitute).map(|(id, _)| id));
-        substitutes.retain(|id| !acting.contains(id));
-        let place = preference.iter().map(|id| usize::from(id.0)).sum::<usize>();
-        acting.push(substitutes[place.checked_rem(substitutes.len())?]);
+        acting.extend(successors_of_last_replica(map, mapping, absent, preference)?);
     }
     let former = BTreeSet::from_iter(mapping.former.iter().copied().chain(dropped));
     let former = former.into_iter().filter(|id| !acting.contains(id)).collect();
     Some(PgMapping { acting, former, learners: Vec::new(), ..next_epoch(map, mapping, primary) })
+}
+
+/// Returns the drives that take the place of `absent`, the last replica of its host in a pair.
+/// Returns `None` if the host has no drive that is up and outside the acting set.
+fn successors_of_last_replica(
+    map: &ClusterMap,
+    mapping: &PgMapping,
+    absent: DriveId,
+    preference: &[DriveId],
+) -> Option<Vec<DriveId>> {
+    let is_usable =
+        |id: &DriveId| id.host() == absent.host() && map.is_up(*id) && !mapping.acting.contains(id);
+    let usable = map.storage_drives().map(|(id, _)| id).filter(is_usable);
+    let (returned, new): (Vec<_>, Vec<_>) = usable.partition(|id| mapping.last_acting.contains(id));
+    // The order depends on the absent replica's place, so that its PGs spread over the drives.
+    let place = preference.iter().map(|id| usize::from(id.0)).sum::<usize>();
+    match place.checked_rem(new.len()) {
+        Some(nth) => Some(vec![new[nth]]),
+        // A former member is in sync only once the primary has confirmed it.
+        None => Some(vec![absent, *returned.first()?]),
+    }
 }
 
 /// Returns a replica for which commits wait, if its host has none that is present.

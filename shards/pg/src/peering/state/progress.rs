@@ -90,10 +90,12 @@ impl ReplicaProgress<'_> {
     }
 
     /// Whether the map may add the rejoining `drive` to [`PgMapping::in_sync`]: it has every
-    /// committed record, and further commits wait for it.
+    /// committed record, and further commits wait for it. The epoch need not be active, because a
+    /// pair may wait for a dead drive until another of its host is confirmed.
     #[must_use]
     pub fn may_confirm(self, drive: DriveId) -> bool {
-        self.0.role == Role::Active && self.is_awaited(drive) && self.matched(drive) >= self.0.committed
+        let has_every_commit = self.is_following(drive) && self.matched(drive) >= self.0.committed;
+        self.0.role.is_replicating() && self.is_awaited(drive) && has_every_commit
     }
 
     /// Returns the awaited replicas that have not acknowledged the record `seq`.

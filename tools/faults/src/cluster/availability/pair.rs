@@ -158,6 +158,9 @@ pub(super) fn run(options: &Options, home: &Path) -> io::Result<bool> {
     let Some(network) = Network::unless_refused(2) else { return Ok(true) };
     let mut hosts = Cluster::new(setup(options, home, 1, 2)?, &[], network.places());
     form(&mut hosts, &mut Report::default())?;
+    let unblock = format!("/{BUCKET}?publicAccessBlock");
+    let response = Client::new(hosts.endpoints()[0]).request("DELETE", &unblock, b"")?;
+    ensure(response.is_success(), || format!("public policies stay blocked: {}", response.status))?;
     wait_until_settled(&hosts)?;
     hosts.command(0, &["set", "pair", "on"])?;
     wait_for_status(&hosts, 0, "four voters", |status| status.voters.len() == 4)?;
