@@ -47,7 +47,8 @@ pub struct PgMapping {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub in_sync: Vec<DriveId>,
     /// The replicas without which the PG has re-formed. The map clears the list once the PG has all
-    /// its replicas again, and one of these has returned or all have been given up.
+    /// its replicas again, and one of these has returned or all have been given up. The planner
+    /// clears it if they are up, but no longer among the PG's targets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former: Vec<DriveId>,
     /// Drives that are being backfilled in order to join the acting set. They receive records but
@@ -575,12 +576,14 @@ impl ClusterMap {
         }
         let known = &mut self.pgs[pg];
         // Other changes set these fields, and the proposer may have missed one.
-        let PgMapping { stopped_epoch, in_sync, former, .. } = PgMapping::clone(known);
+        let PgMapping { stopped_epoch, in_sync, mut former, .. } = PgMapping::clone(known);
+        former.retain(|id| mapping.former.contains(id));
         let mapping = &PgMapping { stopped_epoch, in_sync, former, ..mapping.clone() };
-        let PgMapping { last_acting, learners, transfer_target, is_blocked, is_stalled, .. } =
+        let PgMapping { last_acting, former, learners, transfer_target, is_blocked, is_stalled, .. } =
             mapping.clone();
         let next = PgMapping {
             last_acting,
+            former,
             learners,
             transfer_target,
             is_blocked,

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stria_base::PgId;
 
-use self::re_form::{add_substitutes, re_form};
+use self::re_form::{add_substitutes, re_form, remaining_former};
 use crate::{
     ClusterMap, Drive, DriveId, DriveState, Fullness, PgMapping, Topology, balance::balanced_targets, quorum,
     replaces_full_drive, space_of,
@@ -315,13 +315,14 @@ pub fn plan_changes_with_hints(
         }
         let transfer_target = transfer_target(map, mapping, &target_set, primary)
             .filter(|_| mapping.transfer_target.is_some() || budget.try_start_transfer());
+        let former = remaining_former(map, mapping, &target_set);
         let mut learners = choose_learners(map, mapping, target_set);
         add_substitutes(map, &topology, pg as u16, mapping, &mut learners);
         let is_urgent = is_backfill_urgent(map, mapping);
         if mapping.learners.is_empty() && !budget.try_start_backfill(&learners, is_urgent) {
             learners.clear();
         }
-        let next = PgMapping { transfer_target, learners, ..PgMapping::clone(mapping) };
+        let next = PgMapping { transfer_target, learners, former, ..PgMapping::clone(mapping) };
         if next != *mapping {
             changes.push((pg as u16, next));
         }

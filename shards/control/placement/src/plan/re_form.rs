@@ -68,6 +68,14 @@ fn absent_host_replica(mapping: &PgMapping, is_present: impl Fn(&DriveId) -> boo
     awaited().find(|id| !awaited().any(|other| other.host() == id.host() && is_present(other))).copied()
 }
 
+/// Returns [`PgMapping::former`], or nothing if the PG is on its `targets` although all of its
+/// former replicas are up. None of them will then return.
+pub(super) fn remaining_former(map: &ClusterMap, mapping: &PgMapping, targets: &[DriveId]) -> Vec<DriveId> {
+    let is_placed = || targets.iter().all(|id| mapping.acting.contains(id) && map.is_up(*id));
+    let has_moved_on = mapping.former.iter().all(|id| map.is_up(*id)) && is_placed();
+    if has_moved_on { Vec::new() } else { mapping.former.clone() }
+}
+
 /// Adds substitutes to the `learners` of a PG that lacks replicas, until it will have all.
 pub(super) fn add_substitutes(
     map: &ClusterMap,
@@ -160,6 +168,24 @@ mod tests {
                 assert_eq!((&mapping.acting, &mapping.former), (&first.acting, &Vec::new()));
             }
         }
+    }
+
+    #[test]
+    fn a_pg_is_restored_although_its_former_drives_return_as_targets_of_others() {
+        let intact = cluster(1, 6);
+        let dead = intact.pgs[0].acting[..2].to_vec();
+        let mut map = settle(&set_up(&intact, &dead, false), RebalanceLimits::NONE);
+        for slot in 6..24 {
+            let drive = Drive {
+                location: map.drives[&dead[0]].location.clone(),
+                is_up: true,
+                shards: 1,
+                ..Drive::default()
+            };
+            map = apply(&map, MapChange::RegisterDrive(DriveId(1 + slot * DRIVE_ID_STRIDE), drive));
+        }
+        let map = settle(&set_up(&map, &dead, true), RebalanceLimits { primaries: 64, backfills: 16 });
+        assert!(map.pgs.iter().all(|mapping| !mapping.is_re_formed()));
     }
 
     #[test]
