@@ -3,7 +3,8 @@
 //! A firewall or a wrong MTU can break the data connections alone. Shards and gateways probe the
 //! drives to which their requests fail, and heartbeats report the drives that keep failing. A link
 //! is *broken* once such reports have lasted for [`CONFIRMATION_DELAY`]. Only the time in which
-//! heartbeats pass counts, because the reports outlast any outage by a few seconds.
+//! heartbeats pass counts, because the reports outlast any outage by a few seconds. Heartbeats may
+//! pause briefly, though: a large Raft message blocks their connection until it is replaced.
 //!
 //! A link that loses most packets passes a probe now and then. A broken link therefore stays so for
 //! a *hold time* after its last report, which grows while the fault recurs. Links are known by the
@@ -11,12 +12,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
     time::Duration,
 };
 
 use stria_placement::{DriveId, HostExclusion, ProcessId};
 
-use crate::{MonoTime, Observations, partial_partition::Connectivity, reachable_peers};
+use crate::{HEARTBEAT_TIMEOUT, MonoTime, Observations, partial_partition::Connectivity};
 
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(4);
 /// The hold time of a link that breaks for the first time.
@@ -38,8 +40,8 @@ struct Outage {
 /// Turns the reports of failed probes into the set of broken links.
 #[derive(Default)]
 pub(crate) struct DataLinkTracker {
-    /// Since when each link has been reported without interruption.
-    reported_since: BTreeMap<Link, MonoTime>,
+    /// The first and the last time at which heartbeats passed, for each link that is reported.
+    reports: BTreeMap<Link, RangeInclusive<MonoTime>>,
     outages: BTreeMap<Link, Outage>,
 }
 
@@ -52,11 +54,15 @@ impl DataLinkTracker {
         leader: DriveId,
         now: MonoTime,
     ) -> BTreeSet<Link> {
-        let reported = reported_links(observed, connectivity, leader, now);
-        self.reported_since.retain(|link, _| reported.contains(link));
+        let links = reported_links(observed, connectivity, leader);
+        self.reports.retain(|link, times| {
+            links.contains_key(link) && now.duration_since(*times.end()) <= HEARTBEAT_TIMEOUT
+        });
+        let reported = Vec::from_iter(links.into_iter().filter(|(_, passes)| *passes).map(|(link, _)| link));
         self.outages.retain(|_, outage| now < outage.until + HOLD_MAX);
         for link in &reported {
-            let since = *self.reported_since.entry(*link).or_insert(now);
+            let since = self.reports.get(link).map_or(now, |times| *times.start());
+            self.reports.insert(*link, since..=now);
             let hold = match self.outages.get(link) {
                 Some(current) if now < current.until => current.hold,
                 _ if now.duration_since(since) < CONFIRMATION_DELAY => continue,
@@ -79,13 +85,12 @@ impl DataLinkTracker {
     }
 }
 
-/// Returns the links on which probes fail, although their target serves and heartbeats pass.
+/// Returns the links on which probes of a serving drive fail, and whether heartbeats pass.
 fn reported_links(
     observed: &Observations<'_>,
     connectivity: &Connectivity,
     leader: DriveId,
-    now: MonoTime,
-) -> BTreeSet<Link> {
+) -> BTreeMap<Link, bool> {
     let Observations { map, peers, .. } = *observed;
     let host_if_serving = |id: DriveId| {
         let drive = map.drives.get(&id)?;
@@ -94,11 +99,17 @@ fn reported_links(
         (serves || id == leader && observed.is_serving).then_some(drive.process_id)
     };
     let reaches = |from, to| connectivity.get(&from).is_some_and(|reachable| reachable.contains(&to));
-    let link = |from: DriveId, to: DriveId| {
-        let (near, far) = (host_if_serving(from)?, host_if_serving(to)?);
-        (near != far && reaches(from, to) && reaches(to, from)).then_some([near.min(far), near.max(far)])
-    };
-    let of_peers = reachable_peers(peers, now).map(|(id, peer)| (id, &peer.heartbeat.failed_probes));
-    let reports = of_peers.chain([(leader, observed.local_failed_probes)]);
-    reports.flat_map(|(from, targets)| targets.iter().filter_map(move |to| link(from, *to))).collect()
+    let of_peers = peers.iter().map(|(id, peer)| (*id, &peer.heartbeat.failed_probes));
+    let mut links = BTreeMap::new();
+    for (from, targets) in of_peers.chain([(leader, observed.local_failed_probes)]) {
+        for to in targets.iter().copied() {
+            if let Some((near, far)) = host_if_serving(from).zip(host_if_serving(to))
+                && near != far
+            {
+                *links.entry([near.min(far), near.max(far)]).or_default() |=
+                    reaches(from, to) && reaches(to, from);
+            }
+        }
+    }
+    links
 }

@@ -54,8 +54,20 @@ impl PartialPartitionDetector {
         leader: DriveId,
         now: MonoTime,
     ) -> Vec<DriveId> {
-        let connectivity = connectivity(observed.peers, leader, now);
+        // A pair needs both hosts for every write, and each serves reads by itself.
+        if observed.map.is_pair() {
+            *self = Self { exclusion_since: self.exclusion_since.or(Some(now)), ..Self::default() };
+            return Vec::new();
+        }
+        let mut connectivity = connectivity(observed.peers, leader, now);
         let data_links = self.data_links.observe(observed, &connectivity, leader, now);
+        // The end of a broken link stays in the matrix while its connection is being replaced.
+        for (id, peer) in observed.peers {
+            let is_end = || data_links.iter().flatten().any(|end| end.0 == peer.heartbeat.process_id);
+            if !peer.is_withdrawn && now.duration_since(peer.last_seen) < 2 * HEARTBEAT_TIMEOUT && is_end() {
+                connectivity.entry(*id).or_insert_with(|| peer.heartbeat.reachable.clone());
+            }
+        }
         self.detect(observed.map, &connectivity, &data_links, stats, leader, now)
     }
 

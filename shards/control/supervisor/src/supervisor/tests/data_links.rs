@@ -81,6 +81,21 @@ fn short_reports_and_those_about_a_stopped_or_restarted_drive_are_ignored() {
     assert_eq!((exclusion(&cluster), cluster.down_drives()), (None, vec![259, 515]));
 }
 
+/// A wrong MTU blocks the control connection too, whenever Raft sends a large message.
+#[test]
+fn an_end_is_excluded_although_its_heartbeats_keep_pausing() {
+    let mut cluster = three_hosts();
+    report(&mut cluster, 2, 3);
+    let connected = cluster.running.clone();
+    for _ in 0..5 {
+        cluster.run(2);
+        cut(&mut cluster, 2, 3);
+        cluster.run(1);
+        cluster.running = connected.clone();
+    }
+    assert_eq!(exclusion(&cluster), Some((3, vec![2])));
+}
+
 #[test]
 fn the_reports_from_an_outage_of_all_connections_do_not_prolong_it() {
     let mut cluster = three_hosts();
