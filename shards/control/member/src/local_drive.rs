@@ -98,6 +98,10 @@ impl MemberDrive {
         // Wait until the leader has seen in a heartbeat that this drive stopped serving. Otherwise
         // it would mark the drive up again after the shutdown announcement.
         sleep(HEARTBEAT_INTERVAL * 2).await;
+        // If all hosts are stopping, nobody can take over, and this drive should stay in sync.
+        if !self.cluster.connections.with_table(|table| is_any_serving(&table.peers, mono_now())) {
+            return;
+        }
         let shutdown = MapChange::Shutdown { drive, incarnation: self.identity.incarnation };
         let _ = raft.propose(Command::Cluster(shutdown)).await;
         let _ = states.wait_for(|state| !is_pending(state)).await;

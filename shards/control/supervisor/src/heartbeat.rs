@@ -297,6 +297,12 @@ pub fn drive_stats(
         .collect()
 }
 
+/// Whether some reachable peer serves. None does while all hosts start or stop together.
+#[must_use]
+pub fn is_any_serving(peers: &Peers, now: MonoTime) -> bool {
+    reachable_peers(peers, now).any(|(_, peer)| peer.heartbeat.is_serving)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

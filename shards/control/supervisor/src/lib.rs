@@ -38,7 +38,8 @@ mod voters;
 
 pub use balancer::PG_SIZE_INTERVAL;
 pub use heartbeat::{
-    DriveStats, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Heartbeat, Peer, Peers, drive_stats, reachable_peers,
+    DriveStats, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, Heartbeat, Peer, Peers, drive_stats, is_any_serving,
+    reachable_peers,
 };
 pub use hot_spots::CallLoad;
 pub use peer_table::{HostTable, OwnSeedAddress, PeerTable};

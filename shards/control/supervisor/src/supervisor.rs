@@ -48,6 +48,7 @@ use crate::{
     clock, drive_stats,
     hold_down::HoldDownTracker,
     hot_spots::HotSpotDetector,
+    is_any_serving,
     lock_leases::LockLeaseTable,
     partial_partition::PartialPartitionDetector,
     phi_accrual::PhiAccrual,
@@ -298,6 +299,8 @@ pub struct Supervisor {
     /// The drives that were up at the last tick, and the time at which that set last changed.
     up: BTreeSet<DriveId>,
     up_changed_at: MonoTime,
+    /// The drives that are down since they announced a shutdown. The map forgets that cause.
+    shut_down: BTreeSet<DriveId>,
     /// When a peer last reported that it reaches this drive. Advances on every tick on a follower.
     reached_at: MonoTime,
     /// When this drive last tried to hand over its leadership.
@@ -322,6 +325,7 @@ impl Supervisor {
             idle_since: None,
             up: BTreeSet::new(),
             up_changed_at: now,
+            shut_down: BTreeSet::new(),
             reached_at: now,
             resigned_at: None,
             unavailable: Vec::new(),
@@ -350,6 +354,8 @@ impl Supervisor {
         if !self.up.iter().eq(up.clone()) {
             self.up = up.copied().collect();
             self.up_changed_at = now;
+            self.shut_down.retain(|id| !map.is_up(*id));
+            self.shut_down.extend(map.drives.iter().filter(|(_, drive)| drive.is_stopping).map(|(id, _)| id));
         }
         for (id, peer) in peers {
             let (incarnation, seen) = (peer.heartbeat.incarnation, peer.last_seen);
@@ -464,7 +470,8 @@ impl Supervisor {
         impaired: &BTreeMap<DriveId, DownReason>,
         now: MonoTime,
     ) -> Option<(MapChange, Vec<SupervisorEvent>)> {
-        if !observed.map.has_mappings() {
+        // If all hosts stop together, their drives stay in sync, so any of them can start again.
+        if !observed.map.has_mappings() || !observed.is_serving && !is_any_serving(observed.peers, now) {
             return None;
         }
         let (mut drives, mut events) = (Vec::new(), Vec::new());
@@ -563,8 +570,8 @@ impl Supervisor {
         (!mappings.is_empty()).then(|| mappings.to_vec())
     }
 
-    /// Returns the drives that run but do not serve, because they are starting or stopping. Drives
-    /// start and stop at slightly different times, which must not make their PGs re-form.
+    /// Returns the drives that are starting, stopping or shut down. Hosts start and stop at
+    /// slightly different times, which must not make their PGs re-form.
     fn expected_drives(&self, observed: &Observations<'_>, now: MonoTime) -> BTreeSet<DriveId> {
         if now.duration_since(self.up_changed_at) >= START_WAIT {
             return BTreeSet::new();
@@ -576,7 +583,7 @@ impl Supervisor {
         let idle = reachable_peers(observed.peers, now)
             .filter(|(id, peer)| !peer.heartbeat.is_serving && !has_failed(id, peer));
         let local = (!observed.is_serving).then_some(self.config.drive);
-        idle.map(|(id, _)| id).chain(local).collect()
+        idle.map(|(id, _)| id).chain(local).chain(self.shut_down.iter().copied()).collect()
     }
 
     /// Whether this leader should hand over to another voter, because its own drive is slow or full

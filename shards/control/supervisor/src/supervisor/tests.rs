@@ -24,6 +24,7 @@ struct TestCluster {
     /// The heartbeats with which the running peers respond.
     running: BTreeMap<DriveId, Heartbeat>,
     local_failed_probes: BTreeSet<DriveId>,
+    is_serving: bool,
 }
 
 impl TestCluster {
@@ -56,6 +57,7 @@ impl TestCluster {
             buckets: BucketStates::default(),
             peers: Peers::new(),
             local_failed_probes: BTreeSet::new(),
+            is_serving: true,
             running: ids.iter().skip(1).map(heartbeat).collect(),
             raft: RaftStatus { voters: ids, leader: Some(LEADER), ..RaftStatus::default() },
         }
@@ -85,7 +87,7 @@ impl TestCluster {
                 local_stats: DriveStats::default(),
                 local_pg_sizes: &BTreeMap::new(),
                 local_failed_probes: &self.local_failed_probes,
-                is_serving: true,
+                is_serving: self.is_serving,
                 has_quorum: true,
                 external_address: None,
             };
@@ -324,6 +326,35 @@ fn a_stopped_drive_stays_down_despite_its_heartbeats() {
     let stopped = MapChange::Stopped { drive: DriveId(2), incarnation: 1, active: Vec::new() };
     cluster.map = cluster.map.apply(&stopped).expect("accepted");
     assert_eq!(cluster.run(20), []);
+}
+
+#[test]
+fn no_drive_is_marked_down_while_all_hosts_stop() {
+    let mut cluster = TestCluster::new(5);
+    cluster.is_serving = false;
+    cluster.running.values_mut().for_each(|heartbeat| heartbeat.is_serving = false);
+    cluster.run(1);
+    cluster.running.remove(&DriveId(5));
+    assert_eq!(count_map_changes(&cluster.run(5)), 0);
+}
+
+#[test]
+fn a_pg_waits_ten_seconds_for_drives_that_were_shut_down() {
+    let mut cluster = TestCluster::new(5);
+    for drive in [DriveId(4), DriveId(5)] {
+        cluster.running.remove(&drive);
+        let stopped = MapChange::Stopped { drive, incarnation: 1, active: Vec::new() };
+        for change in [MapChange::Shutdown { drive, incarnation: 1 }, stopped] {
+            cluster.peers.remove(&drive);
+            cluster.map = cluster.map.apply(&change).expect("it runs");
+            cluster.run(1);
+        }
+    }
+    let mut has_re_formed_after = |seconds| {
+        cluster.run(seconds);
+        cluster.map.pgs.iter().any(|mapping| mapping.is_re_formed())
+    };
+    assert_eq!([6, 4].map(&mut has_re_formed_after), [false, true]);
 }
 
 #[test]
