@@ -226,20 +226,29 @@ fn exclusion_problem(status: &ClusterStatus) -> Option<Problem> {
     ))
 }
 
-fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
-    let mut problems = Vec::from_iter(exclusion_problem(status));
-    let mut warn = |problem: &str, remedy: &str| problems.push(Problem::new(problem, remedy));
-    if status.is_read_only {
-        warn(
+/// Says what the lack of a Raft quorum means for this host.
+fn quorum_problem(status: &ClusterStatus) -> Option<Problem> {
+    let (problem, remedy) = match () {
+        () if status.is_broken_pair() => (
+            "the pair accepts no writes without its other host, and a restart of this one stops its reads",
+            "bring that host back; if it is permanently lost, make sure that it is off, and run `stria cluster recover`",
+        ),
+        () if status.is_read_only => (
             "no Raft quorum, so this host is read-only; a restart stops its reads too",
             "bring back the drives or hosts that are down; if they are lost, see `stria cluster recover`, or `stria drive replace` for a mirror",
-        );
-    } else if status.leader.is_none() {
-        warn(
+        ),
+        () if status.leader.is_none() => (
             "no Raft quorum, so buckets and accounts cannot be changed",
             "bring back a majority of the drives; `stria cluster read-only on` serves reads meanwhile",
-        );
-    }
+        ),
+        () => return None,
+    };
+    Some(Problem::new(problem, remedy))
+}
+
+fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
+    let mut problems = Vec::from_iter(exclusion_problem(status).into_iter().chain(quorum_problem(status)));
+    let mut warn = |problem: &str, remedy: &str| problems.push(Problem::new(problem, remedy));
     if let Some(hold) = &status.hold {
         warn(&describe_hold(hold), "run `stria cluster release` once the drives are copied");
     }
@@ -275,6 +284,16 @@ fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
             );
         }
     }
+    if !status.is_broken_pair() {
+        problems.extend(pg_problems(status));
+    }
+    problems
+}
+
+/// Returns the problems of PGs that refuse requests, or cannot move.
+fn pg_problems(status: &ClusterStatus) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let mut warn = |problem: &str, remedy: &str| problems.push(Problem::new(problem, remedy));
     let storage_drives =
         status.count_drives(|drive| matches!(drive.state, DriveRole::Active | DriveRole::Drained));
     let leaving = status.drives.iter().filter(|drive| drive.state == DriveRole::Leaving && drive.pgs > 0);
@@ -286,15 +305,10 @@ fn other_problems(status: &ClusterStatus) -> Vec<Problem> {
                 counted(status.pgs_below_min_copies, "PG", "PGs"),
                 status.settings.min_copies
             ),
-            "wait until they are copied, or bring back the drives that are down; `stria cluster set min-copies 1` accepts the risk",
+            "bring back the drives that are down, or replace them; a lower `stria cluster set min-copies` accepts the risk",
         );
     }
-    if status.settings.is_pair && status.leader.is_none() {
-        warn(
-            "the pair accepts no writes without its other host",
-            "bring that host back; if it is permanently lost, make sure that it is off, and run `stria cluster recover`",
-        );
-    } else if status.pgs_unavailable > 0 && status.count_drives(|drive| !drive.is_up) > 0 {
+    if status.pgs_unavailable > 0 && status.count_drives(|drive| !drive.is_up) > 0 {
         warn(
             "some PGs accept no writes, and may serve no reads; their objects may be missing from the totals above",
             "if this persists, bring back the drives that are down; `stria cluster recover` says what their loss would cost",
@@ -681,7 +695,7 @@ mod tests {
         }));
         let text = redundancy(&ClusterStatus { failures_tolerated, ..ClusterStatus::default() });
         assert!(
-            text.ends_with("tolerance: all data survives the loss of any 2 drives, but one failure may stop reads or writes\n"),
+            text.ends_with("tolerance: all data survives the loss of any 2 drives, but the next failure may stop reads or writes\n"),
             "{text}"
         );
     }

@@ -258,12 +258,19 @@ pub(super) fn render_redundancy(
     if let Some(profile) = &settings.erasure_profile {
         let _ = write!(text, "; erasure coding {profile} from {}", print_size(settings.ec_threshold_bytes));
     }
+    if settings.is_min_copies_chosen {
+        let _ = write!(text, "; new data needs {}", counted(settings.min_copies, "copy", "copies"));
+    }
     if settings.is_pair {
         text.push_str("; the two hosts are a pair");
     }
     text.push('\n');
     if !tolerated.is_empty() {
-        let _ = writeln!(text, "tolerance: {}", tolerance_sentence(tolerated));
+        let lacks_copies =
+            |it: &FailuresTolerated| it.service > 0 && it.service + settings.min_copies > settings.replicas;
+        let wait =
+            if tolerated.iter().any(lacks_copies) { "; some writes then wait for a new copy" } else { "" };
+        let _ = writeln!(text, "tolerance: {}{wait}", tolerance_sentence(tolerated));
     }
     text
 }
@@ -276,8 +283,10 @@ fn tolerance_sentence(tolerated: &[FailuresTolerated]) -> String {
         (!some.is_empty()).then(|| format!("the loss of any {}", some.join(" or ")))
     };
     match (list(|it| it.service), list(|it| it.data)) {
-        (_, None) => "one failure may lose data".to_owned(),
-        (None, Some(data)) => format!("all data survives {data}, but one failure may stop reads or writes"),
+        (_, None) => "the next failure may lose data".to_owned(),
+        (None, Some(data)) => {
+            format!("all data survives {data}, but the next failure may stop reads or writes")
+        }
         (Some(service), Some(data)) if service == data => {
             format!("reads and writes continue through {service}")
         }

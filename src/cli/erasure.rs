@@ -106,7 +106,8 @@ pub(super) fn render_erasure(status: &ErasureStatus, pgs_unevacuated: usize) -> 
     if let Some(margin) = status.margin {
         let _ = write!(text, "erasure-coded objects: {}", print_size(total));
         if status.degraded_bytes > 0 {
-            let _ = write!(text, ", {} degraded", print_size(status.degraded_bytes));
+            // Degraded objects are counted less often, and may have been deleted since.
+            let _ = write!(text, ", {} degraded", print_size(status.degraded_bytes.min(total)));
         }
         let _ = match margin {
             ..0 => writeln!(

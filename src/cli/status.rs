@@ -94,7 +94,12 @@ pub(super) fn run(target: &Target) -> Outcome {
         Some((problem, remedy)) => Problem::new(problem, remedy.trim_end().replace(char::is_control, " ")),
         None => Problem::new(problem, "the server's log shows the reason"),
     }));
-    let (cluster, drives) = (cluster.ok(), drives.unwrap_or_default());
+    let (cluster, mut drives) = (cluster.ok(), drives.unwrap_or_default());
+    // The drives of a pair's survivor serve reads, and one problem explains the rest.
+    let is_broken_pair = cluster.as_ref().is_some_and(ClusterStatus::is_broken_pair);
+    for drive in drives.iter_mut().filter(|it| is_broken_pair && it.state == DriveCondition::Unavailable) {
+        drive.state = DriveCondition::Up;
+    }
     let is_any_up = drives.iter().any(|drive| drive.state == DriveCondition::Up);
     problems.extend(waiting_problem(&drives).filter(|_| !serves || !is_any_up));
     let jobs = match admin.call::<ListJobs>(&[]) {
@@ -113,9 +118,10 @@ pub(super) fn run(target: &Target) -> Outcome {
         Problem::new(format!("another program has overwritten the drive {path}"), remedy)
     }));
     problems.extend(drives.iter().filter_map(drive_problem));
-    problems.extend(cluster.iter().flat_map(|cluster| member_problems(cluster, &drives)));
+    let with_quorum = cluster.as_ref().filter(|_| !is_broken_pair);
+    problems.extend(with_quorum.iter().flat_map(|cluster| member_problems(cluster, &drives)));
     problems.extend(cluster.iter().flat_map(cluster::problems));
-    problems.extend(cluster.as_ref().and_then(replica_problem));
+    problems.extend(with_quorum.and_then(replica_problem));
     problems.extend(cluster.as_ref().and_then(erasure_problem));
     problems.extend(jobs.iter().filter_map(job_problem));
     if problems.is_empty() && health.status != "ok" {
@@ -125,7 +131,8 @@ pub(super) fn run(target: &Target) -> Outcome {
     if cluster.as_ref().is_some_and(|cluster| cluster.is_rebalance_paused) {
         problems.push(Problem::new("rebalancing is paused", "run `stria cluster resume`"));
     }
-    let buckets = usage.as_ref().map(|usage| &usage.buckets);
+    // Only primaries count objects.
+    let buckets = usage.as_ref().filter(|_| !is_broken_pair).map(|usage| &usage.buckets);
     problems.extend(buckets.and_then(|all| reclaimable::upload_problem(all)));
     // The free space of a cluster's volumes says little without its redundancy.
     let free_bytes = usage

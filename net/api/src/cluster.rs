@@ -103,6 +103,14 @@ pub struct HoldStatus {
 }
 
 impl ClusterStatus {
+    /// Whether the cluster is a pair, and no drive of one of its hosts is up.
+    #[must_use]
+    pub fn is_broken_pair(&self) -> bool {
+        let up = self.drives.iter().filter(|drive| drive.is_up);
+        let hosts = Vec::from_iter(up.map(|drive| DriveId(drive.drive_id).host()));
+        self.settings.is_pair && self.leader.is_none() && hosts.iter().all(|host| *host == hosts[0])
+    }
+
     /// Returns the drive with this id.
     #[must_use]
     pub fn drive(&self, id: u16) -> Option<&DriveStatus> {

@@ -13,6 +13,8 @@ pub struct ClusterSettings {
     pub replicas: usize,
     /// The number of copies below which a PG refuses new data.
     pub min_copies: usize,
+    /// Whether the operator has chosen that number. Otherwise it applies only after re-forming.
+    pub is_min_copies_chosen: bool,
     /// Whether the cluster is a pair of hosts, of which neither writes alone.
     pub is_pair: bool,
     /// The erasure setting: `auto`, `off` or a profile such as `8+4`.
@@ -34,6 +36,7 @@ impl From<&ClusterMap> for ClusterSettings {
         Self {
             replicas: map.replicas(),
             min_copies: map.redundancy().min_copies(),
+            is_min_copies_chosen: map.policy.min_copies.is_some(),
             is_pair: map.is_pair(),
             erasure: map.policy.erasure.to_string(),
             erasure_profile: map.erasure_profile().map(|profile| profile.to_string()),

@@ -58,6 +58,8 @@ pub struct HealthDetails {
     pub pgs_needing_repair: u64,
     /// The placement groups of the cluster that do not serve.
     pub pgs_unavailable: usize,
+    /// The placement groups that refuse new data, because they have too few copies.
+    pub pgs_below_min_copies: usize,
     /// The erasure-coded objects that lack too many fragments.
     pub objects_unreadable: u64,
     /// The findings of scrubs that remain.

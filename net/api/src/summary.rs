@@ -22,7 +22,7 @@ pub fn summarize(
     leader: Option<DriveId>,
 ) -> ClusterStatus {
     let members = map.drives.iter().filter(|(_, drive)| drive.state != DriveState::Removed);
-    let are_all_in_sync = members.clone().all(|(id, _)| map.sync.is_in_sync(*id));
+    let are_all_in_sync = map.pgs.iter().flat_map(|pg| &pg.acting).all(|id| map.sync.is_in_sync(*id));
     let lag_records = stats.values().map(|stats| stats.lag_records).sum();
     let drives = members.map(|(id, drive)| DriveStatus {
         is_leader: leader == Some(*id),

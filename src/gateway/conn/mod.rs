@@ -262,7 +262,7 @@ async fn respond<H: Handler>(
             let text = if state.shared.lease.is_read_only() {
                 "This server has no quorum, and is read-only."
             } else {
-                "This server reaches too few drives for a quorum. Try another host. The operator should run `stria drive list`."
+                "This server reaches too few drives for a quorum. Try another host. The operator should check the network, and run `stria status`."
             };
             S3Error::new(ErrorCode::ServiceUnavailable, text)
         }

@@ -91,6 +91,7 @@ pub(super) async fn health(state: &AdminState) -> Response {
         metadata_lost: is_metadata_lost,
         pgs_needing_repair: needing_repair,
         pgs_unavailable: findings.unavailable_pgs,
+        pgs_below_min_copies: findings.pgs_below_min_copies,
         objects_unreadable: findings.unreadable_objects,
         corruptions_unrepaired: findings.corruptions,
         drives_slow: findings.slow_drives,
@@ -150,6 +151,7 @@ fn health_response(
 #[derive(Default, PartialEq, Eq)]
 struct Findings {
     unavailable_pgs: usize,
+    pgs_below_min_copies: usize,
     unreadable_objects: u64,
     corruptions: u64,
     slow_drives: Vec<u16>,
@@ -179,6 +181,11 @@ impl Findings {
         let diverged_drives = cluster.diverged_peers.borrow().iter().map(|id| id.0).collect();
         Self {
             unavailable_pgs: unavailable_pgs(&map).len(),
+            pgs_below_min_copies: map
+                .pgs
+                .iter()
+                .filter(|pg| map.redundancy().is_below_min_copies(pg))
+                .count(),
             unreadable_objects: stats.values().map(|stats| stats.erasure.unreadable_bodies).sum(),
             corruptions,
             setup_errors,

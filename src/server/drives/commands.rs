@@ -356,7 +356,7 @@ impl DriveManager {
             _ => {
                 let names = candidates.iter().filter_map(|id| membership.drive(*id)).map(Member::describe);
                 let names = Vec::from_iter(names).join(" or ");
-                return refused(format!("the path could mean {names}\nhint: choose one with --id"));
+                return refused(format!("the drive to replace could be {names}\nhint: choose one with --id"));
             }
         };
         let Some(old) = old else {

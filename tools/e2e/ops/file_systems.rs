@@ -147,5 +147,8 @@ fn subvolumes_of_one_disk_tolerate_no_failure() {
     });
     assert_eq!(Vec::from_iter(status.shared_hardware.iter().map(|it| &it.drives)), [&[1, 257, 513]]);
     let text = server.run(&["status"]).expect_err("it needs attention");
-    assert!(text.contains("one failure may lose data") && text.contains("would fail together"), "{text}");
+    assert!(
+        text.contains("the next failure may lose data") && text.contains("would fail together"),
+        "{text}"
+    );
 }

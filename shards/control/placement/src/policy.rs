@@ -233,8 +233,13 @@ pub enum PolicyError {
     #[error("unknown placement algorithm\nhint: use straw2, ring or modulo")]
     InvalidPlacement,
     /// The minimum number of copies is 0, or exceeds the replica count.
-    #[error("invalid minimum of copies\nhint: use auto, or a number from 1 to the replica count")]
-    InvalidMinCopies,
+    #[error(
+        "a PG has {replicas} replicas\nhint: set min-copies to auto, or to a number from 1 to {replicas}"
+    )]
+    InvalidMinCopies {
+        /// The replica count.
+        replicas: u8,
+    },
     /// The change would leave a pair with another number of hosts, or with data on only one.
     #[error(
         "the cluster is a pair, which keeps all data on each of exactly two hosts\nhint: run `stria cluster set pair off` first"
@@ -328,7 +333,7 @@ impl ClusterMap {
             PolicyChange::RebalanceRate(rate) => self.policy.rebalance_bytes_per_s = rate,
             PolicyChange::Placement(algorithm) => self.policy.placement = algorithm,
             PolicyChange::MinCopies(Some(count)) if !(1..=self.policy.replicas).contains(&count) => {
-                return Err(PolicyError::InvalidMinCopies);
+                return Err(PolicyError::InvalidMinCopies { replicas: self.policy.replicas });
             }
             PolicyChange::MinCopies(count) => {
                 check_drive_count(self, count.map_or(0, usize::from))?;

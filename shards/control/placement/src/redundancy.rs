@@ -1,6 +1,6 @@
 //! The rules that say whether a PG can continue with the replicas that are up, and with how few.
 
-use crate::{ClusterMap, Drive, DriveId, DriveState, PgMapping, quorum, target_replicas};
+use crate::{ClusterMap, Drive, DriveId, DriveState, PgMapping, is_up_and_in_sync, quorum, target_replicas};
 
 /// The redundancy of the PGs of one map.
 #[derive(Clone, Copy)]
@@ -54,6 +54,18 @@ impl PgRedundancy<'_> {
         let awaited = || acting.iter().filter(|id| in_sync.contains(id)).count();
         (self.0.policy.min_copies.is_some() || mapping.is_re_formed() && acting.len() == 1)
             && quorum::write(acting.len()).max(awaited()) < self.min_copies()
+    }
+
+    /// Counts the PGs that would have fewer copies than the operator demands for new data, if the
+    /// drives for which `is_stopped` holds were stopped.
+    #[must_use]
+    pub fn pgs_below_min_copies_without(self, is_stopped: impl Fn(DriveId) -> bool) -> usize {
+        let needed = self.0.policy.min_copies.map_or(0, |_| self.min_copies());
+        let remains = |id: &&DriveId| is_up_and_in_sync(self.0, **id) && !is_stopped(**id);
+        let is_below = |acting: &[DriveId]| {
+            acting.iter().any(|id| is_stopped(*id)) && acting.iter().filter(remains).count() < needed
+        };
+        self.0.pgs.iter().filter(|mapping| is_below(&mapping.acting)).count()
     }
 
     /// Whether a PG that has re-formed has all its replicas again, and no longer depends on its

@@ -7,7 +7,10 @@
 //!
 //! A planned stop is held to more: it must leave every PG its majority.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use stria_placement::{
     ClusterMap, DriveId, ErasureStats, FailureDomains, PgMapping, is_up_and_in_sync, quorum,
@@ -38,6 +41,9 @@ pub enum StopError {
     /// This many PGs would lose their quorum.
     #[error("{0} placement groups would have no quorum of complete replicas")]
     NoPgQuorum(usize),
+    /// This many PGs would refuse new data.
+    #[error("{0} placement groups would have fewer copies than the setting min-copies demands")]
+    BelowMinCopies(usize),
     /// This many replicas are far behind, and heartbeats do not say which.
     #[error("{0} replicas are still catching up")]
     Lagging(u64),
@@ -96,6 +102,11 @@ impl<'a> Quorums<'a> {
         let of_raft = spare_domains(domains, self.live_voters(), quorum::write(self.voters.len()));
         let storage = Vec::from_iter(self.map.storage_drives().map(|(id, _)| id));
         let mut service = data.min(of_raft).min(spare(&storage, self.min_copies()));
+        // A PG that keeps its majority gets no substitutes, so its own replicas must suffice.
+        if let Some(copies) = self.map.policy.min_copies.map(|_| self.min_copies()) {
+            let needs_more = |mapping: &&Arc<PgMapping>| copies > quorum::write(mapping.acting.len());
+            service = pgs().filter(needs_more).map(|it| spare(&it.acting, copies)).fold(service, usize::min);
+        }
         if self.map.is_pair() {
             for host in self.map.hosts() {
                 let of_host = |mapping: &PgMapping| {
@@ -145,15 +156,15 @@ impl<'a> Quorums<'a> {
             return Err(StopError::NoRaftQuorum { remaining, voters });
         }
         let remains = |id: &&DriveId| self.usable.contains(id) && !stopped.contains(id);
-        let needed_copies = self.map.policy.min_copies.map_or(0, |_| self.map.redundancy().min_copies());
         let is_lost = |mapping: &PgMapping| {
             let mut quorums = pg_quorums(mapping).into_iter();
             stopped.iter().any(|id| mapping.includes(*id))
                 && (mapping.is_blocked
-                    || mapping.acting.iter().filter(remains).count() < needed_copies
                     || quorums.any(|(drives, needed)| drives.iter().filter(remains).count() < needed))
         };
+        let below_minimum = self.map.redundancy().pgs_below_min_copies_without(|id| stopped.contains(&id));
         match (self.map.pgs.iter().filter(|mapping| is_lost(mapping)).count(), self.lagging_replicas) {
+            (0, _) if below_minimum > 0 => Err(StopError::BelowMinCopies(below_minimum)),
             (0, 0) if self.erasure.survives_without(self.map, stopped) => Ok(()),
             (0, 0) => Err(StopError::TooFewFragments),
             (0, lagging) => Err(StopError::Lagging(lagging)),
@@ -250,6 +261,23 @@ mod tests {
         }
         map.drives.get_mut(&DriveId(1)).expect("exists").is_up = false;
         assert_eq!(tolerated(&map, &healthy(&map)), [(0, 0); 2], "its PGs have not failed over");
+    }
+
+    #[test]
+    fn no_drive_may_stop_if_new_data_needs_every_replica() {
+        let check = |copies| {
+            let change = MapChange::SetPolicy(stria_placement::PolicyChange::MinCopies(Some(copies)));
+            let map = cluster("abc").apply(&change).expect("accepted");
+            Quorums::new(&map, &settled_voters(&map), &healthy(&map)).check_stop(&[DriveId(3)].into())
+        };
+        assert_eq!((check(2), check(3)), (Ok(()), Err(StopError::BelowMinCopies(256))));
+    }
+
+    #[test]
+    fn a_minimum_of_copies_above_the_majority_limits_the_service() {
+        let change = MapChange::SetPolicy(stria_placement::PolicyChange::MinCopies(Some(3)));
+        let map = cluster("aaaaaa").apply(&change).expect("accepted");
+        assert_eq!(tolerated(&map, &healthy(&map))[0], (0, 2));
     }
 
     #[test]

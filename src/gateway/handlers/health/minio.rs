@@ -14,13 +14,17 @@ pub fn is_cluster_check(path: &[u8]) -> bool {
 ///
 /// With `maintenance=true` the check asks whether this host can be stopped, and fails with 412 as
 /// in MinIO. That is safe only if all drives are up and in sync, no PG lacks a replica, and the
-/// drives of the host `local` are not needed for a quorum.
+/// drives of the host `local` are not needed for a quorum or for the minimum of copies.
 pub fn cluster_failure(map: &ClusterMap, local: Option<HostId>, head: &Head) -> Option<(u16, &'static str)> {
     if !is_cluster_check(head.path()) {
         return None;
     }
     if !map.pgs.iter().all(|pg| pg.is_available(map)) {
         return Some((503, "placement groups unavailable"));
+    }
+    let is_about_writes = head.path() == b"/minio/health/cluster";
+    if is_about_writes && map.pgs.iter().any(|pg| map.redundancy().is_below_min_copies(pg)) {
+        return Some((503, "too few copies for new data"));
     }
     let can_stop = || {
         !map.drives.is_empty()
@@ -30,6 +34,7 @@ pub fn cluster_failure(map: &ClusterMap, local: Option<HostId>, head: &Head) -> 
                 .iter()
                 .all(|(id, drive)| is_up_and_in_sync(map, *id) || drive.state == DriveState::Removed)
             && map.pgs.iter().all(|pg| pg.last_acting.len() >= min_replicas(map).max(2))
+            && map.redundancy().pgs_below_min_copies_without(|id| Some(id.host()) == local) == 0
             && !local.is_some_and(|host| host_holds_a_quorum(map, host.first_drive()))
     };
     let is_maintenance = Query::new(head.query()).get_raw("maintenance") == Some(b"true");

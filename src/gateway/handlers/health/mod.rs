@@ -77,7 +77,8 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
             // That includes an unreachable drive: the fault may be at its end, so only the
             // supervisor can choose the host to exclude.
             let is_ok =
-                map.pgs.iter().all(|pg| pg.is_available(map)) && state.unreachable_drives().is_empty();
+                map.pgs.iter().all(|pg| pg.is_available(map) && !map.redundancy().is_below_min_copies(pg))
+                    && state.unreachable_drives().is_empty();
             let word = if is_ok { "ok" } else { "degraded" };
             minio::cluster_failure(map, state.shared.lease.host(), head).unwrap_or((200, word))
         }

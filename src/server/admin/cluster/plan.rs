@@ -102,6 +102,9 @@ pub(super) fn ok_to_stop(cluster: &ClusterHandle, query: Query<'_>) -> AdminResp
     let drives = Vec::from_iter(stopped.iter().map(|id| map.drives[id].name.describe(*id))).join(", ");
     let note = several_hosts_note(&map, &target, &stopped).unwrap_or_default();
     let why = match checked {
+        _ if map.pair().is_host_of_pair(&Vec::from_iter(stopped.iter().copied())) => {
+            "the hosts are a pair, so writes would pause; see docs/how-to/two-hosts.md".to_owned()
+        }
         Ok(()) if cluster.lease.has_quorum() => {
             return text_response(StatusCode::OK, format!("{drives} can be stopped{note}"));
         }

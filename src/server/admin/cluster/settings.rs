@@ -30,7 +30,8 @@ fn parse(name: &str, value: &str) -> Result<PolicyChange, String> {
         ("placement", _) => PolicyChange::Placement(value.parse().map_err(text)?),
         ("min-copies", "auto") => PolicyChange::MinCopies(None),
         ("min-copies", _) => {
-            PolicyChange::MinCopies(Some(value.parse().map_err(|_| text(PolicyError::InvalidMinCopies))?))
+            let invalid = |_| format!("invalid value '{value}'\nhint: use auto, or a number of copies");
+            PolicyChange::MinCopies(Some(value.parse().map_err(invalid)?))
         }
         ("pair", "on") => PolicyChange::Pair(PairMode::On),
         ("pair", "off") => PolicyChange::Pair(PairMode::Leaving),
@@ -93,7 +94,10 @@ pub(super) fn describe(map: &ClusterMap, change: &MapChange) -> String {
         MapChange::SetPolicy(PolicyChange::MinCopies(count)) => {
             let pg = if count.is_some() { "a PG" } else { "a PG that has re-formed" };
             let copies = counted(next.redundancy().min_copies(), "copy", "copies");
-            return format!("the setting is saved; {pg} takes new data only while it has {copies}");
+            let text = format!("the setting is saved; {pg} takes new data only while it has {copies}");
+            let needs_all = count.is_some_and(|count| count > 1 && usize::from(count) == next.replicas());
+            let warning = if needs_all { "\nwarning: any failure or restart now pauses writes" } else { "" };
+            return text + warning;
         }
         _ => {}
     }
