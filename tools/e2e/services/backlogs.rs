@@ -113,6 +113,7 @@ fn a_new_site_is_unhealthy_while_existing_objects_are_being_copied() {
     wait_for("a poll", || west.run("site list").contains("skewed").then_some(()));
     assert!(west.versions("docs").is_empty());
     west.send(get("/-/health?max-lag=3600")).expect(503);
+    west.send(get("/-/health?max-lag=1h")).expect(400);
 }
 
 #[test]

@@ -37,12 +37,20 @@ pub fn is_key(state: &CoreState, head: &Head) -> bool {
     stria_s3::route(head, &state.shared.route).is_ok_and(|route| route.virtual_host)
 }
 
-/// Whether this site is further behind another one than the parameter `max-lag` allows, in seconds.
-/// A malformed value allows no lag.
-fn is_lagging(state: &CoreState, head: &Head) -> bool {
-    let Some(value) = stria_http::Query::new(head.query()).get_raw("max-lag") else { return false };
-    let lag_ms_max = String::from_utf8_lossy(value).parse::<f64>().unwrap_or(0.0) * 1e3;
-    state.peer_statuses().iter().any(|(_, status)| status.presumed_lag_ms(state.now_ms()) as f64 > lag_ms_max)
+/// Returns the parameter `max-lag` in seconds, or infinity without it; `None` if it is invalid.
+fn lag_seconds_max(head: &Head) -> Option<f64> {
+    let Some(value) = stria_http::Query::new(head.query()).get_raw("max-lag") else {
+        return Some(f64::INFINITY);
+    };
+    String::from_utf8_lossy(value).parse().ok().filter(|seconds| *seconds >= 0.0)
+}
+
+/// Whether this site is further behind another one than `seconds`.
+fn is_lagging(state: &CoreState, seconds: f64) -> bool {
+    let lags = || {
+        state.peer_statuses().iter().any(|(_, it)| it.presumed_lag_ms(state.now_ms()) as f64 > seconds * 1e3)
+    };
+    seconds.is_finite() && lags()
 }
 
 /// The response to a health check; `None` for any other request.
@@ -50,12 +58,14 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
     if !is_health_check(state, head) {
         return None;
     }
+    let lag_seconds_max = lag_seconds_max(head);
     let is_live = head.path() == b"/minio/health/live";
     state.shared.last_health_check_ms.store(state.now_ms(), Ordering::Relaxed);
     let is_stopping = state.stopping.get() || state.shared.is_stopping.load(Ordering::Relaxed);
     // In a cluster, a drive fails alone, and the others serve its PGs.
     let store = state.gateway.router().map(|router| router.engine().store().stats()).unwrap_or_default();
     let (status, word) = match () {
+        () if lag_seconds_max.is_none() => (400, "max-lag must be a number of seconds"),
         () if is_live => (200, "ok"),
         () if is_stopping => (503, "stopping"),
         () if state.shared.lease.is_read_only() => {
@@ -70,7 +80,7 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
         () if state.snapshot.borrow().services.sites.as_ref().is_some_and(|it| it.is_leaving()) => {
             (503, "removed")
         }
-        () if is_lagging(state, head) => (503, "lagging"),
+        () if lag_seconds_max.is_some_and(|seconds| is_lagging(state, seconds)) => (503, "lagging"),
         () => {
             let map = &state.snapshot.borrow().cluster;
             // Every host would fail alike, and a load balancer would cut off the other PGs too.
