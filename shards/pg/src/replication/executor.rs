@@ -135,7 +135,7 @@ impl<E: Env> CallExecutor<E> {
         }
         let timeout = timeouts::call(call.extent_body_mut().map_or(0, |body| body.bytes));
         // Most reads complete at once, and then the timer never reads the clock.
-        let timeout = self.until_hopeless(pgs[0], timeout);
+        let timeout = self.until_timeout_or_move(pgs[0], timeout);
         if call.is_read_only() {
             return match race(Box::pin(self.execute_local(pgs, call)), timeout).await {
                 Either::First(outcome) => outcome,
@@ -170,7 +170,7 @@ impl<E: Env> CallExecutor<E> {
 
     /// Waits for `timeout`, or until `pg` has moved away from this drive. The drive would never
     /// learn whether its last records have committed.
-    async fn until_hopeless(&self, pg: PgId, timeout: Duration) {
+    async fn until_timeout_or_move(&self, pg: PgId, timeout: Duration) {
         let (shard, deadline) = (&self.shard, self.shard.env.now() + timeout);
         loop {
             shard.env.sleep_for(timeouts::MEMBERSHIP_CHECK).await;

@@ -116,12 +116,12 @@ impl<T: RaftTransport> Propagation<T> {
     /// Returns `drives`, and whether their host has confirmed the state.
     async fn wait_for_host(self: Rc<Self>, drives: Vec<DriveId>) -> (Vec<DriveId>, bool) {
         // The host of a pair serves reads without a lease.
-        let patience = if self.map.is_pair() { LEASE_EXPIRY } else { Duration::ZERO };
+        let wait_min = if self.map.is_pair() { LEASE_EXPIRY } else { Duration::ZERO };
         let is_serving = match drives.contains(&self.proposer) {
             true => {
                 timeout_at(self.committed + LEASE_EXPIRY, self.local.await_published(self.epoch)).await.ok()
             }
-            false => self.ask(&drives, &HostRequest::AwaitPublished(self.epoch), patience).await,
+            false => self.ask(&drives, &HostRequest::AwaitPublished(self.epoch), wait_min).await,
         };
         let is_confirmed = match is_serving {
             // Any of its drives may be the first to serve. Those that do not confirm have no lease.
@@ -147,12 +147,12 @@ impl<T: RaftTransport> Propagation<T> {
     }
 
     /// Sends `request` to each of `drives` in turn until one responds. Gives up once all their
-    /// leases have expired, but not before `patience` has passed.
-    async fn ask(&self, drives: &[DriveId], request: &impl Serialize, patience: Duration) -> Option<bool> {
+    /// leases have expired, but not before `wait_min` has passed.
+    async fn ask(&self, drives: &[DriveId], request: &impl Serialize, wait_min: Duration) -> Option<bool> {
         let expiry = || {
             let holders = self.machine.lease_holders().borrow();
             let last = drives.iter().filter_map(|drive| holders.expiry(*drive, self.committed)).max();
-            last.max(Some(self.committed + patience))
+            last.max(Some(self.committed + wait_min))
         };
         while let Some(expiry) = expiry().filter(|expiry| Instant::now() < *expiry) {
             for drive in drives {
