@@ -48,7 +48,8 @@ stria-faults COMMAND [--binary PATH] [--data DIR] [--seed S]
   cluster --far       check that a 1 KiB PUT adds one round trip, with up to 10 ms between hosts (needs root)
   availability [--only PART] [--kills N] [--objects N] [--seconds N] [--nightly]
                       measure the pauses of clients while hosts and drives fail (needs root); --nightly also checks
-                      them. PART: failover, rolling-restart, six-drives, twelve-drives, busy-cpus, slow-flushes, pair
+                      them. PART: failover, rolling-restart, rolling-restart-drives, six-drives, twelve-drives,
+                      busy-cpus, slow-flushes, pair
   drives              hang one of a server's four drives, then destroy and replace each drive under load
   drive-faults [--only FAULT]
                       check that a drive fails alone, on ext4 over FUSE (needs root). FAULT: shutdown, freeze,

@@ -148,7 +148,7 @@ impl MetadataLease {
         self.0.valid_until.store(valid_until.unwrap_or(0), Ordering::Release);
     }
 
-    /// Begins the grace period in which requests wait for the first lease.
+    /// Begins the grace period in which the drive waits for its first lease.
     pub fn begin_serving(&self) {
         self.0.valid_until.store(mono_ns(), Ordering::Release);
     }

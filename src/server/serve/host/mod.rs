@@ -427,7 +427,7 @@ impl Host {
     }
 
     /// Begins to use a drive whose shards are ready, and waits briefly for its metadata lease. The
-    /// first drive opens the S3 port and the admin port.
+    /// first drive then opens the S3 port and the admin port.
     pub(super) async fn admit(
         self: &Rc<Self>,
         drive: RunningDrive,
@@ -442,9 +442,12 @@ impl Host {
         let on_renewed = move || host.upgrade().iter().for_each(|host| host.update_lease());
         let writer = MetadataWriter::start(drive, consensus, self.cores().publisher.clone(), on_renewed);
         self.change_writers(|writers| writers.push(writer));
-        let listen = self.listening.get_or_try_init(|| self.listen()).await?;
-        // A drive that reports itself ready should not fail its first health check.
+        if let Some(requests) = self.cores().requests.take() {
+            task::spawn_local(control::serve_requests(self.clone(), requests));
+        }
+        // A client whose connection is refused tries another host, instead of waiting here.
         lease.wait(tokio::time::sleep).await;
+        let listen = self.listening.get_or_try_init(|| self.listen()).await?;
         self.admin.open(|| self.server_info(*listen));
         Ok(())
     }
@@ -474,11 +477,8 @@ impl Host {
             .follow(running.iter().filter_map(|drive| Some(&drive.cluster.as_ref()?.lease)));
     }
 
-    async fn listen(self: &Rc<Self>) -> Result<SocketAddr, ServeError> {
+    async fn listen(&self) -> Result<SocketAddr, ServeError> {
         let (cores, address) = (self.cores(), self.config.listen);
-        if let Some(requests) = cores.requests.take() {
-            task::spawn_local(control::serve_requests(self.clone(), requests));
-        }
         let mut bound = Vec::new();
         for (core, outcome) in
             cores.handle.ids().zip(cores.handle.run(move |it| data_core::listen(it, address)).await)

@@ -28,8 +28,16 @@ const CRASH_PARTS: u64 = 20;
 /// The rows of `stria-faults fault-matrix`.
 const MATRIX_FAULTS: [&str; 9] =
     ["dead", "power", "slow", "flips", "rollback", "one-full", "all-full", "footprint", "hung"];
-const AVAILABILITY_PARTS: [&str; 7] =
-    ["failover", "rolling-restart", "six-drives", "twelve-drives", "busy-cpus", "slow-flushes", "pair"];
+const AVAILABILITY_PARTS: [&str; 8] = [
+    "failover",
+    "rolling-restart",
+    "rolling-restart-drives",
+    "six-drives",
+    "twelve-drives",
+    "busy-cpus",
+    "slow-flushes",
+    "pair",
+];
 /// Number of mutations of each seed of the fuzz corpora; 2,000 in CI.
 const FUZZ_ROUNDS: &str = "100000";
 

@@ -80,9 +80,9 @@ pub(super) fn failover(options: &Options, home: &Path) -> io::Result<bool> {
 }
 
 /// Stops and starts each host in turn, as an upgrade does.
-pub(super) fn rolling_restart(options: &Options, home: &Path) -> io::Result<bool> {
+pub(super) fn rolling_restart(options: &Options, home: &Path, drives_per_host: usize) -> io::Result<bool> {
     let prepare = |hosts: &Cluster| fill_rows(options, hosts);
-    run_under_load(options, &setup(options, home, HOSTS, 1)?, prepare, |hosts, record| {
+    run_under_load(options, &setup(options, home, HOSTS, drives_per_host)?, prepare, |hosts, record| {
         let mut longest = Duration::ZERO;
         for nth in 0..hosts.count() {
             let restart = longest_pause(record, || hosts.restart_with(nth, &options.binary))?;

@@ -35,9 +35,10 @@ const POLL: Duration = Duration::from_millis(100);
 
 type Part = fn(&Options, &Path) -> io::Result<bool>;
 
-const PARTS: [(&str, Part); 7] = [
+const PARTS: [(&str, Part); 8] = [
     ("failover", hosts::failover),
-    ("rolling-restart", hosts::rolling_restart),
+    ("rolling-restart", |options, home| hosts::rolling_restart(options, home, 1)),
+    ("rolling-restart-drives", |options, home| hosts::rolling_restart(options, home, 2)),
     ("six-drives", |options, home| drives::losses(options, home, 6)),
     ("twelve-drives", |options, home| drives::losses(options, home, 12)),
     ("busy-cpus", hosts::busy_cpus),
