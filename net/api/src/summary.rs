@@ -42,7 +42,7 @@ pub fn summarize(
         pgs_misplaced: misplaced_pgs(map),
         pgs_degraded: redundancy.degraded_pgs,
         pgs_unavailable: unavailable_pgs.len(),
-        pgs_below_min_copies: count_pgs(map, |mapping| map.redundancy().is_below_min_copies(mapping)),
+        pgs_below_min_copies: map.redundancy().pgs_below_min_copies(),
         pgs_frozen: map
             .recovered
             .values()

@@ -181,11 +181,7 @@ impl Findings {
         let diverged_drives = cluster.diverged_peers.borrow().iter().map(|id| id.0).collect();
         Self {
             unavailable_pgs: unavailable_pgs(&map).len(),
-            pgs_below_min_copies: map
-                .pgs
-                .iter()
-                .filter(|pg| map.redundancy().is_below_min_copies(pg))
-                .count(),
+            pgs_below_min_copies: map.redundancy().pgs_below_min_copies(),
             unreadable_objects: stats.values().map(|stats| stats.erasure.unreadable_bodies).sum(),
             corruptions,
             setup_errors,

@@ -1,5 +1,7 @@
 //! The rules that say whether a PG can continue with the replicas that are up, and with how few.
 
+use std::cell::LazyCell;
+
 use crate::{ClusterMap, Drive, DriveId, DriveState, PgMapping, is_up_and_in_sync, quorum, target_replicas};
 
 /// The redundancy of the PGs of one map.
@@ -50,10 +52,23 @@ impl PgRedundancy<'_> {
     /// [`Self::min_copies`]. Takes constant time with the default settings and an intact PG.
     #[must_use]
     pub fn is_below_min_copies(self, mapping: &PgMapping) -> bool {
+        self.copies_if_limited(mapping).is_some_and(|copies| copies < self.min_copies())
+    }
+
+    /// Counts the PGs that [refuse new data](Self::is_below_min_copies).
+    #[must_use]
+    pub fn pgs_below_min_copies(self) -> usize {
+        let needed = LazyCell::new(|| self.min_copies());
+        let copies = self.0.pgs.iter().filter_map(|mapping| self.copies_if_limited(mapping));
+        copies.filter(|copies| *copies < *needed).count()
+    }
+
+    /// Returns the number of copies with which a PG commits, if the minimum applies to it.
+    fn copies_if_limited(self, mapping: &PgMapping) -> Option<usize> {
         let PgMapping { acting, in_sync, .. } = mapping;
         let awaited = || acting.iter().filter(|id| in_sync.contains(id)).count();
         (self.0.policy.min_copies.is_some() || mapping.is_re_formed() && acting.len() == 1)
-            && quorum::write(acting.len()).max(awaited()) < self.min_copies()
+            .then(|| quorum::write(acting.len()).max(awaited()))
     }
 
     /// Counts the PGs that would have fewer copies than the operator demands for new data, if the

@@ -23,7 +23,7 @@ pub fn cluster_failure(map: &ClusterMap, local: Option<HostId>, head: &Head) -> 
         return Some((503, "placement groups unavailable"));
     }
     let is_about_writes = head.path() == b"/minio/health/cluster";
-    if is_about_writes && map.pgs.iter().any(|pg| map.redundancy().is_below_min_copies(pg)) {
+    if is_about_writes && map.redundancy().pgs_below_min_copies() > 0 {
         return Some((503, "too few copies for new data"));
     }
     let can_stop = || {

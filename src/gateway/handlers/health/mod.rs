@@ -86,9 +86,9 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
             // Every host would fail alike, and a load balancer would cut off the other PGs too.
             // That includes an unreachable drive: the fault may be at its end, so only the
             // supervisor can choose the host to exclude.
-            let is_ok =
-                map.pgs.iter().all(|pg| pg.is_available(map) && !map.redundancy().is_below_min_copies(pg))
-                    && state.unreachable_drives().is_empty();
+            let is_ok = map.pgs.iter().all(|pg| pg.is_available(map))
+                && map.redundancy().pgs_below_min_copies() == 0
+                && state.unreachable_drives().is_empty();
             let word = if is_ok { "ok" } else { "degraded" };
             minio::cluster_failure(map, state.shared.lease.host(), head).unwrap_or((200, word))
         }
