@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use stria_env::{Env, aligned_wake_ns};
+use stria_placement::flush_allowance;
 
 const fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
@@ -89,13 +90,7 @@ pub(crate) const FULL_VERDICT: Duration = secs(4);
 /// Returns how long a write that enough drives have waits for another, before it reports that as
 /// lagging, if a flush takes `flush`.
 pub(crate) fn in_sync_lag(flush: Duration) -> Duration {
-    secs(1) + slack(flush)
-}
-
-/// Returns the time by which equally slow drives can differ, if a disk request takes `request`. One
-/// of them may have to grow its volume, and to wait for earlier flushes.
-fn slack(request: Duration) -> Duration {
-    (8 * request).min(secs(7))
+    secs(1) + flush_allowance(flush)
 }
 
 /// How long such a write waits in all. That includes replacing a Raft leader whose drive hangs.
@@ -226,7 +221,7 @@ pub(crate) const PENDING_ON_LEAVING_DRIVE: Duration = secs(600);
 /// Returns how long a coded write may make no progress before it drops its slowest holder, if the
 /// others have taken up to `response` for a piece.
 pub(crate) fn fragment_stall(response: Duration) -> Duration {
-    secs(2) + slack(response)
+    secs(2) + flush_allowance(response)
 }
 
 /// Returns the shortest pause before a background scan that took `duration` is repeated.

@@ -18,7 +18,6 @@ mod forecast;
 mod golden;
 mod history;
 mod hold;
-mod lease;
 mod map;
 mod names;
 mod pair;
@@ -30,6 +29,7 @@ mod recovery;
 mod redundancy;
 mod space;
 mod sync;
+mod timeouts;
 mod topology;
 mod version;
 
@@ -43,7 +43,6 @@ pub use exclusion::HostExclusion;
 pub use forecast::Forecast;
 pub use history::{HistoryPosition, MetadataHistory};
 pub use hold::ClusterHold;
-pub use lease::{METADATA_LEASE, METADATA_LEASE_EXPIRY};
 pub use map::{
     ClusterMap, DEFAULT_WEIGHT, DELEGATED_PREFIX, DRIVE_ID_STRIDE, Drive, DriveId, DriveKeys, DriveLiveness,
     DriveState, HostId, MapChange, MapError, PgMapping, ProcessId, drives_without_root_key,
@@ -67,6 +66,7 @@ pub use space::{
     space_of,
 };
 pub use sync::{Rejoin, RejoinConfirmation, SyncReport, SyncState, SyncTable, is_up_and_in_sync};
+pub use timeouts::{METADATA_LEASE, METADATA_LEASE_EXPIRY, flush_allowance};
 pub use topology::{
     DomainLevel, DriveSet, FailureDomains, InvalidLocation, Location, SharedTopology, Topology, coded_body_id,
 };

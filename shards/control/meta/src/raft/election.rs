@@ -31,7 +31,7 @@
 use std::{cell::Cell, collections::BTreeMap, rc::Rc, time::Duration};
 
 use openraft::{Raft, RaftMetrics, ServerState};
-use stria_placement::DriveId;
+use stria_placement::{DriveId, flush_allowance};
 use tokio::{sync::watch, time::Instant};
 
 use super::{
@@ -211,7 +211,7 @@ impl<T: RaftTransport> Elections<T> {
             let silence_ms = view.metrics.millis_since_quorum_ack;
             let is_recent = |ms: u64| {
                 let silence = Duration::from_millis(ms.saturating_sub(self.tuning.election_ms_max()));
-                silence.is_zero() || silence <= RaftTuning::flush_allowance(self.transport.typical_flush())
+                silence.is_zero() || silence <= flush_allowance(self.transport.typical_flush())
             };
             let was_acknowledged = silence_ms.is_none_or(is_recent);
             view.has_quorum() || (was_acknowledged && !view.is_one_host)

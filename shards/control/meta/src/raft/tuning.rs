@@ -2,13 +2,10 @@
 
 use std::time::Duration;
 
+use stria_placement::flush_allowance;
+
 /// The election timeouts for which a leader may stall. The metadata lease outlasts them.
 const STALL_TIMEOUTS: u32 = 3;
-/// The further flushes for which it may stall. It stores an entry and then the state, with two
-/// calls each, and a file system turns each call into two flushes.
-const STALL_FLUSHES: u32 = 8;
-/// Slower flushes do not extend the time any further.
-const FLUSH_MAX: Duration = Duration::from_secs(1);
 
 /// The adjustable settings of a drive's Raft instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,12 +24,7 @@ pub struct RaftTuning {
 impl RaftTuning {
     /// Returns how long a leader whose host responds may be silent, if most drives take `flush`.
     pub(super) fn stall_timeout(self, flush: Duration) -> Duration {
-        Duration::from_millis(self.election_ms) * STALL_TIMEOUTS + Self::flush_allowance(flush)
-    }
-
-    /// Returns the time for which a voter may be busy with one entry, if most drives take `flush`.
-    pub(super) fn flush_allowance(flush: Duration) -> Duration {
-        flush.min(FLUSH_MAX) * STALL_FLUSHES
+        Duration::from_millis(self.election_ms) * STALL_TIMEOUTS + flush_allowance(flush)
     }
 
     /// Returns the time after which a leader that hears no quorum counts as without one, in
