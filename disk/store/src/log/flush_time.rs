@@ -20,6 +20,9 @@ const STALE_NS: u64 = 4_000_000_000;
 /// The most nanoseconds that count between two calls. A core that runs asks for the latency more
 /// often.
 const GAP_MAX_NS: u64 = 1_000_000_000;
+/// The most nanoseconds that the frame in flight counts towards the peak. It may be the first sign
+/// that all drives have become slow, but it may also hang.
+const IN_FLIGHT_PEAK_MAX_NS: u64 = 250_000_000;
 
 /// A moving average of frame write latency. All methods take the monotonic time.
 #[derive(Default)]
@@ -92,9 +95,9 @@ impl FlushTime {
         (is_fresh || in_flight_ns.is_some()).then(|| mean_ns.max(in_flight_ns.unwrap_or(0)))
     }
 
-    /// The latency of the slowest recent frame in nanoseconds. One that hangs does not count.
+    /// The latency of the slowest recent frame in nanoseconds, including the one in flight.
     pub(crate) fn peak(&mut self, mono_ns: u64) -> u64 {
-        self.now(mono_ns).map_or(0, |_| self.peak_ns)
+        self.now(mono_ns).map_or(0, |latency_ns| self.peak_ns.max(latency_ns.min(IN_FLIGHT_PEAK_MAX_NS)))
     }
 }
 
@@ -213,5 +216,16 @@ mod tests {
         drive.times.begin(drive.now_ms * MS);
         drive.run(10_000);
         assert_eq!(drive.latency(), Some(10_000 * MS));
+    }
+
+    #[test]
+    fn the_frame_in_flight_raises_the_peak_up_to_a_limit() {
+        let mut drive = PolledDrive::fast();
+        drive.times.begin(drive.now_ms * MS);
+        let peaks = [100, 10_000].map(|ms| {
+            drive.run(ms);
+            drive.times.peak(drive.now_ms * MS)
+        });
+        assert_eq!(peaks, [100 * MS, IN_FLIGHT_PEAK_MAX_NS]);
     }
 }

@@ -381,7 +381,8 @@ impl<E: Env> Store<E> {
         self.0.log.borrow_mut().flush_time.now(self.0.env.mono_ns())
     }
 
-    /// Like [`Self::flush_ns`], but for the slowest frame that has ended recently, or 0.
+    /// Like [`Self::flush_ns`], but for the slowest recent frame, or 0. It is bounded for a frame
+    /// that hangs.
     #[must_use]
     pub fn peak_flush_ns(&self) -> u64 {
         self.0.log.borrow_mut().flush_time.peak(self.0.env.mono_ns())

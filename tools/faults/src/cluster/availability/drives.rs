@@ -18,9 +18,6 @@ use crate::{
 /// The time for which the clients work without the drives, after the server has stopped them.
 const DEGRADED_TIME: Duration = Duration::from_secs(2);
 
-/// The time in which a new cluster activates its PGs, before its drives become slow.
-const WARM_UP: Duration = Duration::from_secs(5);
-
 /// Mounts a file system for each drive. Reports the test as skipped if that is impossible.
 fn mount(setup: &Setup) -> Option<Vec<MountedDrive>> {
     let mounted = setup.drives().into_iter().map(|path| MountedDrive::create(&path, 4 * GIB));
@@ -81,7 +78,6 @@ pub(super) fn slow_flushes(options: &Options, home: &Path) -> io::Result<bool> {
     let setup = setup(options, home, 3, 2)?;
     let Some(drives) = mount(&setup) else { return Ok(true) };
     let faults = |hosts: &mut Cluster, _: &Record| {
-        thread::sleep(WARM_UP);
         drives.iter().try_for_each(|drive| drive.inject(DriveFault::SlowFlush))?;
         let outcome = expect_no_failover(options, hosts);
         drives.iter().try_for_each(|drive| drive.repair(DriveFault::SlowFlush)).and(outcome)
