@@ -108,7 +108,7 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
 async fn run_faults(cluster: Rc<SimCluster>, layout: ClusterLayout, rounds: u64) -> u64 {
     let world = cluster.world.clone();
     for host in &cluster.hosts {
-        let faster_permille = world.rng(|rng| *rng.pick(&[0, 0, 100, -100]));
+        let faster_permille = world.rng(|rng| *rng.pick(&Clock::DRIFTS_PERMILLE));
         world.set_clock(host.id(), Clock { faster_permille, ahead_ms: 0 });
     }
     erasure::start(&cluster).await;

@@ -223,7 +223,7 @@ async fn change_drives(cluster: &Rc<SimCluster>, churn: Churn, round: u64) {
 async fn run_faults(cluster: Rc<SimCluster>, plan: Plan, rounds: u64) -> u64 {
     let world = cluster.world.clone();
     for drive in 1..=MACHINES {
-        let faster_permille = world.rng(|rng| *rng.pick(&[0, 0, 100, -100]));
+        let faster_permille = world.rng(|rng| *rng.pick(&Clock::DRIFTS_PERMILLE));
         let ahead_ms = world.rng(|rng| *rng.pick(&[0, 0, 400, -400]));
         world.set_clock(drive, Clock { faster_permille, ahead_ms });
     }

@@ -10,6 +10,10 @@ pub struct Clock {
 }
 
 impl Clock {
+    /// The drifts from which workloads choose. The extreme rates differ by a fifth, which is the
+    /// most that leases allow.
+    pub const DRIFTS_PERMILLE: [i64; 4] = [0, 0, 80, -100];
+
     fn permille(self) -> u64 {
         1_000_u64.checked_add_signed(self.faster_permille).expect("a clock goes forward")
     }
