@@ -256,6 +256,10 @@ impl<E: Env> Cluster<E> {
                 self.0.strays.on_mapping(pg, replica.borrow().mapping(), mapping);
                 let writes = replica.borrow_mut().on_mapping((**mapping).clone());
                 self.0.applier.apply(pg, writes);
+                // The primary would repeat its message only with its next probe.
+                if replica.borrow_mut().missed_epoch.take_if(|epoch| *epoch <= mapping.epoch).is_some() {
+                    self.0.outbox.request_resend(pg);
+                }
             }
         }
         for pg in self.0.in_sync.on_map() {

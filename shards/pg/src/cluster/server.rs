@@ -308,10 +308,15 @@ fn mark_reply_as_remote(options: &ClusterOptions, reply: &mut Reply) {
 fn on_message<E: Env>(plane: &DataPlane<E>, pg: PgId, from: DriveId, message: PgMessage) {
     let shard = &plane.shard;
     match message {
+        // This gets no reply, or primaries of different epochs would exchange `Fence`s endlessly.
+        PgMessage::Peering(PeeringMessage::Fence { epoch, .. }) | PgMessage::Append(Append { epoch, .. })
+            if epoch > shard.replica(pg).epoch() =>
+        {
+            shard.replica_mut(pg).missed_epoch = Some(epoch);
+        }
         PgMessage::Peering(message) => {
-            if matches!(message, PeeringMessage::Fence { epoch, .. } if shard.is_current(pg, epoch)) {
+            if matches!(message, PeeringMessage::Fence { .. }) {
                 // If this `Fence` is a retransmission, our reply was lost, so send the reply again.
-                // Primaries of different epochs would otherwise exchange their `Fence`s endlessly.
                 shard.replica_mut(pg).sent.schedule_reply_resend(from);
             }
             let writes = shard.replica_mut(pg).peering.on_message(from, &message);
@@ -319,10 +324,10 @@ fn on_message<E: Env>(plane: &DataPlane<E>, pg: PgId, from: DriveId, message: Pg
         }
         PgMessage::Append(append) => on_append(plane, pg, from, append),
         PgMessage::AppendReject { epoch, after } if shard.is_current(pg, epoch) => {
-            shard
-                .replica_mut(pg)
-                .sent
-                .record_append(from, SentAppend { last: after, committed: 0, needs_probe: true });
+            let resumed = SentAppend { last: after, committed: 0, needs_probe: true };
+            // The replica may have missed a `Fence` too.
+            shard.replica_mut(pg).sent.forget(from);
+            shard.replica_mut(pg).sent.record_append(from, resumed);
             shard.activity.mark_unsettled(pg);
             plane.outbox.schedule_for_peer(pg, from);
         }

@@ -129,6 +129,8 @@ pub(crate) struct PgReplica {
     inactivity: Option<(Duration, Duration)>,
     /// When a tick first saw this drive peering in this epoch.
     peering_since: Option<Duration>,
+    /// An epoch whose primary has sent a message before this shard had its mapping.
+    pub(crate) missed_epoch: Option<Epoch>,
     /// The last epoch in which a tick saw this replica as the active primary, and when it first
     /// did.
     pub(crate) activation: Option<(Epoch, Duration)>,
@@ -174,6 +176,7 @@ impl PgReplica {
             step_down: None,
             inactivity: None,
             peering_since: None,
+            missed_epoch: None,
             activation: None,
             full: ConsecutiveFailures::default(),
             catch_up_goal: None,

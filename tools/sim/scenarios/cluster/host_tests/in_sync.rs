@@ -76,6 +76,32 @@ fn a_pause_of_the_primary_does_not_take_a_replica_out_of_sync() {
     });
 }
 
+/// Every write waits for that replica, and the primary probes it only twice a second.
+#[test]
+fn a_replica_that_gets_its_map_late_asks_for_the_records_of_the_epoch() {
+    on_hosts(1, replicated(3, 1), async |cluster| {
+        let late = secondary(&cluster);
+        let epochs = || {
+            let drive = cluster.drive(late);
+            let shard = drive.routers[usize::from(PG.owner(drive.shards()).0)].cluster().expect("it joined");
+            shard.inspect(PG, |peering| (peering.mapping().epoch, epoch_of(peering.history().last())))
+        };
+        for _ in 0..5 {
+            let (before, _) = epochs();
+            cluster.set_reachability(late, Reachability { receives_maps: false, ..Reachability::GOOD });
+            start_next_epoch(&cluster);
+            sleep(&cluster, SECOND_NS / 3).await;
+            cluster.set_reachability(late, Reachability::GOOD);
+            while epochs().0 == before {
+                sleep(&cluster, SECOND_NS / 1_000).await;
+            }
+            sleep(&cluster, SECOND_NS / 20).await;
+            assert_eq!(epochs(), (before + 1, before + 1));
+            assert!(cluster.wait_until_clean(10).await, "{}", cluster.describe());
+        }
+    });
+}
+
 /// The former primary waited for the timeout of the call, because nobody tells it the outcome.
 #[test]
 fn a_write_ends_when_its_pg_moves_away_from_the_primary() {
