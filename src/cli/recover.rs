@@ -301,6 +301,9 @@ fn render(report: &RecoveryReport, names: &DriveNames, is_offline: bool) -> Stri
         text +=
             "the Raft voters have no majority: the latest changes of buckets, users and keys may be undone\n";
     }
+    if is_offline && !report.is_pair {
+        text += "if the lost drives kept running while cut off from the survivors, the writes of that time are lost in ALL PGs and buckets\n";
+    }
     text += &render_pg_losses(&report.pgs);
     for (id, in_sync_ms) in &report.outdated_survivors {
         let since = in_sync_ms.map_or_else(

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use stria_meta::Snapshot;
-use stria_pg::peering::PgSeq;
+use stria_pg::peering::{PgSeq, epoch_of};
 use stria_placement::{DriveId, HostId};
 use stria_supervisor::StateDigests;
 
@@ -66,9 +66,11 @@ impl Oracle {
         self.checked.clear();
     }
 
-    /// Forgets the commands that an operator gives up by continuing from `state`.
+    /// Forgets what an operator gives up by continuing from `state`: the later commands, and the
+    /// records of later epochs. A PG may have re-formed on drives that are lost.
     pub fn accept_loss(&mut self, state: &Snapshot) {
         self.facts.retain(|fact| fact.holds_in(state));
+        self.records.retain(|pg, seq| epoch_of(*seq) <= state.cluster.pgs[usize::from(*pg)].epoch);
         self.checked.clear();
     }
 
