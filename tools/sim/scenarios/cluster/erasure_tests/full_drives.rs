@@ -24,7 +24,8 @@ async fn fill(cluster: &Rc<SimCluster>) {
 /// replicas. That limit also kept it from taking as much data as its predecessor had.
 #[test]
 fn an_equal_drive_restores_the_redundancy_of_a_full_cluster() {
-    let cluster = erasure::cluster_with_disks(1, 4, u64::MAX, &[1], 64 * MIB);
+    // This seed leaves more data to rebuild than that limit allows.
+    let cluster = erasure::cluster_with_disks(5, 4, u64::MAX, &[1], 64 * MIB);
     let world = cluster.world.clone();
     let test = async move {
         erasure::start(&cluster).await;
