@@ -332,15 +332,23 @@ impl StubShard {
         }
     }
 
+    /// Applies the drive's newest map. A metadata lease promises that the replicas have its map.
+    pub fn follow_map(&self) {
+        let map = self.cluster.state().cluster.clone();
+        for (pg, replica) in (0..).zip(self.replicas.borrow_mut().iter_mut()) {
+            replica.follow_map(&map, pg);
+        }
+    }
+
     fn tick(&self) {
         if now() >= self.disk.busy_until.get() {
             self.flush();
         }
+        self.follow_map();
         let map = self.cluster.state().cluster.clone();
         let mut requests: BTreeMap<DriveId, Vec<ReplicaMessage>> = BTreeMap::new();
         for (pg, replica) in (0..).zip(self.replicas.borrow_mut().iter_mut()) {
             let mapping = &*map.pgs[usize::from(pg)];
-            replica.follow_map(&map, pg);
             replica.expire();
             if replica.peering.role() == Role::Replica {
                 continue;

@@ -316,15 +316,15 @@ impl Server {
         self.drives.borrow_mut().insert(disk.id, running);
         cluster.raft.published().send_replace(0);
         tokio::join!(
-            self.publish(&cluster.raft),
+            self.publish(&cluster.raft, &shard),
             cluster.lease.keep_renewed(&cluster.raft, || self.update_lease()),
             shard.run(|| drop(copies.send_replace(shard.copies()))),
         );
         unreachable!("the replicas run forever")
     }
 
-    /// Hands the snapshots of a drive to the gateways, which takes a while.
-    async fn publish(&self, raft: &RaftMember) {
+    /// Hands the snapshots of a drive to the gateways and to its replicas, which takes a while.
+    async fn publish(&self, raft: &RaftMember, shard: &StubShard) {
         let mut snapshots = raft.snapshots();
         loop {
             let snapshot = snapshots.borrow_and_update().clone();
@@ -332,6 +332,7 @@ impl Server {
             if snapshot.epoch > self.state.borrow().epoch {
                 self.state.replace(snapshot.clone());
             }
+            shard.follow_map();
             raft.published().send_replace(snapshot.epoch);
             if snapshots.changed().await.is_err() {
                 return;
