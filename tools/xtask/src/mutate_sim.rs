@@ -3,7 +3,8 @@
 //!
 //! A mutant is a patch in tools/mutants/sim. It can be caught by a seed, a scenario test, the model
 //! checker, the enumeration of crash states or the table of single faults. `caught.txt` records
-//! what caught it last, which is tried first; `--note` updates that file. All patches are
+//! what caught it last, which is tried first; `--note` updates that file. After a seed of
+//! `control`, it may name the kinds of fault to which a search is limited. All patches are
 //! [merged](crate::mutant_schemata) into one copy of the checkout, which is built once.
 
 use std::{
@@ -196,6 +197,8 @@ enum Probe<'a> {
     Seeds {
         workload: &'a str,
         seeds: Range<u32>,
+        /// The only kinds of fault that the workload `control` injects; all if this is empty.
+        faults: &'a str,
     },
     /// The scenarios whose names contain this text. Some bugs need a case that only one in
     /// thousands of seeds has.
@@ -213,11 +216,12 @@ impl<'a> Probe<'a> {
     /// Returns the probe that repeats the failure which [`Caught::at`] describes.
     fn parse(at: &'a str) -> Self {
         let (kind, rest) = at.split_once(' ').unwrap_or_default();
-        match (kind, rest.parse()) {
+        let (seed, faults) = rest.split_once(' ').unwrap_or((rest, ""));
+        match (kind, seed.parse()) {
             ("test", _) => Self::Scenarios(rest),
             ("protocol", _) => Self::Protocol(rest),
             ("crash", _) => Self::CrashStates,
-            (workload, Ok(seed)) => Self::Seeds { workload, seeds: seed..seed + 1 },
+            (workload, Ok(seed)) => Self::Seeds { workload, seeds: seed..seed + 1, faults },
             _ => Self::Faults,
         }
     }
@@ -228,9 +232,9 @@ impl<'a> Probe<'a> {
         let (at, seeds) = match self {
             Self::Scenarios(_) => return failed_test("test", text),
             Self::Protocol(_) => return failed_test("protocol", text),
-            Self::Seeds { workload, .. } => {
+            Self::Seeds { workload, faults, .. } => {
                 let seed: u64 = after("--seeds ")?.split("..").next()?.parse().ok()?;
-                (format!("{workload} {seed}"), Some(seed))
+                (format!("{workload} {seed} {faults}").trim_end().to_owned(), Some(seed))
             }
             Self::CrashStates => (format!("crash state {}", after("state ")?), None),
             Self::Faults => (format!("fault {}", after("--faults: ")?), None),
@@ -255,7 +259,10 @@ impl Mutant<'_> {
             _ => Command::new(programs.join("stria-sim")),
         };
         match probe {
-            Probe::Seeds { workload, seeds } => {
+            Probe::Seeds { workload, seeds, faults } => {
+                if !faults.is_empty() {
+                    command.args(["--only", faults]);
+                }
                 command.args(["--workload", workload, "--seeds", &format!("{seeds:?}"), "--jobs", JOBS])
             }
             // The scenarios that run seeds take minutes.
@@ -277,7 +284,9 @@ impl Mutant<'_> {
         let known = known().remove(self.0);
         let probes = match check {
             Check::Seeds => {
-                known.as_deref().map(Probe::parse).into_iter().chain(self.search_order()).collect()
+                let known = known.as_deref().map(Probe::parse);
+                let faults = if let Some(Probe::Seeds { faults, .. }) = known { faults } else { "" };
+                known.into_iter().chain(self.search_order(faults)).collect()
             }
             Check::CrashStates => vec![Probe::CrashStates],
             Check::Faults => vec![Probe::Faults],
@@ -290,18 +299,18 @@ impl Mutant<'_> {
 
     /// Returns the probes for a new mutant, cheap ones first. Mutants whose names start with that
     /// of a workload of several drives run it, and all others the single-drive workloads.
-    fn search_order(self) -> [Probe<'static>; 4] {
+    fn search_order(self, faults: &str) -> [Probe<'_>; 4] {
         let workloads = ["cluster", "control", "erasure", "hosts", "outbox", "services", "sites"];
         match workloads.into_iter().find(|workload| self.0.starts_with(workload)) {
             Some(workload) => [
-                Probe::Seeds { workload, seeds: 0..SEEDS_FIRST },
+                Probe::Seeds { workload, seeds: 0..SEEDS_FIRST, faults },
                 Probe::Protocol(""),
                 Probe::Scenarios(""),
-                Probe::Seeds { workload, seeds: SEEDS_FIRST..SEEDS_MAX },
+                Probe::Seeds { workload, seeds: SEEDS_FIRST..SEEDS_MAX, faults },
             ],
             None => [
-                Probe::Seeds { workload: "store", seeds: 0..SEEDS_MAX },
-                Probe::Seeds { workload: "engine", seeds: 0..SEEDS_MAX },
+                Probe::Seeds { workload: "store", seeds: 0..SEEDS_MAX, faults },
+                Probe::Seeds { workload: "engine", seeds: 0..SEEDS_MAX, faults },
                 Probe::Scenarios(""),
                 Probe::CrashStates,
             ],
