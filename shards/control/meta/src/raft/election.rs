@@ -81,6 +81,8 @@ pub(super) struct VoteRequests {
     pub muted_term: u64,
     /// The last term in which each voter has refused its vote, or could not be asked.
     pub refused_terms: BTreeMap<DriveId, u64>,
+    /// When each voter has last responded that its log is newer than this drive's.
+    pub newer_logs: BTreeMap<DriveId, Instant>,
 }
 
 /// Chooses between timed and local elections for one drive, and runs the latter.
@@ -188,7 +190,7 @@ impl<T: RaftTransport> Elections<T> {
         let (id, incarnation) = proposer;
         let drives = local.clone();
         runtime::observe_progress(move || drives.answer_probe(id, incarnation));
-        let pre_vote = PreVote::start(raft.clone(), transport.clone(), tuning);
+        let pre_vote = PreVote::start(raft.clone(), transport.clone(), tuning, votes.subscribe());
         let step = Cell::new(ElectionStep::Idle);
         Self { raft, transport, local, id, incarnation, tuning, step, votes, pre_vote }
     }

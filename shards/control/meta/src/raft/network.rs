@@ -21,7 +21,10 @@ use openraft::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use stria_placement::DriveId;
 use stria_supervisor::TransportError;
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 
 use super::{LocalDrives, Proposal, RaftTypes, election::VoteRequests, recovery::MetadataRecovery};
 
@@ -305,7 +308,11 @@ impl<T: RaftTransport + Sync> RaftNetwork<RaftTypes> for RaftClient<T> {
             // An equal vote that is not granted changes nothing.
             return Ok(VoteResponse::new(request.vote, None, false));
         }
+        let last_log_id = request.last_log_id;
         let response = self.call::<VoteResponse<DriveId>, _>(RaftRequest::Vote(request)).await;
+        if response.as_ref().is_ok_and(|response| response.last_log_id > last_log_id) {
+            self.votes.send_modify(|votes| _ = votes.newer_logs.insert(self.drive, Instant::now()));
+        }
         if !response.as_ref().is_ok_and(|response| response.vote_granted) {
             self.votes.send_modify(|votes| _ = votes.refused_terms.insert(self.drive, term));
         }

@@ -12,6 +12,11 @@
 //! voters with longer logs. Votes wait for flushes, so the pause after a campaign grows while
 //! elections fail.
 //!
+//! openraft orders the votes of a term by drive id, so a voter with an outdated log could outbid
+//! the only possible winner in every term. It therefore does not count on a voter whose log has
+//! proved to be newer, until that has had time for two campaigns: one to learn the term, and one to
+//! win.
+//!
 //! Safety depends on none of this.
 
 use std::{cell::Cell, collections::BTreeSet, rc::Rc, time::Duration};
@@ -32,12 +37,15 @@ use tokio::{
 
 use super::{
     RaftTransport, RaftTuning, RaftTypes,
+    election::VoteRequests,
     network::{self, RaftRequest},
     runtime::RaftRuntime,
 };
 
 /// How often the pause after a campaign doubles while elections fail.
 const BACKOFF_DOUBLINGS_MAX: u32 = 2;
+/// The election timeouts within which a voter campaigns twice, after the longest pauses.
+pub(super) const TWO_CAMPAIGNS_TIMEOUTS: u32 = 5 << BACKOFF_DOUBLINGS_MAX;
 /// Time between two checks whether a silent leader is suspected.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -65,6 +73,7 @@ pub(super) struct PreVote {
     /// The elections in which this drive has taken part since the last message of a leader.
     elections: Cell<u32>,
     is_enabled: watch::Sender<bool>,
+    votes: watch::Receiver<VoteRequests>,
 }
 
 /// Whether the voters for which `counts` holds are a quorum of `membership`.
@@ -76,7 +85,12 @@ pub(super) fn is_quorum(membership: &Membership<DriveId, ()>, counts: impl Fn(Dr
 
 impl PreVote {
     /// Starts the task that asks the other voters. It is idle until [`Self::enable`].
-    pub fn start(raft: Raft<RaftTypes>, transport: impl RaftTransport, tuning: RaftTuning) -> Rc<Self> {
+    pub fn start(
+        raft: Raft<RaftTypes>,
+        transport: impl RaftTransport,
+        tuning: RaftTuning,
+        votes: watch::Receiver<VoteRequests>,
+    ) -> Rc<Self> {
         let pre_vote = Rc::new(Self {
             raft,
             tuning,
@@ -84,6 +98,7 @@ impl PreVote {
             paused_until: Cell::new(Instant::now()),
             elections: Cell::new(0),
             is_enabled: watch::Sender::new(false),
+            votes,
         });
         spawn_local(pre_vote.clone().run(transport));
         pre_vote
@@ -157,6 +172,13 @@ impl PreVote {
         Instant::now() + self.election_timeout() >= self.silent_from.get() + stall_timeout
     }
 
+    /// Whether `voter` has recently proved to have a newer log, and no leader has appeared since.
+    fn defers_to(&self, voter: DriveId) -> bool {
+        let time = self.election_timeout() * TWO_CAMPAIGNS_TIMEOUTS;
+        let proved_at = self.votes.borrow().newer_logs.get(&voter).copied();
+        proved_at.is_some_and(|at| at >= self.silent_from.get() && at.elapsed() < time)
+    }
+
     fn may_ask(&self, transport: &impl RaftTransport) -> bool {
         let leader = self.raft.metrics().borrow().current_leader;
         matches!(self.response(), PreVoteResponse::Leaderless { .. })
@@ -199,7 +221,8 @@ impl PreVote {
             match calls.join_next().await {
                 // An index alone does not say which log is newer, so it only defers the campaign.
                 Some(Ok((voter, Ok(PreVoteResponse::Leaderless { last_log_index }))))
-                    if last_log_index <= metrics.last_log_index || self.is_overdue(transport) =>
+                    if (last_log_index <= metrics.last_log_index || self.is_overdue(transport))
+                        && !self.defers_to(voter) =>
                 {
                     leaderless.insert(voter);
                 }

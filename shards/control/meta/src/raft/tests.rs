@@ -287,6 +287,39 @@ async fn a_follower_that_misses_heartbeats_does_not_depose_the_leader() {
 }
 
 #[tokio::test]
+#[ignore = "slow: real timeouts"]
+async fn a_voter_with_an_outdated_log_leaves_time_for_the_campaigns_of_another() {
+    let (mut cluster, mut drives) = (Cluster::form().await, DRIVES);
+    let leader = cluster.leader(&drives).await;
+    drives.sort_by_key(|id| *id == leader);
+    let [outdated, current, _] = drives;
+    cluster.stop(outdated);
+    let log_end = async |id| forgotten_vote::state_of(&cluster.drive(id)).await.last_log_id;
+    let before = log_end(leader).await;
+    tokio::select! {
+        outcome = cluster.create(leader, "missed") => drop(outcome.expect("two are a quorum")),
+        () = eventually(async || (log_end(current).await > before).then_some(())) => {}
+    }
+    [current, leader].into_iter().for_each(|id| cluster.stop(id));
+    // Only the outdated voter's timeouts expire during the test.
+    let timeout = Duration::from_millis(100);
+    for (id, election_ms) in [(current, 600_000), (outdated, timeout.as_millis() as u64)] {
+        let tuning = RaftTuning { heartbeat_ms: 10, election_ms, ..RaftTuning::default() };
+        cluster.net.send_modify(|net| net.tuning = tuning);
+        cluster.start(id);
+    }
+    let term = async || forgotten_vote::state_of(&cluster.drive(outdated)).await.vote.leader_id.term;
+    let first = term().await;
+    let second = eventually(async || Some(term().await).filter(|term| *term > first)).await;
+    let begun = std::time::Instant::now();
+    sleep(2 * timeout * super::pre_vote::TWO_CAMPAIGNS_TIMEOUTS).await;
+    let campaigns = term().await - second;
+    let turns = begun.elapsed().div_duration_f64(timeout * super::pre_vote::TWO_CAMPAIGNS_TIMEOUTS);
+    // A response may be lost to a timeout.
+    assert!(campaigns as f64 <= turns + 2.0, "{campaigns} campaigns in {turns} turns");
+}
+
+#[tokio::test]
 async fn a_restarted_leader_of_a_minority_does_not_prevent_an_election() {
     let mut drives = [1, 2, 3, 4, 5];
     let mut cluster = Cluster::form_in(Net::default(), &drives).await;
