@@ -90,9 +90,11 @@ pub(crate) struct ClockMonitor {
 impl ClockMonitor {
     /// Updates the cluster time from the heartbeats of the attached drive that is best informed.
     pub fn update(&mut self, drives: &AttachedDrives) {
-        let informed = drives
-            .iter()
-            .max_by_key(|(_, drive)| (!drive.local.cluster_map().drives.is_empty(), drive.reachable_count()));
+        // After a reset of the voters, the other drives still count the lost hosts.
+        let informed = drives.iter().max_by_key(|(_, drive)| {
+            let map = drive.local.cluster_map();
+            (map.generation.number, !map.drives.is_empty(), drive.reachable_count())
+        });
         let Some((id, drive)) = informed else { return };
         let (voters, map) = (drive.local.raft_status().voters, drive.local.cluster_map());
         let time = drive.connections.with_table(|table| {

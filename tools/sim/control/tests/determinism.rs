@@ -29,3 +29,12 @@ fn the_drives_of_one_host_keep_the_leader_that_they_have_elected() {
     let output = simulator.args(["--seeds", "11276..11277"]).output().expect("the simulator starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }
+
+/// The voters were reset on one drive of the last host, which then waited for the clocks of the
+/// lost hosts, because its other drive still counted them.
+#[test]
+fn the_last_host_starts_after_a_reset_on_its_first_drive() {
+    let mut simulator = Command::new(env!("CARGO_BIN_EXE_stria-control-sim"));
+    let output = simulator.args(["--seeds", "300656..300657"]).output().expect("the simulator starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+}
