@@ -3,6 +3,9 @@
 //! The leader appends nothing meanwhile, and waits until some voter has its whole log. openraft
 //! refuses votes for an election timeout after a heartbeat, so the leader then asks the voters to
 //! abandon it. Only then does the successor campaign. If a step fails, a timed election follows.
+//!
+//! Within one host, only the successor abandons the leader. Its higher term makes the leader step
+//! down at the next heartbeat. The other drives see that, and elect one of them.
 
 use std::time::Duration;
 
@@ -22,7 +25,11 @@ const ABANDON_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Hands the leadership of `raft` to another voter, if this drive leads. Returns whether another
 /// drive has taken over. The caller must refuse proposals and changes of the membership meanwhile.
-pub(super) async fn transfer_leadership(raft: &Raft<RaftTypes>, transport: &impl RaftTransport) -> bool {
+pub(super) async fn transfer_leadership(
+    raft: &Raft<RaftTypes>,
+    transport: &impl RaftTransport,
+    is_one_host: bool,
+) -> bool {
     let is_decided = |metrics: &RaftMetrics<DriveId, ()>| {
         reachable_voters(metrics, transport).is_empty() || successor(metrics, transport).is_some()
     };
@@ -31,19 +38,30 @@ pub(super) async fn transfer_leadership(raft: &Raft<RaftTypes>, transport: &impl
     let Some(metrics) = decided.ok().and_then(|metrics| Some(metrics.ok()?.clone())) else { return false };
     let Some(successor) = successor(&metrics, transport) else { return false };
 
+    if is_one_host {
+        let request = RaftRequest::AbandonLeader(metrics.id);
+        let _ = timeout(ABANDON_TIMEOUT, network::call::<_, ()>(transport, successor, &request)).await;
+        let _ = raft.trigger().heartbeat().await;
+    } else {
+        start_election(&metrics, successor, transport).await;
+    }
+    let elected = watched.wait_for(|now| now.current_leader.is_some_and(|leader| leader != now.id));
+    matches!(timeout(STEP_TIMEOUT, elected).await, Ok(Ok(_)))
+}
+
+/// Makes the voters abandon the leader with these `metrics`, and then `successor` campaign.
+async fn start_election(
+    metrics: &RaftMetrics<DriveId, ()>,
+    successor: DriveId,
+    transport: &impl RaftTransport,
+) {
     let mut calls = JoinSet::new();
-    // The voters of a single host abandon their leader by themselves; see `election`.
-    for voter in reachable_voters(&metrics, transport).into_iter().filter(|_| !transport.is_local(successor))
-    {
+    for voter in reachable_voters(metrics, transport) {
         let (transport, request) = (transport.clone(), RaftRequest::AbandonLeader(metrics.id));
         calls.spawn_local(async move { network::call::<_, ()>(&transport, voter, &request).await });
     }
     let _ = timeout(ABANDON_TIMEOUT, calls.join_all()).await;
-    let election = async {
-        network::call::<_, ()>(transport, successor, &RaftRequest::Campaign).await.ok()?;
-        watched.wait_for(|now| now.current_leader.is_some_and(|leader| leader != now.id)).await.ok().map(drop)
-    };
-    timeout(STEP_TIMEOUT, election).await == Ok(Some(()))
+    let _ = timeout(STEP_TIMEOUT, network::call::<_, ()>(transport, successor, &RaftRequest::Campaign)).await;
 }
 
 /// Returns the other voters that the leader reaches. There are none unless this drive leads.

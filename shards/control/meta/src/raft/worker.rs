@@ -283,7 +283,8 @@ impl<T: RaftTransport + Sync> RaftWorker<T> {
             }
             WorkerRequest::TransferLeadership(_done) => {
                 self.is_transferring.set(true);
-                if super::transfer::transfer_leadership(&self.raft, &self.transport).await {
+                let is_one_host = self.elections.is_one_host();
+                if super::transfer::transfer_leadership(&self.raft, &self.transport, is_one_host).await {
                     tracing::info!("transferred Raft leadership");
                 }
                 self.is_transferring.set(false);
