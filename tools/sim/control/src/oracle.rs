@@ -67,10 +67,14 @@ impl Oracle {
     }
 
     /// Forgets what an operator gives up by continuing from `state`: the later commands, and the
-    /// records of later epochs. A PG may have re-formed on drives that are lost.
+    /// records of epochs that were activated later. A PG may have re-formed on lost drives.
     pub fn accept_loss(&mut self, state: &Snapshot) {
         self.facts.retain(|fact| fact.holds_in(state));
-        self.records.retain(|pg, seq| epoch_of(*seq) <= state.cluster.pgs[usize::from(*pg)].epoch);
+        self.records.retain(|pg, seq| {
+            let mapping = &state.cluster.pgs[usize::from(*pg)];
+            let is_activated = mapping.acting == mapping.last_acting;
+            epoch_of(*seq) < mapping.epoch + u32::from(is_activated)
+        });
         self.checked.clear();
     }
 
