@@ -13,9 +13,9 @@
 //! elections fail.
 //!
 //! openraft orders the votes of a term by drive id, so a voter with an outdated log could outbid
-//! the only possible winner in every term. It therefore does not count on a voter whose log has
-//! proved to be newer, until that has had time for two campaigns: one to learn the term, and one to
-//! win.
+//! the only possible winner in every term. A candidate that sees a newer log in a vote response
+//! therefore leaves that voter out of its pre-votes for a while. The voter then has time for two
+//! campaigns: one to learn the term, and one to win.
 //!
 //! Safety depends on none of this.
 
