@@ -216,6 +216,7 @@ pub async fn begin<E: Env>(
     }
     // No shard reports its new position before all have passed this exchange.
     exchange_extents(router, store).await?;
+    let is_member = joining.is_some();
     if let Some(ClusterJoin { transport, me, has_metadata_lease, map }) = joining {
         let drive = me.drive;
         let is_alone = map.drives.keys().all(|id| *id == drive);
@@ -228,6 +229,10 @@ pub async fn begin<E: Env>(
         router.join(Cluster::start(router.engine(), transport, me, has_metadata_lease, map).await);
     }
     store.start()?;
+    if is_member {
+        // Each PG is about to log its activation.
+        store.prepare_first_write();
+    }
     Ok(report)
 }
 

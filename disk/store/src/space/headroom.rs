@@ -32,11 +32,15 @@ impl<E: Env> Volume<E> {
     pub(crate) fn headroom_segments(&self) -> u64 {
         let segment_bytes = self.geometry.segment_bytes();
         let used = (self.total_bytes() - self.free_bytes()) / segment_bytes;
-        let left = self.segments_left().saturating_sub(self.reserved_segments());
         (BATCH_BYTES_MAX / segment_bytes)
             .max(1)
             .min(used / USED_SEGMENTS_PER_ADDED)
-            .min(left / LEFT_SEGMENTS_PER_ADDED)
+            .min(self.advance_segments_max())
+    }
+
+    /// Returns the number of segments that may be taken ahead of demand.
+    pub(super) fn advance_segments_max(&self) -> u64 {
+        self.segments_left().saturating_sub(self.reserved_segments()) / LEFT_SEGMENTS_PER_ADDED
     }
 
     /// Assigns the missing segments to extents, with one update of the device map.

@@ -88,6 +88,11 @@ pub struct Volume<E: Env> {
     pub(crate) cannot_grow: Cell<bool>,
     /// Whether a background task is adding extent segments.
     pub(crate) is_adding_headroom: Cell<bool>,
+    /// The segment in which the log will continue. The device map shows it as free, but nothing
+    /// else may use it.
+    next_log_segment: Cell<Option<u32>>,
+    /// Held while that segment is being prepared, which overwrites it.
+    pub(crate) log_preparation: Rc<Semaphore>,
     /// The cached maximum length of the volume: the expiry time in monotonic nanoseconds, and the
     /// length in bytes.
     len_max: Cell<(u64, u64)>,
@@ -128,6 +133,8 @@ impl<E: Env> Volume<E> {
             needs_full_replay: Cell::new(false),
             cannot_grow: Cell::new(false),
             is_adding_headroom: Cell::new(false),
+            next_log_segment: Cell::new(None),
+            log_preparation: Semaphore::new(1),
             len_max: Cell::new((0, 0)),
         }
     }
@@ -248,9 +255,10 @@ impl<E: Env> Volume<E> {
 
     /// The numbers of the segments that are free and may be used.
     pub(super) fn free_segments<'m>(&self, map: &'m DeviceMap) -> impl Iterator<Item = u32> + use<'m, E> {
-        let withdrawn = self.withdrawn.borrow().clone();
+        let mut unusable = self.withdrawn.borrow().clone();
+        unusable.extend(self.next_log_segment.get());
         let free = map.segments.iter().enumerate().filter(|(_, segment)| **segment == Segment::Free);
-        free.map(|(segment, _)| segment as u32).filter(move |segment| !withdrawn.contains(segment))
+        free.map(|(segment, _)| segment as u32).filter(move |segment| !unusable.contains(segment))
     }
 
     /// Bytes of free segments that are not used before a restart, because a write to them failed.
@@ -296,7 +304,7 @@ impl<E: Env> Volume<E> {
 
     /// Bytes of the volume that neither log nor extents use, not counting growth.
     pub(crate) fn free_bytes(&self) -> u64 {
-        let free = self.free_count();
+        let free = self.free_count() + u64::from(self.next_log_segment.get().is_some());
         let pieces = self.alloc.borrow().free_bytes() + self.defrag.borrow().free.free_bytes();
         free * self.geometry.segment_bytes() + pieces
     }
@@ -461,15 +469,61 @@ impl<E: Env> Volume<E> {
         Ok(segment)
     }
 
+    /// Whether the log has no next segment, and the volume can easily spare one.
+    pub(crate) fn may_prepare_log_segment(&self) -> bool {
+        self.next_log_segment.get().is_none() && self.advance_segments_max() > 0 && !self.is_low()
+    }
+
+    /// Sets a segment aside for the next [`Volume::roll_log`], and prepares it. Without space for
+    /// one, does nothing.
+    ///
+    /// # Errors
+    /// If the device fails. That may have been a flush, so the log must fail.
+    pub(crate) async fn prepare_log_segment(&self, _preparation: &Permit) -> Result<(), StoreError> {
+        let writer = self.map_writer.take(1).await;
+        if !self.may_prepare_log_segment() {
+            return Ok(());
+        }
+        let reserved = self.preallocate(self.reserved_segments() + 1, &writer).await;
+        if matches!(reserved, Err(StoreError::Full { .. })) {
+            return Ok(());
+        }
+        reserved?;
+        let is_in_map = self.free_count() > 0;
+        let segment = self.free_segment(&writer).await?;
+        if !is_in_map {
+            // Whenever the permit is free, the map on disk equals the one in memory.
+            self.write_map(self.map()).await?;
+        }
+        self.set_next_log_segment(Some(segment));
+        drop(writer);
+        self.prepare(segment).await
+    }
+
+    fn set_next_log_segment(&self, segment: Option<u32>) {
+        self.next_log_segment.set(segment);
+        self.free_count.set(None);
+    }
+
+    async fn prepare(&self, segment: u32) -> Result<(), StoreError> {
+        let (offset, bytes) = (self.geometry.offset(segment), self.geometry.segment_bytes());
+        self.volumes.disk(self.id)?.prepare(offset, bytes).await.map_err(StoreError::io("write to", self.id))
+    }
+
     /// Seals open log segments and opens a new one; `ends` has the number of each segment to seal,
     /// and its bytes of log. Returns number and generation of the new segment when the map is
     /// durable.
     pub(crate) async fn roll_log(&self, ends: &[(u32, u32)]) -> Result<(u32, u64), StoreError> {
+        let _preparation = self.log_preparation.take(1).await;
         let writer = self.map_writer.take(1).await;
-        let segment = self.free_segment(&writer).await?;
-        let (offset, bytes) = (self.geometry.offset(segment), self.geometry.segment_bytes());
-        let prepared = self.volumes.disk(self.id)?.prepare(offset, bytes).await;
-        prepared.map_err(StoreError::io("write to", self.id))?;
+        let segment = match self.next_log_segment.get() {
+            Some(segment) => segment,
+            None => {
+                let segment = self.free_segment(&writer).await?;
+                self.prepare(segment).await?;
+                segment
+            }
+        };
         let mut next = self.map.borrow().clone();
         seal(&mut next, ends);
         let generation = next.generation_high() + 1;
@@ -482,6 +536,7 @@ impl<E: Env> Volume<E> {
         }
         next.segments[segment as usize] = Segment::Log { generation, end: None };
         self.write_map(next).await?;
+        self.set_next_log_segment(None);
         Ok((segment, generation))
     }
 

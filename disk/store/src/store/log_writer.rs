@@ -5,6 +5,9 @@
 //! is never retried, because a later success would prove nothing about earlier writes. A failed
 //! flush or a second failed write fails the log, and nothing is acknowledged after that. A write
 //! that finds no space has not failed, but waits. Runs as a single task on the owner shard.
+//!
+//! A new segment of a file must be allocated and filled with zeros, which takes as long as a dozen
+//! frames or more. A background task does that once the open segment is half full.
 
 use bytes::Bytes;
 use stria_base::VolumeId;
@@ -42,6 +45,8 @@ impl<E: Env> Store<E> {
     pub(crate) async fn run_log(self, buf: E::Buf) {
         self.0.own_volumes[0].preallocate_reserve(0).await;
         self.write_until_stopped(buf).await;
+        // The next owner of the volume may put data into a segment that is still being filled.
+        let _preparation = self.0.own_volumes[0].log_preparation.take(1).await;
         self.0.log.borrow_mut().writer_gone = true;
         self.0.writer_gone.notify_all();
     }
@@ -192,6 +197,9 @@ impl<E: Env> Store<E> {
             self.0.volumes.flush(volume.id).await?;
         }
         self.frame_written(&header, bytes, durable);
+        if open_segment.end + bytes > volume.geometry.segment_bytes() / 2 {
+            self.prepare_next_segment();
+        }
         if let Some(last) = &mut self.0.log.borrow_mut().outline {
             *last = outline.finish(&header, Seed::new(volume.uuid, volume.id.0, offset));
         }
@@ -336,6 +344,30 @@ impl<E: Env> Store<E> {
         // device map marks it as open.
         (log.open_segment, log.resume_at) = (open_segment.or(log.open_segment), None);
         Ok(open_segment)
+    }
+
+    /// Prepares in the background the segment that the first write would otherwise wait for. Call
+    /// this after [`Store::start`] if a write is certain to come.
+    pub fn prepare_first_write(&self) {
+        let log = self.0.log.borrow();
+        let is_sealed = |last: OpenSegment| log.ends().iter().all(|(open, _)| *open != last.segment);
+        if self.0.absent.is_none() && log.open_segment.is_none() && !log.resume_at.is_some_and(is_sealed) {
+            self.prepare_next_segment();
+        }
+    }
+
+    /// Starts to prepare the log's next segment, unless that has been done or space is short.
+    fn prepare_next_segment(&self) {
+        let volume = &self.0.own_volumes[0];
+        if !volume.may_prepare_log_segment() || self.0.log.borrow().stopping {
+            return;
+        }
+        let (store, Some(preparation)) = (self.clone(), volume.log_preparation.try_take(1)) else { return };
+        self.0.env.spawn(async move {
+            if store.0.own_volumes[0].prepare_log_segment(&preparation).await.is_err() {
+                store.fail_log();
+            }
+        });
     }
 
     /// Seals the open log segment and lets the log continue in a new one.

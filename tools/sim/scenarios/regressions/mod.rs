@@ -12,6 +12,7 @@ mod early_reads;
 mod expiration;
 mod index_shares;
 mod irreversible;
+mod log_rollover;
 mod metadata_region;
 mod no_space;
 mod null_version;

@@ -101,6 +101,8 @@ pub fn run(seed: u64, ops: u64) -> Outcome {
         machine.disks.iter().for_each(|disk| disk.enable_discard(0));
     } else if seed % 4 == 1 {
         machine.disks.iter().for_each(SimDisk::enable_holes);
+    } else {
+        machine.disks.iter().for_each(|disk| disk.enable_preparation(5_000_000));
     }
     let mut run = Run { machine, plan, model: Rc::default(), outcome: Outcome::default() };
     run.model.borrow_mut().is_held_back = run.plan.holds_commits;

@@ -133,6 +133,7 @@ impl SimDisk {
             flushes: 0,
             failed_flushes: 0,
             discard_ns: None,
+            prepare_ns: None,
             holes: None,
         };
         Self {
@@ -155,6 +156,11 @@ impl SimDisk {
     /// Makes the disk support discards, which take `ns` nanoseconds.
     pub fn enable_discard(&self, ns: u64) {
         self.media.borrow_mut().discard_ns = Some(ns);
+    }
+
+    /// Makes [`Disk::prepare`] take `ns` nanoseconds, and then destroy the contents of its range.
+    pub fn enable_preparation(&self, ns: u64) {
+        self.media.borrow_mut().prepare_ns = Some(ns);
     }
 
     /// Makes the volume behave like a file in which holes can be punched.
@@ -587,8 +593,14 @@ impl Disk for SimDisk {
         }
     }
 
-    fn prepare(&self, _offset: u64, _bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
-        std::future::ready(Ok(()))
+    fn prepare(&self, offset: u64, bytes: u64) -> impl Future<Output = io::Result<()>> + 'static {
+        let (disk, ns) = (self.clone(), self.media.borrow().prepare_ns);
+        async move {
+            let Some(ns) = ns else { return Ok(()) };
+            disk.world.sleep_until(disk.world.now_ns() + ns).await;
+            disk.media.borrow_mut().discard(offset, bytes);
+            Ok(())
+        }
     }
 
     fn len_bytes_max(&self) -> u64 {

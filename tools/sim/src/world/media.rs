@@ -44,6 +44,8 @@ pub struct Media {
     pub failed_flushes: u64,
     /// How long a discard takes, in nanoseconds; `None` if the disk does not support discards.
     pub discard_ns: Option<u64>,
+    /// How long preparing a range takes, in nanoseconds; `None` if that has no effect.
+    pub prepare_ns: Option<u64>,
     /// The holes of a file, as start and length in bytes; `None` if the volume cannot have any.
     pub holes: Option<std::collections::BTreeMap<u64, u64>>,
 }
