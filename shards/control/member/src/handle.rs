@@ -1,11 +1,11 @@
 //! The handle to a drive's part of the control plane.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use stria_meta::{Consensus, RaftMember, Snapshot};
 use stria_peer::{LocalStats, PeerConnections, clock};
 use stria_placement::DriveId;
-use stria_supervisor::{DriveStats, HUNG_TIMEOUT, RaftStatus};
+use stria_supervisor::{DriveStats, HUNG_TIMEOUT, RaftStatus, typical_flush};
 use tokio::sync::watch;
 
 use crate::lease::MetadataLease;
@@ -39,6 +39,12 @@ impl MemberHandle {
         stats.position.applied = self.raft.applied();
         stats.position.time_ms = clock::now_ms();
         stats
+    }
+
+    /// Returns the median flush time of the drives that this one reaches.
+    #[must_use]
+    pub fn typical_flush(&self) -> Duration {
+        self.connections.with_table(|table| typical_flush(&table.peers, clock::mono_now()))
     }
 
     /// Returns the latest metadata that this drive has applied.

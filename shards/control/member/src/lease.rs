@@ -18,7 +18,7 @@ use stria_meta::{
     raft::{LEASE, may_hold_lease},
 };
 use stria_pg::DegradedReads;
-use stria_placement::{DriveId, HostId};
+use stria_placement::{DriveId, HostId, flush_allowance};
 use stria_runtime::mono_ns;
 use tokio::time::{sleep, sleep_until, timeout};
 
@@ -54,6 +54,8 @@ struct LeaseTimes {
     /// When a quorum last confirmed this drive's state, even if the drive was down and got no
     /// lease.
     confirmed_at: AtomicU64,
+    /// The time by which the grace period exceeds [`GRACE`].
+    flush_allowance: AtomicU64,
     read_only: ReadOnlySwitch,
 }
 
@@ -66,6 +68,7 @@ impl MetadataLease {
             holder,
             valid_until: now_ns.into(),
             confirmed_at: now_ns.into(),
+            flush_allowance: 0.into(),
             read_only,
         }))
     }
@@ -98,13 +101,23 @@ impl MetadataLease {
     /// Whether the lease is valid, or ended so recently that a request should wait for its renewal.
     #[must_use]
     pub fn is_worth_waiting_for(&self) -> bool {
-        self.lasts(GRACE)
+        self.lasts(self.grace())
+    }
+
+    fn grace(&self) -> Duration {
+        GRACE + Duration::from_nanos(self.0.flush_allowance.load(Ordering::Relaxed))
+    }
+
+    /// Adapts the grace period to drives that take `flush`. A renewal waits until the leader and
+    /// this drive have stored and applied every earlier change, which may outlast the lease.
+    pub fn set_typical_flush(&self, flush: Duration) {
+        self.0.flush_allowance.store(flush_allowance(flush).as_nanos() as u64, Ordering::Relaxed);
     }
 
     /// Whether a leader with a quorum has responded to this drive recently.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
-        mono_ns() < self.0.confirmed_at.load(Ordering::Relaxed) + (LEASE + GRACE).as_nanos() as u64
+        mono_ns() < self.0.confirmed_at.load(Ordering::Relaxed) + (LEASE + self.grace()).as_nanos() as u64
     }
 
     /// The host's switch for reads without a quorum.

@@ -274,11 +274,26 @@ impl Host {
         Ok((host, signals))
     }
 
-    /// Keeps the read-only switch up to date, also while no lease is renewed.
+    /// Keeps the grace period of the leases and the read-only switch up to date, also while no
+    /// lease is renewed.
     async fn watch_quorums(host: Weak<Self>) {
-        while host.upgrade().inspect(|host| host.update_read_only()).is_some() {
+        let update = |host: Rc<Self>| {
+            host.update_lease_grace();
+            host.update_read_only();
+        };
+        while host.upgrade().map(update).is_some() {
             admin::period::next_period(QUORUM_CHECK_INTERVAL).await;
         }
+    }
+
+    /// Finding the typical flush visits all drives of the cluster, so it waits for an expiry.
+    fn update_lease_grace(&self) {
+        let running = self.running.borrow();
+        let clusters = running.iter().filter_map(|drive| drive.cluster.as_ref());
+        let Some(expired) = clusters.clone().find(|cluster| !cluster.lease.is_valid()) else { return };
+        let flush = expired.typical_flush();
+        clusters.for_each(|cluster| cluster.lease.set_typical_flush(flush));
+        self.cores().shared.lease.set_typical_flush(flush);
     }
 
     fn update_read_only(&self) {
