@@ -11,7 +11,9 @@ mod pair;
 
 use std::{
     fs, io,
+    net::SocketAddr,
     path::{Path, PathBuf},
+    sync::mpsc,
     thread,
     time::{Duration, Instant},
 };
@@ -24,6 +26,7 @@ use super::{
     harness::{Report, check_histories, form, under_load},
 };
 use crate::{
+    client::Client,
     faults::ensure,
     options::Options,
     server::{Setup, TIMEOUT},
@@ -31,6 +34,8 @@ use crate::{
 
 /// The longest wait for a state of the cluster.
 const WAIT_MAX: Duration = Duration::from_secs(600);
+/// The pause between two metadata changes on a slow cluster.
+const BUCKET_INTERVAL: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(100);
 
 type Part = fn(&Options, &Path) -> io::Result<bool>;
@@ -154,7 +159,31 @@ fn compare(options: &Options, what: &str, measured: Duration, target: Duration) 
 }
 
 /// Checks for `--seconds` that no drive goes down or out of sync, and that the leader stays.
+/// Buckets are created meanwhile, so that Raft writes too.
 fn expect_no_failover(options: &Options, hosts: &Cluster) -> io::Result<()> {
+    let (stop, stopped) = mpsc::channel();
+    let endpoints = hosts.endpoints();
+    let creation = thread::spawn(move || create_buckets(&endpoints, &stopped));
+    let outcome = watch_for_failover(options, hosts);
+    drop(stop);
+    let created = creation.join().expect("the client does not panic");
+    outcome.and(created)
+}
+
+/// Creates a bucket through each host in turn, until `stopped` is disconnected.
+fn create_buckets(endpoints: &[SocketAddr], stopped: &mpsc::Receiver<()>) -> io::Result<()> {
+    for (number, endpoint) in endpoints.iter().cycle().enumerate() {
+        if stopped.recv_timeout(BUCKET_INTERVAL) != Err(mpsc::RecvTimeoutError::Timeout) {
+            break;
+        }
+        let mut client = Client::new(*endpoint).within(WAIT_MAX);
+        let response = client.request("PUT", &format!("/created-{number}"), b"")?;
+        ensure(response.is_success(), || format!("bucket {number} was not created: {}", response.status))?;
+    }
+    Ok(())
+}
+
+fn watch_for_failover(options: &Options, hosts: &Cluster) -> io::Result<()> {
     let (begun, before) = (Instant::now(), hosts.status(0)?);
     let primaries = |status: &ClusterStatus| Vec::from_iter(status.drives.iter().map(|it| it.primary_pgs));
     while begun.elapsed().as_secs() < options.seconds {
