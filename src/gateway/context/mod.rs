@@ -11,6 +11,7 @@ pub mod control;
 pub mod cores;
 pub mod kms;
 pub mod link;
+pub mod map_health;
 pub mod peer_health;
 pub mod proxies;
 pub mod rate_tokens;
@@ -211,6 +212,8 @@ pub struct CoreState {
     pub control: ControlSender,
     /// The last snapshot of all buckets and accounts.
     pub snapshot: RefCell<Arc<Snapshot>>,
+    /// What health checks report about the cluster map of that snapshot.
+    pub map_health: map_health::MapHealthCache,
     /// The usage of the buckets when all shards last reported it.
     pub last_usage: RefCell<Vec<stria_engine::BucketUsage>>,
     /// The identities that may sign requests, with the accounts of that snapshot.

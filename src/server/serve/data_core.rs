@@ -146,6 +146,7 @@ async fn live(core: Core, start: CoreStart, shares: MemoryShares) {
         control,
         identities: RefCell::new(Rc::new(identities)),
         snapshot: RefCell::new(snapshot.clone()),
+        map_health: Default::default(),
         last_usage: RefCell::default(),
         sessions: RefCell::default(),
         access_logs: Default::default(),

@@ -82,15 +82,13 @@ pub fn of_request(state: &CoreState, head: &Head, to: &ReplyTo<'_>) -> Option<Re
         }
         () if lag_seconds_max.is_some_and(|seconds| is_lagging(state, seconds)) => (503, "lagging"),
         () => {
-            let map = &state.snapshot.borrow().cluster;
+            let health = state.map_health.get(&state.snapshot.borrow().cluster, state.shared.lease.host());
             // Every host would fail alike, and a load balancer would cut off the other PGs too.
             // That includes an unreachable drive: the fault may be at its end, so only the
             // supervisor can choose the host to exclude.
-            let is_ok = map.pgs.iter().all(|pg| pg.is_available(map))
-                && map.redundancy().pgs_below_min_copies() == 0
-                && state.unreachable_drives().is_empty();
+            let is_ok = health.is_available && health.has_min_copies && state.unreachable_drives().is_empty();
             let word = if is_ok { "ok" } else { "degraded" };
-            minio::cluster_failure(map, state.shared.lease.host(), head).unwrap_or((200, word))
+            minio::cluster_failure(health, head).unwrap_or((200, word))
         }
     };
     Some(to.bytes(status, Some("text/plain; charset=utf-8"), format!("{word}\n").into_bytes().into(), |_| {}))
