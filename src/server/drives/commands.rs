@@ -325,8 +325,9 @@ impl DriveManager {
         drive_id: Option<u16>,
         membership: &Membership,
     ) -> Result<String, DriveError> {
-        let mut candidates = Vec::from_iter(drive_id.or_else(|| self.replaced_at(&spec, membership)));
         let is_removed = |id: &u16| membership.drive(*id).is_some_and(|old| old.state == DriveRole::Removed);
+        let at_path = || self.replaced_at(&spec, membership).filter(|id| !is_removed(id));
+        let mut candidates = Vec::from_iter(drive_id.or_else(at_path));
         if candidates.is_empty() {
             let is_replaced = |id| {
                 self.drives()
@@ -334,11 +335,10 @@ impl DriveManager {
                     .any(|drive| !drive.is_removed() && drive.member.record.replaces == Some(id))
             };
             let mut missing = self.missing_members(membership);
-            // The kernel gives a new device another name than the failed one still has.
-            if !self.is_known(&spec) {
-                let failed = self.local_drives().into_iter().filter(|it| it.state == DriveCondition::Failed);
-                missing.extend(failed.filter_map(|drive| membership.drive(drive.drive_id?)));
-            }
+            // The kernel gives a new device another name than the failed one still has, which may
+            // be that of a removed drive.
+            let failed = self.local_drives().into_iter().filter(|it| it.state == DriveCondition::Failed);
+            missing.extend(failed.filter_map(|drive| membership.drive(drive.drive_id?)));
             missing.retain(|member| stays(member) && !is_replaced(member.drive_id));
             let was_here = |member: &&Member| spec.directory == Path::new(&member.name.path);
             if missing.iter().any(was_here) {

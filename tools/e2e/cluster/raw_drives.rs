@@ -315,12 +315,26 @@ fn a_failed_drive_is_replaced_by_a_device_with_another_name() {
     wait_for_drives(&server, &[1, 257, 513]);
     write_objects(&server);
     expect_text(&server.run(&["drive", "replace", &bay.name(3)]).unwrap_err(), "no such failed drive");
-    must(must(File::options().write(true).open(bay.image(2))).set_len(0));
-    must(tool(&["losetup", "--set-capacity", &bay.name(2)]));
+    let bytes = must(bay.image(2).metadata()).len();
+    let resize = |nth, bytes| {
+        must(must(File::options().write(true).open(bay.image(nth))).set_len(bytes));
+        must(tool(&["losetup", "--set-capacity", &bay.name(nth)]));
+    };
+    resize(2, 0);
     write_objects(&server);
     assert!(!server.log().contains("is full"), "a device without a size has failed: {}", server.log());
     expect_text(&change(&server, &["drive", "replace", &bay.name(3)]), "id 513");
     wait_for_drives(&server, &[1, 257, 769]);
+    check_objects(&server);
+
+    // A device with the name of a removed drive was added instead.
+    resize(1, 0);
+    write_objects(&server);
+    let has_failed = |it: &LocalDriveStatus| it.drive_id == Some(257) && it.state == DriveCondition::Failed;
+    wait_for("the failure", || drives(&server).into_iter().find(has_failed));
+    resize(2, bytes);
+    expect_text(&change(&server, &["drive", "replace", &bay.name(2)]), "id 257");
+    wait_for_drives(&server, &[1, 769, 1025]);
     check_objects(&server);
 }
 
