@@ -24,6 +24,8 @@ pub enum BucketVerb {
     Erasure(OnAdmin<ErasureArgs>),
     /// Rewrite the bucket's existing objects with its erasure setting, and show the progress
     Reencode(OnAdmin<ReencodeArgs>),
+    /// Pack the bucket's small objects now, and remove deleted objects from its packs
+    Compact(OnAdmin<CompactArgs>),
     /// Spread a bucket over more placement groups, so that it can use more shards. Writes to the
     /// bucket get 503 meanwhile
     Reshard(OnAdmin<reshard::ReshardArgs>),
@@ -41,6 +43,18 @@ pub struct ErasureArgs {
     /// Size from which objects are erasure coded, such as 4M, or default
     #[arg(long, value_name = "SIZE")]
     threshold: Option<String>,
+    /// Whether small objects are packed into shared erasure-coded stripes
+    #[arg(long, value_parser = ["on", "off", "default"])]
+    packing: Option<String>,
+}
+
+#[derive(Args)]
+pub struct CompactArgs {
+    /// Name of the bucket
+    bucket: String,
+    /// Return at once; the work continues in the background
+    #[arg(long)]
+    no_wait: bool,
 }
 
 #[derive(Args)]
@@ -58,6 +72,7 @@ impl BucketVerb {
             Self::List(it) => it.run(|(), target| list(target)),
             Self::Erasure(it) => it.run(|args, target| args.run(target, false, false)),
             Self::Reencode(it) => it.run(|args, target| args.setting.run(target, true, !args.no_wait)),
+            Self::Compact(it) => it.run(CompactArgs::run),
             Self::Reshard(it) => it.run(reshard::run),
             Self::Service(service) => service.run(),
         }
@@ -69,16 +84,35 @@ impl ErasureArgs {
     fn run(self, target: &Target, reencodes: bool, waits: bool) -> Outcome {
         let profile = self.profile.unwrap_or_default();
         let threshold = self.threshold.unwrap_or_default();
-        if reencodes || !profile.is_empty() || !threshold.is_empty() {
-            let query =
-                [("profile", &*profile), ("threshold", &*threshold), ("reencode", &*reencodes.to_string())];
+        let packing = self.packing.unwrap_or_default();
+        if reencodes || !profile.is_empty() || !threshold.is_empty() || !packing.is_empty() {
+            let reencode = reencodes.to_string();
+            let query = [
+                ("profile", &*profile),
+                ("threshold", &*threshold),
+                ("packing", &*packing),
+                ("reencode", &*reencode),
+            ];
             admin::call::<SetBucketErasure>(target, &[&self.bucket], &query)?;
         }
         let read = || admin::call::<GetBucketErasure>(target, &[&self.bucket], &[]);
         if waits {
-            erasure::wait_for_reencode(read)?;
+            let ended = "the bucket's setting has changed, which has ended the re-encoding";
+            erasure::wait_until_rewritten("re-encoding MiB", || Ok(read()?.reencode.ok_or(ended)?))?;
         }
         Ok(admin::rendered(&read()?, erasure::render_bucket))
+    }
+}
+
+impl CompactArgs {
+    fn run(self, target: &Target) -> Outcome {
+        admin::call::<SetBucketErasure>(target, &[&self.bucket], &[("compact", "true")])?;
+        let read = || admin::call::<GetBucketErasure>(target, &[&self.bucket], &[]);
+        if !self.no_wait {
+            let ended = "the compaction has not ended within a day\nhint: see `stria cluster status`";
+            erasure::wait_until_rewritten("compacting MiB", || Ok(read()?.compaction.ok_or(ended)?))?;
+        }
+        Ok(admin::rendered(&read()?, erasure::render_compaction))
     }
 }
 

@@ -28,6 +28,7 @@ pub const NOTES: &str = "To add a host, run `stria cluster token` on an existing
 const SETTINGS: &str = "Settings:
   erasure         auto, off, or DATA+PARITY such as 8+4; applies to new objects
   ec-threshold    Size from which objects are erasure coded, such as 1M
+  packing         on stores small objects in shared erasure-coded stripes; or off
   replicas        1, 2, 3, 5, or auto to follow the erasure profile
   min-copies      Copies below which a placement group takes no new data, or auto
   pair            on lets each of two hosts serve reads without the other, and neither write alone; or off
@@ -157,7 +158,7 @@ impl DriveArg {
 #[derive(Args)]
 #[command(after_help = SETTINGS)]
 pub struct SettingArgs {
-    #[arg(value_parser = ["erasure", "ec-threshold", "replicas", "min-copies", "pair", "rebalance-rate", "placement"])]
+    #[arg(value_parser = ["erasure", "ec-threshold", "packing", "replicas", "min-copies", "pair", "rebalance-rate", "placement"])]
     setting: String,
     value: String,
 }
@@ -257,6 +258,7 @@ pub(super) fn render_redundancy(
     let mut text = format!("storage: {replicas}, spread over {}s", settings.failure_domain);
     if let Some(profile) = &settings.erasure_profile {
         let _ = write!(text, "; erasure coding {profile} from {}", print_size(settings.ec_threshold_bytes));
+        text.push_str(if settings.packing { ", with packing" } else { "" });
     }
     if settings.is_min_copies_chosen {
         let _ = write!(text, "; new data needs {}", counted(settings.min_copies, "copy", "copies"));

@@ -14,16 +14,18 @@ use crate::{offline::Progress, output::Outcome, table::Table};
 /// Time between two requests for the progress of a re-encoding.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Polls the state of a bucket with `read` until its re-encoding is done, and shows the progress.
+/// Polls a re-encoding or a compaction with `read` until it is done, and shows a progress bar.
 ///
 /// # Errors
-/// Those of `read`, and if the bucket's setting is changed meanwhile.
+/// Those of `read`.
 #[expect(clippy::disallowed_methods, reason = "a command-line tool may block")]
-pub fn wait_for_reencode(read: impl Fn() -> Outcome<BucketErasureStatus>) -> Outcome<()> {
-    let (mut bar, mut total) = (Progress::new("re-encoding MiB", 0), 0);
+pub fn wait_until_rewritten(
+    label: &'static str,
+    read: impl Fn() -> Outcome<ReencodeProgress>,
+) -> Outcome<()> {
+    let (mut bar, mut total) = (Progress::new(label, 0), 0);
     loop {
-        let progress =
-            read()?.reencode.ok_or("the bucket's setting has changed, which has ended the re-encoding")?;
+        let progress = read()?;
         total = total.max(progress.remaining_bytes);
         bar.set((total - progress.remaining_bytes) >> 20, total >> 20);
         if progress.is_done() {
@@ -58,7 +60,37 @@ pub fn render_bucket(status: &BucketErasureStatus) -> String {
             format!("re-encoding: waiting for {} PGs to count their objects", progress.pgs_unchecked)
         }
     };
-    format!("bucket {}: {form} ({source})\n{existing}", status.bucket)
+    let packing = match (status.is_packed, status.packing) {
+        (true, _) => "objects from 4 KiB to 1 MiB are packed after ten minutes\n",
+        (false, Some(false)) => "small objects are not packed (its own setting)\n",
+        (false, _) => "",
+    };
+    format!("bucket {}: {form} ({source})\n{packing}{existing}", status.bucket)
+}
+
+/// Renders the output of `stria bucket compact`.
+#[must_use]
+pub fn render_compaction(status: &BucketErasureStatus) -> String {
+    let bucket = &status.bucket;
+    let state = match status.compaction.unwrap_or_default() {
+        progress if !progress.is_done() => "is being compacted; follow it with `stria cluster status`",
+        _ if status.is_packed => {
+            "is compacted: its small objects are packed, and no pack holds a deleted one"
+        }
+        _ => "is compacted: no pack holds a deleted object",
+    };
+    let hint = match (status.is_packed, &status.profile) {
+        (true, _) => String::new(),
+        (false, None) => {
+            "\nhint: small objects are packed only where large ones are erasure coded".to_owned()
+        }
+        (false, Some(_)) => {
+            format!(
+                "\nhint: to pack its small objects, run `stria bucket erasure {bucket} --packing on` first"
+            )
+        }
+    };
+    format!("bucket {bucket} {state}{hint}")
 }
 
 /// Renders the output of `stria cluster damage`.
@@ -123,6 +155,11 @@ pub(super) fn render_erasure(status: &ErasureStatus, pgs_unevacuated: usize) -> 
             _ => writeln!(text),
         };
     }
+    if status.packed_bytes + status.dead_bytes + status.unpacked_bytes > 0 {
+        let [packed, dead, waiting] =
+            [status.packed_bytes, status.dead_bytes, status.unpacked_bytes].map(print_size);
+        let _ = writeln!(text, "packs: {packed} live, {dead} dead; {waiting} waiting to be packed");
+    }
     text += &render_repairs(status);
     if pgs_unevacuated > 0 && status.margin.is_some() {
         let _ =
@@ -157,7 +194,9 @@ pub(super) fn render_repairs(status: &ErasureStatus) -> String {
         line("repair", status.repair_bytes - status.rebuild_bytes, "to move", status.rebuild_bytes);
     }
     if status.unconverted_bytes > 0 {
-        let _ = writeln!(text, "re-encoding: {} left", print_size(status.unconverted_bytes));
+        // Each PG counts them only when it is scanned.
+        let left = print_size(status.unconverted_bytes);
+        let _ = writeln!(text, "conversion: at least {left} of objects to rewrite");
     }
     text
 }

@@ -392,7 +392,7 @@ fn collect(
         let kind = keys::bucket_and_kind(key).map_or(keys::kind::PART, |(_, kind)| kind);
         let is_decodable = match kind {
             keys::kind::LAYOUT => Layout::decode(row.meta).is_some(),
-            keys::kind::RETIRED => true,
+            keys::kind::RETIRED => stria_engine::decode_retired(row).is_ok(),
             keys::kind::FRAGMENT => FragmentHeader::decode(row.meta).is_some(),
             _ => stria_engine::outbox::is_decodable(key, row.meta)
                 .unwrap_or_else(|| stria_engine::codec::decode(row.meta).is_some()),

@@ -466,7 +466,13 @@ fn push_places(table: &mut Table, name: &str, pg: u16, row: RowView<'_>) {
         }
         BodyRef::Coded(body) => {
             let id = json!(hex(&body.id.0.to_be_bytes()));
-            push("erasure coded", body.bytes, row.location.volume.0, Value::Null, id);
+            push(
+                if body.member.is_some() { "packed" } else { "erasure coded" },
+                body.bytes,
+                row.location.volume.0,
+                Value::Null,
+                id,
+            );
         }
         BodyRef::Extents(body) => {
             for extent in &body.extents {

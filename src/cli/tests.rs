@@ -45,6 +45,7 @@ fn every_command_that_destroys_asks_for_confirmation() {
     };
     let unconfirmed = commands().into_iter().filter(|(_, command)| is_unconfirmed(command));
     let harmless = [
+        ("bucket compact", "it removes only objects that are deleted already"),
         ("group leave", "`join` undoes it"),
         ("quota remove", "`set` undoes it"),
         ("drive add", "the drive must be empty"),

@@ -46,8 +46,8 @@ pub use log::usage::LogSegment;
 pub use maintenance::scrub_space::ReferencedSpace;
 pub use read_range::ReadRange;
 pub use row::{
-    Allocation, BodyRef, Change, CodedBody, Extent, ExtentBody, InlineRef, LogLocation, NewBody, Row,
-    block_log2,
+    Allocation, BodyRef, Change, CodedBody, Extent, ExtentBody, InlineRef, LogLocation, NewBody,
+    PACK_MEMBERS_MAX, PackMember, Row, block_log2,
 };
 pub use space::body::{BlockRead, BodyWriter, VolumeRange, read_blocks, read_extents, read_inline, share};
 pub use space::checksums::{BlockChecksums, ChunkCrcs};
@@ -73,7 +73,7 @@ pub use start::replay::{LogReplay, replay, replay_logs, replay_whole_log, replay
 pub use start::report::{ReplayReport, Replayed, VolumeReplay};
 pub use store::admission::SpaceLevel;
 pub use store::checkpoints::MigrationPhase;
-pub use store::coded::{RETIRED_KEY_PREFIX, local_pg_of, retired_key};
+pub use store::coded::{RETIRED_KEY_PREFIX, RetiredMember, local_pg_of, retired_key};
 pub use store::paged::Resolved;
 pub use store::replication::{ReplicatedRecord, Replicator};
 pub use store::scrub_state::{Corruption, CorruptionKind, ScrubConfig, ScrubStats};

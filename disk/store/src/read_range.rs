@@ -66,7 +66,8 @@ mod tests {
         let plain = 5_120 * MIB;
         let bytes = plain + plain.div_ceil(65_520) * 16;
         let crcs = (0..bytes.div_ceil(1 << 18) as u32).collect();
-        let stored = CodedBody { id: DataId(1), bytes, block_log2: 18, first_block: 0, crcs }.encode();
+        let stored =
+            CodedBody { id: DataId(1), bytes, block_log2: 18, first_block: 0, crcs, member: None }.encode();
         let decode = |range| CodedBody::decode_range(&stored, range).expect("valid");
         for at in [0, MIB - 1, 2_047 * MIB - 1, 4_095 * MIB - 1, 5_000 * MIB, plain - 1] {
             let small = decode(ReadRange::between(at, at + 1));

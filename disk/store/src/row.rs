@@ -200,6 +200,60 @@ impl ExtentBody {
     }
 }
 
+/// The most members of a pack.
+pub const PACK_MEMBERS_MAX: usize = 512;
+/// The offset in a description of the word that says whether a [`PackMember`] follows it.
+const FORM_OFFSET: usize = 36;
+const FORM_MEMBER: [u8; 4] = 1_u32.to_le_bytes();
+
+/// The place of a small body in a *pack*, which is a coded body that no row references as a whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PackMember {
+    /// The id of the pack.
+    pub pack: DataId,
+    /// The length of the pack in bytes.
+    pub pack_bytes: u32,
+    /// The offset of the body in the pack, in bytes.
+    pub offset: u32,
+    /// The number of the member's bit in the pack's layout row, below [`PACK_MEMBERS_MAX`].
+    pub number: u16,
+}
+
+impl PackMember {
+    const STORED_BYTES: usize = 26;
+
+    fn append_to(&self, description: &mut Vec<u8>) {
+        description[FORM_OFFSET..][..4].copy_from_slice(&FORM_MEMBER);
+        description.extend(self.pack.0.to_le_bytes());
+        description.extend(self.pack_bytes.to_le_bytes());
+        description.extend(self.offset.to_le_bytes());
+        description.extend(self.number.to_le_bytes());
+    }
+
+    /// Splits the description of a coded body into its common part and its place in a pack.
+    /// Returns `None` if it is too short, or has an unknown form.
+    pub(crate) fn split(description: &[u8]) -> Option<(&[u8], Option<Self>)> {
+        match *description.get(FORM_OFFSET..)?.first_chunk()? {
+            [0, 0, 0, 0] => return Some((description, None)),
+            FORM_MEMBER => {}
+            _ => return None,
+        }
+        let (common, stored) = description.split_last_chunk::<{ Self::STORED_BYTES }>()?;
+        let member = Self {
+            pack: DataId(u128::from_le_bytes(*stored.first_chunk()?)),
+            pack_bytes: u32::from_le_bytes(*stored[16..].first_chunk()?),
+            offset: u32::from_le_bytes(*stored[20..].first_chunk()?),
+            number: u16::from_le_bytes(*stored[24..].first_chunk()?),
+        };
+        Some((common, Some(member)))
+    }
+
+    fn is_valid_for(&self, body_bytes: u64) -> bool {
+        usize::from(self.number) < PACK_MEMBERS_MAX
+            && u64::from(self.offset).saturating_add(body_bytes) <= self.pack_bytes.into()
+    }
+}
+
 /// The length and the checksums of an erasure-coded body. A layout row lists its fragments.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CodedBody {
@@ -213,9 +267,17 @@ pub struct CodedBody {
     pub first_block: u32,
     /// The checksum of each block of the body, or of those that a [`ReadRange`] has selected.
     pub crcs: Vec<u32>,
+    /// Set if the body is part of a pack, and has no fragments of its own.
+    pub member: Option<PackMember>,
 }
 
 impl CodedBody {
+    /// The id of the layout row that lists the fragments: that of the body, or of its pack.
+    #[must_use]
+    pub fn layout_id(&self) -> DataId {
+        self.member.map_or(self.id, |member| member.pack)
+    }
+
     /// Whether this description can verify the bytes `range` of the body.
     #[must_use]
     pub fn has_checksums(&self, range: Range<u64>) -> bool {
@@ -225,8 +287,13 @@ impl CodedBody {
     /// The description of the body as stored in a log record: that of a body without extents.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let Self { id, bytes, block_log2, first_block, crcs } = self.clone();
-        ExtentBody { drive: 0, id, bytes, block_log2, extents: Vec::new(), first_block, crcs }.encode()
+        let Self { id, bytes, block_log2, first_block, crcs, member } = self.clone();
+        let mut description =
+            ExtentBody { drive: 0, id, bytes, block_log2, extents: Vec::new(), first_block, crcs }.encode();
+        if let Some(member) = member {
+            member.append_to(&mut description);
+        }
+        description
     }
 
     /// Decodes the stored description; `None` when it is malformed.
@@ -236,9 +303,11 @@ impl CodedBody {
     }
 
     pub(crate) fn decode_range(bytes: &[u8], range: ReadRange) -> Option<Self> {
+        let (common, member) = PackMember::split(bytes)?;
         let ExtentBody { id, bytes, block_log2, extents, first_block, crcs, .. } =
-            ExtentBody::decode_description(bytes, range)?;
-        (extents.is_empty() && bytes > 0).then_some(Self { id, bytes, block_log2, first_block, crcs })
+            ExtentBody::decode_description(common, range)?;
+        let is_valid = extents.is_empty() && bytes > 0 && member.is_none_or(|it| it.is_valid_for(bytes));
+        is_valid.then_some(Self { id, bytes, block_log2, first_block, crcs, member })
     }
 
     /// A checksum of the whole body: the CRC32C of its block checksums.
@@ -340,6 +409,19 @@ pub enum BodyRef {
     Coded(Arc<CodedBody>),
 }
 
+impl BodyRef {
+    /// The id of the body, if there is one.
+    #[must_use]
+    pub fn id(&self) -> Option<DataId> {
+        match self {
+            Self::None => None,
+            Self::Inline(inline) => Some(inline.id),
+            Self::Extents(body) => Some(body.id),
+            Self::Coded(body) => Some(body.id),
+        }
+    }
+}
+
 /// A row of the index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
@@ -423,6 +505,27 @@ mod tests {
         assert_eq!(ExtentBody::decode(&bytes), Some(body()));
         for end in 0..bytes.len() {
             assert_eq!(ExtentBody::decode(&bytes[..end]), None);
+        }
+    }
+
+    #[test]
+    fn a_member_lies_within_its_pack() {
+        let member = PackMember { pack: DataId(9), pack_bytes: 8192, offset: 3192, number: 511 };
+        let body = |member| CodedBody {
+            id: DataId(7),
+            bytes: 5_000,
+            block_log2: 16,
+            first_block: 0,
+            crcs: vec![1],
+            member: Some(member),
+        };
+        let stored = body(member).encode();
+        let place = "0900000000000000000000000000000000200000780c0000ff01";
+        assert_eq!(const_hex::encode(&stored[FORM_OFFSET..]), format!("0100000001000000{place}"));
+        assert_eq!(CodedBody::decode(&stored), Some(body(member)));
+        assert!((0..stored.len()).all(|end| CodedBody::decode(&stored[..end]).is_none()));
+        for outside in [PackMember { offset: 3193, ..member }, PackMember { number: 512, ..member }] {
+            assert_eq!(CodedBody::decode(&body(outside).encode()), None);
         }
     }
 

@@ -53,7 +53,14 @@ fn extent_body() -> ExtentBody {
 }
 
 fn coded_body() -> CodedBody {
-    CodedBody { id: DataId(6), bytes: 300_000, block_log2: 18, first_block: 0, crcs: vec![7, 8] }
+    CodedBody {
+        id: DataId(6),
+        bytes: 300_000,
+        block_log2: 18,
+        first_block: 0,
+        crcs: vec![7, 8],
+        member: None,
+    }
 }
 
 fn header(text: &mut String) {

@@ -32,6 +32,12 @@ pub struct ErasureStatus {
     pub unplaced_bytes: u64,
     /// The bytes of the objects that are known to wait for another profile.
     pub unconverted_bytes: u64,
+    /// The bytes of the objects that are in packs.
+    pub packed_bytes: u64,
+    /// The bytes of the deleted objects that their packs still hold.
+    pub dead_bytes: u64,
+    /// The bytes of the objects that waited for packing when they were last counted.
+    pub unpacked_bytes: u64,
     /// The number of fragments that are stored.
     pub fragments: u64,
     /// The bytes of the fragments that are stored.
@@ -61,6 +67,9 @@ impl From<&ErasureStats> for ErasureStatus {
             rebuild_bytes: stats.rebuild_bytes,
             unplaced_bytes: stats.unplaced_bytes,
             unconverted_bytes: stats.unconverted_bytes,
+            packed_bytes: stats.packed_bytes,
+            dead_bytes: stats.dead_bytes,
+            unpacked_bytes: stats.unpacked_bytes,
             fragments: stats.fragments,
             fragment_bytes: stats.fragment_bytes,
             decoded_bytes: stats.counters.decoded_bytes,
@@ -109,9 +118,15 @@ pub struct BucketErasureStatus {
     pub threshold_bytes: u64,
     /// The progress of `stria bucket reencode`; `None` unless it was run for this setting.
     pub reencode: Option<ReencodeProgress>,
+    /// The bucket's own setting of packing; `None` if it follows the cluster.
+    pub packing: Option<bool>,
+    /// Whether small objects are packed.
+    pub is_packed: bool,
+    /// The progress of `stria bucket compact`; `None` unless it was run within the last day.
+    pub compaction: Option<ReencodeProgress>,
 }
 
-/// The work that remains in a re-encoding.
+/// The work that remains in a re-encoding or a compaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ReencodeProgress {

@@ -23,6 +23,8 @@ pub struct ClusterSettings {
     pub erasure_profile: Option<String>,
     /// The size from which objects are erasure coded.
     pub ec_threshold_bytes: u64,
+    /// Whether small objects are packed, in the buckets that erasure code large ones.
+    pub packing: bool,
     /// The rate at which a drive may receive data; `None` if each host has its own.
     pub rebalance_bytes_per_second: Option<u64>,
     /// The placement algorithm.
@@ -41,6 +43,7 @@ impl From<&ClusterMap> for ClusterSettings {
             erasure: map.policy.erasure.to_string(),
             erasure_profile: map.erasure_profile().map(|profile| profile.to_string()),
             ec_threshold_bytes: map.policy.erasure_threshold,
+            packing: map.policy.packs(),
             rebalance_bytes_per_second: map.policy.rebalance_bytes_per_s,
             placement: map.policy.placement.to_string(),
             failure_domain: FailureDomains::of(map).level().to_string(),

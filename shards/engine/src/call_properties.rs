@@ -37,7 +37,9 @@ impl Call {
 
             CreateUpload(_) | UpdateMetadata(_) | MergeReplica(_) | CloseSegment(_) => SpaceLevel::Rows,
             MoveBody(_) | RestoreObject(_) | UpdateSegment(_) | RewrapRow(_) => SpaceLevel::Rows,
-            OpenLayout(_) | CommitLayout(_) | ReportRead(_) | CopyInPlace(_) => SpaceLevel::Rows,
+            OpenLayout(_) | CommitLayout(_) | CommitPack(_) | ReportRead(_) | CopyInPlace(_) => {
+                SpaceLevel::Rows
+            }
             // These two add a delete marker.
             DeleteVersion(call) if call.version == VersionSelector::Current => SpaceLevel::Rows,
             Expire(call) if call.state == VersionState::Current && call.mode != Versioning::Off => {
@@ -96,6 +98,7 @@ impl Call {
             Self::PutReplica(call) => Some(&mut call.body),
             Self::AttributedWrite(call) => call.write.body_mut(),
             Self::ReplaceBody(call) => Some(&mut call.body),
+            Self::CommitPack(call) => Some(&mut call.pack),
             Self::MoveBody(MoveBody { change: BodyMove::Fetch(_, body), .. }) => Some(body),
             _ => None,
         }
@@ -176,6 +179,7 @@ impl Reply {
             | Self::CompleteUpload(Ok(_))
             | Self::OpenLayout(Ok(()))
             | Self::CommitLayout(Ok(()))
+            | Self::CommitPack(Ok(_))
             | Self::CancelLayout(Ok(true))
             | Self::ReapLayouts(Ok(1..))
             | Self::ReplaceBody(Ok(()))

@@ -58,6 +58,10 @@ impl LockQueues {
 pub(crate) struct KeyLocks(RefCell<BTreeMap<Rc<[u8]>, LockQueues>>);
 
 impl KeyLocks {
+    pub(crate) fn is_locked(&self, row_key: &[u8]) -> bool {
+        self.0.borrow().contains_key(row_key)
+    }
+
     /// Locks `row_key` until the result is dropped. Objects are locked by [`Engine::change_key`].
     pub(crate) async fn lock(self: &Rc<Self>, row_key: &[u8], requester: Requester) -> KeyGuard {
         let receiver = match self.0.borrow_mut().entry(row_key.into()) {

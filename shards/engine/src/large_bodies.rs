@@ -1,21 +1,17 @@
 //! Scans of the bodies, layouts and retired rows of a PG, for background work. Each call returns
 //! one page of bounded size.
 
-use std::{
-    collections::BTreeSet,
-    ops::{Bound, ControlFlow},
-};
+use std::ops::{Bound, ControlFlow};
 
 use stria_base::{BucketId, DataId, PgId};
-use stria_env::{Env, TimeSlice};
-use stria_store::{BodyRef, Change, NewBody, RowView, retired_key};
+use stria_env::Env;
+use stria_store::{BodyRef, RowView};
 
 use crate::{
     calls::ObjectLocator,
     engine::Engine,
     error::EngineError,
     keys::{self, kind},
-    layout::Layout,
     object::Version,
     reads::decode_row,
 };
@@ -23,7 +19,21 @@ use crate::{
 /// Number of rows that one page of a scan covers.
 pub const ROWS_PER_PAGE: usize = 256;
 
-/// A body in extents or fragments, and the object that it belongs to.
+/// The length in bytes below which an inline body is too small for any other form.
+pub const LARGE_BODY_BYTES_MIN: u64 = 4096;
+
+/// The way in which a body is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoredForm {
+    /// Each replica has it, in the WAL or in extents.
+    Replicated,
+    /// It has fragments of its own.
+    Coded,
+    /// It is a member of the pack with this id.
+    Packed(DataId),
+}
+
+/// A body that may change its form, and the object that it belongs to.
 #[derive(Clone, Debug)]
 pub struct LargeBody {
     /// The object.
@@ -36,8 +46,10 @@ pub struct LargeBody {
     pub id: DataId,
     /// The length of the body in bytes.
     pub bytes: u64,
-    /// Whether the body is erasure coded.
-    pub is_coded: bool,
+    /// The way in which the body is stored.
+    pub form: StoredForm,
+    /// Whether the body is all of an object that has no copy in a cold tier. Only those are packed.
+    pub is_plain: bool,
     /// The object's Last-Modified time, in milliseconds since 1970.
     pub modified_ms: u64,
     /// Whether the body is a part of an unfinished upload.
@@ -45,13 +57,24 @@ pub struct LargeBody {
 }
 
 impl LargeBody {
+    /// Returns the id of the layout row that lists the body's fragments, if it has any.
+    #[must_use]
+    pub fn layout_id(&self) -> Option<DataId> {
+        match self.form {
+            StoredForm::Replicated => None,
+            StoredForm::Coded => Some(self.id),
+            StoredForm::Packed(pack) => Some(pack),
+        }
+    }
+
     fn with_body_of(&self, key: &[u8], row: RowView<'_>) -> Option<Self> {
-        let (id, is_coded) = match row.body() {
-            BodyRef::Extents(body) => (body.id, false),
-            BodyRef::Coded(body) => (body.id, true),
-            BodyRef::None | BodyRef::Inline(_) => return None,
+        let (body, bytes) = (row.body(), row.body_bytes());
+        let form = match &body {
+            BodyRef::Inline(_) if bytes < LARGE_BODY_BYTES_MIN => return None,
+            BodyRef::Coded(body) => body.member.map_or(StoredForm::Coded, |it| StoredForm::Packed(it.pack)),
+            _ => StoredForm::Replicated,
         };
-        Some(Self { row: key.into(), id, bytes: row.body_bytes(), is_coded, ..self.clone() })
+        Some(Self { id: body.id()?, row: key.into(), bytes, form, ..self.clone() })
     }
 }
 
@@ -91,7 +114,8 @@ impl<E: Env> Engine<E> {
                 row: Box::default(),
                 id: DataId(0),
                 bytes: 0,
-                is_coded: false,
+                form: StoredForm::Replicated,
+                is_plain: upload.is_none() && meta.parts.is_none() && meta.tier.is_none(),
                 modified_ms: meta.modified_ms,
                 is_unfinished: upload.is_some(),
             };
@@ -141,59 +165,5 @@ impl<E: Env> Engine<E> {
         });
         scan.await?;
         Ok(page)
-    }
-
-    /// Makes the retired rows of a PG agree with its other rows: a body is retired exactly if no
-    /// row references it. That may not hold after the PG was recovered from a replica in
-    /// mid-backfill. It stops with `WrongShard` once `is_wanted` returns false.
-    ///
-    /// # Errors
-    /// If a run cannot be read, or a change does not commit.
-    pub async fn recompute_retired_rows(
-        &self,
-        pg: PgId,
-        is_wanted: impl Fn() -> bool,
-    ) -> Result<(), EngineError> {
-        let (store, mut referenced) = (&self.0.store, BTreeSet::new());
-        let start_seq = store.published_seq(pg);
-        // A body only ever moves from an object row to a version row, which the scan reaches later.
-        let scan = store.scan_in_slices(pg, &[], |_, row| {
-            referenced.extend(row.coded_body_id());
-            ControlFlow::Continue(())
-        });
-        scan.await?;
-        // Rows that were written since the scan began are right, and the scan says nothing of them.
-        let is_old = |row: Option<RowView<'_>>| row.map(|row| row.seq <= start_seq);
-        let is_complete =
-            |row: RowView<'_>| Layout::decode(row.meta).is_some_and(|layout| layout.current.is_some());
-        let mut after = None;
-        let mut slice = TimeSlice::start(store.env());
-        loop {
-            slice.step(store.env()).await;
-            let page = self.reserved_rows(pg, kind::LAYOUT, after, is_complete).await?;
-            let Some((last, _)) = page.last() else { return Ok(()) };
-            after = Some(*last);
-            let rows: Vec<_> =
-                page.iter().flat_map(|(id, _)| [keys::layout(*id), retired_key(*id)]).collect();
-            let _held = store.resolve(pg, &rows).await?;
-            let correction = |(id, is_complete): (DataId, bool)| {
-                let key = retired_key(id);
-                let is_old_layout = store.newest(pg, &keys::layout(id), |row, _| is_old(row)) == Some(true);
-                match (referenced.contains(&id), store.newest(pg, &key, |row, _| is_old(row))) {
-                    (true, Some(true)) => Some(Change::Delete { key }),
-                    (false, None) if is_complete && is_old_layout => {
-                        Some(Change::Put { key, meta: Box::default(), body: NewBody::None })
-                    }
-                    _ => None,
-                }
-            };
-            let changes: Vec<Change> = page.into_iter().filter_map(correction).collect();
-            if !is_wanted() {
-                return Err(EngineError::WrongShard);
-            }
-            if !changes.is_empty() {
-                store.commit(pg, changes)?.wait().await?;
-            }
-        }
     }
 }

@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use stria_base::{BucketId, DataId, PgId};
+use stria_store::PACK_MEMBERS_MAX;
 
 /// Version of the encoding of layout and fragment rows.
 const FORMAT: u8 = 1;
@@ -107,6 +108,86 @@ pub struct PendingSet {
     pub opened_ms: u64,
 }
 
+/// The members of a pack that may still be read. Once there is none, the pack is removed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PackUsage {
+    /// Bit `i` is set from the commit of the pack until the member with the number `i` is reaped.
+    live: [u64; PACK_MEMBERS_MAX / 64],
+    /// The bytes of the live members.
+    pub live_bytes: u32,
+    /// The bytes of the other members.
+    pub dead_bytes: u32,
+    /// When the first of those was deleted, in milliseconds since 1970; 0 if there is none.
+    pub first_deleted_ms: u64,
+}
+
+impl PackUsage {
+    /// Whether the member with this number is live.
+    #[must_use]
+    pub fn contains(&self, number: u16) -> bool {
+        self.live[usize::from(number) / 64] >> (number % 64) & 1 == 1
+    }
+
+    /// Returns the numbers of the live members.
+    pub fn members(&self) -> impl Iterator<Item = u16> + '_ {
+        (0..PACK_MEMBERS_MAX as u16).filter(|number| self.contains(*number))
+    }
+
+    /// Whether no member is live.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.live.iter().all(|word| *word == 0)
+    }
+
+    /// Makes a member of `bytes` live, unless it is.
+    pub fn insert(&mut self, number: u16, bytes: u32) {
+        if !self.contains(number) {
+            self.live[usize::from(number) / 64] |= 1 << (number % 64);
+            self.live_bytes += bytes;
+        }
+    }
+
+    /// Makes a member of `bytes` dead, unless it is. It was deleted at `deleted_ms`.
+    pub fn remove(&mut self, number: u16, bytes: u32, deleted_ms: u64) {
+        if self.contains(number) {
+            self.live[usize::from(number) / 64] &= !(1 << (number % 64));
+            self.live_bytes = self.live_bytes.saturating_sub(bytes);
+            if self.dead_bytes == 0 || deleted_ms < self.first_deleted_ms {
+                self.first_deleted_ms = deleted_ms;
+            }
+            self.dead_bytes = self.dead_bytes.saturating_add(bytes);
+        }
+    }
+
+    /// Returns the usage in which exactly the members of `found` are live. Bytes that become dead
+    /// count as deleted at `now_ms`.
+    pub(crate) fn corrected_to(&self, found: &Self, now_ms: u64) -> Self {
+        let dead_bytes = self.live_bytes.saturating_add(self.dead_bytes).saturating_sub(found.live_bytes);
+        let deleted_ms = if self.dead_bytes == 0 { now_ms } else { self.first_deleted_ms };
+        Self { dead_bytes, first_deleted_ms: if dead_bytes == 0 { 0 } else { deleted_ms }, ..*found }
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend(self.live.iter().flat_map(|word| word.to_le_bytes()));
+        out.extend(self.live_bytes.to_le_bytes());
+        out.extend(self.dead_bytes.to_le_bytes());
+        out.extend(self.first_deleted_ms.to_le_bytes());
+    }
+
+    fn decode(bytes: &mut &[u8]) -> Option<Self> {
+        let mut live = Self::default().live;
+        for word in &mut live {
+            *word = u64::from_le_bytes(take(bytes)?);
+        }
+        Some(Self {
+            live,
+            live_bytes: u32::from_le_bytes(take(bytes)?),
+            dead_bytes: u32::from_le_bytes(take(bytes)?),
+            first_deleted_ms: u64::from_le_bytes(take(bytes)?),
+        })
+    }
+}
+
 /// The layout row of a coded body.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
@@ -121,6 +202,8 @@ pub struct Layout {
     pub current: Option<FragmentSet>,
     /// The fragments that are being written.
     pub pending: Option<PendingSet>,
+    /// Set, together with `current`, if the body is a pack.
+    pub pack: Option<PackUsage>,
 }
 
 impl Layout {
@@ -133,7 +216,10 @@ impl Layout {
     /// Returns the metadata of the row.
     #[must_use]
     pub fn encode(&self) -> Box<[u8]> {
-        let mut out = vec![FORMAT, u8::from(self.current.is_some()) | u8::from(self.pending.is_some()) << 1];
+        let flags = u8::from(self.current.is_some())
+            | u8::from(self.pending.is_some()) << 1
+            | u8::from(self.pack.is_some()) << 2;
+        let mut out = vec![FORMAT, flags];
         out.extend(self.bucket.0.to_le_bytes());
         out.extend(self.bytes.to_le_bytes());
         out.extend(self.checksum.to_le_bytes());
@@ -144,6 +230,7 @@ impl Layout {
             out.extend(incarnation.to_le_bytes());
             out.extend(opened_ms.to_le_bytes());
         }
+        self.pack.iter().for_each(|pack| pack.encode(&mut out));
         out.into()
     }
 
@@ -151,13 +238,14 @@ impl Layout {
     #[must_use]
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let bytes = &mut bytes;
-        let [FORMAT, flags @ 1..=3] = take(bytes)? else { return None };
+        let [FORMAT, flags @ (1..=3 | 5 | 7)] = take(bytes)? else { return None };
         let mut layout = Self {
             bucket: BucketId(u64::from_le_bytes(take(bytes)?)),
             bytes: u64::from_le_bytes(take(bytes)?),
             checksum: u32::from_le_bytes(take(bytes)?),
             current: if flags & 1 == 0 { None } else { Some(FragmentSet::decode(bytes)?) },
             pending: None,
+            pack: None,
         };
         if flags & 2 != 0 {
             layout.pending = Some(PendingSet {
@@ -166,6 +254,9 @@ impl Layout {
                 incarnation: u64::from_le_bytes(take(bytes)?),
                 opened_ms: u64::from_le_bytes(take(bytes)?),
             });
+        }
+        if flags & 4 != 0 {
+            layout.pack = Some(PackUsage::decode(bytes)?);
         }
         (bytes.is_empty() && layout.bytes > 0).then_some(layout)
     }
@@ -226,7 +317,14 @@ mod tests {
         let pending =
             PendingSet { set: set([None, Some((8, 9))]), writer: 10, incarnation: 11, opened_ms: 12 };
         let current = Some(set([Some((4, 5)), Some((6, 7))]));
-        let layout = Layout { bucket: BucketId(1), bytes: 2, checksum: 3, current, pending: Some(pending) };
+        let layout = Layout {
+            bucket: BucketId(1),
+            bytes: 2,
+            checksum: 3,
+            current,
+            pending: Some(pending),
+            pack: None,
+        };
         let stored = const_hex::decode(
             concat!(
                 "0103 0100000000000000 0200000000000000 03000000",
@@ -240,6 +338,24 @@ mod tests {
         assert_eq!(*layout.encode(), stored);
         assert_eq!(Layout::decode(&stored), Some(layout));
         assert!((0..stored.len()).all(|end| Layout::decode(&stored[..end]).is_none()));
+    }
+
+    #[test]
+    fn stored_form_of_a_pack_is_stable() {
+        let mut usage = PackUsage::default();
+        [(0, 5), (9, 6), (511, 7)].into_iter().for_each(|(number, bytes)| usage.insert(number, bytes));
+        usage.remove(9, 6, 8);
+        usage.remove(9, 6, 7);
+        let current = Some(set([Some((4, 5)), None]));
+        let layout =
+            Layout { bucket: BucketId(1), bytes: 2, checksum: 3, current, pending: None, pack: Some(usage) };
+        let stored = layout.encode();
+        let bitmap = format!("01{}80", "00".repeat(62));
+        assert_eq!(stored[..2], [1, 5]);
+        assert_eq!(const_hex::encode(&stored[62..]), format!("{bitmap}0c000000060000000800000000000000"));
+        assert_eq!(Layout::decode(&stored), Some(layout));
+        let retired = stria_store::RetiredMember { pack: DataId(1), number: 2, bytes: 3 };
+        assert_eq!(const_hex::encode(retired.encode()), "0101000000000000000000000000000000020003000000");
     }
 
     #[test]

@@ -8,15 +8,15 @@ use std::rc::{Rc, Weak};
 
 use stria_base::{DataId, PgId};
 use stria_env::Env;
-use stria_store::{BodyRef, Change, Commit, NewBody, Resolved, RowView, retired_key};
+use stria_store::{Change, CodedBody, Commit, NewBody, Resolved, RowView, retired_key};
 
 use crate::{
-    calls::{CancelLayout, CommitLayout, GetLayout, LayoutLocator, OpenLayout, ReapLayouts, ReplaceBody},
+    calls::{CancelLayout, CommitLayout, GetLayout, LayoutLocator, OpenLayout, ReplaceBody},
     engine::Engine,
     error::EngineError,
     key_lock::{KeyLock, Requester},
     keys,
-    layout::{Fragment, FragmentSet, Layout, PendingSet},
+    layout::{Fragment, FragmentSet, Layout, PackUsage, PendingSet},
 };
 
 /// Connects the layouts of one shard with the cluster, of which the engine knows nothing.
@@ -35,6 +35,8 @@ pub trait LayoutObserver {
     /// A change has removed `fragments` from a layout. `removed` is that layout, if the
     /// row is gone.
     fn on_released(&self, pg: PgId, fragments: Vec<Fragment>, removed: Option<&Layout>);
+    /// Members of a pack with `bytes` in all have been reaped.
+    fn on_members_reaped(&self, pg: PgId, bytes: u64);
 }
 
 /// Decodes a layout row.
@@ -45,7 +47,23 @@ pub fn decode_layout(row: Option<RowView<'_>>) -> Result<Option<Layout>, EngineE
     row.map(|row| Layout::decode(row.meta).ok_or(EngineError::UnreadableRow)).transpose()
 }
 
-fn layout_change(body: DataId, layout: Option<&Layout>) -> Change {
+/// A new coded body whose fragments have been sealed.
+pub(crate) struct SealedBody {
+    id: DataId,
+    bytes: u64,
+    checksum: u32,
+    /// Bit `i` is set if fragment `i` is durable.
+    sealed: u32,
+    pub(crate) pack: Option<PackUsage>,
+}
+
+impl SealedBody {
+    pub(crate) fn new(body: &CodedBody, sealed: u32) -> Self {
+        Self { id: body.id, bytes: body.bytes, checksum: body.checksum(), sealed, pack: None }
+    }
+}
+
+pub(crate) fn layout_change(body: DataId, layout: Option<&Layout>) -> Change {
     let key = keys::layout(body);
     match layout {
         Some(layout) => Change::Put { key, meta: layout.encode(), body: NewBody::None },
@@ -62,7 +80,7 @@ impl<E: Env> Engine<E> {
         assert!(self.0.layout_observer.set(observer).is_ok(), "a shard joins one cluster");
     }
 
-    fn layout_observer(&self) -> Result<Rc<dyn LayoutObserver>, EngineError> {
+    pub(crate) fn layout_observer(&self) -> Result<Rc<dyn LayoutObserver>, EngineError> {
         self.0.layout_observer.get().and_then(Weak::upgrade).ok_or(EngineError::LayoutChanged)
     }
 
@@ -74,6 +92,14 @@ impl<E: Env> Engine<E> {
         let key = keys::layout(body);
         let held = self.0.store.resolve(pg, &[&key]).await?;
         Ok((held, self.0.store.newest(pg, &key, |row, _| decode_layout(row))?))
+    }
+
+    /// Returns the newest sequenced state of a layout row.
+    ///
+    /// # Errors
+    /// If the row cannot be read or decoded.
+    pub async fn layout(&self, locator: LayoutLocator) -> Result<Option<Layout>, EngineError> {
+        Ok(self.hold_layout(locator).await?.1)
     }
 
     /// Holds the layout row that [`Engine::commit_with_layout`] needs if `body` is coded.
@@ -89,27 +115,38 @@ impl<E: Env> Engine<E> {
 
     /// Sequences `changes`. If one of them is the first to reference a coded body, the same record
     /// makes that body's sealed fragments current.
-    pub(crate) fn commit_with_layout(
+    pub(crate) fn commit_with_layout(&self, pg: PgId, changes: Vec<Change>) -> Result<Commit, EngineError> {
+        let new_body = changes.iter().find_map(|change| match change {
+            Change::Put { body: NewBody::Coded { body, sealed: Some(sealed) }, .. } => {
+                Some(SealedBody::new(body, *sealed))
+            }
+            _ => None,
+        });
+        match new_body {
+            Some(body) => self.commit_with_sealed_body(pg, changes, body),
+            None => Ok(self.0.store.commit(pg, changes)?),
+        }
+    }
+
+    /// Sequences `changes`, and makes the sealed fragments of `body` current in the same record.
+    /// The caller holds its layout row.
+    pub(crate) fn commit_with_sealed_body(
         &self,
         pg: PgId,
         mut changes: Vec<Change>,
+        body: SealedBody,
     ) -> Result<Commit, EngineError> {
-        let new_body = changes.iter().find_map(|change| match change {
-            Change::Put { body: NewBody::Coded { body, sealed: Some(sealed) }, .. } => Some((body, *sealed)),
-            _ => None,
-        });
-        let Some((body, sealed)) = new_body else { return Ok(self.0.store.commit(pg, changes)?) };
         let observer = self.layout_observer()?;
         let layout = self.0.store.newest(pg, &keys::layout(body.id), |row, _| decode_layout(row))?;
         let Some(Layout { bucket, bytes, current: None, pending: Some(pending), .. }) = layout else {
             return Err(EngineError::LayoutChanged);
         };
-        let current = usable_fragments(&*observer, &pending.set, sealed);
+        let current = usable_fragments(&*observer, &pending.set, body.sealed);
         if bytes != body.bytes || !observer.is_write_quorum(&current) {
             return Err(EngineError::TooFewFragments);
         }
-        let layout =
-            Layout { bucket, bytes, checksum: body.checksum(), current: Some(current), pending: None };
+        let SealedBody { checksum, pack, .. } = body;
+        let layout = Layout { bucket, bytes, checksum, current: Some(current), pending: None, pack };
         changes.push(layout_change(body.id, Some(&layout)));
         let commit = self.0.store.commit(pg, changes)?;
         observer.on_new_layout(pg, &layout);
@@ -122,7 +159,7 @@ impl<E: Env> Engine<E> {
         &self,
         GetLayout(locator): GetLayout,
     ) -> Result<Option<FragmentSet>, EngineError> {
-        Ok(self.hold_layout(locator).await?.1.and_then(|layout| layout.current))
+        Ok(self.layout(locator).await?.and_then(|layout| layout.current))
     }
 
     pub(crate) async fn open_layout(&self, call: OpenLayout) -> Result<(), EngineError> {
@@ -143,7 +180,8 @@ impl<E: Env> Engine<E> {
             return Err(EngineError::LayoutChanged);
         }
         let checksum = old.as_ref().map_or(0, |old| old.checksum);
-        let new = Layout { bucket, bytes, checksum, current: expected, pending: Some(pending) };
+        let pack = old.as_ref().and_then(|old| old.pack);
+        let new = Layout { bucket, bytes, checksum, current: expected, pending: Some(pending), pack };
         self.change_layout(locator, old, Some(new)).await
     }
 
@@ -188,32 +226,6 @@ impl<E: Env> Engine<E> {
         Ok(())
     }
 
-    pub(crate) async fn reap_layouts(
-        &self,
-        ReapLayouts { pg, bodies }: ReapLayouts,
-    ) -> Result<usize, EngineError> {
-        let (store, observer) = (&self.0.store, self.layout_observer()?);
-        let rows: Vec<_> = bodies.iter().flat_map(|body| [keys::layout(*body), retired_key(*body)]).collect();
-        let _held = store.resolve(pg, &rows).await?;
-        let (mut changes, mut layouts) = (Vec::new(), Vec::new());
-        for body in bodies {
-            let key = retired_key(body);
-            if store.newest(pg, &key, |row, pending| row.is_some() && pending.is_none())
-                && !store.is_pinned(body)
-            {
-                layouts.push(store.newest(pg, &keys::layout(body), |row, _| decode_layout(row))?);
-                changes.extend([layout_change(body, None), Change::Delete { key }]);
-            }
-        }
-        if !changes.is_empty() {
-            store.commit(pg, changes)?.wait().await?;
-        }
-        for layout in layouts.iter().flatten() {
-            observer.on_released(pg, layout.fragments().collect(), Some(layout));
-        }
-        Ok(layouts.len())
-    }
-
     pub(crate) async fn replace_body(&self, call: ReplaceBody) -> Result<(), EngineError> {
         let extents = call.body.extents().to_vec();
         let replaced = self.replace_body_of_row(call).await;
@@ -226,11 +238,7 @@ impl<E: Env> Engine<E> {
         let _in_flight = self.begin_write(&locator)?;
         let _layout_held = self.hold_layout_of(locator.pg, &body).await?;
         let _held = self.0.store.resolve(locator.pg, &[&key]).await?;
-        let has_expected_body = |row: &RowView<'_>| match row.body() {
-            BodyRef::Extents(body) => body.id == expected,
-            BodyRef::Coded(body) => body.id == expected,
-            BodyRef::None | BodyRef::Inline(_) => false,
-        };
+        let has_expected_body = |row: &RowView<'_>| row.body().id() == Some(expected);
         let replace = async |lock: &KeyLock| {
             let meta = self
                 .0

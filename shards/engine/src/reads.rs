@@ -9,13 +9,14 @@ use stria_store::{BodyRef, CodedBody, ExtentBody, InlineRef, ReadRange, RowView,
 
 use crate::{
     calls::{
-        FindCopy, FindPart, Found, FoundBody, FoundPart, GetLayout, LayoutLocator, Lookup, ObjectLocator,
-        Pin, RequestBodyCheck, Unpin,
+        FindCopy, FindPart, Found, FoundBody, FoundPart, LayoutLocator, Lookup, ObjectLocator, Pin,
+        RequestBodyCheck, Unpin,
     },
     codec,
     engine::Engine,
     error::EngineError,
     keys,
+    layout::Layout,
     object::{ObjectMeta, Version, VersionId, VersionSelector},
 };
 
@@ -112,14 +113,18 @@ impl<E: Env> Engine<E> {
 
     /// Adds the current fragments to a coded body. They stay if the caller pins the body at once.
     ///
-    /// The layout is missing if the object was deleted while a paged layout row was being read, or
-    /// if it was lost in a disaster. The client is told to retry in both cases.
+    /// The body may have been reaped while a paged layout row was being read, or its layout lost in
+    /// a disaster. The client gets a retryable error in both cases.
     async fn with_fragments(&self, pg: PgId, body: Arc<CodedBody>) -> Result<FoundBody, EngineError> {
         if self.0.layout_observer.get().is_none() {
             // The fragments are on the other drives of a cluster that this drive has not joined.
             return Err(EngineError::TooFewFragments);
         }
-        let set = self.get_layout(GetLayout(LayoutLocator { pg, body: body.id })).await?;
+        let (_held, layout) = self.hold_layout(LayoutLocator { pg, body: body.layout_id() }).await?;
+        let is_live = |layout: &Layout| {
+            body.member.is_none_or(|member| layout.pack.is_some_and(|usage| usage.contains(member.number)))
+        };
+        let set = layout.filter(is_live).and_then(|layout| layout.current);
         Ok(FoundBody::Coded(body, Box::new(set.ok_or(EngineError::TooFewFragments)?)))
     }
 

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 use stria_base::{BucketId, DataId, PgId};
 use stria_env::Env;
-use stria_store::{BodyRef, Change, NewBody};
+use stria_store::{Change, NewBody};
 
 use crate::{
     calls::ObjectLocator,
@@ -66,15 +66,6 @@ pub(crate) struct RowEdit {
     pub(crate) jobs: JobBatch,
 }
 
-pub(crate) fn local_body_id(body: &BodyRef) -> Option<DataId> {
-    match body {
-        BodyRef::None => None,
-        BodyRef::Inline(inline) => Some(inline.id),
-        BodyRef::Extents(body) => Some(body.id),
-        BodyRef::Coded(body) => Some(body.id),
-    }
-}
-
 impl<E: Env> Engine<E> {
     /// Lets `edit` change the metadata of a row, given the id of its local body, and commits that.
     /// Fails with `ConcurrentUpdate` if the row does not exist or only repeats a version row.
@@ -116,7 +107,7 @@ impl<E: Env> Engine<E> {
             return Err(EngineError::ConcurrentUpdate);
         }
         let mut meta = row.meta.clone();
-        let edit = edit(&mut meta, local_body_id(&row.body))?;
+        let edit = edit(&mut meta, row.body.id())?;
         let drops_body = matches!(edit.body, Some(NewBody::None));
         assert!(!drops_body || meta.pointer().is_some(), "a body that is in no tier is dropped");
         let encoded = codec::encode(&meta);

@@ -7,6 +7,7 @@
 use stria_base::{
     BucketId, PgId,
     ids::pg_in_bucket,
+    limits::INLINE_BYTES_MAX,
     reshard::{ReshardChange, ReshardPhase, Sharding},
 };
 use stria_engine::{
@@ -14,12 +15,11 @@ use stria_engine::{
     reshard::{ImportRow, MisplacedRow},
 };
 use stria_env::{Env, TimeSlice, sync::join_all};
-use stria_store::{BodyRef, NewBody};
+use stria_store::NewBody;
 
 use crate::{
     BodySink, FragmentsRequired, Router,
-    body::PinnedBody,
-    new_data_id,
+    body::{PinnedBody, inline_copy},
     peering::Epoch,
     timeouts::{self, Clock},
 };
@@ -129,27 +129,18 @@ impl<E: Env> ReshardTask<E> {
     async fn copy(&self, MisplacedRow { locator, row }: &MisplacedRow) -> Result<(), EngineError> {
         let (router, store) = (&self.router, self.router.engine().store());
         let held = store.resolve(self.pg, &[row]).await?;
-        let found = store.row(self.pg, row, |row| row.map(|row| (row.meta.into(), row.body())));
+        let found = store
+            .row(self.pg, row, |row| row.map(|row| (row.meta.into(), row.body().id(), row.body_bytes())));
         drop(held);
-        let (meta, body) = found.ok_or(EngineError::ConcurrentUpdate)?;
-        let copy_large = async |id, bytes| {
-            let source = PinnedBody::open(router, self.pg, row, id).await?;
-            source
-                .copy_to(
-                    BodySink::for_object(&router.pg_client(), locator, Some(bytes), FragmentsRequired::All)
-                        .await,
-                )
-                .await
-        };
+        let (meta, body, bytes) = found.ok_or(EngineError::ConcurrentUpdate)?;
         let body = match body {
-            BodyRef::None => NewBody::None,
-            BodyRef::Inline(inline) => {
-                let read = store.read_inline(&inline).await;
-                let bytes = read.inspect_err(|_| store.request_body_check(self.pg, row))?.to_vec().into();
-                NewBody::Inline { id: new_data_id(router.env()), bytes }
+            None => NewBody::None,
+            Some(id) if bytes <= INLINE_BYTES_MAX => inline_copy(router, self.pg, row, id).await?,
+            Some(id) => {
+                let source = PinnedBody::open(router, self.pg, row, id).await?;
+                let (pg_client, required) = (router.pg_client(), FragmentsRequired::All);
+                source.copy_to(BodySink::for_object(&pg_client, locator, Some(bytes), required).await).await?
             }
-            BodyRef::Extents(body) => copy_large(body.id, body.bytes).await?,
-            BodyRef::Coded(body) => copy_large(body.id, body.bytes).await?,
         };
         let (locator, row, attempt) = (locator.clone(), row.clone(), self.sharding.reshard.attempt);
         router.call(locator.pg, ImportRow { locator, attempt, row, meta, body }).await

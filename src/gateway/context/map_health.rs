@@ -1,4 +1,4 @@
-//! What health checks report about a cluster map.
+//! The facts that health checks report about a cluster map.
 //!
 //! The checks need no credentials, so each core visits the PGs only once per map.
 

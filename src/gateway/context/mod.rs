@@ -212,7 +212,7 @@ pub struct CoreState {
     pub control: ControlSender,
     /// The last snapshot of all buckets and accounts.
     pub snapshot: RefCell<Arc<Snapshot>>,
-    /// What health checks report about the cluster map of that snapshot.
+    /// The health of the cluster map of that snapshot.
     pub map_health: map_health::MapHealthCache,
     /// The usage of the buckets when all shards last reported it.
     pub last_usage: RefCell<Vec<stria_engine::BucketUsage>>,

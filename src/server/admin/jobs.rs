@@ -327,7 +327,7 @@ fn unfinished_commands(snapshot: &Snapshot) -> Vec<JobSummary> {
 }
 
 /// Returns the work that restores the cluster's redundancy and balance.
-fn recovery(cluster: &ClusterHandle) -> [JobSummary; 4] {
+fn recovery(cluster: &ClusterHandle) -> [JobSummary; 5] {
     let status = cluster_status(cluster);
     let backfills = status.drives.iter().map(|drive| drive.pgs_backfilling).sum();
     let mut rebalance = backlog("rebalance", None, status.pgs_misplaced as u64, "PGs");
@@ -339,5 +339,6 @@ fn recovery(cluster: &ClusterHandle) -> [JobSummary; 4] {
         rebalance,
         backlog("erasure-repair", None, status.erasure.repair_bytes, "bytes"),
         backlog("erasure-conversion", None, status.erasure.unconverted_bytes, "bytes"),
+        backlog("packing", None, status.erasure.unpacked_bytes, "bytes"),
     ]
 }

@@ -19,6 +19,7 @@ pub mod limits;
 mod mirror;
 mod moved_drives;
 mod names;
+mod packs;
 mod pair;
 pub mod peer_port;
 mod raw_drives;

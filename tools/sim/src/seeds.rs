@@ -30,6 +30,8 @@ pub enum Workload {
     Cluster,
     /// Up to 13 drives that store erasure-coded objects.
     Erasure,
+    /// The same, with many small objects that are packed and compacted.
+    Packs,
     /// One or three hosts with several drives each, which fail alone or together.
     Hosts,
     /// One host that loses two of six or four of twelve drives at once.
@@ -44,11 +46,12 @@ pub enum Workload {
 
 impl Workload {
     /// All workloads.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Store,
         Self::Engine,
         Self::Cluster,
         Self::Erasure,
+        Self::Packs,
         Self::Hosts,
         Self::Losses,
         Self::Outbox,
@@ -64,6 +67,7 @@ impl Workload {
             Self::Engine => "engine",
             Self::Cluster => "cluster",
             Self::Erasure => "erasure",
+            Self::Packs => "packs",
             Self::Hosts => "hosts",
             Self::Losses => "losses",
             Self::Outbox => "outbox",
@@ -89,6 +93,7 @@ pub fn run_one(workload: Workload, seed: u64, ops: u64) -> Outcome {
         Workload::Engine => engine::run(seed, ops),
         Workload::Cluster => workload::run(seed, ops),
         Workload::Erasure => erasure::run(seed, ops),
+        Workload::Packs => erasure::run_with_packs(seed, ops),
         Workload::Hosts => multi_drive::run(seed, ops),
         Workload::Losses => multi_drive::run_losses(seed),
         Workload::Outbox => notifications::run(seed, ops),

@@ -116,6 +116,7 @@ const STEPS: &[Step] = &[
     simulated("simulator, store and engine", 50, || simulate("store", 2_000) & simulate("engine", 2_000)),
     simulated("simulator, cluster", 50, || simulate("cluster", 300)),
     simulated("simulator, erasure coding", 15, || simulate("erasure", 32)),
+    simulated("simulator, packs", 15, || simulate("packs", 16)),
     simulated("simulator, hosts with several drives", 15, || simulate("hosts", 48)),
     simulated("simulator, losses of several drives", 10, || simulate("losses", 60)),
     simulated("simulator, outbox", 10, || simulate("outbox", 32)),

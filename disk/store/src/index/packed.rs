@@ -10,7 +10,7 @@ use stria_base::{DataId, Hlc, VolumeId};
 use crate::{
     ReadRange,
     index::leaf::{put_varint, take_varint},
-    row::{BodyRef, CodedBody, ExtentBody, InlineRef, LogLocation, Row},
+    row::{BodyRef, CodedBody, ExtentBody, InlineRef, LogLocation, PackMember, Row},
 };
 
 const NONE: u8 = 0;
@@ -113,6 +113,16 @@ impl RowView<'_> {
         match self.body {
             BodyView::Coded(body) => Some(body.id),
             BodyView::DescribedCoded(bytes) => bytes.first_chunk().map(|id| DataId(u128::from_le_bytes(*id))),
+            _ => None,
+        }
+    }
+
+    /// The place of the row's body in a pack, if it is in one.
+    #[must_use]
+    pub fn pack_member(&self) -> Option<PackMember> {
+        match self.body {
+            BodyView::Coded(body) => body.member,
+            BodyView::DescribedCoded(bytes) => PackMember::split(bytes)?.1,
             _ => None,
         }
     }

@@ -112,7 +112,14 @@ impl BlockChecksums {
     /// Returns the description of an erasure-coded body that consists of the `bytes` added so far.
     #[must_use]
     pub fn into_coded_body(self, bytes: u64) -> CodedBody {
-        CodedBody { id: self.id, bytes, block_log2: self.block_log2, first_block: 0, crcs: self.finish() }
+        CodedBody {
+            id: self.id,
+            bytes,
+            block_log2: self.block_log2,
+            first_block: 0,
+            crcs: self.finish(),
+            member: None,
+        }
     }
 
     fn close_block(&mut self) {

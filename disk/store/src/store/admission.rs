@@ -19,7 +19,10 @@ use crate::{
         superblock::HEADER_BYTES,
         volume::Volume,
     },
-    store::{Store, coded::RETIRED_KEY_PREFIX},
+    store::{
+        Store,
+        coded::{RETIRED_KEY_PREFIX, is_reaping},
+    },
 };
 
 /// The number of segments that new data must leave free. They are for the log, so that deletions
@@ -205,7 +208,7 @@ impl<E: Env> Store<E> {
         let has_space = if changes.iter().any(is_inline) {
             !self.0.own_volumes[0].is_low()
         } else if changes.iter().any(adds_data) {
-            self.log_accepts_rows()
+            self.log_accepts_rows() || is_reaping(changes)
         } else {
             true
         };
@@ -237,7 +240,7 @@ impl<E: Env> Store<E> {
         let kept = volume.reserved_segments() / 2;
         let adds_row = |change: &Change| adds_data(change) && !change.key().starts_with(&RETIRED_KEY_PREFIX);
         let lacks_space = volume.segments_for_log(kept) < kept || !volume.has_backing_for_rows(1);
-        if lacks_space && changes.iter().any(adds_row) {
+        if lacks_space && changes.iter().any(adds_row) && !is_reaping(changes) {
             return Err(self.full());
         }
         Ok(())

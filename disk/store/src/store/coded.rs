@@ -7,13 +7,15 @@
 //!
 //! A **retired row** says that no row references a coded body any more, so its fragments may be
 //! deleted. [`Store::commit`] adds it to the record that removes the last reference. No overwrite,
-//! deletion, expiration or purge can therefore leak fragments, even across a crash.
+//! deletion, expiration or purge can therefore leak fragments, even across a crash. The retired row
+//! of a member of a pack names that pack.
 
 use stria_base::{DataId, PgId};
 use stria_env::Env;
 
 use crate::{
-    row::{Change, NewBody},
+    RowView,
+    row::{Change, NewBody, PACK_MEMBERS_MAX},
     store::Store,
 };
 
@@ -38,6 +40,57 @@ pub fn local_pg_of(id: DataId, pg_count: u16) -> PgId {
 #[must_use]
 pub fn retired_key(id: DataId) -> Box<[u8]> {
     [&RETIRED_KEY_PREFIX[..], &id.0.to_be_bytes()].concat().into()
+}
+
+/// The metadata of the retired row of a member of a pack. Other retired rows have none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RetiredMember {
+    /// The id of the pack.
+    pub pack: DataId,
+    /// The member's [number](crate::PackMember::number).
+    pub number: u16,
+    /// The member's length in bytes.
+    pub bytes: u32,
+}
+
+impl RetiredMember {
+    const FORMAT: u8 = 1;
+
+    /// Returns what the retired row of the body of `row` would say, if that is a member.
+    #[must_use]
+    pub fn of_row(row: RowView<'_>) -> Option<Self> {
+        let member = row.pack_member()?;
+        Some(Self { pack: member.pack, number: member.number, bytes: row.body_bytes() as u32 })
+    }
+
+    /// Returns the metadata of the row.
+    #[must_use]
+    pub fn encode(&self) -> Box<[u8]> {
+        let (pack, number) = (self.pack.0.to_le_bytes(), self.number.to_le_bytes());
+        [&[Self::FORMAT][..], &pack, &number, &self.bytes.to_le_bytes()].concat().into()
+    }
+
+    /// Decodes the metadata of a row. Returns `None` if it is empty, malformed or from a newer
+    /// release.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (pack, rest) = bytes.strip_prefix(&[Self::FORMAT])?.split_first_chunk()?;
+        let (number, bytes) = rest.split_first_chunk()?;
+        let member = Self {
+            pack: DataId(u128::from_le_bytes(*pack)),
+            number: u16::from_le_bytes(*number),
+            bytes: u32::from_le_bytes(bytes.try_into().ok()?),
+        };
+        (usize::from(member.number) < PACK_MEMBERS_MAX).then_some(member)
+    }
+}
+
+/// Whether `changes` remove retired rows. Such a record also rewrites the layouts of packs, but it
+/// leads to free space, and is therefore admitted like a deletion.
+pub(super) fn is_reaping(changes: &[Change]) -> bool {
+    changes
+        .iter()
+        .any(|change| matches!(change, Change::Delete { key } if key.starts_with(&RETIRED_KEY_PREFIX)))
 }
 
 impl<E: Env> Store<E> {
@@ -85,20 +138,23 @@ impl<E: Env> Store<E> {
     /// Adds a retired row for each coded body that `changes` remove from one row without putting it
     /// into another.
     pub(super) fn add_retired_rows(&self, pg: PgId, changes: &mut Vec<Change>) {
-        let coded_body_of = |change: &Change| self.newest(pg, change.key(), |row, _| row?.coded_body_id());
+        let coded_body_of = |change: &Change| {
+            self.newest(pg, change.key(), |row, _| Some((row?.coded_body_id()?, RetiredMember::of_row(row?))))
+        };
         let is_kept = |id: &DataId| {
             let keeps = |body: &NewBody| matches!(body, NewBody::Coded { body, .. } if body.id == *id);
             changes.iter().any(|change| matches!(change, Change::Put { body, .. } if keeps(body)))
         };
-        let retired: Vec<DataId> =
-            changes.iter().filter_map(coded_body_of).filter(|id| !is_kept(id)).collect();
-        for key in retired.into_iter().map(retired_key) {
+        let retired = Vec::from_iter(changes.iter().filter_map(coded_body_of).filter(|(id, _)| !is_kept(id)));
+        for (id, member) in retired {
+            let key = retired_key(id);
             let mut state = self.pg(pg).borrow_mut();
             if state.known(&key).is_none() {
                 // A body is retired only once, so the runs of a paged PG need not be read.
                 state.pages.held.entry(key.clone()).or_default().row = Some(None);
             }
-            changes.push(Change::Put { key, meta: Box::default(), body: NewBody::None });
+            let meta = member.map(|member| member.encode()).unwrap_or_default();
+            changes.push(Change::Put { key, meta, body: NewBody::None });
         }
     }
 }

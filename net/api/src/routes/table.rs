@@ -133,7 +133,7 @@ routes! {
     /// Changes a setting of the cluster.
     ChangeSetting: Admin POST "/cluster/settings/{name}" ? "value", Manage, Always, () => String;
     /// Changes the erasure coding of a bucket.
-    SetBucketErasure: Admin POST "/cluster/buckets/{bucket}" ? "profile" & "threshold" & "reencode",
+    SetBucketErasure: Admin POST "/cluster/buckets/{bucket}" ? "profile" & "threshold" & "packing" & "reencode" & "compact",
         Manage, Always, () => String;
     /// Begins or cancels a resharding.
     Reshard: Admin POST "/cluster/reshard/{bucket}" ? "pgs" & "cancel",

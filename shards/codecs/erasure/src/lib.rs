@@ -10,4 +10,4 @@ mod striping;
 
 pub use codec::{Codec, self_test};
 pub use encoder::{Encoder, FragmentPiece};
-pub use striping::{CellRange, Stripe, Striping};
+pub use striping::{CELL_ALIGNMENT, CellRange, Stripe, Striping};

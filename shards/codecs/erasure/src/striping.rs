@@ -7,7 +7,7 @@
 use std::ops::Range;
 
 /// Cells are multiples of this many bytes, so that fragments can be written with direct I/O.
-pub(crate) const CELL_ALIGNMENT: u64 = 4096;
+pub const CELL_ALIGNMENT: u64 = 4096;
 
 /// The stripes of one body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

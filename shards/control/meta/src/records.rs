@@ -41,7 +41,9 @@ const FORMAT_WITH_MEMBERS: u16 = 7;
 const FORMAT_WITH_HISTORY: u16 = 8;
 /// The format version of a cluster whose PGs may re-form. An older reader would overlook which
 /// replicas are in sync.
-pub(crate) const NEWEST_FORMAT: u16 = 9;
+const FORMAT_WITH_RE_FORMING: u16 = 9;
+/// The format version of a cluster that may have packs, whose rows an older reader cannot decode.
+pub(crate) const NEWEST_FORMAT: u16 = 10;
 pub(crate) const HEADER_KEY: &str = "header";
 const TOMBSTONES: &str = "deleted/";
 const LOCK: &str = "lock/";
@@ -77,8 +79,9 @@ pub(crate) fn header(state: &Snapshot) -> TableWrite {
     let map = &state.cluster;
     let has_history = map.hold.is_some() || map.is_from_copies || map.history.position(0).marks > 0;
     let format = if has_history { FORMAT_WITH_HISTORY } else { format };
-    let needs_newest = !map.drives.is_empty() && map.supports(Feature::ReForming);
-    let format = if needs_newest { NEWEST_FORMAT } else { format };
+    let has = |feature| !map.drives.is_empty() && map.supports(feature);
+    let format = if has(Feature::ReForming) { FORMAT_WITH_RE_FORMING } else { format };
+    let format = if has(Feature::Packs) { NEWEST_FORMAT } else { format };
     let header = StoreHeader { format, epoch: state.epoch, next_bucket_id: state.next_bucket_id };
     json(Table::Header, HEADER_KEY, Some(&header))
 }

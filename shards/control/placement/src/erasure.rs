@@ -14,8 +14,11 @@ use stria_base::BucketId;
 
 use crate::{
     ClusterMap, DriveId, DriveState, ERASURE_THRESHOLD_MIN, ErasureProfile, ErasureSetting, FailureDomains,
-    PolicyError,
+    Feature, PolicyError,
 };
+
+/// For this long after its request, a compaction is assumed to have someone waiting for it.
+const COMPACTION_AWAITED_MS: u64 = 24 * 3_600_000;
 
 /// The erasure state of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +27,22 @@ pub struct ErasureState {
     pub buckets: BTreeMap<u64, BucketErasure>,
     /// Set while some drive is leaving.
     pub evacuation: Option<Evacuation>,
+}
+
+impl ErasureState {
+    /// Returns the settings of `bucket` itself.
+    #[must_use]
+    pub fn of_bucket(&self, bucket: BucketId) -> BucketErasure {
+        self.buckets.get(&bucket.0).copied().unwrap_or_default()
+    }
+
+    /// Whether compaction of `bucket` was requested so shortly before `now_ms` that its progress is
+    /// reported.
+    #[must_use]
+    pub fn is_compacting(&self, bucket: BucketId, now_ms: u64) -> bool {
+        let requested_ms = self.of_bucket(bucket).compaction_ms;
+        requested_ms.is_some_and(|requested_ms| now_ms < requested_ms.saturating_add(COMPACTION_AWAITED_MS))
+    }
 }
 
 /// The erasure settings of one bucket. `None` stands for the cluster's setting.
@@ -36,6 +55,13 @@ pub struct BucketErasure {
     /// The form into which existing bodies are rewritten. It applies only for as long as new bodies
     /// get the same form, so a later change of the settings rewrites nothing by itself.
     pub reencode: Option<BodyForm>,
+    /// Whether small bodies are packed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub packing: Option<bool>,
+    /// When compaction was last requested, in milliseconds since 1970. Bodies from before then are
+    /// packed whatever their age, and bytes that were deleted before then must leave their packs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compaction_ms: Option<u64>,
 }
 
 /// The form in which a bucket stores its large bodies.
@@ -69,6 +95,12 @@ pub enum ErasureChange {
         threshold: Option<u64>,
         /// Whether to rewrite the existing bodies in the resulting form.
         reencode: bool,
+        /// See [`BucketErasure::packing`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        packing: Option<bool>,
+        /// See [`BucketErasure::compaction_ms`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        compaction_ms: Option<u64>,
         /// Deleted buckets, whose settings are dropped.
         deleted: Vec<u64>,
     },
@@ -87,7 +119,7 @@ impl ClusterMap {
     /// than the cluster has drives is replaced by the automatic one.
     #[must_use]
     pub fn body_form(&self, bucket: BucketId) -> BodyForm {
-        let own = self.erasure.buckets.get(&bucket.0).copied().unwrap_or_default();
+        let own = self.erasure.of_bucket(bucket);
         let profile = match self.resolve_erasure(own.erasure.unwrap_or(self.policy.erasure)) {
             Some(profile) if self.storage_drives().nth(profile.fragments() - 1).is_none() => {
                 self.policy.auto_profile
@@ -129,10 +161,11 @@ impl ClusterMap {
             .is_some_and(|form| form == self.body_form(bucket))
     }
 
-    /// Whether [`Self::is_reencoding`] holds for some bucket.
+    /// Whether an operator may be waiting for some bucket to be re-encoded or compacted.
     #[must_use]
-    pub fn is_reencoding_any(&self) -> bool {
-        self.erasure.buckets.keys().any(|bucket| self.is_reencoding(BucketId(*bucket)))
+    pub fn is_rewriting_any(&self, now_ms: u64) -> bool {
+        let mut buckets = self.erasure.buckets.keys().copied().map(BucketId);
+        buckets.any(|bucket| self.is_reencoding(bucket) || self.erasure.is_compacting(bucket, now_ms))
     }
 
     /// Returns the number of PGs that may still have fragments on leaving drives.
@@ -144,6 +177,20 @@ impl ClusterMap {
             .as_ref()
             .map_or(0, |evacuation| placed.filter(|(pg, _)| !evacuation.pgs.contains(pg)).count())
     }
+}
+
+/// Returns the profile with which the small bodies of `bucket` are packed, if they are.
+#[must_use]
+pub fn packing_profile(map: &ClusterMap, bucket: BucketId) -> Option<ErasureProfile> {
+    let packs = map.erasure.of_bucket(bucket).packing.unwrap_or(map.policy.packs());
+    (packs && map.supports(Feature::Packs)).then(|| map.body_form(bucket).profile)?
+}
+
+/// Whether any bucket may pack its small bodies.
+#[must_use]
+pub fn may_pack(map: &ClusterMap) -> bool {
+    map.policy.packs() && map.erasure_profile().is_some()
+        || map.erasure.buckets.values().any(|own| own.packing.unwrap_or(map.policy.packs()))
 }
 
 /// The margins by which bodies are counted. The first and the last include all beyond them.
@@ -172,6 +219,12 @@ pub struct ErasureStats {
     pub unplaced_bytes: u64,
     /// The bytes of the bodies that are known to be in another form than their bucket asks for.
     pub unconverted_bytes: u64,
+    /// The bytes of the live members of packs.
+    pub packed_bytes: u64,
+    /// The bytes of the deleted members of packs.
+    pub dead_bytes: u64,
+    /// The bytes of the bodies that are known to wait for packing.
+    pub unpacked_bytes: u64,
     /// The number of fragments held.
     pub fragments: u64,
     /// The bytes of the fragments held.
@@ -292,6 +345,9 @@ impl ErasureStats {
         self.repair_bytes_per_s += other.repair_bytes_per_s;
         self.unplaced_bytes += other.unplaced_bytes;
         self.unconverted_bytes += other.unconverted_bytes;
+        self.packed_bytes += other.packed_bytes;
+        self.dead_bytes += other.dead_bytes;
+        self.unpacked_bytes += other.unpacked_bytes;
         self.fragments += other.fragments;
         self.fragment_bytes += other.fragment_bytes;
         self.counters.decoded_bytes += other.counters.decoded_bytes;
@@ -308,13 +364,25 @@ pub(crate) fn change_erasure(map: &mut ClusterMap, change: &ErasureChange) -> Re
         ErasureChange::SetBucket { threshold: Some(..ERASURE_THRESHOLD_MIN), .. } => {
             return Err(PolicyError::ThresholdTooLow);
         }
-        ErasureChange::SetBucket { bucket, erasure, threshold, reencode, ref deleted } => {
-            if let Some(ErasureSetting::Fixed(profile)) = erasure {
+        ErasureChange::SetBucket {
+            bucket,
+            erasure,
+            threshold,
+            reencode,
+            packing,
+            compaction_ms,
+            ref deleted,
+        } => {
+            // A bucket can be compacted even if its own profile no longer fits.
+            let old = map.erasure.of_bucket(BucketId(bucket));
+            let is_compaction = compaction_ms != old.compaction_ms && erasure == old.erasure;
+            if let Some(ErasureSetting::Fixed(profile)) = erasure.filter(|_| !is_compaction) {
                 map.check_profile(profile)?;
             }
-            map.erasure.buckets.insert(bucket, BucketErasure { erasure, threshold, reencode: None });
+            let own = BucketErasure { erasure, threshold, reencode: None, packing, compaction_ms };
+            map.erasure.buckets.insert(bucket, own);
             let reencode = reencode.then(|| map.body_form(BucketId(bucket)));
-            map.erasure.buckets.insert(bucket, BucketErasure { erasure, threshold, reencode });
+            map.erasure.buckets.insert(bucket, BucketErasure { reencode, ..own });
             map.erasure.buckets.retain(|id, own| !deleted.contains(id) && *own != BucketErasure::default());
             map.topology += 1;
         }

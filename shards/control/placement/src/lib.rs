@@ -38,6 +38,7 @@ pub use balance::{PgSizes, PlacementException, REPORTED_PG_BYTES_MIN, plan_excep
 pub use copies::CopyRecovery;
 pub use erasure::{
     BodyForm, BucketErasure, ErasureChange, ErasureCounters, ErasureState, ErasureStats, Evacuation, MARGINS,
+    may_pack, packing_profile,
 };
 pub use exclusion::HostExclusion;
 pub use forecast::Forecast;

@@ -154,6 +154,17 @@ pub struct StoragePolicy {
     /// Whether the cluster is a pair of hosts.
     #[serde(default, skip_serializing_if = "PairMode::is_off")]
     pub pair: PairMode,
+    /// The operator's choice of whether small bodies are packed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub packing: Option<bool>,
+}
+
+impl StoragePolicy {
+    /// Whether small bodies are packed in the buckets that have no setting of their own.
+    #[must_use]
+    pub fn packs(&self) -> bool {
+        self.packing.unwrap_or(false)
+    }
 }
 
 impl Default for StoragePolicy {
@@ -168,6 +179,7 @@ impl Default for StoragePolicy {
             placement: PlacementAlgorithm::Straw2,
             min_copies: None,
             pair: PairMode::Off,
+            packing: None,
         }
     }
 }
@@ -189,6 +201,8 @@ pub enum PolicyChange {
     MinCopies(Option<u8>),
     /// Sets [`StoragePolicy::pair`]. It goes from `On` to `Off` only through `Leaving`.
     Pair(PairMode),
+    /// Sets [`StoragePolicy::packing`].
+    Packing(bool),
 }
 
 /// The reason why a setting is impossible.
@@ -340,6 +354,7 @@ impl ClusterMap {
                 self.policy.min_copies = count;
             }
             PolicyChange::Pair(mode) => crate::pair::set_pair_mode(self, mode)?,
+            PolicyChange::Packing(packs) => self.policy.packing = Some(packs),
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::{ClusterMap, DriveId, DriveState, MapError};
 
 /// The protocol version of release 0.1.
-const VERSION_FIRST: u16 = 26;
+const VERSION_FIRST: u16 = 27;
 /// The version of a cluster that has drives but no record of its version.
 const VERSION_UNRECORDED: u16 = 25;
 /// The oldest cluster protocol version that this binary supports.
@@ -51,6 +51,8 @@ pub fn version_max() -> u16 {
 pub enum Feature {
     /// The map tracks the replicas of each PG that are in sync.
     ReForming,
+    /// Small bodies may be members of packs.
+    Packs,
     /// The rebalance rate may be half as low as otherwise. This is the gate that tests of upgrades
     /// observe; see [`acts_as_next_release`].
     TestOnly,
@@ -62,6 +64,7 @@ impl Feature {
     pub const fn version(self) -> u16 {
         match self {
             Self::ReForming => 26,
+            Self::Packs => 27,
             Self::TestOnly => VERSION_MAX + 1,
         }
     }

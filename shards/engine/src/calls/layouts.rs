@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use stria_base::{BucketId, DataId, PgId};
-use stria_store::NewBody;
+use stria_store::{CodedBody, NewBody};
 
 use crate::{
     layout::{FragmentSet, PendingSet},
@@ -63,8 +63,8 @@ pub struct CancelLayout {
     pub pending: Option<FragmentSet>,
 }
 
-/// Removes the layouts of retired bodies, except those that are still being read. Returns the
-/// number of bodies removed.
+/// Removes retired bodies, except those that are still being read, and returns their number. The
+/// layout of a pack is removed with its last member.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReapLayouts {
     /// The PG of the bodies.
@@ -85,4 +85,30 @@ pub struct ReplaceBody {
     pub expected: DataId,
     /// The copy.
     pub body: NewBody,
+}
+
+/// Replaces the bodies of rows by their copies in a new pack, as [`ReplaceBody`] does for one.
+/// Rows that have changed, or are being changed, are skipped. Returns the numbers of the members
+/// that were taken, and fails if there is none.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CommitPack {
+    /// The PG of the rows.
+    pub pg: PgId,
+    /// Their bucket.
+    pub bucket: BucketId,
+    /// The pack, whose fragments are sealed.
+    pub pack: NewBody,
+    /// The rows, each with a member of its own.
+    pub rows: Vec<PackedRow>,
+}
+
+/// One row of a [`CommitPack`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PackedRow {
+    /// The key of an object or version row.
+    pub row: Box<[u8]>,
+    /// The id of the body that the row must still have.
+    pub expected: DataId,
+    /// The copy, which is a member of the pack.
+    pub body: CodedBody,
 }

@@ -22,7 +22,10 @@ use stria_store::{
 
 pub use self::{
     consistency::{AwaitReplicas, LookupOnReplica, PutObjectEarly, WrittenEarly},
-    layouts::{CancelLayout, CommitLayout, GetLayout, LayoutLocator, OpenLayout, ReapLayouts, ReplaceBody},
+    layouts::{
+        CancelLayout, CommitLayout, CommitPack, GetLayout, LayoutLocator, OpenLayout, PackedRow, ReapLayouts,
+        ReplaceBody,
+    },
     multipart::{
         AbortUpload, CompleteUpload, CreateUpload, FindUpload, ListParts, PartEntry, PartsPage, PickedPart,
         PutPart,
@@ -264,6 +267,7 @@ calls! {
     ReportRead => Result<(), EngineError>, feeds.report_read;
     ListPendingJobs => Result<Vec<Job>, EngineError>, queues.list_pending_jobs;
     CopyInPlace => Result<Written, EngineError>, copy_in_place;
+    CommitPack => Result<Vec<u16>, EngineError>, commit_pack;
     // Drive-local calls must come last, because `serde` numbers the variants as if skipped ones did
     // not exist.
     #[serde(skip)]

@@ -17,7 +17,7 @@ use crate::{
     object::{ObjectMeta, StorageClass},
     outbox::{Cause, ChangeKind},
     reads::decode_row,
-    rewrite::{RowEdit, RowLocator, local_body_id},
+    rewrite::{RowEdit, RowLocator},
 };
 
 /// Identifies the content of a row. Neither kind of identity is ever reused.
@@ -99,7 +99,7 @@ impl<E: Env> Tiering<'_, E> {
             if codec::decode_head(row.meta)
                 .is_none_or(|head| is_wanted(&head) && !keys::is_repetition(key, &head))
             {
-                let local = local_body_id(&row.body());
+                let local = row.body().id();
                 page.push(decode_row(row).map(|meta| BodyRow { row: key.into(), meta, local }));
             }
             ControlFlow::Continue(())

@@ -6,10 +6,10 @@
 
 use std::rc::Rc;
 
-use stria_base::DataId;
+use stria_base::{BucketId, DataId, PgId};
 use stria_engine::{
     EngineError,
-    calls::{LayoutLocator, ObjectLocator, OpenLayout},
+    calls::{LayoutLocator, OpenLayout},
     layout::FragmentSet,
 };
 use stria_env::{
@@ -48,6 +48,16 @@ pub fn holders_of_new_body<E: Env>(pg_client: &PgClient<E>, random: DataId) -> V
     let map = client.view.map();
     let Some(profile) = map.erasure_profile() else { return Vec::new() };
     choose_holders(&map, &topology, coded_body_id(random), profile, |_| false).into_iter().flatten().collect()
+}
+
+/// The place, the length and the code of a new coded body.
+#[derive(Clone, Copy)]
+pub(crate) struct CodedShape {
+    pub(crate) pg: PgId,
+    pub(crate) bucket: BucketId,
+    pub(crate) length: u64,
+    pub(crate) profile: ErasureProfile,
+    pub(crate) cell_log2: u8,
 }
 
 /// A coded body that is being written. Dropping it cancels the write.
@@ -95,22 +105,20 @@ impl<E: Env> Drop for WriteGuard<E> {
 }
 
 impl<E: Env> CodedSink<E> {
-    /// Starts a body of `length` bytes for `object`. Returns `None` if too few holders are up, or
-    /// if other coded writes keep the core's memory for them busy.
+    /// Starts a body. Returns `None` if too few holders are up, or if other coded writes keep the
+    /// core's memory for them busy.
     pub(crate) async fn start(
         pg_client: &PgClient<E>,
-        object: &ObjectLocator,
-        length: u64,
-        profile: ErasureProfile,
+        shape: CodedShape,
         required: FragmentsRequired,
     ) -> Option<Self> {
+        let CodedShape { pg, bucket, length, profile, cell_log2 } = shape;
         let (client, env) = (&pg_client.client()?.fragments, pg_client.env());
-        let cell_log2 = client.options.get().cell_log2;
         let memory = client.write_memory.take(FragmentStreams::<E>::memory_bytes(profile.parity, cell_log2));
         let Either::First(_memory) = race(memory, env.sleep_for(timeouts::CODED_WRITE_MEMORY)).await else {
             return None;
         };
-        let locator = LayoutLocator { pg: object.pg, body: coded_body_id(new_data_id(env)) };
+        let locator = LayoutLocator { pg, body: coded_body_id(new_data_id(env)) };
         let topology = client.view.topology().clone();
         let holders = choose_holders(&client.view.map(), &topology, locator.body, profile, |drive| {
             client.is_full(drive)
@@ -125,7 +133,7 @@ impl<E: Env> CodedSink<E> {
         }
         let open = OpenLayout {
             locator,
-            bucket: object.bucket,
+            bucket,
             bytes: length,
             expected: None,
             pending: client.pending(set.clone()),
@@ -147,6 +155,11 @@ impl<E: Env> CodedSink<E> {
             checksums: BlockChecksums::for_coded_body(locator.body, length),
             _memory,
         })
+    }
+
+    /// Returns the id of the body.
+    pub(crate) fn id(&self) -> DataId {
+        self.guard.locator.body
     }
 
     /// Encodes and sends the next bytes. Unless they end the body, they are a multiple of 4 KiB.

@@ -1,4 +1,6 @@
 //! Reads an erasure-coded body for a client, and verifies it against the checksums of its row.
+//!
+//! A member of a pack is a range of the pack's fragments, and has checksums of its own.
 
 use std::{cell::RefCell, ops::Range, rc::Rc, sync::Arc};
 
@@ -39,9 +41,16 @@ impl<E: Env> CodedSource<E> {
         body: Arc<CodedBody>,
         set: FragmentSet,
     ) -> Self {
+        let coded_bytes = body.member.map_or(body.bytes, |member| member.pack_bytes.into());
         let reader =
-            RefCell::new(Rc::new(FragmentReader::new(client, pg, set, body.bytes, Verification::Reader)));
+            RefCell::new(Rc::new(FragmentReader::new(client, pg, set, coded_bytes, Verification::Reader)));
         Self { body, client: client.clone(), pg, reader }
+    }
+
+    /// Returns where a range of the body is in the bytes that its fragments encode.
+    fn coded_range(&self, range: &Range<u64>) -> Range<u64> {
+        let offset = self.body.member.map_or(0, |member| u64::from(member.offset));
+        offset + range.start..offset + range.end
     }
 
     pub(super) fn data_fragments(&self) -> u64 {
@@ -49,7 +58,7 @@ impl<E: Env> CodedSource<E> {
     }
 
     pub(super) fn buffer_bytes(&self, blocks: Range<u64>, capacity_of: fn(u64) -> u64) -> u64 {
-        self.reader.borrow().buffer_bytes(blocks, capacity_of)
+        self.reader.borrow().buffer_bytes(self.coded_range(&blocks), capacity_of)
     }
 
     /// Reads a range that consists of whole checksum blocks.
@@ -65,21 +74,21 @@ impl<E: Env> CodedSource<E> {
         for _ in 0..ATTEMPTS_MAX {
             let reader = self.reader.borrow().clone();
             let verification = reader.verification.get();
-            let read = reader.read(blocks.clone()).await;
+            let read = reader.read(self.coded_range(&blocks)).await;
             if let Err(error @ EngineError::Store(StoreError::NoBuffer)) = read {
                 return Err(error);
             }
             let Ok(pieces) = read else {
                 // The fragments may have moved since the lookup.
                 let set = pg_client
-                    .call(self.pg, GetLayout(LayoutLocator { pg: self.pg, body: self.body.id }))
+                    .call(self.pg, GetLayout(LayoutLocator { pg: self.pg, body: self.body.layout_id() }))
                     .await?;
                 let set = set.filter(|set| *set != reader.set).ok_or(EngineError::TooFewFragments)?;
                 self.reader.replace(Rc::new(FragmentReader::new(
                     &self.client,
                     self.pg,
                     set,
-                    self.body.bytes,
+                    reader.striping.body_bytes(),
                     reader.verification.get(),
                 )));
                 continue;
@@ -95,7 +104,7 @@ impl<E: Env> CodedSource<E> {
             // Only the holders can tell which fragment is corrupt, so they verify from now on. If
             // they have done so already, the damage happened in transit or in memory.
             if verification == Verification::Holder {
-                reader.striping.cells(corrupt).for_each(|cell| reader.avoid(cell.index));
+                reader.striping.cells(self.coded_range(&corrupt)).for_each(|cell| reader.avoid(cell.index));
             }
             reader.verification.set(Verification::Holder);
         }
@@ -104,7 +113,7 @@ impl<E: Env> CodedSource<E> {
 
     /// Verifies whole blocks, and returns the range of the first corrupt one.
     fn first_corrupt_block(&self, pieces: &Pieces) -> Option<Range<u64>> {
-        let CodedBody { id, block_log2, first_block, crcs, bytes } = &*self.body;
+        let CodedBody { id, block_log2, first_block, crcs, bytes, .. } = &*self.body;
         let starts = pieces.range().step_by(1 << block_log2);
         starts.map(|start| start..(start + (1 << block_log2)).min(*bytes)).find(|block| {
             let index = block.start >> block_log2;

@@ -13,7 +13,10 @@ mod replicated_sink;
 mod sink;
 mod source;
 
-pub(crate) use self::copy::PinnedBody;
+pub(crate) use self::{
+    coded_sink::{CodedShape, CodedSink},
+    copy::{PinnedBody, buffer_with, inline_copy, read_small_body},
+};
 pub use self::{
     coded_sink::{FragmentsRequired, holders_of_new_body},
     pieces::Pieces,

@@ -7,7 +7,7 @@ use stria_placement::ErasureProfile;
 use stria_store::NewBody;
 
 use super::{
-    coded_sink::{CodedSink, FragmentsRequired},
+    coded_sink::{CodedShape, CodedSink, FragmentsRequired},
     replicated_sink::ReplicatedSink,
 };
 use crate::PgClient;
@@ -69,7 +69,9 @@ impl<E: Env> BodySink<E> {
         profile: ErasureProfile,
         required: FragmentsRequired,
     ) -> Option<Self> {
-        let sink = CodedSink::start(pg_client, object, length, profile, required).await?;
+        let cell_log2 = pg_client.client()?.fragments.options.get().cell_log2;
+        let shape = CodedShape { pg: object.pg, bucket: object.bucket, length, profile, cell_log2 };
+        let sink = CodedSink::start(pg_client, shape, required).await?;
         Some(Self(SinkKind::Coded(Box::new(sink))))
     }
 

@@ -5,25 +5,32 @@
 //! cluster will have drives. The body is read, written as a new body with a new id, and swapped
 //! into its row if that still has the old one. The record of the swap frees or retires the old
 //! body.
+//!
+//! The same scan collects the small bodies for [packs](super::pack).
 
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 use futures_util::{StreamExt, stream};
-use stria_base::{MIB, PgId, VolumeId};
+use stria_base::{BucketId, MIB, PgId, VolumeId, limits::INLINE_BYTES_MAX};
 use stria_engine::{
     EngineError,
     calls::{GetLayout, LayoutLocator, Operation, ReplaceBody},
-    large_bodies::LargeBody,
+    large_bodies::{LargeBody, ROWS_PER_PAGE, StoredForm},
     layout::FragmentSet,
 };
 use stria_env::{Env, TimeSlice};
-use stria_placement::{DriveId, ErasureProfile, Fullness, space_of};
+use stria_placement::{ClusterMap, DriveId, ErasureProfile, Fullness, may_pack, packing_profile, space_of};
 use stria_store::StoreError;
 
-use super::{ErasureMaintenance, dispatch::ANY_REBUILD};
+use super::{
+    ErasureMaintenance,
+    dispatch::ANY_REBUILD,
+    pack::{PackBuilder, RewrittenPacks, is_before_compaction, repacking_profile},
+};
 use crate::{
     BodySink,
-    body::PinnedBody,
+    body::{PinnedBody, inline_copy},
+    peering::PgSeq,
     rpc::RecoveryWork,
     shard::{Pacer, Priority, Shard},
     timeouts::{self, Clock},
@@ -33,6 +40,8 @@ use crate::{
 const CONCURRENT_CONVERSIONS: usize = 8;
 /// The most memory with which a conversion reads and writes a body, in bytes.
 const CONVERSION_BYTES: u64 = 4 * MIB;
+/// A PG is scanned for bodies to pack when one in this many of its rows has changed, and daily.
+const ROWS_PER_CHANGE: u64 = 32;
 
 /// Says what a scan of a PG does with the bodies that are in the wrong form.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -49,6 +58,54 @@ enum Conversion {
     Later,
     /// The body is to be coded with this profile, or replicated.
     Now(Option<ErasureProfile>),
+}
+
+/// The work that a scan has left in one PG.
+#[derive(Default)]
+struct ScanFindings {
+    /// The PG's last record when the scan began.
+    start_seq: PgSeq,
+    pages: u64,
+    /// The bytes that must change their form, or that a compaction waits for, by bucket id.
+    unconverted_bytes: BTreeMap<u64, u64>,
+    /// The bodies that should be packed, but were too young or have failed, and their bytes.
+    unpacked_bodies: u64,
+    unpacked_bytes: u64,
+    has_more_packs: bool,
+}
+
+impl ScanFindings {
+    fn add_unconverted(&mut self, body: &LargeBody) {
+        *self.unconverted_bytes.entry(body.locator.bucket.0).or_default() += body.bytes;
+    }
+
+    fn add_unpacked(&mut self, map: &ClusterMap, body: &LargeBody) {
+        self.unpacked_bodies += 1;
+        self.unpacked_bytes += body.bytes;
+        let is_member = matches!(body.form, StoredForm::Packed(_));
+        if !is_member && is_before_compaction(map, body.locator.bucket, body.modified_ms) {
+            self.add_unconverted(body);
+        }
+    }
+
+    /// Returns the number of further changes after which the next scan is worth its cost.
+    fn changes_until_next_scan(&self) -> u64 {
+        let rows = self.pages.saturating_sub(1) * ROWS_PER_PAGE as u64;
+        (rows / ROWS_PER_CHANGE).saturating_sub(self.unpacked_bodies)
+    }
+
+    fn is_next_scan_due(&self) -> bool {
+        self.has_more_packs || self.unpacked_bodies > 0 && self.changes_until_next_scan() == 0
+    }
+}
+
+/// A running scan of one PG.
+struct Scan {
+    pass: Pass,
+    packs: RewrittenPacks,
+    /// The bodies of the current bucket that have not filled a pack yet.
+    builder: Option<PackBuilder>,
+    found: ScanFindings,
 }
 
 /// The task that converts the bodies of one shard's PGs.
@@ -72,8 +129,8 @@ impl<E: Env> BodyConverter<E> {
                 let topology = self.shard.map().topology;
                 // A body that is written during the scan may ask for an earlier one than this.
                 self.maintenance.plane.layouts.update(pg, |state| state.convert_at = Duration::MAX);
-                let remaining = self.scan(pg, pass).await;
-                self.record_pass(pg, pass, topology, remaining);
+                let findings = self.scan(pg, pass).await;
+                self.record_pass(pg, pass, topology, findings);
             }
         }
     }
@@ -98,7 +155,7 @@ impl<E: Env> BodyConverter<E> {
     /// its progress can be shown.
     fn next_pass(&self) -> Option<(PgId, Pass)> {
         let (map, now) = (self.shard.map(), self.shard.env.now());
-        let is_awaited = map.is_reencoding_any() || map.erasure.evacuation.is_some();
+        let is_awaited = self.is_awaited();
         if !is_awaited && now < self.maintenance.plane.layouts.summary().convert_at {
             return None;
         }
@@ -114,92 +171,185 @@ impl<E: Env> BodyConverter<E> {
         due.filter(|_| !map.are_moves_paused() && !is_rebuilding).map(|(pg, _)| (*pg, Pass::Convert))
     }
 
-    fn record_pass(
-        &self,
-        pg: PgId,
-        pass: Pass,
-        topology: u64,
-        remaining: Result<BTreeMap<u64, u64>, EngineError>,
-    ) {
-        let (map, now) = (self.shard.map(), self.shard.env.now());
-        let is_awaited = map.is_reencoding_any() || map.erasure.evacuation.is_some();
-        let retry = if is_awaited {
-            timeouts::REPAIR_RETRY
-        } else {
-            self.maintenance.plane.fragments.options.get().conversion_age
-        };
+    /// Whether an operator may be waiting for conversions.
+    fn is_awaited(&self) -> bool {
+        let map = self.shard.map();
+        map.is_rewriting_any(self.shard.env.wall_ms()) || map.erasure.evacuation.is_some()
+    }
+
+    fn record_pass(&self, pg: PgId, pass: Pass, topology: u64, findings: Result<ScanFindings, EngineError>) {
+        let now = self.shard.env.now();
+        let age = self.maintenance.plane.fragments.options.get().conversion_age;
+        let retry = if self.is_awaited() { timeouts::REPAIR_RETRY } else { age };
         self.maintenance.plane.layouts.update(pg, |state| {
-            let next = match &remaining {
-                Ok(bytes) if bytes.is_empty() => now + timeouts::ERASURE_AUDIT,
+            let next = match &findings {
+                Ok(found) if found.unconverted_bytes.is_empty() && found.is_next_scan_due() => now + age,
+                Ok(found) if found.unconverted_bytes.is_empty() => now + timeouts::ERASURE_AUDIT,
                 Ok(_) if pass == Pass::Count => now,
                 _ => now + retry,
             };
             state.convert_at = state.convert_at.min(next);
             state.counted_topology = Some(topology);
-            if let Ok(bytes) = remaining {
-                state.unconverted_bytes = bytes;
+            if let Ok(found) = findings {
+                state.pack_from_seq = found.start_seq + 1 + found.changes_until_next_scan();
+                state.unpacked_bytes = found.unpacked_bytes;
+                state.unconverted_bytes = found.unconverted_bytes;
             }
         });
     }
 
-    /// Scans the bodies of `pg`, and returns the bytes that remain unconverted, by bucket id.
-    async fn scan(&self, pg: PgId, pass: Pass) -> Result<BTreeMap<u64, u64>, EngineError> {
-        let (env, mut cursor, mut remaining) = (&self.shard.env, Box::default(), BTreeMap::new());
-        let has_coded_bodies = self
-            .maintenance
-            .plane
-            .layouts
-            .update(pg, |state| state.tally.stats.margin().is_some() || state.is_stale);
-        if has_coded_bodies == Some(false) && !self.shard.map().may_code(u64::MAX) {
-            return Ok(remaining);
+    /// Scans the bodies of `pg`, and returns what remains to be done.
+    async fn scan(&self, pg: PgId, pass: Pass) -> Result<ScanFindings, EngineError> {
+        let (env, layouts) = (&self.shard.env, &self.maintenance.plane.layouts);
+        let found = ScanFindings { start_seq: self.shard.store().last_record(pg), ..ScanFindings::default() };
+        let has_coded_bodies = layouts.update(pg, |state| {
+            state.tally.stats.margin().is_some() || state.is_stale || state.survey.is_some()
+        });
+        if has_coded_bodies == Some(false)
+            && !self.shard.map().may_code(u64::MAX)
+            && !may_pack(&self.shard.map())
+        {
+            return Ok(found);
         }
-        let mut slice = TimeSlice::start(env);
+        let packs = RewrittenPacks::find(&self.maintenance, pg).await?;
+        let mut scan = Scan { pass, packs, builder: None, found };
+        scan.found.unconverted_bytes = std::mem::take(&mut scan.packs.awaited_bytes);
+        scan.found.has_more_packs = scan.packs.is_incomplete;
+        let (mut cursor, mut slice) = (Box::default(), TimeSlice::start(env));
         while let Some(page) = self.shard.engine.next_large_bodies(pg, &mut cursor).await? {
             if !self.shard.is_serving(pg) {
                 return Err(EngineError::WrongShard);
             }
-            let mut conversions = Vec::new();
-            let mut unconverted = Vec::new();
-            for body in &page {
-                match self.decide(body).await? {
-                    Conversion::NotNeeded => {}
-                    Conversion::Now(profile) if pass == Pass::Convert => conversions.push((body, profile)),
-                    Conversion::Now(_) | Conversion::Later => unconverted.push(body),
-                }
+            scan.found.pages += 1;
+            let mut others = Vec::new();
+            for body in page {
+                others.extend(self.offer_for_packing(&mut scan, body).await?);
                 slice.step(env).await;
             }
-            // Concurrent conversions to replicas would all count on the same free space.
-            let are_all_coded = conversions.iter().all(|(_, profile)| profile.is_some());
-            let mut failures =
-                stream::iter(conversions)
-                    .map(|(body, profile)| async move {
-                        self.convert(body, profile).await.is_err().then_some(body)
-                    })
-                    .buffer_unordered(if are_all_coded { CONCURRENT_CONVERSIONS } else { 1 });
-            while let Some(failure) = failures.next().await {
-                unconverted.extend(failure);
-            }
-            for body in unconverted {
-                *remaining.entry(body.locator.bucket.0).or_default() += body.bytes;
-            }
+            self.convert_all(&mut scan, others).await?;
             slice.step(env).await;
         }
-        Ok(remaining)
+        self.finish_bucket(&mut scan).await?;
+        Ok(scan.found)
     }
 
-    async fn decide(&self, body: &LargeBody) -> Result<Conversion, EngineError> {
+    /// Adds `body` to a pack, or to the backlog. Returns it if it is not to be packed.
+    async fn offer_for_packing(
+        &self,
+        scan: &mut Scan,
+        body: LargeBody,
+    ) -> Result<Option<LargeBody>, EngineError> {
+        let (map, bucket) = (self.shard.map().clone(), body.locator.bucket);
+        let is_member = matches!(body.form, StoredForm::Packed(_));
+        let profile = match is_member {
+            true => repacking_profile(&map, bucket).filter(|_| scan.packs.contains(&body)),
+            false => packing_profile(&map, bucket).filter(|_| body.is_plain),
+        };
+        let Some(profile) = profile else { return Ok(Some(body)) };
+        if scan.builder.as_ref().is_some_and(|it| (it.bucket, it.profile) != (bucket, profile)) {
+            self.finish_bucket(scan).await?;
+        }
+        let cell_log2 = self.maintenance.plane.fragments.options.get().pack_cell_log2;
+        let builder = scan
+            .builder
+            .get_or_insert_with(|| PackBuilder::new::<E>(body.locator.pg, bucket, profile, cell_log2));
+        if !builder.accepts(body.bytes) {
+            return Ok(Some(body));
+        }
+        if !is_member && !self.is_old(&body) && !is_before_compaction(&map, bucket, body.modified_ms) {
+            scan.found.add_unpacked(&map, &body);
+            // A re-encoding or the removal of a drive does not wait until the body is old.
+            let is_left = body.form == StoredForm::Coded || map.is_reencoding(bucket);
+            return Ok(is_left.then_some(body));
+        }
+        builder.push(body);
+        while scan.builder.as_ref().is_some_and(PackBuilder::is_full) {
+            self.write_pack(scan).await?;
+        }
+        Ok(None)
+    }
+
+    /// Writes one pack of the bodies that `scan` has collected. A counting pass only counts them.
+    async fn write_pack(&self, scan: &mut Scan) -> Result<(), EngineError> {
+        let Some(builder) = &mut scan.builder else { return Ok(()) };
+        let (bucket, pg) = (builder.bucket, builder.pg);
+        let left = if scan.pass == Pass::Count {
+            builder.take_bodies()
+        } else {
+            let (bytes, left) = builder.write_pack(&self.maintenance, &self.pacer).await;
+            self.record_conversion(pg, bucket, bytes);
+            self.maintenance.plane.layouts.update(pg, |state| {
+                state.unpacked_bytes = state.unpacked_bytes.saturating_sub(bytes);
+            });
+            left
+        };
+        for body in left {
+            scan.found.add_unpacked(&self.shard.map(), &body);
+            // The pack of a member is counted already, and another body may need a conversion.
+            if !matches!(body.form, StoredForm::Packed(_))
+                && self.decide(&scan.packs, &body).await? != Conversion::NotNeeded
+            {
+                scan.found.add_unconverted(&body);
+            }
+        }
+        Ok(())
+    }
+
+    /// Packs the last bodies of a bucket. If they are too few, they get the form of a new body.
+    async fn finish_bucket(&self, scan: &mut Scan) -> Result<(), EngineError> {
+        let is_awaited = |bucket| self.shard.map().erasure.is_compacting(bucket, self.shard.env.wall_ms());
+        while scan.builder.as_ref().is_some_and(|it| it.is_worth_packing(is_awaited(it.bucket))) {
+            self.write_pack(scan).await?;
+        }
+        let left = scan.builder.take().map(|mut builder| builder.take_bodies());
+        self.convert_all(scan, left.unwrap_or_default()).await
+    }
+
+    /// Converts or counts those of `bodies` that are in the wrong form.
+    async fn convert_all(&self, scan: &mut Scan, bodies: Vec<LargeBody>) -> Result<(), EngineError> {
+        let (packs, found) = (&scan.packs, &mut scan.found);
+        let (mut conversions, mut slice) = (Vec::new(), TimeSlice::start(&self.shard.env));
+        for body in &bodies {
+            match self.decide(packs, body).await? {
+                Conversion::NotNeeded => {}
+                Conversion::Now(profile) if scan.pass == Pass::Convert => conversions.push((body, profile)),
+                Conversion::Now(_) | Conversion::Later => found.add_unconverted(body),
+            }
+            slice.step(&self.shard.env).await;
+        }
+        // Concurrent conversions to replicas would all count on the same free space.
+        let are_all_coded = conversions.iter().all(|(_, profile)| profile.is_some());
+        let mut failures = stream::iter(conversions)
+            .map(|(body, profile)| async move {
+                self.convert(packs, body, profile).await.is_err().then_some(body)
+            })
+            .buffer_unordered(if are_all_coded { CONCURRENT_CONVERSIONS } else { 1 });
+        while let Some(failure) = failures.next().await {
+            failure.into_iter().for_each(|body| found.add_unconverted(body));
+        }
+        Ok(())
+    }
+
+    /// Whether a body has lived so long that it is unlikely to be deleted soon.
+    fn is_old(&self, body: &LargeBody) -> bool {
+        let age_ms = self.shard.env.wall_ms().abs_diff(body.modified_ms);
+        u128::from(age_ms) >= self.maintenance.plane.fragments.options.get().conversion_age.as_millis()
+    }
+
+    async fn decide(&self, packs: &RewrittenPacks, body: &LargeBody) -> Result<Conversion, EngineError> {
         let (map, bucket) = (self.shard.map().clone(), body.locator.bucket);
         let (wanted, is_reencoding) =
             (map.erasure_profile_for(bucket, body.bytes), map.is_reencoding(bucket));
-        if !body.is_coded {
-            let age_ms = self.shard.env.wall_ms().abs_diff(body.modified_ms);
-            let is_old = u128::from(age_ms)
-                >= self.maintenance.plane.fragments.options.get().conversion_age.as_millis();
-            return Ok(match wanted {
-                None => Conversion::NotNeeded,
-                Some(_) if is_old || is_reencoding => Conversion::Now(wanted),
-                Some(_) => Conversion::Later,
-            });
+        match (body.form, wanted) {
+            (StoredForm::Coded, _) => {}
+            (StoredForm::Packed(_), _) if packs.contains(body) => return Ok(Conversion::Now(wanted)),
+            (StoredForm::Packed(_), _) | (StoredForm::Replicated, None) => return Ok(Conversion::NotNeeded),
+            (StoredForm::Replicated, Some(_)) => {
+                let is_due = self.is_old(body)
+                    || is_reencoding
+                    || is_before_compaction(&map, bucket, body.modified_ms);
+                return Ok(if is_due { Conversion::Now(wanted) } else { Conversion::Later });
+            }
         }
         let may_be_too_wide = map.erasure.evacuation.is_some()
             || self.maintenance.plane.layouts.update(body.locator.pg, |state| state.tally.has_too_wide_body)
@@ -217,11 +367,16 @@ impl<E: Env> BodyConverter<E> {
         GetLayout(LayoutLocator { pg: body.locator.pg, body: body.id }).run(&self.shard.engine).await
     }
 
-    async fn convert(&self, body: &LargeBody, profile: Option<ErasureProfile>) -> Result<(), EngineError> {
+    async fn convert(
+        &self,
+        packs: &RewrittenPacks,
+        body: &LargeBody,
+        profile: Option<ErasureProfile>,
+    ) -> Result<(), EngineError> {
         let (env, pg) = (&self.shard.env, body.locator.pg);
         let transfer = self.pacer.begin(RecoveryWork::Conversion, CONVERSION_BYTES.min(2 * body.bytes)).await;
         // The cluster or the bucket may have changed while the body was waiting.
-        let is_wanted = self.decide(body).await? == Conversion::Now(profile);
+        let is_wanted = self.decide(packs, body).await? == Conversion::Now(profile);
         if !is_wanted || !self.shard.is_serving(pg) || self.shard.map().are_moves_paused() {
             return Err(EngineError::LayoutChanged);
         }
@@ -235,30 +390,32 @@ impl<E: Env> BodyConverter<E> {
             // The map lags by seconds, in which conversions can fill a small drive.
             self.shard.store().check_backfill_space(body.bytes)?;
         }
-        let source = PinnedBody::open(&self.maintenance.router, pg, &body.row, body.id).await?;
-        let sink = BodySink::for_conversion(
-            &self.maintenance.router.pg_client(),
-            &body.locator,
-            body.bytes,
-            profile,
-        )
-        .await?;
+        let router = &self.maintenance.router;
+        let copy = if body.bytes <= INLINE_BYTES_MAX {
+            inline_copy(router, pg, &body.row, body.id).await?
+        } else {
+            let source = PinnedBody::open(router, pg, &body.row, body.id).await?;
+            let sink =
+                BodySink::for_conversion(&router.pg_client(), &body.locator, body.bytes, profile).await?;
+            source.copy_to(sink).await?
+        };
         let (locator, row) = (body.locator.clone(), body.row.clone());
-        self.maintenance
-            .router
-            .call(pg, ReplaceBody { locator, row, expected: body.id, body: source.copy_to(sink).await? })
-            .await?;
-        self.maintenance.plane.fragments.counters.borrow_mut().converted_bytes += body.bytes;
+        router.call(pg, ReplaceBody { locator, row, expected: body.id, body: copy }).await?;
+        self.record_conversion(pg, body.locator.bucket, body.bytes);
+        transfer.finish(body.bytes);
+        env.sleep_for(self.shard.charge_rebalance_rate(body.bytes).await).await;
+        Ok(())
+    }
+
+    /// Shows the progress of a scan. The work of a bucket ends only with the scan.
+    fn record_conversion(&self, pg: PgId, bucket: BucketId, bytes: u64) {
+        self.maintenance.plane.fragments.counters.borrow_mut().converted_bytes += bytes;
         self.maintenance.plane.layouts.update(pg, |state| {
             state.is_stale |= state.tally.names_leaving_drive || state.tally.has_too_wide_body;
             state
                 .unconverted_bytes
-                .entry(body.locator.bucket.0)
-                .and_modify(|bytes| *bytes = bytes.saturating_sub(body.bytes).max(1));
+                .entry(bucket.0)
+                .and_modify(|left| *left = left.saturating_sub(bytes).max(1));
         });
-        transfer.finish(body.bytes);
-        drop(source);
-        env.sleep_for(self.shard.charge_rebalance_rate(body.bytes).await).await;
-        Ok(())
     }
 }

@@ -7,13 +7,15 @@
 //! | Tracking | Notices changes of the cluster, removes the layouts of deleted bodies (`reaper`) |
 //! | Survey | Walks the layouts of each PG, and counts and queues what needs repair (`survey`, `queue`) |
 //! | Repair | Starts the queued repairs (`dispatch`), which rebuild or move fragments (`repair`) |
-//! | Conversion | Rewrites bodies that are not in the form that their bucket asks for (`convert`) |
+//! | Conversion | Rewrites bodies that are not in the form that their bucket asks for (`convert`, `pack`) |
 //!
 //! Repairs begin with a survey's first finding. The survey runs ahead of them, and whenever it
 //! finds a less redundant body, that goes first. A [`Pacer`] decides how many repairs run at once.
 
 mod convert;
 mod dispatch;
+mod pack;
+mod pack_plan;
 mod queue;
 mod reaper;
 mod repair;
@@ -190,6 +192,9 @@ impl<E: Env> ErasureMaintenance<E> {
             let convert_at = now + self.plane.fragments.options.get().conversion_age;
             for pg in self.plane.executor.uncoded_pgs.take() {
                 self.plane.layouts.update(pg, |state| state.convert_at = state.convert_at.min(convert_at));
+            }
+            for pg in self.plane.executor.changed_pgs.take() {
+                self.plane.layouts.on_rows_changed(pg, convert_at);
             }
             self.failed_salvages.borrow_mut().retain(|_, retry_at| now < *retry_at);
             reaper::reap(&self.plane).await;

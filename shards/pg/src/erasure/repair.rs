@@ -303,7 +303,14 @@ mod tests {
         let checksum = checksums.into_coded_body(BYTES).checksum();
         let body = CodedLayout {
             locator: LayoutLocator { pg: PgId(0), body: DataId(1) },
-            layout: Layout { bucket: BucketId(1), bytes: BYTES, checksum, current: None, pending: None },
+            layout: Layout {
+                bucket: BucketId(1),
+                bytes: BYTES,
+                checksum,
+                current: None,
+                pending: None,
+                pack: None,
+            },
             set: FragmentSet { data: 3, cell_log2: 12, slots: [None; 5].into_iter().collect() },
         };
         stripe.resize(3 * CELL, 0);

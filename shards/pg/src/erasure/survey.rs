@@ -17,6 +17,7 @@ use stria_engine::{
     EngineError, LayoutObserver,
     calls::LayoutLocator,
     keys::kind,
+    large_bodies::LargeBody,
     layout::{Fragment, FragmentSet, Layout, PendingSet},
 };
 use stria_env::{Env, TimeSlice, sync::race};
@@ -112,6 +113,8 @@ impl CodedLayout {
             repair_bytes,
             rebuild_bytes: if is_rebuild { repair_bytes } else { 0 },
             unplaced_bytes: assessment.unplaced as u64 * self.fragment_bytes(),
+            packed_bytes: self.layout.pack.map_or(0, |usage| usage.live_bytes.into()),
+            dead_bytes: self.layout.pack.map_or(0, |usage| usage.dead_bytes.into()),
             ..ErasureStats::default()
         };
         stats.add_body(assessment.margin, self.layout.bytes);
@@ -439,14 +442,16 @@ impl<E: Env> ErasureMaintenance<E> {
         while !bodies.is_empty()
             && let Some(page) = self.shard.engine.next_large_bodies(pg, &mut cursor).await?
         {
+            let is_unreadable = |body: &LargeBody| body.layout_id().is_some_and(|id| bodies.contains(&id));
             objects.extend(
-                page.into_iter().filter(|body| bodies.contains(&body.id) && !body.is_unfinished).map(
-                    |body| UnreadableObject {
+                page.into_iter()
+                    .filter(|body| is_unreadable(body) && !body.is_unfinished)
+                    .take(ErasureReport::UNREADABLE_MAX - objects.len())
+                    .map(|body| UnreadableObject {
                         bucket: body.locator.bucket.0,
                         key: body.locator.key.into(),
                         version: body.version.filter(|version| !version.is_null).map(|version| version.id.0),
-                    },
-                ),
+                    }),
             );
             slice.step(&self.shard.env).await;
         }

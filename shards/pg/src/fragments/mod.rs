@@ -59,10 +59,13 @@ use crate::{
 pub struct ErasureOptions {
     /// The base-2 logarithm of the cell size of new bodies, from 12 to 20.
     pub cell_log2: u8,
+    /// The same for packs. Members may be as large as such a cell.
+    pub pack_cell_log2: u8,
     /// How long a new primary keeps the fragments of deleted bodies, because clients may still be
     /// reading them under pins that the previous primary held.
     pub reader_grace: Duration,
-    /// The age at which a replicated body is converted. Younger ones are often deleted anyway.
+    /// The age at which a replicated body is converted or packed. Younger ones are often deleted
+    /// anyway.
     pub conversion_age: Duration,
     /// How long a holder of a body without any redundancy may be down before it is replaced.
     pub urgent_down_time: Duration,
@@ -74,6 +77,7 @@ impl Default for ErasureOptions {
             // A cell is as large as the buffers in which clients' bodies are received and sent, so
             // most cells are passed on without a copy.
             cell_log2: 18,
+            pack_cell_log2: 20,
             reader_grace: Duration::from_secs(300),
             conversion_age: Duration::from_secs(600),
             urgent_down_time: Duration::from_secs(300),

@@ -89,6 +89,10 @@ pub(crate) struct PgLayouts {
     pub(crate) counted_topology: Option<u64>,
     /// The bytes that remain to be converted, by bucket id.
     pub(crate) unconverted_bytes: BTreeMap<u64, u64>,
+    /// The bytes that waited for packing at the last scan, and have not been packed since.
+    pub(crate) unpacked_bytes: u64,
+    /// The record at which so much has changed that a scan for bodies to pack is worth its cost.
+    pub(crate) pack_from_seq: PgSeq,
 }
 
 impl PgLayouts {
@@ -169,6 +173,15 @@ impl<E: Env> LayoutTracker<E> {
         self.pgs_mut().get_mut(&pg).map(change)
     }
 
+    /// Schedules a scan of `pg` for `convert_at` or earlier, if enough of its rows have changed.
+    pub(crate) fn on_rows_changed(&self, pg: PgId, convert_at: Duration) {
+        let last = self.shard.store().last_record(pg);
+        let is_due = |state: &PgLayouts| state.pack_from_seq <= last && convert_at < state.convert_at;
+        if self.pgs.borrow().get(&pg).is_some_and(is_due) {
+            self.update(pg, |state| state.convert_at = convert_at);
+        }
+    }
+
     /// Returns the PGs whose next survey is due.
     pub(crate) fn due_surveys(&self, now: Duration) -> Vec<PgId> {
         if now < self.summary().survey_at {
@@ -224,6 +237,7 @@ impl<E: Env> LayoutTracker<E> {
         for state in self.pgs().values() {
             summary.stats.merge(&state.tally.stats);
             summary.stats.unconverted_bytes += state.unconverted_bytes.values().sum::<u64>();
+            summary.stats.unpacked_bytes += state.unpacked_bytes;
             summary.unsurveyed_pgs += u64::from(!state.is_surveyed);
             summary.survey_at = summary.survey_at.min(state.next_survey_at());
             summary.convert_at = summary.convert_at.min(state.convert_at);
@@ -235,8 +249,9 @@ impl<E: Env> LayoutTracker<E> {
     /// Handles `GetErasureReport`.
     pub(crate) fn report(&self) -> ErasureReport {
         let (mut report, map) = (ErasureReport::default(), self.shard.map());
+        let is_rewriting = map.is_rewriting_any(self.shard.env.wall_ms());
         for (pg, state) in self.pgs.borrow().iter() {
-            let is_counted = state.counted_topology == Some(map.topology) || !map.is_reencoding_any();
+            let is_counted = state.counted_topology == Some(map.topology) || !is_rewriting;
             let is_current = is_counted && state.is_surveyed && self.shard.is_serving(*pg);
             report.merge(&ErasureReport {
                 pgs: is_current.then_some(*pg).into_iter().collect(),
@@ -286,6 +301,11 @@ impl<E: Env> LayoutObserver for LayoutTracker<E> {
             // The first body of a PG is surveyed too, in order to learn its margin in domains.
             state.is_stale |= margin < set.parity() as i8 || state.tally.stats.margin().is_none();
             state.tally.stats.add_body(margin, layout.bytes);
+            if let Some(usage) = layout.pack {
+                state.tally.stats.packed_bytes += u64::from(usage.live_bytes);
+                state.tally.stats.dead_bytes += u64::from(usage.dead_bytes);
+                state.is_stale |= state.survey.is_some();
+            }
             if margin < set.parity() as i8 {
                 let holders = set.fragments().map(|fragment| DriveId(fragment.drive));
                 let reachable = holders.filter(|drive| self.shard.is_reachable(*drive));
@@ -297,10 +317,12 @@ impl<E: Env> LayoutObserver for LayoutTracker<E> {
     }
 
     fn on_released(&self, pg: PgId, fragments: Vec<Fragment>, removed: Option<&Layout>) {
-        if let Some(Layout { current: Some(set), bytes, .. }) = removed {
+        if let Some(Layout { current: Some(set), bytes, pack, .. }) = removed {
             let margin = self.margin(set);
             self.update(pg, |state| {
-                let omitted_bytes = state.tally.retired_bytes.min(*bytes);
+                let dead_bytes = pack.map_or(0, |usage| usage.dead_bytes.into());
+                state.tally.stats.dead_bytes = state.tally.stats.dead_bytes.saturating_sub(dead_bytes);
+                let omitted_bytes = if pack.is_some() { 0 } else { state.tally.retired_bytes.min(*bytes) };
                 state.tally.retired_bytes -= omitted_bytes;
                 state.tally.stats.remove_body(margin, bytes - omitted_bytes);
                 state.is_stale |= state.tally.stats.degraded_bytes > 0;
@@ -309,5 +331,17 @@ impl<E: Env> LayoutObserver for LayoutTracker<E> {
         let mut released = self.released.borrow_mut();
         let room = RELEASED_MAX.saturating_sub(released.len());
         released.extend(fragments.into_iter().take(room));
+    }
+
+    fn on_members_reaped(&self, pg: PgId, bytes: u64) {
+        if bytes == 0 {
+            return;
+        }
+        self.update(pg, |state| {
+            state.tally.stats.packed_bytes = state.tally.stats.packed_bytes.saturating_sub(bytes);
+            state.tally.stats.dead_bytes += bytes;
+            // A running survey may have counted the pack already.
+            state.is_stale |= state.survey.is_some();
+        });
     }
 }

@@ -45,6 +45,8 @@ pub(crate) struct CallExecutor<E: Env> {
     in_sync: Rc<InSyncTracker<E>>,
     /// The PGs that have got a replicated body which may have to be coded.
     pub(crate) uncoded_pgs: RefCell<BTreeSet<PgId>>,
+    /// The PGs whose changes may have made bodies worth packing, or packs worth compacting.
+    pub(crate) changed_pgs: RefCell<BTreeSet<PgId>>,
     /// Whether a call has had to wait for memory in the PG log since the last call ended.
     has_log_waiter: Cell<bool>,
     early_writes: EarlyWriteTable,
@@ -106,6 +108,7 @@ impl<E: Env> CallExecutor<E> {
             pins,
             in_sync,
             uncoded_pgs: RefCell::default(),
+            changed_pgs: RefCell::default(),
             has_log_waiter: Cell::new(false),
             early_writes: EarlyWriteTable::default(),
             hold_gate: HoldGate::default(),
@@ -221,6 +224,9 @@ impl<E: Env> CallExecutor<E> {
                 Ok(holders) => absent = holders,
                 Err(error) => return self.reject(call, error).await,
             }
+        }
+        if matches!(call, Call::ReapLayouts(_)) || stria_placement::may_pack(&self.shard.map()) {
+            self.changed_pgs.borrow_mut().extend(pgs);
         }
         let needed = call.required_space();
         let replicated_bytes = call.extent_body_mut().map(|body| body.bytes);

@@ -56,6 +56,12 @@ fn erasure(out: &mut Exposition, status: &ClusterStatus) {
     per_drive(out.counter("stria_erasure_decoded_bytes_total", help), |it| it.decoded_bytes);
     let help = "Bytes of the objects that the drive's primaries have rewritten in another form.";
     per_drive(out.counter("stria_erasure_converted_bytes_total", help), |it| it.converted_bytes);
+    let help = "Bytes of the objects in packs, by the drive of their primary.";
+    per_drive(out.gauge("stria_pack_live_bytes", help), |it| it.packed_bytes);
+    let help = "Bytes of the deleted objects that packs still hold, by the drive of their primary.";
+    per_drive(out.gauge("stria_pack_dead_bytes", help), |it| it.dead_bytes);
+    let help = "Bytes of the objects that the drive's primaries have yet to pack, as last counted.";
+    per_drive(out.gauge("stria_pack_pending_bytes", help), |it| it.unpacked_bytes);
 }
 
 fn raft(out: &mut Exposition, applied: RaftPosition) {

@@ -11,8 +11,9 @@ use stria_engine::object::{Version, VersionId};
 use stria_gateway::conn::version_id::print_version;
 use stria_http::Query;
 use stria_meta::Snapshot;
+use stria_peer::clock;
 use stria_pg::{ErasureReport, UnreadableObject};
-use stria_placement::{ErasureChange, MapChange, PolicyError};
+use stria_placement::{ErasureChange, MapChange, PolicyError, packing_profile};
 
 use super::{AdminResponse, ClusterHandle, json_response, parameter, text_response};
 
@@ -63,33 +64,35 @@ pub(super) async fn bucket_page(cluster: &ClusterHandle, name: &str) -> Result<A
     let (id, map) = (find_bucket(&state, name)?, &state.cluster);
     let mut status = BucketErasureStatus {
         bucket: name.to_owned(),
-        erasure: map
-            .erasure
-            .buckets
-            .get(&id.0)
-            .and_then(|own| own.erasure)
-            .map(|setting| setting.to_string()),
+        erasure: map.erasure.of_bucket(id).erasure.map(|setting| setting.to_string()),
         profile: map.body_form(id).profile.map(|profile| profile.to_string()),
         threshold_bytes: map.body_form(id).threshold,
         reencode: None,
+        packing: map.erasure.of_bucket(id).packing,
+        is_packed: packing_profile(map, id).is_some(),
+        compaction: None,
     };
-    if map.is_reencoding(id) {
+    let (is_reencoding, is_compacting) =
+        (map.is_reencoding(id), map.erasure.is_compacting(id, clock::now_ms()));
+    if is_reencoding || is_compacting {
         let (report, pgs_unchecked) = report(cluster).await?;
         let remaining_bytes = report.unconverted_bytes.get(&id.0).copied().unwrap_or(0);
-        status.reencode = Some(ReencodeProgress { pgs_unchecked, remaining_bytes });
+        let progress = ReencodeProgress { pgs_unchecked, remaining_bytes };
+        (status.reencode, status.compaction) =
+            (is_reencoding.then_some(progress), is_compacting.then_some(progress));
     }
     Ok(json_response::<routes::GetBucketErasure>(StatusCode::OK, &status))
 }
 
-/// Parses `POST /cluster/buckets/NAME?profile=..&threshold=..&reencode=true` and tries it on the
-/// current map. A setting that is not given stays, and `default` returns it to the cluster's.
+/// Parses `POST /cluster/buckets/NAME` and tries it on the current map. A setting that is not given
+/// stays, and `default` returns it to the cluster's.
 pub(super) fn check_bucket_change(
     state: &Snapshot,
     name: &str,
     query: Query<'_>,
 ) -> Result<MapChange, AdminResponse> {
     let (id, map) = (find_bucket(state, name)?, &state.cluster);
-    let own = map.erasure.buckets.get(&id.0).copied().unwrap_or_default();
+    let own = map.erasure.of_bucket(id);
     let invalid = |why: String| text_response(StatusCode::BAD_REQUEST, why);
     // The plus sign of a profile arrives as a space unless the client has encoded it.
     let erasure = match &*parameter(query, "profile").replace(' ', "+") {
@@ -105,11 +108,23 @@ pub(super) fn check_bucket_change(
                 .ok_or_else(|| invalid(format!("invalid size '{size}'\nhint: write it like 512K or 4M")))?,
         ),
     };
+    let packing = match &*parameter(query, "packing") {
+        "" => own.packing,
+        "default" => None,
+        value @ ("on" | "off") => Some(value == "on"),
+        value => return Err(invalid(format!("invalid packing '{value}'\nhint: use on, off or default"))),
+    };
     let existing: BTreeSet<u64> = state.buckets.values().map(|bucket| bucket.bucket_id().0).collect();
     let deleted = map.erasure.buckets.keys().copied().filter(|id| !existing.contains(id)).collect();
-    let reencode = parameter(query, "reencode") == "true";
+    let compacts = parameter(query, "compact") == "true";
+    let compaction_ms = compacts.then(clock::now_ms).or(own.compaction_ms);
+    let has_same_settings = (erasure, threshold, packing) == (own.erasure, own.threshold, own.packing);
+    let reencode =
+        parameter(query, "reencode") == "true" || compacts && has_same_settings && map.is_reencoding(id);
+    let bucket = id.0;
     let change =
-        MapChange::Erasure(ErasureChange::SetBucket { bucket: id.0, erasure, threshold, reencode, deleted });
+        ErasureChange::SetBucket { bucket, erasure, threshold, reencode, packing, compaction_ms, deleted };
+    let change = MapChange::Erasure(change);
     map.apply(&change).map_err(|error| text_response(StatusCode::CONFLICT, error))?;
     Ok(change)
 }

@@ -35,9 +35,11 @@ fn parse(name: &str, value: &str) -> Result<PolicyChange, String> {
         }
         ("pair", "on") => PolicyChange::Pair(PairMode::On),
         ("pair", "off") => PolicyChange::Pair(PairMode::Leaving),
-        ("pair", _) => return Err(format!("invalid value '{value}'\nhint: use on or off")),
+        ("packing", "on" | "off") => PolicyChange::Packing(value == "on"),
+        ("pair" | "packing", _) => return Err(format!("invalid value '{value}'\nhint: use on or off")),
         _ => {
-            let hint = "use erasure, ec-threshold, replicas, min-copies, pair, rebalance-rate or placement";
+            let hint =
+                "use erasure, ec-threshold, packing, replicas, min-copies, pair, rebalance-rate or placement";
             return Err(format!("unknown setting '{name}'\nhint: {hint}"));
         }
     })
@@ -91,6 +93,14 @@ pub(super) fn describe(map: &ClusterMap, change: &MapChange) -> String {
     match change {
         MapChange::SetPolicy(PolicyChange::Pair(PairMode::On)) => return PAIR_ON.to_owned(),
         MapChange::SetPolicy(PolicyChange::Pair(_)) => return PAIR_OFF.to_owned(),
+        MapChange::SetPolicy(PolicyChange::Packing(packs)) => {
+            let effect = match (packs, next.erasure_profile()) {
+                (false, _) => "no further objects are packed, and existing packs stay".to_owned(),
+                (true, Some(profile)) => format!("small objects are packed with {profile} after ten minutes"),
+                (true, None) => "small objects are packed once the cluster uses erasure coding".to_owned(),
+            };
+            return format!("the setting is saved; {effect}");
+        }
         MapChange::SetPolicy(PolicyChange::MinCopies(count)) => {
             let pg = if count.is_some() { "a PG" } else { "a PG that has re-formed" };
             let copies = counted(next.redundancy().min_copies(), "copy", "copies");

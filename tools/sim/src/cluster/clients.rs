@@ -205,6 +205,8 @@ pub async fn get(entry: &dyn EntryPoint, key: u64) -> Result<u64, EngineError> {
 pub(crate) struct Clients {
     cluster: Rc<SimCluster>,
     sizes: Sizes,
+    /// The number of keys that are used. With more than [`KEYS`], most bodies can be packed.
+    pub(crate) key_count: u64,
     /// The operations on each key. A value is the number of its write, or 0 for no object.
     histories: RefCell<BTreeMap<u64, Vec<Operation<u64>>>>,
     writes: Cell<u64>,
@@ -219,9 +221,14 @@ pub(crate) struct Clients {
 
 impl Clients {
     pub fn new(cluster: Rc<SimCluster>, sizes: Sizes) -> Rc<Self> {
+        Self::with_keys(cluster, sizes, KEYS)
+    }
+
+    pub(crate) fn with_keys(cluster: Rc<SimCluster>, sizes: Sizes, key_count: u64) -> Rc<Self> {
         Rc::new(Self {
             cluster,
             sizes,
+            key_count,
             histories: RefCell::default(),
             writes: Cell::default(),
             acked: Cell::default(),
@@ -303,7 +310,9 @@ impl Clients {
             let deleted = self.wait(env, timeout_ns, async move { delete(&gateway, key).await }).await;
             deleted.map(|()| (nth, 0))
         } else {
-            let bytes = world.rng(|rng| self.sizes.pick(rng));
+            let bytes = world.rng(|rng| {
+                if self.key_count > KEYS { rng.between(3_000, 45_000) } else { self.sizes.pick(rng) }
+            });
             let number = self.writes.get() + 1;
             self.writes.set(number);
             let nth = self.begin(key, Call::Write(number));
@@ -330,7 +339,7 @@ impl Clients {
             if self.are_stopped.get() {
                 return;
             }
-            let (drive, key) = (self.cluster.any(), world.rng(|rng| rng.below(KEYS)));
+            let (drive, key) = (self.cluster.any(), world.rng(|rng| rng.below(self.key_count)));
             let timeout_ns = world.rng(|rng| TIMEOUT_NS_MAX >> rng.below(8));
             if world.rng(|rng| rng.chance(1, 2)) {
                 self.read(drive, key, timeout_ns).await;

@@ -4,6 +4,9 @@
 //! Besides linearizability it checks two things. At all times, every current slot on a running
 //! drive has its fragment. In the end, coded rows and layouts match one to one, and the fragments
 //! on the disks are exactly those that the layouts name.
+//!
+//! The packs workload adds many small objects and requests for compaction. In its end, the live
+//! members of each pack are exactly those that rows reference, and none overlaps another.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,11 +21,13 @@ use stria_engine::{
     keys::{self, kind},
     layout::{Fragment, Layout},
 };
+use stria_env::Env;
 use stria_pg::ErasureOptions;
 use stria_placement::{
-    DriveId, DriveState, ErasureChange, ErasureProfile, ErasureSetting, ErasureStats, MapChange,
+    BucketErasure, DriveId, DriveState, ErasureChange, ErasureProfile, ErasureSetting, ErasureStats,
+    MapChange, may_pack,
 };
-use stria_store::{BodyRef, FlushMethod, Row, StoreConfig, SyncPolicy, local_pg_of};
+use stria_store::{BodyRef, CodedBody, FlushMethod, Row, StoreConfig, SyncPolicy, local_pg_of};
 
 use super::{
     SimCluster,
@@ -43,12 +48,16 @@ pub(super) const THRESHOLD_BYTES: u64 = 33_000;
 /// Interval between two checks that current slots have their fragments, in nanoseconds.
 const CHECK_INTERVAL_NS: u64 = SECOND_NS / 20;
 const CLIENTS: u64 = 6;
+/// The number of keys of the packs workload. Most objects then outlive the age at which they are
+/// packed.
+const PACKED_KEYS: u64 = 8 * KEYS;
 /// Number of requested operations per round of faults.
 const OPS_PER_ROUND: u64 = 50;
 
 /// Cells of 4 KiB, and delays that fit into a simulation.
 pub(crate) const OPTIONS: ErasureOptions = ErasureOptions {
     cell_log2: 12,
+    pack_cell_log2: 16,
     reader_grace: Duration::from_secs(2),
     conversion_age: Duration::from_secs(4),
     urgent_down_time: Duration::from_secs(3),
@@ -105,27 +114,50 @@ pub fn cluster_with_disks(
 /// If a guarantee is violated.
 #[must_use]
 pub fn run(seed: u64, ops: u64) -> Outcome {
+    run_seed(seed, ops, false)
+}
+
+/// Like [`run`], for the packs workload.
+///
+/// # Panics
+/// If a guarantee is violated.
+#[must_use]
+pub fn run_with_packs(seed: u64, ops: u64) -> Outcome {
+    run_seed(seed, ops, true)
+}
+
+fn run_seed(seed: u64, ops: u64, packs: bool) -> Outcome {
     let count = [4, 5, 6, 7, 4, 5, 9, 13][seed as usize % 8];
     let cluster = new_cluster(seed, count, if seed.is_multiple_of(3) { 0 } else { u64::MAX });
     let (world, rounds) = (cluster.world.clone(), ops.div_ceil(OPS_PER_ROUND));
-    let acked = world.run(run_faults(cluster, rounds)).expect("it ends");
+    Arc::make_mut(&mut cluster.map.borrow_mut()).policy.packing = Some(packs);
+    let acked = world.run(run_faults(cluster, rounds, packs)).expect("it ends");
     super::finish_run(&world, acked, rounds)
 }
 
-async fn run_faults(cluster: Rc<SimCluster>, rounds: u64) -> u64 {
+async fn run_faults(cluster: Rc<SimCluster>, rounds: u64, packs: bool) -> u64 {
     let world = cluster.world.clone();
     start(&cluster).await;
     if world.rng(|rng| rng.chance(1, 3)) {
         cluster.network.set_faults(NetFaults { stall_one_in: 1_000, reset_one_in: 3_000, cut_one_in: 0 });
     }
-    let clients = Clients::new(cluster.clone(), Sizes { extents_one_in: 1, relayed_one_in: 0 });
+    let sizes = Sizes { extents_one_in: 1, relayed_one_in: 0 };
+    let clients = Clients::with_keys(cluster.clone(), sizes, if packs { PACKED_KEYS } else { KEYS });
+    for key in (0..clients.key_count).filter(|_| packs) {
+        clients.write(cluster.any(), key, 10 * SECOND_NS).await;
+    }
     let injector = FaultInjector::new(cluster.clone(), clients.clone(), SECOND_NS);
     for _ in 0..CLIENTS {
-        world.spawn(clients.clone().work(2 * SECOND_NS));
+        world.spawn(clients.clone().work(if packs { SECOND_NS / 2 } else { 2 * SECOND_NS }));
     }
     for _ in 0..rounds {
         sleep(&cluster, world.rng(|rng| rng.below(3 * SECOND_NS))).await;
         operate(&cluster).await;
+        if packs && world.rng(|rng| rng.chance(1, 2)) {
+            compact(&cluster);
+            // The next fault should often hit a pack that is being written.
+            sleep(&cluster, world.rng(|rng| rng.below(SECOND_NS))).await;
+        }
         match world.rng(|rng| rng.below(8)) {
             0 => injector.blackout().await,
             1..4 => injector.burst().await,
@@ -145,7 +177,7 @@ pub(super) async fn finish(cluster: &SimCluster, clients: Rc<Clients>) -> u64 {
     wait_until_repaired(cluster).await;
     audit(cluster);
     wait_until_consistent(cluster).await;
-    for key in 0..KEYS {
+    for key in 0..clients.key_count {
         assert!(
             clients.read(cluster.any(), key, 10 * SECOND_NS).await,
             "key {key} cannot be read{}",
@@ -220,6 +252,24 @@ pub fn reencode(cluster: &Rc<SimCluster>, setting: ErasureSetting) {
         erasure,
         threshold: None,
         reencode: true,
+        packing: None,
+        compaction_ms: None,
+        deleted: Vec::new(),
+    }));
+}
+
+/// Requests the compaction of the clients' bucket.
+pub fn compact(cluster: &Rc<SimCluster>) {
+    let map = cluster.map.borrow().clone();
+    let BucketErasure { erasure, threshold, packing, .. } = map.erasure.of_bucket(BUCKET);
+    let now_ms = members(cluster).flat_map(|drive| cluster.routers(drive)).map(|it| it.env().wall_ms()).max();
+    cluster.change(&MapChange::Erasure(ErasureChange::SetBucket {
+        bucket: BUCKET.0,
+        erasure,
+        threshold,
+        reencode: map.is_reencoding(BUCKET),
+        packing,
+        compaction_ms: now_ms,
         deleted: Vec::new(),
     }));
 }
@@ -272,7 +322,9 @@ pub async fn wait_until_repaired(cluster: &SimCluster) {
     let mut since_ns = cluster.world.now_ns();
     let (mut is_clean, mut was_clean) = (false, false);
     while cluster.world.now_ns() < since_ns + 3 * SECOND_NS || !is_clean {
-        assert!(cluster.world.now_ns() < until_ns, "repairs do not end: {}", describe(cluster));
+        // The pin of a reader that has crashed keeps a member, and its pack, for five minutes.
+        let pin_ns = if may_pack(&cluster.map.borrow()) { 300 * SECOND_NS } else { 0 };
+        assert!(cluster.world.now_ns() < until_ns + pin_ns, "repairs do not end: {}", describe(cluster));
         sleep(cluster, SECOND_NS / 4).await;
         is_clean = cluster.is_clean();
         was_clean = is_repaired() && (was_clean || is_clean);
@@ -351,8 +403,10 @@ fn has_fragment(cluster: &SimCluster, fragment: Fragment) -> Option<bool> {
 /// The coded rows and layouts of all primaries, and the fragments of all running drives.
 #[derive(Default)]
 pub struct Census {
-    /// The coded bodies that object rows refer to.
+    /// The coded bodies and the packs that object rows refer to.
     pub coded: BTreeSet<DataId>,
+    /// The members that object rows refer to, by the id of their pack and their offset.
+    pub members: BTreeMap<DataId, BTreeMap<u32, Arc<CodedBody>>>,
     /// The number of bodies that are replicated in extents.
     pub replicated: usize,
     /// The layout of each coded body.
@@ -391,6 +445,12 @@ impl Census {
         );
         match (keys::reserved_id(kind::FRAGMENT, key), &row.body) {
             (Some(id), _) => drop(self.fragments.insert(Fragment { drive, id }, row)),
+            (None, BodyRef::Coded(body)) if body.member.is_some() => {
+                let offset = body.member.map_or(0, |member| member.offset);
+                let other = self.members.entry(body.layout_id()).or_default().insert(offset, body.clone());
+                assert_eq!(other, None, "two rows have the member {body:?}");
+                self.coded.insert(body.layout_id());
+            }
             (None, BodyRef::Coded(body)) => {
                 assert!(self.coded.insert(body.id), "two rows have the body {:?}", body.id)
             }
@@ -402,11 +462,11 @@ impl Census {
     fn check(&self) -> Result<(), String> {
         let named: BTreeSet<Fragment> = self.layouts.values().flat_map(Layout::fragments).collect();
         let stored: BTreeSet<Fragment> = self.fragments.keys().copied().collect();
-        let is_whole = |layout: &&Layout| {
+        let is_complete = |layout: &&Layout| {
             layout.pending.is_none()
                 && layout.current.as_ref().is_some_and(|set| set.fragments().count() == set.slots.len())
         };
-        if let Some(layout) = self.layouts.values().find(|layout| !is_whole(layout)) {
+        if let Some(layout) = self.layouts.values().find(|layout| !is_complete(layout)) {
             return Err(format!("{layout:?} is incomplete"));
         }
         if !self.retired.is_empty() || !self.coded.iter().eq(self.layouts.keys()) {
@@ -417,10 +477,28 @@ impl Census {
                 self.retired.len()
             ));
         }
+        self.layouts.iter().try_for_each(|(id, layout)| self.check_members(*id, layout))?;
         match named.symmetric_difference(&stored).next() {
             Some(fragment) if named.contains(fragment) => Err(format!("{fragment:?} is missing")),
             Some(fragment) => Err(format!("{fragment:?} is an orphan")),
             None => Ok(()),
         }
+    }
+
+    fn check_members(&self, id: DataId, layout: &Layout) -> Result<(), String> {
+        let (mut numbers, mut bytes, mut end) = (BTreeSet::new(), 0, 0);
+        for body in self.members.get(&id).into_iter().flat_map(BTreeMap::values) {
+            let member = body.member.expect("it is one");
+            assert!(end <= u64::from(member.offset), "{body:?} overlaps another member");
+            assert_eq!(u64::from(member.pack_bytes), layout.bytes);
+            end = u64::from(member.offset) + body.bytes;
+            bytes += body.bytes;
+            numbers.insert(member.number);
+        }
+        let usage = layout.pack.unwrap_or_default();
+        if usage.members().eq(numbers) && u64::from(usage.live_bytes) == bytes {
+            return Ok(());
+        }
+        Err(format!("the rows have other members than {layout:?}"))
     }
 }

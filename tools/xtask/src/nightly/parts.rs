@@ -95,6 +95,12 @@ pub const PARTS: &[Part] = &[
         ..SIMULATOR
     },
     Part {
+        name: "simulator, packs",
+        seconds: 300,
+        work: Work::Alone(|unit| simulate("packs", unit)),
+        ..SIMULATOR
+    },
+    Part {
         name: "simulator, hosts with several drives",
         seconds: 300,
         work: Work::Alone(|unit| simulate("hosts", unit)),

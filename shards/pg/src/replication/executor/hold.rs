@@ -26,7 +26,7 @@ impl HeldWrite {
             Expire(_) | ExpireSiteRows(_) | ImportRow(_) | MoveBody(_) | UpdateSegment(_) => {
                 Some(Self::Background)
             }
-            CommitLayout(_) | ReapLayouts(_) | ReplaceBody(_) => Some(Self::Background),
+            CommitLayout(_) | CommitPack(_) | ReapLayouts(_) | ReplaceBody(_) => Some(Self::Background),
             // These belong to reads, or clean up after a write that has failed.
             ReportRead(_) | Unpin(_) | FindCopy(_) | RequestBodyCheck(_) | GetBucketUsage(_) => None,
             CancelLayout(_) | Release(_) | ReleaseQuota(_) => None,

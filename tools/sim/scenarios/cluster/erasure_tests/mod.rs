@@ -3,6 +3,7 @@
 mod damage;
 mod full_drives;
 mod hold;
+mod packs;
 mod partitions;
 mod profiles;
 mod rebuilds;

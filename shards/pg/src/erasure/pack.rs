@@ -1,0 +1,331 @@
+//! Writes small bodies into packs, and finds the packs that must be rewritten.
+//!
+//! The scan of [`super::convert`] collects the bodies. They are read one batch at a time, and
+//! streamed into an ordinary coded body. One record then swaps them into their rows. Compaction is
+//! the same, for the members of a pack that has many dead bytes. See docs/internals/packing.md.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use stria_base::{BucketId, DataId, MIB, PgId};
+use stria_engine::{
+    EngineError,
+    calls::{CommitPack, LayoutLocator, PackedRow},
+    decode_retired,
+    keys::kind,
+    large_bodies::{LARGE_BODY_BYTES_MIN, LargeBody, StoredForm},
+    layout::{Layout, PackUsage},
+};
+use stria_env::{Env, TimeSlice, sync::join_all};
+use stria_erasure::CELL_ALIGNMENT;
+use stria_placement::{ClusterMap, ErasureProfile};
+use stria_store::{BlockChecksums, CodedBody, PACK_MEMBERS_MAX, PackMember, RowView};
+
+use super::{
+    ErasureMaintenance,
+    pack_plan::{PackPlan, Placement},
+};
+use crate::{
+    FragmentsRequired, Router,
+    body::{CodedShape, CodedSink, READ_CHUNK_BYTES, buffer_with, read_small_body},
+    fragments::FragmentStreams,
+    new_data_id,
+    rpc::RecoveryWork,
+    shard::Pacer,
+    timeouts::Clock,
+};
+
+/// A pack is compacted once one in this many of its bytes is dead. Compaction then writes at most
+/// three bytes for each deleted one, and a pack takes at most a third more than its live members.
+const BYTES_PER_DEAD_BYTE: u64 = 4;
+/// The most packs that one scan rewrites. The next scan finds the others.
+const REWRITTEN_PACKS_MAX: usize = 1 << 16;
+/// The most members that are read at the same time, and their bytes unless there is only one.
+const BATCH_MEMBERS: usize = 32;
+const BATCH_BYTES: u64 = MIB;
+/// The most memory for the parity and the queued cells of a pack, in bytes.
+const STREAM_BYTES_MAX: u64 = 10 * MIB;
+
+/// The packs of one PG whose members must move.
+#[derive(Default)]
+pub(super) struct RewrittenPacks {
+    ids: BTreeSet<DataId>,
+    /// The bytes that an operator waits for, by bucket id. A pack counts until it is removed.
+    pub(super) awaited_bytes: BTreeMap<u64, u64>,
+    /// Whether there are more such packs than `ids` holds.
+    pub(super) is_incomplete: bool,
+}
+
+impl RewrittenPacks {
+    /// Reads the layouts and the retired rows of `pg`.
+    pub(super) async fn find<E: Env>(
+        maintenance: &ErasureMaintenance<E>,
+        pg: PgId,
+    ) -> Result<Self, EngineError> {
+        let (shard, mut packs, mut after) = (&maintenance.shard, Self::default(), None);
+        let map = shard.map().clone();
+        // Retired rows come first, because reaping turns them into dead bytes of a layout.
+        if map.is_rewriting_any(shard.env.wall_ms()) {
+            packs.add_unreaped_members(maintenance, pg).await?;
+        }
+        let mut slice = TimeSlice::start(&shard.env);
+        loop {
+            let page =
+                shard.engine.reserved_rows(pg, kind::LAYOUT, after, |row| Layout::decode(row.meta)).await?;
+            let Some((last, _)) = page.last() else { return Ok(packs) };
+            after = Some(*last);
+            for (id, layout) in page {
+                let Some(Layout { bucket, current: Some(set), pack: Some(usage), .. }) = layout else {
+                    continue;
+                };
+                let has_other_profile = repacking_profile(&map, bucket)
+                    != Some(ErasureProfile { data: set.data, parity: set.parity() });
+                let is_awaited = has_other_profile
+                    && (map.is_reencoding(bucket) || maintenance.is_too_wide(&set))
+                    || usage.dead_bytes > 0 && is_before_compaction(&map, bucket, usage.first_deleted_ms);
+                if is_awaited {
+                    *packs.awaited_bytes.entry(bucket.0).or_default() += u64::from(usage.live_bytes);
+                }
+                if is_awaited || is_worth_compacting(&usage) && repacking_profile(&map, bucket).is_some() {
+                    packs.insert(id);
+                }
+            }
+            slice.step(&shard.env).await;
+        }
+    }
+
+    fn insert(&mut self, pack: DataId) {
+        if self.ids.len() < REWRITTEN_PACKS_MAX {
+            self.ids.insert(pack);
+        } else {
+            self.is_incomplete = true;
+        }
+    }
+
+    /// Counts the members that were deleted before a compaction was requested, and still have
+    /// readers or wait for the reaper.
+    async fn add_unreaped_members<E: Env>(
+        &mut self,
+        maintenance: &ErasureMaintenance<E>,
+        pg: PgId,
+    ) -> Result<(), EngineError> {
+        let (shard, mut after) = (&maintenance.shard, None);
+        loop {
+            let read = |row: RowView<'_>| Some((decode_retired(row).ok()??, row.hlc.wall_ms()));
+            let page = shard.engine.reserved_rows(pg, kind::RETIRED, after, read).await?;
+            let Some((last, _)) = page.last() else { return Ok(()) };
+            after = Some(*last);
+            for (member, deleted_ms) in page.into_iter().filter_map(|(_, member)| member) {
+                let layout = shard.engine.layout(LayoutLocator { pg, body: member.pack }).await?;
+                if let Some(Layout { bucket, .. }) = layout
+                    && is_before_compaction(&shard.map(), bucket, deleted_ms)
+                {
+                    *self.awaited_bytes.entry(bucket.0).or_default() += u64::from(member.bytes);
+                }
+            }
+        }
+    }
+
+    /// Whether `body` is a member of one of these packs.
+    pub(super) fn contains(&self, body: &LargeBody) -> bool {
+        matches!(body.form, StoredForm::Packed(pack) if self.ids.contains(&pack))
+    }
+}
+
+fn is_worth_compacting(usage: &PackUsage) -> bool {
+    u64::from(usage.dead_bytes) * BYTES_PER_DEAD_BYTE
+        >= u64::from(usage.live_bytes) + u64::from(usage.dead_bytes)
+}
+
+/// Whether the operator has requested the compaction of `bucket` at `time_ms` or later.
+pub(super) fn is_before_compaction(map: &ClusterMap, bucket: BucketId, time_ms: u64) -> bool {
+    map.erasure.of_bucket(bucket).compaction_ms.is_some_and(|requested_ms| time_ms <= requested_ms)
+}
+
+/// Returns the profile of the packs into which existing members move. They stay packed in a bucket
+/// that packs no further bodies, unless the operator has it re-encoded.
+pub(super) fn repacking_profile(map: &ClusterMap, bucket: BucketId) -> Option<ErasureProfile> {
+    let is_unpacking = map.erasure.of_bucket(bucket).packing == Some(false) && map.is_reencoding(bucket);
+    map.body_form(bucket).profile.filter(|_| !is_unpacking)
+}
+
+/// The bodies of one bucket and PG that wait for their pack.
+pub(super) struct PackBuilder {
+    pub(super) bucket: BucketId,
+    pub(super) profile: ErasureProfile,
+    cell_log2: u8,
+    pub(super) pg: PgId,
+    bodies: Vec<LargeBody>,
+    bytes: u64,
+}
+
+impl PackBuilder {
+    /// Starts with cells of `1 << cell_log2_max` bytes, or less if there is much parity.
+    pub(super) fn new<E: Env>(
+        pg: PgId,
+        bucket: BucketId,
+        profile: ErasureProfile,
+        cell_log2_max: u8,
+    ) -> Self {
+        let fits = |log2: &u8| FragmentStreams::<E>::memory_bytes(profile.parity, *log2) <= STREAM_BYTES_MAX;
+        let cell_log2 = (0..=cell_log2_max).rfind(fits).expect("the smallest cells fit");
+        Self { pg, bucket, profile, cell_log2, bodies: Vec::new(), bytes: 0 }
+    }
+
+    /// Whether a body of `bytes` can be a member.
+    pub(super) fn accepts(&self, bytes: u64) -> bool {
+        (LARGE_BODY_BYTES_MIN..=1 << self.cell_log2).contains(&bytes)
+    }
+
+    pub(super) fn push(&mut self, body: LargeBody) {
+        self.bytes += body.bytes;
+        self.bodies.push(body);
+    }
+
+    pub(super) fn take_bodies(&mut self) -> Vec<LargeBody> {
+        self.bytes = 0;
+        std::mem::take(&mut self.bodies)
+    }
+
+    /// Whether further bodies would not make a larger pack.
+    pub(super) fn is_full(&self) -> bool {
+        self.bodies.len() >= PACK_MEMBERS_MAX || self.bytes >= u64::from(self.profile.data) << self.cell_log2
+    }
+
+    /// Whether the bodies are worth a pack although no more will come. With fewer members than
+    /// cells, a member needs several reads. That is accepted only if an operator waits, or if the
+    /// members are packed already.
+    pub(super) fn is_worth_packing(&self, is_awaited: bool) -> bool {
+        let is_counted = |body: &&LargeBody| match body.form {
+            StoredForm::Replicated => is_awaited,
+            StoredForm::Coded => false,
+            StoredForm::Packed(_) => true,
+        };
+        let bytes: u64 = self.bodies.iter().filter(is_counted).map(|body| body.bytes).sum();
+        self.bodies.len() >= self.profile.data.into()
+            || bytes >= 2 * u64::from(self.profile.data) * CELL_ALIGNMENT
+    }
+
+    /// Removes as many bodies as fit into one pack, and packs them. Returns the bytes that were
+    /// packed, and the bodies that were not.
+    pub(super) async fn write_pack<E: Env>(
+        &mut self,
+        maintenance: &ErasureMaintenance<E>,
+        pacer: &Pacer<E>,
+    ) -> (u64, Vec<LargeBody>) {
+        let lengths = Vec::from_iter(self.bodies.iter().map(|body| body.bytes));
+        let PackPlan { members, bytes } = PackPlan::new(&lengths, self.profile.data, 1 << self.cell_log2);
+        let mut offered = Vec::from_iter(self.take_bodies().into_iter().map(Some));
+        let place = |Placement { body, offset }| (offered[body].take().expect("it has one place"), offset);
+        let members = Vec::from_iter(members.into_iter().map(place));
+        offered.into_iter().flatten().for_each(|body| self.push(body));
+
+        let Self { pg, bucket, profile, cell_log2, .. } = *self;
+        let shape = CodedShape { pg, bucket, length: bytes, profile, cell_log2 };
+        let written = write_pack(maintenance, pacer, shape, &members).await;
+        let log = |error: &EngineError| tracing::debug!(pg = shape.pg.0, %error, "failed to write a pack");
+        let taken = BTreeSet::from_iter(written.inspect_err(log).unwrap_or_default());
+        let (packed, left): (Vec<_>, Vec<_>) =
+            (0..).zip(members).partition(|(number, _)| taken.contains(number));
+        let packed_bytes = packed.iter().map(|(_, (body, _))| body.bytes).sum();
+        (packed_bytes, left.into_iter().map(|(_, (body, _))| body).collect())
+    }
+}
+
+/// Writes and commits a pack of `members`, each with its offset. Returns the indexes of those that
+/// are now in it.
+async fn write_pack<E: Env>(
+    maintenance: &ErasureMaintenance<E>,
+    pacer: &Pacer<E>,
+    shape: CodedShape,
+    members: &[(LargeBody, u64)],
+) -> Result<Vec<u16>, EngineError> {
+    let (router, shard) = (&maintenance.router, &maintenance.shard);
+    let CodedShape { pg, bucket, length, profile, cell_log2 } = shape;
+    let memory_bytes = FragmentStreams::<E>::memory_bytes(profile.parity, cell_log2) + 2 * BATCH_BYTES;
+    let transfer = pacer.begin(RecoveryWork::Conversion, memory_bytes.min(3 * length)).await;
+    // The cluster or the bucket may have changed while the pack was waiting.
+    let is_wanted = repacking_profile(&shard.map(), bucket) == Some(profile);
+    if !is_wanted || !shard.is_serving(pg) || shard.map().are_moves_paused() {
+        return Err(EngineError::LayoutChanged);
+    }
+    let sink = CodedSink::start(&router.pg_client(), shape, FragmentsRequired::All).await;
+    let mut writer = PackWriter {
+        router,
+        sink: sink.ok_or(EngineError::TooFewFragments)?,
+        pack_bytes: length,
+        sent_bytes: 0,
+        unsent: Vec::new(),
+        rows: Vec::new(),
+    };
+    let mut first = 0;
+    while let Some((_, start)) = members.get(first) {
+        let is_in_batch = |(body, offset): &&(LargeBody, u64)| offset + body.bytes - start <= BATCH_BYTES;
+        let count = members[first..].iter().take(BATCH_MEMBERS).take_while(is_in_batch).count().max(1);
+        writer.add(first as u16, &members[first..][..count]).await?;
+        first += count;
+    }
+    writer.send_until(length).await?;
+    let PackWriter { sink, rows, .. } = writer;
+    let taken = router.call(pg, CommitPack { pg, bucket, pack: sink.finish().await?, rows }).await?;
+    transfer.finish(length);
+    shard.env.sleep_for(shard.charge_rebalance_rate(length).await).await;
+    Ok(taken)
+}
+
+/// Streams the members of a pack, and the zeros between them.
+struct PackWriter<'a, E: Env> {
+    router: &'a Router<E>,
+    sink: CodedSink<E>,
+    pack_bytes: u64,
+    sent_bytes: u64,
+    /// The bytes that follow those. They are on the heap, because reads need the I/O buffers.
+    unsent: Vec<u8>,
+    rows: Vec<PackedRow>,
+}
+
+impl<E: Env> PackWriter<'_, E> {
+    /// Appends `members`, which are numbered from `first` on. One that has changed or cannot be
+    /// read leaves a gap.
+    async fn add(&mut self, first: u16, members: &[(LargeBody, u64)]) -> Result<(), EngineError> {
+        let router = self.router;
+        let reads =
+            members.iter().map(|(body, _)| read_small_body(router, body.locator.pg, &body.row, body.id));
+        for ((number, (body, offset)), read) in (first..).zip(members).zip(join_all(reads).await) {
+            let Ok(bytes) = read else { continue };
+            assert_eq!(bytes.len() as u64, body.bytes, "a body has one length");
+            self.rows.push(PackedRow {
+                row: body.row.clone(),
+                expected: body.id,
+                body: self.describe(number, *offset, &bytes),
+            });
+            self.send_until(offset / READ_CHUNK_BYTES * READ_CHUNK_BYTES).await?;
+            self.unsent.resize((offset - self.sent_bytes) as usize, 0);
+            self.unsent.extend(bytes);
+        }
+        Ok(())
+    }
+
+    /// Returns the new body of a member. Its id begins like that of the pack, so that the retired
+    /// rows of a pack are neighbors, and are reaped together.
+    fn describe(&self, number: u16, offset: u64, bytes: &[u8]) -> CodedBody {
+        let pack = self.sink.id();
+        let id = DataId(pack.0 >> 96 << 96 | new_data_id(self.router.env()).0 >> 32);
+        let mut checksums = BlockChecksums::for_coded_body(id, bytes.len() as u64);
+        checksums.update(bytes);
+        let member = PackMember { pack, pack_bytes: self.pack_bytes as u32, offset: offset as u32, number };
+        CodedBody { member: Some(member), ..checksums.into_coded_body(bytes.len() as u64) }
+    }
+
+    /// Sends the pack up to `end`, which is its length or a multiple of the chunk size.
+    async fn send_until(&mut self, end: u64) -> Result<(), EngineError> {
+        while self.sent_bytes < end {
+            let bytes = READ_CHUNK_BYTES.min(end - self.sent_bytes) as usize;
+            self.unsent.resize(self.unsent.len().max(bytes), 0);
+            let buffer = buffer_with(self.router.env(), &self.unsent[..bytes]).await;
+            self.unsent.drain(..bytes);
+            self.sink.push(buffer).await?;
+            self.sent_bytes += bytes as u64;
+        }
+        Ok(())
+    }
+}
