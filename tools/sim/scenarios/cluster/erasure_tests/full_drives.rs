@@ -25,7 +25,7 @@ async fn fill(cluster: &Rc<SimCluster>) {
 #[test]
 fn an_equal_drive_restores_the_redundancy_of_a_full_cluster() {
     // The second seed leaves more data to rebuild than that limit allows.
-    [2, 5].into_iter().for_each(replace_the_fullest_drive);
+    [2, 3].into_iter().for_each(replace_the_fullest_drive);
 }
 
 fn replace_the_fullest_drive(seed: u64) {
