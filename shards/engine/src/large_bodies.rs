@@ -42,6 +42,8 @@ pub struct LargeBody {
     pub version: Option<Version>,
     /// The key of the object, version or part row that references the body.
     pub row: Box<[u8]>,
+    /// The length of that row's key and metadata, in bytes.
+    pub row_bytes: usize,
     /// The id of the body.
     pub id: DataId,
     /// The length of the body in bytes.
@@ -74,7 +76,8 @@ impl LargeBody {
             BodyRef::Coded(body) => body.member.map_or(StoredForm::Coded, |it| StoredForm::Packed(it.pack)),
             _ => StoredForm::Replicated,
         };
-        Some(Self { id: body.id()?, row: key.into(), bytes, form, ..self.clone() })
+        let row_bytes = key.len() + row.meta.len();
+        Some(Self { id: body.id()?, row: key.into(), row_bytes, bytes, form, ..self.clone() })
     }
 }
 
@@ -112,6 +115,7 @@ impl<E: Env> Engine<E> {
                 locator: ObjectLocator { pg, bucket, key: key.into() },
                 version: meta.version,
                 row: Box::default(),
+                row_bytes: 0,
                 id: DataId(0),
                 bytes: 0,
                 form: StoredForm::Replicated,

@@ -14,7 +14,7 @@ use crate::{
     error::EngineError,
     keys,
     layout::PackUsage,
-    layouts::SealedBody,
+    layouts::{SealedBody, decode_layout},
 };
 
 /// No further row joins a record that has this many bytes of keys and metadata.
@@ -34,6 +34,9 @@ impl<E: Env> Engine<E> {
         let NewBody::Coded { body: pack, sealed: Some(sealed) } = pack else {
             return Err(EngineError::LayoutChanged);
         };
+        // A skipped body may have been deleted at any time since the pack was begun.
+        let layout = self.0.store.newest(pg, &keys::layout(pack.id), |row, _| decode_layout(row))?;
+        let opened_ms = layout.and_then(|layout| layout.pending).ok_or(EngineError::LayoutChanged)?.opened_ms;
         let (mut changes, mut usage, mut record_bytes) = (Vec::new(), PackUsage::default(), 0);
         for packed in rows {
             let member = packed.body.member.filter(|member| member.pack == pack.id);
@@ -47,7 +50,7 @@ impl<E: Env> Engine<E> {
                     let body = NewBody::Coded { body: Box::new(packed.body), sealed: None };
                     changes.push(Change::Put { key: packed.row, meta, body });
                 }
-                None => usage.remove(number, bytes, self.0.store.wall_ms()),
+                None => usage.remove(number, bytes, opened_ms),
             }
         }
         if usage.is_empty() {

@@ -190,6 +190,7 @@ impl<E: Env> BodyConverter<E> {
             };
             state.convert_at = state.convert_at.min(next);
             state.counted_topology = Some(topology);
+            state.has_failed_scan = findings.is_err();
             if let Ok(found) = findings {
                 state.pack_from_seq = found.start_seq + 1 + found.changes_until_next_scan();
                 state.unpacked_bytes = found.unpacked_bytes;

@@ -193,7 +193,9 @@ impl<E: Env> ErasureMaintenance<E> {
             for pg in self.plane.executor.uncoded_pgs.take() {
                 self.plane.layouts.update(pg, |state| state.convert_at = state.convert_at.min(convert_at));
             }
-            for pg in self.plane.executor.changed_pgs.take() {
+            for pg in
+                self.plane.executor.changed_pgs.take().into_iter().chain(self.plane.layouts.reaped_pgs.take())
+            {
                 self.plane.layouts.on_rows_changed(pg, convert_at);
             }
             self.failed_salvages.borrow_mut().retain(|_, retry_at| now < *retry_at);

@@ -37,6 +37,9 @@ use crate::{
 /// A pack is compacted once one in this many of its bytes is dead. Compaction then writes at most
 /// three bytes for each deleted one, and a pack takes at most a third more than its live members.
 const BYTES_PER_DEAD_BYTE: u64 = 4;
+/// A pack is full once its rows have this many bytes of keys and metadata. They are all rewritten
+/// in one record, which has space for twice as much.
+const ROW_BYTES_MAX: usize = 256 << 10;
 /// The most packs that one scan rewrites. The next scan finds the others.
 const REWRITTEN_PACKS_MAX: usize = 1 << 16;
 /// The most members that are read at the same time, and their bytes unless there is only one.
@@ -156,6 +159,7 @@ pub(super) struct PackBuilder {
     pub(super) pg: PgId,
     bodies: Vec<LargeBody>,
     bytes: u64,
+    row_bytes: usize,
 }
 
 impl PackBuilder {
@@ -168,7 +172,7 @@ impl PackBuilder {
     ) -> Self {
         let fits = |log2: &u8| FragmentStreams::<E>::memory_bytes(profile.parity, *log2) <= STREAM_BYTES_MAX;
         let cell_log2 = (0..=cell_log2_max).rfind(fits).expect("the smallest cells fit");
-        Self { pg, bucket, profile, cell_log2, bodies: Vec::new(), bytes: 0 }
+        Self { pg, bucket, profile, cell_log2, bodies: Vec::new(), bytes: 0, row_bytes: 0 }
     }
 
     /// Whether a body of `bytes` can be a member.
@@ -178,17 +182,20 @@ impl PackBuilder {
 
     pub(super) fn push(&mut self, body: LargeBody) {
         self.bytes += body.bytes;
+        self.row_bytes += body.row_bytes;
         self.bodies.push(body);
     }
 
     pub(super) fn take_bodies(&mut self) -> Vec<LargeBody> {
-        self.bytes = 0;
+        (self.bytes, self.row_bytes) = (0, 0);
         std::mem::take(&mut self.bodies)
     }
 
     /// Whether further bodies would not make a larger pack.
     pub(super) fn is_full(&self) -> bool {
-        self.bodies.len() >= PACK_MEMBERS_MAX || self.bytes >= u64::from(self.profile.data) << self.cell_log2
+        self.bodies.len() >= PACK_MEMBERS_MAX
+            || self.row_bytes >= ROW_BYTES_MAX
+            || self.bytes >= u64::from(self.profile.data) << self.cell_log2
     }
 
     /// Whether the bodies are worth a pack although no more will come. With fewer members than
@@ -223,22 +230,34 @@ impl PackBuilder {
         let shape = CodedShape { pg, bucket, length: bytes, profile, cell_log2 };
         let written = write_pack(maintenance, pacer, shape, &members).await;
         let log = |error: &EngineError| tracing::debug!(pg = shape.pg.0, %error, "failed to write a pack");
-        let taken = BTreeSet::from_iter(written.inspect_err(log).unwrap_or_default());
-        let (packed, left): (Vec<_>, Vec<_>) =
-            (0..).zip(members).partition(|(number, _)| taken.contains(number));
-        let packed_bytes = packed.iter().map(|(_, (body, _))| body.bytes).sum();
-        (packed_bytes, left.into_iter().map(|(_, (body, _))| body).collect())
+        let outcome = written.inspect_err(log).unwrap_or(PackOutcome::Committed(BTreeSet::new()));
+        let (mut packed_bytes, mut left) = (0, Vec::new());
+        for (number, (body, _)) in (0..).zip(members) {
+            match &outcome {
+                PackOutcome::Committed(taken) if taken.contains(&number) => packed_bytes += body.bytes,
+                PackOutcome::Abandoned(unread) if !unread.contains(&number) => self.push(body),
+                _ => left.push(body),
+            }
+        }
+        (packed_bytes, left)
     }
 }
 
-/// Writes and commits a pack of `members`, each with its offset. Returns the indexes of those that
-/// are now in it.
+/// The end of an attempt to write a pack.
+enum PackOutcome {
+    /// The members with these numbers are in the pack.
+    Committed(BTreeSet<u16>),
+    /// The members with these numbers could not be read, and would have left too many gaps.
+    Abandoned(BTreeSet<u16>),
+}
+
+/// Writes and commits a pack of `members`, each with its offset. Its index is its number.
 async fn write_pack<E: Env>(
     maintenance: &ErasureMaintenance<E>,
     pacer: &Pacer<E>,
     shape: CodedShape,
     members: &[(LargeBody, u64)],
-) -> Result<Vec<u16>, EngineError> {
+) -> Result<PackOutcome, EngineError> {
     let (router, shard) = (&maintenance.router, &maintenance.shard);
     let CodedShape { pg, bucket, length, profile, cell_log2 } = shape;
     let memory_bytes = FragmentStreams::<E>::memory_bytes(profile.parity, cell_log2) + 2 * BATCH_BYTES;
@@ -256,12 +275,17 @@ async fn write_pack<E: Env>(
         sent_bytes: 0,
         unsent: Vec::new(),
         rows: Vec::new(),
+        unread: BTreeSet::new(),
+        gap_bytes: 0,
     };
     let mut first = 0;
     while let Some((_, start)) = members.get(first) {
         let is_in_batch = |(body, offset): &&(LargeBody, u64)| offset + body.bytes - start <= BATCH_BYTES;
         let count = members[first..].iter().take(BATCH_MEMBERS).take_while(is_in_batch).count().max(1);
         writer.add(first as u16, &members[first..][..count]).await?;
+        if writer.gap_bytes * BYTES_PER_DEAD_BYTE >= length {
+            return Ok(PackOutcome::Abandoned(writer.unread));
+        }
         first += count;
     }
     writer.send_until(length).await?;
@@ -269,7 +293,7 @@ async fn write_pack<E: Env>(
     let taken = router.call(pg, CommitPack { pg, bucket, pack: sink.finish().await?, rows }).await?;
     transfer.finish(length);
     shard.env.sleep_for(shard.charge_rebalance_rate(length).await).await;
-    Ok(taken)
+    Ok(PackOutcome::Committed(taken.into_iter().collect()))
 }
 
 /// Streams the members of a pack, and the zeros between them.
@@ -281,6 +305,9 @@ struct PackWriter<'a, E: Env> {
     /// The bytes that follow those. They are on the heap, because reads need the I/O buffers.
     unsent: Vec<u8>,
     rows: Vec<PackedRow>,
+    /// The numbers of the members that have left a gap, and their bytes.
+    unread: BTreeSet<u16>,
+    gap_bytes: u64,
 }
 
 impl<E: Env> PackWriter<'_, E> {
@@ -291,7 +318,11 @@ impl<E: Env> PackWriter<'_, E> {
         let reads =
             members.iter().map(|(body, _)| read_small_body(router, body.locator.pg, &body.row, body.id));
         for ((number, (body, offset)), read) in (first..).zip(members).zip(join_all(reads).await) {
-            let Ok(bytes) = read else { continue };
+            let Ok(bytes) = read else {
+                self.unread.insert(number);
+                self.gap_bytes += body.bytes;
+                continue;
+            };
             assert_eq!(bytes.len() as u64, body.bytes, "a body has one length");
             self.rows.push(PackedRow {
                 row: body.row.clone(),

@@ -89,6 +89,8 @@ pub(crate) struct PgLayouts {
     pub(crate) counted_topology: Option<u64>,
     /// The bytes that remain to be converted, by bucket id.
     pub(crate) unconverted_bytes: BTreeMap<u64, u64>,
+    /// Whether the last scan has failed, so that `unconverted_bytes` is outdated.
+    pub(crate) has_failed_scan: bool,
     /// The bytes that waited for packing at the last scan, and have not been packed since.
     pub(crate) unpacked_bytes: u64,
     /// The record at which so much has changed that a scan for bodies to pack is worth its cost.
@@ -148,12 +150,14 @@ pub(crate) struct LayoutTracker<E: Env> {
     summary: Cell<Option<LayoutSummary>>,
     /// The fragments that have left their layouts, and whose holders do not know that yet.
     released: RefCell<Vec<Fragment>>,
+    /// The PGs whose packs have lost members since the last tick.
+    pub(crate) reaped_pgs: RefCell<BTreeSet<PgId>>,
 }
 
 impl<E: Env> LayoutTracker<E> {
     pub(crate) fn new(shard: Rc<Shard<E>>) -> Self {
-        let (pgs, summary, released) = Default::default();
-        Self { shard, pgs, summary, released }
+        let (pgs, summary, released, reaped_pgs) = Default::default();
+        Self { shard, pgs, summary, released, reaped_pgs }
     }
 
     /// Borrows the states of all tracked PGs, for a scan.
@@ -251,7 +255,8 @@ impl<E: Env> LayoutTracker<E> {
         let (mut report, map) = (ErasureReport::default(), self.shard.map());
         let is_rewriting = map.is_rewriting_any(self.shard.env.wall_ms());
         for (pg, state) in self.pgs.borrow().iter() {
-            let is_counted = state.counted_topology == Some(map.topology) || !is_rewriting;
+            let is_counted =
+                state.counted_topology == Some(map.topology) && !state.has_failed_scan || !is_rewriting;
             let is_current = is_counted && state.is_surveyed && self.shard.is_serving(*pg);
             report.merge(&ErasureReport {
                 pgs: is_current.then_some(*pg).into_iter().collect(),
@@ -337,6 +342,7 @@ impl<E: Env> LayoutObserver for LayoutTracker<E> {
         if bytes == 0 {
             return;
         }
+        self.reaped_pgs.borrow_mut().insert(pg);
         self.update(pg, |state| {
             state.tally.stats.packed_bytes = state.tally.stats.packed_bytes.saturating_sub(bytes);
             state.tally.stats.dead_bytes += bytes;

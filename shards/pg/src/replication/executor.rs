@@ -45,7 +45,7 @@ pub(crate) struct CallExecutor<E: Env> {
     in_sync: Rc<InSyncTracker<E>>,
     /// The PGs that have got a replicated body which may have to be coded.
     pub(crate) uncoded_pgs: RefCell<BTreeSet<PgId>>,
-    /// The PGs whose changes may have made bodies worth packing, or packs worth compacting.
+    /// The PGs whose changes may have made bodies worth packing.
     pub(crate) changed_pgs: RefCell<BTreeSet<PgId>>,
     /// Whether a call has had to wait for memory in the PG log since the last call ended.
     has_log_waiter: Cell<bool>,
@@ -225,7 +225,7 @@ impl<E: Env> CallExecutor<E> {
                 Err(error) => return self.reject(call, error).await,
             }
         }
-        if matches!(call, Call::ReapLayouts(_)) || stria_placement::may_pack(&self.shard.map()) {
+        if stria_placement::may_pack(&self.shard.map()) {
             self.changed_pgs.borrow_mut().extend(pgs);
         }
         let needed = call.required_space();

@@ -17,6 +17,10 @@ use stria_placement::{ErasureChange, MapChange, PolicyError, packing_profile};
 
 use super::{AdminResponse, ClusterHandle, json_response, parameter, text_response};
 
+/// A compaction also covers this long after its request, because the primaries date deletions by
+/// their own clocks.
+const COMPACTION_SKEW_MS: u64 = 5_000;
+
 /// Collects the findings of all primaries, and counts the PGs that they do not cover.
 async fn report(cluster: &ClusterHandle) -> Result<(ErasureReport, usize), AdminResponse> {
     let report = async { cluster.shards.get()?.erasure_report().await }.await;
@@ -117,7 +121,7 @@ pub(super) fn check_bucket_change(
     let existing: BTreeSet<u64> = state.buckets.values().map(|bucket| bucket.bucket_id().0).collect();
     let deleted = map.erasure.buckets.keys().copied().filter(|id| !existing.contains(id)).collect();
     let compacts = parameter(query, "compact") == "true";
-    let compaction_ms = compacts.then(clock::now_ms).or(own.compaction_ms);
+    let compaction_ms = compacts.then(|| clock::now_ms() + COMPACTION_SKEW_MS).or(own.compaction_ms);
     let has_same_settings = (erasure, threshold, packing) == (own.erasure, own.threshold, own.packing);
     let reencode =
         parameter(query, "reencode") == "true" || compacts && has_same_settings && map.is_reencoding(id);

@@ -3,7 +3,7 @@
 use stria_engine::layout::Layout;
 use stria_placement::PolicyChange;
 use stria_sim::cluster::{
-    clients::{KEYS, content, row_key},
+    clients::{KEYS, content, row_key, write_body},
     erasure::compact,
 };
 use stria_store::RetiredMember;
@@ -56,6 +56,14 @@ async fn check_objects(cluster: &SimCluster, range: std::ops::Range<u64>) {
 async fn delete_objects(cluster: &SimCluster, range: std::ops::Range<u64>) {
     for nth in range {
         delete(&primary(cluster), key(nth)).await.expect("all drives are up");
+    }
+}
+
+/// The layout is pending from before the members are read until they are swapped in.
+async fn until_a_pack_is_begun(cluster: &SimCluster) {
+    let store = cluster.drive(cluster.primary(PG)).store_of(PG).clone();
+    while store.usage_of_prefix(keys::RESERVED_BUCKET.0, keys::kind::LAYOUT).rows == 0 {
+        sleep(cluster, 20_000).await;
     }
 }
 
@@ -157,17 +165,45 @@ fn a_slow_reader_keeps_the_pack_of_its_deleted_member() {
 fn an_overwrite_during_packing_wins() {
     on_drives(6, async |cluster| {
         put_small(&cluster, 12).await;
-        // The layout is pending from before the members are read until they are swapped in.
-        let store = cluster.drive(cluster.primary(PG)).store_of(PG).clone();
-        while store.usage_of_prefix(keys::RESERVED_BUCKET.0, keys::kind::LAYOUT).rows == 0 {
-            sleep(&cluster, 20_000).await;
-        }
+        until_a_pack_is_begun(&cluster).await;
         let overwrites = (0..2).map(async |nth| put(&primary(&cluster), key(nth), 100 + nth, 100).await);
         assert!(stria_env::sync::join_all(overwrites).await.iter().all(Result::is_ok));
         let census = settle(&cluster).await;
         assert_eq!(member_counts(&census), [10]);
         assert_eq!(get(&primary(&cluster), key(1)).await.expect("it is readable"), 101);
         check_objects(&cluster, 2..12).await;
+    });
+}
+
+/// The rows did not fit into one record, so each pack began with dead bytes and was written again.
+#[test]
+fn objects_with_much_metadata_are_packed_once() {
+    on_drives(6, async |cluster| {
+        cluster.change(&MapChange::SetPolicy(PolicyChange::Packing(true)));
+        for nth in 0..48 {
+            let (locator, mut meta) = (locator(key(nth)), ObjectMeta::new(5_000, [0; 16]));
+            meta.user.push((b"note"[..].into(), vec![7; 20_000].into()));
+            let body = write_body(&primary(&cluster), &locator, nth, 5_000).await.expect("it is inline");
+            let put = PutObject { locator, meta, body, condition: WriteCondition::Always, reservation: None };
+            primary(&cluster).call(PG, put).await.expect("all drives are up");
+        }
+        assert_eq!(member_counts(&settle(&cluster).await).iter().sum::<usize>(), 48);
+        assert_eq!(stats(&cluster).counters.converted_bytes, 48 * 5_000);
+    });
+}
+
+#[test]
+fn bodies_that_vanish_before_they_are_read_leave_no_large_gap() {
+    on_drives(6, async |cluster| {
+        put_small(&cluster, 40).await;
+        // The first pack has 24 members. The scan has already seen the bodies of the second.
+        until_a_pack_is_begun(&cluster).await;
+        let deletions = (30..40).map(async |nth| delete(&primary(&cluster), key(nth)).await);
+        assert!(stria_env::sync::join_all(deletions).await.iter().all(Result::is_ok));
+        let census = settle(&cluster).await;
+        assert_eq!(member_counts(&census).iter().sum::<usize>(), 30);
+        let pack_bytes: u64 = census.layouts.values().map(|layout| layout.bytes).sum();
+        assert!(pack_bytes < 32 * SMALL_BYTES, "{pack_bytes}");
     });
 }
 
