@@ -45,8 +45,7 @@ impl<E: Env> Store<E> {
     pub(crate) async fn run_log(self, buf: E::Buf) {
         self.0.own_volumes[0].preallocate_reserve(0).await;
         self.write_until_stopped(buf).await;
-        // The next owner of the volume may put data into a segment that is still being filled.
-        let _preparation = self.0.own_volumes[0].log_preparation.take(1).await;
+        // No wait may come before this, because a record that is appended now is never written.
         self.0.log.borrow_mut().writer_gone = true;
         self.0.writer_gone.notify_all();
     }

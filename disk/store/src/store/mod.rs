@@ -557,6 +557,8 @@ impl<E: Env> Store<E> {
             }
             gone.await;
         }
+        // The next owner of the volume may put data into a segment that is still being filled.
+        let _preparation = self.0.own_volumes[0].log_preparation.take(1).await;
         self.flush_log().await?;
         let ends = self.0.log.borrow().ends();
         self.0.own_volumes[0].seal_log(&ends).await?;
