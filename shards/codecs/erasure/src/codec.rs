@@ -3,7 +3,11 @@
 //! The coefficient of parity row `r` and data column `c` is `1 / ((k + r) xor c)`, as in ISA-L's
 //! `gf_gen_cauchy1_matrix`. The format is defined by that formula and not by the library.
 
-use rusty_erasure::{Coder, Matrix};
+#[cfg(not(feature = "isa-l"))]
+use rusty_erasure::Coder;
+
+#[cfg(feature = "isa-l")]
+use crate::isal::Coder;
 
 /// Encodes and decodes stripes of `k` data cells and `m` parity cells. Cells are numbered from 0,
 /// data first.
@@ -16,7 +20,10 @@ impl Codec {
     /// If `data` or `parity` is 0, or their sum exceeds 255.
     #[must_use]
     pub fn new(data: u8, parity: u8) -> Self {
-        let matrix = Matrix::cauchy(data.into(), parity.into()).expect("the profile is valid");
+        let matrix = rusty_erasure::Matrix::cauchy(data.into(), parity.into()).expect("the profile is valid");
+        #[cfg(feature = "isa-l")]
+        return Self(Coder::new(matrix));
+        #[cfg(not(feature = "isa-l"))]
         Self(rusty_erasure::coder(matrix).expect("a Cauchy matrix has parity rows"))
     }
 
@@ -44,19 +51,46 @@ impl Codec {
     }
 }
 
-/// Returns whether this processor's code path encodes and decodes a known stripe correctly.
+/// Returns whether this processor's code path encodes and decodes a stripe correctly.
 #[must_use]
 pub fn self_test() -> bool {
-    /// The parity bytes of the data bytes 1, 2, 3, 4 with the profile 4+2.
-    const PARITY: [u8; 2] = [0x48, 0x0f];
     /// Long enough for the widest SIMD loop and its tail.
     const CELL_BYTES: usize = 1_000;
-    let codec = Codec::new(4, 2);
-    let data = [1, 2, 3, 4].map(|byte| vec![byte; CELL_BYTES]);
+    let (codec, data) = (Codec::new(4, 2), data_cells(4, CELL_BYTES));
     let parity = encode(&codec, &data, 2);
     let cells = [None, Some(&data[1][..]), None, Some(&data[3]), Some(&parity[0]), Some(&parity[1])];
-    parity == PARITY.map(|byte| vec![byte; CELL_BYTES])
+    parity == [0, 1].map(|row| reference_parity(&data, row))
         && codec.decode(&cells, &[0, 2]) == [&data[0][..], &data[2]]
+}
+
+/// Multiplies in GF(2^8) bit by bit, independently of the library's tables.
+fn multiply(mut a: u8, b: u8) -> u8 {
+    let mut product = 0;
+    for bit in 0..8 {
+        product ^= if b >> bit & 1 == 1 { a } else { 0 };
+        a = a << 1 ^ if a >= 0x80 { 0x1d } else { 0 };
+    }
+    product
+}
+
+/// Computes the parity cell `row` by the formula of the format.
+fn reference_parity(data: &[Vec<u8>], row: usize) -> Vec<u8> {
+    let mut parity = vec![0; data[0].len()];
+    for (column, cell) in data.iter().enumerate() {
+        let denominator = ((data.len() + row) ^ column) as u8;
+        let coefficient =
+            (1..=255).find(|inverse| multiply(denominator, *inverse) == 1).expect("it is not 0");
+        parity.iter_mut().zip(cell).for_each(|(sum, byte)| *sum ^= multiply(coefficient, *byte));
+    }
+    parity
+}
+
+/// Returns cells whose bytes vary with their position, as in real data.
+fn data_cells(count: u8, bytes: usize) -> Vec<Vec<u8>> {
+    let byte = |cell: u8, at: usize| {
+        ((at as u32 + 1).wrapping_mul(2_654_435_761 + u32::from(cell) * 97_777) >> 13) as u8
+    };
+    (0..count).map(|cell| (0..bytes).map(|at| byte(cell, at)).collect()).collect()
 }
 
 fn encode(codec: &Codec, data: &[Vec<u8>], parity_cells: usize) -> Vec<Vec<u8>> {
@@ -69,33 +103,6 @@ fn encode(codec: &Codec, data: &[Vec<u8>], parity_cells: usize) -> Vec<Vec<u8>> 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Multiplies in GF(2^8) bit by bit, independently of the library's tables.
-    fn multiply(mut a: u8, b: u8) -> u8 {
-        let mut product = 0;
-        for bit in 0..8 {
-            product ^= if b >> bit & 1 == 1 { a } else { 0 };
-            a = a << 1 ^ if a >= 0x80 { 0x1d } else { 0 };
-        }
-        product
-    }
-
-    fn reference_parity(data: &[Vec<u8>], row: usize) -> Vec<u8> {
-        let mut parity = vec![0; data[0].len()];
-        for (column, cell) in data.iter().enumerate() {
-            let denominator = ((data.len() + row) ^ column) as u8;
-            let coefficient = (1..=255).find(|inverse| multiply(denominator, *inverse) == 1).unwrap();
-            parity.iter_mut().zip(cell).for_each(|(sum, byte)| *sum ^= multiply(coefficient, *byte));
-        }
-        parity
-    }
-
-    fn data_cells(count: u8, bytes: usize) -> Vec<Vec<u8>> {
-        let byte = |cell: u8, at: usize| {
-            ((at as u32 + 1).wrapping_mul(2_654_435_761 + u32::from(cell) * 97_777) >> 13) as u8
-        };
-        (0..count).map(|cell| (0..bytes).map(|at| byte(cell, at)).collect()).collect()
-    }
 
     /// All profiles with at most 32 fragments.
     fn profiles() -> impl Iterator<Item = (u8, u8)> {
@@ -129,43 +136,5 @@ mod tests {
                 assert_eq!(codec.decode(&cells, &lost), expected, "{k}+{m} without {lost:?}");
             }
         }
-    }
-
-    /// Reads `k`, `m` and the data cells from stdin, and writes ISA-L's parity cells to stdout.
-    const ISAL_ENCODER: &str = r#"
-        #include <isa-l/erasure_code.h>
-        #include <stdio.h>
-        enum { BYTES = 1000 };
-        static unsigned char matrix[32 * 32], tables[32 * 32 * 32], cells[32][BYTES], *pointers[32];
-        int main(void) {
-            for (int k, m; (k = getchar()) > 0 && (m = getchar()) > 0;) {
-                for (int i = 0; i < k + m; i++) pointers[i] = cells[i];
-                if (fread(cells, BYTES, k, stdin) != (size_t)k) return 1;
-                gf_gen_cauchy1_matrix(matrix, k + m, k);
-                ec_init_tables(k, m, matrix + k * k, tables);
-                ec_encode_data(BYTES, k, m, tables, pointers, pointers + k);
-                fwrite(cells[k], BYTES, m, stdout);
-            }
-        }"#;
-
-    #[test]
-    #[ignore = "nightly: needs a C compiler and libisal-dev"]
-    #[expect(clippy::disallowed_methods, reason = "the test runs another program")]
-    fn parity_equals_that_of_isal() {
-        use std::{fs, process::Command};
-        let directory = tempfile::tempdir().unwrap();
-        let [source, program, input] = ["isal.c", "isal", "input"].map(|name| directory.path().join(name));
-        fs::write(&source, ISAL_ENCODER).unwrap();
-        let mut compile = Command::new("cc");
-        assert!(compile.arg(&source).arg("-o").arg(&program).arg("-lisal").status().unwrap().success());
-        let (mut stripes, mut expected) = (Vec::new(), Vec::new());
-        for (k, m) in profiles() {
-            let data = data_cells(k, 1_000);
-            stripes.extend([k, m].into_iter().chain(data.concat()));
-            expected.extend(encode(&Codec::new(k, m), &data, m.into()).concat());
-        }
-        fs::write(&input, stripes).unwrap();
-        let output = Command::new(&program).stdin(fs::File::open(&input).unwrap()).output().unwrap();
-        assert!(output.status.success() && output.stdout == expected);
     }
 }

@@ -6,6 +6,8 @@
 
 mod codec;
 mod encoder;
+#[cfg(feature = "isa-l")]
+mod isal;
 mod striping;
 
 pub use codec::{Codec, self_test};

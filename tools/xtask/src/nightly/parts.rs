@@ -156,7 +156,7 @@ pub const PARTS: &[Part] = &[
         name: "parity against ISA-L",
         packages: &["stria-erasure"],
         work: Work::Alone(|_| {
-            succeeds(&mut cargo(&["test", "--package", "stria-erasure", "--", "--ignored"]))
+            succeeds(&mut cargo(&["test", "--package", "stria-erasure", "--features", "isa-l"]))
         }),
         ..SERVER
     },
