@@ -1,5 +1,5 @@
-//! Measures the checksums of S3, the checksum of stored blocks, and MD5 by the number of streams
-//! hashed together. Run it with `cargo bench --workspace --bench checksums`.
+//! Measures the checksums of S3, the checksum of stored blocks, and MD5 and SHA-256 by the number
+//! of streams hashed together. Run it with `cargo bench --workspace --bench checksums`.
 
 #![expect(missing_docs, reason = "`criterion_group!` generates a public function")]
 
@@ -8,7 +8,7 @@ use std::hint::black_box;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use md5::Digest as _;
 use stria_base::{DataId, checksum::block_crc};
-use stria_md5lanes::{Md5, update_parallel};
+use stria_hashlanes::{HashFunction, HashStream, Md5, Sha256, update_parallel};
 use stria_s3::checksum::{Algorithm, Hasher};
 
 const BODY_BYTES: usize = 256 << 10;
@@ -30,19 +30,27 @@ fn algorithms(criterion: &mut Criterion) {
     group.finish();
 }
 
-fn md5_lanes(criterion: &mut Criterion) {
-    let bodies: Vec<Vec<u8>> = (0..16u8).map(|n| vec![n; BODY_BYTES]).collect();
+fn lanes(criterion: &mut Criterion) {
+    let body = vec![7; BODY_BYTES];
     let mut group = criterion.benchmark_group("md5");
     group.throughput(Throughput::Bytes(BODY_BYTES as u64));
-    group.bench_function("md-5 crate", |bench| bench.iter(|| md5::Md5::digest(&bodies[0])));
-    for count in [1, 2, 3, 4, 8, 9, 12, 16] {
+    group.bench_function("md-5 crate", |bench| bench.iter(|| md5::Md5::digest(&body)));
+    group.finish();
+    streams(criterion, "md5", &Md5::new());
+    streams(criterion, "sha256", &Sha256::new());
+}
+
+fn streams<F: HashFunction + Clone>(criterion: &mut Criterion, name: &str, start: &HashStream<F>) {
+    let bodies: Vec<Vec<u8>> = (0..16u8).map(|n| vec![n; BODY_BYTES]).collect();
+    let mut group = criterion.benchmark_group(name);
+    for count in [1, 2, 3, 4, 6, 7, 8, 12, 16] {
         group.throughput(Throughput::Bytes((count * BODY_BYTES) as u64));
         group.bench_function(BenchmarkId::new("streams", count), |bench| {
             bench.iter(|| {
-                let mut hashers = vec![Md5::new(); count];
-                let mut streams: Vec<_> =
-                    hashers.iter_mut().zip(&bodies).map(|(md5, body)| (md5, &body[..])).collect();
-                update_parallel(&mut streams);
+                let mut hashers = vec![start.clone(); count];
+                update_parallel(&mut Vec::from_iter(
+                    hashers.iter_mut().zip(bodies.iter().map(Vec::as_slice)),
+                ));
                 hashers
             });
         });
@@ -50,5 +58,5 @@ fn md5_lanes(criterion: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, algorithms, md5_lanes);
+criterion_group!(benches, algorithms, lanes);
 criterion_main!(benches);

@@ -1,9 +1,58 @@
-//! One MD5 stream, and the MD5 algorithm without vector registers.
-//!
-//! Invariant: `tail` holds the last `bytes % 64` bytes, not yet compressed. Used by one core at a
-//! time.
+//! MD5, and its algorithm without vector registers.
 
-use crate::BLOCK_BYTES;
+#[cfg(target_arch = "x86_64")]
+pub(crate) mod avx2;
+#[cfg(target_arch = "x86_64")]
+pub(crate) mod avx512;
+
+use crate::{BLOCK_BYTES, HashFunction, HashStream};
+
+/// Computes the MD5 of a body that arrives in pieces.
+pub type Md5 = HashStream<Md5Function>;
+
+/// The function of RFC 1321.
+#[derive(Clone)]
+pub struct Md5Function;
+
+impl HashFunction for Md5Function {
+    type State = [u32; 4];
+    type Digest = [u8; 16];
+    const START: Self::State = START;
+
+    fn compress(state: &mut Self::State, blocks: &[u8]) {
+        compress(state, blocks);
+    }
+
+    fn lanes_min() -> Option<usize> {
+        #[cfg(target_arch = "x86_64")]
+        if is_x86_feature_detected!("avx2") {
+            return Some(2);
+        }
+        None
+    }
+
+    #[cfg(target_arch = "x86_64")]
+    fn compress_lanes(
+        states: &mut [Self::State; crate::LANES_MAX],
+        data: &[&[u8]; crate::LANES_MAX],
+        count: usize,
+    ) {
+        if crate::vectors::are_supported() {
+            // SAFETY: the CPU has the required features.
+            unsafe { avx512::compress_lanes(states, data) }
+        } else {
+            avx2::compress_lanes(states, data, count);
+        }
+    }
+
+    fn encode_length(bits: u64) -> [u8; 8] {
+        bits.to_le_bytes()
+    }
+
+    fn digest(state: Self::State) -> Self::Digest {
+        state.map(u32::to_le_bytes).as_flattened().try_into().expect("four words have 16 bytes")
+    }
+}
 
 /// The constants of RFC 1321 §3.4: the integer part of 2^32 times abs(sin(i)).
 #[rustfmt::skip]
@@ -19,7 +68,7 @@ pub(crate) const SINES: [u32; 64] = [
 ];
 
 /// The state of an MD5 before its first block, by RFC 1321 §3.3.
-pub(crate) const START: [u32; 4] = [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476];
+const START: [u32; 4] = [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476];
 
 /// The four rounds of RFC 1321 §3.4: for each of the 64 steps the callback `$step!(round, a, b, c,
 /// d, word, shift, index)`, where a to d are positions in the state.
@@ -50,13 +99,13 @@ macro_rules! md5_steps {
 pub(crate) use md5_steps;
 
 /// Hashes whole blocks into the MD5 state `state`.
-pub(crate) fn compress(state: &mut [u32; 4], blocks: &[u8]) {
+fn compress(state: &mut [u32; 4], blocks: &[u8]) {
     let (blocks, rest) = blocks.as_chunks::<BLOCK_BYTES>();
     assert!(rest.is_empty(), "whole blocks only");
     #[cfg(target_arch = "x86_64")]
-    if crate::avx512::is_preferred() {
+    if avx512::is_preferred() {
         // SAFETY: `is_preferred` has checked that the CPU has the required features.
-        return unsafe { crate::avx512::compress(state, blocks) };
+        return unsafe { avx512::compress(state, blocks) };
     }
     compress_scalar(state, blocks);
 }
@@ -100,94 +149,4 @@ pub(crate) fn compress_scalar(state: &mut [u32; 4], blocks: &[[u8; BLOCK_BYTES]]
         }
     }
     *state = s;
-}
-
-/// Computes the MD5 of a body that arrives in pieces.
-#[derive(Clone)]
-pub struct Md5 {
-    pub(crate) state: [u32; 4],
-    tail: [u8; BLOCK_BYTES],
-    pub(crate) bytes: u64,
-}
-
-impl Default for Md5 {
-    fn default() -> Self {
-        Self { state: START, tail: [0; BLOCK_BYTES], bytes: 0 }
-    }
-}
-
-impl Md5 {
-    /// Makes an MD5 that stands at the start of a body.
-    #[must_use]
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    /// Hashes the next bytes of the body.
-    pub fn update(&mut self, bytes: &[u8]) {
-        let bytes = self.fill_tail(bytes);
-        let whole = bytes.len() / BLOCK_BYTES * BLOCK_BYTES;
-        compress(&mut self.state, &bytes[..whole]);
-        self.bytes += whole as u64;
-        self.keep_tail(&bytes[whole..]);
-    }
-
-    /// Completes the block that was begun earlier, if there is one. Returns the rest of `bytes`,
-    /// which starts a new block or is empty.
-    pub(crate) fn fill_tail<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
-        let begun = self.tail_bytes();
-        if begun == 0 {
-            return bytes;
-        }
-        let take = (BLOCK_BYTES - begun).min(bytes.len());
-        let (first, rest) = bytes.split_at(take);
-        self.tail[begun..begun + take].copy_from_slice(first);
-        self.bytes += take as u64;
-        if begun + take == BLOCK_BYTES {
-            compress(&mut self.state, &self.tail);
-        }
-        rest
-    }
-
-    /// Keeps the last bytes, which are less than a block, until more arrive.
-    pub(crate) fn keep_tail(&mut self, bytes: &[u8]) {
-        if bytes.is_empty() {
-            return;
-        }
-        assert!(bytes.len() < BLOCK_BYTES && self.tail_bytes() == 0, "{} bytes of a tail", bytes.len());
-        self.tail[..bytes.len()].copy_from_slice(bytes);
-        self.bytes += bytes.len() as u64;
-    }
-
-    fn tail_bytes(&self) -> usize {
-        (self.bytes % BLOCK_BYTES as u64) as usize
-    }
-
-    /// The MD5 of all bytes that were hashed.
-    #[must_use]
-    pub fn finish(mut self) -> [u8; 16] {
-        const LENGTH_AT: usize = BLOCK_BYTES - 8;
-        // By RFC 1321 §3.2, the last block ends with the length of the input in bits, modulo 2^64.
-        let bits = self.bytes.wrapping_mul(8);
-        let mut padding = [0u8; 2 * BLOCK_BYTES];
-        let begun = self.tail_bytes();
-        padding[..begun].copy_from_slice(&self.tail[..begun]);
-        padding[begun] = 0x80;
-        let end = if begun < LENGTH_AT { BLOCK_BYTES } else { 2 * BLOCK_BYTES };
-        padding[end - 8..end].copy_from_slice(&bits.to_le_bytes());
-        compress(&mut self.state, &padding[..end]);
-        let mut digest = [0; 16];
-        for (bytes, word) in digest.as_chunks_mut::<4>().0.iter_mut().zip(self.state) {
-            *bytes = word.to_le_bytes();
-        }
-        digest
-    }
-
-    /// The MD5 of `bytes`.
-    #[must_use]
-    pub fn of(bytes: &[u8]) -> [u8; 16] {
-        let mut md5 = Self::new();
-        md5.update(bytes);
-        md5.finish()
-    }
 }

@@ -14,10 +14,14 @@ use std::{
 use md5::Digest as _;
 use proptest::prelude::*;
 
-use crate::{Md5, Md5Lanes, update_parallel};
+use crate::{BufferHashes, HashLanes, Md5, Sha256, Sha256Span, update_parallel};
 
 fn reference(bytes: &[u8]) -> [u8; 16] {
     md5::Md5::digest(bytes).into()
+}
+
+fn reference_sha256(bytes: &[u8]) -> [u8; 32] {
+    aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes).as_ref().try_into().expect("32 bytes")
 }
 
 fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
@@ -58,6 +62,7 @@ fn every_length_around_a_block() {
     let bytes = pattern(7, 300);
     for end in 0..bytes.len() {
         assert_eq!(Md5::of(&bytes[..end]), reference(&bytes[..end]), "{end} bytes");
+        assert_eq!(Sha256::of(&bytes[..end]), reference_sha256(&bytes[..end]), "{end} bytes");
     }
 }
 
@@ -144,11 +149,11 @@ fn drive<F: Future>(
 fn bodies_that_wait_together_are_hashed_together() {
     let bodies: Vec<Vec<u8>> = (0..40).map(|n| pattern(n, n as usize * 7_919)).collect();
     for step in [1, 3, 40] {
-        let lanes = Md5Lanes::default();
-        let waiting = bodies.iter().map(|body| lanes.update(Md5::new(), body.clone())).collect();
+        let lanes = HashLanes::default();
+        let waiting = bodies.iter().map(|body| lanes.update(BufferHashes::default(), body.clone())).collect();
         let outputs = drive(waiting, |turn| (turn + 1) * step, |_, _| false);
         for (output, body) in outputs.into_iter().zip(&bodies) {
-            let (md5, given) = output.expect("no task was dropped");
+            let (BufferHashes { md5, .. }, given) = output.expect("no task was dropped");
             assert!(given == *body && md5.finish() == reference(body));
         }
     }
@@ -157,13 +162,13 @@ fn bodies_that_wait_together_are_hashed_together() {
 #[test]
 fn a_dropped_leader_passes_the_leadership_on() {
     let bodies: Vec<Vec<u8>> = (0..24).map(|n| pattern(n, 100_000 + n as usize)).collect();
-    let lanes = Md5Lanes::default();
-    let waiting = bodies.iter().map(|body| lanes.update(Md5::new(), body.clone())).collect();
+    let lanes = HashLanes::default();
+    let waiting = bodies.iter().map(|body| lanes.update(BufferHashes::default(), body.clone())).collect();
     let gone = |turn: usize, n: usize| n.is_multiple_of(3) && turn > n / 6;
     let outputs = drive(waiting, |turn| 4 * (turn + 1), gone);
     for (n, (output, body)) in outputs.into_iter().zip(&bodies).enumerate() {
         match output {
-            Some((md5, _)) => assert_eq!(md5.finish(), reference(body)),
+            Some((BufferHashes { md5, .. }, _)) => assert_eq!(md5.finish(), reference(body)),
             None => assert!(n.is_multiple_of(3), "{n} was not done"),
         }
     }
@@ -171,17 +176,17 @@ fn a_dropped_leader_passes_the_leadership_on() {
 
 #[test]
 fn a_dropped_body_blocks_no_other() {
-    let lanes = Md5Lanes::default();
+    let lanes = HashLanes::default();
     let body = pattern(3, 200_000);
     let mut context = Context::from_waker(Waker::noop());
-    let mut kept = pin!(lanes.update(Md5::new(), body.clone()));
+    let mut kept = pin!(lanes.update(BufferHashes::default(), body.clone()));
     {
-        let mut dropped = pin!(lanes.update(Md5::new(), pattern(4, 200_000)));
+        let mut dropped = pin!(lanes.update(BufferHashes::default(), pattern(4, 200_000)));
         assert!(dropped.as_mut().poll(&mut context).is_pending());
         assert!(kept.as_mut().poll(&mut context).is_pending());
         assert!(dropped.as_mut().poll(&mut context).is_pending(), "a slice of both");
     }
-    let (md5, _) = loop {
+    let (BufferHashes { md5, .. }, _) = loop {
         if let Poll::Ready(outcome) = kept.as_mut().poll(&mut context) {
             break outcome;
         }
@@ -189,13 +194,45 @@ fn a_dropped_body_blocks_no_other() {
     assert_eq!(md5.finish(), reference(&body));
 }
 
-/// The other tests reach only the kernel that this CPU prefers.
 #[test]
-fn scalar_kernel_agrees_with_the_preferred_one() {
-    use crate::stream::{START, compress, compress_scalar};
-    let bytes: Vec<u8> = (0..6_400u32).map(|at| (at % 251) as u8).collect();
-    let (mut preferred, mut scalar) = (START, START);
-    compress(&mut preferred, &bytes);
-    compress_scalar(&mut scalar, bytes.as_chunks().0);
-    assert_eq!(preferred, scalar);
+fn the_chunks_of_many_buffers_get_their_sha256() {
+    let bodies: Vec<Vec<u8>> = (0..20).map(|n| pattern(n, 200_000 + n as usize)).collect();
+    let ranges =
+        |body: &[u8]| [0..body.len(), 0..70_001, 70_001..70_001, 70_001..135_537, 135_537..body.len()];
+    for step in [1, 20] {
+        let lanes = HashLanes::default();
+        let waiting = bodies.iter().map(|body| {
+            let spans = ranges(body).map(|range| Sha256Span { sha256: Sha256::new(), range }).into();
+            lanes.update(BufferHashes { md5: Md5::new(), spans }, body.clone())
+        });
+        for output in drive(waiting.collect(), |turn| (turn + 1) * step, |_, _| false) {
+            let (BufferHashes { md5, spans }, body) = output.expect("no task was dropped");
+            assert_eq!(md5.finish(), reference(&body));
+            let digests = Vec::from_iter(spans.into_iter().map(|span| span.sha256.finish()));
+            assert_eq!(digests, ranges(&body).map(|range| reference_sha256(&body[range])));
+        }
+    }
+}
+
+/// The other tests reach only the kernels that this CPU prefers.
+#[test]
+fn other_md5_kernels_agree_with_the_preferred_one() {
+    use crate::{
+        HashFunction, LANES_MAX,
+        md5::{Md5Function, compress_scalar},
+    };
+    let bodies: [Vec<u8>; LANES_MAX] = std::array::from_fn(|lane| pattern(2 * lane as u64, 6_400));
+    let expected = bodies.each_ref().map(|body| {
+        let (mut preferred, mut scalar) = (Md5Function::START, Md5Function::START);
+        Md5Function::compress(&mut preferred, body);
+        compress_scalar(&mut scalar, body.as_chunks().0);
+        assert_eq!(preferred, scalar);
+        scalar
+    });
+    #[cfg(target_arch = "x86_64")]
+    for count in [8, LANES_MAX].into_iter().filter(|_| is_x86_feature_detected!("avx2")) {
+        let mut states = [Md5Function::START; LANES_MAX];
+        crate::md5::avx2::compress_lanes(&mut states, &bodies.each_ref().map(Vec::as_slice), count);
+        assert_eq!(states[..count], expected[..count]);
+    }
 }

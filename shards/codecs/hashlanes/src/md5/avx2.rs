@@ -1,8 +1,7 @@
 //! Computes eight or sixteen MD5 streams at once in AVX2 registers.
 //!
 //! Invariant: lane `n` of every register belongs to stream `n`, and no operation mixes lanes but
-//! the transposition that spreads the message. Any core may run this code if its CPU has AVX2, for
-//! which the caller has to ask first.
+//! the transposition that spreads the message.
 
 use std::arch::x86_64::{
     __m256i, _mm256_add_epi32, _mm256_and_si256, _mm256_andnot_si256, _mm256_loadu_si256, _mm256_or_si256,
@@ -11,13 +10,26 @@ use std::arch::x86_64::{
     _mm256_unpacklo_epi64, _mm256_xor_si256,
 };
 
-use crate::{
-    BLOCK_BYTES,
-    stream::{SINES, md5_steps},
-};
+use super::{SINES, md5_steps};
+use crate::{BLOCK_BYTES, LANES_MAX};
 
 /// Number of MD5 streams in one register.
-pub(crate) const LANES: usize = 8;
+const LANES: usize = 8;
+
+/// Implements [`HashFunction::compress_lanes`](crate::HashFunction::compress_lanes).
+///
+/// # Panics
+/// If the CPU lacks AVX2.
+pub(crate) fn compress_lanes(states: &mut [[u32; 4]; LANES_MAX], data: &[&[u8]; LANES_MAX], count: usize) {
+    fn groups<const G: usize>(states: &mut [[u32; 4]], data: &[&[u8]]) {
+        let states = states.as_chunks_mut().0.first_chunk_mut().expect("there are two groups");
+        let data = data.as_chunks().0.first_chunk().expect("there are two groups");
+        assert!(is_x86_feature_detected!("avx2"));
+        // SAFETY: the CPU has AVX2.
+        unsafe { compress::<G>(states, data) }
+    }
+    if count > LANES { groups::<2>(states, data) } else { groups::<1>(states, data) }
+}
 
 /// Hashes `data` into the states of `G * 8` MD5 streams. Each stream has one slice of `data`; all
 /// slices are whole blocks and equally long.
@@ -25,7 +37,7 @@ pub(crate) const LANES: usize = 8;
 /// # Panics
 /// When the data differ in length or are no whole blocks.
 #[target_feature(enable = "avx2")]
-pub(crate) fn compress<const G: usize>(states: &mut [[[u32; 4]; LANES]; G], data: &[[&[u8]; LANES]; G]) {
+fn compress<const G: usize>(states: &mut [[[u32; 4]; LANES]; G], data: &[[&[u8]; LANES]; G]) {
     let bytes = data[0][0].len();
     assert!(bytes.is_multiple_of(BLOCK_BYTES) && data.iter().flatten().all(|lane| lane.len() == bytes));
     let mut s = states.each_ref().map(|group| load_states(group));
