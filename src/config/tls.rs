@@ -130,6 +130,6 @@ impl CertificateFiles {
 
 /// Returns the TLS version of a connection as the condition key `s3:TlsVersion` writes it.
 #[must_use]
-pub fn version_name(connection: &rustls::ServerConnection) -> &'static str {
+pub fn version_name(connection: &rustls::CommonState) -> &'static str {
     if connection.protocol_version() == Some(rustls::ProtocolVersion::TLSv1_3) { "1.3" } else { "1.2" }
 }

@@ -11,8 +11,8 @@ mod parts;
 mod tests;
 
 use aws_lc_rs::digest;
+use stria_hashlanes::{Md5, Sha256};
 pub(crate) use stria_http::base64;
-use stria_md5lanes::Md5;
 use xxhash_rust::{xxh3::Xxh3, xxh64::Xxh64};
 
 pub use base64::{decode as base64_decode, encode as base64_encode};
@@ -230,17 +230,15 @@ impl Checksum {
 }
 
 /// Computes the checksum of a body that arrives in pieces.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "three per body in flight; a box would be an allocation per request"
-)]
 pub enum Hasher {
     /// Computes one of the three CRCs.
     Crc(Algorithm, crc_fast::Digest),
-    /// Computes SHA-1, SHA-256 or SHA-512.
+    /// Computes SHA-1 or SHA-512.
     Sha(Algorithm, digest::Context),
     /// Computes MD5.
     Md5(Md5),
+    /// SHA-256, whose state can also advance in SIMD lanes.
+    Sha256(Sha256),
     /// Computes XXH64.
     Xxh64(Xxh64),
     /// Computes XXH3 of 64 or 128 bits. The state is boxed, because with its half a KiB it would
@@ -259,7 +257,7 @@ impl Hasher {
                 Self::Crc(algorithm, crc_fast::Digest::new(crc))
             }
             Algorithm::Sha1 => sha(&digest::SHA1_FOR_LEGACY_USE_ONLY),
-            Algorithm::Sha256 => sha(&digest::SHA256),
+            Algorithm::Sha256 => Self::Sha256(Sha256::new()),
             Algorithm::Sha512 => sha(&digest::SHA512),
             Algorithm::Md5 => Self::Md5(Md5::new()),
             Algorithm::Xxhash64 => Self::Xxh64(Xxh64::new(0)),
@@ -273,6 +271,7 @@ impl Hasher {
             Self::Crc(_, hasher) => hasher.update(bytes),
             Self::Sha(_, hasher) => hasher.update(bytes),
             Self::Md5(hasher) => hasher.update(bytes),
+            Self::Sha256(hasher) => hasher.update(bytes),
             Self::Xxh64(hasher) => hasher.update(bytes),
             Self::Xxh3(_, hasher) => hasher.update(bytes),
         }
@@ -285,6 +284,7 @@ impl Hasher {
             Self::Crc(algorithm, hasher) => (algorithm, crc_digest(algorithm, hasher.finalize())),
             Self::Sha(algorithm, hasher) => (algorithm, Digest::of(hasher.finish().as_ref())),
             Self::Md5(hasher) => (Algorithm::Md5, Digest::of(&hasher.finish())),
+            Self::Sha256(hasher) => (Algorithm::Sha256, Digest::of(&hasher.finish())),
             Self::Xxh64(hasher) => (Algorithm::Xxhash64, Digest::of(&hasher.digest().to_be_bytes())),
             Self::Xxh3(Algorithm::Xxhash128, hasher) => {
                 (Algorithm::Xxhash128, Digest::of(&hasher.digest128().to_be_bytes()))

@@ -6,8 +6,10 @@
 //! Payload is given out before its chunk is verified: nothing of it may be committed before
 //! `finish`. Payload is never copied; only framing lines are. Runs on the accepting core.
 
-use aws_lc_rs::digest;
+use std::mem::{replace, take};
+
 use stria_base::limits::PUT_BYTES_MAX;
+use stria_hashlanes::{Sha256, Sha256Span};
 use stria_http::Head;
 pub use stria_http::chunked::Event;
 use subtle::ConstantTimeEq;
@@ -49,16 +51,26 @@ impl Chain {
 
     /// The signature of the next chunk, whose payload has this SHA-256.
     pub(crate) fn next_chunk(&mut self, sha256: &[u8]) -> Hex {
-        self.previous = self.key.sign_hex(&[
+        self.previous = self.chunk_after(&self.previous, sha256);
+        self.previous
+    }
+
+    /// The signature of a chunk with this SHA-256 that follows the signature `previous`.
+    fn chunk_after(&self, previous: &Hex, sha256: &[u8]) -> Hex {
+        self.key.sign_hex(&[
             b"AWS4-HMAC-SHA256-PAYLOAD",
             &self.context,
-            &self.previous,
+            previous,
             b"\n",
             EMPTY_SHA256_HEX.as_bytes(),
             b"\n",
             &hex(sha256),
-        ]);
-        self.previous
+        ])
+    }
+
+    fn verify(&self, chunk: &ChunkClaim, sha256: Sha256) -> Result<(), StreamError> {
+        let expected = self.chunk_after(&chunk.previous, &sha256.finish());
+        if bool::from(expected.ct_eq(&chunk.claimed)) { Ok(()) } else { Err(StreamError::ChunkSignature) }
     }
 
     /// The signature of the trailer section, whose lines are `canonical`.
@@ -97,6 +109,20 @@ enum State {
     End,
 }
 
+/// The signatures that a chunk and its predecessor have claimed.
+struct ChunkClaim {
+    previous: Hex,
+    claimed: Hex,
+}
+
+/// The payload whose hashing is left to the caller.
+#[derive(Default)]
+struct DeferredPayload {
+    bytes: usize,
+    /// The chunks that have ended, each with the value of `bytes` at its end.
+    chunks: Vec<(ChunkClaim, usize)>,
+}
+
 /// Decodes one aws-chunked body. After an error the decoder must not be used again.
 pub struct Decoder {
     state: State,
@@ -107,7 +133,9 @@ pub struct Decoder {
     chunk_left: u64,
     body_left: u64,
     chunk_was_small: bool,
-    hash: digest::Context,
+    /// The hash of the current chunk, up to the deferred payload.
+    hash: Sha256,
+    deferred: Option<DeferredPayload>,
     claimed: Hex,
     line: Vec<u8>,
     announced: Vec<Box<str>>,
@@ -199,7 +227,8 @@ impl Decoder {
             chunk_left: 0,
             body_left: decoded_length(head)?,
             chunk_was_small: false,
-            hash: digest::Context::new(&digest::SHA256),
+            hash: Sha256::new(),
+            deferred: None,
             claimed: [0; HEX_BYTES],
             line: Vec::new(),
             announced,
@@ -235,8 +264,10 @@ impl Decoder {
             if self.state == State::Data {
                 let len = self.chunk_left.min((input.len() - at) as u64) as usize;
                 let data = &input[at..at + len];
-                if self.chain.is_some() {
-                    self.hash.update(data);
+                match &mut self.deferred {
+                    Some(deferred) => deferred.bytes += len,
+                    None if self.chain.is_some() => self.hash.update(data),
+                    None => {}
                 }
                 self.chunk_left -= len as u64;
                 self.body_left -= len as u64;
@@ -251,19 +282,58 @@ impl Decoder {
         Ok((at, if self.state == State::End { Event::End } else { Event::NeedInput }))
     }
 
+    /// Leaves the hashing of the following payload to the caller, who can hash many chunks at once.
+    /// The body cannot finish before [`Self::verify_deferred`] has succeeded.
+    ///
+    /// # Panics
+    /// If earlier payload is still deferred.
+    pub fn defer_hashing(&mut self) {
+        assert!(self.deferred.is_none(), "deferred payload is verified first");
+        self.deferred = self.chain.is_some().then(DeferredPayload::default);
+    }
+
+    /// Returns a stream for each chunk in the deferred payload, with offsets from its start.
+    #[must_use]
+    pub fn deferred_spans(&self) -> Vec<Sha256Span> {
+        let Some(deferred) = &self.deferred else { return Vec::new() };
+        let (mut sha256, mut start) = (self.hash.clone(), 0);
+        let ends = deferred.chunks.iter().map(|(_, end)| *end).chain([deferred.bytes]);
+        let span = |end| Sha256Span { sha256: take(&mut sha256), range: replace(&mut start, end)..end };
+        ends.map(span).collect()
+    }
+
+    /// Verifies the deferred chunks, given their [spans](Self::deferred_spans) after hashing.
+    ///
+    /// # Errors
+    /// [`StreamError::ChunkSignature`].
+    ///
+    /// # Panics
+    /// If spans are missing or have not been hashed.
+    pub fn verify_deferred(&mut self, mut spans: Vec<Sha256Span>) -> Result<(), StreamError> {
+        let (Some(deferred), Some(chain)) = (&self.deferred, &self.chain) else { return Ok(()) };
+        assert!(spans.len() == deferred.chunks.len() + 1 && spans.iter().all(|span| span.range.is_empty()));
+        self.hash = spans.pop().expect("the current chunk has a span").sha256;
+        for ((chunk, _), span) in deferred.chunks.iter().zip(spans) {
+            chain.verify(chunk, span.sha256)?;
+        }
+        self.deferred = None;
+        Ok(())
+    }
+
     /// Tells the decoder that the message has no more bytes.
     ///
     /// # Errors
     /// [`StreamError::Incomplete`] unless the end of the body was seen. Without an error the body
     /// is the one that was signed.
     pub fn finish(&self) -> Result<(), StreamError> {
-        if self.state == State::End && self.surplus != 1 { Ok(()) } else { Err(StreamError::Incomplete) }
+        let is_verified = self.state == State::End && self.deferred.is_none();
+        if is_verified && self.surplus != 1 { Ok(()) } else { Err(StreamError::Incomplete) }
     }
 
     fn step(&mut self, byte: u8) -> Result<(), StreamError> {
         match (self.state, byte) {
             (State::ChunkHeader | State::TrailerLine, b'\n') => {
-                let line = std::mem::take(&mut self.line);
+                let line = take(&mut self.line);
                 if self.state == State::ChunkHeader {
                     self.chunk_header(&line)?;
                 } else {
@@ -319,7 +389,7 @@ impl Decoder {
             return Err(StreamError::ChunkTooLarge);
         }
         if size > 0 {
-            if self.chain.is_some() && std::mem::take(&mut self.chunk_was_small) {
+            if self.chain.is_some() && take(&mut self.chunk_was_small) {
                 return Err(StreamError::ChunkTooSmall);
             }
             self.chunk_was_small = size < SIGNED_CHUNK_BYTES_MIN;
@@ -340,9 +410,11 @@ impl Decoder {
         let Some(chain) = &mut self.chain else {
             return Ok(());
         };
-        let hash = std::mem::replace(&mut self.hash, digest::Context::new(&digest::SHA256));
-        let expected = chain.next_chunk(hash.finish().as_ref());
-        if bool::from(expected.ct_eq(&self.claimed)) { Ok(()) } else { Err(StreamError::ChunkSignature) }
+        let chunk =
+            ChunkClaim { previous: replace(&mut chain.previous, self.claimed), claimed: self.claimed };
+        let Some(deferred) = &mut self.deferred else { return chain.verify(&chunk, take(&mut self.hash)) };
+        deferred.chunks.push((chunk, deferred.bytes));
+        Ok(())
     }
 
     fn trailer(&mut self, line: &[u8]) -> Result<(), StreamError> {
@@ -351,7 +423,7 @@ impl Decoder {
                 return self.end();
             }
             // Some clients put one empty line before the signature of the trailers.
-            let repeated = std::mem::replace(&mut self.blank_before_signature, true);
+            let repeated = replace(&mut self.blank_before_signature, true);
             return if repeated { Err(StreamError::BadTrailer) } else { Ok(()) };
         }
         if self.trailer_verified {

@@ -10,6 +10,7 @@ use std::{io, rc::Rc};
 
 use bytes::Bytes;
 use stria_base::limits::{BODY_BYTES_PER_SECOND_MIN, BODY_RATE_WINDOW_MS};
+use stria_hashlanes::Sha256Span;
 use stria_http::{BodyFraming, Head, Method, Version, chunked};
 use stria_linux::{env::LinuxEnv, phases::Phase};
 use stria_qos::{ConnBudget, MemoryReservation, Pool};
@@ -164,17 +165,36 @@ impl<'c> Body<'c> {
     /// the returned buffer is the number of bytes read. The body has ended if that is less than
     /// `bytes_max`, or if [`Body::is_done`] returns true.
     ///
+    /// `hash` gets the filled buffer and a span for each signed chunk in it, and must hash those.
+    ///
     /// # Errors
     /// If the client disconnects, violates the framing, or is too slow. The buffer then returns to
     /// the pool.
-    pub async fn fill(&mut self, mut buf: SlabBuf, bytes_max: usize) -> Result<SlabBuf, Failure> {
+    pub async fn fill(
+        &mut self,
+        buf: SlabBuf,
+        bytes_max: usize,
+        hash: impl AsyncFnOnce(SlabBuf, Vec<Sha256Span>) -> (SlabBuf, Vec<Sha256Span>),
+    ) -> Result<SlabBuf, Failure> {
         self.send_continue().await?;
+        self.check_end()?;
+        self.aws.iter_mut().for_each(|decoder| decoder.defer_hashing());
+        let buf = self.receive_payload(buf, bytes_max).await?;
+        let chunks = self.aws.as_ref().map(|decoder| decoder.deferred_spans()).unwrap_or_default();
+        let (buf, chunks) = hash(buf, chunks).await;
+        if let Some(decoder) = &mut self.aws {
+            decoder.verify_deferred(chunks).map_err(stream_error)?;
+        }
+        self.check_end()?;
+        Ok(buf)
+    }
+
+    async fn receive_payload(&mut self, mut buf: SlabBuf, bytes_max: usize) -> Result<SlabBuf, Failure> {
         buf.set_len(bytes_max);
         let mut at = 0;
-        self.check_end()?;
         let _body = self.env.stopwatch().during(Phase::Body);
         self.input.holder.waits(self.env.runtime().now_ns());
-        while at < bytes_max && !self.done {
+        while at < bytes_max && !self.has_framing_ended() {
             let is_in_place = self.aws.is_none() || bytes_max - at >= IN_PLACE_BYTES_MIN;
             match &self.frame {
                 Frame::Length(left) if is_in_place && self.input.data().is_empty() => {
@@ -185,7 +205,6 @@ impl<'c> Body<'c> {
                 }
                 _ => at += self.decode_some(&mut buf[at..]).await?,
             }
-            self.check_end()?;
         }
         buf.set_len(at);
         self.input.holder.works();
@@ -389,10 +408,14 @@ impl<'c> Body<'c> {
         Ok(payload)
     }
 
+    fn has_framing_ended(&self) -> bool {
+        matches!(self.frame, Frame::End | Frame::Length(0))
+    }
+
     /// Marks the body done once its framing ended and the aws-chunked decoder, if there is one,
     /// accepts the payload as complete.
     fn check_end(&mut self) -> Result<(), Failure> {
-        if self.done || !matches!(self.frame, Frame::End | Frame::Length(0)) {
+        if self.done || !self.has_framing_ended() {
             return Ok(());
         }
         if let Some(decoder) = &self.aws {

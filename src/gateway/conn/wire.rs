@@ -3,17 +3,13 @@
 //! Both kinds behave alike. In particular, cancelling a receive loses no data. Runs on the
 //! accepting core.
 
-use std::{
-    io::{self, BufRead, Write},
-    net::SocketAddr,
-    sync::Arc,
-};
+use std::{io, net::SocketAddr, sync::Arc};
 
-use bytes::Bytes;
-use rustls::{ServerConfig, ServerConnection};
+use bytes::{Buf, Bytes, BytesMut};
+use rustls::{ServerConfig, server::UnbufferedServerConnection};
 use stria_config::tls::version_name;
 use stria_http::response;
-use stria_linux::net::RECORD_BYTES;
+use stria_linux::net::{RECORD_BYTES, TlsEndpoint, TlsSession};
 use stria_runtime::{RecvBuf, SlabBuf, TcpStream};
 
 use super::ForwardedClient;
@@ -21,8 +17,6 @@ use crate::context::access_log::TlsParameters;
 
 /// First byte of a TLS connection: a handshake record.
 const HANDSHAKE: u8 = 22;
-/// Maximum number of bytes that TLS adds to a record of 16 KiB.
-const RECORD_OVERHEAD_BYTES: usize = 32;
 /// Number of body bytes that are encrypted and sent at once.
 const SLICE_BYTES: usize = 128 << 10;
 /// The response to a plain HTTP request on an HTTPS port.
@@ -39,16 +33,13 @@ pub enum Wire {
 /// A TLS connection whose handshake is done.
 pub struct Session {
     stream: TcpStream,
-    tls: ServerConnection,
-    /// Decrypted bytes that no receive has taken yet.
-    plain: Vec<u8>,
-    is_ended: bool,
+    tls: TlsSession,
 }
 
 /// A [`Wire`] without its socket. It can move to another core.
 pub(super) enum WireState {
     Plain(Option<&'static str>),
-    Tls(Box<ServerConnection>),
+    Tls(Box<TlsSession>),
 }
 
 impl WireState {
@@ -56,9 +47,7 @@ impl WireState {
     pub fn attach(self, stream: TcpStream) -> Wire {
         match self {
             Self::Plain(version) => Wire::Plain(stream, version),
-            Self::Tls(tls) => {
-                Wire::Tls(Box::new(Session { stream, tls: *tls, plain: Vec::new(), is_ended: false }))
-            }
+            Self::Tls(tls) => Wire::Tls(Box::new(Session { stream, tls: *tls })),
         }
     }
 }
@@ -86,7 +75,7 @@ impl Wire {
     pub fn tls_version(&self) -> Option<&'static str> {
         match self {
             Self::Plain(_, version) => *version,
-            Self::Tls(session) => Some(version_name(&session.tls)),
+            Self::Tls(session) => Some(version_name(session.tls.state())),
         }
     }
 
@@ -96,17 +85,16 @@ impl Wire {
         let Self::Tls(session) = self else {
             return self.tls_version().map(|version| TlsParameters { version, cipher_suite: None });
         };
-        let cipher_suite = session.tls.negotiated_cipher_suite().and_then(|suite| suite.suite().as_str());
-        Some(TlsParameters { version: version_name(&session.tls), cipher_suite })
+        let cipher_suite =
+            session.tls.state().negotiated_cipher_suite().and_then(|suite| suite.suite().as_str());
+        Some(TlsParameters { version: version_name(session.tls.state()), cipher_suite })
     }
 
     /// Ends the receive in flight, and returns whether [`Self::detach`] would lose nothing.
     pub(super) async fn cancel_receive(&mut self) -> bool {
         match self {
             Self::Plain(stream, _) => stream.cancel_receive().await,
-            Self::Tls(session) => {
-                session.plain.is_empty() && !session.is_ended && session.stream.cancel_receive().await
-            }
+            Self::Tls(session) => session.must_receive() && session.stream.cancel_receive().await,
         }
     }
 
@@ -134,7 +122,7 @@ impl Wire {
             Self::Plain(stream, _) => stream.recv().await,
             Self::Tls(session) => {
                 session.fill().await?;
-                Ok(RecvBuf::owned(std::mem::take(&mut session.plain)))
+                Ok(RecvBuf::owned(std::mem::take(&mut session.tls.output.plain).into()))
             }
         }
     }
@@ -160,12 +148,14 @@ impl Wire {
         match self {
             Self::Plain(stream, _) => stream.send(head, body).await,
             Self::Tls(session) => {
-                session.tls.writer().write_all(&head)?;
                 // Send the body in slices, so that the encrypted copy stays small.
-                for slice in body.chunks(SLICE_BYTES) {
-                    session.flush(head.len(), slice).await?;
+                let (mut head, mut body) = (&head[..], &body[..]);
+                while !head.is_empty() || !body.is_empty() {
+                    let slice = body.split_off(..body.len().min(SLICE_BYTES)).unwrap_or_default();
+                    let records = session.tls.encrypt(std::mem::take(&mut head), slice)?;
+                    session.send(records).await?;
                 }
-                if body.is_empty() { session.flush(head.len(), &[]).await } else { Ok(()) }
+                Ok(())
             }
         }
     }
@@ -177,8 +167,8 @@ impl Wire {
     /// If the connection is closed.
     pub async fn notify_end(&mut self) -> io::Result<()> {
         let Self::Tls(session) = self else { return Ok(()) };
-        session.tls.send_close_notify();
-        session.flush(0, &[]).await
+        let records = session.tls.close()?;
+        session.send(records).await
     }
 
     /// Tells the client that nothing more will be sent.
@@ -201,15 +191,12 @@ impl Wire {
 
 impl Session {
     async fn accept(stream: TcpStream, settings: Arc<ServerConfig>) -> io::Result<Self> {
-        let mut tls = ServerConnection::new(settings).map_err(io::Error::other)?;
-        // The buffer for bytes to encrypt needs no limit: `Wire::send` fills it with one slice at a
-        // time.
-        tls.set_buffer_limit(None);
-        let mut session = Self { stream, tls, plain: Vec::new(), is_ended: false };
+        let endpoint = UnbufferedServerConnection::new(settings).map_err(io::Error::other)?;
+        let mut session = Self { stream, tls: TlsSession::new(TlsEndpoint::Server(endpoint))? };
         let mut is_first = true;
-        while session.tls.is_handshaking() {
+        while session.tls.state().is_handshaking() {
             let received = session.stream.recv().await?;
-            if received.is_empty() {
+            if received.is_empty() || session.tls.output.is_closed {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             if std::mem::take(&mut is_first) && received[0] != HANDSHAKE {
@@ -221,82 +208,60 @@ impl Session {
                 session.stream.send(respond, Bytes::from_static(SPEAK_TLS.as_bytes())).await?;
                 return Err(io::ErrorKind::InvalidData.into());
             }
-            let taken = session.take(&received);
+            let taken = session.tls.decrypt(&received);
             drop(received);
-            // Flush even after an error, because the TLS alert tells the client the reason.
-            session.flush(0, &[]).await?;
+            let records = match taken {
+                Ok(()) => std::mem::take(&mut session.tls.output.sealed),
+                Err(_) => session.tls.take_alert(),
+            };
+            session.send(records).await?;
             taken?;
         }
         Ok(session)
     }
 
+    /// Whether there is no plaintext, but more may come.
+    fn must_receive(&self) -> bool {
+        self.tls.output.plain.is_empty() && !self.tls.output.is_closed
+    }
+
     /// Waits until there are decrypted bytes, or the client has closed the stream.
     async fn fill(&mut self) -> io::Result<()> {
-        while self.plain.is_empty() && !self.is_ended {
+        while self.must_receive() {
             let received = self.stream.recv().await?;
-            self.is_ended = received.is_empty();
-            self.take(&received)?;
+            self.tls.output.is_closed = received.is_empty();
+            self.tls.decrypt(&received)?;
         }
         Ok(())
     }
 
     async fn recv_into(&mut self, mut buf: SlabBuf, from: usize, to: usize) -> (io::Result<usize>, SlabBuf) {
         // Long runs of records pass through `buf`, which takes far fewer receives than the shared
-        // buffers would. Their plaintext exceeds them by less than a record.
-        if self.plain.is_empty() && !self.is_ended && to - from > RECORD_BYTES {
+        // buffers would.
+        while self.must_receive() && to - from > self.tls.headroom_bytes() + RECORD_BYTES {
+            let start = from + self.tls.headroom_bytes();
             let received;
-            (received, buf) = self.stream.recv_into(buf, from, to, false).await;
-            if let Err(error) = received.and_then(|bytes| self.take(&buf[from..from + bytes])) {
-                return (Err(error), buf);
+            (received, buf) = self.stream.recv_into(buf, start, to, false).await;
+            match received.and_then(|bytes| {
+                self.tls.output.is_closed = bytes == 0;
+                self.tls.decrypt_in_place(&mut buf[from..start + bytes])
+            }) {
+                Ok(0) => {}
+                decrypted => return (decrypted, buf),
             }
         }
         let filled = self.fill().await;
-        let take = self.plain.len().min(to - from);
-        buf[from..from + take].copy_from_slice(&self.plain[..take]);
-        self.plain = self.plain[take..].to_vec();
-        (filled.map(|()| take), buf)
+        let plain = &mut self.tls.output.plain;
+        let bytes = plain.len().min(to - from);
+        plain.copy_to_slice(&mut buf[from..from + bytes]);
+        if plain.is_empty() {
+            // An idle connection keeps no buffer.
+            *plain = BytesMut::new();
+        }
+        (filled.map(|()| bytes), buf)
     }
 
-    /// Decrypts received bytes into `plain`.
-    fn take(&mut self, mut received: &[u8]) -> io::Result<()> {
-        while !received.is_empty() {
-            // After the client's closing message TLS reads nothing more, and later bytes are
-            // dropped.
-            if self.tls.read_tls(&mut received)? == 0 {
-                break;
-            }
-            let state = self
-                .tls
-                .process_new_packets()
-                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-            let mut reader = self.tls.reader();
-            // An error only says that there are no bytes, because any other was reported above.
-            while let Ok(record @ [_, ..]) = reader.fill_buf() {
-                let bytes = record.len();
-                if self.plain.is_empty() && !received.is_empty() {
-                    self.plain.reserve(bytes + received.len() + RECORD_BYTES);
-                }
-                self.plain.extend_from_slice(record);
-                reader.consume(bytes);
-            }
-            self.is_ended |= state.peer_has_closed();
-        }
-        Ok(())
-    }
-
-    /// Sends the pending TLS records and then `plain`. `pending_bytes` is a capacity hint.
-    async fn flush(&mut self, pending_bytes: usize, plain: &[u8]) -> io::Result<()> {
-        let bytes = pending_bytes + plain.len();
-        let mut sealed = Vec::with_capacity(bytes + (bytes / RECORD_BYTES + 2) * RECORD_OVERHEAD_BYTES);
-        while self.tls.write_tls(&mut sealed)? > 0 {}
-        for record in plain.chunks(RECORD_BYTES) {
-            // The session allocates each record. Taking it at once keeps that memory in the cache.
-            self.tls.writer().write_all(record)?;
-            while self.tls.write_tls(&mut sealed)? > 0 {}
-        }
-        if sealed.is_empty() {
-            return Ok(());
-        }
-        self.stream.send_bytes(sealed.into()).await
+    async fn send(&mut self, records: Vec<u8>) -> io::Result<()> {
+        if records.is_empty() { Ok(()) } else { self.stream.send_bytes(records.into()).await }
     }
 }

@@ -42,6 +42,7 @@ use stria_env::{
     Env,
     sync::{Notify, Semaphore},
 };
+use stria_hashlanes::HashLanes;
 use stria_http::{Head, date::DateCache};
 use stria_identity::{
     Identities, StaticIdentities,
@@ -52,7 +53,6 @@ use stria_linux::{
     env::{LinuxEnv, PgClient, Transport},
     phases::Phase,
 };
-use stria_md5lanes::Md5Lanes;
 pub use stria_member::{lease, read_only};
 use stria_meta::{
     Bucket, Command, ControlError, MetaError, MetaStoreError, Snapshot, services::ServiceError,
@@ -225,7 +225,7 @@ pub struct CoreState {
     /// TLS settings for new connections to the S3 port; `None` for plain HTTP.
     pub tls: RefCell<Option<Arc<ServerConfig>>>,
     /// Computes the MD5s of several bodies together.
-    pub md5: Md5Lanes<SlabBuf>,
+    pub hash_lanes: HashLanes<SlabBuf>,
     /// The header `Date` of the current second, ready to send.
     pub date: RefCell<DateCache>,
     /// Counters of this core's S3 traffic.

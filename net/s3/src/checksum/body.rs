@@ -3,8 +3,10 @@
 //! Invariant: [`BodyHasher::finish`] succeeds only if every digest the client gave, in a header or
 //! in a trailer, equals the computed one. Runs on the accepting core.
 
+use std::mem::take;
+
+use stria_hashlanes::{BufferHashes, Md5, Sha256, Sha256Span};
 use stria_http::Head;
-use stria_md5lanes::Md5;
 
 use super::{Algorithm, Checksum, Digest, Hasher};
 use crate::code::ErrorCode;
@@ -204,24 +206,34 @@ impl BodyHasher {
     /// Hashes the next bytes of the payload.
     pub fn update(&mut self, bytes: &[u8]) {
         self.md5.update(bytes);
-        self.update_all_but_md5(bytes);
+        self.sha256_streams().for_each(|stream| stream.update(bytes));
+        self.update_others(bytes);
     }
 
-    /// Hashes the next bytes of the payload for everything but the MD5, which has to be updated
-    /// through [`BodyHasher::md5`]: MD5s of several bodies are faster when computed together.
-    pub fn update_all_but_md5(&mut self, bytes: &[u8]) {
-        for hasher in [&mut self.checksum, &mut self.sha256].into_iter().flatten() {
-            hasher.update(bytes);
-        }
-        if let Some(hasher) = &mut self.crc64nvme {
-            hasher.update(bytes);
-        }
+    /// Like [`Self::update`], but without MD5 and SHA-256, which [`Self::lend`] hands out.
+    pub fn update_others(&mut self, bytes: &[u8]) {
+        let hashers = self.checksum.iter_mut().chain(self.crc64nvme.as_deref_mut());
+        hashers.filter(|hasher| !matches!(hasher, Hasher::Sha256(_))).for_each(|hasher| hasher.update(bytes));
     }
 
-    /// The running MD5 of the body. Take it out, hash the next bytes with it, and put it back
-    /// before the next call.
-    pub fn md5(&mut self) -> &mut Md5 {
-        &mut self.md5
+    /// Takes out the streams that are faster in SIMD lanes, for the next `bytes` of the payload.
+    /// They must be [given back](Self::give_back) before any other call.
+    pub fn lend(&mut self, bytes: usize) -> BufferHashes {
+        let spans = self.sha256_streams().map(|stream| Sha256Span { sha256: take(stream), range: 0..bytes });
+        BufferHashes { spans: spans.collect(), md5: take(&mut self.md5) }
+    }
+
+    /// Continues the streams of [`Self::lend`]. Returns the spans that the caller has appended.
+    pub fn give_back(&mut self, hashes: BufferHashes) -> Vec<Sha256Span> {
+        self.md5 = hashes.md5;
+        let mut spans = hashes.spans.into_iter();
+        self.sha256_streams().zip(&mut spans).for_each(|(stream, span)| *stream = span.sha256);
+        spans.collect()
+    }
+
+    fn sha256_streams(&mut self) -> impl Iterator<Item = &mut Sha256> {
+        let hashers = self.checksum.iter_mut().chain(&mut self.sha256);
+        hashers.filter_map(|hasher| if let Hasher::Sha256(stream) = hasher { Some(stream) } else { None })
     }
 
     /// Compares the computed digests with all that the client announced. `trailer` gives a

@@ -13,10 +13,14 @@ const STREAM: &str = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD";
 const STREAM_TRAILER: &str = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER";
 const UNSIGNED_TRAILER: &str = "STREAMING-UNSIGNED-PAYLOAD-TRAILER";
 
+/// Decodes `body` in pieces of `step` bytes. The hashing of two in three pieces is deferred.
 fn read(mut decoder: Decoder, body: &[u8], step: usize) -> Result<(Vec<u8>, Vec<Trailer>), StreamError> {
     let mut payload = Vec::new();
-    for piece in body.chunks(step.max(1)) {
-        let mut rest = piece;
+    for (nth, piece) in body.chunks(step.max(1)).enumerate() {
+        let (mut rest, start) = (piece, payload.len());
+        if nth % 3 < 2 {
+            decoder.defer_hashing();
+        }
         while !rest.is_empty() {
             let (used, event) = decoder.decode(rest)?;
             assert!(used > 0, "decode always takes something");
@@ -25,6 +29,12 @@ fn read(mut decoder: Decoder, body: &[u8], step: usize) -> Result<(Vec<u8>, Vec<
                 payload.extend_from_slice(data);
             }
         }
+        let mut spans = decoder.deferred_spans();
+        assert!(spans.is_empty() || decoder.finish().is_err(), "the body ends with unverified chunks");
+        for span in &mut spans {
+            span.sha256.update(&payload[start..][std::mem::take(&mut span.range)]);
+        }
+        decoder.verify_deferred(spans)?;
     }
     decoder.finish()?;
     Ok((payload, decoder.trailers().to_vec()))

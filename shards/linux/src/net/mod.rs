@@ -19,8 +19,8 @@ use stria_peer::identity::{self, Identity};
 use stria_rpc::{Reader, Receiver, Sender, Writer, frame::preamble};
 use stria_runtime::{InboxReceiver, SlabBuf, TcpReceiver, TcpSender, TcpStream};
 
-pub use self::tls_session::RECORD_BYTES;
-use self::{tls::secure, tls_session::TlsEndpoint};
+use self::tls::secure;
+pub use self::tls_session::{RECORD_BYTES, TlsEndpoint, TlsOutput, TlsSession};
 use crate::env::LinuxEnv;
 
 /// Time limit for a peer to authenticate, in nanoseconds.

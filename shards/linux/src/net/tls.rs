@@ -137,24 +137,12 @@ struct TlsWriter {
     session: Rc<RefCell<TlsSession>>,
 }
 
-impl TlsWriter {
-    /// Returns the records of `head` and `body`, after any that the protocol has queued.
-    fn encrypt(&self, head: &[u8], body: &[u8]) -> io::Result<Vec<u8>> {
-        let mut session = self.session.borrow_mut();
-        session.output.sealed.reserve(sealed_bytes(head.len()) + sealed_bytes(body.len()));
-        for record in head.chunks(RECORD_BYTES).chain(body.chunks(RECORD_BYTES)) {
-            session.encrypt(record)?;
-        }
-        Ok(std::mem::take(&mut session.output.sealed))
-    }
-}
-
 impl Writer for TlsWriter {
     async fn write(&mut self, mut head: Bytes, mut body: Bytes) -> io::Result<()> {
         while !head.is_empty() || !body.is_empty() {
             let of_head = head.split_to(head.len().min(SLICE_BYTES));
             let of_body = body.split_to(if head.is_empty() { body.len().min(SLICE_BYTES) } else { 0 });
-            let records = self.encrypt(&of_head, &of_body)?;
+            let records = self.session.borrow_mut().encrypt(&of_head, &of_body)?;
             self.sender.send(records, Bytes::new()).await?;
         }
         Ok(())

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use stria_base::{Amount, KIB, consistency::WriteConsistency, limits::INLINE_BYTES_MAX};
 use stria_engine::calls::ObjectLocator;
 use stria_env::Env;
+use stria_hashlanes::Sha256Span;
 use stria_identity::keyring::BodyEncryption;
 use stria_linux::{env::LinuxEnv, phases::Phase};
 use stria_pg::{BodySink, FragmentsRequired, new_data_id};
@@ -135,12 +136,13 @@ pub async fn from_request(
         while left > 0 {
             let buf = sink.buffer(left).await?;
             let room = sink.plaintext_capacity(&buf);
-            let buf = body.fill(buf, room).await?;
+            let hash = async |buf, chunks| hash_with_chunks(state, &mut hasher, buf, chunks).await;
+            let buf = body.fill(buf, room, hash).await?;
             left = left.checked_sub(buf.len() as u64).ok_or(ErrorCode::IncompleteBody)?;
             if buf.len() < room && left > 0 {
                 return Err(S3Error::from(ErrorCode::IncompleteBody).into());
             }
-            sink.push(hash(state, &mut hasher, buf).await, left == 0).await?;
+            sink.push(buf, left == 0).await?;
         }
         finish_framing(body).await?;
         Ok(hasher.finish(&|name| body.trailer(name))?)
@@ -368,19 +370,28 @@ pub async fn from_object(
     }
 }
 
-/// Hashes a buffer. It is hashed in slices, so that a large body does not hold the core, for all
-/// digests but MD5. That one is most of the work and cannot be split, so it is computed together
-/// with the MD5s of other bodies.
-async fn hash(state: &CoreState, hasher: &mut BodyHasher, buf: SlabBuf) -> SlabBuf {
+/// Hashes a buffer, and the signed `chunks` in it. That takes several turns, so that a large body
+/// does not hold the core. MD5 and SHA-256 are computed together with those of other bodies.
+async fn hash_with_chunks(
+    state: &CoreState,
+    hasher: &mut BodyHasher,
+    buf: SlabBuf,
+    chunks: Vec<Sha256Span>,
+) -> (SlabBuf, Vec<Sha256Span>) {
     for (i, slice) in buf.chunks(HASH_SLICE_BYTES).enumerate() {
         if i > 0 {
             stria_env::yield_now().await;
         }
-        hasher.update_all_but_md5(slice);
+        hasher.update_others(slice);
     }
-    let (md5, buf) = state.md5.update(std::mem::take(hasher.md5()), buf).await;
-    *hasher.md5() = md5;
-    buf
+    let mut hashes = hasher.lend(buf.len());
+    hashes.spans.extend(chunks);
+    let (hashes, buf) = state.hash_lanes.update(hashes, buf).await;
+    (buf, hasher.give_back(hashes))
+}
+
+async fn hash(state: &CoreState, hasher: &mut BodyHasher, buf: SlabBuf) -> SlabBuf {
+    hash_with_chunks(state, hasher, buf, Vec::new()).await.0
 }
 
 /// A large body on its way to the drives: buffers for it, and its encryption.

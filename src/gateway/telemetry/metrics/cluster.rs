@@ -62,6 +62,8 @@ fn erasure(out: &mut Exposition, status: &ClusterStatus) {
     per_drive(out.gauge("stria_pack_dead_bytes", help), |it| it.dead_bytes);
     let help = "Bytes of the objects that the drive's primaries have yet to pack, as last counted.";
     per_drive(out.gauge("stria_pack_pending_bytes", help), |it| it.unpacked_bytes);
+    let help = "Packs that disagree with the rows of their objects, by the drive of their primary.";
+    per_drive(out.gauge("stria_packs_inconsistent", help), |it| it.inconsistent_packs);
 }
 
 fn raft(out: &mut Exposition, applied: RaftPosition) {
