@@ -22,9 +22,11 @@ use crate::{
 /// Frame headers and padding add at most one byte per this many bytes of packed rows.
 const FRAMES_SHARE: u64 = 16;
 
-/// Unless space is short, a log of up to this many segments is not compacted. Neither is a log too
-/// short to trigger a checkpoint.
+/// Unless space is short, a busy log of up to this many segments is not compacted. Neither is one
+/// that is too short to trigger a checkpoint.
 const SEGMENTS_UNCOMPACTED_MAX: usize = 4;
+/// The same for a quiet log.
+const QUIET_SEGMENTS_UNCOMPACTED_MAX: usize = 2;
 
 /// A burst ends once the log is below its limit by one in this many of its live bytes.
 const BURST_SHARE: u64 = 4;
@@ -109,12 +111,15 @@ impl<E: Env> Store<E> {
         let live_bytes = log_usage.live_bytes();
         let segment_bytes = volume.geometry.segment_bytes();
         let count = volume.log_segments().len();
+        let is_quiet = volume.compaction.is_quiet(self.0.env.mono_ns(), segment_bytes);
+        let (count_max, bytes_min) = match is_quiet {
+            true => (QUIET_SEGMENTS_UNCOMPACTED_MAX, 0),
+            false => (SEGMENTS_UNCOMPACTED_MAX, self.0.config.checkpoint_log_bytes),
+        };
         // The log is measured in whole segments, because each restart may leave a nearly empty
         // segment that takes as much space as a full one.
-        let exceeds = |bytes: u64| {
-            count > SEGMENTS_UNCOMPACTED_MAX
-                && (count as u64 - 1) * segment_bytes > bytes.max(self.0.config.checkpoint_log_bytes)
-        };
+        let exceeds =
+            |bytes: u64| count > count_max && (count as u64 - 1) * segment_bytes > bytes.max(bytes_min);
         let margin = if volume.compaction.is_in_burst.get() { live_bytes / BURST_SHARE } else { 0 };
         if !exceeds(2 * live_bytes - margin) {
             return None;

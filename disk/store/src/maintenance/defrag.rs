@@ -38,6 +38,11 @@ const RELEASE_SHARE: u64 = 8;
 /// as long each time, up to `RETRY_NS_MAX`.
 const RETRY_NS: u64 = 30_000_000_000;
 const RETRY_NS_MAX: u64 = 3_600_000_000_000;
+/// A full volume tries again earlier once its free space has grown by this many segments.
+const RETRY_SEGMENTS: u64 = 2;
+/// On a full volume, a body of up to this many bytes may be moved in pieces of one checksum block.
+/// The row of a larger one would get too many extents.
+const SPLIT_BODY_BYTES_MAX: u64 = 4 << 20;
 /// At most this many bytes of a body are read at once while the body is moved.
 const READ_BYTES: u64 = 1 << 20;
 
@@ -117,7 +122,8 @@ impl<E: Env> Store<E> {
         let backoff =
             if is_low { &self.0.defrag_backoffs.for_log } else { &self.0.defrag_backoffs.for_release };
         // Moving bodies takes space beneath the volume, and frees none that a snapshot holds.
-        if self.is_failed() || now_ns < backoff.get().next_ns || volume.lacks_backing() {
+        let is_waiting = backoff.get().is_waiting(now_ns, volume.free_bytes());
+        if self.is_failed() || is_waiting || volume.lacks_backing() {
             return Ok(false);
         }
         let segments = if is_low {
@@ -133,7 +139,9 @@ impl<E: Env> Store<E> {
             return Ok(false);
         }
         let delay_ns = (2 * backoff.get().delay_ns).clamp(RETRY_NS, RETRY_NS_MAX);
-        backoff.set(DefragBackoff { next_ns: now_ns + delay_ns, delay_ns });
+        let enough_bytes = volume.free_bytes() + RETRY_SEGMENTS * volume.geometry.segment_bytes();
+        let retry_free_bytes = is_low.then_some(enough_bytes);
+        backoff.set(DefragBackoff { next_ns: now_ns + delay_ns, delay_ns, retry_free_bytes });
         let is_gained = self.defragment_segments(&segments).await?;
         if is_gained {
             backoff.take();
@@ -163,12 +171,10 @@ impl<E: Env> Store<E> {
         if !can_move || volume.has_defrag_in_progress() {
             return Ok(false);
         }
-        let before = volume.segments_for_log(u64::MAX);
         volume.begin_defrag(segments);
         let done = self.move_out().await;
-        volume.end_defrag();
-        done?;
-        Ok(volume.segments_for_log(u64::MAX) > before)
+        let freed = volume.end_defrag();
+        done.map(|()| freed > 0)
     }
 
     /// Moves bodies, then runs, out of the segments that are being defragmented.
@@ -251,10 +257,13 @@ impl<E: Env> Store<E> {
     async fn copy_body(&self, from: &ExtentBody) -> Result<(ExtentBody, Vec<Extent>), StoreError> {
         let volume = &self.0.own_volumes[0];
         let (mut to, mut taken, mut at) = (ExtentBody { extents: Vec::new(), ..from.clone() }, Vec::new(), 0);
+        // The gaps between the fragments of packs are smaller than those fragments.
+        let may_split = volume.is_low() && from.bytes <= SPLIT_BODY_BYTES_MAX;
+        let unit = 1 << if may_split { from.block_log2 } else { block_log2(u64::MAX) };
         for extent in &from.extents {
             let bytes = u64::from(extent.bytes);
             if volume.is_defragmenting(extent) {
-                let copied = match volume.allocate(bytes, EXTENT_BYTES_MAX, 1 << block_log2(u64::MAX)).await {
+                let copied = match volume.allocate(bytes, EXTENT_BYTES_MAX, unit).await {
                     Ok(new) => {
                         taken.extend_from_slice(&new);
                         to.extents.extend_from_slice(&new);

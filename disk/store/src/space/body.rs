@@ -342,7 +342,17 @@ impl<E: Env> BodyWriter<E> {
     /// # Errors
     /// Device errors, in which case the body does not exist. The error comes with the extents to
     /// release, which exclude those in which a write failed.
-    pub async fn finish(mut self) -> Result<(ExtentBody, Vec<Extent>), (StoreError, Vec<Extent>)> {
+    pub fn finish(
+        self,
+    ) -> impl Future<Output = Result<(ExtentBody, Vec<Extent>), (StoreError, Vec<Extent>)>> {
+        self.finish_except(None)
+    }
+
+    /// Like [`Self::finish`], but leaves it to the caller to flush the volume `unflushed`.
+    pub(crate) async fn finish_except(
+        mut self,
+        unflushed: Option<VolumeId>,
+    ) -> Result<(ExtentBody, Vec<Extent>), (StoreError, Vec<Extent>)> {
         while !self.in_flight.is_empty() {
             if let Err(error) = self.reap().await {
                 self.failed = Some(error);
@@ -352,7 +362,7 @@ impl<E: Env> BodyWriter<E> {
         let mut flushed: Vec<VolumeId> = self.given.iter().map(|extent| extent.volume).collect();
         flushed.dedup();
         for volume in flushed {
-            if self.failed.is_none() {
+            if self.failed.is_none() && Some(volume) != unflushed {
                 self.failed = self.volumes.flush_body(volume).await.err();
             }
         }

@@ -4,6 +4,9 @@
 
 use std::cell::Cell;
 
+/// A log is quiet if it has grown by less than a segment in this many nanoseconds.
+const QUIET_NS: u64 = 30_000_000_000;
+
 /// Changes whenever a segment of a full volume may have become worth compacting.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LogFingerprint {
@@ -20,9 +23,27 @@ pub(crate) struct CompactionState {
     /// The log when a search on the full volume last found nothing to compact.
     pub(crate) exhausted_at: Cell<Option<LogFingerprint>>,
     ordered_until: Cell<u64>,
+    /// The bytes of new records since `counted_from_ns`, a monotonic time.
+    appended_bytes: Cell<u64>,
+    counted_from_ns: Cell<Option<u64>>,
 }
 
 impl CompactionState {
+    /// Counts a new record of `bytes`. Rows that compaction rewrites do not count.
+    pub(crate) fn count_appended(&self, bytes: u64) {
+        self.appended_bytes.update(|total| total + bytes);
+    }
+
+    /// Whether the log has lately grown so slowly that an early checkpoint delays no write.
+    pub(crate) fn is_quiet(&self, now_ns: u64, segment_bytes: u64) -> bool {
+        let from_ns = self.counted_from_ns.get().filter(|_| self.appended_bytes.get() < segment_bytes);
+        if from_ns.is_none() {
+            self.counted_from_ns.set(Some(now_ns));
+            self.appended_bytes.set(0);
+        }
+        from_ns.is_some_and(|from_ns| now_ns - from_ns >= QUIET_NS)
+    }
+
     /// Has the segments up to `generation` freed oldest first.
     pub(crate) fn keep_order_until(&self, generation: u64) {
         self.ordered_until.update(|until| until.max(generation));

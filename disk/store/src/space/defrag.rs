@@ -12,6 +12,7 @@ use crate::{
     space::{
         alloc::Allocator,
         map::{Geometry, Segment},
+        superblock::HEADER_BYTES,
         volume::Volume,
     },
 };
@@ -22,6 +23,14 @@ pub(crate) struct DefragBackoff {
     /// The earliest time of the next attempt, in monotonic nanoseconds.
     pub(crate) next_ns: u64,
     pub(crate) delay_ns: u64,
+    /// The free bytes of the volume at which the next attempt need not wait.
+    pub(crate) retry_free_bytes: Option<u64>,
+}
+
+impl DefragBackoff {
+    pub(crate) fn is_waiting(self, now_ns: u64, free_bytes: u64) -> bool {
+        now_ns < self.next_ns && self.retry_free_bytes.is_none_or(|enough| free_bytes < enough)
+    }
 }
 
 /// A backoff for each purpose, so that the optional one never delays the urgent one.
@@ -61,11 +70,11 @@ impl<E: Env> Volume<E> {
         }
     }
 
-    /// Returns the withheld space to the allocator. If all bodies were moved, it consists of whole
-    /// segments.
-    pub(crate) fn end_defrag(&self) {
+    /// Returns the withheld space to the allocator, and the number of whole segments in it.
+    pub(crate) fn end_defrag(&self) -> u64 {
         let defrag = self.defrag.take();
         defrag.free.each_free(|start, bytes| self.alloc.borrow_mut().free(start, bytes));
+        defrag.free.whole_segments(HEADER_BYTES, self.geometry.segment_bytes())
     }
 
     /// Whether segments of this volume are being defragmented.

@@ -351,7 +351,7 @@ impl<E: Env> Volume<E> {
 
     /// Allocates one extent of at most `bytes`, and returns its start and length. With `is_low`,
     /// completely free segments are not broken up.
-    fn take(&self, bytes: u64, unit: u64, is_low: bool) -> Option<(u64, u64)> {
+    pub(crate) fn take(&self, bytes: u64, unit: u64, is_low: bool) -> Option<(u64, u64)> {
         let mut alloc = self.alloc.borrow_mut();
         match is_low {
             true => {
@@ -422,7 +422,7 @@ impl<E: Env> Volume<E> {
         }
     }
 
-    async fn add_extent_segment(&self, reserved: u64) -> Result<(), StoreError> {
+    pub(crate) async fn add_extent_segment(&self, reserved: u64) -> Result<(), StoreError> {
         let before = self.alloc.borrow().free_bytes();
         let writer = self.map_writer.take(1).await;
         if self.alloc.borrow().free_bytes() > before {

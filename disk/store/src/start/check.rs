@@ -87,6 +87,17 @@ impl Replayed {
         self.pgs.iter().map(summarize).collect()
     }
 
+    /// Returns the keys of the fragments that a power cut may have left without their bytes. The
+    /// next start discards them if it has.
+    #[must_use]
+    pub fn unproven_fragments(&self) -> Vec<Box<[u8]>> {
+        self.volumes
+            .iter()
+            .flat_map(|volume| &volume.unproven_fragments)
+            .map(|(_, key)| key.clone())
+            .collect()
+    }
+
     /// All PGs that replay found. They are complete only when every volume of the store was
     /// replayed.
     #[must_use]

@@ -148,6 +148,7 @@ impl<'a, E: Env> LogReader<'a, E> {
             is_torn: false,
             restored_frames: Vec::new(),
             outline: Bytes::new(),
+            unproven_fragments: Vec::new(),
             manifest: None,
             end: start,
             has_content: false,
@@ -177,7 +178,7 @@ impl<'a, E: Env> LogReader<'a, E> {
         for (id, pg) in self.rows.iter_mut() {
             pg.settle(self.rescue.get_mut(id).map(|rescued| &mut rescued.rows));
         }
-        volume.outline = self.outline_of_last_frame(&volume).await?;
+        self.read_last_frame(&mut volume).await?;
         self.report.restored_frames += volume.restored_frames.len() as u64;
         volume.has_content = self.report.frames > frames_before || volume.is_corrupt;
         volume.replayed_bytes = self.report.bytes - bytes_before;
@@ -270,16 +271,22 @@ impl<'a, E: Env> LogReader<'a, E> {
         Ok(restored.filter(|(header, _)| header.generation == bad.segment_id.generation))
     }
 
-    /// Returns the outline that the first new frame must carry, or none if the log had no outlines.
-    async fn outline_of_last_frame(&self, volume: &VolumeReplay) -> Result<Bytes, StoreError> {
-        let Some(place) = self.last_frame else { return Ok(Bytes::new()) };
+    /// Finds the outline that the first new frame must carry, and the fragments that may be torn.
+    /// A log without outlines has neither.
+    async fn read_last_frame(&self, volume: &mut VolumeReplay) -> Result<(), StoreError> {
+        let Some(place) = self.last_frame else { return Ok(()) };
         let mut window = self.reader_at(place).one_read_at_a_time();
         let last = window.frame().await?.filter(|header| header.hash() == volume.prev_hash);
-        let outline = |header| {
-            OutlineBuilder::of_payload(window.payload(&header))
-                .finish(&header, place.segment_id.seed(place.at))
-        };
-        Ok(last.map(outline).unwrap_or_default())
+        let Some(header) = last else { return Ok(()) };
+        let payload = window.payload(&header);
+        volume.outline = OutlineBuilder::of_payload(payload).finish(&header, place.segment_id.seed(place.at));
+        for record in records(payload).flatten() {
+            if record.kind == RecordKind::Changes && record.pg.0 >= self.info.identity.pg_count {
+                let added = record.changes().filter(|change| !change.delete);
+                volume.unproven_fragments.extend(added.map(|change| (record.pg, change.key.into())));
+            }
+        }
+        Ok(())
     }
 
     /// Applies the valid frames that follow an unreadable part of a segment. Returns the offset in

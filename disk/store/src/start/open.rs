@@ -249,6 +249,7 @@ impl<E: Env> Store<E> {
             defrag_backoffs: Default::default(),
             absent: own_volumes.iter().find(|volume| volume.is_absent).map(VolumeReplay::volume),
             inactive_frames: own_volumes[1..].iter().map(|volume| volume.next_seq - 1).sum(),
+            unproven_fragments: RefCell::new(own_volumes[0].unproven_fragments.clone()),
             block_cache: RefCell::default(),
             paged_stats: Cell::default(),
             rows_visited: Cell::new(0),

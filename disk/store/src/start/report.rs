@@ -3,7 +3,7 @@
 //! Everything here is `Send`, because PGs may now belong to other shards.
 
 use bytes::Bytes;
-use stria_base::VolumeId;
+use stria_base::{PgId, VolumeId};
 
 use crate::{
     index::{manifest::Manifest, recovered::PgRows},
@@ -34,6 +34,8 @@ pub struct VolumeReplay {
     pub(crate) restored_frames: Vec<u64>,
     /// The outline of the last frame, if the log has outlines.
     pub(crate) outline: Bytes,
+    /// The PGs and keys of the fragments in the last frame, whose flush may not have ended.
+    pub(crate) unproven_fragments: Vec<(PgId, Box<[u8]>)>,
     /// The manifest of the volume; `None` when there is none, or when it is lost.
     pub(crate) manifest: Option<Manifest>,
     /// Where the log of the volume ends; `None` when the volume never had a log.
@@ -66,6 +68,7 @@ impl VolumeReplay {
             is_torn: false,
             restored_frames: Vec::new(),
             outline: Bytes::new(),
+            unproven_fragments: Vec::new(),
             manifest: None,
             end: None,
             has_content: false,

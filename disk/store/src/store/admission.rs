@@ -2,7 +2,8 @@
 //!
 //! Invariant: every accepted write leaves space for compaction, checkpoints and deletions, in that
 //! order of priority. Rejecting new data early ensures that space can still be freed on a full
-//! volume. Runs on the owner shard.
+//! volume. New packs may take up to half of that reserve, because they replace larger copies.
+//! Runs on the owner shard.
 
 use std::io::ErrorKind;
 
@@ -13,7 +14,7 @@ use stria_env::{Disk, Env, sync::Permit};
 use crate::{
     error::StoreError,
     index::pg::PgState,
-    row::{Change, NewBody},
+    row::{Change, Extent, NewBody},
     space::{
         map::{RESERVED_LOG_SEGMENTS, SEGMENTS_MAX},
         superblock::HEADER_BYTES,
@@ -21,7 +22,7 @@ use crate::{
     },
     store::{
         Store,
-        coded::{RETIRED_KEY_PREFIX, is_reaping},
+        coded::{RETIRED_KEY_PREFIX, is_reaping, may_be_of_pack},
     },
 };
 
@@ -54,6 +55,33 @@ impl<E: Env> Volume<E> {
     pub(crate) fn reserved_segments(&self) -> u64 {
         let of_runs = self.run_bytes.get() / RESERVED_RUNS_SHARE / self.geometry.segment_bytes();
         RESERVED_SEGMENTS + self.total_bytes() / self.geometry.segment_bytes() / RESERVED_SHARE + of_runs
+    }
+
+    /// The number of free segments that new packs must leave. Their rows are then still accepted.
+    fn segments_kept_from_packs(&self) -> u64 {
+        let reserved = self.reserved_segments();
+        reserved - reserved / 2 + 1
+    }
+
+    /// Like [`Volume::allocate`], for a fragment of a pack that has found no other space.
+    pub(crate) async fn allocate_for_pack(&self, bytes: u64, unit: u64) -> Result<Vec<Extent>, StoreError> {
+        let (mut pieces, mut left) = (Vec::new(), bytes);
+        let error = loop {
+            let kept = self.segments_kept_from_packs();
+            let may_take_segment = self.segments_for_log(kept + 1) > kept;
+            if left == 0 {
+                return Ok(pieces);
+            } else if !self.has_backing_for_rows(left) {
+                break self.full();
+            } else if let Some((offset, got)) = self.take(left, unit, !may_take_segment) {
+                pieces.push(Extent { volume: self.id, offset, bytes: got as u32 });
+                left -= got;
+            } else if let Err(error) = self.add_extent_segment(kept).await {
+                break error;
+            }
+        };
+        self.free(&pieces);
+        Err(error)
     }
 
     /// The number of segments by which the free space falls short of the reserve.
@@ -135,6 +163,8 @@ fn adds_data(change: &Change) -> bool {
 pub enum SpaceLevel {
     /// Only changes that remove rows or bodies.
     Deletions,
+    /// Also new packs, which free more space than they take once they are committed.
+    Packs,
     /// Also rows without bodies, or with bodies in previously freed space.
     Rows,
     /// All writes.
@@ -148,6 +178,7 @@ impl<E: Env> Store<E> {
         match self.0.own_volumes[0].is_low() {
             false => SpaceLevel::All,
             true if self.log_accepts_rows() => SpaceLevel::Rows,
+            true if self.log_accepts_packs() => SpaceLevel::Packs,
             true => SpaceLevel::Deletions,
         }
     }
@@ -208,7 +239,7 @@ impl<E: Env> Store<E> {
         let has_space = if changes.iter().any(is_inline) {
             !self.0.own_volumes[0].is_low()
         } else if changes.iter().any(adds_data) {
-            self.log_accepts_rows() || is_reaping(changes)
+            self.log_accepts(changes.iter().filter(|change| adds_data(change))) || is_reaping(changes)
         } else {
             true
         };
@@ -220,14 +251,27 @@ impl<E: Env> Store<E> {
     /// space, so their rows are accepted for longer than other new data: until one reserved segment
     /// is in use and the current log segment is half full.
     pub(crate) fn log_accepts_rows(&self) -> bool {
-        let segment_bytes = self.0.own_volumes[0].geometry.segment_bytes();
-        let log = self.0.log.borrow();
-        match self.0.own_volumes[0].missing_segments() {
-            _ if !self.0.own_volumes[0].has_backing_for_rows(1) => false,
-            0 => true,
-            1 => log.segment_bytes_left() >= segment_bytes / 2 + log.waiting_bytes(),
-            _ => false,
-        }
+        self.log_has_space(1)
+    }
+
+    /// Like [`Self::log_accepts_rows`], for the rows of new packs.
+    pub(crate) fn log_accepts_packs(&self) -> bool {
+        self.log_has_space(self.0.own_volumes[0].reserved_segments() / 2)
+    }
+
+    /// Whether the log has space for the rows that `changes` put.
+    pub(crate) fn log_accepts<'a>(&self, mut changes: impl Iterator<Item = &'a Change>) -> bool {
+        self.log_accepts_rows() || changes.all(may_be_of_pack) && self.log_accepts_packs()
+    }
+
+    /// Whether fewer than `missing_max` segments of the reserve are in use, or that many while the
+    /// current log segment is half empty.
+    fn log_has_space(&self, missing_max: u64) -> bool {
+        let (volume, log) = (&self.0.own_volumes[0], self.0.log.borrow());
+        let is_half_empty =
+            || log.segment_bytes_left() >= volume.geometry.segment_bytes() / 2 + log.waiting_bytes();
+        let missing = volume.missing_segments();
+        volume.has_backing_for_rows(1) && (missing < missing_max || missing == missing_max && is_half_empty())
     }
 
     /// Refuses a primary's record that adds rows once half of the reserve is in use.

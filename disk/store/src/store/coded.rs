@@ -5,17 +5,23 @@
 //! compaction and scrubbing cover them. A local PG leaves no trace on disk until it is first
 //! written.
 //!
+//! One flush makes a fragment and its row durable, so a power cut may leave the row without the
+//! bytes. Such a *torn fragment* was never acknowledged, and is in the last frame of the log. The
+//! next start verifies the fragments of that frame.
+//!
 //! A **retired row** says that no row references a coded body any more, so its fragments may be
 //! deleted. [`Store::commit`] adds it to the record that removes the last reference. No overwrite,
 //! deletion, expiration or purge can therefore leak fragments, even across a crash. The retired row
 //! of a member of a pack names that pack.
 
-use stria_base::{DataId, PgId};
+use stria_base::{DataId, MIB, PgId};
 use stria_env::Env;
 
 use crate::{
     RowView,
-    row::{Change, NewBody, PACK_MEMBERS_MAX},
+    error::StoreError,
+    row::{BodyRef, Change, ExtentBody, NewBody, PACK_MEMBERS_MAX},
+    space::body::{BodyWriter, read_extents},
     store::Store,
 };
 
@@ -93,7 +99,80 @@ pub(super) fn is_reaping(changes: &[Change]) -> bool {
         .any(|change| matches!(change, Change::Delete { key } if key.starts_with(&RETIRED_KEY_PREFIX)))
 }
 
+/// Whether a new pack causes changes like this: of a member, or of a row that belongs to no bucket,
+/// such as a layout or a fragment.
+pub(super) fn may_be_of_pack(change: &Change) -> bool {
+    matches!(change, Change::Put { body: NewBody::Coded { body, .. }, .. } if body.member.is_some())
+        || change.key().starts_with(&RETIRED_KEY_PREFIX[..8])
+}
+
 impl<E: Env> Store<E> {
+    /// Makes a fragment and its row in the local PG `pg` durable, with one flush for both.
+    ///
+    /// # Errors
+    /// `Full`, `Failed` or device errors. The fragment's space is then released.
+    pub async fn commit_fragment(
+        &self,
+        pg: PgId,
+        key: Box<[u8]>,
+        meta: Box<[u8]>,
+        writer: BodyWriter<E>,
+    ) -> Result<(), StoreError> {
+        assert!(self.is_local_pg(pg), "only the rows of local PGs flush their bodies");
+        let (body, unused) = match writer.finish_except(Some(self.0.own_volumes[0].id)).await {
+            Ok(finished) => finished,
+            Err((error, extents)) => {
+                self.release(extents);
+                return Err(error);
+            }
+        };
+        self.release(unused);
+        let extents = body.extents.clone();
+        let committed = async {
+            let _held = self.resolve(pg, &[&key]).await?;
+            let put = Change::Put { key, meta, body: NewBody::Extents(Box::new(body)) };
+            self.commit(pg, vec![put])?.wait().await.map(drop)
+        };
+        let committed = committed.await;
+        self.release_if_rejected(&committed, extents);
+        committed
+    }
+
+    /// Deletes the fragments whose rows have survived a power cut without their bytes.
+    ///
+    /// # Errors
+    /// `Full` or `Failed`, and the errors of [`Store::resolve`]. The call may be repeated.
+    pub async fn discard_torn_fragments(&self) -> Result<(), StoreError> {
+        let unproven = self.0.unproven_fragments.borrow().clone();
+        for (pg, key) in unproven {
+            let is_own = self.0.pgs.get(usize::from(pg.0)).is_some_and(Option::is_some);
+            if !is_own {
+                continue;
+            }
+            let _held = self.resolve(pg, &[&key]).await?;
+            let body = self.row(pg, &key, |row| row.map(|row| row.body()));
+            if let Some(BodyRef::Extents(body)) = body
+                && self.fails_verification(&body).await
+            {
+                self.commit(pg, vec![Change::Delete { key }])?.wait().await?;
+            }
+        }
+        self.0.unproven_fragments.take();
+        Ok(())
+    }
+
+    /// Whether some block of `body` can be read, but has the wrong checksum.
+    async fn fails_verification(&self, body: &ExtentBody) -> bool {
+        let mut at = 0;
+        while at < body.bytes {
+            match self.retry_on_no_buffer(|| read_extents(&self.0.volumes, body, at, MIB)).await {
+                Ok(read) => at += read.len() as u64,
+                Err(error) => return matches!(error, StoreError::Corrupt { .. }),
+            }
+        }
+        false
+    }
+
     /// The number of PGs of the whole store that hold objects.
     #[must_use]
     pub fn pg_count(&self) -> u16 {
@@ -141,11 +220,15 @@ impl<E: Env> Store<E> {
         let coded_body_of = |change: &Change| {
             self.newest(pg, change.key(), |row, _| Some((row?.coded_body_id()?, RetiredMember::of_row(row?))))
         };
-        let is_kept = |id: &DataId| {
-            let keeps = |body: &NewBody| matches!(body, NewBody::Coded { body, .. } if body.id == *id);
-            changes.iter().any(|change| matches!(change, Change::Put { body, .. } if keeps(body)))
+        let retired_by = |old: &Change| {
+            let (id, member) = coded_body_of(old)?;
+            let keeps = |body: &NewBody| matches!(body, NewBody::Coded { body, .. } if body.id == id);
+            let new = changes.iter().find(|change| matches!(change, Change::Put { body, .. } if keeps(body)));
+            // A scan in key order would miss a body that moves to a row which it has passed.
+            assert!(new.is_none_or(|new| new.key() >= old.key()), "a body moves to an earlier row");
+            new.is_none().then_some((id, member))
         };
-        let retired = Vec::from_iter(changes.iter().filter_map(coded_body_of).filter(|(id, _)| !is_kept(id)));
+        let retired = Vec::from_iter(changes.iter().filter_map(retired_by));
         for (id, member) in retired {
             let key = retired_key(id);
             let mut state = self.pg(pg).borrow_mut();

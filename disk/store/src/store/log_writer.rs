@@ -19,7 +19,9 @@ use stria_wal::{FRAME_HEADER_BYTES, FrameHeader, OutlineBuilder, Seed, frame_byt
 
 use crate::{
     error::StoreError,
-    log::frames::{FRAME_OVERHEAD_BYTES, FlushMethod, FrameState, OpenFrame, RECORD_BYTES_MAX, SyncPolicy},
+    log::frames::{
+        FRAME_OVERHEAD_BYTES, FlushMethod, FrameState, OpenFrame, PendingRecord, RECORD_BYTES_MAX, SyncPolicy,
+    },
     space::{io::wait_for_buf, map::OpenSegment, superblock::Position},
     store::Store,
 };
@@ -28,6 +30,10 @@ use crate::{
 pub(crate) const FRAME_BUFFER_BYTES: usize = 1 << 20;
 /// An idle log waits this many nanoseconds before it writes a marker, a frame without records.
 const MARKER_DELAY_NS: u64 = 100_000_000;
+/// After a frame with several records, the next one waits for at most this many turns of the core.
+const GATHERING_TURNS_MAX: usize = 8;
+/// A frame of this many bytes does not wait, because its bytes cost more than its write.
+const GATHERED_BYTES_MAX: u64 = 64 << 10;
 
 /// The location of a frame that has been written.
 pub(crate) struct WrittenFrame {
@@ -55,7 +61,14 @@ impl<E: Env> Store<E> {
             let work = self.0.log_work.notified();
             let frame = self.0.log.borrow_mut().take_frame();
             let back = match frame {
-                Some(frame) => self.write_records(frame, buf).await,
+                Some(frame) => {
+                    let (is_shared, begun_ns) = (frame.records.len() > 1, self.0.env.mono_ns());
+                    let back = self.write_records(frame, buf).await;
+                    if is_shared && back.is_some() {
+                        self.gather_records(begun_ns).await;
+                    }
+                    back
+                }
                 // Records may arrive while the marker is written, so the loop must check again.
                 None if self.needs_last_outline() => self.write_marker(buf).await,
                 None if self.0.log.borrow().stopping => return,
@@ -68,6 +81,19 @@ impl<E: Env> Store<E> {
                 Some(back) => buf = back,
                 None => return,
             }
+        }
+    }
+
+    /// Lets the core do other work before the next frame, for at most as long as the frame that
+    /// began at `begun_ns` has taken. On a busy core, that makes frames fewer and larger. On
+    /// an idle one, these turns take a few microseconds.
+    async fn gather_records(&self, begun_ns: u64) {
+        let until_ns = 2 * self.0.env.mono_ns() - begun_ns;
+        for _ in 0..GATHERING_TURNS_MAX {
+            if self.0.log.borrow().waiting_bytes() >= GATHERED_BYTES_MAX || self.0.env.mono_ns() >= until_ns {
+                return;
+            }
+            stria_env::yield_now().await;
         }
     }
 
@@ -114,10 +140,16 @@ impl<E: Env> Store<E> {
             };
             buf = back;
         }
-        let durable = self.0.config.sync == SyncPolicy::Always;
+        // A durable write would not cover the fragments, which have had no flush of their own.
+        let is_fragment = |record: &PendingRecord| {
+            self.is_local_pg(record.pg) && record.changes.iter().any(|change| change.row.is_some())
+        };
+        let method =
+            if records.iter().any(is_fragment) { FlushMethod::Flush } else { self.0.config.flush_method };
+        let flush = (self.0.config.sync == SyncPolicy::Always).then_some(method);
         let is_first = self.0.log.borrow().open_segment.is_none();
         self.0.log.borrow_mut().flush_time.begin(self.0.env.mono_ns());
-        let written = self.write_frame(records.len() as u32, &pieces, outline, buf, durable).await;
+        let written = self.write_frame(records.len() as u32, &pieces, outline, buf, flush).await;
         // The first frame also prepares a segment, which would make a new drive look slow.
         match is_first {
             true => self.0.log.borrow_mut().flush_time.end_unmeasured(),
@@ -146,8 +178,9 @@ impl<E: Env> Store<E> {
         // like corruption.
         let durable =
             self.0.config.sync == SyncPolicy::Always && self.0.config.flush_method == FlushMethod::Durable;
+        let flush = durable.then_some(FlushMethod::Durable);
         self.0.log.borrow_mut().flush_time.begin(self.0.env.mono_ns());
-        let written = self.write_frame(0, &[], OutlineBuilder::default(), buf, durable).await;
+        let written = self.write_frame(0, &[], OutlineBuilder::default(), buf, flush).await;
         self.0.log.borrow_mut().flush_time.end_unmeasured();
         match written {
             Ok((_, buf)) => Some(buf),
@@ -158,19 +191,19 @@ impl<E: Env> Store<E> {
         }
     }
 
-    /// Writes one frame at the end of the log, and makes it durable if `durable` is set.
+    /// Writes one frame at the end of the log, and makes it durable with `flush`, if that is set.
     async fn write_frame(
         &self,
         count: u32,
         pieces: &[Bytes],
         outline: OutlineBuilder,
         buf: E::Buf,
-        durable: bool,
+        flush: Option<FlushMethod>,
     ) -> Result<(WrittenFrame, E::Buf), StoreError> {
         let payload_bytes: u64 = pieces.iter().map(|piece| piece.len() as u64).sum();
         let bytes = frame_bytes(payload_bytes + self.0.log.borrow().outline_bytes());
         let volume = &self.0.own_volumes[0];
-        let method = if durable { self.0.config.flush_method } else { FlushMethod::Flush };
+        let (durable, method) = (flush.is_some(), flush.unwrap_or(FlushMethod::Flush));
         let open = self.0.log.borrow().open_segment;
         let mut open_segment = match open {
             _ if self.0.log.borrow().must_roll && !volume.is_low() => {

@@ -54,6 +54,7 @@ use crate::{
         volumes::Volumes,
     },
     store::{
+        admission::SpaceLevel,
         checkpoints::Checkpoints,
         replication::Replicator,
         scrub_state::ScrubState,
@@ -131,6 +132,8 @@ pub(crate) struct Inner<E: Env> {
     pub(crate) absent: Option<VolumeId>,
     /// The number of frames on the volumes after the first, whose logs get no more.
     pub(crate) inactive_frames: u64,
+    /// The fragments that may be torn, until they have been verified.
+    pub(crate) unproven_fragments: RefCell<Vec<(PgId, Box<[u8]>)>>,
     pub(crate) scrub: ScrubState,
     pub(crate) block_cache: RefCell<BlockCache>,
     pub(crate) paged_stats: Cell<PagedStats>,
@@ -327,6 +330,7 @@ impl<E: Env> Store<E> {
             return Err(StoreError::TooLarge { bytes });
         }
         state.seq = pg_seq;
+        self.0.own_volumes[0].compaction.count_appended(bytes);
         let overlay: Vec<(Box<[u8]>, Option<Row>)> =
             pending.iter().map(|change| (change.key.clone(), change.row.clone())).collect();
         let record = PendingRecord { origin, ..PendingRecord::new(pg, pg_seq, pending) };
@@ -415,12 +419,22 @@ impl<E: Env> Store<E> {
     ///
     /// # Errors
     /// `Full`, `Failed`, or device errors while the volume grows.
-    pub async fn allocate(&self, bytes: u64) -> Result<Allocation, StoreError> {
+    pub fn allocate(&self, bytes: u64) -> impl Future<Output = Result<Allocation, StoreError>> {
+        self.allocate_at(SpaceLevel::Rows, bytes)
+    }
+
+    /// Like [`Self::allocate`], for a write that needs only `level`. That of packs may take
+    /// reserved space.
+    ///
+    /// # Errors
+    /// As [`Self::allocate`].
+    pub async fn allocate_at(&self, level: SpaceLevel, bytes: u64) -> Result<Allocation, StoreError> {
         self.check_started()?;
         if self.is_failed() {
             return Err(StoreError::Failed);
         }
-        if !self.log_accepts_rows() {
+        let uses_reserve = level == SpaceLevel::Packs;
+        if !(self.log_accepts_rows() || uses_reserve && self.log_accepts_packs()) {
             return Err(self.full());
         }
         let unit = 1u64 << block_log2(u64::MAX);
@@ -428,7 +442,13 @@ impl<E: Env> Store<E> {
         let mut last = self.full();
         let volumes = self.0.own_volumes.iter().enumerate();
         for (index, volume) in volumes.filter(|(_, volume)| !self.0.volumes.is_failed(volume.id)) {
-            match volume.allocate(wanted, EXTENT_BYTES_MAX, unit).await {
+            let allocated = match volume.allocate(wanted, EXTENT_BYTES_MAX, unit).await {
+                Err(StoreError::Full { .. }) if uses_reserve => {
+                    Box::pin(volume.allocate_for_pack(wanted, unit)).await
+                }
+                allocated => allocated,
+            };
+            match allocated {
                 Ok(extents) => {
                     self.keep_headroom(index);
                     return Ok(Allocation { extents });

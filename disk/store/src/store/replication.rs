@@ -249,11 +249,12 @@ impl<E: Env> Store<E> {
     /// `Full`.
     pub fn check_recovery_space<'a>(
         &self,
-        mut changes: impl Iterator<Item = &'a Change>,
+        changes: impl Iterator<Item = &'a Change>,
     ) -> Result<(), StoreError> {
-        let adds = changes
-            .any(|change| matches!(change, Change::Put { key, .. } if !key.starts_with(&RETIRED_KEY_PREFIX)));
-        if adds && !self.log_accepts_rows() { Err(self.full()) } else { Ok(()) }
+        let adds =
+            |it: &&Change| matches!(it, Change::Put { key, .. } if !key.starts_with(&RETIRED_KEY_PREFIX));
+        let mut added = changes.filter(adds).peekable();
+        if added.peek().is_none() || self.log_accepts(added) { Ok(()) } else { Err(self.full()) }
     }
 
     pub(crate) fn check_replica(&self) -> Result<(), StoreError> {

@@ -152,8 +152,8 @@ impl<E: Env> Store<E> {
 
     /// Like [`Store::usage_by_key_prefix`], for the prefix of `number` (big-endian) and `kind`.
     #[must_use]
-    pub fn usage_of_prefix(&self, number: u64, kind: u8) -> PrefixUsage {
-        let sums = &self.0.key_usage.borrow().sums;
+    pub fn usage_of_prefix(&self, number: u64, kind: impl Into<u8>) -> PrefixUsage {
+        let (sums, kind) = (&self.0.key_usage.borrow().sums, kind.into());
         let at =
             sums.binary_search_by(|(group, _)| (&group[..8], group[8]).cmp(&(&number.to_be_bytes(), kind)));
         at.map_or_else(|_| PrefixUsage::default(), |at| sums[at].1)
