@@ -31,7 +31,7 @@ use crate::{
     codec::{self, decode_value},
     error::EngineError,
     facets::Backup,
-    keys::{self, RESERVED_BUCKET, kind},
+    keys::{self, RESERVED_BUCKET, RowKind},
     ledger::LedgerHead,
     object::{PartTable, VersionId},
     reads::decode_row,
@@ -94,19 +94,19 @@ struct LedgerCut {
 
 impl LedgerCut {
     /// Whether the ledger had the row `key` at that time.
-    fn covers(self, bucket: BucketId, row_kind: u8, key: &[u8]) -> bool {
+    fn covers(self, bucket: BucketId, row_kind: RowKind, key: &[u8]) -> bool {
         let number = key.last_chunk().map_or(u64::MAX, |number| u64::from_be_bytes(*number));
         match row_kind {
-            kind::VERSION => {
+            RowKind::Version => {
                 keys::version_of(bucket, key).is_some_and(|(_, id)| id.ledger_index() < self.entries)
             }
-            kind::LEDGER_HEAD => false,
-            kind::LEDGER_ENTRY => number < self.entries,
-            kind::LEDGER_HASH => {
+            RowKind::LedgerHead => false,
+            RowKind::LedgerEntry => number < self.entries,
+            RowKind::LedgerHash => {
                 let leaves = key.get(9).and_then(|level| TILE_WIDTH.checked_pow((*level).into()));
                 leaves.is_some_and(|leaves| number < self.entries / leaves)
             }
-            kind::LEDGER_SEGMENT => number < self.segments,
+            RowKind::LedgerSegment => number < self.segments,
             _ => true,
         }
     }
@@ -174,7 +174,7 @@ impl RestoredRow {
     /// Removes the mark of an unfinished RestoreObject. Its job may have ended before the scan came
     /// to the jobs, and the mark alone would refuse all further requests for the object.
     fn cancel_ongoing_restore(&mut self) {
-        if let Some((_, kind::OBJECT | kind::VERSION)) = keys::bucket_and_kind(&self.key)
+        if keys::is_object(&self.key)
             && let Some(mut meta) = codec::decode(&self.meta)
             && let Some(Restore::Ongoing { .. }) = meta.replace_restore(None)
         {
@@ -185,8 +185,7 @@ impl RestoredRow {
     /// The time of the last change that an object or version row records, in milliseconds since
     /// 1970. `None` for other rows.
     fn changed_ms(&self) -> Option<u64> {
-        let (_, kind::OBJECT | kind::VERSION) = keys::bucket_and_kind(&self.key)? else { return None };
-        let meta = codec::decode(&self.meta)?;
+        let meta = keys::is_object(&self.key).then(|| codec::decode(&self.meta))??;
         let id = meta.version.map(|version| version.id).unwrap_or_default();
         let newest = stamps_of(&meta).newest().max(id);
         Some(meta.modified_ms.max(newest.hlc().wall_ms()))
@@ -201,10 +200,9 @@ pub fn is_restorable(key: &[u8], meta: &[u8], has_body: bool) -> bool {
         return false;
     };
     match row_kind {
-        kind::OBJECT | kind::PART => bucket != RESERVED_BUCKET && codec::decode(meta).is_some(),
-        kind::VERSION => keys::version_of(bucket, key).is_some() && codec::decode(meta).is_some(),
-        kind::UPLOAD | kind::LAYOUT | kind::RETIRED | kind::FRAGMENT => false,
-        _ => !has_body,
+        RowKind::Version if keys::version_of(bucket, key).is_none() => false,
+        _ if row_kind.has_body() => bucket != RESERVED_BUCKET && codec::decode(meta).is_some(),
+        _ => row_kind.is_backed_up() && !has_body,
     }
 }
 
@@ -237,12 +235,12 @@ impl PageBuilder {
         self.groups.push(RowGroup { rows: vec![row], is_stale: false });
     }
 
-    fn is_full_before(&self, (bucket, row_kind): (BucketId, u8), is_same_object: bool) -> bool {
+    fn is_full_before(&self, (bucket, row_kind): (BucketId, RowKind), is_same_object: bool) -> bool {
         let factor = if is_same_object { OVERRUN_MAX } else { 1 };
         self.examined >= factor * PAGE_ROWS
             || self.bytes >= factor * PAGE_BYTES
             || self.has_object && bucket == RESERVED_BUCKET
-            || self.has_plain_object && (Some(bucket), row_kind) != (self.cursor.bucket, kind::OBJECT)
+            || self.has_plain_object && (Some(bucket), row_kind) != (self.cursor.bucket, RowKind::Object)
     }
 
     /// Ends the versions of the cursor's key, at a time when the PG is at `published_seq`.
@@ -254,7 +252,7 @@ impl PageBuilder {
     /// Takes the next row or tombstone of a PG that is at `published_seq`.
     fn examine(&mut self, key: &[u8], row: Option<RowView<'_>>, published_seq: u64) -> Option<ScanStop> {
         let Some((bucket, row_kind)) = keys::bucket_and_kind(key) else { return Some(ScanStop::Unreadable) };
-        let is_version = row_kind == kind::VERSION;
+        let is_version = row_kind == RowKind::Version;
         if row.is_none() && !is_version {
             return None;
         }
@@ -278,9 +276,10 @@ impl PageBuilder {
         }
         let row = row?;
         match row_kind {
-            kind::UPLOAD | kind::PART | kind::LAYOUT | kind::RETIRED | kind::FRAGMENT => None,
+            // Parts are read with their object.
+            _ if !row_kind.is_backed_up() || row_kind == RowKind::Part => None,
             _ if self.cursor.ledger.is_some_and(|cut| !cut.covers(bucket, row_kind, key)) => None,
-            kind::OBJECT | kind::VERSION => self.add_object(bucket, row_kind, key, row),
+            _ if row_kind.is_object() => self.add_object(bucket, row_kind, key, row),
             _ if row.body_bytes() > 0 => Some(ScanStop::Unreadable),
             _ => {
                 self.push(ScannedRow::new(key, row));
@@ -292,19 +291,19 @@ impl PageBuilder {
     fn add_object(
         &mut self,
         bucket: BucketId,
-        row_kind: u8,
+        row_kind: RowKind,
         key: &[u8],
         row: RowView<'_>,
     ) -> Option<ScanStop> {
         let Ok(meta) = decode_row(row) else { return Some(ScanStop::Unreadable) };
-        if row_kind == kind::OBJECT && meta.version.is_some() {
+        if row_kind == RowKind::Object && meta.version.is_some() {
             return None;
         }
         if meta.version.is_some_and(|version| version.is_null) {
             self.cursor.key_without_null = None;
         }
         self.has_object = true;
-        self.has_plain_object |= row_kind == kind::OBJECT;
+        self.has_plain_object |= row_kind == RowKind::Object;
         self.push(ScannedRow::new(key, row));
         meta.parts.map(|parts| ScanStop::Parts(bucket, parts))
     }
@@ -351,7 +350,7 @@ impl<E: Env> Backup<'_, E> {
         let locator = ObjectLocator { pg, bucket, key: key.into() };
         let add = self.engine.read_null_version(&locator, |row_key, row| {
             let is_newer = keys::id_of_version(row_key) > Some(floor);
-            if is_newer { page.add_object(bucket, kind::VERSION, row_key, row) } else { None }
+            if is_newer { page.add_object(bucket, RowKind::Version, row_key, row) } else { None }
         });
         let stop = add.await?.flatten();
         match stop {
@@ -368,7 +367,7 @@ impl<E: Env> Backup<'_, E> {
         bucket: BucketId,
         page: &mut PageBuilder,
     ) -> Result<(), EngineError> {
-        let key = keys::ledger(bucket, kind::LEDGER_HEAD, 0, 0);
+        let key = keys::ledger(bucket, RowKind::LedgerHead, 0, 0);
         let _held = self.engine.0.store.resolve(pg, &[&key]).await?;
         (page.cursor.bucket, page.cursor.ledger) = (Some(bucket), None);
         if let Some(row) = self.engine.0.store.row(pg, &key, |row| row.map(|row| ScannedRow::new(&key, row)))
@@ -436,7 +435,7 @@ impl<E: Env> Backup<'_, E> {
     async fn current_rows(self, pg: PgId, rows: &[RestoredRow]) -> Result<Vec<Change>, EngineError> {
         let mut newest: BTreeMap<(BucketId, Vec<u8>), (VersionId, &[u8])> = BTreeMap::new();
         for row in rows {
-            if let Some((bucket, _)) = keys::bucket_and_kind(&row.key)
+            if let Some(bucket) = keys::bucket_of(&row.key)
                 && let Some((key, id)) = keys::version_of(bucket, &row.key)
             {
                 let known = newest.entry((bucket, key)).or_insert((id, &row.meta));

@@ -83,12 +83,13 @@ impl<E: Env> Engine<E> {
             None => Change::Delete { key },
         });
         let described = entries.iter().zip(&replaced).filter_map(|(entry, old)| match (&entry.object, old) {
-            (Some((meta, _)), _) => Some(ObjectChange::created(&entry.locator, meta)),
+            (Some((meta, _)), old) => {
+                Some(ObjectChange::created(&entry.locator, meta).overwriting(old.as_ref()))
+            }
             (None, old) => Some(ObjectChange::new(&entry.locator, old.as_ref()?, ChangeKind::Removed(None))),
         });
         self.commit_changes(first.pg, changes.collect(), &described.collect::<Vec<_>>())?.wait().await?;
         for (BatchEntry { locator, object, .. }, old) in entries.iter().zip(replaced) {
-            self.retire_replaced(locator, old.as_ref().filter(|meta| meta.version.is_none()));
             match object {
                 Some((meta, _)) => self.emit_created(locator, meta, hlc),
                 None if old.is_some() => self.emit_deleted(locator, None, hlc, false),

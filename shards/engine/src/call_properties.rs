@@ -37,9 +37,9 @@ impl Call {
 
             CreateUpload(_) | UpdateMetadata(_) | MergeReplica(_) | CloseSegment(_) => SpaceLevel::Rows,
             MoveBody(_) | RestoreObject(_) | UpdateSegment(_) | RewrapRow(_) => SpaceLevel::Rows,
-            OpenLayout(_) | CommitLayout(_) | CommitPack(_) | ReportRead(_) | CopyInPlace(_) => {
-                SpaceLevel::Rows
-            }
+            CommitLayout(_) | ReportRead(_) | CopyInPlace(_) => SpaceLevel::Rows,
+            OpenLayout(call) => call.space,
+            CommitPack(_) => SpaceLevel::Packs,
             // These two add a delete marker.
             DeleteVersion(call) if call.version == VersionSelector::Current => SpaceLevel::Rows,
             Expire(call) if call.state == VersionState::Current && call.mode != Versioning::Off => {

@@ -210,13 +210,21 @@ impl<E: Env> Engine<E> {
 
     /// Like [`Engine::begin_write`], for a change of a row that exists, wherever its key belongs.
     pub(crate) fn begin_write_in_place(&self, bucket: BucketId) -> Result<InFlight<'_, E>, EngineError> {
+        let in_flight = self.begin_body_swap(bucket)?;
+        self.check_not_resharding(bucket)?;
+        Ok(in_flight)
+    }
+
+    /// Like [`Engine::begin_write_in_place`], for a change that leaves the content and the metadata
+    /// of all rows. A resharding may copy them before or after it.
+    pub(crate) fn begin_body_swap(&self, bucket: BucketId) -> Result<InFlight<'_, E>, EngineError> {
         // After a log failure, reject even a deletion that finds no row. A put that was in flight
         // may reappear after a restart.
         if self.0.store.is_failed() {
             return Err(EngineError::Store(StoreError::Failed));
         }
         match self.bucket_state(bucket) {
-            BucketState::Open => self.check_not_resharding(bucket)?,
+            BucketState::Open => {}
             BucketState::Deleting => return Err(EngineError::BucketBeingDeleted),
             BucketState::Gone => return Err(EngineError::NoSuchBucket),
         }

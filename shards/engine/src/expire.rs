@@ -137,7 +137,6 @@ impl<E: Env> Expiration<'_, E> {
             return Ok(false);
         };
         lock.release_during(commit.wait()).await?;
-        self.engine.retire_replaced(locator, Some(&row.meta));
         self.engine.emit_deleted(locator, None, hlc, false);
         Ok(true)
     }

@@ -11,7 +11,7 @@ use stria_bucket::events::EventName;
 
 use crate::{
     codec::{self, decode_value, encode_value},
-    keys::{self, UploadId, kind},
+    keys::{self, RowKind, UploadId},
     lock::{Lock, Retention},
     object::{ContentHeader, ObjectMeta, StorageClass, Version, VersionId},
     tier::{Restore, Segment, SegmentId, SegmentKey, SegmentState, SegmentUsage, TierState},
@@ -33,8 +33,8 @@ fn row_keys(text: &mut String) {
         ("part", keys::part(BUCKET, UploadId(9), 10)),
         ("layout", keys::layout(DataId(11))),
         ("retired", stria_store::retired_key(DataId(11))),
-        ("fragment", keys::reserved(kind::FRAGMENT, DataId(12))),
-        ("ledger-hash", keys::ledger(BUCKET, kind::LEDGER_HASH, 1, 13)),
+        ("fragment", keys::reserved(RowKind::Fragment, DataId(12))),
+        ("ledger-hash", keys::ledger(BUCKET, RowKind::LedgerHash, 1, 13)),
         ("segment", SegmentKey { bucket: BUCKET, id: SegmentId(14) }.row()),
     ];
     for (name, row) in rows {

@@ -111,7 +111,7 @@ impl<E: Env> Engine<E> {
         shares.total_rows = 0;
         shares.recount_at_ns = self.env().mono_ns() + RECOUNT_NS;
         for (group, usage) in self.0.store.usage_by_key_prefix() {
-            if let Some((bucket, _)) = keys::bucket_and_kind(&group)
+            if let Some(bucket) = keys::bucket_of(&group)
                 && bucket != keys::RESERVED_BUCKET
             {
                 shares.add(bucket, usage.rows);

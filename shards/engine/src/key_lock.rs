@@ -172,7 +172,7 @@ fn has_pending_rows<E: Env>(store: &Store<E>, pg: PgId, row_key: &[u8]) -> bool 
     if store.has_pending(pg, row_key) {
         return true;
     }
-    let Some((bucket, _)) = keys::bucket_and_kind(row_key) else { return false };
+    let Some(bucket) = keys::bucket_of(row_key) else { return false };
     keys::object_key(bucket, row_key).is_some_and(|key| {
         store.has_pending(pg, &keys::versions_from(bucket, key, None))
             || store.has_pending(pg, &keys::tombstones_of(bucket, key))

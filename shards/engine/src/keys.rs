@@ -25,45 +25,8 @@ use std::{borrow::Cow, ops::Range};
 use serde::{Deserialize, Serialize};
 use stria_base::{BucketId, DataId, Hlc, hash::hash64};
 
+pub use crate::row_kind::RowKind;
 use crate::{codec::RowHead, object::VersionId};
-
-/// Kinds of rows, the ninth byte of a row key.
-pub mod kind {
-    /// The row of an object's current version.
-    pub const OBJECT: u8 = 1;
-    /// The row of one version of an object; a delete marker is a version, too.
-    pub const VERSION: u8 = 2;
-    /// The row of a multipart upload in progress.
-    pub const UPLOAD: u8 = 3;
-    /// The row of an uploaded part, of an upload or of a completed object.
-    pub const PART: u8 = 4;
-    /// The row that lists the fragments of an erasure-coded body.
-    pub const LAYOUT: u8 = 5;
-    /// The row that marks an erasure-coded body as unreferenced.
-    pub const RETIRED: u8 = stria_store::RETIRED_KEY_PREFIX[8];
-    /// The row of a fragment, in a local PG.
-    pub const FRAGMENT: u8 = 7;
-    /// The row that records two concurrent writes of a key at different sites.
-    pub const CONFLICT: u8 = 8;
-    /// The row of a pending outbox job.
-    pub const JOB: u8 = 0x10;
-    /// The row of an outbox job that has failed.
-    pub const FAILED_JOB: u8 = 0x11;
-    /// The row with the progress of a queue's replication scan.
-    pub const SCAN: u8 = 0x12;
-    /// The row that records the deletion of a version for other sites.
-    pub const TOMBSTONE: u8 = 0x13;
-    /// The row with the state of a ledger after its last entry.
-    pub const LEDGER_HEAD: u8 = 0x14;
-    /// The row with the leaf of a ledger's entry.
-    pub const LEDGER_ENTRY: u8 = 0x15;
-    /// The row with the hash of a complete subtree of a ledger.
-    pub const LEDGER_HASH: u8 = 0x16;
-    /// The row of a ledger's closed segment.
-    pub const LEDGER_SEGMENT: u8 = 0x17;
-    /// The row of a segment in a cold tier.
-    pub const SEGMENT: u8 = 0x18;
-}
 
 /// The bucket id of rows that belong to no bucket: layout, retired, fragment, outbox and
 /// segment rows.
@@ -91,10 +54,10 @@ impl UploadId {
 
 const BUCKET_AND_KIND_BYTES: usize = 9;
 
-pub(crate) fn start(bucket: BucketId, kind: u8, capacity: usize) -> Vec<u8> {
+pub(crate) fn start(bucket: BucketId, kind: RowKind, capacity: usize) -> Vec<u8> {
     let mut row = Vec::with_capacity(BUCKET_AND_KIND_BYTES + capacity);
     row.extend_from_slice(&bucket.0.to_be_bytes());
-    row.push(kind);
+    row.push(kind.into());
     row
 }
 
@@ -102,7 +65,7 @@ pub(crate) fn start(bucket: BucketId, kind: u8, capacity: usize) -> Vec<u8> {
 #[must_use]
 #[inline]
 pub fn object(bucket: BucketId, key: &[u8]) -> Box<[u8]> {
-    let mut row = start(bucket, kind::OBJECT, key.len());
+    let mut row = start(bucket, RowKind::Object, key.len());
     row.extend_from_slice(key);
     row.into_boxed_slice()
 }
@@ -111,13 +74,13 @@ pub fn object(bucket: BucketId, key: &[u8]) -> Box<[u8]> {
 #[must_use]
 pub fn object_key(bucket: BucketId, row: &[u8]) -> Option<&[u8]> {
     let rest = row.strip_prefix(&bucket.0.to_be_bytes())?;
-    rest.strip_prefix(&[kind::OBJECT])
+    rest.strip_prefix(&[RowKind::Object.into()])
 }
 
 /// Row key of one version of the object `key`.
 #[must_use]
 pub fn version(bucket: BucketId, key: &[u8], id: VersionId) -> Box<[u8]> {
-    let mut row = start(bucket, kind::VERSION, key.len() + 18);
+    let mut row = start(bucket, RowKind::Version, key.len() + 18);
     escape_into(&mut row, key);
     row.extend_from_slice(&(!id.0).to_be_bytes());
     row.into_boxed_slice()
@@ -127,7 +90,7 @@ pub fn version(bucket: BucketId, key: &[u8], id: VersionId) -> Box<[u8]> {
 /// (are older than) `after`.
 #[must_use]
 pub fn versions_from(bucket: BucketId, key: &[u8], after: Option<VersionId>) -> Box<[u8]> {
-    let mut row = start(bucket, kind::VERSION, key.len() + 19);
+    let mut row = start(bucket, RowKind::Version, key.len() + 19);
     escape_into(&mut row, key);
     if let Some(id) = after {
         row.extend_from_slice(&(!id.0).to_be_bytes());
@@ -137,9 +100,9 @@ pub fn versions_from(bucket: BucketId, key: &[u8], after: Option<VersionId>) -> 
 }
 
 /// Row key of an object, or of the version or upload that has this rank in a listing.
-pub(crate) fn listed(bucket: BucketId, kind: u8, key: &[u8], rank: u128) -> Vec<u8> {
+pub(crate) fn listed(bucket: BucketId, kind: RowKind, key: &[u8], rank: u128) -> Vec<u8> {
     let mut row = listed_prefix(bucket, kind, key);
-    if kind != kind::OBJECT {
+    if kind != RowKind::Object {
         row.extend_from_slice(&[0, 1]);
         row.extend_from_slice(&rank.to_be_bytes());
     }
@@ -147,9 +110,9 @@ pub(crate) fn listed(bucket: BucketId, kind: u8, key: &[u8], rank: u128) -> Vec<
 }
 
 /// The start of the row keys of all objects, versions or uploads whose keys have this prefix.
-pub(crate) fn listed_prefix(bucket: BucketId, kind: u8, prefix: &[u8]) -> Vec<u8> {
+pub(crate) fn listed_prefix(bucket: BucketId, kind: RowKind, prefix: &[u8]) -> Vec<u8> {
     let mut row = start(bucket, kind, prefix.len() + 18);
-    if kind == kind::OBJECT {
+    if kind == RowKind::Object {
         row.extend_from_slice(prefix);
     } else {
         escape_into(&mut row, prefix);
@@ -163,7 +126,7 @@ pub(crate) fn listed_prefix(bucket: BucketId, kind: u8, prefix: &[u8]) -> Vec<u8
 #[inline]
 pub(crate) fn listed_parts(row: &[u8]) -> Option<(Cow<'_, [u8]>, Option<u128>)> {
     let ([.., kind], rest) = row.split_first_chunk::<BUCKET_AND_KIND_BYTES>()?;
-    if *kind == kind::OBJECT {
+    if *kind == RowKind::Object as u8 {
         return Some((rest.into(), None));
     }
     let (escaped, rank) = rest.split_last_chunk()?;
@@ -176,7 +139,7 @@ pub(crate) fn listed_parts(row: &[u8]) -> Option<(Cow<'_, [u8]>, Option<u128>)> 
 /// of `bucket`.
 #[must_use]
 pub fn version_of(bucket: BucketId, row: &[u8]) -> Option<(Vec<u8>, VersionId)> {
-    let rest = row.strip_prefix(&bucket.0.to_be_bytes())?.strip_prefix(&[kind::VERSION])?;
+    let rest = row.strip_prefix(&bucket.0.to_be_bytes())?.strip_prefix(&[RowKind::Version.into()])?;
     let (key, id) = unescape(rest)?;
     Some((key, VersionId(!u128::from_be_bytes(id.try_into().ok()?))))
 }
@@ -190,27 +153,27 @@ pub(crate) fn id_of_version(row: &[u8]) -> Option<VersionId> {
 #[must_use]
 pub fn tombstone(bucket: BucketId, key: &[u8], id: VersionId) -> Box<[u8]> {
     let mut row = version(bucket, key, id);
-    row[BUCKET_AND_KIND_BYTES - 1] = kind::TOMBSTONE;
+    row[BUCKET_AND_KIND_BYTES - 1] = RowKind::Tombstone.into();
     row
 }
 
 /// The prefix of the row keys of all tombstones of `key`.
 pub(crate) fn tombstones_of(bucket: BucketId, key: &[u8]) -> Box<[u8]> {
     let mut row = versions_from(bucket, key, None);
-    row[BUCKET_AND_KIND_BYTES - 1] = kind::TOMBSTONE;
+    row[BUCKET_AND_KIND_BYTES - 1] = RowKind::Tombstone.into();
     row
 }
 
 /// Object key and version id inside the row key of a tombstone of `bucket`.
 #[must_use]
 pub fn tombstone_of(bucket: BucketId, row: &[u8]) -> Option<(Vec<u8>, VersionId)> {
-    let rest = row.strip_prefix(&bucket.0.to_be_bytes())?.strip_prefix(&[kind::TOMBSTONE])?;
+    let rest = row.strip_prefix(&bucket.0.to_be_bytes())?.strip_prefix(&[RowKind::Tombstone.into()])?;
     let (key, id) = unescape(rest)?;
     Some((key, VersionId(!u128::from_be_bytes(id.try_into().ok()?))))
 }
 
 /// Row key of one of a ledger's own rows. Only hashes have a `level` above 0.
-pub(crate) fn ledger(bucket: BucketId, kind: u8, level: u8, number: u64) -> Box<[u8]> {
+pub(crate) fn ledger(bucket: BucketId, kind: RowKind, level: u8, number: u64) -> Box<[u8]> {
     let mut row = start(bucket, kind, 9);
     row.push(level);
     row.extend_from_slice(&number.to_be_bytes());
@@ -220,7 +183,7 @@ pub(crate) fn ledger(bucket: BucketId, kind: u8, level: u8, number: u64) -> Box<
 /// Row key of a multipart upload in progress.
 #[must_use]
 pub fn upload(bucket: BucketId, key: &[u8], id: UploadId) -> Box<[u8]> {
-    let mut row = start(bucket, kind::UPLOAD, key.len() + 18);
+    let mut row = start(bucket, RowKind::Upload, key.len() + 18);
     escape_into(&mut row, key);
     row.extend_from_slice(&id.0.to_be_bytes());
     row.into_boxed_slice()
@@ -230,7 +193,7 @@ pub fn upload(bucket: BucketId, key: &[u8], id: UploadId) -> Box<[u8]> {
 /// `bucket`.
 #[must_use]
 pub fn upload_parts_of(bucket: BucketId, row: &[u8]) -> Option<(Vec<u8>, UploadId)> {
-    let rest = row.strip_prefix(&bucket.0.to_be_bytes())?.strip_prefix(&[kind::UPLOAD])?;
+    let rest = row.strip_prefix(&bucket.0.to_be_bytes())?.strip_prefix(&[RowKind::Upload.into()])?;
     let (key, id) = unescape(rest)?;
     Some((key, UploadId(u128::from_be_bytes(id.try_into().ok()?))))
 }
@@ -238,7 +201,7 @@ pub fn upload_parts_of(bucket: BucketId, row: &[u8]) -> Option<(Vec<u8>, UploadI
 /// Row key of part `number` of the upload `id`.
 #[must_use]
 pub fn part(bucket: BucketId, id: UploadId, number: u16) -> Box<[u8]> {
-    let mut row = start(bucket, kind::PART, 18);
+    let mut row = start(bucket, RowKind::Part, 18);
     row.extend_from_slice(&id.0.to_be_bytes());
     row.extend_from_slice(&number.to_be_bytes());
     row.into_boxed_slice()
@@ -248,7 +211,7 @@ pub fn part(bucket: BucketId, id: UploadId, number: u16) -> Box<[u8]> {
 /// `bucket`.
 #[must_use]
 pub fn part_of(bucket: BucketId, row: &[u8]) -> Option<(UploadId, u16)> {
-    let rest = row.strip_prefix(&bucket.0.to_be_bytes())?.strip_prefix(&[kind::PART])?;
+    let rest = row.strip_prefix(&bucket.0.to_be_bytes())?.strip_prefix(&[RowKind::Part.into()])?;
     let (id, number) = rest.split_at_checked(16)?;
     Some((UploadId(u128::from_be_bytes(id.try_into().ok()?)), u16::from_be_bytes(number.try_into().ok()?)))
 }
@@ -256,7 +219,7 @@ pub fn part_of(bucket: BucketId, row: &[u8]) -> Option<(UploadId, u16)> {
 /// A range of row keys that contains all object and version rows of a bucket.
 #[must_use]
 pub fn objects_and_versions(bucket: BucketId) -> Range<Box<[u8]>> {
-    start(bucket, kind::OBJECT, 0).into()..start(bucket, kind::UPLOAD, 0).into()
+    start(bucket, RowKind::Object, 0).into()..start(bucket, RowKind::Upload, 0).into()
 }
 
 /// A range of row keys that contains all part rows of an upload.
@@ -265,14 +228,20 @@ pub fn parts(bucket: BucketId, id: UploadId) -> Range<Box<[u8]>> {
     part(bucket, id, 0)..part(bucket, id, u16::MAX)
 }
 
+/// Whether `row` is the key of an object or version row.
+#[must_use]
+pub fn is_object(row: &[u8]) -> bool {
+    bucket_and_kind(row).is_some_and(|(_, kind)| kind.is_object())
+}
+
 /// Whether a row is the object row of a versioned key, which only repeats its newest version.
 pub(crate) fn is_repetition(row: &[u8], head: &RowHead) -> bool {
-    head.is_versioned && bucket_and_kind(row).is_some_and(|(_, of)| of == kind::OBJECT)
+    head.is_versioned && bucket_and_kind(row).is_some_and(|(_, of)| of == RowKind::Object)
 }
 
 /// Row key of the layout, retired or fragment row with this id.
 #[must_use]
-pub fn reserved(kind: u8, id: DataId) -> Box<[u8]> {
+pub fn reserved(kind: RowKind, id: DataId) -> Box<[u8]> {
     let mut row = start(RESERVED_BUCKET, kind, 16);
     row.extend_from_slice(&id.0.to_be_bytes());
     row.into_boxed_slice()
@@ -280,22 +249,27 @@ pub fn reserved(kind: u8, id: DataId) -> Box<[u8]> {
 
 /// The id inside a key that [`reserved`] made; `None` when `row` is of another kind.
 #[must_use]
-pub fn reserved_id(kind: u8, row: &[u8]) -> Option<DataId> {
-    let id = row.strip_prefix(&RESERVED_BUCKET.0.to_be_bytes())?.strip_prefix(&[kind])?;
+pub fn reserved_id(kind: RowKind, row: &[u8]) -> Option<DataId> {
+    let id = row.strip_prefix(&RESERVED_BUCKET.0.to_be_bytes())?.strip_prefix(&[kind.into()])?;
     Some(DataId(u128::from_be_bytes(id.try_into().ok()?)))
 }
 
 /// Row key of the layout of the erasure-coded body `id`.
 #[must_use]
 pub fn layout(id: DataId) -> Box<[u8]> {
-    reserved(kind::LAYOUT, id)
+    reserved(RowKind::Layout, id)
 }
 
-/// Bucket and kind of row inside any row key; `None` when `row` is too short.
+/// The bucket inside any row key; `None` when `row` is too short.
 #[must_use]
-pub fn bucket_and_kind(row: &[u8]) -> Option<(BucketId, u8)> {
-    let (bucket, rest) = row.split_first_chunk::<8>()?;
-    Some((BucketId(u64::from_be_bytes(*bucket)), *rest.first()?))
+pub fn bucket_of(row: &[u8]) -> Option<BucketId> {
+    row.first_chunk().map(|bucket| BucketId(u64::from_be_bytes(*bucket)))
+}
+
+/// Bucket and kind inside a row key; `None` when `row` is too short or of an unknown kind.
+#[must_use]
+pub fn bucket_and_kind(row: &[u8]) -> Option<(BucketId, RowKind)> {
+    bucket_of(row).zip(RowKind::from_byte(*row.get(BUCKET_AND_KIND_BYTES - 1)?))
 }
 
 /// The least key above every key that starts with `prefix`; `None` when there is none (all `ff`).
@@ -356,7 +330,7 @@ mod tests {
             let (left, right) = (version(BUCKET, &a, VersionId(x)), version(BUCKET, &b, VersionId(y)));
             prop_assert_eq!(left.cmp(&right), (&a, !x).cmp(&(&b, !y)));
             prop_assert_eq!(version_of(BUCKET, &left), Some((a.clone(), VersionId(x))));
-            prop_assert!(left.starts_with(&listed_prefix(BUCKET, kind::VERSION, &a[..a.len() / 2])));
+            prop_assert!(left.starts_with(&listed_prefix(BUCKET, RowKind::Version, &a[..a.len() / 2])));
             prop_assert!(versions_from(BUCKET, &a, None) < left);
             prop_assert!(versions_from(BUCKET, &a, Some(VersionId(x))) > left);
         }
@@ -382,10 +356,10 @@ mod tests {
 
     #[test]
     fn an_upload_scan_resumes_at_the_marker() {
-        let marker = listed(BUCKET, kind::UPLOAD, b"k", 7).into_boxed_slice();
+        let marker = listed(BUCKET, RowKind::Upload, b"k", 7).into_boxed_slice();
         assert_eq!(upload(BUCKET, b"k", UploadId(7)), marker);
         assert!(upload(BUCKET, b"k", UploadId(8)) > marker);
         assert!(upload(BUCKET, b"k\0", UploadId(0)) > marker);
-        assert!(*listed_prefix(BUCKET, kind::UPLOAD, b"k") < *upload(BUCKET, b"k", UploadId(0)));
+        assert!(*listed_prefix(BUCKET, RowKind::Upload, b"k") < *upload(BUCKET, b"k", UploadId(0)));
     }
 }

@@ -11,8 +11,8 @@ use crate::{
     calls::ObjectLocator,
     engine::Engine,
     error::EngineError,
-    keys::{self, kind},
-    object::Version,
+    keys::{self, RowKind},
+    object::{ObjectMeta, Version},
     reads::decode_row,
 };
 
@@ -52,6 +52,8 @@ pub struct LargeBody {
     pub form: StoredForm,
     /// Whether the body is all of an object that has no copy in a cold tier. Only those are packed.
     pub is_plain: bool,
+    /// Whether a lifecycle rule or a resharding will soon remove the body.
+    pub is_short_lived: bool,
     /// The object's Last-Modified time, in milliseconds since 1970.
     pub modified_ms: u64,
     /// Whether the body is a part of an unfinished upload.
@@ -84,15 +86,20 @@ impl LargeBody {
 /// Returns the bucket and the object key of an object, version or upload row.
 fn object_of(row: &[u8]) -> Option<(BucketId, Vec<u8>)> {
     match keys::bucket_and_kind(row)? {
-        (bucket, kind::OBJECT) => Some((bucket, keys::object_key(bucket, row)?.to_vec())),
-        (bucket, kind::VERSION) => Some((bucket, keys::version_of(bucket, row)?.0)),
-        (bucket, _) => Some((bucket, keys::upload_parts_of(bucket, row)?.0)),
+        (bucket, RowKind::Object) => Some((bucket, keys::object_key(bucket, row)?.to_vec())),
+        (bucket, RowKind::Version) => Some((bucket, keys::version_of(bucket, row)?.0)),
+        (bucket, RowKind::Upload) => Some((bucket, keys::upload_parts_of(bucket, row)?.0)),
+        (_, kind) => {
+            assert!(!kind.owns_parts(), "{kind:?} rows name an object");
+            None
+        }
     }
 }
 
 impl<E: Env> Engine<E> {
     /// Returns the large bodies of the next objects after the row key `cursor`, and advances it. An
-    /// empty cursor starts the scan, and `None` ends it.
+    /// empty cursor starts the scan, and `None` ends it. `is_expiring` tells whether a lifecycle
+    /// rule is about to act on an object.
     ///
     /// # Errors
     /// If a run cannot be read.
@@ -100,10 +107,14 @@ impl<E: Env> Engine<E> {
         &self,
         pg: PgId,
         cursor: &mut Box<[u8]>,
+        is_expiring: impl Fn(&ObjectLocator, &ObjectMeta) -> bool,
     ) -> Result<Option<Vec<LargeBody>>, EngineError> {
         let (mut bodies, mut multipart, mut rows, after) = (Vec::new(), None, 0, cursor.clone());
         let scan = self.0.store.scan_rows(pg, Bound::Excluded(&after), |row_key, row| {
-            if rows == ROWS_PER_PAGE || multipart.is_some() || row_key >= &keys::reserved(0, DataId(0))[..] {
+            if rows == ROWS_PER_PAGE
+                || multipart.is_some()
+                || keys::bucket_of(row_key) == Some(keys::RESERVED_BUCKET)
+            {
                 return ControlFlow::Break(());
             }
             (rows, *cursor) = (rows + 1, row_key.into());
@@ -111,8 +122,10 @@ impl<E: Env> Engine<E> {
                 return ControlFlow::Continue(());
             };
             let upload = keys::upload_parts_of(bucket, row_key).map(|(_, id)| id);
+            let locator = ObjectLocator { pg, bucket, key: key.into() };
             let object = LargeBody {
-                locator: ObjectLocator { pg, bucket, key: key.into() },
+                is_short_lived: self.is_leaving(&locator) || is_expiring(&locator, &meta),
+                locator,
                 version: meta.version,
                 row: Box::default(),
                 row_bytes: 0,
@@ -154,7 +167,7 @@ impl<E: Env> Engine<E> {
     pub async fn reserved_rows<T>(
         &self,
         pg: PgId,
-        kind: u8,
+        kind: RowKind,
         after: Option<DataId>,
         read: impl Fn(RowView<'_>) -> T,
     ) -> Result<Vec<(DataId, T)>, EngineError> {

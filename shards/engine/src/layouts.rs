@@ -8,7 +8,7 @@ use std::rc::{Rc, Weak};
 
 use stria_base::{DataId, PgId};
 use stria_env::Env;
-use stria_store::{Change, CodedBody, Commit, NewBody, Resolved, RowView, retired_key};
+use stria_store::{Change, CodedBody, Commit, NewBody, Resolved, RowView, SpaceLevel, retired_key};
 
 use crate::{
     calls::{CancelLayout, CommitLayout, GetLayout, LayoutLocator, OpenLayout, ReplaceBody},
@@ -32,9 +32,10 @@ pub trait LayoutObserver {
     fn is_write_quorum(&self, set: &FragmentSet) -> bool;
     /// The layout of a new body has been sequenced.
     fn on_new_layout(&self, pg: PgId, layout: &Layout);
-    /// A change has removed `fragments` from a layout. `removed` is that layout, if the
-    /// row is gone.
-    fn on_released(&self, pg: PgId, fragments: Vec<Fragment>, removed: Option<&Layout>);
+    /// A change has removed `fragments` from a layout.
+    fn on_released(&self, fragments: Vec<Fragment>);
+    /// The layout of the retired `body` has been removed, with all its fragments.
+    fn on_layout_reaped(&self, pg: PgId, body: DataId, layout: &Layout);
     /// Members of a pack with `bytes` in all have been reaped.
     fn on_members_reaped(&self, pg: PgId, bytes: u64);
 }
@@ -151,7 +152,7 @@ impl<E: Env> Engine<E> {
         let commit = self.0.store.commit(pg, changes)?;
         observer.on_new_layout(pg, &layout);
         let is_unused = |fragment: &Fragment| !layout.fragments().any(|used| used == *fragment);
-        observer.on_released(pg, pending.set.fragments().filter(is_unused).collect(), None);
+        observer.on_released(pending.set.fragments().filter(is_unused).collect());
         Ok(commit)
     }
 
@@ -163,11 +164,13 @@ impl<E: Env> Engine<E> {
     }
 
     pub(crate) async fn open_layout(&self, call: OpenLayout) -> Result<(), EngineError> {
-        let OpenLayout { locator, bucket, bytes, expected, pending } = call;
+        let OpenLayout { locator, bucket, bytes, expected, pending, space } = call;
         let (observer, retired) = (self.layout_observer()?, retired_key(locator.body));
         let _retired_held = self.0.store.resolve(locator.pg, &[&retired]).await?;
         let (_held, old) = self.hold_layout(locator).await?;
         let is_expected = match (&old, &expected) {
+            // The compaction of packs frees rows, so a full index must not prevent it.
+            (None, None) if space == SpaceLevel::Packs => pending.set.is_valid(),
             (None, None) => self.admit_row(bucket).map(|()| pending.set.is_valid())?,
             (Some(Layout { current: Some(current), .. }), Some(expected)) => {
                 current == expected && is_valid_replacement(current, &pending.set)
@@ -222,7 +225,7 @@ impl<E: Env> Engine<E> {
         self.0.store.commit(pg, vec![layout_change(body, new.as_ref())])?.wait().await?;
         let is_released =
             |fragment: &Fragment| !new.iter().flat_map(Layout::fragments).any(|kept| kept == *fragment);
-        observer.on_released(pg, old.iter().flat_map(Layout::fragments).filter(is_released).collect(), None);
+        observer.on_released(old.iter().flat_map(Layout::fragments).filter(is_released).collect());
         Ok(())
     }
 

@@ -24,7 +24,7 @@ use crate::{
     error::EngineError,
     facets::Ledgers,
     key_lock::{KeyLock, Requester},
-    keys::{self, kind},
+    keys::{self, RowKind},
     object::{Version, VersionId},
     outbox::{ChangeKind, ObjectChange},
     precondition::WriteCondition,
@@ -72,11 +72,11 @@ impl LedgerHead {
         segment_bytes: u64,
     ) -> Vec<Change> {
         let index = self.tree.size();
-        let mut rows = vec![put(keys::ledger(bucket, kind::LEDGER_ENTRY, 0, index), entry)];
+        let mut rows = vec![put(keys::ledger(bucket, RowKind::LedgerEntry, 0, index), entry)];
         let mut position = index;
         for (level, hash) in (1..).zip(self.tree.push(leaf_hash(entry.leaf.as_bytes()))) {
             position /= TILE_WIDTH;
-            rows.push(put(keys::ledger(bucket, kind::LEDGER_HASH, level, position), &hash));
+            rows.push(put(keys::ledger(bucket, RowKind::LedgerHash, level, position), &hash));
         }
         let open = self.open.get_or_insert(OpenSegment { first: index, bytes: 0, opened_ms: leaf.time_ms });
         open.bytes += leaf.size;
@@ -166,11 +166,11 @@ pub struct ReadHashes(pub LedgerLocator, pub u8, pub Range<u64>);
 pub struct ReadSegments(pub LedgerLocator, pub Range<u64>);
 
 fn head_key(bucket: BucketId) -> Box<[u8]> {
-    keys::ledger(bucket, kind::LEDGER_HEAD, 0, 0)
+    keys::ledger(bucket, RowKind::LedgerHead, 0, 0)
 }
 
 fn segment_key(bucket: BucketId, id: u64) -> Box<[u8]> {
-    keys::ledger(bucket, kind::LEDGER_SEGMENT, 0, id)
+    keys::ledger(bucket, RowKind::LedgerSegment, 0, id)
 }
 
 fn put(key: Box<[u8]>, value: &impl Serialize) -> Change {
@@ -194,7 +194,7 @@ impl<E: Env> Ledgers<'_, E> {
             && matches!(change.kind, Created | Removed(_) | ReplicaCreated | ReplicaRemoved(_))
             && rows
                 .last()
-                .is_none_or(|row| keys::bucket_and_kind(row.key()) != Some((bucket, kind::LEDGER_HEAD)));
+                .is_none_or(|row| keys::bucket_and_kind(row.key()) != Some((bucket, RowKind::LedgerHead)));
         if is_forbidden { Err(EngineError::LedgerImmutable) } else { Ok(()) }
     }
 
@@ -344,7 +344,7 @@ impl<E: Env> Ledgers<'_, E> {
         self,
         ReadEntries(ledger, range): ReadEntries,
     ) -> Result<Vec<LedgerEntry>, EngineError> {
-        self.read_ledger_rows(ledger, kind::LEDGER_ENTRY, 0, range).await
+        self.read_ledger_rows(ledger, RowKind::LedgerEntry, 0, range).await
     }
 
     pub(crate) async fn read_hashes(
@@ -352,7 +352,7 @@ impl<E: Env> Ledgers<'_, E> {
         ReadHashes(ledger, level, range): ReadHashes,
     ) -> Result<Vec<Hash>, EngineError> {
         if level > 0 {
-            return self.read_ledger_rows(ledger, kind::LEDGER_HASH, level, range).await;
+            return self.read_ledger_rows(ledger, RowKind::LedgerHash, level, range).await;
         }
         let entries = self.read_entries(ReadEntries(ledger, range)).await?;
         Ok(entries.iter().map(|entry| leaf_hash(entry.leaf.as_bytes())).collect())
@@ -362,14 +362,14 @@ impl<E: Env> Ledgers<'_, E> {
         self,
         ReadSegments(ledger, range): ReadSegments,
     ) -> Result<Vec<LedgerSegment>, EngineError> {
-        self.read_ledger_rows(ledger, kind::LEDGER_SEGMENT, 0, range).await
+        self.read_ledger_rows(ledger, RowKind::LedgerSegment, 0, range).await
     }
 
     /// Reads consecutive rows. A missing one means that the PG has lost a write.
     async fn read_ledger_rows<T: for<'de> Deserialize<'de>>(
         self,
         ledger: LedgerLocator,
-        kind: u8,
+        kind: RowKind,
         level: u8,
         range: Range<u64>,
     ) -> Result<Vec<T>, EngineError> {

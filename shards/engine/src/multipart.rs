@@ -171,8 +171,8 @@ impl<E: Env> Engine<E> {
         let object = Change::Put { key: object_key, meta: codec::encode(&meta), body: NewBody::None };
         let mut changes = vec![object, Change::Delete { key: upload_key }];
         changes.extend(gone.into_iter().map(|key| Change::Delete { key }));
-        self.commit_change(changes, &[ObjectChange::created(&locator, &meta)])?.wait().await?;
-        self.retire_replaced(&locator, newest.meta.as_ref().filter(|meta| meta.version.is_none()));
+        let change = ObjectChange::created(&locator, &meta).overwriting(newest.meta.as_ref());
+        self.commit_change(changes, &[change])?.wait().await?;
         self.emit_created(&locator, &meta, hlc);
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: None })
     }
@@ -209,10 +209,9 @@ impl<E: Env> Engine<E> {
                 self.version_changes(locator, &mut meta, NewBody::None, current.as_mut(), mode).await?;
             changes.push(Change::Delete { key: upload_key.clone() });
             changes.extend(gone.iter().map(|key| Change::Delete { key: key.clone() }));
-            let change = ObjectChange::created(locator, &meta);
+            let change = ObjectChange::created(locator, &meta).replacing(retired.as_ref());
             if let Some(commit) = self.commit_in_mode(lock, mode, change, current.as_ref(), changes).await? {
                 lock.release_during(commit.wait()).await?;
-                self.retire_replaced(locator, retired.as_ref());
                 self.emit_created(locator, &meta, hlc);
                 return Ok(Written { hlc, modified_ms: meta.modified_ms, version: meta.version });
             }

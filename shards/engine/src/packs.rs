@@ -28,7 +28,7 @@ impl<E: Env> Engine<E> {
 
     async fn swap_members(&self, call: CommitPack) -> Result<Vec<u16>, EngineError> {
         let CommitPack { pg, bucket, pack, rows } = call;
-        let _in_flight = self.begin_write_in_place(bucket)?;
+        let _in_flight = self.begin_body_swap(bucket)?;
         let _layout_held = self.hold_layout_of(pg, &pack).await?;
         let _held = self.0.store.resolve(pg, &Vec::from_iter(rows.iter().map(|it| &it.row))).await?;
         let NewBody::Coded { body: pack, sealed: Some(sealed) } = pack else {
@@ -64,7 +64,7 @@ impl<E: Env> Engine<E> {
 
     /// Returns the metadata of a row that still has the expected body, and no change under way.
     fn swappable_metadata(&self, pg: PgId, packed: &PackedRow) -> Option<Box<[u8]>> {
-        let (bucket, _) = keys::bucket_and_kind(&packed.row)?;
+        let bucket = keys::bucket_of(&packed.row)?;
         let of_version = keys::version_of(bucket, &packed.row).map(|(key, _)| keys::object(bucket, &key));
         // Changes of tags and versions copy the body's description while they hold this lock.
         if self.0.key_locks.is_locked(of_version.as_ref().unwrap_or(&packed.row)) {

@@ -210,7 +210,7 @@ impl QuotaAccount {
         else {
             return;
         };
-        let objects = if kind == keys::kind::OBJECT { sum.rows } else { 0 };
+        let objects = if kind == keys::RowKind::Object { sum.rows } else { 0 };
         let now = Amount { bytes: sum.body_bytes, objects };
         let then = if now == Amount::default() {
             self.counted.remove(&(bucket, group))

@@ -19,7 +19,7 @@ use crate::{
     calls::ObjectLocator,
     engine::Engine,
     error::EngineError,
-    keys::{self, UploadId, kind},
+    keys::{self, UploadId},
     large_bodies::ROWS_PER_PAGE,
     reads::decode_row,
 };
@@ -83,6 +83,15 @@ impl<E: Env> Engine<E> {
         locator.pg != pg_of(locator.bucket, &locator.key, sharding.pgs, self.0.store.pg_count())
     }
 
+    /// Whether a resharding is about to delete the rows of a key from the PG of `locator`.
+    pub(crate) fn is_leaving(&self, locator: &ObjectLocator) -> bool {
+        let states = self.0.bucket_states.borrow();
+        states.sharding(locator.bucket).filter(|of| of.is_changing()).is_some_and(|of| {
+            let pgs = if of.reshard.phase == ReshardPhase::Copying { of.reshard.target } else { of.pgs };
+            locator.pg != pg_of(locator.bucket, &locator.key, pgs, self.0.store.pg_count())
+        })
+    }
+
     /// Refuses a write to a bucket that is being resharded.
     pub(crate) fn check_not_resharding(&self, bucket: BucketId) -> Result<(), EngineError> {
         match self.0.bucket_states.borrow().sharding(bucket) {
@@ -136,7 +145,7 @@ impl<E: Env> Engine<E> {
         let (store, after) = (&self.0.store, cursor.clone().max(bucket.0.to_be_bytes().into()));
         let (mut page, mut rows, mut parts) = (MisplacedRows::default(), 0, Ok(None));
         let scan = store.scan_rows(pg, Bound::Excluded(&after), |key, row| {
-            let is_owner = keys::bucket_and_kind(key).is_some_and(|of| of.0 == bucket && of.1 < kind::PART);
+            let is_owner = keys::bucket_and_kind(key).is_some_and(|of| of.0 == bucket && of.1.owns_parts());
             if !is_owner || rows == ROWS_PER_PAGE || !matches!(parts, Ok(None)) {
                 return ControlFlow::Break(());
             }

@@ -17,7 +17,7 @@ use crate::{
     calls::ReapLayouts,
     engine::Engine,
     error::EngineError,
-    keys::{self, kind},
+    keys::{self, RowKind},
     large_bodies::ROWS_PER_PAGE,
     layout::{Layout, PackUsage},
     layouts::{decode_layout, layout_change},
@@ -58,7 +58,7 @@ impl References {
     fn add(&mut self, key: &[u8], row: RowView<'_>) {
         self.bodies.extend(row.coded_body_id());
         let mut member = RetiredMember::of_row(row);
-        if let Some(id) = keys::reserved_id(kind::RETIRED, key) {
+        if let Some(id) = keys::reserved_id(RowKind::Retired, key) {
             member = RetiredMember::decode(row.meta);
             self.retired_in_use.extend(Some(id).filter(|id| member.is_some() && self.bodies.contains(id)));
         }
@@ -98,8 +98,8 @@ impl<E: Env> Engine<E> {
             store.commit(pg, changes)?.wait().await?;
         }
         observer.on_members_reaped(pg, member_bytes);
-        for (layout, _) in layouts.values().filter(|(_, is_removed)| *is_removed) {
-            observer.on_released(pg, layout.fragments().collect(), Some(layout));
+        for (body, (layout, _)) in layouts.iter().filter(|(_, (_, is_removed))| *is_removed) {
+            observer.on_layout_reaped(pg, *body, layout);
         }
         Ok(count)
     }
@@ -176,7 +176,7 @@ impl<E: Env> Engine<E> {
         let mut slice = TimeSlice::start(store.env());
         loop {
             slice.step(store.env()).await;
-            let page = self.reserved_rows(pg, kind::LAYOUT, after, |_| ()).await?;
+            let page = self.reserved_rows(pg, RowKind::Layout, after, |_| ()).await?;
             let Some((last, ())) = page.last() else { return Ok(()) };
             after = Some(*last);
             let rows: Vec<_> =
@@ -189,7 +189,7 @@ impl<E: Env> Engine<E> {
     }
 
     /// Whether a row that the caller holds is unchanged since the record `seq`; `None` without it.
-    fn is_older_than(&self, pg: PgId, key: &[u8], seq: u64) -> Option<bool> {
+    pub(crate) fn is_older_than(&self, pg: PgId, key: &[u8], seq: u64) -> Option<bool> {
         self.0.store.newest(pg, key, |row, _| row.map(|row| row.seq <= seq))
     }
 

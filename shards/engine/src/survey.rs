@@ -19,16 +19,13 @@ use stria_store::RowView;
 use crate::{
     engine::Engine,
     error::EngineError,
-    keys::{self, kind},
+    keys::{self, RowKind},
     large_bodies::ROWS_PER_PAGE,
     reads::decode_row,
     rewrap::{KeyFence, KeyVersion},
     tier::{SegmentId, SegmentUsage, TierPointer},
 };
 
-/// The kinds of rows in the order of the survey. A rewrap must change the parts of an upload before
-/// the upload can be completed again, because a completion fails if a part changes under it.
-const KINDS: [u8; 4] = [kind::PART, kind::UPLOAD, kind::OBJECT, kind::VERSION];
 const COMMIT_POLL_NS: u64 = 1_000_000;
 const COMMIT_WAIT_NS: u64 = 10_000_000_000;
 
@@ -116,11 +113,11 @@ impl<E: Env> Engine<E> {
         if cursor.is_empty() {
             self.await_earlier_records(pg).await?;
         }
-        let first =
-            keys::bucket_and_kind(&cursor).and_then(|(_, of)| KINDS.iter().position(|kind| *kind == of));
+        let first = keys::bucket_and_kind(&cursor).map(|(_, kind)| kind).filter(|kind| kind.has_envelope());
+        let kinds = RowKind::ALL.into_iter().filter(|kind| kind.has_envelope());
         let (mut survey, mut examined) = (RowSurvey::default(), 0);
-        for row_kind in &KINDS[first.unwrap_or(0)..] {
-            let prefix = keys::start(bucket, *row_kind, 0);
+        for row_kind in kinds.skip_while(|kind| first.is_some_and(|first| first != *kind)) {
+            let prefix = keys::start(bucket, row_kind, 0);
             if !cursor.starts_with(&prefix) {
                 cursor = prefix.as_slice().into();
             }

@@ -22,7 +22,7 @@ use crate::{
     codec,
     engine::Engine,
     error::EngineError,
-    keys::{self, UploadId, kind},
+    keys::{self, RowKind, UploadId},
     reads::decode_row,
 };
 
@@ -183,7 +183,7 @@ impl<E: Env> SweepScan<'_, E> {
         let from = first.to_be_bytes();
         let mut found = None;
         let scan = self.store.scan_rows(self.pg, Bound::Included(&from[..]), |row_key, _| {
-            found = keys::bucket_and_kind(row_key).map(|(bucket, _)| bucket);
+            found = keys::bucket_of(row_key);
             ControlFlow::Break(())
         });
         scan.await?;
@@ -192,14 +192,14 @@ impl<E: Env> SweepScan<'_, E> {
 
     /// Returns the row key of each part that has no owner.
     async fn orphaned_parts(&mut self, bucket: BucketId) -> Result<Vec<Box<[u8]>>, StoreError> {
-        let all_parts = keys::start(bucket, kind::PART, 0);
+        let all_parts = keys::start(bucket, RowKind::Part, 0);
         let mut unowned: BTreeSet<UploadId> = BTreeSet::new();
         let scan = self.visit(&all_parts, |row_key, _| {
             unowned.extend(keys::part_of(bucket, row_key).map(|(id, _)| id));
             ControlFlow::Continue(())
         });
         scan.await?;
-        for row_kind in [kind::UPLOAD, kind::OBJECT, kind::VERSION] {
+        for row_kind in RowKind::ALL.into_iter().filter(|kind| kind.owns_parts()) {
             if unowned.is_empty() {
                 break;
             }
@@ -262,11 +262,11 @@ fn assert_may_sweep(bucket: BucketId, state: BucketState, rows: &[Box<[u8]>]) {
 /// Returns the id of the upload whose parts an upload, object or version row owns.
 fn owned_upload(
     bucket: BucketId,
-    row_kind: u8,
+    row_kind: RowKind,
     row_key: &[u8],
     row: RowView<'_>,
 ) -> Result<Option<UploadId>, EngineError> {
-    if row_kind == kind::UPLOAD {
+    if row_kind == RowKind::Upload {
         let (_, id) = keys::upload_parts_of(bucket, row_key).ok_or(EngineError::UnreadableRow)?;
         return Ok(Some(id));
     }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use stria_base::{Amount, BucketId};
 use stria_store::{GROUP_BYTES, PrefixUsage};
 
-use crate::keys::{self, kind};
+use crate::keys::{self, RowKind};
 
 /// The usage of one bucket in some of its PGs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,15 +38,15 @@ impl BucketUsage {
     }
 
     fn of_groups(bucket: BucketId, groups: &[([u8; GROUP_BYTES], PrefixUsage)]) -> Self {
-        let of_kind = |kind: u8| {
-            let found = groups.iter().find(|(group, _)| group.ends_with(&[kind]));
+        let of_kind = |kind: RowKind| {
+            let found = groups.iter().find(|(group, _)| group.ends_with(&[kind.into()]));
             found.map(|(_, sum)| *sum).unwrap_or_default()
         };
-        let objects = of_kind(kind::OBJECT);
-        let versions = of_kind(kind::VERSION);
-        let uploads = of_kind(kind::UPLOAD);
+        let objects = of_kind(RowKind::Object);
+        let versions = of_kind(RowKind::Version);
+        let uploads = of_kind(RowKind::Upload);
         let completed_bytes = objects.part_bytes.saturating_add(versions.part_bytes);
-        let other_part_bytes = of_kind(kind::PART).part_bytes.saturating_sub(completed_bytes);
+        let other_part_bytes = of_kind(RowKind::Part).part_bytes.saturating_sub(completed_bytes);
         Self {
             bucket,
             objects: objects.rows,
@@ -89,7 +89,7 @@ impl BucketUsage {
 
 /// Returns the usage of each bucket, given the sorted sums of all key prefixes.
 pub(crate) fn by_bucket(sums: &[([u8; GROUP_BYTES], PrefixUsage)]) -> Vec<BucketUsage> {
-    let bucket_of = |group: &[u8]| keys::bucket_and_kind(group).map(|(bucket, _)| bucket);
+    let bucket_of = |group: &[u8]| keys::bucket_of(group);
     sums.chunk_by(|one, next| bucket_of(&one.0) == bucket_of(&next.0))
         .filter_map(|groups| Some(BucketUsage::of_groups(bucket_of(&groups[0].0)?, groups)))
         .filter(|usage| usage.bucket != keys::RESERVED_BUCKET)

@@ -154,14 +154,13 @@ impl<E: Env> Engine<E> {
             reservation.claim(current.is_none())?;
             let changes = self.version_changes(locator, &mut meta, body.clone(), current.as_mut(), mode);
             let (hlc, changes, retired) = changes.await?;
-            let change = ObjectChange::created(locator, &meta);
+            let change = ObjectChange::created(locator, &meta).replacing(retired.as_ref());
             if let Some(commit) = self.commit_in_mode(lock, mode, change, current.as_ref(), changes).await? {
                 // The next change of the key may need the body before it is in the log.
                 if let NewBody::Inline { id, bytes } = &body {
                     self.cache().borrow_mut().put(*id, bytes.clone());
                 }
                 lock.release_during(commit.wait()).await?;
-                self.retire_replaced(locator, retired.as_ref());
                 return Ok(hlc);
             }
         };
@@ -207,7 +206,7 @@ impl<E: Env> Engine<E> {
         change: ObjectChange<'_>,
         current: Option<&SequencedRow>,
         changes: Vec<Change>,
-    ) -> Result<Option<ChangeCommit<'_>>, EngineError> {
+    ) -> Result<Option<ChangeCommit<'_, E>>, EngineError> {
         // No mode keeps more data than `Enabled`, so it is never outdated.
         self.commit_in_mode(lock, Versioning::Enabled, change, current, changes).await
     }
@@ -221,7 +220,7 @@ impl<E: Env> Engine<E> {
         change: ObjectChange<'_>,
         current: Option<&SequencedRow>,
         changes: Vec<Change>,
-    ) -> Result<Option<ChangeCommit<'_>>, EngineError> {
+    ) -> Result<Option<ChangeCommit<'_, E>>, EngineError> {
         let locator = change.locator;
         let row_key = keys::object(locator.bucket, &locator.key);
         let mut keys: Vec<&[u8]> = changes.iter().map(Change::key).collect();
@@ -260,12 +259,11 @@ impl<E: Env> Engine<E> {
         let mut current = current;
         let changes = self.version_changes(locator, &mut meta, NewBody::None, current.as_deref_mut(), mode);
         let (hlc, changes, retired) = changes.await?;
-        let change = ObjectChange::created(locator, &meta);
+        let change = ObjectChange::created(locator, &meta).replacing(retired.as_ref());
         let Some(commit) = self.commit_in_mode(lock, mode, change, current.as_deref(), changes).await? else {
             return Ok(None);
         };
         lock.release_during(commit.wait()).await?;
-        self.retire_replaced(locator, retired.as_ref());
         self.emit_deleted(locator, meta.version, hlc, true);
         Ok(Some(Deleted { existed, version: meta.version, is_delete_marker: true }))
     }
@@ -321,7 +319,6 @@ impl<E: Env> Engine<E> {
         let removal = ObjectChange::new(locator, &meta, ChangeKind::Removed(Some(version)));
         let Some(commit) = self.commit_on(lock, removal, current, changes).await? else { return Ok(None) };
         lock.release_during(commit.wait()).await?;
-        self.retire_replaced(locator, Some(&meta));
         self.emit_deleted(locator, Some(version), hlc, false);
         Ok(Some(Deleted { existed: true, version: Some(version), is_delete_marker: meta.is_delete_marker }))
     }

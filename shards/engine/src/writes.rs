@@ -136,7 +136,8 @@ impl<E: Env> Engine<E> {
             _ => None,
         };
         let put = Change::Put { key: row_key, meta: codec::encode(&meta), body };
-        let commit = self.commit_change(vec![put], &[ObjectChange::created(locator, &meta)])?;
+        let change = ObjectChange::created(locator, &meta).overwriting(newest.meta.as_ref());
+        let commit = self.commit_change(vec![put], &[change])?;
         // A change of the tags may need the body before it is in the log.
         if let Some((id, bytes)) = cached {
             self.cache().borrow_mut().put(id, bytes);
@@ -147,7 +148,6 @@ impl<E: Env> Engine<E> {
             on_durable.send(WrittenEarly { written, uncommitted: Some(commit.pg_seq()) });
         }
         commit.wait().await?;
-        self.retire_replaced(locator, newest.meta.as_ref().filter(|meta| meta.version.is_none()));
         self.emit_created(locator, &meta, hlc);
         Ok(Written { hlc, modified_ms: meta.modified_ms, version: None })
     }
@@ -156,14 +156,6 @@ impl<E: Env> Engine<E> {
     /// did not yet know that the bucket is versioned when the call began.
     pub(crate) fn check_removal(&self, object: Option<&ObjectMeta>) -> Result<(), EngineError> {
         object.map_or(Ok(()), |meta| self.check_lock(meta, false))
-    }
-
-    /// Deletes the parts of the replaced or deleted object `newest`, if it has any. Do not call
-    /// this if the object survives as a noncurrent version, which still references the parts.
-    pub(crate) fn retire_replaced(&self, locator: &ObjectLocator, newest: Option<&ObjectMeta>) {
-        if let Some(parts) = newest.and_then(|meta| meta.parts.as_ref()) {
-            self.retire_parts(locator.pg, locator.bucket, parts);
-        }
     }
 
     /// Emits the event of a new version. A delete marker counts as a deletion.
@@ -211,7 +203,6 @@ impl<E: Env> Engine<E> {
         let hlc = self.0.store.next_hlc();
         let removal = ObjectChange::new(&locator, &meta, ChangeKind::Removed(None));
         self.commit_change(vec![Change::Delete { key: row_key }], &[removal])?.wait().await?;
-        self.retire_replaced(&locator, Some(&meta).filter(|meta| meta.version.is_none()));
         self.emit_deleted(&locator, None, hlc, false);
         Ok(Deleted { existed: true, version: None, is_delete_marker: false })
     }
@@ -256,9 +247,7 @@ impl<E: Env> Engine<E> {
         for pg in self.0.store.primary_pgs() {
             let mut empty = true;
             let scan = self.0.store.scan_rows(pg, Bound::Included(&first), |row, _| {
-                empty = !keys::bucket_and_kind(row).is_some_and(|(bucket, kind)| {
-                    bucket == call.bucket && matches!(kind, keys::kind::OBJECT | keys::kind::VERSION)
-                });
+                empty = keys::bucket_of(row) != Some(call.bucket) || !keys::is_object(row);
                 ControlFlow::Break(())
             });
             scan.await?;

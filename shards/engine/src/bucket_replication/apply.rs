@@ -315,7 +315,6 @@ impl<E: Env> Replication<'_, E> {
             };
             lock.release_during(commit.wait()).await?;
             if verdict == DeletionVerdict::Remove {
-                self.engine.retire_replaced(locator, Some(&meta));
                 self.engine.emit_deleted(locator, Some(version), tombstone.stamp.hlc(), false);
             }
             return Ok(());

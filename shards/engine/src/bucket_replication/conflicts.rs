@@ -14,7 +14,7 @@ use crate::{
     codec::{decode_value, encode_value},
     error::EngineError,
     facets::Replication,
-    keys::{self, kind},
+    keys::{self, RowKind},
     object::{ObjectMeta, VersionId},
     outbox::PAGE_JOBS,
 };
@@ -103,7 +103,7 @@ impl<E: Env> Replication<'_, E> {
             pairs.push((higher, id));
         }
         let row = |(winner, loser): (VersionId, VersionId)| {
-            let mut key = keys::start(locator.bucket, kind::CONFLICT, 40);
+            let mut key = keys::start(locator.bucket, RowKind::Conflict, 40);
             // The winner's id is inverted, so that the newest conflicts come first.
             key.extend([(!winner.0).to_be_bytes(), loser.0.to_be_bytes()].as_flattened());
             key.extend(hash64(0, &locator.key).to_be_bytes());
@@ -114,7 +114,7 @@ impl<E: Env> Replication<'_, E> {
     }
 
     pub(crate) async fn list_conflicts(self, call: ListConflicts) -> Result<Vec<Conflict>, EngineError> {
-        let (prefix, mut all) = (keys::start(call.bucket, kind::CONFLICT, 0), Vec::<Conflict>::new());
+        let (prefix, mut all) = (keys::start(call.bucket, RowKind::Conflict, 0), Vec::<Conflict>::new());
         for pg in call.pgs {
             let end = all.len() + call.limit;
             let scan = self.engine.0.store.scan_rows(pg, Bound::Included(&prefix), |key, row| {
@@ -136,13 +136,13 @@ impl<E: Env> Replication<'_, E> {
         call: ExpireSiteRows,
     ) -> Result<Option<Box<[u8]>>, EngineError> {
         let is_expired = |key: &[u8], row: RowView<'_>| match keys::bucket_and_kind(key) {
-            Some((_, kind::CONFLICT)) => decode_value::<Conflict>(row.meta)
+            Some((_, RowKind::Conflict)) => decode_value::<Conflict>(row.meta)
                 .is_some_and(|conflict| conflict.winner.hlc().wall_ms() < call.conflicts_before_ms),
-            Some((_, kind::TOMBSTONE)) => decode_value::<Tombstone>(row.meta)
+            Some((_, RowKind::Tombstone)) => decode_value::<Tombstone>(row.meta)
                 .is_some_and(|tombstone| tombstone.stamp.hlc().wall_ms() < call.tombstones_before_ms),
             _ => false,
         };
-        let from = call.cursor.clone().max(keys::start(call.bucket, kind::CONFLICT, 0).into());
+        let from = call.cursor.clone().max(keys::start(call.bucket, RowKind::Conflict, 0).into());
         let (mut expired, mut examined, mut last) = (Vec::<Box<[u8]>>::new(), 0, None);
         let scan = self.engine.0.store.scan_rows(call.pg, Bound::Excluded(&from), |key, row| {
             if examined == PAGE_JOBS || !key.starts_with(&call.bucket.0.to_be_bytes()) {

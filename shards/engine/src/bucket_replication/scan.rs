@@ -30,7 +30,7 @@ use crate::{
     error::EngineError,
     facets::Replication,
     key_lock::{KeyLock, Requester},
-    keys::{self, kind},
+    keys::{self, RowKind},
     object::VersionId,
     outbox::{JOB_BYTES, Job, JobBatch, PAGE_JOBS, ReplicationTask, Task, scan_key},
 };
@@ -189,7 +189,7 @@ impl<E: Env> Replication<'_, E> {
             return self.commit_scan(part, Some(state), Vec::new(), JobBatch::default()).await.map(|()| 1);
         }
         let Some(cursor) = &state.cursor else { return Ok(0) };
-        if self.engine.0.store.space_level() == SpaceLevel::Deletions {
+        if self.engine.0.store.space_level() < SpaceLevel::Rows {
             return Err(EngineError::OverBudget);
         }
         self.engine.admit_row(queue.bucket)?;
@@ -250,7 +250,7 @@ impl<E: Env> PageReader<'_, E> {
             };
             let is_full = examined >= PAGE_JOBS || bytes >= PAGE_BYTES || page.tasks.len() >= self.tasks_max;
             // Converted objects become version rows, which only the next page may read.
-            if is_full || row_kind != kind::OBJECT && !page.plain.is_empty() {
+            if is_full || row_kind != RowKind::Object && !page.plain.is_empty() {
                 let key_of = |row_key| keys::version_of(bucket, row_key).map(|(key, _)| key);
                 if let Some(key) = key_of(row_key).filter(|key| key_of(&last_row).as_ref() == Some(key)) {
                     page.tasks.retain(|task| task.key != key);

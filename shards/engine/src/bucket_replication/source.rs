@@ -168,7 +168,7 @@ impl<E: Env> Replication<'_, E> {
     /// Whether `target` receives `change`.
     fn is_sent_to(target: &ReplicationTarget, change: &ObjectChange<'_>) -> bool {
         use ChangeKind::*;
-        let ObjectChange { locator, meta, kind } = *change;
+        let ObjectChange { locator, meta, kind, .. } = *change;
         if target.is_site() {
             return match kind {
                 Created | Removed(_) | Tags | Acl { .. } | Retention | Hold => true,
@@ -201,7 +201,7 @@ impl<E: Env> Replication<'_, E> {
         changes: &mut [Change],
         batch: &mut JobBatch,
     ) {
-        let ObjectChange { locator, meta, kind } = *change;
+        let ObjectChange { locator, meta, kind, .. } = *change;
         let version = if let ChangeKind::Removed(version) = kind { version } else { meta.version };
         let Some(id) = version.map(|version| version.id) else { return };
         let (created_ms, seen) = (self.engine.0.store.wall_ms(), stamps_of(meta));

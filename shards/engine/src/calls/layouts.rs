@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use stria_base::{BucketId, DataId, PgId};
-use stria_store::{CodedBody, NewBody};
+use stria_store::{CodedBody, NewBody, SpaceLevel};
 
 use crate::{
     layout::{FragmentSet, PendingSet},
@@ -39,6 +39,8 @@ pub struct OpenLayout {
     pub expected: Option<FragmentSet>,
     /// The new fragments. They replace any that another writer has left pending.
     pub pending: PendingSet,
+    /// The space that each replica needs.
+    pub space: SpaceLevel,
 }
 
 /// Ends a repair: moves the pending fragments that were sealed into their slots, and discards the

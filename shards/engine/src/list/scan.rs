@@ -11,7 +11,7 @@ use crate::{
     codec::decode_head,
     engine::Engine,
     error::EngineError,
-    keys::{self, kind},
+    keys::{self, RowKind},
     object::VersionId,
 };
 
@@ -81,8 +81,8 @@ struct PgListing<'a, R> {
 impl<R: RowScan> PgListing<'_, R> {
     async fn page(self) -> Result<ListPage, EngineError> {
         let row_kind = match self.query.kind {
-            ListKind::Objects => kind::OBJECT,
-            ListKind::Uploads => kind::UPLOAD,
+            ListKind::Objects => RowKind::Object,
+            ListKind::Uploads => RowKind::Upload,
             ListKind::Versions => return Box::pin(self.versions()).await,
         };
         let mut page = self.empty_page();
@@ -131,7 +131,7 @@ impl<R: RowScan> PgListing<'_, R> {
             let (plain, end) = self.read_unversioned().await?;
             let mut plain = plain.entries().peekable();
             let mut page = self.empty_page();
-            self.scan(kind::VERSION, &mut |key, row| {
+            self.scan(RowKind::Version, &mut |key, row| {
                 if end.as_deref().is_some_and(|end| key >= end) {
                     return ControlFlow::Break(());
                 }
@@ -173,7 +173,7 @@ impl<R: RowScan> PgListing<'_, R> {
         let mut end = None;
         let mut keys_read = 0;
         let mut key_bytes = 0;
-        self.scan(kind::OBJECT, &mut |key, row| {
+        self.scan(RowKind::Object, &mut |key, row| {
             // Each key has a version, so these fill the page. Only the marker's may have none left.
             let is_enough = keys_read > query.entries_max || keys_read > 1 && key_bytes > query.bytes_max;
             if is_enough || query.is_filled_by(&page) {
@@ -192,7 +192,7 @@ impl<R: RowScan> PgListing<'_, R> {
     }
 
     /// Returns the least row key that the marker allows; `None` if it allows none.
-    fn marked_row(&self, row_kind: u8, after: &ListMarker) -> Option<Vec<u8>> {
+    fn marked_row(&self, row_kind: RowKind, after: &ListMarker) -> Option<Vec<u8>> {
         if after.rank == LAST_RANK && self.query.common_prefix(&after.key) == Some(&*after.key) {
             return keys::after_prefix(&keys::listed_prefix(self.bucket, row_kind, &after.key));
         }
@@ -203,7 +203,7 @@ impl<R: RowScan> PgListing<'_, R> {
     ///
     /// The rest of a common prefix is passed row by row until that has cost as much as a seek. A
     /// folder of a million keys thus costs one seek, and a folder of two keys costs none.
-    async fn scan(&self, row_kind: u8, each: &mut EntryVisitor<'_>) -> Result<(), EngineError> {
+    async fn scan(&self, row_kind: RowKind, each: &mut EntryVisitor<'_>) -> Result<(), EngineError> {
         let query = &self.query;
         let range = keys::listed_prefix(self.bucket, row_kind, &query.prefix);
         let mut marker = query.after.as_ref();
@@ -233,7 +233,7 @@ impl<R: RowScan> PgListing<'_, R> {
                     None => {}
                 }
                 let Some(head) = decode_head(meta) else {
-                    is_unreadable |= row_kind == kind::UPLOAD;
+                    is_unreadable |= row_kind == RowKind::Upload;
                     return ControlFlow::Continue(());
                 };
                 let rank = rank.unwrap_or_else(|| match query.kind {

@@ -1,5 +1,8 @@
 //! The one path by which changes of objects are committed, together with their jobs.
 //!
+//! This path also disposes of a replaced or removed object. The store frees or retires its
+//! body with the row. Its parts are deleted once the record has committed.
+//!
 //! Invariant: there is no await between matching the rules, reading the next sequence number and
 //! sequencing the record. A bucket without rules or watchers pays two map lookups.
 
@@ -14,14 +17,14 @@ use stria_bucket::{
 use stria_env::Env;
 use stria_store::{Change, Commit, NewBody, StoreError};
 
-use super::{Cause, EventDetails, Job, JobOrder, ObjectEvent, Outbox, Task, job::job_key, queues::Admission};
+use super::{Cause, EventDetails, Job, JobOrder, ObjectEvent, Task, job::job_key, queues::Admission};
 use crate::{
     calls::{Call, ObjectLocator, Reply},
     codec::encode_value,
     engine::Engine,
     error::EngineError,
-    keys::kind,
-    object::{ObjectMeta, Version},
+    keys::RowKind,
+    object::{ObjectMeta, PartTable, Version},
     tier::Restore,
 };
 
@@ -74,11 +77,29 @@ pub(crate) struct ObjectChange<'a> {
     /// The metadata that the record writes, or that of the version which it removes.
     pub(crate) meta: &'a ObjectMeta,
     pub(crate) kind: ChangeKind,
+    /// The object or version that ceases to exist with the record.
+    replaced: Option<&'a ObjectMeta>,
 }
 
 impl<'a> ObjectChange<'a> {
     pub(crate) fn new(locator: &'a ObjectLocator, meta: &'a ObjectMeta, kind: ChangeKind) -> Self {
-        Self { locator, meta, kind }
+        let change = Self { locator, meta, kind, replaced: None };
+        match kind {
+            ChangeKind::Removed(None) => change.overwriting(Some(meta)),
+            ChangeKind::Removed(Some(_)) | ChangeKind::ReplicaRemoved(_) => change.replacing(Some(meta)),
+            _ => change,
+        }
+    }
+
+    /// Notes the object or version whose place the new one takes.
+    pub(crate) fn replacing(self, replaced: Option<&'a ObjectMeta>) -> Self {
+        Self { replaced, ..self }
+    }
+
+    /// Like [`Self::replacing`], for the former content of the key's object row. If that only
+    /// repeats a version row, the version stays.
+    pub(crate) fn overwriting(self, current: Option<&'a ObjectMeta>) -> Self {
+        self.replacing(current.filter(|meta| meta.version.is_none()))
     }
 
     pub(crate) fn created(locator: &'a ObjectLocator, meta: &'a ObjectMeta) -> Self {
@@ -185,21 +206,29 @@ impl JobBatch {
 }
 
 /// A sequenced record that may contain jobs.
-pub(crate) struct ChangeCommit<'a> {
+pub(crate) struct ChangeCommit<'a, E: Env> {
     commit: Commit,
-    /// Boxed, so that writes without jobs carry only a null pointer across their await.
-    effects: Option<Box<Effects<'a>>>,
+    /// Boxed, so that most writes carry only a null pointer across their await.
+    effects: Option<Box<Effects<'a, E>>>,
 }
 
-/// The work that follows the commit of a record with jobs or watched events.
-struct Effects<'a> {
-    outbox: &'a Outbox,
+/// The work that follows the commit of a record.
+struct Effects<'a, E: Env> {
+    engine: &'a Engine<E>,
     pg: PgId,
     queues: Vec<QueueId>,
     watched: Vec<(BucketId, ObjectEvent)>,
+    /// The parts of the objects that the record has replaced or removed.
+    orphaned_parts: Vec<(BucketId, PartTable)>,
 }
 
-impl ChangeCommit<'_> {
+impl<'a, E: Env> Effects<'a, E> {
+    fn new(engine: &'a Engine<E>, pg: PgId) -> Self {
+        Self { engine, pg, queues: Vec::new(), watched: Vec::new(), orphaned_parts: Vec::new() }
+    }
+}
+
+impl<E: Env> ChangeCommit<'_, E> {
     pub(crate) fn pg_seq(&self) -> u64 {
         self.commit.pg_seq()
     }
@@ -208,12 +237,16 @@ impl ChangeCommit<'_> {
         self.commit.wait_until_written().await
     }
 
-    /// Waits until the record is committed, then wakes the runner and informs watchers.
+    /// Waits until the record is committed, and then does the work that follows from it.
     pub(crate) async fn wait(self) -> Result<(), StoreError> {
         let pg_seq = self.commit.pg_seq();
         self.commit.wait().await?;
         if let Some(effects) = self.effects {
-            let Effects { outbox, pg, queues, watched } = *effects;
+            let Effects { engine, pg, queues, watched, orphaned_parts } = *effects;
+            for (bucket, parts) in &orphaned_parts {
+                engine.retire_parts(pg, *bucket, parts);
+            }
+            let outbox = &engine.0.outbox;
             watched
                 .into_iter()
                 .for_each(|(bucket, event)| outbox.watches.borrow_mut().push(bucket, pg_seq, event));
@@ -243,7 +276,7 @@ impl<E: Env> Engine<E> {
         &self,
         changes: Vec<Change>,
         described: &[ObjectChange<'_>; 1],
-    ) -> Result<ChangeCommit<'_>, EngineError> {
+    ) -> Result<ChangeCommit<'_, E>, EngineError> {
         self.commit_changes(described[0].locator.pg, changes, described)
     }
 
@@ -253,7 +286,7 @@ impl<E: Env> Engine<E> {
         pg: PgId,
         changes: Vec<Change>,
         described: &[ObjectChange<'_>],
-    ) -> Result<ChangeCommit<'_>, EngineError> {
+    ) -> Result<ChangeCommit<'_, E>, EngineError> {
         self.commit_changes_with(pg, changes, described, JobBatch::default())
     }
 
@@ -264,7 +297,7 @@ impl<E: Env> Engine<E> {
         mut changes: Vec<Change>,
         described: &[ObjectChange<'_>],
         mut batch: JobBatch,
-    ) -> Result<ChangeCommit<'_>, EngineError> {
+    ) -> Result<ChangeCommit<'_, E>, EngineError> {
         let outbox = &self.0.outbox;
         for change in described {
             change.assert_respects_hold();
@@ -280,7 +313,14 @@ impl<E: Env> Engine<E> {
                 self.replication().add_replication_jobs(rules.as_deref(), change, &mut changes, &mut batch);
             }
         }
-        self.commit_jobs(pg, changes, batch)
+        let mut commit = self.commit_jobs(pg, changes, batch)?;
+        for change in described {
+            if let Some(parts) = change.replaced.and_then(|meta| meta.parts.as_ref()) {
+                let effects = commit.effects.get_or_insert_with(|| Box::new(Effects::new(self, pg)));
+                effects.orphaned_parts.push((change.locator.bucket, parts.clone()));
+            }
+        }
+        Ok(commit)
     }
 
     /// Sequences the notifications for a key that DeleteObjects has not found, as S3 sends them.
@@ -289,7 +329,7 @@ impl<E: Env> Engine<E> {
     pub(crate) fn commit_missing_deletion(
         &self,
         locator: &ObjectLocator,
-    ) -> Result<Option<ChangeCommit<'_>>, EngineError> {
+    ) -> Result<Option<ChangeCommit<'_, E>>, EngineError> {
         let is_reported = self.1.as_ref().is_some_and(|cause| cause.implied_event == Some(EventName::Delete));
         if !is_reported || self.admit_row(locator.bucket).is_err() {
             return Ok(None);
@@ -359,12 +399,12 @@ impl<E: Env> Engine<E> {
         pg: PgId,
         mut changes: Vec<Change>,
         batch: JobBatch,
-    ) -> Result<ChangeCommit<'_>, EngineError> {
+    ) -> Result<ChangeCommit<'_, E>, EngineError> {
         let JobBatch { jobs, mut new_rows, watched, ignores_limit } = batch;
         if jobs.is_empty() && new_rows.is_empty() && watched.is_empty() {
             return Ok(ChangeCommit { commit: self.commit_with_layout(pg, changes)?, effects: None });
         }
-        let (store, outbox) = (&self.0.store, &self.0.outbox);
+        let store = &self.0.store;
         let pg_seq = store.last_record(pg) + 1;
         let (mut added, mut dropped) = (Vec::<(QueueId, JobOrder, Job)>::new(), Vec::new());
         for (index, (queue, job)) in (1..).zip(jobs) {
@@ -382,7 +422,11 @@ impl<E: Env> Engine<E> {
         for (queue, order, job) in &added {
             let meta = encode_value(job);
             lengths.push(meta.len());
-            new_rows.push(Change::Put { key: job_key(kind::JOB, *queue, *order), meta, body: NewBody::None });
+            new_rows.push(Change::Put {
+                key: job_key(RowKind::Job, *queue, *order),
+                meta,
+                body: NewBody::None,
+            });
         }
         let _held = store.resolve_new(pg, &new_rows.iter().map(Change::key).collect::<Vec<_>>());
         changes.append(&mut new_rows);
@@ -395,6 +439,9 @@ impl<E: Env> Engine<E> {
             .into_iter()
             .for_each(|queue| self.queues().count_totals(pg, queue, |totals| totals.dropped += 1));
         let queues = added.into_iter().map(|(queue, ..)| queue).collect();
-        Ok(ChangeCommit { commit, effects: Some(Box::new(Effects { outbox, pg, queues, watched })) })
+        Ok(ChangeCommit {
+            commit,
+            effects: Some(Box::new(Effects { queues, watched, ..Effects::new(self, pg) })),
+        })
     }
 }

@@ -10,7 +10,7 @@ use stria_env::Env;
 use stria_store::{Change, NewBody};
 
 use super::{Job, JobOrder, PAGE_JOBS, Task, job::job_key};
-use crate::{codec::encode_value, error::EngineError, facets::Feeds, keys::kind};
+use crate::{codec::encode_value, error::EngineError, facets::Feeds, keys::RowKind};
 
 /// The number of rows of one PG that one call examines at most.
 const EXAMINED_ROWS_MAX: usize = 16 * PAGE_JOBS;
@@ -145,7 +145,7 @@ impl<E: Env> Feeds<'_, E> {
         }
         // The newest removed row becomes the gap, so a reader that has seen it does not meet it.
         let meta = encode_value(&Job { task: Task::Gap, ..job.clone() });
-        let gap = Change::Put { key: job_key(kind::JOB, queue, *last), meta, body: NewBody::None };
+        let gap = Change::Put { key: job_key(RowKind::Job, queue, *last), meta, body: NewBody::None };
         let older: Vec<JobOrder> = older.iter().map(|(order, _)| *order).collect();
         self.engine.queues().remove_jobs(pg, queue, &older, vec![gap]).await?;
         Ok(count)

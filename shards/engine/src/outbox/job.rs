@@ -10,9 +10,7 @@ use stria_bucket::outbox::{BucketRules, Destination, QueueId, QueueKind};
 
 use super::ObjectEvent;
 use crate::{
-    bucket_replication::{Conflict, ScanState, Tombstone},
-    codec::decode_value,
-    keys::{self, RESERVED_BUCKET, kind},
+    keys::{self, RESERVED_BUCKET, RowKind},
     object::{Version, VersionId},
 };
 
@@ -132,7 +130,7 @@ impl JobOrder {
 }
 
 /// The start of the keys of a queue's job or failed rows.
-pub(super) fn queue_prefix(row_kind: u8, queue: QueueId) -> Vec<u8> {
+pub(super) fn queue_prefix(row_kind: RowKind, queue: QueueId) -> Vec<u8> {
     let mut row = keys::start(RESERVED_BUCKET, row_kind, 27);
     row.extend_from_slice(&queue.bucket.0.to_be_bytes());
     row.push(queue.kind as u8);
@@ -141,10 +139,10 @@ pub(super) fn queue_prefix(row_kind: u8, queue: QueueId) -> Vec<u8> {
 }
 
 pub(crate) fn scan_key(queue: QueueId) -> Box<[u8]> {
-    queue_prefix(kind::SCAN, queue).into()
+    queue_prefix(RowKind::Scan, queue).into()
 }
 
-pub(super) fn job_key(row_kind: u8, queue: QueueId, order: JobOrder) -> Box<[u8]> {
+pub(super) fn job_key(row_kind: RowKind, queue: QueueId, order: JobOrder) -> Box<[u8]> {
     let mut row = queue_prefix(row_kind, queue);
     row.extend_from_slice(&order.pg_seq.to_be_bytes());
     row.extend_from_slice(&order.index.to_be_bytes());
@@ -152,7 +150,7 @@ pub(super) fn job_key(row_kind: u8, queue: QueueId, order: JobOrder) -> Box<[u8]
 }
 
 /// Splits the key of a job, failed or scan row. A scan row has the default order.
-pub(super) fn parse_key(row: &[u8]) -> Option<(u8, QueueId, JobOrder)> {
+pub(super) fn parse_key(row: &[u8]) -> Option<(RowKind, QueueId, JobOrder)> {
     let (row_kind, rest) = row.strip_prefix(&RESERVED_BUCKET.0.to_be_bytes())?.split_first()?;
     let (bucket, rest) = rest.split_first_chunk()?;
     let (queue_kind, rest) = rest.split_first()?;
@@ -162,15 +160,16 @@ pub(super) fn parse_key(row: &[u8]) -> Option<(u8, QueueId, JobOrder)> {
         kind: QueueKind::from_stored(*queue_kind)?,
         destination: u64::from_be_bytes(*destination),
     };
-    let order = match (*row_kind, rest.split_first_chunk()) {
-        (kind::SCAN, None) => JobOrder::default(),
-        (kind::JOB | kind::FAILED_JOB, Some((pg_seq, index))) => JobOrder {
+    let row_kind = RowKind::from_byte(*row_kind)?;
+    let order = match (row_kind, rest.split_first_chunk()) {
+        (RowKind::Scan, None) => JobOrder::default(),
+        (RowKind::Job | RowKind::FailedJob, Some((pg_seq, index))) => JobOrder {
             pg_seq: u64::from_be_bytes(*pg_seq),
             index: u16::from_be_bytes(index.try_into().ok()?),
         },
         _ => return None,
     };
-    Some((*row_kind, queue, order))
+    Some((row_kind, queue, order))
 }
 
 /// Describes a job, failed or scan row by its key. Returns the bucket of its queue, and a text.
@@ -178,8 +177,8 @@ pub(super) fn parse_key(row: &[u8]) -> Option<(u8, QueueId, JobOrder)> {
 pub fn describe_row(row_key: &[u8]) -> Option<(BucketId, String)> {
     let (row_kind, QueueId { bucket, kind, destination }, JobOrder { pg_seq, index }) = parse_key(row_key)?;
     let row = match row_kind {
-        kind::SCAN => "scan".to_owned(),
-        kind::FAILED_JOB => format!("failed job {pg_seq:x}.{index}"),
+        RowKind::Scan => "scan".to_owned(),
+        RowKind::FailedJob => format!("failed job {pg_seq:x}.{index}"),
         _ => format!("job {pg_seq:x}.{index}"),
     };
     let purpose = match kind {
@@ -192,31 +191,15 @@ pub fn describe_row(row_key: &[u8]) -> Option<(BucketId, String)> {
     Some((bucket, format!("{row} of {purpose} queue {destination:x}")))
 }
 
-/// Whether an outbox, tombstone, conflict, ledger or segment row can be decoded; `None` for other
-/// kinds.
-#[must_use]
-pub fn is_decodable(row_key: &[u8], value: &[u8]) -> Option<bool> {
-    Some(match keys::bucket_and_kind(row_key)?.1 {
-        kind::JOB => decode_value::<Job>(value).is_some(),
-        kind::FAILED_JOB => decode_value::<FailedJob>(value).is_some(),
-        kind::SCAN => decode_value::<ScanState>(value).is_some(),
-        kind::TOMBSTONE => decode_value::<Tombstone>(value).is_some(),
-        kind::CONFLICT => decode_value::<Conflict>(value).is_some(),
-        kind::SEGMENT => decode_value::<crate::tier::Segment>(value).is_some(),
-        kind::LEDGER_HEAD => decode_value::<crate::ledger::LedgerHead>(value).is_some(),
-        kind::LEDGER_ENTRY => decode_value::<crate::ledger::LedgerEntry>(value).is_some(),
-        kind::LEDGER_HASH => decode_value::<stria_tlog::Hash>(value).is_some(),
-        kind::LEDGER_SEGMENT => decode_value::<stria_base::ledger::LedgerSegment>(value).is_some(),
-        _ => return None,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use serde::de::DeserializeOwned;
 
     use super::*;
-    use crate::{bucket_replication::ReplicationMeta, codec::encode_value};
+    use crate::{
+        bucket_replication::{Conflict, ReplicationMeta, ScanState, Tombstone},
+        codec::{decode_value, encode_value},
+    };
 
     /// Checks a stored value. The fixtures follow docs/internals/format/rows.md, and never change.
     #[track_caller]
@@ -230,7 +213,7 @@ mod tests {
     #[test]
     fn keys_keep_their_encoding() {
         let queue = QueueId { bucket: BucketId(7), kind: QueueKind::Replication, destination: 9 };
-        let key = job_key(kind::FAILED_JOB, queue, JobOrder { pg_seq: 10, index: 2 });
+        let key = job_key(RowKind::FailedJob, queue, JobOrder { pg_seq: 10, index: 2 });
         let number = |last| [0, 0, 0, 0, 0, 0, 0, last];
         assert_eq!(
             *key,

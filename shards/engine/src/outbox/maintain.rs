@@ -18,7 +18,7 @@ use crate::{
     error::EngineError,
     facets::Queues,
     key_lock::{KeyLock, Requester},
-    keys::kind,
+    keys::RowKind,
 };
 
 /// Changes one PG's part of a queue. Returns the number of jobs affected.
@@ -104,17 +104,17 @@ pub struct ListPendingJobs {
     pub limit: usize,
 }
 
-fn delete_row(row_kind: u8, queue: QueueId, order: JobOrder) -> Change {
+fn delete_row(row_kind: RowKind, queue: QueueId, order: JobOrder) -> Change {
     Change::Delete { key: job_key(row_kind, queue, order) }
 }
 
 /// The changes that take a job out of its queue.
 fn completion_changes(queue: QueueId, job: &Job, completion: &Completion) -> Vec<Change> {
-    let mut changes = vec![delete_row(kind::JOB, queue, completion.order)];
+    let mut changes = vec![delete_row(RowKind::Job, queue, completion.order)];
     if let JobResult::Failed(error) = &completion.result {
         let meta = encode_value(&FailedJob { job: job.clone(), error: error.clone() });
         changes.push(Change::Put {
-            key: job_key(kind::FAILED_JOB, queue, completion.order),
+            key: job_key(RowKind::FailedJob, queue, completion.order),
             meta,
             body: NewBody::None,
         });
@@ -127,7 +127,8 @@ impl<E: Env> Queues<'_, E> {
         let mut failed = Vec::new();
         for pg in call.pgs {
             let room = call.limit - failed.len();
-            let rows = self.read_rows((pg, call.queue), kind::FAILED_JOB, JobOrder::default(), room).await?;
+            let rows =
+                self.read_rows((pg, call.queue), RowKind::FailedJob, JobOrder::default(), room).await?;
             failed.extend(rows.into_iter().map(|(_, job)| job));
         }
         Ok(failed)
@@ -137,7 +138,7 @@ impl<E: Env> Queues<'_, E> {
         let mut jobs = Vec::new();
         for pg in call.pgs {
             let rows =
-                self.read_rows((pg, call.queue), kind::JOB, JobOrder::default(), call.limit - jobs.len());
+                self.read_rows((pg, call.queue), RowKind::Job, JobOrder::default(), call.limit - jobs.len());
             jobs.extend(rows.await?.into_iter().map(|(_, job)| job));
         }
         Ok(jobs)
@@ -158,7 +159,7 @@ impl<E: Env> Queues<'_, E> {
             QueueAction::PurgeFailed => self.take_failed(pg, queue, false).await,
             QueueAction::Skip => {
                 let jobs =
-                    self.read_rows::<Job>((pg, queue), kind::JOB, JobOrder::default(), PAGE_JOBS).await?;
+                    self.read_rows::<Job>((pg, queue), RowKind::Job, JobOrder::default(), PAGE_JOBS).await?;
                 let skip =
                     |order| Completion { order, result: JobResult::Failed("skipped by request".into()) };
                 let orders = jobs.into_iter().map(|(order, _)| order).filter(|order| !order.is_gap());
@@ -168,7 +169,7 @@ impl<E: Env> Queues<'_, E> {
             }
             QueueAction::Discard => {
                 let jobs =
-                    self.read_rows::<Job>((pg, queue), kind::JOB, JobOrder::default(), PAGE_JOBS).await?;
+                    self.read_rows::<Job>((pg, queue), RowKind::Job, JobOrder::default(), PAGE_JOBS).await?;
                 let orders: Vec<JobOrder> = jobs.into_iter().map(|(order, _)| order).collect();
                 self.remove_jobs(pg, queue, &orders, Vec::new()).await?;
                 Ok(orders.len() + self.take_failed(pg, queue, false).await?)
@@ -192,7 +193,7 @@ impl<E: Env> Queues<'_, E> {
             return Ok(());
         }
         let changes: Vec<_> =
-            orders.iter().map(|order| delete_row(kind::JOB, queue, *order)).chain(more).collect();
+            orders.iter().map(|order| delete_row(RowKind::Job, queue, *order)).chain(more).collect();
         let _held = self.hold_rows(pg, &changes).await?;
         self.engine.0.store.commit(pg, changes)?.wait().await?;
         orders.iter().for_each(|order| self.count_removed(pg, queue, *order, false));
@@ -221,10 +222,10 @@ impl<E: Env> Queues<'_, E> {
         all: Vec<Completion>,
     ) -> Result<usize, EngineError> {
         let rows =
-            |one: &Completion| [kind::JOB, kind::FAILED_JOB].map(|kind| job_key(kind, queue, one.order));
+            |one: &Completion| [RowKind::Job, RowKind::FailedJob].map(|kind| job_key(kind, queue, one.order));
         let _held = self.engine.0.store.resolve(pg, &all.iter().flat_map(rows).collect::<Vec<_>>()).await?;
         let stored = |completion: Completion| {
-            let key = job_key(kind::JOB, queue, completion.order);
+            let key = job_key(RowKind::Job, queue, completion.order);
             Some((self.engine.0.store.newest(pg, &key, |row, _| decode_value::<Job>(row?.meta))?, completion))
         };
         let jobs: Vec<(Job, Completion)> = all.into_iter().filter_map(stored).collect();
@@ -283,9 +284,9 @@ impl<E: Env> Queues<'_, E> {
     /// Removes a page of failed jobs, and adds them to the queue again if `is_retry`.
     async fn take_failed(self, pg: PgId, queue: QueueId, is_retry: bool) -> Result<usize, EngineError> {
         let failed: Vec<(JobOrder, FailedJob)> =
-            self.read_rows((pg, queue), kind::FAILED_JOB, JobOrder::default(), PAGE_JOBS).await?;
+            self.read_rows((pg, queue), RowKind::FailedJob, JobOrder::default(), PAGE_JOBS).await?;
         let changes: Vec<_> =
-            failed.iter().map(|(order, _)| delete_row(kind::FAILED_JOB, queue, *order)).collect();
+            failed.iter().map(|(order, _)| delete_row(RowKind::FailedJob, queue, *order)).collect();
         let (count, mut batch) = (changes.len(), JobBatch { ignores_limit: true, ..JobBatch::default() });
         if count == 0 {
             return Ok(0);

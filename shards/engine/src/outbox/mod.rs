@@ -39,7 +39,7 @@ pub use self::{
     commit::AttributedWrite,
     event::{Cause, EventDetails, ObjectEvent},
     feed::{ChangesPage, FeedPosition, ReadChanges},
-    job::{FailedJob, Job, JobOrder, ReplicationTask, Task, describe_row, is_decodable},
+    job::{FailedJob, Job, JobOrder, ReplicationTask, Task, describe_row},
     maintain::{
         Completion, JobResult, ListFailedJobs, ListPendingJobs, MaintainQueue, QueueAction, SentVersion,
     },

@@ -25,7 +25,7 @@ use crate::{
     codec::decode_value,
     error::EngineError,
     facets::Queues,
-    keys::{self, RESERVED_BUCKET, kind},
+    keys::{self, RESERVED_BUCKET, RowKind},
 };
 
 /// The least size that a job is assumed to have on the volume, in bytes.
@@ -180,22 +180,26 @@ struct LoadedRows {
 }
 
 impl LoadedRows {
-    fn add(&mut self, (row_kind, queue, order): (u8, QueueId, JobOrder), row: RowView<'_>) -> Option<()> {
-        if row_kind == kind::SCAN {
+    fn add(
+        &mut self,
+        (row_kind, queue, order): (RowKind, QueueId, JobOrder),
+        row: RowView<'_>,
+    ) -> Option<()> {
+        if row_kind == RowKind::Scan {
             self.scans.insert(queue, decode_value(row.meta)?);
             return Some(());
         }
         if let btree_map::Entry::Vacant(entry) = self.queues.entry(queue) {
-            let is_pending = row_kind == kind::JOB;
+            let is_pending = row_kind == RowKind::Job;
             let job =
                 if is_pending { decode_value(row.meta)? } else { decode_value::<FailedJob>(row.meta)?.job };
             entry.insert(QueueState::new(queue, &job)).stats.oldest_ms = is_pending.then_some(job.created_ms);
         }
         let QueueState { stats, value_bytes_max, .. } = self.queues.get_mut(&queue)?;
         *value_bytes_max = row.meta.len().max(*value_bytes_max);
-        stats.pending += u64::from(row_kind == kind::JOB);
-        stats.gaps += u64::from(row_kind == kind::JOB && order.is_gap());
-        stats.failed += u64::from(row_kind == kind::FAILED_JOB);
+        stats.pending += u64::from(row_kind == RowKind::Job);
+        stats.gaps += u64::from(row_kind == RowKind::Job && order.is_gap());
+        stats.failed += u64::from(row_kind == RowKind::FailedJob);
         Some(())
     }
 }
@@ -249,7 +253,7 @@ impl<'a, E: Env> Queues<'a, E> {
     pub(super) fn admission(self, pg: PgId, queue: QueueId) -> Admission {
         // A change feed makes room by expiring its oldest rows.
         let is_limited = queue.kind != QueueKind::ChangeFeed;
-        let mut is_full = self.engine.0.store.space_level() == SpaceLevel::Deletions
+        let mut is_full = self.engine.0.store.space_level() < SpaceLevel::Rows
             || queue.kind == QueueKind::Replication && self.engine.is_index_nearly_full(queue.bucket)
             || is_limited && self.engine.0.outbox.oversized.borrow().contains(&queue);
         let (rows_max, mut has_open_gap) = (self.queue_rows_max(queue), false);
@@ -360,7 +364,7 @@ impl<'a, E: Env> Queues<'a, E> {
     pub fn has_outbox_work(self) -> bool {
         let has_rows = |kind| self.engine.0.store.usage_of_prefix(RESERVED_BUCKET.0, kind).rows > 0;
         !self.engine.0.outbox.rules.borrow().is_empty()
-            || [kind::JOB, kind::FAILED_JOB, kind::SCAN].into_iter().any(has_rows)
+            || [RowKind::Job, RowKind::FailedJob, RowKind::Scan].into_iter().any(has_rows)
     }
 
     /// Counts the outbox rows of a PG, unless that was done in its current epoch. Returns the
@@ -399,7 +403,7 @@ impl<'a, E: Env> Queues<'a, E> {
             self.engine.env().sleep(COMMIT_POLL_NS).await;
         }
         let (mut rows, mut is_readable) = (LoadedRows::default(), true);
-        let first = keys::start(RESERVED_BUCKET, kind::JOB, 0);
+        let first = keys::start(RESERVED_BUCKET, RowKind::Job, 0);
         let scan = self.engine.0.store.scan_in_slices(pg, &first, |key, row| {
             let Some(parsed) = parse_key(key) else { return ControlFlow::Break(()) };
             is_readable &= parsed.2.pg_seq > horizon || rows.add(parsed, row).is_some();
@@ -571,7 +575,7 @@ impl<'a, E: Env> Queues<'a, E> {
         after: JobOrder,
         limit: usize,
     ) -> Result<Vec<(JobOrder, Job)>, EngineError> {
-        let jobs = self.read_rows((pg, queue), kind::JOB, after, limit).await?;
+        let jobs = self.read_rows((pg, queue), RowKind::Job, after, limit).await?;
         if !jobs.is_empty() {
             // Under a relaxed sync policy, a visible record could still be lost in a power cut.
             self.engine.0.store.flush_through(self.engine.0.store.last_written_frame()).await?;
@@ -582,7 +586,7 @@ impl<'a, E: Env> Queues<'a, E> {
     pub(super) async fn read_rows<T: serde::de::DeserializeOwned>(
         self,
         (pg, queue): (PgId, QueueId),
-        row_kind: u8,
+        row_kind: RowKind,
         after: JobOrder,
         limit: usize,
     ) -> Result<Vec<(JobOrder, T)>, EngineError> {

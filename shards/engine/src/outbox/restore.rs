@@ -20,7 +20,7 @@ use crate::{
     codec::{decode_value, encode_value},
     error::EngineError,
     facets::Backup,
-    keys::kind,
+    keys::RowKind,
 };
 
 impl<E: Env> Backup<'_, E> {
@@ -40,12 +40,12 @@ impl<E: Env> Backup<'_, E> {
             };
             let job: Option<Job> = match row_kind {
                 _ if queue.kind == QueueKind::ChangeFeed => continue,
-                kind::SCAN => {
+                RowKind::Scan => {
                     scans.push((queue, decode_value::<ScanState>(meta).ok_or(EngineError::UnreadableRow)?));
                     changes.push(change);
                     continue;
                 }
-                kind::FAILED_JOB => decode_value(meta).map(|failed: FailedJob| failed.job),
+                RowKind::FailedJob => decode_value(meta).map(|failed: FailedJob| failed.job),
                 _ => decode_value(meta),
             };
             let job = job.ok_or(EngineError::UnreadableRow)?;
@@ -56,7 +56,8 @@ impl<E: Env> Backup<'_, E> {
                 if job.task == Task::Gap { JobOrder::end_of(pg_seq) } else { JobOrder { pg_seq, index } };
             jobs.insert((queue, order), job);
         }
-        let job_keys: Vec<_> = jobs.keys().map(|(queue, order)| job_key(kind::JOB, *queue, *order)).collect();
+        let job_keys: Vec<_> =
+            jobs.keys().map(|(queue, order)| job_key(RowKind::Job, *queue, *order)).collect();
         let _held = self.engine.0.store.resolve_new(pg, &job_keys);
         let put = |(key, job)| Change::Put { key, meta: encode_value(job), body: NewBody::None };
         changes.extend(job_keys.into_iter().zip(jobs.values()).map(put));

@@ -12,7 +12,7 @@ use crate::{
     codec::{self, RowHead},
     error::EngineError,
     facets::Tiering,
-    keys::{self, kind},
+    keys::{self, RowKind},
     large_bodies::ROWS_PER_PAGE,
     object::{ObjectMeta, StorageClass},
     outbox::{Cause, ChangeKind},
@@ -131,7 +131,7 @@ impl<E: Env> Tiering<'_, E> {
         let (store, segment_row) =
             (&self.engine.0.store, SegmentKey { bucket: row.bucket, id: pointer.segment }.row());
         let _held = store.resolve(row.pg, &[&segment_row]).await?;
-        let is_part = keys::bucket_and_kind(&row.row).is_some_and(|(_, of)| of == kind::PART);
+        let is_part = keys::bucket_and_kind(&row.row).is_some_and(|(_, of)| of == RowKind::Part);
         let edit = |meta: &mut ObjectMeta, local| {
             let segment = store.newest(row.pg, &segment_row, |row, _| decode_segment(row))?;
             if BodyIdentity::of(meta, local) != Some(expected)

@@ -17,7 +17,7 @@ use crate::{
     codec::{decode_value, encode_value},
     error::EngineError,
     facets::Tiering,
-    keys::{self, RESERVED_BUCKET, kind},
+    keys::{self, RESERVED_BUCKET, RowKind},
     object::StorageClass,
 };
 
@@ -38,7 +38,7 @@ impl SegmentKey {
     }
 
     pub(crate) fn row(self) -> Box<[u8]> {
-        let mut row = keys::start(RESERVED_BUCKET, kind::SEGMENT, 24);
+        let mut row = keys::start(RESERVED_BUCKET, RowKind::Segment, 24);
         row.extend_from_slice(&self.bucket.0.to_be_bytes());
         row.extend_from_slice(&self.id.0.to_be_bytes());
         row.into()
@@ -47,7 +47,8 @@ impl SegmentKey {
     /// Parses a row key; `None` if the row is of another kind.
     #[must_use]
     pub fn of_row(row: &[u8]) -> Option<Self> {
-        let rest = row.strip_prefix(&RESERVED_BUCKET.0.to_be_bytes())?.strip_prefix(&[kind::SEGMENT])?;
+        let rest =
+            row.strip_prefix(&RESERVED_BUCKET.0.to_be_bytes())?.strip_prefix(&[RowKind::Segment.into()])?;
         let (bucket, id) = rest.split_first_chunk()?;
         let id = SegmentId(u128::from_be_bytes(id.try_into().ok()?));
         Some(Self { bucket: BucketId(u64::from_be_bytes(*bucket)), id })
