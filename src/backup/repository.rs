@@ -12,11 +12,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use stria_api::backup::{ExportedMetadata, StoreInfo};
-use stria_engine::{
-    backup::ScannedRow,
-    codec,
-    keys::{self, kind},
-};
+use stria_engine::{backup::ScannedRow, codec, keys};
 
 use crate::{
     BackupError, KeyHolder, Storage, TransferOptions, checkpoint,
@@ -43,9 +39,7 @@ pub struct Totals {
 
 impl Totals {
     pub(crate) fn of(object: &[StoredRow]) -> Self {
-        let is_object = |row: &&StoredRow| {
-            matches!(keys::bucket_and_kind(&row.key), Some((_, kind::OBJECT | kind::VERSION)))
-        };
+        let is_object = |row: &&StoredRow| keys::is_object(&row.key);
         Self {
             objects: object.iter().filter(is_object).count() as u64,
             bytes: object.iter().map(StoredRow::body_bytes).sum(),
@@ -132,7 +126,7 @@ impl StoredRow {
 
 /// Names the object of a row for an operator.
 pub(crate) fn describe(store: &StoreInfo, key: &[u8], meta: &[u8]) -> String {
-    let Some((bucket, _)) = keys::bucket_and_kind(key) else { return const_hex::encode(key) };
+    let Some(bucket) = keys::bucket_of(key) else { return const_hex::encode(key) };
     let name = store.bucket_name(bucket);
     let object =
         keys::object_key(bucket, key).map(<[u8]>::to_vec).or_else(|| Some(keys::version_of(bucket, key)?.0));

@@ -13,7 +13,10 @@ use stria_api::{
     backup::{OriginalOperator, StoreInfo},
     routes::{BeginRestore, Call, FinishRestore, RestoreRows, StageMetadata},
 };
-use stria_client::{Request, RequestError, Response, retry::retry};
+use stria_client::{
+    Request, RequestError, Response,
+    retry::{pauses, retry},
+};
 use stria_engine::backup::ScanCursor;
 
 use crate::{
@@ -28,6 +31,8 @@ use crate::{
 
 /// The size of the data frames of a request.
 const FRAME_BYTES: usize = 256 << 10;
+/// The time for which a restore waits for space in a full store.
+const PACKING_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
 /// A request ends after the row at which it has this many bytes, so that a retry repeats little.
 const REQUEST_BYTES: u64 = 64 << 20;
 
@@ -150,9 +155,27 @@ fn send_in_batches(
         bytes >= REQUEST_BYTES
     };
     for batch in Vec::from_iter(rows.split_inclusive(is_last)) {
-        retry(|| send_rows(to, packs, batch, transfer))?;
+        send_when_there_is_space(|| send_rows(to, packs, batch, transfer))?;
     }
     Ok(())
+}
+
+/// Retries `send`, also while the store is full. Small objects are restored as replicas, and take
+/// much less space once the store has packed them.
+pub(crate) fn send_when_there_is_space<T>(
+    mut send: impl FnMut() -> Result<T, BackupError>,
+) -> Result<T, BackupError> {
+    for (attempt, pause) in pauses(PACKING_TIMEOUT).enumerate() {
+        match retry(&mut send) {
+            Err(BackupError::Request(error)) if error.is("InsufficientStorage") => {}
+            outcome => return outcome,
+        }
+        if attempt == 0 {
+            show_on_stderr("the store is full; waiting for it to pack small objects and free space");
+        }
+        std::thread::sleep(pause);
+    }
+    retry(send)
 }
 
 /// Posts rows with their bodies once, and returns the response.

@@ -14,7 +14,7 @@ use stria_base::{
     BucketId,
     ids::{pg_in_bucket, pg_of},
 };
-use stria_client::{Request, retry::retry};
+use stria_client::Request;
 use stria_engine::{
     codec::{self, RowHead},
     keys,
@@ -28,7 +28,7 @@ use crate::{
     pack::PackReader,
     protocol::Message,
     repository::{StoredObject, describe},
-    restore::send_rows,
+    restore::{send_rows, send_when_there_is_space},
     tiers::is_pointer,
     transfer::Transfer,
     verify::ObjectReader,
@@ -195,8 +195,9 @@ impl ObjectRestore<'_> {
         for object in reader.without_damaged(wanted)? {
             let target = &self.request::<RestoreObject>();
             let rows = Vec::from_iter(&object);
-            let response =
-                retry(|| send_rows((self.server, target), &mut reader.packs, &rows, reader.transfer))?;
+            let response = send_when_there_is_space(|| {
+                send_rows((self.server, target), &mut reader.packs, &rows, reader.transfer)
+            })?;
             match response.parse()? {
                 ObjectVerdict::Differs => drop(self.differing.fetch_add(1, Relaxed)),
                 _ => reader.transfer.count(Totals::of(&object)),

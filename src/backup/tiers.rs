@@ -13,8 +13,7 @@ use stria_api::{
 use stria_base::counted;
 use stria_engine::{
     backup::ScannedRow,
-    codec,
-    keys::{self, kind},
+    codec, keys,
     object::{ObjectMeta, StorageClass},
     tier::SegmentKey,
 };
@@ -23,7 +22,7 @@ use crate::{BackupError, Endpoint, repository::StoredRow, transfer::Transfer};
 
 /// Decodes the row of an object, version or part that has a tier state.
 fn tiered_meta(key: &[u8], meta: &[u8]) -> Option<ObjectMeta> {
-    let (_, kind::OBJECT | kind::VERSION | kind::PART) = keys::bucket_and_kind(key)? else { return None };
+    keys::bucket_and_kind(key).filter(|(_, kind)| kind.has_body())?;
     codec::decode(meta).filter(|meta| meta.tier.is_some())
 }
 

@@ -38,6 +38,8 @@ pub struct ErasureStatus {
     pub dead_bytes: u64,
     /// The bytes of the objects that waited for packing when they were last counted.
     pub unpacked_bytes: u64,
+    /// The number of packs that disagreed with the rows of their objects at the last daily audit.
+    pub inconsistent_packs: u64,
     /// The number of fragments that are stored.
     pub fragments: u64,
     /// The bytes of the fragments that are stored.
@@ -70,6 +72,7 @@ impl From<&ErasureStats> for ErasureStatus {
             packed_bytes: stats.packed_bytes,
             dead_bytes: stats.dead_bytes,
             unpacked_bytes: stats.unpacked_bytes,
+            inconsistent_packs: stats.inconsistent_packs,
             fragments: stats.fragments,
             fragment_bytes: stats.fragment_bytes,
             decoded_bytes: stats.counters.decoded_bytes,

@@ -7,7 +7,7 @@
 use std::rc::Rc;
 
 use stria_base::{PgId, Throttle};
-use stria_engine::keys::{RESERVED_BUCKET, kind};
+use stria_engine::keys::{RESERVED_BUCKET, RowKind};
 use stria_engine::{EngineError, calls::GetReferencedSpace};
 use stria_env::Env;
 use stria_store::{Corruption, CorruptionKind, PgState, ScrubConfig, Store, StoreError};
@@ -220,7 +220,7 @@ fn report<E: Env>(store: &Store<E>) {
 #[must_use]
 pub fn describe(corruption: &Corruption) -> String {
     let (volume, offset) = (corruption.volume.0, corruption.offset);
-    let fragment_prefix = [&RESERVED_BUCKET.0.to_be_bytes()[..], &[kind::FRAGMENT]].concat();
+    let fragment_prefix = [&RESERVED_BUCKET.0.to_be_bytes()[..], &[RowKind::Fragment.into()]].concat();
     if corruption.kind == CorruptionKind::Body && corruption.key.starts_with(&fragment_prefix) {
         return format!(
             "scrub: a fragment of an erasure-coded object is corrupt (volume {volume}, offset {offset}); \

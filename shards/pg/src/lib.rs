@@ -54,6 +54,8 @@ pub use fragments::{ErasureOptions, new_data_id};
 pub use recovery::KEYS_PER_PAGE;
 pub use replica::{PgBlocker, PgState, PgStatus, ReplicaStatus};
 pub use reshard::ReshardTask;
-pub use router::{GatewayOptions, Levels, PgClient, PinGuard, QuotaShard, RingStats, Router, RouterMessage};
+pub use router::{
+    GatewayOptions, Levels, LinkSample, PgClient, PinGuard, QuotaShard, RingStats, Router, RouterMessage,
+};
 pub use rpc::{ErasureReport, HostMessage, Transport, TransportOptions, UnreadableObject};
 pub use shard::{ClusterOptions, DegradedReads, HasMetadataLease, RepairStats};

@@ -15,6 +15,7 @@ use stria_engine::{
     reshard::{ImportRow, MisplacedRow},
 };
 use stria_env::{Env, TimeSlice, sync::join_all};
+use stria_placement::{ClusterMap, Fullness, highest_fullness, packing_profile};
 use stria_store::NewBody;
 
 use crate::{
@@ -72,10 +73,11 @@ impl<E: Env> ReshardTask<E> {
         let is_copying = reshard.phase == ReshardPhase::Copying;
         let (wanted, mut cursor) =
             ((self.bucket, if is_copying { reshard.target } else { *pgs }), Box::default());
-        let mut slice = TimeSlice::start(self.router.env());
+        let (mut slice, mut may_wait) = (TimeSlice::start(self.router.env()), true);
         while let Some(page) = engine.next_misplaced_rows(wanted, self.pg, &mut cursor).await? {
             self.check_current()?;
             if is_copying {
+                may_wait = may_wait && self.await_packing().await?;
                 for rows in page.owners.chunks(CONCURRENT_ROWS).chain(page.parts.chunks(CONCURRENT_ROWS)) {
                     let copies = rows.iter().map(|row| self.copy_with_retries(row));
                     join_all(copies).await.into_iter().collect::<Result<(), _>>()?;
@@ -113,6 +115,24 @@ impl<E: Env> ReshardTask<E> {
             self.check_current()?;
         }
         Ok(())
+    }
+
+    /// Waits while a drive is nearly full, because the copies of packed bodies are replicas until
+    /// they are packed again. Returns false if that has not freed enough space in time.
+    async fn await_packing(&self) -> Result<bool, EngineError> {
+        let (Some(cluster), env) = (self.router.cluster(), self.router.env()) else { return Ok(false) };
+        let deadline = env.now() + timeouts::PACKING_WAIT;
+        let must_wait = |map: &ClusterMap| {
+            packing_profile(map, self.bucket).is_some() && highest_fullness(map) >= Fullness::BackfillFull
+        };
+        while must_wait(&cluster.0.shard.map()) {
+            if env.now() >= deadline {
+                return Ok(false);
+            }
+            env.sleep_for(timeouts::ERASURE_TICK).await;
+            self.check_current()?;
+        }
+        Ok(true)
     }
 
     async fn copy_with_retries(&self, row: &MisplacedRow) -> Result<(), EngineError> {

@@ -199,6 +199,8 @@ pub(crate) const FRAGMENT_IDLE: Duration = secs(1_200);
 pub(crate) const FULL_HOLDER: Duration = secs(30);
 /// Period at which erasure maintenance looks for work.
 pub(crate) const ERASURE_TICK: Duration = ms(500);
+/// For this long, a resharding waits for packing to free space on nearly full drives.
+pub(crate) const PACKING_WAIT: Duration = secs(120);
 /// Period at which all layouts and fragments are compared.
 pub(crate) const ERASURE_AUDIT: Duration = secs(86_400);
 /// Delay before a holder asks again about a fragment that it may not delete yet.

@@ -5,7 +5,7 @@ use std::{rc::Rc, sync::Arc, time::Duration};
 use stria_engine::EngineError;
 use stria_env::{Env, sync::race};
 use stria_gateway::context::{ShardState, control::ControlRequest};
-use stria_meta::Command;
+use stria_meta::{BucketProperty, Command};
 use stria_pg::{ErasureMaintenance, ErasureOptions, ReshardTask};
 use stria_supervisor::PG_SIZE_INTERVAL;
 
@@ -13,6 +13,7 @@ use super::{
     DriveFault,
     shard::{ShardEvent, ShardPlan},
 };
+use crate::services::lifecycle::active_rules;
 
 /// Pause between two checks of a shard's health.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(250);
@@ -118,6 +119,12 @@ async fn maintain_coded_bodies(state: Rc<ShardState>) {
     let Some(maintenance) = ErasureMaintenance::start(&state.router, ErasureOptions::default()) else {
         return;
     };
+    let shard = Rc::downgrade(&state);
+    maintenance.set_lifecycle_rules(move |id| {
+        let snapshot = shard.upgrade()?.snapshot.borrow().clone();
+        let mut buckets = snapshot.buckets_with(BucketProperty::Lifecycle, "");
+        active_rules(buckets.find(|bucket| bucket.bucket_id() == id)?).cloned()
+    });
     loop {
         for change in maintenance.next_changes().await {
             // A change that fails is returned again.

@@ -31,6 +31,7 @@ use stria_gateway::{
     },
     telemetry::{logs::CoreLogs, metrics::Counters},
 };
+use stria_hashlanes::HashLanes;
 use stria_http::date::DateCache;
 use stria_identity::Identities;
 use stria_linux::{
@@ -38,7 +39,6 @@ use stria_linux::{
     env::{LinuxEnv, PgClient, Transport},
     net::TcpNet,
 };
-use stria_md5lanes::Md5Lanes;
 use stria_meta::Snapshot;
 use stria_peer::{Cancellation, identity::Identity};
 use stria_pg::{ErasureOptions, GatewayOptions, HostMessage, RouterMessage, TransportOptions};
@@ -155,7 +155,7 @@ async fn live(core: Core, start: CoreStart, shares: MemoryShares) {
         kms_cache: Default::default(),
         keys: RefCell::new(KeyCache::new()),
         tls: RefCell::new(tls),
-        md5: Md5Lanes::default(),
+        hash_lanes: HashLanes::default(),
         date: RefCell::new(DateCache::default()),
         counters: Counters::default(),
         events: CountingSink::default(),

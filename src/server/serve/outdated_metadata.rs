@@ -115,7 +115,7 @@ async fn first_bucket_from(shard: &ShardState, pg: PgId, from: u64) -> Option<Bu
     let first_key = from.to_be_bytes();
     let mut found = None;
     let scan = shard.store().scan_rows(pg, Bound::Included(&first_key[..]), |key, _| {
-        found = keys::bucket_and_kind(key).map(|(bucket, _)| bucket);
+        found = keys::bucket_of(key);
         ControlFlow::Break(())
     });
     // A damaged replica must start in order to be repaired. The other replicas are checked too.

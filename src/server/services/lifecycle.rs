@@ -201,7 +201,7 @@ impl Job for LifecycleJob {
 }
 
 /// The lifecycle rules of `bucket`, unless they are paused.
-fn active_rules(bucket: &Bucket) -> Option<&Lifecycle> {
+pub(crate) fn active_rules(bucket: &Bucket) -> Option<&Lifecycle> {
     bucket.settings.lifecycle.as_ref().filter(|_| !bucket.services.is_lifecycle_paused)
 }
 

@@ -10,7 +10,7 @@ mod bodies;
 mod bucket_replication;
 mod courier;
 mod inventory;
-mod lifecycle;
+pub(crate) mod lifecycle;
 mod notify;
 mod object_writer;
 mod reports;

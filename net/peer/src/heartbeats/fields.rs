@@ -160,6 +160,7 @@ field_changes!(ErasureChanges of ErasureStats {
         packed_bytes: u64,
         dead_bytes: u64,
         unpacked_bytes: u64,
+        inconsistent_packs: u64,
         fragments: u64,
         fragment_bytes: u64,
         counters: ErasureCounters,

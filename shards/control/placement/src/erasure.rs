@@ -225,6 +225,8 @@ pub struct ErasureStats {
     pub dead_bytes: u64,
     /// The bytes of the bodies that are known to wait for packing.
     pub unpacked_bytes: u64,
+    /// The number of packs that disagree with the rows of their members.
+    pub inconsistent_packs: u64,
     /// The number of fragments held.
     pub fragments: u64,
     /// The bytes of the fragments held.
@@ -348,6 +350,7 @@ impl ErasureStats {
         self.packed_bytes += other.packed_bytes;
         self.dead_bytes += other.dead_bytes;
         self.unpacked_bytes += other.unpacked_bytes;
+        self.inconsistent_packs += other.inconsistent_packs;
         self.fragments += other.fragments;
         self.fragment_bytes += other.fragment_bytes;
         self.counters.decoded_bytes += other.counters.decoded_bytes;

@@ -63,8 +63,8 @@ pub use position::{DurablePosition, RecordedPosition};
 pub use recovery::{ClusterGeneration, PgSurvivor, RaftPosition, Recovery, RecoveryPhase};
 pub use redundancy::PgRedundancy;
 pub use space::{
-    DriveSpace, Fullness, dead_predecessor, must_stay_full, refuses_single_copy, replaces_full_drive,
-    space_of,
+    DriveSpace, Fullness, dead_predecessor, highest_fullness, must_stay_full, refuses_single_copy,
+    replaces_full_drive, space_of,
 };
 pub use sync::{Rejoin, RejoinConfirmation, SyncReport, SyncState, SyncTable, is_up_and_in_sync};
 pub use timeouts::{METADATA_LEASE, METADATA_LEASE_EXPIRY, flush_allowance};

@@ -163,7 +163,7 @@ impl StoragePolicy {
     /// Whether small bodies are packed in the buckets that have no setting of their own.
     #[must_use]
     pub fn packs(&self) -> bool {
-        self.packing.unwrap_or(false)
+        self.packing.unwrap_or(true)
     }
 }
 

@@ -67,6 +67,13 @@ pub fn space_of(map: &ClusterMap, drive: DriveId) -> DriveSpace {
     map.drives.get(&drive).map(|drive| drive.space).unwrap_or_default()
 }
 
+/// Returns the fullness of the fullest drive that is up and stores data.
+#[must_use]
+pub fn highest_fullness(map: &ClusterMap) -> Fullness {
+    let live = map.storage_drives().filter(|(_, drive)| drive.is_up);
+    live.map(|(_, drive)| drive.space.fullness).max().unwrap_or_default()
+}
+
 /// Whether `primary` must refuse new data for `pg`, because it is the only replica and another
 /// drive is full. The planner drops full replicas so that deletions can commit, not to accept new
 /// data.

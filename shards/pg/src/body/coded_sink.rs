@@ -18,13 +18,13 @@ use stria_env::{
 };
 use stria_erasure::Encoder;
 use stria_placement::{DriveId, ErasureProfile, coded_body_id};
-use stria_store::{BlockChecksums, NewBody};
+use stria_store::{BlockChecksums, NewBody, SpaceLevel};
 
 use crate::{
     PgClient,
     fragments::{
         FragmentStreams, new_data_id,
-        placement::{choose_holders, is_write_quorum},
+        placement::{add_full_holders, choose_holders, is_write_quorum},
     },
     rpc::Scratch,
     timeouts::{self, Clock},
@@ -58,6 +58,8 @@ pub(crate) struct CodedShape {
     pub(crate) length: u64,
     pub(crate) profile: ErasureProfile,
     pub(crate) cell_log2: u8,
+    /// The space that each holder and replica needs.
+    pub(crate) space: SpaceLevel,
 }
 
 /// A coded body that is being written. Dropping it cancels the write.
@@ -112,7 +114,7 @@ impl<E: Env> CodedSink<E> {
         shape: CodedShape,
         required: FragmentsRequired,
     ) -> Option<Self> {
-        let CodedShape { pg, bucket, length, profile, cell_log2 } = shape;
+        let CodedShape { pg, bucket, length, profile, cell_log2, space } = shape;
         let (client, env) = (&pg_client.client()?.fragments, pg_client.env());
         let memory = client.write_memory.take(FragmentStreams::<E>::memory_bytes(profile.parity, cell_log2));
         let Either::First(_memory) = race(memory, env.sleep_for(timeouts::CODED_WRITE_MEMORY)).await else {
@@ -120,9 +122,12 @@ impl<E: Env> CodedSink<E> {
         };
         let locator = LayoutLocator { pg, body: coded_body_id(new_data_id(env)) };
         let topology = client.view.topology().clone();
-        let holders = choose_holders(&client.view.map(), &topology, locator.body, profile, |drive| {
+        let mut holders = choose_holders(&client.view.map(), &topology, locator.body, profile, |drive| {
             client.is_full(drive)
         });
+        if space == SpaceLevel::Packs {
+            add_full_holders(&client.view.map(), &topology, locator.body, &mut holders);
+        }
         let set = client.new_fragments(profile.data, cell_log2, &holders);
         let is_enough = move |set: &FragmentSet| {
             is_write_quorum(topology.domains(), set)
@@ -137,10 +142,11 @@ impl<E: Env> CodedSink<E> {
             bytes: length,
             expected: None,
             pending: client.pending(set.clone()),
+            space,
         };
         let ((sender, opened), caller) = (oneshot(), pg_client.clone());
         env.spawn(async move { sender.send(caller.call(locator.pg, open).await) });
-        let streams = FragmentStreams::new(client, locator, set, length, is_enough);
+        let streams = FragmentStreams::new(client, locator, set, length, space, is_enough);
         Some(Self {
             guard: WriteGuard {
                 pg_client: pg_client.clone(),

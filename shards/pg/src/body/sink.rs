@@ -4,7 +4,7 @@ use stria_base::PgId;
 use stria_engine::{EngineError, calls::ObjectLocator};
 use stria_env::Env;
 use stria_placement::ErasureProfile;
-use stria_store::NewBody;
+use stria_store::{NewBody, SpaceLevel};
 
 use super::{
     coded_sink::{CodedShape, CodedSink, FragmentsRequired},
@@ -70,7 +70,14 @@ impl<E: Env> BodySink<E> {
         required: FragmentsRequired,
     ) -> Option<Self> {
         let cell_log2 = pg_client.client()?.fragments.options.get().cell_log2;
-        let shape = CodedShape { pg: object.pg, bucket: object.bucket, length, profile, cell_log2 };
+        let shape = CodedShape {
+            pg: object.pg,
+            bucket: object.bucket,
+            length,
+            profile,
+            cell_log2,
+            space: SpaceLevel::Rows,
+        };
         let sink = CodedSink::start(pg_client, shape, required).await?;
         Some(Self(SinkKind::Coded(Box::new(sink))))
     }

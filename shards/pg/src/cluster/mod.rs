@@ -83,7 +83,7 @@ pub(crate) struct DataPlane<E: Env> {
     holder: Rc<FragmentHolder<E>>,
     outbox: Rc<MessageQueues<E>>,
     space: Rc<SpaceTracker<E>>,
-    in_sync: Rc<InSyncTracker<E>>,
+    pub(crate) in_sync: Rc<InSyncTracker<E>>,
     leases: Rc<LeaseRenewer<E>>,
     applier: Rc<Applier<E>>,
     recovery: Rc<Recovery<E>>,

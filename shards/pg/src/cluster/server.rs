@@ -18,13 +18,13 @@ use crate::{
     replica::SentAppend,
     rpc::{
         AbortBody, Append, Attachment, AwaitInSync, BeginRelay, BeginUpload, CheckBody, CheckFragments,
-        CheckLayouts, ChunkRead, CompareReplicas, DigestRows, Echo, ExecuteCall, FetchLog, FetchRows,
-        FinishBody, FreezeCredit, GetErasureReport, GetLogEnds, GetUsage, GrantCredit, HoldStandbyPins,
-        IsClean, IsHeld, ListChangedKeys, ListKeys, ListOnHost, LocateBody, Origin, PgMessage,
-        ProbeFragments, PullBody, ReadBlocks, ReadBody, ReadFragment, ReadWithoutQuorum, ReleaseFragments,
-        ReleasePins, RenewLeases, RenewPins, ReportFragmentDamage, Request, RequestLimit, ReserveRebuildRate,
-        Response, Resync, RunOnShard, SealFragment, Service, UploadBody, Verification, WriteChunk,
-        WriteFragment, reject, respond,
+        CheckLayouts, ChunkRead, CompareReplicas, DeleteFragments, DigestRows, Echo, ExecuteCall, FetchLog,
+        FetchRows, FinishBody, FreezeCredit, GetErasureReport, GetLogEnds, GetUsage, GrantCredit,
+        HoldStandbyPins, IsClean, IsHeld, ListChangedKeys, ListKeys, ListOnHost, LocateBody, Origin,
+        PgMessage, ProbeFragments, PullBody, ReadBlocks, ReadBody, ReadFragment, ReadWithoutQuorum,
+        ReleaseFragments, ReleasePins, RenewLeases, RenewPins, ReportFragmentDamage, Request, RequestLimit,
+        ReserveRebuildRate, Response, Resync, RunOnShard, SealFragment, Service, UploadBody, Verification,
+        WriteChunk, WriteFragment, reject, respond,
     },
     shard::ClusterOptions,
 };
@@ -218,6 +218,10 @@ async fn on_drive_request<E: Env>(plane: &DataPlane<E>, from: DriveId, request: 
         Request::Resync(request) => respond::<Resync>(plane.anti_entropy.on_resync(from, request)),
         Request::ProbeFragments(ProbeFragments(ids)) => {
             respond::<ProbeFragments>(plane.holder.probe(ids).await)
+        }
+        Request::DeleteFragments(DeleteFragments(ids)) => {
+            plane.collector.on_confirmed(from, ids);
+            respond::<DeleteFragments>(Ok(()))
         }
         Request::CheckFragments(request) => {
             respond::<CheckFragments>(check_fragments(&plane.shard, &plane.in_sync, request).await)

@@ -25,6 +25,7 @@ use stria_store::StoreError;
 use super::{
     ErasureMaintenance,
     dispatch::ANY_REBUILD,
+    expiry::ExpiryForecast,
     pack::{PackBuilder, RewrittenPacks, is_before_compaction, repacking_profile},
 };
 use crate::{
@@ -72,6 +73,9 @@ struct ScanFindings {
     unpacked_bodies: u64,
     unpacked_bytes: u64,
     has_more_packs: bool,
+    has_members: bool,
+    /// The time that the scan has taken, without that for writing packs.
+    elapsed: Duration,
 }
 
 impl ScanFindings {
@@ -105,6 +109,8 @@ struct Scan {
     packs: RewrittenPacks,
     /// The bodies of the current bucket that have not filled a pack yet.
     builder: Option<PackBuilder>,
+    /// The time that has been spent on writing packs.
+    writing: Duration,
     found: ScanFindings,
 }
 
@@ -131,15 +137,41 @@ impl<E: Env> BodyConverter<E> {
                 self.maintenance.plane.layouts.update(pg, |state| state.convert_at = Duration::MAX);
                 let findings = self.scan(pg, pass).await;
                 self.record_pass(pg, pass, topology, findings);
+                self.audit_packs_if_due(pg).await;
             }
         }
+    }
+
+    /// Compares the packs of `pg` with its rows, once a day.
+    async fn audit_packs_if_due(&self, pg: PgId) {
+        let (layouts, now) = (&self.maintenance.plane.layouts, self.shard.env.now());
+        let is_due = layouts
+            .update(pg, |state| state.pack_audit_at <= now && (state.has_members || state.may_have_packs()));
+        // The rows of a recovered PG are known to disagree until they have been recomputed.
+        if is_due != Some(true) || self.shard.map().is_recovered(pg) {
+            return;
+        }
+        let epoch = self.shard.replica(pg).epoch();
+        let Ok(mismatches) = self.shard.engine.audit_packs(pg).await else { return };
+        if !self.shard.is_current(pg, epoch) || !self.shard.is_serving(pg) {
+            return;
+        }
+        if let Some((pack, mismatch)) = mismatches.first() {
+            let (packs, first) = (mismatches.len(), format!("{:032x}", pack.0));
+            tracing::error!(pg = pg.0, packs, first, %mismatch, "packs disagree with the rows of their objects");
+        }
+        layouts.update(pg, |state| {
+            state.pack_audit_at = now + timeouts::ERASURE_AUDIT;
+            state.inconsistent_packs = mismatches.len() as u64;
+        });
     }
 
     /// Recomputes the retired rows of the recovered PGs that the operator has resumed.
     async fn resume_recovered_pgs(&self) {
         let recovered: Vec<PgId> = self.shard.map().recovered.keys().copied().map(PgId).collect();
-        for pg in
-            recovered.into_iter().filter(|pg| self.maintenance.is_resuming(*pg) && self.shard.is_serving(*pg))
+        for pg in recovered
+            .into_iter()
+            .filter(|pg| super::is_resuming(&self.shard.map(), *pg) && self.shard.is_serving(*pg))
         {
             let epoch = self.shard.replica(pg).epoch();
             let is_wanted = || self.shard.is_current(pg, epoch) && self.shard.is_serving(pg);
@@ -183,7 +215,9 @@ impl<E: Env> BodyConverter<E> {
         let retry = if self.is_awaited() { timeouts::REPAIR_RETRY } else { age };
         self.maintenance.plane.layouts.update(pg, |state| {
             let next = match &findings {
-                Ok(found) if found.unconverted_bytes.is_empty() && found.is_next_scan_due() => now + age,
+                Ok(found) if found.unconverted_bytes.is_empty() && found.is_next_scan_due() => {
+                    now + self.maintenance.packing_delay().max(timeouts::scan_pause(found.elapsed).min(age))
+                }
                 Ok(found) if found.unconverted_bytes.is_empty() => now + timeouts::ERASURE_AUDIT,
                 Ok(_) if pass == Pass::Count => now,
                 _ => now + retry,
@@ -194,6 +228,7 @@ impl<E: Env> BodyConverter<E> {
             if let Ok(found) = findings {
                 state.pack_from_seq = found.start_seq + 1 + found.changes_until_next_scan();
                 state.unpacked_bytes = found.unpacked_bytes;
+                state.has_members = found.has_members;
                 state.unconverted_bytes = found.unconverted_bytes;
             }
         });
@@ -212,12 +247,18 @@ impl<E: Env> BodyConverter<E> {
         {
             return Ok(found);
         }
-        let packs = RewrittenPacks::find(&self.maintenance, pg).await?;
-        let mut scan = Scan { pass, packs, builder: None, found };
+        let started = env.now();
+        let packs = match layouts.update(pg, |state| state.may_have_packs()) {
+            Some(false) => RewrittenPacks::default(),
+            _ => RewrittenPacks::find(&self.maintenance, pg).await?,
+        };
+        let expiry = ExpiryForecast::new(|bucket| self.maintenance.lifecycle.borrow()(bucket), env.wall_ms());
+        let is_expiring = |locator: &_, meta: &_| expiry.is_expiring(locator, meta);
+        let mut scan = Scan { pass, packs, builder: None, writing: Duration::ZERO, found };
         scan.found.unconverted_bytes = std::mem::take(&mut scan.packs.awaited_bytes);
         scan.found.has_more_packs = scan.packs.is_incomplete;
         let (mut cursor, mut slice) = (Box::default(), TimeSlice::start(env));
-        while let Some(page) = self.shard.engine.next_large_bodies(pg, &mut cursor).await? {
+        while let Some(page) = self.shard.engine.next_large_bodies(pg, &mut cursor, is_expiring).await? {
             if !self.shard.is_serving(pg) {
                 return Err(EngineError::WrongShard);
             }
@@ -231,7 +272,7 @@ impl<E: Env> BodyConverter<E> {
             slice.step(env).await;
         }
         self.finish_bucket(&mut scan).await?;
-        Ok(scan.found)
+        Ok(ScanFindings { elapsed: (env.now() - started).saturating_sub(scan.writing), ..scan.found })
     }
 
     /// Adds `body` to a pack, or to the backlog. Returns it if it is not to be packed.
@@ -242,9 +283,14 @@ impl<E: Env> BodyConverter<E> {
     ) -> Result<Option<LargeBody>, EngineError> {
         let (map, bucket) = (self.shard.map().clone(), body.locator.bucket);
         let is_member = matches!(body.form, StoredForm::Packed(_));
+        scan.found.has_members |= is_member;
+        let is_urgent =
+            self.maintenance.is_short_of_space.get() || is_before_compaction(&map, bucket, body.modified_ms);
         let profile = match is_member {
             true => repacking_profile(&map, bucket).filter(|_| scan.packs.contains(&body)),
-            false => packing_profile(&map, bucket).filter(|_| body.is_plain),
+            false => {
+                packing_profile(&map, bucket).filter(|_| body.is_plain && (is_urgent || !body.is_short_lived))
+            }
         };
         let Some(profile) = profile else { return Ok(Some(body)) };
         if scan.builder.as_ref().is_some_and(|it| (it.bucket, it.profile) != (bucket, profile)) {
@@ -257,7 +303,7 @@ impl<E: Env> BodyConverter<E> {
         if !builder.accepts(body.bytes) {
             return Ok(Some(body));
         }
-        if !is_member && !self.is_old(&body) && !is_before_compaction(&map, bucket, body.modified_ms) {
+        if !is_member && !is_urgent && !self.is_old(&body) {
             scan.found.add_unpacked(&map, &body);
             // A re-encoding or the removal of a drive does not wait until the body is old.
             let is_left = body.form == StoredForm::Coded || map.is_reencoding(bucket);
@@ -277,7 +323,9 @@ impl<E: Env> BodyConverter<E> {
         let left = if scan.pass == Pass::Count {
             builder.take_bodies()
         } else {
-            let (bytes, left) = builder.write_pack(&self.maintenance, &self.pacer).await;
+            let started = self.shard.env.now();
+            let (bytes, left) = builder.write_pack(&self.maintenance, &self.pacer, &scan.packs).await;
+            scan.writing += self.shard.env.now() - started;
             self.record_conversion(pg, bucket, bytes);
             self.maintenance.plane.layouts.update(pg, |state| {
                 state.unpacked_bytes = state.unpacked_bytes.saturating_sub(bytes);

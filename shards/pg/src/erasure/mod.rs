@@ -14,6 +14,7 @@
 
 mod convert;
 mod dispatch;
+mod expiry;
 mod pack;
 mod pack_plan;
 mod queue;
@@ -30,14 +31,16 @@ use std::{
     time::Duration,
 };
 
-use stria_base::{DataId, PgId};
-use stria_engine::keys::{RESERVED_BUCKET, kind};
+use stria_base::{BucketId, DataId, PgId};
+use stria_bucket::lifecycle::Lifecycle;
+use stria_engine::keys::{RESERVED_BUCKET, RowKind};
 use stria_env::{
     Env,
     sync::{Notify, join_all, race},
 };
 use stria_placement::{
-    ClusterMap, Drive, DriveId, DriveState, ErasureChange, ErasureStats, MapChange, RecoveryPhase,
+    ClusterMap, Drive, DriveId, DriveState, ErasureChange, ErasureStats, Fullness, MapChange, RecoveryPhase,
+    highest_fullness, may_pack,
 };
 
 use self::{
@@ -81,7 +84,13 @@ pub struct ErasureMaintenance<E: Env> {
     critical_rebuilds: Pacer<E>,
     rebuilds: Pacer<E>,
     moves: Pacer<E>,
+    /// Whether some drive was nearly full at the last tick. Bodies are then packed at any age.
+    is_short_of_space: Cell<bool>,
+    lifecycle: RefCell<Box<LifecycleLookup>>,
 }
+
+/// Returns the lifecycle rules of a bucket, if it has any that are in effect.
+type LifecycleLookup = dyn Fn(BucketId) -> Option<Lifecycle>;
 
 impl<E: Env> ErasureMaintenance<E> {
     /// Starts the maintenance of the shard of `router`. Returns `None` on a standalone server.
@@ -103,6 +112,8 @@ impl<E: Env> ErasureMaintenance<E> {
             critical_rebuilds: Pacer::new(plane.shard.clone(), Priority::Critical),
             rebuilds: Pacer::new(plane.shard.clone(), Priority::Normal),
             moves: Pacer::new(plane.shard.clone(), Priority::Low),
+            is_short_of_space: Cell::new(false),
+            lifecycle: RefCell::new(Box::new(|_| None)),
             plane,
             map,
             reserved: ReservedDrives::default(),
@@ -119,6 +130,18 @@ impl<E: Env> ErasureMaintenance<E> {
         env.spawn(this.clone().run_repairs());
         env.spawn(BodyConverter::new(this.clone()).run());
         Some(this)
+    }
+
+    /// Sets the source of lifecycle rules, so that bodies which are about to expire are not packed.
+    /// A scan asks once for each bucket.
+    pub fn set_lifecycle_rules(&self, rules_of: impl Fn(BucketId) -> Option<Lifecycle> + 'static) {
+        drop(self.lifecycle.replace(Box::new(rules_of)));
+    }
+
+    /// Returns the time for which changes collect before a scan looks for bodies to pack.
+    fn packing_delay(&self) -> Duration {
+        let age = self.plane.fragments.options.get().conversion_age;
+        if self.is_short_of_space.get() { age.min(timeouts::REPAIR_RETRY) } else { age }
     }
 
     /// Waits until this shard's primaries have progress to record in the cluster map. A change is
@@ -165,13 +188,10 @@ impl<E: Env> ErasureMaintenance<E> {
 
     fn recovery_report(&self) -> Option<MapChange> {
         let mut recomputed = self.recomputed.borrow_mut();
-        recomputed.retain(|pg, epoch| self.is_resuming(*pg) && self.shard.is_current(*pg, *epoch));
+        recomputed
+            .retain(|pg, epoch| is_resuming(&self.shard.map(), *pg) && self.shard.is_current(*pg, *epoch));
         (!recomputed.is_empty())
             .then(|| MapChange::FinishRecovery(recomputed.keys().map(|pg| pg.0).collect()))
-    }
-
-    fn is_resuming(&self, pg: PgId) -> bool {
-        self.shard.map().recovered.get(&pg.0) == Some(&RecoveryPhase::Resuming)
     }
 
     async fn run_tracking(self: Rc<Self>) {
@@ -180,7 +200,7 @@ impl<E: Env> ErasureMaintenance<E> {
             let tick = self.shard.env.next_period(timeouts::ERASURE_TICK);
             let topology_changed = self.shard.signals.topology_changed.notified();
             race(race(topology_changed, until_serving_with_lost_drive(&self.shard)), tick).await;
-            self.measure_repair_rate(&mut samples);
+            measure_repair_rate(&self, &mut samples);
             self.shard.peers.transport().sample_clients();
             let roles_version = self.shard.activity.roles_version();
             if tracked_version.replace(roles_version) != Some(roles_version) {
@@ -193,29 +213,19 @@ impl<E: Env> ErasureMaintenance<E> {
             for pg in self.plane.executor.uncoded_pgs.take() {
                 self.plane.layouts.update(pg, |state| state.convert_at = state.convert_at.min(convert_at));
             }
-            for pg in
-                self.plane.executor.changed_pgs.take().into_iter().chain(self.plane.layouts.reaped_pgs.take())
-            {
-                self.plane.layouts.on_rows_changed(pg, convert_at);
+            let mut changed = self.plane.layouts.reaped_pgs.take();
+            let written = self.plane.executor.changed_pgs.take();
+            if !written.is_empty() && may_pack(&self.shard.map()) {
+                changed.extend(written);
+            }
+            for pg in changed {
+                self.plane.layouts.on_rows_changed(pg, now + self.packing_delay());
             }
             self.failed_salvages.borrow_mut().retain(|_, retry_at| now < *retry_at);
+            // These are from the last tick, so the replicas know by now that they are committed.
+            self.plane.layouts.releases.send(&self.shard, &self.plane.in_sync).await;
             reaper::reap(&self.plane).await;
-            self.plane.layouts.send_releases().await;
         }
-    }
-
-    /// Updates the repair rate. `samples` has the repaired bytes at each recent tick. A shard
-    /// without recent repairs starts over, so that the wait for a new drive does not lower the
-    /// rate. One that has just finished keeps its rate, because the others take over its share.
-    fn measure_repair_rate(&self, samples: &mut VecDeque<(Duration, u64)>) {
-        let (now, bytes) = (self.shard.env.now(), self.plane.fragments.counters.borrow().repaired_bytes);
-        let has_repaired = samples.front().is_some_and(|(_, before)| *before < bytes);
-        let is_idle = !has_repaired && self.queue.borrow().is_empty();
-        samples.retain(|(at, _)| !is_idle && now < *at + timeouts::REPAIR_RATE_WINDOW);
-        let oldest = samples.front().filter(|(at, _)| *at < now);
-        let rate = oldest.map_or(0.0, |(at, before)| (bytes - before) as f64 / (now - *at).as_secs_f64());
-        samples.push_back((now, bytes));
-        self.plane.fragments.repair_rate.set(rate as u64);
     }
 
     /// Starts to track the PGs that this shard has begun to serve, and forgets those that it has
@@ -233,7 +243,7 @@ impl<E: Env> ErasureMaintenance<E> {
                 continue;
             }
             let state = pgs.entry(pg).or_insert_with(|| PgLayouts {
-                convert_at: now + options.conversion_age,
+                convert_at: now + self.packing_delay(),
                 ..PgLayouts::default()
             });
             // Another drive may have served readers, unless this one was primary in the epoch
@@ -268,7 +278,8 @@ impl<E: Env> ErasureMaintenance<E> {
         let down = map.drives.iter().filter(|(_, drive)| !drive.is_up).map(|(id, _)| *id);
         self.down_since
             .replace_with(|since| down.map(|id| (id, since.get(&id).copied().unwrap_or(now))).collect());
-        let convert_at = now + self.plane.fragments.options.get().conversion_age;
+        self.is_short_of_space.set(highest_fullness(&map) > Fullness::Normal && may_pack(&map));
+        let convert_at = now + self.packing_delay();
         let has_lost_drive = map
             .drives
             .iter()
@@ -291,6 +302,25 @@ impl<E: Env> ErasureMaintenance<E> {
 }
 
 /// Whether the fragments of a drive must be rebuilt.
+/// Updates the repair rate. `samples` has the repaired bytes at each recent tick. A shard
+/// without recent repairs starts over, so that the wait for a new drive does not lower the
+/// rate. One that has just finished keeps its rate, because the others take over its share.
+fn measure_repair_rate<E: Env>(maintenance: &ErasureMaintenance<E>, samples: &mut VecDeque<(Duration, u64)>) {
+    let ErasureMaintenance { shard, plane, queue, .. } = maintenance;
+    let (now, bytes) = (shard.env.now(), plane.fragments.counters.borrow().repaired_bytes);
+    let has_repaired = samples.front().is_some_and(|(_, before)| *before < bytes);
+    let is_idle = !has_repaired && queue.borrow().is_empty();
+    samples.retain(|(at, _)| !is_idle && now < *at + timeouts::REPAIR_RATE_WINDOW);
+    let oldest = samples.front().filter(|(at, _)| *at < now);
+    let rate = oldest.map_or(0.0, |(at, before)| (bytes - before) as f64 / (now - *at).as_secs_f64());
+    samples.push_back((now, bytes));
+    plane.fragments.repair_rate.set(rate as u64);
+}
+
+fn is_resuming(map: &ClusterMap, pg: PgId) -> bool {
+    map.recovered.get(&pg.0) == Some(&RecoveryPhase::Resuming)
+}
+
 fn is_lost(drive: &Drive) -> bool {
     !drive.is_up && matches!(drive.state, DriveState::Out | DriveState::Leaving)
 }
@@ -300,7 +330,7 @@ impl<E: Env> Cluster<E> {
     /// it holds.
     #[must_use]
     pub fn erasure_stats(&self) -> ErasureStats {
-        let fragments = self.0.shard.store().usage_of_prefix(RESERVED_BUCKET.0, kind::FRAGMENT);
+        let fragments = self.0.shard.store().usage_of_prefix(RESERVED_BUCKET.0, RowKind::Fragment);
         ErasureStats {
             fragments: fragments.rows,
             fragment_bytes: fragments.body_bytes,

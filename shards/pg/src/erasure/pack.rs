@@ -4,21 +4,21 @@
 //! streamed into an ordinary coded body. One record then swaps them into their rows. Compaction is
 //! the same, for the members of a pack that has many dead bytes. See docs/internals/packing.md.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-use stria_base::{BucketId, DataId, MIB, PgId};
+use stria_base::{BucketId, DataId, MIB, PgId, SpaceUsage};
 use stria_engine::{
     EngineError,
     calls::{CommitPack, LayoutLocator, PackedRow},
     decode_retired,
-    keys::kind,
+    keys::RowKind,
     large_bodies::{LARGE_BODY_BYTES_MIN, LargeBody, StoredForm},
     layout::{Layout, PackUsage},
 };
 use stria_env::{Env, TimeSlice, sync::join_all};
 use stria_erasure::CELL_ALIGNMENT;
-use stria_placement::{ClusterMap, ErasureProfile};
-use stria_store::{BlockChecksums, CodedBody, PACK_MEMBERS_MAX, PackMember, RowView};
+use stria_placement::{ClusterMap, ErasureProfile, Fullness, highest_fullness};
+use stria_store::{BlockChecksums, CodedBody, PACK_MEMBERS_MAX, PackMember, RowView, SpaceLevel};
 
 use super::{
     ErasureMaintenance,
@@ -28,6 +28,7 @@ use crate::{
     FragmentsRequired, Router,
     body::{CodedShape, CodedSink, READ_CHUNK_BYTES, buffer_with, read_small_body},
     fragments::FragmentStreams,
+    memory_limits::PACK_BYTES,
     new_data_id,
     rpc::RecoveryWork,
     shard::Pacer,
@@ -37,6 +38,8 @@ use crate::{
 /// A pack is compacted once one in this many of its bytes is dead. Compaction then writes at most
 /// three bytes for each deleted one, and a pack takes at most a third more than its live members.
 const BYTES_PER_DEAD_BYTE: u64 = 4;
+/// The same while some drive is nearly full. It is above the padding of a new pack.
+const BYTES_PER_DEAD_BYTE_WHEN_FULL: u64 = 12;
 /// A pack is full once its rows have this many bytes of keys and metadata. They are all rewritten
 /// in one record, which has space for twice as much.
 const ROW_BYTES_MAX: usize = 256 << 10;
@@ -46,12 +49,14 @@ const REWRITTEN_PACKS_MAX: usize = 1 << 16;
 const BATCH_MEMBERS: usize = 32;
 const BATCH_BYTES: u64 = MIB;
 /// The most memory for the parity and the queued cells of a pack, in bytes.
-const STREAM_BYTES_MAX: u64 = 10 * MIB;
+const STREAM_BYTES_MAX: u64 = PACK_BYTES - 2 * BATCH_BYTES;
 
 /// The packs of one PG whose members must move.
 #[derive(Default)]
 pub(super) struct RewrittenPacks {
-    ids: BTreeSet<DataId>,
+    /// The space that the new packs of their members need. A change of the profile may take more
+    /// space than it frees, and therefore gets no reserved space.
+    ids: BTreeMap<DataId, SpaceLevel>,
     /// The bytes that an operator waits for, by bucket id. A pack counts until it is removed.
     pub(super) awaited_bytes: BTreeMap<u64, u64>,
     /// Whether there are more such packs than `ids` holds.
@@ -70,11 +75,14 @@ impl RewrittenPacks {
         if map.is_rewriting_any(shard.env.wall_ms()) {
             packs.add_unreaped_members(maintenance, pg).await?;
         }
-        let mut slice = TimeSlice::start(&shard.env);
+        let mut selection = Selection::new(rewritten_bytes_max(&map, shard.store().space_usage()));
+        let (fullness, mut slice) = (highest_fullness(&map), TimeSlice::start(&shard.env));
         loop {
-            let page =
-                shard.engine.reserved_rows(pg, kind::LAYOUT, after, |row| Layout::decode(row.meta)).await?;
-            let Some((last, _)) = page.last() else { return Ok(packs) };
+            let page = shard
+                .engine
+                .reserved_rows(pg, RowKind::Layout, after, |row| Layout::decode(row.meta))
+                .await?;
+            let Some((last, _)) = page.last() else { break };
             after = Some(*last);
             for (id, layout) in page {
                 let Some(Layout { bucket, current: Some(set), pack: Some(usage), .. }) = layout else {
@@ -88,20 +96,22 @@ impl RewrittenPacks {
                 if is_awaited {
                     *packs.awaited_bytes.entry(bucket.0).or_default() += u64::from(usage.live_bytes);
                 }
-                if is_awaited || is_worth_compacting(&usage) && repacking_profile(&map, bucket).is_some() {
-                    packs.insert(id);
+                if is_awaited
+                    || is_worth_compacting(&usage, fullness) && repacking_profile(&map, bucket).is_some()
+                {
+                    let frees_space = !has_other_profile || is_worth_compacting(&usage, fullness);
+                    selection.offer(
+                        id,
+                        &usage,
+                        if frees_space { SpaceLevel::Packs } else { SpaceLevel::Rows },
+                    );
                 }
             }
             slice.step(&shard.env).await;
         }
-    }
-
-    fn insert(&mut self, pack: DataId) {
-        if self.ids.len() < REWRITTEN_PACKS_MAX {
-            self.ids.insert(pack);
-        } else {
-            self.is_incomplete = true;
-        }
+        packs.is_incomplete = selection.is_incomplete;
+        packs.ids = selection.packs.into_iter().map(|pack| (pack.id, pack.space)).collect();
+        Ok(packs)
     }
 
     /// Counts the members that were deleted before a compaction was requested, and still have
@@ -114,7 +124,7 @@ impl RewrittenPacks {
         let (shard, mut after) = (&maintenance.shard, None);
         loop {
             let read = |row: RowView<'_>| Some((decode_retired(row).ok()??, row.hlc.wall_ms()));
-            let page = shard.engine.reserved_rows(pg, kind::RETIRED, after, read).await?;
+            let page = shard.engine.reserved_rows(pg, RowKind::Retired, after, read).await?;
             let Some((last, _)) = page.last() else { return Ok(()) };
             after = Some(*last);
             for (member, deleted_ms) in page.into_iter().filter_map(|(_, member)| member) {
@@ -130,13 +140,75 @@ impl RewrittenPacks {
 
     /// Whether `body` is a member of one of these packs.
     pub(super) fn contains(&self, body: &LargeBody) -> bool {
-        matches!(body.form, StoredForm::Packed(pack) if self.ids.contains(&pack))
+        matches!(body.form, StoredForm::Packed(pack) if self.ids.contains_key(&pack))
+    }
+
+    /// Returns the space that is needed to pack `body`.
+    pub(super) fn space_for(&self, body: &LargeBody) -> SpaceLevel {
+        match body.form {
+            StoredForm::Replicated => SpaceLevel::Packs,
+            StoredForm::Coded => SpaceLevel::Rows,
+            StoredForm::Packed(pack) => self.ids.get(&pack).copied().unwrap_or(SpaceLevel::Rows),
+        }
     }
 }
 
-fn is_worth_compacting(usage: &PackUsage) -> bool {
-    u64::from(usage.dead_bytes) * BYTES_PER_DEAD_BYTE
-        >= u64::from(usage.live_bytes) + u64::from(usage.dead_bytes)
+/// Returns the live bytes of the packs that one scan may rewrite, on a shard with `usage`.
+///
+/// A scan moves members in key order, so it may empty no pack before its end. All shards may scan
+/// at once, and the new packs of each must then fit into one shard of the fullest drive.
+fn rewritten_bytes_max(map: &ClusterMap, usage: SpaceUsage) -> u64 {
+    let share = match highest_fullness(map) {
+        Fullness::Normal => 20,
+        Fullness::NearFull => 40,
+        // Packs get half of the reserve, which is one 128th of a volume.
+        Fullness::BackfillFull | Fullness::Full => 512,
+    };
+    (usage.used_bytes + usage.available_bytes) / share
+}
+
+/// A pack that should be rewritten. The emptiest one is the least.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SelectedPack {
+    live_per_mille: u64,
+    id: DataId,
+    live_bytes: u64,
+    space: SpaceLevel,
+}
+
+/// Keeps the emptiest packs, until their live bytes reach a limit.
+struct Selection {
+    packs: BinaryHeap<SelectedPack>,
+    live_bytes: u64,
+    live_bytes_wanted: u64,
+    is_incomplete: bool,
+}
+
+impl Selection {
+    fn new(live_bytes_wanted: u64) -> Self {
+        Self { packs: BinaryHeap::new(), live_bytes: 0, live_bytes_wanted, is_incomplete: false }
+    }
+
+    fn offer(&mut self, id: DataId, usage: &PackUsage, space: SpaceLevel) {
+        let live_bytes = u64::from(usage.live_bytes);
+        let live_per_mille = live_bytes * 1000 / (live_bytes + u64::from(usage.dead_bytes)).max(1);
+        self.packs.push(SelectedPack { live_per_mille, id, live_bytes, space });
+        self.live_bytes += live_bytes;
+        while let Some(fullest) = self.packs.peek()
+            && (self.live_bytes - fullest.live_bytes > self.live_bytes_wanted
+                || self.packs.len() > REWRITTEN_PACKS_MAX)
+        {
+            self.live_bytes -= fullest.live_bytes;
+            self.packs.pop();
+            self.is_incomplete = true;
+        }
+    }
+}
+
+fn is_worth_compacting(usage: &PackUsage, fullness: Fullness) -> bool {
+    let is_short_of_space = fullness >= Fullness::BackfillFull;
+    let share = if is_short_of_space { BYTES_PER_DEAD_BYTE_WHEN_FULL } else { BYTES_PER_DEAD_BYTE };
+    u64::from(usage.dead_bytes) * share >= u64::from(usage.live_bytes) + u64::from(usage.dead_bytes)
 }
 
 /// Whether the operator has requested the compaction of `bucket` at `time_ms` or later.
@@ -218,6 +290,7 @@ impl PackBuilder {
         &mut self,
         maintenance: &ErasureMaintenance<E>,
         pacer: &Pacer<E>,
+        packs: &RewrittenPacks,
     ) -> (u64, Vec<LargeBody>) {
         let lengths = Vec::from_iter(self.bodies.iter().map(|body| body.bytes));
         let PackPlan { members, bytes } = PackPlan::new(&lengths, self.profile.data, 1 << self.cell_log2);
@@ -227,7 +300,8 @@ impl PackBuilder {
         offered.into_iter().flatten().for_each(|body| self.push(body));
 
         let Self { pg, bucket, profile, cell_log2, .. } = *self;
-        let shape = CodedShape { pg, bucket, length: bytes, profile, cell_log2 };
+        let space = members.iter().map(|(body, _)| packs.space_for(body)).min().unwrap_or(SpaceLevel::Rows);
+        let shape = CodedShape { pg, bucket, length: bytes, profile, cell_log2, space };
         let written = write_pack(maintenance, pacer, shape, &members).await;
         let log = |error: &EngineError| tracing::debug!(pg = shape.pg.0, %error, "failed to write a pack");
         let outcome = written.inspect_err(log).unwrap_or(PackOutcome::Committed(BTreeSet::new()));
@@ -259,7 +333,7 @@ async fn write_pack<E: Env>(
     members: &[(LargeBody, u64)],
 ) -> Result<PackOutcome, EngineError> {
     let (router, shard) = (&maintenance.router, &maintenance.shard);
-    let CodedShape { pg, bucket, length, profile, cell_log2 } = shape;
+    let CodedShape { pg, bucket, length, profile, cell_log2, .. } = shape;
     let memory_bytes = FragmentStreams::<E>::memory_bytes(profile.parity, cell_log2) + 2 * BATCH_BYTES;
     let transfer = pacer.begin(RecoveryWork::Conversion, memory_bytes.min(3 * length)).await;
     // The cluster or the bucket may have changed while the pack was waiting.

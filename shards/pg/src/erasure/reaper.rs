@@ -4,7 +4,7 @@ use stria_base::PgId;
 use stria_engine::{
     EngineError,
     calls::ReapLayouts,
-    keys::{RESERVED_BUCKET, kind},
+    keys::{RESERVED_BUCKET, RowKind},
 };
 use stria_env::{Env, sync::join_all};
 use stria_placement::Fullness;
@@ -19,7 +19,7 @@ const RECORDS_PER_TICK: usize = 4;
 /// next tick.
 pub(super) async fn reap<E: Env>(plane: &DataPlane<E>) {
     let store = plane.shard.store();
-    if store.usage_of_prefix(RESERVED_BUCKET.0, kind::RETIRED).rows == 0 {
+    if store.usage_of_prefix(RESERVED_BUCKET.0, RowKind::Retired).rows == 0 {
         return;
     }
     // A full drive needs the space more urgently than readers need their deleted objects.
@@ -41,7 +41,7 @@ pub(super) async fn reap<E: Env>(plane: &DataPlane<E>) {
 async fn reap_pg<E: Env>(plane: &DataPlane<E>, pg: PgId) -> Result<(), EngineError> {
     let (mut after, mut records) = (None, 0);
     while records < RECORDS_PER_TICK {
-        let page = plane.shard.engine.reserved_rows(pg, kind::RETIRED, after, |_| ()).await?;
+        let page = plane.shard.engine.reserved_rows(pg, RowKind::Retired, after, |_| ()).await?;
         let Some((last, ())) = page.last() else { break };
         after = Some(*last);
         let bodies: Vec<_> =

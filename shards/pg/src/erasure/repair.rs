@@ -18,6 +18,7 @@ use stria_engine::{
 use stria_env::{Env, sync::join_all};
 use stria_erasure::Codec;
 use stria_placement::{DriveId, replaces_full_drive};
+use stria_store::SpaceLevel;
 use stria_store::{BlockChecksums, StoreError};
 
 use super::{
@@ -66,9 +67,10 @@ impl<E: Env> ErasureMaintenance<E> {
             .zip(&body.set.slots)
             .filter(|(_, slot)| slot.is_some_and(|old| damaged.contains_key(&old)))
             .for_each(|(index, _)| reader.avoid(index));
-        let streams = FragmentStreams::new(client, locator, new.clone(), body.layout.bytes, |set| {
-            set.fragments().next().is_some()
-        });
+        let streams =
+            FragmentStreams::new(client, locator, new.clone(), body.layout.bytes, SpaceLevel::Rows, |set| {
+                set.fragments().next().is_some()
+            });
         let is_rebuild = matches!(plan.urgency, Urgency::Rebuild(_));
         let source = RepairSource { body, new: &new, reader, is_rebuild };
         let written = self.write_fragments(&source, &streams, pacer).await;
@@ -101,6 +103,7 @@ impl<E: Env> ErasureMaintenance<E> {
         let locator = body.locator;
         let transfer = pacer.begin(source.work(), source.memory_bytes()).await;
         let open = OpenLayout {
+            space: SpaceLevel::Rows,
             locator,
             bucket: body.layout.bucket,
             bytes: body.layout.bytes,

@@ -16,7 +16,7 @@ use stria_base::{DataId, PgId};
 use stria_engine::{
     EngineError, LayoutObserver,
     calls::LayoutLocator,
-    keys::kind,
+    keys::RowKind,
     large_bodies::LargeBody,
     layout::{Fragment, FragmentSet, Layout, PendingSet},
 };
@@ -290,8 +290,9 @@ impl<E: Env> ErasureMaintenance<E> {
     /// Reads a page of layouts, and returns its live bodies. Returns `None` after the last page.
     pub(super) async fn next_page(&self, walk: &mut Walk) -> Result<Option<Vec<CodedLayout>>, EngineError> {
         let engine = &self.shard.engine;
-        let page =
-            engine.reserved_rows(walk.pg, kind::LAYOUT, walk.after, |row| Layout::decode(row.meta)).await?;
+        let page = engine
+            .reserved_rows(walk.pg, RowKind::Layout, walk.after, |row| Layout::decode(row.meta))
+            .await?;
         let Some((last, _)) = page.last() else { return Ok(None) };
         walk.after = Some(*last);
         self.plane.fragments.counters.borrow_mut().scanned_layouts += page.len() as u64;
@@ -440,7 +441,7 @@ impl<E: Env> ErasureMaintenance<E> {
         let (mut cursor, mut objects) = (Box::default(), BTreeSet::new());
         let mut slice = TimeSlice::start(&self.shard.env);
         while !bodies.is_empty()
-            && let Some(page) = self.shard.engine.next_large_bodies(pg, &mut cursor).await?
+            && let Some(page) = self.shard.engine.next_large_bodies(pg, &mut cursor, |_, _| false).await?
         {
             let is_unreadable = |body: &LargeBody| body.layout_id().is_some_and(|id| bodies.contains(&id));
             objects.extend(

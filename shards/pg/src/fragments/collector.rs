@@ -1,7 +1,8 @@
 //! Deletes the fragments of this shard that no layout names any more.
 //!
 //! Unless the WAL is damaged, a sealed fragment is deleted only when the primary has answered
-//! `CheckFragments` with `Unused`. An error or silence means that the fragment stays.
+//! `CheckFragments` with `Unused`, or has sent that answer unasked as `DeleteFragments`. An error
+//! or silence means that the fragment stays.
 //!
 //! The collector asks about the fragments that some drive has *released*. Those messages can be
 //! lost, so it also scans for orphans: all fragments at startup, after this drive was down, daily
@@ -20,7 +21,7 @@ use std::{
 
 use stria_base::{DataId, PgId};
 use stria_engine::{
-    keys::{self, RESERVED_BUCKET, kind},
+    keys::{self, RESERVED_BUCKET, RowKind},
     layout::FragmentHeader,
 };
 use stria_env::{Env, TimeSlice, sync::join_all};
@@ -43,6 +44,8 @@ const FRAGMENTS_PER_STEP: usize = 1_024;
 /// The reason for asking about a fragment.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Suspicion {
+    /// This drive has found the fragment unused. If it is the primary, it need not be asked.
+    ConfirmedBy(DriveId),
     Released,
     Scanned,
 }
@@ -86,6 +89,13 @@ impl<E: Env> FragmentCollector<E> {
         for id in ids {
             self.holder.discard_unsealed(id);
             self.check_at(id, Suspicion::Released, self.shard.env.now());
+        }
+    }
+
+    /// Handles `DeleteFragments`.
+    pub(crate) fn on_confirmed(&self, sender: DriveId, ids: Vec<DataId>) {
+        for id in ids {
+            self.check_at(id, Suspicion::ConfirmedBy(sender), self.shard.env.now());
         }
     }
 
@@ -152,7 +162,7 @@ impl<E: Env> FragmentCollector<E> {
     }
 
     fn is_failover_scan_due(&self) -> bool {
-        let fragments = self.shard.store().usage_of_prefix(RESERVED_BUCKET.0, kind::FRAGMENT).rows;
+        let fragments = self.shard.store().usage_of_prefix(RESERVED_BUCKET.0, RowKind::Fragment).rows;
         let delay = timeouts::FAILOVER_SCAN_PER_FRAGMENT.mul_f64(fragments as f64);
         !self.unscanned_pgs.borrow().is_empty() && self.shard.env.now() >= self.unscanned_since.get() + delay
     }
@@ -161,16 +171,15 @@ impl<E: Env> FragmentCollector<E> {
     /// because they probe every holder that has restarted.
     async fn repair_local_pgs(&self) {
         loop {
-            match self.shard.store().repair_local_pgs().await {
-                Ok(0) => return,
-                Ok(fragments) => {
-                    return tracing::warn!(
-                        fragments,
-                        "discarded fragments after WAL damage; they will be rebuilt"
-                    );
+            if let Ok(fragments) = self.shard.store().repair_local_pgs().await {
+                if fragments > 0 {
+                    tracing::warn!(fragments, "discarded fragments after WAL damage; they will be rebuilt");
                 }
-                Err(_) => self.shard.env.sleep_for(timeouts::ERASURE_TICK).await,
+                if self.shard.store().discard_torn_fragments().await.is_ok() {
+                    return;
+                }
             }
+            self.shard.env.sleep_for(timeouts::ERASURE_TICK).await;
         }
     }
 
@@ -181,7 +190,7 @@ impl<E: Env> FragmentCollector<E> {
         while let Ok(page) = self
             .shard
             .engine
-            .reserved_rows(local_pg, kind::FRAGMENT, after, |row| FragmentHeader::decode(row.meta))
+            .reserved_rows(local_pg, RowKind::Fragment, after, |row| FragmentHeader::decode(row.meta))
             .await
             && let Some((last, _)) = page.last()
         {
@@ -205,6 +214,7 @@ impl<E: Env> FragmentCollector<E> {
     }
 
     fn check_later(&self, id: DataId, suspicion: Suspicion) {
+        let suspicion = if suspicion == Suspicion::Scanned { suspicion } else { Suspicion::Released };
         self.check_at(id, suspicion, self.shard.env.now() + timeouts::FRAGMENT_CHECK_RETRY);
     }
 
@@ -233,10 +243,7 @@ impl<E: Env> FragmentCollector<E> {
             by_pg.entry(header.pg).or_default().push(FragmentOfBody { id, body: header.body });
         }
         let checks = by_pg.into_iter().map(async |(pg, fragments)| {
-            let are_released = suspicion == Suspicion::Released;
-            let request = CheckFragments { pg, fragments: fragments.clone(), are_released };
-            let uses =
-                async { self.shard.call(self.primary(pg)?, pg, request).await }.await.unwrap_or_default();
+            let uses = self.uses_of(pg, &fragments, suspicion).await.unwrap_or_default();
             let use_of = |nth| uses.get(nth).copied().unwrap_or(FragmentUse::Undecided);
             fragments.iter().enumerate().map(|(nth, fragment)| (fragment.id, use_of(nth))).collect::<Vec<_>>()
         });
@@ -247,6 +254,20 @@ impl<E: Env> FragmentCollector<E> {
                 FragmentUse::Unused | FragmentUse::Undecided => self.check_later(id, suspicion),
             });
         join_all(deletions).await;
+    }
+
+    async fn uses_of(
+        &self,
+        pg: PgId,
+        fragments: &[FragmentOfBody],
+        suspicion: Suspicion,
+    ) -> Result<Vec<FragmentUse>, RpcError> {
+        let primary = self.primary(pg)?;
+        if suspicion == Suspicion::ConfirmedBy(primary) && !self.shard.map().is_deletion_paused(pg) {
+            return Ok(vec![FragmentUse::Unused; fragments.len()]);
+        }
+        let are_released = suspicion != Suspicion::Scanned;
+        self.shard.call(primary, pg, CheckFragments { pg, fragments: fragments.to_vec(), are_released }).await
     }
 
     async fn delete(&self, id: DataId) -> Result<(), PgError> {
@@ -268,7 +289,7 @@ impl<E: Env> FragmentCollector<E> {
         for found in
             self.shard.store().corruptions().into_iter().filter(|found| found.kind == CorruptionKind::Body)
         {
-            let Some((id, pg)) = keys::reserved_id(kind::FRAGMENT, &found.key).zip(found.pg) else {
+            let Some((id, pg)) = keys::reserved_id(RowKind::Fragment, &found.key).zip(found.pg) else {
                 continue;
             };
             match self.header(id).await {

@@ -13,17 +13,17 @@ use std::{
 
 use bytes::Bytes;
 use stria_base::{DataId, PgId};
-use stria_engine::keys::{self, kind};
+use stria_engine::keys::{self, RowKind};
 use stria_env::{
     Env, TimeSlice,
     sync::{Receiver, Sender, oneshot, race},
 };
-use stria_store::{BlockRead, BodyRef, BodyWriter, Change, ExtentBody, NewBody, StoreError};
+use stria_store::{BlockRead, BodyRef, BodyWriter, ExtentBody, StoreError};
 
 use crate::{
     backend::{
         Backend,
-        replicated::{CHUNK_BYTES, finish_writer, reserve_write, write_chunk},
+        replicated::{CHUNK_BYTES, reserve_write, write_chunk},
     },
     error::PgError,
     rpc::{
@@ -63,7 +63,7 @@ pub(crate) struct FragmentHolder<E: Env> {
 }
 
 pub(super) fn fragment_key(id: DataId) -> Box<[u8]> {
-    keys::reserved(kind::FRAGMENT, id)
+    keys::reserved(RowKind::Fragment, id)
 }
 
 impl<E: Env> FragmentHolder<E> {
@@ -79,7 +79,7 @@ impl<E: Env> FragmentHolder<E> {
         request: WriteFragment,
         piece: Attachment<E::Buf>,
     ) -> Result<(), PgError> {
-        let WriteFragment { id, length, offset } = request;
+        let WriteFragment { id, length, offset, space } = request;
         self.local_pg(id)?;
         if let Some(written) = self.earlier_pieces(id, offset) {
             race(written, self.shard.env.sleep_for(timeouts::DATA_RPC)).await;
@@ -112,7 +112,8 @@ impl<E: Env> FragmentHolder<E> {
             let permit = reserve_write(&self.shard, &piece).await?;
             while writer.remaining_bytes() < end - offset {
                 let unallocated = length - offset - writer.remaining_bytes();
-                writer.add_extents(self.shard.store().allocate(unallocated.min(CHUNK_BYTES)).await?.extents);
+                let allocation = self.shard.store().allocate_at(space, unallocated.min(CHUNK_BYTES)).await?;
+                writer.add_extents(allocation.extents);
             }
             write_chunk(&self.shard, &mut writer, piece, Some(permit)).await
         };
@@ -164,18 +165,8 @@ impl<E: Env> FragmentHolder<E> {
             self.discard(Some(writer));
             return Err(PgError::ChecksumMismatch);
         }
-        let (store, pg, key) = (self.shard.store(), self.local_pg(request.id)?, fragment_key(request.id));
-        let body = finish_writer(&self.shard, writer).await?;
-        let extents = body.extents.clone();
-        let committed = async {
-            let _held = store.resolve(pg, &[&key]).await?;
-            let put =
-                Change::Put { key, meta: request.header.encode(), body: NewBody::Extents(Box::new(body)) };
-            store.commit(pg, vec![put])?.wait().await.map(drop)
-        };
-        let committed = committed.await;
-        store.release_if_rejected(&committed, extents);
-        Ok(committed?)
+        let (pg, key) = (self.local_pg(request.id)?, fragment_key(request.id));
+        Ok(self.shard.store().commit_fragment(pg, key, request.header.encode(), writer).await?)
     }
 
     /// Handles [`ReadFragment`], if possible in the reader's `destination`.

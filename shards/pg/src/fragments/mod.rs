@@ -20,6 +20,7 @@ mod hedging;
 mod holder;
 pub(crate) mod placement;
 mod reader;
+mod releases;
 mod streams;
 mod tracker;
 

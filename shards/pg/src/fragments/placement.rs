@@ -67,6 +67,20 @@ pub(crate) fn choose_holders(
     (0..width).map(|index| holders.get(index).copied()).collect()
 }
 
+/// Fills the empty slots of [`choose_holders`] with full drives, whose reserve a pack may use.
+pub(crate) fn add_full_holders(
+    map: &ClusterMap,
+    topology: &Topology,
+    body: DataId,
+    holders: &mut [Option<DriveId>],
+) {
+    let chosen = Vec::from_iter(holders.iter().flatten().copied());
+    if chosen.len() < holders.len() {
+        let all = topology.choose_holders(map, body, holders.len(), &chosen, &|_, drive| drive.is_up);
+        holders.iter_mut().zip(all).for_each(|(slot, drive)| *slot = Some(drive));
+    }
+}
+
 /// The condition of one slot of a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SlotHealth {

@@ -24,7 +24,7 @@ use stria_env::{
 };
 use stria_erasure::{Encoder, FragmentPiece, Striping};
 use stria_placement::{DriveId, SyncState};
-use stria_store::{BlockChecksums, StoreError};
+use stria_store::{BlockChecksums, SpaceLevel, StoreError};
 
 use super::{FragmentClient, group_by_holder, holder_of};
 use crate::{
@@ -60,6 +60,7 @@ pub(crate) struct FragmentStreams<E: Env> {
     locator: LayoutLocator,
     set: FragmentSet,
     fragment_bytes: u64,
+    space: SpaceLevel,
     is_enough: Box<dyn Fn(&FragmentSet) -> bool>,
     /// `None` for a slot that is not written or has failed.
     streams: RefCell<Vec<Option<FragmentStream<E::Buf>>>>,
@@ -74,12 +75,14 @@ pub(crate) struct FragmentStreams<E: Env> {
 }
 
 impl<E: Env> FragmentStreams<E> {
-    /// Prepares a stream for each fragment of `set`, which belongs to a body of `body_bytes`.
+    /// Prepares a stream for each fragment of `set`, which belongs to a body of `body_bytes`. Each
+    /// holder needs `space`.
     pub(crate) fn new(
         client: &Rc<FragmentClient<E>>,
         locator: LayoutLocator,
         set: FragmentSet,
         body_bytes: u64,
+        space: SpaceLevel,
         is_enough: impl Fn(&FragmentSet) -> bool + 'static,
     ) -> Rc<Self> {
         let stream = |fragment: Fragment| FragmentStream {
@@ -96,6 +99,7 @@ impl<E: Env> FragmentStreams<E> {
             client: client.clone(),
             locator,
             fragment_bytes: Striping::new(body_bytes, set.data, set.cell_log2).fragment_bytes(),
+            space,
             is_enough: Box::new(is_enough),
             streams: RefCell::new(set.slots.iter().map(|slot| slot.map(stream)).collect()),
             set,
@@ -323,7 +327,8 @@ impl<E: Env> FragmentStreams<E> {
     async fn send_piece(self: Rc<Self>, index: usize, offset: u64, piece: Attachment<E::Buf>) {
         let Some(fragment) = self.streams.borrow()[index].as_ref().map(|it| it.fragment) else { return };
         let (bytes, sent_at) = (piece.len(), self.client.view.env.now());
-        let request = WriteFragment { id: fragment.id, length: self.fragment_bytes, offset };
+        let request =
+            WriteFragment { id: fragment.id, length: self.fragment_bytes, offset, space: self.space };
         if let Err(error) = self.call(fragment, request, piece).await {
             // Only the first piece that fails has the cause, such as a full drive.
             while self.streams.borrow()[index].as_ref().is_some_and(|it| it.acknowledged_bytes < offset) {

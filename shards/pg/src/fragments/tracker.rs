@@ -13,23 +13,18 @@ use stria_engine::{
     LayoutObserver,
     layout::{Fragment, FragmentSet, Layout, PendingSet},
 };
-use stria_env::{Env, sync::join_all};
+use stria_env::Env;
 use stria_placement::{Drive, DriveId, DriveState, ErasureStats, ProcessId};
 
 use super::{
-    group_by_holder,
     placement::{domain_margin, is_storage_drive, is_write_quorum},
+    releases::PendingReleases,
 };
 use crate::{
     peering::{Epoch, PgSeq},
-    rpc::{ErasureReport, Origin, ReleaseFragments, UnreadableObject},
+    rpc::{ErasureReport, Origin, UnreadableObject},
     shard::Shard,
-    timeouts,
 };
-
-/// Largest number of fragments whose holders have yet to be told of their release. The holders'
-/// daily scan finds those beyond it.
-const RELEASED_MAX: usize = 100_000;
 
 /// The findings of one survey of a PG's layouts.
 #[derive(Clone, Debug, Default)]
@@ -95,9 +90,21 @@ pub(crate) struct PgLayouts {
     pub(crate) unpacked_bytes: u64,
     /// The record at which so much has changed that a scan for bodies to pack is worth its cost.
     pub(crate) pack_from_seq: PgSeq,
+    /// Whether the last scan has seen members of packs.
+    pub(crate) has_members: bool,
+    /// The packs are audited after the first scan from this time on.
+    pub(crate) pack_audit_at: Duration,
+    /// The number of packs that disagreed with their members' rows at the last audit.
+    pub(crate) inconsistent_packs: u64,
 }
 
 impl PgLayouts {
+    /// Returns false if the PG is known to have no packs.
+    pub(crate) fn may_have_packs(&self) -> bool {
+        let stats = &self.tally.stats;
+        stats.packed_bytes + stats.dead_bytes > 0 || self.is_stale || self.survey.is_some()
+    }
+
     /// Has a survey begin without a pause, after the one that may be running.
     pub(crate) fn request_survey(&mut self) {
         self.is_stale = true;
@@ -148,16 +155,15 @@ pub(crate) struct LayoutTracker<E: Env> {
     pgs: RefCell<BTreeMap<PgId, PgLayouts>>,
     /// The summary of `pgs`, unless they have changed since it was computed.
     summary: Cell<Option<LayoutSummary>>,
-    /// The fragments that have left their layouts, and whose holders do not know that yet.
-    released: RefCell<Vec<Fragment>>,
+    pub(crate) releases: PendingReleases,
     /// The PGs whose packs have lost members since the last tick.
     pub(crate) reaped_pgs: RefCell<BTreeSet<PgId>>,
 }
 
 impl<E: Env> LayoutTracker<E> {
     pub(crate) fn new(shard: Rc<Shard<E>>) -> Self {
-        let (pgs, summary, released, reaped_pgs) = Default::default();
-        Self { shard, pgs, summary, released, reaped_pgs }
+        let (pgs, summary, releases, reaped_pgs) = Default::default();
+        Self { shard, pgs, summary, releases, reaped_pgs }
     }
 
     /// Borrows the states of all tracked PGs, for a scan.
@@ -206,25 +212,8 @@ impl<E: Env> LayoutTracker<E> {
     pub(crate) fn request_audit(&self) {
         for state in self.pgs_mut().values_mut() {
             (state.audit_at, state.convert_at, state.is_surveyed) = (Duration::ZERO, Duration::ZERO, false);
+            state.pack_audit_at = Duration::ZERO;
         }
-    }
-
-    /// Tells the holders of released fragments. A holder that is down scans when it returns.
-    pub(crate) async fn send_releases(&self) {
-        let reachable = self
-            .released
-            .take()
-            .into_iter()
-            .filter(|fragment| self.shard.is_reachable(DriveId(fragment.drive)));
-        let requests = group_by_holder(&self.shard, reachable).into_iter().map(async |(holder, ids)| {
-            if self.shard.peers.call(holder, ReleaseFragments(ids.clone()), timeouts::FAST_RPC).await.is_err()
-            {
-                self.released
-                    .borrow_mut()
-                    .extend(ids.into_iter().map(|id| Fragment { drive: holder.drive.0, id }));
-            }
-        });
-        join_all(requests).await;
     }
 
     /// Returns the summary of all PGs. It takes constant time unless one has changed.
@@ -242,6 +231,7 @@ impl<E: Env> LayoutTracker<E> {
             summary.stats.merge(&state.tally.stats);
             summary.stats.unconverted_bytes += state.unconverted_bytes.values().sum::<u64>();
             summary.stats.unpacked_bytes += state.unpacked_bytes;
+            summary.stats.inconsistent_packs += state.inconsistent_packs;
             summary.unsurveyed_pgs += u64::from(!state.is_surveyed);
             summary.survey_at = summary.survey_at.min(state.next_survey_at());
             summary.convert_at = summary.convert_at.min(state.convert_at);
@@ -321,8 +311,12 @@ impl<E: Env> LayoutObserver for LayoutTracker<E> {
         });
     }
 
-    fn on_released(&self, pg: PgId, fragments: Vec<Fragment>, removed: Option<&Layout>) {
-        if let Some(Layout { current: Some(set), bytes, pack, .. }) = removed {
+    fn on_released(&self, fragments: Vec<Fragment>) {
+        self.releases.add_hints(fragments);
+    }
+
+    fn on_layout_reaped(&self, pg: PgId, body: DataId, layout: &Layout) {
+        if let Layout { current: Some(set), bytes, pack, .. } = layout {
             let margin = self.margin(set);
             self.update(pg, |state| {
                 let dead_bytes = pack.map_or(0, |usage| usage.dead_bytes.into());
@@ -333,9 +327,7 @@ impl<E: Env> LayoutObserver for LayoutTracker<E> {
                 state.is_stale |= state.tally.stats.degraded_bytes > 0;
             });
         }
-        let mut released = self.released.borrow_mut();
-        let room = RELEASED_MAX.saturating_sub(released.len());
-        released.extend(fragments.into_iter().take(room));
+        self.releases.add_reaped(pg, body, layout);
     }
 
     fn on_members_reaped(&self, pg: PgId, bytes: u64) {

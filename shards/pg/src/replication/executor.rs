@@ -225,9 +225,7 @@ impl<E: Env> CallExecutor<E> {
                 Err(error) => return self.reject(call, error).await,
             }
         }
-        if stria_placement::may_pack(&self.shard.map()) {
-            self.changed_pgs.borrow_mut().extend(pgs);
-        }
+        self.changed_pgs.borrow_mut().extend(pgs);
         let needed = call.required_space();
         let replicated_bytes = call.extent_body_mut().map(|body| body.bytes);
         let mut outcome = self.execute_local(pgs, call).await;

@@ -9,6 +9,7 @@ mod consistency;
 mod degraded;
 mod forward;
 mod limits;
+mod link_test;
 mod mesh;
 mod pending;
 mod pin_guard;
@@ -32,6 +33,7 @@ pub use self::{
     client::{GatewayOptions, PgClient},
     consistency::Levels,
     limits::QuotaShard,
+    link_test::LinkSample,
     mesh::{RingStats, RouterMessage},
     pin_guard::PinGuard,
 };

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use stria_base::{DataId, PgId};
 use stria_engine::layout::FragmentHeader;
+use stria_store::SpaceLevel;
 
 use crate::peering::{Epoch, PgSeq};
 
@@ -19,6 +20,8 @@ pub(crate) struct WriteFragment {
     /// The length of the whole fragment in bytes.
     pub(crate) length: u64,
     pub(crate) offset: u64,
+    /// The space that the holder needs.
+    pub(crate) space: SpaceLevel,
 }
 
 /// Makes a completely written fragment and its row durable.
@@ -69,6 +72,11 @@ pub(crate) enum FragmentDamage {
 /// that are unsealed, and sends [`CheckFragments`] for the others.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReleaseFragments(pub(crate) Vec<DataId>);
+
+/// Tells a holder that [`CheckFragments`] would find these fragments unused. The holder believes
+/// only the primaries of their PGs.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct DeleteFragments(pub(crate) Vec<DataId>);
 
 /// A fragment, and the body whose layout may name it.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

@@ -153,7 +153,7 @@ fn repair_and_consistency_requests_keep_their_encoding() {
 #[test]
 fn fragment_requests_keep_their_encoding() {
     let (mut text, fragments) = (String::new(), vec![FragmentOfBody { id: ID, body: DataId(8) }]);
-    rpc(&mut text, WriteFragment { id: ID, length: 2, offset: 1 }, ());
+    rpc(&mut text, WriteFragment { id: ID, length: 2, offset: 1, space: SpaceLevel::Rows }, ());
     let header =
         stria_engine::layout::FragmentHeader { pg: PG, body: DataId(8), index: 1, data: 4, parity: 2 };
     rpc(&mut text, SealFragment { id: ID, checksum: 3, header }, ());
@@ -164,6 +164,7 @@ fn fragment_requests_keep_their_encoding() {
     );
     rpc(&mut text, ProbeFragments(vec![ID]), vec![(ID, FragmentDamage::Corrupt)]);
     rpc(&mut text, ReleaseFragments(vec![ID]), ());
+    rpc(&mut text, DeleteFragments(vec![ID]), ());
     let uses = vec![FragmentUse::Unused, FragmentUse::Undecided, FragmentUse::Current];
     rpc(&mut text, CheckFragments { pg: PG, fragments: fragments.clone(), are_released: true }, uses.clone());
     rpc(&mut text, CheckLayouts { pg: PG, epoch: 1, seq: 2, fragments }, uses);
@@ -236,7 +237,15 @@ fn layout_calls() -> [Call; 5] {
     let pending = PendingSet { set: set.clone(), writer: 3, incarnation: 4, opened_ms: 6 };
     [
         GetLayout(locator).into(),
-        OpenLayout { locator, bucket, bytes: 8, expected: Some(set.clone()), pending }.into(),
+        OpenLayout {
+            locator,
+            bucket,
+            bytes: 8,
+            expected: Some(set.clone()),
+            pending,
+            space: SpaceLevel::Rows,
+        }
+        .into(),
         CommitLayout { locator, pending: set.clone(), sealed: 1 }.into(),
         CancelLayout { locator, pending: Some(set) }.into(),
         ReapLayouts { pg: PG, bodies: vec![ID] }.into(),

@@ -118,6 +118,7 @@ rpcs! {
     ListOnHost => Result<ListPage, EngineError>,
     IsHeld => bool,
     ListChangedKeys => Option<ChangedKeys>,
+    DeleteFragments => (),
 }
 
 /// Asks whether the receiving shard enforces the hold with this id, and has finished the writes

@@ -10,7 +10,10 @@ use stria_env::{
     sync::{Either, Permit, Semaphore, race},
 };
 
-use crate::{memory_limits::RECOVERY_BYTES_MIN, timeouts::Clock};
+use crate::{
+    memory_limits::{PACK_BYTES, RECOVERY_BYTES_MIN},
+    timeouts::Clock,
+};
 
 /// A number of bytes, which transfers get in the order of their arrival.
 pub(crate) struct TransferBudget {
@@ -61,11 +64,12 @@ pub(crate) struct RecoveryMemory {
 
 impl RecoveryMemory {
     pub(super) fn new(bytes_max: u64) -> Self {
-        let rebuild_bytes = bytes_max.max(RECOVERY_BYTES_MIN) / 2;
+        let conversion_bytes = PACK_BYTES.max(bytes_max / 4);
+        let other_bytes = bytes_max.max(RECOVERY_BYTES_MIN) - conversion_bytes;
         Self {
-            rebuilds: TransferBudget::new(rebuild_bytes),
-            moves: TransferBudget::new(rebuild_bytes / 2),
-            conversions: TransferBudget::new(rebuild_bytes / 2),
+            rebuilds: TransferBudget::new(other_bytes - other_bytes / 3),
+            moves: TransferBudget::new(other_bytes / 3),
+            conversions: TransferBudget::new(conversion_bytes),
         }
     }
 
@@ -90,15 +94,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn recovery_stays_within_its_memory_and_keeps_half_for_rebuilds() {
-        for bytes_max in [16 * MIB, 128 * MIB] {
+    fn recovery_stays_within_its_memory_and_keeps_a_part_for_rebuilds() {
+        for (bytes_max, rebuild_bytes) in [(24 * MIB, 8 * MIB), (128 * MIB, 64 * MIB)] {
             let memory = RecoveryMemory::new(bytes_max);
             let fill = |work: RecoveryWork| -> Vec<Permit> {
                 (0..1_000).map_while(|_| memory.budget(work).take(MIB).now_or_never()).collect()
             };
             let _others = [fill(RecoveryWork::Conversion), fill(RecoveryWork::Move)];
             let rebuilds = fill(RecoveryWork::Rebuild);
-            assert_eq!(rebuilds.len() as u64 * MIB, bytes_max / 2);
+            assert_eq!(rebuilds.len() as u64 * MIB, rebuild_bytes);
             assert_eq!(memory.used_bytes(), bytes_max);
         }
     }

@@ -55,7 +55,7 @@ pub struct TransportOptions {
     /// lends to each drive for reads. It must be a small part of the core's buffers.
     pub attachment_bytes_max: usize,
     /// The memory for the rebuilds, moves and conversions of all shards of the core, in bytes.
-    /// Rebuilds get half. Less than 16 MiB counts as that much.
+    /// Rebuilds get up to half. Less than 24 MiB counts as that much.
     pub recovery_bytes_max: usize,
 }
 

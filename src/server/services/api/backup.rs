@@ -201,7 +201,7 @@ struct WantedObject {
 impl WantedObject {
     fn parse(pg: PgId, message: Message) -> Option<Self> {
         let Message::Row(row) = message else { return None };
-        let (bucket, _) = keys::bucket_and_kind(&row.key)?;
+        let bucket = keys::bucket_of(&row.key)?;
         let (key, version, is_plain) = match keys::version_of(bucket, &row.key) {
             None => (keys::object_key(bucket, &row.key)?.to_vec(), VersionSelector::Null, true),
             // The null version may have been replaced by one that the scan has passed already.

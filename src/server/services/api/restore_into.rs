@@ -138,7 +138,7 @@ struct BackedUpObject {
 
 impl BackedUpObject {
     fn parse(state: &CoreState, bucket: &Bucket, row: &ScannedRow) -> Option<Self> {
-        let (source, _) = keys::bucket_and_kind(&row.key)?;
+        let source = keys::bucket_of(&row.key)?;
         let plain = keys::object_key(source, &row.key).map(<[u8]>::to_vec);
         let key = plain.or_else(|| Some(keys::version_of(source, &row.key)?.0))?;
         stria_s3::route::check_key(Some(str::from_utf8(&key).ok()?)).ok()?;

@@ -18,8 +18,8 @@ use stria_gateway::{
     conn::failure::Failure,
     handlers::object::object_meta::{put_content, stored_checksum, wire_checksum},
 };
+use stria_hashlanes::Md5;
 use stria_http::Head;
-use stria_md5lanes::Md5;
 use stria_meta::Bucket;
 use stria_migrate::import::ImportedVersion;
 use stria_s3::{

@@ -311,6 +311,7 @@ async fn a_voter_with_an_outdated_log_leaves_time_for_the_campaigns_of_another()
     let term = async || forgotten_vote::state_of(&cluster.drive(outdated)).await.vote.leader_id.term;
     let first = term().await;
     let second = eventually(async || Some(term().await).filter(|term| *term > first)).await;
+    #[expect(clippy::disallowed_methods, reason = "the test's cluster runs in real time")]
     let begun = std::time::Instant::now();
     sleep(2 * timeout * super::pre_vote::TWO_CAMPAIGNS_TIMEOUTS).await;
     let campaigns = term().await - second;

@@ -44,7 +44,7 @@ pub(crate) use self::{
     pins::{HeldPins, RemotePin},
     relay::BodyRelay,
     replica_reads::{ReplicaReads, locate_copy, other_replicas, read_row_for_peer},
-    staging::{BodyStaging, finish_writer, reserve_write, write_chunk},
+    staging::{BodyStaging, reserve_write, write_chunk},
 };
 use super::{BodyBackend, BodyLocation, BodyOwnerRow};
 use crate::{
