@@ -3,7 +3,8 @@
 //! Measuring and reporting are independent of S3. A benchmark describes its [`Workload`], starts a
 //! [`Run`], and hands one [`Recorder`] to each of its threads. [`Run::wait`] returns a
 //! [`Measurement`], which [`report`] prints, plots and compares. [`s3`] is such a benchmark, built
-//! on the client in [`http`]. [`warp`] takes its measurement from an external program.
+//! on the client in [`http`]. [`warp`] takes its measurement from an external program. [`hardware`]
+//! compares measurements with the limits of drives, links and hashes.
 //!
 //! Invariant: an operation that fails or returns wrong bytes counts as an error, never as
 //! throughput. This crate links no storage or request-handling code, and never runs on a data core
@@ -13,6 +14,7 @@
 
 mod arrivals;
 mod content;
+pub mod hardware;
 mod histogram;
 pub mod http;
 mod interrupt;

@@ -225,7 +225,7 @@ fn job_remedy(job: &JobSummary) -> String {
 }
 
 /// Whether `drives` are those of a standalone server. Only its drive has the id 0.
-fn is_standalone(drives: &[LocalDriveStatus]) -> bool {
+pub(crate) fn is_standalone(drives: &[LocalDriveStatus]) -> bool {
     drives.iter().any(|drive| drive.drive_id == Some(0))
 }
 

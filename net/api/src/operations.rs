@@ -33,6 +33,20 @@ pub struct ClusterSettings {
     pub failure_domain: String,
 }
 
+/// The link to one other host, in the response of `POST /cluster/link-test`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct HostLink {
+    /// The name of the other host.
+    pub host: String,
+    /// The address of its peer port.
+    pub address: String,
+    /// The shortest time of an empty request, in microseconds.
+    pub round_trip_us: f64,
+    /// The rate at which all cores have sent to it, while they were sending to all other hosts too.
+    pub bytes_per_second: u64,
+}
+
 impl From<&ClusterMap> for ClusterSettings {
     fn from(map: &ClusterMap) -> Self {
         Self {

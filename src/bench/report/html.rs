@@ -20,15 +20,11 @@ pub fn html(run: &Measurement, comparison: Option<&Comparison>) -> String {
     let comparison =
         comparison.map(|it| format!("<h2>Comparison with the baseline</h2>\n{}", it.table().html()));
     format!(
-        "<!DOCTYPE html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
-         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
-         <title>{title}</title>\n<style>\n{style}</style>\n\
-         <h1>{title}</h1>\n<p class=\"subtitle\">{subtitle}</p>\n\
-         {problems}<div class=\"figures\">{headline}</div>\n{statistics}{comparison}\
+        "{head}{problems}<div class=\"figures\">{headline}</div>\n{statistics}{comparison}\
          <h2>Throughput over time</h2>\n{throughput}\
          <h2>Latency by percentile</h2>\n{latency}\
          <h2>Details</h2>\n{details}</html>\n",
-        style = include_str!("style.css"),
+        head = page_head(&title, &subtitle),
         problems = problems(run),
         headline = headline_metrics(run),
         statistics = statistics_table(run).html(),
@@ -39,7 +35,22 @@ pub fn html(run: &Measurement, comparison: Option<&Comparison>) -> String {
     )
 }
 
-fn problems(run: &Measurement) -> String {
+/// Returns the start of a page, up to its subtitle. Both arguments are HTML.
+pub(super) fn page_head(title: &str, subtitle: &str) -> String {
+    format!(
+        "<!DOCTYPE html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
+         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
+         <title>{title}</title>\n<style>\n{style}</style>\n\
+         <h1>{title}</h1>\n<p class=\"subtitle\">{subtitle}</p>\n",
+        style = include_str!("style.css"),
+    )
+}
+
+pub(super) fn problem(text: &str) -> String {
+    format!("<p class=\"problem\">{}</p>\n", escape_html(text))
+}
+
+pub(super) fn problems(run: &Measurement) -> String {
     let errors = run
         .errors
         .iter()
@@ -47,7 +58,7 @@ fn problems(run: &Measurement) -> String {
     let warnings = run.warnings.iter().map(|warning| format!("Warning: {warning}"));
     let interrupted = run.interrupted.then(|| "The run was interrupted.".to_owned());
     let all = errors.chain(warnings).chain(interrupted);
-    all.map(|text| format!("<p class=\"problem\">{}</p>\n", escape_html(&text))).collect()
+    all.map(|text| problem(&text)).collect()
 }
 
 fn headline_metrics(run: &Measurement) -> String {

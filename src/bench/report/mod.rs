@@ -3,6 +3,7 @@
 
 mod compare;
 pub mod format;
+mod hardware;
 mod html;
 mod matrix;
 mod overview;
@@ -17,6 +18,7 @@ use std::{
 
 pub use self::{
     compare::{Baseline, Comparison, Tolerance},
+    hardware::{hardware_html, hardware_text},
     html::html,
     matrix::Plot,
     overview::Overview,

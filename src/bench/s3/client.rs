@@ -7,11 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use stria_hashlanes::Md5;
 use stria_http::{
     base64,
     percent::{Keep, encode},
 };
-use stria_md5lanes::Md5;
 use stria_sigv4::sign::Signer;
 
 use super::Benchmark;

@@ -328,7 +328,7 @@ pub(super) fn measure(benchmark: &Arc<Benchmark>) -> Result<Measurement, BenchEr
         }
     }
     let unvisited = workload.objects.unwrap_or(0).saturating_sub(next_in_pass.load(Ordering::Relaxed));
-    if workload.is_single_pass && unvisited > 0 && !measurement.interrupted {
+    if workload.is_single_pass && !workload.may_end_pass_early && unvisited > 0 && !measurement.interrupted {
         let message = "--duration ended before the object's turn; omit it with --once";
         count_error(&mut measurement.errors, message.to_owned(), unvisited);
     }

@@ -113,6 +113,8 @@ pub struct S3Workload {
     pub keeps_objects: bool,
     /// Whether GETs and PUTs visit each object once, in order. The run ends after the last one.
     pub is_single_pass: bool,
+    /// Whether such a pass may end with the run's duration. Otherwise the rest count as errors.
+    pub may_end_pass_early: bool,
 }
 
 impl S3Workload {
@@ -130,6 +132,7 @@ impl S3Workload {
             reuses_objects: false,
             keeps_objects: false,
             is_single_pass: false,
+            may_end_pass_early: false,
         }
     }
 

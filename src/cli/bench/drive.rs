@@ -7,6 +7,7 @@ use std::{
     cell::{Cell, RefCell},
     fs::File,
     io,
+    ops::Range,
     os::fd::AsRawFd,
     path::{Path, PathBuf},
     rc::Rc,
@@ -15,7 +16,7 @@ use std::{
 
 use clap::{Args, value_parser};
 use stria_base::{CoreId, MIB, units::print_size};
-use stria_bench::{Interrupt, Random, Recorder, Run, Workload};
+use stria_bench::{Interrupt, Measurement, Plan, Random, Recorder, Run, Workload};
 use stria_config::machine;
 use stria_datadir::devices::{self, EmptyDevice};
 use stria_env::{Disk, Durability, disk::BLOCK_BYTES, sync::oneshot};
@@ -34,7 +35,7 @@ use super::{
 /// signature of a file system.
 const MARGIN_BYTES: u64 = 4 * MIB;
 /// The size of the temporary file, unless `--size` is given.
-const FILE_BYTES: u64 = 1024 * MIB;
+pub(super) const FILE_BYTES: u64 = 1024 * MIB;
 /// The most buffer memory of all cores together.
 const BUFFER_BYTES_MAX: u64 = 4096 * MIB;
 
@@ -103,39 +104,97 @@ pub(super) fn run(args: DriveArgs) -> Result<u8, String> {
     let workload =
         parameters.into_iter().fold(workload, |workload, (name, value)| workload.with(name, value));
     let session = Session::new(session, files, Vec::new(), &workload)?;
-    let writes = match pattern.as_str() {
-        "sync" => Some(Durability::Durable),
-        other => other.ends_with("write").then_some(Durability::Cached),
-    };
-    let cannot_use = |error| format!("cannot use {}: {error}", target.display());
-    let file = target.is_dir().then(|| temporary_file(&target)).transpose().map_err(cannot_use)?;
-    // Keeping the claim until the end prevents others from putting the device to use.
-    let claim = if file.is_none() { claim_device(&target, writes.is_some())? } else { None };
-    let path = file.as_ref().map_or(&target, |(_, path)| path);
-    let file_bytes = file.as_ref().map(|_| if size == 0 { FILE_BYTES } else { size });
-    let (backend, bytes) = prepare(path, file_bytes, &session.plan.interrupt).map_err(cannot_use)?;
-    let margin = if file.is_some() { 0 } else { MARGIN_BYTES };
-    let usable = bytes.saturating_sub(2 * margin).min(if size == 0 { u64::MAX } else { size });
-    let blocks = usable / cores / block_bytes;
-    if blocks == 0 && !session.plan.interrupt.is_set() {
-        return Err("the target has less than one block for each core\nhint: raise --size".to_owned());
-    }
-    let job =
-        Job { writes, is_random: pattern.starts_with("rand"), block_bytes, depth, start: margin, blocks };
-    let (run, recorders) =
-        Run::start(&session.plan, &[if writes.is_some() { "write" } else { "read" }], cores as usize);
-    let mut measurement = thread::scope(|scope| {
-        for (core, recorder) in (0..).zip(recorders) {
-            let job = Job { start: job.start + u64::from(core) * blocks * block_bytes, ..job };
-            scope.spawn(move || run_core(CoreId(core), path, job, recorder));
-        }
-        run.wait(workload, format!("{} ({backend})", target.display()))
-    });
-    if claim.is_some() && writes.is_none() {
+    let drive = OpenDrive::open(&target, size, is_write_pattern(&pattern), &session.plan.interrupt)?;
+    let load = DriveLoad { pattern: &pattern, block_bytes, depth, cores: 0..cores as u16 };
+    let mut measurement = drive.measure(&load, workload, &session.plan)?;
+    if drive.is_empty_device() && !is_write_pattern(&pattern) {
         let warning = "the result is valid only if this range has been written before, because flash answers reads of unwritten blocks without accessing its media";
         measurement.warnings.push(warning.to_owned());
     }
     session.finish(measurement)
+}
+
+fn is_write_pattern(pattern: &str) -> bool {
+    pattern == "sync" || pattern.ends_with("write")
+}
+
+/// The operations of one measurement.
+pub(super) struct DriveLoad<'a> {
+    /// A value of `--pattern`.
+    pub pattern: &'a str,
+    pub block_bytes: u64,
+    pub depth: u64,
+    /// The cores that run them.
+    pub cores: Range<u16>,
+}
+
+/// A device or a temporary file that is ready to be measured.
+pub(super) struct OpenDrive {
+    /// The target and its back end.
+    pub name: String,
+    path: PathBuf,
+    file: Option<File>,
+    /// Keeping the claim until the end prevents others from putting the device to use.
+    claim: Option<EmptyDevice>,
+    /// The byte offsets that may be used.
+    range: Range<u64>,
+}
+
+impl OpenDrive {
+    /// Opens `size` bytes of a device, or a temporary file in a directory; 0 means the default.
+    /// Fails if the target `is_written`, but is a device that is not empty.
+    pub fn open(target: &Path, size: u64, is_written: bool, interrupt: &Interrupt) -> Result<Self, String> {
+        let cannot_use = |error| format!("cannot use {}: {error}", target.display());
+        let file = target.is_dir().then(|| temporary_file(target)).transpose().map_err(cannot_use)?;
+        let claim = if file.is_none() { claim_device(target, is_written)? } else { None };
+        let (file, path) = file.map_or((None, target.to_owned()), |(file, path)| (Some(file), path));
+        let file_bytes = file.as_ref().map(|_| if size == 0 { FILE_BYTES } else { size });
+        let (backend, bytes) = prepare(&path, file_bytes, interrupt).map_err(cannot_use)?;
+        let margin = if file.is_some() { 0 } else { MARGIN_BYTES };
+        let usable = bytes.saturating_sub(2 * margin).min(if size == 0 { u64::MAX } else { size });
+        let name = format!("{} ({backend})", target.display());
+        Ok(Self { name, path, file, claim, range: margin..margin + usable })
+    }
+
+    pub fn is_empty_device(&self) -> bool {
+        self.claim.is_some()
+    }
+
+    pub fn is_writable(&self) -> bool {
+        self.file.is_some() || self.is_empty_device()
+    }
+
+    /// Restricts further measurements to the first `bytes`.
+    pub fn truncate(&mut self, bytes: u64) {
+        self.range.end = self.range.end.min(self.range.start + bytes);
+    }
+
+    pub fn measure(
+        &self,
+        load: &DriveLoad<'_>,
+        workload: Workload,
+        plan: &Plan,
+    ) -> Result<Measurement, String> {
+        let DriveLoad { pattern, block_bytes, depth, .. } = *load;
+        let durability = if pattern == "sync" { Durability::Durable } else { Durability::Cached };
+        let writes = is_write_pattern(pattern).then_some(durability);
+        assert!(writes.is_none() || self.is_writable(), "a device that is in use is never written");
+        let blocks = (self.range.end - self.range.start) / load.cores.len() as u64 / block_bytes;
+        if blocks == 0 && !plan.interrupt.is_set() {
+            return Err("the target has less than one block for each core\nhint: raise --size".to_owned());
+        }
+        let (run, recorders) =
+            Run::start(plan, &[if writes.is_some() { "write" } else { "read" }], load.cores.len());
+        Ok(thread::scope(|scope| {
+            for ((core, recorder), index) in load.cores.clone().zip(recorders).zip(0..) {
+                let start = self.range.start + index * blocks * block_bytes;
+                let job =
+                    Job { writes, is_random: pattern.starts_with("rand"), block_bytes, depth, start, blocks };
+                scope.spawn(move || run_core(CoreId(core), &self.path, job, recorder));
+            }
+            run.wait(workload, self.name.clone())
+        }))
+    }
 }
 
 fn check_limits(block_bytes: u64, buffers: u64) -> Result<(), String> {

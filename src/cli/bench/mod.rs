@@ -3,6 +3,8 @@
 mod builds;
 mod drive;
 mod flags;
+mod hardware;
+mod passes;
 mod report;
 mod s3;
 mod session;
@@ -20,6 +22,7 @@ const EXIT_NOT_RUN: u8 = 2;
 const EXIT_ERRORS: u8 = 3;
 
 pub const NOTES: &str = "Examples:\n  \
+    stria bench hardware\n  \
     stria bench get --size 1K --connections 64\n  \
     stria bench put --size 1M --rate 200 --html report.html\n  \
     stria bench mixed --endpoint https://s3.example.com --compare baseline.json\n\n\
@@ -31,6 +34,8 @@ pub enum Benchmark {
     S3(Box<s3::S3Benchmark>),
     /// Measure a drive through Stria's own disk back ends
     Drive(drive::DriveArgs),
+    /// Measure the drives, links and hashes, then the server, and report what limits each workload
+    Hardware(Box<hardware::HardwareArgs>),
     /// Run MinIO's warp, and report its result with the server's CPU time
     Warp(warp::WarpArgs),
     /// Summarize saved results by layout, workload and label, with the medians of repeated runs
@@ -43,6 +48,7 @@ impl Benchmark {
         let outcome = match self {
             Self::S3(benchmark) => s3::run(*benchmark),
             Self::Drive(args) => drive::run(args),
+            Self::Hardware(args) => hardware::run(&args),
             Self::Warp(args) => warp::run(args),
             Self::Report(args) => report::run(&args),
         };

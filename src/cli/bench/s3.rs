@@ -121,8 +121,28 @@ pub struct Once {
     once: bool,
 }
 
+// The server, and the place for the objects.
 #[derive(Args)]
 #[command(mut_arg("endpoint", |flag| flag.help(ENDPOINTS).action(ArgAction::Append).value_delimiter(',')))]
+pub struct TargetArgs {
+    #[command(flatten)]
+    pub(super) server: S3Flags,
+    /// Sign requests for this region [default: us-east-1] [env: AWS_REGION, AWS_DEFAULT_REGION]
+    #[arg(long, value_name = "NAME", help_heading = "Server")]
+    region: Option<String>,
+    /// Use this bucket; a missing one is created, and deleted afterwards
+    #[arg(long, value_name = "NAME", default_value = "stria-bench", help_heading = "Server")]
+    bucket: String,
+    /// Start all keys with this unused prefix [default: a new one]
+    #[arg(long, help_heading = "Server")]
+    prefix: Option<String>,
+    /// Fail a request that makes no progress for this long
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = flags::duration::<1>)]
+    #[arg(help_heading = "Server")]
+    timeout: Duration,
+}
+
+#[derive(Args)]
 pub struct S3Args {
     /// Use objects of this size
     #[arg(long, default_value = "64K", value_parser = flags::size)]
@@ -148,26 +168,18 @@ pub struct S3Args {
     #[arg(long)]
     keep: bool,
     #[command(flatten)]
-    server: S3Flags,
-    /// Sign requests for this region [default: us-east-1] [env: AWS_REGION, AWS_DEFAULT_REGION]
-    #[arg(long, value_name = "NAME", help_heading = "Server")]
-    region: Option<String>,
-    /// Use this bucket; a missing one is created, and deleted afterwards
-    #[arg(long, value_name = "NAME", default_value = "stria-bench", help_heading = "Server")]
-    bucket: String,
-    /// Start all keys with this unused prefix [default: a new one]
-    #[arg(long, help_heading = "Server")]
-    prefix: Option<String>,
-    /// Fail a request that makes no progress for this long
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = flags::duration::<1>)]
-    #[arg(help_heading = "Server")]
-    timeout: Duration,
+    target: TargetArgs,
     #[command(flatten)]
     pids: ServerPids,
     #[command(flatten)]
     session: SessionArgs,
     #[command(flatten)]
     files: IntervalFiles,
+}
+
+pub(super) fn default_threads(connections: usize) -> usize {
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    connections.div_ceil(CONNECTIONS_PER_THREAD).min(cpus)
 }
 
 fn workload(benchmark: S3Benchmark) -> (S3Workload, S3Args) {
@@ -192,23 +204,23 @@ fn workload(benchmark: S3Benchmark) -> (S3Workload, S3Args) {
         }
     };
     let default_objects = (OBJECTS_BYTES_MAX / args.size.max(1)).clamp(1, OBJECTS);
-    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let workload = S3Workload {
         operation,
         object_bytes: args.size,
         objects: args.objects.or(operation.needs_objects().then_some(default_objects)),
         connections: args.connections,
-        threads: args.threads.unwrap_or(args.connections.div_ceil(CONNECTIONS_PER_THREAD).min(cpus)),
+        threads: args.threads.unwrap_or(default_threads(args.connections)),
         rate: args.rate,
         payload: if args.payload == "signed" { Payload::Signed } else { Payload::Unsigned },
         reuses_objects,
         keeps_objects: args.keep,
         is_single_pass,
+        may_end_pass_early: false,
     };
     (workload, args)
 }
 
-fn target(args: &S3Args) -> Result<Target, String> {
+pub(super) fn target(args: &TargetArgs) -> Result<Target, String> {
     let access = args.server.target().map_err(|error| error.to_string())?;
     let mut urls = Vec::from_iter(args.server.endpoints().map(|url| normalize_url(url)));
     if urls.is_empty() {
@@ -238,7 +250,7 @@ fn target(args: &S3Args) -> Result<Target, String> {
 /// Runs the benchmark, and returns the exit status.
 pub(super) fn run(benchmark: S3Benchmark) -> Result<u8, String> {
     let (workload, args) = workload(benchmark);
-    let target = target(&args)?;
+    let target = target(&args.target)?;
     let mut session = Session::new(args.session, args.files, args.pids.pid, &workload.describe())?;
     if workload.is_single_pass {
         session.plan_single_pass();

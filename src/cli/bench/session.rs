@@ -183,7 +183,7 @@ fn with_condition(args: &SessionArgs, workload: Workload) -> Workload {
 }
 
 /// Checks that `path` can be written, without changing or leaving a file.
-fn check_writable(path: &Path) -> io::Result<()> {
+pub(super) fn check_writable(path: &Path) -> io::Result<()> {
     match OpenOptions::new().write(true).create_new(true).open(path) {
         Ok(_) => fs::remove_file(path),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {

@@ -7,6 +7,7 @@ mod erasure;
 mod handle;
 mod hardware;
 mod hold;
+mod link_test;
 pub mod membership;
 mod pg;
 pub mod plan;
@@ -124,6 +125,7 @@ async fn command(
         PauseRebalance => Ok(MapChange::PauseRebalance(true)),
         ResumeRebalance => Ok(MapChange::PauseRebalance(false)),
         BeginHold => return hold::begin(cluster, query, signature).await,
+        TestLinks => return link_test::run(cluster, query, signature).await.unwrap_or_else(identity),
         ReleaseHold => hold::check_release(cluster, query),
         ChangeSetting => return settings::change(cluster, path.get("name"), query, signature).await,
         SetBucketErasure => erasure::check_bucket_change(&cluster.state(), path.get("bucket"), query),

@@ -130,6 +130,8 @@ routes! {
     BeginHold: Admin POST "/cluster/hold" ? "seconds" & "writes", Manage, Always, () => HoldStatus;
     /// Ends a hold. The status is 409 if it has expired.
     ReleaseHold: Admin POST "/cluster/hold/release" ? "id", Manage, Always, () => String;
+    /// Measures the links from this host to all others. The status is 409 during another test.
+    TestLinks: Admin POST "/cluster/link-test" ? "milliseconds", Manage, Always, () => Vec<HostLink>;
     /// Changes a setting of the cluster.
     ChangeSetting: Admin POST "/cluster/settings/{name}" ? "value", Manage, Always, () => String;
     /// Changes the erasure coding of a bucket.
