@@ -28,7 +28,7 @@ pub const NOTES: &str = "To add a host, run `stria cluster token` on an existing
 const SETTINGS: &str = "Settings:
   erasure         auto, off, or DATA+PARITY such as 8+4; applies to new objects
   ec-threshold    Size from which objects are erasure coded, such as 1M
-  packing         on stores small objects in shared erasure-coded stripes; or off
+  packing         on (the default) stores small objects in shared erasure-coded stripes; or off
   replicas        1, 2, 3, 5, or auto to follow the erasure profile
   min-copies      Copies below which a placement group takes no new data, or auto
   pair            on lets each of two hosts serve reads without the other, and neither write alone; or off

@@ -13,6 +13,11 @@ use crate::{offline::Progress, output::Outcome, table::Table};
 
 /// Time between two requests for the progress of a re-encoding.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A hint is shown after this many requests in a row have found the same progress.
+const STALLED_POLLS: u32 = 30;
+const STALLED: &str = "warning: no progress for 30 seconds; still waiting\n\
+    hint: `stria cluster status` shows drives that are down or full, and a hold or pause; \
+    deleted objects also stay while they are read, and for five minutes after a start, failover or rebalancing";
 
 /// Polls a re-encoding or a compaction with `read` until it is done, and shows a progress bar.
 ///
@@ -24,8 +29,14 @@ pub fn wait_until_rewritten(
     read: impl Fn() -> Outcome<ReencodeProgress>,
 ) -> Outcome<()> {
     let (mut bar, mut total) = (Progress::new(label, 0), 0);
+    let (mut last, mut unchanged_polls) = (None, 0);
     loop {
         let progress = read()?;
+        unchanged_polls = if last.replace(progress) == Some(progress) { unchanged_polls + 1 } else { 0 };
+        if unchanged_polls == STALLED_POLLS {
+            bar.end();
+            eprintln!("{STALLED}");
+        }
         total = total.max(progress.remaining_bytes);
         bar.set((total - progress.remaining_bytes) >> 20, total >> 20);
         if progress.is_done() {
@@ -75,7 +86,7 @@ pub fn render_compaction(status: &BucketErasureStatus) -> String {
     let state = match status.compaction.unwrap_or_default() {
         progress if !progress.is_done() => "is being compacted; follow it with `stria cluster status`",
         _ if status.is_packed => {
-            "is compacted: its small objects are packed, and no pack holds a deleted one"
+            "is compacted: its small objects are packed wherever enough share a PG, and no pack holds a deleted one"
         }
         _ => "is compacted: no pack holds a deleted object",
     };
@@ -159,6 +170,12 @@ pub(super) fn render_erasure(status: &ErasureStatus, pgs_unevacuated: usize) -> 
         let [packed, dead, waiting] =
             [status.packed_bytes, status.dead_bytes, status.unpacked_bytes].map(print_size);
         let _ = writeln!(text, "packs: {packed} live, {dead} dead; {waiting} waiting to be packed");
+    }
+    if status.inconsistent_packs > 0 {
+        let packs = counted(status.inconsistent_packs, "pack disagrees", "packs disagree");
+        let hint = "the server's log names the PGs; run `stria scrub --deep`, and report this as a bug";
+        let _ =
+            writeln!(text, "warning: {packs} with the index; some objects may be unreadable\nhint: {hint}");
     }
     text += &render_repairs(status);
     if pgs_unevacuated > 0 && status.margin.is_some() {

@@ -5,16 +5,17 @@
 
 use std::{
     collections::BTreeMap,
+    fmt::Display,
     path::{Path, PathBuf},
 };
 
 use clap::Args;
 use serde_json::{Value, json};
-use stria_base::counted;
+use stria_base::{DataId, counted};
 use stria_datadir::volumes::{OpenError, VolumePath};
 use stria_engine::{
-    keys,
-    layout::{FragmentHeader, Layout},
+    keys::{self, RowKind},
+    pack_audit::PackAudit,
 };
 use stria_linux::env::LinuxEnv;
 use stria_store::{
@@ -298,11 +299,17 @@ async fn check(env: &LinuxEnv, store: &Store, options: &Options) -> Result<Findi
     findings.report = replayed.report;
     let volumes = Volumes::new(env.clone(), disks, true);
     let (mut bodies, mut space) = (Vec::new(), Vec::new());
+    let (summaries, unproven) = (replayed.summaries(), replayed.unproven_fragments());
     let pgs = replayed.into_recovered_pgs();
     note_lost(&pgs, options, &mut findings);
     for pg in pgs {
         collect(&pg, &store.buckets, &mut findings, &mut bodies, &mut space);
+        // The rows of a PG in mid-backfill are from different times.
+        if summaries.iter().any(|summary| summary.pg == pg.pg && summary.is_complete) {
+            check_packs(&pg, &mut findings);
+        }
     }
+    let may_be_torn = Vec::from_iter(unproven.iter().map(|key| name_of(key, &store.buckets)));
     if findings.report.corrupt_checkpoints > manifests_bad && findings.read_only.is_empty() {
         findings.needs_index = true;
         let runs = findings.report.corrupt_checkpoints - manifests_bad;
@@ -316,7 +323,7 @@ async fn check(env: &LinuxEnv, store: &Store, options: &Options) -> Result<Findi
         ));
     }
     check_space(&mut space, &bodies, &mut findings);
-    read_bodies(&volumes, &bodies, &mut findings).await;
+    read_bodies(&volumes, &bodies, &may_be_torn, &mut findings).await;
     Ok(findings)
 }
 
@@ -389,25 +396,18 @@ fn collect(
     space: &mut Vec<(Extent, usize)>,
 ) {
     pg.each(|key, row| {
-        let kind = keys::bucket_and_kind(key).map_or(keys::kind::PART, |(_, kind)| kind);
-        let is_decodable = match kind {
-            keys::kind::LAYOUT => Layout::decode(row.meta).is_some(),
-            keys::kind::RETIRED => stria_engine::decode_retired(row).is_ok(),
-            keys::kind::FRAGMENT => FragmentHeader::decode(row.meta).is_some(),
-            _ => stria_engine::outbox::is_decodable(key, row.meta)
-                .unwrap_or_else(|| stria_engine::codec::decode(row.meta).is_some()),
-        };
-        match kind {
-            keys::kind::OBJECT..=keys::kind::PART => {
-                findings.rows[usize::from(kind - keys::kind::OBJECT)] += 1
-            }
-            keys::kind::LAYOUT => findings.layouts += 1,
-            keys::kind::FRAGMENT => findings.fragments += 1,
-            keys::kind::JOB => findings.jobs += 1,
-            keys::kind::FAILED_JOB => findings.failed_jobs += 1,
+        match keys::bucket_and_kind(key).map(|(_, kind)| kind) {
+            Some(RowKind::Object) => findings.rows[0] += 1,
+            Some(RowKind::Version) => findings.rows[1] += 1,
+            Some(RowKind::Upload) => findings.rows[2] += 1,
+            Some(RowKind::Part) => findings.rows[3] += 1,
+            Some(RowKind::Layout) => findings.layouts += 1,
+            Some(RowKind::Fragment) => findings.fragments += 1,
+            Some(RowKind::Job) => findings.jobs += 1,
+            Some(RowKind::FailedJob) => findings.failed_jobs += 1,
             _ => {}
         }
-        if !is_decodable {
+        if !stria_engine::is_decodable(key, row) {
             findings.add(format!("{}: the row cannot be decoded", name_of(key, buckets)));
         }
         let place = row.body();
@@ -419,6 +419,29 @@ fn collect(
         }
         bodies.push(Body { name: name_of(key, buckets), place });
     });
+}
+
+/// Reports the packs of a PG that disagree with its rows, or whose members overlap.
+fn check_packs(pg: &RecoveredPg, findings: &mut Findings) {
+    let (mut audit, mut members) = (PackAudit::default(), Vec::new());
+    pg.each(|key, row| {
+        audit.add(key, row);
+        if let BodyRef::Coded(body) = row.body()
+            && let Some(member) = body.member
+        {
+            members.push((member.pack, u64::from(member.offset), body.bytes));
+        }
+    });
+    let mut report = |pack: DataId, problem: &dyn Display| {
+        findings.add(format!("pack {:032x} of PG {}: {problem}", pack.0, pg.pg.0));
+    };
+    audit.mismatches().for_each(|(pack, mismatch)| report(pack, &mismatch));
+    members.sort_unstable();
+    for [(pack, offset, bytes), (next_pack, next_offset, _)] in members.array_windows() {
+        if pack == next_pack && offset + bytes > *next_offset {
+            report(*pack, &format_args!("two members overlap at byte {next_offset}"));
+        }
+    }
 }
 
 /// Reports bodies whose extents overlap.
@@ -434,7 +457,13 @@ fn check_space(space: &mut [(Extent, usize)], bodies: &[Body], findings: &mut Fi
     }
 }
 
-async fn read_bodies(volumes: &Volumes<LinuxEnv>, bodies: &[Body], findings: &mut Findings) {
+/// Verifies `bodies`. Those named in `may_be_torn` were being flushed when the server stopped.
+async fn read_bodies(
+    volumes: &Volumes<LinuxEnv>,
+    bodies: &[Body],
+    may_be_torn: &[String],
+    findings: &mut Findings,
+) {
     let mut progress = Progress::new("reading bodies", bodies.len() as u64);
     for body in bodies {
         progress.step();
@@ -448,6 +477,7 @@ async fn read_bodies(volumes: &Volumes<LinuxEnv>, bodies: &[Body], findings: &mu
                 findings.bodies += 1;
                 findings.bytes += bytes;
             }
+            Err(StoreError::Corrupt { .. }) if may_be_torn.contains(&body.name) => findings.report.torn += 1,
             Err(error) => findings.add(format!("{}: {error}", body.name)),
         }
     }

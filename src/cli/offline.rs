@@ -20,7 +20,7 @@ use stria_datadir::{
     read_drive_id,
     volumes::{OpenError, VolumePath, open_disk},
 };
-use stria_engine::keys;
+use stria_engine::keys::{self, RowKind};
 use stria_linux::{disk::LinuxDisk, env::LinuxEnv};
 use stria_meta::MetaStore;
 use stria_placement::DriveId;
@@ -286,39 +286,41 @@ pub fn name_of(key: &[u8], buckets: &BTreeMap<u64, String>) -> String {
     let of = buckets.get(&number).cloned().unwrap_or_else(|| format!("bucket number {number}"));
     let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
     match kind {
-        keys::kind::OBJECT => {
+        RowKind::Object => {
             format!("{of}/{}", keys::object_key(bucket, key).map(text).unwrap_or_default())
         }
-        keys::kind::VERSION => match keys::version_of(bucket, key) {
+        RowKind::Version => match keys::version_of(bucket, key) {
             Some((key, id)) => format!("{of}/{} version {:032x}", text(&key), id.0),
             None => of,
         },
-        keys::kind::PART => match keys::part_of(bucket, key) {
+        RowKind::Part => match keys::part_of(bucket, key) {
             Some((id, number)) => format!("{of}: part {number} of upload {:032x}", id.0),
             None => of,
         },
-        keys::kind::UPLOAD => match keys::upload_parts_of(bucket, key) {
+        RowKind::Upload => match keys::upload_parts_of(bucket, key) {
             Some((key, id)) => format!("{of}/{} upload {:032x}", text(&key), id.0),
             None => of,
         },
-        keys::kind::LAYOUT | keys::kind::RETIRED | keys::kind::FRAGMENT => {
-            let name = if kind == keys::kind::FRAGMENT { "fragment" } else { "layout of the coded body" };
+        RowKind::Layout | RowKind::Retired | RowKind::Fragment => {
+            let name = if kind == RowKind::Fragment { "fragment" } else { "layout of the coded body" };
             format!("{name} {:032x}", keys::reserved_id(kind, key).map_or(0, |id| id.0))
         }
-        keys::kind::TOMBSTONE => match keys::tombstone_of(bucket, key) {
+        RowKind::Tombstone => match keys::tombstone_of(bucket, key) {
             Some((key, id)) => format!("{of}/{} tombstone of version {:032x}", text(&key), id.0),
             None => of,
         },
-        keys::kind::SEGMENT => match stria_engine::tier::SegmentKey::of_row(key) {
+        RowKind::Segment => match stria_engine::tier::SegmentKey::of_row(key) {
             Some(segment) => format!("tier segment {}/{}", segment.bucket.0, segment.id),
             None => of,
         },
-        keys::kind::CONFLICT => format!("{of}: conflict between sites"),
-        keys::kind::LEDGER_HEAD..=keys::kind::LEDGER_SEGMENT => {
-            let name = ["head", "entry", "hash", "segment"][usize::from(kind - keys::kind::LEDGER_HEAD)];
+        RowKind::Conflict => format!("{of}: conflict between sites"),
+        RowKind::LedgerHead | RowKind::LedgerEntry | RowKind::LedgerHash | RowKind::LedgerSegment => {
+            let name = ["head", "entry", "hash", "segment"][kind as usize - RowKind::LedgerHead as usize];
             format!("{of}: ledger {name} {}", key.last_chunk().copied().map_or(0, u64::from_be_bytes))
         }
-        _ => outbox_row.map_or_else(|| of.clone(), |(_, row)| format!("{of}: {row}")),
+        RowKind::Job | RowKind::FailedJob | RowKind::Scan => {
+            outbox_row.map_or_else(|| of.clone(), |(_, row)| format!("{of}: {row}"))
+        }
     }
 }
 

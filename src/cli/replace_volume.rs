@@ -162,7 +162,7 @@ async fn look(
     for pg in replayed.into_recovered_pgs() {
         pg.each(|key, row| {
             let Some((bucket, kind)) = keys::bucket_and_kind(key) else { return };
-            *loss.left.entry(bucket.0).or_default() += u64::from(kind == keys::kind::OBJECT);
+            *loss.left.entry(bucket.0).or_default() += u64::from(kind == keys::RowKind::Object);
             let end = match row.body() {
                 BodyRef::Extents(body) => {
                     let there = body.extents.iter().filter(|extent| extent.volume == lost.id);

@@ -292,7 +292,7 @@ fn has_coded_bodies(record: &StoreRecord, paths: &[VolumePath]) -> Result<bool, 
     Ok(on_core(async move |env| {
         let mut is_found = false;
         for pg in replay(&env, uuid, open_disks(&env, &paths).await?).await?.into_recovered_pgs() {
-            pg.each(|key, _| is_found |= keys::reserved_id(keys::kind::LAYOUT, key).is_some());
+            pg.each(|key, _| is_found |= keys::reserved_id(keys::RowKind::Layout, key).is_some());
         }
         Ok(is_found)
     })?)
