@@ -13,6 +13,7 @@ pub mod edge_cases;
 pub mod erasure;
 mod faults;
 mod growth;
+mod hardware;
 mod hold;
 pub mod join_tokens;
 pub mod limits;

@@ -39,7 +39,6 @@ fn expect_objects(server: &DriveServer, numbers: Range<u64>) {
 #[test]
 fn packed_objects_are_compacted_and_outlive_two_drives() {
     let server = DriveServer::start(6, &["--pg-count=8"]);
-    wait_for("packing", || server.run(&["cluster", "set", "packing", "on"]).ok());
     server.send(&put("/packed", "").with("x-stria-pgs", "1")).expect(200);
     put_objects(&server);
     let listing = || server.send(&get("/packed?list-type=2")).expect(200).text().to_owned();

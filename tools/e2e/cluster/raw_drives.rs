@@ -521,3 +521,31 @@ fn metadata_that_a_scrub_finds_corrupt_is_kept_until_a_leader_can_replace_it() {
     server.restart();
     check_objects(&server);
 }
+
+#[test]
+#[ignore = "needs loop devices (root)"]
+fn the_hardware_benchmark_writes_only_to_empty_devices() {
+    let bay = Bay::new(5);
+    let mut server = bay.start(&[0, 1, 2]);
+    write_objects(&server);
+    bay.overwrite(4, 0, b"data without a known signature");
+    let html = format!("--html={}", bay.images.path().join("report.html").display());
+    let bench = |spare: &[&str]| {
+        let words = ["bench", "hardware", "--duration=1", "--connections=2", "--json", &html];
+        server.run(&[&words, spare].concat()).map(|output| must(serde_json::from_str::<Value>(&output)))
+    };
+    let report = must(bench(&[]));
+    let drives = report["drives"].as_array().expect("a list");
+    let is_only_read =
+        |drive: &Value| drive["reads_per_second"].as_f64() > Some(0.0) && drive["flush_us"].is_null();
+    assert!(drives.len() == 3 && drives.iter().all(is_only_read), "{report}");
+
+    for used in [0, 4] {
+        expect_text(&bench(&["--spare", &bay.name(used)]).expect_err("it is in use"), &bay.name(used));
+    }
+    let report = must(bench(&["--spare", &bay.name(3)]));
+    assert!(report["drives"][0]["write_bytes_per_second"].as_f64() > Some(0.0), "{report}");
+    server.stop();
+    server.restart();
+    check_objects(&server);
+}

@@ -208,3 +208,16 @@ fn https_needs_a_trusted_certificate_and_every_endpoint_must_respond() {
     check(trusting(&format!("{url},{url}")), 0);
     assert!(check(trusting(&format!("{url},127.0.0.1:1")), 2).1.contains("at http://127.0.0.1:1"));
 }
+
+#[test]
+#[ignore = "slow: four workloads"]
+fn the_hardware_report_covers_a_standalone_server() {
+    let folder = tempfile::tempdir().expect("a directory");
+    let setup = server::setup_in(Topology::Drive, &folder.path().join("data"));
+    let _server = must(setup.start());
+    let html = format!("--html={}", folder.path().join("report.html").display());
+    let output = must(setup.run(&["bench", "hardware", "--duration=1", "--connections=2", "--json", &html]));
+    let report: Value = serde_json::from_str(&output).expect("JSON");
+    assert!(report["drives"][0]["flush_us"].as_f64() > Some(0.0), "{report}");
+    assert_eq!(report["runs"].as_array().map(Vec::len), Some(4), "{report}");
+}

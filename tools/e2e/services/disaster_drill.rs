@@ -131,8 +131,8 @@ fn check(store: &Store, required: &[Version], written: &[Version]) {
     assert!(found.is_empty(), "no client has written {found:?}");
 }
 
-/// Writes to `east` while its bodies move to the tier and a backup runs. Returns all writes, and
-/// the number of those that were acknowledged before the backup began.
+/// Writes to `east` while its bodies move to packs and to the tier, and a backup runs. Returns all
+/// writes, and the number of those that were acknowledged before the backup began.
 fn back_up_under_load(east: &Store, repository: &str) -> (Vec<Version>, usize) {
     let ((sender, written), next, is_over) = (mpsc::channel(), AtomicU64::new(1), AtomicBool::new(false));
     let (mut versions, before_backup) = thread::scope(|scope| {
@@ -145,6 +145,10 @@ fn back_up_under_load(east: &Store, repository: &str) -> (Vec<Version>, usize) {
             });
         }
         let mut versions = Vec::from_iter(written.iter().take(WRITES));
+        east.run("bucket compact docs");
+        wait_for("packs", || {
+            (east.json("cluster status")["erasure"]["packed_bytes"].as_u64() > Some(0)).then_some(())
+        });
         east.run("tier run docs");
         versions.extend(written.try_iter());
         let before_backup = versions.len();

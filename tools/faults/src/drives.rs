@@ -42,6 +42,7 @@ use crate::{
 
 const DRIVES: usize = 4;
 const WRITERS: u64 = 4;
+const PACKED_OBJECTS: usize = 256;
 const SIZES: [usize; 8] = [0, 100, 100, 1_000, 4_096, 20_000, 300_000, 1_200_000];
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Each writer pauses this long between requests, which bounds the size of the store.
@@ -140,6 +141,20 @@ impl Subject {
         let made = Client::new(subject.setup.listen).request("PUT", "/drives", b"")?;
         ensure(made.is_success(), || format!("the bucket was not made: {}", made.status))?;
         Ok((subject, server))
+    }
+
+    /// Writes small objects that no writer uses, has them packed, and returns their keys.
+    fn write_packed_objects(&self) -> io::Result<Vec<u64>> {
+        let is_packable = |key: &u64| (4_096..1 << 20).contains(&SIZES[*key as usize % SIZES.len()]);
+        let keys = Vec::from_iter((1 << 40..).filter(is_packable).take(PACKED_OBJECTS));
+        let mut client = Client::new(self.setup.listen);
+        for key in &keys {
+            let put = || client.request("PUT", &format!("/drives/{key}"), &content(*key)).ok();
+            wait_for("write", put)
+                .and_then(|it| ensure(it.is_success(), || format!("PUT: {}", it.status)))?;
+        }
+        self.setup.run(&["bucket", "compact", "drives"])?;
+        self.status("packs", |status| status.erasure.packed_bytes > 0).map(|_| keys)
     }
 
     /// Returns the number of `keys` whose objects are missing or wrong.

@@ -2,6 +2,7 @@
 
 mod markers;
 mod objects;
+mod packs;
 mod protection;
 mod tiers;
 

@@ -550,3 +550,20 @@ fn a_full_volume_of_live_rows_is_left_alone() {
     let cleaned = drive.stores[0].stats().compacted_segments - before;
     assert!(cleaned <= 4, "{cleaned} segments of an idle volume were compacted");
 }
+
+/// Regression: the inline bodies that packing had replaced kept their space until the log had grown
+/// enough to trigger a checkpoint.
+#[test]
+fn a_short_log_of_dead_rows_is_compacted_once_it_is_quiet() {
+    let (machine, config) = (machine(100), StoreConfig { checkpoint_log_bytes: 100 * MIB, ..config(1) });
+    let drive = run(&machine, drive::open(machine.clone(), config)).expect("the drive starts");
+    (0..200).for_each(|number| put_numbered(&machine, &drive, number).expect("there is space"));
+    (0..200).for_each(|number| delete(&machine, &drive, number).expect("there is space"));
+    assert_eq!(drive.stores[0].stats().log_segments, 4);
+    for _ in 0..3 {
+        let env = drive.envs[0].clone();
+        run(&machine, async move { env.sleep(31_000_000_000).await });
+        run_maintenance(&machine, &drive);
+    }
+    assert!(drive.stores[0].stats().log_segments <= 2, "{:?}", drive.stores[0].stats());
+}

@@ -21,10 +21,10 @@ use stria_sim::{
         value::{fill_body, is_body},
     },
 };
-use stria_store::{BodyRef, Change, NewBody, ScrubConfig, StoreError};
+use stria_store::{BodyRef, Change, NewBody, ScrubConfig, SpaceLevel, StoreError};
 
 use crate::regressions::{
-    compaction::change, cut, machine, machine_of, put_large, put_large_in, read_back, run, up,
+    compaction::change, cut, machine, machine_of, put_large, put_large_in, put_sized, read_back, run, up,
 };
 
 const PG: PgId = PgId(0);
@@ -72,6 +72,23 @@ fn pieces_of_free_space_become_whole_segments() {
     let drive = up(&machine, 1);
     let mut left = (0..written).filter(|number| number % 3 > 0);
     assert!(left.all(|number| read_back(&machine, &drive, PG, number)));
+}
+
+/// Regression: packing left gaps that were smaller than any body. No body could be moved, so a
+/// volume with a third of its space free stayed full.
+#[test]
+fn gaps_that_are_smaller_than_all_bodies_become_whole_segments() {
+    let machine = machine(30);
+    let drive = up(&machine, 1);
+    let bytes_of = |number: u64| if number.is_multiple_of(2) { 500_000 } else { 280_000 };
+    let is_refused = |number: &u64| put_sized(&machine, &drive, PG, *number, bytes_of(*number)).is_err();
+    let written = (0..).find(is_refused).expect("it ends");
+    (1..written).step_by(2).for_each(|number| delete(&machine, &drive, number));
+    let store = drive.stores[0].clone();
+    assert_eq!(store.space_level(), SpaceLevel::All, "{:?}", store.stats());
+    cut(&machine);
+    let drive = up(&machine, 1);
+    assert!((0..written).step_by(2).all(|number| read_back(&machine, &drive, PG, number)));
 }
 
 /// Updating an object's tags writes a row that references the body's extents again. This must be

@@ -130,11 +130,21 @@ pub(crate) fn put_large_in(
     pg: PgId,
     number: u64,
 ) -> Result<(), StoreError> {
+    put_sized(machine, drive, pg, number, 500_000)
+}
+
+pub(crate) fn put_sized(
+    machine: &Machine,
+    drive: &Drive,
+    pg: PgId,
+    number: u64,
+    bytes: u64,
+) -> Result<(), StoreError> {
     let (store, volumes, env) = (drive.store_of(pg).clone(), drive.volumes[0].clone(), drive.envs[0].clone());
     run(machine, async move {
-        let mut writer = BodyWriter::new(volumes, DataId(u128::from(number)), Some(500_000));
-        writer.add_extents(store.allocate(500_000).await?.extents);
-        let mut buf = env.buf(500_000).expect("none is refused");
+        let mut writer = BodyWriter::new(volumes, DataId(u128::from(number)), Some(bytes));
+        writer.add_extents(store.allocate(bytes).await?.extents);
+        let mut buf = env.buf(bytes as usize).expect("none is refused");
         fill_body(number, 0, &mut buf);
         writer.push(buf).await?;
         let (body, _) = writer.finish().await.map_err(|(error, _)| error)?;

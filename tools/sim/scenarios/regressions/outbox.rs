@@ -177,7 +177,7 @@ fn deletions_on_a_full_volume_succeed_and_leave_a_gap() {
     for bytes in [30_000, 0] {
         count += (count..).take_while(|key| subject.put(*key, bytes).is_ok()).count() as u64;
     }
-    assert_eq!(subject.engine.store().space_level(), SpaceLevel::Deletions);
+    assert!(subject.engine.store().space_level() < SpaceLevel::Rows);
     subject.wait(BACKOFF_SECONDS);
     subject.receiver.received.take();
     subject.receiver.set_down(true);

@@ -18,7 +18,7 @@ use std::{
 
 use stria_base::{DataId, MIB, PgId};
 use stria_engine::{
-    keys::{self, kind},
+    keys::{self, RowKind},
     layout::{Fragment, Layout},
 };
 use stria_env::Env;
@@ -102,6 +102,8 @@ pub fn cluster_with_disks(
     let cluster =
         SimCluster::new((0..=count).map(machine).collect(), config, &vec![DriveState::Active; count.into()]);
     Arc::make_mut(&mut cluster.map.borrow_mut()).policy.erasure_threshold = THRESHOLD_BYTES;
+    // Tests of single bodies count fragments. Those of packs turn packing on.
+    Arc::make_mut(&mut cluster.map.borrow_mut()).policy.packing = Some(false);
     cluster.erasure.set(OPTIONS);
     cluster.rebalance_bytes_per_s.update(|rate| rate.filter(|_| seed.is_multiple_of(5)));
     cluster.scrubs.set(false);
@@ -373,7 +375,7 @@ fn check_current_slots(cluster: &SimCluster) {
             continue;
         }
         store.scan(pg, Bound::Included(&keys::layout(DataId(0))), |key, row| {
-            let layout = keys::reserved_id(kind::LAYOUT, key).and_then(|_| Layout::decode(row.meta));
+            let layout = keys::reserved_id(RowKind::Layout, key).and_then(|_| Layout::decode(row.meta));
             for fragment in layout.iter().flat_map(|layout| &layout.current).flat_map(|set| set.fragments()) {
                 assert!(
                     has_fragment(cluster, fragment) != Some(false),
@@ -397,7 +399,7 @@ fn has_fragment(cluster: &SimCluster, fragment: Fragment) -> Option<bool> {
     let store = holder.store_of(pg);
     store
         .is_resident(pg)
-        .then(|| store.row(pg, &keys::reserved(kind::FRAGMENT, fragment.id), |row| row.is_some()))
+        .then(|| store.row(pg, &keys::reserved(RowKind::Fragment, fragment.id), |row| row.is_some()))
 }
 
 /// The coded rows and layouts of all primaries, and the fragments of all running drives.
@@ -439,11 +441,11 @@ impl Census {
     }
 
     fn add(&mut self, drive: u16, key: &[u8], row: Row) {
-        self.retired.extend(keys::reserved_id(kind::RETIRED, key));
+        self.retired.extend(keys::reserved_id(RowKind::Retired, key));
         self.layouts.extend(
-            keys::reserved_id(kind::LAYOUT, key).map(|id| (id, Layout::decode(&row.meta).expect("valid"))),
+            keys::reserved_id(RowKind::Layout, key).map(|id| (id, Layout::decode(&row.meta).expect("valid"))),
         );
-        match (keys::reserved_id(kind::FRAGMENT, key), &row.body) {
+        match (keys::reserved_id(RowKind::Fragment, key), &row.body) {
             (Some(id), _) => drop(self.fragments.insert(Fragment { drive, id }, row)),
             (None, BodyRef::Coded(body)) if body.member.is_some() => {
                 let offset = body.member.map_or(0, |member| member.offset);

@@ -365,7 +365,7 @@ impl EngineBoot {
             for pg in engine.store().pgs() {
                 let (mut parts, mut uploads) = (BTreeSet::new(), BTreeSet::new());
                 let scan = engine.store().scan_rows(pg, std::ops::Bound::Unbounded, |row, _| {
-                    let (bucket, _) = keys::bucket_and_kind(row).expect("our rows have a bucket");
+                    let bucket = keys::bucket_of(row).expect("our rows have a bucket");
                     parts.extend(keys::part_of(bucket, row));
                     uploads.extend(keys::upload_parts_of(bucket, row).map(|(_, id)| id));
                     std::ops::ControlFlow::Continue(())

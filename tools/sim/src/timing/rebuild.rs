@@ -9,7 +9,7 @@ use std::{
 
 use stria_base::{DataId, PgId};
 use stria_engine::{
-    keys::{self, kind},
+    keys::{self, RowKind},
     layout::Layout,
 };
 use stria_env::sync::{Either, race};
@@ -109,7 +109,8 @@ fn lost_bytes(testbed: &Testbed, victim: DriveId, pg: PgId) -> u64 {
     let mut bytes = 0;
     let primary = testbed.cluster.drive(testbed.cluster.primary(pg));
     primary.store_of(pg).scan(pg, Bound::Included(&keys::layout(DataId(0))), |key, row| {
-        let Some(layout) = keys::reserved_id(kind::LAYOUT, key).and_then(|_| Layout::decode(row.meta)) else {
+        let Some(layout) = keys::reserved_id(RowKind::Layout, key).and_then(|_| Layout::decode(row.meta))
+        else {
             return ControlFlow::Break(());
         };
         if let Some(set) = &layout.current {

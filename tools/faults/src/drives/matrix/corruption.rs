@@ -23,6 +23,9 @@ const RANDOM_FLIPS: usize = 4;
 /// The bytes of a body by which it is found in a volume.
 const MARK: std::ops::Range<usize> = 40..72;
 const BLOCK_BYTES: usize = 4096;
+/// The first compaction also covers the objects of this time after it. They would be packed after
+/// a restart, and their corrupt former fragments would then stay for five minutes.
+const COMPACTION_MARGIN: Duration = Duration::from_secs(6);
 /// Longer than the interval at which the cluster records the positions of its drives.
 const RECORDING_TIME: Duration = Duration::from_secs(15);
 
@@ -77,6 +80,7 @@ fn scrub(rig: &Rig) -> io::Result<()> {
 }
 
 pub(super) fn bits_flip_on_every_drive(rig: &mut Rig) -> io::Result<String> {
+    thread::sleep(COMPACTION_MARGIN);
     rig.workload.is_heavy = true;
     rig.write(10)?;
     rig.server.take().map_or(Ok(()), Server::stop)?;

@@ -91,7 +91,10 @@ fn run_cell(options: &Options, fault: &Fault, layout: Layout) -> io::Result<Opti
     };
     let (subject, server) = Subject::launch(setup, CORES)?;
     let mut rig = Rig { subject, server: Some(server), drives, workload: Default::default() };
-    let (effect, keys) = ((fault.experiment)(&mut rig)?, rig.workload.keys());
+    // The footprint is that of other objects alone.
+    let packed = if fault.name == "footprint" { Vec::new() } else { rig.subject.write_packed_objects()? };
+    let effect = (fault.experiment)(&mut rig)?;
+    let keys = [rig.workload.keys(), packed].concat();
     let lost = rig.subject.count_lost(&keys)?;
     ensure(lost == 0 && !keys.is_empty(), || format!("{lost} of {} objects are lost", keys.len()))?;
     drop(rig);

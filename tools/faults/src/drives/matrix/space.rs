@@ -114,6 +114,7 @@ fn wait_for_released_segments(rig: &Rig, empty: &[u64], full: &[u64]) -> io::Res
 pub(super) fn full_store_loses_a_drive(rig: &mut Rig) -> io::Result<String> {
     rig.write(1)?;
     let empty = shared_drive_bytes(rig)?;
+    let packed_bytes = rig.subject.status("status", |_| true)?.erasure.fragment_bytes;
     let first = fill(rig, "first")?;
     let full = shared_drive_bytes(rig)?;
     rig.drives[0].inject(DriveFault::Remove)?;
@@ -124,7 +125,8 @@ pub(super) fn full_store_loses_a_drive(rig: &mut Rig) -> io::Result<String> {
     let capacity = first.len() as f64 * remaining;
     let (begun, wanted) = (Instant::now(), 0.9 * capacity);
     // A new primary waits before it frees fragments.
-    let is_emptied = |status: &ClusterStatus| status.erasure.fragment_bytes < WORKLOAD_FRAGMENT_BYTES_MAX;
+    let is_emptied =
+        |status: &ClusterStatus| status.erasure.fragment_bytes < packed_bytes + WORKLOAD_FRAGMENT_BYTES_MAX;
     wait_until("freed space", RELEASE_TIME, || {
         get(&rig.subject.setup, "/cluster/status").filter(is_emptied)
     })?;

@@ -24,7 +24,7 @@ use crate::{
 const PLAIN: &str = "plain";
 const ENCRYPTED: &str = "encrypted";
 const VERSIONED: &str = "versioned";
-const BUCKETS: [&str; 3] = [PLAIN, ENCRYPTED, VERSIONED];
+pub const BUCKETS: [&str; 3] = [PLAIN, ENCRYPTED, VERSIONED];
 /// Bodies in the WAL, in extents, and in fragments.
 const SIZES: [usize; 6] = [100, 1_000, 20_000, 60_000, 200_000, 600_000];
 /// The keys of a writer in each bucket. Some stay unchanged while the drives are copied.

@@ -111,8 +111,11 @@ fn drill(media: &Media, scenario: Scenario, seed: u64) -> io::Result<String> {
             scope.spawn(|| writer.fill());
         }
     });
-    let has_fragments = |status: &ClusterStatus| status.erasure.fragments > 0;
-    wait_for("fragments", || get(setup, "/cluster/status").filter(has_fragments))?;
+    for bucket in history::BUCKETS {
+        setup.run(&["bucket", "compact", bucket])?;
+    }
+    let has_packs = |status: &ClusterStatus| status.erasure.packed_bytes > 0;
+    wait_for("packs", || get(setup, "/cluster/status").filter(has_packs))?;
 
     let stop = AtomicBool::new(false);
     let uncertain = thread::scope(|scope| {

@@ -10,7 +10,7 @@ use std::{io, time::Instant};
 
 use stria_base::{KIB, MIB, hash::hash64};
 use stria_bench::{Content, Random, http::Request};
-use stria_md5lanes::Md5;
+use stria_hashlanes::Md5;
 
 use super::{
     lifecycle, lock,

@@ -45,3 +45,20 @@ fn a_holder_with_a_damaged_log_gets_its_fragments_rebuilt() {
         assert_eq!(get(&router(&cluster, holder), KEY).await.expect("all are up"), 2);
     });
 }
+
+/// One flush covers a fragment and its row, so a power cut may keep only the row.
+#[test]
+fn a_torn_fragment_is_discarded_by_the_next_start() {
+    on_drives(6, async |cluster| {
+        let (_, set) = put_coded(&cluster).await;
+        let fragment =
+            set.fragments().find(|it| !cluster.acting(PG).contains(&it.drive)).expect("an outsider");
+        let row = Census::take(&cluster).await.fragments.remove(&fragment).expect("it is sealed");
+        let BodyRef::Extents(body) = row.body else { panic!("a fragment is in extents") };
+        cluster.kill(fragment.drive, true);
+        cluster.disk(fragment.drive, body.extents[0].volume).poke(body.extents[0].offset, &[0xee; 4096]);
+        cluster.start(fragment.drive).await;
+        sleep(&cluster, SECOND_NS / 10).await;
+        assert!(!Census::take(&cluster).await.fragments.contains_key(&fragment));
+    });
+}

@@ -34,7 +34,7 @@ use stria_sim::{
     },
     world::SimEnv,
 };
-use stria_store::{BodyRef, Change, NewBody, retired_key};
+use stria_store::{BodyRef, Change, NewBody, SpaceLevel, retired_key};
 
 const SECOND_NS: u64 = 1_000_000_000;
 /// The key that most tests use, and its PG.
@@ -121,7 +121,17 @@ async fn open(
         opened_ms: primary(cluster).env().wall_ms(),
     };
     primary(cluster)
-        .call(PG, OpenLayout { locator, bucket: BUCKET, bytes: BYTES, expected: expected.cloned(), pending })
+        .call(
+            PG,
+            OpenLayout {
+                locator,
+                bucket: BUCKET,
+                bytes: BYTES,
+                expected: expected.cloned(),
+                pending,
+                space: SpaceLevel::Rows,
+            },
+        )
         .await
 }
 
@@ -247,6 +257,22 @@ fn no_fragment_is_deleted_if_only_the_primary_has_lost_the_layout() {
 fn no_fragment_is_deleted_while_a_replica_in_sync_has_its_layout() {
     assert_fragments_outlive_lost_layouts(&[0, 1]);
     assert_fragments_outlive_lost_layouts(&[0, 2]);
+}
+
+/// Each holder asked the primary, which asked its replicas each time.
+#[test]
+fn a_holder_deletes_the_fragment_of_a_deleted_object_without_asking() {
+    on_drives(6, async |cluster| {
+        let (_, set) = put_coded(&cluster).await;
+        let fragment =
+            set.fragments().find(|it| !cluster.acting(PG).contains(&it.drive)).expect("an outsider");
+        sleep(&cluster, 10 * SECOND_NS).await;
+        let [holder, primary_host] = [fragment.drive, cluster.primary(PG)].map(stria_sim::cluster::address);
+        delete(&primary(&cluster), KEY).await.expect("all are up");
+        cluster.network.cut(holder, primary_host);
+        sleep(&cluster, 2 * SECOND_NS).await;
+        assert!(!Census::take(&cluster).await.fragments.contains_key(&fragment));
+    });
 }
 
 #[test]

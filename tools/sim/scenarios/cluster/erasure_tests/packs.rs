@@ -1,12 +1,17 @@
 //! Small bodies in packs.
 
-use stria_engine::layout::Layout;
+use stria_engine::{
+    Operation,
+    calls::{CommitPack, MetadataChange, PackedRow, UpdateMetadata},
+    layout::Layout,
+    pack_audit::PackMismatch,
+};
 use stria_placement::PolicyChange;
 use stria_sim::cluster::{
     clients::{KEYS, content, row_key, write_body},
     erasure::compact,
 };
-use stria_store::RetiredMember;
+use stria_store::{CodedBody, PackMember, RetiredMember};
 
 use super::*;
 
@@ -62,7 +67,7 @@ async fn delete_objects(cluster: &SimCluster, range: std::ops::Range<u64>) {
 /// The layout is pending from before the members are read until they are swapped in.
 async fn until_a_pack_is_begun(cluster: &SimCluster) {
     let store = cluster.drive(cluster.primary(PG)).store_of(PG).clone();
-    while store.usage_of_prefix(keys::RESERVED_BUCKET.0, keys::kind::LAYOUT).rows == 0 {
+    while store.usage_of_prefix(keys::RESERVED_BUCKET.0, keys::RowKind::Layout).rows == 0 {
         sleep(cluster, 20_000).await;
     }
 }
@@ -268,4 +273,100 @@ fn the_members_of_a_recovered_pg_are_recomputed_before_any_is_reaped() {
         assert_eq!(member_counts(&settle(&cluster).await), [12]);
         check_objects(&cluster, 0..12).await;
     });
+}
+
+#[test]
+fn the_audit_reports_a_pack_that_disagrees_with_its_rows() {
+    on_drives(6, async |cluster| {
+        let (pack, layout) = put_pack(&cluster).await;
+        let engine = primary(&cluster).engine().clone();
+        let mismatch_with = async |layout: Option<Layout>| {
+            let key = keys::layout(pack);
+            let change = match layout {
+                Some(layout) => Change::Put { key, meta: layout.encode(), body: NewBody::None },
+                None => Change::Delete { key },
+            };
+            engine.store().commit(PG, vec![change]).expect("accepted").wait().await.expect("committed");
+            engine.audit_packs(PG).await.expect("it is readable").pop().map(|(_, mismatch)| mismatch)
+        };
+        assert_eq!(mismatch_with(Some(layout.clone())).await, None);
+        let (mut dead, mut leaked) = (layout.clone(), layout);
+        dead.pack.as_mut().expect("it is a pack").remove(3, 0, 1);
+        leaked.pack.as_mut().expect("it is a pack").insert(99, 0);
+        assert_eq!(mismatch_with(Some(dead)).await, Some(PackMismatch::DeadMember(3)));
+        assert_eq!(mismatch_with(Some(leaked)).await, Some(PackMismatch::LeakedMember(99)));
+        assert_eq!(stats(&cluster).inconsistent_packs, 0);
+        audit(&cluster);
+        sleep(&cluster, 10 * SECOND_NS).await;
+        assert_eq!(stats(&cluster).inconsistent_packs, 1);
+        assert_eq!(mismatch_with(None).await, Some(PackMismatch::MissingLayout));
+    });
+}
+
+/// A change of the tags holds the key's lock while it reads the body that it writes back.
+#[test]
+fn a_row_whose_key_is_locked_keeps_its_body() {
+    on_drives(6, async |cluster| {
+        cluster.change(&MapChange::SetPolicy(PolicyChange::Packing(false)));
+        put(&primary(&cluster), KEY, 1, SMALL_BYTES).await.expect("all drives are up");
+        let (router, row) = (primary(&cluster), row_key(KEY));
+        let expected = router.engine().store().row(PG, &row, |row| row?.body().id()).expect("it has a body");
+        let pack = stream(&router).await.finish().await.expect("all drives are up");
+        let NewBody::Coded { body, .. } = &pack else { panic!("the body is coded") };
+        let member = PackMember { pack: body.id, pack_bytes: BYTES as u32, offset: 0, number: 0 };
+        let body = CodedBody { id: DataId(7), member: Some(member), ..(**body).clone() };
+        let commit =
+            CommitPack { pg: PG, bucket: BUCKET, pack, rows: vec![PackedRow { row, expected, body }] };
+        let change = MetadataChange::Tags { authorized_acl: Box::default(), tags: Box::default() };
+        let update = UpdateMetadata { locator: locator(KEY), version: VersionSelector::Current, change };
+
+        router.engine().cache().replace(stria_engine::cache::BodyCache::new(0));
+        let mut updating = std::pin::pin!(update.run(router.engine()));
+        assert!(matches!(race(&mut updating, async {}).await, stria_env::sync::Either::Second(())));
+        assert!(!router.engine().store().has_pending(PG, &row_key(KEY)), "it is still reading");
+        assert!(is_refused(commit.run(router.engine()).await));
+        updating.await.expect("all drives are up");
+        check_objects(&cluster, 0..1).await;
+    });
+}
+
+/// The objects are written in no order, so each pack has keys from the whole range.
+#[test]
+fn scattered_deletions_free_the_space_of_full_drives() {
+    const OBJECT_BYTES: u64 = 30_000;
+    for seed in 1..=2 {
+        let cluster = erasure::cluster_with_disks(seed, 6, u64::MAX, &[1], 32 * stria_base::MIB);
+        let world = cluster.world.clone();
+        // These keys have no versions. A delete marker is a new row, which a full drive refuses.
+        let key_of = |nth: u64| key(nth * 7_919 % 100_003) + nth % 3;
+        let test = async move {
+            erasure::start(&cluster).await;
+            cluster.change(&MapChange::SetPolicy(PolicyChange::Packing(true)));
+            assert!(cluster.wait_until_clean(10).await);
+            let (mut count, mut refusals) = (0, 0);
+            while refusals < 60 {
+                if put(&primary(&cluster), key_of(count), count + 1, OBJECT_BYTES).await.is_ok() {
+                    (count, refusals) = (count + 1, 0);
+                } else {
+                    refusals += 1;
+                    sleep(&cluster, SECOND_NS).await;
+                }
+            }
+            let full_bytes = stats(&cluster).fragment_bytes;
+            assert!(stats(&cluster).packed_bytes > count * OBJECT_BYTES * 8 / 10, "{:?}", stats(&cluster));
+            let is_kept = Vec::from_iter((0..count).map(|_| cluster.world.rng(|rng| rng.below(2) == 0)));
+            for nth in (0..count).filter(|nth| !is_kept[*nth as usize]) {
+                delete(&primary(&cluster), key_of(nth)).await.expect("deletions are accepted");
+            }
+            sleep(&cluster, 300 * SECOND_NS).await;
+            let after = stats(&cluster);
+            assert!(after.fragment_bytes < full_bytes * 2 / 3, "{full_bytes} bytes before {after:?}");
+            for nth in (0..count).filter(|nth| is_kept[*nth as usize]) {
+                assert_eq!(get(&primary(&cluster), key_of(nth)).await.expect("it is readable"), nth + 1);
+            }
+            put(&primary(&cluster), key_of(count), 1, OBJECT_BYTES).await.expect("there is space again");
+        };
+        world.run(test).expect("it ends");
+        world.kill_all();
+    }
 }

@@ -89,7 +89,7 @@ fn a_stalled_probe_does_not_postpone_the_survey_that_finds_a_lost_fragment() {
         cluster.corrupted_drive.set(Some(holder));
         let local_pg = local_pg_of(lost, PGS);
         let store = cluster.drive(holder).store_of(local_pg).clone();
-        let key = keys::reserved(keys::kind::FRAGMENT, lost);
+        let key = keys::reserved(keys::RowKind::Fragment, lost);
         let deletion = store.commit(local_pg, vec![Change::Delete { key }]);
         deletion.expect("the drive works").wait().await.expect("the drive works");
 

@@ -115,3 +115,35 @@ fn resharding_survives_crashes_and_leaves_one_copy_of_each_object() {
         });
     }
 }
+
+/// The copies of packed bodies are replicas, which would take several times their space.
+#[test]
+fn copies_are_packed_before_the_resharding_ends() {
+    on_drives(4, async |cluster| {
+        cluster.change(&MapChange::SetPolicy(stria_placement::PolicyChange::Packing(true)));
+        let keys = || (0..OBJECTS).map(|nth| 3 * nth + 1);
+        for key in keys() {
+            write(&router(&cluster, 1), locate(key, OLD_PGS), key).await.expect("all are up");
+        }
+        sleep(&cluster, 15 * SECOND_NS).await;
+        let sharding = Rc::new(RefCell::new(Sharding { pgs: OLD_PGS, ..Sharding::default() }));
+        sharding.borrow_mut().apply(ReshardChange::Begin(NEW_PGS), PGS).expect("possible");
+        let mut states = BucketStates::default();
+        states.set_sharding(BUCKET, sharding.borrow().clone());
+        let routers = Vec::from_iter((1..cluster.count()).flat_map(|id| cluster.routers(id)));
+        routers.iter().for_each(|router| drop(router.engine().set_bucket_states(&Arc::new(states.clone()))));
+        for task in routers.iter().flat_map(ReshardTask::pending) {
+            task.run().await.expect("all are up");
+        }
+        assert!(Census::take(&cluster).await.replicated > 20);
+        sleep(&cluster, 15 * SECOND_NS).await;
+        // Fewer bodies than a stripe has cells do not make a pack.
+        assert!(Census::take(&cluster).await.replicated < 4);
+
+        run_to_end(&cluster, &sharding, 0, false).await;
+        for key in keys() {
+            let body = read(&router(&cluster, 2), locate(key, NEW_PGS)).await.expect("all are up");
+            assert_eq!(body, content(key, size(key)));
+        }
+    });
+}

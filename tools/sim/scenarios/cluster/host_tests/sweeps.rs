@@ -5,7 +5,7 @@ use stria_engine::{
     ObjectMeta,
     backup::{RestoreRows, RestoredRow},
     codec,
-    keys::{self, UploadId, kind},
+    keys::{self, RowKind, UploadId},
 };
 use stria_store::NewBody;
 
@@ -29,7 +29,8 @@ fn a_new_primary_serves_before_it_has_swept() {
             sleep(&cluster, SECOND_NS / 1_000).await;
         }
         let store = cluster.drive(cluster.primary(PG)).store_of(PG).clone();
-        let has_orphans = || buckets.clone().any(|bucket| store.usage_of_prefix(bucket, kind::PART).rows > 0);
+        let has_orphans =
+            || buckets.clone().any(|bucket| store.usage_of_prefix(bucket, RowKind::Part).rows > 0);
         assert!(has_orphans());
         sleep(&cluster, 20 * SECOND_NS).await;
         assert!(!has_orphans());
