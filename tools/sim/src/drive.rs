@@ -166,7 +166,7 @@ impl Drive {
                 return Ok(());
             }
         }
-        panic!("maintenance never finishes");
+        panic!("maintenance never finishes: {:?}", Vec::from_iter(self.stores.iter().map(Store::stats)));
     }
 
     /// Discards freed space. Then compacts one log segment or, if none is worth it, empties extent

@@ -171,10 +171,12 @@ impl<E: Env> Store<E> {
         if !can_move || volume.has_defrag_in_progress() {
             return Ok(false);
         }
+        let before = volume.segments_for_log(u64::MAX);
         volume.begin_defrag(segments);
         let done = self.move_out().await;
-        let freed = volume.end_defrag();
-        done.map(|()| freed > 0)
+        volume.end_defrag();
+        done?;
+        Ok(volume.segments_for_log(u64::MAX) > before)
     }
 
     /// Moves bodies, then runs, out of the segments that are being defragmented.

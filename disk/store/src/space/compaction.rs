@@ -26,6 +26,8 @@ pub(crate) struct CompactionState {
     /// The bytes of new records since `counted_from_ns`, a monotonic time.
     appended_bytes: Cell<u64>,
     counted_from_ns: Cell<Option<u64>>,
+    /// The generation of the newest segment when the log was found to be quiet.
+    quiet_generation: Cell<Option<u64>>,
 }
 
 impl CompactionState {
@@ -40,8 +42,16 @@ impl CompactionState {
         if from_ns.is_none() {
             self.counted_from_ns.set(Some(now_ns));
             self.appended_bytes.set(0);
+            self.quiet_generation.set(None);
         }
         from_ns.is_some_and(|from_ns| now_ns - from_ns >= QUIET_NS)
+    }
+
+    /// Returns the value of `newest` at the first call since the log has become quiet.
+    pub(crate) fn generation_when_quiet(&self, newest: u64) -> u64 {
+        let generation = self.quiet_generation.get().unwrap_or(newest);
+        self.quiet_generation.set(Some(generation));
+        generation
     }
 
     /// Has the segments up to `generation` freed oldest first.

@@ -12,7 +12,6 @@ use crate::{
     space::{
         alloc::Allocator,
         map::{Geometry, Segment},
-        superblock::HEADER_BYTES,
         volume::Volume,
     },
 };
@@ -70,11 +69,11 @@ impl<E: Env> Volume<E> {
         }
     }
 
-    /// Returns the withheld space to the allocator, and the number of whole segments in it.
-    pub(crate) fn end_defrag(&self) -> u64 {
+    /// Returns the withheld space to the allocator. If all bodies were moved, it consists of whole
+    /// segments.
+    pub(crate) fn end_defrag(&self) {
         let defrag = self.defrag.take();
         defrag.free.each_free(|start, bytes| self.alloc.borrow_mut().free(start, bytes));
-        defrag.free.whole_segments(HEADER_BYTES, self.geometry.segment_bytes())
     }
 
     /// Whether segments of this volume are being defragmented.
