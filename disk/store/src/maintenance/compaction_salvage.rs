@@ -11,6 +11,7 @@ use stria_base::{DataId, PgId, checksum::block_crc, units::align_up};
 use stria_env::{Disk, Env, disk::BLOCK_BYTES, yield_now};
 use stria_wal::{BodyKind, Change, InlineHeader};
 
+use super::scrub::is_same;
 use crate::{
     error::StoreError,
     index::pg::PgState,
@@ -85,8 +86,9 @@ impl<E: Env> Store<E> {
             }
         }
         // Every shard gets here. Only the shard that owns the volume reports the corruption, so
-        // that it is reported once.
-        if self.0.own_volumes.iter().any(|volume| volume.id == segment.volume) {
+        // that it is reported once. A known one stays open until the segment is freed.
+        let is_known = self.corruptions().iter().any(|known| is_same(known, &corruption));
+        if !is_known && self.0.own_volumes.iter().any(|volume| volume.id == segment.volume) {
             corruption.is_repaired = true;
             self.record_corruption(corruption);
         }

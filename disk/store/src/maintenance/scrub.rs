@@ -221,7 +221,7 @@ impl<E: Env> Store<E> {
 
 /// Whether two findings are the same corruption. A corrupt body stays the same finding if
 /// compaction moves it.
-fn is_same(one: &Corruption, other: &Corruption) -> bool {
+pub(super) fn is_same(one: &Corruption, other: &Corruption) -> bool {
     let is_there = (one.volume, one.offset) == (other.volume, other.offset);
     (one.kind, one.pg, &one.key) == (other.kind, other.pg, &other.key)
         && (is_there || one.kind == CorruptionKind::Body)

@@ -98,6 +98,8 @@ pub(crate) fn run(run: &mut Run, drive: Drive) {
     }
     pass(run, &boot.drive);
     sleep_long(run, &boot.drive);
+    // The log is now quiet, and its compaction must not remove what is corrupted below.
+    corruption::checkpoint_all(run, &boot.drive);
     pass(run, &boot.drive);
     let found = boot.drive.new_damage();
     assert!(found.is_empty(), "scrub found corruption that was not injected: {found:?}");
