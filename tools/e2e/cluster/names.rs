@@ -34,7 +34,10 @@ fn commands_and_metrics_name_every_drive() {
     let metrics = client::call(server.admin(), "GET", "/metrics").expect("a page");
     let explained = server.send(&get("/named/key").with("x-stria-explain", "1")).expect(200);
     let (status, pg, scrub) = (run(&["cluster", "status"]), run(&["cluster", "pg", "0"]), run(&["scrub"]));
-    let (_, info) = run_alone(&server, &["tools", "info", "--data", &paths[0]]);
+    // Each drive reports its space with a heartbeat.
+    let read_info = || run_alone(&server, &["tools", "info", "--data", &paths[0]]).1;
+    let has_space = |info: &String| info.matches("% full").count() >= paths.len();
+    let info = stria_harness::wait_for("the space of all drives", || Some(read_info()).filter(has_space));
     let top: Value = serde_json::from_str(&run(&["top", "--json"])).expect("JSON");
     for (nth, path) in paths.iter().enumerate() {
         let id = 1 + 256 * nth;
