@@ -25,6 +25,6 @@ fn the_hardware_report_has_the_drives_links_and_workloads_of_a_host() {
     assert!(all("drives").iter().all(|drive| is_measured(&drive["flush_us"])), "{report}");
     assert!(is_measured(&all("links")[0]["bytes_per_second"]), "{report}");
     assert!(all("passes").iter().all(|pass| is_measured(&pass["bytes_per_second"])), "{report}");
-    assert!(must(std::fs::read_to_string(page)).contains("Parity of"));
+    assert!(must(std::fs::read_to_string(page)).contains("Links from this host"));
     head("/stria-bench").send_once_to(hosts.endpoints()[0].port()).expect(404);
 }
