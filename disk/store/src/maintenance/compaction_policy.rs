@@ -111,12 +111,11 @@ impl<E: Env> Store<E> {
         let live_bytes = log_usage.live_bytes();
         let segment_bytes = volume.geometry.segment_bytes();
         let count = volume.log_segments().len();
-        let is_quiet = volume.compaction.is_quiet(self.0.env.mono_ns(), segment_bytes);
-        let bytes_min = if is_quiet { 0 } else { self.0.config.checkpoint_log_bytes };
-        // Padding may keep a short log from shrinking, so its compaction begins few new segments.
         let newest = volume.log_segments().last().map_or(0, |(_, generation, _)| *generation);
-        let may_shrink = is_quiet
-            && newest <= volume.compaction.generation_when_quiet(newest) + SEGMENTS_UNCOMPACTED_MAX as u64;
+        let quiet_from = volume.compaction.observe_quiet(self.0.env.mono_ns(), segment_bytes, newest);
+        let bytes_min = if quiet_from.is_some() { 0 } else { self.0.config.checkpoint_log_bytes };
+        // Padding may keep a short log from shrinking, so its compaction begins few new segments.
+        let may_shrink = quiet_from.is_some_and(|first| newest <= first + SEGMENTS_UNCOMPACTED_MAX as u64);
         let count_max = if may_shrink { QUIET_SEGMENTS_UNCOMPACTED_MAX } else { SEGMENTS_UNCOMPACTED_MAX };
         // The log is measured in whole segments, because each restart may leave a nearly empty
         // segment that takes as much space as a full one.

@@ -36,22 +36,19 @@ impl CompactionState {
         self.appended_bytes.update(|total| total + bytes);
     }
 
-    /// Whether the log has lately grown so slowly that an early checkpoint delays no write.
-    pub(crate) fn is_quiet(&self, now_ns: u64, segment_bytes: u64) -> bool {
+    /// Notes whether the log is quiet, so that an early checkpoint delays no write. If it is,
+    /// returns the generation of its `newest` segment when it became quiet.
+    pub(crate) fn observe_quiet(&self, now_ns: u64, segment_bytes: u64, newest: u64) -> Option<u64> {
         let from_ns = self.counted_from_ns.get().filter(|_| self.appended_bytes.get() < segment_bytes);
         if from_ns.is_none() {
             self.counted_from_ns.set(Some(now_ns));
             self.appended_bytes.set(0);
             self.quiet_generation.set(None);
         }
-        from_ns.is_some_and(|from_ns| now_ns - from_ns >= QUIET_NS)
-    }
-
-    /// Returns the value of `newest` at the first call since the log has become quiet.
-    pub(crate) fn generation_when_quiet(&self, newest: u64) -> u64 {
-        let generation = self.quiet_generation.get().unwrap_or(newest);
-        self.quiet_generation.set(Some(generation));
-        generation
+        if from_ns.is_some_and(|from_ns| now_ns - from_ns >= QUIET_NS) {
+            self.quiet_generation.update(|generation| generation.or(Some(newest)));
+        }
+        self.quiet_generation.get()
     }
 
     /// Has the segments up to `generation` freed oldest first.

@@ -125,14 +125,7 @@ pub(crate) fn run(run: &mut Run, drive: Drive) {
     }
     corruption::checkpoint_all(run, &boot.drive);
     pass(run, &boot.drive);
-    let mut again = boot.drive.new_damage();
-    // A frame counts as repaired once its owner has moved its rows. If the segment is from another
-    // shard count, it may be freed only later, and the frame is then reported again.
-    let is_known_frame = |one: &Corruption| {
-        one.kind == CorruptionKind::Log
-            && found.iter().any(|it| (it.kind, it.offset) == (one.kind, one.offset))
-    };
-    again.retain(|one| !(run.plan.changes_shards && is_known_frame(one)));
+    let again = boot.drive.new_damage();
     assert!(again.is_empty(), "found once more: {again:?}");
     let open: u64 = boot.drive.stores.iter().map(|store| store.scrub_stats().open).sum();
     assert_eq!(open == 0, repairs, "{open} things are damaged after the repair");
