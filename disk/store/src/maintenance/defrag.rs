@@ -29,8 +29,8 @@ use crate::{
 const FOR_LOG: DefragLimits = DefragLimits { segments_max: 4, free_eighths_min: 1 };
 /// A large shard frees one segment for the log per this many rows, which pays for their scan.
 const ROWS_PER_SEGMENT: u64 = 250_000;
-/// Returning space to a file system is not urgent, so it must be cheap.
-const FOR_RELEASE: DefragLimits = DefragLimits { segments_max: 1024, free_eighths_min: 6 };
+/// Returning space to a file system is not urgent, so it moves at most one byte for each free one.
+const FOR_RELEASE: DefragLimits = DefragLimits { segments_max: 1024, free_eighths_min: 4 };
 /// Segments are freed for release only if they amount to one in this many of the bytes in use, or
 /// to the limit above. This pays for the scan of all rows.
 const RELEASE_SHARE: u64 = 8;
@@ -91,7 +91,7 @@ impl<E: Env> Volume<E> {
         chosen
     }
 
-    /// The nearly empty segments of a volume file, if there are enough to be worth a scan.
+    /// The mostly empty segments of a volume file, if there are enough to be worth a scan.
     fn release_candidates(&self) -> BTreeSet<u32> {
         let count = self.defrag_candidates(FOR_RELEASE).len();
         let used = (self.total_bytes() - self.free_bytes()) / self.geometry.segment_bytes();
@@ -171,9 +171,12 @@ impl<E: Env> Store<E> {
         if !can_move || volume.has_defrag_in_progress() {
             return Ok(false);
         }
-        let before = volume.segments_for_log(u64::MAX);
+        let (was_low, at_start) = (volume.is_low(), volume.segments_for_log(u64::MAX));
         volume.begin_defrag(segments);
         let done = self.move_out().await;
+        // On a full volume, bodies move only into gaps. Segments that have been taken meanwhile have
+        // gone to the log or to packs, and do not make this attempt a failure.
+        let before = if was_low { at_start.min(volume.segments_for_log(u64::MAX)) } else { at_start };
         volume.end_defrag();
         done?;
         Ok(volume.segments_for_log(u64::MAX) > before)

@@ -86,6 +86,8 @@ pub struct Volume<E: Env> {
     /// Whether the file system refused to grow the volume. If so, its reported free space is
     /// ignored.
     pub(crate) cannot_grow: Cell<bool>,
+    /// Whether packs have needed the reserve since the start.
+    pub(crate) has_packs_in_reserve: Cell<bool>,
     /// Whether a background task is adding extent segments.
     pub(crate) is_adding_headroom: Cell<bool>,
     /// The segment in which the log will continue. The device map shows it as free, but nothing
@@ -132,6 +134,7 @@ impl<E: Env> Volume<E> {
             run_bytes: Cell::new(0),
             needs_full_replay: Cell::new(false),
             cannot_grow: Cell::new(false),
+            has_packs_in_reserve: Cell::new(false),
             is_adding_headroom: Cell::new(false),
             next_log_segment: Cell::new(None),
             log_preparation: Semaphore::new(1),

@@ -14,7 +14,7 @@ use stria_env::{Disk, Env, sync::Permit};
 use crate::{
     error::StoreError,
     index::pg::PgState,
-    row::{Change, Extent, NewBody},
+    row::{BLOCK_LOG2_SMALL, Change, Extent, NewBody},
     space::{
         map::{RESERVED_LOG_SEGMENTS, SEGMENTS_MAX},
         superblock::HEADER_BYTES,
@@ -63,17 +63,28 @@ impl<E: Env> Volume<E> {
         reserved - reserved / 2 + 1
     }
 
-    /// Like [`Volume::allocate`], for a fragment of a pack that has found no other space.
-    pub(crate) async fn allocate_for_pack(&self, bytes: u64, unit: u64) -> Result<Vec<Extent>, StoreError> {
-        let (mut pieces, mut left) = (Vec::new(), bytes);
+    /// Whether a body of `bytes` would take the rest of a reserved segment that packs have begun.
+    pub(crate) fn would_take_space_of_packs(&self, bytes: u64) -> bool {
+        let reserved_bytes = self.reserved_segments() * self.geometry.segment_bytes();
+        self.has_packs_in_reserve.get()
+            && self.missing_segments() > 0
+            && self.free_bytes() < reserved_bytes + bytes
+    }
+
+    /// Like [`Volume::allocate`], for a fragment of a pack that has found no other space. It is split
+    /// at small checksum blocks, so that it fits into the gaps which earlier packs have freed.
+    pub(crate) async fn allocate_for_pack(&self, bytes: u64) -> Result<Vec<Extent>, StoreError> {
+        let (mut pieces, mut left, unit) = (Vec::new(), bytes, 1 << BLOCK_LOG2_SMALL);
+        self.has_packs_in_reserve.set(true);
         let error = loop {
             let kept = self.segments_kept_from_packs();
             let may_take_segment = self.segments_for_log(kept + 1) > kept;
+            let take = || self.take(left, unit, true).or_else(|| self.take(left, unit, !may_take_segment));
             if left == 0 {
                 return Ok(pieces);
             } else if !self.has_backing_for_rows(left) {
                 break self.full();
-            } else if let Some((offset, got)) = self.take(left, unit, !may_take_segment) {
+            } else if let Some((offset, got)) = take() {
                 pieces.push(Extent { volume: self.id, offset, bytes: got as u32 });
                 left -= got;
             } else if let Err(error) = self.add_extent_segment(kept).await {

@@ -424,7 +424,7 @@ impl<E: Env> Store<E> {
     }
 
     /// Like [`Self::allocate`], for a write that needs only `level`. That of packs may take
-    /// reserved space.
+    /// reserved space, and requires checksum blocks of 64 KiB.
     ///
     /// # Errors
     /// As [`Self::allocate`].
@@ -442,9 +442,12 @@ impl<E: Env> Store<E> {
         let mut last = self.full();
         let volumes = self.0.own_volumes.iter().enumerate();
         for (index, volume) in volumes.filter(|(_, volume)| !self.0.volumes.is_failed(volume.id)) {
+            if !uses_reserve && volume.would_take_space_of_packs(wanted) {
+                continue;
+            }
             let allocated = match volume.allocate(wanted, EXTENT_BYTES_MAX, unit).await {
                 Err(StoreError::Full { .. }) if uses_reserve => {
-                    Box::pin(volume.allocate_for_pack(wanted, unit)).await
+                    Box::pin(volume.allocate_for_pack(wanted)).await
                 }
                 allocated => allocated,
             };

@@ -22,7 +22,10 @@ use crate::{
     log::frames::{FrameCompletion, Origin, PendingChange, PendingRecord, Watermark},
     row::{Change, CodedBody, ExtentBody, NewBody},
     space::superblock::{VolumeInfo, Writers},
-    store::{Store, coded::RETIRED_KEY_PREFIX},
+    store::{
+        Store,
+        coded::{RETIRED_KEY_PREFIX, is_reaping},
+    },
 };
 
 /// Receives the records of replicated PGs. It is called on the owner shard, between two steps of
@@ -244,17 +247,20 @@ impl<E: Env> Store<E> {
     /// Rejects changes from recovery if they would use the space reserved for deletions and
     /// compaction. Live replication may use half of that reserve, because the primary then learns
     /// that this replica is short of space and stops accepting writes.
-    ///
-    /// # Errors
-    /// `Full`.
-    pub fn check_recovery_space<'a>(
-        &self,
-        changes: impl Iterator<Item = &'a Change>,
-    ) -> Result<(), StoreError> {
+    fn check_recovery_space<'a>(&self, changes: impl Iterator<Item = &'a Change>) -> Result<(), StoreError> {
         let adds =
             |it: &&Change| matches!(it, Change::Put { key, .. } if !key.starts_with(&RETIRED_KEY_PREFIX));
         let mut added = changes.filter(adds).peekable();
         if added.peek().is_none() || self.log_accepts(added) { Ok(()) } else { Err(self.full()) }
+    }
+
+    /// Rejects a record that this replica has missed, if it would use the space reserved for
+    /// deletions and compaction.
+    ///
+    /// # Errors
+    /// `Full`.
+    pub fn check_space_for_missed_record(&self, changes: &[Change]) -> Result<(), StoreError> {
+        if is_reaping(changes) { Ok(()) } else { self.check_recovery_space(changes.iter()) }
     }
 
     pub(crate) fn check_replica(&self) -> Result<(), StoreError> {

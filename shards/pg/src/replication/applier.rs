@@ -292,7 +292,7 @@ impl<E: Env> Applier<E> {
             self.shard.log.borrow_mut().truncate(pg, kept);
         }
         if record.pg_seq <= self.shard.replica(pg).peering.committed() {
-            store.check_recovery_space(record.changes.iter())?;
+            store.check_space_for_missed_record(&record.changes)?;
         }
         let mut allocated = Vec::new();
         let written: Result<(), ReplicationError> = async {

@@ -61,6 +61,30 @@ fn freed_segments_return_to_the_file_system_and_are_allocated_again() {
     }
 }
 
+/// Packing leaves fragments among the gaps of the replicas that they have replaced.
+#[test]
+fn segments_that_are_mostly_free_are_merged_and_return_to_the_file_system() {
+    let machine = machine(130);
+    machine.disks[0].enable_holes();
+    let drive = up(&machine, 1);
+    (0..200).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
+    for number in (0u64..200).filter(|number| number % 3 > 0) {
+        let (store, delete) = (drive.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
+        run(&machine, async move { store.commit(PgId(0), vec![delete])?.wait().await }).expect("no faults");
+    }
+    let (store, env) = (drive.stores[0].clone(), drive.envs[0].clone());
+    run(&machine, async move {
+        for _ in 0..40 {
+            store.defragment().await.expect("no faults");
+            store.discard_free_space().await.expect("no faults");
+            env.sleep(10_000_000_000).await;
+        }
+    });
+    let released = run(&machine, stria_env::Disk::hole_bytes(&machine.disks[0].reopened()));
+    assert!(released >= 40 << 20, "only {released} bytes were released");
+    assert!((0..200).step_by(3).all(|number| read_back(&machine, &drive, PgId(0), number)));
+}
+
 /// Regression: the volume refilled holes for a reserve that the end of its file already held. The
 /// other volumes in its file system lacked that space.
 #[test]
