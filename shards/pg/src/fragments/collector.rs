@@ -44,8 +44,10 @@ const FRAGMENTS_PER_STEP: usize = 1_024;
 /// The reason for asking about a fragment.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Suspicion {
-    /// This drive has found the fragment unused. If it is the primary, it need not be asked.
-    ConfirmedBy(DriveId),
+    /// The sender has declared the fragment unused. If it is the primary, it need not be asked.
+    DeclaredUnused {
+        sender: DriveId,
+    },
     Released,
     Scanned,
 }
@@ -95,7 +97,7 @@ impl<E: Env> FragmentCollector<E> {
     /// Handles `DeleteFragments`.
     pub(crate) fn on_confirmed(&self, sender: DriveId, ids: Vec<DataId>) {
         for id in ids {
-            self.check_at(id, Suspicion::ConfirmedBy(sender), self.shard.env.now());
+            self.check_at(id, Suspicion::DeclaredUnused { sender }, self.shard.env.now());
         }
     }
 
@@ -167,17 +169,20 @@ impl<E: Env> FragmentCollector<E> {
         !self.unscanned_pgs.borrow().is_empty() && self.shard.env.now() >= self.unscanned_since.get() + delay
     }
 
-    /// Accepts the loss of fragments to a damaged log. The primaries find out which are missing,
-    /// because they probe every holder that has restarted.
+    /// Accepts the loss of fragments to a damaged log or a power cut. The primaries find out which
+    /// are missing, because they probe every holder that has restarted.
     async fn repair_local_pgs(&self) {
-        loop {
-            if let Ok(fragments) = self.shard.store().repair_local_pgs().await {
-                if fragments > 0 {
-                    tracing::warn!(fragments, "discarded fragments after WAL damage; they will be rebuilt");
-                }
-                if self.shard.store().discard_torn_fragments().await.is_ok() {
-                    return;
-                }
+        let repair = async || {
+            let fragments = self.shard.store().repair_local_pgs().await?;
+            if fragments > 0 {
+                tracing::warn!(fragments, "discarded fragments after WAL damage; they will be rebuilt");
+            }
+            self.shard.store().discard_torn_fragments().await
+        };
+        let mut is_logged = false;
+        while let Err(error) = repair().await {
+            if !std::mem::replace(&mut is_logged, true) {
+                tracing::warn!(%error, "failed to discard damaged fragments; retrying");
             }
             self.shard.env.sleep_for(timeouts::ERASURE_TICK).await;
         }
@@ -263,7 +268,8 @@ impl<E: Env> FragmentCollector<E> {
         suspicion: Suspicion,
     ) -> Result<Vec<FragmentUse>, RpcError> {
         let primary = self.primary(pg)?;
-        if suspicion == Suspicion::ConfirmedBy(primary) && !self.shard.map().is_deletion_paused(pg) {
+        let is_decided = suspicion == Suspicion::DeclaredUnused { sender: primary };
+        if is_decided && !self.shard.map().is_deletion_paused(pg) {
             return Ok(vec![FragmentUse::Unused; fragments.len()]);
         }
         let are_released = suspicion != Suspicion::Scanned;
