@@ -122,8 +122,8 @@ async fn maintain_coded_bodies(state: Rc<ShardState>) {
     let shard = Rc::downgrade(&state);
     maintenance.set_lifecycle_rules(move |id| {
         let snapshot = shard.upgrade()?.snapshot.borrow().clone();
-        let mut buckets = snapshot.buckets_with(BucketProperty::Lifecycle, "");
-        active_rules(buckets.find(|bucket| bucket.bucket_id() == id)?).cloned()
+        let bucket = snapshot.buckets_with(BucketProperty::LifecycleAndId(id), "").next()?;
+        active_rules(bucket).cloned()
     });
     loop {
         for change in maintenance.next_changes().await {

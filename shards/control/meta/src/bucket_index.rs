@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use stria_base::SharedSet;
+use stria_base::{BucketId, SharedSet};
 
 use crate::{Bucket, Snapshot};
 
@@ -19,6 +19,8 @@ pub enum BucketProperty {
     Logging,
     /// The bucket has lifecycle rules, which may be paused.
     Lifecycle,
+    /// The bucket has lifecycle rules, and this id.
+    LifecycleAndId(BucketId),
     /// The bucket has inventory configurations.
     Inventory,
     /// The bucket is a ledger.
@@ -57,6 +59,7 @@ fn properties(bucket: &Bucket) -> Vec<BucketProperty> {
     let features = [
         settings.logging.is_some().then_some(BucketProperty::Logging),
         settings.lifecycle.is_some().then_some(BucketProperty::Lifecycle),
+        settings.lifecycle.is_some().then_some(BucketProperty::LifecycleAndId(bucket.bucket_id())),
         (!settings.inventories.is_empty()).then_some(BucketProperty::Inventory),
         bucket.services.ledger.is_some().then_some(BucketProperty::Ledger),
         has_rules.then_some(BucketProperty::RemoteRules),
