@@ -98,7 +98,7 @@ impl ErasureArgs {
         let read = || admin::call::<GetBucketErasure>(target, &[&self.bucket], &[]);
         if waits {
             let ended = "the bucket's setting has changed, which has ended the re-encoding";
-            erasure::wait_until_rewritten("re-encoding MiB", || Ok(read()?.reencode.ok_or(ended)?))?;
+            erasure::wait_until_rewritten("re-encoding MiB", read, |status| status.reencode.ok_or(ended))?;
         }
         Ok(admin::rendered(&read()?, erasure::render_bucket))
     }
@@ -110,7 +110,7 @@ impl CompactArgs {
         let read = || admin::call::<GetBucketErasure>(target, &[&self.bucket], &[]);
         if !self.no_wait {
             let ended = "the compaction has not ended within a day\nhint: see `stria cluster status`";
-            erasure::wait_until_rewritten("compacting MiB", || Ok(read()?.compaction.ok_or(ended)?))?;
+            erasure::wait_until_rewritten("compacting MiB", read, |status| status.compaction.ok_or(ended))?;
         }
         Ok(admin::rendered(&read()?, erasure::render_compaction))
     }

@@ -13,29 +13,36 @@ use crate::{offline::Progress, output::Outcome, table::Table};
 
 /// Time between two requests for the progress of a re-encoding.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A hint is shown after this many requests in a row have found the same progress.
-const STALLED_POLLS: u32 = 30;
-const STALLED: &str = "warning: no progress for 30 seconds; still waiting\n\
-    hint: `stria cluster status` shows drives that are down or full, and a hold or pause; \
-    deleted objects also stay while they are read, and for five minutes after a start, failover or rebalancing";
+/// The causes of a delay are shown after this many requests in a row have found the same progress.
+const STALLED_POLLS: u32 = 15;
+/// The causes that the server does not report.
+const OTHER_DELAYS: &str =
+    "the work yields to rebuilds and clients, and waits for the downloads of deleted objects";
 
-/// Polls a re-encoding or a compaction with `read` until it is done, and shows a progress bar.
+/// Polls a bucket with `read` until `progress_of` finds its re-encoding or compaction done, and
+/// shows a progress bar.
 ///
 /// # Errors
-/// Those of `read`.
+/// Those of `read` and `progress_of`.
 #[expect(clippy::disallowed_methods, reason = "a command-line tool may block")]
 pub fn wait_until_rewritten(
     label: &'static str,
-    read: impl Fn() -> Outcome<ReencodeProgress>,
+    read: impl Fn() -> Outcome<BucketErasureStatus>,
+    progress_of: impl Fn(&BucketErasureStatus) -> Result<ReencodeProgress, &'static str>,
 ) -> Outcome<()> {
     let (mut bar, mut total) = (Progress::new(label, 0), 0);
     let (mut last, mut unchanged_polls) = (None, 0);
     loop {
-        let progress = read()?;
+        let status = read()?;
+        let progress = progress_of(&status)?;
         unchanged_polls = if last.replace(progress) == Some(progress) { unchanged_polls + 1 } else { 0 };
         if unchanged_polls == STALLED_POLLS {
             bar.end();
-            eprintln!("{STALLED}");
+            eprintln!("warning: no progress for {STALLED_POLLS} seconds; still waiting");
+            status.delays.iter().for_each(|delay| eprintln!("hint: {delay}"));
+            if status.delays.is_empty() {
+                eprintln!("hint: {OTHER_DELAYS}");
+            }
         }
         total = total.max(progress.remaining_bytes);
         bar.set((total - progress.remaining_bytes) >> 20, total >> 20);
@@ -62,6 +69,7 @@ pub fn render_bucket(status: &BucketErasureStatus) -> String {
         .as_ref()
         .map_or("the cluster's setting".to_owned(), |own| format!("its own setting: {own}"));
     let existing = match status.reencode {
+        None if status.is_packed => "other existing objects keep their form".to_owned(),
         None => "existing objects keep their form".to_owned(),
         Some(progress) if progress.is_done() => "all existing objects are in that form".to_owned(),
         Some(ReencodeProgress { pgs_unchecked: 0, remaining_bytes }) => {
@@ -74,6 +82,7 @@ pub fn render_bucket(status: &BucketErasureStatus) -> String {
     let packing = match (status.is_packed, status.packing) {
         (true, _) => "objects from 4 KiB to 1 MiB are packed after ten minutes\n",
         (false, Some(false)) => "small objects are not packed (its own setting)\n",
+        (false, _) if status.profile.is_some() => "small objects are not packed (the cluster's setting)\n",
         (false, _) => "",
     };
     format!("bucket {}: {form} ({source})\n{packing}{existing}", status.bucket)

@@ -127,6 +127,8 @@ pub struct BucketErasureStatus {
     pub is_packed: bool,
     /// The progress of `stria bucket compact`; `None` unless it was run within the last day.
     pub compaction: Option<ReencodeProgress>,
+    /// The known causes that may delay the re-encoding or the compaction, as sentences.
+    pub delays: Vec<String>,
 }
 
 /// The work that remains in a re-encoding or a compaction.

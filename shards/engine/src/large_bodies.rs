@@ -83,6 +83,15 @@ impl LargeBody {
     }
 }
 
+/// The position of a scan for large bodies. The default is the start of the PG.
+#[derive(Default)]
+pub struct BodyCursor {
+    /// The key of the last row that has been read.
+    after: Box<[u8]>,
+    /// The number of rows up to it.
+    pub rows: u64,
+}
+
 /// Returns the bucket and the object key of an object, version or upload row.
 fn object_of(row: &[u8]) -> Option<(BucketId, Vec<u8>)> {
     match keys::bucket_and_kind(row)? {
@@ -97,19 +106,18 @@ fn object_of(row: &[u8]) -> Option<(BucketId, Vec<u8>)> {
 }
 
 impl<E: Env> Engine<E> {
-    /// Returns the large bodies of the next objects after the row key `cursor`, and advances it. An
-    /// empty cursor starts the scan, and `None` ends it. `is_expiring` tells whether a lifecycle
-    /// rule is about to act on an object.
+    /// Returns the large bodies of the next objects after `cursor`, and advances it. `None` ends
+    /// the scan. `is_expiring` tells whether a lifecycle rule is about to act on an object.
     ///
     /// # Errors
     /// If a run cannot be read.
     pub async fn next_large_bodies(
         &self,
         pg: PgId,
-        cursor: &mut Box<[u8]>,
+        cursor: &mut BodyCursor,
         is_expiring: impl Fn(&ObjectLocator, &ObjectMeta) -> bool,
     ) -> Result<Option<Vec<LargeBody>>, EngineError> {
-        let (mut bodies, mut multipart, mut rows, after) = (Vec::new(), None, 0, cursor.clone());
+        let (mut bodies, mut multipart, mut rows, after) = (Vec::new(), None, 0, cursor.after.clone());
         let scan = self.0.store.scan_rows(pg, Bound::Excluded(&after), |row_key, row| {
             if rows == ROWS_PER_PAGE
                 || multipart.is_some()
@@ -117,7 +125,7 @@ impl<E: Env> Engine<E> {
             {
                 return ControlFlow::Break(());
             }
-            (rows, *cursor) = (rows + 1, row_key.into());
+            (rows, cursor.after) = (rows + 1, row_key.into());
             let (Some((bucket, key)), Ok(meta)) = (object_of(row_key), decode_row(row)) else {
                 return ControlFlow::Continue(());
             };
@@ -144,6 +152,7 @@ impl<E: Env> Engine<E> {
             ControlFlow::Continue(())
         });
         scan.await?;
+        cursor.rows += rows as u64;
         if let Some((object, upload)) = multipart {
             let bucket = object.locator.bucket;
             let first = keys::part(bucket, upload, 0);

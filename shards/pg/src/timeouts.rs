@@ -211,6 +211,8 @@ pub(crate) const FAILED_REPAIR_PAUSE: Duration = secs(1);
 pub(crate) const FAILOVER_SCAN_PER_FRAGMENT: Duration = ms(10);
 /// Delay before a failed conversion or cancellation is retried.
 pub(crate) const REPAIR_RETRY: Duration = secs(5);
+/// Delay before packing is retried in a PG in which no pack has found space.
+pub(crate) const PACK_RETRY: Duration = secs(30);
 /// Shortest delay before a body that could not be decoded from corrupt fragments is tried again.
 pub(crate) const SALVAGE_RETRY: Duration = secs(3_600);
 /// The time over which the rate of repairs is averaged.

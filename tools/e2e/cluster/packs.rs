@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use stria_api::client;
 use stria_harness::{drives::DriveServer, *};
 
 /// Inline, in extents, and erasure coded before they are packed.
@@ -67,4 +68,23 @@ fn packed_objects_are_compacted_and_outlive_two_drives() {
     wait_for("a failover", || (server.send(&get("/packed/2")).status == 200).then_some(()));
     expect_objects(&server, 2..OBJECTS);
     server.send(&get("/packed/1?versionId=null")).expect(200).expect_body(&content(1));
+}
+
+#[test]
+fn a_compaction_says_what_delays_it() {
+    let mut server = DriveServer::start(6, &["--pg-count=8"]);
+    server.send(&put("/packed", "").with("x-stria-pgs", "1")).expect(200);
+    put_objects(&server);
+    server.run(&["bucket", "compact", "packed"]).expect("compacted");
+    server.stop();
+    server.restart();
+    wait_for("a deletion", || (server.send(&delete("/packed/0")).status == 204).then_some(()));
+    server.run(&["bucket", "compact", "packed", "--no-wait"]).expect("it has begun");
+    let wait_for_delay = |delay: &str| {
+        let status = || client::call(server.admin(), "GET", "/cluster/buckets/packed").ok();
+        wait_for(delay, || status().filter(|status| status.contains(delay)));
+    };
+    wait_for_delay("in case they were being read before the last start");
+    server.destroy(&[1]);
+    wait_for_delay("1 drive is down");
 }

@@ -72,9 +72,12 @@ fn rewriting_an_object_from_before_versioning_keeps_its_place_among_replicas() {
     for key in &keys[1..] {
         destination.ok(put(key, "old"));
     }
+    let large = "old".repeat(40_000);
+    destination.ok(put("/docs/packed", large.as_str()));
     destination.ok(enable_versioning("docs"));
     link(&source, &destination);
     source.run("remote pause peer");
+    source.ok(put("/docs/packed", "new"));
     for key in &keys {
         source.ok(put(key, "new"));
     }
@@ -84,10 +87,16 @@ fn rewriting_an_object_from_before_versioning_keeps_its_place_among_replicas() {
     destination.restart();
     wait_for("the rewrap", || destination.try_run(ROOT, "kms rewrap").ok());
     destination.ok(tagging("/docs/tagged?tagging", "changed"));
+    must(destination.setup.run(&["bucket", "compact", "docs"]));
+    wait_for("the pack", || {
+        (server::metric(&destination.setup, "stria_pack_live_bytes", "") > 0).then_some(())
+    });
     must(destination.setup.run(&["bucket", "reshard", "docs", "--pgs=8"]));
 
     source.run("remote resume peer");
     source.drain();
+    destination.ok(get("/docs/packed")).expect_body(b"new");
+    destination.ok(get("/docs/packed?versionId=null")).expect_body(large.as_bytes());
     assert_eq!(keys.each_ref().map(|key| destination.ok(get(key)).text()), ["new"; 6]);
     for key in &keys {
         destination.ok(get(&format!("{key}?versionId=null"))).expect_body(b"old");

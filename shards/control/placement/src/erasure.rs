@@ -247,7 +247,7 @@ pub struct ErasureCounters {
     pub converted_bytes: u64,
     /// The number of unused fragments that were deleted.
     pub deleted_fragments: u64,
-    /// The number of layouts that surveys and repairs have read.
+    /// The number of layouts that surveys, repairs and packing have read.
     pub scanned_layouts: u64,
     /// The number of fragment rows that scans for orphans have read.
     pub scanned_fragments: u64,

@@ -17,7 +17,7 @@ use stria_env::{
     sync::{Either, Permit, Receiver, oneshot, race},
 };
 use stria_erasure::Encoder;
-use stria_placement::{DriveId, ErasureProfile, coded_body_id};
+use stria_placement::{Drive, DriveId, ErasureProfile, coded_body_id};
 use stria_store::{BlockChecksums, NewBody, SpaceLevel};
 
 use crate::{
@@ -35,6 +35,8 @@ use crate::{
 pub enum FragmentsRequired {
     /// `k` and half of the parity, with `k` left after the loss of any failure domain.
     Quorum,
+    /// All `k + m`, but none on a bypassed drive, as long as that leaves a quorum.
+    AllButBypassed,
     /// All `k + m`.
     All,
 }
@@ -125,13 +127,17 @@ impl<E: Env> CodedSink<E> {
         let mut holders = choose_holders(&client.view.map(), &topology, locator.body, profile, |drive| {
             client.is_full(drive)
         });
+        let omits_bypassed = required == FragmentsRequired::AllButBypassed;
+        let is_omitted = |drive: &Drive| omits_bypassed && drive.space.is_bypassed;
         if space == SpaceLevel::Packs {
-            add_full_holders(&client.view.map(), &topology, locator.body, &mut holders);
+            add_full_holders(&client.view.map(), &topology, locator.body, &mut holders, is_omitted);
         }
+        let omitted = client.view.map().storage_drives().filter(|(_, drive)| is_omitted(drive)).count();
+        let fragments_min = holders.iter().flatten().count().max(holders.len().saturating_sub(omitted));
         let set = client.new_fragments(profile.data, cell_log2, &holders);
         let is_enough = move |set: &FragmentSet| {
             is_write_quorum(topology.domains(), set)
-                && (required == FragmentsRequired::Quorum || set.slots.iter().all(Option::is_some))
+                && (required == FragmentsRequired::Quorum || set.fragments().count() >= fragments_min)
         };
         if !is_enough(&set) {
             return None;

@@ -15,18 +15,18 @@ use stria_base::{BucketId, MIB, PgId, VolumeId, limits::INLINE_BYTES_MAX};
 use stria_engine::{
     EngineError,
     calls::{GetLayout, LayoutLocator, Operation, ReplaceBody},
-    large_bodies::{LargeBody, ROWS_PER_PAGE, StoredForm},
+    large_bodies::{BodyCursor, LargeBody, StoredForm},
     layout::FragmentSet,
 };
 use stria_env::{Env, TimeSlice};
 use stria_placement::{ClusterMap, DriveId, ErasureProfile, Fullness, may_pack, packing_profile, space_of};
-use stria_store::StoreError;
+use stria_store::{SpaceLevel, StoreError};
 
 use super::{
     ErasureMaintenance,
     dispatch::ANY_REBUILD,
     expiry::ExpiryForecast,
-    pack::{PackBuilder, RewrittenPacks, is_before_compaction, repacking_profile},
+    pack::{PackBuilder, PackResult, RewrittenPacks, is_before_compaction, repacking_profile},
 };
 use crate::{
     BodySink,
@@ -43,6 +43,8 @@ const CONCURRENT_CONVERSIONS: usize = 8;
 const CONVERSION_BYTES: u64 = 4 * MIB;
 /// A PG is scanned for bodies to pack when one in this many of its rows has changed, and daily.
 const ROWS_PER_CHANGE: u64 = 32;
+/// A PG of at most this many rows is scanned after any change.
+const ROWS_ALWAYS_SCANNED: u64 = 256;
 
 /// Says what a scan of a PG does with the bodies that are in the wrong form.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,7 +68,7 @@ enum Conversion {
 struct ScanFindings {
     /// The PG's last record when the scan began.
     start_seq: PgSeq,
-    pages: u64,
+    rows: u64,
     /// The bytes that must change their form, or that a compaction waits for, by bucket id.
     unconverted_bytes: BTreeMap<u64, u64>,
     /// The bodies that should be packed, but were too young or have failed, and their bytes.
@@ -74,12 +76,20 @@ struct ScanFindings {
     unpacked_bytes: u64,
     has_more_packs: bool,
     has_members: bool,
+    has_packed: bool,
+    /// The level at which a pack has found no space. No later pack that needs as much is written.
+    exhausted_space: Option<SpaceLevel>,
     /// The time that the scan has taken, without that for writing packs.
     elapsed: Duration,
 }
 
 impl ScanFindings {
     fn add_unconverted(&mut self, body: &LargeBody) {
+        // The pack of a member is counted as a whole, if an operator waits for it.
+        if matches!(body.form, StoredForm::Packed(_)) {
+            self.has_more_packs = true;
+            return;
+        }
         *self.unconverted_bytes.entry(body.locator.bucket.0).or_default() += body.bytes;
     }
 
@@ -94,8 +104,13 @@ impl ScanFindings {
 
     /// Returns the number of further changes after which the next scan is worth its cost.
     fn changes_until_next_scan(&self) -> u64 {
-        let rows = self.pages.saturating_sub(1) * ROWS_PER_PAGE as u64;
-        (rows / ROWS_PER_CHANGE).saturating_sub(self.unpacked_bodies)
+        (self.rows.saturating_sub(ROWS_ALWAYS_SCANNED) / ROWS_PER_CHANGE).saturating_sub(self.unpacked_bodies)
+    }
+
+    /// Returns the least time until the next scan.
+    fn pause(&self) -> Duration {
+        let is_stuck = self.exhausted_space.is_some() && !self.has_packed;
+        timeouts::scan_pause(self.elapsed).max(if is_stuck { timeouts::PACK_RETRY } else { Duration::ZERO })
     }
 
     fn is_next_scan_due(&self) -> bool {
@@ -133,11 +148,15 @@ impl<E: Env> BodyConverter<E> {
             self.resume_recovered_pgs().await;
             while let Some((pg, pass)) = self.next_pass() {
                 let topology = self.shard.map().topology;
-                // A body that is written during the scan may ask for an earlier one than this.
-                self.maintenance.plane.layouts.update(pg, |state| state.convert_at = Duration::MAX);
+                // A body that cannot be coded during the scan may ask for an earlier one than this.
+                // Other changes are counted once the scan has ended.
+                self.maintenance.plane.layouts.update(pg, |state| {
+                    (state.convert_at, state.pack_from_seq) = (Duration::MAX, PgSeq::MAX);
+                });
                 let findings = self.scan(pg, pass).await;
                 self.record_pass(pg, pass, topology, findings);
                 self.audit_packs_if_due(pg).await;
+                self.resume_recovered_pgs().await;
             }
         }
     }
@@ -199,8 +218,9 @@ impl<E: Env> BodyConverter<E> {
             return Some((*pg, Pass::Count));
         }
         let is_rebuilding = self.maintenance.queue.borrow().count_running(ANY_REBUILD) > 0;
-        let due = serving().find(|(_, state)| state.convert_at <= now);
-        due.filter(|_| !map.are_moves_paused() && !is_rebuilding).map(|(pg, _)| (*pg, Pass::Convert))
+        // The PG that has waited longest comes first, so that busy ones starve no other.
+        let (due_at, pg) = serving().map(|(pg, state)| (state.next_conversion_at(), *pg)).min()?;
+        (due_at <= now && !map.are_moves_paused() && !is_rebuilding).then_some((pg, Pass::Convert))
     }
 
     /// Whether an operator may be waiting for conversions.
@@ -213,11 +233,11 @@ impl<E: Env> BodyConverter<E> {
         let now = self.shard.env.now();
         let age = self.maintenance.plane.fragments.options.get().conversion_age;
         let retry = if self.is_awaited() { timeouts::REPAIR_RETRY } else { age };
-        self.maintenance.plane.layouts.update(pg, |state| {
+        let (layouts, soon) = (&self.maintenance.plane.layouts, now + self.maintenance.packing_delay());
+        let has_members = findings.as_ref().is_ok_and(|found| found.has_members);
+        layouts.update(pg, |state| {
             let next = match &findings {
-                Ok(found) if found.unconverted_bytes.is_empty() && found.is_next_scan_due() => {
-                    now + self.maintenance.packing_delay().max(timeouts::scan_pause(found.elapsed).min(age))
-                }
+                Ok(found) if found.unconverted_bytes.is_empty() && found.is_next_scan_due() => soon,
                 Ok(found) if found.unconverted_bytes.is_empty() => now + timeouts::ERASURE_AUDIT,
                 Ok(_) if pass == Pass::Count => now,
                 _ => now + retry,
@@ -226,12 +246,18 @@ impl<E: Env> BodyConverter<E> {
             state.counted_topology = Some(topology);
             state.has_failed_scan = findings.is_err();
             if let Ok(found) = findings {
+                if pass == Pass::Convert {
+                    state.convert_paused_until = now + found.pause();
+                }
                 state.pack_from_seq = found.start_seq + 1 + found.changes_until_next_scan();
                 state.unpacked_bytes = found.unpacked_bytes;
                 state.has_members = found.has_members;
                 state.unconverted_bytes = found.unconverted_bytes;
             }
         });
+        if has_members || may_pack(&self.shard.map()) {
+            layouts.on_rows_changed(pg, soon);
+        }
     }
 
     /// Scans the bodies of `pg`, and returns what remains to be done.
@@ -257,12 +283,12 @@ impl<E: Env> BodyConverter<E> {
         let mut scan = Scan { pass, packs, builder: None, writing: Duration::ZERO, found };
         scan.found.unconverted_bytes = std::mem::take(&mut scan.packs.awaited_bytes);
         scan.found.has_more_packs = scan.packs.is_incomplete;
-        let (mut cursor, mut slice) = (Box::default(), TimeSlice::start(env));
+        let (mut cursor, mut slice) = (BodyCursor::default(), TimeSlice::start(env));
         while let Some(page) = self.shard.engine.next_large_bodies(pg, &mut cursor, is_expiring).await? {
             if !self.shard.is_serving(pg) {
                 return Err(EngineError::WrongShard);
             }
-            scan.found.pages += 1;
+            scan.found.rows = cursor.rows;
             let mut others = Vec::new();
             for body in page {
                 others.extend(self.offer_for_packing(&mut scan, body).await?);
@@ -319,19 +345,25 @@ impl<E: Env> BodyConverter<E> {
     /// Writes one pack of the bodies that `scan` has collected. A counting pass only counts them.
     async fn write_pack(&self, scan: &mut Scan) -> Result<(), EngineError> {
         let Some(builder) = &mut scan.builder else { return Ok(()) };
-        let (bucket, pg) = (builder.bucket, builder.pg);
-        let left = if scan.pass == Pass::Count {
+        let (bucket, pg, started) = (builder.bucket, builder.pg, self.shard.env.now());
+        let lacks_space = scan.found.exhausted_space.is_some_and(|level| builder.space(&scan.packs) >= level);
+        let mut left = if scan.pass == Pass::Count || lacks_space {
             builder.take_bodies()
         } else {
-            let started = self.shard.env.now();
-            let (bytes, left) = builder.write_pack(&self.maintenance, &self.pacer, &scan.packs).await;
-            scan.writing += self.shard.env.now() - started;
-            self.record_conversion(pg, bucket, bytes);
+            let PackResult { packed_bytes, left, exhausted_space } =
+                builder.write_pack(&self.maintenance, &self.pacer, &scan.packs).await;
+            scan.found.has_packed |= packed_bytes > 0;
+            scan.found.exhausted_space = exhausted_space.or(scan.found.exhausted_space);
+            self.record_conversion(pg, bucket, packed_bytes);
             self.maintenance.plane.layouts.update(pg, |state| {
-                state.unpacked_bytes = state.unpacked_bytes.saturating_sub(bytes);
+                state.unpacked_bytes = state.unpacked_bytes.saturating_sub(packed_bytes);
             });
             left
         };
+        if scan.found.exhausted_space == Some(SpaceLevel::Packs) {
+            left = self.unpack(&mut scan.packs, left).await;
+        }
+        scan.writing += self.shard.env.now() - started;
         for body in left {
             scan.found.add_unpacked(&self.shard.map(), &body);
             // The pack of a member is counted already, and another body may need a conversion.
@@ -342,6 +374,24 @@ impl<E: Env> BodyConverter<E> {
             }
         }
         Ok(())
+    }
+
+    /// Replicates those of `bodies` that are to leave a pack with dead bytes, and returns the rest.
+    ///
+    /// New bodies can use up the reserve of a drive that fills before the others. Only this then
+    /// frees its space, so that packing can continue. It fails if the PG's replicas are full too.
+    async fn unpack(&self, packs: &mut RewrittenPacks, bodies: Vec<LargeBody>) -> Vec<LargeBody> {
+        packs.is_reserve_exhausted = true;
+        let (mut left, mut has_failed) = (Vec::new(), false);
+        for body in bodies {
+            if has_failed || !packs.is_unpacked(&body) {
+                left.push(body);
+            } else if self.convert(packs, &body, None).await.is_err() {
+                has_failed = true;
+                left.push(body);
+            }
+        }
+        left
     }
 
     /// Packs the last bodies of a bucket. If they are too few, they get the form of a new body.
@@ -391,6 +441,7 @@ impl<E: Env> BodyConverter<E> {
             (map.erasure_profile_for(bucket, body.bytes), map.is_reencoding(bucket));
         match (body.form, wanted) {
             (StoredForm::Coded, _) => {}
+            (StoredForm::Packed(_), _) if packs.is_unpacked(body) => return Ok(Conversion::Now(None)),
             (StoredForm::Packed(_), _) if packs.contains(body) => return Ok(Conversion::Now(wanted)),
             (StoredForm::Packed(_), _) | (StoredForm::Replicated, None) => return Ok(Conversion::NotNeeded),
             (StoredForm::Replicated, Some(_)) => {

@@ -279,7 +279,7 @@ impl<E: Env> ErasureMaintenance<E> {
         self.down_since
             .replace_with(|since| down.map(|id| (id, since.get(&id).copied().unwrap_or(now))).collect());
         self.is_short_of_space.set(highest_fullness(&map) > Fullness::Normal && may_pack(&map));
-        let convert_at = now + self.packing_delay();
+        let convert_at = if self.is_short_of_space.get() { now } else { now + self.packing_delay() };
         let has_lost_drive = map
             .drives
             .iter()
@@ -301,7 +301,6 @@ impl<E: Env> ErasureMaintenance<E> {
     }
 }
 
-/// Whether the fragments of a drive must be rebuilt.
 /// Updates the repair rate. `samples` has the repaired bytes at each recent tick. A shard
 /// without recent repairs starts over, so that the wait for a new drive does not lower the
 /// rate. One that has just finished keeps its rate, because the others take over its share.
@@ -321,6 +320,7 @@ fn is_resuming(map: &ClusterMap, pg: PgId) -> bool {
     map.recovered.get(&pg.0) == Some(&RecoveryPhase::Resuming)
 }
 
+/// Whether the fragments of a drive must be rebuilt.
 fn is_lost(drive: &Drive) -> bool {
     !drive.is_up && matches!(drive.state, DriveState::Out | DriveState::Leaving)
 }

@@ -4,7 +4,10 @@
 //! streamed into an ordinary coded body. One record then swaps them into their rows. Compaction is
 //! the same, for the members of a pack that has many dead bytes. See docs/internals/packing.md.
 
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::{
+    collections::{BTreeMap, BTreeSet, BinaryHeap},
+    time::Duration,
+};
 
 use stria_base::{BucketId, DataId, MIB, PgId, SpaceUsage};
 use stria_engine::{
@@ -17,8 +20,8 @@ use stria_engine::{
 };
 use stria_env::{Env, TimeSlice, sync::join_all};
 use stria_erasure::CELL_ALIGNMENT;
-use stria_placement::{ClusterMap, ErasureProfile, Fullness, highest_fullness};
-use stria_store::{BlockChecksums, CodedBody, PACK_MEMBERS_MAX, PackMember, RowView, SpaceLevel};
+use stria_placement::{ClusterMap, ErasureProfile, Fullness, highest_fullness, space_of, target_replicas};
+use stria_store::{BlockChecksums, CodedBody, PACK_MEMBERS_MAX, PackMember, RowView, SpaceLevel, StoreError};
 
 use super::{
     ErasureMaintenance,
@@ -31,12 +34,12 @@ use crate::{
     memory_limits::PACK_BYTES,
     new_data_id,
     rpc::RecoveryWork,
-    shard::Pacer,
+    shard::{Pacer, Shard},
     timeouts::Clock,
 };
 
 /// A pack is compacted once one in this many of its bytes is dead. Compaction then writes at most
-/// three bytes for each deleted one, and a pack takes at most a third more than its live members.
+/// three bytes for each deleted one. Padding and gaps count as neither live nor dead.
 const BYTES_PER_DEAD_BYTE: u64 = 4;
 /// The same while some drive is nearly full. It is above the padding of a new pack.
 const BYTES_PER_DEAD_BYTE_WHEN_FULL: u64 = 12;
@@ -48,6 +51,11 @@ const REWRITTEN_PACKS_MAX: usize = 1 << 16;
 /// The most members that are read at the same time, and their bytes unless there is only one.
 const BATCH_MEMBERS: usize = 32;
 const BATCH_BYTES: u64 = MIB;
+/// The bytes of a batch while clients are active. Their requests wait behind its reads and writes.
+const YIELDING_BATCH_BYTES: u64 = 256 << 10;
+/// The pause after such a batch, as a multiple of its duration, and at most.
+const PAUSE_FACTOR: u32 = 3;
+const PAUSE_MAX: Duration = Duration::from_millis(5);
 /// The most memory for the parity and the queued cells of a pack, in bytes.
 const STREAM_BYTES_MAX: u64 = PACK_BYTES - 2 * BATCH_BYTES;
 
@@ -61,6 +69,8 @@ pub(super) struct RewrittenPacks {
     pub(super) awaited_bytes: BTreeMap<u64, u64>,
     /// Whether there are more such packs than `ids` holds.
     pub(super) is_incomplete: bool,
+    /// Whether a drive has had no reserved space left for a new pack.
+    pub(super) is_reserve_exhausted: bool,
 }
 
 impl RewrittenPacks {
@@ -84,6 +94,7 @@ impl RewrittenPacks {
                 .await?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
+            maintenance.plane.fragments.counters.borrow_mut().scanned_layouts += page.len() as u64;
             for (id, layout) in page {
                 let Some(Layout { bucket, current: Some(set), pack: Some(usage), .. }) = layout else {
                     continue;
@@ -143,8 +154,13 @@ impl RewrittenPacks {
         matches!(body.form, StoredForm::Packed(pack) if self.ids.contains_key(&pack))
     }
 
+    /// Whether `body` is a member that must become replicated, because no new pack can take it.
+    pub(super) fn is_unpacked(&self, body: &LargeBody) -> bool {
+        self.is_reserve_exhausted && self.contains(body) && self.space_for(body) == SpaceLevel::Packs
+    }
+
     /// Returns the space that is needed to pack `body`.
-    pub(super) fn space_for(&self, body: &LargeBody) -> SpaceLevel {
+    fn space_for(&self, body: &LargeBody) -> SpaceLevel {
         match body.form {
             StoredForm::Replicated => SpaceLevel::Packs,
             StoredForm::Coded => SpaceLevel::Rows,
@@ -284,14 +300,19 @@ impl PackBuilder {
             || bytes >= 2 * u64::from(self.profile.data) * CELL_ALIGNMENT
     }
 
-    /// Removes as many bodies as fit into one pack, and packs them. Returns the bytes that were
-    /// packed, and the bodies that were not.
+    /// Returns the space that the next pack needs. It may use the reserve if any body may.
+    pub(super) fn space(&self, packs: &RewrittenPacks) -> SpaceLevel {
+        self.bodies.iter().map(|body| packs.space_for(body)).min().unwrap_or(SpaceLevel::Rows)
+    }
+
+    /// Removes as many bodies as fit into one pack, and packs them.
     pub(super) async fn write_pack<E: Env>(
         &mut self,
         maintenance: &ErasureMaintenance<E>,
         pacer: &Pacer<E>,
         packs: &RewrittenPacks,
-    ) -> (u64, Vec<LargeBody>) {
+    ) -> PackResult {
+        let space = self.space(packs);
         let lengths = Vec::from_iter(self.bodies.iter().map(|body| body.bytes));
         let PackPlan { members, bytes } = PackPlan::new(&lengths, self.profile.data, 1 << self.cell_log2);
         let mut offered = Vec::from_iter(self.take_bodies().into_iter().map(Some));
@@ -300,21 +321,31 @@ impl PackBuilder {
         offered.into_iter().flatten().for_each(|body| self.push(body));
 
         let Self { pg, bucket, profile, cell_log2, .. } = *self;
-        let space = members.iter().map(|(body, _)| packs.space_for(body)).min().unwrap_or(SpaceLevel::Rows);
         let shape = CodedShape { pg, bucket, length: bytes, profile, cell_log2, space };
         let written = write_pack(maintenance, pacer, shape, &members).await;
-        let log = |error: &EngineError| tracing::debug!(pg = shape.pg.0, %error, "failed to write a pack");
-        let outcome = written.inspect_err(log).unwrap_or(PackOutcome::Committed(BTreeSet::new()));
+        if let Err(error) = &written {
+            tracing::debug!(pg = pg.0, %error, "failed to write a pack");
+        }
+        let is_full = matches!(written, Err(EngineError::Store(StoreError::Full { .. })));
         let (mut packed_bytes, mut left) = (0, Vec::new());
         for (number, (body, _)) in (0..).zip(members) {
-            match &outcome {
-                PackOutcome::Committed(taken) if taken.contains(&number) => packed_bytes += body.bytes,
-                PackOutcome::Abandoned(unread) if !unread.contains(&number) => self.push(body),
+            match &written {
+                Ok(PackOutcome::Committed(taken)) if taken.contains(&number) => packed_bytes += body.bytes,
+                Ok(PackOutcome::Abandoned(unread)) if !unread.contains(&number) => self.push(body),
                 _ => left.push(body),
             }
         }
-        (packed_bytes, left)
+        PackResult { packed_bytes, left, exhausted_space: is_full.then_some(space) }
     }
+}
+
+/// What has become of the bodies that were chosen for a pack.
+pub(super) struct PackResult {
+    pub(super) packed_bytes: u64,
+    /// The bodies that were not packed.
+    pub(super) left: Vec<LargeBody>,
+    /// The level of the pack, if some drive has had no space for it.
+    pub(super) exhausted_space: Option<SpaceLevel>,
 }
 
 /// The end of an attempt to write a pack.
@@ -326,6 +357,9 @@ enum PackOutcome {
 }
 
 /// Writes and commits a pack of `members`, each with its offset. Its index is its number.
+///
+/// The pacer sees only whole packs, whose latency says little about that of small requests. While
+/// clients are active and space is not short, a core therefore writes one pack, with pauses.
 async fn write_pack<E: Env>(
     maintenance: &ErasureMaintenance<E>,
     pacer: &Pacer<E>,
@@ -335,13 +369,15 @@ async fn write_pack<E: Env>(
     let (router, shard) = (&maintenance.router, &maintenance.shard);
     let CodedShape { pg, bucket, length, profile, cell_log2, .. } = shape;
     let memory_bytes = FragmentStreams::<E>::memory_bytes(profile.parity, cell_log2) + 2 * BATCH_BYTES;
-    let transfer = pacer.begin(RecoveryWork::Conversion, memory_bytes.min(3 * length)).await;
+    let should_yield = || pacer.has_clients() && !maintenance.is_short_of_space.get();
+    let claimed_bytes = if should_yield() { u64::MAX } else { memory_bytes.min(3 * length) };
+    let transfer = pacer.begin(RecoveryWork::Conversion, claimed_bytes).await;
     // The cluster or the bucket may have changed while the pack was waiting.
     let is_wanted = repacking_profile(&shard.map(), bucket) == Some(profile);
     if !is_wanted || !shard.is_serving(pg) || shard.map().are_moves_paused() {
         return Err(EngineError::LayoutChanged);
     }
-    let sink = CodedSink::start(&router.pg_client(), shape, FragmentsRequired::All).await;
+    let sink = CodedSink::start(&router.pg_client(), shape, fragments_required(shard, pg)).await;
     let mut writer = PackWriter {
         router,
         sink: sink.ok_or(EngineError::TooFewFragments)?,
@@ -354,13 +390,18 @@ async fn write_pack<E: Env>(
     };
     let mut first = 0;
     while let Some((_, start)) = members.get(first) {
-        let is_in_batch = |(body, offset): &&(LargeBody, u64)| offset + body.bytes - start <= BATCH_BYTES;
+        let (is_yielding, started) = (should_yield(), shard.env.now());
+        let batch_bytes = if is_yielding { YIELDING_BATCH_BYTES } else { BATCH_BYTES };
+        let is_in_batch = |(body, offset): &&(LargeBody, u64)| offset + body.bytes - start <= batch_bytes;
         let count = members[first..].iter().take(BATCH_MEMBERS).take_while(is_in_batch).count().max(1);
         writer.add(first as u16, &members[first..][..count]).await?;
         if writer.gap_bytes * BYTES_PER_DEAD_BYTE >= length {
             return Ok(PackOutcome::Abandoned(writer.unread));
         }
         first += count;
+        if is_yielding {
+            shard.env.sleep_for(PAUSE_MAX.min((shard.env.now() - started) * PAUSE_FACTOR)).await;
+        }
     }
     writer.send_until(length).await?;
     let PackWriter { sink, rows, .. } = writer;
@@ -368,6 +409,17 @@ async fn write_pack<E: Env>(
     transfer.finish(length);
     shard.env.sleep_for(shard.charge_rebalance_rate(length).await).await;
     Ok(PackOutcome::Committed(taken.into_iter().collect()))
+}
+
+/// Returns the fragments that a pack of `pg` needs.
+///
+/// A bypassed replica applies no records, so packing does not free its space, and its reserve runs
+/// out. Its PGs have lost that copy already, and do without its fragment too. That frees the other
+/// drives, which can then take over its replicas.
+fn fragments_required<E: Env>(shard: &Shard<E>, pg: PgId) -> FragmentsRequired {
+    let (map, replica) = (shard.map(), shard.replica(pg));
+    let copies = replica.mapping().acting.iter().filter(|drive| !space_of(&map, **drive).is_bypassed).count();
+    if copies < target_replicas(&map) { FragmentsRequired::AllButBypassed } else { FragmentsRequired::All }
 }
 
 /// Streams the members of a pack, and the zeros between them.

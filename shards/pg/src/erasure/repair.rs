@@ -18,8 +18,7 @@ use stria_engine::{
 use stria_env::{Env, sync::join_all};
 use stria_erasure::Codec;
 use stria_placement::{DriveId, replaces_full_drive};
-use stria_store::SpaceLevel;
-use stria_store::{BlockChecksums, StoreError};
+use stria_store::{BlockChecksums, SpaceLevel, StoreError};
 
 use super::{
     ErasureMaintenance,

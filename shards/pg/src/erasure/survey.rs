@@ -17,7 +17,7 @@ use stria_engine::{
     EngineError, LayoutObserver,
     calls::LayoutLocator,
     keys::RowKind,
-    large_bodies::LargeBody,
+    large_bodies::{BodyCursor, LargeBody},
     layout::{Fragment, FragmentSet, Layout, PendingSet},
 };
 use stria_env::{Env, TimeSlice, sync::race};
@@ -438,7 +438,7 @@ impl<E: Env> ErasureMaintenance<E> {
         pg: PgId,
         bodies: &BTreeSet<DataId>,
     ) -> Result<Vec<UnreadableObject>, EngineError> {
-        let (mut cursor, mut objects) = (Box::default(), BTreeSet::new());
+        let (mut cursor, mut objects) = (BodyCursor::default(), BTreeSet::new());
         let mut slice = TimeSlice::start(&self.shard.env);
         while !bodies.is_empty()
             && let Some(page) = self.shard.engine.next_large_bodies(pg, &mut cursor, |_, _| false).await?

@@ -73,10 +73,12 @@ pub(crate) fn add_full_holders(
     topology: &Topology,
     body: DataId,
     holders: &mut [Option<DriveId>],
+    is_omitted: impl Fn(&Drive) -> bool,
 ) {
     let chosen = Vec::from_iter(holders.iter().flatten().copied());
     if chosen.len() < holders.len() {
-        let all = topology.choose_holders(map, body, holders.len(), &chosen, &|_, drive| drive.is_up);
+        let is_usable = |_, drive: &Drive| drive.is_up && !is_omitted(drive);
+        let all = topology.choose_holders(map, body, holders.len(), &chosen, &is_usable);
         holders.iter_mut().zip(all).for_each(|(slot, drive)| *slot = Some(drive));
     }
 }

@@ -24,6 +24,7 @@ use crate::{
     peering::{Epoch, PgSeq},
     rpc::{ErasureReport, Origin, UnreadableObject},
     shard::Shard,
+    timeouts::Clock,
 };
 
 /// The findings of one survey of a PG's layouts.
@@ -78,8 +79,10 @@ pub(crate) struct PgLayouts {
     /// Set if no layout names a leaving drive: the topology that the survey began with, and the
     /// PG's last record when it ended.
     pub(crate) evacuated: Option<(u64, PgSeq)>,
-    /// The time of the next scan for bodies to convert.
+    /// The time for which the next scan for bodies to convert is requested.
     pub(crate) convert_at: Duration,
+    /// The end of the pause after the last such scan. It bounds their cost, whatever requests them.
+    pub(crate) convert_paused_until: Duration,
     /// The topology under which `unconverted_bytes` was counted.
     pub(crate) counted_topology: Option<u64>,
     /// The bytes that remain to be converted, by bucket id.
@@ -129,6 +132,11 @@ impl PgLayouts {
         shown.degraded_bytes = shown.degraded_bytes.max(survey.stats.degraded_bytes);
         shown.repair_bytes = shown.repair_bytes.max(survey.stats.repair_bytes);
         shown.rebuild_bytes = shown.rebuild_bytes.max(survey.stats.rebuild_bytes);
+    }
+
+    /// Returns the time of the next scan for bodies to convert.
+    pub(crate) fn next_conversion_at(&self) -> Duration {
+        self.convert_at.max(self.convert_paused_until)
     }
 
     fn next_survey_at(&self) -> Duration {
@@ -212,7 +220,7 @@ impl<E: Env> LayoutTracker<E> {
     pub(crate) fn request_audit(&self) {
         for state in self.pgs_mut().values_mut() {
             (state.audit_at, state.convert_at, state.is_surveyed) = (Duration::ZERO, Duration::ZERO, false);
-            state.pack_audit_at = Duration::ZERO;
+            (state.pack_audit_at, state.convert_paused_until) = (Duration::ZERO, Duration::ZERO);
         }
     }
 
@@ -234,7 +242,7 @@ impl<E: Env> LayoutTracker<E> {
             summary.stats.inconsistent_packs += state.inconsistent_packs;
             summary.unsurveyed_pgs += u64::from(!state.is_surveyed);
             summary.survey_at = summary.survey_at.min(state.next_survey_at());
-            summary.convert_at = summary.convert_at.min(state.convert_at);
+            summary.convert_at = summary.convert_at.min(state.next_conversion_at());
         }
         self.summary.set(Some(summary));
         summary
@@ -248,11 +256,13 @@ impl<E: Env> LayoutTracker<E> {
             let is_counted =
                 state.counted_topology == Some(map.topology) && !state.has_failed_scan || !is_rewriting;
             let is_current = is_counted && state.is_surveyed && self.shard.is_serving(*pg);
+            let grace = state.reap_at.saturating_sub(self.shard.env.now());
             report.merge(&ErasureReport {
                 pgs: is_current.then_some(*pg).into_iter().collect(),
                 unreadable_bodies: state.tally.stats.unreadable_bodies,
                 unreadable: state.unreadable.clone(),
                 unconverted_bytes: state.unconverted_bytes.clone(),
+                reader_grace_seconds: if state.unconverted_bytes.is_empty() { 0 } else { grace.as_secs() },
             });
         }
         report

@@ -153,6 +153,9 @@ pub struct ErasureReport {
     pub unreadable: Vec<UnreadableObject>,
     /// For each bucket id, the bytes that are not yet stored in the form that the bucket asks for.
     pub unconverted_bytes: BTreeMap<u64, u64>,
+    /// The longest time for which a PG with such bytes still keeps its deleted bodies for the
+    /// readers of a previous primary, in seconds.
+    pub reader_grace_seconds: u64,
 }
 
 /// An object that cannot be read because too many of its fragments are unavailable.
@@ -173,6 +176,7 @@ impl ErasureReport {
     pub(crate) fn merge(&mut self, other: &Self) {
         self.pgs.extend(&other.pgs);
         self.unreadable_bodies += other.unreadable_bodies;
+        self.reader_grace_seconds = self.reader_grace_seconds.max(other.reader_grace_seconds);
         let room = Self::UNREADABLE_MAX - self.unreadable.len();
         self.unreadable.extend(other.unreadable.iter().take(room).cloned());
         for (bucket, bytes) in &other.unconverted_bytes {

@@ -175,8 +175,13 @@ fn fragment_requests_keep_their_encoding() {
         super::RateReservation { pause_ns: 2, has_clients: true },
     );
     let unreadable = vec![UnreadableObject { bucket: 2, key: key().into(), version: Some(3) }];
-    let report =
-        ErasureReport { pgs: vec![PG], unreadable_bodies: 1, unreadable, unconverted_bytes: [(4, 5)].into() };
+    let report = ErasureReport {
+        pgs: vec![PG],
+        unreadable_bodies: 1,
+        unreadable,
+        unconverted_bytes: [(4, 5)].into(),
+        reader_grace_seconds: 6,
+    };
     rpc(&mut text, GetErasureReport, report);
     layout_calls().into_iter().for_each(|call| line(&mut text, encode(&call)));
     expect_file!["golden_erasure.txt"].assert_eq(&text);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use hyper::StatusCode;
 use stria_api::erasure::{BucketErasureStatus, Damage, DamagedObject, ReencodeProgress};
 use stria_api::routes;
-use stria_base::BucketId;
+use stria_base::{BucketId, counted};
 use stria_config::parse_size;
 use stria_engine::object::{Version, VersionId};
 use stria_gateway::conn::version_id::print_version;
@@ -13,7 +13,7 @@ use stria_http::Query;
 use stria_meta::Snapshot;
 use stria_peer::clock;
 use stria_pg::{ErasureReport, UnreadableObject};
-use stria_placement::{ErasureChange, MapChange, PolicyError, packing_profile};
+use stria_placement::{ClusterMap, Drive, ErasureChange, Fullness, MapChange, PolicyError, packing_profile};
 
 use super::{AdminResponse, ClusterHandle, json_response, parameter, text_response};
 
@@ -75,6 +75,7 @@ pub(super) async fn bucket_page(cluster: &ClusterHandle, name: &str) -> Result<A
         packing: map.erasure.of_bucket(id).packing,
         is_packed: packing_profile(map, id).is_some(),
         compaction: None,
+        delays: Vec::new(),
     };
     let (is_reencoding, is_compacting) =
         (map.is_reencoding(id), map.erasure.is_compacting(id, clock::now_ms()));
@@ -84,8 +85,31 @@ pub(super) async fn bucket_page(cluster: &ClusterHandle, name: &str) -> Result<A
         let progress = ReencodeProgress { pgs_unchecked, remaining_bytes };
         (status.reencode, status.compaction) =
             (is_reencoding.then_some(progress), is_compacting.then_some(progress));
+        if !progress.is_done() {
+            status.delays = delays(map, &report);
+        }
     }
     Ok(json_response::<routes::GetBucketErasure>(StatusCode::OK, &status))
+}
+
+/// Describes what keeps bodies from being rewritten, or their old copies from being removed.
+fn delays(map: &ClusterMap, report: &ErasureReport) -> Vec<String> {
+    let of_drives = |state: &str, is_in_state: fn(&Drive) -> bool| {
+        let count = map.storage_drives().filter(|(_, drive)| is_in_state(drive)).count();
+        let drives = counted(count, "drive is", "drives are");
+        (count > 0).then(|| format!("{drives} {state}; see `stria cluster status`"))
+    };
+    let seconds = report.reader_grace_seconds;
+    let delays = [
+        map.hold.is_some().then(|| "the cluster is held".to_owned()),
+        map.rebalance_paused.then(|| "rebalancing is paused".to_owned()),
+        of_drives("down", |drive| !drive.is_up),
+        of_drives("full", |drive| drive.is_up && drive.space.fullness == Fullness::Full),
+        (seconds > 0).then(|| {
+            format!("deleted objects stay for {seconds} more seconds, in case they were being read before the last start, failover or rebalancing")
+        }),
+    ];
+    delays.into_iter().flatten().collect()
 }
 
 /// Parses `POST /cluster/buckets/NAME` and tries it on the current map. A setting that is not given

@@ -49,7 +49,10 @@ fn on_drives(count: u16, test: impl AsyncFnOnce(Rc<SimCluster>) + 'static) {
 }
 
 fn on_seed(seed: u64, count: u16, test: impl AsyncFnOnce(Rc<SimCluster>) + 'static) {
-    let cluster = erasure::new_cluster(seed, count, u64::MAX);
+    on_cluster(erasure::new_cluster(seed, count, u64::MAX), test);
+}
+
+fn on_cluster(cluster: Rc<SimCluster>, test: impl AsyncFnOnce(Rc<SimCluster>) + 'static) {
     let world = cluster.world.clone();
     let all = async move {
         erasure::start(&cluster).await;

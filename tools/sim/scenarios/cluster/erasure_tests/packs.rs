@@ -1,5 +1,6 @@
 //! Small bodies in packs.
 
+use stria_base::{MIB, VolumeId};
 use stria_engine::{
     Operation,
     calls::{CommitPack, MetadataChange, PackedRow, UpdateMetadata},
@@ -163,6 +164,96 @@ fn a_slow_reader_keeps_the_pack_of_its_deleted_member() {
         assert_eq!(read.expect("it is pinned"), content(6, SMALL_BYTES));
         drop(pin);
         assert!(settle(&cluster).await.fragments.is_empty());
+    });
+}
+
+/// A lookup reads the row, and may then wait for the layout before it takes its pin.
+#[test]
+fn a_lookup_refuses_a_member_that_has_been_reaped_since_its_row_was_read() {
+    on_drives(6, async |cluster| {
+        let (pack, mut layout) = put_pack(&cluster).await;
+        let store = cluster.drive(cluster.primary(PG)).store_of(PG).clone();
+        let member =
+            store.row(PG, &row_key(key(5)), |row| RetiredMember::of_row(row?)).expect("it is packed");
+        layout.pack.as_mut().expect("it is a pack").remove(member.number, member.bytes, 1);
+        let reaped = Change::Put { key: keys::layout(pack), meta: layout.encode(), body: NewBody::None };
+        store.commit(PG, vec![reaped]).expect("accepted").wait().await.expect("committed");
+        assert!(matches!(primary(&cluster).call(PG, lookup(5)).await, Err(EngineError::TooFewFragments)));
+        check_objects(&cluster, 0..5).await;
+    });
+}
+
+/// A backfill compares the timestamps and the metadata of rows, but not their bodies.
+#[test]
+fn a_backfill_replaces_the_members_that_have_moved_to_another_pack() {
+    let cluster = erasure::new_cluster(1, 7, u64::MAX);
+    cluster.log_bytes_max.set(1 << 10);
+    on_cluster(cluster, async |cluster| {
+        let (pack, _) = put_pack(&cluster).await;
+        let behind = cluster.acting(PG).into_iter().find(|drive| *drive != cluster.primary(PG));
+        let behind = behind.expect("the PG has three replicas");
+        cluster.kill(behind, false);
+        delete_objects(&cluster, 0..4).await;
+        sleep(&cluster, 30 * SECOND_NS).await;
+        let packs = Vec::from_iter(Census::take(&cluster).await.members.into_keys());
+        assert!(packs.len() == 1 && packs != [pack], "the pack has been compacted");
+        // The log cannot hold even the keys of these writes.
+        for nth in 100..200 {
+            put(&primary(&cluster), key(nth), 1, 100).await.expect("two replicas are up");
+        }
+        cluster.start(behind).await;
+        assert!(cluster.wait_until_clean(60).await, "{}", cluster.describe());
+        let store = cluster.drive(behind).store_of(PG).clone();
+        for nth in 4..12 {
+            let member = store.row(PG, &row_key(key(nth)), |row| RetiredMember::of_row(row?));
+            assert_eq!(member.map(|member| member.pack), Some(packs[0]));
+        }
+    });
+}
+
+#[test]
+fn a_pack_takes_the_memory_of_recovery_and_none_of_the_gateway() {
+    on_drives(6, async |cluster| {
+        put_small(&cluster, 12).await;
+        until_a_pack_is_begun(&cluster).await;
+        let gateway = cluster.gateways(cluster.primary(PG)).remove(0);
+        let transport = cluster.transports(cluster.primary(PG)).remove(0);
+        assert!(transport.recovery_bytes() >= 12 * SMALL_BYTES);
+        assert_eq!(gateway.used_write_bytes(), 0);
+        settle(&cluster).await;
+        assert_eq!(transport.recovery_bytes(), 0);
+    });
+}
+
+#[test]
+fn the_members_of_an_unreadable_pack_are_listed() {
+    on_drives(6, async |cluster| {
+        put_pack(&cluster).await;
+        for drive in outsiders(&cluster) {
+            cluster.kill(drive, true);
+        }
+        sleep(&cluster, 25 * SECOND_NS).await;
+        let report = primary(&cluster).cluster().expect("it joined").erasure_report().await;
+        let listed = report.unreadable.iter().map(|object| object.key.clone());
+        assert!(listed.eq((0..12).map(|nth| key(nth).to_be_bytes().to_vec())), "{report:?}");
+    });
+}
+
+#[test]
+fn a_large_pg_is_scanned_once_after_many_changes_and_not_after_few() {
+    on_drives(6, async |cluster| {
+        put_pack(&cluster).await;
+        let scans_after = async |numbers: std::ops::Range<u64>, bytes| {
+            let before = stats(&cluster).counters.scanned_layouts;
+            let puts = numbers.map(async |nth| put(&primary(&cluster), key(nth), 1, bytes).await);
+            assert!(stria_env::sync::join_all(puts).await.iter().all(Result::is_ok));
+            sleep(&cluster, 60 * SECOND_NS).await;
+            stats(&cluster).counters.scanned_layouts - before
+        };
+        scans_after(100..2_000, 100).await;
+        assert_eq!(scans_after(2_000..2_010, 100).await, 0);
+        // The scan reads the layout of the first pack. Its own records cause no further one.
+        assert_eq!(scans_after(2_010..2_070, SMALL_BYTES).await, 1);
     });
 }
 
@@ -335,7 +426,7 @@ fn a_row_whose_key_is_locked_keeps_its_body() {
 fn scattered_deletions_free_the_space_of_full_drives() {
     const OBJECT_BYTES: u64 = 30_000;
     for seed in 1..=2 {
-        let cluster = erasure::cluster_with_disks(seed, 6, u64::MAX, &[1], 32 * stria_base::MIB);
+        let cluster = erasure::cluster_with_disks(seed, 6, u64::MAX, &[1], 32 * MIB);
         let world = cluster.world.clone();
         // These keys have no versions. A delete marker is a new row, which a full drive refuses.
         let key_of = |nth: u64| key(nth * 7_919 % 100_003) + nth % 3;
@@ -369,4 +460,72 @@ fn scattered_deletions_free_the_space_of_full_drives() {
         world.run(test).expect("it ends");
         world.kill_all();
     }
+}
+
+/// New bodies of the PGs that a drive has no replicas of use up its reserve, and free none of its
+/// space. It then takes no fragment of a compaction.
+#[test]
+fn scattered_deletions_free_the_space_of_a_drive_that_has_filled_before_the_others() {
+    const OBJECT_BYTES: u64 = 30_000;
+    const OBJECTS: u64 = 3_000;
+    on_cluster(erasure::cluster_with_disks(1, 6, u64::MAX, &[1], 256 * MIB), async |cluster| {
+        let small = outsiders(&cluster)[0];
+        cluster.disk(small, VolumeId(0)).set_capacity(32 * MIB);
+        cluster.change(&MapChange::SetPolicy(PolicyChange::Packing(true)));
+        for nth in 0..OBJECTS {
+            put(&primary(&cluster), key(nth), nth + 1, OBJECT_BYTES).await.expect("the replicas have space");
+        }
+        sleep(&cluster, 120 * SECOND_NS).await;
+        let (full, store) = (stats(&cluster), primary(&cluster).engine().store().clone());
+        assert!(full.packed_bytes > 0 && full.unpacked_bytes > 0, "{full:?}");
+        let before = store.last_record(PG);
+        sleep(&cluster, 120 * SECOND_NS).await;
+        assert!(store.last_record(PG) - before <= 10, "one pack is tried every 30 seconds");
+
+        for nth in (0..OBJECTS).step_by(2) {
+            delete(&primary(&cluster), key(nth)).await.expect("deletions are accepted");
+        }
+        sleep(&cluster, 900 * SECOND_NS).await;
+        let after = stats(&cluster);
+        assert!(after.dead_bytes < full.packed_bytes / 10, "{after:?} after {full:?}");
+        for nth in (1..OBJECTS).step_by(2) {
+            assert_eq!(get(&primary(&cluster), key(nth)).await.expect("it is readable"), nth + 1);
+        }
+    });
+}
+
+/// An import that outruns packing fills one drive first. That drive is bypassed, so it frees
+/// nothing, and the others then fill up too.
+#[test]
+fn a_store_that_replicas_have_filled_is_packed_although_a_drive_is_bypassed() {
+    const OBJECT_BYTES: u64 = 30_000;
+    on_cluster(erasure::cluster_with_disks(1, 6, u64::MAX, &[1], 64 * MIB), async |cluster| {
+        let small = cluster.acting(PG)[1];
+        cluster.disk(small, VolumeId(0)).set_capacity(40 * MIB);
+        let (mut keys, mut refusals) = (Vec::new(), 0);
+        for key in (0..).filter(|key| key % 4 != 3) {
+            if put(&primary(&cluster), key, key + 1, OBJECT_BYTES).await.is_ok() {
+                keys.push(key);
+                refusals = 0;
+            } else if refusals < 20 {
+                refusals += 1;
+            } else {
+                break;
+            }
+        }
+        let is_bypassed = || cluster.map.borrow().drives[&DriveId(small)].space.is_bypassed;
+        assert!(is_bypassed(), "{}", cluster.describe());
+        cluster.change(&MapChange::SetPolicy(PolicyChange::Packing(true)));
+        sleep(&cluster, 600 * SECOND_NS).await;
+        let after = stats(&cluster);
+        assert!(
+            after.packed_bytes > keys.len() as u64 * OBJECT_BYTES * 9 / 10,
+            "{after:?}{}",
+            cluster.describe()
+        );
+        assert!(after.degraded_bytes == 0 && !is_bypassed(), "{after:?}{}", cluster.describe());
+        for key in keys {
+            assert_eq!(get(&primary(&cluster), key).await.expect("it is readable"), key + 1);
+        }
+    });
 }
