@@ -12,6 +12,8 @@ use stria_base::reshard::ReshardPhase;
 use crate::{admin, offline::Progress, output::Outcome, target::Target};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const LACKS_SPACE: &str = "warning: a drive is full, and the copies need as much space as the objects that move\n\
+    hint: free or add space, or pass --cancel so that the bucket takes writes again";
 
 #[derive(Args)]
 pub struct ReshardArgs {
@@ -50,8 +52,12 @@ pub fn run(args: ReshardArgs, target: &Target) -> Outcome {
 #[expect(clippy::disallowed_methods, reason = "a command-line tool may block")]
 fn wait(read: impl Fn() -> Outcome<BucketSharding>) -> Outcome<()> {
     for (phase, label) in [(ReshardPhase::Copying, "copying PGs"), (ReshardPhase::Cleaning, "cleaning PGs")] {
-        let (mut bar, mut total) = (Progress::new(label, 0), 0);
+        let (mut bar, mut total, mut has_warned) = (Progress::new(label, 0), 0, false);
         while let Some(status) = Some(read()?).filter(|status| status.phase == phase) {
+            if status.lacks_space && !std::mem::replace(&mut has_warned, true) {
+                bar.end();
+                eprintln!("{LACKS_SPACE}");
+            }
             total = total.max(status.pgs_pending as u64);
             bar.set(total - status.pgs_pending as u64, total);
             std::thread::sleep(POLL_INTERVAL);
@@ -74,5 +80,6 @@ pub fn render(status: &BucketSharding) -> String {
         }
         _ => String::new(),
     };
-    format!("bucket {bucket} has {pgs} PGs{progress}")
+    let warning = if status.lacks_space { format!("\n{LACKS_SPACE}") } else { String::new() };
+    format!("bucket {bucket} has {pgs} PGs{progress}{warning}")
 }

@@ -179,6 +179,8 @@ pub struct BucketSharding {
     pub target_pgs: Option<u16>,
     /// The number of PGs that have work left in this phase.
     pub pgs_pending: usize,
+    /// Whether the copying may be waiting for space, because a drive is full.
+    pub lacks_space: bool,
 }
 
 /// The state of rebalancing.

@@ -6,10 +6,11 @@ use stria_api::routes;
 use stria_base::reshard::{ReshardChange, ReshardPhase};
 use stria_http::Query;
 use stria_meta::{Bucket, Command, Consensus};
+use stria_placement::{ClusterMap, Fullness, highest_fullness};
 
 use super::{AdminResponse, ClusterHandle, erasure::no_such_bucket, json_response, parameter, text_response};
 
-fn describe(bucket: &Bucket) -> BucketSharding {
+fn describe(bucket: &Bucket, map: &ClusterMap) -> BucketSharding {
     let reshard = bucket.reshard.clone().unwrap_or_default();
     BucketSharding {
         bucket: bucket.name.clone(),
@@ -17,13 +18,17 @@ fn describe(bucket: &Bucket) -> BucketSharding {
         phase: reshard.phase,
         target_pgs: Some(reshard.target).filter(|_| reshard.phase != ReshardPhase::Idle),
         pgs_pending: reshard.pending.len(),
+        lacks_space: reshard.phase == ReshardPhase::Copying && highest_fullness(map) == Fullness::Full,
     }
 }
 
 /// Handles `GET /cluster/reshard/NAME`.
 pub(super) fn page(cluster: &ClusterHandle, name: &str) -> AdminResponse {
-    match cluster.state().buckets.get(name) {
-        Some(bucket) => json_response::<routes::GetSharding>(StatusCode::OK, &describe(bucket)),
+    let state = cluster.state();
+    match state.buckets.get(name) {
+        Some(bucket) => {
+            json_response::<routes::GetSharding>(StatusCode::OK, &describe(bucket, &state.cluster))
+        }
         None => no_such_bucket(name),
     }
 }
@@ -57,7 +62,7 @@ pub(super) async fn command(
             tracing::info!(bucket = name, ?change, "changed the sharding of a bucket");
             json_response::<routes::Reshard>(
                 StatusCode::ACCEPTED,
-                &state.buckets.get(name).map(|bucket| describe(bucket)),
+                &state.buckets.get(name).map(|bucket| describe(bucket, &state.cluster)),
             )
         }
         Err(error) => {
