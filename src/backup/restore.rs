@@ -7,6 +7,7 @@
 use std::{
     collections::BTreeSet,
     io::{self, Cursor, Read},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
 use stria_api::{
@@ -34,7 +35,9 @@ const FRAME_BYTES: usize = 256 << 10;
 /// The time for which a restore waits for space in a full store.
 const PACKING_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
 /// A request ends after the row at which it has this many bytes, so that a retry repeats little.
-const REQUEST_BYTES: u64 = 64 << 20;
+const REQUEST_BYTES: u64 = 16 << 20;
+/// The same while the store is full.
+const WAITING_REQUEST_BYTES: u64 = 256 << 10;
 
 /// Restores a backup through `server`, which may be any host of a cluster. With `accepts_loss`,
 /// damaged objects are left out, and root encryption keys other than the newest may be missing.
@@ -149,15 +152,32 @@ fn send_in_batches(
     rows: &[&StoredRow],
     transfer: &Transfer,
 ) -> Result<(), BackupError> {
-    let mut bytes = 0;
-    let is_last = |row: &&StoredRow| {
-        bytes = if bytes >= REQUEST_BYTES { 0 } else { bytes } + row.body_bytes();
-        bytes >= REQUEST_BYTES
-    };
-    for batch in Vec::from_iter(rows.split_inclusive(is_last)) {
-        send_when_there_is_space(|| send_rows(to, packs, batch, transfer))?;
+    for batch in batches(rows, REQUEST_BYTES) {
+        match retry(|| send_rows(to, packs, batch, transfer)) {
+            // Each attempt writes its first rows again, which would undo their packing.
+            Err(error) if is_lack_of_space(&error) => {
+                for piece in batches(batch, WAITING_REQUEST_BYTES) {
+                    send_when_there_is_space(|| send_rows(to, packs, piece, transfer))?;
+                }
+            }
+            outcome => drop(outcome?),
+        }
     }
     Ok(())
+}
+
+/// Splits `rows` after each run of bodies that has reached `batch_bytes`.
+fn batches<'a, 'r>(rows: &'a [&'r StoredRow], batch_bytes: u64) -> Vec<&'a [&'r StoredRow]> {
+    let mut bytes = 0;
+    let is_last = |row: &&StoredRow| {
+        bytes = if bytes >= batch_bytes { 0 } else { bytes } + row.body_bytes();
+        bytes >= batch_bytes
+    };
+    rows.split_inclusive(is_last).collect()
+}
+
+fn is_lack_of_space(error: &BackupError) -> bool {
+    matches!(error, BackupError::Request(error) if error.is("InsufficientStorage"))
 }
 
 /// Retries `send`, also while the store is full. Small objects are restored as replicas, and take
@@ -165,12 +185,13 @@ fn send_in_batches(
 pub(crate) fn send_when_there_is_space<T>(
     mut send: impl FnMut() -> Result<T, BackupError>,
 ) -> Result<T, BackupError> {
-    for (attempt, pause) in pauses(PACKING_TIMEOUT).enumerate() {
+    static HAS_WAITED: AtomicBool = AtomicBool::new(false);
+    for pause in pauses(PACKING_TIMEOUT) {
         match retry(&mut send) {
-            Err(BackupError::Request(error)) if error.is("InsufficientStorage") => {}
+            Err(error) if is_lack_of_space(&error) => {}
             outcome => return outcome,
         }
-        if attempt == 0 {
+        if !HAS_WAITED.swap(true, Relaxed) {
             show_on_stderr("the store is full; waiting for it to pack small objects and free space");
         }
         std::thread::sleep(pause);

@@ -197,7 +197,9 @@ async fn run(
             BeginRestore(operator) => restore::begin(request, path.get("backup"), operator),
             StageMetadata(piece, restore::PIECE_BYTES_MAX) =>
                 restore::stage(request, path.get("backup"), path.get("index"), piece),
-            RestoreRows => restore::receive_rows(request, path.get("backup"), path.get("pg"), body),
+            RestoreRows => restore::draining_if_full(body, async |body| {
+                restore::receive_rows(request, path.get("backup"), path.get("pg"), body).await
+            }),
             FinishRestore => restore::finish(request, path.get("backup")),
             JoinMesh(invitation, MESSAGE_BYTES_MAX) => sites::join(request, invitation),
             Hello => async { Ok(hello(request)) },
@@ -209,7 +211,9 @@ async fn run(
             PrepareBucket(asked, restore_into::RECORD_BYTES_MAX) =>
                 restore_into::prepare(request, bucket(), asked),
             PlanRestore => restore_into::plan(request, (bucket(), path.get("id")), body),
-            RestoreObject => restore_into::receive_object(request, (bucket(), path.get("id")), body),
+            RestoreObject => restore::draining_if_full(body, async |body| {
+                restore_into::receive_object(request, (bucket(), path.get("id")), body).await
+            }),
             PutReplica => bucket_replication::put(request, (bucket(), path.get("key")), site, body),
             DescribeCandidate => async { Ok(sites::candidate(request)) },
             PollSite(known) => link::poll(request, peer(), known),

@@ -32,6 +32,8 @@ pub(super) const PIECE_BYTES_MAX: usize = 3 << 20;
 /// Small rows are committed together, up to this number or size.
 const BATCH_ROWS: usize = 128;
 const BATCH_BYTES: usize = 192 << 10;
+/// The most bytes of a refused request that are read.
+const DRAINED_BYTES_MAX: usize = 64 << 20;
 /// A bound on the size of any body, which keeps the arithmetic on it from overflowing.
 const BODY_BYTES_MAX: u64 = 1 << 43;
 
@@ -103,6 +105,22 @@ impl BodyFeed for FrameReader<'_, '_> {
     async fn end_body(&mut self) -> Result<(), Failure> {
         if self.data.is_empty() { Ok(()) } else { Err(malformed()) }
     }
+}
+
+/// Runs `receive`. If the store is full, reads the rest of the request before it responds. The
+/// client would otherwise see only a broken connection, and not wait for space.
+pub(super) async fn draining_if_full<'c, T>(
+    body: &mut Body<'c>,
+    receive: impl AsyncFnOnce(&mut Body<'c>) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let received = receive(body).await;
+    if matches!(&received, Err(Failure::Error(error)) if error.code == ErrorCode::InsufficientStorage) {
+        let (mut discarded, mut total_bytes) = (vec![0; 64 << 10], 0);
+        while total_bytes < DRAINED_BYTES_MAX && !body.is_done() {
+            total_bytes += body.read_some(&mut discarded).await?;
+        }
+    }
+    received
 }
 
 pub(super) async fn receive_rows(
