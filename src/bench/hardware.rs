@@ -142,10 +142,16 @@ impl Utilization {
         self.highest(Resource::is_hardware)
     }
 
+    /// Returns the resource of which the workload has used the largest share, and that share.
+    #[must_use]
+    pub fn busiest(&self) -> Option<(Resource, f64)> {
+        self.highest(|_| true)
+    }
+
     /// Returns the busiest resource, unless none is saturated.
     #[must_use]
     pub fn bottleneck(&self) -> Option<Resource> {
-        self.highest(|_| true).filter(|(_, share)| *share >= SATURATION).map(|(resource, _)| resource)
+        self.busiest().filter(|(_, share)| *share >= SATURATION).map(|(resource, _)| resource)
     }
 }
 

@@ -90,13 +90,21 @@ fn workloads(report: &HardwareReport) -> Table {
     let mut table = Table::new(2, header);
     for run in &report.runs {
         let (total, utilization) = (&run.measurement.total, report.utilization(run));
-        let hardware = utilization.of_hardware().filter(|(_, share)| *share > 0.0);
+        // The drives are most likely the limit of a PUT, and raw ones in use are only read.
+        let is_known = !run.is_put || report.drives.iter().any(|it| it.write_bytes_per_second.is_some());
+        let hardware = utilization.of_hardware().filter(|(_, share)| is_known && *share > 0.0);
         let limit = |(resource, share): (Resource, f64)| {
             format!("{} ({})", format::number(total.per_second / share), resource.name())
         };
         table.push([
             title(report, run),
-            utilization.bottleneck().map_or("nothing saturated", Resource::name).to_owned(),
+            match (utilization.bottleneck(), utilization.busiest()) {
+                (Some(resource), _) => resource.name().to_owned(),
+                (None, Some((resource, share))) => {
+                    format!("nothing saturated ({}: {})", resource.name(), format::percent(share))
+                }
+                (None, None) => "nothing saturated".to_owned(),
+            },
             format::number(total.per_second),
             format::mebibytes(total.bytes_per_second),
             format::time(total.latency.p99_us),

@@ -231,7 +231,7 @@ fn claim_device(path: &Path, is_written: bool) -> Result<Option<EmptyDevice>, St
             if is_written =>
         {
             Err(format!(
-                "{} contains a Stria store\nhint: use a read pattern, or an empty device",
+                "{} contains a Stria store\nhint: use an empty device; `stria bench drive` can measure this one with a read pattern",
                 path.display()
             ))
         }

@@ -5,9 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File},
-    io::Read,
-    os::unix::fs::FileTypeExt,
+    fs,
     path::{Path, PathBuf},
     thread,
     time::Duration,
@@ -28,6 +26,7 @@ use stria_bench::{
     s3::{self, BenchError, Operation, S3Workload},
 };
 use stria_config::{BuildInfo, machine};
+use stria_datadir::DeviceReader;
 use stria_placement::{ErasureProfile, ErasureSetting};
 
 use super::{
@@ -57,7 +56,7 @@ const FREE_BYTES_PER_FILE_BYTE: u64 = 32;
 const LINK_TEST_MAX: Duration = Duration::from_secs(5);
 
 const NOTES: &str = "Run it on a host of an idle store, because it saturates the drives and links. It writes only to \
-    temporary files, empty devices and its own bucket.\n\n\
+    temporary files, its own bucket, and the devices that you pass as --spare.\n\n\
     Examples:\n  \
     stria bench hardware\n  \
     stria bench hardware --endpoint http://host1:9000,http://host2:9000 --html cluster.html\n  \
@@ -66,7 +65,8 @@ const NOTES: &str = "Run it on a host of an idle store, because it saturates the
 #[derive(Args)]
 #[command(after_help = NOTES)]
 pub struct HardwareArgs {
-    /// Measure this empty device or directory in place of the server's drives; can be repeated
+    /// Measure this directory, or overwrite and measure this blank device, in place of the server's
+    /// drives; can be repeated
     #[arg(long, value_name = "PATH")]
     spare: Vec<PathBuf>,
     /// Run each workload for this long, and each test of the hardware for a third of it
@@ -192,9 +192,8 @@ fn open_drives(
     interrupt: &Interrupt,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<OpenDrive>, String> {
-    let open = |path: &Path, is_written| OpenDrive::open(path, usable_bytes(path), is_written, interrupt);
     if !args.spare.is_empty() {
-        return args.spare.iter().map(|path| check_blank(path).and_then(|()| open(path, true))).collect();
+        return args.spare.iter().map(|path| open_spare(path, interrupt)).collect();
     }
     if server.local.is_none() {
         warnings.push("the server runs on another machine, so its drives and CPUs were not measured".into());
@@ -203,7 +202,7 @@ fn open_drives(
     let served = server.drives.iter().filter(|drive| drive.state == DriveCondition::Up);
     let mut drives = Vec::new();
     for path in served.filter_map(|drive| drive.device.as_ref().or(drive.path.as_ref())) {
-        match open(path, false) {
+        match OpenDrive::open(path, usable_bytes(path), false, interrupt) {
             // A drive of the server that looks empty must not be written either.
             Ok(drive) if drive.is_empty_device() => warnings.push(format!("{} looks empty", drive.name)),
             Ok(drive) => drives.push(drive),
@@ -217,16 +216,16 @@ fn open_drives(
     Ok(drives)
 }
 
-/// Refuses a block device that begins with data. Not all contents have a known signature.
-fn check_blank(path: &Path) -> Result<(), String> {
-    if !fs::metadata(path).is_ok_and(|found| found.file_type().is_block_device()) {
-        return Ok(());
+/// Opens a spare for writing. Not all contents have a known signature, so a device must be blank.
+fn open_spare(path: &Path, interrupt: &Interrupt) -> Result<OpenDrive, String> {
+    let (drive, path_text) = (OpenDrive::open(path, usable_bytes(path), true, interrupt)?, path.display());
+    if !drive.is_empty_device() {
+        return Ok(drive);
     }
-    let (mut start, path_text) = (vec![0; MIB as usize], path.display());
-    let read = File::open(path).and_then(|mut device| device.read_exact(&mut start));
-    read.map_err(|error| format!("cannot read {path_text}: {error}"))?;
+    let start = DeviceReader::open(path).and_then(|device| device.read_at(0, MIB as usize));
+    let start = start.map_err(|error| format!("cannot read {path_text}: {error}"))?;
     match start.iter().all(|byte| *byte == start[0]) {
-        true => Ok(()),
+        true => Ok(drive),
         false => Err(format!(
             "{path_text} is not blank\nhint: if nothing on it is needed, erase it with `blkdiscard {path_text}`"
         )),

@@ -27,4 +27,10 @@ fn the_hardware_report_has_the_drives_links_and_workloads_of_a_host() {
     assert!(all("passes").iter().all(|pass| is_measured(&pass["bytes_per_second"])), "{report}");
     assert!(must(std::fs::read_to_string(page)).contains("Links from this host"));
     head("/stria-bench").send_once_to(hosts.endpoints()[0].port()).expect(404);
+
+    must(hosts.kill(1));
+    let is_unhealthy = || hosts.alone(0).run(&["status"]).is_err().then_some(());
+    wait_for("the loss of the host", is_unhealthy);
+    let refusal = hosts.alone(0).run(&words).expect_err("the store is unhealthy").to_string();
+    assert!(refusal.contains("`stria status` shows why"), "{refusal}");
 }
