@@ -123,6 +123,7 @@ groups:
       - alert: StriaCorruption
         expr: >-
           sum by (job, instance, drive) (stria_corruptions + stria_pgs_needing_repair + stria_anti_entropy_inconsistent_pgs) > 0
+          or sum by (job, instance, drive) (stria_packs_inconsistent) > 0
           or sum by (job, instance) (stria_metadata_diverged_drives) > 0
         for: 5m
         labels: { severity: critical }
