@@ -5,6 +5,8 @@ pub(crate) mod avx2;
 #[cfg(target_arch = "x86_64")]
 pub(crate) mod avx512;
 
+use std::hint::black_box;
+
 use crate::{BLOCK_BYTES, HashFunction, HashStream};
 
 /// Computes the MD5 of a body that arrives in pieces.
@@ -120,27 +122,26 @@ pub(crate) fn compress_scalar(state: &mut [u32; 4], blocks: &[[u8; BLOCK_BYTES]]
         }
         let before = s;
         // Each step adds the newest value, `b`, as late as it can, so that most of its sum need not
-        // wait for the step before.
+        // wait for the step before. Without `black_box`, the compiler reorders the additions, which
+        // takes a fifth longer.
+        macro_rules! mix {
+            (F, $sum:ident, $b:expr, $c:expr, $d:expr) => {
+                black_box($sum).wrapping_add($d ^ ($b & ($c ^ $d)))
+            };
+            (G, $sum:ident, $b:expr, $c:expr, $d:expr) => {
+                black_box($sum.wrapping_add(!$d & $c)).wrapping_add($d & $b)
+            };
+            (H, $sum:ident, $b:expr, $c:expr, $d:expr) => {
+                black_box($sum).wrapping_add(black_box($c ^ $d) ^ $b)
+            };
+            (I, $sum:ident, $b:expr, $c:expr, $d:expr) => {
+                black_box($sum).wrapping_add($c ^ ($b | !$d))
+            };
+        }
         macro_rules! step {
-            (F, $a:tt, $b:tt, $c:tt, $d:tt, $word:literal, $shift:literal, $index:expr) => {
+            ($round:ident, $a:tt, $b:tt, $c:tt, $d:tt, $word:literal, $shift:literal, $index:expr) => {
                 let sum = s[$a].wrapping_add(SINES[$index]).wrapping_add(words[$word]);
-                let sum = sum.wrapping_add(s[$d] ^ (s[$b] & (s[$c] ^ s[$d])));
-                s[$a] = sum.rotate_left($shift).wrapping_add(s[$b]);
-            };
-            (G, $a:tt, $b:tt, $c:tt, $d:tt, $word:literal, $shift:literal, $index:expr) => {
-                let sum = s[$a].wrapping_add(SINES[$index]).wrapping_add(words[$word]);
-                let sum = sum.wrapping_add(!s[$d] & s[$c]).wrapping_add(s[$d] & s[$b]);
-                s[$a] = sum.rotate_left($shift).wrapping_add(s[$b]);
-            };
-            (H, $a:tt, $b:tt, $c:tt, $d:tt, $word:literal, $shift:literal, $index:expr) => {
-                let sum = s[$a].wrapping_add(SINES[$index]).wrapping_add(words[$word]);
-                let sum = sum.wrapping_add((s[$c] ^ s[$d]) ^ s[$b]);
-                s[$a] = sum.rotate_left($shift).wrapping_add(s[$b]);
-            };
-            (I, $a:tt, $b:tt, $c:tt, $d:tt, $word:literal, $shift:literal, $index:expr) => {
-                let sum = s[$a].wrapping_add(SINES[$index]).wrapping_add(words[$word]);
-                let sum = sum.wrapping_add(s[$c] ^ (s[$b] | !s[$d]));
-                s[$a] = sum.rotate_left($shift).wrapping_add(s[$b]);
+                s[$a] = mix!($round, sum, s[$b], s[$c], s[$d]).rotate_left($shift).wrapping_add(s[$b]);
             };
         }
         md5_steps!(step);
