@@ -12,7 +12,7 @@ use std::{
     sync::Arc,
 };
 
-use stria_base::{PgId, limits::EXTENT_BYTES_MAX, units::align_up};
+use stria_base::{PgId, units::align_up};
 use stria_env::{Durability, Env, disk::BLOCK_BYTES};
 
 use crate::{
@@ -21,7 +21,13 @@ use crate::{
     log::frames::FrameCompletion,
     maintenance::compaction_salvage::change_of,
     row::{BodyRef, Extent, ExtentBody, block_log2, pieces},
-    space::{body::read_extents, defrag::DefragBackoff, io::wait_for_buf, volume::Volume},
+    space::{
+        body::read_extents,
+        defrag::DefragBackoff,
+        io::wait_for_buf,
+        superblock::HEADER_BYTES,
+        volume::{ExtentFit, Volume},
+    },
     store::{Store, paged::Resolved},
 };
 
@@ -34,14 +40,17 @@ const FOR_RELEASE: DefragLimits = DefragLimits { segments_max: 1024, free_eighth
 /// Segments are freed for release only if they amount to one in this many of the bytes in use, or
 /// to the limit above. This pays for the scan of all rows.
 const RELEASE_SHARE: u64 = 8;
+/// No new bodies fill the gaps of an idle volume, so it merges fuller segments too. It stops once
+/// its gaps are less than the same share of the bytes in use.
+const FOR_IDLE_RELEASE: DefragLimits = DefragLimits { free_eighths_min: 1, ..FOR_RELEASE };
 /// When defragmentation freed no segment, the next attempt waits this many nanoseconds, and twice
 /// as long each time, up to `RETRY_NS_MAX`.
 const RETRY_NS: u64 = 30_000_000_000;
 const RETRY_NS_MAX: u64 = 3_600_000_000_000;
 /// A full volume tries again earlier once its free space has grown by this many segments.
 const RETRY_SEGMENTS: u64 = 2;
-/// On a full volume, a body of up to this many bytes may be moved in pieces of one checksum block.
-/// The row of a larger one would get too many extents.
+/// On a full or idle volume, a body of up to this many bytes may be moved in pieces of one checksum
+/// block. The row of a larger one would get too many extents.
 const SPLIT_BODY_BYTES_MAX: u64 = 4 << 20;
 /// At most this many bytes of a body are read at once while the body is moved.
 const READ_BYTES: u64 = 1 << 20;
@@ -91,15 +100,25 @@ impl<E: Env> Volume<E> {
         chosen
     }
 
-    /// The mostly empty segments of a volume file, if there are enough to be worth a scan.
+    /// The emptiest segments of a volume file, if there are enough to be worth a scan.
     fn release_candidates(&self) -> BTreeSet<u32> {
-        let count = self.defrag_candidates(FOR_RELEASE).len();
-        let used = (self.total_bytes() - self.free_bytes()) / self.geometry.segment_bytes();
-        if (count as u64) < (used / RELEASE_SHARE).min(FOR_RELEASE.segments_max as u64) {
+        let (segment_bytes, used_bytes) =
+            (self.geometry.segment_bytes(), self.total_bytes() - self.free_bytes());
+        let is_sparse = self.is_idle() && self.gap_bytes() >= used_bytes / RELEASE_SHARE;
+        let limits = if is_sparse { FOR_IDLE_RELEASE } else { FOR_RELEASE };
+        let count = self.defrag_candidates(limits).len();
+        let count_min = (used_bytes / segment_bytes / RELEASE_SHARE).min(limits.segments_max as u64);
+        if (count as u64) < count_min {
             return BTreeSet::new();
         }
         // Their free space is withheld meanwhile, so half of them stay available to clients.
-        self.defrag_candidates(DefragLimits { segments_max: count.div_ceil(2), ..FOR_RELEASE })
+        self.defrag_candidates(DefragLimits { segments_max: count.div_ceil(2), ..limits })
+    }
+
+    /// Returns the free bytes of the partly used extent segments.
+    fn gap_bytes(&self) -> u64 {
+        let (alloc, segment_bytes) = (self.alloc.borrow(), self.geometry.segment_bytes());
+        alloc.free_bytes() - alloc.whole_segments(HEADER_BYTES, segment_bytes) * segment_bytes
     }
 }
 
@@ -174,7 +193,7 @@ impl<E: Env> Store<E> {
         let (was_low, at_start) = (volume.is_low(), volume.segments_for_log(u64::MAX));
         volume.begin_defrag(segments);
         let done = self.move_out().await;
-        // On a full volume, bodies move only into gaps. Segments that have been taken meanwhile have
+        // On a full volume, bodies move only into gaps. Segments that were taken meanwhile have
         // gone to the log or to packs, and do not make this attempt a failure.
         let before = if was_low { at_start.min(volume.segments_for_log(u64::MAX)) } else { at_start };
         volume.end_defrag();
@@ -263,12 +282,12 @@ impl<E: Env> Store<E> {
         let volume = &self.0.own_volumes[0];
         let (mut to, mut taken, mut at) = (ExtentBody { extents: Vec::new(), ..from.clone() }, Vec::new(), 0);
         // The gaps between the fragments of packs are smaller than those fragments.
-        let may_split = volume.is_low() && from.bytes <= SPLIT_BODY_BYTES_MAX;
+        let may_split = (volume.is_low() || volume.is_idle()) && from.bytes <= SPLIT_BODY_BYTES_MAX;
         let unit = 1 << if may_split { from.block_log2 } else { block_log2(u64::MAX) };
         for extent in &from.extents {
             let bytes = u64::from(extent.bytes);
             if volume.is_defragmenting(extent) {
-                let copied = match volume.allocate(bytes, EXTENT_BYTES_MAX, unit).await {
+                let copied = match volume.allocate(bytes, unit, ExtentFit::GapsFirst).await {
                     Ok(new) => {
                         taken.extend_from_slice(&new);
                         to.extents.extend_from_slice(&new);

@@ -1,7 +1,7 @@
 //! Returns free segments of a volume file to its file system, and takes them back when needed.
 //!
 //! Writes to newly allocated space are slower, so only segments that have stayed spare for
-//! [`SPARE_NS`] are released. The reserve is never released.
+//! [`SPARE_NS`] are released. Only an idle volume releases its headroom, and none its reserve.
 //!
 //! Invariant: a released segment is allocated again before it is used. Runs on the owner shard,
 //! under the permit to write the device map.
@@ -22,6 +22,8 @@ use crate::{
 
 /// How long segments must have been spare before they are released, in nanoseconds.
 const SPARE_NS: u64 = 60_000_000_000;
+/// A volume is idle once it has received no body for this many nanoseconds.
+const IDLE_NS: u64 = 30_000_000_000;
 /// Most space that is released with one update of the device map, unless one segment is larger.
 const BATCH_BYTES_MAX: u64 = 256 * MIB;
 
@@ -58,6 +60,11 @@ impl<E: Env> Volume<E> {
             && !self.volumes.is_failed(self.id)
     }
 
+    /// Whether the volume has lately received no body, so that its free space is likely to stay.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.volumes.env.mono_ns() - self.last_body_ns.get() >= IDLE_NS
+    }
+
     /// Returns the number of segments that the file has allocated beyond the device map. They are
     /// part of the reserve, so no hole needs to be refilled in their place.
     pub(crate) fn tail_segments(&self) -> u64 {
@@ -73,8 +80,8 @@ impl<E: Env> Volume<E> {
         }
         let mut state = self.spare.get();
         let whole = self.alloc.borrow().whole_segments(HEADER_BYTES, self.geometry.segment_bytes());
-        let wanted = self.reserved_segments() + 1 + self.headroom_segments();
-        let kept = wanted.saturating_sub(self.tail_segments());
+        let headroom = if self.is_idle() { 0 } else { 1 + self.headroom_segments() };
+        let kept = (self.reserved_segments() + headroom).saturating_sub(self.tail_segments());
         let due = state.observe((self.free_count() + whole).saturating_sub(kept), self.volumes.env.mono_ns());
         self.spare.set(state);
         due

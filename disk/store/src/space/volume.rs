@@ -43,6 +43,15 @@ const LEN_MAX_CACHE_NS: u64 = 200_000_000;
 /// Log segments, oldest first: number, generation, and bytes of log (`None` while one is open).
 type LogSegments = Rc<[(u32, u64, Option<u32>)]>;
 
+/// The choice of the free space for a body.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ExtentFit {
+    /// The smallest free range that holds the body in one piece.
+    Best,
+    /// The gaps of partly used segments, even if that splits the body.
+    GapsFirst,
+}
+
 /// A volume on which this shard allocates space.
 pub struct Volume<E: Env> {
     pub(crate) id: VolumeId,
@@ -90,6 +99,8 @@ pub struct Volume<E: Env> {
     pub(crate) has_packs_in_reserve: Cell<bool>,
     /// Whether a background task is adding extent segments.
     pub(crate) is_adding_headroom: Cell<bool>,
+    /// The time of the start or of the last allocation for a new body, in monotonic nanoseconds.
+    pub(crate) last_body_ns: Cell<u64>,
     /// The segment in which the log will continue. The device map shows it as free, but nothing
     /// else may use it.
     next_log_segment: Cell<Option<u32>>,
@@ -115,6 +126,7 @@ impl<E: Env> Volume<E> {
             uuid: info.identity.store_uuid,
             geometry,
             info: Cell::new(info),
+            last_body_ns: Cell::new(volumes.env.mono_ns()),
             volumes,
             released_count: Cell::new(map.count(Segment::Released)),
             spare: Cell::default(),
@@ -317,13 +329,13 @@ impl<E: Env> Volume<E> {
         self.growable_segments() * self.geometry.segment_bytes()
     }
 
-    /// Allocates `bytes` for a body, in extents of at most `piece_max` bytes. All but the last are
-    /// multiples of `unit`. When free segments run short, allocates only from partly used segments.
+    /// Allocates `bytes` for a body. All extents but the last are multiples of `unit`. When free
+    /// segments run short, allocates only from partly used segments.
     pub(crate) async fn allocate(
         &self,
         bytes: u64,
-        piece_max: u64,
         unit: u64,
+        fit: ExtentFit,
     ) -> Result<Vec<Extent>, StoreError> {
         if self.backing_bytes_for_data().is_some_and(|free_bytes| free_bytes < bytes) {
             return Err(self.full());
@@ -331,8 +343,9 @@ impl<E: Env> Volume<E> {
         let mut pieces: Vec<Extent> = Vec::new();
         let mut left = bytes;
         while left > 0 {
-            let is_low = self.is_low();
-            match self.take(left.min(piece_max), unit, is_low) {
+            let (is_low, wanted) = (self.is_low(), left.min(EXTENT_BYTES_MAX));
+            let in_gap = if fit == ExtentFit::GapsFirst { self.take(wanted, unit, true) } else { None };
+            match in_gap.or_else(|| self.take(wanted, unit, is_low)) {
                 Some((offset, got)) => {
                     pieces.push(Extent { volume: self.id, offset, bytes: got as u32 });
                     left -= got;

@@ -71,8 +71,8 @@ impl<E: Env> Volume<E> {
             && self.free_bytes() < reserved_bytes + bytes
     }
 
-    /// Like [`Volume::allocate`], for a fragment of a pack that has found no other space. It is split
-    /// at small checksum blocks, so that it fits into the gaps which earlier packs have freed.
+    /// Like [`Volume::allocate`], for a fragment of a pack that has found no other space. It is
+    /// split at small checksum blocks, so that it fits into the gaps that earlier packs have freed.
     pub(crate) async fn allocate_for_pack(&self, bytes: u64) -> Result<Vec<Extent>, StoreError> {
         let (mut pieces, mut left, unit) = (Vec::new(), bytes, 1 << BLOCK_LOG2_SMALL);
         self.has_packs_in_reserve.set(true);

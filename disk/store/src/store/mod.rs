@@ -28,7 +28,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use stria_base::{DataId, Hlc, HlcClock, PgId, VolumeId, limits::EXTENT_BYTES_MAX, units::align_up};
+use stria_base::{DataId, Hlc, HlcClock, PgId, VolumeId, units::align_up};
 use stria_env::{Env, sync::Notify};
 use stria_wal::{InlineHeader, RecordBuilder, RecordKind};
 
@@ -50,7 +50,7 @@ use crate::{
         body::read_inline,
         defrag::DefragBackoffs,
         pins::{MoveGuard, Pins},
-        volume::Volume,
+        volume::{ExtentFit, Volume},
         volumes::Volumes,
     },
     store::{
@@ -445,7 +445,7 @@ impl<E: Env> Store<E> {
             if !uses_reserve && volume.would_take_space_of_packs(wanted) {
                 continue;
             }
-            let allocated = match volume.allocate(wanted, EXTENT_BYTES_MAX, unit).await {
+            let allocated = match volume.allocate(wanted, unit, ExtentFit::Best).await {
                 Err(StoreError::Full { .. }) if uses_reserve => {
                     Box::pin(volume.allocate_for_pack(wanted)).await
                 }
@@ -453,6 +453,7 @@ impl<E: Env> Store<E> {
             };
             match allocated {
                 Ok(extents) => {
+                    volume.last_body_ns.set(self.0.env.mono_ns());
                     self.keep_headroom(index);
                     return Ok(Allocation { extents });
                 }

@@ -1,10 +1,10 @@
 //! Discards: freed space is discarded, and no live data is.
 
 use stria_base::PgId;
-use stria_env::{Env, sync::oneshot};
+use stria_env::{Disk, Env, sync::oneshot};
 use stria_store::Change;
 
-use crate::regressions::{cut, machine, put_large, read_back, run, up};
+use crate::regressions::{cut, machine, put_large, put_sized, read_back, run, up};
 
 #[test]
 fn bodies_written_during_a_slow_discard_are_intact() {
@@ -47,7 +47,7 @@ fn freed_segments_return_to_the_file_system_and_are_allocated_again() {
             env.sleep(10_000_000_000).await;
         }
     });
-    let holes = || run(&machine, stria_env::Disk::hole_bytes(&machine.disks[0].reopened()));
+    let holes = || run(&machine, Disk::hole_bytes(&machine.disks[0].reopened()));
     let released = holes();
     assert!(released >= 70 << 20, "only {released} bytes were released");
     cut(&machine);
@@ -80,9 +80,53 @@ fn segments_that_are_mostly_free_are_merged_and_return_to_the_file_system() {
             env.sleep(10_000_000_000).await;
         }
     });
-    let released = run(&machine, stria_env::Disk::hole_bytes(&machine.disks[0].reopened()));
+    let released = run(&machine, Disk::hole_bytes(&machine.disks[0].reopened()));
     assert!(released >= 40 << 20, "only {released} bytes were released");
     assert!((0..200).step_by(3).all(|number| read_back(&machine, &drive, PgId(0), number)));
+}
+
+#[test]
+fn only_an_idle_volume_merges_segments_that_are_mostly_used() {
+    const SEGMENT_BYTES: u64 = 2 << 20;
+    let machine = machine(200);
+    machine.disks[0].enable_holes();
+    let drive = up(&machine, 1);
+    let file_segments = || {
+        let disk = machine.disks[0].reopened();
+        (disk.len_bytes() - run(&machine, Disk::hole_bytes(&machine.disks[0].reopened()))) / SEGMENT_BYTES
+    };
+    let maintain = || {
+        let (store, env) = (drive.stores[0].clone(), drive.envs[0].clone());
+        run(&machine, async move {
+            store.defragment().await.expect("no faults");
+            store.discard_free_space().await.expect("no faults");
+            env.sleep(10_000_000_000).await;
+        });
+    };
+    put_large(&machine, &drive, 0).expect("there is room");
+    let empty_segments = file_segments();
+    (1..200).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
+    for number in (0u64..200).step_by(4) {
+        let (store, delete) = (drive.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
+        run(&machine, async move { store.commit(PgId(0), vec![delete])?.wait().await }).expect("no faults");
+    }
+    let filled_segments = file_segments();
+    for number in 200..230 {
+        put_sized(&machine, &drive, PgId(0), number, 40_000).expect("there is room");
+        maintain();
+    }
+    assert!(file_segments() + 4 >= filled_segments, "new bodies may need the gaps and the headroom");
+
+    (0..40).for_each(|_| maintain());
+    let body_segments = 150 * 500_000 / SEGMENT_BYTES + 1;
+    let added_segments = file_segments() - empty_segments;
+    assert!(added_segments <= body_segments * 9 / 8 + 2, "{added_segments} segments for {body_segments}");
+    assert!((0..200).filter(|number| number % 4 > 0).all(|number| read_back(
+        &machine,
+        &drive,
+        PgId(0),
+        number
+    )));
 }
 
 /// Regression: the volume refilled holes for a reserve that the end of its file already held. The
@@ -104,7 +148,7 @@ fn a_volume_with_holes_allocates_its_reserve_only_once() {
             env.sleep(10_000_000_000).await;
         }
     });
-    let holes = || run(&machine, stria_env::Disk::hole_bytes(&machine.disks[0].reopened()));
+    let holes = || run(&machine, Disk::hole_bytes(&machine.disks[0].reopened()));
     let released = holes();
     // These take two segments of 2 MiB, and the reserve has four.
     (100..106).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
@@ -131,7 +175,7 @@ fn a_few_scattered_bodies_do_not_keep_their_segments_allocated() {
             env.sleep(10_000_000_000).await;
         }
     });
-    let released = run(&machine, stria_env::Disk::hole_bytes(&machine.disks[0].reopened()));
+    let released = run(&machine, Disk::hole_bytes(&machine.disks[0].reopened()));
     assert!(released >= 60 << 20, "only {released} bytes were released");
     cut(&machine);
     let drive = up(&machine, 1);
