@@ -502,6 +502,10 @@ fn a_store_that_replicas_have_filled_is_packed_although_a_drive_is_bypassed() {
     on_cluster(erasure::cluster_with_disks(1, 6, u64::MAX, &[1], 64 * MIB), async |cluster| {
         let small = cluster.acting(PG)[1];
         cluster.disk(small, VolumeId(0)).set_capacity(40 * MIB);
+        // No other drive has space for the replica that the small one loses.
+        for drive in outsiders(&cluster) {
+            cluster.disk(drive, VolumeId(0)).set_capacity(48 * MIB);
+        }
         let (mut keys, mut refusals) = (Vec::new(), 0);
         for key in (0..).filter(|key| key % 4 != 3) {
             if put(&primary(&cluster), key, key + 1, OBJECT_BYTES).await.is_ok() {
