@@ -183,6 +183,18 @@ impl HardwareReport {
         Utilization(Resource::ALL.into_iter().filter_map(share).collect())
     }
 
+    /// Returns a warning for each drive and workload that has completed no operation in some test.
+    pub fn too_short_tests(&self) -> impl Iterator<Item = String> {
+        let has_zero = |drive: &&DriveLimits| {
+            let reads = [drive.read_bytes_per_second, drive.reads_per_second];
+            reads.into_iter().chain(drive.write_bytes_per_second).any(|rate| rate == 0.0)
+        };
+        let drives = self.drives.iter().filter(has_zero).map(|drive| &drive.name);
+        let runs = self.runs.iter().map(|run| &run.measurement).filter(|it| it.total.per_second == 0.0);
+        let names = drives.chain(runs.map(|it| &it.workload.title));
+        names.map(|name| format!("{name}: no operation has completed in time; raise --duration"))
+    }
+
     /// Returns the time for which one operation takes all of `resource`.
     fn seconds_per_operation(&self, run: &WorkloadRun, resource: Resource) -> Option<f64> {
         let (store, measured, bytes) = (&self.store, &run.measurement, run.object_bytes as f64);
@@ -244,8 +256,9 @@ impl HardwareReport {
     }
 
     fn mean_of_drives(&self, value: impl Fn(&DriveLimits) -> Option<f64>) -> Option<f64> {
-        let values = Vec::from_iter(self.drives.iter().filter_map(value).filter(|value| *value > 0.0));
-        (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
+        let values = Vec::from_iter(self.drives.iter().filter_map(value));
+        let sum: f64 = values.iter().sum();
+        (sum > 0.0).then(|| sum / values.len() as f64)
     }
 }
 
@@ -307,6 +320,15 @@ mod tests {
         let utilization = report().utilization(&put(10_000_000, 160.0));
         assert_eq!(percents(&utilization), [(Drives, 20), (FlushLatency, 2), (Links, 80), (Hashes, 10)]);
         assert_eq!(utilization.bottleneck(), Some(Links));
+    }
+
+    #[test]
+    fn a_test_without_operations_gets_a_warning_and_raises_no_limit() {
+        let mut report = report();
+        report.runs = vec![put(10_000_000, 160.0), put(4096, 0.0)];
+        report.drives[..2].iter_mut().for_each(|it| it.write_bytes_per_second = Some(0.0));
+        assert_eq!(report.too_short_tests().count(), 3);
+        assert_eq!(percents(&report.utilization(&report.runs[0]))[0], (Resource::Drives, 40));
     }
 
     #[test]

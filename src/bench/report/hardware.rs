@@ -62,7 +62,11 @@ fn workload_section(report: &HardwareReport, run: &WorkloadRun) -> String {
         )
     });
     let (title, bars) = (escape_html(&title(report, run)), String::from_iter(bars));
-    format!("<h2>{title}</h2>\n{}{bars}<p>{}</p>\n", problems(&run.measurement), advice(bottleneck))
+    let advice = match run.measurement.total.per_second == 0.0 {
+        true => "No operation has completed in time. Try a longer <code>--duration</code>.",
+        false => advice(bottleneck),
+    };
+    format!("<h2>{title}</h2>\n{}{bars}<p>{advice}</p>\n", problems(&run.measurement))
 }
 
 fn advice(bottleneck: Option<Resource>) -> &'static str {
@@ -99,6 +103,7 @@ fn workloads(report: &HardwareReport) -> Table {
         table.push([
             title(report, run),
             match (utilization.bottleneck(), utilization.busiest()) {
+                _ if total.per_second == 0.0 => UNKNOWN.to_owned(),
                 (Some(resource), _) => resource.name().to_owned(),
                 (None, Some((resource, share))) => {
                     format!("nothing saturated ({}: {})", resource.name(), format::percent(share))

@@ -260,6 +260,12 @@ impl Client {
         success(self.send("PUT", &[xml.as_bytes()]).await?).map(drop)
     }
 
+    /// Whether the bucket keeps the objects that are overwritten or deleted.
+    pub async fn is_versioned(&mut self) -> Result<bool, RequestError> {
+        self.address(format_args!("?versioning="));
+        Ok(elements(document(self.send("GET", &[]).await?)?, "Status").any(|status| status == "Enabled"))
+    }
+
     pub async fn delete_bucket(&mut self) -> Result<(), RequestError> {
         self.address(format_args!(""));
         success(self.send("DELETE", &[]).await?).map(drop)

@@ -110,11 +110,16 @@ pub fn run(target: &Target, workload: &S3Workload, plan: &Plan) -> Result<Measur
     let mut outcome = prepared.and_then(|()| load::measure(&benchmark));
     if !workload.keeps_objects && !workload.reuses_objects {
         let expected = workload.objects.unwrap_or_else(|| outcome.as_ref().map_or(0, |it| it.total.count));
-        if let (Err(error), Ok(measurement)) =
-            (setup::clean_up(&benchmark, expected, created_bucket), &mut outcome)
-        {
+        let cause = match setup::clean_up(&benchmark, expected, created_bucket) {
+            Err(error) => Some(error.to_string()),
+            Ok(()) if !created_bucket && setup::is_versioned(&benchmark) => {
+                Some("the bucket keeps their old versions".to_owned())
+            }
+            Ok(()) => None,
+        };
+        if let (Some(cause), Ok(measurement)) = (cause, &mut outcome) {
             let Target { bucket, prefix, .. } = target;
-            measurement.warnings.push(format!("objects remain in {bucket}/{prefix}: {error}"));
+            measurement.warnings.push(format!("objects remain in {bucket}/{prefix}: {cause}"));
         }
     }
     outcome

@@ -72,6 +72,12 @@ pub(super) fn open_bucket(benchmark: &Arc<Benchmark>) -> Result<bool, BenchError
     })
 }
 
+/// Whether the bucket is known to be versioned. Not every server or key may tell.
+pub(super) fn is_versioned(benchmark: &Arc<Benchmark>) -> bool {
+    let is_versioned = async { Client::new(benchmark, 0).is_versioned().await.unwrap_or(false) };
+    threads::event_loop().is_ok_and(|event_loop| event_loop.block_on(is_versioned))
+}
+
 /// The state that the connections share while they write the objects.
 struct Preparation {
     benchmark: Arc<Benchmark>,

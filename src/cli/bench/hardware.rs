@@ -182,7 +182,9 @@ pub(super) fn run(args: &HardwareArgs) -> Result<u8, String> {
         return Ok(Interrupt::EXIT_STATUS);
     };
     warnings.extend(BTreeSet::from_iter(runs.iter_mut().flat_map(|run| run.measurement.warnings.drain(..))));
-    finish(args, &HardwareReport { drives, links, passes, store, runs, warnings })
+    let mut report = HardwareReport { drives, links, passes, store, runs, warnings };
+    report.warnings.extend(Vec::from_iter(report.too_short_tests()));
+    finish(args, &report)
 }
 
 /// Opens the spare drives, or else those of the server.

@@ -210,6 +210,17 @@ fn https_needs_a_trusted_certificate_and_every_endpoint_must_respond() {
 }
 
 #[test]
+fn a_benchmark_warns_that_a_versioned_bucket_keeps_its_objects() {
+    put("/bench-versions", "").expect(200);
+    let arguments = "put --size 1K --objects 2 --once --bucket bench-versions";
+    let has_warning =
+        || check(benchmark(arguments).output(), 0).0["warnings"].to_string().contains("old versions");
+    assert!(!has_warning());
+    store::enable_versioning("bench-versions").expect(200);
+    assert!(has_warning());
+}
+
+#[test]
 #[ignore = "slow: four workloads"]
 fn the_hardware_report_covers_a_standalone_server() {
     let folder = tempfile::tempdir().expect("a directory");
