@@ -24,7 +24,7 @@ pub enum BucketVerb {
     Erasure(OnAdmin<ErasureArgs>),
     /// Rewrite the bucket's existing objects with its erasure setting, and show the progress
     Reencode(OnAdmin<ReencodeArgs>),
-    /// Pack the bucket's small objects now, and remove deleted objects from its packs
+    /// Pack the bucket's small objects now, and free the space of deleted objects in its packs
     Compact(OnAdmin<CompactArgs>),
     /// Spread a bucket over more placement groups, so that it can use more shards. Writes to the
     /// bucket get 503 meanwhile

@@ -83,7 +83,8 @@ pub fn render_bucket(status: &BucketErasureStatus) -> String {
         (true, _) => "objects from 4 KiB to 1 MiB are packed after ten minutes\n",
         (false, Some(false)) => "small objects are not packed (its own setting)\n",
         (false, _) if status.profile.is_some() => "small objects are not packed (the cluster's setting)\n",
-        (false, _) => "",
+        (false, Some(true)) => "small objects are not packed, because that needs erasure coding\n",
+        (false, None) => "",
     };
     format!("bucket {}: {form} ({source})\n{packing}{existing}", status.bucket)
 }

@@ -55,7 +55,10 @@ pub(super) async fn damage(cluster: &ClusterHandle) -> Result<Damage, AdminRespo
 }
 
 pub(super) fn no_such_bucket(name: &str) -> AdminResponse {
-    text_response(StatusCode::NOT_FOUND, format!("bucket '{name}' does not exist"))
+    text_response(
+        StatusCode::NOT_FOUND,
+        format!("bucket '{name}' does not exist\nhint: pass a name from `stria bucket list`"),
+    )
 }
 
 fn find_bucket(state: &Snapshot, name: &str) -> Result<BucketId, AdminResponse> {
