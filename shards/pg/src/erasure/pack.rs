@@ -82,9 +82,10 @@ impl RewrittenPacks {
         let (shard, mut packs, mut after) = (&maintenance.shard, Self::default(), None);
         let map = shard.map().clone();
         // Retired rows come first, because reaping turns them into dead bytes of a layout.
-        if map.is_rewriting_any(shard.env.wall_ms()) {
-            packs.add_unreaped_members(maintenance, pg).await?;
-        }
+        let mut unreaped = match map.is_rewriting_any(shard.env.wall_ms()) {
+            true => unreaped_members(shard, pg).await?,
+            false => BTreeMap::new(),
+        };
         let mut selection = Selection::new(rewritten_bytes_max(&map, shard.store().space_usage()));
         let (fullness, mut slice) = (highest_fullness(&map), TimeSlice::start(&shard.env));
         loop {
@@ -105,6 +106,8 @@ impl RewrittenPacks {
                     && (map.is_reencoding(bucket) || maintenance.is_too_wide(&set))
                     || usage.dead_bytes > 0 && is_before_compaction(&map, bucket, usage.first_deleted_ms);
                 if is_awaited {
+                    // Its live bytes include those of its unreaped members.
+                    unreaped.remove(&id);
                     *packs.awaited_bytes.entry(bucket.0).or_default() += u64::from(usage.live_bytes);
                 }
                 if is_awaited
@@ -120,33 +123,12 @@ impl RewrittenPacks {
             }
             slice.step(&shard.env).await;
         }
+        for (bucket, bytes) in unreaped.into_values() {
+            *packs.awaited_bytes.entry(bucket.0).or_default() += bytes;
+        }
         packs.is_incomplete = selection.is_incomplete;
         packs.ids = selection.packs.into_iter().map(|pack| (pack.id, pack.space)).collect();
         Ok(packs)
-    }
-
-    /// Counts the members that were deleted before a compaction was requested, and still have
-    /// readers or wait for the reaper.
-    async fn add_unreaped_members<E: Env>(
-        &mut self,
-        maintenance: &ErasureMaintenance<E>,
-        pg: PgId,
-    ) -> Result<(), EngineError> {
-        let (shard, mut after) = (&maintenance.shard, None);
-        loop {
-            let read = |row: RowView<'_>| Some((decode_retired(row).ok()??, row.hlc.wall_ms()));
-            let page = shard.engine.reserved_rows(pg, RowKind::Retired, after, read).await?;
-            let Some((last, _)) = page.last() else { return Ok(()) };
-            after = Some(*last);
-            for (member, deleted_ms) in page.into_iter().filter_map(|(_, member)| member) {
-                let layout = shard.engine.layout(LayoutLocator { pg, body: member.pack }).await?;
-                if let Some(Layout { bucket, .. }) = layout
-                    && is_before_compaction(&shard.map(), bucket, deleted_ms)
-                {
-                    *self.awaited_bytes.entry(bucket.0).or_default() += u64::from(member.bytes);
-                }
-            }
-        }
     }
 
     /// Whether `body` is a member of one of these packs.
@@ -165,6 +147,30 @@ impl RewrittenPacks {
             StoredForm::Replicated => SpaceLevel::Packs,
             StoredForm::Coded => SpaceLevel::Rows,
             StoredForm::Packed(pack) => self.ids.get(&pack).copied().unwrap_or(SpaceLevel::Rows),
+        }
+    }
+}
+
+/// Finds the members that were deleted before a compaction was requested, and still have readers or
+/// wait for the reaper. Returns their bucket and their bytes for each pack.
+async fn unreaped_members<E: Env>(
+    shard: &Shard<E>,
+    pg: PgId,
+) -> Result<BTreeMap<DataId, (BucketId, u64)>, EngineError> {
+    let (mut by_pack, mut after) = (BTreeMap::new(), None);
+    loop {
+        let read = |row: RowView<'_>| Some((decode_retired(row).ok()??, row.hlc.wall_ms()));
+        let page = shard.engine.reserved_rows(pg, RowKind::Retired, after, read).await?;
+        let Some((last, _)) = page.last() else { return Ok(by_pack) };
+        after = Some(*last);
+        for (member, deleted_ms) in page.into_iter().filter_map(|(_, member)| member) {
+            let layout = shard.engine.layout(LayoutLocator { pg, body: member.pack }).await?;
+            if let Some(Layout { bucket, .. }) = layout
+                && is_before_compaction(&shard.map(), bucket, deleted_ms)
+            {
+                let (_, bytes) = by_pack.entry(member.pack).or_insert((bucket, 0));
+                *bytes += u64::from(member.bytes);
+            }
         }
     }
 }
@@ -339,7 +345,7 @@ impl PackBuilder {
     }
 }
 
-/// What has become of the bodies that were chosen for a pack.
+/// The outcome for the bodies that were chosen for a pack.
 pub(super) struct PackResult {
     pub(super) packed_bytes: u64,
     /// The bodies that were not packed.
