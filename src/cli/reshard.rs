@@ -12,7 +12,7 @@ use stria_base::reshard::ReshardPhase;
 use crate::{admin, offline::Progress, output::Outcome, target::Target};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const LACKS_SPACE: &str = "warning: a drive is full, and the copies need as much space as the objects that move\n\
+const LACKS_SPACE: &str = "warning: a drive is nearly full, and the copies need as much space as the objects that move\n\
     hint: free or add space, or pass --cancel so that the bucket takes writes again";
 
 #[derive(Args)]

@@ -179,7 +179,7 @@ pub struct BucketSharding {
     pub target_pgs: Option<u16>,
     /// The number of PGs that have work left in this phase.
     pub pgs_pending: usize,
-    /// Whether the copying may be waiting for space, because a drive is full.
+    /// Whether the copying may be waiting for space, because a drive is nearly full.
     pub lacks_space: bool,
 }
 

@@ -35,7 +35,7 @@ use stria_sigv4::Verified;
 
 use self::plan::PlannedChange;
 pub use self::{handle::ClusterHandle, hardware::HostHardware, status::cluster_status, upgrade::UpgradeHold};
-use super::{AdminCall, TEXT};
+use super::{AdminCall, TEXT, core_queries::CoreQueries};
 
 /// The status, content type and body of a response.
 pub type AdminResponse = (StatusCode, &'static str, String);
@@ -82,6 +82,7 @@ pub(super) async fn handle(
     call: AdminCall<'_>,
     cluster: Option<&ClusterHandle>,
     drives: &super::drives::DriveSender,
+    queries: &CoreQueries,
 ) -> AdminResponse {
     let Some(cluster) = cluster else {
         return text_response(
@@ -97,7 +98,7 @@ pub(super) async fn handle(
         return recover::leave_pair(drives, query, commits).await;
     }
     match &call.signed {
-        Some(signed) if call.route.method != "GET" => command(cluster, &call, query, signed).await,
+        Some(signed) if call.route.method != "GET" => command(cluster, queries, &call, query, signed).await,
         _ => page(cluster, &call, query).await,
     }
 }
@@ -106,6 +107,7 @@ pub(super) async fn handle(
 /// request was sent.
 async fn command(
     cluster: &ClusterHandle,
+    queries: &CoreQueries,
     call: &AdminCall<'_>,
     query: Query<'_>,
     signed: &Verified,
@@ -129,7 +131,7 @@ async fn command(
         ReleaseHold => hold::check_release(cluster, query),
         ChangeSetting => return settings::change(cluster, path.get("name"), query, signature).await,
         SetBucketErasure => erasure::check_bucket_change(&cluster.state(), path.get("bucket"), query),
-        Reshard => return reshard::command(cluster, path.get("bucket"), query, signature).await,
+        Reshard => return reshard::command(cluster, queries, path.get("bucket"), query, signature).await,
         HoldUpgrade => return upgrade::command(cluster, true, signature).await,
         FinalizeUpgrade => return upgrade::command(cluster, false, signature).await,
         Recover => return recover::recover(cluster, query, Some(signature), true).await,

@@ -424,7 +424,7 @@ async fn run_on_cluster(state: &AdminState, call: AdminCall<'_>) -> Response {
         )
         .await
     } else {
-        cluster::handle(call, drive.cluster.as_ref(), &state.settings.drives).await
+        cluster::handle(call, drive.cluster.as_ref(), &state.settings.drives, &state.queries).await
     };
     (status, [(header::CONTENT_TYPE, content_type)], body).into_response()
 }

@@ -549,3 +549,17 @@ fn the_hardware_benchmark_writes_only_to_empty_devices() {
     server.restart();
     check_objects(&server);
 }
+
+#[test]
+#[ignore = "needs loop devices (root)"]
+fn resharding_is_refused_if_its_copies_cannot_fit() {
+    let bay = Bay::new(3);
+    let server = bay.start(&[0, 1, 2]);
+    server.send(&put("/large", "").with("x-stria-pgs", "1")).expect(200);
+    let fill = "bench put --bucket=large --size=10M --objects=56 --connections=2 --once --keep";
+    must(server.run(&Vec::from_iter(fill.split(' '))));
+    server.wait_for_status("the used space", |status| (1..400 << 20).contains(&status.usable_bytes));
+    let refusal = server.run(&["bucket", "reshard", "large", "--pgs=8"]).expect_err("there is no space");
+    expect_text(&refusal, "resharding copies 490");
+    server.send(&put("/large/writable", "")).expect(200);
+}

@@ -3,12 +3,19 @@
 use hyper::StatusCode;
 use stria_api::operations::BucketSharding;
 use stria_api::routes;
-use stria_base::reshard::{ReshardChange, ReshardPhase};
+use stria_base::{
+    reshard::{ReshardChange, ReshardPhase},
+    units::print_size,
+};
+use stria_gateway::telemetry::metrics::bucket_sums;
 use stria_http::Query;
 use stria_meta::{Bucket, Command, Consensus};
 use stria_placement::{ClusterMap, Fullness, highest_fullness};
 
-use super::{AdminResponse, ClusterHandle, erasure::no_such_bucket, json_response, parameter, text_response};
+use super::{
+    AdminResponse, ClusterHandle, CoreQueries, cluster_status, erasure::no_such_bucket, json_response,
+    parameter, text_response,
+};
 
 fn describe(bucket: &Bucket, map: &ClusterMap) -> BucketSharding {
     let reshard = bucket.reshard.clone().unwrap_or_default();
@@ -18,7 +25,8 @@ fn describe(bucket: &Bucket, map: &ClusterMap) -> BucketSharding {
         phase: reshard.phase,
         target_pgs: Some(reshard.target).filter(|_| reshard.phase != ReshardPhase::Idle),
         pgs_pending: reshard.pending.len(),
-        lacks_space: reshard.phase == ReshardPhase::Copying && highest_fullness(map) == Fullness::Full,
+        lacks_space: reshard.phase == ReshardPhase::Copying
+            && highest_fullness(map) >= Fullness::BackfillFull,
     }
 }
 
@@ -33,10 +41,35 @@ pub(super) fn page(cluster: &ClusterHandle, name: &str) -> AdminResponse {
     }
 }
 
+/// Refuses to spread `bucket` over `pgs` PGs if the copies would not fit even once they are packed.
+/// The bucket would take no writes, and the store would fill up, until the operator cancels.
+async fn check_space(
+    cluster: &ClusterHandle,
+    queries: &CoreQueries,
+    bucket: &Bucket,
+    pgs: u16,
+) -> Result<(), String> {
+    let (reports, status) = (queries.buckets().await, cluster_status(cluster));
+    // Just after a start, the space of some drives is unknown.
+    let is_known =
+        status.drives.iter().all(|drive| !drive.is_up || drive.pgs == 0 || drive.available_bytes.is_some());
+    let usage = reports.iter().flat_map(bucket_sums).find(|(it, _)| it.bucket_id() == bucket.bucket_id());
+    let Some((_, usage)) = usage.filter(|_| is_known && pgs > bucket.pgs) else { return Ok(()) };
+    let copied_bytes = usage.body_bytes / u64::from(pgs) * u64::from(pgs - bucket.pgs);
+    if copied_bytes <= status.usable_bytes {
+        return Ok(());
+    }
+    let (copied, usable) = (print_size(copied_bytes), print_size(status.usable_bytes));
+    Err(format!(
+        "resharding copies {copied}, but the store has space for only {usable}\nhint: free or add space first"
+    ))
+}
+
 /// Handles `POST /cluster/reshard/NAME`, with `?pgs=N` or `?cancel=true`. Without either, it
 /// doubles the number of PGs.
 pub(super) async fn command(
     cluster: &ClusterHandle,
+    queries: &CoreQueries,
     name: &str,
     query: Query<'_>,
     signature: String,
@@ -53,6 +86,11 @@ pub(super) async fn command(
         Err(_) if pgs.is_empty() => ReshardChange::Begin(bucket.pgs.saturating_mul(2)),
         Err(_) => return text_response(StatusCode::BAD_REQUEST, format!("invalid number of PGs '{pgs}'")),
     };
+    if let ReshardChange::Begin(pgs) = change
+        && let Err(error) = check_space(cluster, queries, bucket, pgs).await
+    {
+        return text_response(StatusCode::CONFLICT, error);
+    }
     match cluster
         .raft
         .propose(Command::Reshard { bucket: name.to_owned(), id: bucket.bucket_id(), change })
