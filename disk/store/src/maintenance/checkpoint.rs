@@ -264,6 +264,8 @@ impl<E: Env> Store<E> {
         begin.position != self.0.own_volumes[0].info().position
             || self.0.checkpoints.progress.get() < next
             || self.0.pgs.iter().flatten().any(changed)
+            // The segments may hold only runs or the manifest, so that no row has changed.
+            || self.is_defragmenting()
             || self.0.checkpoints.held.borrow()[0].manifest.entries.iter().any(|it| self.has_corrupt_run(it))
     }
 

@@ -2,9 +2,33 @@
 
 use stria_base::PgId;
 use stria_env::{Disk, Env, sync::oneshot};
+use stria_sim::drive::{Drive, Machine};
 use stria_store::Change;
 
-use crate::regressions::{cut, machine, put_large, put_sized, read_back, run, up};
+use crate::regressions::{checkpoint, cut, machine, put, put_large, put_sized, read_back, run, up};
+
+const SEGMENT_BYTES: u64 = 2 << 20;
+
+/// Returns the number of segments that the volume file occupies in its file system.
+fn file_segments(machine: &Machine) -> u64 {
+    let disk = machine.disks[0].reopened();
+    (disk.len_bytes() - run(machine, Disk::hole_bytes(&disk))) / SEGMENT_BYTES
+}
+
+/// Runs the jobs that return space once, and lets ten seconds pass.
+fn maintain(machine: &Machine, drive: &Drive) {
+    let (store, env) = (drive.stores[0].clone(), drive.envs[0].clone());
+    run(machine, async move {
+        store.defragment().await.expect("no faults");
+        store.discard_free_space().await.expect("no faults");
+        env.sleep(10_000_000_000).await;
+    });
+}
+
+fn delete(machine: &Machine, drive: &Drive, number: u64) {
+    let (store, delete) = (drive.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
+    run(machine, async move { store.commit(PgId(0), vec![delete])?.wait().await }).expect("no faults");
+}
 
 #[test]
 fn bodies_written_during_a_slow_discard_are_intact() {
@@ -14,8 +38,7 @@ fn bodies_written_during_a_slow_discard_are_intact() {
     let drive = up(&machine, 1);
     (0..40).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
     for number in (5u64..35).filter(|number| *number != 20) {
-        let (store, delete) = (drive.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
-        run(&machine, async move { store.commit(PgId(0), vec![delete])?.wait().await }).expect("no faults");
+        delete(&machine, &drive, number);
     }
     let (store, (done, discarded)) = (drive.stores[0].clone(), oneshot());
     drive.envs[0].spawn(async move { done.send(store.discard_free_space().await) });
@@ -37,8 +60,7 @@ fn freed_segments_return_to_the_file_system_and_are_allocated_again() {
     let drive = up(&machine, 1);
     (0..200).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
     for number in 10u64..200 {
-        let (store, delete) = (drive.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
-        run(&machine, async move { store.commit(PgId(0), vec![delete])?.wait().await }).expect("no faults");
+        delete(&machine, &drive, number);
     }
     let (store, env) = (drive.stores[0].clone(), drive.envs[0].clone());
     run(&machine, async move {
@@ -69,17 +91,9 @@ fn segments_that_are_mostly_free_are_merged_and_return_to_the_file_system() {
     let drive = up(&machine, 1);
     (0..200).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
     for number in (0u64..200).filter(|number| number % 3 > 0) {
-        let (store, delete) = (drive.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
-        run(&machine, async move { store.commit(PgId(0), vec![delete])?.wait().await }).expect("no faults");
+        delete(&machine, &drive, number);
     }
-    let (store, env) = (drive.stores[0].clone(), drive.envs[0].clone());
-    run(&machine, async move {
-        for _ in 0..40 {
-            store.defragment().await.expect("no faults");
-            store.discard_free_space().await.expect("no faults");
-            env.sleep(10_000_000_000).await;
-        }
-    });
+    (0..40).for_each(|_| maintain(&machine, &drive));
     let released = run(&machine, Disk::hole_bytes(&machine.disks[0].reopened()));
     assert!(released >= 40 << 20, "only {released} bytes were released");
     assert!((0..200).step_by(3).all(|number| read_back(&machine, &drive, PgId(0), number)));
@@ -87,39 +101,25 @@ fn segments_that_are_mostly_free_are_merged_and_return_to_the_file_system() {
 
 #[test]
 fn only_an_idle_volume_merges_segments_that_are_mostly_used() {
-    const SEGMENT_BYTES: u64 = 2 << 20;
     let machine = machine(200);
     machine.disks[0].enable_holes();
     let drive = up(&machine, 1);
-    let file_segments = || {
-        let disk = machine.disks[0].reopened();
-        (disk.len_bytes() - run(&machine, Disk::hole_bytes(&machine.disks[0].reopened()))) / SEGMENT_BYTES
-    };
-    let maintain = || {
-        let (store, env) = (drive.stores[0].clone(), drive.envs[0].clone());
-        run(&machine, async move {
-            store.defragment().await.expect("no faults");
-            store.discard_free_space().await.expect("no faults");
-            env.sleep(10_000_000_000).await;
-        });
-    };
     put_large(&machine, &drive, 0).expect("there is room");
-    let empty_segments = file_segments();
+    let empty_segments = file_segments(&machine);
     (1..200).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
     for number in (0u64..200).step_by(4) {
-        let (store, delete) = (drive.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
-        run(&machine, async move { store.commit(PgId(0), vec![delete])?.wait().await }).expect("no faults");
+        delete(&machine, &drive, number);
     }
-    let filled_segments = file_segments();
+    let filled_segments = file_segments(&machine);
     for number in 200..230 {
         put_sized(&machine, &drive, PgId(0), number, 40_000).expect("there is room");
-        maintain();
+        maintain(&machine, &drive);
     }
-    assert!(file_segments() + 4 >= filled_segments, "new bodies may need the gaps and the headroom");
+    assert!(file_segments(&machine) + 4 >= filled_segments, "new bodies may need the gaps and the headroom");
 
-    (0..40).for_each(|_| maintain());
+    (0..40).for_each(|_| maintain(&machine, &drive));
     let body_segments = 150 * 500_000 / SEGMENT_BYTES + 1;
-    let added_segments = file_segments() - empty_segments;
+    let added_segments = file_segments(&machine) - empty_segments;
     assert!(added_segments <= body_segments * 9 / 8 + 2, "{added_segments} segments for {body_segments}");
     assert!((0..200).filter(|number| number % 4 > 0).all(|number| read_back(
         &machine,
@@ -127,6 +127,23 @@ fn only_an_idle_volume_merges_segments_that_are_mostly_used() {
         PgId(0),
         number
     )));
+}
+
+/// Regression: no row changes if a segment holds only runs, so no checkpoint moved them.
+#[test]
+fn segments_that_hold_only_runs_are_merged() {
+    let machine = machine(100);
+    machine.disks[0].enable_holes();
+    let drive = up(&machine, 1);
+    for (pg, first) in [(1, 0), (2, 20), (3, 40)] {
+        (first..first + 20).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
+        put(&machine, &drive, pg, b"row", 100 + first).expect("there is room");
+        checkpoint(&machine, &drive);
+    }
+    (0..60).for_each(|number| delete(&machine, &drive, number));
+    checkpoint(&machine, &drive);
+    (0..40).for_each(|_| maintain(&machine, &drive));
+    assert_eq!(file_segments(&machine), 8, "the header, the log, the reserve and the runs");
 }
 
 /// Regression: the volume refilled holes for a reserve that the end of its file already held. The
@@ -138,8 +155,7 @@ fn a_volume_with_holes_allocates_its_reserve_only_once() {
     let drive = up(&machine, 1);
     (0..100).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
     for number in 0u64..100 {
-        let (store, delete) = (drive.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
-        run(&machine, async move { store.commit(PgId(0), vec![delete])?.wait().await }).expect("no faults");
+        delete(&machine, &drive, number);
     }
     let (store, env) = (drive.stores[0].clone(), drive.envs[0].clone());
     run(&machine, async move {
@@ -164,8 +180,7 @@ fn a_few_scattered_bodies_do_not_keep_their_segments_allocated() {
     (0..200).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
     let (kept, deleted): (Vec<u64>, Vec<u64>) = (0..200).partition(|number| number % 9 == 0);
     for number in deleted {
-        let (store, delete) = (drive.stores[0].clone(), Change::Delete { key: number.to_be_bytes().into() });
-        run(&machine, async move { store.commit(PgId(0), vec![delete])?.wait().await }).expect("no faults");
+        delete(&machine, &drive, number);
     }
     let (store, env) = (drive.stores[0].clone(), drive.envs[0].clone());
     run(&machine, async move {
