@@ -115,6 +115,13 @@ impl<E: Env> Volume<E> {
         self.defrag_candidates(DefragLimits { segments_max: count.div_ceil(2), ..limits })
     }
 
+    /// Returns the number of segments that hold nothing. Those by which the file could grow are
+    /// left out, because other users of the file system change their number.
+    fn unused_segments(&self) -> u64 {
+        let whole = self.alloc.borrow().whole_segments(HEADER_BYTES, self.geometry.segment_bytes());
+        self.free_count() + self.released_count() + whole
+    }
+
     /// Returns the free bytes of the partly used extent segments.
     fn gap_bytes(&self) -> u64 {
         let (alloc, segment_bytes) = (self.alloc.borrow(), self.geometry.segment_bytes());
@@ -190,15 +197,15 @@ impl<E: Env> Store<E> {
         if !can_move || volume.has_defrag_in_progress() {
             return Ok(false);
         }
-        let (was_low, at_start) = (volume.is_low(), volume.segments_for_log(u64::MAX));
+        let (was_low, at_start) = (volume.is_low(), volume.unused_segments());
         volume.begin_defrag(segments);
         let done = self.move_out().await;
         // On a full volume, bodies move only into gaps. Segments that were taken meanwhile have
         // gone to the log or to packs, and do not make this attempt a failure.
-        let before = if was_low { at_start.min(volume.segments_for_log(u64::MAX)) } else { at_start };
+        let before = if was_low { at_start.min(volume.unused_segments()) } else { at_start };
         volume.end_defrag();
         done?;
-        Ok(volume.segments_for_log(u64::MAX) > before)
+        Ok(volume.unused_segments() > before)
     }
 
     /// Moves bodies, then runs, out of the segments that are being defragmented.
