@@ -26,7 +26,7 @@ use super::{
     ErasureMaintenance,
     dispatch::ANY_REBUILD,
     expiry::ExpiryForecast,
-    pack::{PackBuilder, PackResult, RewrittenPacks, is_before_compaction, repacking_profile},
+    pack::{PackBuilder, PackResult, RewrittenPacks, is_before_compaction, repacking_profile, should_yield},
 };
 use crate::{
     BodySink,
@@ -336,7 +336,8 @@ impl<E: Env> BodyConverter<E> {
             return Ok(is_left.then_some(body));
         }
         builder.push(body);
-        while scan.builder.as_ref().is_some_and(PackBuilder::is_full) {
+        let is_yielding = should_yield(&self.maintenance, &self.pacer);
+        while scan.builder.as_ref().is_some_and(|builder| builder.is_full(is_yielding)) {
             self.write_pack(scan).await?;
         }
         Ok(None)

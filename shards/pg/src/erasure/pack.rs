@@ -53,7 +53,10 @@ const BATCH_MEMBERS: usize = 32;
 const BATCH_BYTES: u64 = MIB;
 /// The bytes of a batch while clients are active. Their requests wait behind its reads and writes.
 const YIELDING_BATCH_BYTES: u64 = 256 << 10;
-/// The pause after such a batch, as a multiple of its duration, and at most.
+/// The most members of a pack while clients are active. Each replica applies the record that swaps
+/// them in without a pause, which takes about 4 µs for each.
+const YIELDING_MEMBERS_MAX: usize = 128;
+/// The pause after such a batch or record, as a multiple of its duration, and at most.
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_millis(5);
 /// The most memory for the parity and the queued cells of a pack, in bytes.
@@ -285,9 +288,9 @@ impl PackBuilder {
         std::mem::take(&mut self.bodies)
     }
 
-    /// Whether further bodies would not make a larger pack.
-    pub(super) fn is_full(&self) -> bool {
-        self.bodies.len() >= PACK_MEMBERS_MAX
+    /// Whether further bodies would not make a larger pack. See [`should_yield`] for `is_yielding`.
+    pub(super) fn is_full(&self, is_yielding: bool) -> bool {
+        self.bodies.len() >= if is_yielding { YIELDING_MEMBERS_MAX } else { PACK_MEMBERS_MAX }
             || self.row_bytes >= ROW_BYTES_MAX
             || self.bytes >= u64::from(self.profile.data) << self.cell_log2
     }
@@ -362,10 +365,13 @@ enum PackOutcome {
     Abandoned(BTreeSet<u16>),
 }
 
+/// Whether a core should write one small pack at a time, with pauses. The pacer sees only whole
+/// packs, whose latency says little about that of small requests.
+pub(super) fn should_yield<E: Env>(maintenance: &ErasureMaintenance<E>, pacer: &Pacer<E>) -> bool {
+    pacer.has_clients() && !maintenance.is_short_of_space.get()
+}
+
 /// Writes and commits a pack of `members`, each with its offset. Its index is its number.
-///
-/// The pacer sees only whole packs, whose latency says little about that of small requests. While
-/// clients are active and space is not short, a core therefore writes one pack, with pauses.
 async fn write_pack<E: Env>(
     maintenance: &ErasureMaintenance<E>,
     pacer: &Pacer<E>,
@@ -375,7 +381,12 @@ async fn write_pack<E: Env>(
     let (router, shard) = (&maintenance.router, &maintenance.shard);
     let CodedShape { pg, bucket, length, profile, cell_log2, .. } = shape;
     let memory_bytes = FragmentStreams::<E>::memory_bytes(profile.parity, cell_log2) + 2 * BATCH_BYTES;
-    let should_yield = || pacer.has_clients() && !maintenance.is_short_of_space.get();
+    let should_yield = || should_yield(maintenance, pacer);
+    let pause_after = async |started: Duration| {
+        if should_yield() {
+            shard.env.sleep_for(PAUSE_MAX.min((shard.env.now() - started) * PAUSE_FACTOR)).await;
+        }
+    };
     let claimed_bytes = if should_yield() { u64::MAX } else { memory_bytes.min(3 * length) };
     let transfer = pacer.begin(RecoveryWork::Conversion, claimed_bytes).await;
     // The cluster or the bucket may have changed while the pack was waiting.
@@ -396,8 +407,8 @@ async fn write_pack<E: Env>(
     };
     let mut first = 0;
     while let Some((_, start)) = members.get(first) {
-        let (is_yielding, started) = (should_yield(), shard.env.now());
-        let batch_bytes = if is_yielding { YIELDING_BATCH_BYTES } else { BATCH_BYTES };
+        let started = shard.env.now();
+        let batch_bytes = if should_yield() { YIELDING_BATCH_BYTES } else { BATCH_BYTES };
         let is_in_batch = |(body, offset): &&(LargeBody, u64)| offset + body.bytes - start <= batch_bytes;
         let count = members[first..].iter().take(BATCH_MEMBERS).take_while(is_in_batch).count().max(1);
         writer.add(first as u16, &members[first..][..count]).await?;
@@ -405,13 +416,13 @@ async fn write_pack<E: Env>(
             return Ok(PackOutcome::Abandoned(writer.unread));
         }
         first += count;
-        if is_yielding {
-            shard.env.sleep_for(PAUSE_MAX.min((shard.env.now() - started) * PAUSE_FACTOR)).await;
-        }
+        pause_after(started).await;
     }
+    let started = shard.env.now();
     writer.send_until(length).await?;
     let PackWriter { sink, rows, .. } = writer;
     let taken = router.call(pg, CommitPack { pg, bucket, pack: sink.finish().await?, rows }).await?;
+    pause_after(started).await;
     transfer.finish(length);
     shard.env.sleep_for(shard.charge_rebalance_rate(length).await).await;
     Ok(PackOutcome::Committed(taken.into_iter().collect()))
