@@ -431,6 +431,9 @@ fn drives_with_directories_follow_their_devices_and_are_converted() {
         let old = ids.remove(0);
         ids.push(old + 3 * 256);
         wait_for_drives(&server, &ids);
+        // The next start needs this mark to tell the directory from the one whose device is erased.
+        let mark = server.path(directory).join("removed");
+        wait_for("the mark of the removed drive", || mark.exists().then_some(()));
     }
     server.stop();
     (0..3).for_each(|nth| must(fs::remove_dir_all(server.path(nth))));
@@ -555,11 +558,11 @@ fn the_hardware_benchmark_writes_only_to_empty_devices() {
 fn resharding_is_refused_if_its_copies_cannot_fit() {
     let bay = Bay::new(3);
     let server = bay.start(&[0, 1, 2]);
-    server.send(&put("/large", "").with("x-stria-pgs", "1")).expect(200);
-    let fill = "bench put --bucket=large --size=10M --objects=56 --connections=2 --once --keep";
+    server.send(&put("/large", "").with("x-stria-pgs", "16")).expect(200);
+    let fill = "bench put --bucket=large --size=1M --objects=384 --connections=2 --once --keep";
     must(server.run(&Vec::from_iter(fill.split(' '))));
-    server.wait_for_status("the used space", |status| (1..400 << 20).contains(&status.usable_bytes));
-    let refusal = server.run(&["bucket", "reshard", "large", "--pgs=8"]).expect_err("there is no space");
-    expect_text(&refusal, "resharding copies 490");
+    server.wait_for_status("the used space", |status| (1..300 << 20).contains(&status.usable_bytes));
+    let refusal = server.run(&["bucket", "reshard", "large", "--pgs=128"]).expect_err("there is no space");
+    expect_text(&refusal, "resharding copies 336");
     server.send(&put("/large/writable", "")).expect(200);
 }
