@@ -1,5 +1,7 @@
 //! Discards: freed space is discarded, and no live data is.
 
+use std::collections::BTreeSet;
+
 use stria_base::PgId;
 use stria_env::{Disk, Env, sync::oneshot};
 use stria_sim::drive::{Drive, Machine};
@@ -135,15 +137,26 @@ fn segments_that_hold_only_runs_are_merged() {
     let machine = machine(100);
     machine.disks[0].enable_holes();
     let drive = up(&machine, 1);
-    for (pg, first) in [(1, 0), (2, 20), (3, 40)] {
-        (first..first + 20).for_each(|number| put_large(&machine, &drive, number).expect("there is room"));
-        put(&machine, &drive, pg, b"row", 100 + first).expect("there is room");
+    // Small bodies fill all gaps, so that each checkpoint writes to another segment.
+    for (pg, first) in [(1, 0), (2, 300), (3, 600)] {
+        for number in first..first + 300 {
+            put_sized(&machine, &drive, PgId(0), number, 8192).expect("there is room");
+        }
+        put(&machine, &drive, pg, b"row", 1000 + first).expect("there is room");
         checkpoint(&machine, &drive);
     }
-    (0..60).for_each(|number| delete(&machine, &drive, number));
+    (0..900).for_each(|number| delete(&machine, &drive, number));
+    // An idle log writes a marker, which alone would be a reason for the next checkpoint.
+    let env = drive.envs[0].clone();
+    run(&machine, async move { env.sleep(1_000_000_000).await });
     checkpoint(&machine, &drive);
+    let segments_with_runs = || {
+        let (_, runs) = drive.stores[0].checkpoint_extents();
+        BTreeSet::from_iter(runs.iter().map(|(_, run)| run.offset / SEGMENT_BYTES)).len()
+    };
+    assert_eq!(segments_with_runs(), 3);
     (0..40).for_each(|_| maintain(&machine, &drive));
-    assert_eq!(file_segments(&machine), 8, "the header, the log, the reserve and the runs");
+    assert_eq!(segments_with_runs(), 1);
 }
 
 /// Regression: the volume refilled holes for a reserve that the end of its file already held. The
