@@ -421,7 +421,9 @@ impl<E: Env> BodyConverter<E> {
         let are_all_coded = conversions.iter().all(|(_, profile)| profile.is_some());
         let mut failures = stream::iter(conversions)
             .map(|(body, profile)| async move {
-                self.convert(packs, body, profile).await.is_err().then_some(body)
+                let error = self.convert(packs, body, profile).await.err()?;
+                tracing::debug!(pg = body.locator.pg.0, %error, "failed to convert a body");
+                Some(body)
             })
             .buffer_unordered(if are_all_coded { CONCURRENT_CONVERSIONS } else { 1 });
         while let Some(failure) = failures.next().await {

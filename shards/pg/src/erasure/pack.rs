@@ -54,7 +54,7 @@ const BATCH_BYTES: u64 = MIB;
 /// The bytes of a batch while clients are active. Their requests wait behind its reads and writes.
 const YIELDING_BATCH_BYTES: u64 = 256 << 10;
 /// The most members of a pack while clients are active. Each replica applies the record that swaps
-/// them in without a pause, which takes about 4 µs for each.
+/// them in without a pause.
 const YIELDING_MEMBERS_MAX: usize = 128;
 /// The pause after such a batch or record, as a multiple of its duration, and at most.
 const PAUSE_FACTOR: u32 = 3;
@@ -381,13 +381,13 @@ async fn write_pack<E: Env>(
     let (router, shard) = (&maintenance.router, &maintenance.shard);
     let CodedShape { pg, bucket, length, profile, cell_log2, .. } = shape;
     let memory_bytes = FragmentStreams::<E>::memory_bytes(profile.parity, cell_log2) + 2 * BATCH_BYTES;
-    let should_yield = || should_yield(maintenance, pacer);
+    let is_yielding = || should_yield(maintenance, pacer);
     let pause_after = async |started: Duration| {
-        if should_yield() {
+        if is_yielding() {
             shard.env.sleep_for(PAUSE_MAX.min((shard.env.now() - started) * PAUSE_FACTOR)).await;
         }
     };
-    let claimed_bytes = if should_yield() { u64::MAX } else { memory_bytes.min(3 * length) };
+    let claimed_bytes = if is_yielding() { u64::MAX } else { memory_bytes.min(3 * length) };
     let transfer = pacer.begin(RecoveryWork::Conversion, claimed_bytes).await;
     // The cluster or the bucket may have changed while the pack was waiting.
     let is_wanted = repacking_profile(&shard.map(), bucket) == Some(profile);
@@ -408,7 +408,7 @@ async fn write_pack<E: Env>(
     let mut first = 0;
     while let Some((_, start)) = members.get(first) {
         let started = shard.env.now();
-        let batch_bytes = if should_yield() { YIELDING_BATCH_BYTES } else { BATCH_BYTES };
+        let batch_bytes = if is_yielding() { YIELDING_BATCH_BYTES } else { BATCH_BYTES };
         let is_in_batch = |(body, offset): &&(LargeBody, u64)| offset + body.bytes - start <= batch_bytes;
         let count = members[first..].iter().take(BATCH_MEMBERS).take_while(is_in_batch).count().max(1);
         writer.add(first as u16, &members[first..][..count]).await?;
