@@ -155,8 +155,11 @@ fn segments_that_hold_only_runs_are_merged() {
         BTreeSet::from_iter(runs.iter().map(|(_, run)| run.offset / SEGMENT_BYTES)).len()
     };
     assert_eq!(segments_with_runs(), 3);
+    let spread_segments = file_segments(&machine);
     (0..40).for_each(|_| maintain(&machine, &drive));
     assert_eq!(segments_with_runs(), 1);
+    let merged_segments = file_segments(&machine);
+    assert!(merged_segments + 2 <= spread_segments, "{merged_segments} of {spread_segments} segments remain");
 }
 
 /// Regression: the volume refilled holes for a reserve that the end of its file already held. The
