@@ -25,7 +25,7 @@ use stria_env::Env;
 use stria_pg::ErasureOptions;
 use stria_placement::{
     BucketErasure, DriveId, DriveState, ErasureChange, ErasureProfile, ErasureSetting, ErasureStats,
-    MapChange, may_pack,
+    MapChange,
 };
 use stria_store::{BodyRef, CodedBody, FlushMethod, Row, StoreConfig, SyncPolicy, local_pg_of};
 
@@ -322,10 +322,13 @@ pub async fn wait_until_repaired(cluster: &SimCluster) {
     // The statistics follow a change within a few seconds. Clients may still be writing, so the
     // replicas are equal only now and then.
     let mut since_ns = cluster.world.now_ns();
-    let (mut is_clean, mut was_clean) = (false, false);
+    let (mut is_clean, mut was_clean, mut pin_ns) = (false, false, 0);
     while cluster.world.now_ns() < since_ns + 3 * SECOND_NS || !is_clean {
-        // The pin of a reader that has crashed keeps a member, and its pack, for five minutes.
-        let pin_ns = if may_pack(&cluster.map.borrow()) { 300 * SECOND_NS } else { 0 };
+        // A pin that outlives its reader or its primary keeps a member, and thus its pack, for five
+        // minutes. The cluster may by then have too few drives for new packs.
+        if stats(cluster).packed_bytes > 0 {
+            pin_ns = 300 * SECOND_NS;
+        }
         assert!(cluster.world.now_ns() < until_ns + pin_ns, "repairs do not end: {}", describe(cluster));
         sleep(cluster, SECOND_NS / 4).await;
         is_clean = cluster.is_clean();
